@@ -44,8 +44,11 @@ pub struct AddressBook {
 /// A node was observed at an address that the topology does not have for it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AddressChange {
+    /// The node that was observed.
     pub node_id: NodeId,
+    /// The address in the topology.
     pub recorded: RecordedAddress,
+    /// The address at which the node was found.
     pub observed: SocketAddr,
 }
 
@@ -54,6 +57,7 @@ pub struct AddressChange {
 pub enum RecordedAddress {
     /// The node has not announced a host yet.
     Unknown,
+    /// The IP address and port at which the node is expected.
     Known(SocketAddr),
 }
 
@@ -70,6 +74,7 @@ impl RecordedAddress {
 /// The address at which a node answered a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeResult {
+    /// The address that the topology has.
     AtRecorded,
     /// The node answered only at the observed address.
     AtObserved,
@@ -80,6 +85,7 @@ pub enum ProbeResult {
 pub struct AddressWork {
     /// Address changes to verify with a probe. Pass each probe's result to [`AddressBook::on_probe_result`].
     pub probes: Vec<AddressChange>,
+    /// The messages to send, each with its receiver.
     pub messages: Vec<(NodeId, ClusterMessage)>,
 }
 

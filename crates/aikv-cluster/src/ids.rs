@@ -172,6 +172,7 @@ impl ShardId {
         ShardId::new(rng.next_u64() | 1)
     }
 
+    /// Returns the ID as an integer, which is never 0.
     pub const fn get(self) -> u64 {
         self.0.get()
     }
@@ -262,7 +263,9 @@ impl fmt::Display for NodeId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "[u16; 2]", into = "[u16; 2]")]
 pub struct SlotRange {
+    /// The lowest slot.
     pub first: u16,
+    /// The highest slot, which belongs to the range.
     pub last: u16,
 }
 
@@ -281,6 +284,7 @@ impl From<SlotRange> for [u16; 2] {
 }
 
 impl SlotRange {
+    /// Creates the range `first..=last` without validating it.
     pub const fn new(first: u16, last: u16) -> SlotRange {
         SlotRange { first, last }
     }

@@ -4,6 +4,9 @@
 //! threads or clocks. The server's Raft thread drives them and carries their messages, the WAL thread
 //! persists their logs, and the main thread executes commands. See `docs/design/cluster.md`.
 //!
+//! [`multi_raft::MultiRaft`] is the entry point, and [`topology::Topology`] is the state that all nodes
+//! share. The writes in a shard's log are opaque bytes: this crate knows no keyspace, client or socket.
+//!
 //! - `ids`: the identifier types.
 //! - `topology`: nodes, shards and slot owners, with slot migration, cluster merge and the JSON encoding.
 //! - `raft_group`: this node's member of one Raft group.
@@ -11,6 +14,7 @@
 //! - `meet`: the `CLUSTER MEET` protocol.
 //! - `formation`: creating and joining a cluster through `cluster-seeds`.
 //! - `address_book`: finds nodes whose address has changed.
+//! - `health`: the state of every group, derived from the reports of the nodes.
 //! - `fan_out`: requests that cover the keys of all shards.
 //! - `message`: the node-to-node wire format. `byte_string`: binary data in JSON.
 //! - `wal`, `node_file`: the persistent state.

@@ -23,6 +23,7 @@ pub enum Reply {
 /// One client operation: an append or a read.
 #[derive(Clone, Debug)]
 pub struct Op {
+    /// Identifies the list that the operation accesses.
     pub key: u8,
     /// The number to append, unique across all operations. `None` for a read.
     pub append: Option<u32>,
@@ -30,6 +31,7 @@ pub struct Op {
     pub began: u64,
     /// Completion time, or `u64::MAX` if no reply arrived.
     pub ended: u64,
+    /// `None` if no reply arrived.
     pub reply: Option<Reply>,
 }
 
@@ -39,6 +41,9 @@ type HistoryEvent = (u64, bool, usize, usize);
 
 /// Checks the operations on one key against its final list, `last`. `may_be_lost` returns true for an append
 /// that may be missing even though it was acknowledged.
+///
+/// # Errors
+/// Returns the first violation of linearizability that is found.
 pub fn check_key(ops: &[&Op], last: &[u32], may_be_lost: impl Fn(&Op) -> bool) -> Result<(), String> {
     let mut positions = HashMap::new();
     for (pos, value) in last.iter().enumerate() {

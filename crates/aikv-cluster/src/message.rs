@@ -31,24 +31,44 @@ const REJECTED_OFFSET: u64 = u64::MAX - 1;
 #[derive(Clone, Debug)]
 pub enum ClusterMessage {
     /// A message for a member of a Raft group.
-    Raft { group_id: GroupId, envelope: RaftMessage },
+    Raft {
+        /// The group of the sender and the receiver.
+        group_id: GroupId,
+        /// The message, with the IDs of both members.
+        envelope: RaftMessage,
+    },
     /// A topology proposal, forwarded to the metadata leader. The text becomes the log entry.
     Propose(String),
     /// A liveness signal from `node_id`, which other nodes relay to the metadata leader. `proposal` is that
     /// node's oldest pending proposal, in the same format as in [`ClusterMessage::Propose`]. The string is
     /// empty if no proposal is pending.
-    LeaderProbe { node_id: NodeId, proposal: String },
+    LeaderProbe {
+        /// The node that is alive.
+        node_id: NodeId,
+        /// The encoded proposal, or empty.
+        proposal: String,
+    },
     /// The meaning depends on the receiver. For the shard's leader, the message is a request to transfer
     /// leadership to `member_id`. For `member_id` itself, this is an invitation to take over. A member that
     /// is ready accepts the invitation by sending the same message back.
-    TransferLeadership { shard_id: ShardId, member_id: MemberId },
+    TransferLeadership {
+        /// The shard whose leader is to change.
+        shard_id: ShardId,
+        /// The intended leader.
+        member_id: MemberId,
+    },
     /// The sender is about to force a takeover. If the receiver is about to force one too and has a higher
     /// node ID, the receiver postpones its own takeover. The position identifies the newest topology that the
     /// sender has.
     TakeoverIntent(MetaPosition),
     /// A response to a takeover intent: the sender's encoded topology, which is newer than the position in
     /// the intent.
-    TopologyOffer { position: MetaPosition, topology: String },
+    TopologyOffer {
+        /// The end of the sender's metadata log.
+        position: MetaPosition,
+        /// The topology as JSON.
+        topology: String,
+    },
     /// A response to a takeover intent: the sender is in contact with the leader of this metadata group.
     MetaLeaderAlive(GroupId),
     /// The host at which the sender reached the receiver. Sent when that host differs from the receiver's
@@ -65,11 +85,25 @@ pub enum ClusterMessage {
     /// The sender's cluster will never accept this merge.
     MergeRejected(MergeId),
     /// A Pub/Sub message. `is_sharded` is true for `SPUBLISH`.
-    Publish { channel: Vec<u8>, message: Bytes, is_sharded: bool },
+    Publish {
+        /// The channel to which the message was published.
+        channel: Vec<u8>,
+        /// The published payload.
+        message: Bytes,
+        /// The channel is a shard channel.
+        is_sharded: bool,
+    },
     /// Data of an atomic slot migration, from the source primary to the target primary.
     MigrationChunk(MigrationChunk),
     /// The target primary's response to a chunk of migration data.
-    MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
+    MigrationAck {
+        /// The migration to which the chunk belongs.
+        migration_id: MigrationId,
+        /// The [`MigrationChunk::stream_id`] of the chunk.
+        stream_id: u64,
+        /// The state of the import on the target.
+        status: ImportStatus,
+    },
     /// A request to all shards, or a response to such a request. Requires protocol version
     /// [`crate::version::SEARCH_VERSION`].
     FanOut(FanOutMessage),
@@ -234,6 +268,7 @@ fn push_bytes(bytes: &mut Vec<u8>, value: &[u8]) {
 }
 
 impl ClusterMessage {
+    /// Converts the message to its wire format.
     pub fn encode(&self) -> EncodedMessage {
         let mut encoded = EncodedMessage::default();
         let bytes = &mut encoded.bytes;

@@ -48,6 +48,7 @@ pub fn has_node_file(port: u16) -> bool {
 
 /// A node directory in the data directory.
 pub struct FoundNodeDir {
+    /// The location of the node directory.
     pub path: PathBuf,
     /// The client port of the server that last used the directory, if it is known.
     pub port: Option<u16>,
@@ -149,6 +150,9 @@ pub fn last_cluster_port(dir: &Path) -> Option<u16> {
 }
 
 /// Records the cluster port on which this node now listens.
+///
+/// # Errors
+/// Fails if the file cannot be written.
 pub fn save_cluster_port(dir: &Path, port: u16) -> io::Result<()> {
     if last_cluster_port(dir) == Some(port) {
         return Ok(());
@@ -183,6 +187,9 @@ pub enum DiskIntegrity {
 impl NodeIdentity {
     /// Reads the node file and advances the incarnation. If the file is missing, creates it with the node ID
     /// and cluster secret that `generate_ids` returns. `wall_ms` is the Unix time in milliseconds.
+    ///
+    /// # Errors
+    /// Fails if the directory is inaccessible or has an unsupported format, or if the node file is corrupt.
     pub fn open(
         dir: &Path,
         wall_ms: i64,
@@ -250,6 +257,9 @@ impl NodeIdentity {
 
     /// Writes the node file. The write clears the marker of possible data loss that [`NodeIdentity::open`]
     /// may have left. At startup, call this function only after the WALs of all members are open.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let NodeIdentity { node_id, cluster_secret, incarnation, boot_id, .. } = self;
         write_node_file(dir, [node_id, cluster_secret, &incarnation.to_string(), boot_id])

@@ -35,6 +35,7 @@ impl AppendBlock {
         AppendBlock { block: Arc::new(Block { bytes: Box::new_uninit_slice(capacity) }), len: 0 }
     }
 
+    /// Returns the number of bytes appended so far.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -43,6 +44,7 @@ impl AppendBlock {
         self.len == 0
     }
 
+    /// Returns the size of the block in bytes, including the unused part.
     pub fn capacity(&self) -> usize {
         self.block.bytes.len()
     }

@@ -90,12 +90,14 @@ impl Blob {
         Blob::allocate_with(len, len, |layout| unsafe { alloc_zeroed(layout) })
     }
 
+    /// Copies `bytes` into a new blob.
     pub fn from_slice(bytes: &[u8]) -> Self {
         let mut blob = Blob::with_capacity(bytes.len());
         blob.append(bytes);
         blob
     }
 
+    /// Returns the contents, without the spare capacity.
     #[inline(always)]
     pub fn as_slice(&self) -> &[u8] {
         // SAFETY: the first `len` bytes after the header are initialized. They cannot change during the
@@ -109,6 +111,7 @@ impl Blob {
         prefetch(self.header.as_ptr());
     }
 
+    /// Returns the length in bytes.
     #[inline(always)]
     pub fn len(&self) -> usize {
         self.header().len()
@@ -147,6 +150,9 @@ impl Blob {
     ///
     /// # Panics
     /// Panics if `read` returns a non-empty slice that is not a prefix of its argument.
+    ///
+    /// # Errors
+    /// Returns the error of `read`. Nothing is appended in that case.
     pub fn append_with<T>(
         &mut self,
         max_len: usize,

@@ -6,8 +6,10 @@ use crate::blob::Blob;
 
 /// Contiguous, resizable storage for a listpack or an intset.
 pub trait Buffer {
+    /// Returns the encoded collection.
     fn bytes(&self) -> &[u8];
 
+    /// Returns the encoded collection, for changes that keep its length.
     fn bytes_mut(&mut self) -> &mut [u8];
 
     /// Replaces the `removed` bytes at offset `at` with `inserted` bytes of unspecified content. Returns the

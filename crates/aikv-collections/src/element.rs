@@ -112,6 +112,7 @@ unsafe impl DictElement for SetMember {
 }
 
 impl SetMember {
+    /// Copies `bytes` into a new allocation.
     pub fn new(bytes: &[u8]) -> Self {
         let tag = length_tag(bytes.len());
         if tag == 0 {
@@ -129,6 +130,7 @@ impl SetMember {
         }
     }
 
+    /// Returns the member as a string.
     #[inline(always)]
     pub fn bytes(&self) -> &[u8] {
         // SAFETY: the block lives as long as `self` and never changes.
@@ -253,12 +255,14 @@ impl HashField {
         HashField { block }
     }
 
+    /// Returns the field name, by which the table finds the field.
     #[inline(always)]
     pub fn name(&self) -> &[u8] {
         // SAFETY: the block lives as long as `self`, and names never change.
         unsafe { read_prefixed(self.name_ptr()) }
     }
 
+    /// Returns the value that is stored under the name.
     #[inline(always)]
     pub fn value(&self) -> &[u8] {
         // SAFETY: the block lives as long as `self`, and values change only through `&mut self`.

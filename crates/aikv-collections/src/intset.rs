@@ -17,6 +17,7 @@ pub fn is_intset(bytes: &[u8]) -> bool {
     matches!(bytes[..4], [2 | 4 | 8, 0, 0, 0])
 }
 
+/// Returns the number of integers.
 #[inline]
 pub fn len(set: &[u8]) -> usize {
     (set.len() - HEADER_BYTES) / width(set)
@@ -56,6 +57,7 @@ pub(crate) fn search(set: &[u8], value: i64) -> Result<usize, usize> {
     Err(low)
 }
 
+/// Returns true if the set has `value`. Takes logarithmic time.
 pub fn contains(set: &[u8], value: i64) -> bool {
     search(set, value).is_ok()
 }

@@ -32,13 +32,17 @@ pub type ObjectMembers<K> = ThinVec<K, JsonNode<K>>;
 
 /// A borrowed, decoded view of a [`JsonNode`].
 pub enum JsonNodeView<'a, K> {
+    /// JSON's `null`.
     Null,
+    /// `true` or `false`.
     Bool(bool),
+    /// A number that is stored as a signed integer.
     Int(i64),
     /// An integer above `i64::MAX`.
     UInt(u64),
     /// A finite number written with a fraction or an exponent.
     Float(f64),
+    /// A string, without quotes or escapes.
     Text(&'a [u8]),
     /// The elements of an array.
     Array(&'a [JsonNode<K>]),
@@ -50,6 +54,7 @@ pub enum JsonNodeView<'a, K> {
 pub struct JsonObjectView<'a, K> {
     /// The member names that belong to `values`.
     pub extra: &'a K,
+    /// The member values, in the order of their names.
     pub values: &'a [JsonNode<K>],
 }
 
@@ -113,6 +118,7 @@ fn encode_decimal(value: f64) -> Option<usize> {
 }
 
 impl<K> JsonNode<K> {
+    /// JSON's `null`.
     pub const NULL: JsonNode<K> =
         JsonNode { word: without_provenance_mut(NULL << TAG_SHIFT), owned: PhantomData };
 
@@ -132,10 +138,12 @@ impl<K> JsonNode<K> {
         JsonNode::from_block(tag, NonNull::from(Box::leak(Box::new(bits))).cast())
     }
 
+    /// Creates `true` or `false` without allocating.
     pub fn bool(value: bool) -> Self {
         JsonNode::inline(if value { TRUE } else { FALSE }, 0)
     }
 
+    /// Creates an integer. Allocates only if the value needs more than 56 bits.
     pub fn int(value: i64) -> Self {
         let fits = value << 8 >> 8 == value;
         if fits { JsonNode::inline(INT, value as usize) } else { JsonNode::boxed(WIDE_INT, value as u64) }
@@ -155,6 +163,7 @@ impl<K> JsonNode<K> {
         }
     }
 
+    /// Creates a string. A short string is stored in the node itself.
     pub fn text(text: &[u8]) -> Self {
         if text.len() > MAX_INLINE_TEXT {
             return JsonNode::from_block(TEXT, SetMember::new(text).into_ptr());
@@ -164,10 +173,12 @@ impl<K> JsonNode<K> {
         JsonNode::inline(INLINE_TEXT + text.len(), usize::from_le_bytes(bytes))
     }
 
+    /// Creates an array that takes over the allocation of `elements`.
     pub fn array(elements: ArrayElements<K>) -> Self {
         JsonNode::from_block(ARRAY, elements.into_ptr())
     }
 
+    /// Creates an object that takes over the allocation of `members`.
     pub fn object(members: ObjectMembers<K>) -> Self {
         JsonNode::from_block(OBJECT, members.into_ptr())
     }
@@ -184,6 +195,7 @@ impl<K> JsonNode<K> {
         NonNull::new(block).expect("owning node must have a non-null pointer")
     }
 
+    /// Decodes the node for pattern matching.
     #[inline]
     pub fn view(&self) -> JsonNodeView<'_, K> {
         let bits = self.word.addr();
@@ -398,6 +410,9 @@ pub trait KeySet: Sized {
     fn nodes_equal(a: &JsonNode<Arc<Self>>, b: &JsonNode<Arc<Self>>) -> bool;
 
     /// Writes `node` as JSON text.
+    ///
+    /// # Errors
+    /// Fails if the formatter fails.
     fn fmt_node(node: &JsonNode<Arc<Self>>, f: &mut fmt::Formatter<'_>) -> fmt::Result;
 }
 

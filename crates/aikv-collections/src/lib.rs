@@ -1,6 +1,10 @@
 //! Core data structures: the hash table, keyspace entry, shared byte buffer, timing wheel and the encodings
 //! of collections. They determine the memory used per key and the cost of each operation.
 //!
+//! A database is a [`dict::Dict`] of [`entry::Entry`] values. The caller hashes a key once and passes that
+//! hash to each lookup. Never call `mem::forget` on a [`dict::DictMut`]: the table could keep a stale
+//! pointer. This crate knows no command, option or client; limits and the current time are arguments.
+//!
 //! Suggested reading order: `hash`, `dict`, `entry`, `blob` and `timing_wheel`; then the compact encodings
 //! (`buffer`, `listpack`, `intset`); then the large ones (`element`, `sorted_set`, `quicklist`).
 
@@ -63,6 +67,7 @@ pub mod testing {
             Random(seed)
         }
 
+        /// Returns the next 64 bits (SplitMix64).
         #[expect(clippy::should_implement_trait, reason = "the sequence never ends")]
         pub fn next(&mut self) -> u64 {
             self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);

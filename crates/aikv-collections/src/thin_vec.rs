@@ -37,6 +37,7 @@ impl<H, T> ThinVec<H, T> {
         size_of::<Header<H>>().next_multiple_of(align_of::<T>())
     };
 
+    /// Allocates one block for the header value `extra` and `capacity` elements.
     pub fn with_capacity(extra: H, capacity: usize) -> Self {
         let layout = Self::layout(capacity);
         // SAFETY: the layout includes the header, so its size is nonzero.
@@ -82,12 +83,14 @@ impl<H, T> ThinVec<H, T> {
         unsafe { &self.block.as_ref().extra }
     }
 
+    /// Borrows the header value that is stored before the elements.
     #[inline]
     pub fn extra_mut(&mut self) -> &mut H {
         // SAFETY: the block starts with an initialized header and is mutably borrowed.
         unsafe { &mut self.block.as_mut().extra }
     }
 
+    /// Appends an element. A full vector grows by about a quarter.
     pub fn push(&mut self, element: T) {
         let (len, capacity) = (self.len(), self.capacity());
         if len == capacity {
@@ -136,6 +139,7 @@ impl<H, T> ThinVec<H, T> {
         self.pop()
     }
 
+    /// Drops all elements after the first `len`.
     pub fn truncate(&mut self, len: usize) {
         while self.len() > len {
             self.pop();

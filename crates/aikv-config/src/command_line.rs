@@ -42,6 +42,7 @@ pub enum CliAction {
 /// The parsed command line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CommandLine {
+    /// Whether to run the server or one of the tools.
     pub action: CliAction,
     /// The configuration file, if one was given.
     pub config: Option<PathBuf>,
@@ -68,6 +69,9 @@ const SWITCHES: [(&str, bool); 11] = [
 
 impl CommandLine {
     /// Parses `args`, whose first element is the program name.
+    ///
+    /// # Errors
+    /// Fails if a switch is used incorrectly. Option values are checked later, by `Config::load`.
     pub fn parse(args: impl Iterator<Item = OsString>) -> Result<CommandLine, ConfigError> {
         let split = SplitArgs::new(args.skip(1).collect());
         let program = std::iter::once(OsString::from("aikv"));

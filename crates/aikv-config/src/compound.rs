@@ -199,6 +199,7 @@ pub struct BufferLimit {
 pub struct BufferLimits {
     /// Normal clients, including those in MONITOR mode.
     pub normal: BufferLimit,
+    /// The limit for connections from replicas.
     pub replica: BufferLimit,
     /// Clients with at least one subscription.
     pub pubsub: BufferLimit,
@@ -545,8 +546,11 @@ impl Setting<ShutdownFlags> for OnSignal {
 pub struct SlotStats(u8);
 
 impl SlotStats {
+    /// Tracks nothing.
     pub const NONE: SlotStats = SlotStats(0);
+    /// Tracks the CPU time per slot.
     pub const CPU: SlotStats = SlotStats(1);
+    /// Tracks the network bytes per slot.
     pub const NETWORK: SlotStats = SlotStats(2);
 
     const NAMES: &'static [(&'static str, SlotStats)] = &[
@@ -689,6 +693,7 @@ impl Setting<[i32; 3]> for OomScores {
 pub struct PrimaryAddress {
     /// Hostname or IP address.
     pub host: String,
+    /// The port on which the primary accepts clients.
     pub port: u16,
 }
 

@@ -69,6 +69,7 @@ pub struct ConfigCaller {
 /// A side effect of a successful [`Config::set`] that the caller still has to apply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PendingApply {
+    /// The action that puts the new value into effect.
     pub apply: ApplyHook,
     /// The first option that triggered the hook. The error reply names this option if the hook fails.
     pub option: &'static str,
@@ -85,6 +86,7 @@ pub enum SetError {
     Failed {
         /// The option name, either canonical or as the client spelled it.
         option: String,
+        /// The explanation for the error reply.
         reason: String,
     },
 }
@@ -134,6 +136,9 @@ impl Config {
     }
 
     /// Checks that `service-port` and `service-tls-port` do not conflict with other options.
+    ///
+    /// # Errors
+    /// Fails if a service port equals another port, or lacks an option that it requires.
     pub fn check_service_ports(&self) -> Result<(), data_files::Conflict> {
         let mut in_use = vec![self.port, self.tls_port, self.cluster_port, self.metrics_port];
         let ports = [("service-port", self.service_port), ("service-tls-port", self.service_tls_port)];
@@ -254,6 +259,9 @@ impl Config {
 
     /// Implements CONFIG SET: checks that `caller` may set each option and that none is given twice, then
     /// calls [`Config::set`].
+    ///
+    /// # Errors
+    /// Fails if a check fails or a value is rejected. No option is changed in that case.
     pub fn set_for(
         &mut self,
         pairs: &[(&[u8], &[u8])],

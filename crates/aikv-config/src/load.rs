@@ -301,6 +301,9 @@ pub(super) fn read_error(location: &Location, error: &std::io::Error) -> ConfigE
 
 impl Config {
     /// Loads the configuration selected by the command line. `cwd` must be absolute.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read, an option or value is invalid, or options contradict each other.
     pub fn load(line: &CommandLine, cwd: &Path) -> Result<(Config, Vec<ConfigWarning>), ConfigError> {
         Config::load_with(line, cwd, &Variables::new(std::env::vars_os()), &mut std::io::stdin().lock())
     }

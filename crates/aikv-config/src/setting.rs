@@ -57,9 +57,13 @@ pub(crate) enum Occurrence {
 /// An option value as written in TOML.
 #[derive(Clone, PartialEq, Debug)]
 pub enum TomlValue {
+    /// `true` or `false`.
     Bool(bool),
+    /// An unquoted integer.
     Int(i64),
+    /// A string, before quoting.
     Text(String),
+    /// An array of strings.
     List(Vec<String>),
 }
 
@@ -417,6 +421,7 @@ impl Secret {
         &self.0
     }
 
+    /// Returns true if no secret is set.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

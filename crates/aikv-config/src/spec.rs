@@ -27,67 +27,108 @@ pub(crate) const VOLATILE: OptionFlags = 64;
 /// in AiKv have this flag, so that those tools work.
 pub(crate) const ALLOW_SAME_VALUE: OptionFlags = 128;
 
-/// The action needed to put a changed option into effect. The server performs the action, so that the
-/// `config` module does not depend on other subsystems. Variants are named after their option or subsystem.
+/// The action needed to put a changed option into effect. The server performs the action, so that this
+/// crate does not depend on other subsystems. Variants are named after their option or subsystem.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs)]
 pub enum ApplyHook {
     /// No action is needed, because the server reads the option each time it needs the value.
     None,
+    /// Deletes the AOF history files if that is now allowed.
     AofGc,
+    /// The fsync policy has changed.
     Appendfsync,
+    /// Starts or stops the AOF.
     Appendonly,
+    /// Listens on the new addresses.
     Bind,
+    /// A setting that is cached for clients, such as `maxmemory-clients`, has changed.
     ClientMemory,
+    /// Passes the node's new settings to the cluster.
     Cluster,
+    /// Enables or disables crash reports.
     CrashLog,
+    /// The path of the RDB file has changed.
     Dir,
     /// A size limit of a compact encoding has changed.
     Encodings,
     /// `min-replicas-to-write` or `min-replicas-max-lag` has changed.
     GoodReplicas,
+    /// The frequency of the periodic jobs has changed.
     Hz,
+    /// Starts or stops jemalloc's background thread.
     JemallocThread,
+    /// Checks that the locale in `locale-collate` exists.
     Locale,
+    /// Reconfigures the server log.
     Log,
+    /// Checks `maxclients` against the limit of open files.
     Maxclients,
+    /// The memory limit or the eviction policy has changed.
     Maxmemory,
+    /// `notify-keyspace-events` has changed.
     Notify,
+    /// Updates the OOM score of the process.
     OomScoreAdj,
+    /// Listens on the new port.
     Port,
+    /// Updates the process title.
     ProcTitle,
+    /// Resizes the replication backlog.
     ReplBacklog,
+    /// Updates the password of the default user.
     RequirePass,
+    /// The save points have changed.
     Save,
     /// The Lua memory limit has changed.
     Scripts,
+    /// Trims the command logs to their new lengths.
     Slowlog,
+    /// Changes the group of the Unix socket.
     SocketGroup,
+    /// Reloads the TLS certificates and settings.
     Tls,
+    /// Reloads the TLS settings and listens on the new TLS port.
     TlsPort,
+    /// Starts, changes or stops the watchdog.
     Watchdog,
 }
 
 /// A section of the TOML file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[allow(missing_docs)]
 pub enum Section {
+    /// Listeners and the process.
     Server,
+    /// Limits and timeouts of client connections.
     Clients,
+    /// The storage engine.
     Storage,
+    /// RDB files and the AOF.
     Persistence,
+    /// The server log.
     Logging,
+    /// The slow log and the other command logs.
     Slowlog,
+    /// Latency monitoring.
     Latency,
+    /// The HTTP endpoint for monitoring.
     Metrics,
+    /// Passwords and ACLs.
     Security,
+    /// The memory limit and eviction.
     Memory,
+    /// Encodings and limits of the data types.
     Types,
+    /// Search indexes and queries.
     Search,
+    /// Pub/Sub and keyspace notifications.
     Pubsub,
+    /// Scripts and functions.
     Lua,
+    /// Primaries and replicas.
     Replication,
+    /// Cluster mode and Raft.
     Cluster,
+    /// Certificates, protocols and ciphers.
     Tls,
 }
 
@@ -129,6 +170,7 @@ pub struct OptionSpec {
     pub name: &'static str,
     /// Alternative names, accepted wherever `name` is.
     pub(crate) aliases: &'static [&'static str],
+    /// The TOML section in which the option is written.
     pub section: Section,
     /// The TOML key, if it differs from `name`.
     pub(crate) toml: Option<&'static str>,

@@ -1,5 +1,5 @@
-//! The two ways to refer to a client. These types are defined outside the `client` module, so that pub/sub,
-//! tracking, persistence and replication can use them without depending on that module.
+//! The two ways to refer to a client. These types are defined outside `aikv-clients`, so that persistence
+//! and replication can use them without depending on that crate.
 
 use std::fmt;
 
@@ -13,11 +13,13 @@ impl ClientId {
     /// The upper bound for range queries.
     pub const MAX: ClientId = ClientId(u64::MAX);
 
+    /// Wraps a number as shown by CLIENT ID.
     #[inline]
     pub const fn new(id: u64) -> ClientId {
         ClientId(id)
     }
 
+    /// Returns the number that CLIENT ID shows.
     #[inline]
     pub const fn get(self) -> u64 {
         self.0
@@ -45,11 +47,13 @@ impl ClientIndex {
     /// The index of internal clients, which have no connection and are not in the registry.
     pub const INTERNAL: ClientIndex = ClientIndex(usize::MAX);
 
+    /// Wraps a position in the client registry.
     #[inline]
     pub const fn new(index: usize) -> ClientIndex {
         ClientIndex(index)
     }
 
+    /// Returns the position in the client registry.
     #[inline]
     pub const fn get(self) -> usize {
         self.0

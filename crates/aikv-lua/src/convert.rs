@@ -9,15 +9,21 @@ use std::ffi::c_int;
 /// Receives a script's return value, one RESP element at a time. The length of an array or set counts
 /// elements, and the length of a map counts pairs.
 pub trait ReplyWriter {
+    /// Writes a null reply.
     fn null(&mut self);
     /// Writes a boolean. Used only if the script has selected RESP3.
     fn bool(&mut self, value: bool);
+    /// Writes an integer reply.
     fn int(&mut self, value: i64);
+    /// Writes a bulk string.
     fn bulk(&mut self, value: &[u8]);
+    /// Writes a simple string, from a table with the field `ok`.
     fn status(&mut self, text: &[u8]);
     /// Writes an error nested in an aggregate.
     fn error(&mut self, error: &ScriptError);
+    /// Writes a double, from a table with the field `double`.
     fn double(&mut self, value: f64);
+    /// Writes a big number, from a table with the field `big_number`.
     fn big_number(&mut self, digits: &[u8]);
     /// Writes a verbatim string with its three-byte format.
     fn verbatim(&mut self, format: [u8; 3], text: &[u8]);

@@ -75,6 +75,7 @@ pub enum DebugLogLevel {
 /// The location and cause of a [`ScriptStep::Line`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StopInfo {
+    /// The line number in the script, starting at 1.
     pub line: i32,
     /// The line belongs to the user's script rather than to dynamically loaded code.
     pub in_script: bool,
@@ -394,6 +395,9 @@ impl Vm {
 
     /// Returns the formatted result of the last evaluation, or its error message. Output longer than `max`
     /// bytes may be truncated.
+    ///
+    /// # Errors
+    /// Fails if the evaluation failed, or if the Lua stack has no room to format the result.
     pub fn eval_result(&mut self, max: usize) -> Result<Vec<u8>, Vec<u8>> {
         // SAFETY: The fiber is suspended in the hook, which keeps the coroutine of the evaluation alive until
         // the next resume. The result is on top of that coroutine's stack. The memory limit is disabled and

@@ -3,7 +3,7 @@
 //! Redis commands itself: it yields a [`ScriptStep`], and the caller resumes it with the reply.
 //!
 //! A script runs on a fiber (a stackful coroutine with its own native stack), so it can be suspended inside
-//! any Lua or C frame.
+//! any Lua or C frame. This crate knows no keyspace, client or command table.
 //!
 //! # Safety
 //!

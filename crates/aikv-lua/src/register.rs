@@ -9,7 +9,9 @@ use std::ffi::c_int;
 /// The arguments of one `redis.register_function` call.
 #[derive(Debug, Default)]
 pub struct Registration {
+    /// The name by which `FCALL` calls the function.
     pub name: Vec<u8>,
+    /// The text that `FUNCTION LIST` shows, if the library gave one.
     pub description: Option<Vec<u8>>,
     /// Flag names, in lowercase.
     pub flags: Vec<Vec<u8>>,

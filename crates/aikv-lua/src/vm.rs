@@ -100,7 +100,9 @@ pub(super) enum ResumeInput {
 /// An argument that a script passed to `redis.call`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum CallArg<'a> {
+    /// A Lua string.
     Bytes(&'a [u8]),
+    /// A Lua number, which the caller must format.
     Number(f64),
 }
 

@@ -297,6 +297,7 @@ impl SmallBin {
 pub struct BinUsage {
     /// Block size in bytes.
     pub size: usize,
+    /// Number of slabs that the size class currently has.
     pub slabs: usize,
     /// Total number of blocks that the slabs can hold.
     pub(crate) capacity: usize,

@@ -33,6 +33,7 @@ pub struct Background {
 pub struct Completion {
     /// The token that was passed when the job was submitted.
     pub token: u64,
+    /// The outcome of the job's file operations.
     pub result: io::Result<()>,
 }
 
@@ -167,6 +168,9 @@ fn next_job(queue: &Receiver<Job>) -> Option<Job> {
 }
 
 /// Spawns a detached thread with the server's signals blocked and memory accounting enabled.
+///
+/// # Errors
+/// Fails if the OS cannot create the thread.
 pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let run = move || {
         block_signals();
@@ -206,6 +210,9 @@ impl Drop for Worker {
 
 impl Background {
     /// Starts the `aikv-free` and `aikv-sync` threads. Call this after daemonizing.
+    ///
+    /// # Errors
+    /// Fails if a thread or the descriptor that signals completions cannot be created.
     pub fn start() -> io::Result<Background> {
         let shared = Arc::new(Shared::new()?);
         let workers = Workers {

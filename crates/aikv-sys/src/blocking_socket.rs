@@ -9,6 +9,9 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 
 /// Receives into an uninitialized buffer, which avoids zeroing it first. Returns the filled part.
+///
+/// # Errors
+/// Returns the error of `recv`, such as `WouldBlock`.
 pub fn receive<'a>(socket: BorrowedFd<'_>, buffer: &'a mut [MaybeUninit<u8>]) -> io::Result<&'a mut [u8]> {
     // SAFETY: `buffer` is writable for `buffer.len()` bytes.
     let read = unsafe { libc::recv(socket.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len(), 0) };
@@ -20,6 +23,9 @@ pub fn receive<'a>(socket: BorrowedFd<'_>, buffer: &'a mut [MaybeUninit<u8>]) ->
 
 /// Sets `SO_RCVLOWAT`, which delays readiness. The socket then becomes readable when `bytes` bytes are
 /// available, when its buffer is full, or when the connection closes.
+///
+/// # Errors
+/// Returns the error of `setsockopt`.
 pub fn set_receive_low_watermark(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
     let bytes = libc::c_int::try_from(bytes).unwrap_or(libc::c_int::MAX);
     let size = size_of_val(&bytes) as libc::socklen_t;

@@ -87,6 +87,7 @@ impl Default for Defragger {
 }
 
 impl Defragger {
+    /// Reads jemalloc's size classes. `selection` decides which blocks will be moved.
     pub fn new(selection: DefragSelection) -> Defragger {
         let count = alloc::read::<u32>(c"arenas.nbins").unwrap_or(0) as usize;
         let bins: Vec<Bin> = (0..count).map(Bin::new).collect();

@@ -16,11 +16,17 @@ use crate::process::check;
 /// The steps are: write a temporary file, fsync it, rename it, and fsync the directory. An error before the
 /// rename leaves the old file untouched. The owner and mode are preserved where possible, and the new file
 /// never grants wider access than the old one. If `path` is a symbolic link, its target is replaced.
+///
+/// # Errors
+/// Returns the error of the first step that fails.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace_atomically(path, |file| append(file, 0, bytes).1)
 }
 
 /// Like [`write_atomically`], but `write` produces the contents and has access to the new file.
+///
+/// # Errors
+/// Returns the error of `write`, or of the first file operation that fails.
 pub fn replace_atomically(path: &Path, write: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let temporary = temp_path(&path);
@@ -48,6 +54,9 @@ pub fn replace_atomically(path: &Path, write: impl FnOnce(&File) -> io::Result<(
 
 /// Returns a file's creation time as Unix time in ns, which distinguishes the file from its copies. Returns 0
 /// if the file system does not record creation times.
+///
+/// # Errors
+/// Fails if the file's metadata cannot be read.
 pub fn creation_time_ns(file: &File) -> io::Result<u128> {
     let created = file.metadata()?.created().ok();
     Ok(created.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |since| since.as_nanos()))
@@ -86,6 +95,9 @@ pub fn remove_stale_temp_files(directory: &Path, path_for_pid: impl Fn(u32) -> P
 }
 
 /// Renames a file that has already been fsynced, and fsyncs the target directory.
+///
+/// # Errors
+/// Fails if either step fails. After a failed fsync, the file already has its new name.
 pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
     DiskFault::maybe_fail(FileOperation::Rename)?;
     fs::rename(from, to)?;
@@ -93,12 +105,18 @@ pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Creates or truncates a file for writing.
+///
+/// # Errors
+/// Returns the OS error or an injected [`DiskFault`].
 pub fn create(path: &Path) -> io::Result<File> {
     DiskFault::maybe_fail(FileOperation::Create)?;
     File::create(path)
 }
 
 /// Opens a file for appending and reading, creating it if necessary.
+///
+/// # Errors
+/// Returns the OS error or an injected [`DiskFault`].
 pub fn open_append(path: &Path) -> io::Result<File> {
     DiskFault::maybe_fail(FileOperation::Create)?;
     File::options().create(true).append(true).read(true).open(path)
@@ -143,6 +161,9 @@ pub fn append_vectored(
 }
 
 /// Creates a file and unlinks it immediately. The returned handle can read and write at any offset.
+///
+/// # Errors
+/// Fails if the file cannot be created or unlinked.
 pub fn create_unlinked(path: &Path) -> io::Result<File> {
     DiskFault::maybe_fail(FileOperation::Create)?;
     let file = File::options().create(true).truncate(true).read(true).write(true).open(path)?;
@@ -150,6 +171,9 @@ pub fn create_unlinked(path: &Path) -> io::Result<File> {
 }
 
 /// Writes all of `bytes` at `offset`.
+///
+/// # Errors
+/// Returns the OS error or an injected [`DiskFault`]. Some bytes may have been written.
 pub fn write_at(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
     let mut written = 0;
     while written < bytes.len() {
@@ -162,6 +186,9 @@ pub fn write_at(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Returns the space that an unprivileged user can still use on the file system of `file`.
+///
+/// # Errors
+/// Returns the error of `fstatvfs`.
 pub fn available_bytes(file: &File) -> io::Result<u64> {
     // SAFETY: all-zero is a valid `statvfs`.
     let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
@@ -170,6 +197,10 @@ pub fn available_bytes(file: &File) -> io::Result<u64> {
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
+/// Sets the length of a file, in bytes.
+///
+/// # Errors
+/// Returns the OS error or an injected [`DiskFault`].
 pub fn truncate(file: &File, length: u64) -> io::Result<()> {
     DiskFault::maybe_fail(FileOperation::Truncate)?;
     file.set_len(length)
@@ -188,11 +219,18 @@ pub fn is_at_path(file: &File, path: &Path) -> bool {
 }
 
 /// Renames a file without fsyncing the directory. The caller must fsync the directory later.
+///
+/// # Errors
+/// Returns the OS error or an injected [`DiskFault`].
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     DiskFault::maybe_fail(FileOperation::Rename)?;
     fs::rename(from, to)
 }
 
+/// Unlinks a file without fsyncing the directory.
+///
+/// # Errors
+/// Returns the OS error or an injected [`DiskFault`].
 pub fn remove(path: &Path) -> io::Result<()> {
     DiskFault::maybe_fail(FileOperation::Remove)?;
     fs::remove_file(path)
@@ -209,12 +247,18 @@ pub fn remove_if_exists(path: &Path) {
 }
 
 /// Flushes a file's data and metadata to disk.
+///
+/// # Errors
+/// Returns the OS error or an injected [`DiskFault`].
 pub fn fsync(file: &File) -> io::Result<()> {
     DiskFault::maybe_fail(FileOperation::Sync)?;
     file.sync_all()
 }
 
 /// Flushes a file's data, and the metadata needed to read it back, to disk.
+///
+/// # Errors
+/// Returns the OS error or an injected [`DiskFault`].
 pub fn fdatasync(file: &File) -> io::Result<()> {
     DiskFault::maybe_fail(FileOperation::Sync)?;
     file.sync_data()
@@ -222,6 +266,9 @@ pub fn fdatasync(file: &File) -> io::Result<()> {
 
 /// Flushes a directory's entries to disk. `EINVAL` is ignored, because it means that the file system does not
 /// support fsync on directories.
+///
+/// # Errors
+/// Returns the OS error or an injected [`DiskFault`].
 pub fn fsync_dir(directory: &Path) -> io::Result<()> {
     DiskFault::maybe_fail(FileOperation::Sync)?;
     match File::open(directory)?.sync_all() {
@@ -233,7 +280,9 @@ pub fn fsync_dir(directory: &Path) -> io::Result<()> {
 /// A kind of access to a file or directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
+    /// Reading a file or listing a directory.
     Read,
+    /// Modifying a file or the entries of a directory.
     Write,
     /// Listing a directory and creating files in it.
     CreateFiles,
@@ -266,6 +315,9 @@ pub fn directory_of(path: &Path) -> &Path {
 /// Takes an exclusive `flock` on a file, creating the file if necessary. Returns `None` if another process
 /// holds the lock. Fork children inherit the lock, and it is released when the last copy of the descriptor is
 /// closed.
+///
+/// # Errors
+/// Fails if the file cannot be opened, or if locking fails for a reason other than a conflict.
 pub fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let file = File::options().create(true).read(true).append(true).open(path)?;
     match file.try_lock() {
@@ -300,6 +352,9 @@ pub fn lock_unused(path: &Path) -> io::Result<File> {
 /// holds the lock. Fork children do not inherit the lock, so it is released when this process exits. Closing
 /// any descriptor of the file would also release the lock. The descriptor is therefore leaked, and no other
 /// code in this process may open the file.
+///
+/// # Errors
+/// Fails if the file cannot be opened, or if locking fails for a reason other than a conflict.
 pub fn lock_until_exit(path: &Path) -> io::Result<bool> {
     let file = File::options().create(true).append(true).open(path)?;
     let (l_type, l_whence) = (libc::F_WRLCK as libc::c_short, libc::SEEK_SET as libc::c_short);
@@ -330,6 +385,9 @@ pub struct NameLock {
 
 impl NameLock {
     /// Returns `None` if the name is locked already, even by this process.
+    ///
+    /// # Errors
+    /// Fails if `dir` cannot be opened or does not support locks.
     pub fn try_new(dir: &Path, name: &str) -> io::Result<Option<NameLock>> {
         let dir = File::open(dir)?;
         let l_start = (crate::util::checksum::crc64(name.as_bytes()) >> 2) as libc::off_t;
@@ -352,6 +410,9 @@ impl NameLock {
 }
 
 /// Creates a directory and its missing parents, and fsyncs the parent of each directory that was created.
+///
+/// # Errors
+/// Fails if a directory cannot be created or fsynced.
 pub fn create_dirs_durably(path: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|dir| !dir.exists()).collect();
     fs::create_dir_all(path)?;
@@ -360,6 +421,9 @@ pub fn create_dirs_durably(path: &Path) -> io::Result<()> {
 
 /// Allocates disk space for a byte range without changing the file's length, so that appending to that range
 /// cannot fail on a full disk.
+///
+/// # Errors
+/// Fails if the disk is full or the file system does not support `fallocate`.
 pub fn reserve(file: &File, offset: u64, length: u64) -> io::Result<()> {
     if DiskFault::is_injected(FileOperation::Write) {
         return Err(io::ErrorKind::StorageFull.into());
@@ -410,17 +474,26 @@ pub enum WritebackMode {
 
 impl SequentialFile {
     /// Creates or truncates the file.
+    ///
+    /// # Errors
+    /// Returns the OS error or an injected [`DiskFault`].
     pub fn create(path: &Path, mode: WritebackMode) -> io::Result<SequentialFile> {
         let writeback_interval = if mode == WritebackMode::Incremental { WRITEBACK_BYTES } else { u64::MAX };
         Ok(SequentialFile { file: create(path)?, written_bytes: 0, writeback_offset: 0, writeback_interval })
     }
 
     /// Fsyncs the file.
+    ///
+    /// # Errors
+    /// Returns the OS error or an injected [`DiskFault`].
     pub fn sync(&self) -> io::Result<()> {
         fsync(&self.file)
     }
 
     /// Fsyncs the file and drops it from the page cache.
+    ///
+    /// # Errors
+    /// Returns the OS error or an injected [`DiskFault`].
     pub fn finish(self) -> io::Result<()> {
         self.sync()?;
         drop_cache(&self.file);
@@ -457,11 +530,15 @@ impl Seek for SequentialFile {
 pub enum FileOperation {
     /// Writing past [`DiskFault::after_bytes`].
     Write = 1,
+    /// An fsync of a file or directory.
     Sync = 2,
+    /// [`rename`] or [`rename_durably`].
     Rename = 3,
     /// Creating a file, or opening it for writing.
     Create = 4,
+    /// A call to [`truncate`].
     Truncate = 5,
+    /// A call to [`remove`].
     Remove = 6,
 }
 
@@ -469,6 +546,7 @@ pub enum FileOperation {
 /// afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskFault {
+    /// The kind of operation that fails.
     pub operation: FileOperation,
     /// The `errno` to return. For writes, 0 causes short writes instead of errors.
     pub errno: i32,

@@ -38,6 +38,9 @@ pub fn in_child() -> bool {
 /// child ignores SIGINT and SIGHUP, because the terminal sends them to the whole process group and the server
 /// decides when to stop the child. SIGTERM and SIGUSR1 terminate the child immediately. The child is also
 /// killed when the forking thread exits.
+///
+/// # Errors
+/// Fails if the kernel cannot create the process, for example for lack of memory.
 pub fn fork(child: impl FnOnce() -> i32) -> io::Result<Pid> {
     // SAFETY: jemalloc and glibc make their locks usable in the child through `pthread_atfork`, and the rules
     // of this module forbid `child` to take any other lock.
@@ -72,6 +75,9 @@ fn become_child() {
 }
 
 /// Creates a pipe from a child to its parent. The read end is non-blocking.
+///
+/// # Errors
+/// Fails if the OS cannot create the pipe, for example at the limit of open files.
 pub fn report_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
     let (reader, writer) = io::pipe()?;
     // SAFETY: the descriptor is open, and the call takes no pointers.
@@ -114,6 +120,9 @@ pub fn try_wait(pid: Pid) -> io::Result<Option<ChildExit>> {
 }
 
 /// Blocks until the child exits. Use this only at shutdown and in tests.
+///
+/// # Errors
+/// Fails if `pid` is not a child of this process or has already been reaped.
 pub fn wait(pid: Pid) -> io::Result<ChildExit> {
     loop {
         match wait_with(pid, 0) {
@@ -146,6 +155,9 @@ pub fn is_running(pid: u32) -> bool {
 }
 
 /// Sends a signal (`libc::SIGKILL`, ...) to one process.
+///
+/// # Errors
+/// Fails if the process does not exist or may not be signaled.
 pub fn kill(pid: Pid, signal: i32) -> io::Result<()> {
     assert!(pid > 0, "pid {pid} would address a process group");
     // SAFETY: the call takes no pointers.

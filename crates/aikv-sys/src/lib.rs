@@ -4,6 +4,10 @@
 //! The crate covers memory, clocks, files, sockets, background threads, fork, signals, crash reports and
 //! logging.
 //! Linking this crate installs the global allocator in [`alloc`].
+//!
+//! Other crates read the time through [`clock::Clock`], which tests can fake, and hand slow work to
+//! [`background::Background`]. The functions in [`mod@file`] honor injected disk faults. Every `unsafe` block
+//! states why it is sound. This crate depends on no other AiKv crate, and knows no keyspace or client.
 
 pub mod alloc;
 pub mod background;

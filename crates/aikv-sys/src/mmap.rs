@@ -37,6 +37,9 @@ impl Drop for Mapping {
 
 /// Maps the bytes `from..to` of a file. While they are mapped, these bytes must not change and the file must
 /// not be truncated. Deleting the file is safe. An I/O error on access terminates the process with SIGBUS.
+///
+/// # Errors
+/// Fails if the range is empty or exceeds the file, or if `mmap` fails.
 pub fn map_range(file: &File, from: u64, to: u64) -> io::Result<Bytes> {
     if file.metadata()?.len() < to || from >= to {
         return Err(io::ErrorKind::InvalidInput.into());

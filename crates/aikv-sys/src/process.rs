@@ -7,6 +7,7 @@ use std::io;
 use std::path::Path;
 use std::sync::OnceLock;
 
+/// Returns the ID of this process.
 pub fn pid() -> u32 {
     std::process::id()
 }
@@ -175,6 +176,9 @@ pub fn set_title(title: &str) {
 
 /// Daemonizes the process. The parent exits with status 0, and the child starts a new session with its
 /// standard streams redirected to `/dev/null`. Must be called before any other thread is started.
+///
+/// # Errors
+/// Fails if the fork fails or `/dev/null` cannot be opened.
 pub fn daemonize() -> io::Result<()> {
     // SAFETY: the process is single-threaded, so the child can continue without restrictions.
     match unsafe { libc::fork() } {
@@ -194,11 +198,17 @@ pub fn daemonize() -> io::Result<()> {
 }
 
 /// Writes the PID and a newline to `path`.
+///
+/// # Errors
+/// Fails if the file cannot be written.
 pub fn write_pidfile(path: &Path) -> io::Result<()> {
     fs::write(path, format!("{}\n", pid()))
 }
 
 /// Removes the PID file. A missing file is not an error.
+///
+/// # Errors
+/// Fails if the file exists and cannot be removed.
 pub fn remove_pidfile(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -208,6 +218,9 @@ pub fn remove_pidfile(path: &Path) -> io::Result<()> {
 
 /// Sets the CPU affinity of the calling thread and of the threads that it starts later. For example,
 /// `0,2,4-8:2` selects CPUs 0, 2, 4, 6 and 8. An empty list changes nothing.
+///
+/// # Errors
+/// Fails if the list is malformed or the kernel rejects the CPUs.
 pub fn set_cpu_list(list: &str) -> io::Result<()> {
     let cpus = parse_cpu_list(list)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("bad cpu list {list:?}")))?;
@@ -247,6 +260,9 @@ pub(crate) fn parse_cpu_list(list: &str) -> Option<Vec<usize>> {
 }
 
 /// Sets the OOM killer adjustment, from -1000 (never kill) to 1000.
+///
+/// # Errors
+/// Fails if `/proc` rejects the write. Lowering the score can require privileges.
 pub fn set_oom_score_adj(score: i32) -> io::Result<()> {
     fs::write("/proc/self/oom_score_adj", score.to_string())
 }
@@ -266,6 +282,9 @@ pub(crate) fn lower_thread_priority() {
 
 /// Disables transparent huge pages for this process. With huge pages, a one-byte write after a fork would
 /// copy 2 MiB.
+///
+/// # Errors
+/// Returns the error of `prctl`.
 pub fn disable_thp() -> io::Result<()> {
     // SAFETY: the call takes no pointers.
     check(unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) })
@@ -286,6 +305,9 @@ pub fn uname() -> String {
 
 /// Changes the group of a file. An empty name changes nothing. Call this only from the main thread, because
 /// `getgrnam` is not reentrant.
+///
+/// # Errors
+/// Fails if the group does not exist or `chown` fails.
 pub fn set_file_group(path: &Path, name: &str) -> io::Result<()> {
     if name.is_empty() {
         return Ok(());
@@ -325,6 +347,9 @@ pub fn shutdown_socket(fd: i32) {
 }
 
 /// Changes the working directory (CONFIG SET dir).
+///
+/// # Errors
+/// Fails if `path` is not an accessible directory.
 pub fn chdir(path: &Path) -> io::Result<()> {
     std::env::set_current_dir(path)
 }

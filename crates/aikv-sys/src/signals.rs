@@ -70,6 +70,9 @@ pub struct Signals {
 impl Signals {
     /// Installs handlers for SIGINT, SIGTERM, SIGHUP and SIGUSR1. Also ignores SIGPIPE, so that a closed
     /// connection appears as a write error. Call this once.
+    ///
+    /// # Errors
+    /// Fails if the eventfd cannot be created or a handler cannot be registered.
     pub fn install() -> io::Result<Signals> {
         let wake = event_fd()?;
         ignore(libc::SIGPIPE);

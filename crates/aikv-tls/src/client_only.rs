@@ -9,8 +9,11 @@ use std::sync::Arc;
 
 /// The paths of the PEM files of a TLS client.
 pub struct ClientFiles {
+    /// The CA certificates against which the server is verified.
     pub cacert: String,
+    /// The client's certificate chain. Used only together with `key`.
     pub cert: Option<String>,
+    /// The unencrypted private key of `cert`.
     pub key: Option<String>,
 }
 

@@ -8,6 +8,7 @@ use aikv_config::Config;
 pub struct CertificateExpiry {
     /// `server`, `client` or `ca`.
     pub usage: &'static str,
+    /// The end of the validity period, as Unix time in seconds.
     pub not_after_s: i64,
 }
 

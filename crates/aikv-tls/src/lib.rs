@@ -1,6 +1,7 @@
 //! TLS support on top of rustls. [`TlsContext`] holds the certificates and settings from the `tls-*` options,
 //! and [`TlsStream`] encrypts any byte stream. Nothing is loaded or allocated unless an option enables TLS.
 //!
+//! A context never changes: a reload creates a new one, and existing connections keep the old one.
 //! This crate knows no socket, client or command, so that the certificate code can be audited alone.
 #![forbid(unsafe_code)]
 

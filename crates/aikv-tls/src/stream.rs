@@ -235,6 +235,9 @@ fn handle_state<Side>(
 
 impl<S> TlsStream<S> {
     /// Creates the server side of a connection.
+    ///
+    /// # Errors
+    /// Fails if rustls cannot create a session from `context`.
     pub fn accept(stream: S, context: &TlsContext) -> io::Result<TlsStream<S>> {
         let session = UnbufferedServerConnection::new(context.server.clone()).map_err(io::Error::other)?;
         Ok(TlsStream::new(stream, Session::Server(session)))
@@ -242,6 +245,9 @@ impl<S> TlsStream<S> {
 
     /// Creates the client side of a connection. `host` is sent for SNI but is not checked against the
     /// server's certificate.
+    ///
+    /// # Errors
+    /// Fails if rustls cannot create a session from `context`.
     pub fn connect(stream: S, context: &TlsContext, host: &str) -> io::Result<TlsStream<S>> {
         let placeholder = || ServerName::from(std::net::IpAddr::from([0, 0, 0, 0]));
         let name = ServerName::try_from(host.to_owned()).unwrap_or_else(|_| placeholder());
@@ -274,6 +280,7 @@ impl<S> TlsStream<S> {
         &mut self.stream
     }
 
+    /// Returns true until the handshake is complete.
     pub fn is_handshaking(&self) -> bool {
         match &self.session {
             Session::Server(session) => session.is_handshaking(),
@@ -360,6 +367,9 @@ impl<S> TlsStream<S> {
 impl<S: Read + Write> TlsStream<S> {
     /// Advances the handshake and returns true once it is complete. [`describe_error`] formats a failure for
     /// the operator.
+    ///
+    /// # Errors
+    /// Fails if the stream fails or ends, or with `InvalidData` on a TLS error such as a bad certificate.
     pub fn handshake(&mut self) -> io::Result<bool> {
         self.with_buffers(|tls, buffers| {
             // Keep reading even if the pending output cannot be sent yet.
@@ -389,6 +399,9 @@ impl<S: Read + Write> TlsStream<S> {
     }
 
     /// Reads plaintext. Returns `WouldBlock` during the handshake and 0 at EOF.
+    ///
+    /// # Errors
+    /// Fails with the stream's error, including `WouldBlock`, or if a record is invalid.
     pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.is_handshaking() {
             return Err(ErrorKind::WouldBlock.into());
@@ -428,6 +441,9 @@ impl<S: Read + Write> TlsStream<S> {
     }
 
     /// Encrypts and writes at most one record. After `WouldBlock`, the caller must pass the same bytes again.
+    ///
+    /// # Errors
+    /// Fails with the stream's error, including `WouldBlock`, or if the session cannot encrypt.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self.flush_record()? {
             0 => self.encrypt(&bytes[..bytes.len().min(RECORD_BYTES)]),
@@ -436,6 +452,9 @@ impl<S: Read + Write> TlsStream<S> {
     }
 
     /// Like [`TlsStream::write`], but combines short slices into one record.
+    ///
+    /// # Errors
+    /// Fails with the stream's error, including `WouldBlock`, or if the session cannot encrypt.
     pub fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match slices {
             [] => Ok(0),

@@ -42,6 +42,7 @@ impl CommandCatalog {
         self.by_name.get(name.as_str()).copied()
     }
 
+    /// Returns the spec of a command. `id` must come from this catalog.
     pub fn spec(&self, id: CommandId) -> &'static Spec {
         self.specs[id]
     }

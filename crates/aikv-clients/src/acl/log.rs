@@ -7,10 +7,13 @@ use std::collections::VecDeque;
 /// the reason that comes last in this order is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DenialReason {
+    /// The user may not run the command.
     Command,
+    /// The user may not access one of the keys.
     Key,
     /// Wrong user name or password.
     Auth,
+    /// The user may not access one of the channels.
     Channel,
 }
 
@@ -29,7 +32,9 @@ impl DenialReason {
 /// Where a denied command was issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DenialContext {
+    /// Directly by the client.
     Toplevel,
+    /// Inside a transaction.
     Multi,
     /// In a script or function.
     Lua,
@@ -49,10 +54,13 @@ impl DenialContext {
 /// The details of one denial, as shown by ACL LOG.
 #[derive(Clone, Debug)]
 pub struct DenialEvent {
+    /// The check that failed.
     pub reason: DenialReason,
+    /// Where the command was issued.
     pub context: DenialContext,
     /// The denied command, key or channel. For a failed login, the command that was used (AUTH or HELLO).
     pub object: Vec<u8>,
+    /// The name of the user who was denied.
     pub user: Vec<u8>,
     /// The client's CLIENT LIST line.
     pub client: Vec<u8>,
@@ -116,6 +124,7 @@ impl AclLog {
         self.entries.iter()
     }
 
+    /// Returns the number of entries in the log.
     pub fn len(&self) -> usize {
         self.entries.len()
     }

@@ -28,6 +28,7 @@ pub const DEFAULT_USER: &[u8] = b"default";
 /// The result of a failed permission check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Denial {
+    /// The check that failed.
     pub reason: DenialReason,
     /// Argument index of the denied key or channel, or 0 if the command itself is denied.
     pub index: usize,
@@ -38,6 +39,7 @@ pub struct Denial {
 pub enum RuleError {
     /// Unknown command or category.
     Unknown,
+    /// The rule is malformed.
     Syntax,
     /// A key pattern follows `allkeys`.
     AfterAllKeys,
@@ -100,6 +102,7 @@ pub struct Acl {
     /// The users that were changed on the service port (the client port that makes a cluster look like one
     /// standalone server). `users` already includes these changes.
     pub replicated: ReplicatedUsers,
+    /// The state of this node's file of replicated users.
     pub stored: StoredUsers,
     catalog: CommandCatalog,
     /// Recent denials, for ACL LOG.
@@ -135,18 +138,22 @@ impl Acl {
         user
     }
 
+    /// Returns the commands to which rules can refer.
     pub fn catalog(&self) -> &CommandCatalog {
         &self.catalog
     }
 
+    /// Returns all users that are in effect.
     pub fn users(&self) -> &Users {
         &self.users
     }
 
+    /// Looks up a user by its case-sensitive name.
     pub fn user(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.users.get(name)
     }
 
+    /// Returns the user `default`, which always exists.
     pub fn default_user(&self) -> &Arc<User> {
         &self.users[DEFAULT_USER]
     }
@@ -165,6 +172,9 @@ impl Acl {
 
     /// Applies the rules in `args` to a copy of the named user and returns the copy. If there is no such
     /// user, starts from a new one. The stored user is not modified.
+    ///
+    /// # Errors
+    /// Fails if a rule is invalid or a selector has no closing parenthesis.
     pub fn user_with_rules(
         &self,
         name: &[u8],
@@ -232,6 +242,9 @@ impl Acl {
     }
 
     /// Adds the users declared by `user` directives. Each line holds a name followed by rules.
+    ///
+    /// # Errors
+    /// Fails at the first invalid or duplicate declaration. The users before it have been added.
     pub fn add_configured(&mut self, lines: &[String], all_channels: bool) -> Result<(), String> {
         let mut seen: Vec<Vec<u8>> = Vec::new();
         for line in lines {
@@ -274,7 +287,10 @@ impl Acl {
         Ok(())
     }
 
-    /// Parses the text of an ACL file. The error lists every invalid line.
+    /// Parses the text of an ACL file.
+    ///
+    /// # Errors
+    /// The error lists every invalid line.
     pub fn parse_file(&self, file: &str, text: &[u8], all_channels: bool) -> Result<Users, String> {
         let rules = self.rule_context(all_channels);
         let mut users = Users::new();

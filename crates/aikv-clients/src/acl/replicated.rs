@@ -21,7 +21,9 @@ pub enum StoredUsers {
     /// over the users in the replicated state. Otherwise, older versions of the users would take effect while
     /// the node loads the snapshot and replays the log.
     Recovering(ReplicatedUsers),
+    /// The copy lacks changes and must be written again.
     Outdated,
+    /// The copy has all applied changes.
     Current,
 }
 
@@ -43,16 +45,19 @@ impl ReplicatedUsers {
         self.0.iter().map(encode).collect()
     }
 
+    /// Records the rules of a user, replacing any earlier record.
     pub fn insert(&mut self, name: &[u8], rules: &[u8]) {
         self.0.insert(name.to_vec(), rules.to_vec());
     }
 
+    /// Iterates over the names of the recorded users.
     pub fn names(&self) -> impl Iterator<Item = &Vec<u8>> {
         self.0.keys()
     }
 }
 
 impl Acl {
+    /// Records that the file of replicated users must be written again. Does nothing during recovery.
     pub fn mark_stored_users_outdated(&mut self) {
         if matches!(self.stored, StoredUsers::Current) {
             self.stored = StoredUsers::Outdated;

@@ -13,6 +13,7 @@ use aikv_sys::util::quote::split_args;
 /// An ACL user: credentials and one or more selectors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
+    /// The case-sensitive name that AUTH takes.
     pub name: Vec<u8>,
     /// The `on` flag. Clients cannot authenticate as a disabled user.
     pub enabled: bool,
@@ -31,6 +32,7 @@ pub struct User {
 /// The inputs needed to apply ACL rules.
 #[derive(Clone, Copy)]
 pub struct RuleContext<'a> {
+    /// The commands to which rules can refer.
     pub catalog: &'a CommandCatalog,
     /// `acl-pubsub-default`: whether new selectors allow all channels.
     pub all_channels: bool,
@@ -54,6 +56,7 @@ impl User {
         &self.selectors
     }
 
+    /// Returns the SHA-256 digests of the passwords, in hex.
     pub fn passwords(&self) -> &[String] {
         &self.passwords
     }
@@ -93,8 +96,10 @@ impl User {
 
     // ---- Permission checks ----
 
-    /// Checks whether any selector allows the command. If none does, returns the denial of the selector that
-    /// passed the most checks.
+    /// Checks whether any selector allows the command.
+    ///
+    /// # Errors
+    /// If no selector does, returns the denial of the selector that passed the most checks.
     pub fn check(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> Result<(), Denial> {
         let mut closest: Option<Denial> = None;
         for selector in &self.selectors {

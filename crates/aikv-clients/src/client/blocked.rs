@@ -23,6 +23,7 @@ pub struct BlockSeq(u64);
 impl BlockSeq {
     const LAST: BlockSeq = BlockSeq(u64::MAX);
 
+    /// Returns the following sequence number.
     pub fn next(self) -> BlockSeq {
         BlockSeq(self.0 + 1)
     }
@@ -138,14 +139,17 @@ pub struct BlockedClients {
 }
 
 impl BlockedClients {
+    /// Returns the current counts, for INFO.
     pub fn stats(&self) -> BlockedStats {
         self.stats
     }
 
+    /// Returns true if no client is blocked on a key.
     pub fn has_no_blocked_keys(&self) -> bool {
         self.stats.keys == 0
     }
 
+    /// Returns true if no client is watching a key.
     pub fn has_no_watchers(&self) -> bool {
         self.watching.is_empty()
     }
@@ -353,6 +357,7 @@ impl BlockedClients {
         }
     }
 
+    /// Returns the keys that a client watches, or `None` if there are none.
     pub fn watching(&self, id: ClientId) -> Option<&WatchedKeys> {
         self.watching.get(&id)
     }

@@ -23,6 +23,9 @@ fn bytes_of(name: &[u8], fields: &Fields) -> usize {
 
 impl Fieldsets {
     /// Stores a field set, replacing any set of the same name.
+    ///
+    /// # Errors
+    /// Fails if a field is named twice. Nothing is changed in that case.
     pub fn add(&mut self, name: &[u8], fields: &[&[u8]]) -> Result<(), DuplicateField> {
         if fields.iter().collect::<BTreeSet<_>>().len() < fields.len() {
             return Err(DuplicateField);
@@ -34,6 +37,7 @@ impl Fieldsets {
         Ok(())
     }
 
+    /// Returns the fields of the named set, in the order in which they were given.
     pub fn get(&self, name: &[u8]) -> Option<&[Box<[u8]>]> {
         self.sets.get(name).map(|fields| &**fields)
     }
@@ -45,6 +49,7 @@ impl Fieldsets {
         true
     }
 
+    /// Returns the number of field sets.
     pub fn len(&self) -> usize {
         self.sets.len()
     }

@@ -20,13 +20,19 @@ const FIXED_BUFFER_BYTES: usize = 16 * 1024;
 pub enum ClientType {
     /// Ordinary clients and monitors.
     Normal,
+    /// A replica of this server.
     Replica,
+    /// The link to this server's primary.
     Primary,
+    /// An ordinary client with subscriptions.
     Pubsub,
 }
 
 impl ClientType {
     /// Parses a type name, ignoring case.
+    ///
+    /// # Errors
+    /// Returns Redis' error for an unknown client type.
     pub fn parse(name: &[u8]) -> Result<ClientType, CmdError> {
         const NAMES: [(&str, ClientType); 6] = [
             ("normal", ClientType::Normal),
@@ -42,6 +48,7 @@ impl ClientType {
             .ok_or_else(|| CmdError::text([&b"ERR Unknown client type '"[..], name, b"'"].concat()))
     }
 
+    /// Classifies a client. Monitors and internal clients count as normal.
     pub fn of(client: &Client) -> ClientType {
         match client.role {
             ClientRole::Replica => ClientType::Replica,
@@ -60,8 +67,11 @@ pub struct ClientInfoCtx<'a> {
     /// Set only for the client that sent CLIENT LIST or CLIENT INFO. That client's query buffer is moved out
     /// of the `Client` while the command runs.
     pub running: Option<RunningCommand>,
+    /// The time from which `age` and `idle` are computed.
     pub now: MonoMs,
+    /// `None` if the client has not enabled tracking.
     pub tracker: Option<&'a Tracker>,
+    /// `None` if the client watches no key.
     pub watching: Option<&'a WatchedKeys>,
     /// Whether the client's output will be written in this iteration.
     pub write_pending: bool,

@@ -60,6 +60,7 @@ impl BufferStats {
         self.query_capacity = self.query_capacity.max(self.query_capacity_peak);
     }
 
+    /// Returns true if the output buffer exceeded its soft limit at the last check.
     #[inline]
     pub fn is_over_soft_limit(&self) -> bool {
         self.soft_limit_since.is_some()
@@ -74,7 +75,9 @@ impl BufferStats {
 /// The sizes of a query buffer and an output buffer, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BufferSizes {
+    /// The query buffer.
     pub input: usize,
+    /// The output buffer.
     pub output: usize,
 }
 
@@ -116,6 +119,7 @@ impl BufferPeaks {
 /// Client limits, cached from the configuration for the hot path, and the current time for checking them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientLimits {
+    /// The value of `client-output-buffer-limit`.
     pub output: BufferLimits,
     /// Whether new connections must authenticate.
     pub must_authenticate: bool,

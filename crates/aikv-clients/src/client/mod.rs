@@ -38,6 +38,7 @@ use std::sync::Arc;
 
 /// The state of one connection, or of an internal client.
 pub struct Client {
+    /// The value of CLIENT ID.
     pub id: ClientId,
     /// Index in [`Clients`]. Reused after the client is removed.
     pub index: ClientIndex,
@@ -47,12 +48,17 @@ pub struct Client {
     pub query_buf: QueryBuffer,
     /// The output buffer, which also holds the protocol version.
     pub reply: Reply,
+    /// The addresses and transport of the connection.
     pub conn: ConnInfo,
     /// The number of the I/O thread that owns the socket. The main thread is 0.
     pub io_thread: u8,
+    /// The names and times for CLIENT LIST.
     pub info: ClientInfo,
+    /// The modes and conditions that currently apply to the client.
     pub flags: ClientFlags,
+    /// The measurements behind the buffer limits.
     pub buffer_stats: BufferStats,
+    /// The kind of peer, such as an application, a replica or the primary.
     pub role: ClientRole,
     /// True if the client has authenticated or does not need to.
     authenticated: bool,
@@ -61,6 +67,7 @@ pub struct Client {
     /// The admission checks that apply to this client, in addition to the server-wide ones. `AUTH` and `ACL`
     /// follow from `authenticated` and `user`.
     active_checks: AdmissionFlags,
+    /// `None` if the client has no subscriptions.
     pub subscriptions: Option<Box<Subscriptions>>,
     /// The open transaction, if any.
     pub multi: Option<Box<MultiState>>,
@@ -70,6 +77,7 @@ pub struct Client {
     pub blocked: Option<Box<BlockReason>>,
     /// Set by [`Client::wake`] and cleared when the client is checked back in to the `Clients` registry.
     woken: bool,
+    /// How the connection will be closed. `None` if it stays open.
     pub close: Option<CloseMode>,
     /// CLIENT REPLY.
     pub reply_mode: ReplyMode,
@@ -105,6 +113,7 @@ pub struct ClientInfo {
     pub lib_name: Vec<u8>,
     /// CLIENT SETINFO LIB-VER.
     pub lib_version: Vec<u8>,
+    /// When the client connected.
     pub created_at: MonoMs,
     /// When the client last sent a request, received output or was unblocked.
     pub last_active_at: MonoMs,
@@ -141,6 +150,7 @@ pub struct HeldReply {
 /// The state of an open MULTI.
 #[derive(Default)]
 pub struct MultiState {
+    /// The commands that EXEC will run.
     pub queue: MultiQueue,
     /// Set if a command was rejected while queuing. EXEC then fails with EXECABORT.
     pub aborted: bool,
@@ -215,7 +225,9 @@ impl BlockReason {
 
 /// A command that is blocked on keys, stored so that it can be retried.
 pub struct BlockedOnKeys {
+    /// The command to run again when a key is ready.
     pub command: &'static Command,
+    /// A copy of the request, including the command name.
     pub args: OwnedArgs,
     /// The keys and the value type that wake the client.
     pub on: BlockOn,
@@ -231,8 +243,11 @@ pub struct BlockedOnKeys {
 
 /// A command that has used up a time slice.
 pub struct BlockedTask {
+    /// The command that started the task.
     pub command: &'static Command,
+    /// A copy of the request, including the command name.
     pub args: OwnedArgs,
+    /// The remaining work and its cost so far.
     pub run: TaskRun,
 }
 
@@ -247,6 +262,7 @@ pub struct AckWait {
     pub replicas: u64,
     /// When the command times out. `None` blocks forever.
     pub deadline: Option<MonoMs>,
+    /// The kind of acknowledgment that counts.
     pub kind: AckWaitKind,
 }
 
@@ -275,7 +291,9 @@ pub struct ConnInfo {
     pub laddr: String,
     /// File descriptor, for CLIENT LIST. -1 if there is none.
     pub fd: i32,
+    /// The client connected through the Unix socket.
     pub is_unix: bool,
+    /// The connection is encrypted.
     pub is_tls: bool,
     /// Whether the connection comes from this host.
     pub is_local: bool,
@@ -314,8 +332,10 @@ pub enum CloseMode {
 /// Whether replies are sent (CLIENT REPLY).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum ReplyMode {
+    /// Every command gets its reply.
     #[default]
     On,
+    /// Replies are discarded.
     Off,
     /// CLIENT REPLY SKIP is running. Becomes `Skip` for the next command.
     SkipNext,
@@ -340,6 +360,7 @@ impl ReplyMode {
 /// The Lua debugger mode set by SCRIPT DEBUG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum DebugMode {
+    /// Scripts run without the debugger.
     #[default]
     Off,
     /// EVAL is debugged in a forked process.
@@ -349,6 +370,7 @@ pub enum DebugMode {
 }
 
 impl Client {
+    /// Creates a client with empty buffers and database 0 selected.
     pub fn new(id: ClientId, index: ClientIndex, conn: ConnInfo, now: MonoMs) -> Self {
         Client {
             id,
@@ -383,6 +405,7 @@ impl Client {
         }
     }
 
+    /// Returns true if the client has authenticated or does not need to.
     #[inline]
     pub fn is_authenticated(&self) -> bool {
         self.authenticated

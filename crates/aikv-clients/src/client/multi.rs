@@ -25,15 +25,18 @@ struct QueuedCommand {
 }
 
 impl MultiQueue {
+    /// Queues a command with a copy of its arguments.
     pub fn push(&mut self, command: &'static Command, args: &Args<'_>, hash_hint: KeyHashHint) {
         self.args.extend(args);
         self.commands.push(QueuedCommand { command, hash_hint, end: self.args.len() });
     }
 
+    /// Returns the number of queued commands.
     pub fn len(&self) -> usize {
         self.commands.len()
     }
 
+    /// Returns true if no command is queued.
     pub fn is_empty(&self) -> bool {
         self.commands.is_empty()
     }

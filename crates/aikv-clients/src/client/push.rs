@@ -14,15 +14,19 @@ const INVALIDATE_CHANNEL: &[u8] = b"__redis__:invalidate";
 pub enum Push<'a> {
     /// A published message.
     Message {
+        /// The kind of subscription that matched.
         kind: SubscriptionKind,
         /// The matching pattern, for a PSUBSCRIBE delivery.
         pattern: Option<&'a [u8]>,
+        /// The channel to which the message was published.
         channel: &'a [u8],
+        /// The published payload.
         text: &'a [u8],
     },
     /// The client's subscription to a shard channel has ended, because the channel's slot has moved to
     /// another shard.
     Moved {
+        /// The name of the shard channel.
         channel: &'a [u8],
         /// Number of shard channels to which the client is still subscribed.
         remaining: usize,
@@ -106,6 +110,7 @@ pub struct EncodedPush<'a> {
 }
 
 impl<'a> EncodedPush<'a> {
+    /// Wraps a push. Each protocol's encoding is made when it is first needed.
     pub fn new(push: Push<'a>) -> EncodedPush<'a> {
         EncodedPush { push, bytes: [None, None] }
     }

@@ -1,7 +1,7 @@
 //! The client registry. To modify a client, the caller first *checks it out*, which moves the client out of
 //! the registry, and afterward *checks it in* again. Checking in is the one place that schedules the
 //! resulting I/O, by adding the client to up to three lists: clients with output to write, clients with
-//! requests to resume, and clients to close. The `net` module drains these lists, and skips any entry that
+//! requests to resume, and clients to close. The event loop drains these lists, and skips any entry that
 //! has become stale.
 
 use super::limits::{BufferPeaks, ClientLimitStats, ClientLimits, ClientMemory};
@@ -56,9 +56,13 @@ pub struct Clients {
     /// caching invalidation is sent, its keys are checked against the user in this map. The map is separate
     /// from `Client`, so that the user can be found while the client is checked out.
     key_restrictions: HashMap<ClientId, Arc<User>>,
+    /// The buffer and memory limits in effect.
     pub limits: ClientLimits,
+    /// Counts of the clients that exceeded a limit.
     pub limit_stats: ClientLimitStats,
+    /// The largest recent buffer sizes, for INFO.
     pub peaks: BufferPeaks,
+    /// The memory that the clients use.
     pub memory: ClientMemory,
     /// Index at which the next `cron` call continues.
     pub(super) cron_cursor: usize,
@@ -86,6 +90,7 @@ impl Clients {
         Box::new(client)
     }
 
+    /// Returns the number of clients, including those that are checked out.
     pub fn len(&self) -> usize {
         self.slab.len()
     }
@@ -406,11 +411,13 @@ impl Clients {
 
     // ---- Monitors ----
 
+    /// Returns true if a client is in MONITOR mode.
     #[inline]
     pub fn has_monitors(&self) -> bool {
         !self.monitors.is_empty()
     }
 
+    /// Returns a copy of the list of MONITOR clients, so that the caller can modify them while iterating.
     pub fn monitors(&self) -> Vec<ClientIndex> {
         self.monitors.iter().copied().collect()
     }

@@ -35,10 +35,12 @@ pub struct Subscriptions {
 const SUBSCRIPTION_BYTES: usize = 64;
 
 impl Subscriptions {
+    /// Returns true if there is no subscription of any kind.
     pub fn is_empty(&self) -> bool {
         self.names.iter().all(BTreeSet::is_empty)
     }
 
+    /// Returns the number of subscriptions of one kind.
     pub fn len(&self, kind: SubscriptionKind) -> usize {
         self.names[kind as usize].len()
     }
@@ -115,6 +117,7 @@ impl Subscribers {
         self.small.iter().chain(&self.large).copied()
     }
 
+    /// Returns the number of subscribed clients.
     pub fn len(&self) -> usize {
         self.small.len() + self.large.len()
     }
@@ -186,6 +189,7 @@ impl Pubsub {
         self.get(kind, name).map_or(0, Subscribers::len)
     }
 
+    /// Returns the subscribers of exactly this channel or pattern, or `None` if there are none.
     pub fn get(&self, kind: SubscriptionKind, name: &[u8]) -> Option<&Subscribers> {
         self.names[kind as usize].get(name)
     }

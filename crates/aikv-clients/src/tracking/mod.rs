@@ -27,6 +27,7 @@ pub enum TrackingMode {
 /// The options of CLIENT TRACKING ON.
 #[derive(Clone, Debug)]
 pub struct TrackingOptions {
+    /// Selects the keys for which the client receives invalidations.
     pub mode: TrackingMode,
     /// NOLOOP: do not send invalidations for the client's own writes.
     pub noloop: bool,
@@ -39,6 +40,7 @@ pub struct TrackingOptions {
 /// The tracking state of one client.
 #[derive(Clone, Debug)]
 pub struct Tracker {
+    /// Selects the keys for which the client receives invalidations.
     pub mode: TrackingMode,
     /// NOLOOP: do not send invalidations for the client's own writes.
     pub noloop: bool,
@@ -102,9 +104,19 @@ impl Tracker {
 #[derive(Debug, PartialEq, Eq)]
 pub enum PrefixOverlap {
     /// A new prefix and one that the client already has.
-    Existing { new: Box<[u8]>, existing: Box<[u8]> },
+    Existing {
+        /// The prefix from the command.
+        new: Box<[u8]>,
+        /// The prefix that is already registered.
+        existing: Box<[u8]>,
+    },
     /// Two prefixes in the same command.
-    Provided { first: Box<[u8]>, second: Box<[u8]> },
+    Provided {
+        /// One of the overlapping prefixes.
+        first: Box<[u8]>,
+        /// The other prefix.
+        second: Box<[u8]>,
+    },
 }
 
 /// The subscribers and pending invalidations of one BCAST prefix.
@@ -155,6 +167,7 @@ const SHRINK_BATCH_KEYS: usize = 100;
 const STALE_CLIENTS_MAX: usize = 16;
 
 impl Tracking {
+    /// Returns true if no client has enabled tracking.
     pub fn is_empty(&self) -> bool {
         self.clients.is_empty()
     }
@@ -181,6 +194,7 @@ impl Tracking {
         self.pair_count
     }
 
+    /// Returns the number of distinct BCAST prefixes of all clients.
     pub fn prefix_count(&self) -> usize {
         self.prefixes.len()
     }
@@ -190,6 +204,7 @@ impl Tracking {
         self.clients.get(&id)
     }
 
+    /// Returns a client's state, or `None` if the client has not enabled tracking.
     pub fn get_mut(&mut self, id: ClientId) -> Option<&mut Tracker> {
         self.clients.get_mut(&id)
     }
@@ -197,7 +212,9 @@ impl Tracking {
     // ---- Clients ----
 
     /// Enables tracking or changes its options. New prefixes are added to those that the client already has.
-    /// On error, nothing is changed.
+    ///
+    /// # Errors
+    /// Fails if two BCAST prefixes overlap. On error, nothing is changed.
     pub fn enable(&mut self, id: ClientId, options: TrackingOptions) -> Result<(), PrefixOverlap> {
         let TrackingOptions { mode, noloop, redirect, mut prefixes } = options;
         if mode == TrackingMode::Broadcast {

@@ -28,14 +28,19 @@ pub enum Audience {
 /// The reason why a request has no result. `Display` gives the RESP error text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GatherError {
+    /// No primary serves this slot.
     #[error("CLUSTERDOWN The request needs all slots, but slot {0} is not served")]
     SlotNotServed(u16),
+    /// This node did not respond.
     #[error("CLUSTERDOWN The request needs all shards, but node {0} does not respond")]
     Unreachable(NodeId),
+    /// This node cannot serve its part now.
     #[error("TRYAGAIN The request needs all shards, but node {0} {1}")]
     Refused(NodeId, Refusal),
+    /// The index definitions changed while the request was running.
     #[error("TRYAGAIN The index definitions changed during the request")]
     DefinitionsChanged,
+    /// The parts together exceed the memory limit of a request.
     #[error("ERR The results of the shards exceed the memory limit of a request; request fewer results")]
     TooLarge,
     /// The error reply of a shard.
@@ -46,7 +51,9 @@ pub enum GatherError {
 /// A message and its receiver, which may be the coordinator itself.
 #[derive(Clone, Debug)]
 pub struct Outgoing {
+    /// The receiving node.
     pub to: NodeId,
+    /// The message to deliver.
     pub message: FanOutMessage,
 }
 
@@ -103,6 +110,7 @@ impl Gather {
         }
     }
 
+    /// Removes and returns the messages that the caller must send.
     pub fn take_outgoing(&mut self) -> Vec<Outgoing> {
         std::mem::take(&mut self.outgoing)
     }

@@ -27,6 +27,7 @@ pub const PROGRESS_INTERVAL_MS: u64 = 250;
 /// Matches a response to its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestId {
+    /// The gather that sent the request.
     pub gather: GatherId,
     /// Numbers the requests that one [`Gather`] sends. The numbering continues across retries.
     pub seq: u64,
@@ -43,7 +44,12 @@ pub enum Scope {
     Owned(Vec<SlotRange>),
     /// The keys that have moved to the receiver's shard in a key-by-key migration. These are all keys of the
     /// slot except those in `covered`, which the migration's source has already included in its own part.
-    Imported { slot: SlotRange, covered: Vec<ByteString> },
+    Imported {
+        /// The migrating slot, as a range of one slot.
+        slot: SlotRange,
+        /// The names of the keys to leave out.
+        covered: Vec<ByteString>,
+    },
 }
 
 /// How a node schedules the work for a request.
@@ -59,10 +65,12 @@ pub enum Pacing {
 /// A coordinator's request, without its payload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
+    /// The keys that the receiver must cover.
     pub scope: Scope,
     /// The revision of the topology's definitions, such as search indexes. All parts must be computed under
     /// this revision.
     pub revision: Revision,
+    /// Whether the receiver may compute its part in several steps.
     pub pacing: Pacing,
 }
 
@@ -70,6 +78,7 @@ pub struct Request {
 /// computed its part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenSlot {
+    /// The migrating slot, as a range of one slot.
     pub slot: SlotRange,
     pub(crate) target: NodeId,
     /// The keys that the source still had.
@@ -80,12 +89,16 @@ pub struct OpenSlot {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Refusal {
+    /// The node is not serving as the primary of its shard.
     #[error("is not serving as a primary")]
     NotPrimary,
+    /// The node's shard does not hold all slots of the scope.
     #[error("is moving slots")]
     SlotsMoved,
+    /// The node has another revision of the index definitions than the coordinator.
     #[error("has other index definitions")]
     OtherRevision,
+    /// The node has too many requests in progress.
     #[error("has too many requests in progress")]
     Overloaded,
 }
@@ -103,13 +116,18 @@ pub enum Body {
     /// The payload is an error for the client.
     Failed,
     /// The payload is the node's part of the result.
-    Part { open_slots: Vec<OpenSlot> },
+    Part {
+        /// The slots of the scope that are migrating away key by key.
+        open_slots: Vec<OpenSlot>,
+    },
 }
 
 /// A message between a coordinator and the main thread of another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FanOutMessage {
+    /// The request to which the message belongs.
     pub id: RequestId,
+    /// The kind of message, which determines the meaning of the payload.
     pub body: Body,
     /// On the wire, the payload follows the JSON encoding of the other fields.
     #[serde(skip)]
@@ -117,6 +135,7 @@ pub struct FanOutMessage {
 }
 
 impl Scope {
+    /// Returns the slots of the scope. Empty for [`Scope::Node`].
     pub fn slots(&self) -> &[SlotRange] {
         match self {
             Scope::Node => &[],
@@ -127,6 +146,9 @@ impl Scope {
 
     /// Checks that the primary of `shard_id` can cover this scope. Returns the slots that are migrating away
     /// key by key, with empty lists of keys for the caller to fill in.
+    ///
+    /// # Errors
+    /// Returns [`Refusal::SlotsMoved`] if the shard does not hold all slots of the scope.
     pub fn check(&self, topology: &Topology, shard_id: ShardId) -> Result<Vec<OpenSlot>, Refusal> {
         let is_owned = |slot: u16| topology.owner_of(slot) == Some(shard_id);
         let is_held = |slot: u16| match self {

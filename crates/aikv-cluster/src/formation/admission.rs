@@ -23,7 +23,9 @@ const NAMESAKE_WAIT_MS: u64 = 30_000;
 /// A member's view of its cluster.
 #[derive(Clone, Copy)]
 pub struct Membership<'a> {
+    /// The ID of this node.
     pub node_id: &'a NodeId,
+    /// The topology that this node has applied.
     pub topology: &'a Topology,
     /// The member is in contact with a leader of its metadata group.
     pub has_leader: bool,
@@ -33,6 +35,7 @@ pub struct Membership<'a> {
 
 /// A member's reaction to a probe.
 pub struct JoinDecision {
+    /// The state to report to the prober.
     pub state: NodeState,
     /// A change that the member must propose.
     pub proposal: Option<TopologyChange>,
@@ -48,6 +51,7 @@ enum Resemblance {
 }
 
 impl Membership<'_> {
+    /// Answers a probe, and decides whether to propose the prober's admission.
     pub fn respond(&self, request: &ProbeRequest) -> JoinDecision {
         let cluster_id = self.topology.cluster_id();
         let has_quorum = self.has_leader && !self.topology.is_provisional();

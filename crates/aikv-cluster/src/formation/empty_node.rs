@@ -26,6 +26,7 @@ use aikv_sys::util::rng::Rng;
 /// The result of one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
+    /// The node can neither found nor join a cluster yet.
     Wait(WaitReason),
     /// [`EmptyNode::accepted_plans`] has changed, and must be durable before the node responds to a probe.
     Accept,
@@ -68,6 +69,7 @@ impl EmptyNode {
         }
     }
 
+    /// Returns the plans for a new cluster that this node has accepted.
     pub fn accepted_plans(&self) -> &[Plan] {
         &self.accepted
     }

@@ -38,10 +38,12 @@ impl Plan {
         Plan { cluster_id, settings: *settings, founders }
     }
 
+    /// Returns the ID of the cluster that the plan creates.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id
     }
 
+    /// Returns the number of nodes that create the cluster.
     pub fn founder_count(&self) -> usize {
         self.founders.len()
     }

@@ -25,6 +25,9 @@ pub fn load(dir: &Path) -> io::Result<Option<Vec<Plan>>> {
 }
 
 /// Atomically and durably replaces the accepted plans.
+///
+/// # Errors
+/// Fails if the file cannot be written.
 pub fn store(dir: &Path, plans: &[Plan]) -> io::Result<()> {
     let bytes = serde_json::to_vec(plans)?;
     file::replace_atomically(&dir.join(PLAN_FILE), |plan_file| {
@@ -35,6 +38,9 @@ pub fn store(dir: &Path, plans: &[Plan]) -> io::Result<()> {
 }
 
 /// Durably removes the plan file, if there is one.
+///
+/// # Errors
+/// Fails if the removal or the fsync of the directory fails.
 pub fn remove(dir: &Path) -> io::Result<()> {
     match file::remove(&dir.join(PLAN_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

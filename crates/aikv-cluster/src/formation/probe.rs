@@ -16,9 +16,11 @@ const MAX_LISTED_FAILURES: usize = 3;
 /// The options that must be equal on all nodes that create a cluster together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
+    /// The `cluster-mode` of the cluster.
     pub mode: TopologyMode,
     /// 0 if the node never creates a cluster.
     pub initial_nodes: usize,
+    /// Number of shards that the new cluster starts with.
     pub shards: usize,
     /// Must be equal, because every founder must derive the same first topology from the plan.
     pub protocol_version: ProtocolVersion,
@@ -54,17 +56,21 @@ fn differ<T: PartialEq + ToString>(option: &'static str, mine: T, theirs: T) -> 
 /// The properties of a node that a cluster needs in order to include it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeProfile {
+    /// The ID that `CLUSTER MYID` returns on the node.
     pub node_id: NodeId,
     /// In a response, the host is empty unless `cluster-announce-ip` is set.
     pub address: NodeAddress,
     /// See [`crate::topology::ClusterNode::machine`].
     pub machine: String,
+    /// The node's `cluster-zone`, or empty.
     pub zone: String,
+    /// The secret that other nodes need to connect to the node.
     pub secret: NodeSecret,
     /// The node is empty, and has an RDB file that must become the cluster's first snapshot.
     pub has_data: bool,
 }
 
+/// Asks a seed for its state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeRequest {
     /// Set by an empty node whose previous round found a cluster.
@@ -85,21 +91,31 @@ pub(crate) struct JoinRequest {
     pub(crate) waited_ms: u64,
 }
 
+/// A seed's answer to a [`ProbeRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeResponse {
+    /// The responding node.
     pub profile: NodeProfile,
+    /// The options with which the responding node would create a cluster.
     pub settings: Settings,
+    /// Whether the probed node belongs to a cluster.
     pub state: NodeState,
     /// The IP address from which the probe came.
     pub prober_host: String,
 }
 
+/// Whether the probed node belongs to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
     /// The node has no Raft members. `plan` is the latest plan that the node has durably accepted.
-    Empty { plan: Option<Plan> },
+    Empty {
+        /// `None` if the node has accepted no plan.
+        plan: Option<Plan>,
+    },
+    /// The node belongs to a cluster.
     Member {
+        /// Distinguishes that cluster from others among the seeds.
         cluster_id: ClusterId,
         /// The node is in contact with a leader of the cluster's metadata group.
         has_quorum: bool,
@@ -108,11 +124,13 @@ pub enum NodeState {
     },
 }
 
+/// The progress of a [`JoinRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JoinStatus {
     /// The cluster has committed the admission.
     Admitted,
+    /// The node is not admitted yet, and must ask again.
     Waiting(WaitReason),
 }
 
@@ -121,7 +139,9 @@ pub enum JoinStatus {
 pub struct SeedReply {
     /// An IP address, or the seed's name if the lookup failed.
     pub host: String,
+    /// The port that was probed.
     pub port: u16,
+    /// The seed's response, or the reason why there is none.
     pub result: Result<ProbeResponse, MeetError>,
 }
 
@@ -164,6 +184,7 @@ pub struct Round {
 }
 
 impl Round {
+    /// Groups the replies by node. The result does not depend on their order of arrival.
     pub fn new(mut replies: Vec<SeedReply>) -> Round {
         // Sort the replies, so that their arrival order affects neither which address is kept for a node nor
         // the text of the operator's messages.

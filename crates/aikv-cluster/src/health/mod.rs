@@ -20,16 +20,22 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+/// The role of a member in its Raft group (Raft paper, section 5.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RaftRole {
+    /// Appends entries and replicates them.
     Leader,
+    /// Is asking for votes.
     Candidate,
+    /// Stores the leader's entries and can vote.
     Follower,
+    /// Stores the leader's entries, but is not a voter.
     Learner,
 }
 
 impl RaftRole {
+    /// Returns the lowercase name that operators see.
     pub fn name(self) -> &'static str {
         match self {
             RaftRole::Leader => "leader",
@@ -43,9 +49,13 @@ impl RaftRole {
 /// The state of one member of a Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberReport {
+    /// The group to which the member belongs.
     pub group_id: GroupId,
+    /// The member's ID within its group.
     pub member_id: MemberId,
+    /// The member's role in `term`.
     pub role: RaftRole,
+    /// The member's current term.
     pub term: Term,
     /// The leader, if it is in contact.
     pub leader: Option<MemberId>,
@@ -56,13 +66,17 @@ pub struct MemberReport {
     /// leads a shard. A member that has acknowledged nothing in this term is omitted.
     #[serde(default)]
     pub(crate) lag_entries: BTreeMap<MemberId, u64>,
+    /// The last entry in the member's log.
     pub last_index: LogIndex,
+    /// The last entry that the member knows to be committed.
     pub commit_index: LogIndex,
+    /// The last entry that the member's snapshot includes.
     pub snapshot_index: LogIndex,
     /// The member is the leader, accepts writes and can commit them.
     pub(crate) is_serving: bool,
     /// The member may have lost entries that it acknowledged.
     pub is_recovering: bool,
+    /// The member's WAL writes are not completing.
     pub is_disk_stalled: bool,
 }
 
@@ -72,7 +86,9 @@ pub struct MemberReport {
 pub struct NodeReport {
     /// The metadata member, the data member, and then the witnesses.
     pub members: Vec<MemberReport>,
+    /// The node's replication offset, in bytes.
     pub repl_offset: u64,
+    /// The node is loading its dataset.
     pub is_loading: bool,
     /// The address on which the node serves its dashboard. `None` if its metrics port is not open.
     #[serde(default)]
@@ -82,9 +98,13 @@ pub struct NodeReport {
 /// One member of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberHealth {
+    /// The node on which the member runs.
     pub node_id: NodeId,
+    /// The member counts toward the quorum.
     pub is_voter: bool,
+    /// The member stores the log, but holds no dataset.
     pub is_witness: bool,
+    /// Whether the member is working, or why it is not.
     pub state: MemberState,
     /// The number of committed entries that the member has not stored, if the leader has reported it.
     pub lag_entries: Option<u64>,
@@ -92,16 +112,23 @@ pub struct MemberHealth {
     pub report: Option<MemberReport>,
 }
 
+/// The condition of a member, as derived from the nodes' reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
+    /// The member is reachable and reports no problem.
     Online,
+    /// The node is loading its dataset.
     Loading,
+    /// The member may have lost entries that it acknowledged.
     Recovering,
+    /// The member's WAL writes are not completing.
     DiskStalled,
+    /// There is no contact with the member.
     Unreachable,
 }
 
 impl MemberState {
+    /// Returns the lowercase name that operators see.
     pub fn name(self) -> &'static str {
         match self {
             MemberState::Online => "online",
@@ -118,10 +145,14 @@ impl MemberState {
     }
 }
 
+/// The health of one Raft group, as derived from the nodes' reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupHealth {
+    /// The group's term according to the reports.
     pub term: Term,
+    /// The node of the leader. `None` if no leader is known.
     pub leader: Option<NodeId>,
+    /// All members, including learners and witnesses.
     pub members: Vec<MemberHealth>,
     /// Completes the sentence "The group is waiting for". `None` if the group is serving, or if it stopped
     /// serving so recently that a failover may be in progress.
@@ -129,18 +160,22 @@ pub struct GroupHealth {
 }
 
 impl GroupHealth {
+    /// Returns true if the group is serving, or if a failover may still be in progress.
     pub fn is_up(&self) -> bool {
         self.waiting_for.is_none()
     }
 
+    /// Iterates over the members that count toward the quorum.
     pub fn voters(&self) -> impl Iterator<Item = &MemberHealth> {
         self.members.iter().filter(|member| member.is_voter)
     }
 
+    /// Iterates over the voters that can currently help to form a quorum.
     pub fn available_voters(&self) -> impl Iterator<Item = &MemberHealth> {
         self.voters().filter(|member| member.state.is_available())
     }
 
+    /// Returns the number of voters that form a majority.
     pub fn quorum(&self) -> usize {
         self.voters().count() / 2 + 1
     }
@@ -164,6 +199,7 @@ pub struct ClusterHealth {
     /// Number of leaders that this node's shard has had since this node started. The next field is the same
     /// count for the metadata group.
     pub shard_leader_changes: u64,
+    /// Like `shard_leader_changes`, for the metadata group.
     pub meta_leader_changes: u64,
 }
 

@@ -58,6 +58,7 @@ impl std::fmt::Debug for Credential {
 }
 
 impl Credential {
+    /// Wraps a secret that both servers must know.
     pub fn new(secret: String) -> Credential {
         Credential(secret)
     }
@@ -139,6 +140,7 @@ enum Awaiting {
 pub enum Progress {
     /// The exchange is not finished. Get the next command from [`Initiator::command`] and send it.
     Continue,
+    /// The exchange is complete, and this is the receiver's response.
     Finished(MeetResponse),
 }
 
@@ -226,6 +228,7 @@ pub struct Responder(Vec<SessionKey>);
 pub struct ResponseKey(SessionKey);
 
 impl Responder {
+    /// Derives the session keys of `credentials` for one exchange.
     pub fn new(credentials: &[Credential], challenge: &str, nonce: &str) -> Responder {
         Responder(SessionKey::derive_all(credentials, challenge, nonce))
     }
@@ -247,6 +250,7 @@ impl Responder {
 }
 
 impl ResponseKey {
+    /// Encodes `response` and protects it with the session key.
     pub fn seal(&self, response: &MeetResponse) -> String {
         self.0.seal("response", response)
     }

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MeetRequest {
+    /// Asks whether the receiver can take part in a MEET.
     Check {
         /// Identifies the initiator's process, so that a server detects a MEET with itself.
         process_id: String,
@@ -48,8 +49,11 @@ pub enum MeetResponse {
         /// The port that the initiator must be able to reach. `None` if it has not been chosen yet.
         cluster_port: Option<u16>,
     },
+    /// Answers [`MeetRequest::Join`] with the receiver's view of its cluster.
     Joining(Box<Introduction>),
+    /// Answers [`MeetRequest::Probe`].
     Probed(Box<ProbeResponse>),
+    /// The receiver did not carry out the request.
     Failed(MeetError),
 }
 
@@ -66,6 +70,7 @@ pub enum MeetError {
     /// The two servers have no credential in common.
     #[error("{0}")]
     WrongCredential(String),
+    /// The request was refused, and a retry would not help.
     #[error("{0}")]
     Rejected(String),
 }
@@ -80,7 +85,9 @@ impl MeetError {
 /// A node's view of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
+    /// The node that introduces itself.
     pub node_id: NodeId,
+    /// The topology that the node has applied.
     pub topology: Topology,
     /// The node is in contact with a leader of its metadata group.
     pub has_quorum: bool,

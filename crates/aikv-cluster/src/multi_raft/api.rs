@@ -29,6 +29,7 @@ pub enum FailoverMode {
 pub struct FailoverWait {
     /// The ID under which the result is reported.
     pub proposal_id: ProposalId,
+    /// The duration after which the failover is abandoned.
     pub timeout_us: u64,
 }
 
@@ -36,9 +37,19 @@ pub struct FailoverWait {
 #[derive(Clone, Debug)]
 pub enum ClusterRequest {
     /// A report from the state machine of a member.
-    ApplyResult { member_id: MemberId, result: ApplyResult },
+    ApplyResult {
+        /// The member to which the state machine belongs.
+        member_id: MemberId,
+        /// The progress that the state machine has made.
+        result: ApplyResult,
+    },
     /// Proposes a topology change. If there is an ID, the result arrives as [`ClusterEvent::ProposalResult`].
-    Propose { proposal_id: Option<ProposalId>, change: TopologyChange },
+    Propose {
+        /// `None` if no result is needed.
+        proposal_id: Option<ProposalId>,
+        /// The entry for the metadata log.
+        change: TopologyChange,
+    },
     /// A new `cluster-node-timeout`, in microseconds.
     SetNodeTimeout(u64),
     /// A client waits until replicas have applied the writes that were submitted before this request.
@@ -49,13 +60,20 @@ pub enum ClusterRequest {
     HandOver,
     /// Forwards a Pub/Sub message to other nodes.
     Publish {
+        /// The channel to which the message was published.
         channel: Vec<u8>,
+        /// The published payload.
         message: Vec<u8>,
         /// True for `SPUBLISH`, which reaches only the nodes of this shard.
         is_sharded: bool,
     },
     /// Sends a message to the main thread of another node.
-    Send { to: NodeId, message: ClusterMessage },
+    Send {
+        /// The receiving node.
+        to: NodeId,
+        /// The message to deliver.
+        message: ClusterMessage,
+    },
 }
 
 /// A message from the Raft thread to the main thread.
@@ -64,21 +82,55 @@ pub enum ClusterEvent {
     /// The topology has changed.
     Topology(Arc<Topology>),
     /// A task for the state machine of a member.
-    ApplyTask { member_id: MemberId, task: ApplyTask },
+    ApplyTask {
+        /// The member to which the state machine belongs.
+        member_id: MemberId,
+        /// The next step for the state machine.
+        task: ApplyTask,
+    },
     /// A proposal was applied, was rejected or timed out.
-    ProposalResult { proposal_id: ProposalId, result: Result<(), TopologyError> },
+    ProposalResult {
+        /// The ID that was given with the request.
+        proposal_id: ProposalId,
+        /// `Ok` if the change was applied.
+        result: Result<(), TopologyError>,
+    },
     /// Another node reached this node at the given host, which differs from the one in the topology.
     ObservedAddress(String),
     /// Another node reached this node at the given host. This node announces the host only if it has none.
     FallbackHost(String),
     /// A Pub/Sub message from another node.
-    Publish { channel: Vec<u8>, message: Bytes, is_sharded: bool },
+    Publish {
+        /// The channel to which the message was published.
+        channel: Vec<u8>,
+        /// The published payload.
+        message: Bytes,
+        /// The channel is a shard channel.
+        is_sharded: bool,
+    },
     /// Data of a slot migration to this shard.
-    MigrationChunk { from: NodeId, chunk: MigrationChunk },
+    MigrationChunk {
+        /// The sending node.
+        from: NodeId,
+        /// A part of the migration's command stream.
+        chunk: MigrationChunk,
+    },
     /// This shard is migrating slots, and the target has responded to a chunk of the data.
-    MigrationAck { migration_id: MigrationId, stream_id: u64, status: ImportStatus },
+    MigrationAck {
+        /// The migration to which the chunk belongs.
+        migration_id: MigrationId,
+        /// The [`MigrationChunk::stream_id`] of the chunk.
+        stream_id: u64,
+        /// The state of the import on the target.
+        status: ImportStatus,
+    },
     /// A request to all shards, or a response to such a request.
-    FanOut { from: NodeId, message: FanOutMessage },
+    FanOut {
+        /// The sending node.
+        from: NodeId,
+        /// The request or response, with its payload.
+        message: FanOutMessage,
+    },
     /// [`SharedRaftStatus::followers`] changed while the main thread had set `watch_followers`.
     FollowersAdvanced,
     /// A member of the shard has acknowledged an fsync barrier.
@@ -92,16 +144,22 @@ pub enum ClusterEvent {
 /// Identifies a member of a Raft group, and thus its directory on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupMember {
+    /// The group to which the member belongs.
     pub group_id: GroupId,
+    /// The member's ID within its group.
     pub member_id: MemberId,
 }
 
 /// A batch for the WAL of one member.
 #[derive(Debug)]
 pub struct MemberBatch {
+    /// The group to which the member belongs.
     pub group_id: GroupId,
+    /// The member's ID within its group.
     pub member_id: MemberId,
+    /// Whether the member holds a dataset, the topology or only a log.
     pub kind: MemberKind,
+    /// The entries, state and snapshots to persist.
     pub batch: WalBatch,
 }
 

@@ -42,6 +42,7 @@ impl MultiRaft {
         }
     }
 
+    /// Stores the ID of this node's shard in `status`, for other threads to read.
     pub fn publish_shard_id(&self, status: &SharedRaftStatus) {
         status.shard_id.store(self.groups.shard_id().get(), Ordering::Relaxed);
     }

@@ -72,14 +72,19 @@ const CRON_INTERVAL_US: u64 = 250_000;
 /// A Raft member as loaded from disk.
 #[derive(Clone, Debug)]
 pub struct RecoveredMember {
+    /// The group to which the member belongs.
     pub group_id: GroupId,
+    /// The member's ID within its group.
     pub member_id: MemberId,
+    /// Whether the member holds a dataset, the topology or only a log.
     pub kind: MemberKind,
+    /// The hard state, snapshot and entries that were recovered.
     pub log: MemberLog,
 }
 
 /// Parameters for [`MultiRaft::new`].
 pub struct MultiRaftParams {
+    /// The ID of this node.
     pub node_id: NodeId,
     /// The node's incarnation, which increases with every start.
     pub incarnation: u64,
@@ -89,6 +94,7 @@ pub struct MultiRaftParams {
     pub config: RaftConfig,
     /// Time without contact after which a node is marked as failed (`cluster-node-timeout`).
     pub node_timeout_us: u64,
+    /// The safety rules in force. Only tests can disable a rule.
     pub rules: SafetyRules,
     /// Random seed, which makes the behavior reproducible.
     pub seed: u64,

@@ -41,7 +41,12 @@ const MAX_TRACKED_OFFSETS: usize = 4096;
 pub enum ApplyTask {
     /// Apply these committed entries, the last of which has index `last_index`. A replica then reports
     /// [`ApplyResult::Applied`].
-    Apply { payloads: Vec<Bytes>, last_index: LogIndex },
+    Apply {
+        /// The data of the entries, in log order.
+        payloads: Vec<Bytes>,
+        /// The applied index after this task.
+        last_index: LogIndex,
+    },
     /// The primary's writes up to this replication offset are committed, so their replies can be sent.
     Committed(u64),
     /// Serve as primary. Report [`ApplyResult::BecamePrimary`] before any write.
@@ -84,9 +89,19 @@ pub enum ApplyResult {
     SnapshotLoaded,
     /// The snapshot `seq` has started. It contains every write that was reported before this result, and no
     /// later write.
-    SnapshotStarted { seq: u64, source: SnapshotSource },
+    SnapshotStarted {
+        /// Identifies the snapshot.
+        seq: u64,
+        /// The point in the log that the snapshot represents.
+        source: SnapshotSource,
+    },
     /// The snapshot `seq` is complete. `data` is `None` if it failed.
-    SnapshotFinished { seq: u64, data: Option<Bytes> },
+    SnapshotFinished {
+        /// Identifies the snapshot.
+        seq: u64,
+        /// The value for [`GroupSnapshot::data`].
+        data: Option<Bytes>,
+    },
 }
 
 /// Identifies the log position that a new snapshot captures.

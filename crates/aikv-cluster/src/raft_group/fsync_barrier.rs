@@ -24,7 +24,9 @@ pub(super) fn is_barrier(entry: &Entry) -> bool {
 /// that the primary executed in `term`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FsyncedOffsets {
+    /// The term in which the offsets are valid.
     pub term: Term,
+    /// The offset of the primary itself.
     pub primary: u64,
     /// One offset per replica. Witnesses are not included.
     pub replicas: Vec<u64>,

@@ -49,6 +49,7 @@ pub(crate) struct DesiredMembership {
 /// The leader's view of another data member, used for `INFO replication` and `WAIT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Follower {
+    /// The member's ID within its group.
     pub id: MemberId,
     /// The replication offset up to which the member has stored and applied the log, or `None` if this
     /// primary has not written anything.

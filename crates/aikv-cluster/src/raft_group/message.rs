@@ -85,8 +85,10 @@ impl RaftMessage {
 /// A message from one member of a Raft group to another.
 #[derive(Clone, Debug)]
 pub struct RaftMessage {
+    /// The sending member.
     pub from: MemberId,
 
+    /// The receiving member.
     pub to: MemberId,
     pub(crate) status: SenderStatus,
     pub(crate) body: MessageBody,

@@ -18,6 +18,7 @@ pub const MAX_ENTRY_BYTES: usize = (1 << 30) - (1 << 20);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogId {
     pub(crate) term: Term,
+    /// The position of the entry in the log.
     pub index: LogIndex,
 }
 
@@ -30,6 +31,7 @@ impl LogId {
 /// A Raft snapshot, which replaces the log up to and including `last_included` (Raft paper, section 7).
 #[derive(Clone, Debug, Default)]
 pub struct GroupSnapshot {
+    /// The last entry whose effect the snapshot contains.
     pub last_included: LogId,
     /// The membership as of `last_included`.
     pub(crate) conf_state: ConfState,
@@ -53,6 +55,7 @@ pub struct MemberLog {
     base_bytes: u64,
     /// Payloads up to this index are memory-mapped from the WAL and use no heap memory.
     mapped_index: LogIndex,
+    /// The newest snapshot.
     pub snapshot: Arc<GroupSnapshot>,
     /// Entries that this member acknowledged may be missing from the end of the log.
     pub lost_tail: bool,

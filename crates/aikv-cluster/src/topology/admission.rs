@@ -53,6 +53,7 @@ impl Topology {
         }
     }
 
+    /// Returns true if this node has been admitted to a cluster, but does not have its topology yet.
     pub fn is_provisional(&self) -> bool {
         matches!(self.origin, Origin::Joining(_))
     }

@@ -40,7 +40,12 @@ pub enum TopologyChange {
     AdmitNode(Box<Admission>),
     /// First step of a merge, in the cluster that will be absorbed. Freezes this topology, provided that its
     /// rank is still below `target_rank`, the rank of the other cluster.
-    JoinCluster { merge: PendingMerge, target_rank: MergeRank },
+    JoinCluster {
+        /// The merge to which this cluster commits.
+        merge: PendingMerge,
+        /// The rank of the absorbing cluster.
+        target_rank: MergeRank,
+    },
     /// Second step of a merge, in the absorbing cluster. Adds all nodes and shards of the frozen topology, or
     /// records that the merge is rejected.
     MergeIn(Box<Topology>),
@@ -49,39 +54,119 @@ pub enum TopologyChange {
     /// Removes a node (`CLUSTER FORGET`).
     ForgetNode(NodeId),
     /// Assigns unassigned slots to a shard (`CLUSTER ADDSLOTS`).
-    AddSlots { shard_id: ShardId, slots: Vec<SlotRange> },
+    AddSlots {
+        /// The new owner.
+        shard_id: ShardId,
+        /// The slots to assign.
+        slots: Vec<SlotRange>,
+    },
     /// `CLUSTER DELSLOTS`, as executed on a node of the shard.
-    DelSlots { shard_id: ShardId, slots: Vec<SlotRange> },
+    DelSlots {
+        /// The shard of the node that executed the command.
+        shard_id: ShardId,
+        /// The slots to unassign.
+        slots: Vec<SlotRange>,
+    },
     /// `CLUSTER SETSLOT`, as executed on `node_id`.
     SetSlot {
+        /// The slot whose state changes.
         #[serde(deserialize_with = "codec::slot")]
         slot: u16,
+        /// The node that executed the command.
         node_id: NodeId,
+        /// The subcommand and its argument.
         state: SlotState,
     },
     /// Records the primary that a shard elected.
-    SetPrimary { shard_id: ShardId, member_id: MemberId, term: Term },
+    SetPrimary {
+        /// The shard that held the election.
+        shard_id: ShardId,
+        /// The elected member.
+        member_id: MemberId,
+        /// The term in which the member was elected.
+        term: Term,
+    },
     /// Moves a node into the shard of the node `primary_id`, under a new member ID (`CLUSTER REPLICATE`).
-    AddReplica { node_id: NodeId, primary_id: NodeId, member_id: MemberId },
+    AddReplica {
+        /// The node that becomes a replica.
+        node_id: NodeId,
+        /// The node to replicate.
+        primary_id: NodeId,
+        /// The node's member ID in its new shard.
+        member_id: MemberId,
+    },
     /// Replaces a shard that lost its quorum with a new shard (`CLUSTER FAILOVER TAKEOVER`). The new shard
     /// starts from the log of the node `node_id`, and that node becomes its member `member_id`.
-    ForceNewShard { node_id: NodeId, old_shard_id: ShardId, new_shard_id: ShardId, member_id: MemberId },
+    ForceNewShard {
+        /// The node that takes over.
+        node_id: NodeId,
+        /// The shard that lost its quorum.
+        old_shard_id: ShardId,
+        /// The shard that inherits the slots.
+        new_shard_id: ShardId,
+        /// The node's member ID in its new shard.
+        member_id: MemberId,
+    },
     /// Makes a node a witness of a shard.
-    AddWitness { shard_id: ShardId, node_id: NodeId, member_id: MemberId },
+    AddWitness {
+        /// The shard that gains a witness.
+        shard_id: ShardId,
+        /// The node on which the witness runs.
+        node_id: NodeId,
+        /// The ID of the witness within the shard.
+        member_id: MemberId,
+    },
     /// Removes a witness.
-    RemoveWitness { shard_id: ShardId, member_id: MemberId },
+    RemoveWitness {
+        /// The shard that loses a witness.
+        shard_id: ShardId,
+        /// The ID of the witness within the shard.
+        member_id: MemberId,
+    },
     /// Re-adds a replica or witness with a new ID and an empty log.
-    ReplaceMember { shard_id: ShardId, old_member_id: MemberId, new_member_id: MemberId },
+    ReplaceMember {
+        /// The shard to which the member belongs.
+        shard_id: ShardId,
+        /// The ID that is retired.
+        old_member_id: MemberId,
+        /// The ID under which the member starts again.
+        new_member_id: MemberId,
+    },
     /// Re-adds a node to the metadata group with a new ID and an empty log.
-    ReplaceMetaMember { old_member_id: MemberId, new_member_id: MemberId },
+    ReplaceMetaMember {
+        /// The ID that is retired.
+        old_member_id: MemberId,
+        /// The ID under which the member starts again.
+        new_member_id: MemberId,
+    },
     /// Sets or clears a node's `fail` flag.
-    SetFailed { node_id: NodeId, failed: bool },
+    SetFailed {
+        /// The node to update.
+        node_id: NodeId,
+        /// The new value of the flag.
+        failed: bool,
+    },
     /// Updates a node's address.
-    SetAddress { node_id: NodeId, address: NodeAddress },
+    SetAddress {
+        /// The node to update.
+        node_id: NodeId,
+        /// The address that replaces the recorded one.
+        address: NodeAddress,
+    },
     /// Updates a node's `cluster-replica-no-failover` setting.
-    SetNoFailover { node_id: NodeId, no_failover: bool },
+    SetNoFailover {
+        /// The node to update.
+        node_id: NodeId,
+        /// True if the node must not become primary automatically.
+        no_failover: bool,
+    },
     /// Updates a node's `cluster-zone` setting.
-    SetZone { node_id: NodeId, zone: String },
+    SetZone {
+        /// The node to update.
+        node_id: NodeId,
+        /// The new zone, or empty.
+        zone: String,
+    },
     /// Starts atomic slot migrations, either all of them or none.
     StartMigrations(Vec<SlotMigration>),
     /// Records that the target shard starts importing. From now on, the target's keys in the migrating slots
@@ -89,17 +174,27 @@ pub enum TopologyChange {
     BeginImport(MigrationId),
     /// Switches ownership of the migration's slots to the target.
     Cutover {
+        /// The migration to complete.
         migration_id: MigrationId,
+        /// The attempt, and the source primary that made it.
         cutover: Cutover,
+        /// The end time to record.
         #[serde(with = "codec::unix_ms")]
         time: UnixMs,
     },
     /// Invalidates all earlier attempts to commit this migration's `Cutover`.
-    NewCutoverAttempt { migration_id: MigrationId, attempt: u64 },
+    NewCutoverAttempt {
+        /// The migration whose cutover is aborted.
+        migration_id: MigrationId,
+        /// The attempt number that a cutover must have from now on.
+        attempt: u64,
+    },
     /// Cancels migrations. Their slots stay with the source. If a migration has already failed, only its end
     /// time is recorded.
     CancelMigrations {
+        /// The migrations to cancel.
         migration_ids: Vec<MigrationId>,
+        /// The end time to record.
         #[serde(with = "codec::unix_ms")]
         time: UnixMs,
     },
@@ -130,16 +225,22 @@ pub enum TopologyError {
     /// The proposal timed out. The change may still be committed later.
     #[error("ERR Timed out waiting for a majority of the cluster nodes; the change was probably not applied")]
     NoQuorum,
+    /// The change cannot be decoded, perhaps because a newer release proposed it.
     #[error("ERR Unknown topology change; it may come from a newer version")]
     UnknownChange,
+    /// This node's protocol version does not support the change.
     #[error("ERR Node {0} runs an older AiKv release than this operation needs; upgrade that node first")]
     NodeTooOld(NodeId),
+    /// The topology has no node with this ID.
     #[error("ERR Unknown node {0}")]
     UnknownNode(NodeId),
+    /// The topology has no such shard.
     #[error("ERR Unknown shard")]
     UnknownShard,
+    /// The node no longer belongs to the shard that the change names.
     #[error("ERR The node has moved to another shard")]
     NodeMoved,
+    /// This node cannot be removed while its slots depend on it.
     #[error(
         "ERR Node {0} still has slots; move them to other nodes first. If the node is lost, wait until \
          CLUSTER NODES flags it as fail"
@@ -148,58 +249,82 @@ pub enum TopologyError {
     /// At least one change of a [`TopologyChange::Batch`] was rejected. Holds the result of each change.
     #[error("ERR A command of the transaction failed")]
     InBatch(Vec<Result<(), TopologyError>>),
+    /// Only an empty node without slots can become a replica.
     #[error("ERR To set a master the node must be empty and without assigned slots.")]
     NodeNotEmpty,
+    /// The slot to assign already has an owner.
     #[error("ERR Slot {0} is already busy")]
     SlotBusy(u16),
+    /// The slot to unassign has no owner.
     #[error("ERR Slot {0} is already unassigned")]
     SlotUnassigned(u16),
+    /// Both nodes of a MEET own this slot.
     #[error("ERR Slot {0} is assigned on both nodes; delete it from one of them first")]
     SlotOnBothNodes(u16),
+    /// Both clusters of a merge own this slot.
     #[error("ERR Slot {0} is assigned in both clusters; delete it from one of them first")]
     SlotInBothClusters(u16),
+    /// The change would divide or move the slots under `cluster-mode single`.
     #[error(
         "ERR With cluster-mode single, one shard owns all slots, and they cannot be divided or moved. Assign \
          them once with CLUSTER ADDSLOTSRANGE 0 16383, and add nodes with CLUSTER REPLICATE"
     )]
     SingleShard,
+    /// The two servers differ in `cluster-mode` or `databases`.
     #[error("ERR One server has {0} and the other has {1}; all nodes of a cluster need the same settings")]
     ModeMismatch(TopologyMode, TopologyMode),
+    /// Two clusters with `cluster-mode single` cannot merge, because both have data.
     #[error("ERR Both clusters have cluster-mode single and their own data; only an empty node can join")]
     DataInBothClusters,
+    /// Another migration includes this slot.
     #[error("ERR Slot {0} is already being migrated")]
     SlotMigrating(u16),
+    /// The source of a migration does not own this slot.
     #[error("ERR Slot {0} is not served by this node")]
     SlotNotServed(u16),
+    /// `CLUSTER SETSLOT MIGRATING` named a slot that the node does not own.
     #[error("ERR I'm not the owner of hash slot {0}")]
     NotSlotOwner(u16),
+    /// `CLUSTER SETSLOT IMPORTING` named a slot that the node owns.
     #[error("ERR I'm already the owner of hash slot {0}")]
     AlreadySlotOwner(u16),
+    /// The node that the change names is not a primary.
     #[error("ERR Target node is not a master")]
     TargetNotPrimary,
+    /// The target of a migration is not the primary of another shard.
     #[error("ERR The target must be a primary of another shard")]
     InvalidMigrationTarget,
+    /// The change refers to a migration that is not in progress.
     #[error("ERR No such migration")]
     UnknownMigration,
+    /// A later attempt has invalidated this cutover.
     #[error("ERR The cutover attempt was aborted")]
     CutoverAborted,
+    /// The cutover comes from a former primary of the source shard.
     #[error("ERR The primary of the source shard has changed")]
     SourcePrimaryChanged,
+    /// This node was removed with `CLUSTER FORGET` and has not been reset.
     #[error("ERR Node {0} was removed from its cluster; run CLUSTER RESET on it first")]
     NodeForgotten(NodeId),
+    /// The topology is frozen until it merges into the cluster of this node.
     #[error(
         "TRYAGAIN This cluster is waiting to join the cluster of node {0}; if that node is gone for good, \
          run CLUSTER FORGET {0}"
     )]
     Merging(NodeId),
+    /// A merge completed while the change was pending, so its outcome is unknown.
     #[error("TRYAGAIN The cluster has just merged with another one; check whether the change was applied")]
     ChangedDuringMerge,
+    /// The nodes have changed since the admission was proposed.
     #[error("TRYAGAIN The nodes of the cluster have changed since the admission was proposed")]
     OutdatedAdmission,
+    /// The change is based on an older revision of the index definitions.
     #[error("TRYAGAIN Another client has changed the index definitions at the same time")]
     DefinitionsChanged,
+    /// The index definitions would exceed their size limit.
     #[error("ERR The index definitions of a cluster are limited to {} bytes", MAX_DEFINITION_BYTES)]
     DefinitionsTooLarge,
+    /// The clusters of a merge have different definitions with this name.
     #[error("ERR The two clusters define '{0}' differently; drop it from one of them first")]
     DefinitionInBothClusters(String),
     /// A takeover was requested on a node that is already the primary.
@@ -208,21 +333,25 @@ pub enum TopologyError {
     /// A failover was requested, but another member remains the leader.
     #[error("ERR Failover rejected: the primary is reachable and did not transfer leadership")]
     PrimaryReachable,
+    /// A failover cannot reach a majority of the shard.
     #[error(
         "ERR Failover failed: a majority of the shard is unreachable; restart its nodes, or run CLUSTER \
          FAILOVER TAKEOVER if they are lost"
     )]
     NoShardQuorum,
+    /// A failover cannot reach a majority of the metadata group.
     #[error(
         "ERR Failover failed: a majority of the metadata group is unreachable; restart its nodes, or run \
          CLUSTER FAILOVER TAKEOVER if they are lost"
     )]
     NoMetaQuorum,
+    /// The replica has not caught up with its shard.
     #[error("ERR Failover failed: this replica has not caught up with its shard; try again when it has")]
     ReplicaNotReady,
     /// A takeover was requested on a replica with an empty log.
     #[error("ERR Failover rejected: this node has not received any data from its shard yet")]
     NoData,
+    /// This node is already running a takeover.
     #[error("ERR A takeover is already in progress on this node; wait for its result")]
     TakeoverInProgress,
 }

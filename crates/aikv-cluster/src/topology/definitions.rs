@@ -32,10 +32,12 @@ pub struct DefinitionChange {
 }
 
 impl Definitions {
+    /// Returns the revision that identifies this state of the definitions.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
+    /// Returns all definitions by name.
     pub fn entries(&self) -> &DefinitionMap {
         &self.entries
     }

@@ -35,6 +35,7 @@ impl fmt::Display for FailureDomain {
 /// The groups that the loss of one failure domain would stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailureRisk {
+    /// The zone or host whose loss is assumed.
     pub domain: FailureDomain,
     /// The shards that would lose their quorum, or would lose every voter that holds their data. Only shards
     /// that own slots are listed.

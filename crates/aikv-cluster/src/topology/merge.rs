@@ -36,15 +36,20 @@ impl std::fmt::Debug for NodeSecret {
 /// Everything needed to connect to a node that may not be in the topology.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeContact {
+    /// The ID that `CLUSTER MYID` returns on the node.
     pub node_id: NodeId,
+    /// The node's IP address or host name.
     pub host: String,
+    /// The port for node-to-node traffic.
     pub cluster_port: u16,
+    /// The secret that other nodes need to connect to the node.
     pub secret: NodeSecret,
 }
 
 /// This cluster's commitment to merge into another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingMerge {
+    /// Distinguishes this merge from other attempts.
     pub id: MergeId,
     /// A node of the other cluster.
     pub contact: NodeContact,
@@ -59,6 +64,7 @@ pub struct MergeRank {
 }
 
 impl Topology {
+    /// Returns the rank with which this cluster enters a merge.
     pub fn merge_rank(&self) -> MergeRank {
         let first_member = self.nodes.values().next().map(|node| node.meta_member_id).unwrap_or_default();
         MergeRank { nodes: self.nodes.len(), first_member }

@@ -67,9 +67,11 @@ impl NodeAddress {
 /// A node's entry in the topology.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNode {
+    /// Where clients and other nodes reach the node.
     pub address: NodeAddress,
     /// The node's member ID in the metadata group.
     pub(crate) meta_member_id: MemberId,
+    /// The shard whose dataset the node holds.
     pub shard_id: ShardId,
     /// The metadata leader has seen no sign of life from the node for `cluster-node-timeout` (the `fail`
     /// flag).
@@ -85,6 +87,7 @@ pub struct ClusterNode {
     pub(crate) last_proposal_seq: u64,
     /// The newest protocol version that the node has reported.
     pub protocol_version: ProtocolVersion,
+    /// The secret that other nodes need to connect to the node.
     #[serde(default)]
     pub secret: NodeSecret,
     /// The host name that the node had when it entered the cluster through `cluster-seeds`, or empty. If the
@@ -150,10 +153,12 @@ pub struct Topology {
     /// Recently accepted or rejected merges of other clusters into this one, oldest first.
     #[serde(default)]
     pub(crate) decided_merges: Vec<MergeId>,
+    /// The `cluster-mode` of the cluster.
     #[serde(default)]
     pub mode: TopologyMode,
     #[serde(default)]
     pub(crate) origin: Origin,
+    /// The search definitions that all shards share.
     #[serde(default, skip_serializing_if = "Definitions::is_initial")]
     pub definitions: Definitions,
 }
@@ -180,7 +185,9 @@ impl Default for Topology {
 /// A new node and its shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoiningNode {
+    /// The ID that `CLUSTER MYID` returns on the node.
     pub node_id: NodeId,
+    /// Where clients and other nodes reach the node.
     pub address: NodeAddress,
     /// The member ID that the node will have in the metadata group.
     pub meta_member_id: MemberId,
@@ -262,6 +269,7 @@ impl Topology {
         self.shards.get(&shard).is_some_and(|shard| shard.importing.contains_key(&slot))
     }
 
+    /// Returns true if `shard` owns a slot. Scans the slot table.
     pub fn has_slots(&self, shard: ShardId) -> bool {
         self.slot_owners.contains(&Some(shard))
     }

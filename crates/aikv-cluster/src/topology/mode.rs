@@ -13,10 +13,14 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TopologyMode {
+    /// The slots are distributed over shards, and there is one database.
     #[default]
     Sharded,
     /// All nodes must have the same `databases`, because every node applies every write.
-    Single { databases: u32 },
+    Single {
+        /// The value of the `databases` option.
+        databases: u32,
+    },
 }
 
 impl TopologyMode {

@@ -40,6 +40,7 @@ impl MigrationState {
 /// The source or the target of a migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationEndpoint {
+    /// The shard that gives up or receives the slots.
     pub shard_id: ShardId,
     /// The node that was the shard's primary when the migration started.
     pub node_id: NodeId,
@@ -48,13 +49,19 @@ pub struct MigrationEndpoint {
 /// An atomic migration of slots from one shard to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotMigration {
+    /// Identifies the migration in topology changes and messages.
     pub id: MigrationId,
+    /// The owner of the slots before the cutover.
     pub source: MigrationEndpoint,
+    /// The owner of the slots after the cutover.
     pub target: MigrationEndpoint,
+    /// The slots that move together.
     pub slots: Vec<SlotRange>,
     /// The only cutover attempt that may still succeed. Earlier attempts were aborted.
     pub attempt: u64,
+    /// Whether the migration is running, or how it ended.
     pub state: MigrationState,
+    /// When the migration was requested.
     #[serde(with = "codec::unix_ms")]
     pub start_time: UnixMs,
     /// When the migration ended. Equal to `start_time` until an end time is recorded.
@@ -78,6 +85,7 @@ pub struct Cutover {
 /// A chunk of the command stream that recreates the migrating keys on the target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MigrationChunk {
+    /// The migration to which the chunk belongs.
     pub migration_id: MigrationId,
     /// Identifies the stream. A restarted stream gets a new ID.
     pub stream_id: u64,
@@ -107,6 +115,7 @@ pub fn ranges_contain(ranges: &[SlotRange], slot: u16) -> bool {
 }
 
 impl SlotMigration {
+    /// Returns true if the migration includes `slot`.
     pub fn contains(&self, slot: u16) -> bool {
         ranges_contain(&self.slots, slot)
     }
@@ -118,6 +127,7 @@ impl SlotMigration {
         self.state == MigrationState::Failed && self.end_time == self.start_time
     }
 
+    /// Iterates over the individual slots of the migration.
     pub fn iter_slots(&self) -> impl Iterator<Item = u16> + '_ {
         slots_in(&self.slots)
     }

@@ -115,6 +115,9 @@ fn member_dir_path(dir: &Path, group: GroupId, member: MemberId) -> PathBuf {
 }
 
 /// Removes RDB files that no member's snapshot refers to. A crash can leave such files.
+///
+/// # Errors
+/// Fails if the directory cannot be read or a file cannot be removed.
 pub fn remove_orphan_snapshots(dir: &Path, members: &[RecoveredMember]) -> io::Result<()> {
     let is_needed = |path: &Path| {
         let name = path.as_os_str().as_encoded_bytes();
@@ -130,6 +133,9 @@ pub fn remove_orphan_snapshots(dir: &Path, members: &[RecoveredMember]) -> io::R
 }
 
 /// Durably creates new members, in the given order.
+///
+/// # Errors
+/// Returns the first I/O error. The members before the failing one remain on disk.
 pub fn create_members(dir: &Path, members: &[RecoveredMember]) -> io::Result<()> {
     for RecoveredMember { group_id, member_id, kind, log } in members {
         let wal = Wal::open(dir, *group_id, *member_id, *kind, log)?;
@@ -139,6 +145,9 @@ pub fn create_members(dir: &Path, members: &[RecoveredMember]) -> io::Result<()>
 }
 
 /// Deletes the cluster state (`CLUSTER RESET`).
+///
+/// # Errors
+/// Returns the first I/O error. Some files may already have been deleted.
 pub fn reset_cluster_state(dir: &Path, mode: ResetMode) -> io::Result<()> {
     // Remove the members first. If the process then crashes, the remaining files do not form a valid node,
     // and the next start finishes the reset.
@@ -164,6 +173,9 @@ pub fn reset_cluster_state(dir: &Path, mode: ResetMode) -> io::Result<()> {
 
 /// Removes a member's directory. Also removes the member's RDB file, unless another member refers to that
 /// file.
+///
+/// # Errors
+/// Fails if the directory cannot be read or a file cannot be removed.
 pub fn remove_member_files(dir: &Path, group: GroupId, member: MemberId) -> io::Result<()> {
     let member_dir = member_dir_path(dir, group, member);
     let data = rdb_path_of(&member_dir);
@@ -240,6 +252,9 @@ fn list_segments(member_dir: &Path) -> io::Result<Vec<Segment>> {
 impl Wal {
     /// Opens or creates the WAL of a member and starts a new segment. Existing segments are fsynced first, so
     /// that the member never acknowledges recovered entries that are only in the page cache.
+    ///
+    /// # Errors
+    /// Fails if the member's files cannot be created, read or fsynced.
     pub fn open(
         dir: &Path,
         group: GroupId,
@@ -302,6 +317,9 @@ impl Wal {
 
     /// Writes a batch. Term, vote and snapshots are durable on return. Entries are durable on return if the
     /// batch sets `must_sync`, and otherwise after the next [`Wal::sync`].
+    ///
+    /// # Errors
+    /// Returns the first I/O error. Part of the batch may have been written.
     pub fn write(&mut self, batch: &WalBatch) -> io::Result<()> {
         if let Some(snapshot) = &batch.install_snapshot {
             self.write_snapshot(snapshot)?;
@@ -337,6 +355,9 @@ impl Wal {
     /// The state file records the policy, so that the next start knows whether a power loss can have removed
     /// acknowledged entries. The recorded policy changes to [`FsyncPolicy::Always`] only after an fsync. The
     /// recorded policy changes away from `Always` before any entry is acknowledged without an fsync.
+    ///
+    /// # Errors
+    /// Fails if the state file cannot be written.
     pub fn prepare_acks(&mut self, policy: FsyncPolicy) -> io::Result<()> {
         if policy == FsyncPolicy::Always {
             self.sync();

@@ -145,6 +145,7 @@ impl<E: DictElement> Drop for DictMut<'_, E> {
 pub enum DictLookup<'a, E: DictElement> {
     /// No element has this key.
     Missing,
+    /// The element exists and is live.
     Live(DictMut<'a, E>),
     /// `is_dead` returned true for the element, so the element has been removed from the table.
     Dead(E),

@@ -111,11 +111,13 @@ impl<E: DictElement> Dict<E> {
         }
     }
 
+    /// Returns the number of elements.
     #[inline]
     pub fn len(&self) -> usize {
         self.len
     }
 
+    /// Returns true if there are no elements.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.len == 0
@@ -126,6 +128,7 @@ impl<E: DictElement> Dict<E> {
         self.segment_bytes + crate::size_class(self.directory.capacity() * size_of::<u64>())
     }
 
+    /// Looks up the element with `key`. `hash` must be the hash of `key`.
     #[inline]
     pub fn get(&self, hash: u64, key: &[u8]) -> Option<DictRef<'_, E>> {
         let found = self.find(hash, |element| keys_equal(element.key(), key))?;
@@ -133,6 +136,7 @@ impl<E: DictElement> Dict<E> {
         Some(unsafe { DictRef::new(found.word()) })
     }
 
+    /// Like [`Dict::get`], but returns a handle through which the element can be changed.
     #[inline]
     pub fn get_mut(&mut self, hash: u64, key: &[u8]) -> Option<DictMut<'_, E>> {
         let found = self.find(hash, |element| keys_equal(element.key(), key))?;
@@ -140,6 +144,7 @@ impl<E: DictElement> Dict<E> {
         Some(unsafe { DictMut::new(found.word_ptr()) })
     }
 
+    /// Returns true if an element has `key`. `hash` must be the hash of `key`.
     #[inline]
     pub fn contains(&self, hash: u64, key: &[u8]) -> bool {
         self.find(hash, |element| keys_equal(element.key(), key)).is_some()

@@ -18,9 +18,11 @@ const MAX_RANDOM_TRIES: u32 = 200;
 /// Structural statistics of a table, for DEBUG HTSTATS and tests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DictStats {
+    /// Number of stored elements.
     pub entries: usize,
     /// Total lanes in all segments.
     pub slots: usize,
+    /// Number of allocated segments.
     pub segments: usize,
     /// The directory has 2^depth words.
     pub depth: u32,
@@ -183,6 +185,7 @@ impl<E: DictElement> Dict<E> {
         }
     }
 
+    /// Iterates over all elements, in no defined order.
     pub fn iter(&self) -> DictIter<'_, E> {
         DictIter { dict: self, at: BucketPosition::default(), lane: 0 }
     }

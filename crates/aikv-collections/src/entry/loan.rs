@@ -23,6 +23,7 @@ impl Epoch {
     /// Number of distinct epochs.
     pub const COUNT: u8 = 1 << EPOCH.bits;
 
+    /// Returns the following epoch, wrapping around after the last one.
     pub fn next(self) -> Epoch {
         Epoch((self.0 + 1) % Epoch::COUNT)
     }
@@ -69,11 +70,13 @@ impl<V: fmt::Debug> fmt::Debug for Loan<V> {
 }
 
 impl<V> Entry<V> {
+    /// Returns the epoch with which the entry is stamped.
     #[inline(always)]
     pub fn epoch(&self) -> Epoch {
         Epoch(self.header().get(EPOCH) as u8)
     }
 
+    /// Stamps the entry with `epoch`, without reallocating it.
     #[inline(always)]
     pub fn set_epoch(&mut self, epoch: Epoch) {
         self.set_header(self.header().with(EPOCH, u64::from(epoch.0)));
@@ -117,10 +120,12 @@ impl<V> Entry<V> {
 pub struct PinnedEntry<'a, V>(&'a mut Entry<V>);
 
 impl<'a, V> PinnedEntry<'a, V> {
+    /// Restricts `entry` to changes that keep its address.
     pub fn new(entry: &'a mut Entry<V>) -> Self {
         PinnedEntry(entry)
     }
 
+    /// Stamps the entry with `epoch`, without reallocating it.
     pub fn set_epoch(&mut self, epoch: Epoch) {
         self.0.set_epoch(epoch);
     }

@@ -56,6 +56,7 @@ const OBJECT: u64 = 3;
 /// A caller-defined flag bit of an entry. Flags survive changes of payload, expire time and key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryFlag {
+    /// The only flag. Strings use it to record a modification in place.
     A,
 }
 
@@ -66,7 +67,9 @@ pub enum Payload<'a, V> {
     Inline(&'a [u8]),
     /// An integer stored in the entry.
     Int(i64),
+    /// Bytes in a separate, shareable allocation.
     Blob(&'a Blob),
+    /// A boxed value of the caller's type.
     Object(&'a V),
 }
 
@@ -77,7 +80,9 @@ pub enum PayloadMut<'a, V> {
     Inline(&'a mut [u8]),
     /// An integer stored in the entry.
     Int(&'a mut i64),
+    /// Bytes in a separate, shareable allocation.
     Blob(&'a mut Blob),
+    /// A boxed value of the caller's type.
     Object(&'a mut V),
 }
 
@@ -86,8 +91,11 @@ pub enum PayloadMut<'a, V> {
 pub enum NewPayload<'a, V> {
     /// At most [`MAX_INLINE`] bytes, which are copied into the entry.
     Inline(&'a [u8]),
+    /// An integer, which needs no allocation of its own.
     Int(i64),
+    /// Bytes in a separate, shareable allocation.
     Blob(Blob),
+    /// A boxed value of the caller's type.
     Object(Box<V>),
 }
 
@@ -96,8 +104,11 @@ pub enum NewPayload<'a, V> {
 pub enum OwnedPayload<V> {
     /// A copy of the inline bytes.
     Inline(Vec<u8>),
+    /// An integer, which needs no allocation of its own.
     Int(i64),
+    /// Bytes in a separate, shareable allocation.
     Blob(Blob),
+    /// A boxed value of the caller's type.
     Object(Box<V>),
     /// An object that was lent to another thread and may still be shared with another entry.
     /// [`Entry::take_payload`] never returns this variant.
@@ -268,6 +279,7 @@ impl<V> Entry<V> {
         Entry::build(header, key, &RawPayload::new(payload), expiry)
     }
 
+    /// Returns the key, which is stored in the entry's own allocation.
     #[inline(always)]
     pub fn key(&self) -> &[u8] {
         let header = self.header();
@@ -283,12 +295,14 @@ impl<V> Entry<V> {
         self.header().get(KIND) as u8
     }
 
+    /// Borrows the value in its stored form.
     #[inline(always)]
     pub fn payload(&self) -> Payload<'_, V> {
         // SAFETY: the block is alive and unchanged as long as `self` is borrowed.
         unsafe { self.payload_unbounded() }
     }
 
+    /// Borrows the value for changes in place.
     #[inline(always)]
     pub fn payload_mut(&mut self) -> PayloadMut<'_, V> {
         // SAFETY: the block is alive and exclusively accessible as long as `self` is mutably borrowed.
@@ -376,6 +390,7 @@ impl<V> Entry<V> {
         self.header().get(FLAGS) >> flag as u32 & 1 != 0
     }
 
+    /// Sets or clears one flag.
     #[inline(always)]
     pub fn set_flag(&mut self, flag: EntryFlag, on: bool) {
         let flags = self.header().get(FLAGS) & !(1 << flag as u32) | u64::from(on) << flag as u32;

@@ -29,6 +29,7 @@ const MAX_INT_DIGITS: usize = 20;
 /// equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ListpackValue<'a> {
+    /// An integer, which clients see as its decimal digits.
     Int(i64),
     /// A string that is not the canonical form of an integer. In a listpack that has not passed through
     /// `validate_and_normalize`, this can also be the text of an integer.
@@ -61,6 +62,7 @@ impl<'a> ListpackValue<'a> {
         }
     }
 
+    /// Copies the string form of the value.
     pub fn to_vec(self) -> Vec<u8> {
         self.bytes(&mut DigitBuffer::default()).to_vec()
     }

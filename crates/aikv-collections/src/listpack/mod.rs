@@ -62,6 +62,7 @@ pub(crate) fn total_bytes(bytes: &[u8]) -> usize {
     u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize
 }
 
+/// Returns true if there are no elements.
 #[inline]
 pub fn is_empty(lp: &[u8]) -> bool {
     lp[HEADER_BYTES] == END
@@ -302,6 +303,7 @@ pub fn insert(lp: &mut impl Buffer, at: usize, value: ListpackValue<'_>) {
     splice(lp, at, 0, &[value]);
 }
 
+/// Adds `value` after the last element.
 pub fn append(lp: &mut impl Buffer, value: ListpackValue<'_>) {
     let at = end(lp.bytes());
     splice(lp, at, 0, &[value]);
@@ -348,6 +350,7 @@ impl<'a> Appender<'a> {
         Appender { lp, count }
     }
 
+    /// Adds `value` after the last element.
     #[inline]
     pub fn push(&mut self, value: ListpackValue<'_>) {
         let at = self.lp.len();

@@ -65,22 +65,27 @@ struct NodePosition {
 }
 
 impl Quicklist {
+    /// Creates a list without nodes.
     pub fn new() -> Self {
         Quicklist::default()
     }
 
+    /// Returns the number of elements.
     pub fn len(&self) -> usize {
         self.len
     }
 
+    /// Returns true if there are no elements.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
+    /// Returns the number of nodes, each of which holds one or more elements.
     pub fn node_count(&self) -> usize {
         self.nodes
     }
 
+    /// Iterates over the nodes from head to tail.
     pub fn nodes(&self) -> impl Iterator<Item = &QuicklistNode> {
         self.chunks.iter().flat_map(|chunk| &chunk.nodes)
     }

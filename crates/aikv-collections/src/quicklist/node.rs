@@ -123,6 +123,7 @@ impl QuicklistNode {
         QuicklistNode::from_data(element.into(), Container::Plain)
     }
 
+    /// Returns the number of elements, without decompressing the node.
     pub fn len(&self) -> usize {
         self.count as usize
     }

@@ -60,6 +60,7 @@ impl ScoredMember {
         ScoredMember { link: MemberPtr(block) }
     }
 
+    /// Returns the member as a string.
     #[inline(always)]
     pub fn bytes(&self) -> &[u8] {
         // SAFETY: the block lives as long as `self`.

@@ -70,10 +70,12 @@ pub struct SortedSet {
 }
 
 impl SortedSet {
+    /// Creates an empty set.
     pub fn new() -> Self {
         SortedSet::default()
     }
 
+    /// Returns the number of members.
     pub fn len(&self) -> usize {
         self.members.len()
     }
@@ -88,6 +90,7 @@ impl SortedSet {
         &self.members
     }
 
+    /// Returns the score of a member, or `None` if it is absent. `hash` must be the hash of `bytes`.
     #[inline]
     pub fn score(&self, hash: u64, bytes: &[u8]) -> Option<f64> {
         Some(self.members.get(hash, bytes)?.score())
@@ -223,6 +226,7 @@ impl SortedSet {
         self.members.memory_bytes() + self.tree.memory_bytes()
     }
 
+    /// Makes a deep copy by inserting every member into a new set.
     pub fn duplicate(&self) -> SortedSet {
         let mut copy = SortedSet::new();
         for (bytes, score) in self.range(0..self.len(), Direction::Forward) {

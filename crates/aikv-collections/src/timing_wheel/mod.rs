@@ -169,10 +169,12 @@ impl TimingWheel {
         self.len
     }
 
+    /// Returns true if nothing is scheduled.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
+    /// Returns the size of the wheel's heap allocations.
     pub fn memory_bytes(&self) -> usize {
         let levels = self.levels.iter().flatten().count() * size_of::<Level>();
         let chains = self.rescheduling.chains.capacity() * size_of::<(i64, Chain)>();

@@ -53,6 +53,7 @@ impl Propagate {
 
 /// The execution context of a data command: everything that its handler may access.
 pub struct Ctx<'a> {
+    /// All databases of the server.
     pub ks: &'a mut Keyspace,
     /// The search indexes.
     pub search: &'a mut Catalog,
@@ -60,10 +61,13 @@ pub struct Ctx<'a> {
     pub db: usize,
     /// The arguments, including the command name at index 0.
     pub args: Args<'a>,
+    /// The buffer to which the handler appends its reply.
     pub reply: &'a mut Reply,
+    /// The current option values.
     pub config: &'a Config,
     /// The command name from the spec, for error messages.
     pub name: &'static str,
+    /// The form in which a write is propagated. Verbatim unless the handler changes this field.
     pub propagate: Propagate,
     /// True if a script called the command. Unordered results must then be made deterministic.
     pub in_script: bool,
@@ -89,10 +93,12 @@ pub struct Ctx<'a> {
 pub struct KeyHashHint {
     /// Index of the argument, or 0 if no hash was computed.
     pub index: u32,
+    /// The hash of the key's bytes.
     pub hash: u64,
 }
 
 impl<'a> Ctx<'a> {
+    /// Creates the context for one call of the command `name` on database `db`.
     #[expect(clippy::too_many_arguments, reason = "each argument borrows another part of the server")]
     pub fn new(
         ks: &'a mut Keyspace,
@@ -126,6 +132,9 @@ impl<'a> Ctx<'a> {
 
     /// Runs a handler with rearranged arguments. Each key must have the same index in `args` as in the
     /// original arguments, because `hash_hint` identifies a key by its index.
+    ///
+    /// # Errors
+    /// Returns the handler's error.
     pub fn with_args(&mut self, args: Args<'_>, handler: super::DataFn) -> super::CmdResult {
         let mut inner = Ctx {
             ks: &mut *self.ks,
@@ -157,6 +166,9 @@ impl<'a> Ctx<'a> {
 
     /// Charges the request budget for keys that appear more than once in the argument range `keys`, because
     /// each repetition processes the value again. Returns the total size of the repeated values in bytes.
+    ///
+    /// # Errors
+    /// Fails if the request budget is exhausted.
     pub fn charge_repeated_keys(&self, keys: Range<usize>) -> Result<usize, CmdError> {
         if keys.len() <= UNCHECKED_KEYS_MAX {
             return Ok(0);
@@ -171,6 +183,9 @@ impl<'a> Ctx<'a> {
     }
 
     /// Parses argument `i` as an integer.
+    ///
+    /// # Errors
+    /// Fails unless the argument is a 64-bit integer in Redis' strict syntax.
     pub fn int(&self, i: usize) -> Result<i64, CmdError> {
         super::args::int(self.args.get(i))
     }
@@ -229,6 +244,9 @@ impl<'a> Ctx<'a> {
 
     /// Calls `run` with the index and key of every `step`th argument, starting at `first`. Keys are hashed
     /// and prefetched in batches, so that their cache misses overlap.
+    ///
+    /// # Errors
+    /// Stops at the first error of `run` and returns it.
     pub fn for_each_key(
         &mut self,
         first: usize,
@@ -239,6 +257,9 @@ impl<'a> Ctx<'a> {
     }
 
     /// Like [`Ctx::for_each_key`], but limited to a range of argument indexes.
+    ///
+    /// # Errors
+    /// Stops at the first error of `run` and returns it.
     #[inline]
     pub fn for_each_key_in(
         &mut self,

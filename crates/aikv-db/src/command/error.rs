@@ -110,6 +110,7 @@ pub fn code_of(text: &[u8]) -> &[u8] {
     }
 }
 
+/// The result of a command handler. The caller turns an error into the reply.
 pub type CmdResult = Result<super::Outcome, CmdError>;
 
 /// Shorthand for [`CmdError::new`].
@@ -117,16 +118,21 @@ const fn e(text: &'static str) -> CmdError {
     CmdError::new(text)
 }
 
+/// The key holds a type that the command does not work on.
 pub const WRONG_TYPE: CmdError = e("WRONGTYPE Operation against a key holding the wrong kind of value");
 /// An unknown or misplaced option.
 pub const SYNTAX: CmdError = e("ERR syntax error");
+/// An argument or a stored value is not a 64-bit integer.
 pub const NOT_INTEGER: CmdError = e("ERR value is not an integer or out of range");
 pub(crate) const NOT_INT32: CmdError =
     e("ERR value is out of range, value must between -2147483648 and 2147483647");
+/// An argument or a stored value is not a floating-point number.
 pub const NOT_FLOAT: CmdError = e("ERR value is not a valid float");
 /// A negative number where none is allowed.
 pub const OUT_OF_RANGE_POSITIVE: CmdError = e("ERR value is out of range, must be positive");
+/// A number is outside the range that the command accepts.
 pub const OUT_OF_RANGE: CmdError = e("ERR value is out of range");
+/// The command requires an existing key.
 pub const NO_SUCH_KEY: CmdError = e("ERR no such key");
 /// INCR or DECR would overflow 64 bits.
 pub const OVERFLOW: CmdError = e("ERR increment or decrement would overflow");
@@ -134,18 +140,24 @@ pub const OVERFLOW: CmdError = e("ERR increment or decrement would overflow");
 pub const DECR_OVERFLOW: CmdError = e("ERR decrement would overflow");
 /// The result of INCRBYFLOAT would be NaN or infinite.
 pub const NAN_OR_INFINITY: CmdError = e("ERR increment would produce NaN or Infinity");
+/// No element has the given index.
 pub const INDEX_OUT_OF_RANGE: CmdError = e("ERR index out of range");
 /// SETRANGE was called with a negative offset.
 pub const OFFSET_OUT_OF_RANGE: CmdError = e("ERR offset is out of range");
 /// A string would exceed `proto-max-bulk-len`.
 pub const STRING_TOO_LONG: CmdError = e("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
+/// A database index is negative or not below `databases`.
 pub const DB_OUT_OF_RANGE: CmdError = e("ERR DB index is out of range");
+/// The cursor of a SCAN-like command cannot be parsed.
 pub const INVALID_CURSOR: CmdError = e("ERR invalid cursor");
 /// The source and destination of COPY or MOVE are the same key.
 pub const SAME_OBJECT: CmdError = e("ERR source and destination objects are the same");
+/// The timeout of a blocking command is below 0.
 pub const TIMEOUT_NEGATIVE: CmdError = e("ERR timeout is negative");
 pub(crate) const TIMEOUT_NOT_FLOAT: CmdError = e("ERR timeout is not a float or out of range");
+/// The timeout of a blocking command is too large.
 pub const TIMEOUT_OUT_OF_RANGE: CmdError = e("ERR timeout is out of range");
+/// Authentication failed. The text does not reveal whether the user exists.
 pub const WRONG_PASSWORD: CmdError = e("WRONGPASS invalid username-password pair or user is disabled.");
 /// The client has not authenticated.
 pub const NO_AUTH: CmdError = e("NOAUTH Authentication required.");

@@ -46,6 +46,7 @@ pub enum Outcome {
 
 /// A value that is expensive to drop, such as a flushed database.
 pub struct Garbage {
+    /// The value to drop, possibly on another thread.
     pub value: Box<dyn std::any::Any + Send>,
     /// Number of elements in the value, as an estimate of the cost of freeing it.
     pub free_effort: usize,
@@ -84,6 +85,9 @@ pub fn check_type<E: std::ops::Deref<Target = Entry>>(
 }
 
 /// Placeholder handler for a container command such as OBJECT. Only subcommands are executed.
+///
+/// # Errors
+/// Returns no error, because a call is a bug and panics.
 pub fn container(_: &mut Ctx<'_>) -> CmdResult {
     unreachable!("container commands are rejected before execution")
 }

@@ -48,6 +48,7 @@ impl ScriptFlags {
         NAMES.iter().filter(move |(flag, _)| self.has(*flag)).map(|(_, name)| *name)
     }
 
+    /// Looks up a flag by its case-sensitive name, such as `no-writes`.
     pub fn by_name(name: &[u8]) -> Option<ScriptFlags> {
         NAMES.iter().find(|(_, known)| name == known.as_bytes()).map(|(flag, _)| *flag)
     }
@@ -89,6 +90,9 @@ fn error_quoting(text: &str, quoted: &[u8]) -> CmdError {
 
 /// Parses the shebang of a script. Returns the flags and the length of the shebang line, excluding the
 /// newline. The caller strips the shebang but keeps its newline, so that Lua's line numbers stay correct.
+///
+/// # Errors
+/// Fails if the shebang is malformed, or names an unknown engine, option or flag.
 pub fn parse_script_shebang(body: &[u8]) -> Result<(ScriptFlags, usize), CmdError> {
     if !body.starts_with(b"#!") {
         return Ok((ScriptFlags::UNDECLARED, 0));
@@ -121,13 +125,18 @@ pub fn parse_script_shebang(body: &[u8]) -> Result<(ScriptFlags, usize), CmdErro
 /// The metadata in the shebang of a function library.
 #[derive(Debug, PartialEq, Eq)]
 pub struct LibraryMetadata {
+    /// The word after `#!`, not yet validated.
     pub engine: Vec<u8>,
+    /// The value of `name=`, not yet validated.
     pub name: Vec<u8>,
     /// Length of the line in bytes, without the newline.
     pub len: usize,
 }
 
 /// Parses the shebang of a function library.
+///
+/// # Errors
+/// Fails unless the first line is a shebang with exactly one option, `name=`.
 pub fn parse_library_shebang(code: &[u8]) -> Result<LibraryMetadata, CmdError> {
     const INVALID: CmdError = CmdError::new("ERR Invalid library metadata");
     if !code.starts_with(b"#!") {

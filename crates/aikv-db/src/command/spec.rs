@@ -13,9 +13,11 @@ pub struct Spec {
     pub name: &'static str,
     /// Number of arguments, including the name. A negative value `-n` means at least `n`.
     pub arity: i32,
+    /// The properties by which the server decides how to admit and run the command.
     pub flags: Flags,
     /// ACL categories in addition to those implied by the flags.
     pub acl: Acl,
+    /// Where the keys are among the arguments, and how they are accessed.
     pub keys: &'static [KeySpec],
     /// Index of the first argument that names a collection member, such as a hash field, or 0 if there is
     /// none. The member belongs to the command's first key. Used for prefetching.
@@ -28,12 +30,14 @@ pub struct Spec {
     pub since: &'static str,
     /// A one-sentence description.
     pub summary: &'static str,
+    /// The time complexity, for COMMAND DOCS.
     pub complexity: &'static str,
     /// The syntax in Redis notation, such as `key [NX | XX] [EX seconds]`. The argument tree of COMMAND DOCS
     /// is parsed from it.
     pub usage: &'static str,
     /// Command tips for clients and proxies, as reported by COMMAND INFO.
     pub tips: &'static [&'static str],
+    /// The deprecation notice for COMMAND DOCS, if there is one.
     pub deprecated: Option<Deprecated>,
     /// Later changes, as pairs of version and description.
     pub history: &'static [(&'static str, &'static str)],
@@ -96,6 +100,7 @@ pub struct Deprecated {
 pub enum OnTimeout {
     /// A null bulk string.
     Null,
+    /// A null array, as for BLPOP.
     NullArray,
     /// A null array on timeout, but a null bulk string if the command is not allowed to block (BLMOVE).
     NullArrayOrNull,
@@ -103,7 +108,9 @@ pub enum OnTimeout {
     /// that is available (TS.READ). Inside MULTI or a script, where it cannot block, the command fails with
     /// the error `refusal`.
     Rerun {
+        /// Number of trailing arguments that request blocking.
         blocking_args: usize,
+        /// The text of the error reply.
         refusal: &'static str,
     },
 }
@@ -250,38 +257,65 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
 }
 
 bits! { Acl, ACL_NAMES, "The ACL categories and their names, in the order of ACL CAT.";
+    /// Commands on keys and databases, regardless of type.
     KEYSPACE = 0, "keyspace";
+    /// Commands that read keys.
     READ = 1, "read";
+    /// Commands that may modify keys.
     WRITE = 2, "write";
+    /// Set commands.
     SET = 3, "set";
+    /// Sorted set commands.
     SORTEDSET = 4, "sortedset";
+    /// List commands.
     LIST = 5, "list";
+    /// Hash commands.
     HASH = 6, "hash";
+    /// String commands.
     STRING = 7, "string";
+    /// Array commands.
     ARRAY = 23, "array";
+    /// Bitmap commands.
     BITMAP = 8, "bitmap";
+    /// HyperLogLog commands.
     HYPERLOGLOG = 9, "hyperloglog";
+    /// Geospatial commands.
     GEO = 10, "geo";
+    /// Stream commands.
     STREAM = 11, "stream";
+    /// Pub/Sub commands.
     PUBSUB = 12, "pubsub";
+    /// Administrative commands.
     ADMIN = 13, "admin";
+    /// Commands that run in constant or logarithmic time.
     FAST = 14, "fast";
     /// Every command that is not fast, except module commands.
     SLOW = 15, "slow";
+    /// Commands that may block the client.
     BLOCKING = 16, "blocking";
     /// Potentially dangerous commands.
     DANGEROUS = 17, "dangerous";
+    /// Commands that affect connections.
     CONNECTION = 18, "connection";
+    /// MULTI, EXEC, WATCH and their relatives.
     TRANSACTION = 19, "transaction";
     /// Scripts and functions.
     SCRIPTING = 20, "scripting";
+    /// `JSON.*` commands.
     JSON = 21, "json";
+    /// `FT.*` commands.
     SEARCH = 22, "search";
+    /// `BF.*` commands.
     BLOOM = 24, "bloom";
+    /// `CF.*` commands.
     CUCKOO = 25, "cuckoo";
+    /// `CMS.*` commands.
     CMS = 26, "cms";
+    /// `TOPK.*` commands.
     TOPK = 27, "topk";
+    /// `TDIGEST.*` commands.
     TDIGEST = 28, "tdigest";
+    /// `TS.*` commands.
     TIMESERIES = 29, "timeseries";
 }
 

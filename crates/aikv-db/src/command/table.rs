@@ -27,6 +27,7 @@ pub enum ScriptSource {
 /// The implementation of a command.
 #[derive(Clone, Copy)]
 pub enum Handler {
+    /// A data command, which sees only a `Ctx`.
     Data(DataFn),
     /// A server command, identified by the index of its handler.
     Server(u16),
@@ -40,7 +41,9 @@ pub enum Handler {
 pub struct Command {
     /// Index in the table and in the per-command statistics.
     pub id: usize,
+    /// The declaration of the command.
     pub spec: &'static Spec,
+    /// The code that runs the command.
     pub handler: Handler,
     /// All ACL categories, including those implied by the flags.
     pub acl: Acl,

@@ -39,9 +39,13 @@ pub trait Task {
     }
 }
 
+/// A task has exceeded its time limit.
 pub const TIMED_OUT: CmdError = CmdError::new("Timeout limit was reached");
 
 /// Wraps a task in a command result. A handler returns this result so that the server runs the task.
+///
+/// # Errors
+/// Never fails. The return type is that of a handler.
 pub fn continue_with(task: impl Task + 'static) -> CmdResult {
     // Every command returns an `Outcome`, so that type must stay small. A `Box<dyn Task>` takes two machine
     // words. Boxing it again leaves a one-word pointer, which keeps `Outcome` at two words.
@@ -50,6 +54,7 @@ pub fn continue_with(task: impl Task + 'static) -> CmdResult {
 
 /// A task together with the time and memory that its slices have used.
 pub struct TaskRun {
+    /// The work that remains.
     pub task: Box<dyn Task>,
     /// When the task runs out of time. `None` sets no limit.
     pub(crate) deadline: Option<MonoMs>,
@@ -60,6 +65,7 @@ pub struct TaskRun {
 }
 
 impl TaskRun {
+    /// Starts the accounting for `task`. Its timeout counts from `now`.
     pub fn new(task: Box<dyn Task>, now: MonoMs) -> TaskRun {
         let deadline = task.timeout_ms().map(|ms| now.plus_ms(ms));
         TaskRun { task, deadline, busy_ns: 0, allocated_bytes: 0 }

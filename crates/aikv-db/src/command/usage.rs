@@ -14,9 +14,11 @@ use super::spec::Spec;
 pub struct UsageArg {
     /// The name in the usage line. The name of a group is derived from its parts.
     pub name: String,
+    /// Whether the node is a value, a token or a group.
     pub kind: ArgKind,
     /// The literal token that precedes the value, or the token itself for a pure token.
     pub token: Option<String>,
+    /// The argument may be omitted (`[...]` in a usage line).
     pub optional: bool,
     /// True if the argument can be repeated.
     pub multiple: bool,
@@ -164,6 +166,9 @@ enum Node {
 }
 
 /// Parses a usage line, or returns a description of the syntax error.
+///
+/// # Errors
+/// Fails if the brackets, alternatives or repetitions are malformed.
 pub fn parse(usage: &str) -> Result<Vec<UsageArg>, String> {
     let lexemes = lex(usage);
     let mut at = 0;

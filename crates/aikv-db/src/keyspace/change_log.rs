@@ -61,12 +61,14 @@ impl EventClass {
 /// A keyspace notification event, such as `expired` or `hset`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyspaceEvent {
+    /// The class that `notify-keyspace-events` must enable for the event to be published.
     pub class: EventClass,
     /// The name published to subscribers.
     pub name: &'static str,
 }
 
 impl KeyspaceEvent {
+    /// Declares an event that subscribers see as `name`.
     pub const fn new(class: EventClass, name: &'static str) -> Self {
         KeyspaceEvent { class, name }
     }
@@ -78,13 +80,16 @@ pub mod event {
     pub(crate) const EXPIRED: KeyspaceEvent = KeyspaceEvent::new(EventClass::EXPIRED, "expired");
     pub(crate) const EVICTED: KeyspaceEvent = KeyspaceEvent::new(EventClass::EVICTED, "evicted");
     pub(crate) const KEY_MISS: KeyspaceEvent = KeyspaceEvent::new(EventClass::KEY_MISS, "keymiss");
+    /// A key was created.
     pub const NEW: KeyspaceEvent = KeyspaceEvent::new(EventClass::NEW, "new");
     pub(crate) const OVERWRITTEN: KeyspaceEvent = KeyspaceEvent::new(EventClass::OVERWRITTEN, "overwritten");
     pub(crate) const TYPE_CHANGED: KeyspaceEvent =
         KeyspaceEvent::new(EventClass::TYPE_CHANGED, "type_changed");
+    /// Hash fields were deleted because their expire times had passed.
     pub const FIELDS_EXPIRED: KeyspaceEvent = KeyspaceEvent::new(EventClass::HASH, "hexpired");
     /// No event. Has no class, so it is never published.
     pub const NONE: KeyspaceEvent = KeyspaceEvent::new(EventClass::empty(), "");
+    /// A key was deleted.
     pub const DEL: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "del");
 }
 
@@ -149,7 +154,9 @@ pub enum ChangeKind {
 pub enum KeyspaceChange {
     /// A change to a key, or an event for it.
     Key {
+        /// The index of the key's database.
         db: usize,
+        /// The name of the key.
         key: Box<[u8]>,
         /// The keyspace event to publish.
         event: KeyspaceEvent,
@@ -157,7 +164,16 @@ pub enum KeyspaceChange {
         kind: ChangeKind,
     },
     /// An event for hash fields. Comes after the `Key` entry of the same hash in the log.
-    Fields { db: usize, key: Box<[u8]>, event: KeyspaceEvent, fields: Vec<Box<[u8]>> },
+    Fields {
+        /// The index of the key's database.
+        db: usize,
+        /// The key of the hash.
+        key: Box<[u8]>,
+        /// The event to publish.
+        event: KeyspaceEvent,
+        /// The names of the affected fields.
+        fields: Vec<Box<[u8]>>,
+    },
     /// A database was flushed, or all of them if `None`.
     Flush(Option<usize>),
     /// Two databases were swapped (SWAPDB).
@@ -180,11 +196,13 @@ pub struct ChangeLog {
 }
 
 impl ChangeLog {
+    /// Returns true if there are neither entries nor implicit deletes.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.implicit_deletes.is_empty()
     }
 
+    /// Returns the number of entries, without the implicit deletes.
     #[inline]
     pub fn count(&self) -> usize {
         self.entries.len()

@@ -8,6 +8,7 @@ use std::io;
 /// The key counts of one database.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DbSize {
+    /// Number of keys, with or without an expire time.
     pub keys: usize,
     /// Keys with a TTL.
     pub volatile: usize,
@@ -15,7 +16,9 @@ pub struct DbSize {
 
 /// One key of a [`Dataset`].
 pub struct DatasetKey<'a> {
+    /// The index of the key's database.
     pub db: usize,
+    /// The key with its value and expire time.
     pub entry: &'a Entry,
     /// Interprets the LRU or LFU field of `entry`.
     pub access: AccessClock,

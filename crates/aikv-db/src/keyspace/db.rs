@@ -91,6 +91,7 @@ impl Db {
         self.totals.keys
     }
 
+    /// Returns true if no key is stored, not even an expired one.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -259,6 +260,7 @@ impl Db {
 
     // ---- iteration and sampling ----
 
+    /// Iterates over all stored entries, including expired ones, in no defined order.
     pub fn iter(&self) -> impl Iterator<Item = DictRef<'_, Entry>> {
         self.tables.iter()
     }

@@ -27,6 +27,7 @@ const RARE_VOLATILE_RATIO: usize = 16;
 /// The keys that a `maxmemory-policy` may evict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EvictionScope {
+    /// Any key (`allkeys-*`).
     AllKeys,
     /// Only keys with a TTL.
     Volatile,
@@ -39,6 +40,7 @@ pub enum EvictionOrder {
     Idleness,
     /// Nearest expire time first.
     Ttl,
+    /// Without regard to use or expire time (`*-random`).
     Random,
 }
 

@@ -108,6 +108,7 @@ impl Keyspace {
         is_key_in_slots(&self.invisible_slots, key)
     }
 
+    /// Returns true if the keys of `slot` are hidden from clients, for example during an import.
     pub fn is_slot_invisible(&self, slot: u16) -> bool {
         self.invisible_slots.as_ref().is_some_and(|invisible| invisible[usize::from(slot)])
     }

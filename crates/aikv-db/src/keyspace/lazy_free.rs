@@ -9,6 +9,7 @@ use std::sync::Arc;
 pub struct LazyFreeHandle(Arc<Background>);
 
 impl LazyFreeHandle {
+    /// Creates a handle to the lazy-free thread of `background`.
     pub fn new(background: &Arc<Background>) -> LazyFreeHandle {
         LazyFreeHandle(Arc::clone(background))
     }

@@ -20,6 +20,9 @@ impl Keyspace {
 
     /// Like [`Keyspace::insert_restored`], but records no `new` event. Takes a precomputed hash so that the
     /// loader can prefetch buckets for many entries.
+    ///
+    /// # Errors
+    /// Returns the entry if its key already exists.
     #[inline]
     pub fn insert_loaded(&mut self, db: usize, hash: u64, entry: Entry) -> Result<(), Entry> {
         if self.has_key_of(db, hash, &entry) {

@@ -28,6 +28,7 @@ pub enum AccessPolicy {
 }
 
 impl AccessPolicy {
+    /// Derives the policy from `maxmemory-policy` and the `lfu-*` options.
     pub fn from_config(config: &Config) -> AccessPolicy {
         match config.maxmemory_policy {
             MaxmemoryPolicy::AllkeysLfu | MaxmemoryPolicy::VolatileLfu => {
@@ -42,6 +43,7 @@ impl AccessPolicy {
 /// Computes and interprets the LRU or LFU field of entries for the current time and policy.
 #[derive(Clone, Copy, Debug)]
 pub struct AccessClock {
+    /// Determines the meaning of the entries' field.
     pub policy: AccessPolicy,
     seconds: u32,
 }

@@ -33,12 +33,14 @@ use snapshot::{Barrier, Snapshots};
 /// A key with its precomputed hash.
 #[derive(Clone, Copy, Debug)]
 pub struct HashedKey<'a> {
+    /// The name of the key.
     pub bytes: &'a [u8],
     /// [`hash_key`] of `bytes`.
     pub(crate) hash: u64,
 }
 
 impl<'a> HashedKey<'a> {
+    /// Hashes a key once, for any number of lookups.
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Self {
         HashedKey { bytes, hash: hash_key(bytes) }
@@ -91,6 +93,7 @@ pub struct LazyFreeOptions {
 }
 
 impl LazyFreeOptions {
+    /// Reads the `lazyfree-lazy-*` options.
     pub fn from_config(config: &Config) -> LazyFreeOptions {
         LazyFreeOptions {
             eviction: config.lazyfree_lazy_eviction,
@@ -125,6 +128,7 @@ pub struct Keyspace {
     dbs: Vec<Db>,
     /// The changes made by the current execution unit.
     pub changes: ChangeLog,
+    /// The counters for INFO.
     pub stats: KeyspaceStats,
     /// Computes the LRU or LFU field of entries.
     pub access: AccessClock,
@@ -214,10 +218,12 @@ impl Keyspace {
         at_ms <= self.now_ms && self.expire_policy.deletes_on_access()
     }
 
+    /// Returns the number of databases.
     pub fn databases(&self) -> usize {
         self.dbs.len()
     }
 
+    /// Returns a database. `db` must be less than [`Keyspace::databases`].
     pub fn db(&self, db: usize) -> &Db {
         &self.dbs[db]
     }

@@ -67,6 +67,7 @@ impl Keyspace {
         self.linked_writes = Some(LinkedWrites::new());
     }
 
+    /// Stops recording writes to linked time series, and discards the records.
     pub fn stop_linked_write_log(&mut self) {
         self.linked_writes = None;
     }

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 /// The degree to which a write has been persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Durability {
+    /// The write has been executed, and may exist only in memory.
     #[default]
     Memory,
     /// Written to the kernel: survives a process crash, but not a power failure.

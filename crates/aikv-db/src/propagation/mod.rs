@@ -127,6 +127,7 @@ pub enum SinkAck {
 /// A contiguous range of the replication stream, shared with the buffer instead of copied.
 #[derive(Clone, Debug)]
 pub struct StreamChunk {
+    /// RESP commands. The range need not end at a command boundary.
     pub bytes: BlockView,
     /// True if an execution unit is known to end here, so that an AOF annotation may follow.
     pub ends_unit: bool,
@@ -284,6 +285,7 @@ impl ReplStream {
         self.policies.abandon_before(offset);
     }
 
+    /// Returns the replication IDs against which PSYNC is checked.
     pub fn repl_ids(&self) -> &ReplIds {
         &self.repl_ids
     }
@@ -322,6 +324,7 @@ impl ReplStream {
         self.buffer.end()
     }
 
+    /// Returns the memory that the stream's buffer uses.
     pub fn memory_bytes(&self) -> usize {
         self.buffer.memory_bytes()
     }

@@ -39,6 +39,7 @@ impl<'a> Args<'a> {
         self.args.len()
     }
 
+    /// Returns true if there are no arguments, not even a command name.
     pub fn is_empty(&self) -> bool {
         self.args.is_empty()
     }
@@ -69,6 +70,7 @@ impl<'a> Args<'a> {
         (arg.start == Arg::BIG).then(|| &self.big[arg.len as usize])
     }
 
+    /// Iterates over all arguments, starting at index 0.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &'a [u8]> + '_ {
         (0..self.args.len()).map(|i| self.get(i))
     }
@@ -123,6 +125,7 @@ impl OwnedArgs {
         self.big_bytes = 0;
     }
 
+    /// Returns the number of stored arguments.
     pub fn len(&self) -> usize {
         self.args.len()
     }

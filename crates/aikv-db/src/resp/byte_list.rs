@@ -2,6 +2,7 @@
 //! little-endian integer. Lists can nest. Unlike RESP, a list is decoded in one call and without copies. The
 //! encoding appears in files and in messages between nodes, so it must not change.
 
+/// Concatenates byte strings, each preceded by its length.
 pub fn encode_list<T: AsRef<[u8]>>(items: impl IntoIterator<Item = T>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for item in items {

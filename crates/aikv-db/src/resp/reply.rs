@@ -52,12 +52,14 @@ pub struct ReplyMark {
 
 /// A contiguous part of a [`Reply`].
 pub enum OutputPart<'a> {
+    /// Bytes that are valid only while the reply is borrowed.
     Borrowed(&'a [u8]),
     /// At least [`SHARED_BYTES_MIN`] bytes of a shared value.
     Shared(Bytes),
 }
 
 impl OutputPart<'_> {
+    /// Returns the length in bytes.
     pub fn len(&self) -> usize {
         match self {
             OutputPart::Borrowed(bytes) => bytes.len(),
@@ -75,6 +77,7 @@ pub struct Reply {
     /// Shared values as `(offset, value)`. Each is sent immediately before `buf[offset]`.
     shared: VecDeque<(usize, Bytes)>,
     shared_bytes: usize,
+    /// The RESP version in which further values are encoded.
     pub proto: Proto,
     /// The maximum size of `buf` in KiB. When a write is dropped because it would exceed this limit, the
     /// field is set to 0 to mark the reply as full. Counting in KiB lets the field be a `u32`, which fits in
@@ -89,6 +92,7 @@ impl Default for Reply {
 }
 
 impl Reply {
+    /// Creates an empty buffer without a size limit. Allocates nothing.
     pub fn new(proto: Proto) -> Self {
         Reply {
             buf: Vec::new(),
@@ -112,6 +116,7 @@ impl Reply {
         self.buf.as_ptr_range().end
     }
 
+    /// Returns true if no output is waiting to be sent.
     pub fn is_empty(&self) -> bool {
         self.pending_bytes() == 0
     }
@@ -328,6 +333,7 @@ impl Reply {
         self.limit_kib = u32::try_from(end / 1024 + 2).unwrap_or(u32::MAX);
     }
 
+    /// Lets the output grow to any size.
     #[inline]
     pub fn remove_limit(&mut self) {
         self.limit_kib = u32::MAX;
@@ -442,6 +448,7 @@ impl Reply {
         self.raw(b"\r\n");
     }
 
+    /// Appends an integer reply.
     #[inline]
     pub fn int(&mut self, n: i64) {
         self.header(b':', n);
@@ -478,6 +485,7 @@ impl Reply {
         self.bulk(digits.format(n).as_bytes());
     }
 
+    /// Appends `text` as a bulk string.
     pub fn bulk_str(&mut self, text: &str) {
         self.bulk(text.as_bytes());
     }

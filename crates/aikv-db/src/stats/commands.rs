@@ -37,14 +37,17 @@ impl CommandStats {
         }
     }
 
+    /// Counts a call that ran and returned an error (`failed_calls`).
     pub fn record_failure(&mut self, id: usize) {
         self.0[id].failed += 1;
     }
 
+    /// Counts a call that was refused before it ran (`rejected_calls`).
     pub fn record_rejection(&mut self, id: usize) {
         self.0[id].rejected += 1;
     }
 
+    /// Returns the counters of the command that has `id` in the command table.
     pub fn get(&self, id: usize) -> &CommandCounters {
         &self.0[id]
     }

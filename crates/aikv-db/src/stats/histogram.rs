@@ -19,11 +19,14 @@ pub struct Histogram {
 /// A histogram together with the exact sum of its values.
 #[derive(Clone, Default)]
 pub struct Durations {
+    /// The distribution of the durations.
     pub counts: Histogram,
+    /// The total of all durations, without the rounding of the buckets.
     pub sum_ns: u64,
 }
 
 impl Durations {
+    /// Adds one duration, in nanoseconds.
     pub fn record(&mut self, ns: u64) {
         self.counts.record(ns);
         self.sum_ns += ns;
@@ -63,6 +66,7 @@ impl Histogram {
         Histogram { total: counts.iter().map(|count| u64::from(*count)).sum(), counts }
     }
 
+    /// Returns the number of recorded values.
     pub fn count(&self) -> u64 {
         self.total
     }

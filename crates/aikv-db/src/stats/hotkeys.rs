@@ -37,7 +37,9 @@ pub struct HotkeysOptions {
 
 /// The keys and cost of one executed command.
 pub struct CommandUsage<'a> {
+    /// The index of the database on which the command ran.
     pub db: usize,
+    /// The command's key arguments.
     pub keys: &'a [&'a [u8]],
     /// Execution time.
     pub ns: u64,
@@ -64,6 +66,7 @@ impl CommandCost {
 /// The running totals of a HOTKEYS session.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SessionTotals {
+    /// All commands, on any slot.
     pub all: CommandCost,
     /// The commands on the selected slots.
     pub selected: CommandCost,
@@ -74,7 +77,9 @@ pub struct SessionTotals {
 /// CPU time of the process.
 #[derive(Clone, Copy, Debug)]
 pub struct CpuTime {
+    /// Time spent in user mode.
     pub user_us: u64,
+    /// Time spent in the kernel.
     pub sys_us: u64,
 }
 
@@ -113,14 +118,17 @@ impl HotkeysSession {
         }
     }
 
+    /// Returns the options of HOTKEYS START.
     pub fn options(&self) -> &HotkeysOptions {
         &self.options
     }
 
+    /// Returns when the session started.
     pub fn start_time(&self) -> UnixMs {
         self.started_unix
     }
 
+    /// Returns the cost of the commands so far.
     pub fn totals(&self) -> SessionTotals {
         self.totals
     }

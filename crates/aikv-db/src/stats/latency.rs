@@ -11,6 +11,7 @@ const SAMPLES_MAX: usize = 160;
 /// One latency spike.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LatencySample {
+    /// When the spike occurred.
     pub unix_seconds: i64,
     /// Duration of the spike.
     pub ms: u64,
@@ -61,6 +62,7 @@ impl LatencyMonitor {
         self.events.iter().map(|(name, series)| (*name, series))
     }
 
+    /// Returns the spikes of an event, or `None` if none is recorded.
     pub fn get(&self, event: &str) -> Option<&LatencySeries> {
         self.events.get(event)
     }

@@ -11,6 +11,7 @@ pub struct MemoryStats {
     pub startup: usize,
     /// Resident set size.
     pub rss: u64,
+    /// The totals that the allocator reports.
     pub allocator: alloc::AllocStats,
 }
 

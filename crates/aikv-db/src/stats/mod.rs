@@ -28,12 +28,16 @@ use aikv_sys::log;
 /// CONFIG RESETSTAT.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct IoThreadStats {
+    /// Number of connections that the thread serves.
     pub clients: usize,
+    /// Number of reads from sockets.
     pub reads: u64,
+    /// Number of writes to sockets.
     pub writes: u64,
 }
 
 impl IoThreadStats {
+    /// Adds up the statistics of several threads.
     pub fn sum(threads: &[IoThreadStats]) -> IoThreadStats {
         threads.iter().fold(IoThreadStats::default(), |sum, thread| IoThreadStats {
             clients: sum.clients + thread.clients,
@@ -86,6 +90,7 @@ pub struct Counters {
     pub denied_key: u64,
     /// ACL denials of a channel.
     pub denied_channel: u64,
+    /// The INFO field `total_forks`.
     pub forks: u64,
     /// RESTORE payloads validated while `sanitize-dump-payload` was enabled.
     pub sanitized_payloads: u64,
@@ -104,14 +109,17 @@ pub struct RecentPeaks {
 
 /// All statistics of a server.
 pub struct Stats {
+    /// The totals since startup or CONFIG RESETSTAT.
     pub counters: Counters,
     /// One entry for each I/O thread other than the main thread.
     pub io_workers: Vec<IoThreadStats>,
+    /// The maximum values since the last metrics snapshot.
     pub recent: RecentPeaks,
     /// Per command.
     pub commands: CommandStats,
     /// Per error code.
     pub errors: ErrorStats,
+    /// The commands that exceeded `slowlog-log-slower-than`.
     pub slowlog: SlowLog,
     /// Commands with large requests.
     pub large_requests: SlowLog,
@@ -125,6 +133,7 @@ pub struct Stats {
     pub latency: LatencyMonitor,
     /// Rates per second.
     pub rates: Rates,
+    /// The last sample of the memory usage.
     pub memory: MemoryStats,
 }
 

@@ -42,8 +42,11 @@ impl Rate {
 /// The rates reported by INFO.
 #[derive(Clone, Debug, Default)]
 pub struct Rates {
+    /// Commands per second.
     pub commands: Rate,
+    /// Bytes received per second.
     pub input_bytes: Rate,
+    /// Bytes sent per second.
     pub output_bytes: Rate,
     /// Event-loop iterations.
     pub iterations: Rate,

@@ -7,7 +7,9 @@ use aikv_sys::util::hash_slot::SLOTS;
 pub struct SlotUsage {
     /// Execution time.
     pub ns: u64,
+    /// `network-bytes-in` of CLUSTER SLOT-STATS.
     pub bytes_in: u64,
+    /// `network-bytes-out` of CLUSTER SLOT-STATS.
     pub bytes_out: u64,
 }
 
@@ -29,6 +31,7 @@ impl SlotStats {
         total.bytes_out += usage.bytes_out;
     }
 
+    /// Returns the usage of a slot, which is zero if nothing was recorded.
     pub fn get(&self, slot: u16) -> SlotUsage {
         self.slots.get(usize::from(slot)).copied().unwrap_or_default()
     }

@@ -12,6 +12,7 @@ const NAME_BYTES_MAX: usize = 128;
 pub struct SlowLogEntry {
     /// Unique and increasing. Assigned by [`SlowLog::add`].
     pub id: u64,
+    /// When the command was logged.
     pub unix_seconds: i64,
     /// Duration in µs for the slow log, or size in bytes for the other logs.
     pub value: u64,
@@ -21,6 +22,7 @@ pub struct SlowLogEntry {
     pub flags: Flags,
     /// The original number of arguments.
     pub argc: usize,
+    /// The address of the client that sent the command.
     pub client_addr: String,
     /// The client's name, truncated.
     pub client_name: Vec<u8>,
@@ -52,6 +54,7 @@ impl SlowLog {
         self.entries.iter()
     }
 
+    /// Returns the number of entries in the log.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
@@ -80,6 +83,7 @@ pub fn truncate_args<'a>(args: impl ExactSizeIterator<Item = &'a [u8]>, config: 
     out
 }
 
+/// Copies a name, shortened to the length that an entry may keep.
 pub fn truncate_name(name: &[u8]) -> Vec<u8> {
     truncate(name, NAME_BYTES_MAX)
 }

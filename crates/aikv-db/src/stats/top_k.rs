@@ -11,9 +11,11 @@ const NAME_MAX: usize = 1024;
 /// A key and its estimated weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WeightedKey {
+    /// The index of the key's database.
     pub db: usize,
     /// The key name, truncated to 1 KiB.
     pub key: Box<[u8]>,
+    /// The estimated sum of the weights that were added for the key.
     pub weight: u64,
 }
 

@@ -95,12 +95,14 @@ pub fn index_and_rank(element: &[u8]) -> (usize, u8) {
 
 // ---- dense ----
 
+/// Reads a 6-bit register of a dense HyperLogLog.
 pub fn dense_register(bytes: &[u8], index: usize) -> u8 {
     let (at, shift) = dense_position(index);
     let high = bytes.get(at + 1).copied().unwrap_or(0);
     (u16::from_le_bytes([bytes[at], high]) >> shift) as u8 & REGISTER_MAX
 }
 
+/// Overwrites a register of a dense HyperLogLog. `value` must fit in 6 bits.
 pub fn set_dense_register(bytes: &mut [u8], index: usize, value: u8) {
     let (at, shift) = dense_position(index);
     let (mask, new) = (u16::from(REGISTER_MAX) << shift, u16::from(value) << shift);
@@ -195,6 +197,9 @@ pub fn runs(bytes: &[u8]) -> impl Iterator<Item = (SparseRun, bool)> {
 }
 
 /// Converts a sparse HyperLogLog to the dense encoding. Does nothing if it is already dense.
+///
+/// # Errors
+/// Fails if the sparse encoding does not cover exactly all registers.
 pub fn make_dense(bytes: &mut Vec<u8>) -> Result<(), CorruptHll> {
     if encoding(bytes) == Some(HllEncoding::Dense) {
         return Ok(());
@@ -225,6 +230,9 @@ fn for_each_sparse_register(bytes: &[u8], each: &mut dyn FnMut(usize, u8)) -> Re
 
 /// Raises a register to `value` and returns true if it changed. A sparse HyperLogLog becomes dense if it
 /// would exceed `sparse_max` bytes or cannot represent `value`.
+///
+/// # Errors
+/// Fails if the sparse encoding is found to be corrupt.
 pub fn raise(bytes: &mut Vec<u8>, sparse_max: usize, index: usize, value: u8) -> Result<bool, CorruptHll> {
     if encoding(bytes) == Some(HllEncoding::Dense) {
         return Ok(raise_dense(bytes, index, value));
@@ -320,6 +328,9 @@ fn merge_runs(bytes: &mut Vec<u8>, mut at: usize) {
 // ---- estimating ----
 
 /// Sets each register in `into` to the maximum of itself and the corresponding register in `bytes`.
+///
+/// # Errors
+/// Fails if the sparse encoding does not cover exactly all registers.
 pub fn merge(bytes: &[u8], into: &mut Registers) -> Result<(), CorruptHll> {
     if encoding(bytes) == Some(HllEncoding::Dense) {
         for (index, register) in into.iter_mut().enumerate() {
@@ -334,6 +345,9 @@ pub fn merge(bytes: &[u8], into: &mut Registers) -> Result<(), CorruptHll> {
 type Histogram = [u32; 64];
 
 /// Computes the cardinality estimate, ignoring the cache.
+///
+/// # Errors
+/// Fails if the sparse encoding does not cover exactly all registers.
 pub fn estimate(bytes: &[u8]) -> Result<u64, CorruptHll> {
     let mut histogram: Histogram = [0; 64];
     if encoding(bytes) == Some(HllEncoding::Dense) {

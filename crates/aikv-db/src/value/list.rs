@@ -13,7 +13,9 @@ pub use aikv_collections::quicklist::{Quicklist, QuicklistLimits};
 /// A read-only view of a list in either encoding.
 #[derive(Clone, Copy, Debug)]
 pub enum ListView<'a> {
+    /// A small list in one listpack.
     Listpack(&'a [u8]),
+    /// A list that is divided into nodes.
     Quicklist(&'a Quicklist),
 }
 
@@ -27,6 +29,7 @@ pub fn view(entry: &Entry) -> ListView<'_> {
 }
 
 impl<'a> ListView<'a> {
+    /// Returns the number of elements.
     #[inline]
     pub fn len(self) -> usize {
         match self {

@@ -44,21 +44,37 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum ValueType {
+    /// A string, which may hold a bitmap or a HyperLogLog.
     String = 0,
+    /// A list (`LPUSH`).
     List = 1,
+    /// An unordered set (`SADD`).
     Set = 2,
+    /// A sorted set, which may hold a geospatial index.
     Zset = 3,
+    /// A map from fields to values (`HSET`).
     Hash = 4,
+    /// A stream with its consumer groups.
     Stream = 5,
+    /// A sparse array (`AR*`).
     Array = 6,
+    /// A JSON document (`JSON.*`).
     Json = MODULE_TAG,
+    /// A set of named vectors (`VADD`).
     VectorSet,
+    /// An autocomplete dictionary (`FT.SUG*`).
     Suggestions,
+    /// A time series (`TS.*`).
     TimeSeries,
+    /// A Bloom filter (`BF.*`).
     BloomFilter,
+    /// A cuckoo filter (`CF.*`).
     CuckooFilter,
+    /// A count-min sketch (`CMS.*`).
     CountMinSketch,
+    /// A sketch of the most frequent items (`TOPK.*`).
     TopK,
+    /// A sketch for quantiles (`TDIGEST.*`).
     TDigest,
 }
 
@@ -136,15 +152,21 @@ impl ValueType {
 /// A value in a large encoding, which needs its own allocation. Strings and small collections are stored
 /// inline in the entry or in a blob instead.
 pub enum Object {
+    /// A list that is divided into nodes.
     List(list::Quicklist),
+    /// A set in a hash table.
     Set(set::SetTable),
+    /// A sorted set in a tree and a hash table.
     Zset(zset::SortedSet),
     /// A large hash, or a hash with field TTLs.
     Hash(hash::HashObject),
+    /// A stream with its consumer groups.
     Stream(Box<stream::Stream>),
+    /// An array that is divided into slices.
     Array(Box<array::SlicedArray>),
     /// JSON is the most common module type. Giving JSON its own variant saves an allocation per document.
     Json(json::Node),
+    /// A value of a type that Redis provides through a module.
     Module(Box<dyn ModuleValue>),
 }
 
@@ -253,9 +275,13 @@ pub enum MemberTable<'a> {
     Inline(ValueType, &'a [u8]),
     /// A packed encoding in a blob. The blob's length is not in the CPU cache yet.
     Blob(ValueType, &'a Blob),
+    /// The members of a set.
     Set(&'a set::SetTable),
+    /// The fields of a hash.
     Hash(&'a Dict<HashField>),
+    /// The members of a sorted set.
     Zset(&'a Dict<sorted_set::ScoredMember>),
+    /// The bit arrays of a Bloom filter.
     Bloom(&'a sketch::bloom::BloomFilter),
 }
 
@@ -317,10 +343,12 @@ fn prefetch_packed(kind: ValueType, bytes: &[u8]) {
 pub enum PrefetchStage {
     /// The directory entry that locates the bucket.
     Directory,
+    /// Fetches the bucket that the hash selects.
     Bucket,
     /// Used instead of `Bucket` for a new member. Prefetches the bucket and the other memory that an
     /// insertion touches.
     Insertion,
+    /// Fetches the member to which the bucket points.
     Member,
 }
 
@@ -479,9 +507,13 @@ pub struct CorruptValue;
 pub enum PackedKind {
     /// A list or a quicklist node.
     List,
+    /// A sorted array of integers.
     Intset,
+    /// A listpack of members.
     Set,
+    /// A listpack of alternating members and scores.
     Zset,
+    /// A listpack of alternating fields and values.
     Hash,
     /// A listpack hash with field TTLs.
     HashWithExpiry,
@@ -490,6 +522,7 @@ pub enum PackedKind {
 /// The key and expire time of an entry whose value is being loaded.
 #[derive(Clone, Copy, Debug)]
 pub struct NewKey<'a> {
+    /// The name of the key.
     pub key: &'a [u8],
     /// Unix time in ms.
     pub expiry: Option<i64>,
@@ -525,14 +558,20 @@ pub fn load(
 /// The thresholds at which collections convert to their large encodings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EncodingLimits {
+    /// From the `list-*` options.
     pub list: list::QuicklistLimits,
+    /// From the `set-max-*` options.
     pub set: set::SetLimits,
+    /// From the `zset-max-*` options.
     pub zset: zset::ZsetLimits,
+    /// From the `hash-max-*` options.
     pub hash: hash::HashLimits,
+    /// From the `array-*` options.
     pub array: array::ArrayLimits,
 }
 
 impl EncodingLimits {
+    /// Reads the options of all collection types.
     pub fn from_config(config: &Config) -> EncodingLimits {
         EncodingLimits {
             list: list::QuicklistLimits {

@@ -1,7 +1,7 @@
 //! The interface of built-in types that Redis ships as modules, such as JSON. Generic code frees, copies,
 //! measures, defragments, saves and loads these values through [`ModuleValue`] and [`ModuleType`] without
-//! naming any type. A new type needs one Rust module under `value` and another under `command`, and must be
-//! listed in `value/mod.rs` and `command/mod.rs`.
+//! naming any type. A new type needs one Rust module under `value` and another in `aikv-commands`, and must
+//! be listed in `value/mod.rs` and in that crate's `COMMAND_GROUPS`.
 
 use super::{Entry, Object, ValueType};
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
@@ -13,6 +13,7 @@ use std::borrow::Cow;
 ///
 /// The snapshot thread calls [`ModuleValue::save`] while the main thread may read the value.
 pub trait ModuleValue: Any + Send + Sync {
+    /// Returns the descriptor that all values of this type share.
     fn module_type(&self) -> &'static ModuleType;
     /// Returns a deep copy.
     fn duplicate(&self) -> Object;
@@ -51,10 +52,15 @@ pub trait ModuleValue: Any + Send + Sync {
 /// One field in the RDB encoding of a module value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ModuleField<'a> {
+    /// Redis: `RedisModule_SaveSigned`.
     Signed(i64),
+    /// Redis: `RedisModule_SaveUnsigned`.
     Unsigned(u64),
+    /// Redis: `RedisModule_SaveFloat`.
     Float(f32),
+    /// Redis: `RedisModule_SaveDouble`.
     Double(f64),
+    /// Redis: `RedisModule_SaveStringBuffer`.
     String(Cow<'a, [u8]>),
 }
 
@@ -63,6 +69,7 @@ pub enum ModuleField<'a> {
 /// Each method returns `None` if no field is left, if reading fails, or if the field has a different type
 /// than the method expects.
 pub trait FieldReader {
+    /// Reads a field of any type.
     fn next_field(&mut self) -> Option<ModuleField<'static>>;
 
     /// Reads an integer. Redis writes signed numbers with the unsigned opcode, so both opcodes are accepted.
@@ -74,11 +81,13 @@ pub trait FieldReader {
         }
     }
 
+    /// Reads a [`ModuleField::Double`].
     fn double(&mut self) -> Option<f64> {
         let ModuleField::Double(n) = self.next_field()? else { return None };
         Some(n)
     }
 
+    /// Reads a [`ModuleField::String`].
     fn string(&mut self) -> Option<Vec<u8>> {
         let ModuleField::String(bytes) = self.next_field()? else { return None };
         Some(bytes.into_owned())
@@ -98,6 +107,7 @@ pub(crate) fn terminated(bytes: &[u8]) -> ModuleField<'static> {
 
 /// Describes a module type.
 pub struct ModuleType {
+    /// The data type of the values.
     pub kind: ValueType,
     /// The name that `TYPE` reports. RDB files store it too, so it has exactly nine characters.
     pub name: &'static str,
@@ -108,7 +118,9 @@ pub struct ModuleType {
 
 /// A Redis module whose commands are built in. Clients check for its name and version.
 pub struct Module {
+    /// The name in MODULE LIST.
     pub name: &'static str,
+    /// The version in MODULE LIST, such as 20803 for 2.8.3.
     pub version: u32,
     /// The `Spec::group` values of its commands.
     pub command_groups: &'static [&'static str],

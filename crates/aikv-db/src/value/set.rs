@@ -20,7 +20,9 @@ const INTSET_MAX: usize = 1 << 30;
 /// The thresholds at which a set changes its encoding (the `set-max-*` options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SetLimits {
+    /// The most members that an intset may have.
     pub max_intset_entries: usize,
+    /// The most members that a listpack may have.
     pub max_listpack_entries: usize,
     /// Maximum length of a listpack member, in bytes.
     pub max_listpack_value: usize,
@@ -37,6 +39,7 @@ pub struct Probe<'a> {
 }
 
 impl<'a> Probe<'a> {
+    /// Prepares a member for lookups. Its hash is computed when first needed.
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Self {
         Probe { bytes, value: ListpackValue::new(bytes), hash: OnceCell::new() }
@@ -51,6 +54,7 @@ impl<'a> Probe<'a> {
         }
     }
 
+    /// Returns the member as a string.
     pub fn bytes(&self) -> &'a [u8] {
         self.bytes
     }
@@ -64,8 +68,11 @@ impl<'a> Probe<'a> {
 /// A read-only view of a set in any encoding.
 #[derive(Clone, Copy)]
 pub enum SetView<'a> {
+    /// A sorted array of integers.
     Intset(&'a [u8]),
+    /// A listpack of members.
     Listpack(&'a [u8]),
+    /// A set in a hash table.
     Table(&'a SetTable),
 }
 
@@ -83,8 +90,11 @@ pub fn view(entry: &Entry) -> SetView<'_> {
 
 /// An iterator over the members of a set, in storage order.
 pub enum SetIter<'a> {
+    /// An intset and the indexes that remain.
     Intset(&'a [u8], std::ops::Range<usize>),
+    /// A position in a listpack.
     Listpack(listpack::ListpackIter<'a>),
+    /// A position in a hash table.
     Table(dict::DictIter<'a, SetMember>),
 }
 
@@ -104,6 +114,7 @@ impl<'a> Iterator for SetIter<'a> {
 }
 
 impl<'a> SetView<'a> {
+    /// Returns the number of members.
     #[inline]
     pub fn len(self) -> usize {
         match self {
@@ -113,6 +124,7 @@ impl<'a> SetView<'a> {
         }
     }
 
+    /// Returns true if there are no members.
     pub fn is_empty(self) -> bool {
         self.len() == 0
     }
@@ -126,6 +138,7 @@ impl<'a> SetView<'a> {
         }
     }
 
+    /// Returns true if the set has `member`. Takes linear time for a listpack.
     #[inline]
     pub fn contains(self, member: &Probe<'_>) -> bool {
         match self {

@@ -55,6 +55,7 @@ pub struct Suggestions {
 /// How closely the start of a string must match the prefix.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum PrefixMatch {
+    /// No edit is allowed, unlike with `FUZZY`.
     Exact,
     /// One character may be inserted, deleted or replaced.
     Fuzzy,
@@ -62,7 +63,9 @@ pub enum PrefixMatch {
 
 /// One result of a lookup.
 pub struct Suggestion<'a> {
+    /// The string as it was added.
     pub text: &'a [u8],
+    /// The score by which the results are ranked.
     pub score: f32,
     /// Empty if the string has no payload.
     pub payload: &'a [u8],
@@ -75,10 +78,12 @@ fn lowercase(text: &[u8]) -> String {
 }
 
 impl Suggestions {
+    /// Returns the number of strings (FT.SUGLEN).
     pub fn len(&self) -> usize {
         self.strings.len()
     }
 
+    /// Returns the stored weight of a string, or `None` if the string is absent.
     pub fn weight(&self, text: &[u8]) -> Option<f32> {
         self.strings.get(&Key::new(text)).map(|details| details.weight)
     }

@@ -17,6 +17,7 @@ pub type Moment = std::time::Instant;
 /// A source of time. Clones of a real clock are independent; clones of a fake clock share the same time.
 #[derive(Clone, Debug)]
 pub enum Clock {
+    /// The clocks of the machine.
     Real(RealClock),
     /// A clock that only moves by [`Clock::advance`].
     Fake(Arc<FakeClock>),
@@ -344,11 +345,13 @@ pub struct Now {
 }
 
 impl Now {
+    /// Returns the monotonic time, for deadlines and durations.
     #[inline]
     pub fn mono(&self) -> MonoMs {
         MonoMs::from_ms(self.mono_ms())
     }
 
+    /// Returns the wall-clock time, which can jump.
     #[inline]
     pub fn unix(&self) -> UnixMs {
         UnixMs::from_ms(self.wall_ms)
@@ -364,6 +367,7 @@ impl Now {
 /// A clock with its latest reading cached, so that everything in one command, transaction or script sees the
 /// same time.
 pub struct CachedClock {
+    /// The source of the readings. Reading it directly bypasses the cache.
     pub clock: Clock,
     /// The latest reading.
     pub now: Now,

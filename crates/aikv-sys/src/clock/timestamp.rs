@@ -10,11 +10,13 @@ impl MonoMs {
     /// A time that is never reached.
     pub const MAX: MonoMs = MonoMs(u64::MAX);
 
+    /// Wraps a reading of the monotonic clock.
     #[inline]
     pub const fn from_ms(ms: u64) -> MonoMs {
         MonoMs(ms)
     }
 
+    /// Returns the milliseconds since the monotonic clock's arbitrary origin.
     #[inline]
     pub const fn as_ms(self) -> u64 {
         self.0
@@ -39,11 +41,13 @@ impl MonoMs {
 pub struct UnixMs(i64);
 
 impl UnixMs {
+    /// Wraps a number of milliseconds since the Unix epoch.
     #[inline]
     pub const fn from_ms(ms: i64) -> UnixMs {
         UnixMs(ms)
     }
 
+    /// Returns the milliseconds since the Unix epoch.
     #[inline]
     pub const fn as_ms(self) -> i64 {
         self.0

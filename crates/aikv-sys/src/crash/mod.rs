@@ -25,6 +25,9 @@ static COMMIT: OnceLock<&str> = OnceLock::new();
 
 /// Installs handlers that log a crash report before a fatal signal terminates the process, and a handler that
 /// logs a stack trace on SIGALRM. Also sets up an alternate signal stack for the calling thread.
+///
+/// # Errors
+/// Fails if the kernel rejects the signal stack or a handler.
 pub fn install_crash_handler(commit: &'static str) -> io::Result<()> {
     COMMIT.get_or_init(|| commit);
     let stack = Box::leak(vec![0u8; STACK_BYTES].into_boxed_slice());

@@ -25,6 +25,7 @@ pub enum LineFormat {
 pub enum TimeFormat {
     /// ISO 8601 in plain lines, and `22 Nov 2026 13:18:30.874` in the other formats.
     Legacy,
+    /// An ISO 8601 date and time.
     Iso8601,
     /// Unix time in milliseconds.
     Milliseconds,
@@ -33,7 +34,9 @@ pub enum TimeFormat {
 /// The complete format of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogFormat {
+    /// The layout of the fields (`log-format`).
     pub line: LineFormat,
+    /// The format of the timestamp (`log-timestamp-format`).
     pub time: TimeFormat,
 }
 

@@ -43,6 +43,7 @@ pub struct LogOptions {
     pub rotate_bytes: u64,
     /// Number of rotated files to keep, named `name.1` (the newest), `name.2` and so on.
     pub rotate_count: u32,
+    /// The layout and timestamp of each line.
     pub format: LogFormat,
     /// Also send each message to syslog. Syslog is configured once, by the first call to [`init`] in which
     /// this field is set.

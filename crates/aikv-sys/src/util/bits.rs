@@ -27,7 +27,9 @@ pub(crate) fn count(bytes: &[u8]) -> u64 {
 /// The value of a single bit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bit {
+    /// The bit is 0.
     Clear,
+    /// The bit is 1.
     Set,
 }
 
@@ -75,8 +77,11 @@ fn head_mask(bit: u64) -> u8 {
 /// A bitwise operation for [`combine`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BitOp {
+    /// Keeps the bits that are set in both operands.
     And,
+    /// Keeps the bits that are set in either operand.
     Or,
+    /// Keeps the bits that are set in exactly one operand.
     Xor,
     /// `target & !source`.
     AndNot,

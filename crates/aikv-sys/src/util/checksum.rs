@@ -27,6 +27,7 @@ impl Crc64 {
         Crc64(Digest::new_with_init_state(CrcAlgorithm::Crc64Redis, checksum))
     }
 
+    /// Extends the checksum by `bytes`.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }

@@ -196,7 +196,9 @@ pub fn distance(a: Point, b: Point) -> f64 {
 /// A search area around a center point. Lengths are in meters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Shape {
+    /// The area of `GEOSEARCH BYRADIUS`.
     Circle {
+        /// The greatest distance from the center.
         radius: f64,
     },
     /// A rectangle aligned with meridians and parallels.

@@ -23,6 +23,7 @@ impl Rng {
         Rng { state }
     }
 
+    /// Returns the next 64 pseudorandom bits.
     #[inline]
     pub fn next_u64(&mut self) -> u64 {
         let s = &mut self.state;

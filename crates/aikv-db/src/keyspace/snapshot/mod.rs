@@ -67,6 +67,7 @@ pub enum SnapshotWriter {
 /// Options for [`Keyspace::start_snapshot`].
 #[derive(Clone, Copy, Debug)]
 pub struct SnapshotOptions {
+    /// Where the captured entries are written.
     pub writer: SnapshotWriter,
     /// The snapshot is aborted if writes are waiting and the writer makes no progress for this long.
     pub stall_timeout_ms: u64,
@@ -167,6 +168,7 @@ impl Keyspace {
         self.has_snapshot() || self.is_scanning()
     }
 
+    /// Returns true while a snapshot has databases left to scan.
     #[inline]
     pub fn is_scanning(&self) -> bool {
         self.snapshots.next_db.is_some()
@@ -296,6 +298,7 @@ impl Keyspace {
         snapshot.map_or(0, |snapshot| snapshot.queue.held_bytes() + snapshot.detached_bytes)
     }
 
+    /// Returns the counters of all snapshots so far.
     pub fn snapshot_stats(&self) -> &SnapshotStats {
         &self.snapshots.stats
     }

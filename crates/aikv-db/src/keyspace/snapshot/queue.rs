@@ -40,6 +40,7 @@ pub struct SnapshotStats {
     pub postponed: AtomicU64,
     /// Number of times that the event loop itself waited for the writer, and the total duration.
     pub waits: AtomicU64,
+    /// The total duration of the `waits`.
     pub wait_us: AtomicU64,
     /// Objects that were copied because a command modified them before they were written.
     pub copies: AtomicU64,
@@ -140,6 +141,7 @@ impl SnapshotQueue {
         self.is_stalled.load(SeqCst)
     }
 
+    /// Returns how long writes may wait for a stalled writer before the snapshot is aborted.
     pub fn stall_timeout_ms(&self) -> u64 {
         self.options.stall_timeout_ms
     }
@@ -333,6 +335,7 @@ pub struct SnapshotReader {
 }
 
 impl SnapshotReader {
+    /// Returns the queue that this reader shares with the main thread.
     pub fn queue(&self) -> &Arc<SnapshotQueue> {
         &self.queue
     }

@@ -102,12 +102,19 @@ enum ParseState {
 /// A source of bytes for a [`QueryBuffer`]. A closure can be a source, but uninitialized memory must be
 /// zeroed before the closure reads into it. Sockets have their own implementation, which avoids the zeroing.
 pub trait ByteSource {
+    /// The reason why a read failed.
     type Error;
 
     /// Reads into `buf` and returns the number of bytes read.
+    ///
+    /// # Errors
+    /// Fails if the source cannot deliver bytes now, for example because a socket would block.
     fn read(&mut self, buf: &mut [u8]) -> Result<usize, Self::Error>;
 
     /// Reads into uninitialized memory and returns the initialized prefix.
+    ///
+    /// # Errors
+    /// Fails if the source cannot deliver bytes now, for example because a socket would block.
     fn read_uninit<'a>(&mut self, spare: &'a mut [MaybeUninit<u8>]) -> Result<&'a mut [u8], Self::Error>;
 }
 
@@ -318,6 +325,9 @@ impl QueryBuffer {
 
     /// Reads once from `source` into the query buffer or the current big argument. Returns `(bytes read,
     /// bytes requested)`. At most `budget` bytes are requested, except for a big argument.
+    ///
+    /// # Errors
+    /// Returns the error of `source`. The buffered input is kept.
     pub fn read_from<S: ByteSource>(
         &mut self,
         budget: usize,

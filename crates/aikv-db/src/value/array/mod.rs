@@ -49,6 +49,7 @@ pub struct ArrayLimits {
 }
 
 impl ArrayLimits {
+    /// Reads the `array-*` options.
     #[inline]
     pub fn from_config(config: &Config) -> ArrayLimits {
         ArrayLimits {
@@ -114,7 +115,9 @@ fn visit_all<I: DoubleEndedIterator>(
 /// A read-only view of an array in either encoding.
 #[derive(Clone, Copy)]
 pub enum ArrayView<'a> {
+    /// A small array in one listpack.
     Packed(&'a [u8]),
+    /// An array that is divided into slices.
     Sliced(&'a SlicedArray),
 }
 
@@ -153,6 +156,7 @@ impl<'a> ArrayView<'a> {
         }
     }
 
+    /// Returns the element at `index`, or `None` if that position is empty.
     #[inline]
     pub fn get(self, index: u64) -> Option<ListpackValue<'a>> {
         match self {
@@ -279,6 +283,7 @@ fn set_packed(entry: &mut Entry, limits: &ArrayLimits, index: u64, value: Listpa
     is_new
 }
 
+/// Sets the index at which `ARINSERT` writes next.
 #[inline]
 pub fn set_cursor(entry: &mut Entry, cursor: u64) {
     if let Some(array) = as_sliced(entry) {

@@ -50,15 +50,21 @@ impl Slicing {
 /// The statistics of `ARINFO`.
 #[derive(Default)]
 pub struct SliceStats {
+    /// Number of indexes that one slice covers.
     pub slice_size: usize,
+    /// Number of slices in the dense encoding.
     pub dense_slices: usize,
     /// The total capacity of the dense slices.
     pub dense_capacity: usize,
+    /// Number of elements in the dense slices.
     pub dense_elements: usize,
+    /// Number of slices in the sparse encoding.
     pub sparse_slices: usize,
+    /// The total capacity of the sparse slices.
     pub sparse_capacity: usize,
 }
 
+/// The large encoding of an array. Only the slices of the index range that hold elements are stored.
 #[derive(Clone)]
 pub struct SlicedArray {
     /// No slice is empty.

@@ -43,6 +43,7 @@ const RANDOM_TRIES: u32 = 100;
 /// The thresholds at which a hash converts to a hash table (the `hash-max-listpack-*` options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashLimits {
+    /// The most fields that a compact hash may have.
     pub max_listpack_entries: usize,
     /// Maximum length of a listpack field or value, in bytes.
     pub max_listpack_value: usize,
@@ -53,13 +54,16 @@ pub enum HashObject {
     /// A listpack of (field, value, expire time) triples, sorted by expire time. Fields without a TTL store 0
     /// and come last.
     ListpackEx(Box<[u8]>),
+    /// A hash table of fields.
     Table(FieldTable),
 }
 
 /// The effect on a field's TTL when its value is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FieldTtl {
+    /// The field keeps its expire time, if it has one.
     Keep,
+    /// The field becomes persistent, as with HSET.
     Clear,
     /// Expire at this Unix time in ms.
     At(i64),
@@ -68,7 +72,9 @@ pub enum FieldTtl {
 /// A hash field with its value and expire time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FieldEntry<'a> {
+    /// The name of the field.
     pub field: ListpackValue<'a>,
+    /// The value that is stored under the name.
     pub value: ListpackValue<'a>,
     /// Unix time in ms, or `None` if the field has no TTL.
     pub expiry: Option<i64>,
@@ -83,6 +89,7 @@ pub enum HashRepr<'a> {
     Shaped(ShapedHash<'a>),
     /// Triples of field, value and expire time. See [`HashObject::ListpackEx`].
     ListpackEx(&'a [u8]),
+    /// A hash table of fields.
     Table(&'a FieldTable),
 }
 
@@ -195,6 +202,7 @@ impl<'a> HashView<'a> {
         }
     }
 
+    /// Returns true if the earliest expire time among the stored fields has passed.
     #[inline]
     pub fn has_expired_fields(self) -> bool {
         self.next_expiry().is_some_and(|at| at <= self.now_ms)

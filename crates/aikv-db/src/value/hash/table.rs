@@ -17,6 +17,7 @@ pub struct FieldTable {
 }
 
 impl FieldTable {
+    /// Returns all stored fields, including expired ones.
     #[inline]
     pub fn fields(&self) -> &Dict<HashField> {
         &self.fields

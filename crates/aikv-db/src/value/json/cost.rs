@@ -14,11 +14,14 @@ const SCALAR_TEXT_BYTES: usize = 8;
 /// The cost of one copy of some values.
 #[derive(Clone, Copy, Default)]
 pub struct CopyCost {
+    /// The work, in steps of the request budget.
     pub steps: usize,
+    /// The memory that the copy allocates.
     pub bytes: usize,
 }
 
 impl CopyCost {
+    /// Computes the cost by visiting `values` and all their descendants.
     pub fn of(values: &[Node]) -> CopyCost {
         values.iter().fold(CopyCost::default(), |total, node| {
             let (children, block_bytes) = (CopyCost::of(node.children()), node.block_bytes());
@@ -37,6 +40,9 @@ pub fn lookup_steps(key: &[u8]) -> usize {
 }
 
 /// Charges for visiting every node of a subtree.
+///
+/// # Errors
+/// Fails if the request budget is exhausted.
 pub fn charge_traversal(node: &Node, budget: &Budget) -> Result<(), Exceeded> {
     budget.charge(2 * NODE_STEPS)?;
     node.children().iter().try_for_each(|child| charge_traversal(child, budget))
@@ -55,6 +61,9 @@ pub fn text_bytes(node: &Node) -> usize {
 
 /// Adds the cost of inserting or removing the member `key` of `node`. `added` is the number of members that
 /// will be inserted into `node` before this change.
+///
+/// # Errors
+/// Fails if the estimate exceeds the request budget.
 pub fn add_member_change(
     estimate: &mut Estimate<'_>,
     node: &Node,
@@ -70,6 +79,9 @@ pub fn add_member_change(
 }
 
 /// Adds the cost of applying a merge patch to `target`.
+///
+/// # Errors
+/// Fails if the estimate exceeds the request budget.
 pub fn add_merge(estimate: &mut Estimate<'_>, target: &Node, patch: &Node) -> Result<(), Exceeded> {
     let JsonView::JsonObjectView(members) = patch.view() else {
         let copy = CopyCost::of(std::slice::from_ref(patch));

@@ -69,13 +69,16 @@ pub(crate) type JsonObject<'a> = json_node::JsonObjectView<'a, Arc<ObjectKeys>>;
 
 /// Access to the members of a JSON object by key.
 pub trait ObjectExt<'a> {
+    /// Returns the number of members.
     fn len(self) -> usize;
 
+    /// Returns the member names, in the order of the values.
     fn keys(self) -> &'a [JsonString];
 
     /// Iterates over the keys and values.
     fn members(self) -> impl ExactSizeIterator<Item = (&'a JsonString, &'a Node)>;
 
+    /// Returns the value of the member `key`, if there is one.
     fn get(self, key: &[u8]) -> Option<&'a Node>;
 }
 
@@ -99,8 +102,10 @@ impl<'a> ObjectExt<'a> for JsonObject<'a> {
 
 /// JSON operations on a node. `aikv-collections` defines only the memory layout.
 pub trait NodeExt {
+    /// Creates `[]`.
     fn empty_array() -> Node;
 
+    /// Creates `{}`.
     fn empty_object() -> Node;
 
     /// Returns the name that `JSON.TYPE` reports.
@@ -109,6 +114,7 @@ pub trait NodeExt {
     /// Returns true for an array or an object.
     fn is_container(&self) -> bool;
 
+    /// Returns true for an array of any length.
     fn is_array(&self) -> bool;
 
     /// Returns the result of `JSON.CLEAR`: an empty container for containers, zero for numbers, and a copy

@@ -96,7 +96,9 @@ impl Operand {
 /// One segment of a [`NodeLocation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PathSegment {
+    /// A position in an array.
     Index(u32),
+    /// The name of an object member.
     Key(JsonString),
 }
 
@@ -196,6 +198,9 @@ pub fn from_any_syntax(path: &str) -> Cow<'_, str> {
 
 impl JsonPath {
     /// Parses a path that starts with `$`.
+    ///
+    /// # Errors
+    /// Fails if `text` is not a valid JSONPath.
     pub fn parse(text: &str) -> Result<JsonPath, JsonError> {
         path_parser::parse(text)
     }
@@ -249,8 +254,10 @@ impl JsonPath {
         })
     }
 
-    /// Splits the path into its parent and final key. Returns the path unchanged as `Err` if the last
-    /// selector is not a single key.
+    /// Splits the path into its parent and final key.
+    ///
+    /// # Errors
+    /// Returns the path unchanged as `Err` if the last selector is not a single key.
     pub fn split_key(mut self) -> Result<(JsonPath, JsonString), JsonPath> {
         match self.steps.pop() {
             Some(Selector::Key(key)) => Ok((self, key)),

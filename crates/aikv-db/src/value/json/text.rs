@@ -28,6 +28,7 @@ impl JsonString {
         JsonString(Repr::Short { len: text.len() as u8, bytes })
     }
 
+    /// Returns the text, without quotes or escapes.
     #[inline]
     pub fn bytes(&self) -> &[u8] {
         match &self.0 {

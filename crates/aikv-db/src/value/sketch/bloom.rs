@@ -46,20 +46,27 @@ const MIN_PREFETCHED_BYTES: usize = 256 << 10;
 /// The parameters of a new filter.
 #[derive(Clone, Copy)]
 pub struct BloomOptions {
+    /// The intended probability of a false positive.
     pub error_rate: f64,
+    /// Number of items for which the first sub-filter is sized.
     pub capacity: u64,
     /// The capacity of each further sub-filter, as a multiple of the previous one. 0 disables scaling.
     pub expansion: u32,
+    /// False for `NONSCALING`.
     pub can_scale: bool,
 }
 
 /// The fixed properties of a sub-filter.
 #[derive(Clone, Copy)]
 pub struct Shape {
+    /// Number of items at which the sub-filter is full.
     pub capacity: u64,
+    /// The intended probability of a false positive.
     pub error_rate: f64,
+    /// Number of bits that each item sets.
     pub hashes: u32,
     bits_per_item: f64,
+    /// The length of the bit array.
     pub bits: u64,
     /// Bit positions are reduced modulo `2 ^ modulus_log2`. If this field is 0, they are reduced modulo
     /// `bits` instead.
@@ -99,6 +106,7 @@ impl Shape {
             && self.bits.checked_shr(self.modulus_log2.into()).is_some_and(|rest| rest > 0)
     }
 
+    /// Returns the size of the bit array in bytes.
     pub fn bytes(&self) -> u64 {
         self.bits / 8
     }
@@ -111,6 +119,7 @@ struct ItemHash {
     step: u64,
 }
 
+/// One bit array of a [`BloomFilter`], with a fixed capacity.
 #[derive(Clone)]
 pub struct SubFilter {
     shape: Shape,
@@ -129,10 +138,12 @@ impl SubFilter {
         Ok(SubFilter::new(shape, items, zeroed_array(shape.bytes(), limits)?))
     }
 
+    /// Returns the properties that were fixed at creation.
     pub fn shape(&self) -> &Shape {
         &self.shape
     }
 
+    /// Returns the number of items that were added to this sub-filter.
     pub fn items(&self) -> u64 {
         self.items
     }
@@ -175,6 +186,7 @@ impl SubFilter {
     }
 }
 
+/// A scalable Bloom filter, which adds a sub-filter when the newest one is full.
 #[derive(Clone)]
 pub struct BloomFilter {
     /// Oldest first. Never empty.
@@ -184,6 +196,10 @@ pub struct BloomFilter {
 }
 
 impl BloomFilter {
+    /// Creates a filter with one empty sub-filter.
+    ///
+    /// # Errors
+    /// Fails if the parameters are invalid or the filter would exceed a limit.
     pub fn new(request: BloomOptions, limits: &dyn Limits) -> Result<BloomFilter, Failure> {
         let (options, error_rate) = if request.can_scale && request.expansion > 0 {
             (EXACT_SIZE | HASH_64, request.error_rate / 2.0)
@@ -194,14 +210,17 @@ impl BloomFilter {
         Ok(BloomFilter { sub_filters: vec![first], options, expansion: request.expansion })
     }
 
+    /// Returns the sub-filters, oldest first.
     pub fn sub_filters(&self) -> &[SubFilter] {
         &self.sub_filters
     }
 
+    /// Returns the number of items in all sub-filters.
     pub fn items(&self) -> u64 {
         self.sub_filters.iter().map(SubFilter::items).sum()
     }
 
+    /// Returns the number of items that the existing sub-filters can hold in total.
     pub fn capacity(&self) -> u64 {
         self.sub_filters.iter().map(|sub_filter| sub_filter.shape.capacity).sum()
     }
@@ -211,6 +230,7 @@ impl BloomFilter {
         (self.options & NON_SCALING == 0).then_some(self.expansion)
     }
 
+    /// Returns the width of the hash function: 64, or 32 for some loaded filters.
     pub fn hash_bits(&self) -> u32 {
         if self.options & HASH_64 == 0 { 32 } else { 64 }
     }
@@ -234,6 +254,9 @@ impl BloomFilter {
     }
 
     /// Adds an item unless the filter seems to contain it. Returns true if it was added.
+    ///
+    /// # Errors
+    /// Fails if the filter is full and cannot grow, or if a limit would be exceeded.
     pub fn add(&mut self, item: &[u8], limits: &dyn Limits) -> Result<bool, Failure> {
         let hash = self.hash(item);
         let (newest, older) = self.sub_filters.split_last_mut().expect("there is a sub-filter");

@@ -14,6 +14,7 @@ pub(crate) static TYPE: ModuleType =
 
 const COUNTER_BYTES: usize = size_of::<u32>();
 
+/// Estimates how often each item was added, with one counter per item in each row of a grid.
 #[derive(Clone)]
 pub struct CountMinSketch {
     grid: Grid,
@@ -25,19 +26,27 @@ pub struct CountMinSketch {
 
 /// A source of a merge.
 pub struct Weighted<'a> {
+    /// The sketch whose counters are added.
     pub sketch: &'a CountMinSketch,
+    /// The factor for each counter (`WEIGHTS`).
     pub weight: i64,
 }
 
 impl CountMinSketch {
+    /// Creates a sketch whose counters are all 0.
+    ///
+    /// # Errors
+    /// Returns [`Failure::OverLimit`] if the sketch would be too large.
     pub fn new(grid: Grid, limits: &dyn Limits) -> Result<CountMinSketch, Failure> {
         Ok(CountMinSketch { grid, total: 0, counters: zeroed_array(grid.bytes(COUNTER_BYTES), limits)? })
     }
 
+    /// Returns the width and depth.
     pub fn grid(&self) -> Grid {
         self.grid
     }
 
+    /// Returns the sum of all increments, which wraps around.
     pub fn total(&self) -> u64 {
         self.total
     }
@@ -50,6 +59,7 @@ impl CountMinSketch {
         self.counters.as_chunks_mut().0[cell] = count.to_le_bytes();
     }
 
+    /// Estimates the count of `item`. Collisions can make the result too high.
     pub fn count(&self, item: &[u8]) -> u32 {
         self.grid.cells(item).map(|cell| self.counter(cell)).fold(u32::MAX, u32::min)
     }

@@ -34,6 +34,7 @@ const SLOTS_PER_PROBE: usize = 16;
 pub struct Shape {
     /// Number of buckets in the first sub-filter. A power of two.
     pub buckets: u64,
+    /// Number of fingerprints per bucket.
     pub bucket_size: u8,
     /// Number of fingerprints that an insertion may displace.
     pub max_iterations: u16,
@@ -174,9 +175,11 @@ impl SubFilter {
 pub enum Compaction {
     /// Stops at the first sub-filter that cannot be removed.
     WhileShrinking,
+    /// Continues past sub-filters that cannot be removed.
     Complete,
 }
 
+/// A membership filter that stores fingerprints, and therefore supports deletion.
 #[derive(Clone)]
 pub struct CuckooFilter {
     shape: Shape,
@@ -190,8 +193,11 @@ pub struct CuckooFilter {
 /// The parameters of a new filter.
 #[derive(Clone, Copy)]
 pub struct CuckooOptions {
+    /// Number of items for which the first sub-filter is sized.
     pub capacity: u64,
+    /// Number of fingerprints per bucket.
     pub bucket_size: u8,
+    /// Number of fingerprints that an insertion may displace.
     pub max_iterations: u16,
     /// At most 32,768.
     pub expansion: u16,
@@ -205,6 +211,10 @@ impl CuckooOptions {
 }
 
 impl CuckooFilter {
+    /// Creates a filter with one empty sub-filter.
+    ///
+    /// # Errors
+    /// Fails if the parameters are invalid or the filter would exceed a limit.
     pub fn new(options: CuckooOptions, limits: &dyn Limits) -> Result<CuckooFilter, Failure> {
         if !options.has_two_buckets() {
             return Err(Failure::Invalid);
@@ -219,18 +229,22 @@ impl CuckooFilter {
         Ok(CuckooFilter { shape, items: 0, deletions: 0, sub_filters })
     }
 
+    /// Returns the properties that were fixed at creation.
     pub fn shape(&self) -> &Shape {
         &self.shape
     }
 
+    /// Returns the number of stored items, including duplicates.
     pub fn items(&self) -> u64 {
         self.items
     }
 
+    /// Returns the number of deletions since the last compaction.
     pub fn deletions(&self) -> u64 {
         self.deletions
     }
 
+    /// Returns the number of sub-filters, which is at least 1.
     pub fn sub_filter_count(&self) -> usize {
         self.sub_filters.len()
     }
@@ -242,6 +256,9 @@ impl CuckooFilter {
     }
 
     /// Adds an item, even if the filter already contains it. A failure changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the filter is full and cannot grow, or if a limit would be exceeded.
     pub fn add(&mut self, item: &[u8], limits: &dyn Limits) -> Result<(), Failure> {
         let placement = Placement::of(item);
         if !self.sub_filters.iter_mut().rev().any(|sub_filter| sub_filter.place(placement)) {

@@ -6,6 +6,7 @@
 
 use super::{Failure, Limits, MAX_ARRAY_BYTES, Sketch};
 
+/// The cursor that marks the header in SCANDUMP and LOADCHUNK.
 pub const HEADER_CURSOR: i64 = 1;
 const MAX_CHUNK_BYTES: usize = 16 << 20;
 
@@ -14,11 +15,13 @@ const MAX_CHUNK_BYTES: usize = 16 << 20;
 pub enum ChunkError {
     /// The cursor is less than the length of the chunk.
     InvalidCursor,
+    /// The chunk does not start inside any array.
     OutsideArrays,
     /// The chunk extends past the end of the array in which it starts.
     TooLong,
 }
 
+/// A sketch that tests membership and can be transferred in chunks.
 pub trait Filter: Sketch {
     /// The command that accepts the header and the chunks.
     const LOAD_COMMAND: &'static str;
@@ -30,8 +33,13 @@ pub trait Filter: Sketch {
     /// Returns everything except the contents of the arrays.
     fn header(&self) -> Vec<u8>;
     /// Creates a filter with zeroed arrays from an untrusted header.
+    ///
+    /// # Errors
+    /// Fails if the header is invalid or the filter would exceed a limit.
     fn from_header(header: &[u8], limits: &dyn Limits) -> Result<Self, Failure>;
+    /// Iterates over the arrays of the sub-filters, oldest first.
     fn arrays(&self) -> impl Iterator<Item = &[u8]>;
+    /// Like [`Filter::arrays`], for loading chunks.
     fn arrays_mut(&mut self) -> impl Iterator<Item = &mut [u8]>;
 
     /// Returns the chunk that follows the one with this cursor, or `None` at the end.
@@ -40,6 +48,10 @@ pub trait Filter: Sketch {
         Some(&array[offset..array.len().min(offset + MAX_CHUNK_BYTES)])
     }
 
+    /// Copies a chunk from SCANDUMP to the position that its cursor gives.
+    ///
+    /// # Errors
+    /// Fails if the chunk does not lie within one array. Nothing is changed in that case.
     fn load_chunk(&mut self, cursor: i64, chunk: &[u8]) -> Result<(), ChunkError> {
         if cursor < HEADER_CURSOR.max(chunk.len() as i64) {
             return Err(ChunkError::InvalidCursor);

@@ -25,6 +25,7 @@ const PARTS_PER_DEFRAG_STEP: usize = 100;
 
 /// The operations that every sketch provides. A blanket implementation builds [`ModuleValue`] on top of them.
 pub trait Sketch: Clone + Send + Sync + 'static {
+    /// The module type under which the sketch is saved.
     const TYPE: &'static ModuleType;
     /// The encoding version that [`Sketch::encode`] writes.
     const VERSION: u16;
@@ -32,12 +33,14 @@ pub trait Sketch: Clone + Send + Sync + 'static {
     /// Builds a sketch from untrusted fields. `version` is their encoding version and is at most
     /// [`Sketch::VERSION`]. Returns `None` if the fields are invalid.
     fn decode(version: u16, input: &mut dyn FieldReader) -> Option<Self>;
+    /// Emits the fields that [`Sketch::decode`] reads.
     fn encode(&self, emit: &mut dyn FnMut(ModuleField<'_>));
     /// Returns the size of all allocations that the sketch owns.
     fn heap_bytes(&self) -> usize;
     /// Returns the number of parts, such as the sub-filters of a filter. A part is the unit of
     /// defragmentation and has one or two allocations.
     fn parts(&self) -> usize;
+    /// Defragments one part. `index` must be less than [`Sketch::parts`].
     fn defrag_part(&mut self, index: usize, defragger: &mut Defragger);
     /// See [`ModuleValue::rewrite`].
     fn emit_commands(&self, _key: &[u8], _emit: &mut dyn FnMut(&[&[u8]])) {}
@@ -113,6 +116,7 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 
 /// The memory and work limits of the command that creates or changes a sketch.
 pub trait Limits {
+    /// Returns true if the command may allocate this much memory.
     fn can_allocate(&self, bytes: usize) -> bool;
     /// Reports work whose amount was not known in advance. A probe is one visit to a bit, bucket or counter.
     fn record_probes(&self, probes: usize);
@@ -179,10 +183,12 @@ impl Grid {
         (cells > 0).then(|| Grid { width: Modulus::new(width), depth })
     }
 
+    /// Returns the number of cells per row.
     pub fn width(self) -> u64 {
         self.width.divisor
     }
 
+    /// Returns the number of rows.
     pub fn depth(self) -> u64 {
         self.depth
     }

@@ -79,10 +79,13 @@ fn merge_neighbors(centroids: &mut Vec<Centroid>, compression: f64, total: f64) 
 /// The numbers of centroids and observations in a part of a digest.
 #[derive(Clone, Copy, Default)]
 pub struct Totals {
+    /// Number of centroids, which TDIGEST.INFO calls nodes.
     pub centroids: usize,
+    /// The total weight of those centroids.
     pub observations: u64,
 }
 
+/// Estimates quantiles by summarizing observations as weighted centroids.
 #[derive(Clone)]
 pub struct TDigest {
     compression: u32,
@@ -103,6 +106,9 @@ pub struct TDigest {
 impl TDigest {
     /// Creates an empty digest, after checking that `limits` allows the memory that the digest will need when
     /// it is full. `compression` must be positive.
+    ///
+    /// # Errors
+    /// Returns [`Failure::OverLimit`] if the sketch would be too large.
     pub fn new(compression: u64, limits: &dyn Limits) -> Result<TDigest, Failure> {
         let digest = TDigest::empty(compression.try_into().map_err(|_| Failure::OverLimit)?);
         check_size((digest.capacity() * size_of::<Centroid>()) as u64, limits)?;
@@ -122,10 +128,12 @@ impl TDigest {
         }
     }
 
+    /// Removes all observations and keeps the compression.
     pub fn reset(&mut self) {
         *self = TDigest::empty(self.compression);
     }
 
+    /// Returns the `COMPRESSION` parameter, which trades memory for accuracy.
     pub fn compression(&self) -> u32 {
         self.compression
     }
@@ -135,27 +143,35 @@ impl TDigest {
         6 * self.compression as usize + 10
     }
 
+    /// Returns the totals of all centroids, merged or not.
     pub fn totals(&self) -> Totals {
         Totals { centroids: self.centroids.len(), observations: self.observations }
     }
 
+    /// Returns the totals after the last merge.
     pub fn merged(&self) -> Totals {
         self.merged
     }
 
+    /// Returns how often the centroids have been merged.
     pub fn merges(&self) -> u64 {
         self.merges
     }
 
+    /// Returns the smallest observation, or `None` if the digest is empty.
     pub fn min(&self) -> Option<f64> {
         (self.observations > 0).then_some(self.min)
     }
 
+    /// Returns the largest observation, or `None` if the digest is empty.
     pub fn max(&self) -> Option<f64> {
         (self.observations > 0).then_some(self.max)
     }
 
     /// Adds finite values. If the result is an error, the digest is unchanged.
+    ///
+    /// # Errors
+    /// Fails if the digest would have too many observations.
     pub fn add(&mut self, values: &[f64]) -> Result<(), Overflow> {
         self.check_room(values.len() as u64)?;
         self.distribution.take();
@@ -165,6 +181,9 @@ impl TDigest {
 
     /// Adds the observations of another digest. `self` must have been created by the current command, because
     /// the result depends on `self.merged`, which a reload changes.
+    ///
+    /// # Errors
+    /// Fails if the digest would have too many observations.
     pub fn add_digest(&mut self, other: &TDigest) -> Result<(), Overflow> {
         self.check_room(other.observations)?;
         self.distribution.take();

@@ -22,6 +22,7 @@ use std::cmp::Reverse;
 pub(crate) static TYPE: ModuleType =
     ModuleType { kind: ValueType::TopK, name: "TopK-TYPE", load: load::<TopK> };
 
+/// The largest increment that TOPK.INCRBY accepts.
 pub const MAX_INCREMENT: u32 = 100_000;
 const FINGERPRINT_SEED: u32 = 1919;
 const CELL_BYTES: usize = 8;
@@ -70,10 +71,13 @@ fn word(saved: &[u8], index: usize) -> u32 {
 
 /// An item of the top k.
 pub struct Ranked<'a> {
+    /// The item as it was added.
     pub item: &'a [u8],
+    /// The estimated number of occurrences.
     pub count: u32,
 }
 
+/// Tracks the k most frequent items with the HeavyKeeper algorithm.
 #[derive(Clone)]
 pub struct TopK {
     grid: Grid,
@@ -90,11 +94,15 @@ pub struct TopK {
 }
 
 impl TopK {
+    /// Returns true if `decay` is above 0 and at most 1.
     pub fn is_valid_decay(decay: f64) -> bool {
         decay > 0.0 && decay <= 1.0
     }
 
     /// `k` must be positive, and `decay` valid.
+    ///
+    /// # Errors
+    /// Returns [`Failure::OverLimit`] if the sketch would be too large.
     pub fn new(k: u32, grid: Grid, decay: f64, limits: &dyn Limits) -> Result<TopK, Failure> {
         let cell_bytes = grid.bytes(CELL_BYTES);
         check_size(cell_bytes.saturating_add(u64::from(k) * size_of::<HeapEntry>() as u64), limits)?;
@@ -103,14 +111,17 @@ impl TopK {
         Ok(TopK { grid, decay, ln_decay: decay.ln(), sequence: 0, cells, heap })
     }
 
+    /// Returns the number of items that the sketch can rank.
     pub fn k(&self) -> usize {
         self.heap.len()
     }
 
+    /// Returns the width and depth.
     pub fn grid(&self) -> Grid {
         self.grid
     }
 
+    /// Returns the base of the probability with which a collision decrements a counter.
     pub fn decay(&self) -> f64 {
         self.decay
     }
@@ -145,6 +156,7 @@ impl TopK {
         self.heap.iter().rposition(is_match)
     }
 
+    /// Returns true if `item` is currently among the top k.
     pub fn contains(&self, item: &[u8]) -> bool {
         self.heap_position(item, murmur32(item, FINGERPRINT_SEED)).is_some()
     }

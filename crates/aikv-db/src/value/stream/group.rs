@@ -34,10 +34,12 @@ pub struct Consumer {
 }
 
 impl Consumer {
+    /// Returns the name, which is unique within the group.
     pub fn name(&self) -> &[u8] {
         &self.name
     }
 
+    /// Returns the number of PEL entries that the consumer owns.
     pub fn pending_len(&self) -> usize {
         self.pending.len()
     }
@@ -84,8 +86,11 @@ impl PendingEntry {
 /// The effect of a claim on the delivery count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeliveryCountUpdate {
+    /// Counts the claim as a delivery.
     Increment,
+    /// Leaves the count unchanged (`JUSTID`).
     Keep,
+    /// Replaces the count (`RETRYCOUNT`).
     Set(u64),
 }
 
@@ -125,6 +130,7 @@ impl ConsumerGroup {
         }
     }
 
+    /// Returns the name, which is unique within the stream.
     pub fn name(&self) -> &[u8] {
         &self.name
     }
@@ -135,14 +141,17 @@ impl ConsumerGroup {
         self.slots[id.0 as usize].as_ref().expect("the consumer ID is valid")
     }
 
+    /// Returns a consumer. `id` must refer to an existing consumer of this group.
     pub fn consumer(&self, id: ConsumerId) -> &Consumer {
         self.slot(id)
     }
 
+    /// Like [`ConsumerGroup::consumer`], but allows changes.
     pub fn consumer_mut(&mut self, id: ConsumerId) -> &mut Consumer {
         self.slots[id.0 as usize].as_mut().expect("the consumer ID is valid")
     }
 
+    /// Returns the number of consumers.
     pub fn consumers_len(&self) -> usize {
         self.by_name.len()
     }
@@ -156,6 +165,7 @@ impl ConsumerGroup {
         self.by_name.binary_search_by(|id| (*self.slot(*id).name).cmp(name))
     }
 
+    /// Looks up a consumer by name, without creating it.
     pub fn find_consumer(&self, name: &[u8]) -> Option<ConsumerId> {
         self.name_index(name).ok().map(|at| self.by_name[at])
     }
@@ -192,10 +202,12 @@ impl ConsumerGroup {
 
     // ---- pending IDs ----
 
+    /// Returns the number of entries in the group's PEL.
     pub fn pending_len(&self) -> usize {
         self.pending.len()
     }
 
+    /// Returns the PEL entry of `id`, or `None` if the ID is not pending.
     pub fn get_pending(&self, id: StreamId) -> Option<&PendingEntry> {
         self.pending.get(&id)
     }
@@ -342,7 +354,10 @@ impl ConsumerGroup {
     // ---- loading from an RDB ----
 
     /// Adds an unowned PEL entry for a later [`ConsumerGroup::assign`]. An RDB lists the group's PEL before
-    /// the consumers. Fails if the ID is a duplicate.
+    /// the consumers.
+    ///
+    /// # Errors
+    /// Fails if the ID is a duplicate.
     pub fn load_pending(
         &mut self,
         id: StreamId,
@@ -354,7 +369,10 @@ impl ConsumerGroup {
         self.pending.insert(id, pending).map_or(Ok(()), |_| Err(CorruptValue))
     }
 
-    /// Assigns a loaded PEL entry to a consumer. Fails if the ID is not pending or already has an owner.
+    /// Assigns a loaded PEL entry to a consumer.
+    ///
+    /// # Errors
+    /// Fails if the ID is not pending or already has an owner.
     pub fn assign(&mut self, id: StreamId, consumer: ConsumerId) -> Result<(), CorruptValue> {
         let pending = self.pending.get_mut(&id).ok_or(CorruptValue)?;
         if pending.consumer != ConsumerId::NO_OWNER {
@@ -365,7 +383,10 @@ impl ConsumerGroup {
         Ok(())
     }
 
-    /// Marks a loaded PEL entry as nacked. Fails if the ID is not pending, has an owner or is already nacked.
+    /// Marks a loaded PEL entry as nacked.
+    ///
+    /// # Errors
+    /// Fails if the ID is not pending, has an owner or is already nacked.
     pub fn load_nacked(&mut self, id: StreamId) -> Result<(), CorruptValue> {
         let unowned = self
             .pending

@@ -14,8 +14,10 @@ pub struct StreamId {
 impl StreamId {
     /// `0-0`, which no entry can have.
     pub const MIN: StreamId = StreamId { ms: 0, seq: 0 };
+    /// The greatest ID, written as `+` in ranges.
     pub const MAX: StreamId = StreamId { ms: u64::MAX, seq: u64::MAX };
 
+    /// Creates the ID `ms-seq`.
     pub const fn new(ms: u64, seq: u64) -> StreamId {
         StreamId { ms, seq }
     }

@@ -34,6 +34,7 @@ struct Producer {
 /// The idempotency records and counters of a stream.
 #[derive(Clone, Debug)]
 pub struct IdmpState {
+    /// The limits on the age and number of records.
     pub retention: IdmpRetention,
     producers: BTreeMap<Name, Producer>,
     /// Each producer's name, keyed by the entry ID of its oldest record.
@@ -47,6 +48,7 @@ pub struct IdmpState {
 }
 
 impl IdmpState {
+    /// Creates a state without records.
     pub fn new(retention: IdmpRetention) -> IdmpState {
         IdmpState {
             retention,
@@ -59,6 +61,7 @@ impl IdmpState {
         }
     }
 
+    /// Returns true if no message is recorded. The counters may still be above 0.
     pub fn is_empty(&self) -> bool {
         self.messages == 0
     }

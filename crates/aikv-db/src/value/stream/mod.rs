@@ -51,6 +51,7 @@ pub struct StreamLimits {
 }
 
 impl StreamLimits {
+    /// Reads the `stream-node-max-*` options.
     pub fn from_config(config: &Config) -> StreamLimits {
         StreamLimits {
             node_max_bytes: config.stream_node_max_bytes,
@@ -74,6 +75,7 @@ impl StreamLimits {
 /// A stream's length, boundary IDs and counters, as shown by `XINFO STREAM`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamMeta {
+    /// Number of entries, without deleted ones.
     pub len: u64,
     /// The ID of the first entry, or `0-0` if the stream is empty.
     pub first_id: StreamId,
@@ -165,6 +167,7 @@ pub enum TrimStrategy {
 /// Whether a trim is exact (`=`) or approximate (`~`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrimPrecision {
+    /// Removes every entry beyond the threshold, even from part of a node.
     Exact,
     /// Remove only entire nodes, and at most this many entries (`LIMIT`; 0 means no limit).
     Approximate(u64),
@@ -226,11 +229,13 @@ pub fn payload(stream: Stream) -> NewPayload<'static, Object> {
 }
 
 impl Stream {
+    /// Returns a copy of the length, boundary IDs and counters.
     #[inline]
     pub fn meta(&self) -> StreamMeta {
         self.meta
     }
 
+    /// Returns the number of entries (XLEN).
     #[inline]
     pub fn len(&self) -> u64 {
         self.meta.len
@@ -278,6 +283,7 @@ impl Stream {
         }
     }
 
+    /// Returns the entry with exactly this ID, unless it has been deleted.
     pub fn get(&self, id: StreamId) -> Option<StreamEntry<'_>> {
         self.nodes.get(id)
     }
@@ -412,10 +418,12 @@ impl Stream {
         self.groups.binary_search_by(|group| group.name().cmp(name))
     }
 
+    /// Looks up a consumer group by name.
     pub fn group(&self, name: &[u8]) -> Option<&ConsumerGroup> {
         self.group_index(name).ok().map(|at| &self.groups[at])
     }
 
+    /// Like [`Stream::group`], but allows changes.
     pub fn group_mut(&mut self, name: &[u8]) -> Option<&mut ConsumerGroup> {
         self.group_index(name).ok().map(|at| &mut self.groups[at])
     }
@@ -516,6 +524,7 @@ impl Stream {
 
     // ---- RDB access to nodes ----
 
+    /// Returns the number of listpack nodes.
     pub fn nodes_len(&self) -> usize {
         self.nodes.len()
     }
@@ -528,6 +537,9 @@ impl Stream {
     /// Validates a node from an RDB and appends it. Its IDs must be greater than those of all earlier nodes.
     /// A node without live entries is skipped. The metadata is updated provisionally until
     /// [`Stream::load_meta`] is called.
+    ///
+    /// # Errors
+    /// Fails if the node is malformed or out of order.
     pub fn load_node(&mut self, master: StreamId, bytes: &[u8]) -> Result<(), CorruptValue> {
         let lp = listpack::validate_and_normalize(bytes).ok_or(CorruptValue)?;
         let last = node::validate(&lp, master).ok_or(CorruptValue)?;

@@ -53,6 +53,7 @@ fn int(lp: &[u8], at: usize) -> (i64, usize) {
 /// A stream entry, borrowed from its node.
 #[derive(Clone, Copy)]
 pub struct StreamEntry<'a> {
+    /// The ID that XADD gave the entry.
     pub id: StreamId,
     lp: &'a [u8],
     /// Offset of the flags.

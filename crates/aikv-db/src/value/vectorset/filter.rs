@@ -81,6 +81,7 @@ enum Instruction {
     Apply(Operator),
 }
 
+/// A compiled `FILTER` expression of `VSIM`, which tests the attributes of an element.
 pub struct Filter {
     program: Vec<Instruction>,
 }
@@ -112,6 +113,10 @@ impl Filter {
     /// An upper bound for the memory of a compiled filter, per byte of its text.
     pub const BYTES_PER_TEXT_BYTE: usize = 2 * size_of::<Instruction>();
 
+    /// Compiles an expression to a postfix program.
+    ///
+    /// # Errors
+    /// Returns the text near the first syntax error.
     pub fn parse(text: &[u8]) -> Result<Filter, SyntaxError<'_>> {
         let mut parser = Parser { text, rest: text, program: Vec::new(), pending: Vec::new() };
         loop {

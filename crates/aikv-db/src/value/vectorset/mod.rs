@@ -26,7 +26,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use xxhash_rust::xxh3::xxh3_64;
 
+/// The graph's `M` if `VADD` gives none.
 pub const DEFAULT_M: usize = 16;
+/// The largest `M` that `VADD` accepts.
 pub const MAX_M: usize = 4_096;
 /// The default for the `EF` option of `VADD`: how many candidates are considered when choosing the neighbors
 /// of a new element.
@@ -39,7 +41,9 @@ const NAME_ENTRY_BYTES: usize = 36;
 pub struct Shape {
     /// The dimension after any projection.
     pub dim: usize,
+    /// The encoding of the stored components.
     pub quantization: Quantization,
+    /// The HNSW parameter `M`, which limits the links per node.
     pub m: usize,
 }
 
@@ -84,6 +88,7 @@ pub fn score(distance: f32) -> f64 {
 }
 
 impl VectorSet {
+    /// Creates an empty set that uses cosine distance. `projection` is given for `REDUCE`.
     pub fn new(shape: Shape, projection: Option<Projection>) -> VectorSet {
         let Shape { dim, quantization, m } = shape;
         let graph = Some(GraphOptions { m, ef_construction: DEFAULT_BUILD_EF });
@@ -101,22 +106,27 @@ impl VectorSet {
         }
     }
 
+    /// Returns the properties that were fixed at creation.
     pub fn shape(&self) -> Shape {
         self.shape
     }
 
+    /// Returns the matrix of `REDUCE`, or `None` if vectors keep their dimension.
     pub fn projection(&self) -> Option<&Projection> {
         self.projection.as_ref()
     }
 
+    /// Returns the vectors and their HNSW graph.
     pub fn index(&self) -> &VectorIndex {
         &self.index
     }
 
+    /// Returns the number of elements.
     pub fn len(&self) -> usize {
         self.elements.len()
     }
 
+    /// Returns the number of elements that have attributes.
     pub fn attributes_count(&self) -> usize {
         self.attributes_count
     }
@@ -126,18 +136,22 @@ impl VectorSet {
         self.uid
     }
 
+    /// Returns the number of vectors stored since the set was created or loaded, including updates.
     pub fn insertions(&self) -> u64 {
         self.insertions
     }
 
+    /// Looks up an element by name.
     pub fn find(&self, name: &[u8]) -> Option<NodeId> {
         self.ids.get(name).copied()
     }
 
+    /// Returns the name of an element. `id` must refer to an existing element.
     pub fn name(&self, id: NodeId) -> &[u8] {
         &self.elements[id.index()].name
     }
 
+    /// Returns the JSON text of an element's attributes, if it has any.
     pub fn attributes(&self, id: NodeId) -> Option<&[u8]> {
         self.elements[id.index()].attributes.as_deref().map(Attributes::text)
     }

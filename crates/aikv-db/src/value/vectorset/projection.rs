@@ -9,6 +9,7 @@ const FREE_MATRIX_BYTES: usize = 4 << 20;
 /// The bytes of a matrix that can be applied in one step of the budget.
 const APPLIED_BYTES_PER_STEP: usize = 64;
 
+/// The matrix with which `VADD REDUCE` maps vectors to fewer dimensions.
 #[derive(Clone)]
 pub struct Projection {
     input_dim: usize,
@@ -43,6 +44,7 @@ impl Projection {
         is_valid.then(|| Projection { input_dim, matrix: matrix.into() })
     }
 
+    /// Returns the dimension of the vectors that clients send.
     pub fn input_dim(&self) -> usize {
         self.input_dim
     }

@@ -50,11 +50,13 @@ impl RecentChanges {
 pub struct Query {
     /// A vector with the dimension of the set.
     pub vector: Vec<f32>,
+    /// The maximum number of results (`COUNT`).
     pub count: usize,
     /// The number of candidates in the graph search. `None` requests an exact scan.
     pub ef: Option<usize>,
     /// The search drops results whose score is below `1 - epsilon`.
     pub epsilon: Option<f64>,
+    /// The condition on the attributes. `None` accepts every element.
     pub filter: Option<Filter>,
     /// A filtered search visits at most about `filter_effort * 2 * M` elements, where `2 * M` is the number
     /// of links per element on level 0.
@@ -67,7 +69,9 @@ impl Query {
     }
 }
 
+/// The result of one step of a [`SetSearch`].
 pub enum SearchStep {
+    /// The search needs another step.
     Pending(SetSearch),
     /// The most similar elements, best first.
     Done(Vec<Neighbor>),
@@ -75,6 +79,7 @@ pub enum SearchStep {
     Outdated,
 }
 
+/// A similarity search that runs in steps, between which the set may change.
 pub struct SetSearch(Box<State>);
 
 struct State {
@@ -85,6 +90,7 @@ struct State {
 }
 
 impl SetSearch {
+    /// Starts a graph search, or an exact scan if the query has no `ef`.
     pub fn new(set: &VectorSet, query: Query) -> SetSearch {
         let effort = query.filter_effort.filter(|_| query.filter.is_some());
         let visits = effort.map(|effort| effort.saturating_mul(2 * set.shape.m));

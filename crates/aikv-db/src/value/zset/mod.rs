@@ -25,6 +25,7 @@ use std::ops::Range;
 /// The thresholds at which a sorted set converts to a tree (the `zset-max-listpack-*` options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ZsetLimits {
+    /// The most members that a listpack may have.
     pub max_listpack_entries: usize,
     /// Maximum length of a listpack member, in bytes.
     pub max_listpack_value: usize,
@@ -50,7 +51,9 @@ pub fn view(entry: &Entry) -> ZsetView<'_> {
 
 /// An iterator over members and scores in rank order.
 pub enum ZsetIter<'a> {
+    /// A position in a listpack, and the direction in which it moves.
     Listpack(listpack::ListpackIter<'a>, Direction),
+    /// A position in the tree, which OBJECT ENCODING calls `skiplist`.
     Skiplist(sorted_set::SortedSetIter<'a>),
 }
 
@@ -78,6 +81,7 @@ impl<'a> Iterator for ZsetIter<'a> {
 }
 
 impl<'a> ZsetView<'a> {
+    /// Returns the number of members.
     #[inline]
     pub fn len(self) -> usize {
         match self {
@@ -98,6 +102,7 @@ impl<'a> ZsetView<'a> {
         }
     }
 
+    /// Returns the score of `member`, or `None` if it is absent.
     #[inline]
     pub fn score(self, member: &[u8]) -> Option<f64> {
         match self {
