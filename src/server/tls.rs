@@ -10,7 +10,7 @@ impl Server {
     pub(crate) fn load_tls(&mut self) -> Result<(), String> {
         // Record the file versions first, so that a change during loading triggers another reload.
         let versions = tls::file_versions(&self.config);
-        self.env.tls = TlsContext::load(&self.config)?;
+        self.env.tls = TlsContext::load(&self.config).map_err(|error| error.to_string())?;
         self.env.tls_expiries =
             self.env.tls.iter().flat_map(|_| tls::certificate_expiries(&self.config)).collect();
         self.env.tls_watch.mark_loaded(versions);

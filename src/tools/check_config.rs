@@ -32,7 +32,7 @@ pub(crate) fn check(mut config: Config) -> ToolResult<()> {
         check_path("data_dir", &dir, check_data_dir(&dir)),
         check_output("log file", &config.logfile),
         check_output("unixsocket", &config.unixsocket),
-        TlsContext::load(&config).err(),
+        TlsContext::load(&config).err().map(|error| error.to_string()),
     ];
     let rdb_file = dir.join(&config.dbfilename);
     if rdb_file.exists() {

@@ -374,7 +374,7 @@ fn errors_for_unusable_keys_contain_a_working_command() {
             tls_auth_clients: TlsAuthClients::No,
             ..Config::default()
         };
-        TlsContext::load(&config).err()
+        TlsContext::load(&config).err().map(|error| error.to_string())
     };
     let advice = |key: &str| load(key).map(|error| error[error.find("openssl ").expect(&error)..].to_owned());
     shell(

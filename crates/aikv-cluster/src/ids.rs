@@ -269,11 +269,16 @@ pub struct SlotRange {
     pub last: u16,
 }
 
-impl TryFrom<[u16; 2]> for SlotRange {
-    type Error = &'static str;
+/// Error: a range ends before its start or after the last slot.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid slot range")]
+pub struct InvalidSlotRange;
 
-    fn try_from([first, last]: [u16; 2]) -> Result<SlotRange, &'static str> {
-        if first <= last && last < SLOTS { Ok(SlotRange { first, last }) } else { Err("invalid slot range") }
+impl TryFrom<[u16; 2]> for SlotRange {
+    type Error = InvalidSlotRange;
+
+    fn try_from([first, last]: [u16; 2]) -> Result<SlotRange, InvalidSlotRange> {
+        if first <= last && last < SLOTS { Ok(SlotRange { first, last }) } else { Err(InvalidSlotRange) }
     }
 }
 

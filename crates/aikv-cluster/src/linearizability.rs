@@ -39,16 +39,43 @@ pub struct Op {
 /// observed, and the list length after the operation.
 type HistoryEvent = (u64, bool, usize, usize);
 
+/// The reason why a history is not linearizable. Times are invocation times.
+#[derive(Debug, thiserror::Error)]
+pub enum Violation {
+    /// This value was appended more than once.
+    #[error("{0} appears twice")]
+    Duplicate(u32),
+    /// The value and time of an acknowledged append that the final list lacks.
+    #[error("acknowledged append {0} is lost (sent at {1})")]
+    Lost(u32, u64),
+    /// The value and time of a rejected append that the final list has.
+    #[error("rejected append {0} took effect (sent at {1})")]
+    RejectedButApplied(u32, u64),
+    /// The time and result of a read that is not a prefix of the final list.
+    #[error("the read at {0} returned a state that never existed: {1:?}")]
+    ImpossibleRead(u64, Vec<u32>),
+    /// An operation observed an older state than one that had completed before it started.
+    #[error("at {time}, an operation saw state {len_before} after state {seen} was visible")]
+    Stale {
+        /// When the later operation started.
+        time: u64,
+        /// The length of the list that the later operation observed.
+        len_before: usize,
+        /// The length that had already been visible.
+        seen: usize,
+    },
+}
+
 /// Checks the operations on one key against its final list, `last`. `may_be_lost` returns true for an append
 /// that may be missing even though it was acknowledged.
 ///
 /// # Errors
 /// Returns the first violation of linearizability that is found.
-pub fn check_key(ops: &[&Op], last: &[u32], may_be_lost: impl Fn(&Op) -> bool) -> Result<(), String> {
+pub fn check_key(ops: &[&Op], last: &[u32], may_be_lost: impl Fn(&Op) -> bool) -> Result<(), Violation> {
     let mut positions = HashMap::new();
     for (pos, value) in last.iter().enumerate() {
         if positions.insert(*value, pos).is_some() {
-            return Err(format!("{value} appears twice"));
+            return Err(Violation::Duplicate(*value));
         }
     }
     let by_value: HashMap<u32, &Op> = ops.iter().filter_map(|op| Some((op.append?, *op))).collect();
@@ -59,10 +86,10 @@ pub fn check_key(ops: &[&Op], last: &[u32], may_be_lost: impl Fn(&Op) -> bool) -
             (Some(value), Some(Reply::Done)) => match positions.get(&value) {
                 Some(pos) => (*pos, pos + 1, true),
                 None if may_be_lost(op) => continue,
-                None => return Err(format!("acknowledged append {value} is lost (sent at {start})")),
+                None => return Err(Violation::Lost(value, start)),
             },
             (Some(value), Some(Reply::Rejected)) if positions.contains_key(&value) => {
-                return Err(format!("rejected append {value} took effect (sent at {start})"));
+                return Err(Violation::RejectedButApplied(value, start));
             }
             (Some(value), _) => match positions.get(&value) {
                 Some(pos) => (*pos, *pos, false),
@@ -72,7 +99,7 @@ pub fn check_key(ops: &[&Op], last: &[u32], may_be_lost: impl Fn(&Op) -> bool) -
                 let common_len = seen.iter().zip(last).take_while(|(a, b)| a == b).count();
                 let lost = |value: &u32| !positions.contains_key(value) && may_be_lost(by_value[value]);
                 if !seen[common_len..].iter().all(lost) {
-                    return Err(format!("the read at {start} returned a state that never existed: {seen:?}"));
+                    return Err(Violation::ImpossibleRead(start, seen.clone()));
                 }
                 (common_len, common_len, true)
             }
@@ -88,7 +115,7 @@ pub fn check_key(ops: &[&Op], last: &[u32], may_be_lost: impl Fn(&Op) -> bool) -
 
 /// Checks real-time order: if operation A completed before operation B started, B must not observe an older
 /// state than A did.
-fn check_real_time_order(mut events: Vec<HistoryEvent>) -> Result<(), String> {
+fn check_real_time_order(mut events: Vec<HistoryEvent>) -> Result<(), Violation> {
     // At equal times, invocations sort before completions, so those operations count as concurrent.
     events.sort_unstable();
     let mut seen = 0;
@@ -96,9 +123,7 @@ fn check_real_time_order(mut events: Vec<HistoryEvent>) -> Result<(), String> {
         if completes {
             seen = seen.max(len_after);
         } else if len_before < seen {
-            return Err(format!(
-                "at {time}, an operation saw state {len_before} after state {seen} was visible"
-            ));
+            return Err(Violation::Stale { time, len_before, seen });
         }
     }
     Ok(())

@@ -2,6 +2,7 @@
 //! into rustls settings. Unsupported entries are skipped with a warning. Loading fails if a list contains
 //! only unsupported entries.
 
+use super::TlsError;
 use aikv_sys::log;
 use rustls::crypto::ring::{self, cipher_suite as suite, kx_group};
 use rustls::crypto::{CipherSuiteCommon, CryptoProvider};
@@ -105,9 +106,12 @@ pub(super) fn versions(list: &str) -> Result<Vec<&'static SupportedProtocolVersi
 ///
 /// # Errors
 /// Returns the name of the invalid option and the reason.
-pub(super) fn provider(ciphers: &str, suites: &str) -> Result<CryptoProvider, (&'static str, String)> {
-    let mut chosen = select_tls13_suites(suites).map_err(|reason| ("tls-ciphersuites", reason))?;
-    chosen.extend(select_tls12_suites(ciphers).map_err(|reason| ("tls-ciphers", reason))?);
+pub(super) fn provider(ciphers: &str, suites: &str) -> Result<CryptoProvider, TlsError> {
+    let mut chosen =
+        select_tls13_suites(suites).map_err(|reason| TlsError::InvalidOption("tls-ciphersuites", reason))?;
+    chosen.extend(
+        select_tls12_suites(ciphers).map_err(|reason| TlsError::InvalidOption("tls-ciphers", reason))?,
+    );
     // This provider is deprecated because it has no post-quantum algorithms. It is used anyway, because the
     // other providers need a C++ compiler.
     #[allow(deprecated)]
@@ -224,7 +228,7 @@ mod tests {
         assert!(versions("TLSv1.1").unwrap_err().starts_with("TLSv1.1 is insecure"));
         assert!(versions("SSL").is_err());
         assert_eq!(select_tls13_suites("TLS_AES_128_GCM_SHA256").unwrap().len(), 1);
-        let (option, _) = provider("", "TLS_AES_128_CCM_SHA256").unwrap_err();
-        assert_eq!(option, "tls-ciphersuites");
+        let error = provider("", "TLS_AES_128_CCM_SHA256").unwrap_err();
+        assert!(matches!(error, TlsError::InvalidOption("tls-ciphersuites", _)), "{error}");
     }
 }

@@ -2,7 +2,7 @@
 
 use super::pem::PemFile;
 use super::verify::{ServerVerifier, TrustStore};
-use super::{TlsContext, ciphers, no_ciphers_error};
+use super::{TlsContext, TlsError, ciphers};
 use rustls::server::ResolvesServerCertUsingSni;
 use rustls::{ClientConfig, ServerConfig};
 use std::sync::Arc;
@@ -23,15 +23,15 @@ impl TlsContext {
     ///
     /// # Errors
     /// Returns a one-line message for the operator that names the file at fault.
-    pub fn for_client(files: &ClientFiles) -> Result<TlsContext, String> {
-        let provider = Arc::new(ciphers::provider("", "").map_err(|(_, reason)| reason)?);
+    pub fn for_client(files: &ClientFiles) -> Result<TlsContext, TlsError> {
+        let provider = Arc::new(ciphers::provider("", "")?);
         let ca_file = PemFile { option: "CA certificate", path: &files.cacert };
         let trust = TrustStore::new(ca_file.certificates()?, provider.signature_verification_algorithms)
             .map_err(|(_, error)| {
                 ca_file.error(&format!("invalid certificate ({error})"), "regenerate it")
             })?;
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
-        let builder = builder.with_safe_default_protocol_versions().map_err(|e| no_ciphers_error(&e))?;
+        let builder = builder.with_safe_default_protocol_versions().map_err(TlsError::NoCiphers)?;
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(ServerVerifier(trust)));
         let client = match (&files.cert, &files.key) {
             (Some(cert), Some(key)) => {
@@ -44,7 +44,7 @@ impl TlsContext {
             _ => builder.with_no_client_auth(),
         };
         let builder = ServerConfig::builder_with_provider(provider);
-        let builder = builder.with_safe_default_protocol_versions().map_err(|e| no_ciphers_error(&e))?;
+        let builder = builder.with_safe_default_protocol_versions().map_err(TlsError::NoCiphers)?;
         let no_certificates = Arc::new(ResolvesServerCertUsingSni::new());
         let server = builder.with_no_client_auth().with_cert_resolver(no_certificates);
         Ok(TlsContext { server: Arc::new(server), client: Arc::new(client) })

@@ -7,6 +7,7 @@
 
 mod ciphers;
 mod client_only;
+mod error;
 mod expiry;
 mod pem;
 mod stream;
@@ -20,6 +21,7 @@ use aikv_config::{Config, TlsAuthClients};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 pub use client_only::ClientFiles;
+pub use error::TlsError;
 pub use expiry::{CertificateExpiry, certificate_expiries};
 use pem::PemFile;
 use rustls::crypto::CryptoProvider;
@@ -46,14 +48,13 @@ impl TlsContext {
     ///
     /// # Errors
     /// Returns a one-line message for the operator that names the option at fault.
-    pub fn load(config: &Config) -> Result<Option<TlsContext>, String> {
+    pub fn load(config: &Config) -> Result<Option<TlsContext>, TlsError> {
         if config.tls_port == 0 && !config.tls_replication && !config.tls_cluster {
             return Ok(None);
         }
-        let versions =
-            ciphers::versions(&config.tls_protocols).map_err(|reason| format!("tls-protocols: {reason}"))?;
-        let provider = ciphers::provider(&config.tls_ciphers, &config.tls_ciphersuites);
-        let provider = Arc::new(provider.map_err(|(option, reason)| format!("{option}: {reason}"))?);
+        let versions = ciphers::versions(&config.tls_protocols)
+            .map_err(|reason| TlsError::InvalidOption("tls-protocols", reason))?;
+        let provider = Arc::new(ciphers::provider(&config.tls_ciphers, &config.tls_ciphersuites)?);
         let trust = load_trust_store(config, &provider)?;
         let certified_key = load_identity(config, &provider, TlsRole::Server)?;
         let client_key = if config.tls_client_cert_file.is_empty() || config.tls_client_key_file.is_empty() {
@@ -136,7 +137,7 @@ fn load_identity(
     config: &Config,
     provider: &CryptoProvider,
     role: TlsRole,
-) -> Result<Arc<CertifiedKey>, String> {
+) -> Result<Arc<CertifiedKey>, TlsError> {
     let (certificate, key, password_option, password) = match role {
         TlsRole::Server => (
             PemFile { option: "tls-cert-file", path: &config.tls_cert_file },
@@ -152,7 +153,7 @@ fn load_identity(
         ),
     };
     if let Some(file) = [certificate, key].into_iter().find(|file| file.path.is_empty()) {
-        return Err(format!("{} is not set: TLS requires a certificate and its private key", file.option));
+        return Err(TlsError::MissingIdentity(file.option));
     }
     let chain = certificate.certificates()?;
     let private = provider.key_provider.load_private_key(key.key(password_option, password)?);
@@ -179,7 +180,7 @@ fn load_identity(
 }
 
 /// Loads the trusted certificates. Returns `None` if none are configured and no option requires them.
-fn load_trust_store(config: &Config, provider: &CryptoProvider) -> Result<Option<TrustStore>, String> {
+fn load_trust_store(config: &Config, provider: &CryptoProvider) -> Result<Option<TrustStore>, TlsError> {
     let file = PemFile { option: "tls-ca-cert-file", path: &config.tls_ca_cert_file };
     let mut certificates: Vec<CertificateDer<'static>> = Vec::new();
     if !file.path.is_empty() {
@@ -196,9 +197,7 @@ fn load_trust_store(config: &Config, provider: &CryptoProvider) -> Result<Option
     if certificates.is_empty() {
         return match needed.iter().find(|(_, needed)| *needed) {
             None => Ok(None),
-            Some((option, _)) => {
-                Err(format!("{option} requires a CA certificate: set tls-ca-cert-file or tls-ca-cert-dir"))
-            }
+            Some((option, _)) => Err(TlsError::MissingCa(option)),
         };
     }
     let trust = TrustStore::new(certificates, provider.signature_verification_algorithms);
@@ -213,9 +212,9 @@ fn server_config(
     versions: &[&'static SupportedProtocolVersion],
     trust: Option<TrustStore>,
     certified_key: Arc<CertifiedKey>,
-) -> Result<ServerConfig, String> {
+) -> Result<ServerConfig, TlsError> {
     let builder = ServerConfig::builder_with_provider(provider.clone());
-    let builder = builder.with_protocol_versions(versions).map_err(|error| no_ciphers_error(&error))?;
+    let builder = builder.with_protocol_versions(versions).map_err(TlsError::NoCiphers)?;
     let builder = match trust.filter(|_| config.tls_auth_clients != TlsAuthClients::No) {
         None => builder.with_no_client_auth(),
         Some(trust) => {
@@ -229,8 +228,7 @@ fn server_config(
     // One ticket is enough for a client to resume its session.
     server.send_tls13_tickets = 1;
     if config.tls_session_caching && config.tls_session_cache_timeout > 0 {
-        server.ticketer =
-            rotating_ticketer(config.tls_session_cache_timeout).map_err(|error| error.to_string())?;
+        server.ticketer = rotating_ticketer(config.tls_session_cache_timeout)?;
     }
     Ok(server)
 }
@@ -240,21 +238,17 @@ fn client_config(
     versions: &[&'static SupportedProtocolVersion],
     trust: Option<TrustStore>,
     certified_key: Arc<CertifiedKey>,
-) -> Result<ClientConfig, String> {
+) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider.clone());
-    let builder = builder.with_protocol_versions(versions).map_err(|error| no_ciphers_error(&error))?;
+    let builder = builder.with_protocol_versions(versions).map_err(TlsError::NoCiphers)?;
     let trust = match trust {
         Some(trust) => trust,
         // With an empty trust store, every outgoing TLS connection fails verification.
         None => TrustStore::new(Vec::new(), provider.signature_verification_algorithms)
-            .map_err(|(_, error)| error.to_string())?,
+            .map_err(|(_, error)| error)?,
     };
     let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(ServerVerifier(trust)));
     let mut client = builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)));
     client.resumption = rustls::client::Resumption::disabled();
     Ok(client)
-}
-
-fn no_ciphers_error(error: &rustls::Error) -> String {
-    format!("tls-protocols, tls-ciphers and tls-ciphersuites leave no usable cipher suite ({error})")
 }

@@ -1,6 +1,7 @@
 //! Loads certificates and private keys from PEM files. Every error is one line for the operator, in the form
 //! `option path: problem; advice`.
 
+use super::TlsError;
 use aikv_sys::util::text::io_error_text;
 use pkcs8::EncryptedPrivateKeyInfoRef;
 use rustls::pki_types::pem::{PemObject, SectionKind};
@@ -16,8 +17,8 @@ pub(super) struct PemFile<'a> {
 
 impl PemFile<'_> {
     /// Formats an error message about this file.
-    pub(crate) fn error(&self, reason: &str, advice: &str) -> String {
-        format_error(self.option, Path::new(self.path), reason, advice)
+    pub(crate) fn error(&self, reason: &str, advice: &str) -> TlsError {
+        file_error(self.option, Path::new(self.path), reason, advice)
     }
 
     /// Returns the absolute path in quotes, for a command that the operator can run in any directory.
@@ -27,17 +28,18 @@ impl PemFile<'_> {
     }
 
     /// Formats the error for a key that is usable, but encrypted in an unsupported way.
-    fn encryption_error(&self, reason: &str) -> String {
+    fn encryption_error(&self, reason: &str) -> TlsError {
         let command = format!("openssl pkcs8 -topk8 -v2 aes-256-cbc -in {} -out new.key", self.shell_path());
         self.error(reason, &format!("convert it with: {command}"))
     }
 
-    fn read(&self) -> Result<Vec<u8>, String> {
-        read(self.option, Path::new(self.path))
+    fn read(&self) -> Result<Vec<u8>, TlsError> {
+        let advice = "check that the file exists and the server can read it";
+        std::fs::read(self.path).map_err(|error| self.error(&io_error_text(&error), advice))
     }
 
     /// Returns the certificates in the file. A file without certificates is an error.
-    pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+    pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         match certificates(&self.read()?) {
             Ok(found) if found.is_empty() => Err(self.error("no certificate found", CERTIFICATE_ADVICE)),
             Ok(found) => Ok(found),
@@ -51,7 +53,7 @@ impl PemFile<'_> {
         &self,
         password_option: &str,
         password: &str,
-    ) -> Result<PrivateKeyDer<'static>, String> {
+    ) -> Result<PrivateKeyDer<'static>, TlsError> {
         let text = self.read()?;
         let text = String::from_utf8_lossy(&text);
         if text.contains("Proc-Type: 4,ENCRYPTED") {
@@ -82,14 +84,9 @@ impl PemFile<'_> {
 const ENCRYPTED: &str = "ENCRYPTED PRIVATE KEY";
 const CERTIFICATE_ADVICE: &str = "use a PEM file with a CERTIFICATE section";
 
-fn format_error(option: &str, path: &Path, reason: &str, advice: &str) -> String {
+fn file_error(option: &'static str, path: &Path, reason: &str, advice: &str) -> TlsError {
     let path = std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path));
-    format!("{option} {}: {reason}; {advice}", path.display())
-}
-
-fn read(option: &str, path: &Path) -> Result<Vec<u8>, String> {
-    let advice = "check that the file exists and the server can read it";
-    std::fs::read(path).map_err(|error| format_error(option, path, &io_error_text(&error), advice))
+    TlsError::File { option, path, reason: reason.to_owned(), advice: advice.to_owned() }
 }
 
 /// Returns the certificates in a PEM text.
@@ -114,8 +111,8 @@ fn sections(text: &[u8], wanted: SectionKind) -> Result<Vec<Vec<u8>>, String> {
 pub(super) fn load_directory(
     option: &'static str,
     path: &str,
-) -> Result<Vec<CertificateDer<'static>>, String> {
-    let error_message = |reason: &str, advice: &str| format_error(option, Path::new(path), reason, advice);
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let error_message = |reason: &str, advice: &str| file_error(option, Path::new(path), reason, advice);
     let files = std::fs::read_dir(path).map_err(|error| {
         error_message(&io_error_text(&error), "check that the server can read the directory")
     })?;

@@ -234,7 +234,7 @@ fn load_errors_name_option_and_problem() {
     let load_error = |change: &dyn Fn(&mut Config)| {
         let mut config = good.clone();
         change(&mut config);
-        let text = TlsContext::load(&config).unwrap_err();
+        let text = TlsContext::load(&config).unwrap_err().to_string();
         assert!(!text.contains('\n'), "{text}");
         text
     };
@@ -262,7 +262,7 @@ fn load_errors_name_option_and_problem() {
     let mut other = good.clone();
     encrypted(&mut other);
     other.tls_client_key_file_pass = "123".into();
-    assert!(TlsContext::load(&other).unwrap_err().contains("cannot be decrypted"));
+    assert!(TlsContext::load(&other).unwrap_err().to_string().contains("cannot be decrypted"));
     other.tls_client_key_file_pass = "1234".into();
     assert!(TlsContext::load(&other).is_ok());
     let mut other = good.clone();

@@ -313,7 +313,8 @@ fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let write = |text: Vec<u8>| {
         aikv_sys::file::write_atomically(std::path::Path::new(file), &text).map_err(|error| error.to_string())
     };
-    if let Err(error) = ctx.server.acl.file_text(&ctx.server.config).and_then(write) {
+    let text = ctx.server.acl.file_text(&ctx.server.config).map_err(|error| error.to_string());
+    if let Err(error) = text.and_then(write) {
         log::warn!("Failed to write the ACL file {file}: {error}");
         return Err(SAVE_FAILED);
     }

@@ -332,7 +332,7 @@ impl Server {
             );
         }
         let lines = self.config.users.clone();
-        self.acl.add_configured(&lines, all_channels)?;
+        self.acl.add_configured(&lines, all_channels).map_err(|error| error.to_string())?;
         if self.config.has_external_password() {
             self.apply_password(None);
         }
@@ -349,7 +349,8 @@ impl Server {
         let file = &self.config.aclfile;
         let text =
             std::fs::read(file).map_err(|e| format!("Error loading ACLs, opening file '{file}': {e}"))?;
-        let mut users = self.acl.parse_file(file, &text, self.config.new_users_have_all_channels())?;
+        let users = self.acl.parse_file(file, &text, self.config.new_users_have_all_channels());
+        let mut users = users.map_err(|error| error.to_string())?;
         self.acl.apply_external_password(&mut users, &self.config);
         Ok(users)
     }

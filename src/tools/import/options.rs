@@ -122,7 +122,7 @@ impl Side {
         let load = |cacert| {
             TlsContext::for_client(&ClientFiles { cacert, cert: value(self.cert), key: value(self.key) })
         };
-        let tls = value(self.cacert).map(load).transpose()?;
+        let tls = value(self.cacert).map(load).transpose().map_err(|error| error.to_string())?;
         Ok(Access { login, tls, password_option: self.password, tls_option: self.cacert })
     }
 }

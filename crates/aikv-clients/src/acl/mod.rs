@@ -91,6 +91,40 @@ pub enum RuleListError {
     Rule(Vec<u8>, RuleError),
 }
 
+/// The reason why users cannot be loaded from `user` directives or an ACL file, or saved to that file.
+#[derive(Debug, thiserror::Error)]
+pub enum UsersError {
+    /// A directive is empty or cannot be split into words.
+    #[error("user: missing name")]
+    MissingName,
+    /// The name in a directive contains whitespace.
+    #[error("Spaces not allowed in ACL usernames")]
+    InvalidName,
+    /// Two directives declare this user.
+    #[error("Error in user declaration '{0}': {DUPLICATE_USER}")]
+    Duplicate(String),
+    /// The selector that starts with this argument has no closing parenthesis.
+    #[error("Unmatched parenthesis in acl selector starting at '{0}'.")]
+    Unmatched(String),
+    /// A directive names an unknown command or category.
+    #[error("Error loading ACL rule '{rule}' for the user named '{user}': {}", RuleError::Unknown)]
+    UnknownRule {
+        /// The name of the declared user.
+        user: String,
+        /// The rule as written.
+        rule: String,
+    },
+    /// The directive of this user has a rule that is invalid for another reason.
+    #[error("Error in user declaration '{0}': {1}")]
+    InvalidRule(String, RuleError),
+    /// An ACL file has invalid lines, all of which the text describes.
+    #[error("{0}WARNING: ACL errors detected, no change to the previously active ACL rules was performed")]
+    InvalidFile(String),
+    /// Loading the saved file would not recreate this user.
+    #[error("an ACL file cannot represent the user '{}'", .0.escape_ascii())]
+    Unrepresentable(Vec<u8>),
+}
+
 /// Users by name.
 pub type Users = BTreeMap<Vec<u8>, Arc<User>>;
 
@@ -245,36 +279,30 @@ impl Acl {
     ///
     /// # Errors
     /// Fails at the first invalid or duplicate declaration. The users before it have been added.
-    pub fn add_configured(&mut self, lines: &[String], all_channels: bool) -> Result<(), String> {
+    pub fn add_configured(&mut self, lines: &[String], all_channels: bool) -> Result<(), UsersError> {
         let mut seen: Vec<Vec<u8>> = Vec::new();
         for line in lines {
             let args = split_args(line.as_bytes()).unwrap_or_default();
-            let [name, rules @ ..] = args.as_slice() else { return Err("user: missing name".into()) };
+            let [name, rules @ ..] = args.as_slice() else { return Err(UsersError::MissingName) };
             let display_name = String::from_utf8_lossy(name);
             if has_spaces(name) {
-                return Err("Spaces not allowed in ACL usernames".into());
+                return Err(UsersError::InvalidName);
             }
             if seen.contains(name) {
-                return Err(format!("Error in user declaration '{display_name}': {DUPLICATE_USER}"));
+                return Err(UsersError::Duplicate(display_name.into()));
             }
             seen.push(name.clone());
             let mut args: Vec<&[u8]> = if name == DEFAULT_USER { vec![b"reset"] } else { Vec::new() };
             args.extend(rules.iter().map(Vec::as_slice));
             let user = self.user_with_rules(name, &args, all_channels).map_err(|error| match error {
-                RuleListError::Unmatched(arg) => {
-                    let arg = String::from_utf8_lossy(&arg);
-                    format!("Unmatched parenthesis in acl selector starting at '{arg}'.")
-                }
+                RuleListError::Unmatched(arg) => UsersError::Unmatched(String::from_utf8_lossy(&arg).into()),
                 // A rule may contain a password, so the message quotes the rule only if it names an unknown
                 // command or category.
                 RuleListError::Rule(rule, RuleError::Unknown) => {
-                    let rule = String::from_utf8_lossy(&rule);
-                    let error = RuleError::Unknown;
-                    format!("Error loading ACL rule '{rule}' for the user named '{display_name}': {error}")
+                    let rule = String::from_utf8_lossy(&rule).into();
+                    UsersError::UnknownRule { user: display_name.to_string(), rule }
                 }
-                RuleListError::Rule(_, error) => {
-                    format!("Error in user declaration '{display_name}': {error}")
-                }
+                RuleListError::Rule(_, error) => UsersError::InvalidRule(display_name.to_string(), error),
             })?;
             if !user.enabled {
                 aikv_sys::log::info!(
@@ -291,7 +319,7 @@ impl Acl {
     ///
     /// # Errors
     /// The error lists every invalid line.
-    pub fn parse_file(&self, file: &str, text: &[u8], all_channels: bool) -> Result<Users, String> {
+    pub fn parse_file(&self, file: &str, text: &[u8], all_channels: bool) -> Result<Users, UsersError> {
         let rules = self.rule_context(all_channels);
         let mut users = Users::new();
         let mut errors = String::new();
@@ -301,13 +329,7 @@ impl Acl {
                 parse_line(&format!("{file}:{}", i + 1), i + 1, line, rules, &mut users, &mut errors);
             }
         }
-        if errors.is_empty() {
-            return Ok(users);
-        }
-        errors.push_str(
-            "WARNING: ACL errors detected, no change to the previously active ACL rules was performed",
-        );
-        Err(errors)
+        if errors.is_empty() { Ok(users) } else { Err(UsersError::InvalidFile(errors)) }
     }
 }
 

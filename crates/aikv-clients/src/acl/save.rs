@@ -1,7 +1,7 @@
 //! Formats users for CONFIG REWRITE and ACL SAVE. When the server restarts and loads this output, it must get
 //! the same users.
 
-use super::{Acl, DEFAULT_USER, User, Users};
+use super::{Acl, DEFAULT_USER, User, Users, UsersError};
 use aikv_config::Config;
 use aikv_sys::util::quote::{join_args, split_args};
 use std::sync::Arc;
@@ -12,15 +12,13 @@ impl Acl {
     /// # Errors
     /// Fails if loading the file would not recreate the current users, for example because a user has an
     /// empty name.
-    pub fn file_text(&self, config: &Config) -> Result<Vec<u8>, String> {
+    pub fn file_text(&self, config: &Config) -> Result<Vec<u8>, UsersError> {
         let text = [self.lines().join(&b'\n').as_slice(), b"\n"].concat();
         let loaded = self.parse_file(&config.aclfile, &text, config.new_users_have_all_channels())?;
         let is_lost =
             |user: &&Arc<User>| loaded.get(&user.name).is_none_or(|new| new.describe() != user.describe());
         match self.users.values().find(is_lost) {
-            Some(user) => {
-                Err(format!("an ACL file cannot represent the user '{}'", user.name.escape_ascii()))
-            }
+            Some(user) => Err(UsersError::Unrepresentable(user.name.clone())),
             None => Ok(text),
         }
     }

@@ -127,7 +127,7 @@ fn described_rules_recreate_the_same_user() {
 fn acl_file_reports_every_invalid_line() {
     let acl = acl();
     let text = b"user a on\n\ngarbage\nuser a off\nuser b +nosuch >p ~* ~x &x\nuser c (+get\n";
-    let errors = acl.parse_file("f", text, false).unwrap_err();
+    let errors = acl.parse_file("f", text, false).unwrap_err().to_string();
     for part in [
         "f:3 should start with user keyword",
         "Duplicate user 'a' found on line 4",

@@ -165,18 +165,32 @@ enum Node {
     Group { optional: bool, alternatives: Vec<Vec<Node>>, repeats: bool },
 }
 
+/// A syntax error in a usage line, which is a bug in the command's spec.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UsageError {
+    /// This lexeme follows the last argument.
+    #[error("unexpected {0}")]
+    Unexpected(String),
+    /// This closing bracket has no opening bracket.
+    #[error("unmatched {0}")]
+    Unmatched(String),
+    /// A group or a repetition is invalid in the described way.
+    #[error("{0}")]
+    Malformed(&'static str),
+}
+
 /// Parses a usage line, or returns a description of the syntax error.
 ///
 /// # Errors
 /// Fails if the brackets, alternatives or repetitions are malformed.
-pub fn parse(usage: &str) -> Result<Vec<UsageArg>, String> {
+pub fn parse(usage: &str) -> Result<Vec<UsageArg>, UsageError> {
     let lexemes = lex(usage);
     let mut at = 0;
     let (mut alternatives, _) = read_alternatives(&lexemes, &mut at, None)?;
     match (alternatives.len(), at == lexemes.len()) {
         (1, true) => interpret(&alternatives.remove(0)),
-        (_, true) => Err("alternatives must be enclosed in brackets".to_owned()),
-        (_, false) => Err(format!("unexpected {}", lexemes[at])),
+        (_, true) => Err(UsageError::Malformed("alternatives must be enclosed in brackets")),
+        (_, false) => Err(UsageError::Unexpected(lexemes[at].to_owned())),
     }
 }
 
@@ -200,7 +214,7 @@ fn read_alternatives(
     lexemes: &[&str],
     at: &mut usize,
     until: Option<&str>,
-) -> Result<(Vec<Vec<Node>>, bool), String> {
+) -> Result<(Vec<Vec<Node>>, bool), UsageError> {
     let mut alternatives = vec![Vec::new()];
     let mut repeats = false;
     while let Some(word) = lexemes.get(*at).copied() {
@@ -209,33 +223,33 @@ fn read_alternatives(
             return Ok((alternatives, repeats));
         }
         if repeats {
-            return Err("unexpected input after ...".to_owned());
+            return Err(UsageError::Malformed("unexpected input after ..."));
         }
         *at += 1;
         let last = alternatives.last_mut().expect("the list starts with one alternative");
         match word {
             "[" | "<" => last.push(read_group(lexemes, at, word == "[")?),
-            "]" | ">" => return Err(format!("unmatched {word}")),
+            "]" | ">" => return Err(UsageError::Unmatched(word.to_owned())),
             "|" => alternatives.push(Vec::new()),
             "..." => repeats = true,
             word => last.push(Node::Word(word.to_owned())),
         }
     }
     if until.is_some() || repeats {
-        return Err("unclosed bracket, or ... outside brackets".to_owned());
+        return Err(UsageError::Malformed("unclosed bracket, or ... outside brackets"));
     }
     Ok((alternatives, false))
 }
 
-fn read_group(lexemes: &[&str], at: &mut usize, optional: bool) -> Result<Node, String> {
+fn read_group(lexemes: &[&str], at: &mut usize, optional: bool) -> Result<Node, UsageError> {
     let close = if optional { "]" } else { ">" };
     let (alternatives, mut repeats) = read_alternatives(lexemes, at, Some(close))?;
     if alternatives.iter().any(Vec::is_empty) {
-        return Err("an empty alternative".to_owned());
+        return Err(UsageError::Malformed("an empty alternative"));
     }
     if !optional {
         if repeats {
-            return Err("... inside <>".to_owned());
+            return Err(UsageError::Malformed("... inside <>"));
         }
         repeats = lexemes.get(*at) == Some(&"...");
         *at += usize::from(repeats);
@@ -251,7 +265,7 @@ fn is_token(word: &str) -> bool {
 }
 
 /// Converts a sequence of syntax nodes to arguments.
-fn interpret(nodes: &[Node]) -> Result<Vec<UsageArg>, String> {
+fn interpret(nodes: &[Node]) -> Result<Vec<UsageArg>, UsageError> {
     // Keep the index of each argument's first node, so that a repetition can find the arguments it repeats.
     let mut args: Vec<(usize, UsageArg)> = Vec::new();
     let mut at = 0;
@@ -301,7 +315,7 @@ fn end_of_values(nodes: &[Node], from: usize) -> usize {
     from + nodes[from..].iter().take_while(|node| belongs(node)).count()
 }
 
-fn with_token(word: &str, values: &[Node]) -> Result<UsageArg, String> {
+fn with_token(word: &str, values: &[Node]) -> Result<UsageArg, UsageError> {
     let mut values = interpret(values)?;
     let mut arg = match values.len() {
         0 => UsageArg::new(token_name(word), ArgKind::PureToken),
@@ -321,13 +335,18 @@ fn repeat(
     at: usize,
     alternatives: &[Vec<Node>],
     args: &mut Vec<(usize, UsageArg)>,
-) -> Result<(), String> {
-    let [content] = alternatives else { return Err("a repetition cannot have alternatives".to_owned()) };
+) -> Result<(), UsageError> {
+    let [content] = alternatives else {
+        return Err(UsageError::Malformed("a repetition cannot have alternatives"));
+    };
     let from = at.checked_sub(content.len()).filter(|from| nodes[*from..at] == content[..]);
-    let from = from.ok_or("a repetition differs from what it repeats")?;
-    let first = args.iter().position(|(start, _)| *start >= from).ok_or("a repetition of nothing")?;
+    let from = from.ok_or(UsageError::Malformed("a repetition differs from what it repeats"))?;
+    let first = args
+        .iter()
+        .position(|(start, _)| *start >= from)
+        .ok_or(UsageError::Malformed("a repetition of nothing"))?;
     if args[first].0 != from {
-        return Err("a repetition starts inside an argument".to_owned());
+        return Err(UsageError::Malformed("a repetition starts inside an argument"));
     }
     let mut repeated: Vec<UsageArg> = args.drain(first..).map(|(_, arg)| arg).collect();
     let mut arg = if repeated.len() == 1 { repeated.remove(0) } else { block(repeated) };
@@ -337,7 +356,7 @@ fn repeat(
     Ok(())
 }
 
-fn group(alternatives: &[Vec<Node>]) -> Result<UsageArg, String> {
+fn group(alternatives: &[Vec<Node>]) -> Result<UsageArg, UsageError> {
     let mut args = Vec::new();
     for alternative in alternatives {
         let mut parts = interpret(alternative)?;
