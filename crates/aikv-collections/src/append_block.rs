@@ -40,7 +40,8 @@ impl AppendBlock {
         self.len
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if nothing has been appended.
+    pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 

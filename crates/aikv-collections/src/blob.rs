@@ -117,8 +117,9 @@ impl Blob {
         self.header().len()
     }
 
+    /// Returns true if the blob holds no bytes.
     #[inline(always)]
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 

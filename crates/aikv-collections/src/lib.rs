@@ -63,6 +63,7 @@ pub mod testing {
             Random(aikv_sys::util::rng::test_seed())
         }
 
+        #[cfg(test)]
         pub(crate) fn new(seed: u64) -> Self {
             Random(seed)
         }

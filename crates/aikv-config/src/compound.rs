@@ -404,11 +404,6 @@ impl NotifyFlags {
     pub const fn has_field_channels(self) -> bool {
         self.0 & NotifyFlags::FIELDS != 0
     }
-
-    /// Returns true if no flag is set.
-    pub(crate) const fn is_empty(self) -> bool {
-        self.0 == 0
-    }
 }
 
 /// Parses and prints [`NotifyFlags`] as flag characters.

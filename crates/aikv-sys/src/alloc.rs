@@ -198,6 +198,7 @@ pub fn size_class(size: usize) -> usize {
 ///
 /// # Safety
 /// `block` must be null or the start of a live allocation of the global allocator.
+#[cfg(test)]
 #[inline]
 pub(crate) unsafe fn usable_size<T: ?Sized>(block: *const T) -> usize {
     if cfg!(miri) {

@@ -32,10 +32,6 @@ impl CommandCatalog {
         self.specs.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.specs.is_empty()
-    }
-
     /// Finds a command by its full name, ignoring case.
     pub fn find(&self, name: &[u8]) -> Option<CommandId> {
         let name = std::str::from_utf8(name).ok()?.to_ascii_lowercase();

@@ -129,7 +129,8 @@ impl AclLog {
         self.entries.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if the log has no entries.
+    pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 

@@ -54,7 +54,8 @@ impl Fieldsets {
         self.sets.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if the client has no field sets.
+    pub fn is_empty(&self) -> bool {
         self.sets.is_empty()
     }
 

@@ -95,7 +95,8 @@ impl Clients {
         self.slab.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if there are no clients.
+    pub fn is_empty(&self) -> bool {
         self.slab.is_empty()
     }
 

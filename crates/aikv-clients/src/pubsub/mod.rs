@@ -122,7 +122,8 @@ impl Subscribers {
         self.small.len() + self.large.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if no client is subscribed.
+    pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 

@@ -293,11 +293,6 @@ impl RaftGroup {
         others.filter(|id| !self.membership.is_witness(*id)).filter_map(follower).collect()
     }
 
-    /// Returns true if the member has acknowledged the log up to `index` to this leader.
-    pub(crate) fn has_replicated(&self, id: MemberId, index: LogIndex) -> bool {
-        self.match_index(id).is_some_and(|matched| matched >= index)
-    }
-
     /// Proposes the next configuration change toward the desired membership, if one is possible now.
     pub(super) fn reconcile_membership(&mut self, out: &mut GroupReady) {
         let busy = self.raft.raft.has_pending_conf() || self.raft.raft.lead_transferee.is_some();

@@ -5,11 +5,13 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SafetyRule {
     /// A primary that steps down never sends the replies that were still waiting for a commit.
+    #[cfg(test)]
     Fence,
     /// A new leader serves only after it has applied all entries committed in earlier terms.
     ApplyBeforeServing,
     /// Without a valid lease, the primary holds back the reply to a read until it has committed a new entry.
     /// That entry must have been appended after the read was executed.
+    #[cfg(test)]
     Lease,
     /// The lease starts when the heartbeat was sent, not when the responses arrived.
     LeaseFromSendTime,
@@ -21,6 +23,7 @@ pub(crate) enum SafetyRule {
     /// Writes that were executed but not committed are undone by reloading the state machine.
     UndoUncommitted,
     /// The commit index is never persisted before the entries that it covers.
+    #[cfg(test)]
     CommitIndexWithLog,
     /// A new snapshot replaces the previous one only after all entries that the new snapshot covers are
     /// committed.

@@ -133,6 +133,7 @@ impl<V> OwnedPayload<V> {
 }
 
 /// The owned contents of an entry, returned by [`Entry::into_parts`].
+#[cfg(test)]
 #[derive(Debug)]
 pub(crate) struct EntryParts<V> {
     pub(crate) key: Vec<u8>,
@@ -332,6 +333,7 @@ impl<V> Entry<V> {
         self.replace_payload(self.kind(), NewPayload::Inline(b""))
     }
 
+    #[cfg(test)]
     pub(crate) fn into_parts(mut self) -> EntryParts<V> {
         let (kind, expiry, clock) = (self.kind(), self.expiry(), self.clock());
         EntryParts { key: self.key().to_vec(), kind, expiry, clock, payload: self.take_payload() }
@@ -690,6 +692,7 @@ impl<V: fmt::Debug> fmt::Debug for Entry<V> {
 
 impl<'a, V> DictRef<'a, Entry<V>> {
     /// Returns the key with the lifetime of the table borrow.
+    #[cfg(test)]
     #[inline(always)]
     pub(crate) fn into_key(self) -> &'a [u8] {
         let key: *const [u8] = self.key();
@@ -707,6 +710,7 @@ impl<'a, V> DictRef<'a, Entry<V>> {
 
 impl<'a, V> DictMut<'a, Entry<V>> {
     /// Returns the value for modification, with the lifetime of the table borrow.
+    #[cfg(test)]
     #[inline(always)]
     pub(crate) fn into_payload_mut(mut self) -> PayloadMut<'a, V> {
         // SAFETY: the table is mutably borrowed for `'a`, and this guard is consumed.

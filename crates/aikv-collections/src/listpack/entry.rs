@@ -75,7 +75,8 @@ impl<'a> ListpackValue<'a> {
         }
     }
 
-    pub(crate) fn is_empty(self) -> bool {
+    /// Returns true for the empty string.
+    pub fn is_empty(self) -> bool {
         matches!(self, ListpackValue::Str(b""))
     }
 

@@ -129,7 +129,7 @@ impl QuicklistNode {
     }
 
     /// Returns true if the node has no elements, which never happens within a list.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 

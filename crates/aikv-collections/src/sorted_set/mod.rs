@@ -80,7 +80,8 @@ impl SortedSet {
         self.members.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if there are no members.
+    pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 

@@ -52,7 +52,8 @@ impl SlotTable {
         self.counts.keys
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if the slot has no keys.
+    pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }

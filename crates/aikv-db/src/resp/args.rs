@@ -130,7 +130,8 @@ impl OwnedArgs {
         self.args.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if there are no arguments, not even a command name.
+    pub fn is_empty(&self) -> bool {
         self.args.is_empty()
     }
 

@@ -66,6 +66,11 @@ impl OutputPart<'_> {
             OutputPart::Shared(bytes) => bytes.len(),
         }
     }
+
+    /// Returns true if [`Self::len`] is 0.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
 }
 
 /// A client's output buffer, with methods that append RESP values. Most output is copied into the inline

@@ -59,7 +59,8 @@ impl SlowLog {
         self.entries.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if the log has no entries.
+    pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 

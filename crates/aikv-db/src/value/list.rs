@@ -38,7 +38,8 @@ impl<'a> ListView<'a> {
         }
     }
 
-    pub(crate) fn is_empty(self) -> bool {
+    /// Returns true if there are no elements.
+    pub fn is_empty(self) -> bool {
         self.len() == 0
     }
 

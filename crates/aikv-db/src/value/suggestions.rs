@@ -83,6 +83,11 @@ impl Suggestions {
         self.strings.len()
     }
 
+    /// Returns true if [`Self::len`] is 0.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// Returns the stored weight of a string, or `None` if the string is absent.
     pub fn weight(&self, text: &[u8]) -> Option<f32> {
         self.strings.get(&Key::new(text)).map(|details| details.weight)

@@ -60,6 +60,7 @@ impl UnixMs {
     }
 
     /// Returns the time `ms` later, saturating on overflow.
+    #[cfg(test)]
     #[inline]
     pub(crate) const fn plus_ms(self, ms: i64) -> UnixMs {
         UnixMs(self.0.saturating_add(ms))

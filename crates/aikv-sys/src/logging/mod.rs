@@ -65,6 +65,7 @@ impl Default for LogOptions {
 }
 
 /// AiKv's level names.
+#[cfg(test)]
 const LEVELS: [(&str, LevelFilter); 6] = [
     ("off", LevelFilter::Off),
     ("error", LevelFilter::Error),
@@ -75,6 +76,7 @@ const LEVELS: [(&str, LevelFilter); 6] = [
 ];
 
 /// Returns AiKv's name for a level.
+#[cfg(test)]
 pub(crate) fn level_name(level: LevelFilter) -> &'static str {
     LEVELS.iter().find(|(_, known)| *known == level).map_or("off", |(name, _)| name)
 }

@@ -7,11 +7,6 @@ pub fn sha1(bytes: &[u8]) -> [u8; 20] {
     sha1::Sha1::digest(bytes).into()
 }
 
-/// Returns the SHA-1 digest as 40 lowercase hex digits.
-pub(crate) fn sha1_hex(bytes: &[u8]) -> String {
-    hex(&sha1(bytes))
-}
-
 /// Returns the SHA-256 digest as 64 lowercase hex digits.
 pub fn sha256_hex(bytes: &[u8]) -> String {
     hex(&sha2::Sha256::digest(bytes))
@@ -38,7 +33,7 @@ mod tests {
 
     #[test]
     fn sha_digests_match_known_values() {
-        assert_eq!(sha1_hex(b"return 1"), "e0e1f9fabfc9d4800c877a703b823ac0578ff8db");
+        assert_eq!(hex(&sha1(b"return 1")), "e0e1f9fabfc9d4800c877a703b823ac0578ff8db");
         let empty = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         assert_eq!(sha256_hex(b""), empty);
     }

@@ -155,18 +155,8 @@ fn put_match(out: &mut [u8], to: usize, distance: usize, length: usize) -> usize
     to + 3
 }
 
-/// Decompresses to exactly `len` bytes. Returns `None` if the input is corrupt or decompresses to a different
-/// length.
-pub(crate) fn decompress(input: &[u8], len: usize) -> Option<Vec<u8>> {
-    if len > input.len().saturating_mul(MAX_EXPANSION) {
-        return None;
-    }
-    let mut out = Vec::with_capacity(len);
-    decompress_into(input, len, &mut out)?;
-    Some(out)
-}
-
-/// Like [`decompress`], but reuses a buffer, replacing its contents.
+/// Decompresses to exactly `len` bytes, which replace the contents of `out`. Returns `None` if the input is
+/// corrupt or decompresses to a different length.
 pub fn decompress_into(input: &[u8], len: usize, out: &mut Vec<u8>) -> Option<()> {
     if len > input.len().saturating_mul(MAX_EXPANSION) {
         out.clear();
@@ -239,6 +229,11 @@ fn copy_match(out: &mut [u8], to: usize, start: usize, length: usize) {
 mod tests {
     use super::*;
     use crate::util::rng::Rng;
+
+    fn decompress(input: &[u8], len: usize) -> Option<Vec<u8>> {
+        let mut out = Vec::new();
+        decompress_into(input, len, &mut out).map(|()| out)
+    }
 
     #[test]
     fn round_trips() {

@@ -30,6 +30,7 @@ pub fn levenshtein(left: &str, right: &str) -> usize {
 
 /// Returns the known name closest to a mistyped one, for a "did you mean" hint. Returns `None` if no
 /// candidate is within `max(2, name.len() / 3)` edits. Ties go to the first candidate.
+#[cfg(test)]
 pub(crate) fn nearest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let limit = (name.len() / 3).max(2);
     let near = known.into_iter().map(|candidate| (levenshtein(name, candidate), candidate));

@@ -108,7 +108,7 @@ fn sugadd(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     ctx.reply.len_int(suggestions.len());
     drop(entry);
-    if created.len() > 0 {
+    if !created.is_empty() {
         ctx.ks.insert(ctx.db, key, ValueType::Suggestions, payload(created), None);
     }
     if !is_ignored {

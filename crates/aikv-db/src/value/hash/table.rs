@@ -40,11 +40,6 @@ impl FieldTable {
         expired.map(|&(expire_ms, hash)| self.count_matching(expire_ms, hash)).sum()
     }
 
-    /// Returns the number of fields with a TTL. Hash collisions can make this an undercount.
-    pub(crate) fn volatile(&self) -> usize {
-        self.expire_index.len()
-    }
-
     /// Sets a field and returns true if it is new. If `expiry` is `None`, an existing field keeps its TTL.
     /// `Some(None)` removes the TTL, and `Some(Some(time))` sets the expire time.
     pub(crate) fn set(&mut self, name: &[u8], value: &[u8], expiry: Option<Option<i64>>) -> bool {

@@ -71,6 +71,13 @@ pub(crate) type JsonObject<'a> = json_node::JsonObjectView<'a, Arc<ObjectKeys>>;
 pub trait ObjectExt<'a> {
     /// Returns the number of members.
     fn len(self) -> usize;
+    /// Returns true for `{}`.
+    fn is_empty(self) -> bool
+    where
+        Self: Sized,
+    {
+        self.len() == 0
+    }
 
     /// Returns the member names, in the order of the values.
     fn keys(self) -> &'a [JsonString];

@@ -2,7 +2,6 @@
 //! are always UTF-8, validated on input.
 
 use aikv_collections::element::SetMember;
-use aikv_sys::defrag::Defragger;
 use std::fmt;
 
 /// Maximum length stored without a separate allocation.
@@ -42,13 +41,6 @@ impl JsonString {
         match &self.0 {
             Repr::Short { .. } => 0,
             Repr::Long(member) => member.allocated_bytes(),
-        }
-    }
-
-    /// Defragments the separate allocation, if there is one.
-    pub(crate) fn defrag(&mut self, defragger: &mut Defragger) {
-        if let Repr::Long(member) = &mut self.0 {
-            member.defrag(defragger);
         }
     }
 }

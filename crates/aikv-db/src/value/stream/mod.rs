@@ -241,7 +241,8 @@ impl Stream {
         self.meta.len
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if there are no entries. The stream may still have groups.
+    pub fn is_empty(&self) -> bool {
         self.meta.len == 0
     }
 

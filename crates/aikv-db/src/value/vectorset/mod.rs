@@ -126,6 +126,11 @@ impl VectorSet {
         self.elements.len()
     }
 
+    /// Returns true if [`Self::len`] is 0.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// Returns the number of elements that have attributes.
     pub fn attributes_count(&self) -> usize {
         self.attributes_count

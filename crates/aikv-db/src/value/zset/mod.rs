@@ -90,7 +90,8 @@ impl<'a> ZsetView<'a> {
         }
     }
 
-    pub(crate) fn is_empty(self) -> bool {
+    /// Returns true if there are no members.
+    pub fn is_empty(self) -> bool {
         self.len() == 0
     }
 
