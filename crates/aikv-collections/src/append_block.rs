@@ -35,14 +35,17 @@ impl AppendBlock {
         AppendBlock { block: Arc::new(Block { bytes: Box::new_uninit_slice(capacity) }), len: 0 }
     }
 
+    /// Returns the number of bytes appended so far.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if nothing has been appended.
+    pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
+    /// Returns the size of the block in bytes, including the unused part.
     pub fn capacity(&self) -> usize {
         self.block.bytes.len()
     }

@@ -90,12 +90,14 @@ impl Blob {
         Blob::allocate_with(len, len, |layout| unsafe { alloc_zeroed(layout) })
     }
 
+    /// Copies `bytes` into a new blob.
     pub fn from_slice(bytes: &[u8]) -> Self {
         let mut blob = Blob::with_capacity(bytes.len());
         blob.append(bytes);
         blob
     }
 
+    /// Returns the contents, without the spare capacity.
     #[inline(always)]
     pub fn as_slice(&self) -> &[u8] {
         // SAFETY: the first `len` bytes after the header are initialized. They cannot change during the
@@ -109,13 +111,15 @@ impl Blob {
         prefetch(self.header.as_ptr());
     }
 
+    /// Returns the length in bytes.
     #[inline(always)]
     pub fn len(&self) -> usize {
         self.header().len()
     }
 
+    /// Returns true if the blob holds no bytes.
     #[inline(always)]
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
@@ -147,6 +151,9 @@ impl Blob {
     ///
     /// # Panics
     /// Panics if `read` returns a non-empty slice that is not a prefix of its argument.
+    ///
+    /// # Errors
+    /// Returns the error of `read`. Nothing is appended in that case.
     pub fn append_with<T>(
         &mut self,
         max_len: usize,

@@ -198,6 +198,7 @@ pub fn size_class(size: usize) -> usize {
 ///
 /// # Safety
 /// `block` must be null or the start of a live allocation of the global allocator.
+#[cfg(test)]
 #[inline]
 pub(crate) unsafe fn usable_size<T: ?Sized>(block: *const T) -> usize {
     if cfg!(miri) {
@@ -297,6 +298,7 @@ impl SmallBin {
 pub struct BinUsage {
     /// Block size in bytes.
     pub size: usize,
+    /// Number of slabs that the size class currently has.
     pub slabs: usize,
     /// Total number of blocks that the slabs can hold.
     pub(crate) capacity: usize,

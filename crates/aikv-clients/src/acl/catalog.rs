@@ -32,16 +32,13 @@ impl CommandCatalog {
         self.specs.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.specs.is_empty()
-    }
-
     /// Finds a command by its full name, ignoring case.
     pub fn find(&self, name: &[u8]) -> Option<CommandId> {
         let name = std::str::from_utf8(name).ok()?.to_ascii_lowercase();
         self.by_name.get(name.as_str()).copied()
     }
 
+    /// Returns the spec of a command. `id` must come from this catalog.
     pub fn spec(&self, id: CommandId) -> &'static Spec {
         self.specs[id]
     }

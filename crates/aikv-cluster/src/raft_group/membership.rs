@@ -49,6 +49,7 @@ pub(crate) struct DesiredMembership {
 /// The leader's view of another data member, used for `INFO replication` and `WAIT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Follower {
+    /// The member's ID within its group.
     pub id: MemberId,
     /// The replication offset up to which the member has stored and applied the log, or `None` if this
     /// primary has not written anything.
@@ -290,11 +291,6 @@ impl RaftGroup {
         };
         let others = self.membership.all_ids().into_iter().filter(|id| *id != self.id);
         others.filter(|id| !self.membership.is_witness(*id)).filter_map(follower).collect()
-    }
-
-    /// Returns true if the member has acknowledged the log up to `index` to this leader.
-    pub(crate) fn has_replicated(&self, id: MemberId, index: LogIndex) -> bool {
-        self.match_index(id).is_some_and(|matched| matched >= index)
     }
 
     /// Proposes the next configuration change toward the desired membership, if one is possible now.

@@ -123,12 +123,13 @@ impl QuicklistNode {
         QuicklistNode::from_data(element.into(), Container::Plain)
     }
 
+    /// Returns the number of elements, without decompressing the node.
     pub fn len(&self) -> usize {
         self.count as usize
     }
 
     /// Returns true if the node has no elements, which never happens within a list.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 

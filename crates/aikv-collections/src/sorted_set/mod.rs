@@ -70,15 +70,18 @@ pub struct SortedSet {
 }
 
 impl SortedSet {
+    /// Creates an empty set.
     pub fn new() -> Self {
         SortedSet::default()
     }
 
+    /// Returns the number of members.
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns true if there are no members.
+    pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
@@ -88,6 +91,7 @@ impl SortedSet {
         &self.members
     }
 
+    /// Returns the score of a member, or `None` if it is absent. `hash` must be the hash of `bytes`.
     #[inline]
     pub fn score(&self, hash: u64, bytes: &[u8]) -> Option<f64> {
         Some(self.members.get(hash, bytes)?.score())
@@ -223,6 +227,7 @@ impl SortedSet {
         self.members.memory_bytes() + self.tree.memory_bytes()
     }
 
+    /// Makes a deep copy by inserting every member into a new set.
     pub fn duplicate(&self) -> SortedSet {
         let mut copy = SortedSet::new();
         for (bytes, score) in self.range(0..self.len(), Direction::Forward) {

@@ -43,6 +43,7 @@ pub struct LogOptions {
     pub rotate_bytes: u64,
     /// Number of rotated files to keep, named `name.1` (the newest), `name.2` and so on.
     pub rotate_count: u32,
+    /// The layout and timestamp of each line.
     pub format: LogFormat,
     /// Also send each message to syslog. Syslog is configured once, by the first call to [`init`] in which
     /// this field is set.
@@ -64,6 +65,7 @@ impl Default for LogOptions {
 }
 
 /// AiKv's level names.
+#[cfg(test)]
 const LEVELS: [(&str, LevelFilter); 6] = [
     ("off", LevelFilter::Off),
     ("error", LevelFilter::Error),
@@ -74,6 +76,7 @@ const LEVELS: [(&str, LevelFilter); 6] = [
 ];
 
 /// Returns AiKv's name for a level.
+#[cfg(test)]
 pub(crate) fn level_name(level: LevelFilter) -> &'static str {
     LEVELS.iter().find(|(_, known)| *known == level).map_or("off", |(name, _)| name)
 }

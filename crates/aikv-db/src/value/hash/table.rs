@@ -17,6 +17,7 @@ pub struct FieldTable {
 }
 
 impl FieldTable {
+    /// Returns all stored fields, including expired ones.
     #[inline]
     pub fn fields(&self) -> &Dict<HashField> {
         &self.fields
@@ -37,11 +38,6 @@ impl FieldTable {
     pub(crate) fn count_expired(&self, now_ms: i64) -> usize {
         let expired = self.expire_index.range(..=(now_ms, u64::MAX));
         expired.map(|&(expire_ms, hash)| self.count_matching(expire_ms, hash)).sum()
-    }
-
-    /// Returns the number of fields with a TTL. Hash collisions can make this an undercount.
-    pub(crate) fn volatile(&self) -> usize {
-        self.expire_index.len()
     }
 
     /// Sets a field and returns true if it is new. If `expiry` is `None`, an existing field keeps its TTL.

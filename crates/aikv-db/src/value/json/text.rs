@@ -2,7 +2,6 @@
 //! are always UTF-8, validated on input.
 
 use aikv_collections::element::SetMember;
-use aikv_sys::defrag::Defragger;
 use std::fmt;
 
 /// Maximum length stored without a separate allocation.
@@ -28,6 +27,7 @@ impl JsonString {
         JsonString(Repr::Short { len: text.len() as u8, bytes })
     }
 
+    /// Returns the text, without quotes or escapes.
     #[inline]
     pub fn bytes(&self) -> &[u8] {
         match &self.0 {
@@ -41,13 +41,6 @@ impl JsonString {
         match &self.0 {
             Repr::Short { .. } => 0,
             Repr::Long(member) => member.allocated_bytes(),
-        }
-    }
-
-    /// Defragments the separate allocation, if there is one.
-    pub(crate) fn defrag(&mut self, defragger: &mut Defragger) {
-        if let Repr::Long(member) = &mut self.0 {
-            member.defrag(defragger);
         }
     }
 }
