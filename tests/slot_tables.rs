@@ -248,7 +248,7 @@ impl RdbVisitor for KeyspaceLoader<'_> {
     }
 
     fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), RejectReason> {
-        Err("no modules".to_string())
+        Err(RejectReason::other("no modules"))
     }
 }
 

@@ -333,7 +333,7 @@ impl FunctionStore for Functions {
             DuplicateKeyPolicy::Replace => RestorePolicy::Replace,
         };
         let loaded = self.without_limit(|functions| functions.load(source, policy, || false));
-        loaded.map(|_| ()).map_err(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
+        loaded.map(|_| ()).map_err(|error| RejectReason::other(String::from_utf8_lossy(error.as_bytes())))
     }
 
     fn clear(&mut self) {

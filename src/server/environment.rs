@@ -42,6 +42,7 @@ pub enum NetOp {
     ConnectToNode(NodeContact),
     /// Stop the Raft thread and complete `CLUSTER RESET`.
     LeaveCluster {
+        /// Whether the reset is soft or hard.
         mode: ResetMode,
         /// Identifies the client that waits for the reply.
         proposal_id: ProposalId,
@@ -59,7 +60,9 @@ pub enum NetOp {
 pub struct MeetExchange {
     /// The response is reported under this ID.
     pub id: MeetId,
+    /// The other server's client address.
     pub to: RemoteAddress,
+    /// This server's side of the handshake.
     pub initiator: Initiator,
 }
 

@@ -83,7 +83,9 @@ pub(crate) struct ServerCtx<'a> {
 
 /// The state of one AiKv server. Only the main thread accesses it.
 pub struct Server {
+    /// The options currently in effect.
     pub config: Config,
+    /// The databases.
     pub keyspace: Keyspace,
     /// The search indexes.
     pub search: Catalog,
@@ -91,6 +93,7 @@ pub struct Server {
     /// jobs, which rely on files and locks that `persistence` holds. This field must therefore be declared
     /// before `persistence`, so that it is dropped first.
     pub background: Arc<Background>,
+    /// The client registry. A client is absent while it is checked out.
     pub clients: Clients,
     /// The command table.
     pub table: CommandTable,
@@ -107,10 +110,13 @@ pub struct Server {
     tasks: exec::tasks::TaskQueue,
     /// Loading, pause, replica and shutdown state.
     pub lifecycle: Lifecycle,
+    /// The ACL users.
     pub acl: Acl,
+    /// The subscribers of each channel and pattern.
     pub pubsub: Pubsub,
     /// Client-side caching (CLIENT TRACKING).
     pub tracking: Tracking,
+    /// Scripts, function libraries and the suspended busy script.
     pub scripting: ScriptState,
     /// The stream of propagated commands, consumed by the AOF, replicas and the Raft log.
     pub repl_stream: ReplStream,
@@ -120,6 +126,7 @@ pub struct Server {
     pub memory: MemoryState,
     /// The clock and its cached reading.
     pub time: CachedClock,
+    /// The AOF, RDB saving and the running snapshot job.
     pub persistence: Persistence,
     /// The attached replicas and the link to the primary.
     pub replication: Replication,

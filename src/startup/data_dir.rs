@@ -89,7 +89,10 @@ fn lock_dir(locks: &mut DataLocks, config: &Config, engine: Engine) -> Result<()
 
 fn lock_aof(locks: &mut DataLocks, config: &Config) -> Result<(), StartupError> {
     let aof_dir = aof_dir_in(PathBuf::new(), config);
-    let lock = || locks.lock_aof(config).and_then(|()| aof_dir.check_unused().map_err(|e| e.to_string()));
+    let lock = || {
+        locks.lock_aof(config).map_err(|e| e.to_string())?;
+        aof_dir.check_unused().map_err(|e| e.to_string())
+    };
     retry(LOCK_ATTEMPTS, lock).map_err(|error| format!("{error}, or choose another --data-dir"))
 }
 

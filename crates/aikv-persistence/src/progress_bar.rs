@@ -73,6 +73,7 @@ pub struct ProgressStdout {
 }
 
 impl ProgressStdout {
+    /// Creates the writer, and detects whether the output is interactive.
     pub fn new() -> ProgressStdout {
         ProgressStdout { interactive: is_interactive(), at_line_start: true }
     }

@@ -64,11 +64,13 @@ fn first_members(node_id: &NodeId, topology: &Topology, dir: &Path) -> Vec<Recov
 
 /// Everything that a server needs to start as a cluster node.
 pub struct NodeBootstrap {
+    /// The identity under which the node runs.
     pub identity: NodeIdentity,
     /// The members recovered from disk. If empty, the node bootstraps a single-node cluster.
     pub recovered: Vec<RecoveredMember>,
     /// Directory that holds the node file, the WAL and the Raft snapshots.
     pub dir: PathBuf,
+    /// The settings of the node's Raft groups.
     pub raft_config: RaftConfig,
     /// The enabled safety rules. Only tests disable any.
     pub rules: SafetyRules,

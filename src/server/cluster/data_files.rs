@@ -24,17 +24,17 @@ impl RdbVisitor for RejectData {
     }
 
     fn on_entry(&mut self, _: Entry, _: AccessInfo) -> Result<(), RejectReason> {
-        Err(String::new())
+        Err(RejectReason::other(""))
     }
 
     fn on_empty_key(&mut self, _: &[u8]) {}
 
     fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
-        Err(String::new())
+        Err(RejectReason::other(""))
     }
 
     fn on_search_catalog(&mut self, _: SavedCatalog) -> Result<(), RejectReason> {
-        Err(String::new())
+        Err(RejectReason::other(""))
     }
 
     fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
@@ -42,7 +42,7 @@ impl RdbVisitor for RejectData {
     }
 
     fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), RejectReason> {
-        Err(String::new())
+        Err(RejectReason::other(""))
     }
 }
 

@@ -262,8 +262,10 @@ impl Server {
             ApplyHook::Log => {
                 aikv_sys::logging::reconfigure(self.config.log_options()).map_err(|e| e.to_string())
             }
-            ApplyHook::Appendonly => self.with_persistence(Persistence::apply_appendonly),
-            ApplyHook::Dir => self.with_persistence(Persistence::apply_rdb_path),
+            ApplyHook::Appendonly => {
+                self.with_persistence(Persistence::apply_appendonly).map_err(|e| e.to_string())
+            }
+            ApplyHook::Dir => self.with_persistence(Persistence::apply_rdb_path).map_err(|e| e.to_string()),
             ApplyHook::OomScoreAdj => self.apply_oom_score(),
             ApplyHook::JemallocThread => self.apply_jemalloc_thread(),
             _ => Ok(()),

@@ -16,7 +16,8 @@ use aikv_db::command::table::Command;
 use aikv_db::command::{KeyHashHint, Outcome};
 use aikv_db::propagation::{ReplIds, ReplOffset};
 use aikv_db::resp::{Args, OwnedArgs, ReplyMark};
-use aikv_persistence::persistence::aof::load::{AofLoadStep, AofLoader, AofSource, LoadFailure};
+use aikv_persistence::persistence::aof::load::{AofLoadStep, AofLoader, AofSource};
+use aikv_persistence::persistence::error::LoadError;
 use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
 use aikv_persistence::persistence::{Persistence, StartupAof, StoredReplPosition, child};
 use aikv_persistence::rdb::RdbLoadStatus;
@@ -29,6 +30,9 @@ use std::path::Path;
 /// A replica's AOF contains the primary's stream verbatim, including `REPLCONF GETACK`. The loader skips that
 /// command.
 const REPLCONF: &[u8] = b"replconf";
+
+/// A fatal load error, as a message for the operator.
+pub(super) type LoadFailure = String;
 
 impl Server {
     /// Enables automatic saves and starts loading the AOF or RDB file, if there is one. Calls `on_ready` when
@@ -60,7 +64,7 @@ impl Server {
             match self.with_persistence(Persistence::find_aof_at_startup) {
                 Ok(StartupAof::Files(sources)) => return self.start_aof_load(requester, sources),
                 Ok(StartupAof::NotFound) => {}
-                Err(failure) => return self.exit_with_error(failure),
+                Err(failure) => return self.exit_with_error(failure.to_string()),
             }
         }
         self.start_rdb_load(requester);
@@ -91,7 +95,7 @@ impl Server {
     }
 
     /// Implements `DEBUG LOADAOF`: empties the dataset and starts reloading the AOF.
-    pub(crate) fn reload_aof(&mut self, id: ClientId) -> Result<(), LoadFailure> {
+    pub(crate) fn reload_aof(&mut self, id: ClientId) -> Result<(), LoadError> {
         let sources = self.with_persistence(Persistence::prepare_aof_reload)?;
         self.start_aof_load(LoadRequester::Client(id), sources);
         Ok(())
@@ -171,7 +175,9 @@ impl Server {
     ) -> Result<bool, LoadFailure> {
         let until = loader.loaded_bytes() + self.config.loading_process_events_interval_bytes;
         loop {
-            match self.with_persistence(|persistence, ctx| persistence.step_aof_load(ctx, loader, until))? {
+            let step =
+                self.with_persistence(|persistence, ctx| persistence.step_aof_load(ctx, loader, until));
+            match step.map_err(|error| error.to_string())? {
                 AofLoadStep::NewFile => client.db = 0,
                 AofLoadStep::Command => {
                     self.replay_aof_command(client, loader)?;
@@ -272,7 +278,7 @@ impl Server {
                 self.restore_repl_ids(repl_position, db, expired_keys);
                 self.connect_to_configured_primary();
                 if let Err(failure) = self.with_persistence(Persistence::open_aof) {
-                    return self.exit_with_error(failure);
+                    return self.exit_with_error(failure.to_string());
                 }
                 self.refresh_derived_state();
                 self.log_unloaded_data();

@@ -2,11 +2,11 @@
 //! load. If there are two datasets and the server cannot determine which one the operator wants, it refuses
 //! to start.
 
+use super::load::LoadFailure;
 use crate::server::Server;
 use aikv_config::{Appendfsync, Choice, Config, Engine};
 use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::manifest::Manifest;
-use aikv_persistence::persistence::aof::load::LoadFailure;
 use aikv_persistence::persistence::data_dir::has_data_files;
 use aikv_persistence::persistence::kept::{KeptDir, restore_command, shell_word};
 use aikv_persistence::persistence::{AofState, Persistence, aof_dir_in};
@@ -56,7 +56,7 @@ impl Server {
             self.keep_rdb_if_only_copy(&name);
         } else if own_files.is_foreign(&name) {
             if self.is_dataset_empty() {
-                self.with_persistence(Persistence::discard_loaded_aof)?;
+                self.with_persistence(Persistence::discard_loaded_aof).map_err(|error| error.to_string())?;
                 return Ok(DatasetSource::Rdb);
             }
             self.report_foreign_file(&name)?;

@@ -51,25 +51,28 @@ impl RdbVisitor for Visitor<'_> {
     }
 
     fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), RejectReason> {
-        (self.consume)(Item::Key { db: self.db, entry: &entry })
+        (self.consume)(Item::Key { db: self.db, entry: &entry }).map_err(RejectReason::other)
     }
 
     fn on_empty_key(&mut self, _: &[u8]) {}
 
     fn on_function_library(&mut self, source: &[u8]) -> Result<(), RejectReason> {
-        (self.consume)(Item::Library(source))
+        (self.consume)(Item::Library(source)).map_err(RejectReason::other)
     }
 
     fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
-        (self.consume)(Item::Search(&catalog))
+        (self.consume)(Item::Search(&catalog)).map_err(RejectReason::other)
     }
 
     fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason> {
-        (self.consume)(Item::ModuleData(module))
+        (self.consume)(Item::ModuleData(module)).map_err(RejectReason::other)
     }
 
     fn on_unknown_module_value(&mut self, module: &str, key: &[u8]) -> Result<(), RejectReason> {
-        Err(format!("The key '{}' has the module type {module}, which AiKv cannot import", show(key)))
+        Err(RejectReason::Other(format!(
+            "The key '{}' has the module type {module}, which AiKv cannot import",
+            show(key)
+        )))
     }
 }
 

@@ -58,7 +58,7 @@ impl RdbVisitor for Contents {
         let (key, digest) = (entry.key().escape_ascii(), hex(&value_digest(&entry)));
         let is_new =
             self.lines.insert(format!("{} {key} {digest} {:?} {details:?}", self.db, entry.expiry()));
-        if is_new { Ok(()) } else { Err(format!("duplicate key {key}")) }
+        if is_new { Ok(()) } else { Err(RejectReason::Other(format!("duplicate key {key}"))) }
     }
 
     fn on_empty_key(&mut self, key: &[u8]) {
@@ -71,11 +71,11 @@ impl RdbVisitor for Contents {
     }
 
     fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason> {
-        Err(module.to_owned())
+        Err(RejectReason::other(module))
     }
 
     fn on_unknown_module_value(&mut self, module: &str, _: &[u8]) -> Result<(), RejectReason> {
-        Err(module.to_owned())
+        Err(RejectReason::other(module))
     }
 }
 

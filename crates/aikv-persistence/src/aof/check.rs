@@ -88,6 +88,7 @@ struct FileScan {
 }
 
 impl<'a> AofChecker<'a> {
+    /// Creates a checker that reports to `out`, and calls `confirm` to ask whether it may repair a file.
     pub fn new(
         mode: CheckMode,
         out: &'a mut dyn Write,
@@ -97,7 +98,10 @@ impl<'a> AofChecker<'a> {
     }
 
     /// Checks the AOF at `path`. Returns `Ok(CheckResult::Invalid)` if the content is invalid and was not
-    /// repaired. `Err` means that a file could not be found, locked, read or written.
+    /// repaired.
+    ///
+    /// # Errors
+    /// Fails if a file could not be found, locked, read or written.
     pub fn run(&mut self, path: &Path) -> io::Result<CheckResult> {
         let path = resolve_path(path)?;
         if is_manifest(&path)? {

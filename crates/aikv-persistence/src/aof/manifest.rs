@@ -89,6 +89,7 @@ impl fmt::Display for ManifestError {
 /// The error returned by [`Manifest::load`].
 #[derive(Debug)]
 pub enum ManifestLoadError {
+    /// The file exists, but cannot be read.
     Io(io::Error),
     /// The file was read, but is not a valid manifest.
     Invalid(ManifestError),
@@ -101,6 +102,9 @@ impl Manifest {
     }
 
     /// Reads and parses a manifest. Returns `None` if the file does not exist.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or invalid.
     pub fn load(path: &Path) -> Result<Option<Manifest>, ManifestLoadError> {
         match std::fs::read(path) {
             Ok(text) => Manifest::parse(&text).map(Some).map_err(ManifestLoadError::Invalid),
@@ -109,6 +113,10 @@ impl Manifest {
         }
     }
 
+    /// Parses the contents of a manifest file.
+    ///
+    /// # Errors
+    /// Returns the first problem in the text.
     pub fn parse(text: &[u8]) -> Result<Manifest, ManifestError> {
         let mut manifest = Manifest::default();
         let mut rest = text;
@@ -210,8 +218,10 @@ impl Manifest {
         out
     }
 
-    /// Replaces the manifest file atomically. After an error, the file contains either the old or the new
-    /// manifest; see [`Manifest::is_stored_at`].
+    /// Replaces the manifest file atomically.
+    ///
+    /// # Errors
+    /// After an error, the file contains either the old or the new manifest.
     pub fn store(&self, path: &Path) -> io::Result<()> {
         file::write_atomically(path, &self.to_bytes())
     }
@@ -374,7 +384,10 @@ impl AofDir {
         self.file(&format!("{}.needs-rewrite", self.aof_name))
     }
 
-    /// Returns an error if a running server holds the lock on the last incr file.
+    /// Checks that no other server uses this AOF.
+    ///
+    /// # Errors
+    /// Fails if a running server holds the lock on the last incr file.
     pub fn check_unused(&self) -> io::Result<()> {
         // An invalid manifest is reported later, when the AOF is loaded.
         let manifest = Manifest::load(&self.manifest_path()).ok().flatten().unwrap_or_default();

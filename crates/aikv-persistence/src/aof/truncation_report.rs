@@ -4,7 +4,7 @@
 //! that truncation removes. Existing files are never modified here.
 
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
-use crate::rdb::read::ChecksumMode;
+use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{self, AccessInfo, RdbLoadStatus, RdbLoader};
 use aikv_db::value::{EncodingLimits, Entry};
 use aikv_sys::file;
@@ -35,26 +35,26 @@ impl KeyCounter {
 }
 
 impl rdb::RdbVisitor for KeyCounter {
-    fn on_select_db(&mut self, _: u64) -> Result<(), String> {
+    fn on_select_db(&mut self, _: u64) -> Result<(), RejectReason> {
         Ok(())
     }
 
-    fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), String> {
+    fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), RejectReason> {
         self.record(Some(entry.key()));
         Ok(())
     }
 
     fn on_empty_key(&mut self, _: &[u8]) {}
 
-    fn on_function_library(&mut self, _: &[u8]) -> Result<(), String> {
+    fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
         Ok(())
     }
 
-    fn on_module_aux(&mut self, _: &str) -> Result<(), String> {
+    fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
         Ok(())
     }
 
-    fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), String> {
+    fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), RejectReason> {
         Ok(())
     }
 }

@@ -12,6 +12,7 @@
 //! `no`, the server keeps a temporary AOF for the duration of the backup.
 
 use super::aof::foreign::keep_aof;
+use super::error::{BackupError, OptionError};
 use super::{AofState, PersistCtx, Persistence};
 use crate::aof::manifest::{AofDir, Manifest};
 use aikv_sys::file;
@@ -145,36 +146,42 @@ fn remove_temp_aof(aof_dir: &AofDir) -> io::Result<()> {
 
 impl Persistence {
     /// Implements `BACKUP START`.
-    pub fn start_backup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+    ///
+    /// # Errors
+    /// Fails if an earlier backup exists, the directory is unusable, or no AOF rewrite can start.
+    pub fn start_backup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), BackupError> {
         if !matches!(self.backup.phase, BackupState::Idle) {
-            return Err("A backup is in progress, or has not been cleaned up".to_owned());
+            return Err(BackupError::NotAllowed("A backup is in progress, or has not been cleaned up"));
         }
         // The previous backup's temporary AOF may still exist.
         self.stop_temp_aof_if_unused(ctx);
         if self.aof.state() == AofState::Off && ctx.config.cluster_enabled {
-            return Err("BACKUP requires an AOF, which is not available in cluster mode".to_owned());
+            return Err(BackupError::NotAllowed(
+                "BACKUP requires an AOF, which is not available in cluster mode",
+            ));
         }
         let dir = self.aof.files().dir().data_dir.join(&ctx.config.backupdirname);
-        let name = dir.display().to_string();
-        let dir_error = |error: io::Error| format!("{name}: {}", io_error_text(&error));
+        let dir_error = |error| BackupError::Io(dir.clone(), error);
         std::fs::create_dir_all(&dir).map_err(dir_error)?;
         if std::fs::read_dir(&dir).map_err(dir_error)?.next().is_some() {
-            return Err(format!("The backup directory {} is not empty", dir.display()));
+            return Err(BackupError::DirNotEmpty(dir));
         }
-        let aof_dir = self.configured_aof_dir(ctx)?;
+        let aof_dir = self.configured_aof_dir(ctx).map_err(|error| BackupError::Aof(error.to_string()))?;
         remove_stale_temp_aof(&aof_dir, ctx).map_err(dir_error)?;
         let is_new = std::fs::read_dir(aof_dir.path()).map_or(true, |mut all| all.next().is_none());
         let started_s = ctx.now.wall_ms / 1000;
-        self.backup = Backup { phase: BackupState::Snapshotting, dir, started_s, ..Backup::default() };
+        self.backup =
+            Backup { phase: BackupState::Snapshotting, dir: dir.clone(), started_s, ..Backup::default() };
         let started = match self.aof.state() {
             AofState::Off => {
                 self.backup.has_temp_aof = true;
                 self.start_aof(ctx)
+                    .map_err(|error| BackupError::Aof(error.to_string()))
                     .and_then(|()| if is_new { mark_temp_aof(&aof_dir).map_err(dir_error) } else { Ok(()) })
             }
             // A rewrite that is already running produces a suitable base.
             _ if self.aof.rewrite.is_running() => Ok(()),
-            _ => self.request_rewrite(ctx).map(|_| ()).map_err(str::to_owned),
+            _ => self.request_rewrite(ctx).map(|_| ()).map_err(|error| BackupError::Aof(error.to_string())),
         };
         started.inspect_err(|_| self.backup = Backup::default())
     }
@@ -202,14 +209,14 @@ impl Persistence {
     }
 
     /// Makes the temporary AOF permanent by removing its marker. Called for `CONFIG SET appendonly yes`.
-    pub(super) fn make_temp_aof_permanent(&mut self) -> Result<(), String> {
+    pub(super) fn make_temp_aof_permanent(&mut self) -> Result<(), OptionError> {
         let aof_dir = self.aof.files().dir().path();
         let removed = match file::remove(&aof_dir.join(TEMP_AOF_MARKER)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.and_then(|()| file::fsync_dir(&aof_dir)),
         };
         self.backup.has_temp_aof &= removed.is_err();
-        removed.map_err(|error| format!("{}: {}", aof_dir.display(), io_error_text(&error)))
+        removed.map_err(|error| OptionError::TempAofMarker(aof_dir, error))
     }
 
     /// Links the new base after a successful rewrite, if the backup is waiting for one.
@@ -242,12 +249,15 @@ impl Persistence {
     }
 
     /// Implements `BACKUP SEAL`.
-    pub fn seal_backup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+    ///
+    /// # Errors
+    /// Fails in the wrong state or in a transaction. Any other error also marks the backup as failed.
+    pub fn seal_backup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), BackupError> {
         let BackupState::Incrementing(base) = &self.backup.phase else {
-            return Err("BACKUP SEAL requires a backup in the incrementing state".to_owned());
+            return Err(BackupError::NotAllowed("BACKUP SEAL requires a backup in the incrementing state"));
         };
         if ctx.in_execution_unit {
-            return Err("BACKUP SEAL is not allowed in a transaction".to_owned());
+            return Err(BackupError::NotAllowed("BACKUP SEAL is not allowed in a transaction"));
         }
         let has_base = self.aof.files().manifest().base.as_ref().is_some_and(|entry| entry.name == *base);
         let result = match () {
@@ -266,7 +276,7 @@ impl Persistence {
             }
             Err(error) => self.fail_backup(ctx, error.clone()),
         }
-        result
+        result.map_err(BackupError::Aof)
     }
 
     /// Links all incr files except the open one, and writes the backup's manifest.
@@ -285,24 +295,30 @@ impl Persistence {
     }
 
     /// Implements `BACKUP ABORT`.
-    pub fn abort_backup(&mut self, ctx: &PersistCtx<'_>) -> Result<(), String> {
+    ///
+    /// # Errors
+    /// Fails if no backup is in progress.
+    pub fn abort_backup(&mut self, ctx: &PersistCtx<'_>) -> Result<(), BackupError> {
         if self.backup.is_in_progress() {
             self.fail_backup(ctx, "aborted".to_owned())
         } else {
-            return Err("No backup is in progress".to_owned());
+            return Err(BackupError::NotAllowed("No backup is in progress"));
         }
         Ok(())
     }
 
     /// Implements `BACKUP CLEANUP`. Deletes only the files that the backup created.
-    pub fn clean_backup(&mut self) -> Result<(), String> {
+    ///
+    /// # Errors
+    /// Fails if the backup has not ended, or if a file cannot be deleted.
+    pub fn clean_backup(&mut self) -> Result<(), BackupError> {
         if !matches!(self.backup.phase, BackupState::Sealed | BackupState::Failed(_)) {
-            return Err("BACKUP CLEANUP requires a sealed or failed backup".to_owned());
+            return Err(BackupError::NotAllowed("BACKUP CLEANUP requires a sealed or failed backup"));
         }
         while let Some(path) = self.backup.files.last() {
             match file::remove(path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(format!("{}: {}", path.display(), io_error_text(&error)));
+                    return Err(BackupError::Io(path.clone(), error));
                 }
                 _ => self.backup.files.pop(),
             };
@@ -319,7 +335,7 @@ impl Persistence {
             && matches!(self.backup.phase, BackupState::Sealed)
             && let Err(error) = self.clean_backup()
         {
-            self.backup.fail(now_s, error);
+            self.backup.fail(now_s, error.to_string());
         }
     }
 }

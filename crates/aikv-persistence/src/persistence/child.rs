@@ -58,7 +58,9 @@ enum Runner {
 pub struct Child {
     /// The PID of the forked process. If the child is not a process, this is the server's own PID.
     pub(crate) pid: Pid,
+    /// The output that the job writes.
     pub kind: ChildKind,
+    /// When the job began.
     pub started_at: MonoMs,
     /// Number of keys at the start.
     pub keys_total: u64,

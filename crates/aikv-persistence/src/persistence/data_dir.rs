@@ -5,6 +5,7 @@
 //! Redis, so each server locks only the names of its RDB file and its AOF.
 
 use super::{AofState, PersistCtx, Persistence, aof_dir_in};
+use crate::persistence::error::OptionError;
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
 use aikv_config::{Config, Engine, LOCK_FILE};
 use aikv_sys::file::{self, NameLock};
@@ -26,6 +27,9 @@ pub struct DataLocks {
 impl DataLocks {
     /// Locks the directory for engine `aidb`. For engine `memory`, only checks that the directory is not
     /// locked. Returns false if another server holds the lock.
+    ///
+    /// # Errors
+    /// Fails if the lock file cannot be opened or locked.
     pub fn lock_dir(&mut self, engine: Engine) -> io::Result<bool> {
         let path = Path::new(LOCK_FILE);
         if engine != Engine::Aidb {
@@ -44,12 +48,14 @@ impl DataLocks {
 
     /// Locks the name of the AOF. The open incr file has a lock of its own, but that lock does not protect an
     /// AOF that is still being loaded or has no manifest yet.
-    pub fn lock_aof(&mut self, config: &Config) -> Result<(), String> {
+    ///
+    /// # Errors
+    /// Fails if another server holds the lock.
+    pub fn lock_aof(&mut self, config: &Config) -> Result<(), OptionError> {
         let aof_dir = aof_dir_in(PathBuf::new(), config);
         let manifest = aof_dir.manifest_path();
         if !lock_name(&mut self.aof, Path::new("."), &manifest.to_string_lossy()) {
-            let path = config.dir.join(manifest);
-            return Err(format!("{} is in use by a running server: stop it first", path.display()));
+            return Err(OptionError::AofInUse(config.dir.join(manifest)));
         }
         Ok(())
     }
@@ -65,7 +71,7 @@ impl DataLocks {
         if !has_dir || (self.rdb.is_some() && !self.lock_rdb(Path::new("."), &config.dbfilename)) {
             return Err("the directory is in use by another server".to_owned());
         }
-        if self.aof.is_some() { self.lock_aof(config) } else { Ok(()) }
+        if self.aof.is_some() { self.lock_aof(config).map_err(|error| error.to_string()) } else { Ok(()) }
     }
 }
 
@@ -85,6 +91,9 @@ fn lock_name(slot: &mut Option<NameLock>, dir: &Path, name: &str) -> bool {
 
 /// Checks that this process may create files in `dir`. A full disk is not an error here, because space may be
 /// freed later.
+///
+/// # Errors
+/// Fails if a test file cannot be created or removed.
 pub fn check_writable(dir: &Path) -> io::Result<()> {
     let probe = dir.join(format!("temp-{}.rdb", process::pid()));
     match File::create(&probe).and_then(|_| fs::remove_file(&probe)) {
@@ -114,31 +123,33 @@ fn is_working_dir(dir: &Path) -> bool {
 }
 
 impl Persistence {
-    /// Applies `CONFIG SET dir` and `CONFIG SET dbfilename`. The error is the text of the reply.
-    pub fn apply_rdb_path(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+    /// Applies `CONFIG SET dir` and `CONFIG SET dbfilename`.
+    ///
+    /// # Errors
+    /// Fails if the directory must not change, or if the new path is unusable or in use.
+    pub fn apply_rdb_path(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), OptionError> {
         let config = ctx.config;
         let (dir, path) = (&config.dir, config.dir.join(&config.dbfilename));
-        let failed = |error: io::Error| io_error_text(&error);
-        fs::metadata(dir).map_err(failed)?;
+        fs::metadata(dir)?;
         if !is_working_dir(dir) {
             if config.storage_engine == Engine::Aidb {
-                return Err("the data directory of engine aidb cannot be changed at runtime".to_owned());
+                return Err(OptionError::FixedDir("engine aidb"));
             }
             if config.cluster_enabled {
-                return Err("the data directory of a cluster node cannot be changed at runtime".to_owned());
+                return Err(OptionError::FixedDir("a cluster node"));
             }
             if self.aof.state() != AofState::Off || self.aof.rewrite.is_running() {
-                return Err("the AOF would stay in the old directory. Set appendonly to no first".to_owned());
+                return Err(OptionError::AofEnabled);
             }
-            check_writable(dir).map_err(failed)?;
+            check_writable(dir)?;
         }
         if is_other_than_rdb(&path) {
-            return Err(format!("{} exists and is not an RDB file", path.display()));
+            return Err(OptionError::NotRdb(path));
         }
         if self.locks.rdb.is_some() && !self.locks.lock_rdb(dir, &config.dbfilename) {
-            return Err(format!("{} is in use by another server", path.display()));
+            return Err(OptionError::RdbInUse(path));
         }
-        process::chdir(dir).map_err(failed)?;
+        process::chdir(dir)?;
         // Schedule a save to the new path. If the operator runs CONFIG REWRITE, the next start will look for
         // the data only at that path.
         self.rdb.scheduled |= self.has_save_points(config) && !self.rdb.own_files.is_own(&config.dbfilename);

@@ -18,6 +18,7 @@ pub struct KeptDir {
 }
 
 impl KeptDir {
+    /// Names the directory after the Unix time `now_s`. The directory is created when a file is kept.
     pub fn new(data_dir: &Path, now_s: i64) -> KeptDir {
         KeptDir::with_prefix(data_dir, KEPT_DIR_PREFIX, now_s)
     }
@@ -33,6 +34,9 @@ impl KeptDir {
 
     /// Moves a file into this directory. `relative` is the file's path within the data directory. Does
     /// nothing if there is no such file.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be created or the file cannot be moved.
     pub fn keep_file(&mut self, relative: &Path) -> io::Result<()> {
         let from = self.data_dir.join(relative);
         if !from.is_file() {
@@ -55,6 +59,9 @@ impl KeptDir {
     /// Moves the manifest and all files of a multi-part AOF. All files are hard-linked into the new directory
     /// before any is removed from the old one. After a crash, a manifest in either directory therefore still
     /// has all of its files next to it.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be moved.
     pub fn keep_aof(&mut self, aof_dir: &AofDir) -> io::Result<()> {
         let manifest = Manifest::load(&aof_dir.manifest_path()).ok().flatten().unwrap_or_default();
         let dir = Path::new(&aof_dir.dir_name);

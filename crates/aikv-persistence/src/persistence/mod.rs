@@ -11,6 +11,7 @@
 //! - `spool`: buffering the output of that thread for slow replicas.
 //! - `backup`: the `BACKUP` command.
 //! - `data_dir`: locks, and changes of the data directory.
+//! - `error`: the errors of these operations.
 //! - `kept`: moving files aside instead of overwriting them.
 //! - `resync_copy`: keeping the data of a former primary before a full resync.
 
@@ -18,6 +19,7 @@ pub mod aof;
 pub mod backup;
 pub mod child;
 pub mod data_dir;
+pub mod error;
 pub mod kept;
 pub mod rdb;
 mod resync_copy;
@@ -63,15 +65,21 @@ pub trait FunctionStore {
 
 /// The server state that persistence operations borrow for one call.
 pub struct PersistCtx<'a> {
+    /// The keys to save, or the destination of a load.
     pub keyspace: &'a mut Keyspace,
+    /// The threads that run fsyncs and other file jobs.
     pub background: &'a Background,
     /// Function libraries, which are persisted along with the keys.
     pub functions: &'a mut dyn FunctionStore,
     /// The search indexes, whose definitions and vector graphs are persisted too.
     pub search: &'a mut Catalog,
+    /// The writes that the AOF consumes.
     pub repl_stream: &'a mut ReplStream,
+    /// The server's counters and latency monitor.
     pub stats: &'a mut Stats,
+    /// The options currently in effect.
     pub config: &'a Config,
+    /// Measures durations within an operation.
     pub clock: &'a Clock,
     /// The server's cached reading of `clock`.
     pub now: Now,
@@ -88,6 +96,7 @@ pub struct PersistCtx<'a> {
 pub struct StoredReplPosition {
     /// Empty if the file has no replication ID.
     pub replid: String,
+    /// The number of bytes of the replication stream that the file's data reflects.
     pub offset: u64,
 }
 
@@ -114,16 +123,25 @@ pub enum PersistEvent {
     /// have finished during that wait.
     BackgroundJobsDone,
     /// A `BGSAVE` child exited.
-    RdbSaved { success: bool },
+    RdbSaved {
+        /// True if the file was saved.
+        success: bool,
+    },
     /// The child that writes the shard's Raft snapshot exited.
-    RaftSnapshotSaved { success: bool },
+    RaftSnapshotSaved {
+        /// True if the file was saved.
+        success: bool,
+    },
 }
 
 /// The state of the AOF, RDB saving, `BACKUP` and the background snapshot job.
 #[derive(Default)]
 pub struct Persistence {
+    /// The append-only file and its rewrite.
     pub aof: Aof,
+    /// The state of RDB saving, and the results of the last save and load.
     pub rdb: RdbState,
+    /// The progress of `BACKUP`.
     pub backup: Backup,
     /// The running snapshot job. There is at most one.
     pub child: Option<Child>,
@@ -133,6 +151,7 @@ pub struct Persistence {
     pub inline_child: bool,
     /// The write barrier that `DEBUG SNAPSHOT` has disabled for later snapshots.
     pub skipped_barrier: Option<Barrier>,
+    /// Keeps other servers away from the data files.
     pub locks: DataLocks,
     /// True if the data directory was recreated and `locks` still refers to the old one.
     must_relock: bool,
@@ -147,6 +166,7 @@ impl Persistence {
         std::mem::take(&mut self.events)
     }
 
+    /// Returns true while a snapshot job runs, whether in a process or in a thread.
     pub fn has_child(&self) -> bool {
         self.child.is_some()
     }

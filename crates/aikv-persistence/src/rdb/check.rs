@@ -151,7 +151,7 @@ impl RdbVisitor for Checker<'_> {
                 index.db
             ));
         }
-        catalog.validate(usize::MAX)
+        catalog.validate(usize::MAX).map_err(RejectReason::other)
     }
 
     fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason> {

@@ -16,6 +16,7 @@ const FOOTER_BYTES: usize = 10;
 /// Whether the checksum of a `DUMP` payload is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PayloadChecksum {
+    /// Rejects a payload with a wrong checksum.
     Verify,
     /// Set by `DEBUG SET-SKIP-CHECKSUM-VALIDATION`.
     Skip,
@@ -63,6 +64,9 @@ pub fn dump_libraries(sources: &[&[u8]], compression: Compression) -> Vec<u8> {
 }
 
 /// Extracts the library sources from a `FUNCTION DUMP` payload that has passed [`verify`].
+///
+/// # Errors
+/// Fails if the payload is corrupt or contains anything but libraries in the current format.
 pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, RdbError> {
     let mut input = RdbInput::from_payload(&payload[..payload.len().saturating_sub(FOOTER_BYTES)]);
     let mut sources = Vec::new();
@@ -99,6 +103,9 @@ fn flavor_of(payload: &[u8]) -> RdbFlavor {
 
 /// Decodes a payload that has passed [`verify`] into an entry for `key`. Returns `None` if the value is an
 /// empty collection.
+///
+/// # Errors
+/// Fails if the value is corrupt or has an unsupported type.
 pub fn restore(
     payload: &[u8],
     key: &[u8],

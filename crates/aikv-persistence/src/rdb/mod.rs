@@ -44,6 +44,7 @@ use std::io;
 pub struct RdbError {
     /// Byte offset at which the error was detected.
     pub(crate) offset: u64,
+    /// The cause of the error.
     pub kind: RdbErrorKind,
 }
 

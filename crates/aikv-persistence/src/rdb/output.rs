@@ -23,6 +23,7 @@ const INTEGER_DIGITS_MAX: usize = 11;
 pub enum Compression {
     /// Compress a string with LZF if that makes the string shorter.
     Lzf,
+    /// Strings are not compressed (`rdbcompression no`).
     Off,
 }
 

@@ -15,7 +15,34 @@ use aikv_db::value::{EncodingLimits, Entry, NewKey, is_empty};
 use std::io::Read;
 
 /// The reason why a visitor rejected an item. A rejection aborts the load.
-pub type RejectReason = String;
+#[derive(Debug, thiserror::Error)]
+pub enum RejectReason {
+    /// A key, and the database in which that key already exists.
+    #[error("RDB has duplicated key '{0}' in DB {1}")]
+    DuplicateKey(String, usize),
+    /// The selected database, and the number of databases.
+    #[error("Data of database {0}, but there are only {1} databases")]
+    MissingDb(u64, usize),
+    /// A key, and the name of its module type.
+    #[error("The key '{0}' holds a value of the module type '{1}', which AiKv does not have")]
+    UnknownModule(String, String),
+    /// A reason that is defined outside this crate, such as a Lua error.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl RejectReason {
+    /// Returns [`RejectReason::Other`] with the text of `reason`.
+    pub fn other(reason: impl ToString) -> RejectReason {
+        RejectReason::Other(reason.to_string())
+    }
+}
+
+impl From<RejectReason> for RdbErrorKind {
+    fn from(reason: RejectReason) -> RdbErrorKind {
+        RdbErrorKind::Rejected(reason.to_string())
+    }
+}
 
 /// The LRU or LFU data stored with a key, if the RDB has any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +62,9 @@ pub trait RdbVisitor {
     fn on_aux_field(&mut self, _name: &[u8], _value: &[u8]) {}
 
     /// Selects the database for the following keys.
+    ///
+    /// # Errors
+    /// Fails if the visitor does not accept the database.
     fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason>;
 
     /// Receives a sizing hint for the current database: the total number of keys, and the number of keys that
@@ -45,6 +75,9 @@ pub trait RdbVisitor {
     fn on_key_start(&mut self, _rdb_type: RdbType, _key: &[u8]) {}
 
     /// Receives a decoded key, which may already be expired.
+    ///
+    /// # Errors
+    /// Fails if the visitor does not accept the key.
     fn on_entry(&mut self, entry: Entry, access: AccessInfo) -> Result<(), RejectReason>;
 
     /// Called for a key that is skipped because it holds an empty collection. Old Redis versions could write
@@ -52,18 +85,30 @@ pub trait RdbVisitor {
     fn on_empty_key(&mut self, key: &[u8]);
 
     /// Receives the source code of a function library.
+    ///
+    /// # Errors
+    /// Fails if the visitor does not accept the library.
     fn on_function_library(&mut self, source: &[u8]) -> Result<(), RejectReason>;
 
     /// Receives the search indexes and dictionaries after the whole RDB has been read. Not called if the RDB
     /// has neither.
+    ///
+    /// # Errors
+    /// Fails if the visitor does not accept the definitions.
     fn on_search_catalog(&mut self, _catalog: SavedCatalog) -> Result<(), RejectReason> {
         Ok(())
     }
 
     /// Called for skipped module data that is not attached to a key.
+    ///
+    /// # Errors
+    /// Fails if the visitor does not accept the loss of the data.
     fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason>;
 
-    /// Called for a skipped key of an unknown module type. Returning an error aborts the load.
+    /// Called for a skipped key of an unknown module type.
+    ///
+    /// # Errors
+    /// Fails if the visitor does not accept the loss of the key.
     fn on_unknown_module_value(&mut self, module: &str, key: &[u8]) -> Result<(), RejectReason>;
 }
 
@@ -81,6 +126,7 @@ pub enum RdbLoadStatus {
 pub enum ChecksumMode {
     /// Verify the checksum if the file has one.
     Verify,
+    /// Accepts any checksum.
     Skip,
 }
 
@@ -133,7 +179,10 @@ impl<R: Read> RdbLoader<R> {
         self.input.into_source()
     }
 
-    /// Loads about `budget` bytes. The loader must not be used after an error.
+    /// Loads about `budget` bytes.
+    ///
+    /// # Errors
+    /// Fails on unreadable, corrupt or rejected data. The loader must not be used after an error.
     pub fn step(&mut self, visitor: &mut impl RdbVisitor, budget: u64) -> RdbResult<RdbLoadStatus> {
         let until = self.position().saturating_add(budget);
         if self.format.is_none() {
@@ -181,7 +230,7 @@ impl<R: Read> RdbLoader<R> {
             opcode::IDLE => self.access.idle_seconds = Some(input.length()?),
             opcode::SELECT => {
                 let db = input.length()?;
-                visitor.on_select_db(db).map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))?;
+                visitor.on_select_db(db).map_err(|reason| input.error(reason.into()))?;
             }
             opcode::RESIZE_DB => visitor.on_resize_db(input.length()?, input.length()?),
             opcode::SLOT_INFO => {
@@ -192,7 +241,7 @@ impl<R: Read> RdbLoader<R> {
             opcode::AUX => self.read_aux_field(visitor)?,
             opcode::FUNCTION => {
                 let result = visitor.on_function_library(&input.string()?.bytes());
-                result.map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))?;
+                result.map_err(|reason| input.error(reason.into()))?;
             }
             opcode::FUNCTION_PRE_GA => {
                 let text = "Functions saved by release candidates of Redis 7.0 are not supported";
@@ -209,7 +258,7 @@ impl<R: Read> RdbLoader<R> {
                 let catalog = std::mem::take(&mut self.search).finish();
                 if !catalog.is_empty() {
                     let result = visitor.on_search_catalog(catalog);
-                    result.map_err(|reason| self.input.error(RdbErrorKind::Rejected(reason)))?;
+                    result.map_err(|reason| self.input.error(reason.into()))?;
                 }
                 return Ok(RdbLoadStatus::Done);
             }
@@ -242,7 +291,7 @@ impl<R: Read> RdbLoader<R> {
             visitor.on_empty_key(entry.key());
             return Ok(());
         }
-        visitor.on_entry(entry, access).map_err(|reason| self.input.error(RdbErrorKind::Rejected(reason)))
+        visitor.on_entry(entry, access).map_err(|reason| self.input.error(reason.into()))
     }
 
     /// Takes the expire time and access info, which apply to one key only.
@@ -271,7 +320,7 @@ impl<R: Read> RdbLoader<R> {
         if self.search.read_module_aux(input, id, position)? {
             return Ok(());
         }
-        visitor.on_module_aux(&module_name(id)).map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))
+        visitor.on_module_aux(&module_name(id)).map_err(|reason| input.error(reason.into()))
     }
 
     fn read_module_value(&mut self, visitor: &mut impl RdbVisitor, rdb_type: u8) -> RdbResult<()> {
@@ -288,9 +337,7 @@ impl<R: Read> RdbLoader<R> {
         }
         let name = module_name(id);
         module_value::skip(input)?;
-        visitor
-            .on_unknown_module_value(&name, &self.key)
-            .map_err(|reason| input.error(RdbErrorKind::Rejected(reason)))?;
+        visitor.on_unknown_module_value(&name, &self.key).map_err(|reason| input.error(reason.into()))?;
         self.take_attributes();
         Ok(())
     }

@@ -4,7 +4,7 @@
 
 use super::format::{RdbFormat, RdbType};
 use super::read::{ChecksumMode, RdbLoader, RejectReason};
-use super::{AccessInfo, RdbError, RdbErrorKind, RdbLoadStatus, RdbVisitor};
+use super::{AccessInfo, RdbError, RdbLoadStatus, RdbVisitor};
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::value::{EncodingLimits, Entry};
 use corosensei::{Coroutine, CoroutineResult, Yielder};
@@ -135,10 +135,7 @@ impl StreamingLoader {
         loop {
             while let Some(item) = { self.shared.borrow_mut().items.pop_front() } {
                 let result = item.dispatch(visitor);
-                result.map_err(|reason| RdbError {
-                    offset: self.received_bytes,
-                    kind: RdbErrorKind::Rejected(reason),
-                })?;
+                result.map_err(|reason| RdbError { offset: self.received_bytes, kind: reason.into() })?;
                 if should_yield() {
                     return Ok(RdbLoadStatus::More);
                 }

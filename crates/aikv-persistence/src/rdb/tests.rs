@@ -173,13 +173,13 @@ impl<'a> KeyspaceVisitor<'a> {
 impl RdbVisitor for KeyspaceVisitor<'_> {
     fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
         self.db = db as usize;
-        if self.db < self.ks.databases() { Ok(()) } else { Err("too many databases".to_string()) }
+        if self.db < self.ks.databases() { Ok(()) } else { Err(RejectReason::other("too many databases")) }
     }
 
     fn on_entry(&mut self, mut entry: Entry, age: AccessInfo) -> Result<(), RejectReason> {
         let idle = age.idle_seconds.unwrap_or(0) as u32;
         entry.set_clock(self.ks.access.encode_idle_seconds(idle));
-        self.ks.insert_restored(self.db, entry).map_err(|_| "duplicate".to_string())
+        self.ks.insert_restored(self.db, entry).map_err(|_| RejectReason::other("duplicate"))
     }
 
     fn on_empty_key(&mut self, _: &[u8]) {
@@ -196,7 +196,7 @@ impl RdbVisitor for KeyspaceVisitor<'_> {
     }
 
     fn on_unknown_module_value(&mut self, module: &str, _: &[u8]) -> Result<(), RejectReason> {
-        Err(format!("module {module}"))
+        Err(RejectReason::Other(format!("module {module}")))
     }
 }
 

@@ -34,11 +34,14 @@ pub enum RdbPurpose {
 /// Selects the data to include in an RDB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RdbContent {
+    /// True to include the keys.
     pub keys: bool,
+    /// True to include the function libraries.
     pub functions: bool,
 }
 
 impl RdbContent {
+    /// The complete dataset.
     pub const ALL: RdbContent = RdbContent { keys: true, functions: true };
 }
 
@@ -65,6 +68,7 @@ impl<W: Write> Seek for Unseekable<W> {
 /// The access data saved with each key, which depends on `maxmemory-policy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessInfoKind {
+    /// Neither idle times nor access frequencies are saved.
     None,
     /// LRU idle time in seconds.
     Idle,
@@ -75,12 +79,17 @@ pub enum AccessInfoKind {
 /// Options for [`write()`].
 #[derive(Clone, Debug)]
 pub struct RdbWriteOptions {
+    /// Whether strings are compressed (`rdbcompression`).
     pub compression: Compression,
     /// If false, the checksum is written as 0, which disables verification on load.
     pub checksum: bool,
+    /// Selects the RDB version in the header.
     pub version: VersionPolicy,
+    /// The use for which the RDB is written.
     pub purpose: RdbPurpose,
+    /// The parts of the dataset to write.
     pub content: RdbContent,
+    /// The LRU or LFU data to save with each key.
     pub access_info: AccessInfoKind,
     /// The `redis-ver` aux field.
     pub server_version: &'static str,

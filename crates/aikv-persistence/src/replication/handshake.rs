@@ -14,6 +14,7 @@ pub const VALKEY_VERSION: &[u8] = b"9.0.0";
 /// The handshake command whose reply is expected next, in protocol order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandshakeStep {
+    /// `PING`, which checks that the primary responds.
     Ping,
     /// `AUTH`, sent only if `masterauth` is set.
     Auth,

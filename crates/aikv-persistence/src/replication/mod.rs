@@ -44,6 +44,7 @@ pub struct ReplStats {
 /// The replication state of a server, which can be a replica and have replicas at the same time.
 #[derive(Default)]
 pub struct Replication {
+    /// The servers that replicate from this one.
     pub replicas: Replicas,
     /// The diskless RDB transfer in progress.
     pub rdb_pipe: Option<RdbPipe>,
@@ -51,6 +52,7 @@ pub struct Replication {
     pub link: Option<PrimaryLink>,
     /// The `FAILOVER` in progress.
     pub failover: Option<Failover>,
+    /// Counters for `INFO stats`.
     pub stats: ReplStats,
     /// Keys with a TTL that clients wrote to this writable replica, as (expire time, database, key). The
     /// primary will never delete them, so the replica must (`slaveKeysWithExpire` in Redis).

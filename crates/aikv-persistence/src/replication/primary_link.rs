@@ -17,6 +17,7 @@ use aikv_sys::clock::MonoMs;
 pub enum LinkState {
     /// Disconnected. Holds the time of the next attempt.
     Down(MonoMs),
+    /// The connection to the primary is being established.
     Connecting,
     /// Waiting for the reply to a handshake command.
     Handshake(HandshakeStep),
@@ -78,6 +79,7 @@ impl PrimaryLink {
         }
     }
 
+    /// Returns how far the connection and the resync have progressed.
     #[inline]
     pub fn state(&self) -> &LinkState {
         &self.state

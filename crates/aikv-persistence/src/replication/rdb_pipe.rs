@@ -52,6 +52,9 @@ impl RdbPipe {
     }
 
     /// Reads the next chunk without blocking.
+    ///
+    /// # Errors
+    /// Fails if the pipe cannot be read. An empty or closed pipe is not an error.
     pub fn read(&mut self) -> io::Result<PipeRead> {
         let mut chunk = vec![0; CHUNK_BYTES];
         match self.pipe.read(&mut chunk) {

@@ -80,6 +80,9 @@ impl RdbReceiver {
     }
 
     /// Creates the temporary file that receives the payload.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be created.
     pub fn write_to(&mut self, path: PathBuf) -> io::Result<()> {
         self.file = Some((SequentialFile::create(&path, WritebackMode::Incremental)?, path));
         Ok(())
@@ -91,6 +94,9 @@ impl RdbReceiver {
     }
 
     /// Writes received bytes to the temporary file, up to the end of the payload.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
     pub fn write_chunk(&mut self, bytes: &[u8]) -> io::Result<ReceiveProgress> {
         let Some((file, _)) = &mut self.file else { return Ok(ReceiveProgress::NeedMore) };
         match &mut self.framing {
@@ -118,7 +124,10 @@ impl RdbReceiver {
         }
     }
 
-    /// Fsyncs the completed file and returns its path. Deletes the file on failure.
+    /// Fsyncs the completed file and returns its path.
+    ///
+    /// # Errors
+    /// Fails if the fsync fails. The file is then deleted.
     pub fn finish(mut self) -> io::Result<PathBuf> {
         let (file, path) = self.file.take().expect("the payload was written to a file");
         // The file is loaded next, so leave it in the page cache.

@@ -29,7 +29,9 @@ pub struct ReplicaCapa {
 /// The data that a replica requested with `REPLCONF rdb-only` and `rdb-filter-only`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SyncFilter {
+    /// True to include the keys.
     pub keys: bool,
+    /// True to include the function libraries.
     pub functions: bool,
     /// True to send the replication stream after the RDB.
     pub stream: bool,
@@ -83,6 +85,7 @@ pub enum RdbTarget {
 /// A replica connected to this server.
 #[derive(Debug, Default)]
 pub struct Replica {
+    /// The progress of the resync.
     pub state: ReplicaState,
     /// Index of the replica's client in the client registry.
     pub client_index: ClientIndex,
@@ -92,7 +95,9 @@ pub struct Replica {
     pub address: Option<String>,
     /// The remote `host:port` of the connection.
     pub peer_addr: String,
+    /// The capabilities from `REPLCONF capa`.
     pub capa: ReplicaCapa,
+    /// The data that the replica requested.
     pub filter: SyncFilter,
     /// True if the replica used `SYNC` (before Redis 2.8) and therefore sends no acknowledgments.
     pub pre_psync: bool,
@@ -250,20 +255,17 @@ impl Replicas {
             .map(|(id, replica)| (*id, replica))
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (ClientId, &mut Replica)> {
-        let all = self.all.iter_mut().filter(|(_, r)| !matches!(r.state, ReplicaState::Handshake));
-        all.map(|(id, replica)| (*id, replica))
-    }
-
     /// Returns the client IDs of the attached replicas.
     pub fn ids(&self) -> Vec<ClientId> {
         self.iter().map(|(id, _)| id).collect()
     }
 
+    /// Returns a client's entry, even if it is still in the `Handshake` state.
     pub fn get(&self, id: ClientId) -> Option<&Replica> {
         self.all.get(&id)
     }
 
+    /// Like [`Replicas::get`], but for modification.
     pub fn get_mut(&mut self, id: ClientId) -> Option<&mut Replica> {
         self.all.get_mut(&id)
     }

@@ -33,7 +33,9 @@ impl RdbVisitor for InitialDataCheck {
         if db < u64::from(self.databases) {
             return Ok(());
         }
-        Err(format!("the file has database {db}; raise the option databases on all nodes"))
+        Err(RejectReason::Other(format!(
+            "the file has database {db}; raise the option databases on all nodes"
+        )))
     }
 
     fn on_entry(&mut self, _: Entry, _: AccessInfo) -> Result<(), RejectReason> {
@@ -47,7 +49,7 @@ impl RdbVisitor for InitialDataCheck {
     }
 
     fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
-        catalog.validate(self.databases as usize)
+        catalog.validate(self.databases as usize).map_err(RejectReason::other)
     }
 
     fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
@@ -55,7 +57,7 @@ impl RdbVisitor for InitialDataCheck {
     }
 
     fn on_unknown_module_value(&mut self, module: &str, _: &[u8]) -> Result<(), RejectReason> {
-        Err(format!("the file has a key of the unsupported module type {module}"))
+        Err(RejectReason::Other(format!("the file has a key of the unsupported module type {module}")))
     }
 }
 

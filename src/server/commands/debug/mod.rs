@@ -345,7 +345,7 @@ fn load_aof(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(crate::server::exec::admission::LOADING);
     }
     if let Err(failure) = ctx.server.reload_aof(ctx.client.id) {
-        ctx.server.exit_with_error(failure);
+        ctx.server.exit_with_error(failure.to_string());
         return Ok(Outcome::Done);
     }
     ctx.server.blocked.block(ctx.client, BlockReason::Loading);

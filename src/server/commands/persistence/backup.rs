@@ -5,6 +5,7 @@ use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::{Flags, SPEC, Spec};
 use aikv_persistence::persistence::Persistence;
+use aikv_persistence::persistence::error::BackupError;
 
 const BACKUP: Spec =
     Spec { flags: Flags::ADMIN.with(Flags::NOSCRIPT), group: "server", since: "8.10.0", arity: 2, ..SPEC };
@@ -78,7 +79,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
 ];
 
-fn reply_with(ctx: &mut ServerCtx<'_>, result: Result<(), String>) -> CmdResult {
+fn reply_with(ctx: &mut ServerCtx<'_>, result: Result<(), BackupError>) -> CmdResult {
     result.map_err(|error| CmdError::text(format!("ERR {error}")))?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)

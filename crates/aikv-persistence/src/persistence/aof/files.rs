@@ -39,14 +39,17 @@ pub struct AofFiles {
 }
 
 impl AofFiles {
+    /// Returns the location of the files.
     pub fn dir(&self) -> &AofDir {
         &self.dir
     }
 
+    /// Returns the in-memory copy of the manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
+    /// Returns the index for AOF catch-up.
     pub fn offset_index(&self) -> &AofOffsetIndex {
         &self.offset_index
     }

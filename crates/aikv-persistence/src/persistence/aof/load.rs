@@ -7,6 +7,7 @@ use crate::aof::manifest::{AofFile, AofFileKind};
 use crate::aof::reader::{
     AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, ReplAnnotation, TailState, classify_tail,
 };
+use crate::persistence::error::LoadError;
 use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
 use crate::persistence::{PersistCtx, Persistence, StoredReplPosition};
 use crate::rdb::RdbLoadStatus;
@@ -19,9 +20,6 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
-
-/// A fatal load error, as a message for the operator.
-pub type LoadFailure = String;
 
 /// An AOF file to be loaded.
 #[derive(Debug)]
@@ -64,6 +62,7 @@ pub struct AofLoader {
     done_bytes: u64,
     /// Total size of all files.
     pub total_bytes: u64,
+    /// When the load began.
     pub started: Now,
     /// True once a file has been opened.
     pub opened_any: bool,
@@ -95,6 +94,7 @@ pub enum AofLoadStep {
 }
 
 impl AofLoader {
+    /// Creates a loader that reads `sources` in order. No file is opened yet.
     pub fn new(sources: Vec<AofSource>, now: Now) -> AofLoader {
         AofLoader {
             total_bytes: sources.iter().map(|source| source.length).sum(),
@@ -200,12 +200,15 @@ impl AofLoader {
 impl Persistence {
     /// Continues loading. Returns when the caller has to act, or when the total number of bytes loaded from
     /// all files reaches `until`.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or corrupt, or has a truncated tail that cannot be removed.
     pub fn step_aof_load(
         &mut self,
         ctx: &mut PersistCtx<'_>,
         loader: &mut AofLoader,
         until: u64,
-    ) -> Result<AofLoadStep, LoadFailure> {
+    ) -> Result<AofLoadStep, LoadError> {
         loop {
             if loader.loaded_bytes() >= until {
                 return Ok(AofLoadStep::Yield);
@@ -231,7 +234,7 @@ impl Persistence {
         rdb_load: &mut RdbLoad,
         source: &AofSource,
         until: u64,
-    ) -> Result<(), LoadFailure> {
+    ) -> Result<(), LoadError> {
         let budget = until.saturating_sub(rdb_load.position()).max(1);
         let path = source.path.display();
         match rdb_load.step(ctx, budget, DuplicateKeyPolicy::Reject) {
@@ -242,13 +245,13 @@ impl Persistence {
             }
             Err(error) => {
                 log::error!("Bad file format reading the append only file {path}: RDB preamble: {error}");
-                Err(format!("Corrupted data file {path}: {error}"))
+                Err(LoadError::Corrupt(source.path.clone(), error.to_string()))
             }
         }
     }
 
     /// Reads the next command of the current file. Returns false at the end of the file.
-    fn read_command(&mut self, ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadFailure> {
+    fn read_command(&mut self, ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadError> {
         let Some(OpenFile { source, content: Section::Commands(reader) }) = &mut loader.current else {
             unreachable!("the current section must contain commands");
         };
@@ -315,7 +318,7 @@ impl Persistence {
         ctx: &PersistCtx<'_>,
         loader: &mut AofLoader,
         error: &AofError,
-    ) -> Result<(), LoadFailure> {
+    ) -> Result<(), LoadError> {
         let OpenFile { source, .. } = loader.current.take().expect("a file is open");
         let in_transaction = std::mem::take(&mut loader.in_transaction);
         let offset =
@@ -327,7 +330,7 @@ impl Persistence {
             let (cut, whole) = (source.length - offset, offset);
             log::warn!("!!! Warning: short read while loading the AOF file {path}!!!");
             truncate_file(&source.path, offset)
-                .map_err(|e| format!("truncating {path} to {offset} bytes: {e}"))?;
+                .map_err(|e| LoadError::Truncate(source.path.clone(), offset, e))?;
             log::warn!(
                 "AOF loaded anyway because aof-load-truncated is enabled: the last {cut} bytes of {path} \
                  contained an incomplete {} and were removed; the first {whole} bytes were kept.",
@@ -356,14 +359,15 @@ impl Persistence {
             ),
             _ => log::error!("Bad file format reading the append only file {path}: {error}. {repair}"),
         }
-        Err(format!("Corrupted data file {path}: {error}"))
+        Err(LoadError::Corrupt(source.path.clone(), error.to_string()))
     }
 }
 
 /// Opens the next file. Returns false if there is none.
-fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadFailure> {
+fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadError> {
     let Some(source) = loader.remaining.pop_front() else { return Ok(false) };
-    let file = File::open(&source.path).map_err(|e| cannot_open(&source.path, &e))?;
+    let cannot_open = |error| LoadError::OpenAof(source.path.clone(), error);
+    let file = File::open(&source.path).map_err(cannot_open)?;
     file::mark_in_use(&file);
     log::info!("Loading AOF file {} ({} bytes)", source.path.display(), source.length);
     let verify = if ctx.config.debug.skip_checksums || !ctx.config.aof_checksum {
@@ -371,8 +375,8 @@ fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadF
     } else {
         AofChecksumMode::Verify
     };
-    let content = if starts_with_rdb(&file).map_err(|e| cannot_open(&source.path, &e))? {
-        Section::Rdb(Box::new(RdbLoad::open(&source.path, ctx).map_err(|e| cannot_open(&source.path, &e))?))
+    let content = if starts_with_rdb(&file).map_err(cannot_open)? {
+        Section::Rdb(Box::new(RdbLoad::open(&source.path, ctx).map_err(cannot_open)?))
     } else {
         Section::Commands(Box::new(AofReader::new(file, source.length, verify)))
     };
@@ -385,11 +389,11 @@ fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadF
 pub(crate) fn sources<'a>(
     entries: impl Iterator<Item = &'a AofFile>,
     file: impl Fn(&str) -> PathBuf,
-) -> Result<Vec<AofSource>, LoadFailure> {
+) -> Result<Vec<AofSource>, LoadError> {
     let mut sources = Vec::new();
     for entry in entries {
         let path = file(&entry.name);
-        let length = std::fs::metadata(&path).map_err(|e| cannot_open(&path, &e))?.len();
+        let length = std::fs::metadata(&path).map_err(|e| LoadError::OpenAof(path.clone(), e))?.len();
         sources.push(AofSource { path, length, last: false, may_be_truncated: false, kind: entry.kind });
     }
     if let Some(last) = sources.last_mut() {
@@ -398,11 +402,6 @@ pub(crate) fn sources<'a>(
     let last_nonempty = sources.iter().rposition(|source| source.length > 0).unwrap_or(0);
     sources.iter_mut().skip(last_nonempty).for_each(|source| source.may_be_truncated = true);
     Ok(sources)
-}
-
-fn cannot_open(path: &Path, error: &io::Error) -> LoadFailure {
-    let text = aikv_sys::util::text::io_error_text(error);
-    format!("Fatal error: can't open the append log file {} for reading: {text}", path.display())
 }
 
 /// Returns true if the file starts with an RDB signature, and rewinds the file.

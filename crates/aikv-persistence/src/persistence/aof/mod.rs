@@ -56,8 +56,10 @@ const MAX_BUFFER_BYTES: usize = 64 << 20;
 /// Whether the AOF is enabled (`aof_state` in Redis).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum AofState {
+    /// No incr file is open.
     #[default]
     Off,
+    /// Writes are appended to an incr file that the manifest lists.
     On,
     /// The AOF was just enabled and is not valid until a rewrite has produced its base. Until then, commands
     /// are appended to a temporary incr file.
@@ -91,11 +93,14 @@ pub struct Aof {
     files: AofFiles,
     queue: WriteQueue,
     fsync: FsyncState,
+    /// The running or scheduled rewrite.
     pub rewrite: AofRewrite,
+    /// Counters for `INFO persistence`.
     pub stats: AofStats,
 }
 
 impl Aof {
+    /// Returns whether writes are being appended, which can differ from `appendonly`.
     #[inline]
     pub fn state(&self) -> AofState {
         self.state
@@ -107,6 +112,7 @@ impl Aof {
         self.failure.as_ref()
     }
 
+    /// Returns the directory, the manifest and the file sizes.
     pub fn files(&self) -> &AofFiles {
         &self.files
     }
@@ -225,6 +231,7 @@ impl Aof {
         self.queue.writers()
     }
 
+    /// Forgets the writers that were counted for the current batch.
     #[cfg(feature = "test-util")]
     pub fn reset_writers(&mut self) {
         self.queue.take_writers();

@@ -3,11 +3,12 @@
 
 use super::AofFiles;
 use super::foreign::keep_aof;
-use super::load::{AofSource, LoadFailure, sources};
+use super::load::{AofSource, sources};
 use crate::aof::manifest::{AofDir, BaseFormat, Manifest, ManifestLoadError, archived_path};
 use crate::aof::reader::ReplAnnotation;
 use crate::aof::rewrite::RewriteOptions;
 use crate::persistence::backup::remove_stale_temp_aof;
+use crate::persistence::error::LoadError;
 use crate::persistence::rdb::ownership::OwnRdbFiles;
 use crate::persistence::rdb::save::{rdb_options, repl_aux_fields};
 use crate::persistence::snapshot_file::{SnapshotFile, SnapshotFormat};
@@ -37,7 +38,10 @@ pub fn aof_dir_in(data_dir: PathBuf, config: &Config) -> AofDir {
 
 impl Persistence {
     /// Reads the manifest and returns the files to load. Called once at startup if `appendonly` is set.
-    pub fn find_aof_at_startup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<StartupAof, LoadFailure> {
+    ///
+    /// # Errors
+    /// Fails if the manifest is unusable, a listed file is missing, or an old AOF cannot be upgraded.
+    pub fn find_aof_at_startup(&mut self, ctx: &mut PersistCtx<'_>) -> Result<StartupAof, LoadError> {
         self.aof.files.set_dir(self.configured_aof_dir(ctx)?);
         self.aof.state = AofState::On;
         self.aof.files.set_manifest(self.load_or_init_manifest(ctx)?);
@@ -63,16 +67,16 @@ impl Persistence {
     /// format. When AiKv first opens such an AOF, [`Persistence::open_aof`] drops the empty base from the
     /// manifest. An empty base is therefore corrupt if it is in RDB format or if AiKv has used the AOF
     /// before.
-    fn check_base_not_emptied(&self) -> Result<(), LoadFailure> {
+    fn check_base_not_emptied(&self) -> Result<(), LoadError> {
         let aof_dir = self.aof.files.dir();
         match self.empty_base() {
             Some(path) if path.extension() == Some("rdb".as_ref()) || aof_dir.rdb_list_path().exists() => {
-                Err(format!(
-                    "Corrupted data file {}: the AOF base file is empty. Restore a backup with aikv \
-                     --restore FILE. To start without the keys of that file, remove its line from {}",
-                    path.display(),
+                let damage = format!(
+                    "the AOF base file is empty. Restore a backup with aikv --restore FILE. To start without \
+                     the keys of that file, remove its line from {}",
                     aof_dir.manifest_path().display()
-                ))
+                );
+                Err(LoadError::Corrupt(path, damage))
             }
             _ => Ok(()),
         }
@@ -80,10 +84,13 @@ impl Persistence {
 
     /// Moves aside an AOF that turned out to have no keys when it was loaded. A new AOF is then created from
     /// the RDB file.
-    pub fn discard_loaded_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), LoadFailure> {
+    ///
+    /// # Errors
+    /// Fails if a file cannot be moved.
+    pub fn discard_loaded_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), LoadError> {
         let reason = format!("The AOF has no keys and this server did not write {}", ctx.config.dbfilename);
         let kept = keep_aof(self.aof.files.dir(), ctx, &reason);
-        kept.map_err(|e| format!("moving the empty AOF aside: {}", io_error_text(&e)))?;
+        kept.map_err(|e| LoadError::Io("moving the empty AOF aside".into(), e))?;
         let aof_dir = self.aof.files.dir().clone();
         self.aof.files = AofFiles::default();
         self.aof.files.set_dir(aof_dir);
@@ -91,45 +98,39 @@ impl Persistence {
     }
 
     /// Returns the configured AOF location within the current working directory.
-    pub(crate) fn configured_aof_dir(&self, ctx: &PersistCtx<'_>) -> Result<AofDir, LoadFailure> {
-        let data_dir = std::env::current_dir().map_err(|e| format!("data_dir: {}", io_error_text(&e)))?;
+    pub(crate) fn configured_aof_dir(&self, ctx: &PersistCtx<'_>) -> Result<AofDir, LoadError> {
+        let data_dir = std::env::current_dir().map_err(|e| LoadError::Io("data_dir".into(), e))?;
         Ok(aof_dir_in(data_dir, ctx.config))
     }
 
-    fn read_manifest(&self) -> Result<Option<Manifest>, LoadFailure> {
+    fn read_manifest(&self) -> Result<Option<Manifest>, LoadError> {
         let path = self.aof.files.dir().manifest_path();
         match Manifest::load(&path) {
             Ok(manifest) => Ok(manifest),
-            Err(ManifestLoadError::Io(error)) => {
-                let text = io_error_text(&error);
-                Err(format!(
-                    "Fatal error: can't open the AOF manifest file {} for reading: {text}",
-                    path.display()
-                ))
-            }
+            Err(ManifestLoadError::Io(error)) => Err(LoadError::OpenManifest(path, error)),
             Err(ManifestLoadError::Invalid(error)) => {
                 log::error!("*** FATAL AOF MANIFEST FILE ERROR *** {}", path.display());
-                Err(format!("Corrupted data file {}: {error}", path.display()))
+                Err(LoadError::Corrupt(path, error.to_string()))
             }
         }
     }
 
     /// Reads the manifest. If there is none, renames any existing AOF files so that new files cannot
     /// overwrite them, and returns an empty manifest.
-    pub(crate) fn load_or_init_manifest(&self, ctx: &PersistCtx<'_>) -> Result<Manifest, LoadFailure> {
-        remove_stale_temp_aof(self.aof.files.dir(), ctx).map_err(|e| io_error_text(&e))?;
+    pub(crate) fn load_or_init_manifest(&self, ctx: &PersistCtx<'_>) -> Result<Manifest, LoadError> {
+        remove_stale_temp_aof(self.aof.files.dir(), ctx).map_err(LoadError::StaleBackup)?;
         if let Some(manifest) = self.read_manifest()? {
             return Ok(manifest);
         }
         let archived = self.aof.files.dir().archive_orphans(ctx.now.wall_ms / 1000);
-        archived.map_err(|e| format!("renaming AOF files that have no manifest: {}", io_error_text(&e)))?;
+        archived.map_err(|e| LoadError::Io("renaming AOF files that have no manifest".into(), e))?;
         Ok(Manifest::default())
     }
 
     /// Renames the manifest, so that the next start loads the RDB file instead of the incomplete AOF. Returns
     /// false on failure.
     pub fn archive_incomplete_aof(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
-        let archived = self.configured_aof_dir(ctx).and_then(|aof_dir| {
+        let archived = self.configured_aof_dir(ctx).map_err(|error| error.to_string()).and_then(|aof_dir| {
             let all = [aof_dir.manifest_path(), aof_dir.legacy_file()];
             let mut existing = all.into_iter().filter(|path| path.is_file());
             let renamed = existing.try_for_each(|path| archive_file(&path));
@@ -143,13 +144,13 @@ impl Persistence {
 
     /// Starts the upgrade of a pre-Redis 7 single-file AOF by writing a manifest that lists it as the base.
     /// The manifest is written first, so that `finish_upgrade` can resume after a crash.
-    fn upgrade_legacy_aof(&mut self) -> Result<(), LoadFailure> {
+    fn upgrade_legacy_aof(&mut self) -> Result<(), LoadError> {
         let aof_dir = self.aof.files.dir();
         if !aof_dir.legacy_file().is_file() {
             return Ok(());
         }
         let manifest = Manifest::for_legacy_file(&aof_dir.aof_name);
-        let failed = |e: std::io::Error| format!("upgrading {}: {}", aof_dir.aof_name, io_error_text(&e));
+        let failed = |e| LoadError::Io(format!("upgrading {}", aof_dir.aof_name), e);
         aof_dir.create().map_err(failed)?;
         manifest.store(&aof_dir.manifest_path()).map_err(failed)?;
         self.aof.files.set_manifest(manifest);
@@ -157,7 +158,7 @@ impl Persistence {
     }
 
     /// Moves a single-file AOF into the AOF directory, if the manifest already lists it.
-    fn finish_upgrade(&mut self) -> Result<(), LoadFailure> {
+    fn finish_upgrade(&mut self) -> Result<(), LoadError> {
         let aof_dir = self.aof.files.dir();
         let is_legacy = |entry: &crate::aof::manifest::AofFile| entry.name == aof_dir.aof_name;
         let (old, new) = (aof_dir.legacy_file(), aof_dir.file(&aof_dir.aof_name));
@@ -165,7 +166,7 @@ impl Persistence {
             return Ok(());
         }
         file::rename_durably(&old, &new)
-            .map_err(|e| format!("moving {} to {}: {}", old.display(), new.display(), io_error_text(&e)))?;
+            .map_err(|e| LoadError::Io(format!("moving {} to {}", old.display(), new.display()), e))?;
         log::info!(
             "Successfully migrated an old-style AOF configuration ({}) into the AOF \
             directory ({}).",
@@ -175,7 +176,7 @@ impl Persistence {
         Ok(())
     }
 
-    fn aof_sources(&self) -> Result<Vec<AofSource>, LoadFailure> {
+    fn aof_sources(&self) -> Result<Vec<AofSource>, LoadError> {
         let sources = sources(self.aof.files.manifest().files(), |name| self.aof.files.dir().file(name))?;
         if sources.iter().all(|source| source.length == 0) {
             return Ok(Vec::new());
@@ -185,12 +186,14 @@ impl Persistence {
 
     /// Opens the AOF for appending after loading. For a new AOF, first writes the current dataset as the
     /// base, so that the AOF is complete from the start.
-    pub fn open_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), LoadFailure> {
+    ///
+    /// # Errors
+    /// Fails if the base, the incr file or the manifest cannot be written.
+    pub fn open_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), LoadError> {
         if self.aof.state != AofState::On {
             return Ok(());
         }
-        let failed =
-            |e: std::io::Error| format!("Failed to persist data: opening the AOF: {}", io_error_text(&e));
+        let failed = |e| LoadError::Io("Failed to persist data: opening the AOF".into(), e);
         let loaded = self.aof.files.manifest().clone();
         if loaded.is_empty() {
             self.aof.files.dir().create().map_err(failed)?;
@@ -275,7 +278,10 @@ impl Persistence {
 
     /// Empties the dataset for `DEBUG LOADAOF` and returns the files to load. A running rewrite is killed and
     /// rescheduled, because it could delete the files being read or capture a partial dataset.
-    pub fn prepare_aof_reload(&mut self, ctx: &mut PersistCtx<'_>) -> Result<Vec<AofSource>, LoadFailure> {
+    ///
+    /// # Errors
+    /// Fails if the manifest is unusable or a listed file is missing. The dataset is already empty then.
+    pub fn prepare_aof_reload(&mut self, ctx: &mut PersistCtx<'_>) -> Result<Vec<AofSource>, LoadError> {
         if self.aof.rewrite.is_running() {
             self.kill_rewrite(ctx);
             self.aof.rewrite.schedule();

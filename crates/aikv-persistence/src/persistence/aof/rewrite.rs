@@ -19,6 +19,7 @@ use crate::aof::manifest::{BaseFormat, Manifest};
 use crate::aof::writer::AofWriter;
 use crate::persistence::backup::remove_stale_temp_aof;
 use crate::persistence::child::{self, ChildKind, ChildWork};
+use crate::persistence::error::RewriteError;
 use crate::persistence::{AofFailure, AofState, PersistCtx, PersistEvent, Persistence};
 use aikv_config::Appendfsync;
 use aikv_db::client_id::ClientId;
@@ -129,6 +130,7 @@ impl AofRewrite {
         self.scheduled = true;
     }
 
+    /// Returns true if a rewrite is waiting to start (`aof_rewrite_scheduled` in INFO).
     pub fn is_scheduled(&self) -> bool {
         self.scheduled
     }
@@ -220,13 +222,16 @@ pub(crate) fn remove_stale_temp_bases() {
 }
 
 impl Persistence {
-    /// Implements `BGREWRITEAOF`. The error is the text of the reply.
-    pub fn request_rewrite(&mut self, ctx: &mut PersistCtx<'_>) -> Result<RewriteStatus, &'static str> {
+    /// Implements `BGREWRITEAOF`.
+    ///
+    /// # Errors
+    /// Fails if the rewrite can neither start nor be scheduled.
+    pub fn request_rewrite(&mut self, ctx: &mut PersistCtx<'_>) -> Result<RewriteStatus, RewriteError> {
         if self.aof.rewrite.is_running() {
-            return Err("Background append only file rewriting already in progress");
+            return Err(RewriteError::InProgress);
         }
         if self.backup.blocks_rewrite() {
-            return Err("AOF rewrite is not allowed while a backup is in progress");
+            return Err(RewriteError::BackupInProgress);
         }
         if self.has_child() || ctx.in_execution_unit {
             // An explicit request bypasses the backoff.
@@ -234,13 +239,7 @@ impl Persistence {
             self.aof.rewrite.schedule();
             return Ok(RewriteStatus::Scheduled);
         }
-        match self.start_rewrite(ctx) {
-            Ok(()) => Ok(RewriteStatus::Started),
-            Err(_) => {
-                Err("Can't execute an AOF background rewriting. Please check the server logs for more \
-                           information.")
-            }
-        }
+        self.start_rewrite(ctx).map(|()| RewriteStatus::Started).map_err(|()| RewriteError::StartFailed)
     }
 
     /// Starts a rewrite. This function logs and counts a failure itself, so the error carries no details.
@@ -278,9 +277,9 @@ impl Persistence {
     /// Prepares the AOF directory while the AOF is disabled. If the directory contains this server's earlier
     /// AOF, loads its manifest. Any other AOF is moved aside. Fails if another running server uses the AOF.
     pub(crate) fn prepare_aof_dir(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
-        let aof_dir = self.configured_aof_dir(ctx)?;
+        let aof_dir = self.configured_aof_dir(ctx).map_err(|e| e.to_string())?;
         aof_dir.check_unused().map_err(|e| e.to_string())?;
-        self.locks.lock_aof(ctx.config)?;
+        self.locks.lock_aof(ctx.config).map_err(|e| e.to_string())?;
         remove_stale_temp_aof(&aof_dir, ctx).map_err(|e| io_error_text(&e))?;
         if aof_dir != *self.aof.files.dir() {
             self.aof.files.set_dir(aof_dir);
@@ -289,7 +288,7 @@ impl Persistence {
         if self.aof.files.dir().manifest_path().exists() {
             self.keep_foreign_aof_files(ctx)?;
         }
-        self.aof.files.set_manifest(self.load_or_init_manifest(ctx)?);
+        self.aof.files.set_manifest(self.load_or_init_manifest(ctx).map_err(|e| e.to_string())?);
         self.aof.files.dir().create().map_err(|e| e.to_string())
     }
 

@@ -1,19 +1,21 @@
 //! Enables and disables the AOF at run time, for `CONFIG SET appendonly` and around a full resync.
 
 use crate::persistence::AofState;
+use crate::persistence::error::OptionError;
 use crate::persistence::{PersistCtx, Persistence};
 use aikv_config::Engine;
 use aikv_sys::log;
 
 impl Persistence {
-    /// Applies a change of `appendonly`. The error is the text of the reply.
-    pub fn apply_appendonly(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+    /// Applies a change of `appendonly`.
+    ///
+    /// # Errors
+    /// Fails if the AOF cannot be started, or must stay enabled.
+    pub fn apply_appendonly(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), OptionError> {
         match (ctx.config.writes_aof(), self.aof.state) {
             (true, AofState::Off) => self.start_aof(ctx),
             (true, AofState::On | AofState::WaitRewrite) => self.make_temp_aof_permanent(),
-            (false, _) if ctx.config.storage_engine == Engine::Aidb => {
-                Err("the AOF cannot be disabled with engine aidb".to_owned())
-            }
+            (false, _) if ctx.config.storage_engine == Engine::Aidb => Err(OptionError::AofRequired),
             (false, AofState::On | AofState::WaitRewrite) => {
                 self.stop_aof(ctx);
                 self.unlock_aof_if_unused(ctx);
@@ -36,10 +38,10 @@ impl Persistence {
 
     /// Enables the AOF by starting or scheduling the rewrite that creates its base (`startAppendOnly` in
     /// Redis).
-    pub(crate) fn start_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), String> {
+    pub(crate) fn start_aof(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), OptionError> {
         let failed = |error: String| {
             log::error!("Failed to persist data: enabling the AOF: {error}");
-            "Unable to turn on AOF. Check server logs.".to_owned()
+            OptionError::AofStartFailed
         };
         if self.aof.rewrite.is_running() {
             log::warn!(
@@ -66,7 +68,7 @@ impl Persistence {
             self.aof.start_failed = failed_before;
             self.aof.state = AofState::Off;
             self.aof.rewrite.unschedule();
-            return Err("Unable to turn on AOF. Check server logs.".to_owned());
+            return Err(OptionError::AofStartFailed);
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 //! the server can reply to clients between steps. Only `DEBUG RELOAD` loads in one blocking call.
 
 use crate::persistence::FunctionStore;
+use crate::persistence::error::LoadError;
 use crate::persistence::{PersistCtx, Persistence, StoredReplPosition, child};
 use crate::rdb::format::RdbFormat;
 use crate::rdb::read::{ChecksumMode, RejectReason};
@@ -22,6 +23,7 @@ const MAX_EMPTY_KEYS_LOGGED: u64 = 10;
 /// Key counts of an RDB load, reported in `INFO persistence`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LoadedKeyCounts {
+    /// Keys inserted into the keyspace.
     pub keys: u64,
     /// Keys skipped because they had expired.
     pub expired: u64,
@@ -49,6 +51,9 @@ pub struct RdbLoad {
 
 impl RdbLoad {
     /// Opens an RDB file, or an AOF file with an RDB preamble.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened. The contents are not checked yet.
     pub fn open(path: &Path, ctx: &PersistCtx<'_>) -> io::Result<RdbLoad> {
         let file = File::open(path)?;
         let total_bytes = file.metadata()?.len();
@@ -114,8 +119,13 @@ impl RdbLoad {
 
     /// Creates the search indexes of the RDB. A diskless load leaves this to its caller, because the old
     /// dataset may still be in use when the load ends.
+    ///
+    /// # Errors
+    /// Fails if a saved index cannot be created.
     pub fn install_search_indexes(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), RejectReason> {
-        std::mem::take(&mut self.stats.search).install(ctx.search, ctx.keyspace, ctx.config)
+        std::mem::take(&mut self.stats.search)
+            .install(ctx.search, ctx.keyspace, ctx.config)
+            .map_err(RejectReason::other)
     }
 
     /// Returns true if the entire RDB has been loaded.
@@ -134,6 +144,9 @@ impl RdbLoad {
 
     /// Loads about `budget` more bytes from a file. A diskless load ignores `budget` and runs for at most
     /// [`DISKLESS_SLICE_NS`] instead.
+    ///
+    /// # Errors
+    /// Fails if the input is unreadable or corrupt, or has data that this server cannot hold.
     pub fn step(
         &mut self,
         ctx: &mut PersistCtx<'_>,
@@ -165,8 +178,7 @@ impl RdbLoad {
         if progress == RdbLoadStatus::Done && matches!(self.input, RdbSource::File(_)) {
             inserted = inserted.and_then(|()| self.install_search_indexes(ctx));
         }
-        inserted
-            .map_err(|reason| RdbError { offset: self.position(), kind: RdbErrorKind::Rejected(reason) })?;
+        inserted.map_err(|reason| RdbError { offset: self.position(), kind: reason.into() })?;
         self.done = progress == RdbLoadStatus::Done;
         Ok(progress)
     }
@@ -276,7 +288,7 @@ impl KeyspaceInserter<'_> {
             let Err(entry) = self.keyspace.insert_loaded(db, hash, entry) else { continue };
             if self.duplicates == DuplicateKeyPolicy::Reject {
                 let key = String::from_utf8_lossy(entry.key());
-                return Err(format!("RDB has duplicated key '{key}' in DB {db}"));
+                return Err(RejectReason::DuplicateKey(key.into(), db));
             }
             self.keyspace.remove(db, HashedKey::new(entry.key()), DeleteReason::Server);
             assert!(self.keyspace.insert_loaded(db, hash, entry).is_ok(), "the old key was removed");
@@ -325,7 +337,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
         let databases = self.keyspace.databases();
         match usize::try_from(db) {
             Ok(db) if db < databases => self.stats.db = db,
-            _ => return Err(format!("Data of database {db}, but there are only {databases} databases")),
+            _ => return Err(RejectReason::MissingDb(db, databases)),
         }
         Ok(())
     }
@@ -379,7 +391,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
     }
 
     fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
-        catalog.validate(self.keyspace.databases())?;
+        catalog.validate(self.keyspace.databases()).map_err(RejectReason::other)?;
         self.stats.search = catalog;
         Ok(())
     }
@@ -398,7 +410,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
 
     fn on_unknown_module_value(&mut self, module: &str, key: &[u8]) -> Result<(), RejectReason> {
         let key = String::from_utf8_lossy(key);
-        Err(format!("The key '{key}' holds a value of the module type '{module}', which AiKv does not have"))
+        Err(RejectReason::UnknownModule(key.into(), module.into()))
     }
 }
 
@@ -422,17 +434,17 @@ impl Persistence {
     }
 
     /// Loads the RDB file in one blocking call, for `DEBUG RELOAD`.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened or loaded. The keys that were loaded before the error remain.
     pub fn load_rdb_blocking(
         &mut self,
         ctx: &mut PersistCtx<'_>,
         duplicates: DuplicateKeyPolicy,
-    ) -> Result<(), String> {
+    ) -> Result<(), LoadError> {
         let path = PathBuf::from(&ctx.config.dbfilename);
-        let opened = RdbLoad::open(&path, ctx);
-        let mut load = opened.map_err(|error| format!("{}: {error}", path.display()))?;
-        while load.step(ctx, u64::MAX, duplicates).map_err(|error| error.to_string())? == RdbLoadStatus::More
-        {
-        }
+        let mut load = RdbLoad::open(&path, ctx).map_err(|error| LoadError::OpenRdb(path, error))?;
+        while load.step(ctx, u64::MAX, duplicates)? == RdbLoadStatus::More {}
         self.finish_rdb_load(ctx, &load);
         self.rdb.own_files.adopt(&ctx.config.dbfilename);
         Ok(())

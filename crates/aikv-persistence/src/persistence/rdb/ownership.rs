@@ -171,6 +171,9 @@ impl Persistence {
 
     /// Makes the complete file `temp` the server's RDB file. Stops any running `BGSAVE`, which would
     /// otherwise later replace that file with older data.
+    ///
+    /// # Errors
+    /// Fails if the current RDB file cannot be replaced.
     pub fn install_rdb(&mut self, ctx: &PersistCtx<'_>, temp: &Path) -> io::Result<()> {
         let fingerprint = Fingerprint::of(temp)?;
         if self.is_saving_rdb() {

@@ -52,6 +52,7 @@ pub struct RdbState {
     pub saves: u64,
     /// Key counts of the last load.
     pub loaded: super::load::LoadedKeyCounts,
+    /// Identifies the RDB files that this server may overwrite.
     pub own_files: OwnRdbFiles,
     /// Where a cluster node stores `own_files`.
     pub(super) node_list_path: Option<PathBuf>,
@@ -205,6 +206,9 @@ impl Persistence {
     }
 
     /// Saves the RDB file on the main thread, blocking all clients (`SAVE`).
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
     pub fn save_blocking(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
         let temp = temp_rdb_path(process::pid() as Pid);
         let mut observer = KeySaveDelay(ctx.config.rdb_key_save_delay);
@@ -226,6 +230,9 @@ impl Persistence {
     }
 
     /// Starts a child that saves the RDB file (`BGSAVE`).
+    ///
+    /// # Errors
+    /// Fails if the child cannot be started. The child's result arrives later as an event.
     pub fn save_in_background(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
         self.rdb.saves += 1;
         self.rdb.last_try_s = ctx.now.wall_ms / 1000;
@@ -261,12 +268,18 @@ impl Persistence {
 
     /// Writes the first Raft snapshot of a new shard. Runs on the main thread, which is fast because the
     /// dataset has no keys.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
     pub fn save_first_raft_snapshot(ctx: &PersistCtx<'_>, path: &Path) -> io::Result<()> {
         let temp = path.with_extension("part.rdb");
         write_rdb_file(ctx, &temp, &mut ()).and_then(|()| rename_durably(&temp, path))
     }
 
     /// Starts a child that writes the shard's Raft snapshot to `path`. `users` are the replicated ACL users.
+    ///
+    /// # Errors
+    /// Fails if the child cannot be started. The child's result arrives later as an event.
     pub fn save_raft_snapshot(
         &mut self,
         ctx: &mut PersistCtx<'_>,
@@ -324,6 +337,9 @@ impl Persistence {
 
     /// Starts a child that writes an RDB for a diskless full resync, and returns the pipe to read it from.
     /// The length is not known in advance, so the child appends `eof_mark`.
+    ///
+    /// # Errors
+    /// Fails if the pipe or the child cannot be created.
     pub fn start_diskless_transfer(
         &mut self,
         ctx: &mut PersistCtx<'_>,
