@@ -682,6 +682,26 @@ fn replica_emptied_by_failed_resync_does_full_resync() {
     wait_until("it has all data", || digest(&third) == digest(&first));
 }
 
+#[test]
+fn replica_behind_backlog_converges_through_full_resync() {
+    let dirs = [(); 2].map(|()| tempfile::TempDir::new().expect("a directory"));
+    let args = "--appendonly yes --enable-debug-command yes --repl-diskless-sync-delay 0";
+    let args: Vec<&str> = args.split(' ').chain(["--repl-backlog-size", "16kb"]).collect();
+    let [primary, replica] = [0, 1].map(|node| ServerProcess::aikv(dirs[node].path(), &args));
+    replicate_from(&replica, primary.port);
+    wait_until("the link is up", || replica.connect().info("master_link_status") == "up");
+    let mut client = primary.connect();
+    let failed_before: u64 = client.info("sync_partial_err").parse().expect("a number");
+    // Nothing listens on port 1.
+    replicate_from(&replica, 1);
+    wait_until("the link is down", || client.info("connected_slaves") == "0");
+    fill(&primary, 0, 3_000);
+    replicate_from(&replica, primary.port);
+    wait_until("the replica has all data", || digest(&replica) == digest(&primary));
+    assert_eq!(client.info("sync_partial_err"), (failed_before + 1).to_string());
+    assert_eq!(client.info("sync_full"), "2");
+}
+
 /// The primary dies while a replica loads the RDB that the primary sent. That RDB may be the only remaining
 /// copy of the data.
 #[test]

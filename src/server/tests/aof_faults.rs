@@ -235,16 +235,6 @@ fn enabling_aof_fails_while_another_server_uses_it() {
         assert!(query(&mut other, request).starts_with("-ERR"), "{request}");
     }
     assert_eq!(std::fs::read(MANIFEST).unwrap(), manifest);
-    // Keep the AOF open, as the server does while a lagging replica catches up from the AOF. The other server
-    // must still be able to take over the AOF.
-    let catch_up = env
-        .server
-        .persistence
-        .aof
-        .files()
-        .offset_index()
-        .catch_up_from(env.server.repl_stream.end_offset().0);
-    assert!(catch_up.is_some());
     env.send(client, &["CONFIG SET appendonly no"]);
     assert_eq!(query(&mut other, "CONFIG SET appendonly yes"), "+OK\r\n");
 }

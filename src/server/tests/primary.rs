@@ -1,10 +1,9 @@
 //! Tests of the primary's side of replication, without sockets. A replica must receive the stream byte for
-//! byte, whether from the backlog or from the AOF.
+//! byte.
 
 use super::aof::TestEnv;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::propagation::{ReplStream, SinkId, SinkKind};
-use aikv_persistence::replication::replicas::ReplicaState;
 
 /// Appends a sink's unread bytes to `stream` and lets the buffer free them.
 fn drain_sink(repl_stream: &mut ReplStream, sink: SinkId, stream: &mut Vec<u8>) {
@@ -51,9 +50,10 @@ fn partial_resync(env: &mut TestEnv, id: &str, offset: usize) -> (ClientIndex, V
 }
 
 #[test]
-fn partial_resync_beyond_backlog_is_served_from_aof() {
+fn partial_resync_is_served_only_from_backlog() {
     for policy in ["always", "everysec"] {
         let mut env = TestEnv::new(&[("repl-backlog-size", "16384"), ("appendfsync", policy)]);
+        env.server.repl_stream.set_backlog_size(16384);
         let sink =
             env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
         let (writer, mut stream) = (env.client(), Vec::new());
@@ -63,71 +63,66 @@ fn partial_resync_beyond_backlog_is_served_from_aof() {
             "the start of the stream must have left the backlog"
         );
         let id = env.server.repl_stream.repl_ids().replid.clone();
-        let (from_start, mut got) = partial_resync(&mut env, &id, 0);
-        let (half, mut got_half) = partial_resync(&mut env, &id, stream.len() / 2);
+        let offset = stream.len() - 10_000;
+        let (replica, mut got) = partial_resync(&mut env, &id, offset);
         write(&mut env, writer, sink, &mut stream);
-        got.extend(read(&mut env, from_start));
-        got_half.extend(read(&mut env, half));
+        got.extend(read(&mut env, replica));
         drain_sink(&mut env.server.repl_stream, sink, &mut stream);
-        assert!(got == stream, "{policy}: {} of {} bytes", got.len(), stream.len());
-        assert!(got_half[..] == stream[stream.len() - got_half.len()..], "{policy}");
+        assert!(got == stream[offset..], "{policy}: {} of {} bytes", got.len(), stream.len() - offset);
         assert_eq!(env.server.replication.stats.sync_full, 0);
-        // After a rewrite, the old offsets are no longer in the AOF.
-        env.wait_for_rewrite();
-        env.send(writer, &["BGREWRITEAOF"]);
-        env.wait_for_rewrite();
         let late = env.client();
         env.send(late, &[&format!("PSYNC {id} 1")]);
         assert_eq!(env.server.replication.stats.sync_full, 1);
     }
 }
 
+/// The replica stops reading, either while it is online or during a full resync.
 #[test]
-fn slow_replica_is_served_from_aof_with_bounded_memory() {
-    let limit = ("client-output-buffer-limit", "replica 100000 0 0");
-    let mut env = TestEnv::new(&[("repl-backlog-size", "16384"), limit]);
-    let sink =
-        env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
-    let (writer, mut stream) = (env.client(), Vec::new());
-    env.send(writer, &["SET a 1"]);
-    let id = env.server.repl_stream.repl_ids().replid.clone();
-    let (replica, mut got) = partial_resync(&mut env, &id, 0);
-    for _ in 0..20 {
-        write(&mut env, writer, sink, &mut stream);
-        env.advance_time(200);
+fn replica_over_output_limit_is_disconnected_and_its_memory_freed() {
+    for limit in ["replica 100000 0 0", "replica 0 100000 1"] {
+        for is_online in [true, false] {
+            let mut env =
+                TestEnv::new(&[("repl-backlog-size", "16384"), ("client-output-buffer-limit", limit)]);
+            let sink = env
+                .server
+                .repl_stream
+                .add_sink(SinkKind::Replica, env.server.repl_stream.end_offset())
+                .unwrap();
+            let (writer, replica, mut stream) = (env.client(), env.client(), Vec::new());
+            // The RDB does not fit into the replica's output buffer, so a full resync cannot finish.
+            env.send(writer, &["CONFIG SET rdbcompression no", "SETRANGE big 3000000 x"]);
+            let id = if is_online { env.server.repl_stream.repl_ids().replid.clone() } else { "?".into() };
+            env.send(replica, &[&format!("PSYNC {id} 1")]);
+            assert_eq!(env.server.replication.stats.sync_full, u64::from(!is_online));
+            for _ in 0..20 {
+                write(&mut env, writer, sink, &mut stream);
+                env.advance_time(200);
+            }
+            assert!(stream.len() > 4_000_000 && env.server.repl_stream.memory_bytes() < 1 << 20, "{limit}");
+            assert!(env.server.clients.get(replica).unwrap().close.is_some(), "{limit}");
+            assert_eq!(env.server.clients.limit_stats.output_limit_disconnects, 1, "{limit}");
+            while env.server.persistence.has_child() {
+                env.advance_time(100);
+            }
+        }
     }
-    assert!(stream.len() > 4_000_000);
-    assert!(env.server.repl_stream.memory_bytes() < 1 << 20, "{}", env.server.repl_stream.memory_bytes());
-    got.extend(read(&mut env, replica));
-    drain_sink(&mut env.server.repl_stream, sink, &mut stream);
-    assert!(got == stream, "{} of {} bytes", got.len(), stream.len());
 }
 
 #[test]
-fn unresponsive_replica_times_out_during_aof_catch_up() {
-    let options = [("repl-backlog-size", "16384"), ("client-output-buffer-limit", "replica 100000 0 0")];
-    let mut env = TestEnv::new(&options);
-    let sink =
-        env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
-    let (writer, mut stream) = (env.client(), Vec::new());
-    env.send(writer, &["SET a 1"]);
+fn unresponsive_replica_times_out() {
+    let mut env = TestEnv::new(&[]);
     let id = env.server.repl_stream.repl_ids().replid.clone();
     let (replica, _) = partial_resync(&mut env, &id, 0);
-    // The replica stops reading.
-    while !env.server.replication.replicas.iter().any(|(_, r)| matches!(r.state, ReplicaState::AofCatchUp(_)))
-    {
-        write(&mut env, writer, sink, &mut stream);
-        env.advance_time(200);
-    }
+    env.advance_time(200);
     env.advance_time(61_000);
     assert!(env.server.clients.get(replica).is_none_or(|client| client.close.is_some()));
 }
 
-/// While the replica waits for the RDB and receives it, the new writes exceed the replica's output buffer
-/// limit.
+/// While the replica waits for the RDB and receives it, the new writes exceed the backlog, but not the
+/// replica's output buffer limit.
 #[test]
 fn writes_during_full_resync_follow_rdb() {
-    let limit = ("client-output-buffer-limit", "replica 100000 0 0");
+    let limit = ("client-output-buffer-limit", "replica 4mb 0 0");
     let mut env = TestEnv::new(&[("repl-backlog-size", "16384"), ("repl-diskless-sync", "no"), limit]);
     let sink =
         env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
@@ -138,7 +133,6 @@ fn writes_during_full_resync_follow_rdb() {
         write(&mut env, writer, sink, &mut stream);
         env.advance_time(200);
     }
-    assert!(env.server.repl_stream.memory_bytes() < 1 << 20, "{}", env.server.repl_stream.memory_bytes());
     let mut got = Vec::new();
     for _ in 0..1000 {
         got.extend(read(&mut env, replica));
@@ -151,6 +145,7 @@ fn writes_during_full_resync_follow_rdb() {
     write(&mut env, writer, sink, &mut stream);
     got.extend(read(&mut env, replica));
     drain_sink(&mut env.server.repl_stream, sink, &mut stream);
+    assert!(env.server.repl_stream.memory_bytes() < 1 << 20, "{}", env.server.repl_stream.memory_bytes());
     let line_end = |bytes: &[u8]| bytes.windows(2).position(|end| end == b"\r\n").unwrap() + 2;
     let (header, rest) = got.split_at(line_end(&got));
     let start_offset: usize = text_of(header).split(' ').next_back().unwrap().parse().unwrap();

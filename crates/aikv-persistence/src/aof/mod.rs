@@ -4,7 +4,6 @@
 //! - `reader` and `writer`: read and append commands and annotations.
 //! - `rewrite`: serializes the keyspace as commands.
 //! - `check` and `truncation_report`: implement `--check-aof`.
-//! - `catch_up`: reads the replication stream back from the AOF for lagging replicas.
 //!
 //! The format is the multi-part AOF of Redis 7: a base file, the incremental (incr) files that hold the later
 //! writes, and a manifest that lists all these files. Base and incr files are sequences of RESP commands,
@@ -17,7 +16,6 @@
 //! - `#AT:<replid>:<offset>[:<db>]`: the replication ID and offset at this point. An RDB base stores these in
 //!   aux fields instead, as Redis does.
 
-pub mod catch_up;
 pub mod check;
 pub mod manifest;
 pub(crate) mod reader;

@@ -12,7 +12,6 @@ use aikv_sys::util::checksum::Crc64;
 use aikv_sys::util::num;
 use std::fs::File;
 use std::io::{self, IoSlice};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -99,8 +98,8 @@ impl AofWriter {
         is_resized || !file::is_at_path(&self.file, &path)
     }
 
-    /// Releases the file lock, so that another server can use this AOF even while replicas still read the
-    /// file.
+    /// Releases the file lock, so that another server can use this AOF even while a background job still has
+    /// the file open.
     pub(crate) fn unlock(&self) {
         drop(self.file.unlock());
     }
@@ -127,11 +126,6 @@ impl AofWriter {
     /// Returns the length in bytes after the last successful write.
     pub(crate) fn size(&self) -> u64 {
         self.size.load(Ordering::Acquire)
-    }
-
-    /// Reads from a file offset. Returns the number of bytes read, which is 0 at the end of the file.
-    pub(crate) fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        FileExt::read_at(&self.file, buffer, offset)
     }
 
     /// Makes all later writes and fsyncs fail.

@@ -2,7 +2,7 @@
 //! `FAILOVER` in progress. `server::replication` connects this state to clients and the keyspace.
 //!
 //! The offset in a `PSYNC` request is one-based: it identifies the first missing byte, so it is one more than
-//! the replica's [`ReplOffset`].
+//! the replica's [`ReplOffset`](aikv_db::propagation::ReplOffset).
 //!
 //! - `replicas` and `rdb_pipe`: the primary's side.
 //! - `primary_link`, `handshake` and `rdb_receiver`: the replica's side.
@@ -15,7 +15,6 @@ pub mod rdb_pipe;
 pub mod rdb_receiver;
 pub mod replicas;
 
-use aikv_db::propagation::ReplOffset;
 use aikv_sys::clock::MonoMs;
 pub use failover::Failover;
 pub use primary_link::PrimaryLink;
@@ -61,9 +60,6 @@ pub struct Replication {
     pub has_local_writes: bool,
     /// True if `REPLCONF GETACK` should be sent to the replicas.
     pub getack_pending: bool,
-    /// The lowest offset from which a replica may catch up by reading the AOF. Raised when such a read fails,
-    /// so that the replica does not retry from the same offset.
-    pub min_catch_up_offset: ReplOffset,
     /// True if the RDB file was created only for replication, so that `rdb-del-sync-files` applies to it.
     pub rdb_is_for_sync: bool,
     /// Time at which the server last had a replica.

@@ -3,14 +3,13 @@
 //! ```text
 //! full resync, file:      Handshake -> WaitBgsaveStart -> WaitBgsaveEnd -> SendBulk -> Online
 //! full resync, diskless:  Handshake -> WaitBgsaveStart -> WaitBgsaveEnd -> Online
-//! partial resync:         Handshake -> [AofCatchUp ->] Online
+//! partial resync:         Handshake -> Online
 //! ```
 //!
 //! From `WaitBgsaveEnd` on, a replica is registered as a sink (a reader) of the [`ReplStream`]. The stream
 //! retains the bytes that the replica has not read yet, and stores the offsets that the replica has
-//! acknowledged. In `AofCatchUp`, the replica is sent the stream from the AOF and has no sink.
+//! acknowledged.
 
-use crate::aof::catch_up::AofCatchUp;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::propagation::{ReplOffset, ReplStream, SinkId};
 use aikv_sys::clock::MonoMs;
@@ -62,8 +61,6 @@ pub enum ReplicaState {
     WaitBgsaveEnd(RdbTarget),
     /// The RDB file is being sent. Holds the file and the number of bytes remaining.
     SendBulk(File, u64),
-    /// The stream is sent from the AOF until the replica's offset is within the in-memory buffer.
-    AofCatchUp(Box<AofCatchUp>),
     /// The replica has been sent the dataset.
     Online {
         /// True if the stream is being sent. After a diskless transfer, streaming starts at the replica's
@@ -103,13 +100,9 @@ pub struct Replica {
     pub pre_psync: bool,
     /// The replica's registration with the replication stream.
     pub sink: Option<SinkId>,
-    /// The AOF catch-up that will start once the RDB has been sent. Set if the replica exceeded its output
-    /// buffer limit during the transfer.
-    pending_catch_up: Option<Box<AofCatchUp>>,
     /// Bytes to send before any other output: the `PSYNC` reply, the RDB header or a keepalive.
     pub psync_reply: Vec<u8>,
-    /// The offset at which the resync started. During AOF catch-up, this field advances to the last offset
-    /// that the replica acknowledged.
+    /// The offset at which the resync started.
     pub start_offset: ReplOffset,
     /// Time of the last `REPLCONF ACK`.
     pub last_ack_at: MonoMs,
@@ -142,29 +135,9 @@ impl Replica {
         }
     }
 
-    /// Returns true in the `Online` state, which excludes AOF catch-up.
+    /// Returns true in the `Online` state.
     pub fn is_online(&self) -> bool {
         matches!(self.state, ReplicaState::Online { .. })
-    }
-
-    /// Starts sending the replication stream, from the AOF if a catch-up is pending.
-    pub fn start_streaming(&mut self) {
-        self.state = match self.pending_catch_up.take() {
-            Some(catch_up) => ReplicaState::AofCatchUp(catch_up),
-            None => ReplicaState::Online { streaming: true },
-        };
-    }
-
-    /// Switches to AOF catch-up: immediately if the replica is streaming, otherwise after the RDB transfer.
-    /// Returns true if the switch was immediate.
-    pub fn schedule_catch_up(&mut self, catch_up: AofCatchUp) -> bool {
-        self.pending_catch_up = Some(Box::new(catch_up));
-        self.over_soft_limit_since = None;
-        let was_streaming = matches!(self.state, ReplicaState::Online { streaming: true });
-        if was_streaming {
-            self.start_streaming();
-        }
-        was_streaming
     }
 
     /// Records the connection's total input byte count. A change counts as activity for
@@ -200,16 +173,13 @@ impl Replica {
             ReplicaState::Handshake => "none",
             ReplicaState::WaitBgsaveStart(_) | ReplicaState::WaitBgsaveEnd(_) => "wait_bgsave",
             ReplicaState::SendBulk(..) => "send_bulk",
-            ReplicaState::AofCatchUp(_) | ReplicaState::Online { .. } => "online",
+            ReplicaState::Online { .. } => "online",
         }
     }
 
     /// Returns the offset that the replica has acknowledged.
     pub fn acked_offset(&self, repl_stream: &ReplStream) -> ReplOffset {
-        match self.state {
-            ReplicaState::AofCatchUp(_) => self.start_offset,
-            _ => self.sink.map_or(ReplOffset::default(), |sink| repl_stream.written_offset(sink)),
-        }
+        self.sink.map_or(ReplOffset::default(), |sink| repl_stream.written_offset(sink))
     }
 }
 

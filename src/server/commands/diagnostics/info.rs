@@ -18,7 +18,6 @@ use aikv_db::value::module_type::Module;
 use aikv_persistence::persistence::child::ChildKind;
 use aikv_persistence::replication::Failover;
 use aikv_persistence::replication::primary_link::LinkState;
-use aikv_persistence::replication::replicas::ReplicaState;
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::version::AIKV_VERSION;
 use aikv_sys::{alloc, process};
@@ -617,7 +616,7 @@ fn replicas(s: &Server, f: &mut Fields) {
     let now = s.time.now.mono();
     for (i, (_, replica)) in s.replication.replicas.iter().enumerate() {
         let acked = replica.acked_offset(&s.repl_stream);
-        let is_streaming = matches!(replica.state, ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_));
+        let is_streaming = replica.is_online();
         let lag_secs = if is_streaming { now.ms_since(replica.last_ack_at) / 1000 } else { 0 };
         // A replica that is waiting for its RDB has no offset, and so no lag.
         let reached = acked.max(replica.start_offset);

@@ -4,8 +4,6 @@
 use crate::server::Server;
 use aikv_clients::client::CloseMode;
 use aikv_db::client_id::ClientId;
-use aikv_db::propagation::SinkAck;
-use aikv_persistence::aof::catch_up::AofCatchUp;
 use aikv_persistence::replication::replicas::{RdbTarget, Replica, ReplicaState};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
@@ -58,12 +56,8 @@ impl Server {
         let pending = client.reply.pending_bytes() as u64;
         replica.record_input(client.bytes_in, now);
         let timed_out = match replica.state {
-            ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_) if replica.pre_psync => None,
-            ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_)
-                if replica.idle_ms(now) > timeout_ms =>
-            {
-                Some("streaming sync")
-            }
+            ReplicaState::Online { .. } if replica.pre_psync => None,
+            ReplicaState::Online { .. } if replica.idle_ms(now) > timeout_ms => Some("streaming sync"),
             ReplicaState::WaitBgsaveEnd(RdbTarget::Sockets) | ReplicaState::SendBulk(..) => {
                 let stuck = pending > 0 && now.ms_since(client.info.last_active_at) > timeout_ms;
                 stuck.then_some("full sync")
@@ -89,17 +83,11 @@ impl Server {
         // Raise each limit to at least the backlog size, because a lag within the backlog costs no extra
         // memory.
         let backlog_size = self.config.repl_backlog_size;
-        let from_disk = matches!(replica.state, ReplicaState::AofCatchUp(_));
-        let exceeds = |max: u64| max > 0 && lag_bytes > max.max(backlog_size) && !from_disk;
+        let exceeds = |max: u64| max > 0 && lag_bytes > max.max(backlog_size);
         let too_long = replica
             .track_soft_limit(exceeds(limit.soft), now)
             .is_some_and(|exceeded_ms| exceeded_ms > limit.soft_seconds.saturating_mul(1000));
         if exceeds(limit.hard) || too_long {
-            if let Some(catch_up) = read_offset
-                .and_then(|taken| self.persistence.aof.files().offset_index().catch_up_from(taken.0))
-            {
-                return self.switch_to_aof_catch_up(id, catch_up);
-            }
             log::warn!(
                 "Replica {} closed for overcoming of output buffer limits: it lags by {lag_bytes} bytes.",
                 replica.name()
@@ -108,24 +96,6 @@ impl Server {
             return self.close_replica(id, CloseMode::Now);
         }
         self.log_replica_lag(id, now);
-    }
-
-    /// Switches a replica that exceeded its output buffer limit to AOF catch-up, in which the missing writes
-    /// are read from the AOF. Releases the in-memory stream bytes that were retained for the replica.
-    fn switch_to_aof_catch_up(&mut self, id: ClientId, catch_up: AofCatchUp) {
-        let Some(replica) = self.replication.replicas.get_mut(id) else { return };
-        log::warn!(
-            "Replica {} exceeded its output buffer limit; serving it from the AOF until it catches up.",
-            replica.name()
-        );
-        let was_streaming = replica.schedule_catch_up(catch_up);
-        if let Some(sink) = replica.sink.take() {
-            if was_streaming {
-                replica.start_offset = self.repl_stream.written_offset(sink);
-            }
-            self.repl_stream.ack(sink, SinkAck::Closed);
-            self.repl_stream.trim();
-        }
     }
 
     /// Logs when a replica's lag reaches [`LAG_WARNING_BYTES`], each time the lag doubles, and when the

@@ -1,7 +1,7 @@
 //! Feeds the replicas and processes their acknowledgments.
 //!
 //! Replica output buffers are filled only here, at the end of each event-loop iteration. The data comes from
-//! the pipe of a diskless RDB transfer, the RDB file, the AOF or the in-memory stream. All replicas receive
+//! the pipe of a diskless RDB transfer, the RDB file or the in-memory stream. All replicas receive
 //! the same stream bytes.
 
 use super::full_resync::StreamStart;
@@ -9,9 +9,7 @@ use crate::server::Server;
 use aikv_clients::client::Client;
 use aikv_config::Appendfsync;
 use aikv_db::client_id::ClientId;
-use aikv_db::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkKind};
-use aikv_persistence::aof::catch_up::AofCatchUp;
-use aikv_persistence::persistence::Aof;
+use aikv_db::propagation::{Durability, ReplOffset, SinkAck};
 use aikv_persistence::replication::replicas::{Replica, ReplicaState};
 use aikv_sys::log;
 use bytes::Bytes;
@@ -102,9 +100,6 @@ impl Server {
         let has_unsent_data = |replica: &Replica| match &replica.state {
             _ if !replica.psync_reply.is_empty() => true,
             ReplicaState::SendBulk(..) => true,
-            ReplicaState::AofCatchUp(catch_up) => {
-                catch_up.offset() < self.persistence.aof.written_offset(&self.repl_stream).0
-            }
             ReplicaState::Online { streaming: true } => {
                 replica.sink.is_some_and(|sink| self.repl_stream.read_offset(sink) < end)
             }
@@ -123,7 +118,7 @@ impl Server {
         let has_unread = replica
             .sink
             .is_some_and(|sink| self.repl_stream.read_offset(sink) < self.repl_stream.end_offset());
-        let reads_file = matches!(replica.state, ReplicaState::SendBulk(..) | ReplicaState::AofCatchUp(_));
+        let reads_file = matches!(replica.state, ReplicaState::SendBulk(..));
         if replica.psync_reply.is_empty() && !has_unread && !reads_file {
             return;
         }
@@ -141,21 +136,6 @@ impl Server {
                     client.close_now();
                 }
             },
-            ReplicaState::AofCatchUp(catch_up) => {
-                let from = ReplOffset(catch_up.offset());
-                if let Err(error) =
-                    fill_from_aof(&mut client, &self.persistence.aof, &self.repl_stream, catch_up)
-                {
-                    log::warn!("AOF catch-up for a replica failed: {error}");
-                    self.replication.min_catch_up_offset = from + 1;
-                    client.close_now();
-                } else if let Some(sink) =
-                    self.repl_stream.add_sink(SinkKind::Replica, ReplOffset(catch_up.offset()))
-                {
-                    replica.sink = Some(sink);
-                    replica.state = ReplicaState::Online { streaming: true };
-                }
-            }
             ReplicaState::Online { streaming: true } => {
                 let Some(sink) = replica.sink else { unreachable!("a streaming replica has a sink") };
                 while client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES
@@ -198,14 +178,9 @@ impl Server {
         let Some(replica) = self.replication.replicas.get_mut(client.id) else { return };
         replica.last_ack_at = now;
         if replica.is_online() {
-            replica.start_streaming();
+            replica.state = ReplicaState::Online { streaming: true };
         }
-        let Some(sink) = replica.sink else {
-            if let ReplicaState::AofCatchUp(catch_up) = &replica.state {
-                replica.start_offset = replica.start_offset.max(written.min(ReplOffset(catch_up.offset())));
-            }
-            return;
-        };
+        let Some(sink) = replica.sink else { return };
         if written > self.repl_stream.read_offset(sink).max(replica.start_offset) {
             log::warn!(
                 "Replica {} acknowledged offset {}, which was never sent to it; disconnecting",
@@ -255,23 +230,6 @@ fn fill_from_file(client: &mut Client, file: &mut File, left: &mut u64) -> io::R
         }
         chunk.truncate(n);
         *left -= n as u64;
-        client.reply.encoded(&chunk.into());
-    }
-    Ok(())
-}
-
-/// Fills a replica's output buffer from the AOF.
-fn fill_from_aof(
-    client: &mut Client,
-    aof: &Aof,
-    repl_stream: &ReplStream,
-    catch_up: &mut AofCatchUp,
-) -> Result<(), String> {
-    while client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES {
-        let chunk = aof.read_for_catch_up(repl_stream, catch_up, CHUNK_BYTES)?;
-        if chunk.is_empty() {
-            break;
-        }
         client.reply.encoded(&chunk.into());
     }
     Ok(())

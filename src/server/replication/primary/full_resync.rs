@@ -294,9 +294,6 @@ impl Server {
         let name = replica.name();
         replica.last_ack_at = now;
         replica.state = ReplicaState::Online { streaming };
-        if streaming {
-            replica.start_streaming();
-        }
         if !replica.filter.stream {
             log::info!("RDB transfer completed, rdb only replica ({name}) should be disconnected asap");
             return self.close_replica(id, CloseMode::AfterReply);

@@ -5,7 +5,7 @@ use crate::server::Server;
 use crate::server::environment::NetOp;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
 use aikv_db::command::error::CmdError;
-use aikv_db::propagation::{ReplIds, ReplOffset, SinkId, SinkKind};
+use aikv_db::propagation::{ReplIds, ReplOffset, SinkKind};
 use aikv_persistence::replication::replicas::{Replica, ReplicaState};
 use aikv_sys::log;
 
@@ -24,20 +24,19 @@ impl Server {
         let now = self.time.now.mono();
         if let Some((id, offset)) = from {
             if let Some(start) = self.resolve_psync_offset(&name, id, offset)
-                && let Some((state, sink)) = self.try_partial_resync(start)
+                && let Some(sink) = self.repl_stream.add_sink(SinkKind::Replica, start)
             {
                 self.replication.stats.sync_partial_ok += 1;
                 let missing_bytes = self.repl_stream.end_offset() - start;
-                let source = if sink.is_some() { "backlog" } else { "AOF" };
                 log::info!(
                     "Partial resynchronization request from {name} accepted. Sending {missing_bytes} bytes \
-                     of {source} starting from offset {offset}."
+                     of backlog starting from offset {offset}."
                 );
                 let id = self.repl_stream.repl_ids().replid.clone();
-                let replica = self.make_replica(client, state);
+                let replica = self.make_replica(client, ReplicaState::Online { streaming: true });
                 let id_suffix = if replica.capa.psync2 { format!(" {id}") } else { String::new() };
                 replica.psync_reply = format!("+CONTINUE{id_suffix}\r\n").into_bytes();
-                replica.sink = sink;
+                replica.sink = Some(sink);
                 replica.start_offset = start;
                 return self.refresh_derived_state();
             }
@@ -49,19 +48,6 @@ impl Server {
             log::info!("Delay next BGSAVE for diskless SYNC");
         }
         self.refresh_derived_state();
-    }
-
-    /// Returns the state and sink for a partial resync from the backlog or, failing that, from the AOF.
-    /// Returns `None` if neither contains the offset.
-    fn try_partial_resync(&mut self, offset: ReplOffset) -> Option<(ReplicaState, Option<SinkId>)> {
-        if let Some(sink) = self.repl_stream.add_sink(SinkKind::Replica, offset) {
-            return Some((ReplicaState::Online { streaming: true }, Some(sink)));
-        }
-        let in_range =
-            offset <= self.repl_stream.end_offset() && offset >= self.replication.min_catch_up_offset;
-        let catch_up =
-            self.persistence.aof.files().offset_index().catch_up_from(offset.0).filter(|_| in_range)?;
-        Some((ReplicaState::AofCatchUp(Box::new(catch_up)), None))
     }
 
     /// Creates the backlog if there is none. A stream with neither a backlog nor a consumer (sink) does not

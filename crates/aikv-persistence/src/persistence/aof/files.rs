@@ -1,9 +1,7 @@
 //! The files of the AOF. Tracks the directory, the manifest, and the open incr file with its annotations.
-//! Also keeps the index that maps replication offsets to file offsets.
 
 use super::load::AofSource;
 use super::write_queue::WriteQueue;
-use crate::aof::catch_up::{AofOffsetIndex, LoadedOffset};
 use crate::aof::manifest::{AofDir, AofFileKind, BaseFormat, Manifest};
 use crate::aof::reader::ReplAnnotation;
 use crate::aof::writer::{Annotator, AofWriter, CHECKSUM_INTERVAL_BYTES};
@@ -15,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 
 /// The files that make up the AOF. Every byte for the open incr file passes through this type, so that the
-/// recorded length, checksum and offset index of the file stay exact.
+/// recorded length and checksum of the file stay exact.
 #[derive(Default)]
 pub struct AofFiles {
     dir: AofDir,
@@ -25,8 +23,6 @@ pub struct AofFiles {
     /// Always `Some` while `writer` is `Some`. Also `Some` at startup, between loading the last incr file and
     /// opening it for appending.
     annotator: Option<Annotator>,
-    /// Maps replication offsets to file offsets, for AOF catch-up.
-    offset_index: AofOffsetIndex,
     /// Total size in bytes of all files except the open incr file.
     closed_size: u64,
     rewrite_base_size: u64,
@@ -47,11 +43,6 @@ impl AofFiles {
     /// Returns the in-memory copy of the manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
-    }
-
-    /// Returns the index for AOF catch-up.
-    pub fn offset_index(&self) -> &AofOffsetIndex {
-        &self.offset_index
     }
 
     /// Returns the total size in bytes of the base and incr files.
@@ -92,22 +83,14 @@ impl AofFiles {
         self.manifest = manifest;
     }
 
-    /// Records a loaded file, whose valid length is `length`. For the last incr file, keeps the checksum and
-    /// the offset index so that appending can continue. Does nothing while an incr file is open, as during
-    /// `DEBUG LOADAOF`.
-    pub(super) fn record_loaded_file(
-        &mut self,
-        source: &AofSource,
-        length: u64,
-        checksum: Option<u64>,
-        offsets: Vec<LoadedOffset>,
-    ) {
+    /// Records a loaded file, whose valid length is `length`. For the last incr file, keeps the checksum so
+    /// that appending can continue. Does nothing while an incr file is open, as during `DEBUG LOADAOF`.
+    pub(super) fn record_loaded_file(&mut self, source: &AofSource, length: u64, checksum: Option<u64>) {
         if self.writer.is_some() {
             return;
         }
         if source.kind == AofFileKind::Incr && source.last {
             self.annotator = Some(Annotator::new(length, checksum));
-            self.offset_index.set_loaded(offsets);
         } else {
             self.closed_size += length;
         }
@@ -125,7 +108,6 @@ impl AofFiles {
     /// Adopts the manifest of a finished rewrite, which lists only the new base and the open incr file.
     pub(super) fn on_rewrite_installed(&mut self, manifest: Manifest, base_size: u64) {
         self.manifest = manifest;
-        self.offset_index.retain_file(self.writer.as_ref());
         self.closed_size = base_size;
         self.reset_rewrite_base_size();
     }
@@ -160,9 +142,7 @@ impl AofFiles {
             let length = std::fs::metadata(&path).map_or(0, |m| m.len());
             Annotator::new(length, (length == 0).then_some(0))
         });
-        let writer = Arc::new(AofWriter::open(&path, annotator.length)?);
-        self.offset_index.attach_loaded(&writer);
-        self.writer = Some(writer);
+        self.writer = Some(Arc::new(AofWriter::open(&path, annotator.length)?));
         self.annotator = Some(annotator);
         if self.manifest != *loaded {
             file::fsync_dir(&self.dir.path())?;
@@ -194,7 +174,6 @@ impl AofFiles {
             writer.unlock();
         }
         self.annotator = None;
-        self.offset_index.clear();
     }
 
     /// Records that the AOF starts to read the replication stream. `selected_db` is the stream's current
@@ -202,11 +181,6 @@ impl AofFiles {
     pub(super) fn on_sink_attached(&mut self, selected_db: usize) {
         self.selected_db = selected_db;
         self.annotated_generation = None;
-    }
-
-    /// Records that some commands never reached a file. AOF catch-up can then start only after that gap.
-    pub(super) fn on_commands_dropped(&mut self) {
-        self.offset_index.clear();
     }
 
     /// Moves new commands from the replication stream to `queue`. Annotations are inserted only between
@@ -219,21 +193,18 @@ impl AofFiles {
         }
         if writer.is_broken() {
             // Drop the commands. The base of the next rewrite will contain their result.
-            self.offset_index.clear();
             stream.skip_to_end(sink);
         } else if ctx.config.aof_timestamp_enabled {
             queue.push_annotation(annotator.timestamp_line(ctx.now.unix().as_secs()));
         }
         let offset = stream.read_offset(sink).0;
-        let needs_annotation = stream.is_shared() && self.annotated_generation != Some(stream.generation());
-        if needs_annotation {
+        if stream.is_shared() && self.annotated_generation != Some(stream.generation()) {
             // Record the replication ID and offset, so that a partial resync is possible after a restart.
             self.annotated_generation = Some(stream.generation());
             let db = stream.is_forwarding().then_some(self.selected_db);
             let annotation = ReplAnnotation { replid: stream.repl_ids().replid.clone(), offset, db };
             queue.push_annotation(annotator.custom_line(annotation.encode()));
         }
-        self.offset_index.record(offset, annotator.length, writer, needs_annotation);
         while let Some(chunk) = stream.read_chunk(sink, usize::MAX) {
             annotator.update(&chunk.bytes);
             queue.push_commands(chunk.bytes);

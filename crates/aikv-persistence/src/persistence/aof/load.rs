@@ -2,7 +2,6 @@
 //! are returned one at a time for the server to execute. A truncated tail is removed if `aof-load-truncated`
 //! allows it; corruption fails the load.
 
-use crate::aof::catch_up::{LoadedOffset, record_loaded_offset};
 use crate::aof::manifest::{AofFile, AofFileKind};
 use crate::aof::reader::{
     AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, ReplAnnotation, TailState, classify_tail,
@@ -56,8 +55,6 @@ pub struct AofLoader {
     /// Number of bytes read in the open transaction. This number is added to the replication offset only
     /// after `EXEC`.
     transaction_bytes: u64,
-    /// Offsets found in the current file, used to build the AOF offset index.
-    offsets: Vec<LoadedOffset>,
     /// Total size of the files already loaded.
     done_bytes: u64,
     /// Total size of all files.
@@ -109,7 +106,6 @@ impl AofLoader {
             forwarded: false,
             skip_next_in_offset: false,
             transaction_bytes: 0,
-            offsets: Vec::new(),
             done_bytes: 0,
             started: now,
             opened_any: false,
@@ -160,10 +156,7 @@ impl AofLoader {
         let Some(OpenFile { source, content: Section::Commands(reader) }) = &self.current else { return };
         self.stream_db = db;
         if std::mem::take(&mut self.skip_next_in_offset) {
-            return self.offsets.push(LoadedOffset {
-                repl_offset: self.repl_position.offset,
-                file_offset: reader.position(),
-            });
+            return;
         }
         self.transaction_bytes += reader.position() - self.command_offset;
         if in_transaction && !self.in_transaction {
@@ -172,7 +165,6 @@ impl AofLoader {
         self.in_transaction = in_transaction;
         if !in_transaction && source.kind == AofFileKind::Incr {
             self.repl_position.offset += std::mem::take(&mut self.transaction_bytes);
-            record_loaded_offset(&mut self.offsets, self.repl_position.offset, reader.position());
         }
     }
 
@@ -266,19 +258,8 @@ impl Persistence {
                     log::warn!("{}: ignoring unknown annotation at offset {at}", source.path.display())
                 }
                 Ok(AofItem::ReplPosition(ReplAnnotation { replid, offset, db })) => {
-                    // The offset index stays valid across a change of replication ID, but not across a gap in
-                    // the offsets.
-                    if loader.repl_position.offset < offset {
-                        loader.offsets.clear();
-                    }
-                    loader.offsets.retain(|loaded| loaded.repl_offset < offset);
                     loader.skip_next_in_offset = db.is_some();
-                    match db {
-                        Some(db) => loader.stream_db = db,
-                        None => loader
-                            .offsets
-                            .push(LoadedOffset { repl_offset: offset, file_offset: reader.position() }),
-                    }
+                    loader.stream_db = db.unwrap_or(loader.stream_db);
                     loader.repl_position = StoredReplPosition { replid, offset };
                     loader.forwarded = db.is_some();
                     loader.transaction_bytes = 0;
@@ -297,12 +278,7 @@ impl Persistence {
                 Ok(AofItem::Eof) => {
                     let (length, checksum) = (reader.position(), reader.checksum());
                     loader.done_bytes += source.length;
-                    self.aof.files.record_loaded_file(
-                        source,
-                        length,
-                        checksum,
-                        std::mem::take(&mut loader.offsets),
-                    );
+                    self.aof.files.record_loaded_file(source, length, checksum);
                     loader.current = None;
                     return Ok(false);
                 }
@@ -337,8 +313,7 @@ impl Persistence {
                 if in_transaction { "transaction" } else { "command" }
             );
             loader.done_bytes += source.length;
-            let offsets = std::mem::take(&mut loader.offsets);
-            self.aof.files.record_loaded_file(&source, offset, checksum_of(&source.path).ok(), offsets);
+            self.aof.files.record_loaded_file(&source, offset, checksum_of(&source.path).ok());
             return Ok(());
         }
         let manifest = self.aof.files.dir().manifest_path();

@@ -36,7 +36,6 @@ pub(crate) mod toggle;
 mod write_queue;
 
 use super::{AofFailure, PersistCtx, PersistEvent, Persistence};
-use crate::aof::catch_up::AofCatchUp;
 use crate::aof::writer::AofWriter;
 use aikv_config::Appendfsync;
 use aikv_db::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkId};
@@ -183,34 +182,6 @@ impl Aof {
     /// Returns the number of unfinished fsyncs of the AOF.
     pub fn pending_fsyncs(&self) -> usize {
         self.fsync.fsync_count()
-    }
-
-    /// Returns the replication offset up to which the stream can be read back from the files.
-    pub fn written_offset(&self, repl_stream: &ReplStream) -> ReplOffset {
-        self.sink.map_or(ReplOffset::default(), |sink| repl_stream.written_offset(sink))
-    }
-
-    /// Reads roughly `max` bytes of the replication stream from the files. Used for AOF catch-up, which sends
-    /// a replica the part of the stream that is no longer in memory. The result is empty if `catch_up` has
-    /// reached the written offset.
-    ///
-    /// # Errors
-    /// Fails if the AOF was disabled, a rewrite removed the needed file, or the file cannot be read.
-    pub fn read_for_catch_up(
-        &self,
-        repl_stream: &ReplStream,
-        catch_up: &mut AofCatchUp,
-        max: usize,
-    ) -> Result<Vec<u8>, String> {
-        if self.sink.is_none() {
-            return Err("the AOF was disabled".to_owned());
-        }
-        self.files.offset_index().update_limit(catch_up);
-        if catch_up.is_at_limit() {
-            *catch_up =
-                self.files.offset_index().catch_up_from(catch_up.offset()).ok_or("the AOF was rewritten")?;
-        }
-        catch_up.read(self.written_offset(repl_stream).0, max)
     }
 
     /// Requests an fsync regardless of `appendfsync`.

@@ -415,7 +415,6 @@ impl Persistence {
         if !aof.queue.is_empty() {
             // The old file could not be written. Only the new base will contain these writes.
             aof.queue.clear();
-            aof.files.on_commands_dropped();
             match aof.failure.take() {
                 Some(AofFailure::Write(error)) => self.on_aof_failure(ctx, AofFailure::Broken(error)),
                 failure => aof.failure = failure,
