@@ -587,6 +587,12 @@ impl Keyspace {
         }
     }
 
+    /// Drops flushed or replaced databases on the background thread.
+    pub fn drop_databases(&self, databases: Vec<Db>) {
+        let weight = databases.iter().map(Db::len).sum();
+        self.drop_later(Box::new(databases), weight);
+    }
+
     /// Drops `garbage` on the background thread. `weight` is its free effort, which is roughly its number of
     /// allocations.
     pub fn drop_later(&self, garbage: Box<dyn std::any::Any + Send>, weight: usize) {

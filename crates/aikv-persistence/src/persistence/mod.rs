@@ -91,6 +91,17 @@ pub struct PersistCtx<'a> {
     pub oom_base: Option<i32>,
 }
 
+impl PersistCtx<'_> {
+    /// Deletes everything that a data file stores, before another dataset is loaded. The search indexes are
+    /// dropped when the catalog reads the flush from the change log.
+    pub fn clear_dataset(&mut self) {
+        let flushed = self.keyspace.flush(None);
+        self.keyspace.drop_databases(flushed);
+        self.functions.clear();
+        self.search.dictionaries = Default::default();
+    }
+}
+
 /// The replication ID and offset stored in an RDB file or an AOF.
 #[derive(Clone, Debug, Default)]
 pub struct StoredReplPosition {

@@ -6,7 +6,6 @@ use crate::server::exec::admission::LOADING;
 use aikv_db::command::args::{self, ArgCursor, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::{Outcome, Propagate};
-use aikv_db::keyspace::Db;
 use aikv_db::keyspace::snapshot::Barrier;
 use aikv_persistence::persistence::Persistence;
 use aikv_persistence::persistence::rdb::load::DuplicateKeyPolicy;
@@ -45,10 +44,7 @@ pub(crate) fn reload(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     if flush {
         server.persistence.rdb.mark_reloading();
-        let flushed = server.keyspace.flush(None);
-        let weight = flushed.iter().map(Db::len).sum();
-        server.keyspace.drop_later(Box::new(flushed), weight);
-        drop(server.scripting.scripts.functions.flush());
+        server.with_persistence(|_, persist_ctx| persist_ctx.clear_dataset());
     }
     if let Err(error) =
         server.with_persistence(|persist, persist_ctx| persist.load_rdb_blocking(persist_ctx, duplicates))

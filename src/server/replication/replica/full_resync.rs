@@ -10,7 +10,7 @@ use crate::server::persistence::state::{DisklessLoadState, LoadInput, LoadJob, L
 use aikv_clients::client::Client;
 use aikv_config::DisklessLoadMode;
 use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
-use aikv_db::keyspace::{Db, ExpirePolicy, Keyspace, LazyFreeHandle};
+use aikv_db::keyspace::{ExpirePolicy, Keyspace, LazyFreeHandle};
 use aikv_db::propagation::{ReplId, ReplIds, ReplOffset};
 use aikv_persistence::persistence::Persistence;
 use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
@@ -288,10 +288,7 @@ impl Server {
             log::info!("MASTER <-> REPLICA sync: Flushing old data");
         }
         self.enter_unit();
-        let flushed = self.keyspace.flush(None);
-        self.drop_databases(flushed);
-        drop(self.scripting.scripts.functions.flush());
-        self.search.dictionaries = Default::default();
+        self.with_persistence(|_, ctx| ctx.clear_dataset());
         self.leave_unit();
         // Until loading completes, the dataset matches no replication history. Change the ID, so that this
         // server can neither request nor serve a partial resync from that dataset.
@@ -299,11 +296,6 @@ impl Server {
         if let Some(link) = &mut self.replication.link {
             link.require_full_resync();
         }
-    }
-
-    fn drop_databases(&self, databases: Vec<Db>) {
-        let weight = databases.iter().map(Db::len).sum();
-        self.keyspace.drop_later(Box::new(databases), weight);
     }
 
     /// Aborts the load of a full resync after the connection to the primary is lost or closed. Does nothing
@@ -325,7 +317,7 @@ impl Server {
             load.input
         {
             log::info!("MASTER <-> REPLICA sync: Discarding temporary DB in background");
-            self.drop_databases(temp_keyspace.flush(None));
+            self.keyspace.drop_databases(temp_keyspace.flush(None));
         } else {
             self.empty_for_full_resync();
         }
@@ -450,7 +442,7 @@ impl Server {
         log::info!("MASTER <-> REPLICA sync: Swapping active DB with loaded DB");
         self.enter_unit();
         let old = self.keyspace.replace_data(temp_keyspace);
-        self.drop_databases(old);
+        self.keyspace.drop_databases(old);
         self.leave_unit();
         log::info!("MASTER <-> REPLICA sync: Discarding old DB in background");
     }

@@ -15,7 +15,6 @@ use crate::persistence::snapshot_file::{SnapshotFile, SnapshotFormat};
 use crate::persistence::{AofFailure, AofState, PersistCtx, Persistence};
 use crate::rdb::RdbPurpose;
 use aikv_config::Config;
-use aikv_db::keyspace::Db;
 use aikv_db::propagation::{SinkAck, SinkKind};
 use aikv_sys::file;
 use aikv_sys::log;
@@ -293,10 +292,7 @@ impl Persistence {
             self.aof.files.set_dir(self.configured_aof_dir(ctx)?);
         }
         self.rdb.mark_reloading();
-        let flushed = ctx.keyspace.flush(None);
-        let weight = flushed.iter().map(Db::len).sum();
-        ctx.keyspace.drop_later(Box::new(flushed), weight);
-        ctx.functions.clear();
+        ctx.clear_dataset();
         self.aof.files.set_manifest(self.read_manifest()?.unwrap_or_default());
         self.delete_history(ctx);
         self.aof_sources()
