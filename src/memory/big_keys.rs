@@ -2,6 +2,7 @@
 //! time and keeps the largest. A pass over a million keys takes a few minutes. To find a new big key sooner,
 //! the server also checks the keys of slow commands, and of the commands that it samples for the dashboard.
 
+use aikv_config::Config;
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::value::Entry;
 use aikv_db::value::{self, ValueType};
@@ -11,8 +12,6 @@ use aikv_sys::clock::Clock;
 const MAX_TRACKED: usize = 20;
 /// Number of keys reported.
 const MAX_REPORTED: usize = 10;
-/// Duration of one time slice of the scan.
-const SLICE_NS: u64 = 200_000;
 /// Keys visited between clock reads.
 const KEYS_PER_STEP: usize = 32;
 /// Pause between two passes.
@@ -47,19 +46,25 @@ pub struct BigKeys {
     /// The largest keys from this pass and the previous one, largest first.
     largest: Vec<BigKey>,
     next_pass_ms: u64,
+    is_due: bool,
 }
 
 impl BigKeys {
-    /// Returns true if the pause between passes has ended. `now_ms` is monotonic time.
-    pub(crate) fn is_due(&self, now_ms: u64) -> bool {
-        now_ms >= self.next_pass_ms
+    /// Requests one slice if the metrics port is enabled and the pause between passes has ended. `now_ms` is
+    /// monotonic time.
+    pub(crate) fn schedule(&mut self, config: &Config, now_ms: u64) {
+        self.is_due = config.metrics_port != 0 && now_ms >= self.next_pass_ms;
+    }
+
+    pub(crate) fn is_due(&self) -> bool {
+        self.is_due
     }
 
     /// Continues the scan for one time slice. The scan deletes expired keys, so it must run in an execution
     /// unit.
-    pub(crate) fn scan_slice(&mut self, keyspace: &mut Keyspace, clock: &Clock) {
-        let start_ns = clock.mono_ns();
-        while clock.mono_ns() - start_ns < SLICE_NS {
+    pub(crate) fn scan_slice(&mut self, keyspace: &mut Keyspace, clock: &Clock, deadline_ns: u64) {
+        self.is_due = false;
+        loop {
             let db = self.db;
             self.cursor = keyspace.scan(db, self.cursor, KEYS_PER_STEP, &mut |entry| {
                 self.check_entry(db, entry, value::memory_bytes(entry));
@@ -69,6 +74,9 @@ impl BigKeys {
                 if self.db >= keyspace.databases() {
                     return self.finish_pass(keyspace, clock.mono_ns() / 1_000_000);
                 }
+            }
+            if clock.mono_ns() >= deadline_ns {
+                return;
             }
         }
     }
@@ -155,7 +163,7 @@ mod tests {
             );
         }
         let mut big = BigKeys::default();
-        big.scan_slice(&mut keyspace, &Clock::fake(0));
+        big.scan_slice(&mut keyspace, &Clock::fake(0), u64::MAX);
         let names: Vec<_> = big.top(&keyspace).into_iter().map(|big| big.key).collect();
         assert_eq!(names, [b"short"[..].into()]);
     }

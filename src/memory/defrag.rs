@@ -134,10 +134,10 @@ impl DefragState {
 
     /// Returns the milliseconds until the next slice, or `None` if no pass is running.
     pub(crate) fn next_slice_in_ms(&self, now_ns: u64, hz: u32) -> Option<u64> {
-        let due_ns = self.last_slice_ns + period_ns(self.cpu_percent, hz);
+        let due_ns = || self.last_slice_ns + period_ns(self.cpu_percent, hz);
         // Return at least 1 ms. Otherwise the event loop would spin while a slice is due but not allowed to
         // run.
-        (self.cpu_percent > 0).then(|| (due_ns.saturating_sub(now_ns) / 1_000_000).max(1))
+        (self.cpu_percent > 0).then(|| (due_ns().saturating_sub(now_ns) / 1_000_000).max(1))
     }
 
     fn set_cpu_percent(&mut self, cpu_percent: u32, now_ns: u64) {

@@ -202,8 +202,8 @@ impl Reactor {
     /// Runs one iteration: polls, serves the ready clients, runs cron and sends replies.
     fn run_iteration(&mut self, events: &mut Events) {
         let has_ready_clients = !self.next_ready.is_empty() || self.handshakes.has_ready();
-        let busy = has_ready_clients || self.server.has_urgent_work() || !self.io_threads.try_sleep();
-        let timeout_ms = if busy { 0 } else { self.server.sleep_ms() };
+        let sleep_ms = if has_ready_clients { 0 } else { self.server.sleep_ms() };
+        let timeout_ms = if sleep_ms > 0 && self.io_threads.try_sleep() { sleep_ms } else { 0 };
         if let Err(error) = self.poll.poll(events, Some(Duration::from_millis(timeout_ms)))
             && error.kind() != io::ErrorKind::Interrupted
         {

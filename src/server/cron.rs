@@ -1,9 +1,9 @@
-//! Periodic jobs and the work done before the event loop sleeps, like `serverCron` and `beforeSleep` in
-//! Redis.
+//! Periodic jobs, like `serverCron` in Redis.
 
 use super::Server;
 use super::lifecycle::{Pause, PauseReason};
 use super::persistence::snapshot::ScanPacing;
+use super::scheduler::Scheduler;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_db::client_id::ClientIndex;
 use aikv_persistence::persistence::Persistence;
@@ -33,7 +33,7 @@ const JOBS: &[CronJob] = &[
     (1000, Server::replica_migration_cron),
     (1000, Server::stray_keys_cron),
     (1000, Server::service_cron),
-    (100, Server::big_keys_cron),
+    (200, |server| server.memory.big_keys.schedule(&server.config, server.time.now.mono_ms())),
     (100, Server::compact_tables),
     (100, Server::search_cron),
     (1000, |server| server.time.clock.recalibrate()),
@@ -50,6 +50,7 @@ pub(crate) struct CronState {
     /// Number of cron runs, for INFO and tests.
     pub runs: u64,
     pub(super) snapshot_pacing: ScanPacing,
+    pub(super) scheduler: Scheduler,
 }
 
 impl Server {
@@ -64,7 +65,6 @@ impl Server {
         if self.lifecycle.is_exiting() {
             return;
         }
-        self.maybe_defragment();
         let now = self.time.now.mono();
         self.cron.last_run.resize(JOBS.len(), MonoMs::default());
         let is_due = |last_run: MonoMs, period_ms: u64| now.ms_since(last_run) >= period_ms;
@@ -85,72 +85,8 @@ impl Server {
         self.stats.counters.cron_us += (self.time.clock.mono_ns() - start_ns) / 1000;
     }
 
-    /// Does the work that precedes each poll: resumes a busy script, expires keys, times out blocked clients,
-    /// evicts keys and clients, and flushes propagated commands to the AOF and replicas. Returns true if
-    /// expired keys remain for the next iteration.
-    pub fn before_sleep(&mut self) -> bool {
-        if self.scripting.is_suspended() {
-            self.resume_suspended();
-            // Run the cron now, because back-to-back busy scripts would otherwise starve it.
-            self.run_cron();
-            // In a cluster, the tasks that apply the Raft log were deferred while the script ran.
-            self.run_apply_tasks();
-        }
-        // The dataset must not change while a busy script is suspended.
-        let more = !self.scripting.is_suspended() && self.dataset_before_sleep();
-        self.broadcast_invalidations();
-        self.evict_clients();
-        self.flush_propagated();
-        self.feed_replicas();
-        if self.keyspace.has_snapshot_work() {
-            self.advance_snapshot();
-        }
-        more
-    }
-
-    /// Runs the part of `before_sleep` that can modify the dataset or let clients do so. Returns true if
-    /// expired keys remain.
-    fn dataset_before_sleep(&mut self) -> bool {
-        self.step_load();
-        self.handle_blocked_timeouts();
-        self.end_expired_pauses();
-        if !self.tasks.is_empty() {
-            self.resume_next_task();
-        }
-        if !self.fan_out.is_idle() {
-            self.advance_fan_out();
-        }
-        if self.has_index_work() {
-            self.run_index_slice();
-        }
-        if self.memory.eviction.is_evicting() {
-            self.perform_evictions();
-        }
-        self.active_expire_cycle()
-    }
-
-    /// Returns how long the event loop may sleep before the next timer, in milliseconds.
-    pub fn sleep_ms(&self) -> u64 {
-        let deadlines = [
-            self.blocked.next_deadline(),
-            self.lifecycle.current_pause().map(|pause| pause.until),
-            self.fan_out.next_deadline(),
-        ];
-        let until_deadline =
-            deadlines.into_iter().flatten().min().map(|at| at.ms_since(self.time.now.mono()));
-        let until_expiry =
-            self.keyspace.next_expiry_ms().map(|at| (at - self.time.now.wall_ms).max(0) as u64);
-        let cron_ms = 1000 / u64::from(self.config.hz.max(1));
-        let defrag_ms =
-            self.memory.defrag.next_slice_in_ms(self.time.now.mono_ns, self.config.hz).unwrap_or(cron_ms);
-        [until_deadline, until_expiry, self.snapshot_sleep_ms()]
-            .into_iter()
-            .flatten()
-            .fold(cron_ms.min(defrag_ms), u64::min)
-    }
-
     /// Runs one active expire cycle. Returns true if expired keys remain.
-    fn active_expire_cycle(&mut self) -> bool {
+    pub(super) fn active_expire_cycle(&mut self) -> bool {
         let next_ms = self.keyspace.next_expiry_ms();
         let Some(lag_ms) = next_ms.and_then(|at| (self.time.now.wall_ms - at).try_into().ok()) else {
             return false;
@@ -167,9 +103,8 @@ impl Server {
     }
 
     /// Ends the client pauses that have timed out.
-    fn end_expired_pauses(&mut self) {
-        let due = self.lifecycle.current_pause().is_some_and(|pause| pause.until <= self.time.now.mono());
-        if due && self.lifecycle.end_expired_pauses(self.time.now.mono()) {
+    pub(super) fn end_expired_pauses(&mut self) {
+        if self.lifecycle.end_expired_pauses(self.time.now.mono()) {
             self.unblock_postponed_clients();
         }
     }

@@ -42,16 +42,9 @@ impl Server {
         stream_bytes + self.persistence.aof.unwritten_bytes() + output + raft_logs as usize
     }
 
-    /// Runs a slice of active defrag if it is enabled and due. Called once per event-loop iteration.
-    #[inline]
-    pub(super) fn maybe_defragment(&mut self) {
-        if self.config.activedefrag || self.memory.defrag.cpu_percent > 0 {
-            self.defragment();
-        }
-    }
-
+    /// Runs a slice of active defrag if one is due.
     #[cold]
-    fn defragment(&mut self) {
+    pub(super) fn defragment(&mut self) {
         let situation = DefragConditions {
             has_child: self.persistence.has_child(),
             is_loading_aof: self.lifecycle.is_replaying(),

@@ -186,16 +186,11 @@ impl Server {
         }
     }
 
-    /// Continues the background scan for big keys. The scan runs only if the metrics port is enabled.
-    pub(super) fn big_keys_cron(&mut self) {
-        if self.config.metrics_port == 0 || self.is_loading() || self.lifecycle.is_async_loading() {
-            return;
-        }
-        if self.memory.big_keys.is_due(self.time.now.mono_ms()) {
-            self.enter_unit();
-            self.memory.big_keys.scan_slice(&mut self.keyspace, &self.time.clock);
-            self.leave_unit();
-        }
+    /// Continues the background scan for big keys.
+    pub(super) fn scan_big_keys(&mut self, deadline_ns: u64) {
+        self.enter_unit();
+        self.memory.big_keys.scan_slice(&mut self.keyspace, &self.time.clock, deadline_ns);
+        self.leave_unit();
     }
 }
 

@@ -19,6 +19,7 @@ mod persistence;
 mod process;
 mod readiness;
 pub(crate) mod replication;
+mod scheduler;
 pub(crate) mod scripting;
 pub(crate) mod search;
 mod shutdown;
@@ -173,6 +174,7 @@ impl Server {
     pub fn end_iteration(&mut self, start_ns: u64) {
         self.time.refresh();
         let us = (self.time.now.mono_ns - start_ns) / 1000;
+        self.cron.scheduler.record_iteration(us * 1000);
         let commands = std::mem::take(&mut self.unit.commands);
         let counters = &mut self.stats.counters;
         counters.loop_iterations += 1;
@@ -189,20 +191,6 @@ impl Server {
         if self.config.enable_debug_assert && !self.scripting.is_suspended() {
             self.check_invariants();
         }
-    }
-
-    /// Returns true if the event loop must poll without sleeping.
-    pub fn has_urgent_work(&self) -> bool {
-        self.scripting.is_suspended()
-            || self.memory.eviction.is_evicting()
-            || self.load.as_ref().is_some_and(|load| !load.needs_input())
-            || self.persistence.aof.is_delaying_batch()
-            || self.clients.has_work()
-            || self.slot_migrations.has_work()
-            || self.fan_out.has_urgent_work()
-            || (!self.tasks.is_empty() && !self.is_loading())
-            || self.has_index_work()
-            || (!self.replication.replicas.is_empty() && self.has_pending_replica_output())
     }
 
     pub(crate) fn is_loading(&self) -> bool {

@@ -11,25 +11,16 @@ use aikv_db::resp::Args;
 use aikv_db::search::{IndexId, definition};
 
 impl Server {
-    /// Returns true if an index has background work that can run now. Returns false during a load, because
-    /// the indexes are not notified of each loaded key. They scan the keys after the load has finished.
-    #[inline]
-    pub(super) fn has_index_work(&self) -> bool {
-        self.search.has_background_work() && !self.is_loading()
-    }
-
     /// Runs the background work of the indexes: scanning keys, inserting vectors into the vector graph and
-    /// purging deleted documents. This work gets only half a time slice, because a query can use a whole
-    /// slice in the same event-loop iteration.
+    /// purging deleted documents.
     #[inline(never)]
-    pub(super) fn run_index_slice(&mut self) {
+    pub(super) fn run_index_slice(&mut self, deadline_ns: u64) {
         self.enter_unit();
         let mut now_ns = self.time.clock.mono_ns();
-        let end_ns = now_ns + self.tasks.slice_ns() / 2;
         while let Some(entry) = self.search.step_background_work(&mut self.keyspace) {
             let start_ns = std::mem::replace(&mut now_ns, self.time.clock.mono_ns());
             entry.record_background_time(now_ns - start_ns);
-            if now_ns >= end_ns {
+            if now_ns >= deadline_ns {
                 break;
             }
         }

@@ -301,7 +301,7 @@ impl Server {
                     LoadJob { input: LoadInput::Rdb(Box::new(loading)), requester: LoadRequester::RaftGroup };
                 self.start_load(LoadSource::FullResync, load);
                 // Start loading now, so that a small snapshot finishes before any client sees `LOADING`.
-                self.step_load();
+                self.step_load(u64::MAX);
             }
             Err(error) => {
                 self.exit_with_error(format!("Failed to load the Raft snapshot {}: {error}", path.display()))

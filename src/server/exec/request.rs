@@ -6,6 +6,7 @@ use super::admission::Rejection;
 use super::call::NestedOutcome;
 use super::state::{CallStart, ResolvedCommand};
 use crate::server::Server;
+use crate::server::scheduler::SLICE_NS;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, ClientRole, DebugMode, ReplyMode};
 use aikv_collections::hash::slot_of_hash;
@@ -31,11 +32,6 @@ pub(crate) enum RequestResult {
     Consumed,
     Postponed,
 }
-
-/// The time slice of a batch. Once the slice is used up, the batch ends after the next command that has
-/// [`Flags::YIELDS`]. While a search index exists, the batch ends after the next command even without that
-/// flag.
-const BATCH_TIME_SLICE_NS: u64 = super::tasks::DEFAULT_SLICE_NS;
 
 const NOT_IN_MULTI: CmdError = CmdError::new("ERR Command not allowed inside a transaction");
 
@@ -84,7 +80,9 @@ impl Server {
     /// possibly of some later requests.
     fn run_batch(&mut self, client: &mut Client, input: &mut QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
         self.keyspace.touch_on_access = !client.flags.no_touch;
-        let slice_end_ns = self.time.now.mono_ns + BATCH_TIME_SLICE_NS;
+        // Once the slice is used up, the batch ends after the next command that has `Flags::YIELDS`. While a
+        // search index exists, the batch ends after the next command even without that flag.
+        let slice_end_ns = self.time.now.mono_ns + SLICE_NS;
         for at in 0.. {
             let Some((resolved, request)) = self.next_resolved(client.db, input, batch, at) else { break };
             let args = input.args(request);

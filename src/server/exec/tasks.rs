@@ -4,6 +4,7 @@
 //! latency of other clients does not grow with the number of tasks.
 
 use crate::server::Server;
+use crate::server::scheduler::SLICE_NS;
 use aikv_clients::client::{BlockReason, BlockedTask, Client, ClientRole};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::cluster_scope::KeyFilter;
@@ -15,10 +16,6 @@ use aikv_db::resp::Args;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-/// Default length of a time slice. Another client's request can be delayed by up to two slices: if it arrives
-/// during one slice, its reply is sent after the next slice.
-pub(super) const DEFAULT_SLICE_NS: u64 = 400_000;
-
 /// The clients that are blocked on a task, in the order in which their tasks continue.
 pub(crate) struct TaskQueue {
     /// May contain clients that have disconnected.
@@ -28,7 +25,7 @@ pub(crate) struct TaskQueue {
 
 impl Default for TaskQueue {
     fn default() -> TaskQueue {
-        TaskQueue { clients: VecDeque::new(), slice_ns: DEFAULT_SLICE_NS }
+        TaskQueue { clients: VecDeque::new(), slice_ns: SLICE_NS }
     }
 }
 
@@ -48,7 +45,7 @@ impl TaskQueue {
 #[derive(Clone, Copy)]
 struct Slice {
     /// `None` inside a transaction or script, where the request budget limits the work instead.
-    duration_ns: Option<u64>,
+    deadline_ns: Option<u64>,
     max_reply_bytes: usize,
 }
 
@@ -79,7 +76,7 @@ impl Server {
     ) {
         let mut run = TaskRun::new(task, self.time.now.mono());
         run.busy_ns = self.time.now.mono_ns - self.unit.time_ns;
-        let slice = self.begin_timed_slice(client, command);
+        let slice = self.begin_timed_slice(client, command, self.time.now.mono_ns + self.tasks.slice_ns);
         if self.run_slice(client, command, args, &mut run, slice) == Progress::Pending {
             let blocked = BlockedTask { command, args: args.to_owned(), run };
             self.blocked.block(client, BlockReason::Task(Box::new(blocked)));
@@ -98,32 +95,28 @@ impl Server {
         max_reply_bytes: usize,
     ) {
         let mut run = TaskRun::new(task, self.time.now.mono());
-        let slice = Slice { duration_ns: None, max_reply_bytes };
+        let slice = Slice { deadline_ns: None, max_reply_bytes };
         let progress = self.run_slice(client, command, args, &mut run, slice);
         debug_assert_eq!(progress, Progress::Done);
     }
 
     /// Runs one slice of the task that has waited longest.
-    pub(crate) fn resume_next_task(&mut self) {
-        // The dataset is incomplete during a load.
-        if self.is_loading() {
-            return;
-        }
+    pub(crate) fn resume_next_task(&mut self, deadline_ns: u64) {
         let Some(id) = self.tasks.clients.pop_front() else { return };
         let Some(mut client) = self.clients.check_out_by_id(id) else { return };
         match client.blocked.take().map(|reason| *reason) {
-            Some(BlockReason::Task(blocked)) => self.resume_task(&mut client, blocked),
+            Some(BlockReason::Task(blocked)) => self.resume_task(&mut client, blocked, deadline_ns),
             reason => client.blocked = reason.map(Box::new),
         }
         self.clients.check_in(client);
     }
 
-    fn resume_task(&mut self, client: &mut Client, mut blocked: Box<BlockedTask>) {
+    fn resume_task(&mut self, client: &mut Client, mut blocked: Box<BlockedTask>, deadline_ns: u64) {
         let command = blocked.command;
         self.time.refresh();
         let call_start = self.begin_command(client);
         let output_start = call_start.output_offset;
-        let slice = self.begin_timed_slice(client, command);
+        let slice = self.begin_timed_slice(client, command, deadline_ns);
         let progress = self.run_slice(client, command, blocked.args.as_args(), &mut blocked.run, slice);
         client.blocked = Some(Box::new(BlockReason::Task(blocked)));
         if progress == Progress::Pending {
@@ -142,9 +135,9 @@ impl Server {
         self.hold_reply_without_lease(client, output_start, std::iter::once(command));
     }
 
-    fn begin_timed_slice(&mut self, client: &mut Client, command: &Command) -> Slice {
+    fn begin_timed_slice(&mut self, client: &mut Client, command: &Command, deadline_ns: u64) -> Slice {
         let max_reply_bytes = self.begin_top_level_command(client, command);
-        Slice { duration_ns: Some(self.tasks.slice_ns), max_reply_bytes }
+        Slice { deadline_ns: Some(deadline_ns), max_reply_bytes }
     }
 
     /// Runs a task until it ends or the slice is over. A task that ends is counted as one call.
@@ -190,7 +183,6 @@ impl Server {
         ctx.readable_keys = readable_keys.as_ref();
         ctx.in_script = client.role == ClientRole::Script;
         ctx.is_applying = self.budget.is_exempt();
-        let start_ns = self.time.now.mono_ns;
         let mut run_until_pause = || loop {
             self.budget.reserve(run.allocated_bytes)?;
             if run.task.step(&mut ctx)? == Progress::Done {
@@ -200,8 +192,8 @@ impl Server {
             if run.take_timeout(self.time.now.mono()) && run.task.on_timeout(&mut ctx)? == Progress::Done {
                 return Ok(Progress::Done);
             }
-            match slice.duration_ns {
-                Some(ns) if self.time.now.mono_ns - start_ns >= ns => return Ok(Progress::Pending),
+            match slice.deadline_ns {
+                Some(ns) if self.time.now.mono_ns >= ns => return Ok(Progress::Pending),
                 Some(_) => {}
                 // Do not charge a write to the budget. The write has already taken effect, so exceeding the
                 // budget must not turn its reply into an error.

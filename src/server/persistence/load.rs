@@ -18,7 +18,7 @@ use aikv_db::propagation::{ReplIds, ReplOffset};
 use aikv_db::resp::{Args, OwnedArgs, ReplyMark};
 use aikv_persistence::persistence::aof::load::{AofLoadStep, AofLoader, AofSource};
 use aikv_persistence::persistence::error::LoadError;
-use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
+use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
 use aikv_persistence::persistence::{Persistence, StartupAof, StoredReplPosition, child};
 use aikv_persistence::rdb::RdbLoadStatus;
 use aikv_sys::file;
@@ -120,13 +120,14 @@ impl Server {
         self.refresh_derived_state();
     }
 
-    /// Runs one step of the current load. Called once per event-loop iteration.
-    pub(crate) fn step_load(&mut self) {
+    /// Runs one step of the current load. Called once per event-loop iteration. The deadline applies to a
+    /// diskless load. A file is limited by `loading-process-events-interval-bytes` instead.
+    pub(crate) fn step_load(&mut self, deadline_ns: u64) {
         let Some(mut load) = self.load.take() else { return };
         let finished = match &mut load.input {
             LoadInput::Rdb(rdb_load) => self.step_rdb_load(rdb_load),
             LoadInput::Aof(loader, client) => self.step_aof_replay(loader, client),
-            LoadInput::Diskless(diskless) => self.step_diskless_load(diskless),
+            LoadInput::Diskless(diskless) => self.step_diskless_load(diskless, deadline_ns),
         };
         let finished = match finished {
             Ok(true) if matches!(load.requester, LoadRequester::FullResync) => {
@@ -154,8 +155,8 @@ impl Server {
     /// Loads part of an RDB file. Returns true when the load is complete.
     fn step_rdb_load(&mut self, rdb_load: &mut RdbLoad) -> Result<bool, LoadFailure> {
         let budget = match self.config.loading_process_events_interval_bytes {
-            0 => u64::MAX,
-            bytes => bytes,
+            0 => StepLimit::bytes(u64::MAX),
+            bytes => StepLimit::bytes(bytes),
         };
         match self.with_persistence(|_, ctx| rdb_load.step(ctx, budget, DuplicateKeyPolicy::Reject)) {
             Ok(RdbLoadStatus::More) => Ok(false),

@@ -4,20 +4,18 @@
 
 use crate::server::Server;
 use crate::server::exec::admission::{Rejection, queued_commands};
+use crate::server::scheduler::{BUSY_SHARE_DIVISOR, Due, SLICE_NS};
 use aikv_clients::client::{Client, ClientRole};
+use aikv_config::Config;
 use aikv_db::command::key_specs::{KeyRef, find_keys};
 use aikv_db::command::spec::{Flags, access};
 use aikv_db::command::table::Command;
-use aikv_db::keyspace::HashedKey;
 use aikv_db::keyspace::snapshot::KeyChange;
+use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::Args;
 
-/// Minimum duration of one slice of the scan.
-const MIN_SLICE_NS: u64 = 250_000;
-/// Maximum duration of one slice of the scan.
-const MAX_SLICE_NS: u64 = 1_000_000;
 /// The ratio of time spent on clients to time spent on the scan while the event loop is busy.
-const CLIENT_TIME_FACTOR: u64 = 3;
+const CLIENT_TIME_FACTOR: u64 = BUSY_SHARE_DIVISOR - 1;
 /// Number of entries between clock reads.
 const ENTRIES_PER_STEP: usize = 16;
 /// Number of entries scanned per event-loop iteration in a simulation. The number is small, so that many
@@ -37,57 +35,62 @@ pub(crate) struct ScanPacing {
 }
 
 impl ScanPacing {
-    /// Returns the duration of the next slice, or `None` if the clients have not had their share of the time
-    /// yet. An idle server scans continuously.
-    fn next_slice_ns(&mut self, now_ns: u64, commands: u64) -> Option<u64> {
-        if std::mem::replace(&mut self.commands, commands) == commands {
-            return Some(MIN_SLICE_NS);
-        }
+    /// Returns false if the clients have not had their share of the time yet. An idle server scans
+    /// continuously.
+    fn take_turn(&mut self, now_ns: u64, commands: u64) -> bool {
+        let is_idle = std::mem::replace(&mut self.commands, commands) == commands;
         let earned_ns = now_ns.saturating_sub(self.last_end_ns) / CLIENT_TIME_FACTOR;
-        let is_due = earned_ns >= self.last_duration_ns.min(MIN_SLICE_NS);
-        is_due.then(|| earned_ns.clamp(MIN_SLICE_NS, MAX_SLICE_NS))
+        is_idle || earned_ns >= self.last_duration_ns.min(SLICE_NS)
+    }
+}
+
+fn can_scan(keyspace: &Keyspace, config: &Config) -> bool {
+    keyspace.can_scan_for_snapshot() && !config.debug.pause_snapshot_scan
+}
+
+/// Returns when [`Server::advance_snapshot`] must run.
+pub(in crate::server) fn next_due(keyspace: &Keyspace, config: &Config) -> Due {
+    if can_scan(keyspace, config) {
+        Due::WithinMs(0)
+    } else if keyspace.is_scanning() || keyspace.has_snapshot_waiters() {
+        Due::WithinMs(POLL_INTERVAL_MS)
+    } else if keyspace.has_snapshot_work() {
+        Due::POLLED
+    } else {
+        Due::Never
     }
 }
 
 impl Server {
     /// Runs a slice of the scan and retries postponed commands. Called once per event-loop iteration.
     #[cold]
-    pub(crate) fn advance_snapshot(&mut self) {
+    pub(crate) fn advance_snapshot(&mut self, deadline_ns: u64) {
         let (had_snapshot, now_ns) = (self.keyspace.has_snapshot(), self.time.clock.mono_ns());
         if self.keyspace.poll_snapshot(now_ns) {
             self.unblock_postponed_clients();
         } else if had_snapshot != self.keyspace.has_snapshot() {
             self.refresh_derived_state();
         }
-        if !self.can_scan() {
+        if !can_scan(&self.keyspace, &self.config) {
             return;
         }
         if self.persistence.inline_child {
             return self.keyspace.scan_for_snapshot(SIMULATED_ENTRIES);
         }
         let pacing = &mut self.cron.snapshot_pacing;
-        let Some(slice_ns) = pacing.next_slice_ns(now_ns, self.stats.counters.commands) else { return };
-        let mut elapsed_ns = 0;
-        while elapsed_ns < slice_ns && self.keyspace.can_scan_for_snapshot() {
-            self.keyspace.scan_for_snapshot(ENTRIES_PER_STEP);
-            elapsed_ns = self.time.clock.mono_ns().saturating_sub(now_ns);
+        if !pacing.take_turn(now_ns, self.stats.counters.commands) {
+            return;
         }
+        let elapsed_ns = loop {
+            self.keyspace.scan_for_snapshot(ENTRIES_PER_STEP);
+            let end_ns = self.time.clock.mono_ns();
+            if end_ns >= deadline_ns || !self.keyspace.can_scan_for_snapshot() {
+                break end_ns.saturating_sub(now_ns);
+            }
+        };
         pacing.last_end_ns = now_ns + elapsed_ns;
         pacing.last_duration_ns = elapsed_ns;
         self.record_latency("snapshot-scan", elapsed_ns / 1_000_000);
-    }
-
-    fn can_scan(&self) -> bool {
-        self.keyspace.can_scan_for_snapshot() && !self.config.debug.pause_snapshot_scan
-    }
-
-    /// Returns how long the event loop may sleep during a snapshot, or `None` if no snapshot limits the
-    /// sleep.
-    pub(crate) fn snapshot_sleep_ms(&self) -> Option<u64> {
-        if self.can_scan() {
-            return Some(0);
-        }
-        (self.keyspace.is_scanning() || self.keyspace.has_snapshot_waiters()).then_some(POLL_INTERVAL_MS)
     }
 
     /// Returns true if the command must wait for the snapshot's writer before it changes one of its keys.

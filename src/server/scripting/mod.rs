@@ -30,8 +30,6 @@ use state::{ScriptState, SuspendedCall};
 /// If a cluster primary has lost its lease, a script is suspended after running for this long, even if it has
 /// not reached `busy-reply-threshold`.
 const LEASE_CHECK_AFTER_MS: u64 = 200;
-/// The time slice of a busy script in each event loop iteration.
-const SLICE_NS: u64 = 1_000_000;
 /// The error raised in a script by SCRIPT KILL or FUNCTION KILL.
 pub(super) const KILLED: &str = "Script killed by user with SCRIPT KILL...";
 /// The error raised in a busy script that would delay shutdown.
@@ -477,10 +475,10 @@ impl Server {
     }
 
     /// Runs the suspended script, if any, for one time slice.
-    pub(super) fn resume_suspended(&mut self) {
+    pub(super) fn resume_suspended(&mut self, deadline_ns: u64) {
         let Some(mut client) = self.scripting.suspended.take() else { return };
         self.time.refresh();
-        self.scripting.slice_end_ns = self.time.now.mono_ns + SLICE_NS;
+        self.scripting.slice_end_ns = deadline_ns;
         self.keyspace.touch_on_access = !client.flags.no_touch;
         let is_shutting_down = self.lifecycle.is_shutting_down();
         let run = self.scripting.scripts.run.as_mut();

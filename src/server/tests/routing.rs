@@ -178,7 +178,7 @@ fn busy_script_reply_is_held_without_lease() {
     assert!(server.scripting.is_suspended());
     while server.scripting.is_suspended() {
         server.begin_iteration();
-        server.resume_suspended();
+        server.resume_suspended(u64::MAX);
     }
     assert_eq!(server.clients.held_count(), 1);
 }

@@ -98,8 +98,8 @@ impl Server {
 
     /// Handles the queued messages and continues all requests. Called once per event loop iteration.
     #[cold]
-    pub(crate) fn advance_fan_out(&mut self) {
-        self.continue_shard_work();
+    pub(crate) fn advance_fan_out(&mut self, deadline_ns: u64) {
+        self.continue_shard_work(deadline_ns);
         loop {
             while let Some((from, message)) = self.fan_out.inbox.pop_front() {
                 match message.body {

@@ -114,15 +114,10 @@ impl Server {
         }
         let args = OwnedArgs::from_slices(&decode_list(payload).unwrap_or_default());
         match self.resolve_shard_handler(&args) {
-            Some((command, handler)) => self.run_job(Job {
-                requester,
-                request,
-                command,
-                args,
-                handler,
-                run: None,
-                is_filtered: false,
-            }),
+            Some((command, handler)) => {
+                let job = Job { requester, request, command, args, handler, run: None, is_filtered: false };
+                self.run_job(job, self.time.clock.mono_ns() + self.tasks.slice_ns());
+            }
             None => self.fail_request(requester, &UNKNOWN_REQUEST),
         }
     }
@@ -135,9 +130,9 @@ impl Server {
     }
 
     /// Runs a slice of the job that has waited longest, sends the parts that are ready, and reports progress.
-    pub(super) fn continue_shard_work(&mut self) {
+    pub(super) fn continue_shard_work(&mut self, deadline_ns: u64) {
         if let Some(job) = self.fan_out.shard_work.jobs.pop_front() {
-            self.run_job(job);
+            self.run_job(job, deadline_ns);
         }
         std::mem::take(&mut self.fan_out.shard_work.held)
             .into_iter()
@@ -182,7 +177,7 @@ impl Server {
     }
 
     /// Runs one slice of a job, and then responds or queues the job again.
-    fn run_job(&mut self, mut job: Job) {
+    fn run_job(&mut self, mut job: Job, deadline_ns: u64) {
         let mut open_slots = match self.check_job(&job) {
             Ok(open_slots) => open_slots,
             Err(refusal) => return self.refuse_request(job.requester, refusal),
@@ -206,7 +201,7 @@ impl Server {
         }
         self.time.refresh();
         self.enter_unit();
-        let result = self.run_job_steps(&mut job, pacing);
+        let result = self.run_job_steps(&mut job, pacing, deadline_ns);
         self.leave_unit();
         match result {
             Ok(None) => self.fan_out.shard_work.jobs.push_back(job),
@@ -220,7 +215,12 @@ impl Server {
     }
 
     /// Returns the part, or `None` if the job needs another slice. Must be called inside an execution unit.
-    fn run_job_steps(&mut self, job: &mut Job, pacing: Pacing) -> Result<Option<Bytes>, CmdError> {
+    fn run_job_steps(
+        &mut self,
+        job: &mut Job,
+        pacing: Pacing,
+        deadline_ns: u64,
+    ) -> Result<Option<Bytes>, CmdError> {
         let (key_filter, dirty) = (self.key_filter(&job.request.scope), self.keyspace.changes.dirty);
         if job.run.is_none() || (key_filter.is_some() && !job.is_filtered) {
             // Start the task. Also restart a task that began without a key filter and now needs one. Without
@@ -236,11 +236,10 @@ impl Server {
         let (keyspace, search, name) = (&mut self.keyspace, &mut self.search, job.command.spec.name);
         let mut ctx = Ctx::new(keyspace, search, 0, args, &mut reply, &self.config, &self.budget, name);
         ctx.key_filter = key_filter.as_ref();
-        let slice_end_ns = self.time.now.mono_ns + self.tasks.slice_ns();
         let progress = loop {
             let progress = step_job(job.handler, &mut job.run, &mut ctx, self.time.now.mono());
             self.time.refresh();
-            let is_slice_over = pacing == Pacing::Sliced && self.time.now.mono_ns >= slice_end_ns;
+            let is_slice_over = pacing == Pacing::Sliced && self.time.now.mono_ns >= deadline_ns;
             if !matches!(progress, Ok(Progress::Pending)) || is_slice_over {
                 break progress;
             }

@@ -13,7 +13,7 @@ use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
 use aikv_db::keyspace::{ExpirePolicy, Keyspace, LazyFreeHandle};
 use aikv_db::propagation::{ReplId, ReplIds, ReplOffset};
 use aikv_persistence::persistence::Persistence;
-use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
+use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
 use aikv_persistence::rdb::RdbLoadStatus;
 use aikv_persistence::replication::primary_link::PrimaryLink;
 use aikv_persistence::replication::rdb_receiver::{HeaderLine, RdbFraming, ReceiveProgress};
@@ -252,13 +252,17 @@ impl Server {
 
     /// Runs one step of a diskless load. Returns true once the RDB is loaded and its EOF mark or length is
     /// verified.
-    pub(crate) fn step_diskless_load(&mut self, diskless: &mut DisklessLoadState) -> Result<bool, String> {
+    pub(crate) fn step_diskless_load(
+        &mut self,
+        diskless: &mut DisklessLoadState,
+        deadline_ns: u64,
+    ) -> Result<bool, String> {
         let DisklessLoadState { rdb_load, temp_keyspace } = diskless;
         let stepped = self.with_persistence(|_, ctx| {
             if let Some(temp_keyspace) = temp_keyspace {
                 std::mem::swap(ctx.keyspace, temp_keyspace);
             }
-            let stepped = rdb_load.step(ctx, u64::MAX, DuplicateKeyPolicy::Reject);
+            let stepped = rdb_load.step(ctx, StepLimit::until(deadline_ns), DuplicateKeyPolicy::Reject);
             if let Some(temp_keyspace) = temp_keyspace {
                 std::mem::swap(ctx.keyspace, temp_keyspace);
             }

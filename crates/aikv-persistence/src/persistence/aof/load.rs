@@ -7,7 +7,7 @@ use crate::aof::reader::{
     AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, ReplAnnotation, TailState, classify_tail,
 };
 use crate::persistence::error::LoadError;
-use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
+use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
 use crate::persistence::{PersistCtx, Persistence, StoredReplPosition};
 use crate::rdb::RdbLoadStatus;
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
@@ -229,7 +229,7 @@ impl Persistence {
     ) -> Result<(), LoadError> {
         let budget = until.saturating_sub(rdb_load.position()).max(1);
         let path = source.path.display();
-        match rdb_load.step(ctx, budget, DuplicateKeyPolicy::Reject) {
+        match rdb_load.step(ctx, StepLimit::bytes(budget), DuplicateKeyPolicy::Reject) {
             Ok(RdbLoadStatus::More) => Ok(()),
             Ok(RdbLoadStatus::Done) => {
                 self.record_load_stats(rdb_load);

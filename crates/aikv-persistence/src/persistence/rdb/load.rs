@@ -36,6 +36,25 @@ enum RdbSource {
     Socket(StreamingLoader),
 }
 
+/// The point at which [`RdbLoad::step`] pauses.
+#[derive(Clone, Copy)]
+pub struct StepLimit {
+    file_bytes: u64,
+    diskless_deadline_ns: u64,
+}
+
+impl StepLimit {
+    /// Limits the load of a file to about this many bytes.
+    pub fn bytes(file_bytes: u64) -> StepLimit {
+        StepLimit { file_bytes, diskless_deadline_ns: u64::MAX }
+    }
+
+    /// Limits a diskless load to this monotonic time.
+    pub fn until(diskless_deadline_ns: u64) -> StepLimit {
+        StepLimit { file_bytes: u64::MAX, diskless_deadline_ns }
+    }
+}
+
 /// An RDB load in progress.
 pub struct RdbLoad {
     input: RdbSource,
@@ -142,15 +161,14 @@ impl RdbLoad {
         }
     }
 
-    /// Loads about `budget` more bytes from a file. A diskless load ignores `budget` and runs for at most
-    /// [`DISKLESS_SLICE_NS`] instead.
+    /// Continues the load until `limit` is reached.
     ///
     /// # Errors
     /// Fails if the input is unreadable or corrupt, or has data that this server cannot hold.
     pub fn step(
         &mut self,
         ctx: &mut PersistCtx<'_>,
-        budget: u64,
+        limit: StepLimit,
         duplicates: DuplicateKeyPolicy,
     ) -> Result<RdbLoadStatus, RdbError> {
         ctx.keyspace.begin(ctx.now.wall_ms);
@@ -168,10 +186,9 @@ impl RdbLoad {
             batch: Vec::with_capacity(INSERT_BATCH_SIZE),
         };
         let progress = match &mut self.input {
-            RdbSource::File(loader) => loader.step(&mut visitor, budget)?,
+            RdbSource::File(loader) => loader.step(&mut visitor, limit.file_bytes)?,
             RdbSource::Socket(loader) => {
-                let (clock, until_ns) = (ctx.clock, ctx.clock.mono_ns() + DISKLESS_SLICE_NS);
-                loader.step(&mut visitor, || clock.mono_ns() >= until_ns)?
+                loader.step(&mut visitor, || ctx.clock.mono_ns() >= limit.diskless_deadline_ns)?
             }
         };
         let mut inserted = visitor.insert_batch();
@@ -273,8 +290,6 @@ const MIN_BYTES_PER_KEY: u64 = 12;
 /// When a diskless load reserves hash table space, it assumes that at most this many bytes of input remain.
 /// The limit is needed because the length that the primary announces cannot be verified in advance.
 const MAX_TRUSTED_DISKLESS_BYTES: u64 = 16 << 20;
-/// Time limit for a diskless load per event-loop iteration.
-const DISKLESS_SLICE_NS: u64 = 2_000_000;
 /// Number of entries whose buckets are prefetched together.
 const INSERT_BATCH_SIZE: usize = 32;
 
@@ -444,7 +459,7 @@ impl Persistence {
     ) -> Result<(), LoadError> {
         let path = PathBuf::from(&ctx.config.dbfilename);
         let mut load = RdbLoad::open(&path, ctx).map_err(|error| LoadError::OpenRdb(path, error))?;
-        while load.step(ctx, u64::MAX, duplicates)? == RdbLoadStatus::More {}
+        while load.step(ctx, StepLimit::bytes(u64::MAX), duplicates)? == RdbLoadStatus::More {}
         self.finish_rdb_load(ctx, &load);
         self.rdb.own_files.adopt(&ctx.config.dbfilename);
         Ok(())
