@@ -121,7 +121,7 @@ impl Reactor {
     /// Fails if a certificate cannot be loaded or an address cannot be bound. The error names the file or
     /// address.
     pub(crate) fn new(mut server: Server, signals: Signals) -> io::Result<Reactor> {
-        server.load_tls().map_err(io::Error::other)?;
+        server.env.load_tls(&server.config).map_err(io::Error::other)?;
         let poll = Poll::new()?;
         let mut listeners = Listeners::default();
         listeners.bind(&server.config, poll.registry())?;
@@ -163,7 +163,7 @@ impl Reactor {
         reactor.server.env.open_blocking_socket = Some(|fd| Box::new(BlockingSocket::new(fd)));
         reactor.server.env.shutdown_socket = process::shutdown_socket;
         reactor.server.env.dial = blocking_conn::dial;
-        reactor.server.set_process_title();
+        reactor.server.env.process.set_process_title(&reactor.server.config);
         reactor.start_http_server();
         Ok(reactor)
     }
@@ -251,7 +251,7 @@ impl Reactor {
                 self.receive_cluster_events();
                 self.receive_service_connections();
             }
-            RDB_PIPE => self.server.on_rdb_pipe_readable(),
+            RDB_PIPE => self.server.replication.on_rdb_pipe_readable(),
             METRICS => self.publish_metrics(),
             Token(token) if token >= FIRST_LISTENER_TOKEN => self.accept(token - FIRST_LISTENER_TOKEN),
             Token(token) => {
@@ -507,7 +507,7 @@ impl Reactor {
             match signal {
                 Signal::Hangup => {
                     aikv_sys::logging::request_reopen();
-                    self.server.reload_certificates();
+                    self.server.env.reload_certificates(&self.server.config);
                 }
                 Signal::User1 => aikv_sys::logging::request_reopen(),
                 Signal::Interrupt | Signal::Terminate => self.server.shutdown_by_signal(signal),

@@ -1,7 +1,9 @@
 //! Accepting and closing client connections.
 
 use super::Server;
+use aikv_clients::acl::Acl;
 use aikv_clients::client::{Client, ClientRole, CloseMode, ConnInfo};
+use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::log;
 
@@ -31,7 +33,7 @@ impl Server {
         }
         // A TLS client cannot receive a reply before its handshake, so `on_tls_established` checks protected
         // mode for TLS clients.
-        if !conn.is_tls && self.is_denied_by_protected_mode(&conn) {
+        if !conn.is_tls && is_denied_by_protected_mode(&self.config, &self.acl, &conn) {
             self.stats.counters.rejected_connections += 1;
             return Err(PROTECTED_MODE);
         }
@@ -57,15 +59,11 @@ impl Server {
         })
     }
 
-    fn is_denied_by_protected_mode(&self, conn: &ConnInfo) -> bool {
-        self.config.protected_mode && self.acl.default_user().nopass && !conn.is_local && !conn.is_unix
-    }
-
     /// Finishes accepting a TLS client after its handshake. `names` are the names in the client's
     /// certificate. The client is logged in under the first name that matches an enabled ACL user.
     pub(crate) fn on_tls_established(&mut self, index: ClientIndex, names: &[Vec<u8>]) {
         let Some(mut client) = self.clients.check_out(index) else { return };
-        if self.is_denied_by_protected_mode(&client.conn) {
+        if is_denied_by_protected_mode(&self.config, &self.acl, &client.conn) {
             self.stats.counters.rejected_connections += 1;
             client.reply.raw(PROTECTED_MODE);
             client.close_after_reply();
@@ -112,4 +110,8 @@ impl Server {
         self.clients.remove(client);
         self.refresh_change_observers();
     }
+}
+
+fn is_denied_by_protected_mode(config: &Config, acl: &Acl, conn: &ConnInfo) -> bool {
+    config.protected_mode && acl.default_user().nopass && !conn.is_local && !conn.is_unix
 }

@@ -3,6 +3,7 @@
 use super::Server;
 use super::lifecycle::{Pause, PauseReason};
 use super::persistence::snapshot::ScanPacing;
+use super::process::apply_watchdog;
 use super::scheduler::Scheduler;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_db::client_id::ClientIndex;
@@ -14,11 +15,11 @@ type CronJob = (u64, fn(&mut Server));
 
 /// Each job runs once its period has elapsed since its last run.
 const JOBS: &[CronJob] = &[
-    (100, Server::sample_rates),
+    (100, |server| server.stats.sample_rates(server.time.now)),
     (100, |server| server.stats.memory.sample()),
     (100, Server::clients_cron),
     (100, |server| server.with_persistence(Persistence::check_child)),
-    (100, Server::reap_debug_sessions),
+    (100, |server| server.scripting.reap_debug_sessions()),
     (100, |server| server.with_persistence(Persistence::maybe_start_bgsave)),
     (100, |server| server.with_persistence(Persistence::aof_cron)),
     (100, Server::promotion_cron),
@@ -37,7 +38,7 @@ const JOBS: &[CronJob] = &[
     (100, Server::compact_tables),
     (100, Server::search_cron),
     (1000, |server| server.time.clock.recalibrate()),
-    (1000, Server::maybe_reload_certificates),
+    (1000, |server| server.env.maybe_reload_certificates(&server.config, server.time.now)),
     (10_000, Server::log_long_operations),
     (1000, |server| server.env.migrate_conns.close_unused(server.time.now.mono())),
 ];
@@ -74,7 +75,7 @@ impl Server {
         let start_ns = self.time.clock.mono_ns();
         self.cron.runs += 1;
         if self.config.watchdog_period > 0 {
-            self.apply_watchdog();
+            apply_watchdog(&self.config);
         }
         for (i, (period_ms, job)) in JOBS.iter().enumerate() {
             if is_due(self.cron.last_run[i], *period_ms) {
@@ -135,15 +136,6 @@ impl Server {
                 self.clients.check_in(client);
             }
         }
-    }
-
-    fn sample_rates(&mut self) {
-        let (ns, c) = (self.time.now.mono_ns, &self.stats.counters);
-        self.stats.rates.commands.sample(ns, c.commands);
-        self.stats.rates.input_bytes.sample(ns, c.net_input_bytes);
-        self.stats.rates.output_bytes.sample(ns, c.net_output_bytes);
-        self.stats.rates.iterations.sample(ns, c.loop_iterations);
-        self.stats.rates.iteration_us.sample(ns, c.loop_us);
     }
 
     /// Checks some clients for timeouts and resizes their buffers, like `clientsCron` in Redis.

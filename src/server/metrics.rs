@@ -4,6 +4,7 @@
 use super::Server;
 use super::commands::cluster;
 use super::commands::diagnostics::info;
+use super::exec::auth::may_run;
 use crate::metrics::dashboard::{ClientRow, ClusterSnapshot, DashboardSnapshot};
 use crate::metrics::{CommandMetrics, EXPORTED_OPTIONS, HttpAccess, MetricsSnapshot, RaftDurations};
 use aikv_clients::client::{Client, ClientRole};
@@ -13,6 +14,7 @@ use aikv_db::command::spec::Flags;
 use aikv_db::command::spec::access::NOT_KEY;
 use aikv_db::command::table::Command;
 use aikv_db::resp::{Args, ReplyMark, request_len};
+use aikv_db::stats::Stats;
 use aikv_db::stats::histogram::Durations;
 use aikv_db::stats::hotkeys::CommandUsage;
 use aikv_db::stats::latency::LatencySeries;
@@ -105,7 +107,9 @@ impl Server {
     /// Returns true if a client needs no password to read every key.
     fn is_dataset_public(&self) -> bool {
         let user = self.acl.default_user();
-        !self.must_authenticate() && user.can_read_all_keys() && self.may_run(user, &[b"get", b"key"])
+        !self.acl.must_authenticate()
+            && user.can_read_all_keys()
+            && may_run(&self.table, user, &[b"get", b"key"])
     }
 
     /// Returns the CLUSTER INFO fields as an INFO section, or an empty string outside cluster mode.
@@ -136,26 +140,6 @@ impl Server {
         if !self.stats.hot_keys.is_sampling() {
             // The HOTKEYS session may have just expired.
             self.slow_threshold_ns = self.compute_slow_threshold_ns();
-        }
-    }
-
-    /// Records a command for CLUSTER SLOT-STATS. A script counts as one command, and the commands of a
-    /// transaction count individually.
-    pub(super) fn record_slot_stats(
-        &mut self,
-        client: &Client,
-        command: &Command,
-        args: Args<'_>,
-        mark: ReplyMark,
-        ns: u64,
-    ) {
-        if client.role == ClientRole::Script || command.has_flag(Flags::EXEC) {
-            return;
-        }
-        if let Some(key) = keys_of(command, args).first() {
-            let (bytes_in, bytes_out) = (request_len(args.iter()), client.reply.bytes_since(mark));
-            let usage = SlotUsage { ns, bytes_in: bytes_in as u64, bytes_out: bytes_out as u64 };
-            self.stats.slots.record(key_slot(key), usage);
         }
     }
 
@@ -204,3 +188,23 @@ fn keys_of<'a>(command: &Command, args: Args<'a>) -> Vec<&'a [u8]> {
 
 /// One in this many event loop iterations is sampled for hot keys.
 const SAMPLE_INTERVAL_ITERATIONS: u64 = 32;
+
+/// Records a command for CLUSTER SLOT-STATS. A script counts as one command, and the commands of a
+/// transaction count individually.
+pub(super) fn record_slot_stats(
+    stats: &mut Stats,
+    client: &Client,
+    command: &Command,
+    args: Args<'_>,
+    mark: ReplyMark,
+    ns: u64,
+) {
+    if client.role == ClientRole::Script || command.has_flag(Flags::EXEC) {
+        return;
+    }
+    if let Some(key) = keys_of(command, args).first() {
+        let (bytes_in, bytes_out) = (request_len(args.iter()), client.reply.bytes_since(mark));
+        let usage = SlotUsage { ns, bytes_in: bytes_in as u64, bytes_out: bytes_out as u64 };
+        stats.slots.record(key_slot(key), usage);
+    }
+}

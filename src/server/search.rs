@@ -8,7 +8,7 @@ use aikv_commands::drop_commands;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::resp::Args;
-use aikv_db::search::{IndexId, definition};
+use aikv_db::search::{Catalog, IndexId, definition};
 
 impl Server {
     /// Runs the background work of the indexes: scanning keys, inserting vectors into the vector graph and
@@ -51,57 +51,57 @@ impl Server {
         self.enter_unit();
         let keys = self.search.remove_with_documents(&mut self.keyspace, id);
         self.keyspace.changes.dirty += 1;
-        if self.is_propagating() {
+        if self.keyspace.is_propagating() {
             for command in drop_commands(&name, &keys) {
                 self.repl_stream.also_propagate(db, command);
             }
         }
         self.leave_unit();
     }
+}
 
-    /// Returns a denial if the command names an index whose prefixes can match keys that `user` may not
-    /// access.
-    pub(crate) fn find_index_denial(
-        &self,
-        user: &User,
-        db: usize,
-        command: &Command,
-        args: &Args<'_>,
-    ) -> Option<Denial> {
-        if !command.has_flag(Flags::NAMES_INDEX) {
-            return None;
-        }
-        let position = 1 + usize::from(command.spec.container().is_some());
-        let name = args.try_get(position)?;
-        let allows = |prefixes: &[Vec<u8>], may_delete| {
-            user.can_use_index(command.id, command.spec, args, prefixes, may_delete)
-        };
-        let denial = |index: usize| Some(Denial { reason: DenialReason::Key, index });
-        let may_delete = command.has_flag(Flags::DELETES_DOCUMENTS);
-        let allows_index = |id: Option<IndexId>| {
-            id.and_then(|id| self.search.get(id)).is_none_or(|it| allows(&it.schema().prefixes, may_delete))
-        };
-        // Check the name both as an index and as an alias, because one name can be both. If it is both, the
-        // alias commands act on the alias. A command that creates an index also needs the alias check: if the
-        // new index has the same name as an alias, the index takes over the queries that used to go to the
-        // alias.
-        if !allows_index(self.search.find_name(db, name)) || !allows_index(self.search.find_alias(db, name)) {
+/// Returns a denial if the command names an index whose prefixes can match keys that `user` may not
+/// access.
+pub(crate) fn find_index_denial(
+    search: &Catalog,
+    user: &User,
+    db: usize,
+    command: &Command,
+    args: &Args<'_>,
+) -> Option<Denial> {
+    if !command.has_flag(Flags::NAMES_INDEX) {
+        return None;
+    }
+    let position = 1 + usize::from(command.spec.container().is_some());
+    let name = args.try_get(position)?;
+    let allows = |prefixes: &[Vec<u8>], may_delete| {
+        user.can_use_index(command.id, command.spec, args, prefixes, may_delete)
+    };
+    let denial = |index: usize| Some(Denial { reason: DenialReason::Key, index });
+    let may_delete = command.has_flag(Flags::DELETES_DOCUMENTS);
+    let allows_index = |id: Option<IndexId>| {
+        id.and_then(|id| search.get(id)).is_none_or(|it| allows(&it.schema().prefixes, may_delete))
+    };
+    // Check the name both as an index and as an alias, because one name can be both. If it is both, the
+    // alias commands act on the alias. A command that creates an index also needs the alias check: if the
+    // new index has the same name as an alias, the index takes over the queries that used to go to the
+    // alias.
+    if !allows_index(search.find_name(db, name)) || !allows_index(search.find_alias(db, name)) {
+        return denial(position);
+    }
+    if command.has_flag(Flags::NAMES_TARGET_INDEX)
+        && !allows_index(search.find_name(db, args.try_get(position + 1)?))
+    {
+        return denial(position + 1);
+    }
+    if command.has_flag(Flags::CREATES_INDEX) {
+        let words: Vec<Vec<u8>> = (position + 1..args.len()).map(|at| args.get(at).to_vec()).collect();
+        // The command itself reports an invalid definition.
+        let schema = definition::parse(&words).ok()?;
+        // A TEMPORARY index deletes its documents when it expires.
+        if !allows(&schema.prefixes, schema.idle_timeout_s.is_some()) {
             return denial(position);
         }
-        if command.has_flag(Flags::NAMES_TARGET_INDEX)
-            && !allows_index(self.search.find_name(db, args.try_get(position + 1)?))
-        {
-            return denial(position + 1);
-        }
-        if command.has_flag(Flags::CREATES_INDEX) {
-            let words: Vec<Vec<u8>> = (position + 1..args.len()).map(|at| args.get(at).to_vec()).collect();
-            // The command itself reports an invalid definition.
-            let schema = definition::parse(&words).ok()?;
-            // A TEMPORARY index deletes its documents when it expires.
-            if !allows(&schema.prefixes, schema.idle_timeout_s.is_some()) {
-                return denial(position);
-            }
-        }
-        None
     }
+    None
 }

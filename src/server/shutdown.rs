@@ -64,7 +64,10 @@ impl Server {
         if flags.contains(ShutdownFlags::FAILOVER) && self.begin_handover(flags, wait_ms) {
             return ShutdownResult::Waiting;
         }
-        if flags.contains(ShutdownFlags::NOW) || wait_ms == 0 || self.lagging_replicas() == 0 {
+        if flags.contains(ShutdownFlags::NOW)
+            || wait_ms == 0
+            || self.replication.lagging_replicas(&self.repl_stream) == 0
+        {
             return if self.finish_shutdown(flags) {
                 ShutdownResult::Exiting
             } else {
@@ -83,7 +86,7 @@ impl Server {
     fn continue_shutdown(&mut self) {
         let Some(pending) = self.lifecycle.pending_shutdown() else { return };
         let is_waiting = match pending.wait {
-            ShutdownWait::CatchUp => self.lagging_replicas() > 0,
+            ShutdownWait::CatchUp => self.replication.lagging_replicas(&self.repl_stream) > 0,
             ShutdownWait::Handover => self.continue_handover(),
         };
         if is_waiting && self.time.now.mono() < pending.until {
@@ -127,7 +130,7 @@ impl Server {
             return false;
         }
         signals::set_mode(SignalMode::ShuttingDown);
-        self.log_replica_lag_at_shutdown();
+        self.replication.log_replica_lag_at_shutdown(&self.repl_stream, self.time.now);
         if self.persistence.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb) {
             log::warn!("There is a child saving an .rdb. Killing it!");
         }
@@ -137,7 +140,7 @@ impl Server {
             return false;
         }
         self.persistence.kill_child_now();
-        self.kill_debug_sessions();
+        self.scripting.kill_debug_sessions();
         let aof_flushed = self.final_aof_flush();
         // If the AOF is enabled but incomplete, the next start would load old data or none.
         let aof_incomplete = self.config.writes_aof() && self.persistence.aof.is_incomplete();

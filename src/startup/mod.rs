@@ -91,7 +91,7 @@ fn run_server(mut config: Config, config_file: Option<PathBuf>) -> Result<u8, St
     let supervised = config.supervised;
     let mut server = Server::new(config, Clock::real(), process::os_random_u64(), background)?;
     server.persistence.locks = locks;
-    server.tune_process();
+    server.env.process.tune_process(&server.config, &server.lifecycle);
     server.env.process.executable = process::executable();
     server.env.process.argv0 = process::argv0();
     server.env.process.config_file = config_file.map(|p| p.display().to_string()).unwrap_or_default();

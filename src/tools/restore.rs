@@ -120,7 +120,7 @@ fn load_and_save(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Verif
         server.before_sleep();
     }
     server.save_rdb().map_err(|error| format!("saving the data: {}", io_error_text(&error)))?;
-    Ok(Verified { rdb, keys: server.total_keys(), is_empty: server.is_dataset_empty() })
+    Ok(Verified { rdb, keys: server.keyspace.total_keys(), is_empty: server.is_dataset_empty() })
 }
 
 /// Copies `dataset` to `aof_dir`. The backup is not loaded in place, because loading can truncate an AOF. A

@@ -110,7 +110,7 @@ impl Server {
             self.keyspace.use_slot_tables();
             self.search.set_flush_policy(FlushPolicy::KeepDefinitions);
         }
-        self.set_process_title();
+        self.env.process.set_process_title(&self.config);
     }
 
     /// Starts `CLUSTER RESET` for the client that waits on `proposal_id`.

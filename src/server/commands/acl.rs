@@ -1,6 +1,7 @@
 //! The ACL command. The `acl` module implements the rules, and `server::exec::auth` applies them to clients.
 
 use crate::server::exec::auth::{DenialDetail, denial_message};
+use crate::server::search::find_index_denial;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::acl::{AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Selector, has_spaces};
 use aikv_db::command::Outcome;
@@ -355,7 +356,7 @@ fn dryrun(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(wrong_arity(command.spec.name));
     }
     let denied = user.check(command.id, command.spec, &args).err();
-    match denied.or_else(|| ctx.server.find_index_denial(user, ctx.client.db, command, &args)) {
+    match denied.or_else(|| find_index_denial(&ctx.server.search, user, ctx.client.db, command, &args)) {
         None => ctx.client.reply.ok(),
         Some(denied) => {
             ctx.client.reply.bulk(&denial_message(user, command, &args, denied, DenialDetail::Full))

@@ -1,6 +1,7 @@
 //! CONFIG GET, SET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
 
-use crate::server::environment::NetOp;
+use crate::server::environment::{Environment, NetOp};
+use crate::server::process::{apply_crash_log, apply_jemalloc_thread, apply_watchdog};
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_config::{ApplyHook, Config, ConfigCaller, ConfigSyntax, RewriteScope, SetError};
 use aikv_db::command::Outcome;
@@ -239,17 +240,21 @@ impl Server {
     /// [`Server::apply_infallible`] handles the other hooks.
     fn apply_fallible(&mut self, apply: ApplyHook) -> Result<(), String> {
         match apply {
-            ApplyHook::Bind => self.apply_listeners("Failed to bind to specified addresses."),
-            ApplyHook::Port => self.apply_listeners("Unable to listen on this port. Check server logs."),
+            ApplyHook::Bind => {
+                self.env.apply_listeners(&self.config, "Failed to bind to specified addresses.")
+            }
+            ApplyHook::Port => {
+                self.env.apply_listeners(&self.config, "Unable to listen on this port. Check server logs.")
+            }
             ApplyHook::Tls => {
                 self.config.check_service_ports().map_err(|conflict| conflict.reason)?;
-                self.load_tls().map_err(tls_error)
+                self.env.load_tls(&self.config).map_err(tls_error)
             }
             ApplyHook::TlsPort => {
-                self.load_tls().map_err(tls_error)?;
-                self.apply_listeners("Unable to listen on this port. Check server logs.")
+                self.env.load_tls(&self.config).map_err(tls_error)?;
+                self.env.apply_listeners(&self.config, "Unable to listen on this port. Check server logs.")
             }
-            ApplyHook::Maxclients => self.apply_maxclients(),
+            ApplyHook::Maxclients => apply_maxclients(&self.config),
             ApplyHook::SocketGroup if self.config.unixsocket.is_empty() => Ok(()),
             ApplyHook::SocketGroup => {
                 let (path, group) = (Path::new(&self.config.unixsocket), &self.config.unixsocketgroup);
@@ -266,8 +271,8 @@ impl Server {
                 self.with_persistence(Persistence::apply_appendonly).map_err(|e| e.to_string())
             }
             ApplyHook::Dir => self.with_persistence(Persistence::apply_rdb_path).map_err(|e| e.to_string()),
-            ApplyHook::OomScoreAdj => self.apply_oom_score(),
-            ApplyHook::JemallocThread => self.apply_jemalloc_thread(),
+            ApplyHook::OomScoreAdj => self.env.process.apply_oom_score(&self.config, &self.lifecycle),
+            ApplyHook::JemallocThread => apply_jemalloc_thread(&self.config),
             _ => Ok(()),
         }
     }
@@ -275,7 +280,7 @@ impl Server {
     /// Runs `apply` if it is a hook that cannot fail. The caller must call [`Server::apply_all`] afterward.
     fn apply_infallible(&mut self, apply: ApplyHook) {
         match apply {
-            ApplyHook::ProcTitle => self.set_process_title(),
+            ApplyHook::ProcTitle => self.env.process.set_process_title(&self.config),
             ApplyHook::Slowlog => self.stats.trim_logs(&self.config),
             ApplyHook::Maxmemory => {
                 self.keyspace.clear_eviction_pool();
@@ -286,34 +291,11 @@ impl Server {
             ApplyHook::ReplBacklog if self.repl_stream.backlog_size() > 0 => {
                 self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
             }
-            ApplyHook::CrashLog => self.apply_crash_log(),
-            ApplyHook::Watchdog => self.apply_watchdog(),
+            ApplyHook::CrashLog => apply_crash_log(&self.config),
+            ApplyHook::Watchdog => apply_watchdog(&self.config),
             ApplyHook::Cluster => self.apply_cluster_options(),
             _ => {}
         }
-    }
-
-    /// Checks that the configured addresses can be bound and requests a rebind from the network layer.
-    /// Returns `failure` as the error if an address cannot be bound.
-    fn apply_listeners(&mut self, failure: &str) -> Result<(), String> {
-        if let Err(error) = (self.env.listen_check)(&self.config, &self.env.process.addresses) {
-            log::warn!("Could not listen: {error}");
-            return Err(failure.to_owned());
-        }
-        self.env.request(NetOp::Rebind);
-        Ok(())
-    }
-
-    /// Raises the open file limit to cover `maxclients` plus [`reserved_files`].
-    fn apply_maxclients(&mut self) -> Result<(), String> {
-        let wanted =
-            u64::from(self.config.maxclients) * self.config.files_per_client() + reserved_files(&self.config);
-        if process::raise_open_files(wanted) >= wanted {
-            return Ok(());
-        }
-        Err("The operating system is not able to handle the specified number of clients, try with a lower \
-             number"
-            .to_string())
     }
 }
 
@@ -326,4 +308,28 @@ fn tls_error(reason: String) -> String {
 /// additional I/O thread needs three descriptors: a poll instance, a waker and an io_uring instance.
 pub(crate) fn reserved_files(config: &Config) -> u64 {
     32 + 3 * u64::from(config.io_threads - 1)
+}
+
+impl Environment {
+    /// Checks that the configured addresses can be bound and requests a rebind from the network layer.
+    /// Returns `failure` as the error if an address cannot be bound.
+    fn apply_listeners(&mut self, config: &Config, failure: &str) -> Result<(), String> {
+        if let Err(error) = (self.listen_check)(config, &self.process.addresses) {
+            log::warn!("Could not listen: {error}");
+            return Err(failure.to_owned());
+        }
+        self.request(NetOp::Rebind);
+        Ok(())
+    }
+}
+
+/// Raises the open file limit to cover `maxclients` plus [`reserved_files`].
+fn apply_maxclients(config: &Config) -> Result<(), String> {
+    let wanted = u64::from(config.maxclients) * config.files_per_client() + reserved_files(config);
+    if process::raise_open_files(wanted) >= wanted {
+        return Ok(());
+    }
+    Err("The operating system is not able to handle the specified number of clients, try with a lower \
+             number"
+        .to_string())
 }

@@ -1,5 +1,6 @@
 //! Connection commands: PING, ECHO, HELLO, AUTH, SELECT, RESET, QUIT.
 
+use crate::server::process::mode;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::{AdmissionFlags, ClientRole, ReplyMode};
 use aikv_db::command::args::{ArgCursor, int_in};
@@ -186,7 +187,7 @@ fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if let Some((user, password)) = hello.auth {
         ctx.server.authenticate(ctx.client, ctx.args, user, password)?;
     }
-    if !ctx.client.is_authenticated() && ctx.server.must_authenticate() {
+    if !ctx.client.is_authenticated() && ctx.server.acl.must_authenticate() {
         return Err(HELLO_NO_AUTH);
     }
     if let Some(name) = hello.name {
@@ -208,7 +209,7 @@ fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.bulk_str("id");
     reply.int(id);
     reply.bulk_str("mode");
-    reply.bulk_str(ctx.server.mode(ctx.client.conn.is_service));
+    reply.bulk_str(mode(&ctx.server.config, ctx.client.conn.is_service));
     reply.bulk_str("role");
     reply.bulk_str(if ctx.server.lifecycle.is_replica() { "replica" } else { "master" });
     reply.bulk_str("modules");

@@ -148,7 +148,7 @@ fn migrate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     // The keys that the target acknowledged were deleted locally, so propagate their deletion even if other
     // keys failed.
-    ctx.propagate = if removed.is_empty() || !server.is_propagating() {
+    ctx.propagate = if removed.is_empty() || !server.keyspace.is_propagating() {
         Propagate::Never
     } else {
         Propagate::As(vec![del(&removed)])

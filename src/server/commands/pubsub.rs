@@ -294,7 +294,12 @@ fn publish(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
         // Forward the message directly to the other nodes. If it went through the Raft log, each shard member
         // would publish it again.
         ctx.server.publish_to_nodes(kind, ctx.args.get(1), ctx.args.get(2));
-    } else if ctx.server.has_recent_replicas() && ctx.server.persistence.aof.failure().is_none() {
+    } else if ctx.server.replication.has_recent_replicas(
+        &ctx.server.repl_stream,
+        &ctx.server.config,
+        ctx.server.time.now,
+    ) && ctx.server.persistence.aof.failure().is_none()
+    {
         // Propagate the message for the subscribers on replicas. Do not propagate it after an AOF failure:
         // propagated messages also go to the AOF, and would accumulate in memory while the AOF cannot be
         // written.

@@ -8,11 +8,13 @@ use crate::server::cluster::{formation, routing};
 use crate::server::persistence::snapshot::check_snapshot;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
+use aikv_config::Config;
 use aikv_db::command::error::{self, CmdError};
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::keyspace::ExpirePolicy;
 use aikv_db::resp::{Args, Proto};
+use aikv_persistence::persistence::Persistence;
 
 /// The result of a failed admission check.
 pub(crate) enum Rejection {
@@ -153,7 +155,11 @@ impl Server {
         {
             return Err(Rejection::Error(error));
         }
-        if is_active(AdmissionFlags::DISK) { self.check_persistence_error() } else { Ok(()) }
+        if is_active(AdmissionFlags::DISK) {
+            check_persistence_error(&self.persistence, &self.config)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns true if this replica's data may be stale and `replica-serve-stale-data` is off. Such data must
@@ -188,20 +194,6 @@ impl Server {
         let followers = self.shard_replicas();
         let good = followers.iter().filter(|replica| replica.is_online && replica.idle_ms <= lag_ms).count();
         good + self.replication.replicas.count_good(lag_ms, self.time.now.mono())
-    }
-
-    /// Rejects the command if a persistence error currently blocks writes.
-    fn check_persistence_error(&self) -> Result<(), Rejection> {
-        match self.persistence.write_rejection(&self.config) {
-            Some(reason) => Err(Rejection::Error(CmdError::text(reason))),
-            None => Ok(()),
-        }
-    }
-
-    /// Returns true if the client's user may run the command (`redis.acl_check_cmd`). A denial is not logged.
-    pub(crate) fn is_allowed_by_acl(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
-        let user = client.user();
-        user.is_none_or(|user| user.check(command.id, command.spec, args).is_ok())
     }
 
     /// Runs the checks that apply when a blocked command is retried. The user's permissions or the server's
@@ -239,7 +231,7 @@ fn check_auth(
     command: &Command,
     _: &Args<'_>,
 ) -> Result<(), Rejection> {
-    if client.is_authenticated() || command.has_flag(Flags::NO_AUTH) || !server.must_authenticate() {
+    if client.is_authenticated() || command.has_flag(Flags::NO_AUTH) || !server.acl.must_authenticate() {
         return Ok(());
     }
     Err(Rejection::Error(error::NO_AUTH))
@@ -343,7 +335,11 @@ fn check_disk(
 ) -> Result<(), Rejection> {
     let writes =
         command.has_flag(Flags::WRITE) || any_queued(client, command, |queued| queued.has_flag(Flags::WRITE));
-    if writes || command.has_flag(Flags::HEALTH_CHECK) { server.check_persistence_error() } else { Ok(()) }
+    if writes || command.has_flag(Flags::HEALTH_CHECK) {
+        check_persistence_error(&server.persistence, &server.config)
+    } else {
+        Ok(())
+    }
 }
 
 /// Rejects writes on a read-only replica, or when there are too few good replicas.
@@ -452,4 +448,12 @@ fn check_pause(
         None => false,
     };
     if is_paused { Err(Rejection::Postpone) } else { Ok(()) }
+}
+
+/// Rejects the command if a persistence error currently blocks writes.
+fn check_persistence_error(persistence: &Persistence, config: &Config) -> Result<(), Rejection> {
+    match persistence.write_rejection(config) {
+        Some(reason) => Err(Rejection::Error(CmdError::text(reason))),
+        None => Ok(()),
+    }
 }

@@ -3,12 +3,13 @@
 
 use super::admission::Rejection;
 use crate::server::Server;
+use crate::server::search::find_index_denial;
 use aikv_clients::acl::{Denial, DenialContext, DenialEvent, DenialReason, User, Users};
 use aikv_clients::client::info::{ClientInfoCtx, RunningCommand, flags, push_line};
 use aikv_clients::client::{Client, ClientRole, CloseMode};
 use aikv_db::command::error::{self, CmdError};
 use aikv_db::command::spec::Flags;
-use aikv_db::command::table::Command;
+use aikv_db::command::table::{Command, CommandTable};
 use aikv_db::resp::{Args, OwnedArgs};
 use std::sync::Arc;
 
@@ -124,7 +125,7 @@ impl Server {
             self.search.sync(&mut self.keyspace);
         }
         let denied = user.check(command.id, command.spec, args).err();
-        let denied = denied.or_else(|| self.find_index_denial(user, client.db, command, args))?;
+        let denied = denied.or_else(|| find_index_denial(&self.search, user, client.db, command, args))?;
         let object = match denied.reason {
             DenialReason::Key | DenialReason::Channel => args.get(denied.index),
             DenialReason::Command | DenialReason::Auth => command.spec.name.as_bytes(),
@@ -185,24 +186,13 @@ impl Server {
         flags(client, self.tracking.get(client.id), self.blocked.watching(client.id))
     }
 
-    /// Returns true if the client's user may read all keys with this command, including keys that the
-    /// arguments do not name.
-    pub(super) fn can_read_any_key(&self, client: &Client, command: &Command, args: &Args<'_>) -> bool {
-        client.user().is_none_or(|user| user.can_read_all_keys_in(command.id, command.spec, args))
-    }
-
     // ---- Authentication ----
-
-    /// Returns true if new connections must authenticate.
-    pub(crate) fn must_authenticate(&self) -> bool {
-        self.acl.must_authenticate()
-    }
 
     /// Switches a client to the default user. The client is then authenticated if that user needs no
     /// password.
     pub(crate) fn set_default_user(&mut self, client: &mut Client) {
         self.clients.set_user(client, self.acl.default_user().clone());
-        client.set_authenticated(!self.must_authenticate());
+        client.set_authenticated(!self.acl.must_authenticate());
     }
 
     /// Logs the client in. On failure, records the attempt in the ACL log and leaves the client unchanged.
@@ -296,20 +286,14 @@ impl Server {
         let subscribed = client.user().zip(client.subscriptions.as_ref());
         let loses_channels = subscribed.is_some_and(|(old, names)| old.loses_channels(&user, names));
         let loses_feed = match client.role {
-            ClientRole::Monitor => !self.may_run(&user, &[b"monitor"]),
-            ClientRole::Replica => !self.may_run(&user, &[b"psync"]) && !self.may_run(&user, &[b"sync"]),
+            ClientRole::Monitor => !may_run(&self.table, &user, &[b"monitor"]),
+            ClientRole::Replica => {
+                !may_run(&self.table, &user, &[b"psync"]) && !may_run(&self.table, &user, &[b"sync"])
+            }
             _ => false,
         };
         self.clients.set_user(client, user);
         if loses_channels || loses_feed { KeepClient::No } else { KeepClient::Yes }
-    }
-
-    /// Returns true if the user may run this request. The command is looked up by its original name, even if
-    /// `rename-command` has renamed it.
-    pub(crate) fn may_run(&self, user: &User, argv: &[&[u8]]) -> bool {
-        let args = OwnedArgs::from_slices(argv);
-        let command = self.table.commands().iter().find(|command| command.spec.name.as_bytes() == argv[0]);
-        command.is_some_and(|command| user.check(command.id, command.spec, &args.as_args()).is_ok())
     }
 
     /// Applies `requirepass`, which is the password of the default user.
@@ -363,4 +347,12 @@ type UserChanges<'a> = dyn Fn(&[u8]) -> Option<Option<Arc<User>>> + 'a;
 enum KeepClient {
     Yes,
     No,
+}
+
+/// Returns true if the user may run this request. The command is looked up by its original name, even if
+/// `rename-command` has renamed it.
+pub(crate) fn may_run(table: &CommandTable, user: &User, argv: &[&[u8]]) -> bool {
+    let args = OwnedArgs::from_slices(argv);
+    let command = table.commands().iter().find(|command| command.spec.name.as_bytes() == argv[0]);
+    command.is_some_and(|command| user.check(command.id, command.spec, &args.as_args()).is_ok())
 }

@@ -4,13 +4,16 @@
 use super::blocking;
 use crate::server::Server;
 use crate::server::ServerCtx;
+use crate::server::metrics::record_slot_stats;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
+use aikv_config::Config;
 use aikv_db::command::redact::redact;
 use aikv_db::command::spec::{Acl, Flags};
 use aikv_db::command::table::{Command, Handler};
 use aikv_db::command::{CmdError, CmdResult, Ctx, KeyHashHint, Outcome, Propagate};
 use aikv_db::resp::{Args, ReplyMark, request_len};
 use aikv_db::stats::slowlog::{SlowLogEntry, truncate_args, truncate_name};
+use aikv_sys::clock::Now;
 use aikv_sys::log;
 
 /// The result of a command inside a transaction or script.
@@ -76,7 +79,7 @@ impl Server {
         args: Args<'_>,
         propagate: Propagate,
     ) {
-        if self.is_propagating() && !self.unit.propagation_disabled {
+        if self.keyspace.is_propagating() && !self.unit.propagation_disabled {
             self.repl_stream.propagate(&mut self.keyspace.changes, db, command, args, propagate);
         } else if self.is_writable_replica() && !self.lifecycle.is_applying() {
             self.replication.has_local_writes = true;
@@ -99,7 +102,7 @@ impl Server {
         self.unit.command_ns += ns;
         match &result {
             Ok(Outcome::Block(_) | Outcome::Continue(_)) => {}
-            Ok(Outcome::Suspend) => self.push_suspended_call(command, args, mark, start_ns),
+            Ok(Outcome::Suspend) => self.scripting.push_suspended_call(command, args, mark, start_ns),
             _ => self.count_call(client, command, args, mark, ns),
         }
         match result {
@@ -138,7 +141,7 @@ impl Server {
             Handler::Data(run) => {
                 let restricted = client.active_checks().contains(AdmissionFlags::ACL)
                     && command.has_flag(Flags::READS_OTHER_KEYS);
-                let reads_all_keys = !restricted || self.can_read_any_key(client, command, &args);
+                let reads_all_keys = !restricted || client.can_read_any_key(command, &args);
                 let mut ctx = Ctx::new(
                     &mut self.keyspace,
                     &mut self.search,
@@ -158,7 +161,7 @@ impl Server {
             }
             Handler::Server(function) | Handler::Script(function, _) => {
                 if command.acl.has(Acl::SCRIPTING) {
-                    self.limit_lua_memory();
+                    self.scripting.limit_lua_memory(&self.config, &self.budget);
                 }
                 let run = self.handlers[usize::from(function)];
                 let mut ctx =
@@ -264,7 +267,7 @@ impl Server {
             self.record_hot_keys(client, command, args, mark, ns);
         }
         if self.cluster.is_some() && self.config.cluster_slot_stats_enabled.is_tracking() {
-            self.record_slot_stats(client, command, args, mark, ns);
+            record_slot_stats(&mut self.stats, client, command, args, mark, ns);
         }
         let (us, ms) = (ns / 1000, ns / 1_000_000);
         self.record_latency(if command.has_flag(Flags::FAST) { "fast-command" } else { "command" }, ms);
@@ -278,7 +281,7 @@ impl Server {
             return;
         }
         self.check_slow_command_keys(client.db, command, args);
-        let entry = self.command_log_entry(client, command, args, us);
+        let entry = command_log_entry(&self.config, self.time.now, client, command, args, us);
         if us >= SLOW_LOG_LINE_US {
             let count = if self.config.hide_user_data_from_log { 1 } else { entry.args.len() };
             let shown_args: Vec<_> = entry.args[..count].iter().map(|a| String::from_utf8_lossy(a)).collect();
@@ -287,37 +290,17 @@ impl Server {
         self.stats.slowlog.add(entry, self.config.slowlog_max_len);
     }
 
-    /// Builds a command log entry. `value` is a duration in µs or a size in bytes.
-    fn command_log_entry(
-        &self,
-        client: &Client,
-        command: &Command,
-        args: Args<'_>,
-        value: u64,
-    ) -> SlowLogEntry {
-        SlowLogEntry {
-            id: 0,
-            unix_seconds: self.time.now.wall_ms / 1000,
-            value,
-            args: truncate_args(redact(command, args).iter().map(Vec::as_slice), &self.config),
-            flags: command.spec.flags,
-            argc: args.len(),
-            client_addr: client.conn.addr.clone(),
-            client_name: truncate_name(&client.info.name),
-        }
-    }
-
     /// Adds the command to the large-request or large-reply log (COMMANDLOG) if it exceeds that log's
     /// threshold.
     fn record_large_command(&mut self, client: &Client, command: &Command, args: Args<'_>, mark: ReplyMark) {
         let is_large = |bytes: usize, max: i64| max >= 0 && bytes as u64 > max as u64;
         let (request, reply) = (request_len(args.iter()), client.reply.bytes_since(mark));
         if is_large(request, self.config.commandlog_request_larger_than) {
-            let entry = self.command_log_entry(client, command, args, request as u64);
+            let entry = command_log_entry(&self.config, self.time.now, client, command, args, request as u64);
             self.stats.large_requests.add(entry, self.config.commandlog_large_request_max_len);
         }
         if is_large(reply, self.config.commandlog_reply_larger_than) {
-            let entry = self.command_log_entry(client, command, args, reply as u64);
+            let entry = command_log_entry(&self.config, self.time.now, client, command, args, reply as u64);
             self.stats.large_replies.add(entry, self.config.commandlog_large_reply_max_len);
         }
     }
@@ -325,6 +308,27 @@ impl Server {
 
 /// Slow log entries of at least this duration are also written to the server log.
 const SLOW_LOG_LINE_US: u64 = 10_000;
+
+/// Builds a command log entry. `value` is a duration in µs or a size in bytes.
+fn command_log_entry(
+    config: &Config,
+    now: Now,
+    client: &Client,
+    command: &Command,
+    args: Args<'_>,
+    value: u64,
+) -> SlowLogEntry {
+    SlowLogEntry {
+        id: 0,
+        unix_seconds: now.wall_ms / 1000,
+        value,
+        args: truncate_args(redact(command, args).iter().map(Vec::as_slice), config),
+        flags: command.spec.flags,
+        argc: args.len(),
+        client_addr: client.conn.addr.clone(),
+        client_name: truncate_name(&client.info.name),
+    }
+}
 
 #[cfg(test)]
 mod tests {

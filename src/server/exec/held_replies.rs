@@ -19,7 +19,7 @@ use aikv_db::client_id::ClientIndex;
 use aikv_db::command::key_specs::{KeyRef, find_keys, single_key_index};
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
-use aikv_db::propagation::ReplOffset;
+use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_db::resp::Args;
 
 /// Returns true if the command's reply can reveal keys or values.
@@ -43,19 +43,13 @@ impl Server {
         if client.output_end() <= start {
             return;
         }
-        let wrote = self.has_written(command, call_start);
+        let wrote = has_written(&self.repl_stream, command, call_start);
         let (offset, wrote) = match args {
             _ if wrote => (self.repl_stream.end_offset(), !command.has_flag(Flags::READONLY)),
-            Some(args) => (self.read_dependency(client.db, command, args), false),
+            Some(args) => (read_dependency(&self.repl_stream, client.db, command, args), false),
             None => (client.write_offset, true),
         };
         self.hold_output(client, HeldReply { output_offset: start, repl_offset: offset, wrote });
-    }
-
-    /// Returns true if the command wrote data. Published messages are also propagated, but do not count.
-    #[inline]
-    pub(super) fn has_written(&self, command: &Command, call_start: &CallStart) -> bool {
-        self.repl_stream.end_offset() != call_start.repl_offset && !command.has_flag(Flags::PUBSUB)
     }
 
     /// Holds the client's output from `held.output_offset` on, unless `held.repl_offset` is already durable.
@@ -100,26 +94,32 @@ impl Server {
             }
         }
     }
+}
 
-    /// Returns the replication offset that the reply of a non-writing command depends on.
-    fn read_dependency(&self, db: usize, command: &Command, args: &Args<'_>) -> ReplOffset {
-        let end = self.repl_stream.end_offset();
-        if self.repl_stream.durable_offset() >= end {
-            return ReplOffset::default();
-        }
-        if !reveals_data(command) {
-            return ReplOffset::default();
-        }
-        if command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER | Flags::READS_OTHER_KEYS) {
-            return end;
-        }
-        if let Some(key) = single_key_index(command.spec).and_then(|index| args.try_get(index)) {
-            return self.repl_stream.read_dependency(db, std::iter::once(key));
-        }
-        let mut keys: Vec<KeyRef> = Vec::new();
-        if !find_keys(command.spec, args, &mut keys) {
-            return end;
-        }
-        self.repl_stream.read_dependency(db, keys.iter().map(|(index, _)| args.get(*index)))
+/// Returns the replication offset that the reply of a non-writing command depends on.
+fn read_dependency(repl_stream: &ReplStream, db: usize, command: &Command, args: &Args<'_>) -> ReplOffset {
+    let end = repl_stream.end_offset();
+    if repl_stream.durable_offset() >= end {
+        return ReplOffset::default();
     }
+    if !reveals_data(command) {
+        return ReplOffset::default();
+    }
+    if command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER | Flags::READS_OTHER_KEYS) {
+        return end;
+    }
+    if let Some(key) = single_key_index(command.spec).and_then(|index| args.try_get(index)) {
+        return repl_stream.read_dependency(db, std::iter::once(key));
+    }
+    let mut keys: Vec<KeyRef> = Vec::new();
+    if !find_keys(command.spec, args, &mut keys) {
+        return end;
+    }
+    repl_stream.read_dependency(db, keys.iter().map(|(index, _)| args.get(*index)))
+}
+
+/// Returns true if the command wrote data. Published messages are also propagated, but do not count.
+#[inline]
+pub(super) fn has_written(repl_stream: &ReplStream, command: &Command, call_start: &CallStart) -> bool {
+    repl_stream.end_offset() != call_start.repl_offset && !command.has_flag(Flags::PUBSUB)
 }

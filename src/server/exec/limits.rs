@@ -2,8 +2,10 @@
 //! script that holds too much memory, and turns an exceeded limit into an error.
 
 use crate::server::Server;
-use aikv_clients::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
-use aikv_db::budget::Exceeded;
+use crate::server::scripting::state::ScriptState;
+use aikv_clients::client::{AdmissionFlags, Client, ClientRole, Clients, ReplyMode};
+use aikv_config::Config;
+use aikv_db::budget::{Budget, Exceeded};
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::command::{CmdError, CmdResult};
@@ -160,7 +162,7 @@ impl Server {
             *result = Err(if has_effects { REPLY_DROPPED } else { error });
             if has_effects {
                 // Disconnect the client, because an error reply would imply that the command changed nothing.
-                self.close_for_output(client);
+                close_for_output(&mut self.clients, client);
             }
         }
     }
@@ -171,32 +173,34 @@ impl Server {
     pub(crate) fn drop_reply(&mut self, client: &mut Client, max_bytes: usize) -> CmdError {
         self.unit.has_dropped_reply |= client.role != ClientRole::Script;
         if client.output_max(&self.clients.limits.output) < max_bytes {
-            self.close_for_output(client);
+            close_for_output(&mut self.clients, client);
         }
         Exceeded::Memory.into()
     }
+}
 
-    fn close_for_output(&mut self, client: &mut Client) {
-        if client.role != ClientRole::Script && client.reply_mode == ReplyMode::On {
-            self.clients.close_for_output(client);
-        }
-    }
-
+impl ScriptState {
     /// Sets the limit of the Lua heap before a scripting command runs. The limit is `lua-memory-limit` or a
     /// value derived from the request budget, whichever is lower.
-    pub(super) fn limit_lua_memory(&mut self) {
-        let scripts = &mut self.scripting.scripts;
+    pub(super) fn limit_lua_memory(&mut self, config: &Config, budget: &Budget) {
+        let scripts = &mut self.scripts;
         if scripts.is_running() {
             return;
         }
-        let (left, used) = (self.budget.bytes_left(), scripts.used_bytes());
+        let (left, used) = (budget.bytes_left(), scripts.used_bytes());
         // `used` includes cached scripts and garbage. If the limit were `used` plus the whole budget, the
         // garbage of each request would raise the limit for the next request. The limit is therefore the
         // larger of two values: the remaining budget (`left`), or `used` plus half of `left`. The VM collects
         // garbage when the heap reaches half of its limit.
         let budget = left.max(used + left / 2);
-        let configured = self.config.lua_memory_limit as usize;
-        self.scripting.is_limited_by_budget = configured == 0 || budget < configured;
-        scripts.set_limit(if self.scripting.is_limited_by_budget { budget } else { configured });
+        let configured = config.lua_memory_limit as usize;
+        self.is_limited_by_budget = configured == 0 || budget < configured;
+        scripts.set_limit(if self.is_limited_by_budget { budget } else { configured });
+    }
+}
+
+fn close_for_output(clients: &mut Clients, client: &mut Client) {
+    if client.role != ClientRole::Script && client.reply_mode == ReplyMode::On {
+        clients.close_for_output(client);
     }
 }

@@ -3,6 +3,7 @@
 
 use super::request::RequestResult;
 use crate::server::Server;
+use crate::server::notify::tracking::end_caching;
 use aikv_clients::client::{Client, ReplyMode};
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{CmdError, MAX_QUOTED_BYTES, clip, unknown_subcommand, wrong_arity};
@@ -68,7 +69,7 @@ impl Server {
             self.suppress_reply(client, mark);
         }
         if client.flags.is_tracking {
-            self.end_caching(client, command);
+            end_caching(&mut self.tracking, client, command);
         }
         client.end_asking();
         RequestResult::Consumed

@@ -6,13 +6,17 @@ use super::admission::Rejection;
 use super::call::NestedOutcome;
 use super::state::{CallStart, ResolvedCommand};
 use crate::server::Server;
+use crate::server::exec::held_replies::has_written;
+use crate::server::notify::tracking::end_caching;
 use crate::server::scheduler::SLICE_NS;
+use aikv_clients::acl::Acl;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, ClientRole, DebugMode, ReplyMode};
 use aikv_collections::hash::slot_of_hash;
+use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::spec::Flags;
-use aikv_db::command::table::{Command, Handler};
+use aikv_db::command::table::Command;
 use aikv_db::command::{CmdError, KeyHashHint, Outcome};
 use aikv_db::resp::request::RequestLimits;
 use aikv_db::resp::{Args, QueryBuffer, ReplyMark};
@@ -49,7 +53,7 @@ impl Server {
         client.info.last_active_at = self.time.now.mono();
         // Take the query buffer out of the client, because the arguments borrow from the buffer.
         let mut input = std::mem::take(&mut client.query_buf);
-        input.parse(self.request_limits(&client));
+        input.parse(request_limits(&self.config, &self.acl, &client));
         client.buffer_stats.record_query_buffer(&input);
         let mut batch = std::mem::take(&mut self.batch);
         batch.clear();
@@ -70,7 +74,7 @@ impl Server {
         let more = is_active && input.has_more();
         client.query_buf = input;
         match client.blocked.as_deref() {
-            Some(BlockReason::Script) => self.store_suspended_client(client),
+            Some(BlockReason::Script) => self.scripting.store_suspended_client(client),
             _ => self.clients.check_in(client),
         }
         if more { BatchResult::More } else { BatchResult::Done }
@@ -110,13 +114,6 @@ impl Server {
         }
     }
 
-    fn request_limits(&self, client: &Client) -> RequestLimits {
-        RequestLimits {
-            bulk_bytes_max: self.config.proto_max_bulk_len as u64,
-            unauthenticated: !client.is_authenticated() && self.must_authenticate(),
-        }
-    }
-
     /// Runs, rejects, queues or postpones one request, like `processCommand` in Redis.
     #[inline]
     fn process_command(
@@ -127,13 +124,13 @@ impl Server {
     ) -> RequestResult {
         client.last_command = resolved.command;
         let command = match resolved.command {
-            Some(command) if self.is_runnable(command, &args) => command,
+            Some(command) if command.is_runnable(&args) => command,
             _ => return self.reject_invalid_command(client, resolved.command, args),
         };
         // A script can declare flags, such as `no-writes`. Only admission checks and transactions need them.
         let needs_flags = self.has_active_checks(client) || client.multi.is_some();
         let command = if command.has_flag(Flags::SCRIPT_RUNNER) && needs_flags {
-            self.script_variant(command, &args)
+            self.scripting.script_variant(command, &args)
         } else {
             command
         };
@@ -184,14 +181,6 @@ impl Server {
         RequestResult::Consumed
     }
 
-    /// Returns true if the arity is valid and the command does not need a subcommand.
-    #[inline]
-    pub(crate) fn is_runnable(&self, command: &Command, args: &Args<'_>) -> bool {
-        command.spec.accepts_argc(args.len())
-            && !matches!(command.handler, Handler::Container)
-            && (command.subcommands.is_empty() || args.len() == 1 || command.has_flag(Flags::OPEN_CONTAINER))
-    }
-
     fn postpone(&mut self, client: &mut Client, reason: BlockReason) -> RequestResult {
         self.blocked.block(client, reason);
         RequestResult::Postponed
@@ -232,7 +221,7 @@ impl Server {
     ) {
         self.leave_unit();
         self.unit.client_id = call_start.outer_client_id;
-        if self.has_written(command, &call_start) {
+        if has_written(&self.repl_stream, command, &call_start) {
             self.persistence.count_writer(&self.repl_stream, client.write_offset);
             client.write_offset = self.repl_stream.end_offset();
         }
@@ -246,7 +235,7 @@ impl Server {
             self.suppress_reply(client, mark);
         }
         if client.flags.is_tracking {
-            self.end_caching(client, Some(command));
+            end_caching(&mut self.tracking, client, Some(command));
         }
         if self.repl_stream.is_holding_replies() {
             self.hold_reply(client, command, args, &call_start);
@@ -291,7 +280,7 @@ impl Server {
                 Err(Rejection::Error(error)) => self.reply_error(client, &error),
                 _ => {
                     if self.call_non_blocking(client, command, args, hash_hint) == NestedOutcome::Suspended {
-                        self.suspend_queue(queue);
+                        self.scripting.suspend_queue(queue);
                         return Outcome::Suspend;
                     }
                 }
@@ -300,5 +289,12 @@ impl Server {
         }
         self.scripting.spare_queue = queue.recycle();
         Outcome::Done
+    }
+}
+
+fn request_limits(config: &Config, acl: &Acl, client: &Client) -> RequestLimits {
+    RequestLimits {
+        bulk_bytes_max: config.proto_max_bulk_len as u64,
+        unauthenticated: !client.is_authenticated() && acl.must_authenticate(),
     }
 }

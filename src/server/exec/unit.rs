@@ -107,7 +107,7 @@ impl Server {
                 && self.keyspace.changes.subscriptions.contains(Subscribers::WRITABLE_REPLICA)
                 && !self.lifecycle.is_applying()
             {
-                self.track_local_expire(*db, key);
+                self.replication.track_local_expire(&self.keyspace, *db, key);
             }
         }
     }
@@ -134,12 +134,6 @@ impl Server {
             }
             KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => {}
         }
-    }
-
-    /// Returns true if writes are being propagated.
-    #[inline]
-    pub(crate) fn is_propagating(&self) -> bool {
-        self.keyspace.changes.subscriptions.contains(Subscribers::PROPAGATION)
     }
 
     /// Registers a consumer of the replication stream, starting at its current end.

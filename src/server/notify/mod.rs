@@ -15,7 +15,7 @@ mod monitor;
 mod pubsub;
 #[cfg(test)]
 mod tests;
-mod tracking;
+pub(super) mod tracking;
 
 use super::Server;
 use aikv_clients::client::push::EncodedPush;

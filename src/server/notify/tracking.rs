@@ -3,7 +3,7 @@
 use crate::server::Server;
 use aikv_clients::client::Client;
 use aikv_clients::client::push::{EncodedPush, Push};
-use aikv_clients::tracking::TrackingMode;
+use aikv_clients::tracking::{Tracking, TrackingMode};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::key_specs::find_keys;
 use aikv_db::command::spec::{Flags, access};
@@ -52,17 +52,6 @@ impl Server {
         }
     }
 
-    /// Clears CLIENT CACHING, which applies to one command or one transaction.
-    #[cold]
-    pub(crate) fn end_caching(&mut self, client: &Client, command: Option<&Command>) {
-        if client.multi.is_none()
-            && !command.is_some_and(|command| command.has_flag(Flags::KEEPS_CACHING))
-            && let Some(tracker) = self.tracking.get_mut(client.id)
-        {
-            tracker.caching = false;
-        }
-    }
-
     /// Sends the invalidations for one change.
     pub(crate) fn track_change(&mut self, change: &KeyspaceChange) {
         match change {
@@ -108,11 +97,8 @@ impl Server {
     /// Returns true if the tracking client and its REDIRECT target may both read the key.
     fn may_see_key(&self, id: ClientId, key: &[u8]) -> bool {
         let redirect = self.tracking.get(id).and_then(|tracker| tracker.redirect);
-        self.can_read_key(id, key) && redirect.is_none_or(|target| self.can_read_key(target, key))
-    }
-
-    fn can_read_key(&self, id: ClientId, key: &[u8]) -> bool {
-        self.clients.key_restriction(id).is_none_or(|user| user.can_read_key(key))
+        self.clients.can_read_key(id, key)
+            && redirect.is_none_or(|target| self.clients.can_read_key(target, key))
     }
 
     fn send_invalidation(&mut self, id: ClientId, message: &mut Invalidation<'_>) {
@@ -151,7 +137,7 @@ impl Server {
                 }
                 let changed = broadcast.keys.iter().filter(|(_, by)| !tracker.noloop || *by != Some(id));
                 let keys: Vec<&[u8]> =
-                    changed.map(|(key, _)| &**key).filter(|key| self.can_read_key(id, key)).collect();
+                    changed.map(|(key, _)| &**key).filter(|key| self.clients.can_read_key(id, key)).collect();
                 if !keys.is_empty() {
                     // If the REDIRECT target is not allowed to read one of these keys, invalidate its whole
                     // cache instead of naming the keys.
@@ -183,5 +169,16 @@ impl Server {
             self.tracking.disable(client.id);
             self.refresh_derived_state();
         }
+    }
+}
+
+/// Clears CLIENT CACHING, which applies to one command or one transaction.
+#[cold]
+pub(crate) fn end_caching(tracking: &mut Tracking, client: &Client, command: Option<&Command>) {
+    if client.multi.is_none()
+        && !command.is_some_and(|command| command.has_flag(Flags::KEEPS_CACHING))
+        && let Some(tracker) = tracking.get_mut(client.id)
+    {
+        tracker.caching = false;
     }
 }

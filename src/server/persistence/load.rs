@@ -8,6 +8,7 @@ use crate::server::Server;
 use crate::server::environment::NetOp;
 use crate::server::lifecycle::LoadSource;
 use crate::server::replication::primary::new_repl_id;
+use crate::server::replication::replica::apply::selects_missing_db;
 use crate::server::replication::replica::full_resync::temp_sync_path;
 use aikv_clients::client::{BlockReason, Client, ClientRole, Clients};
 use aikv_db::client_id::ClientId;
@@ -21,6 +22,7 @@ use aikv_persistence::persistence::error::LoadError;
 use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
 use aikv_persistence::persistence::{Persistence, StartupAof, StoredReplPosition, child};
 use aikv_persistence::rdb::RdbLoadStatus;
+use aikv_sys::clock::Now;
 use aikv_sys::file;
 use aikv_sys::log;
 use aikv_sys::signals::{self, SignalMode};
@@ -83,7 +85,7 @@ impl Server {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 log::info!("No data files to load in {}", self.config.dir.display());
-                let empty_load = self.new_aof_load(requester, Vec::new());
+                let empty_load = new_aof_load(self.time.now, requester, Vec::new());
                 self.finish_loading(empty_load);
             }
             Err(error) => {
@@ -103,14 +105,8 @@ impl Server {
 
     /// Starts loading AOF files. An empty list completes in the first step.
     fn start_aof_load(&mut self, requester: LoadRequester, sources: Vec<AofSource>) {
-        let load = self.new_aof_load(requester, sources);
+        let load = new_aof_load(self.time.now, requester, sources);
         self.start_load(LoadSource::Aof, load);
-    }
-
-    fn new_aof_load(&self, requester: LoadRequester, sources: Vec<AofSource>) -> LoadJob {
-        let client = Clients::internal(self.time.now.mono());
-        let loader = Box::new(AofLoader::new(sources, self.time.now));
-        LoadJob { input: LoadInput::Aof(loader, client), requester }
     }
 
     pub(crate) fn start_load(&mut self, source: LoadSource, load: LoadJob) {
@@ -308,7 +304,7 @@ impl Server {
             return Ok(());
         }
         let found = self.table.resolve(&args).or_else(|| self.table.resolve_original(&args));
-        let Some(command) = found.filter(|command| self.is_runnable(command, &args)) else {
+        let Some(command) = found.filter(|command| command.is_runnable(&args)) else {
             let (name, (path, at)) = (String::from_utf8_lossy(args.get(0)), loader.command_location());
             if loader.forwarded {
                 // A replica copies the primary's stream into its AOF verbatim, including commands that the
@@ -319,7 +315,7 @@ impl Server {
             log::error!("Unknown command '{name}' reading the append only file {path} at offset {at}");
             return Err(format!("Corrupted data file {path}: unknown command '{name}' at offset {at}"));
         };
-        if self.selects_missing_db(&args) {
+        if selects_missing_db(&self.keyspace, &args) {
             let (db, (path, at)) = (String::from_utf8_lossy(args.get(1)), loader.command_location());
             let databases = self.keyspace.databases();
             return Err(format!(
@@ -358,7 +354,7 @@ impl Server {
             // here.
             let mut placeholder = Clients::internal(self.time.now.mono());
             placeholder.db = client.db;
-            self.store_suspended_client(std::mem::replace(client, placeholder));
+            self.scripting.store_suspended_client(std::mem::replace(client, placeholder));
         } else {
             self.finish_aof_command(client);
         }
@@ -396,4 +392,10 @@ impl Server {
         log::error!("{failure}");
         self.env.request(NetOp::Fail(failure));
     }
+}
+
+fn new_aof_load(now: Now, requester: LoadRequester, sources: Vec<AofSource>) -> LoadJob {
+    let client = Clients::internal(now.mono());
+    let loader = Box::new(AofLoader::new(sources, now));
+    LoadJob { input: LoadInput::Aof(loader, client), requester }
 }

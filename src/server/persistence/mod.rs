@@ -12,7 +12,7 @@ pub(super) mod state;
 use super::Server;
 use aikv_clients::client::{AdmissionFlags, BlockReason, CloseMode};
 use aikv_db::command::error::CmdError;
-use aikv_db::propagation::ReplOffset;
+use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_persistence::persistence::{PersistCtx, PersistEvent, Persistence, RewriteStatus};
 
 /// The properties of the replication stream that are compared before and after a persistence operation.
@@ -35,7 +35,7 @@ impl Server {
         work: impl FnOnce(&mut Persistence, &mut PersistCtx<'_>) -> R,
     ) -> R {
         let (before, in_execution_unit) =
-            (self.repl_stream_status(), self.unit.deny_blocking || self.scripting.is_suspended());
+            (repl_stream_status(&self.repl_stream), self.unit.deny_blocking || self.scripting.is_suspended());
         if self.unit.depth > 0 {
             // Update the search indexes first. A flush earlier in this execution unit may have dropped an
             // index, and a snapshot must not contain that index.
@@ -60,21 +60,12 @@ impl Server {
         result
     }
 
-    fn repl_stream_status(&self) -> StreamStatus {
-        let stream = &self.repl_stream;
-        StreamStatus {
-            holding: stream.is_holding_replies(),
-            has_sinks: stream.has_sinks(),
-            durable: stream.durable_offset(),
-        }
-    }
-
     /// Handles the queued events and any change in the stream's state since `before`.
     fn after_persistence(&mut self, before: StreamStatus) {
         for event in self.persistence.take_events() {
             self.handle_persist_event(event);
         }
-        let after = self.repl_stream_status();
+        let after = repl_stream_status(&self.repl_stream);
         if before.has_sinks && !after.has_sinks {
             // The stream has lost its last consumer and no longer records writes. Change its ID, so that no
             // replica can resume with a partial resync and miss those writes.
@@ -152,5 +143,13 @@ pub(super) fn rewrite_status_reply(status: RewriteStatus) -> &'static str {
     match status {
         RewriteStatus::Started => "Background append only file rewriting started",
         RewriteStatus::Scheduled => "Background append only file rewriting scheduled",
+    }
+}
+
+fn repl_stream_status(stream: &ReplStream) -> StreamStatus {
+    StreamStatus {
+        holding: stream.is_holding_replies(),
+        has_sinks: stream.has_sinks(),
+        durable: stream.durable_offset(),
     }
 }

@@ -92,24 +92,6 @@ impl Server {
         pacing.last_duration_ns = elapsed_ns;
         self.record_latency("snapshot-scan", elapsed_ns / 1_000_000);
     }
-
-    /// Returns true if the command must wait for the snapshot's writer before it changes one of its keys.
-    fn must_wait_for_snapshot(&mut self, db: usize, command: &Command, args: &Args<'_>) -> bool {
-        let mut keys: Vec<KeyRef> = Vec::new();
-        if !command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER)
-            || !find_keys(command.spec, args, &mut keys)
-        {
-            return false;
-        }
-        let mut must_wait = false;
-        // Do not stop at the first key that must wait. The check itself hands a large value to the snapshot's
-        // writer, and the writer should get all of the command's large values at once.
-        for (index, flags) in keys.into_iter().filter(|(_, flags)| flags & access::RO == 0) {
-            let change = key_change(command, flags);
-            must_wait |= self.keyspace.postpone_for_snapshot(db, HashedKey::new(args.get(index)), change);
-        }
-        must_wait
-    }
 }
 
 /// Determines from a key's access flags whether the command modifies the key's value in place. Two kinds of
@@ -135,10 +117,30 @@ pub(crate) fn check_snapshot(
 ) -> Result<(), Rejection> {
     let must_wait = match queued_commands(client, command) {
         _ if matches!(client.role, ClientRole::Internal | ClientRole::Primary) => false,
-        Some(queue) => {
-            queue.iter().any(|(queued, args)| server.must_wait_for_snapshot(client.db, queued, &args))
+        Some(queue) => queue
+            .iter()
+            .any(|(queued, args)| must_wait_for_snapshot(&mut server.keyspace, client.db, queued, &args)),
+        None => {
+            client.multi.is_none() && must_wait_for_snapshot(&mut server.keyspace, client.db, command, args)
         }
-        None => client.multi.is_none() && server.must_wait_for_snapshot(client.db, command, args),
     };
     if must_wait { Err(Rejection::WaitForSnapshot) } else { Ok(()) }
+}
+
+/// Returns true if the command must wait for the snapshot's writer before it changes one of its keys.
+fn must_wait_for_snapshot(keyspace: &mut Keyspace, db: usize, command: &Command, args: &Args<'_>) -> bool {
+    let mut keys: Vec<KeyRef> = Vec::new();
+    if !command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER)
+        || !find_keys(command.spec, args, &mut keys)
+    {
+        return false;
+    }
+    let mut must_wait = false;
+    // Do not stop at the first key that must wait. The check itself hands a large value to the snapshot's
+    // writer, and the writer should get all of the command's large values at once.
+    for (index, flags) in keys.into_iter().filter(|(_, flags)| flags & access::RO == 0) {
+        let change = key_change(command, flags);
+        must_wait |= keyspace.postpone_for_snapshot(db, HashedKey::new(args.get(index)), change);
+    }
+    must_wait
 }

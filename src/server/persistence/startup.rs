@@ -34,14 +34,9 @@ pub(super) enum DatasetSource {
 }
 
 impl Server {
-    /// Returns the number of keys in all databases.
-    pub(crate) fn total_keys(&self) -> usize {
-        (0..self.keyspace.databases()).map(|db| self.keyspace.db(db).len()).sum()
-    }
-
     /// Returns true if there are no keys, no function libraries and no search indexes or dictionaries.
     pub(crate) fn is_dataset_empty(&self) -> bool {
-        self.total_keys() == 0
+        self.keyspace.total_keys() == 0
             && self.scripting.scripts.functions.is_empty()
             && !self.search.has_definitions()
     }
@@ -88,7 +83,7 @@ impl Server {
     /// start in the directory of a Redis server.
     fn report_foreign_file(&self, name: &str) -> Result<(), LoadFailure> {
         let (path, aof) = (self.config.dir.join(name), self.persistence.aof.files().dir().manifest_path());
-        let (file, aof, keys) = (path.display(), aof.display(), self.total_keys());
+        let (file, aof, keys) = (path.display(), aof.display(), self.keyspace.total_keys());
         let restore = restore_command(&self.config, &path);
         if self.config.storage_engine != Engine::Aidb {
             log::warn!(

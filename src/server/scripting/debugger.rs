@@ -13,6 +13,7 @@ use super::state::DebugSession;
 use crate::scripting::ScriptStep;
 use crate::scripting::debugger::{Debugger, DebuggerAction, DebuggerConn};
 use crate::server::environment::OpenBlockingSocket;
+use crate::server::scripting::state::ScriptState;
 use crate::server::{Server, ServerCtx};
 use aikv_clients::client::{Client, CloseMode, DebugMode, ReplyMode};
 use aikv_db::client_id::ClientIndex;
@@ -21,6 +22,7 @@ use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::keyspace::LazyFreeHandle;
 use aikv_persistence::persistence::child;
 use aikv_sys::background::Background;
+use aikv_sys::clock::Clock;
 use aikv_sys::fork::{self, Pid};
 use aikv_sys::log;
 use aikv_sys::{logging as logger, process};
@@ -44,48 +46,6 @@ const TOO_MANY_SESSIONS: CmdError =
     CmdError::new("ERR Fork() failed: can't run EVAL in debugging mode: too many sessions");
 
 impl Server {
-    /// Calls `run` inside a debugging session of the kind that the client selected with SCRIPT DEBUG.
-    #[cold]
-    pub(crate) fn debug_script(
-        ctx: &mut ServerCtx<'_>,
-        run: impl FnOnce(&mut ServerCtx<'_>) -> CmdResult,
-    ) -> CmdResult {
-        if ctx.client.conn.is_tls {
-            return Err(OVER_TLS);
-        }
-        let open_conn =
-            ctx.server.env.open_blocking_socket.filter(|_| ctx.client.index != ClientIndex::INTERNAL);
-        let open_conn = open_conn.ok_or(NO_CONNECTION)?;
-        if ctx.client.has_held_output() {
-            // Earlier replies must precede the debugger's output, but they are held for durability and cannot
-            // be sent yet.
-            return Err(IN_PIPELINE);
-        }
-        match ctx.client.debug {
-            DebugMode::Forked => fork_session(ctx, open_conn, run),
-            _ => {
-                log::info!("Synchronous Lua debugging session started");
-                let result = run_session(ctx, open_conn, run);
-                log::info!("Synchronous Lua debugging session ended");
-                // As in Redis, closing the connection signals the end of the session.
-                ctx.client.close_after_reply();
-                result
-            }
-        }
-    }
-
-    /// Returns true if the current script runs in the debugger.
-    pub(super) fn is_debugging(&self) -> bool {
-        self.scripting.session.is_some()
-    }
-
-    /// If there is a debugging session, attaches its debugger to the script that is about to start.
-    pub(super) fn attach_debugger(&mut self) {
-        if let Some(session) = &mut self.scripting.session {
-            session.debugger.attach(self.scripting.scripts.vm());
-        }
-    }
-
     /// Handles a line event of the script being debugged and returns the script's next step.
     pub(super) fn debug_line(&mut self) -> ScriptStep {
         let mut session = self.scripting.session.take().expect("only a debugged script stops at lines");
@@ -108,41 +68,6 @@ impl Server {
         // next command.
         self.time.refresh();
         step
-    }
-
-    /// Handles a VM interrupt that occurs while the debugger's `eval` command is running Lua code. Returns
-    /// the next step.
-    pub(super) fn debug_interrupt(&mut self) -> ScriptStep {
-        let session = self.scripting.session.as_mut().expect("only a debugged script evaluates");
-        session.debugger.on_interrupt(self.scripting.scripts.vm(), &self.time.clock)
-    }
-
-    /// Returns the debugger and the VM if the next Redis command must be logged to a session.
-    pub(super) fn logging_debugger(&mut self) -> Option<(&mut Debugger, &mut aikv_lua::Vm)> {
-        let session = self.scripting.session.as_mut()?;
-        let vm = self.scripting.scripts.vm();
-        session.debugger.should_log_calls().then_some((&mut session.debugger, vm))
-    }
-
-    /// Reaps the child process of each forked session that has ended.
-    pub(crate) fn reap_debug_sessions(&mut self) {
-        self.scripting.forked_sessions.retain(|pid| match fork::try_wait(*pid) {
-            Ok(end) => end.is_none(),
-            Err(error) => {
-                log::warn!("Failed to wait for debugging session {pid}: {error}");
-                false
-            }
-        });
-    }
-
-    /// Kills all forked sessions at shutdown.
-    pub(crate) fn kill_debug_sessions(&mut self) {
-        for pid in mem::take(&mut self.scripting.forked_sessions) {
-            log::info!("Killing debugging session {pid}");
-            if let Err(error) = fork::kill(pid, libc::SIGKILL).and_then(|()| fork::wait(pid).map(drop)) {
-                log::warn!("Failed to kill debugging session {pid}: {error}");
-            }
-        }
     }
 
     /// Detaches the forked child from all server resources except the client's connection and the server log.
@@ -202,7 +127,7 @@ fn fork_session(
     if ctx.server.unit.deny_blocking {
         return Err(IN_TRANSACTION);
     }
-    ctx.server.reap_debug_sessions();
+    ctx.server.scripting.reap_debug_sessions();
     if ctx.server.scripting.forked_sessions.len() >= FORKED_SESSIONS_MAX {
         return Err(TOO_MANY_SESSIONS);
     }
@@ -246,4 +171,82 @@ fn send_replies(client: &mut Client, conn: &mut dyn DebuggerConn) {
     // Add these bytes to `bytes_out`, because output offsets count from the start of the connection.
     client.bytes_out += bytes.len() as u64;
     let _ignored = conn.write_all(&bytes);
+}
+
+impl ScriptState {
+    /// Returns true if the current script runs in the debugger.
+    pub(super) fn is_debugging(&self) -> bool {
+        self.session.is_some()
+    }
+
+    /// If there is a debugging session, attaches its debugger to the script that is about to start.
+    pub(super) fn attach_debugger(&mut self) {
+        if let Some(session) = &mut self.session {
+            session.debugger.attach(self.scripts.vm());
+        }
+    }
+
+    /// Handles a VM interrupt that occurs while the debugger's `eval` command is running Lua code. Returns
+    /// the next step.
+    pub(super) fn debug_interrupt(&mut self, clock: &Clock) -> ScriptStep {
+        let session = self.session.as_mut().expect("only a debugged script evaluates");
+        session.debugger.on_interrupt(self.scripts.vm(), clock)
+    }
+
+    /// Returns the debugger and the VM if the next Redis command must be logged to a session.
+    pub(super) fn logging_debugger(&mut self) -> Option<(&mut Debugger, &mut aikv_lua::Vm)> {
+        let session = self.session.as_mut()?;
+        let vm = self.scripts.vm();
+        session.debugger.should_log_calls().then_some((&mut session.debugger, vm))
+    }
+
+    /// Reaps the child process of each forked session that has ended.
+    pub(crate) fn reap_debug_sessions(&mut self) {
+        self.forked_sessions.retain(|pid| match fork::try_wait(*pid) {
+            Ok(end) => end.is_none(),
+            Err(error) => {
+                log::warn!("Failed to wait for debugging session {pid}: {error}");
+                false
+            }
+        });
+    }
+
+    /// Kills all forked sessions at shutdown.
+    pub(crate) fn kill_debug_sessions(&mut self) {
+        for pid in mem::take(&mut self.forked_sessions) {
+            log::info!("Killing debugging session {pid}");
+            if let Err(error) = fork::kill(pid, libc::SIGKILL).and_then(|()| fork::wait(pid).map(drop)) {
+                log::warn!("Failed to kill debugging session {pid}: {error}");
+            }
+        }
+    }
+}
+
+/// Calls `run` inside a debugging session of the kind that the client selected with SCRIPT DEBUG.
+#[cold]
+pub(crate) fn debug_script(
+    ctx: &mut ServerCtx<'_>,
+    run: impl FnOnce(&mut ServerCtx<'_>) -> CmdResult,
+) -> CmdResult {
+    if ctx.client.conn.is_tls {
+        return Err(OVER_TLS);
+    }
+    let open_conn = ctx.server.env.open_blocking_socket.filter(|_| ctx.client.index != ClientIndex::INTERNAL);
+    let open_conn = open_conn.ok_or(NO_CONNECTION)?;
+    if ctx.client.has_held_output() {
+        // Earlier replies must precede the debugger's output, but they are held for durability and cannot
+        // be sent yet.
+        return Err(IN_PIPELINE);
+    }
+    match ctx.client.debug {
+        DebugMode::Forked => fork_session(ctx, open_conn, run),
+        _ => {
+            log::info!("Synchronous Lua debugging session started");
+            let result = run_session(ctx, open_conn, run);
+            log::info!("Synchronous Lua debugging session ended");
+            // As in Redis, closing the connection signals the end of the session.
+            ctx.client.close_after_reply();
+            result
+        }
+    }
 }

@@ -14,7 +14,8 @@ use super::exec::admission::{self, Rejection};
 use crate::scripting::{CallArg, ReplyWriter, ScriptError, ScriptStep, ScriptTarget};
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, ClientRole, ReplyMode};
-use aikv_db::budget::{COPIES_OF_A_WRITE, Exceeded};
+use aikv_config::Config;
+use aikv_db::budget::{Budget, COPIES_OF_A_WRITE, Exceeded};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::script_flags::{ScriptFlags, parse_script_shebang};
@@ -104,28 +105,6 @@ impl ReplyWriter for ClientReplyWriter<'_> {
 impl Server {
     // ---- Admission ----
 
-    /// A script can declare flags, such as `no-writes`. Returns the variant of `command` that has the
-    /// corresponding command flags. `args` identifies the script. Admission checks use the variant's flags
-    /// instead of the flags of `command`.
-    #[cold]
-    pub(super) fn script_variant(&self, command: &'static Command, args: &Args<'_>) -> &'static Command {
-        let Handler::Script(_, source) = command.handler else { return command };
-        let cache = &self.scripting.scripts.cache;
-        let arg = args.get(1);
-        let flags = match source {
-            ScriptSource::Sha => cache.find_sha(arg).map(|id| cache.get(id).flags),
-            ScriptSource::Function => self.scripting.scripts.functions.find(arg).map(|f| f.flags),
-            ScriptSource::Body => match cache.find_body(arg) {
-                Some(id) => Some(cache.get(id).flags),
-                None => parse_script_shebang(arg).ok().map(|(flags, _)| flags),
-            },
-        };
-        match flags {
-            Some(flags) if !flags.has(ScriptFlags::UNDECLARED) => command.variants[flags.variant()],
-            _ => command,
-        }
-    }
-
     /// Checks whether a script with these flags may run now. `read_only` is set for the `_RO` commands.
     pub(super) fn check_script(&self, flags: ScriptFlags, read_only: bool) -> Result<(), CmdError> {
         if self.scripting.scripts.is_running() {
@@ -154,11 +133,6 @@ impl Server {
         self.config.maxmemory > 0 && self.memory.eviction.out_of_memory
     }
 
-    /// Returns true if scripts must be interrupted periodically to check `busy-reply-threshold`.
-    pub(super) fn should_interrupt_scripts(&self) -> bool {
-        self.config.busy_reply_threshold > 0
-    }
-
     // ---- Execution ----
 
     /// Runs the script that the caller has prepared on its VM, until it ends or is suspended.
@@ -175,12 +149,13 @@ impl Server {
         self.record_script_keys(command, &args);
         let script_client = self.scripting.client.as_mut().expect("no other script is running");
         script_client.inherit_from(client);
-        self.attach_debugger();
+        self.scripting.attach_debugger();
         let step = self.scripting.scripts.vm().start();
         // A script from the primary or from an internal client is never suspended. The exception is AOF
         // replay: it uses an internal client, but its scripts can be suspended.
         let is_normal_client = client.index != ClientIndex::INTERNAL && client.role != ClientRole::Primary;
-        let can_suspend = (is_normal_client || self.lifecycle.is_replaying()) && !self.is_debugging();
+        let can_suspend =
+            (is_normal_client || self.lifecycle.is_replaying()) && !self.scripting.is_debugging();
         if self.drive(step, can_suspend) {
             self.finish_script(client, command, can_suspend)
         } else {
@@ -195,7 +170,9 @@ impl Server {
                 ScriptStep::Call => self.handle_script_call(),
                 ScriptStep::AclCheck => self.handle_acl_check(),
                 ScriptStep::Line => self.debug_line(),
-                ScriptStep::Interrupt if self.is_debugging() => self.debug_interrupt(),
+                ScriptStep::Interrupt if self.scripting.is_debugging() => {
+                    self.scripting.debug_interrupt(&self.time.clock)
+                }
                 ScriptStep::Interrupt if can_suspend && self.poll_should_yield() => return false,
                 ScriptStep::Interrupt => self.scripting.scripts.vm().proceed(),
                 ScriptStep::Done => return true,
@@ -256,7 +233,7 @@ impl Server {
         self.time.refresh();
         let mut client = self.scripting.client.take().expect("one command of a script runs at a time");
         let mut args = std::mem::take(&mut self.scripting.args);
-        match self.copy_call_args(&mut args) {
+        match self.scripting.copy_call_args(&self.budget, &mut args) {
             Ok(()) => self.run_for_script(&mut client, args.as_args()),
             Err(limit) => self.reply_error(&mut client, &limit.into()),
         }
@@ -275,24 +252,6 @@ impl Server {
         client.reply.clear();
         self.scripting.client = Some(client);
         step
-    }
-
-    /// Copies the arguments of a `redis.call` into `args`. The total size is checked first, because a script
-    /// can pass one large string thousands of times.
-    fn copy_call_args(&mut self, args: &mut OwnedArgs) -> Result<(), Exceeded> {
-        args.clear();
-        let vm = self.scripting.scripts.vm();
-        let len = |arg| if let CallArg::Bytes(bytes) = arg { bytes.len() } else { 0 };
-        if vm.args().map(len).sum::<usize>().saturating_mul(COPIES_OF_A_WRITE) > self.budget.bytes_left() {
-            return Err(Exceeded::Memory);
-        }
-        for arg in vm.args() {
-            match arg {
-                CallArg::Bytes(bytes) => args.push(bytes),
-                CallArg::Number(number) => args.push_with(|text| push_number(text, number)),
-            }
-        }
-        Ok(())
     }
 
     /// Runs a command entered in the debugger as if the script had called it.
@@ -314,7 +273,7 @@ impl Server {
         client.reply.proto = if vm.resp() == 3 { Proto::Resp3 } else { Proto::Resp2 };
         let muted = !vm.propagates(has_backlog);
         let mark = client.reply.mark();
-        if let Some((debugger, vm)) = self.logging_debugger() {
+        if let Some((debugger, vm)) = self.scripting.logging_debugger() {
             debugger.log_call(vm, &args.iter().collect::<Vec<_>>());
         }
         match self.admit_script_command(client, args) {
@@ -322,12 +281,12 @@ impl Server {
                 let outer = std::mem::replace(&mut self.unit.propagation_disabled, muted);
                 self.call_non_blocking(client, command, args, KeyHashHint::default());
                 self.unit.propagation_disabled = outer;
-                if let Some((debugger, vm)) = self.logging_debugger() {
+                if let Some((debugger, vm)) = self.scripting.logging_debugger() {
                     debugger.log_reply(vm, &client.reply.copy_since(mark));
                 }
             }
             Err(error) => {
-                if let Some((debugger, vm)) = self.logging_debugger() {
+                if let Some((debugger, vm)) = self.scripting.logging_debugger() {
                     debugger.log_rejection(vm, error.as_bytes());
                 }
                 self.reply_error(client, &error);
@@ -355,7 +314,7 @@ impl Server {
         command: &'static Command,
         args: &Args<'_>,
     ) -> Result<(), CmdError> {
-        if !self.is_runnable(command, args) {
+        if !command.is_runnable(args) {
             let unknown = !command.subcommands.is_empty() && args.len() > 1;
             return Err(if unknown { UNKNOWN } else { WRONG_ARITY });
         }
@@ -391,11 +350,11 @@ impl Server {
     fn handle_acl_check(&mut self) -> ScriptStep {
         let client = self.scripting.client.take().expect("no script command is running");
         let mut args = std::mem::take(&mut self.scripting.args);
-        let fits = self.copy_call_args(&mut args).is_ok();
+        let fits = self.scripting.copy_call_args(&self.budget, &mut args).is_ok();
         let view = args.as_args();
         let command = if fits { self.table.resolve(&view) } else { None };
-        let command = command.filter(|command| self.is_runnable(command, &view));
-        let may_run = command.map(|command| self.is_allowed_by_acl(&client, command, &view));
+        let command = command.filter(|command| command.is_runnable(&view));
+        let may_run = command.map(|command| client.is_allowed_by_acl(command, &view));
         self.scripting.args = args;
         self.scripting.client = Some(client);
         self.scripting.scripts.vm().reply_acl_check(may_run)
@@ -443,35 +402,12 @@ impl Server {
 
     // ---- Busy scripts ----
 
-    /// Records a call that completes when the suspended script ends.
-    #[cold]
-    pub(super) fn push_suspended_call(
-        &mut self,
-        command: &'static Command,
-        args: Args<'_>,
-        mark: ReplyMark,
-        start_ns: u64,
-    ) {
-        self.scripting.calls.push(SuspendedCall { command, args: args.to_owned(), mark, start_ns });
-    }
-
-    /// Saves the commands that EXEC must run after the suspended script.
-    pub(super) fn suspend_queue(&mut self, queue: MultiQueue) {
-        self.scripting.queue = Some(queue);
-    }
-
     /// Blocks `client` on its suspended script and keeps its execution unit open.
     #[cold]
     pub(super) fn suspend(&mut self, client: &mut Client) {
         self.scripting.suspended_reply_mode = client.reply_mode;
         self.blocked.block(client, BlockReason::Script);
         self.unit.keep_open();
-    }
-
-    /// Takes ownership of the client of a suspended script, which stays checked out of the registry.
-    #[cold]
-    pub(super) fn store_suspended_client(&mut self, client: Box<Client>) {
-        self.scripting.suspended = Some(client);
     }
 
     /// Runs the suspended script, if any, for one time slice.
@@ -553,11 +489,46 @@ impl Server {
         self.feed_monitors(client, exec.command, exec.args.as_args());
         Some(exec)
     }
+}
+
+/// Formats a Lua number as a command argument: exact integers without a decimal point or exponent, and other
+/// values in their shortest form.
+fn push_number(text: &mut Vec<u8>, number: f64) {
+    const EXACT: f64 = 9_007_199_254_740_992.0;
+    if number.trunc() == number && (-EXACT..=EXACT).contains(&number) {
+        num::push_i64(text, number as i64);
+    } else {
+        num::push_f64(text, number);
+    }
+}
+
+impl ScriptState {
+    /// A script can declare flags, such as `no-writes`. Returns the variant of `command` that has the
+    /// corresponding command flags. `args` identifies the script. Admission checks use the variant's flags
+    /// instead of the flags of `command`.
+    #[cold]
+    pub(super) fn script_variant(&self, command: &'static Command, args: &Args<'_>) -> &'static Command {
+        let Handler::Script(_, source) = command.handler else { return command };
+        let cache = &self.scripts.cache;
+        let arg = args.get(1);
+        let flags = match source {
+            ScriptSource::Sha => cache.find_sha(arg).map(|id| cache.get(id).flags),
+            ScriptSource::Function => self.scripts.functions.find(arg).map(|f| f.flags),
+            ScriptSource::Body => match cache.find_body(arg) {
+                Some(id) => Some(cache.get(id).flags),
+                None => parse_script_shebang(arg).ok().map(|(flags, _)| flags),
+            },
+        };
+        match flags {
+            Some(flags) if !flags.has(ScriptFlags::UNDECLARED) => command.variants[flags.variant()],
+            _ => command,
+        }
+    }
 
     /// Implements SCRIPT KILL and FUNCTION KILL: makes the suspended script fail when it is next resumed.
     pub(super) fn kill_script(&mut self, source: ScriptSource) -> Result<(), CmdError> {
-        let busy = self.scripting.busy_error();
-        let Some(run) = &mut self.scripting.scripts.run else {
+        let busy = self.busy_error();
+        let Some(run) = &mut self.scripts.run else {
             return Err(CmdError::new("NOTBUSY No scripts in execution right now."));
         };
         if run.wrote {
@@ -575,15 +546,50 @@ impl Server {
         run.kill_reason = Some(KILLED);
         Ok(())
     }
+
+    /// Copies the arguments of a `redis.call` into `args`. The total size is checked first, because a script
+    /// can pass one large string thousands of times.
+    fn copy_call_args(&mut self, budget: &Budget, args: &mut OwnedArgs) -> Result<(), Exceeded> {
+        args.clear();
+        let vm = self.scripts.vm();
+        let len = |arg| if let CallArg::Bytes(bytes) = arg { bytes.len() } else { 0 };
+        if vm.args().map(len).sum::<usize>().saturating_mul(COPIES_OF_A_WRITE) > budget.bytes_left() {
+            return Err(Exceeded::Memory);
+        }
+        for arg in vm.args() {
+            match arg {
+                CallArg::Bytes(bytes) => args.push(bytes),
+                CallArg::Number(number) => args.push_with(|text| push_number(text, number)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Records a call that completes when the suspended script ends.
+    #[cold]
+    pub(super) fn push_suspended_call(
+        &mut self,
+        command: &'static Command,
+        args: Args<'_>,
+        mark: ReplyMark,
+        start_ns: u64,
+    ) {
+        self.calls.push(SuspendedCall { command, args: args.to_owned(), mark, start_ns });
+    }
+
+    /// Saves the commands that EXEC must run after the suspended script.
+    pub(super) fn suspend_queue(&mut self, queue: MultiQueue) {
+        self.queue = Some(queue);
+    }
+
+    /// Takes ownership of the client of a suspended script, which stays checked out of the registry.
+    #[cold]
+    pub(super) fn store_suspended_client(&mut self, client: Box<Client>) {
+        self.suspended = Some(client);
+    }
 }
 
-/// Formats a Lua number as a command argument: exact integers without a decimal point or exponent, and other
-/// values in their shortest form.
-fn push_number(text: &mut Vec<u8>, number: f64) {
-    const EXACT: f64 = 9_007_199_254_740_992.0;
-    if number.trunc() == number && (-EXACT..=EXACT).contains(&number) {
-        num::push_i64(text, number as i64);
-    } else {
-        num::push_f64(text, number);
-    }
+/// Returns true if scripts must be interrupted periodically to check `busy-reply-threshold`.
+pub(super) fn should_interrupt_scripts(config: &Config) -> bool {
+    config.busy_reply_threshold > 0
 }

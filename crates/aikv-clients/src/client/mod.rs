@@ -31,7 +31,7 @@ use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::command::task::TaskRun;
 use aikv_db::propagation::{Durability, ReplOffset};
-use aikv_db::resp::{OwnedArgs, QueryBuffer, Reply};
+use aikv_db::resp::{Args, OwnedArgs, QueryBuffer, Reply};
 use aikv_sys::clock::MonoMs;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -589,5 +589,17 @@ impl Client {
             Some(last) if last.repl_offset >= held.repl_offset => last.wrote |= held.wrote,
             _ => self.held.push_back(held),
         }
+    }
+
+    /// Returns true if the client's user may run the command (`redis.acl_check_cmd`). A denial is not logged.
+    pub fn is_allowed_by_acl(&self, command: &Command, args: &Args<'_>) -> bool {
+        let user = self.user();
+        user.is_none_or(|user| user.check(command.id, command.spec, args).is_ok())
+    }
+
+    /// Returns true if the client's user may read all keys with this command, including keys that the
+    /// arguments do not name.
+    pub fn can_read_any_key(&self, command: &Command, args: &Args<'_>) -> bool {
+        self.user().is_none_or(|user| user.can_read_all_keys_in(command.id, command.spec, args))
     }
 }

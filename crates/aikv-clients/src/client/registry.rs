@@ -430,6 +430,11 @@ impl Clients {
     pub fn clear_monitors(&mut self) {
         self.monitors.clear();
     }
+
+    /// Returns true unless the client's ACL user is denied read access to the key.
+    pub fn can_read_key(&self, id: ClientId, key: &[u8]) -> bool {
+        self.key_restriction(id).is_none_or(|user| user.can_read_key(key))
+    }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use crate::command::DataFn;
 use crate::command::key_specs::fixed_first_key;
 use crate::command::script_flags::ScriptFlags;
 use crate::command::spec::{Acl, Flags, Spec};
+use crate::resp::Args;
 use aikv_sys::util::text::lowercase;
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -63,6 +64,14 @@ impl Command {
     #[inline]
     pub fn has_flag(&self, flag: Flags) -> bool {
         self.spec.flags.has(flag)
+    }
+
+    /// Returns true if the arity is valid and the command does not need a subcommand.
+    #[inline]
+    pub fn is_runnable(&self, args: &Args<'_>) -> bool {
+        self.spec.accepts_argc(args.len())
+            && !matches!(self.handler, Handler::Container)
+            && (self.subcommands.is_empty() || args.len() == 1 || self.has_flag(Flags::OPEN_CONTAINER))
     }
 }
 

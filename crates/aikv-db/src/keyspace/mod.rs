@@ -24,7 +24,7 @@ use aikv_collections::entry::NewPayload;
 use aikv_collections::hash::hash_key;
 use aikv_config::Config;
 use aikv_sys::util::rng::Rng;
-use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, event};
+use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, Subscribers, event};
 pub use db::Db;
 pub use lazy_free::LazyFreeHandle;
 use lru_lfu::AccessClock;
@@ -542,7 +542,7 @@ impl Keyspace {
     #[inline]
     fn has_overwrite_subscribers(&self) -> bool {
         let classes = change_log::EventClass::OVERWRITTEN | change_log::EventClass::TYPE_CHANGED;
-        self.changes.subscriptions.intersects(change_log::Subscribers::of_events(classes))
+        self.changes.subscriptions.intersects(Subscribers::of_events(classes))
     }
 
     /// Returns the type of a key that is about to be replaced, for [`Keyspace::record_overwrite`]. Returns
@@ -621,6 +621,17 @@ impl Keyspace {
         for database in &self.dbs {
             database.check_invariants();
         }
+    }
+
+    /// Returns the number of keys in all databases.
+    pub fn total_keys(&self) -> usize {
+        (0..self.databases()).map(|db| self.db(db).len()).sum()
+    }
+
+    /// Returns true if writes are being propagated.
+    #[inline]
+    pub fn is_propagating(&self) -> bool {
+        self.changes.subscriptions.contains(Subscribers::PROPAGATION)
     }
 }
 

@@ -22,6 +22,7 @@ pub use slots::SlotStats;
 pub use slowlog::SlowLog;
 
 use aikv_config::Config;
+use aikv_sys::clock::Now;
 use aikv_sys::log;
 
 /// Statistics of one I/O thread: its current number of clients, and its socket operations since startup or
@@ -178,5 +179,15 @@ impl Stats {
         self.errors.reset();
         self.slots = SlotStats::default();
         self.rates = Rates::default();
+    }
+
+    /// Samples the counters for the `instantaneous_*` fields of INFO.
+    pub fn sample_rates(&mut self, now: Now) {
+        let (ns, c) = (now.mono_ns, &self.counters);
+        self.rates.commands.sample(ns, c.commands);
+        self.rates.input_bytes.sample(ns, c.net_input_bytes);
+        self.rates.output_bytes.sample(ns, c.net_output_bytes);
+        self.rates.iterations.sample(ns, c.loop_iterations);
+        self.rates.iteration_us.sample(ns, c.loop_us);
     }
 }

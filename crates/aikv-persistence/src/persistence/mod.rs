@@ -39,6 +39,7 @@ use aikv_db::search::Catalog;
 use aikv_db::stats::Stats;
 use aikv_sys::background::Background;
 use aikv_sys::clock::{Clock, Now};
+use aikv_sys::{file, log};
 pub use aof::failure::AofFailure;
 pub use aof::open::{StartupAof, aof_dir_in};
 pub use aof::rewrite::RewriteStatus;
@@ -47,6 +48,7 @@ use backup::Backup;
 use child::Child;
 use data_dir::DataLocks;
 use resync_copy::PrimaryIds;
+use std::path::Path;
 
 /// The function libraries, as far as persistence needs them. The implementation runs Lua.
 pub trait FunctionStore {
@@ -211,5 +213,23 @@ impl Persistence {
         ctx.background.wait_idle();
         self.handle_completions(ctx);
         self.events.push(PersistEvent::BackgroundJobsDone);
+    }
+
+    /// Returns true if save points or the AOF are enabled.
+    pub fn is_persistence_enabled(&self, config: &Config) -> bool {
+        self.has_save_points(config) || config.writes_aof()
+    }
+
+    /// Deletes the RDB file of a full resync if `rdb-del-sync-files` is set and persistence is disabled.
+    pub fn remove_sync_file(&mut self, config: &Config) {
+        if config.rdb_del_sync_files
+            && !self.is_persistence_enabled(config)
+            && self.rdb.own_files.is_own(&config.dbfilename)
+        {
+            log::info!("Removing the RDB file that was used for replication");
+            if let Err(error) = file::remove(Path::new(&config.dbfilename)) {
+                log::warn!("Failed to remove {}: {error}", config.dbfilename);
+            }
+        }
     }
 }

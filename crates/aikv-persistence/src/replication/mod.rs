@@ -4,18 +4,22 @@
 //! The offset in a `PSYNC` request is one-based: it identifies the first missing byte, so it is one more than
 //! the replica's [`ReplOffset`](aikv_db::propagation::ReplOffset).
 //!
-//! - `replicas` and `rdb_pipe`: the primary's side.
+//! - `primary`, `replicas` and `rdb_pipe`: the primary's side.
 //! - `primary_link`, `handshake` and `rdb_receiver`: the replica's side.
 //! - `failover`: the `FAILOVER` command.
 
 pub mod failover;
 pub mod handshake;
+mod primary;
 pub mod primary_link;
 pub mod rdb_pipe;
 pub mod rdb_receiver;
 pub mod replicas;
 
+use aikv_db::keyspace::Keyspace;
+use aikv_db::propagation::ReplStream;
 use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
 pub use failover::Failover;
 pub use primary_link::PrimaryLink;
 use rdb_pipe::RdbPipe;
@@ -72,5 +76,48 @@ impl Replication {
     /// Returns true on a primary, and on a replica whose link is up.
     pub fn is_primary_or_connected(&self) -> bool {
         self.link.as_ref().is_none_or(PrimaryLink::is_up)
+    }
+
+    /// Delays the next reconnect, because the primary will send the same failing command again.
+    pub fn delay_reconnect(&mut self) {
+        if let Some(link) = &mut self.link {
+            link.back_off();
+        }
+    }
+
+    /// Logs that the primary selected a database that does not exist here, and delays the reconnect.
+    pub fn on_missing_db(&mut self) {
+        log::error!("The primary selected a database that does not exist here; raise `databases`");
+        self.delay_reconnect();
+    }
+
+    /// Appends complete execution units to this server's stream unchanged. An incomplete transaction is
+    /// buffered until its `EXEC`, so that the replication offset never points inside a transaction.
+    pub fn forward_repl_bytes(
+        &mut self,
+        repl_stream: &mut ReplStream,
+        db: usize,
+        complete: &[u8],
+        partial: &[u8],
+    ) {
+        let Some(link) = &mut self.link else { return };
+        if !complete.is_empty() {
+            if link.partial_unit.is_empty() {
+                repl_stream.forward(complete, db);
+            } else {
+                let mut unit = std::mem::take(&mut link.partial_unit);
+                unit.extend_from_slice(complete);
+                repl_stream.forward(&unit, db);
+            }
+            repl_stream.trim();
+        }
+        link.partial_unit.extend_from_slice(partial);
+    }
+
+    /// Tracks the expire time of a key that a client wrote to this replica.
+    pub fn track_local_expire(&mut self, keyspace: &Keyspace, db: usize, key: &[u8]) {
+        if let Some(at) = keyspace.expire_time(db, key) {
+            self.local_expires.insert((at, db, key.into()));
+        }
     }
 }

@@ -125,7 +125,7 @@ impl Server {
     fn resolve_shard_handler(&self, args: &OwnedArgs) -> Option<(&'static Command, DataFn)> {
         let args = Some(args.as_args()).filter(|args| !args.is_empty())?;
         let command = self.table.resolve(&args).or_else(|| self.table.resolve_original(&args));
-        let command = command.filter(|command| self.is_runnable(command, &args))?;
+        let command = command.filter(|command| command.is_runnable(&args))?;
         Some((command, command.spec.cluster_scope.shard_handler(&args)?))
     }
 
@@ -245,7 +245,7 @@ impl Server {
             }
         };
         let propagate = ctx.propagate;
-        if self.keyspace.changes.dirty != dirty && self.is_propagating() {
+        if self.keyspace.changes.dirty != dirty && self.keyspace.is_propagating() {
             self.repl_stream.propagate(&mut self.keyspace.changes, 0, job.command, args, propagate);
         }
         match (self.budget.take_exceeded(), progress?) {

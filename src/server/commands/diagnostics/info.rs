@@ -3,6 +3,7 @@
 
 use crate::server::cluster::shard_replicas::ShardReplica;
 use crate::server::persistence::state::LoadingInfo;
+use crate::server::process::mode;
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_clients::client::limits::BufferSizes;
 use aikv_clients::client::{BlockReason, Client};
@@ -163,7 +164,7 @@ fn server(s: &Server, f: &mut Fields) {
     f.add("redis_git_sha1", env!("AIKV_GIT_SHA1"));
     f.add("redis_git_dirty", 0);
     f.add("redis_build_id", env!("AIKV_GIT_SHA1"));
-    f.add("redis_mode", s.mode(f.is_service));
+    f.add("redis_mode", mode(&s.config, f.is_service));
     f.add("os", process::uname());
     f.add("arch_bits", 64);
     f.add("monotonic_clock", s.time.clock.name());

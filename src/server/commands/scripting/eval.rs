@@ -3,8 +3,9 @@
 
 use crate::scripting::ScriptTarget;
 use crate::scripting::cache::{ScriptId, ScriptOrigin};
-use crate::server::scripting::NOT_ALLOWED;
-use crate::server::{Server, ServerCtx, ServerHandler};
+use crate::server::scripting::debugger::debug_script;
+use crate::server::scripting::{NOT_ALLOWED, should_interrupt_scripts};
+use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::DebugMode;
 use aikv_db::command::Outcome;
 use aikv_db::command::args::{self, is_keyword};
@@ -238,7 +239,7 @@ fn debug_or_run_body(ctx: &mut ServerCtx<'_>, mode: ScriptMode) -> CmdResult {
     feed_monitors_early(ctx);
     match ctx.client.debug {
         DebugMode::Off => run_body(ctx, mode),
-        _ => Server::debug_script(ctx, |ctx| run_body(ctx, mode)),
+        _ => debug_script(ctx, |ctx| run_body(ctx, mode)),
     }
 }
 
@@ -275,7 +276,7 @@ fn run(ctx: &mut ServerCtx<'_>, id: ScriptId, key_count: usize, mode: ScriptMode
     let flags = server.scripting.scripts.cache.get(id).flags;
     let read_only = mode == ScriptMode::ReadOnly;
     server.check_script(flags, read_only)?;
-    let interruptible = server.should_interrupt_scripts();
+    let interruptible = should_interrupt_scripts(&server.config);
     let (first, last) = (3, 3 + key_count);
     let cache = &mut server.scripting.scripts.cache;
     let (keys, rest) = ((first..last).map(|i| args.get(i)), (last..args.len()).map(|i| args.get(i)));
@@ -332,7 +333,7 @@ fn flush(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ctx.server.kill_script(ScriptSource::Body)?;
+    ctx.server.scripting.kill_script(ScriptSource::Body)?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

@@ -3,7 +3,9 @@
 use super::eval::{EVAL_RO_SPEC, EVAL_SPEC, ScriptMode, feed_monitors_early, flush_is_async, key_count};
 use crate::scripting::ScriptTarget;
 use crate::scripting::functions::{FunctionInfo, Functions, Library, RestorePolicy};
-use crate::server::{Server, ServerCtx, ServerHandler};
+use crate::server::scripting::should_interrupt_scripts;
+use crate::server::scripting::state::ScriptState;
+use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::{Client, ClientRole};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::args::is_keyword;
@@ -11,8 +13,10 @@ use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 use aikv_db::command::table::ScriptSource;
 use aikv_db::command::{Outcome, Propagate};
+use aikv_db::keyspace::Keyspace;
 use aikv_db::resp::Reply;
 use aikv_persistence::rdb::{Compression, dump};
+use aikv_sys::clock::Clock;
 use aikv_sys::util::glob::{self, Case};
 
 const USAGE: &str = "function numkeys [key [key ...]] [arg [arg ...]]";
@@ -189,7 +193,7 @@ fn call(ctx: &mut ServerCtx<'_>, mode: ScriptMode) -> CmdResult {
     let read_only = mode == ScriptMode::ReadOnly;
     let server = &mut *ctx.server;
     server.check_script(flags, read_only)?;
-    let interruptible = server.should_interrupt_scripts();
+    let interruptible = should_interrupt_scripts(&server.config);
     let (first, last) = (3, 3 + key_count);
     let (keys, rest) = ((first..last).map(|i| args.get(i)), (last..args.len()).map(|i| args.get(i)));
     let prepared = server.scripting.scripts.functions.prepare_call(&name, keys, rest, interruptible);
@@ -199,32 +203,6 @@ fn call(ctx: &mut ServerCtx<'_>, mode: ScriptMode) -> CmdResult {
 
 /// Returns true once a library's code has exceeded its load timeout.
 type LoadTimer = Box<dyn FnMut() -> bool>;
-
-impl Server {
-    /// Counts a change to the libraries as a write, although no key changed.
-    fn libraries_changed(&mut self) {
-        self.keyspace.changes.dirty += 1;
-    }
-
-    /// Calls `load` with two arguments: the libraries, and a function that starts the load timer for one
-    /// library. Libraries from the AOF or the primary were already accepted once, so they load without a time
-    /// or memory limit.
-    fn load_libraries<T>(
-        &mut self,
-        client: &Client,
-        load: impl FnOnce(&mut Functions, &dyn Fn() -> LoadTimer) -> T,
-    ) -> T {
-        let clock = self.time.clock.clone();
-        let functions = &mut self.scripting.scripts.functions;
-        if client.index == ClientIndex::INTERNAL || client.role == ClientRole::Primary {
-            return functions.without_limit(|functions| load(functions, &|| Box::new(|| false)));
-        }
-        load(functions, &|| {
-            let (clock, start_ns) = (clock.clone(), clock.mono_ns());
-            Box::new(move || clock.mono_ns() - start_ns > LOAD_TIMEOUT_MS * 1_000_000)
-        })
-    }
-}
 
 fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let last = ctx.args.len() - 1;
@@ -236,10 +214,12 @@ fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
         policy = RestorePolicy::Replace;
     }
     let code = ctx.args.get(last);
-    let name = ctx
-        .server
-        .load_libraries(ctx.client, |functions, start_timer| functions.load(code, policy, start_timer()))?;
-    ctx.server.libraries_changed();
+    let name = ctx.server.scripting.load_libraries(
+        &ctx.server.time.clock,
+        ctx.client,
+        |functions, start_timer| functions.load(code, policy, start_timer()),
+    )?;
+    libraries_changed(&mut ctx.server.keyspace);
     ctx.client.reply.bulk(&name);
     Ok(Outcome::Done)
 }
@@ -248,7 +228,7 @@ fn delete(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !ctx.server.scripting.scripts.functions.delete(ctx.args.get(2)) {
         return Err(CmdError::new("ERR Library not found"));
     }
-    ctx.server.libraries_changed();
+    libraries_changed(&mut ctx.server.keyspace);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -266,7 +246,7 @@ fn flush(ctx: &mut ServerCtx<'_>) -> CmdResult {
     } else {
         drop(old)
     }
-    ctx.server.libraries_changed();
+    libraries_changed(&mut ctx.server.keyspace);
     ctx.propagate = Propagate::Always;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -307,16 +287,16 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !dump::verify(payload, checksum) {
         return Err(CmdError::new("ERR DUMP payload version or checksum are wrong"));
     }
-    ctx.server.load_libraries(ctx.client, |functions, start_timer| {
+    ctx.server.scripting.load_libraries(&ctx.server.time.clock, ctx.client, |functions, start_timer| {
         functions.restore(payload, policy, start_timer)
     })?;
-    ctx.server.libraries_changed();
+    libraries_changed(&mut ctx.server.keyspace);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
 
 fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ctx.server.kill_script(ScriptSource::Function)?;
+    ctx.server.scripting.kill_script(ScriptSource::Function)?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -436,4 +416,31 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ];
     crate::server::commands::help(ctx, "FUNCTION", LINES);
     Ok(Outcome::Done)
+}
+
+impl ScriptState {
+    /// Calls `load` with two arguments: the libraries, and a function that starts the load timer for one
+    /// library. Libraries from the AOF or the primary were already accepted once, so they load without a time
+    /// or memory limit.
+    fn load_libraries<T>(
+        &mut self,
+        clock: &Clock,
+        client: &Client,
+        load: impl FnOnce(&mut Functions, &dyn Fn() -> LoadTimer) -> T,
+    ) -> T {
+        let clock = clock.clone();
+        let functions = &mut self.scripts.functions;
+        if client.index == ClientIndex::INTERNAL || client.role == ClientRole::Primary {
+            return functions.without_limit(|functions| load(functions, &|| Box::new(|| false)));
+        }
+        load(functions, &|| {
+            let (clock, start_ns) = (clock.clone(), clock.mono_ns());
+            Box::new(move || clock.mono_ns() - start_ns > LOAD_TIMEOUT_MS * 1_000_000)
+        })
+    }
+}
+
+/// Counts a change to the libraries as a write, although no key changed.
+fn libraries_changed(keyspace: &mut Keyspace) {
+    keyspace.changes.dirty += 1;
 }

@@ -8,9 +8,6 @@ use aikv_persistence::replication::replicas::{RdbTarget, Replica, ReplicaState};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
-/// The lag at which the first warning is logged.
-const LAG_WARNING_BYTES: u64 = 16 << 20;
-
 impl Server {
     /// Runs the primary's periodic tasks: failover progress, pings, replica timeouts and limits, and freeing
     /// an unused backlog.
@@ -27,7 +24,7 @@ impl Server {
         };
         if self.replication.rdb_is_for_sync && !self.replication.replicas.iter().any(|(_, r)| needs_file(r)) {
             self.replication.rdb_is_for_sync = false;
-            self.remove_sync_file();
+            self.persistence.remove_sync_file(&self.config);
         }
         if self.replication.replicas.is_empty() {
             self.replication.last_ping_at = now;
@@ -95,31 +92,7 @@ impl Server {
             self.clients.limit_stats.output_limit_disconnects += 1;
             return self.close_replica(id, CloseMode::Now);
         }
-        self.log_replica_lag(id, now);
-    }
-
-    /// Logs when a replica's lag reaches [`LAG_WARNING_BYTES`], each time the lag doubles, and when the
-    /// replica has caught up.
-    fn log_replica_lag(&mut self, id: ClientId, now: MonoMs) {
-        let end = self.repl_stream.end_offset();
-        let Some(replica) = self.replication.replicas.get(id).filter(|replica| replica.is_online()) else {
-            return;
-        };
-        let acked = replica.acked_offset(&self.repl_stream).max(replica.start_offset);
-        let (lag_bytes, lag_ms) = (end - acked, self.replication.replicas.lag_ms(acked, now));
-        let (name, logged) = (replica.name(), replica.logged_lag_bytes);
-        let new_logged = if lag_bytes >= LAG_WARNING_BYTES.max(2 * logged) {
-            log::warn!("Replica {name} lags by {lag_bytes} bytes, {lag_ms} ms");
-            lag_bytes
-        } else if logged > 0 && lag_bytes < LAG_WARNING_BYTES / 2 {
-            log::info!("Replica {name} has caught up");
-            0
-        } else {
-            return;
-        };
-        if let Some(replica) = self.replication.replicas.get_mut(id) {
-            replica.logged_lag_bytes = new_logged;
-        }
+        self.replication.log_replica_lag(&self.repl_stream, id, now);
     }
 
     /// Frees the backlog of a primary that has had no replicas for `repl-backlog-ttl` seconds.

@@ -40,15 +40,6 @@ impl Server {
         self.repl_stream.trim();
     }
 
-    /// Returns true if there are replicas, or if the last one disconnected less than `repl-timeout` ago and
-    /// may return with a partial resync.
-    pub(crate) fn has_recent_replicas(&self) -> bool {
-        let idle_ms = self.time.now.mono().ms_since(self.replication.no_replicas_since);
-        let no_replicas = self.replication.replicas.is_empty();
-        self.repl_stream.backlog_size() > 0
-            && (!no_replicas || idle_ms < u64::from(self.config.repl_timeout).saturating_mul(1000))
-    }
-
     /// Propagates `REPLCONF GETACK *`, so that replicas acknowledge immediately. Does nothing on a replica or
     /// while clients are paused.
     pub(crate) fn request_replica_acks(&mut self) {
@@ -60,37 +51,6 @@ impl Server {
             self.repl_stream.append_control_command(&[b"REPLCONF", b"GETACK", b"*"]);
             // The command is part of the stream, so the AOF must receive it too.
             self.flush_propagated();
-        }
-    }
-
-    /// Returns the number of replicas that have not acknowledged the entire stream.
-    pub(crate) fn lagging_replicas(&self) -> usize {
-        let end = self.repl_stream.end_offset();
-        self.replication
-            .replicas
-            .iter()
-            .filter(|(_, replica)| replica.acked_offset(&self.repl_stream) != end)
-            .count()
-    }
-
-    /// Logs the lag of the replicas at shutdown.
-    pub(crate) fn log_replica_lag_at_shutdown(&self) {
-        let all = self.replication.replicas.len();
-        let now = self.time.now.mono();
-        for (_, replica) in self.replication.replicas.iter() {
-            let lag = self.repl_stream.end_offset() - replica.acked_offset(&self.repl_stream);
-            if lag > 0 {
-                log::info!(
-                    "Lagging replica {} reported offset {lag} behind master, lag={}, state={}.",
-                    replica.name(),
-                    now.ms_since(replica.last_ack_at) / 1000,
-                    replica.state_name()
-                );
-            }
-        }
-        if all > 0 {
-            let in_sync = all - self.lagging_replicas();
-            log::info!("{in_sync} of {all} replicas are in sync when shutting down.");
         }
     }
 

@@ -7,17 +7,14 @@ use crate::server::Server;
 use crate::server::environment::NetOp;
 use aikv_clients::client::CloseMode;
 use aikv_db::client_id::ClientId;
-use aikv_db::propagation::{ReplOffset, SinkKind};
 use aikv_persistence::persistence::Persistence;
 use aikv_persistence::persistence::child::ChildKind;
 use aikv_persistence::rdb::RdbContent;
 use aikv_persistence::replication::rdb_pipe::{PipeRead, RdbPipe};
 use aikv_persistence::replication::replicas::{RdbTarget, Replica, ReplicaState, SyncFilter};
-use aikv_sys::file;
 use aikv_sys::log;
 use std::fs::File;
 use std::io;
-use std::path::Path;
 
 /// Maximum number of reads from the diskless pipe per event-loop iteration.
 const MAX_PIPE_READS_PER_ITERATION: usize = 4;
@@ -62,7 +59,7 @@ impl Server {
         match start_offset {
             Some(offset) => {
                 log::info!("Waiting for end of BGSAVE for SYNC");
-                self.setup_full_resync(id, RdbTarget::File, offset);
+                self.replication.setup_full_resync(&mut self.repl_stream, id, RdbTarget::File, offset);
                 true
             }
             None => {
@@ -72,27 +69,6 @@ impl Server {
                 true
             }
         }
-    }
-
-    /// Makes a replica wait for the RDB that is being written. `offset` is the replication offset at which
-    /// that RDB was started. Registers the replica as a consumer of the stream from `offset` on, and queues
-    /// `+FULLRESYNC`.
-    fn setup_full_resync(&mut self, id: ClientId, target: RdbTarget, offset: ReplOffset) {
-        let replid = self.repl_stream.repl_ids().replid.clone();
-        let header = self.replication.rdb_pipe.as_ref().filter(|_| target == RdbTarget::Sockets);
-        let header = header.map_or(String::new(), RdbPipe::header);
-        let Some(replica) = self.replication.replicas.get_mut(id) else { return };
-        if replica.filter.stream {
-            replica.sink = self.repl_stream.add_sink(SinkKind::Replica, offset);
-        }
-        replica.state = ReplicaState::WaitBgsaveEnd(target);
-        replica.start_offset = offset;
-        if !replica.pre_psync {
-            replica
-                .psync_reply
-                .extend_from_slice(format!("+FULLRESYNC {replid} {}\r\n", offset.0).as_bytes());
-        }
-        replica.psync_reply.extend_from_slice(header.as_bytes());
     }
 
     /// Starts the RDB child for the waiting replicas. Does nothing while another child is running. A diskless
@@ -140,7 +116,7 @@ impl Server {
         self.repl_stream.mark_shared();
         let started = match target {
             RdbTarget::File => {
-                self.replication.rdb_is_for_sync = !self.is_persistence_enabled();
+                self.replication.rdb_is_for_sync = !self.persistence.is_persistence_enabled(&self.config);
                 self.with_persistence(Persistence::save_in_background)
             }
             RdbTarget::Sockets => self.start_rdb_pipe(filter),
@@ -148,7 +124,7 @@ impl Server {
         let offset = self.repl_stream.end_offset();
         for id in ids {
             match &started {
-                Ok(()) => self.setup_full_resync(*id, target, offset),
+                Ok(()) => self.replication.setup_full_resync(&mut self.repl_stream, *id, target, offset),
                 Err(_) => {
                     let text = b"-ERR BGSAVE failed, replication can't continue\r\n";
                     if let Some(replica) = self.replication.replicas.get_mut(*id) {
@@ -157,24 +133,6 @@ impl Server {
                     self.feed_replica(*id);
                     self.close_replica(*id, CloseMode::AfterReply);
                 }
-            }
-        }
-    }
-
-    /// Returns true if save points or the AOF are enabled.
-    fn is_persistence_enabled(&self) -> bool {
-        self.persistence.has_save_points(&self.config) || self.config.writes_aof()
-    }
-
-    /// Deletes the RDB file of a full resync if `rdb-del-sync-files` is set and persistence is disabled.
-    pub(crate) fn remove_sync_file(&mut self) {
-        if self.config.rdb_del_sync_files
-            && !self.is_persistence_enabled()
-            && self.persistence.rdb.own_files.is_own(&self.config.dbfilename)
-        {
-            log::info!("Removing the RDB file that was used for replication");
-            if let Err(error) = file::remove(Path::new(&self.config.dbfilename)) {
-                log::warn!("Failed to remove {}: {error}", self.config.dbfilename);
             }
         }
     }
@@ -191,13 +149,6 @@ impl Server {
         Ok(())
     }
 
-    /// Marks the diskless pipe as readable. The network layer calls this on a readiness event.
-    pub(crate) fn on_rdb_pipe_readable(&mut self) {
-        if let Some(rdb_pipe) = &mut self.replication.rdb_pipe {
-            rdb_pipe.readable = true;
-        }
-    }
-
     /// Copies chunks from the diskless pipe to all receiving replicas, at the pace of the slowest one.
     pub(super) fn pump_rdb_pipe(&mut self) {
         for _ in 0..MAX_PIPE_READS_PER_ITERATION {
@@ -208,7 +159,7 @@ impl Server {
             match rdb_pipe.read() {
                 Ok(PipeRead::Data(chunk)) => {
                     let complete = rdb_pipe.is_complete();
-                    for id in self.diskless_replicas() {
+                    for id in self.replication.diskless_replicas() {
                         self.write_to_replica(id, |client| client.reply.encoded(&chunk));
                     }
                     if complete {
@@ -224,12 +175,6 @@ impl Server {
                 }
             }
         }
-    }
-
-    /// Returns the replicas that take part in the diskless transfer.
-    fn diskless_replicas(&self) -> Vec<ClientId> {
-        let receives = |replica: &Replica| replica.is_waiting_for_rdb(RdbTarget::Sockets);
-        self.replication.replicas.iter().filter(|(_, r)| receives(r)).map(|(id, _)| id).collect()
     }
 
     /// Returns true if the pipe is readable and every receiving replica has output buffer space.
@@ -248,7 +193,7 @@ impl Server {
     /// disconnects them.
     pub(super) fn finish_rdb_pipe(&mut self, outcome: PipeOutcome) {
         self.replication.rdb_pipe = None;
-        let receivers = self.diskless_replicas();
+        let receivers = self.replication.diskless_replicas();
         let up = receivers.len();
         log::info!("Diskless rdb transfer, done reading from pipe, {up} replicas still up.");
         for id in receivers {

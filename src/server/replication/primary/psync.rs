@@ -5,7 +5,7 @@ use crate::server::Server;
 use crate::server::environment::NetOp;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
 use aikv_db::command::error::CmdError;
-use aikv_db::propagation::{ReplIds, ReplOffset, SinkKind};
+use aikv_db::propagation::{ReplIds, ReplOffset, ReplStream, SinkKind};
 use aikv_persistence::replication::replicas::{Replica, ReplicaState};
 use aikv_sys::log;
 
@@ -23,7 +23,7 @@ impl Server {
         log::info!("Replica {name} asks for synchronization");
         let now = self.time.now.mono();
         if let Some((id, offset)) = from {
-            if let Some(start) = self.resolve_psync_offset(&name, id, offset)
+            if let Some(start) = resolve_psync_offset(&self.repl_stream, &name, id, offset)
                 && let Some(sink) = self.repl_stream.add_sink(SinkKind::Replica, start)
             {
                 self.replication.stats.sync_partial_ok += 1;
@@ -73,47 +73,6 @@ impl Server {
         self.repl_stream.set_repl_ids(ReplIds { replid, previous: None }, self.repl_stream.end_offset());
     }
 
-    /// Converts the arguments of `PSYNC` to a stream offset, and logs why a partial resync may fail. Returns
-    /// `None` if the ID and offset do not belong to this server's history. The caller checks whether the
-    /// bytes are still available.
-    fn resolve_psync_offset(&self, name: &str, id: &[u8], offset: i64) -> Option<ReplOffset> {
-        let repl_ids = self.repl_stream.repl_ids();
-        let requested = ReplOffset(u64::try_from(offset.checked_sub(1)?).ok()?);
-        let matches_id = |known: &str| known.as_bytes().eq_ignore_ascii_case(id);
-        let previous = repl_ids.previous.as_ref().filter(|(known, _)| matches_id(known));
-        if !matches_id(&repl_ids.replid) && previous.is_none_or(|(_, end)| requested > *end) {
-            let id = String::from_utf8_lossy(id);
-            match previous {
-                Some((_, end)) => log::info!(
-                    "Partial resynchronization not accepted: Requested offset for second ID was \
-                     {offset}, but I can reply up to {}",
-                    end.0 + 1
-                ),
-                None if id == "?" => {
-                    log::info!("Full resync requested by replica {name}");
-                }
-                None => log::info!(
-                    "Partial resynchronization not accepted: Replication ID mismatch (Replica asked for \
-                     '{id}', my replication ID is '{}')",
-                    repl_ids.replid
-                ),
-            }
-            return None;
-        }
-        if requested > self.repl_stream.end_offset() {
-            log::warn!(
-                "Warning: replica {name} tried to PSYNC with an offset that is greater than the master \
-                 replication offset."
-            );
-        } else if requested < self.repl_stream.start_offset() {
-            log::info!(
-                "Unable to partial resync with replica {name} for lack of backlog (Replica request was: \
-                 {offset})."
-            );
-        }
-        Some(requested)
-    }
-
     fn make_replica(&mut self, client: &mut Client, state: ReplicaState) -> &mut Replica {
         self.end_monitoring(client);
         self.end_subscriptions(client);
@@ -137,4 +96,45 @@ impl Server {
         replica.peer_addr = client.conn.addr.clone();
         replica.name()
     }
+}
+
+/// Converts the arguments of `PSYNC` to a stream offset, and logs why a partial resync may fail. Returns
+/// `None` if the ID and offset do not belong to this server's history. The caller checks whether the
+/// bytes are still available.
+fn resolve_psync_offset(repl_stream: &ReplStream, name: &str, id: &[u8], offset: i64) -> Option<ReplOffset> {
+    let repl_ids = repl_stream.repl_ids();
+    let requested = ReplOffset(u64::try_from(offset.checked_sub(1)?).ok()?);
+    let matches_id = |known: &str| known.as_bytes().eq_ignore_ascii_case(id);
+    let previous = repl_ids.previous.as_ref().filter(|(known, _)| matches_id(known));
+    if !matches_id(&repl_ids.replid) && previous.is_none_or(|(_, end)| requested > *end) {
+        let id = String::from_utf8_lossy(id);
+        match previous {
+            Some((_, end)) => log::info!(
+                "Partial resynchronization not accepted: Requested offset for second ID was \
+                     {offset}, but I can reply up to {}",
+                end.0 + 1
+            ),
+            None if id == "?" => {
+                log::info!("Full resync requested by replica {name}");
+            }
+            None => log::info!(
+                "Partial resynchronization not accepted: Replication ID mismatch (Replica asked for \
+                     '{id}', my replication ID is '{}')",
+                repl_ids.replid
+            ),
+        }
+        return None;
+    }
+    if requested > repl_stream.end_offset() {
+        log::warn!(
+            "Warning: replica {name} tried to PSYNC with an offset that is greater than the master \
+                 replication offset."
+        );
+    } else if requested < repl_stream.start_offset() {
+        log::info!(
+            "Unable to partial resync with replica {name} for lack of backlog (Replica request was: \
+                 {offset})."
+        );
+    }
+    Some(requested)
 }

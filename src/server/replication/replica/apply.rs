@@ -7,6 +7,7 @@
 use super::input::LinkStep;
 use crate::server::Server;
 use crate::server::exec::state::ResolvedCommand;
+use crate::server::replication::replica::encode_replconf_ack;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::PropagationErrorBehavior;
 use aikv_db::command::Outcome;
@@ -14,6 +15,7 @@ use aikv_db::command::args::{db_index, is_keyword};
 use aikv_db::command::error::DB_OUT_OF_RANGE;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
+use aikv_db::keyspace::Keyspace;
 use aikv_db::resp::request::RequestLimits;
 use aikv_db::resp::{Args, QueryBuffer};
 use aikv_sys::log;
@@ -26,14 +28,19 @@ impl Server {
         let complete_len = self.apply_replicated_batch(client, &mut input);
         let taken = input.taken_bytes();
         self.replication.stats.input_bytes += taken.len() as u64;
-        self.forward_repl_bytes(client.db, &taken[..complete_len], &taken[complete_len..]);
+        self.replication.forward_repl_bytes(
+            &mut self.repl_stream,
+            client.db,
+            &taken[..complete_len],
+            &taken[complete_len..],
+        );
         if let Some(error) = input.take_error() {
             log::warn!("Protocol error from the primary: {error}");
             client.close_now();
         }
         client.query_buf = input;
         if self.replication.link.as_ref().is_some_and(|link| link.ack_requested) {
-            client.reply.raw(&self.encode_replconf_ack());
+            client.reply.raw(&encode_replconf_ack(&self.repl_stream, &self.persistence));
             if let Some(link) = &mut self.replication.link {
                 link.ack_requested = false;
             }
@@ -74,23 +81,6 @@ impl Server {
         complete_len
     }
 
-    /// Appends complete execution units to this server's stream unchanged. An incomplete transaction is
-    /// buffered until its `EXEC`, so that the replication offset never points inside a transaction.
-    fn forward_repl_bytes(&mut self, db: usize, complete: &[u8], partial: &[u8]) {
-        let Some(link) = &mut self.replication.link else { return };
-        if !complete.is_empty() {
-            if link.partial_unit.is_empty() {
-                self.repl_stream.forward(complete, db);
-            } else {
-                let mut unit = std::mem::take(&mut link.partial_unit);
-                unit.extend_from_slice(complete);
-                self.repl_stream.forward(&unit, db);
-            }
-            self.repl_stream.trim();
-        }
-        link.partial_unit.extend_from_slice(partial);
-    }
-
     /// Applies one replicated command. Returns false if the rest of the stream cannot be applied safely.
     fn apply_replicated_command(
         &mut self,
@@ -103,23 +93,23 @@ impl Server {
         let command = resolved.command.or_else(|| self.table.resolve_original(&args));
         client.last_command = command;
         client.commands += 1;
-        let Some(command) = command.filter(|command| self.is_runnable(command, &args)) else {
+        let Some(command) = command.filter(|command| command.is_runnable(&args)) else {
             self.report_unknown_command(ClientRole::Primary, &String::from_utf8_lossy(args.get(0)));
             return true;
         };
         if self.replication.link.is_some() && !is_replicable(command, &args) {
             log::error!("The primary sent '{}', which is never replicated; disconnecting", command.spec.name);
-            self.delay_reconnect();
+            self.replication.delay_reconnect();
             return false;
         }
         if let Some(multi) = &mut client.multi
             && !command.has_flag(Flags::IMMEDIATE_IN_MULTI)
         {
-            let db_exists = !self.selects_missing_db(&args);
+            let db_exists = !selects_missing_db(&self.keyspace, &args);
             if db_exists {
                 multi.queue.push(command, &args, resolved.hash_hint);
             } else {
-                self.on_missing_db();
+                self.replication.on_missing_db();
             }
             return db_exists;
         }
@@ -145,28 +135,9 @@ impl Server {
         client.reply.rewind(call_start.mark);
         self.finish_command(client, command, Some(&args), call_start);
         if !db_exists {
-            self.on_missing_db();
+            self.replication.on_missing_db();
         }
         db_exists
-    }
-
-    /// Returns true for a `SELECT` of a database that does not exist here. Continuing after such a `SELECT`
-    /// would apply the following commands to the wrong database.
-    pub(crate) fn selects_missing_db(&self, args: &Args<'_>) -> bool {
-        is_keyword(args.get(0), "select") && db_index(args.get(1), self.keyspace.databases()).is_err()
-    }
-
-    /// Logs that the primary selected a database that does not exist here, and delays the reconnect.
-    fn on_missing_db(&mut self) {
-        log::error!("The primary selected a database that does not exist here; raise `databases`");
-        self.delay_reconnect();
-    }
-
-    /// Delays the next reconnect, because the primary will send the same failing command again.
-    fn delay_reconnect(&mut self) {
-        if let Some(link) = &mut self.replication.link {
-            link.back_off();
-        }
     }
 
     /// Reports an unknown command from the primary or the AOF as a divergence.
@@ -216,4 +187,10 @@ pub(crate) fn first_error(reply: &[u8]) -> Option<String> {
     let line = reply.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"-"))?;
     let logged = &line[..line.len().min(MAX_LOGGED_ERROR_BYTES)];
     Some(String::from_utf8_lossy(logged).trim_end().to_owned())
+}
+
+/// Returns true for a `SELECT` of a database that does not exist here. Continuing after such a `SELECT`
+/// would apply the following commands to the wrong database.
+pub(crate) fn selects_missing_db(keyspace: &Keyspace, args: &Args<'_>) -> bool {
+    is_keyword(args.get(0), "select") && db_index(args.get(1), keyspace.databases()).is_err()
 }

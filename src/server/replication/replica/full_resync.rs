@@ -8,7 +8,7 @@ use crate::server::Server;
 use crate::server::lifecycle::LoadSource;
 use crate::server::persistence::state::{DisklessLoadState, LoadInput, LoadJob, LoadRequester};
 use aikv_clients::client::Client;
-use aikv_config::DisklessLoadMode;
+use aikv_config::{Config, DisklessLoadMode};
 use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
 use aikv_db::keyspace::{ExpirePolicy, Keyspace, LazyFreeHandle};
 use aikv_db::propagation::{ReplId, ReplIds, ReplOffset};
@@ -57,20 +57,9 @@ impl Server {
         }
     }
 
-    /// Returns true if the RDB should be loaded directly from the socket (`repl-diskless-load`).
-    fn should_load_diskless(&self) -> bool {
-        match self.config.repl_diskless_load {
-            DisklessLoadMode::Disabled => false,
-            DisklessLoadMode::Swapdb | DisklessLoadMode::Flushdb => true,
-            DisklessLoadMode::OnEmptyDb => {
-                (0..self.keyspace.databases()).all(|db| self.keyspace.db(db).is_empty())
-            }
-        }
-    }
-
     fn start_rdb_receive(&mut self, client: &mut Client) -> LinkStep {
         client.query_buf.reserve(TRANSFER_BUFFER_BYTES);
-        let diskless = self.should_load_diskless();
+        let diskless = should_load_diskless(&self.config, &self.keyspace);
         let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
         let Some(receiver) = link.receiver_mut() else { return LinkStep::Stop };
         let (to, total) = (if diskless { "to parser" } else { "to disk" }, receiver.total);
@@ -378,7 +367,7 @@ impl Server {
     pub(crate) fn finish_full_resync(&mut self, input: LoadInput) {
         let stream_db = match input {
             LoadInput::Rdb(rdb_load) => {
-                self.remove_sync_file();
+                self.persistence.remove_sync_file(&self.config);
                 if self.config.appendonly && self.persistence.rdb.own_files.is_own(&self.config.dbfilename) {
                     // Archive the old AOF. If the server restarts before the new AOF is complete, it must
                     // load the received RDB file.
@@ -455,4 +444,13 @@ impl Server {
 /// Returns the temporary file in which a process receives the RDB of a full resync.
 pub(crate) fn temp_sync_path(pid: u32) -> PathBuf {
     Path::new(".").join(format!("temp-sync-{pid}.rdb"))
+}
+
+/// Returns true if the RDB should be loaded directly from the socket (`repl-diskless-load`).
+fn should_load_diskless(config: &Config, keyspace: &Keyspace) -> bool {
+    match config.repl_diskless_load {
+        DisklessLoadMode::Disabled => false,
+        DisklessLoadMode::Swapdb | DisklessLoadMode::Flushdb => true,
+        DisklessLoadMode::OnEmptyDb => (0..keyspace.databases()).all(|db| keyspace.db(db).is_empty()),
+    }
 }

@@ -14,7 +14,7 @@ use aikv_clients::client::{BlockReason, Client, ClientRole, CloseMode, ConnInfo}
 use aikv_config::PrimaryAddress;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::error::CmdError;
-use aikv_db::propagation::{Durability, DurabilityPolicy, ReplId, ReplIds, ReplOffset};
+use aikv_db::propagation::{Durability, DurabilityPolicy, ReplId, ReplIds, ReplOffset, ReplStream};
 use aikv_persistence::persistence::{AofState, Persistence};
 use aikv_persistence::replication::PrimaryLink;
 use aikv_persistence::replication::handshake::HandshakeParams;
@@ -133,7 +133,7 @@ impl Server {
     }
 
     fn on_repl_role_change(&mut self) {
-        if let Err(error) = self.apply_oom_score() {
+        if let Err(error) = self.env.process.apply_oom_score(&self.config, &self.lifecycle) {
             log::warn!("{error}");
         }
         self.refresh_derived_state();
@@ -298,24 +298,10 @@ impl Server {
         link.ack_requested = false;
         let Some(index) = link.client.and_then(|id| self.clients.index_of(id)) else { return };
         let ack = match link.state() {
-            LinkState::Up => self.encode_replconf_ack(),
+            LinkState::Up => encode_replconf_ack(&self.repl_stream, &self.persistence),
             _ => b"\n".to_vec(),
         };
         self.clients.send(index, &ack);
-    }
-
-    /// Encodes `REPLCONF ACK <offset>`, followed by `FACK <fsynced offset>` if the AOF is on.
-    fn encode_replconf_ack(&self) -> Vec<u8> {
-        let written = self.repl_stream.end_offset().0.to_string();
-        let mut args: Vec<&[u8]> = vec![b"REPLCONF", b"ACK", written.as_bytes()];
-        let synced =
-            self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced)).0.to_string();
-        if self.persistence.aof.state() == AofState::On {
-            args.extend([&b"FACK"[..], synced.as_bytes()]);
-        }
-        let mut bytes = Vec::new();
-        aikv_db::resp::push_request(&mut bytes, args.into_iter());
-        bytes
     }
 
     /// Restarts the AOF from the current dataset if a full resync stopped it.
@@ -336,13 +322,6 @@ impl Server {
         self.lifecycle.is_replica() && self.cluster.is_none() && !self.config.replica_read_only
     }
 
-    /// Tracks the expire time of a key that a client wrote to this replica.
-    pub(crate) fn track_local_expire(&mut self, db: usize, key: &[u8]) {
-        if let Some(at) = self.keyspace.expire_time(db, key) {
-            self.replication.local_expires.insert((at, db, key.into()));
-        }
-    }
-
     /// Deletes the locally written keys that have expired. The primary does not have these keys and will send
     /// no `DEL`.
     fn expire_local_keys(&mut self) {
@@ -360,4 +339,17 @@ impl Server {
         }
         self.leave_unit();
     }
+}
+
+/// Encodes `REPLCONF ACK <offset>`, followed by `FACK <fsynced offset>` if the AOF is on.
+fn encode_replconf_ack(repl_stream: &ReplStream, persistence: &Persistence) -> Vec<u8> {
+    let written = repl_stream.end_offset().0.to_string();
+    let mut args: Vec<&[u8]> = vec![b"REPLCONF", b"ACK", written.as_bytes()];
+    let synced = repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced)).0.to_string();
+    if persistence.aof.state() == AofState::On {
+        args.extend([&b"FACK"[..], synced.as_bytes()]);
+    }
+    let mut bytes = Vec::new();
+    aikv_db::resp::push_request(&mut bytes, args.into_iter());
+    bytes
 }
