@@ -19,6 +19,7 @@ mod persistence;
 mod process;
 mod readiness;
 pub(crate) mod replication;
+mod scheduler;
 pub(crate) mod scripting;
 pub(crate) mod search;
 mod shutdown;
@@ -83,7 +84,9 @@ pub(crate) struct ServerCtx<'a> {
 
 /// The state of one AiKv server. Only the main thread accesses it.
 pub struct Server {
+    /// The options currently in effect.
     pub config: Config,
+    /// The databases.
     pub keyspace: Keyspace,
     /// The search indexes.
     pub search: Catalog,
@@ -91,6 +94,7 @@ pub struct Server {
     /// jobs, which rely on files and locks that `persistence` holds. This field must therefore be declared
     /// before `persistence`, so that it is dropped first.
     pub background: Arc<Background>,
+    /// The client registry. A client is absent while it is checked out.
     pub clients: Clients,
     /// The command table.
     pub table: CommandTable,
@@ -107,10 +111,13 @@ pub struct Server {
     tasks: exec::tasks::TaskQueue,
     /// Loading, pause, replica and shutdown state.
     pub lifecycle: Lifecycle,
+    /// The ACL users.
     pub acl: Acl,
+    /// The subscribers of each channel and pattern.
     pub pubsub: Pubsub,
     /// Client-side caching (CLIENT TRACKING).
     pub tracking: Tracking,
+    /// Scripts, function libraries and the suspended busy script.
     pub scripting: ScriptState,
     /// The stream of propagated commands, consumed by the AOF, replicas and the Raft log.
     pub repl_stream: ReplStream,
@@ -120,6 +127,7 @@ pub struct Server {
     pub memory: MemoryState,
     /// The clock and its cached reading.
     pub time: CachedClock,
+    /// The AOF, RDB saving and the running snapshot job.
     pub persistence: Persistence,
     /// The attached replicas and the link to the primary.
     pub replication: Replication,
@@ -166,6 +174,7 @@ impl Server {
     pub fn end_iteration(&mut self, start_ns: u64) {
         self.time.refresh();
         let us = (self.time.now.mono_ns - start_ns) / 1000;
+        self.cron.scheduler.record_iteration(us * 1000);
         let commands = std::mem::take(&mut self.unit.commands);
         let counters = &mut self.stats.counters;
         counters.loop_iterations += 1;
@@ -182,20 +191,6 @@ impl Server {
         if self.config.enable_debug_assert && !self.scripting.is_suspended() {
             self.check_invariants();
         }
-    }
-
-    /// Returns true if the event loop must poll without sleeping.
-    pub fn has_urgent_work(&self) -> bool {
-        self.scripting.is_suspended()
-            || self.memory.eviction.is_evicting()
-            || self.load.as_ref().is_some_and(|load| !load.needs_input())
-            || self.persistence.aof.is_delaying_batch()
-            || self.clients.has_work()
-            || self.slot_migrations.has_work()
-            || self.fan_out.has_urgent_work()
-            || (!self.tasks.is_empty() && !self.is_loading())
-            || self.has_index_work()
-            || (!self.replication.replicas.is_empty() && self.has_pending_replica_output())
     }
 
     pub(crate) fn is_loading(&self) -> bool {

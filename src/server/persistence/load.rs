@@ -8,6 +8,7 @@ use crate::server::Server;
 use crate::server::environment::NetOp;
 use crate::server::lifecycle::LoadSource;
 use crate::server::replication::primary::new_repl_id;
+use crate::server::replication::replica::apply::selects_missing_db;
 use crate::server::replication::replica::full_resync::temp_sync_path;
 use aikv_clients::client::{BlockReason, Client, ClientRole, Clients};
 use aikv_db::client_id::ClientId;
@@ -16,10 +17,12 @@ use aikv_db::command::table::Command;
 use aikv_db::command::{KeyHashHint, Outcome};
 use aikv_db::propagation::{ReplIds, ReplOffset};
 use aikv_db::resp::{Args, OwnedArgs, ReplyMark};
-use aikv_persistence::persistence::aof::load::{AofLoadStep, AofLoader, AofSource, LoadFailure};
-use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
+use aikv_persistence::persistence::aof::load::{AofLoadStep, AofLoader, AofSource};
+use aikv_persistence::persistence::error::LoadError;
+use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
 use aikv_persistence::persistence::{Persistence, StartupAof, StoredReplPosition, child};
 use aikv_persistence::rdb::RdbLoadStatus;
+use aikv_sys::clock::Now;
 use aikv_sys::file;
 use aikv_sys::log;
 use aikv_sys::signals::{self, SignalMode};
@@ -29,6 +32,9 @@ use std::path::Path;
 /// A replica's AOF contains the primary's stream verbatim, including `REPLCONF GETACK`. The loader skips that
 /// command.
 const REPLCONF: &[u8] = b"replconf";
+
+/// A fatal load error, as a message for the operator.
+pub(super) type LoadFailure = String;
 
 impl Server {
     /// Enables automatic saves and starts loading the AOF or RDB file, if there is one. Calls `on_ready` when
@@ -60,7 +66,7 @@ impl Server {
             match self.with_persistence(Persistence::find_aof_at_startup) {
                 Ok(StartupAof::Files(sources)) => return self.start_aof_load(requester, sources),
                 Ok(StartupAof::NotFound) => {}
-                Err(failure) => return self.exit_with_error(failure),
+                Err(failure) => return self.exit_with_error(failure.to_string()),
             }
         }
         self.start_rdb_load(requester);
@@ -79,7 +85,7 @@ impl Server {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 log::info!("No data files to load in {}", self.config.dir.display());
-                let empty_load = self.new_aof_load(requester, Vec::new());
+                let empty_load = new_aof_load(self.time.now, requester, Vec::new());
                 self.finish_loading(empty_load);
             }
             Err(error) => {
@@ -91,7 +97,7 @@ impl Server {
     }
 
     /// Implements `DEBUG LOADAOF`: empties the dataset and starts reloading the AOF.
-    pub(crate) fn reload_aof(&mut self, id: ClientId) -> Result<(), LoadFailure> {
+    pub(crate) fn reload_aof(&mut self, id: ClientId) -> Result<(), LoadError> {
         let sources = self.with_persistence(Persistence::prepare_aof_reload)?;
         self.start_aof_load(LoadRequester::Client(id), sources);
         Ok(())
@@ -99,14 +105,8 @@ impl Server {
 
     /// Starts loading AOF files. An empty list completes in the first step.
     fn start_aof_load(&mut self, requester: LoadRequester, sources: Vec<AofSource>) {
-        let load = self.new_aof_load(requester, sources);
+        let load = new_aof_load(self.time.now, requester, sources);
         self.start_load(LoadSource::Aof, load);
-    }
-
-    fn new_aof_load(&self, requester: LoadRequester, sources: Vec<AofSource>) -> LoadJob {
-        let client = Clients::internal(self.time.now.mono());
-        let loader = Box::new(AofLoader::new(sources, self.time.now));
-        LoadJob { input: LoadInput::Aof(loader, client), requester }
     }
 
     pub(crate) fn start_load(&mut self, source: LoadSource, load: LoadJob) {
@@ -116,13 +116,14 @@ impl Server {
         self.refresh_derived_state();
     }
 
-    /// Runs one step of the current load. Called once per event-loop iteration.
-    pub(crate) fn step_load(&mut self) {
+    /// Runs one step of the current load. Called once per event-loop iteration. The deadline applies to a
+    /// diskless load. A file is limited by `loading-process-events-interval-bytes` instead.
+    pub(crate) fn step_load(&mut self, deadline_ns: u64) {
         let Some(mut load) = self.load.take() else { return };
         let finished = match &mut load.input {
             LoadInput::Rdb(rdb_load) => self.step_rdb_load(rdb_load),
             LoadInput::Aof(loader, client) => self.step_aof_replay(loader, client),
-            LoadInput::Diskless(diskless) => self.step_diskless_load(diskless),
+            LoadInput::Diskless(diskless) => self.step_diskless_load(diskless, deadline_ns),
         };
         let finished = match finished {
             Ok(true) if matches!(load.requester, LoadRequester::FullResync) => {
@@ -150,8 +151,8 @@ impl Server {
     /// Loads part of an RDB file. Returns true when the load is complete.
     fn step_rdb_load(&mut self, rdb_load: &mut RdbLoad) -> Result<bool, LoadFailure> {
         let budget = match self.config.loading_process_events_interval_bytes {
-            0 => u64::MAX,
-            bytes => bytes,
+            0 => StepLimit::bytes(u64::MAX),
+            bytes => StepLimit::bytes(bytes),
         };
         match self.with_persistence(|_, ctx| rdb_load.step(ctx, budget, DuplicateKeyPolicy::Reject)) {
             Ok(RdbLoadStatus::More) => Ok(false),
@@ -171,7 +172,9 @@ impl Server {
     ) -> Result<bool, LoadFailure> {
         let until = loader.loaded_bytes() + self.config.loading_process_events_interval_bytes;
         loop {
-            match self.with_persistence(|persistence, ctx| persistence.step_aof_load(ctx, loader, until))? {
+            let step =
+                self.with_persistence(|persistence, ctx| persistence.step_aof_load(ctx, loader, until));
+            match step.map_err(|error| error.to_string())? {
                 AofLoadStep::NewFile => client.db = 0,
                 AofLoadStep::Command => {
                     self.replay_aof_command(client, loader)?;
@@ -272,7 +275,7 @@ impl Server {
                 self.restore_repl_ids(repl_position, db, expired_keys);
                 self.connect_to_configured_primary();
                 if let Err(failure) = self.with_persistence(Persistence::open_aof) {
-                    return self.exit_with_error(failure);
+                    return self.exit_with_error(failure.to_string());
                 }
                 self.refresh_derived_state();
                 self.log_unloaded_data();
@@ -301,7 +304,7 @@ impl Server {
             return Ok(());
         }
         let found = self.table.resolve(&args).or_else(|| self.table.resolve_original(&args));
-        let Some(command) = found.filter(|command| self.is_runnable(command, &args)) else {
+        let Some(command) = found.filter(|command| command.is_runnable(&args)) else {
             let (name, (path, at)) = (String::from_utf8_lossy(args.get(0)), loader.command_location());
             if loader.forwarded {
                 // A replica copies the primary's stream into its AOF verbatim, including commands that the
@@ -312,7 +315,7 @@ impl Server {
             log::error!("Unknown command '{name}' reading the append only file {path} at offset {at}");
             return Err(format!("Corrupted data file {path}: unknown command '{name}' at offset {at}"));
         };
-        if self.selects_missing_db(&args) {
+        if selects_missing_db(&self.keyspace, &args) {
             let (db, (path, at)) = (String::from_utf8_lossy(args.get(1)), loader.command_location());
             let databases = self.keyspace.databases();
             return Err(format!(
@@ -351,7 +354,7 @@ impl Server {
             // here.
             let mut placeholder = Clients::internal(self.time.now.mono());
             placeholder.db = client.db;
-            self.store_suspended_client(std::mem::replace(client, placeholder));
+            self.scripting.store_suspended_client(std::mem::replace(client, placeholder));
         } else {
             self.finish_aof_command(client);
         }
@@ -389,4 +392,10 @@ impl Server {
         log::error!("{failure}");
         self.env.request(NetOp::Fail(failure));
     }
+}
+
+fn new_aof_load(now: Now, requester: LoadRequester, sources: Vec<AofSource>) -> LoadJob {
+    let client = Clients::internal(now.mono());
+    let loader = Box::new(AofLoader::new(sources, now));
+    LoadJob { input: LoadInput::Aof(loader, client), requester }
 }

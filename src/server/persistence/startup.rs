@@ -2,11 +2,11 @@
 //! load. If there are two datasets and the server cannot determine which one the operator wants, it refuses
 //! to start.
 
+use super::load::LoadFailure;
 use crate::server::Server;
 use aikv_config::{Appendfsync, Choice, Config, Engine};
 use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::manifest::Manifest;
-use aikv_persistence::persistence::aof::load::LoadFailure;
 use aikv_persistence::persistence::data_dir::has_data_files;
 use aikv_persistence::persistence::kept::{KeptDir, restore_command, shell_word};
 use aikv_persistence::persistence::{AofState, Persistence, aof_dir_in};
@@ -34,14 +34,9 @@ pub(super) enum DatasetSource {
 }
 
 impl Server {
-    /// Returns the number of keys in all databases.
-    pub(crate) fn total_keys(&self) -> usize {
-        (0..self.keyspace.databases()).map(|db| self.keyspace.db(db).len()).sum()
-    }
-
     /// Returns true if there are no keys, no function libraries and no search indexes or dictionaries.
     pub(crate) fn is_dataset_empty(&self) -> bool {
-        self.total_keys() == 0
+        self.keyspace.total_keys() == 0
             && self.scripting.scripts.functions.is_empty()
             && !self.search.has_definitions()
     }
@@ -56,7 +51,7 @@ impl Server {
             self.keep_rdb_if_only_copy(&name);
         } else if own_files.is_foreign(&name) {
             if self.is_dataset_empty() {
-                self.with_persistence(Persistence::discard_loaded_aof)?;
+                self.with_persistence(Persistence::discard_loaded_aof).map_err(|error| error.to_string())?;
                 return Ok(DatasetSource::Rdb);
             }
             self.report_foreign_file(&name)?;
@@ -88,7 +83,7 @@ impl Server {
     /// start in the directory of a Redis server.
     fn report_foreign_file(&self, name: &str) -> Result<(), LoadFailure> {
         let (path, aof) = (self.config.dir.join(name), self.persistence.aof.files().dir().manifest_path());
-        let (file, aof, keys) = (path.display(), aof.display(), self.total_keys());
+        let (file, aof, keys) = (path.display(), aof.display(), self.keyspace.total_keys());
         let restore = restore_command(&self.config, &path);
         if self.config.storage_engine != Engine::Aidb {
             log::warn!(

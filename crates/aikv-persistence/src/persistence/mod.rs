@@ -11,6 +11,7 @@
 //! - `spool`: buffering the output of that thread for slow replicas.
 //! - `backup`: the `BACKUP` command.
 //! - `data_dir`: locks, and changes of the data directory.
+//! - `error`: the errors of these operations.
 //! - `kept`: moving files aside instead of overwriting them.
 //! - `resync_copy`: keeping the data of a former primary before a full resync.
 
@@ -18,6 +19,7 @@ pub mod aof;
 pub mod backup;
 pub mod child;
 pub mod data_dir;
+pub mod error;
 pub mod kept;
 pub mod rdb;
 mod resync_copy;
@@ -37,6 +39,7 @@ use aikv_db::search::Catalog;
 use aikv_db::stats::Stats;
 use aikv_sys::background::Background;
 use aikv_sys::clock::{Clock, Now};
+use aikv_sys::{file, log};
 pub use aof::failure::AofFailure;
 pub use aof::open::{StartupAof, aof_dir_in};
 pub use aof::rewrite::RewriteStatus;
@@ -45,6 +48,7 @@ use backup::Backup;
 use child::Child;
 use data_dir::DataLocks;
 use resync_copy::PrimaryIds;
+use std::path::Path;
 
 /// The function libraries, as far as persistence needs them. The implementation runs Lua.
 pub trait FunctionStore {
@@ -63,15 +67,21 @@ pub trait FunctionStore {
 
 /// The server state that persistence operations borrow for one call.
 pub struct PersistCtx<'a> {
+    /// The keys to save, or the destination of a load.
     pub keyspace: &'a mut Keyspace,
+    /// The threads that run fsyncs and other file jobs.
     pub background: &'a Background,
     /// Function libraries, which are persisted along with the keys.
     pub functions: &'a mut dyn FunctionStore,
     /// The search indexes, whose definitions and vector graphs are persisted too.
     pub search: &'a mut Catalog,
+    /// The writes that the AOF consumes.
     pub repl_stream: &'a mut ReplStream,
+    /// The server's counters and latency monitor.
     pub stats: &'a mut Stats,
+    /// The options currently in effect.
     pub config: &'a Config,
+    /// Measures durations within an operation.
     pub clock: &'a Clock,
     /// The server's cached reading of `clock`.
     pub now: Now,
@@ -83,11 +93,23 @@ pub struct PersistCtx<'a> {
     pub oom_base: Option<i32>,
 }
 
+impl PersistCtx<'_> {
+    /// Deletes everything that a data file stores, before another dataset is loaded. The search indexes are
+    /// dropped when the catalog reads the flush from the change log.
+    pub fn clear_dataset(&mut self) {
+        let flushed = self.keyspace.flush(None);
+        self.keyspace.drop_databases(flushed);
+        self.functions.clear();
+        self.search.dictionaries = Default::default();
+    }
+}
+
 /// The replication ID and offset stored in an RDB file or an AOF.
 #[derive(Clone, Debug, Default)]
 pub struct StoredReplPosition {
     /// Empty if the file has no replication ID.
     pub replid: String,
+    /// The number of bytes of the replication stream that the file's data reflects.
     pub offset: u64,
 }
 
@@ -114,16 +136,25 @@ pub enum PersistEvent {
     /// have finished during that wait.
     BackgroundJobsDone,
     /// A `BGSAVE` child exited.
-    RdbSaved { success: bool },
+    RdbSaved {
+        /// True if the file was saved.
+        success: bool,
+    },
     /// The child that writes the shard's Raft snapshot exited.
-    RaftSnapshotSaved { success: bool },
+    RaftSnapshotSaved {
+        /// True if the file was saved.
+        success: bool,
+    },
 }
 
 /// The state of the AOF, RDB saving, `BACKUP` and the background snapshot job.
 #[derive(Default)]
 pub struct Persistence {
+    /// The append-only file and its rewrite.
     pub aof: Aof,
+    /// The state of RDB saving, and the results of the last save and load.
     pub rdb: RdbState,
+    /// The progress of `BACKUP`.
     pub backup: Backup,
     /// The running snapshot job. There is at most one.
     pub child: Option<Child>,
@@ -133,6 +164,7 @@ pub struct Persistence {
     pub inline_child: bool,
     /// The write barrier that `DEBUG SNAPSHOT` has disabled for later snapshots.
     pub skipped_barrier: Option<Barrier>,
+    /// Keeps other servers away from the data files.
     pub locks: DataLocks,
     /// True if the data directory was recreated and `locks` still refers to the old one.
     must_relock: bool,
@@ -147,6 +179,7 @@ impl Persistence {
         std::mem::take(&mut self.events)
     }
 
+    /// Returns true while a snapshot job runs, whether in a process or in a thread.
     pub fn has_child(&self) -> bool {
         self.child.is_some()
     }
@@ -180,5 +213,23 @@ impl Persistence {
         ctx.background.wait_idle();
         self.handle_completions(ctx);
         self.events.push(PersistEvent::BackgroundJobsDone);
+    }
+
+    /// Returns true if save points or the AOF are enabled.
+    pub fn is_persistence_enabled(&self, config: &Config) -> bool {
+        self.has_save_points(config) || config.writes_aof()
+    }
+
+    /// Deletes the RDB file of a full resync if `rdb-del-sync-files` is set and persistence is disabled.
+    pub fn remove_sync_file(&mut self, config: &Config) {
+        if config.rdb_del_sync_files
+            && !self.is_persistence_enabled(config)
+            && self.rdb.own_files.is_own(&config.dbfilename)
+        {
+            log::info!("Removing the RDB file that was used for replication");
+            if let Err(error) = file::remove(Path::new(&config.dbfilename)) {
+                log::warn!("Failed to remove {}: {error}", config.dbfilename);
+            }
+        }
     }
 }

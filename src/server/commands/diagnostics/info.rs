@@ -3,6 +3,7 @@
 
 use crate::server::cluster::shard_replicas::ShardReplica;
 use crate::server::persistence::state::LoadingInfo;
+use crate::server::process::mode;
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_clients::client::limits::BufferSizes;
 use aikv_clients::client::{BlockReason, Client};
@@ -18,7 +19,6 @@ use aikv_db::value::module_type::Module;
 use aikv_persistence::persistence::child::ChildKind;
 use aikv_persistence::replication::Failover;
 use aikv_persistence::replication::primary_link::LinkState;
-use aikv_persistence::replication::replicas::ReplicaState;
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::version::AIKV_VERSION;
 use aikv_sys::{alloc, process};
@@ -164,7 +164,7 @@ fn server(s: &Server, f: &mut Fields) {
     f.add("redis_git_sha1", env!("AIKV_GIT_SHA1"));
     f.add("redis_git_dirty", 0);
     f.add("redis_build_id", env!("AIKV_GIT_SHA1"));
-    f.add("redis_mode", s.mode(f.is_service));
+    f.add("redis_mode", mode(&s.config, f.is_service));
     f.add("os", process::uname());
     f.add("arch_bits", 64);
     f.add("monotonic_clock", s.time.clock.name());
@@ -617,7 +617,7 @@ fn replicas(s: &Server, f: &mut Fields) {
     let now = s.time.now.mono();
     for (i, (_, replica)) in s.replication.replicas.iter().enumerate() {
         let acked = replica.acked_offset(&s.repl_stream);
-        let is_streaming = matches!(replica.state, ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_));
+        let is_streaming = replica.is_online();
         let lag_secs = if is_streaming { now.ms_since(replica.last_ack_at) / 1000 } else { 0 };
         // A replica that is waiting for its RDB has no offset, and so no lag.
         let reached = acked.max(replica.start_offset);

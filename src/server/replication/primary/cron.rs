@@ -4,14 +4,9 @@
 use crate::server::Server;
 use aikv_clients::client::CloseMode;
 use aikv_db::client_id::ClientId;
-use aikv_db::propagation::SinkAck;
-use aikv_persistence::aof::catch_up::AofCatchUp;
 use aikv_persistence::replication::replicas::{RdbTarget, Replica, ReplicaState};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
-
-/// The lag at which the first warning is logged.
-const LAG_WARNING_BYTES: u64 = 16 << 20;
 
 impl Server {
     /// Runs the primary's periodic tasks: failover progress, pings, replica timeouts and limits, and freeing
@@ -29,7 +24,7 @@ impl Server {
         };
         if self.replication.rdb_is_for_sync && !self.replication.replicas.iter().any(|(_, r)| needs_file(r)) {
             self.replication.rdb_is_for_sync = false;
-            self.remove_sync_file();
+            self.persistence.remove_sync_file(&self.config);
         }
         if self.replication.replicas.is_empty() {
             self.replication.last_ping_at = now;
@@ -58,12 +53,8 @@ impl Server {
         let pending = client.reply.pending_bytes() as u64;
         replica.record_input(client.bytes_in, now);
         let timed_out = match replica.state {
-            ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_) if replica.pre_psync => None,
-            ReplicaState::Online { .. } | ReplicaState::AofCatchUp(_)
-                if replica.idle_ms(now) > timeout_ms =>
-            {
-                Some("streaming sync")
-            }
+            ReplicaState::Online { .. } if replica.pre_psync => None,
+            ReplicaState::Online { .. } if replica.idle_ms(now) > timeout_ms => Some("streaming sync"),
             ReplicaState::WaitBgsaveEnd(RdbTarget::Sockets) | ReplicaState::SendBulk(..) => {
                 let stuck = pending > 0 && now.ms_since(client.info.last_active_at) > timeout_ms;
                 stuck.then_some("full sync")
@@ -89,17 +80,11 @@ impl Server {
         // Raise each limit to at least the backlog size, because a lag within the backlog costs no extra
         // memory.
         let backlog_size = self.config.repl_backlog_size;
-        let from_disk = matches!(replica.state, ReplicaState::AofCatchUp(_));
-        let exceeds = |max: u64| max > 0 && lag_bytes > max.max(backlog_size) && !from_disk;
+        let exceeds = |max: u64| max > 0 && lag_bytes > max.max(backlog_size);
         let too_long = replica
             .track_soft_limit(exceeds(limit.soft), now)
             .is_some_and(|exceeded_ms| exceeded_ms > limit.soft_seconds.saturating_mul(1000));
         if exceeds(limit.hard) || too_long {
-            if let Some(catch_up) = read_offset
-                .and_then(|taken| self.persistence.aof.files().offset_index().catch_up_from(taken.0))
-            {
-                return self.switch_to_aof_catch_up(id, catch_up);
-            }
             log::warn!(
                 "Replica {} closed for overcoming of output buffer limits: it lags by {lag_bytes} bytes.",
                 replica.name()
@@ -107,49 +92,7 @@ impl Server {
             self.clients.limit_stats.output_limit_disconnects += 1;
             return self.close_replica(id, CloseMode::Now);
         }
-        self.log_replica_lag(id, now);
-    }
-
-    /// Switches a replica that exceeded its output buffer limit to AOF catch-up, in which the missing writes
-    /// are read from the AOF. Releases the in-memory stream bytes that were retained for the replica.
-    fn switch_to_aof_catch_up(&mut self, id: ClientId, catch_up: AofCatchUp) {
-        let Some(replica) = self.replication.replicas.get_mut(id) else { return };
-        log::warn!(
-            "Replica {} exceeded its output buffer limit; serving it from the AOF until it catches up.",
-            replica.name()
-        );
-        let was_streaming = replica.schedule_catch_up(catch_up);
-        if let Some(sink) = replica.sink.take() {
-            if was_streaming {
-                replica.start_offset = self.repl_stream.written_offset(sink);
-            }
-            self.repl_stream.ack(sink, SinkAck::Closed);
-            self.repl_stream.trim();
-        }
-    }
-
-    /// Logs when a replica's lag reaches [`LAG_WARNING_BYTES`], each time the lag doubles, and when the
-    /// replica has caught up.
-    fn log_replica_lag(&mut self, id: ClientId, now: MonoMs) {
-        let end = self.repl_stream.end_offset();
-        let Some(replica) = self.replication.replicas.get(id).filter(|replica| replica.is_online()) else {
-            return;
-        };
-        let acked = replica.acked_offset(&self.repl_stream).max(replica.start_offset);
-        let (lag_bytes, lag_ms) = (end - acked, self.replication.replicas.lag_ms(acked, now));
-        let (name, logged) = (replica.name(), replica.logged_lag_bytes);
-        let new_logged = if lag_bytes >= LAG_WARNING_BYTES.max(2 * logged) {
-            log::warn!("Replica {name} lags by {lag_bytes} bytes, {lag_ms} ms");
-            lag_bytes
-        } else if logged > 0 && lag_bytes < LAG_WARNING_BYTES / 2 {
-            log::info!("Replica {name} has caught up");
-            0
-        } else {
-            return;
-        };
-        if let Some(replica) = self.replication.replicas.get_mut(id) {
-            replica.logged_lag_bytes = new_logged;
-        }
+        self.replication.log_replica_lag(&self.repl_stream, id, now);
     }
 
     /// Frees the backlog of a primary that has had no replicas for `repl-backlog-ttl` seconds.

@@ -8,12 +8,12 @@ use crate::server::Server;
 use crate::server::lifecycle::LoadSource;
 use crate::server::persistence::state::{DisklessLoadState, LoadInput, LoadJob, LoadRequester};
 use aikv_clients::client::Client;
-use aikv_config::DisklessLoadMode;
+use aikv_config::{Config, DisklessLoadMode};
 use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
-use aikv_db::keyspace::{Db, ExpirePolicy, Keyspace, LazyFreeHandle};
+use aikv_db::keyspace::{ExpirePolicy, Keyspace, LazyFreeHandle};
 use aikv_db::propagation::{ReplId, ReplIds, ReplOffset};
 use aikv_persistence::persistence::Persistence;
-use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
+use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
 use aikv_persistence::rdb::RdbLoadStatus;
 use aikv_persistence::replication::primary_link::PrimaryLink;
 use aikv_persistence::replication::rdb_receiver::{HeaderLine, RdbFraming, ReceiveProgress};
@@ -57,20 +57,9 @@ impl Server {
         }
     }
 
-    /// Returns true if the RDB should be loaded directly from the socket (`repl-diskless-load`).
-    fn should_load_diskless(&self) -> bool {
-        match self.config.repl_diskless_load {
-            DisklessLoadMode::Disabled => false,
-            DisklessLoadMode::Swapdb | DisklessLoadMode::Flushdb => true,
-            DisklessLoadMode::OnEmptyDb => {
-                (0..self.keyspace.databases()).all(|db| self.keyspace.db(db).is_empty())
-            }
-        }
-    }
-
     fn start_rdb_receive(&mut self, client: &mut Client) -> LinkStep {
         client.query_buf.reserve(TRANSFER_BUFFER_BYTES);
-        let diskless = self.should_load_diskless();
+        let diskless = should_load_diskless(&self.config, &self.keyspace);
         let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
         let Some(receiver) = link.receiver_mut() else { return LinkStep::Stop };
         let (to, total) = (if diskless { "to parser" } else { "to disk" }, receiver.total);
@@ -252,13 +241,17 @@ impl Server {
 
     /// Runs one step of a diskless load. Returns true once the RDB is loaded and its EOF mark or length is
     /// verified.
-    pub(crate) fn step_diskless_load(&mut self, diskless: &mut DisklessLoadState) -> Result<bool, String> {
+    pub(crate) fn step_diskless_load(
+        &mut self,
+        diskless: &mut DisklessLoadState,
+        deadline_ns: u64,
+    ) -> Result<bool, String> {
         let DisklessLoadState { rdb_load, temp_keyspace } = diskless;
         let stepped = self.with_persistence(|_, ctx| {
             if let Some(temp_keyspace) = temp_keyspace {
                 std::mem::swap(ctx.keyspace, temp_keyspace);
             }
-            let stepped = rdb_load.step(ctx, u64::MAX, DuplicateKeyPolicy::Reject);
+            let stepped = rdb_load.step(ctx, StepLimit::until(deadline_ns), DuplicateKeyPolicy::Reject);
             if let Some(temp_keyspace) = temp_keyspace {
                 std::mem::swap(ctx.keyspace, temp_keyspace);
             }
@@ -288,10 +281,7 @@ impl Server {
             log::info!("MASTER <-> REPLICA sync: Flushing old data");
         }
         self.enter_unit();
-        let flushed = self.keyspace.flush(None);
-        self.drop_databases(flushed);
-        drop(self.scripting.scripts.functions.flush());
-        self.search.dictionaries = Default::default();
+        self.with_persistence(|_, ctx| ctx.clear_dataset());
         self.leave_unit();
         // Until loading completes, the dataset matches no replication history. Change the ID, so that this
         // server can neither request nor serve a partial resync from that dataset.
@@ -299,11 +289,6 @@ impl Server {
         if let Some(link) = &mut self.replication.link {
             link.require_full_resync();
         }
-    }
-
-    fn drop_databases(&self, databases: Vec<Db>) {
-        let weight = databases.iter().map(Db::len).sum();
-        self.keyspace.drop_later(Box::new(databases), weight);
     }
 
     /// Aborts the load of a full resync after the connection to the primary is lost or closed. Does nothing
@@ -325,7 +310,7 @@ impl Server {
             load.input
         {
             log::info!("MASTER <-> REPLICA sync: Discarding temporary DB in background");
-            self.drop_databases(temp_keyspace.flush(None));
+            self.keyspace.drop_databases(temp_keyspace.flush(None));
         } else {
             self.empty_for_full_resync();
         }
@@ -382,7 +367,7 @@ impl Server {
     pub(crate) fn finish_full_resync(&mut self, input: LoadInput) {
         let stream_db = match input {
             LoadInput::Rdb(rdb_load) => {
-                self.remove_sync_file();
+                self.persistence.remove_sync_file(&self.config);
                 if self.config.appendonly && self.persistence.rdb.own_files.is_own(&self.config.dbfilename) {
                     // Archive the old AOF. If the server restarts before the new AOF is complete, it must
                     // load the received RDB file.
@@ -450,7 +435,7 @@ impl Server {
         log::info!("MASTER <-> REPLICA sync: Swapping active DB with loaded DB");
         self.enter_unit();
         let old = self.keyspace.replace_data(temp_keyspace);
-        self.drop_databases(old);
+        self.keyspace.drop_databases(old);
         self.leave_unit();
         log::info!("MASTER <-> REPLICA sync: Discarding old DB in background");
     }
@@ -459,4 +444,13 @@ impl Server {
 /// Returns the temporary file in which a process receives the RDB of a full resync.
 pub(crate) fn temp_sync_path(pid: u32) -> PathBuf {
     Path::new(".").join(format!("temp-sync-{pid}.rdb"))
+}
+
+/// Returns true if the RDB should be loaded directly from the socket (`repl-diskless-load`).
+fn should_load_diskless(config: &Config, keyspace: &Keyspace) -> bool {
+    match config.repl_diskless_load {
+        DisklessLoadMode::Disabled => false,
+        DisklessLoadMode::Swapdb | DisklessLoadMode::Flushdb => true,
+        DisklessLoadMode::OnEmptyDb => (0..keyspace.databases()).all(|db| keyspace.db(db).is_empty()),
+    }
 }

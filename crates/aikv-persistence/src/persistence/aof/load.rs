@@ -2,12 +2,12 @@
 //! are returned one at a time for the server to execute. A truncated tail is removed if `aof-load-truncated`
 //! allows it; corruption fails the load.
 
-use crate::aof::catch_up::{LoadedOffset, record_loaded_offset};
 use crate::aof::manifest::{AofFile, AofFileKind};
 use crate::aof::reader::{
     AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, ReplAnnotation, TailState, classify_tail,
 };
-use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad};
+use crate::persistence::error::LoadError;
+use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
 use crate::persistence::{PersistCtx, Persistence, StoredReplPosition};
 use crate::rdb::RdbLoadStatus;
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
@@ -19,9 +19,6 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
-
-/// A fatal load error, as a message for the operator.
-pub type LoadFailure = String;
 
 /// An AOF file to be loaded.
 #[derive(Debug)]
@@ -58,12 +55,11 @@ pub struct AofLoader {
     /// Number of bytes read in the open transaction. This number is added to the replication offset only
     /// after `EXEC`.
     transaction_bytes: u64,
-    /// Offsets found in the current file, used to build the AOF offset index.
-    offsets: Vec<LoadedOffset>,
     /// Total size of the files already loaded.
     done_bytes: u64,
     /// Total size of all files.
     pub total_bytes: u64,
+    /// When the load began.
     pub started: Now,
     /// True once a file has been opened.
     pub opened_any: bool,
@@ -95,6 +91,7 @@ pub enum AofLoadStep {
 }
 
 impl AofLoader {
+    /// Creates a loader that reads `sources` in order. No file is opened yet.
     pub fn new(sources: Vec<AofSource>, now: Now) -> AofLoader {
         AofLoader {
             total_bytes: sources.iter().map(|source| source.length).sum(),
@@ -109,7 +106,6 @@ impl AofLoader {
             forwarded: false,
             skip_next_in_offset: false,
             transaction_bytes: 0,
-            offsets: Vec::new(),
             done_bytes: 0,
             started: now,
             opened_any: false,
@@ -160,10 +156,7 @@ impl AofLoader {
         let Some(OpenFile { source, content: Section::Commands(reader) }) = &self.current else { return };
         self.stream_db = db;
         if std::mem::take(&mut self.skip_next_in_offset) {
-            return self.offsets.push(LoadedOffset {
-                repl_offset: self.repl_position.offset,
-                file_offset: reader.position(),
-            });
+            return;
         }
         self.transaction_bytes += reader.position() - self.command_offset;
         if in_transaction && !self.in_transaction {
@@ -172,7 +165,6 @@ impl AofLoader {
         self.in_transaction = in_transaction;
         if !in_transaction && source.kind == AofFileKind::Incr {
             self.repl_position.offset += std::mem::take(&mut self.transaction_bytes);
-            record_loaded_offset(&mut self.offsets, self.repl_position.offset, reader.position());
         }
     }
 
@@ -200,12 +192,15 @@ impl AofLoader {
 impl Persistence {
     /// Continues loading. Returns when the caller has to act, or when the total number of bytes loaded from
     /// all files reaches `until`.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or corrupt, or has a truncated tail that cannot be removed.
     pub fn step_aof_load(
         &mut self,
         ctx: &mut PersistCtx<'_>,
         loader: &mut AofLoader,
         until: u64,
-    ) -> Result<AofLoadStep, LoadFailure> {
+    ) -> Result<AofLoadStep, LoadError> {
         loop {
             if loader.loaded_bytes() >= until {
                 return Ok(AofLoadStep::Yield);
@@ -231,10 +226,10 @@ impl Persistence {
         rdb_load: &mut RdbLoad,
         source: &AofSource,
         until: u64,
-    ) -> Result<(), LoadFailure> {
+    ) -> Result<(), LoadError> {
         let budget = until.saturating_sub(rdb_load.position()).max(1);
         let path = source.path.display();
-        match rdb_load.step(ctx, budget, DuplicateKeyPolicy::Reject) {
+        match rdb_load.step(ctx, StepLimit::bytes(budget), DuplicateKeyPolicy::Reject) {
             Ok(RdbLoadStatus::More) => Ok(()),
             Ok(RdbLoadStatus::Done) => {
                 self.record_load_stats(rdb_load);
@@ -242,13 +237,13 @@ impl Persistence {
             }
             Err(error) => {
                 log::error!("Bad file format reading the append only file {path}: RDB preamble: {error}");
-                Err(format!("Corrupted data file {path}: {error}"))
+                Err(LoadError::Corrupt(source.path.clone(), error.to_string()))
             }
         }
     }
 
     /// Reads the next command of the current file. Returns false at the end of the file.
-    fn read_command(&mut self, ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadFailure> {
+    fn read_command(&mut self, ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadError> {
         let Some(OpenFile { source, content: Section::Commands(reader) }) = &mut loader.current else {
             unreachable!("the current section must contain commands");
         };
@@ -263,19 +258,8 @@ impl Persistence {
                     log::warn!("{}: ignoring unknown annotation at offset {at}", source.path.display())
                 }
                 Ok(AofItem::ReplPosition(ReplAnnotation { replid, offset, db })) => {
-                    // The offset index stays valid across a change of replication ID, but not across a gap in
-                    // the offsets.
-                    if loader.repl_position.offset < offset {
-                        loader.offsets.clear();
-                    }
-                    loader.offsets.retain(|loaded| loaded.repl_offset < offset);
                     loader.skip_next_in_offset = db.is_some();
-                    match db {
-                        Some(db) => loader.stream_db = db,
-                        None => loader
-                            .offsets
-                            .push(LoadedOffset { repl_offset: offset, file_offset: reader.position() }),
-                    }
+                    loader.stream_db = db.unwrap_or(loader.stream_db);
                     loader.repl_position = StoredReplPosition { replid, offset };
                     loader.forwarded = db.is_some();
                     loader.transaction_bytes = 0;
@@ -294,12 +278,7 @@ impl Persistence {
                 Ok(AofItem::Eof) => {
                     let (length, checksum) = (reader.position(), reader.checksum());
                     loader.done_bytes += source.length;
-                    self.aof.files.record_loaded_file(
-                        source,
-                        length,
-                        checksum,
-                        std::mem::take(&mut loader.offsets),
-                    );
+                    self.aof.files.record_loaded_file(source, length, checksum);
                     loader.current = None;
                     return Ok(false);
                 }
@@ -315,7 +294,7 @@ impl Persistence {
         ctx: &PersistCtx<'_>,
         loader: &mut AofLoader,
         error: &AofError,
-    ) -> Result<(), LoadFailure> {
+    ) -> Result<(), LoadError> {
         let OpenFile { source, .. } = loader.current.take().expect("a file is open");
         let in_transaction = std::mem::take(&mut loader.in_transaction);
         let offset =
@@ -327,15 +306,14 @@ impl Persistence {
             let (cut, whole) = (source.length - offset, offset);
             log::warn!("!!! Warning: short read while loading the AOF file {path}!!!");
             truncate_file(&source.path, offset)
-                .map_err(|e| format!("truncating {path} to {offset} bytes: {e}"))?;
+                .map_err(|e| LoadError::Truncate(source.path.clone(), offset, e))?;
             log::warn!(
                 "AOF loaded anyway because aof-load-truncated is enabled: the last {cut} bytes of {path} \
                  contained an incomplete {} and were removed; the first {whole} bytes were kept.",
                 if in_transaction { "transaction" } else { "command" }
             );
             loader.done_bytes += source.length;
-            let offsets = std::mem::take(&mut loader.offsets);
-            self.aof.files.record_loaded_file(&source, offset, checksum_of(&source.path).ok(), offsets);
+            self.aof.files.record_loaded_file(&source, offset, checksum_of(&source.path).ok());
             return Ok(());
         }
         let manifest = self.aof.files.dir().manifest_path();
@@ -356,14 +334,15 @@ impl Persistence {
             ),
             _ => log::error!("Bad file format reading the append only file {path}: {error}. {repair}"),
         }
-        Err(format!("Corrupted data file {path}: {error}"))
+        Err(LoadError::Corrupt(source.path.clone(), error.to_string()))
     }
 }
 
 /// Opens the next file. Returns false if there is none.
-fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadFailure> {
+fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadError> {
     let Some(source) = loader.remaining.pop_front() else { return Ok(false) };
-    let file = File::open(&source.path).map_err(|e| cannot_open(&source.path, &e))?;
+    let cannot_open = |error| LoadError::OpenAof(source.path.clone(), error);
+    let file = File::open(&source.path).map_err(cannot_open)?;
     file::mark_in_use(&file);
     log::info!("Loading AOF file {} ({} bytes)", source.path.display(), source.length);
     let verify = if ctx.config.debug.skip_checksums || !ctx.config.aof_checksum {
@@ -371,8 +350,8 @@ fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadF
     } else {
         AofChecksumMode::Verify
     };
-    let content = if starts_with_rdb(&file).map_err(|e| cannot_open(&source.path, &e))? {
-        Section::Rdb(Box::new(RdbLoad::open(&source.path, ctx).map_err(|e| cannot_open(&source.path, &e))?))
+    let content = if starts_with_rdb(&file).map_err(cannot_open)? {
+        Section::Rdb(Box::new(RdbLoad::open(&source.path, ctx).map_err(cannot_open)?))
     } else {
         Section::Commands(Box::new(AofReader::new(file, source.length, verify)))
     };
@@ -385,11 +364,11 @@ fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadF
 pub(crate) fn sources<'a>(
     entries: impl Iterator<Item = &'a AofFile>,
     file: impl Fn(&str) -> PathBuf,
-) -> Result<Vec<AofSource>, LoadFailure> {
+) -> Result<Vec<AofSource>, LoadError> {
     let mut sources = Vec::new();
     for entry in entries {
         let path = file(&entry.name);
-        let length = std::fs::metadata(&path).map_err(|e| cannot_open(&path, &e))?.len();
+        let length = std::fs::metadata(&path).map_err(|e| LoadError::OpenAof(path.clone(), e))?.len();
         sources.push(AofSource { path, length, last: false, may_be_truncated: false, kind: entry.kind });
     }
     if let Some(last) = sources.last_mut() {
@@ -398,11 +377,6 @@ pub(crate) fn sources<'a>(
     let last_nonempty = sources.iter().rposition(|source| source.length > 0).unwrap_or(0);
     sources.iter_mut().skip(last_nonempty).for_each(|source| source.may_be_truncated = true);
     Ok(sources)
-}
-
-fn cannot_open(path: &Path, error: &io::Error) -> LoadFailure {
-    let text = aikv_sys::util::text::io_error_text(error);
-    format!("Fatal error: can't open the append log file {} for reading: {text}", path.display())
 }
 
 /// Returns true if the file starts with an RDB signature, and rewinds the file.

@@ -36,7 +36,6 @@ pub(crate) mod toggle;
 mod write_queue;
 
 use super::{AofFailure, PersistCtx, PersistEvent, Persistence};
-use crate::aof::catch_up::AofCatchUp;
 use crate::aof::writer::AofWriter;
 use aikv_config::Appendfsync;
 use aikv_db::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkId};
@@ -56,8 +55,10 @@ const MAX_BUFFER_BYTES: usize = 64 << 20;
 /// Whether the AOF is enabled (`aof_state` in Redis).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum AofState {
+    /// No incr file is open.
     #[default]
     Off,
+    /// Writes are appended to an incr file that the manifest lists.
     On,
     /// The AOF was just enabled and is not valid until a rewrite has produced its base. Until then, commands
     /// are appended to a temporary incr file.
@@ -91,11 +92,14 @@ pub struct Aof {
     files: AofFiles,
     queue: WriteQueue,
     fsync: FsyncState,
+    /// The running or scheduled rewrite.
     pub rewrite: AofRewrite,
+    /// Counters for `INFO persistence`.
     pub stats: AofStats,
 }
 
 impl Aof {
+    /// Returns whether writes are being appended, which can differ from `appendonly`.
     #[inline]
     pub fn state(&self) -> AofState {
         self.state
@@ -107,6 +111,7 @@ impl Aof {
         self.failure.as_ref()
     }
 
+    /// Returns the directory, the manifest and the file sizes.
     pub fn files(&self) -> &AofFiles {
         &self.files
     }
@@ -179,34 +184,6 @@ impl Aof {
         self.fsync.fsync_count()
     }
 
-    /// Returns the replication offset up to which the stream can be read back from the files.
-    pub fn written_offset(&self, repl_stream: &ReplStream) -> ReplOffset {
-        self.sink.map_or(ReplOffset::default(), |sink| repl_stream.written_offset(sink))
-    }
-
-    /// Reads roughly `max` bytes of the replication stream from the files. Used for AOF catch-up, which sends
-    /// a replica the part of the stream that is no longer in memory. The result is empty if `catch_up` has
-    /// reached the written offset.
-    ///
-    /// # Errors
-    /// Fails if the AOF was disabled, a rewrite removed the needed file, or the file cannot be read.
-    pub fn read_for_catch_up(
-        &self,
-        repl_stream: &ReplStream,
-        catch_up: &mut AofCatchUp,
-        max: usize,
-    ) -> Result<Vec<u8>, String> {
-        if self.sink.is_none() {
-            return Err("the AOF was disabled".to_owned());
-        }
-        self.files.offset_index().update_limit(catch_up);
-        if catch_up.is_at_limit() {
-            *catch_up =
-                self.files.offset_index().catch_up_from(catch_up.offset()).ok_or("the AOF was rewritten")?;
-        }
-        catch_up.read(self.written_offset(repl_stream).0, max)
-    }
-
     /// Requests an fsync regardless of `appendfsync`.
     pub fn request_fsync(&mut self) {
         self.fsync.request_fsync();
@@ -225,6 +202,7 @@ impl Aof {
         self.queue.writers()
     }
 
+    /// Forgets the writers that were counted for the current batch.
     #[cfg(feature = "test-util")]
     pub fn reset_writers(&mut self) {
         self.queue.take_writers();

@@ -2,6 +2,7 @@
 //! the server can reply to clients between steps. Only `DEBUG RELOAD` loads in one blocking call.
 
 use crate::persistence::FunctionStore;
+use crate::persistence::error::LoadError;
 use crate::persistence::{PersistCtx, Persistence, StoredReplPosition, child};
 use crate::rdb::format::RdbFormat;
 use crate::rdb::read::{ChecksumMode, RejectReason};
@@ -22,6 +23,7 @@ const MAX_EMPTY_KEYS_LOGGED: u64 = 10;
 /// Key counts of an RDB load, reported in `INFO persistence`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LoadedKeyCounts {
+    /// Keys inserted into the keyspace.
     pub keys: u64,
     /// Keys skipped because they had expired.
     pub expired: u64,
@@ -32,6 +34,25 @@ enum RdbSource {
     File(Box<RdbLoader<File>>),
     /// Bytes pushed in as they arrive from the primary (diskless load).
     Socket(StreamingLoader),
+}
+
+/// The point at which [`RdbLoad::step`] pauses.
+#[derive(Clone, Copy)]
+pub struct StepLimit {
+    file_bytes: u64,
+    diskless_deadline_ns: u64,
+}
+
+impl StepLimit {
+    /// Limits the load of a file to about this many bytes.
+    pub fn bytes(file_bytes: u64) -> StepLimit {
+        StepLimit { file_bytes, diskless_deadline_ns: u64::MAX }
+    }
+
+    /// Limits a diskless load to this monotonic time.
+    pub fn until(diskless_deadline_ns: u64) -> StepLimit {
+        StepLimit { file_bytes: u64::MAX, diskless_deadline_ns }
+    }
 }
 
 /// An RDB load in progress.
@@ -49,6 +70,9 @@ pub struct RdbLoad {
 
 impl RdbLoad {
     /// Opens an RDB file, or an AOF file with an RDB preamble.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened. The contents are not checked yet.
     pub fn open(path: &Path, ctx: &PersistCtx<'_>) -> io::Result<RdbLoad> {
         let file = File::open(path)?;
         let total_bytes = file.metadata()?.len();
@@ -114,10 +138,13 @@ impl RdbLoad {
 
     /// Creates the search indexes of the RDB. A diskless load leaves this to its caller, because the old
     /// dataset may still be in use when the load ends.
+    ///
+    /// # Errors
+    /// Fails if a saved index cannot be created.
     pub fn install_search_indexes(&mut self, ctx: &mut PersistCtx<'_>) -> Result<(), RejectReason> {
         std::mem::take(&mut self.stats.search)
             .install(ctx.search, ctx.keyspace, ctx.config)
-            .map_err(|error| error.to_string())
+            .map_err(RejectReason::other)
     }
 
     /// Returns true if the entire RDB has been loaded.
@@ -134,12 +161,14 @@ impl RdbLoad {
         }
     }
 
-    /// Loads about `budget` more bytes from a file. A diskless load ignores `budget` and runs for at most
-    /// [`DISKLESS_SLICE_NS`] instead.
+    /// Continues the load until `limit` is reached.
+    ///
+    /// # Errors
+    /// Fails if the input is unreadable or corrupt, or has data that this server cannot hold.
     pub fn step(
         &mut self,
         ctx: &mut PersistCtx<'_>,
-        budget: u64,
+        limit: StepLimit,
         duplicates: DuplicateKeyPolicy,
     ) -> Result<RdbLoadStatus, RdbError> {
         ctx.keyspace.begin(ctx.now.wall_ms);
@@ -157,18 +186,16 @@ impl RdbLoad {
             batch: Vec::with_capacity(INSERT_BATCH_SIZE),
         };
         let progress = match &mut self.input {
-            RdbSource::File(loader) => loader.step(&mut visitor, budget)?,
+            RdbSource::File(loader) => loader.step(&mut visitor, limit.file_bytes)?,
             RdbSource::Socket(loader) => {
-                let (clock, until_ns) = (ctx.clock, ctx.clock.mono_ns() + DISKLESS_SLICE_NS);
-                loader.step(&mut visitor, || clock.mono_ns() >= until_ns)?
+                loader.step(&mut visitor, || ctx.clock.mono_ns() >= limit.diskless_deadline_ns)?
             }
         };
         let mut inserted = visitor.insert_batch();
         if progress == RdbLoadStatus::Done && matches!(self.input, RdbSource::File(_)) {
             inserted = inserted.and_then(|()| self.install_search_indexes(ctx));
         }
-        inserted
-            .map_err(|reason| RdbError { offset: self.position(), kind: RdbErrorKind::Rejected(reason) })?;
+        inserted.map_err(|reason| RdbError { offset: self.position(), kind: reason.into() })?;
         self.done = progress == RdbLoadStatus::Done;
         Ok(progress)
     }
@@ -263,8 +290,6 @@ const MIN_BYTES_PER_KEY: u64 = 12;
 /// When a diskless load reserves hash table space, it assumes that at most this many bytes of input remain.
 /// The limit is needed because the length that the primary announces cannot be verified in advance.
 const MAX_TRUSTED_DISKLESS_BYTES: u64 = 16 << 20;
-/// Time limit for a diskless load per event-loop iteration.
-const DISKLESS_SLICE_NS: u64 = 2_000_000;
 /// Number of entries whose buckets are prefetched together.
 const INSERT_BATCH_SIZE: usize = 32;
 
@@ -278,7 +303,7 @@ impl KeyspaceInserter<'_> {
             let Err(entry) = self.keyspace.insert_loaded(db, hash, entry) else { continue };
             if self.duplicates == DuplicateKeyPolicy::Reject {
                 let key = String::from_utf8_lossy(entry.key());
-                return Err(format!("RDB has duplicated key '{key}' in DB {db}"));
+                return Err(RejectReason::DuplicateKey(key.into(), db));
             }
             self.keyspace.remove(db, HashedKey::new(entry.key()), DeleteReason::Server);
             assert!(self.keyspace.insert_loaded(db, hash, entry).is_ok(), "the old key was removed");
@@ -327,7 +352,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
         let databases = self.keyspace.databases();
         match usize::try_from(db) {
             Ok(db) if db < databases => self.stats.db = db,
-            _ => return Err(format!("Data of database {db}, but there are only {databases} databases")),
+            _ => return Err(RejectReason::MissingDb(db, databases)),
         }
         Ok(())
     }
@@ -381,7 +406,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
     }
 
     fn on_search_catalog(&mut self, catalog: SavedCatalog) -> Result<(), RejectReason> {
-        catalog.validate(self.keyspace.databases()).map_err(|error| error.to_string())?;
+        catalog.validate(self.keyspace.databases()).map_err(RejectReason::other)?;
         self.stats.search = catalog;
         Ok(())
     }
@@ -400,7 +425,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
 
     fn on_unknown_module_value(&mut self, module: &str, key: &[u8]) -> Result<(), RejectReason> {
         let key = String::from_utf8_lossy(key);
-        Err(format!("The key '{key}' holds a value of the module type '{module}', which AiKv does not have"))
+        Err(RejectReason::UnknownModule(key.into(), module.into()))
     }
 }
 
@@ -424,17 +449,17 @@ impl Persistence {
     }
 
     /// Loads the RDB file in one blocking call, for `DEBUG RELOAD`.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened or loaded. The keys that were loaded before the error remain.
     pub fn load_rdb_blocking(
         &mut self,
         ctx: &mut PersistCtx<'_>,
         duplicates: DuplicateKeyPolicy,
-    ) -> Result<(), String> {
+    ) -> Result<(), LoadError> {
         let path = PathBuf::from(&ctx.config.dbfilename);
-        let opened = RdbLoad::open(&path, ctx);
-        let mut load = opened.map_err(|error| format!("{}: {error}", path.display()))?;
-        while load.step(ctx, u64::MAX, duplicates).map_err(|error| error.to_string())? == RdbLoadStatus::More
-        {
-        }
+        let mut load = RdbLoad::open(&path, ctx).map_err(|error| LoadError::OpenRdb(path, error))?;
+        while load.step(ctx, StepLimit::bytes(u64::MAX), duplicates)? == RdbLoadStatus::More {}
         self.finish_rdb_load(ctx, &load);
         self.rdb.own_files.adopt(&ctx.config.dbfilename);
         Ok(())
