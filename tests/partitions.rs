@@ -8,10 +8,8 @@
 //! `AIKV_PEER` to the absolute path of another server, or its name on `PATH`, to test that one instead.
 #![allow(clippy::disallowed_types)] // These tests run in real time.
 
-mod common;
-
 use aikv_sys::util::hash_slot::key_slot;
-use common::{AIKV, Client, Reply, ServerProcess, wait_until};
+use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
 use std::collections::HashSet;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -19,6 +17,9 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+/// The path of the binary under test.
+const AIKV: &str = env!("CARGO_BIN_EXE_aikv");
 
 const NODES: usize = 6;
 const WORKERS: usize = 12;

@@ -39,10 +39,6 @@ mod freeing;
 mod json;
 mod load;
 mod objects;
-#[path = "../../tests/common/plot.rs"]
-mod plot;
-#[path = "../../tests/common/port.rs"]
-mod port;
 mod probes;
 mod production;
 mod publish;

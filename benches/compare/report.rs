@@ -1,9 +1,9 @@
 //! Reads and writes `docs/performance.md`: a summary, the charts, and one table for each configuration. A run
 //! replaces only the rows that it has measured.
 
-use crate::plot;
 use crate::server::ServerKind;
 use crate::table::{BenchResult, Row, Status, format_table, parse_table};
+use aikv_testkit::plot;
 use std::path::{Path, PathBuf};
 
 /// A table, and the configuration in which its rows are measured.

@@ -1,7 +1,7 @@
 //! Starts and stops the servers under test. Each listens on a free loopback port, is pinned to the first core
 //! and is stopped by its own process ID.
 
-use crate::port::free_port;
+use aikv_testkit::port::free_port;
 use std::io::Write;
 use std::net::TcpStream;
 use std::path::Path;

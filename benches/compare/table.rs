@@ -171,7 +171,7 @@ impl Row {
 
 /// Parses the Markdown table in `text`.
 pub fn parse_table(text: &str) -> Vec<Row> {
-    let mut lines = text.lines().filter(|line| line.starts_with("| ")).map(crate::plot::cells);
+    let mut lines = text.lines().filter(|line| line.starts_with("| ")).map(aikv_testkit::plot::cells);
     let head = lines.next().unwrap_or_default();
     let parse = |cells: Vec<&str>| {
         let [name, unit, values @ .., ratio, goal, status] = &cells[..] else { return None };

@@ -1,10 +1,10 @@
 //! Checks that the generated files are up to date. With `AIKV_UPDATE_DOCS=1`, the tests regenerate them
 //! instead of failing.
 
-use crate::plot;
 use aikv::testing::server::command_table;
 use aikv_config::{CommandLine, Config, Engine, completion, docs};
 use aikv_db::command::docs::commands_markdown;
+use aikv_testkit::plot;
 use std::ffi::OsString;
 use std::path::Path;
 

@@ -8,8 +8,6 @@ mod acl;
 mod acl_paths;
 mod conformance;
 mod docs;
-#[path = "../common/plot.rs"]
-mod plot;
 mod search;
 mod source_checks;
 mod transcripts;

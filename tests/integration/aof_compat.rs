@@ -2,7 +2,7 @@
 //! other's AOF with the same `DEBUG DIGEST`. Also checks that both base formats preserve all data in AiKv
 //! itself.
 
-use crate::common::{Client, Reply, ServerProcess, must_have};
+use aikv_testkit::{Client, Reply, ServerProcess, must_have};
 use std::path::Path;
 
 /// Creates keys of every type that both servers support.

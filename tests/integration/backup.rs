@@ -1,8 +1,6 @@
 //! Runs the scripts in `docs/backup.md` verbatim against a real server under write load, and tests `BACKUP`.
 
-use crate::common;
-
-use crate::common::{Reply, ServerProcess, must_have};
+use aikv_testkit::{Reply, ServerProcess, must_have};
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -30,7 +28,7 @@ fn run(name: &str, port: u16, backup: &Path) {
 }
 
 fn restore(data: &Path, backup: &Path) {
-    let mut command = Command::new(common::AIKV);
+    let mut command = Command::new(crate::AIKV);
     let output = command.current_dir(data).args(OPTIONS).arg("--restore").arg(backup).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
@@ -78,7 +76,7 @@ fn documented_backup_scripts_restore_consistent_data() {
     let stop = Arc::new(AtomicBool::new(false));
     let writer = write_pairs(&server, &stop);
     let mut admin = server.connect();
-    common::wait_until("the first pair", || admin.line("DBSIZE") != Reply::Int(0));
+    aikv_testkit::wait_until("the first pair", || admin.line("DBSIZE") != Reply::Int(0));
     admin.line("BGREWRITEAOF");
     run("backup-snapshot", server.port, &rdb);
     run("backup-log", server.port, &sealed);
@@ -173,7 +171,7 @@ fn back_up_and_restore(appendonly: &str) {
     }
     client.line("SET before 1");
     assert_eq!(client.line("BACKUP START"), ok);
-    let state = |client: &mut common::Client| match client.line("BACKUP STATUS") {
+    let state = |client: &mut aikv_testkit::Client| match client.line("BACKUP STATUS") {
         Reply::Array(fields) => fields[1].clone(),
         other => panic!("{other:?}"),
     };
@@ -230,7 +228,7 @@ fn temporary_backup_aof_is_discarded_after_crash() {
     let mut client = server.connect();
     client.line("SET old 1");
     client.line("BACKUP START");
-    let is_incrementing = |client: &mut common::Client| match client.line("BACKUP STATUS") {
+    let is_incrementing = |client: &mut aikv_testkit::Client| match client.line("BACKUP STATUS") {
         Reply::Array(fields) => fields[1] == Reply::Text("incrementing".into()),
         other => panic!("{other:?}"),
     };

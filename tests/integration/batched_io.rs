@@ -1,9 +1,7 @@
 //! Tests of batched socket I/O. When many clients are served in one event loop iteration, each must receive
 //! exactly its own replies, in order, whatever the other clients do.
 
-use crate::common;
-
-use crate::common::{Reply, ServerProcess, TEST_TIMEOUT};
+use aikv_testkit::{Reply, ServerProcess, TEST_TIMEOUT};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
@@ -41,12 +39,12 @@ fn batched_io_delivers_each_client_its_own_replies() {
         let mut clients: Vec<TcpStream> = (0..CLIENTS).map(connect).collect();
         for round in 0..10 {
             // Stop the server, so that it finds all requests at once when it resumes.
-            common::signal(server.child.id(), libc::SIGSTOP);
+            aikv_testkit::signal(server.child.id(), libc::SIGSTOP);
             for (number, client) in clients.iter_mut().enumerate() {
                 client.write_all(exchange(number, round, &element).0.as_bytes()).expect("send the request");
             }
             drop(clients.pop());
-            common::signal(server.child.id(), libc::SIGCONT);
+            aikv_testkit::signal(server.child.id(), libc::SIGCONT);
             for (number, client) in clients.iter_mut().enumerate().rev() {
                 let expected = exchange(number, round, &element).1;
                 let mut reply = vec![0; expected.len()];
@@ -72,14 +70,16 @@ fn requests_sent_before_disconnect_are_executed() {
         (client, pushes)
     };
     let clients = [1, 7, 8, 9, 16, 40].map(connect);
-    common::signal(server.child.id(), libc::SIGSTOP);
+    aikv_testkit::signal(server.child.id(), libc::SIGSTOP);
     for (mut client, pushes) in clients {
         client.write_all(push.repeat(pushes).as_bytes()).expect("send the pipeline");
     }
-    common::signal(server.child.id(), libc::SIGCONT);
+    aikv_testkit::signal(server.child.id(), libc::SIGCONT);
     if has_io_threads {
         // Requests on different I/O threads can run in any order, so LLEN may overtake the pipelines.
-        common::wait_until("the requests have run", || server.connect().line("LLEN list") == Reply::Int(81));
+        aikv_testkit::wait_until("the requests have run", || {
+            server.connect().line("LLEN list") == Reply::Int(81)
+        });
     }
     assert_eq!(server.connect().line("LLEN list"), Reply::Int(81));
 }

@@ -1,8 +1,9 @@
 //! Tests of the request budget: a small request that would produce many copies of stored data must fail and
 //! leave that data unchanged.
 
-use crate::common::port::free_port;
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
+use crate::AIKV;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
 use std::process::Command;
 use tempfile::TempDir;
 

@@ -9,9 +9,7 @@
 //! AOF and runs slow scripts. The long variants kill the server 200 to 300 times. Run them with
 //! `cargo test --test integration crash:: -- --ignored`.
 
-use crate::common;
-
-use crate::common::{Client, Reply, ServerProcess, serial_guard};
+use aikv_testkit::{Client, Reply, ServerProcess, serial_guard};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -199,7 +197,7 @@ const FILLER_KEYS: usize = 1500;
 fn start_snapshots(admin: &mut Client, method: &str, rng: &mut Lcg) {
     admin.line(&format!("CONFIG SET snapshot-method {method} rdb-key-save-delay -4"));
     for _ in 0..=rng.next(2) {
-        common::wait_until("the previous snapshot", || {
+        aikv_testkit::wait_until("the previous snapshot", || {
             admin.info("aof_rewrite_in_progress") == "0" && admin.info("rdb_bgsave_in_progress") == "0"
         });
         admin.line(["BGREWRITEAOF", "BGREWRITEAOF", "BGSAVE"][rng.next(3) as usize]);
@@ -310,8 +308,8 @@ fn acknowledged_writes_survive_200_kills_during_threaded_snapshots() {
 fn second_server_cannot_use_locked_data_dir() {
     let dir = tempfile::TempDir::new().expect("a directory");
     let mut first = start(dir.path(), "always");
-    let second = std::process::Command::new(env!("CARGO_BIN_EXE_aikv"))
-        .args(["--port", &common::port::free_port().to_string(), "--engine", "aidb"])
+    let second = std::process::Command::new(crate::AIKV)
+        .args(["--port", &aikv_testkit::port::free_port().to_string(), "--engine", "aidb"])
         .args(["--dir", dir.path().to_str().expect("a plain path")])
         .output()
         .expect("the program runs");
@@ -330,8 +328,8 @@ fn second_server_cannot_use_locked_aof() {
     let dir = tempfile::TempDir::new().expect("a directory");
     let options = ["--appendonly", "yes", "--dir", dir.path().to_str().unwrap()];
     let spawn_server = |engine: &str, name: &str| {
-        let port = common::port::free_port().to_string();
-        std::process::Command::new(env!("CARGO_BIN_EXE_aikv"))
+        let port = aikv_testkit::port::free_port().to_string();
+        std::process::Command::new(crate::AIKV)
             .args(options)
             .args(["--engine", engine, "--port", &port, "--appendfilename", name])
             .stdout(std::process::Stdio::null())
@@ -374,7 +372,7 @@ fn exits_by_itself(process: &mut std::process::Child) -> bool {
 fn wait_for_file(path: &std::path::Path) {
     let started = std::time::Instant::now();
     while !path.exists() {
-        assert!(started.elapsed() < common::TEST_TIMEOUT, "{} does not appear", path.display());
+        assert!(started.elapsed() < aikv_testkit::TEST_TIMEOUT, "{} does not appear", path.display());
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
 }
@@ -401,8 +399,8 @@ fn truncated_aof_is_repaired_and_corrupt_aof_is_reported() {
     let mut corrupt = original.clone();
     corrupt[5000] ^= 1;
     std::fs::write(&path, &corrupt).expect("writing");
-    let output = std::process::Command::new(env!("CARGO_BIN_EXE_aikv"))
-        .args(["--port", &common::port::free_port().to_string(), "--engine", "aidb", "--save", ""])
+    let output = std::process::Command::new(crate::AIKV)
+        .args(["--port", &aikv_testkit::port::free_port().to_string(), "--engine", "aidb", "--save", ""])
         .args(["--dir", dir.path().to_str().expect("a plain path")])
         .output()
         .expect("the program runs");

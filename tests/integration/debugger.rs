@@ -1,7 +1,7 @@
 //! Tests of Lua debugger sessions against a real server: which writes persist, whether other clients are
 //! served, how sessions end, and that the output matches redis-server.
 
-use crate::common::{
+use aikv_testkit::{
     Client, Reply, ServerProcess, TEST_TIMEOUT, must_have, must_have_redis, signal, wait_until,
 };
 use std::io::{Read, Write};

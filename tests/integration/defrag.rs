@@ -2,7 +2,7 @@
 //! keys. While clients write, block, scan and watch, defragmentation must reduce fragmentation and change
 //! nothing else.
 
-use crate::common::{Client, Reply, ServerProcess, TEST_TIMEOUT, serial_guard};
+use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT, serial_guard};
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;

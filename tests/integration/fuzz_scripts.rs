@@ -5,8 +5,8 @@
 //! The seed is printed. `AIKV_SEED` reproduces a run, `AIKV_SCRIPTS` sets the number of scripts, and `make
 //! fuzz` starts the long run.
 
-use crate::common::{Client, Reply, ServerProcess, serial_guard};
 use aikv_sys::util::rng::Rng;
+use aikv_testkit::{Client, Reply, ServerProcess, serial_guard};
 use std::time::{Duration, Instant};
 
 /// Number of scripts in the normal run and in the long run.

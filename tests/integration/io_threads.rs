@@ -1,9 +1,9 @@
 //! Tests of `io-threads`. Set `AIKV_IO_THREADS=3` to run the other tests with I/O threads (workers) too.
 
-use crate::common::port::free_port;
-use crate::common::{Client, Reply, ServerProcess, encode_request, http_get, serial_guard, wait_until};
 use crate::tls::{TlsServer, certificate_dir, client_context, handshake, start};
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Reply, ServerProcess, encode_request, http_get, serial_guard, wait_until};
 use aikv_tls::TlsContext;
 use std::fs;
 use std::io::{self, Read, Write};

@@ -4,9 +4,6 @@
 #![allow(clippy::disallowed_types)] // These tests run in real time.
 #![allow(clippy::unwrap_used)] // Test helpers fail by panicking.
 
-#[path = "../common/mod.rs"]
-mod common;
-
 mod aof_compat;
 mod backup;
 mod batched_io;
@@ -33,3 +30,6 @@ mod server;
 mod sketch_limits;
 mod snapshot;
 mod tls;
+
+/// The path of the binary under test.
+const AIKV: &str = env!("CARGO_BIN_EXE_aikv");

@@ -1,10 +1,10 @@
 //! Tests of the metrics port: Prometheus metric names, the health check, access control, malformed requests,
 //! the dashboard in a real browser, and hot and big key reporting.
 
-use crate::common::browser;
+use aikv_testkit::browser;
 
-use crate::common::port::free_port;
-use crate::common::{Reply, ServerProcess, TEST_TIMEOUT, http_get, must_have, serial_guard, wait_until};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Reply, ServerProcess, TEST_TIMEOUT, http_get, must_have, serial_guard, wait_until};
 use browser::Browser;
 use serde_json::Value;
 use std::io::{Read, Write};

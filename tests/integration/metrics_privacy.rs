@@ -1,7 +1,7 @@
 //! Tests that the HTTP port reveals no more than the ACL allows, and that clients cannot corrupt its output.
 
-use crate::common::Reply;
 use crate::metrics::MetricsServer;
+use aikv_testkit::Reply;
 use std::collections::HashSet;
 
 #[test]

@@ -2,7 +2,7 @@
 //! targets that reject keys, time out or disconnect. Exactly the keys that the target acknowledges must be
 //! deleted from the source and recorded as deleted in its AOF.
 
-use crate::common::{Client, Reply, ServerProcess, TEST_TIMEOUT, must_have};
+use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT, must_have};
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;

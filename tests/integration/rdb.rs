@@ -1,8 +1,9 @@
 //! RDB persistence tests against real server processes: restarts, disk errors, a killed child and corrupt
 //! files. Each test runs its own server in its own directory.
 
-use crate::common::port::free_port;
-use crate::common::{AIKV, Client, LOG_FILE, Readiness, ServerProcess, serial_guard, signal, wait_until};
+use crate::AIKV;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, LOG_FILE, Readiness, ServerProcess, serial_guard, signal, wait_until};
 use std::fs;
 use std::path::Path;
 use std::process::Command;

@@ -2,8 +2,9 @@
 //! loads, and their digests must match. The tests are skipped unless `redis-server` is on `PATH`. Set
 //! `AIKV_SEED` to change the seed.
 
-use crate::common::{AIKV, Client, Reply, ServerProcess, must_have};
+use crate::AIKV;
 use aikv_sys::util::rng::Rng;
+use aikv_testkit::{Client, Reply, ServerProcess, must_have};
 use std::path::Path;
 use std::process::{Command, Output};
 use tempfile::TempDir;

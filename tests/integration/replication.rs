@@ -8,11 +8,9 @@
 //! The seed is printed and can be set with `AIKV_SEED`. The long variant runs `AIKV_ROUNDS` rounds (default
 //! 200). Run it with `cargo test --test integration replication:: -- --ignored`.
 
-use crate::common;
-
-use crate::common::fault_proxy::FaultProxy;
-use crate::common::{Client, Reply, ServerProcess, wait_until};
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::fault_proxy::FaultProxy;
+use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -235,7 +233,7 @@ impl Node {
     }
 
     fn signal(&self, signal: i32) {
-        common::signal(self.running.as_ref().expect("the server is running").child.id(), signal);
+        aikv_testkit::signal(self.running.as_ref().expect("the server is running").child.id(), signal);
     }
 
     fn log(&self) -> String {
@@ -276,7 +274,7 @@ impl Trio {
         let node = |_| Node {
             dir: tempfile::TempDir::new().expect("a directory"),
             running: None,
-            proxy: FaultProxy::new(),
+            proxy: FaultProxy::start(),
         };
         let nodes = (0..NODES).map(node).collect();
         let histories = vec![History::default(); WORKERS];
@@ -653,7 +651,7 @@ fn fill(server: &ServerProcess, from: usize, to: usize) {
 
 /// Starts a fake primary that sends a corrupt RDB to every replica, and returns its port.
 fn start_corrupt_primary() -> u16 {
-    let port = common::port::free_port();
+    let port = aikv_testkit::port::free_port();
     let listener = std::net::TcpListener::bind(("127.0.0.1", port)).expect("a free port");
     let rdb = b"REDIS0011\x00\x01k\x01v\xc8";
     let header = format!("+PONG\r\n+OK\r\n+OK\r\n+OK\r\n+FULLRESYNC {} 7\r\n$14\r\n", "a".repeat(40));

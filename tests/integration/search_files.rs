@@ -3,7 +3,8 @@
 //! `tests/fixtures/search-indexes.txt` has the commands that create the indexes. Redis Stack 7.4 saved
 //! `search-indexes-redis-stack.rdb` after running them.
 
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, wait_until};
+use crate::AIKV;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
 use std::fs;
 use std::path::Path;
 use std::process::Command;

@@ -4,8 +4,8 @@
 //! The queries and the model's reads share one transaction, so both see the same time. `cluster::search::model`
 //! applies the same model to a cluster.
 
-use crate::common::{Client, Reply, ServerProcess, wait_until};
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
 
 const ROUNDS: usize = 40;
 const WRITES_PER_ROUND: usize = 25;

@@ -1,8 +1,9 @@
 //! End-to-end tests of the `aikv` binary: startup, shutdown, listeners, limits and socket behavior. Each test
 //! starts its own server in a temporary directory.
 
-use crate::common::port::free_port;
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, TEST_TIMEOUT, serial_guard, wait_until};
+use crate::AIKV;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, TEST_TIMEOUT, serial_guard, wait_until};
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;

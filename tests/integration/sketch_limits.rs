@@ -1,7 +1,8 @@
 //! Checks that filters and sketches respect `maxmemory` and the request budget, and that a replica without
 //! those limits still ends with the same data.
 
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, wait_until};
+use crate::AIKV;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
 use std::io::Read;
 
 fn start(options: &str) -> ServerProcess {

@@ -1,7 +1,7 @@
 //! Tests of `snapshot-method` against real servers: copy-on-write, waiting clients, the memory limit, a stalled
 //! writer, and slow or foreign replicas. `fuzz_persistence::oracle` checks the contents of snapshots.
 
-use crate::common::{Client, Reply, ServerProcess, has, wait_until};
+use aikv_testkit::{Client, Reply, ServerProcess, has, wait_until};
 use std::fs;
 use std::io::Read;
 use std::net::Shutdown;
@@ -274,7 +274,7 @@ const WRITES: &[&str] = &["APPEND key:# x", "INCR counter", "RPUSH list #", "HIN
 #[test]
 fn other_servers_resync_from_a_snapshot_under_writes() {
     let peers = std::env::var("AIKV_PEERS").unwrap_or_default();
-    let programs = [crate::common::AIKV, "redis-server"].into_iter().chain(peers.split(':'));
+    let programs = [crate::AIKV, "redis-server"].into_iter().chain(peers.split(':'));
     for program in programs.filter(|program| !program.is_empty() && has(program)) {
         for diskless in ["yes", "no"] {
             println!("{program}, diskless: {diskless}");

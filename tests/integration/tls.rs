@@ -2,12 +2,11 @@
 //! cluster connections. The tests generate their certificates and connect with the server's own
 //! [`TlsStream`], and with Redis if it is installed.
 
+use crate::AIKV;
 use crate::cluster::single::ServiceCluster;
-use crate::common::port::free_port;
-use crate::common::{
-    AIKV, Client, Reply, ServerProcess, TEST_TIMEOUT, has, read_log, serial_guard, wait_until,
-};
 use aikv_config::{Config, TlsAuthClients, TlsAuthClientsUser};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT, has, read_log, serial_guard, wait_until};
 use aikv_tls::{TlsContext, TlsStream, describe_error};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
 use std::io::{self, Read, Write};
@@ -356,7 +355,7 @@ fn certificate_uri_selects_acl_user() {
 
 #[test]
 fn errors_for_unusable_keys_contain_a_working_command() {
-    if !crate::common::must_have("openssl") {
+    if !aikv_testkit::must_have("openssl") {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -615,7 +614,7 @@ fn tls_cluster_encrypts_node_connections() {
 #[test]
 fn enabling_tls_cluster_keeps_cluster_port() {
     let (dir, _) = certificate_dir();
-    let port = crate::common::free_port_with_bus_port(8000..9000).to_string();
+    let port = aikv_testkit::free_port_with_bus_port(8000..9000).to_string();
     let mut options = tls_options(free_port());
     let more = ["--cluster-enabled", "yes", "--cluster-announce-bus-port", "1", "--port", &port];
     options.extend(more.map(str::to_owned));
@@ -662,7 +661,7 @@ fn certificate_expiry_is_exported_and_follows_reload() {
     certificate(dir.path(), &issuer, "renewed", &renewed);
     server.process.connect().line("CONFIG SET tls-cert-file renewed.crt tls-key-file renewed.key");
     let sample = "aikv_tls_certificate_expiry_timestamp_seconds{certificate=\"server\"} 4102444800";
-    wait_until("the new expiry time", || crate::common::http_get(port, "/metrics").contains(sample));
+    wait_until("the new expiry time", || aikv_testkit::http_get(port, "/metrics").contains(sample));
 }
 
 #[test]

@@ -4,11 +4,11 @@
 use crate::aof::drive_sets;
 use crate::client::Client;
 use crate::load::{TURN, measure_alternating};
-use crate::port::free_port;
 use crate::probes::{all_servers, bench_result};
 use crate::server::{ServerKind, ServerProcess, wait_until};
 use crate::table::REQUESTS_PER_SECOND;
 use crate::{BenchResult, Goal, median, start};
+use aikv_testkit::port::free_port;
 use std::time::Instant;
 
 const ROUNDS: usize = 3;

@@ -1,7 +1,7 @@
 //! Commands that behave differently on a cluster node.
 
 use super::harness::Cluster;
-use crate::common::{Reply, ServerProcess, wait_until};
+use aikv_testkit::{Reply, ServerProcess, wait_until};
 
 #[test]
 fn published_message_is_delivered_once() {

@@ -1,10 +1,10 @@
 //! Tests of the dashboard's cluster view, with three nodes that share one host and one `metrics-port`.
 
 use super::harness::{Cluster, call, text};
-use crate::common::browser::Browser;
-use crate::common::port::free_port;
-use crate::common::{must_have, serial_guard, wait_until};
 use crate::metrics::wait_for_data;
+use aikv_testkit::browser::Browser;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{must_have, serial_guard, wait_until};
 use serde_json::Value;
 
 /// Starts one shard of three nodes in the zones `<i>0` to `<i>2`. Node 0 is the primary.

@@ -1,8 +1,9 @@
 //! A second process that runs on a copy of a node's directory.
 
 use super::harness::{Cluster, text};
-use crate::common::port::free_port;
-use crate::common::{AIKV, Reply, ServerProcess, wait_until};
+use crate::AIKV;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::process::Command;
 use tempfile::TempDir;
 

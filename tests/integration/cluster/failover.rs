@@ -1,7 +1,7 @@
 //! Failovers and restarts. Every acknowledged write must survive them.
 
 use super::harness::{Cluster, append, call, text};
-use crate::common::{Reply, serial_guard, wait_until};
+use aikv_testkit::{Reply, serial_guard, wait_until};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};

@@ -5,8 +5,9 @@
 //! `AIKV_UPDATE_FIXTURES=1 cargo test --test integration cluster::format::directories`
 
 use super::harness::{Cluster, text};
-use crate::common::{AIKV, Reply, wait_until};
+use crate::AIKV;
 use aikv_cluster::version::{PROTOCOL_VERSION, SEARCH_VERSION};
+use aikv_testkit::{Reply, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -102,7 +103,7 @@ fn directory_of_a_newer_release_is_rejected_and_left_unchanged() {
     copy_dir(&fixture(1), &node_dir);
     fs::write(node_dir.join("format"), "99\n").expect("write the format file");
     let mut command = Command::new(AIKV);
-    command.args(["--cluster-enabled", "yes", "--port", &crate::common::port::free_port().to_string()]);
+    command.args(["--cluster-enabled", "yes", "--port", &aikv_testkit::port::free_port().to_string()]);
     let output =
         command.arg("--dir").arg(dir.path()).current_dir(dir.path()).output().expect("run the server");
     let log = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

@@ -1,8 +1,8 @@
 //! CLUSTER MEET: concurrent commands, failures, passwords and ports.
 
 use super::harness::{Cluster, text};
-use crate::common::port::free_port;
-use crate::common::{Reply, ServerProcess, wait_until};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 
@@ -306,7 +306,7 @@ fn meet_stops_reading_an_endless_reply() {
 #[test]
 fn announced_bus_port_selects_the_listening_port_of_redis() {
     // Use a client port below 21864, for which AiKv's default cluster port differs from that of Redis.
-    let port = crate::common::free_port_with_bus_port(7100..8000);
+    let port = aikv_testkit::free_port_with_bus_port(7100..8000);
     let (dir, bus_port) = (tempfile::tempdir().unwrap(), (port + 10_000).to_string());
     let options = ["--port", &port.to_string(), "--cluster-announce-bus-port", &bus_port];
     let _node = ServerProcess::aikv(dir.path(), &[&ENABLED[..], &options].concat());

@@ -3,7 +3,8 @@
 //! blocks. Also runs the script behind `make cluster`.
 
 use super::harness::{call, text};
-use crate::common::{AIKV, Reply, ServerProcess, must_have, serial_guard, signal, wait_until};
+use crate::AIKV;
+use aikv_testkit::{Reply, ServerProcess, must_have, serial_guard, signal, wait_until};
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::Path;

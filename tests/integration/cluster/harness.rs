@@ -1,7 +1,7 @@
 //! Starts, forms and inspects clusters of real server processes.
 
-use crate::common::port::free_port;
-use crate::common::{Reply, ServerProcess, TEST_TIMEOUT, wait_until};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Reply, ServerProcess, TEST_TIMEOUT, wait_until};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

@@ -2,8 +2,9 @@
 //! the metrics and the server log.
 
 use super::harness::{Cluster, text};
-use crate::common::port::free_port;
-use crate::common::{AIKV, Readiness, Reply, ServerProcess, http_get, wait_until};
+use crate::AIKV;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Readiness, Reply, ServerProcess, http_get, wait_until};
 
 /// Returns the value of the first sample whose name and labels start with `prefix`.
 fn sample(port: u16, prefix: &str) -> Option<f64> {

@@ -1,8 +1,9 @@
 //! Tests of `aikv --import`, and of nodes and standalone servers that find each other's files.
 
 use super::harness::{Cluster, text};
-use crate::common::port::free_port;
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, must_have_redis, wait_until};
+use crate::AIKV;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, must_have_redis, wait_until};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Forming a cluster, node identities, CLUSTER RESET and address changes.
 
 use super::harness::{Cluster, text};
-use crate::common::port::free_port;
-use crate::common::{Reply, ServerProcess, wait_until};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::io::{Read, Write};
 
 #[test]

@@ -2,9 +2,9 @@
 //! against each server in `AIKV_PEERS`, which confirms the results that the tables record for Redis.
 
 use super::harness::{Cluster, call, text};
-use crate::common::port::free_port;
-use crate::common::{Reply, ServerProcess, must_have, wait_until};
 use aikv_sys::util::hash_slot::key_slot;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Reply, ServerProcess, must_have, wait_until};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};

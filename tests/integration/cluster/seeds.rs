@@ -2,8 +2,9 @@
 //! addresses, initial data, and the message for each mistake.
 
 use super::harness::{call, text};
-use crate::common::port::free_port;
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, http_get, wait_until};
+use crate::AIKV;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, http_get, wait_until};
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;

@@ -1,7 +1,7 @@
 //! The `FAILOVER` and `SAFE` modifiers of a shutdown, in a cluster and with plain replication.
 
 use super::harness::{Cluster, text};
-use crate::common::{Reply, wait_until};
+use aikv_testkit::{Reply, wait_until};
 
 #[test]
 fn cluster_primary_hands_over_before_it_exits() {

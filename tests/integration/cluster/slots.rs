@@ -1,7 +1,7 @@
 //! Slot assignment and migration.
 
 use super::harness::{Cluster, append, text};
-use crate::common::{Reply, wait_until};
+use aikv_testkit::{Reply, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 

@@ -1,7 +1,8 @@
 //! Corrupt files, power loss, zones and memory limits on cluster nodes.
 
 use super::harness::{Cluster, call, text};
-use crate::common::{AIKV, Reply, ServerProcess, wait_until};
+use crate::AIKV;
+use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;

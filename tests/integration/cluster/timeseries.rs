@@ -1,7 +1,8 @@
 //! Time series in a sharded cluster. A standalone server with the same series provides the expected replies.
 
 use super::harness::{Cluster, call, text};
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, wait_until};
+use crate::AIKV;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
 
 const SERIES: usize = 24;
 /// The slot of the hash tag `bar`. The first shard owns it.

@@ -1,7 +1,7 @@
 //! `--check-config`, and the texts of configuration errors.
 
 use super::{aikv, dir_with, failure, start};
-use crate::common::AIKV;
+use crate::AIKV;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;

@@ -1,7 +1,7 @@
 //! Options whose effect shows in the replies of other commands.
 
 use super::{aikv, dir_with, run_ok, start, texts};
-use crate::common::Reply;
+use aikv_testkit::Reply;
 
 #[test]
 fn slow_log_entries_are_truncated_as_configured() {

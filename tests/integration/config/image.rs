@@ -1,8 +1,8 @@
 //! Runs the environment, entry point and health check of the Dockerfile without a container engine.
 
 use super::{aikv, can_log_in, dir_with, get, run_ok, start};
-use crate::common::port::free_port;
-use crate::common::{Reply, ServerProcess, must_have, wait_until};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Reply, ServerProcess, must_have, wait_until};
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpStream, UdpSocket};
 use std::path::Path;

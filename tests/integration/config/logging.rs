@@ -1,7 +1,7 @@
 //! The formats and destinations of the server log.
 
 use super::{aikv, dir_with, run_ok, start};
-use crate::common::{TEST_TIMEOUT, wait_until};
+use aikv_testkit::{TEST_TIMEOUT, wait_until};
 use std::os::unix::net::UnixDatagram;
 
 #[test]

@@ -9,8 +9,9 @@ mod logging;
 mod peers;
 mod rewrite;
 
-use crate::common::port::free_port;
-use crate::common::{AIKV, Client, Reply, ServerProcess, read_log, wait_until};
+use crate::AIKV;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Reply, ServerProcess, read_log, wait_until};
 use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;

@@ -7,8 +7,8 @@
 //! hand.
 
 use super::{aikv, can_log_in, dir_with, failure, get, run_ok, start, texts};
-use crate::common::{Client, Readiness, Reply, ServerProcess, must_have};
 use aikv_config::Config;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, must_have};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;

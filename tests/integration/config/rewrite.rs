@@ -1,7 +1,8 @@
 //! The files that CONFIG REWRITE and ACL SAVE write must start a server with the same settings.
 
 use super::{aikv, can_log_in, dir_with, get, read, run_ok, start, texts};
-use crate::common::{AIKV, Reply, ServerProcess};
+use crate::AIKV;
+use aikv_testkit::{Reply, ServerProcess};
 use std::process::Command;
 use tempfile::TempDir;
 

@@ -1,7 +1,7 @@
 //! The options that locate the data, the startup log, and failures that must not lose acknowledged writes.
 
 use super::*;
-use crate::common::Readiness;
+use aikv_testkit::Readiness;
 
 const PROTECTED: &[&str] = &["--enable-protected-configs", "yes"];
 
@@ -90,7 +90,7 @@ fn startup_log_names_loaded_files_and_states_durability() {
         (&["--save", ""], &["Durability: none"]),
     ];
     for (args, lines) in cases {
-        fs::remove_file(dir.path().join(crate::common::LOG_FILE)).unwrap();
+        fs::remove_file(dir.path().join(aikv_testkit::LOG_FILE)).unwrap();
         let log = ServerProcess::aikv(dir.path(), args).log();
         lines.iter().for_each(|line| assert_contains(&log, line));
     }

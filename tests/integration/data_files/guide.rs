@@ -4,7 +4,7 @@
 //! AiKv, such as `ufw` and `top`, are left out.
 
 use super::*;
-use crate::common::{must_have, read_log};
+use aikv_testkit::{must_have, read_log};
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 const CONFIG: &str = include_str!("../../../config.toml");

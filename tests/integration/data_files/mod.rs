@@ -7,8 +7,9 @@ mod guide;
 mod restore;
 mod resync;
 
-use crate::common::port::free_port;
-use crate::common::{AIKV, Client, Reply, ServerProcess, wait_until};
+use crate::AIKV;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

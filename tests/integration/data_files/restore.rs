@@ -125,7 +125,7 @@ fn misplaced_data_is_named_at_startup_and_the_printed_command_loads_it() {
         let (dir, port) = (TempDir::new().unwrap(), free_port().to_string());
         shell(dir.path(), "mkdir etc; echo 'dir ./data/{port}' > etc/a.conf");
         let args = ["--config", "etc/a.conf", "--bind", "127.0.0.1", "--engine", "aidb", "--port", &port];
-        let start = || ServerProcess::start(AIKV, dir.path(), &args, crate::common::Readiness::Serving);
+        let start = || ServerProcess::start(AIKV, dir.path(), &args, aikv_testkit::Readiness::Serving);
         let mut server = start();
         fill(&mut server.connect(), "own", own_keys);
         server.shut_down(b"SAVE");

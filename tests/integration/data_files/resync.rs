@@ -2,7 +2,7 @@
 //! amount of disk space.
 
 use super::*;
-use crate::common::Readiness;
+use aikv_testkit::Readiness;
 
 const NO_SYNC_DELAY: &[&str] = &["--save", "", "--repl-diskless-sync-delay", "0"];
 

@@ -4,8 +4,9 @@
 //! RedisBloom and RedisTimeSeries, separated by colons.
 
 use super::{Session, UNORDERED, normalize, redis_8, same_numbers, words};
-use crate::common::{AIKV, Readiness, Reply, ServerProcess};
+use crate::AIKV;
 use aikv_db::value::value_types;
+use aikv_testkit::{Readiness, Reply, ServerProcess};
 use std::collections::BTreeSet;
 use std::path::Path;
 

@@ -4,8 +4,9 @@
 
 use super::Arg::{self, Fixed, Generated, KeyOf, OneOf};
 use super::{Session, compare, redis_8};
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess};
+use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess};
 
 const KEY_COUNT: u64 = 5;
 const K: Arg = KeyOf("array", KEY_COUNT);

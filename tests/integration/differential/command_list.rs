@@ -4,7 +4,8 @@
 //! the four modules of Redis Stack, separated by colons.
 
 use super::{Session, redis_8};
-use crate::common::{AIKV, Reply};
+use crate::AIKV;
+use aikv_testkit::Reply;
 use std::collections::BTreeSet;
 
 /// Returns the names in the first column of the table, in the form that `COMMAND LIST` uses.

@@ -184,7 +184,7 @@ fn json_commands_match_redisjson() {
     };
     let (program, module) = setting.split_once(':').expect("a program and a module");
     let mut redis = Session::start_with(program, &["--loadmodule", module]);
-    let mut aikv = Session::start(env!("CARGO_BIN_EXE_aikv"));
+    let mut aikv = Session::start(crate::AIKV);
     let seed = test_seed();
     let mut rng = Rng::from_seed(seed);
     let count = from_env("AIKV_DIFF_COMMANDS").unwrap_or(20_000);

@@ -21,8 +21,9 @@ mod timeseries;
 mod vectorset;
 mod zset;
 
-use crate::common::{AIKV, Client, Readiness, ServerProcess, must_have_redis};
+use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::{Client, Readiness, ServerProcess, must_have_redis};
 
 /// An intentional difference: the command, the reason, and a predicate on the two replies (Redis, AiKv).
 type KnownDifference = (&'static str, &'static str, fn(&[u8], &[u8]) -> bool);

@@ -4,8 +4,8 @@
 //! The test runs if `redis-server` is installed; `AIKV_REFERENCE` selects another binary. The seed is printed
 //! and can be set with `AIKV_SEED`. `AIKV_SESSION_STEPS` sets the number of steps (default 1,500).
 
-use crate::common::{Reply, ServerProcess, encode_request, must_have_redis, serial_guard};
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::{Reply, ServerProcess, encode_request, must_have_redis, serial_guard};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;

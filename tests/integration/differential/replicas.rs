@@ -4,8 +4,8 @@
 
 use super::Arg::{self, Field, Fixed, Key, OneOf, Value};
 use super::{COMMAND_GROUPS, Session, format_command, from_env};
-use crate::common::has;
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::has;
 use std::time::{Duration, Instant};
 
 /// Maximum time for the replicas to catch up.
@@ -261,7 +261,7 @@ fn replicas_match_primary_across_server_versions() {
     assert!(!programs.is_empty() || std::env::var_os("CI").is_none(), "redis-server is missing");
     let seed = test_seed();
     let commands = from_env("AIKV_DIFF_COMMANDS").unwrap_or(5_000);
-    let aikv = env!("CARGO_BIN_EXE_aikv");
+    let aikv = crate::AIKV;
     replicate_and_compare(aikv, &[&[aikv], &programs[..]].concat(), seed, commands);
     for other in &programs {
         replicate_and_compare(aikv, &[other], seed, commands);

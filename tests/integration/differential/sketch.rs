@@ -4,7 +4,7 @@
 //! Set `AIKV_REDISBLOOM=PROGRAM:MODULE` to a `redis-server` 7.2 or later and RedisBloom 2.8 or later.
 
 use super::{Session, format_command, from_env, pick, words};
-use crate::common::AIKV;
+use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
 
 type Request = Vec<Vec<u8>>;

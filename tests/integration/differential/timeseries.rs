@@ -4,8 +4,9 @@
 //! the newer module of Redis 8, so the generator avoids the cases in which the two differ.
 
 use super::{Session, from_env};
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess};
+use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess};
 
 const AGGREGATORS: &str = "min max sum avg count first last range std.p std.s var.p var.s twa";
 const POLICIES: &str = "block last last first min max sum";

@@ -3,8 +3,9 @@
 //! Set `AIKV_REDIS_8` to a `redis-server` 8.8.
 
 use super::{Session, format_command, pick, redis_8, words};
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess};
+use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess};
 
 /// The arguments before and after the vector and element of `VADD`, for each key.
 const SETS: &[(&str, &str, &str)] = &[

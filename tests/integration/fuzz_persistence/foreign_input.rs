@@ -3,8 +3,9 @@
 
 use super::snapshot::{Value, call};
 use super::{rewrite_aof, run_ok, start};
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
+use crate::AIKV;
 use aikv_sys::util::checksum::Crc64;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
 use std::net::TcpListener;
 
 const REPLID: &str = "0123456789012345678901234567890123456789";
@@ -46,7 +47,7 @@ impl ScriptedPrimary {
         let port = listener.local_addr().expect("the listener has an address").port();
         let replica = start(&format!("--replicaof 127.0.0.1 {port} {options}"));
         let stream = listener.accept().expect("the replica connects").0;
-        stream.set_read_timeout(Some(crate::common::TEST_TIMEOUT)).expect("set a timeout");
+        stream.set_read_timeout(Some(aikv_testkit::TEST_TIMEOUT)).expect("set a timeout");
         let mut link = Client::new(stream);
         let header = format!("+PONG\r\n+OK\r\n+OK\r\n+OK\r\n+FULLRESYNC {REPLID} 0\r\n${}\r\n", rdb.len());
         link.send_raw(&[header.as_bytes(), rdb].concat());

@@ -13,10 +13,11 @@ mod generator;
 mod oracle;
 mod snapshot;
 
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
+use crate::AIKV;
 use aikv::testing::server::command_table;
 use aikv_db::command::spec::{Flags, Spec};
 use aikv_sys::util::rng::test_seed;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
 use generator::{Generator, Request, Timeouts};
 use snapshot::{Activity, DATABASES, Inspector, Snapshot, Value, assert_equal, call};
 use std::collections::BTreeSet;

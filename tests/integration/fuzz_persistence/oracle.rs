@@ -7,7 +7,6 @@
 use super::generator::{Generator, Request, Timeouts};
 use super::snapshot::{Activity, DATABASES, Inspector, assert_equal, call};
 use super::{PRIMARY_OPTIONS, assert_no_replay_errors, commands_with, run_ok, start};
-use crate::common::{Client, ServerProcess, wait_until};
 use aikv_config::Config;
 use aikv_db::command::spec::Flags;
 use aikv_db::value::{EncodingLimits, Entry, ListpackValue, ValueType, digest::value_digest, hash};
@@ -15,6 +14,7 @@ use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
 use aikv_persistence::rdb::{AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, dump::dump};
 use aikv_sys::util::digest::{hex, sha1};
 use aikv_sys::util::rng::test_seed;
+use aikv_testkit::{Client, ServerProcess, wait_until};
 use std::collections::BTreeSet;
 use std::path::Path;
 

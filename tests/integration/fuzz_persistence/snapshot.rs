@@ -2,7 +2,7 @@
 //! the time of reading.
 
 use super::generator::Request;
-use crate::common::Client;
+use aikv_testkit::Client;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::SystemTime;

@@ -3,8 +3,9 @@
 mod model;
 
 use super::harness::{Cluster, call, text};
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, wait_until};
+use crate::AIKV;
 use crate::search_files::{assert_indexes, create_indexes};
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
 use std::process::Command;
 
 const DOCUMENTS: usize = 60;

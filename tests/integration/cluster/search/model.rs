@@ -7,12 +7,12 @@
 
 use super::wait_until_redundant;
 use crate::cluster::harness::{Cluster, call};
-use crate::common::{Reply, ServerProcess, TEST_TIMEOUT, wait_until};
 use crate::search_model::{
     Case, Document, INDEXES, READ_KEYS, indexed_keys, parse_documents, random_key_write,
 };
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::{Reply, ServerProcess, TEST_TIMEOUT, wait_until};
 use std::time::Instant;
 
 const SHARDS: usize = 2;

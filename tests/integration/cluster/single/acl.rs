@@ -1,7 +1,7 @@
 //! Users and databases in the replicated state: the log, snapshots and restarts.
 
 use super::{ServiceCluster, assert_error, ok};
-use crate::common::{Reply, wait_until};
+use aikv_testkit::{Reply, wait_until};
 use std::path::Path;
 
 const PASSWORD: &str = "never-in-a-file";

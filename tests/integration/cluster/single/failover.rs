@@ -1,8 +1,8 @@
 //! The service port while the leader changes.
 
 use super::{ServiceCluster, ok};
-use crate::common::port::free_port;
-use crate::common::{Reply, ServerProcess, http_get, wait_until};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Reply, ServerProcess, http_get, wait_until};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// A client without cluster support. It appends to a list in its own database, and tries the next node after

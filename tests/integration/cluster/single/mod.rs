@@ -7,8 +7,9 @@ mod relay;
 mod search;
 
 use super::harness::{Cluster, text};
-use crate::common::port::free_port;
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, wait_until};
+use crate::AIKV;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
 
 /// A cluster in single mode. `cluster.run` uses a node's own port.
 pub struct ServiceCluster {

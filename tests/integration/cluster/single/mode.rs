@@ -1,7 +1,8 @@
 //! Settings and commands that contradict the mode of a cluster.
 
 use super::{Cluster, ServiceCluster, assert_error, text};
-use crate::common::{AIKV, Reply};
+use crate::AIKV;
+use aikv_testkit::Reply;
 use std::path::Path;
 use std::process::Command;
 

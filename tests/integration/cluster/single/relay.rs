@@ -1,9 +1,9 @@
 //! The service port while the leader stays the same.
 
 use super::{ServiceCluster, assert_error, ok, text};
-use crate::common::port::free_port;
-use crate::common::{Client, Reply, ServerProcess, encode_request, http_get, wait_until};
 use aikv_sys::util::digest::hmac_sha256_hex;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Reply, ServerProcess, encode_request, http_get, wait_until};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Shutdown, TcpStream};
 

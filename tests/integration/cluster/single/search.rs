@@ -1,8 +1,8 @@
 //! Search with `cluster-mode single`, where index definitions are ordinary writes.
 
 use super::{ServiceCluster, ok};
-use crate::common::Reply;
 use crate::search_files::{assert_indexes, create_indexes};
+use aikv_testkit::Reply;
 
 #[test]
 fn indexes_survive_failover() {

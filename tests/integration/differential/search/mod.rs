@@ -7,8 +7,9 @@
 mod generator;
 
 use super::{Session, format_command, from_env};
-use crate::common::{AIKV, Reply};
+use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::Reply;
 use generator::{Command, Comparison, Generator, Index, KEYS, words};
 use std::path::Path;
 

@@ -1,18 +1,23 @@
-//! Shared test harness: starts server processes and talks to them with a minimal blocking client.
+//! Helpers for tests and benchmarks. [`ServerProcess`] starts a server, [`Client`] sends requests to it, and
+//! [`resp`] parses the replies. This crate is only a development dependency. It must not use the server's
+//! protocol code, or a defect in that code could hide itself.
 //!
 //! The tests of one binary run in parallel. Each must use its own temporary directory and ports from
 //! [`port::free_port`], and must not change the environment or the current directory of the test process.
 #![allow(clippy::disallowed_types)] // Server processes run in real time.
-#![allow(dead_code, unused_imports)] // Each test binary uses only part of this module.
+#![forbid(unsafe_code)]
 
 pub mod browser;
 mod client;
 pub mod fault_proxy;
+pub mod plot;
 pub mod port;
 mod process;
+pub mod resp;
 
-pub use client::{Client, Reply, encode_request};
-pub use process::{AIKV, LOG_FILE, Readiness, ServerProcess, read_log};
+pub use client::Client;
+pub use process::{LOG_FILE, Readiness, ServerProcess, read_log};
+pub use resp::{Reply, encode_request};
 
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};

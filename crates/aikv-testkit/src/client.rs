@@ -1,31 +1,10 @@
 //! A blocking RESP2 client. It works with parsed replies or, for tests of the protocol, with raw bytes.
 
-use super::TEST_TIMEOUT;
+use crate::TEST_TIMEOUT;
+use crate::resp::{Reply, Token, encode_request};
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
-
-/// A RESP2 reply.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reply {
-    /// A simple or bulk string.
-    Text(String),
-    Error(String),
-    Int(i64),
-    Nil,
-    Array(Vec<Reply>),
-}
-
-/// Encodes a request as a RESP array of bulk strings.
-pub fn encode_request(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
-    let mut request = format!("*{}\r\n", args.len()).into_bytes();
-    for arg in args {
-        request.extend_from_slice(format!("${}\r\n", arg.as_ref().len()).as_bytes());
-        request.extend_from_slice(arg.as_ref());
-        request.extend_from_slice(b"\r\n");
-    }
-    request
-}
 
 /// A client connection over any byte stream.
 pub struct Client<S = TcpStream> {
@@ -34,6 +13,9 @@ pub struct Client<S = TcpStream> {
 
 impl Client {
     /// Connects with [`TEST_TIMEOUT`] as the limit for each read and write.
+    ///
+    /// # Errors
+    /// Fails if no server listens on `address`.
     pub fn try_connect(address: SocketAddr) -> io::Result<Client> {
         let stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(TEST_TIMEOUT))?;
@@ -59,10 +41,12 @@ impl Client {
 
 /// Requests as argument lists, and parsed replies.
 impl<S: Read + Write> Client<S> {
+    /// Wraps a connected stream, and keeps its timeouts.
     pub fn new(stream: S) -> Self {
         Client { reader: BufReader::new(stream) }
     }
 
+    /// Returns the stream. Reading from it bypasses the buffered input.
     pub fn stream(&self) -> &S {
         self.reader.get_ref()
     }
@@ -79,18 +63,7 @@ impl<S: Read + Write> Client<S> {
 
     /// Reads one reply. Returns `None` if the connection was closed or the read timed out.
     pub fn read(&mut self) -> Option<Reply> {
-        let line = self.read_line().ok()?;
-        let (kind, rest) = line.split_at(1);
-        let number = || rest.parse::<i64>().ok();
-        Some(match kind {
-            "+" => Reply::Text(rest.to_owned()),
-            "-" => Reply::Error(rest.to_owned()),
-            ":" => Reply::Int(number()?),
-            "$" | "*" if number()? < 0 => Reply::Nil,
-            "$" => Reply::Text(self.read_bulk_payload(number()? as usize).ok()?),
-            "*" => Reply::Array((0..number()?).map(|_| self.read()).collect::<Option<_>>()?),
-            _ => panic!("unexpected RESP type {kind}"),
-        })
+        Reply::parse(&mut &self.read_frame().ok()?[..])
     }
 
     /// Sends a request and reads the reply. Returns `None` if no reply arrives.
@@ -121,6 +94,10 @@ impl<S: Read + Write> Client<S> {
 
 /// Requests and replies as they appear on the wire.
 impl<S: Read + Write> Client<S> {
+    /// Sends bytes without encoding them.
+    ///
+    /// # Errors
+    /// Fails if the connection is closed or times out.
     pub fn try_send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.reader.get_mut().write_all(bytes)
     }
@@ -131,12 +108,18 @@ impl<S: Read + Write> Client<S> {
     }
 
     /// Sends a request and returns the encoded bytes of its reply.
+    ///
+    /// # Errors
+    /// Fails if the connection is closed or times out.
     pub fn try_call_raw(&mut self, args: &[impl AsRef<[u8]>]) -> io::Result<Vec<u8>> {
         self.try_send_raw(&encode_request(args))?;
         self.read_frame()
     }
 
     /// Sends an inline command. Returns the payload of a bulk string, or the first line of any other reply.
+    ///
+    /// # Errors
+    /// Fails if the connection is closed or times out.
     pub fn try_inline(&mut self, command: &str) -> io::Result<String> {
         self.try_send_raw(format!("{command}\r\n").as_bytes())?;
         let line = self.read_line()?;
@@ -180,6 +163,9 @@ impl<S: Read + Write> Client<S> {
     }
 
     /// Reads exactly `len` bytes.
+    ///
+    /// # Errors
+    /// Fails if the connection is closed or times out.
     pub fn read_bytes(&mut self, len: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; len];
         self.reader.read_exact(&mut bytes)?;
@@ -215,15 +201,16 @@ impl<S: Read + Write> Client<S> {
 
     /// Reads the encoded bytes of one reply, including nested replies.
     fn read_frame(&mut self) -> io::Result<Vec<u8>> {
-        let mut frame = self.read_raw_line()?;
-        let header = String::from_utf8_lossy(&frame).trim_end().to_owned();
-        if let Some(len) = bulk_len(&header) {
-            frame.extend(self.read_bytes(len + 2)?);
-        } else if let Some(count) = header.strip_prefix(['*', '%', '~']) {
-            let frames_per_element = if header.starts_with('%') { 2 } else { 1 };
-            for _ in 0..frames_per_element * count.parse::<i64>().expect("an aggregate length") {
-                frame.extend(self.read_frame()?);
+        let (mut frame, mut pending) = (Vec::new(), 1);
+        while pending > 0 {
+            let line = self.read_raw_line()?;
+            let token = Token::from_line(&line[..line.len() - 2]);
+            let token = token.unwrap_or_else(|| panic!("malformed reply: {}", line.escape_ascii()));
+            frame.extend_from_slice(&line);
+            if let Some(len) = token.payload_len() {
+                frame.append(&mut self.read_bytes(len + 2)?);
             }
+            pending = pending - 1 + token.following_count();
         }
         Ok(frame)
     }

@@ -1,17 +1,13 @@
 //! Starts, observes and stops server processes.
 
-use super::client::{Client, Reply};
-use super::port::free_port;
-use super::{TEST_TIMEOUT, signal, wait_until};
+use crate::port::free_port;
+use crate::{Client, Reply, TEST_TIMEOUT, signal, wait_until};
 use std::fs::{self, OpenOptions};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
-
-/// The path of the binary under test.
-pub const AIKV: &str = env!("CARGO_BIN_EXE_aikv");
 
 /// The file in a server's directory that receives its standard output and standard error.
 pub const LOG_FILE: &str = "server.log";
@@ -30,6 +26,7 @@ pub enum Readiness {
 
 /// A server process that is killed when dropped.
 pub struct ServerProcess {
+    /// The process, whose output goes to [`LOG_FILE`].
     pub child: Child,
     /// The client port.
     pub port: u16,
@@ -42,7 +39,10 @@ impl ServerProcess {
     /// Starts AiKv in `dir` and waits until it has loaded its data.
     pub fn aikv(dir: &Path, args: &[&str]) -> ServerProcess {
         let base = ["--bind", "127.0.0.1", "--dir", dir.to_str().expect("a UTF-8 path")];
-        ServerProcess::start(AIKV, dir, &[&base, args].concat(), Readiness::Serving)
+        // Cargo puts test binaries in `deps`, one level below the server binary.
+        let program = std::env::current_exe().expect("the test binary has a path").with_file_name("../aikv");
+        let program = program.canonicalize().expect("the server is built");
+        ServerProcess::start(&program.to_string_lossy(), dir, &[&base, args].concat(), Readiness::Serving)
     }
 
     /// Starts `redis-server` in `dir` and waits until it has loaded its data.
@@ -115,6 +115,7 @@ impl ServerProcess {
         Client::try_connect(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).ok()
     }
 
+    /// Connects to the client port, and panics on failure.
     pub fn connect(&self) -> Client {
         Client::connect(SocketAddr::from((Ipv4Addr::LOCALHOST, self.port)))
     }

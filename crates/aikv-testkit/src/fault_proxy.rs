@@ -28,7 +28,7 @@ struct ProxyState {
 
 impl FaultProxy {
     /// Starts a proxy. Call [`FaultProxy::set_target`] before connecting to it.
-    pub fn new() -> FaultProxy {
+    pub fn start() -> FaultProxy {
         let port = super::port::free_port();
         let listener = TcpListener::bind(("127.0.0.1", port)).expect("a free port");
         let state = ProxyState {

@@ -4,11 +4,13 @@ use std::fmt::Write;
 
 /// A bar chart in `docs/`.
 pub struct Chart {
+    /// The file name, without a directory.
     pub file: &'static str,
     /// The plotted rows: name in the table, label in the chart, and unit. Rows without a result are left out.
     rows: &'static [(&'static str, &'static str, &'static str)],
 }
 
+/// The charts that `make bench` and `make docs` write.
 pub const CHARTS: [Chart; 2] = [
     Chart { file: "performance.svg", rows: WITHOUT_PERSISTENCE },
     Chart { file: "performance-production.svg", rows: PRODUCTION },
