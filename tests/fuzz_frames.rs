@@ -14,6 +14,7 @@ use aikv_sys::alloc::used_memory;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::rng::Rng;
+use aikv_testkit::resp::reply_len;
 
 /// Number of frames in the default run and in the long run.
 const FRAMES: u64 = 50_000;
@@ -133,39 +134,10 @@ fn unsafe_commands() -> Vec<String> {
 fn check_replies(replies: &[u8]) {
     let mut at = 0;
     while at < replies.len() {
-        at = end_of_reply(replies, at).unwrap_or_else(|| {
+        at += reply_len(&replies[at..]).unwrap_or_else(|_| {
             let from = replies[at..].escape_ascii().to_string();
             panic!("malformed reply: {}", &from[..from.len().min(300)]);
         });
-    }
-}
-
-/// Returns the offset just past the reply that starts at `at`, or `None` if it is malformed or incomplete.
-fn end_of_reply(bytes: &[u8], at: usize) -> Option<usize> {
-    let line_end = at + bytes[at..].windows(2).position(|pair| pair == b"\r\n")?;
-    let head = std::str::from_utf8(&bytes[at + 1..line_end]).ok();
-    let next = line_end + 2;
-    let number = || head?.parse::<i64>().ok();
-    match bytes[at] {
-        b'+' | b'-' | b'_' | b',' | b'#' | b'(' => Some(next),
-        b':' => number().map(|_| next),
-        b'$' | b'=' => match number()? {
-            -1 => Some(next),
-            len => {
-                let end = next + usize::try_from(len).ok()?;
-                (bytes.get(end..end + 2)? == b"\r\n").then_some(end + 2)
-            }
-        },
-        kind @ (b'*' | b'~' | b'>' | b'%' | b'|') => {
-            let each = if matches!(kind, b'%' | b'|') { 2 } else { 1 };
-            let attribute = usize::from(kind == b'|');
-            let mut at = next;
-            for _ in 0..(number()?.max(0) as usize * each + attribute) {
-                at = end_of_reply(bytes, at)?;
-            }
-            Some(at)
-        }
-        _ => None,
     }
 }
 

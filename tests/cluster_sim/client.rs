@@ -4,7 +4,8 @@
 use crate::node::host;
 use crate::world::{ConnOwner, SimEvent, World};
 use aikv_cluster::linearizability::{Op, Reply};
-use aikv_db::resp::push_request;
+pub use aikv_testkit::Reply as RespReply;
+use aikv_testkit::encode_request;
 use std::collections::BTreeMap;
 
 /// The test keys. The last two share a slot.
@@ -14,71 +15,10 @@ pub const WORKERS: usize = 5;
 /// Time after which a worker abandons an operation.
 const CLIENT_TIMEOUT_US: u64 = 900_000;
 
-/// A RESP2 reply.
-#[derive(Clone, Debug, PartialEq)]
-pub enum RespReply {
-    Text(Vec<u8>),
-    Error(String),
-    Int(i64),
-    Nil,
-    Array(Vec<RespReply>),
-}
-
-impl RespReply {
-    /// Parses the first reply in `bytes` and returns it with its length, or `None` if it is incomplete.
-    pub fn parse(bytes: &[u8]) -> Option<(RespReply, usize)> {
-        let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
-        let line = String::from_utf8_lossy(&bytes[1..end]).into_owned();
-        let length = || line.parse::<i64>().expect("a length");
-        let mut pos = end + 2;
-        let reply = match bytes[0] {
-            b'+' => RespReply::Text(line.into_bytes()),
-            b'-' => RespReply::Error(line),
-            b':' => RespReply::Int(length()),
-            b'$' | b'*' if length() < 0 => RespReply::Nil,
-            b'$' => {
-                let text = bytes.get(pos..pos + length() as usize + 2)?;
-                pos += text.len();
-                RespReply::Text(text[..text.len() - 2].to_vec())
-            }
-            b'*' => {
-                let mut all = Vec::new();
-                for _ in 0..length() {
-                    let (reply, length) = RespReply::parse(&bytes[pos..])?;
-                    all.push(reply);
-                    pos += length;
-                }
-                RespReply::Array(all)
-            }
-            other => panic!("unexpected RESP type byte {other}"),
-        };
-        Some((reply, pos))
-    }
-
-    /// Converts an array reply to a list of numbers.
-    pub fn numbers(&self) -> Option<Vec<u32>> {
-        let RespReply::Array(all) = self else { return None };
-        let number = |reply: &RespReply| match reply {
-            RespReply::Text(text) => String::from_utf8_lossy(text).parse().ok(),
-            _ => None,
-        };
-        all.iter().map(number).collect()
-    }
-
-    /// Returns the string of a text reply, or the debug form of any other.
-    pub fn text(&self) -> String {
-        match self {
-            RespReply::Text(text) => String::from_utf8_lossy(text).into_owned(),
-            other => format!("{other:?}"),
-        }
-    }
-}
-
-/// Encodes a request.
-pub fn request(args: &[&str]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    push_request(&mut bytes, args.iter().map(|arg| arg.as_bytes()));
-    bytes
+/// Converts an array reply to a list of numbers.
+pub fn numbers(reply: &RespReply) -> Option<Vec<u32>> {
+    let RespReply::Array(all) = reply else { return None };
+    all.iter().map(|item| item.text().parse().ok()).collect()
 }
 
 /// Returns the command for an append or a read.
@@ -155,19 +95,19 @@ impl World {
         self.workers[worker].connections.insert(idx, connection);
         let (mut bytes, mut skip) = (Vec::new(), 0);
         if is_new && World::reads_replicas(worker) {
-            bytes.extend(request(&["READONLY"]));
+            bytes.extend(encode_request(&["READONLY"]));
             skip += 1;
         }
         if self.is_single_mode {
-            bytes.extend(request(&["SELECT", &self.db_of(KEYS[key as usize]).to_string()]));
+            bytes.extend(encode_request(&["SELECT", &self.db_of(KEYS[key as usize]).to_string()]));
             skip += 1;
         }
         if asking {
-            bytes.extend(request(&["ASKING"]));
+            bytes.extend(encode_request(&["ASKING"]));
             skip += 1;
         }
         let args = command_for(key, append);
-        bytes.extend(request(&args.iter().map(String::as_str).collect::<Vec<_>>()));
+        bytes.extend(encode_request(&args.iter().map(String::as_str).collect::<Vec<_>>()));
         self.workers[worker].awaiting = Some((connection, skip));
         self.log_trace(|| format!("worker {worker} sends to node {idx} ({connection}): {}", args.join(" ")));
         self.send_request(connection, bytes);
@@ -175,11 +115,10 @@ impl World {
 
     /// Processes the replies that have arrived on a worker's connection.
     pub fn on_worker_input(&mut self, worker: usize, conn_id: u64) {
-        while let Some((reply, length)) =
-            self.connections.get(&conn_id).and_then(|connection| RespReply::parse(&connection.input))
-        {
-            let connection = self.connections.get_mut(&conn_id).expect("the connection exists");
-            connection.input.drain(..length);
+        while let Some(connection) = self.connections.get_mut(&conn_id) {
+            let mut rest = &connection.input[..];
+            let Some(reply) = RespReply::parse(&mut rest) else { return };
+            connection.input = rest.to_vec();
             let idx = connection.to;
             match &mut self.workers[worker].awaiting {
                 Some((awaited, skip)) if *awaited == conn_id && *skip > 0 => *skip -= 1,
@@ -200,7 +139,7 @@ impl World {
         match reply {
             RespReply::Int(_) => self.end_op(worker, Reply::Done),
             RespReply::Array(_) => {
-                let value = reply.numbers().expect("a list of numbers");
+                let value = numbers(&reply).expect("a list of numbers");
                 if World::reads_replicas(worker) {
                     self.replica_reads.push((key, idx, self.now, value));
                     return self.end_op(worker, Reply::Rejected);

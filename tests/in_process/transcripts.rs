@@ -37,6 +37,7 @@ use aikv_db::propagation::SinkKind;
 use aikv_db::resp::QueryBuffer;
 use aikv_db::resp::request::RequestLimits;
 use aikv_sys::util::quote::{push_quoted, split_args};
+use aikv_testkit::resp::{Token, encode_request};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -157,18 +158,8 @@ fn request(line: &str) -> Option<Action> {
     };
     let (client, rest) = label(rest);
     let args = split_args(rest.as_bytes())?;
-    let bytes = if raw { args.concat() } else { encode(&args) };
+    let bytes = if raw { args.concat() } else { encode_request(&args) };
     Some(Action::Send(client.unwrap_or(1), bytes))
-}
-
-fn encode(args: &[Vec<u8>]) -> Vec<u8> {
-    let mut out = format!("*{}\r\n", args.len()).into_bytes();
-    for arg in args {
-        out.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
-        out.extend_from_slice(arg);
-        out.extend_from_slice(b"\r\n");
-    }
-    out
 }
 
 /// Parses a duration such as `10ms` or `3s`.
@@ -416,39 +407,24 @@ impl Rendered {
         rendered
     }
 
-    /// Renders the reply at the start of `bytes` and returns the remaining bytes.
-    fn push_reply<'a>(&mut self, bytes: &'a [u8], depth: usize) -> Option<&'a [u8]> {
-        let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
-        let (line, mut rest) = (&bytes[..end], &bytes[end + 2..]);
-        let (mark, text) = (char::from(*line.first()?), std::str::from_utf8(&line[1..]).ok()?);
-        let indent = "  ".repeat(depth);
-        let elements = match (mark, text) {
-            ('$', "-1") | ('_', "") => self.push_line(indent, "(nil)"),
-            ('*', "-1") => self.push_line(indent, "(nil array)"),
-            ('$' | '=', len) => {
-                let len: usize = len.parse().ok()?;
-                let mut shown = if mark == '=' { b"=".to_vec() } else { Vec::new() };
-                push_quoted(&mut shown, rest.get(..len)?);
-                rest = rest.get(len..)?.strip_prefix(b"\r\n")?;
-                self.push_line(indent, &String::from_utf8_lossy(&shown))
+    /// Renders the reply at the start of `rest` and returns the remaining bytes.
+    fn push_reply<'a>(&mut self, mut rest: &'a [u8], depth: usize) -> Option<&'a [u8]> {
+        let token = Token::parse(&mut rest).ok()?;
+        let line = match (token.kind, token.number) {
+            (b'$', -1) | (b'_', _) => "(nil)".to_owned(),
+            (b'*', -1) => "(nil array)".to_owned(),
+            (b'$' | b'=', _) => {
+                let mut shown = if token.kind == b'=' { b"=".to_vec() } else { Vec::new() };
+                push_quoted(&mut shown, token.text);
+                String::from_utf8_lossy(&shown).into_owned()
             }
-            ('*' | '~' | '>', n) => {
-                self.push_line(indent, &format!("{mark}{n}")) + n.parse::<usize>().ok()?
-            }
-            ('%' | '|', n) => self.push_line(indent, &format!("{mark}{n}")) + 2 * n.parse::<usize>().ok()?,
-            ('+' | '-' | ':' | ',' | '#' | '(', _) => self.push_line(indent, &format!("{mark}{text}")),
-            _ => return None,
+            (kind, _) => format!("{}{}", char::from(kind), str::from_utf8(token.text).ok()?),
         };
-        for _ in 0..elements {
+        self.lines.push("  ".repeat(depth) + &line);
+        for _ in 0..token.element_count() {
             rest = self.push_reply(rest, depth + 1)?;
         }
         Some(rest)
-    }
-
-    /// Adds a line and returns 0, the element count of a scalar.
-    fn push_line(&mut self, indent: String, text: &str) -> usize {
-        self.lines.push(indent + text);
-        0
     }
 }
 
@@ -497,7 +473,7 @@ fn replies_are_rendered_and_compared() {
 #[test]
 fn pipeline_longer_than_one_batch_runs_completely() {
     let mut test = TestServer::new();
-    let big = encode(&[b"ECHO".to_vec(), vec![b'x'; 40_000]]);
+    let big = encode_request(&[b"ECHO".to_vec(), vec![b'x'; 40_000]]);
     let bytes = [b"PING\r\n".repeat(200), big.clone(), big, b"PING\r\n".repeat(130)].concat();
     test.act(&Action::Send(1, bytes));
     let output = test.outputs().remove(&1).expect("there are replies");

@@ -2,7 +2,7 @@
 
 use super::operator::{NO_REPLY, call, owner_of, shard_primary_of};
 use super::{RECOVERY_TIMEOUT, REPLY_TIMEOUT};
-use crate::client::{KEYS, RespReply, Worker, command_for};
+use crate::client::{KEYS, RespReply, Worker, command_for, numbers};
 use crate::world::{step_until, world};
 use aikv_cluster::linearizability::{Op, Reply, check_key};
 use aikv_cluster::multi_raft::MultiRaft;
@@ -78,7 +78,7 @@ pub fn final_check(size: usize) -> Result<(), String> {
     let mut lists = Vec::new();
     append_to_all(0)?;
     for key in 0..KEYS.len() as u8 {
-        lists.push(call_key(key, None)?.numbers().ok_or("no list")?);
+        lists.push(numbers(&call_key(key, None)?).ok_or("no list")?);
     }
     step_until(Duration::from_secs(2), || false);
     world(|world| {

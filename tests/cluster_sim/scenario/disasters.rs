@@ -5,7 +5,7 @@ use super::checks::{append_to_all, call_key, check_convergence, final_check};
 use super::failures::main_scenario;
 use super::operator::{call, make_cluster};
 use super::{RECOVERY_TIMEOUT, ScenarioConfig, run_in_world};
-use crate::client::{KEYS, WORKERS, Worker};
+use crate::client::{KEYS, WORKERS, Worker, numbers};
 use crate::run_seeds;
 use crate::world::disk::DiskCopy;
 use crate::world::faults::Direction;
@@ -141,7 +141,7 @@ fn make_progress(size: usize) -> Result<(), String> {
 
 fn read_lists() -> Result<Vec<Vec<u32>>, String> {
     (0..KEYS.len() as u8)
-        .map(|key| call_key(key, None)?.numbers().ok_or_else(|| "no list".to_owned()))
+        .map(|key| numbers(&call_key(key, None)?).ok_or_else(|| "no list".to_owned()))
         .collect()
 }
 

@@ -7,7 +7,7 @@ use super::operator::{
     Operator, call, make_cluster, make_clusters, node_id_of, send_command, shard_primary_of, wait_for_reply,
 };
 use super::{RECOVERY_TIMEOUT, ScenarioConfig, run_in_world};
-use crate::client::{KEYS, RespReply, WORKERS};
+use crate::client::{KEYS, WORKERS, numbers};
 use crate::node::{PORT, host};
 use crate::world::faults::Direction;
 use crate::world::{SimEvent, SimStats, World, step_until, world};
@@ -61,7 +61,7 @@ pub fn run_single_mode_handovers(seed: u64) -> Result<SimStats, String> {
         world(World::heal);
         final_check(size)?;
         let lists: Result<Vec<_>, _> = (0..KEYS.len() as u8).map(|key| call_key(key, None)).collect();
-        let written: Vec<u32> = lists?.iter().filter_map(RespReply::numbers).flatten().collect();
+        let written: Vec<u32> = lists?.iter().filter_map(numbers).flatten().collect();
         let has_no_reply = |op: &&Op| {
             op.reply == Some(Reply::Unknown) && op.append.is_some_and(|value| written.contains(&value))
         };
@@ -114,7 +114,7 @@ pub fn run_power_loss(seed: u64) -> Result<SimStats, String> {
         (0..size).for_each(|idx| world(|world| world.boot_after(idx, 500_000)));
         step_until(Duration::from_secs(1), || false);
         append_to_all(0)?;
-        let list = |key| call_key(key, None)?.numbers().ok_or_else(|| "no list".to_owned());
+        let list = |key| numbers(&call_key(key, None)?).ok_or_else(|| "no list".to_owned());
         let lists = (0..KEYS.len() as u8).map(list).collect::<Result<Vec<_>, _>>()?;
         check_convergence(size, &lists)
     })

@@ -1,10 +1,11 @@
 //! The operator, who sends commands, creates clusters, migrates slots and triggers failovers.
 
 use super::{REPLY_TIMEOUT, ScenarioConfig};
-use crate::client::{KEYS, RespReply, request};
+use crate::client::{KEYS, RespReply};
 use crate::node::{PORT, host};
 use crate::world::{ConnOwner, World, step_until, world};
 use aikv_sys::util::hash_slot::key_slot;
+use aikv_testkit::encode_request;
 use std::time::Duration;
 
 /// Sends a command to a node and waits for the reply.
@@ -19,19 +20,14 @@ pub const NO_REPLY: &str = "did not reply to";
 pub fn send_command(idx: usize, args: &[&str]) -> u64 {
     world(|world| {
         let conn_id = world.connect(idx, ConnOwner::Operator);
-        world.send_request(conn_id, request(args));
+        world.send_request(conn_id, encode_request(args));
         conn_id
     })
 }
 
 pub fn wait_for_reply(conn_id: u64, idx: usize, args: &[&str]) -> Result<RespReply, String> {
     let reply = || {
-        world(|world| {
-            world
-                .connections
-                .get(&conn_id)
-                .map(|c| (c.ended, RespReply::parse(&c.input).map(|(reply, _)| reply)))
-        })
+        world(|world| world.connections.get(&conn_id).map(|c| (c.ended, RespReply::parse(&mut &c.input[..]))))
     };
     step_until(REPLY_TIMEOUT, || reply().is_none_or(|(ended, reply)| ended || reply.is_some()));
     let reply = reply().and_then(|(_, reply)| reply);

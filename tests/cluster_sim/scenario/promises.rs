@@ -2,10 +2,11 @@
 
 use super::operator::{call, make_cluster, send_command, shard_primary_of, wait_for_reply};
 use super::{ScenarioConfig, run_in_world};
-use crate::client::{RespReply, request};
+use crate::client::RespReply;
 use crate::run_seeds;
 use crate::world::faults::Direction;
 use crate::world::{SimStats, step_until, world};
+use aikv_testkit::encode_request;
 use std::time::Duration;
 
 /// Runs a scenario in a cluster with one shard, whose primary is node 0.
@@ -34,7 +35,7 @@ fn call_after(idx: usize, first: &[&str], second: &[&str]) -> Result<RespReply, 
     step_until(Duration::from_secs(1), has_reply);
     world(|world| {
         world.connections.entry(conn_id).and_modify(|conn| conn.input.clear());
-        world.send_request(conn_id, request(second));
+        world.send_request(conn_id, encode_request(second));
     });
     wait_for_reply(conn_id, idx, second)
 }

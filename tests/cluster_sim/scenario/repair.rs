@@ -3,13 +3,14 @@
 
 use super::operator::{call, make_cluster, node_id_of, owner_of, shard_primary_of};
 use super::{RECOVERY_TIMEOUT, REPLY_TIMEOUT, ScenarioConfig, run_in_world};
-use crate::client::{RespReply, request};
+use crate::client::RespReply;
 use crate::node::{PORT, host};
 use crate::run_seeds;
 use crate::world::faults::Direction;
 use crate::world::{ConnOwner, SimEvent, SimStats, World, step_until, world};
 use aikv_cluster::topology::Topology;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
+use aikv_testkit::encode_request;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -168,7 +169,7 @@ impl Tool {
         let commands: [&[&str]; 4] =
             [&["MULTI"], &["CLUSTER", "DELSLOTS", &slot], &["CLUSTER", "ADDSLOTS", &slot], &["EXEC"]];
         let conn_id = world(|world| world.connect(node, ConnOwner::Operator));
-        world(|world| world.send_request(conn_id, commands.map(request).concat()));
+        world(|world| world.send_request(conn_id, commands.map(encode_request).concat()));
         let succeeded = step_until(REPLY_TIMEOUT, || {
             world(|world| {
                 world.connections.get(&conn_id).is_none_or(|conn| conn.ended || conn.input.contains(&b'*'))

@@ -2,7 +2,7 @@
 //! the other's address and secret. Also carries the `CLUSTER MEET` exchanges.
 
 use super::{ConnOwner, SimEvent, World};
-use crate::client::{RespReply, request};
+use crate::client::RespReply;
 use crate::node::host;
 use aikv::testing::server::cluster::MeetId;
 use aikv::testing::server::environment::MeetExchange;
@@ -12,6 +12,7 @@ use aikv_cluster::meet::auth::{Initiator, Progress};
 use aikv_cluster::meet::{MeetError, MeetResponse};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::topology::merge::{NodeContact, NodeSecret};
+use aikv_testkit::encode_request;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -122,13 +123,13 @@ impl World {
 
     fn send_exchange_command(&mut self, idx: usize, conn_id: u64, initiator: Initiator) {
         let command = initiator.command();
-        self.send_request(conn_id, request(&command.iter().map(String::as_str).collect::<Vec<_>>()));
+        self.send_request(conn_id, encode_request(&command.iter().map(String::as_str).collect::<Vec<_>>()));
         self.nodes[idx].links.exchanges.insert(conn_id, initiator);
     }
 
     pub(super) fn on_exchange_input(&mut self, idx: usize, id: MeetId, conn_id: u64) {
         let Some(connection) = self.connections.get_mut(&conn_id) else { return };
-        let Some((reply, _)) = RespReply::parse(&connection.input) else { return };
+        let Some(reply) = RespReply::parse(&mut &connection.input[..]) else { return };
         connection.input.clear();
         let Some(initiator) = self.nodes[idx].links.exchanges.get_mut(&conn_id) else { return };
         let progress = match reply {

@@ -6,6 +6,7 @@ use super::Arg::{self, Fixed, Generated, KeyOf, OneOf};
 use super::{Session, compare, redis_8};
 use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::resp::Token;
 use aikv_testkit::{Client, Readiness, Reply, ServerProcess};
 
 const KEY_COUNT: u64 = 5;
@@ -141,7 +142,7 @@ fn arrays_move_between_aikv_and_redis() {
         fill(&mut target, &mut rng);
         for key in (0..KEY_COUNT).map(|number| format!("array:{number}")) {
             let reply = target.try_call_raw(&["DUMP", &key]).unwrap();
-            let payload = reply[..reply.len() - 2].splitn(2, |byte| *byte == b'\n').nth(1).unwrap();
+            let payload = Token::parse(&mut &reply[..]).unwrap().text;
             let restored = source.client.call(&[b"RESTORE", key.as_bytes(), b"0", payload, b"REPLACE"]);
             assert_eq!(restored, Reply::Text("OK".into()), "{key}");
         }

@@ -6,6 +6,7 @@ use super::Arg::{self, Field, Fixed, Key, OneOf, Value};
 use super::{COMMAND_GROUPS, Session, format_command, from_env};
 use aikv_sys::util::rng::{Rng, test_seed};
 use aikv_testkit::has;
+use aikv_testkit::resp::Token;
 use std::time::{Duration, Instant};
 
 /// Maximum time for the replicas to catch up.
@@ -35,23 +36,9 @@ const LOCAL_COMMANDS: &[&str] = &["ACL", "AUTH", "CLIENT", "CONFIG", "DEBUG", "S
 const VERSION_DEPENDENT_FIELDS: &[&[u8]] = &[b"consumers", b"entries-read", b"lag"];
 
 /// Flattens a reply into its scalar values, in order.
-fn scalars(reply: &[u8]) -> Vec<Vec<u8>> {
-    let (mut found, mut pos) = (Vec::new(), 0);
-    while pos < reply.len() {
-        let end = pos + reply[pos..].iter().position(|byte| *byte == b'\r').expect("a line has an end");
-        let line = &reply[pos + 1..end];
-        let length = std::str::from_utf8(line).ok().and_then(|text| text.parse::<usize>().ok());
-        pos = end + 2;
-        match (reply[pos - line.len() - 3], length) {
-            (b'*', _) => {}
-            (b'$', Some(length)) => {
-                found.push(reply[pos..pos + length].to_vec());
-                pos += length + 2;
-            }
-            _ => found.push(line.to_vec()),
-        }
-    }
-    found
+fn scalars(mut reply: &[u8]) -> Vec<Vec<u8>> {
+    let tokens = std::iter::from_fn(|| (!reply.is_empty()).then(|| Token::parse(&mut reply).unwrap()));
+    tokens.filter(|token| token.kind != b'*').map(|token| token.text.to_vec()).collect()
 }
 
 fn call(server: &mut Session, args: &[&[u8]]) -> Vec<Vec<u8>> {

@@ -5,6 +5,7 @@
 use super::{Session, format_command, pick, redis_8, words};
 use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::resp::Token;
 use aikv_testkit::{Client, Readiness, Reply, ServerProcess};
 
 /// The arguments before and after the vector and element of `VADD`, for each key.
@@ -158,7 +159,7 @@ fn vector_sets_move_between_aikv_and_redis() {
         fill(&mut target, &mut rng);
         for (key, ..) in SETS {
             let reply = target.try_call_raw(&["DUMP", key]).unwrap();
-            let payload = &reply[reply.iter().position(|byte| *byte == b'\n').unwrap() + 1..reply.len() - 2];
+            let payload = Token::parse(&mut &reply[..]).unwrap().text;
             let restored = source.client.call(&[b"RESTORE", key.as_bytes(), b"0", payload, b"REPLACE"]);
             assert_eq!(restored, Reply::Text("OK".into()), "{key}");
         }

@@ -3,6 +3,7 @@
 
 use super::generator::Request;
 use aikv_testkit::Client;
+use aikv_testkit::resp::Token;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::SystemTime;
@@ -23,20 +24,13 @@ pub enum Value {
 impl Value {
     /// Parses the complete reply at the start of `input` and advances past it.
     fn parse(input: &mut &[u8]) -> Value {
-        let end = input.windows(2).position(|pair| pair == b"\r\n").expect("a line has an end");
-        let (kind, line) = (input[0], String::from_utf8_lossy(&input[1..end]).into_owned());
-        *input = &input[end + 2..];
-        match (kind, line.parse::<i64>()) {
-            (b'-', _) => Value::Error(line),
-            (b':', Ok(number)) => Value::Int(number),
-            (b'$' | b'*', Ok(-1)) => Value::Nil,
-            (b'*', Ok(len)) => Value::Array((0..len).map(|_| Value::parse(input)).collect()),
-            (b'$', Ok(len)) => {
-                let (bytes, rest) = input.split_at(len as usize);
-                *input = &rest[2..];
-                Value::Bytes(bytes.to_vec())
-            }
-            _ => Value::Bytes(line.into_bytes()),
+        let Token { kind, text, number } = Token::parse(input).expect("a complete reply");
+        match kind {
+            b'-' => Value::Error(String::from_utf8_lossy(text).into_owned()),
+            b':' => Value::Int(number),
+            _ if number < 0 => Value::Nil,
+            b'*' => Value::Array((0..number).map(|_| Value::parse(input)).collect()),
+            _ => Value::Bytes(text.to_vec()),
         }
     }
 
