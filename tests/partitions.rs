@@ -505,7 +505,7 @@ fn longest_gap(stats: &[Arc<Mutex<WorkerStats>>], from: Instant, to: Instant) ->
 }
 
 #[test]
-#[ignore = "needs root; AIKV_SECONDS sets the duration"]
+#[ignore = "changes the network; run as root; AIKV_SECONDS sets the duration"]
 fn acknowledged_writes_survive_kills_pauses_and_partitions() {
     let program = other_program().unwrap_or_else(|| AIKV.to_owned());
     let dir = tempfile::tempdir().expect("create directory");
@@ -519,7 +519,7 @@ fn acknowledged_writes_survive_kills_pauses_and_partitions() {
 }
 
 #[test]
-#[ignore = "needs root; AIKV_SECONDS sets the duration"]
+#[ignore = "changes the network; run as root; AIKV_SECONDS sets the duration"]
 fn standalone_clients_behind_a_balancer_lose_no_write_in_single_mode() {
     assert!(other_program().is_none(), "only AiKv has this mode");
     let dir = tempfile::tempdir().expect("create directory");
@@ -588,7 +588,7 @@ fn run_under_faults(program: &str, balancer_port: Option<u16>, inject: &mut dyn 
 
 /// On the throttled link, replicating the value takes longer than the election timeout.
 #[test]
-#[ignore = "needs root"]
+#[ignore = "changes the network; run as root"]
 fn large_value_on_slow_link_causes_no_failover() {
     let program = other_program().unwrap_or_else(|| AIKV.to_owned());
     let dir = tempfile::tempdir().expect("create directory");
@@ -640,7 +640,7 @@ fn wait_for_addresses(node_ids: &[String], hosts: &[String]) {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "changes the network; run as root"]
 fn nodes_rejoin_after_address_change() {
     let program = AIKV;
     let dir = tempfile::tempdir().expect("create directory");

@@ -152,15 +152,19 @@ mod tests {
             drop(peer);
             assert_eq!(conn.receive(&mut buf, LONG).unwrap(), 0);
         }
-        if let Ok(listener) = TcpListener::bind(("::1", 0)) {
-            assert!(dial("::1", listener.local_addr().unwrap().port(), LONG, None).is_ok());
-        }
         assert!(dial("", port, LONG, None).is_err());
         drop(listener);
         assert_eq!(
             dial("127.0.0.1", port, LONG, None).err().unwrap().kind(),
             io::ErrorKind::ConnectionRefused
         );
+    }
+
+    #[test]
+    #[ignore = "needs ipv6"]
+    fn dial_accepts_an_ipv6_address() {
+        let listener = TcpListener::bind(("::1", 0)).unwrap();
+        assert!(dial("::1", listener.local_addr().unwrap().port(), LONG, None).is_ok());
     }
 
     #[test]

@@ -1,8 +1,7 @@
-//! AOF compatibility with a real `redis-server` (Debian's 7.0.15, if installed): each server must load the
-//! other's AOF with the same `DEBUG DIGEST`. Also checks that both base formats preserve all data in AiKv
-//! itself.
+//! AOF compatibility with Redis 7.0: each server must load the other's AOF with the same `DEBUG DIGEST`. Also
+//! checks that both base formats preserve all data in AiKv itself.
 
-use aikv_testkit::{Client, Reply, ServerProcess, must_have};
+use aikv_testkit::{Client, Reply, ServerProcess, reference};
 use std::path::Path;
 
 /// Creates keys of every type that both servers support.
@@ -101,14 +100,16 @@ fn aof_round_trips_in_both_base_formats() {
     }
 }
 
+fn start_redis(dir: &Path, args: &[&str]) -> ServerProcess {
+    ServerProcess::program(&reference("redis-7"), dir, args)
+}
+
 #[test]
+#[ignore = "needs redis-7"]
 fn redis_and_aikv_load_each_others_aof() {
-    if !must_have("redis-server") {
-        return;
-    }
     for preamble in ["yes", "no"] {
-        exchange(ServerProcess::aikv, ServerProcess::redis, preamble);
-        exchange(ServerProcess::redis, ServerProcess::aikv, preamble);
+        exchange(ServerProcess::aikv, start_redis, preamble);
+        exchange(start_redis, ServerProcess::aikv, preamble);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Runs the scripts in `docs/backup.md` verbatim against a real server under write load, and tests `BACKUP`.
 
-use aikv_testkit::{Reply, ServerProcess, must_have};
+use aikv_testkit::{Reply, ServerProcess};
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -64,10 +64,8 @@ fn verify_pairs(server: &ServerProcess) -> u64 {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn documented_backup_scripts_restore_consistent_data() {
-    if !must_have("redis-cli") {
-        return;
-    }
     let (data, other) = (tempfile::TempDir::new().unwrap(), tempfile::TempDir::new().unwrap());
     let (rdb, sealed) = (other.path().join("backup.rdb"), other.path().join("backup.tar.gz"));
     // The scripts must not depend on the default names.
@@ -104,10 +102,8 @@ fn documented_backup_scripts_restore_consistent_data() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn documented_backup_scripts_time_out_and_never_replace_a_backup() {
-    if !must_have("redis-cli") {
-        return;
-    }
     for name in ["backup-snapshot", "backup-log"] {
         let data = tempfile::TempDir::new().unwrap();
         let server =
@@ -122,10 +118,8 @@ fn documented_backup_scripts_time_out_and_never_replace_a_backup() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn snapshot_script_waits_for_a_transfer_to_a_replica() {
-    if !must_have("redis-cli") {
-        return;
-    }
     let data = tempfile::TempDir::new().unwrap();
     let slow = ["--repl-diskless-sync-delay", "0", "--rdb-key-save-delay", "100000000"];
     let server = ServerProcess::aikv(data.path(), &[OPTIONS, &slow].concat());
@@ -138,10 +132,8 @@ fn snapshot_script_waits_for_a_transfer_to_a_replica() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn archive_of_aof_script_can_be_extracted_into_an_empty_data_directory() {
-    if !must_have("redis-cli") {
-        return;
-    }
     let (data, empty) = (tempfile::TempDir::new().unwrap(), tempfile::TempDir::new().unwrap());
     let (server, archive) = (ServerProcess::aikv(data.path(), OPTIONS), data.path().join("backup.tar.gz"));
     server.connect().line("SET k v");

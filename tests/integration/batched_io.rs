@@ -30,28 +30,37 @@ fn exchange(client: usize, round: usize, element: &str) -> (String, String) {
 
 #[test]
 fn batched_io_delivers_each_client_its_own_replies() {
-    for io_uring in ["yes", "no"] {
-        let dir = tempfile::tempdir().expect("create a temporary directory");
-        let server = ServerProcess::aikv(dir.path(), &["--io-uring", io_uring]);
-        let element = "0123456789".repeat(100);
-        server.connect().line(&format!("SADD set {element}"));
-        let connect = |_| TcpStream::connect(("127.0.0.1", server.port)).expect("connect");
-        let mut clients: Vec<TcpStream> = (0..CLIENTS).map(connect).collect();
-        for round in 0..10 {
-            // Stop the server, so that it finds all requests at once when it resumes.
-            aikv_testkit::signal(server.child.id(), libc::SIGSTOP);
-            for (number, client) in clients.iter_mut().enumerate() {
-                client.write_all(exchange(number, round, &element).0.as_bytes()).expect("send the request");
-            }
-            drop(clients.pop());
-            aikv_testkit::signal(server.child.id(), libc::SIGCONT);
-            for (number, client) in clients.iter_mut().enumerate().rev() {
-                let expected = exchange(number, round, &element).1;
-                let mut reply = vec![0; expected.len()];
-                client.set_read_timeout(Some(TEST_TIMEOUT)).expect("set the read timeout");
-                client.read_exact(&mut reply).expect("a reply");
-                assert!(reply == expected.as_bytes(), "client {number}, round {round}, io-uring {io_uring}");
-            }
+    serve_many_clients("no");
+}
+
+#[test]
+#[ignore = "needs io_uring"]
+fn batched_io_delivers_each_client_its_own_replies_with_io_uring() {
+    serve_many_clients("yes");
+}
+
+fn serve_many_clients(io_uring: &str) {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let server = ServerProcess::aikv(dir.path(), &["--io-uring", io_uring]);
+    assert!(!server.log().contains("No io_uring"));
+    let element = "0123456789".repeat(100);
+    server.connect().line(&format!("SADD set {element}"));
+    let connect = |_| TcpStream::connect(("127.0.0.1", server.port)).expect("connect");
+    let mut clients: Vec<TcpStream> = (0..CLIENTS).map(connect).collect();
+    for round in 0..10 {
+        // Stop the server, so that it finds all requests at once when it resumes.
+        aikv_testkit::signal(server.child.id(), libc::SIGSTOP);
+        for (number, client) in clients.iter_mut().enumerate() {
+            client.write_all(exchange(number, round, &element).0.as_bytes()).expect("send the request");
+        }
+        drop(clients.pop());
+        aikv_testkit::signal(server.child.id(), libc::SIGCONT);
+        for (number, client) in clients.iter_mut().enumerate().rev() {
+            let expected = exchange(number, round, &element).1;
+            let mut reply = vec![0; expected.len()];
+            client.set_read_timeout(Some(TEST_TIMEOUT)).expect("set the read timeout");
+            client.read_exact(&mut reply).expect("a reply");
+            assert!(reply == expected.as_bytes(), "client {number}, round {round}, io-uring {io_uring}");
         }
     }
 }

@@ -1,9 +1,7 @@
 //! Tests of Lua debugger sessions against a real server: which writes persist, whether other clients are
 //! served, how sessions end, and that the output matches redis-server.
 
-use aikv_testkit::{
-    Client, Reply, ServerProcess, TEST_TIMEOUT, must_have, must_have_redis, signal, wait_until,
-};
+use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT, reference, signal, wait_until};
 use std::io::{Read, Write};
 use std::path::Path;
 use std::time::Duration;
@@ -259,7 +257,7 @@ fn transcript(server: &ServerProcess, mode: &str) -> Vec<String> {
 }
 
 #[test]
-fn session_output_matches_redis() {
+fn forked_sessions_have_complete_output_and_leave_no_keys() {
     let dir = dir();
     let server = ServerProcess::aikv(dir.path(), NO_SAVING);
     let ours = transcript(&server, "SYNC");
@@ -268,12 +266,15 @@ fn session_output_matches_redis() {
     assert_eq!(server.connect().line("DBSIZE"), Reply::Int(0));
     // Only the lengths are comparable, because forked sessions do not see keys set by earlier sessions.
     assert_eq!(forked.len(), ours.len());
-    if !must_have_redis("redis-server", "") {
-        return;
-    }
-    let redis = ServerProcess::redis(dir.path(), NO_SAVING);
-    for (mode, ours) in [("SYNC", ours), ("YES", forked)] {
-        redis.connect().line("FLUSHALL");
+}
+
+#[test]
+#[ignore = "needs redis-8"]
+fn session_output_matches_redis() {
+    for mode in ["SYNC", "YES"] {
+        let dir = dir();
+        let ours = transcript(&ServerProcess::aikv(dir.path(), NO_SAVING), mode);
+        let redis = ServerProcess::program(&reference("redis-8"), dir.path(), NO_SAVING);
         for (theirs, ours) in transcript(&redis, mode).iter().zip(&ours) {
             assert_eq!(theirs, ours, "{mode}");
         }
@@ -281,10 +282,8 @@ fn session_output_matches_redis() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn redis_cli_ldb_modes_work() {
-    if !must_have("redis-cli") {
-        return;
-    }
     let dir = dir();
     let server = ServerProcess::aikv(dir.path(), NO_SAVING);
     std::fs::write(dir.path().join("s.lua"), SCRIPT).expect("a file");

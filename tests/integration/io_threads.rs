@@ -316,30 +316,39 @@ fn run_session(fixture: &Fixture, rng: &mut Rng) {
 
 #[test]
 fn kills_resets_and_slow_readers_do_not_disturb_other_clients() {
+    run_disturbed_sessions("no");
+}
+
+#[test]
+#[ignore = "needs io_uring"]
+fn kills_resets_and_slow_readers_do_not_disturb_other_clients_with_io_uring() {
+    run_disturbed_sessions("yes");
+}
+
+fn run_disturbed_sessions(io_uring: &str) {
     let _serial = serial_guard();
     let seed = test_seed();
-    for io_uring in ["yes", "no"] {
-        let fixture = &Fixture::new(&["--io-uring", io_uring]);
-        let (mut admin, is_done) = (fixture.connect(), AtomicBool::new(false));
-        let open_files = || fs::read_dir(format!("/proc/{}/fd", fixture.server.process.child.id())).unwrap();
-        admin.line("PING");
-        let files_before = open_files().count();
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                while !is_done.load(Ordering::Relaxed) {
-                    assert!(matches!(admin.line("CLIENT KILL NAME victim"), Reply::Int(_)));
-                    std::thread::sleep(Duration::from_millis(20));
-                }
-            });
-            let sessions = [0, 1, 2, 3, 4, 5].map(|thread| {
-                let mut rng = Rng::from_seed(seed.wrapping_add(thread));
-                scope.spawn(move || (0..10).for_each(|_| run_session(fixture, &mut rng)))
-            });
-            let results = sessions.map(|session| session.join());
-            is_done.store(true, Ordering::Relaxed);
-            assert!(results.iter().all(Result::is_ok), "{}", fixture.server.process.log());
+    let fixture = &Fixture::new(&["--io-uring", io_uring]);
+    assert!(!fixture.server.process.log().contains("No io_uring"));
+    let (mut admin, is_done) = (fixture.connect(), AtomicBool::new(false));
+    let open_files = || fs::read_dir(format!("/proc/{}/fd", fixture.server.process.child.id())).unwrap();
+    admin.line("PING");
+    let files_before = open_files().count();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                assert!(matches!(admin.line("CLIENT KILL NAME victim"), Reply::Int(_)));
+                std::thread::sleep(Duration::from_millis(20));
+            }
         });
-        wait_until("all clients are closed", || number(&mut admin, "connected_clients") == 1);
-        wait_until("all sockets are closed", || open_files().count() <= files_before);
-    }
+        let sessions = [0, 1, 2, 3, 4, 5].map(|thread| {
+            let mut rng = Rng::from_seed(seed.wrapping_add(thread));
+            scope.spawn(move || (0..10).for_each(|_| run_session(fixture, &mut rng)))
+        });
+        let results = sessions.map(|session| session.join());
+        is_done.store(true, Ordering::Relaxed);
+        assert!(results.iter().all(Result::is_ok), "{}", fixture.server.process.log());
+    });
+    wait_until("all clients are closed", || number(&mut admin, "connected_clients") == 1);
+    wait_until("all sockets are closed", || open_files().count() <= files_before);
 }

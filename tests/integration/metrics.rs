@@ -4,7 +4,7 @@
 use aikv_testkit::browser;
 
 use aikv_testkit::port::free_port;
-use aikv_testkit::{Reply, ServerProcess, TEST_TIMEOUT, http_get, must_have, serial_guard, wait_until};
+use aikv_testkit::{Reply, ServerProcess, TEST_TIMEOUT, http_get, serial_guard, wait_until};
 use browser::Browser;
 use serde_json::Value;
 use std::io::{Read, Write};
@@ -238,11 +238,9 @@ fn health_reports_stalled_main_thread() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn dashboard_renders_and_recovers_after_restart() {
     let _serial = serial_guard();
-    if !must_have("chromium") {
-        return;
-    }
     let mut fixture = MetricsServer::start(&["--enable-debug-command", "yes"]);
     let mut client = fixture.server.connect();
     client.line("CONFIG SET slowlog-log-slower-than 0");

@@ -1,8 +1,8 @@
-//! Tests of `MIGRATE` between real servers: AiKv to AiKv, to and from `redis-server` (if installed), and to
+//! Tests of `MIGRATE` between real servers: AiKv to AiKv, to and from Redis 7.0, and to
 //! targets that reject keys, time out or disconnect. Exactly the keys that the target acknowledges must be
 //! deleted from the source and recorded as deleted in its AOF.
 
-use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT, must_have};
+use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT, reference};
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
@@ -140,12 +140,14 @@ fn all_types_round_trip_between_aikv_servers() {
 }
 
 #[test]
+#[ignore = "needs redis-7"]
 fn all_types_round_trip_with_redis() {
-    if !must_have("redis-server") {
-        return;
-    }
     let (one, two) = (temp_dir(), temp_dir());
-    let redis = ServerProcess::redis(two.path(), &["--save", "", "--enable-debug-command", "local"]);
+    let redis = ServerProcess::program(
+        &reference("redis-7"),
+        two.path(),
+        &["--save", "", "--enable-debug-command", "local"],
+    );
     let aikv = start_aikv(one.path());
     migrate_round_trip(&aikv, &redis);
     redis.connect().line("FLUSHALL");

@@ -1,10 +1,10 @@
 //! Exchanges RDB files and `DUMP` payloads with a real `redis-server` (7.0). One server saves, the other
-//! loads, and their digests must match. The tests are skipped unless `redis-server` is on `PATH`. Set
-//! `AIKV_SEED` to change the seed.
+//! loads, and their digests must match. Set `AIKV_SEED` to change the seed.
 
 use crate::AIKV;
 use aikv_sys::util::rng::Rng;
-use aikv_testkit::{Client, Reply, ServerProcess, must_have};
+use aikv_testkit::{Client, Reply, ServerProcess, reference};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Output};
 use tempfile::TempDir;
@@ -21,7 +21,7 @@ fn start_aikv(dir: &Path) -> ServerProcess {
 }
 
 fn start_redis(dir: &Path) -> ServerProcess {
-    ServerProcess::redis(dir, OPTIONS)
+    ServerProcess::program(&reference("redis-7"), dir, OPTIONS)
 }
 
 /// Runs a command, asserts that it does not return an error, and returns the encoded reply.
@@ -141,7 +141,7 @@ fn assert_success(output: &Output) {
 }
 
 /// Fills and saves one server, then verifies that both servers load the same data from its RDB.
-fn exchange(rng: &mut Rng, from: StartFn, to: StartFn, checker: &[&str]) {
+fn exchange(rng: &mut Rng, from: StartFn, to: StartFn, checker: &mut Command) {
     let dir = TempDir::new().expect("create a temporary directory");
     let source = from(dir.path());
     let mut client = source.connect();
@@ -151,11 +151,7 @@ fn exchange(rng: &mut Rng, from: StartFn, to: StartFn, checker: &[&str]) {
     let scores = floats(&mut client);
     assert_eq!(client.inline("SAVE"), "+OK");
     drop(source);
-    let mut checker =
-        Command::new(checker[0]).args(&checker[1..]).arg("dump.rdb").current_dir(dir.path()).output();
-    if let Ok(output) = &mut checker {
-        assert_success(output);
-    }
+    assert_success(&checker.arg("dump.rdb").current_dir(dir.path()).output().unwrap());
     for start in [to, from] {
         let server = start(dir.path());
         let mut client = server.connect();
@@ -171,25 +167,21 @@ fn exchange(rng: &mut Rng, from: StartFn, to: StartFn, checker: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs redis-7"]
 fn redis_loads_rdb_saved_by_aikv() {
-    if must_have("redis-server") {
-        exchange(&mut seeded_rng(), start_aikv, start_redis, &["redis-check-rdb"]);
-    }
+    let mut checker = Command::new(reference("redis-7"));
+    exchange(&mut seeded_rng(), start_aikv, start_redis, checker.arg0("redis-check-rdb"));
 }
 
 #[test]
+#[ignore = "needs redis-7"]
 fn aikv_loads_rdb_saved_by_redis() {
-    if must_have("redis-server") {
-        let check = [AIKV, "--check-rdb"];
-        exchange(&mut seeded_rng(), start_redis, start_aikv, &check);
-    }
+    exchange(&mut seeded_rng(), start_redis, start_aikv, Command::new(AIKV).arg("--check-rdb"));
 }
 
 #[test]
+#[ignore = "needs redis-7"]
 fn dump_payloads_restore_in_both_directions() {
-    if !must_have("redis-server") {
-        return;
-    }
     let dirs = [(); 2].map(|()| TempDir::new().expect("create a temporary directory"));
     let mut rng = seeded_rng();
     let servers = [start_aikv(dirs[0].path()), start_redis(dirs[1].path())];

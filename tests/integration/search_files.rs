@@ -4,7 +4,7 @@
 //! `search-indexes-redis-stack.rdb` after running them.
 
 use crate::AIKV;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, reference, wait_until};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -204,16 +204,12 @@ fn invalid_definition_fails_the_check() {
     assert!(!output.status.success() && report.contains("the search index 'books'"), "{report}");
 }
 
-/// Set `AIKV_REDIS_STACK=PROGRAM:DIRECTORY` to a `redis-server` and the directory of Redis Stack's modules.
 #[test]
+#[ignore = "needs redis-8, redisearch.so, rejson.so"]
 fn redis_stack_loads_the_indexes() {
-    let Ok(setting) = std::env::var("AIKV_REDIS_STACK") else {
-        return println!("skipped: AIKV_REDIS_STACK=PROGRAM:DIRECTORY is not set");
-    };
-    let (program, modules) = setting.split_once(':').expect("a program and a directory");
-    let [search, json] = ["redisearch.so", "rejson.so"].map(|name| format!("{modules}/{name}"));
+    let [program, search, json] = ["redis-8", "redisearch.so", "rejson.so"].map(reference);
     let dir = dir_with_rdb(&plain_rdb());
     let redis =
-        ServerProcess::program(program, dir.path(), &["--loadmodule", &search, "--loadmodule", &json]);
+        ServerProcess::program(&program, dir.path(), &["--loadmodule", &search, "--loadmodule", &json]);
     assert_indexes(&mut redis.connect());
 }

@@ -261,8 +261,9 @@ fn external_address() -> Option<IpAddr> {
 }
 
 #[test]
+#[ignore = "needs default-route"]
 fn protected_mode_rejects_remote_clients() {
-    let Some(external) = external_address() else { return };
+    let external = external_address().expect("this host has a default route");
     let server = start(&["--bind", "*"]);
     let at = SocketAddr::new(external, server.port);
     let rejection = Client::connect(at).read_until_closed();

@@ -1,7 +1,7 @@
 //! Tests of `snapshot-method` against real servers: copy-on-write, waiting clients, the memory limit, a stalled
 //! writer, and slow or foreign replicas. `fuzz_persistence::oracle` checks the contents of snapshots.
 
-use aikv_testkit::{Client, Reply, ServerProcess, has, wait_until};
+use aikv_testkit::{Client, Reply, ServerProcess, reference, wait_until};
 use std::fs;
 use std::io::Read;
 use std::net::Shutdown;
@@ -272,18 +272,24 @@ fn older_background_save_does_not_replace_a_newer_file() {
 const WRITES: &[&str] = &["APPEND key:# x", "INCR counter", "RPUSH list #", "HINCRBY hash # 1", "DEL key:1#"];
 
 #[test]
+fn replica_resyncs_from_a_snapshot_under_writes() {
+    for diskless in ["yes", "no"] {
+        resync_under_writes(crate::AIKV, diskless);
+    }
+}
+
+#[test]
+#[ignore = "needs redis-7, redis-8, valkey"]
 fn other_servers_resync_from_a_snapshot_under_writes() {
-    let peers = std::env::var("AIKV_PEERS").unwrap_or_default();
-    let programs = [crate::AIKV, "redis-server"].into_iter().chain(peers.split(':'));
-    for program in programs.filter(|program| !program.is_empty() && has(program)) {
+    for program in ["redis-7", "redis-8", "valkey"].map(reference) {
         for diskless in ["yes", "no"] {
-            println!("{program}, diskless: {diskless}");
-            resync_under_writes(program, diskless);
+            resync_under_writes(&program, diskless);
         }
     }
 }
 
 fn resync_under_writes(program: &str, diskless: &str) {
+    println!("{program}, diskless: {diskless}");
     let (dir, replica_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let (primary, mut client) = start(dir.path(), "thread");
     add_large_hash(&mut client, "hash");

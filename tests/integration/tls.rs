@@ -1,12 +1,14 @@
 //! TLS tests with real server processes: client authentication, certificate reloads, replication, MIGRATE and
 //! cluster connections. The tests generate their certificates and connect with the server's own
-//! [`TlsStream`], and with Redis if it is installed.
+//! [`TlsStream`], and with Redis.
 
 use crate::AIKV;
 use crate::cluster::single::ServiceCluster;
 use aikv_config::{Config, TlsAuthClients, TlsAuthClientsUser};
 use aikv_testkit::port::free_port;
-use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT, has, read_log, serial_guard, wait_until};
+use aikv_testkit::{
+    Client, Reply, ServerProcess, TEST_TIMEOUT, read_log, reference, serial_guard, wait_until,
+};
 use aikv_tls::{TlsContext, TlsStream, describe_error};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
 use std::io::{self, Read, Write};
@@ -354,10 +356,8 @@ fn certificate_uri_selects_acl_user() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn errors_for_unusable_keys_contain_a_working_command() {
-    if !aikv_testkit::must_have("openssl") {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let shell = |script: &str| {
         let output = Command::new("sh").args(["-ec", script]).current_dir(dir.path()).output().unwrap();
@@ -452,10 +452,8 @@ fn replication_and_migrate_use_tls() {
 }
 
 #[test]
+#[ignore = "needs redis-8, redis-cli"]
 fn tls_interoperates_with_redis_server_and_cli() {
-    if !has("redis-server") || !has("redis-cli") {
-        return println!("skipped: Redis is not installed");
-    }
     let (dir, _) = certificate_dir();
     let server = start(dir.path(), &["--tls-replication", "yes"]);
     let cli = |port: u16, args: &[&str]| {
@@ -478,7 +476,7 @@ fn tls_interoperates_with_redis_server_and_cli() {
         ["--tls-ca-cert-file", &ca],
         ["--tls-replication", "yes"],
     ];
-    let redis = ServerProcess::redis(theirs.path(), options.as_flattened());
+    let redis = ServerProcess::program(&reference("redis-8"), theirs.path(), options.as_flattened());
     let (mut ours, mut theirs) = (server.process.connect(), redis.connect());
     // Replicate in each direction in turn.
     theirs.line(&format!("REPLICAOF 127.0.0.1 {}", server.tls_port));
@@ -505,11 +503,11 @@ fn p99_latency(clients: &mut [TlsClient], keep_running: impl Fn() -> bool) -> (f
     (times[times.len() * 99 / 100], times.len())
 }
 
-/// Run with `cargo test --release --test integration tls:: -- --ignored --nocapture`.
+/// Run with `cargo test --release --test integration handshake_storm -- --ignored --nocapture`.
 /// Set `AIKV_CERTS` to a directory with another server.crt, server.key and ca.crt to test other key types.
 /// RSA is the slowest.
 #[test]
-#[ignore = "needs two idle CPUs"]
+#[ignore = "measures latency; run alone on two idle CPUs"]
 fn handshake_storm_does_not_delay_connected_clients() {
     let _serial = serial_guard();
     const CLIENTS: usize = 5_000;

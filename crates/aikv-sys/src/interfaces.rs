@@ -58,10 +58,14 @@ mod tests {
         assert!(is_local_ip(ip("127.0.0.2")) && is_local_ip(ip("::1")));
         // These ranges are reserved for documentation.
         assert!(!is_local_ip(ip("192.0.2.1")) && !is_local_ip(ip("2001:db8::1")));
+    }
+
+    #[test]
+    #[ignore = "needs default-route"]
+    fn recognizes_the_address_of_an_interface() {
         // Connecting a UDP socket sends nothing, but the kernel picks a source address if there is a route.
         let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
-        if socket.connect("192.0.2.1:9").is_ok() {
-            assert!(is_local_ip(socket.local_addr().expect("it is bound").ip()));
-        }
+        socket.connect("192.0.2.1:9").expect("this host has a default route");
+        assert!(is_local_ip(socket.local_addr().expect("it is bound").ip()));
     }
 }

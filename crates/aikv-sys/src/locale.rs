@@ -84,9 +84,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs en_US.UTF-8"]
     fn english_locale_orders_alphabetically() {
-        // This locale is not installed everywhere.
-        let Some(english) = Collation::named("en_US.UTF-8") else { return };
+        let english = Collation::named("en_US.UTF-8").expect("the locale is installed");
         assert!(!english.is_bytewise());
         assert!(english.sort_key(b"a") < english.sort_key(b"B"));
     }

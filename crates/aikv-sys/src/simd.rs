@@ -167,17 +167,28 @@ mod tests {
             let words =
                 |v: &[i32]| v.iter().flat_map(|x| u64::from(*x as u32).to_le_bytes()).collect::<Vec<_>>();
             assert_eq!(dot_i8(&bytes(&a), &bytes(&b)), sum(|x, y| x * y));
-            #[cfg(target_arch = "x86_64")]
-            if avx2::is_available() {
-                // SAFETY: the CPU supports AVX2.
-                assert_eq!(unsafe { avx2::dot_i8(&bytes(&a), &bytes(&b)) }, sum(|x, y| x * y));
-            }
             assert_eq!(dot_f32(&floats(&a), &floats(&b)), sum(|x, y| x * y) as f32);
             assert_eq!(squared_distance_f32(&floats(&a), &floats(&b)), sum(|x, y| (x - y).pow(2)) as f32);
             assert_eq!(
                 hamming_distance(&words(&a), &words(&b)) as i32,
                 sum(|x, y| (x ^ y).count_ones() as i32)
             );
+        }
+    }
+
+    /// [`dot_i8`] does not use this kernel on a CPU that has AVX-512.
+    #[cfg(target_arch = "x86_64")]
+    #[test]
+    #[ignore = "needs avx2"]
+    fn avx2_kernel_matches_its_definition_at_every_length() {
+        assert!(avx2::is_available());
+        let mut rng = Rng::from_seed(test_seed());
+        for len in 0..200 {
+            let mut bytes = || (0..len).map(|_| (rng.below(255) as i32 - 127) as u8).collect::<Vec<_>>();
+            let (a, b) = (bytes(), bytes());
+            let sum: i32 = a.iter().zip(&b).map(|(x, y)| i32::from(*x as i8) * i32::from(*y as i8)).sum();
+            // SAFETY: the CPU supports AVX2.
+            assert_eq!(unsafe { avx2::dot_i8(&a, &b) }, sum);
         }
     }
 

@@ -95,11 +95,9 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     #[test]
+    #[ignore = "needs io_uring"]
     fn full_or_broken_socket_does_not_block_others() {
-        let Ok(mut ring) = UringBatch::new().inspect_err(|error| println!("no io_uring here: {error}"))
-        else {
-            return;
-        };
+        let mut ring = UringBatch::new().expect("the kernel allows io_uring");
         let [(full, _unread), (broken, gone), (good, reader)] = [(); 3].map(|()| UnixStream::pair().unwrap());
         gone.shutdown(std::net::Shutdown::Both).unwrap();
         let large = vec![0; 64 << 20];

@@ -4,6 +4,9 @@
 //!
 //! The tests of one binary run in parallel. Each must use its own temporary directory and ports from
 //! [`port::free_port`], and must not change the environment or the current directory of the test process.
+//!
+//! A test never returns early because something is not installed. Mark it as in
+//! `#[ignore = "needs redis-8, openssl"]`, and `scripts/run-tests` runs it wherever those needs are met.
 #![allow(clippy::disallowed_types)] // Server processes run in real time.
 #![forbid(unsafe_code)]
 
@@ -19,7 +22,7 @@ pub use client::Client;
 pub use process::{LOG_FILE, Readiness, ServerProcess, read_log};
 pub use resp::{Reply, encode_request};
 
-use std::process::{Command, Stdio};
+use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -56,36 +59,18 @@ pub fn signal(pid: u32, signal: i32) {
     aikv_sys::fork::kill(pid as i32, signal).expect("send signal");
 }
 
-/// Returns true if a program is installed.
-pub fn has(program: &str) -> bool {
-    Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
-}
-
-/// Returns true if a program that the test needs is installed.
+/// Returns the absolute path of a reference server or module, such as `redis-8` or `rejson.so`. References
+/// are in the directory `$AIKV_REFERENCES`, by default `target/references`, relative to the repository.
 ///
 /// # Panics
-/// Panics if the program is missing and `CI` is set, because CI must not skip tests.
-pub fn must_have(program: &str) -> bool {
-    let installed = has(program);
-    assert!(installed || std::env::var_os("CI").is_none(), "{program} is missing: this test cannot run");
-    if !installed {
-        println!("skipped: {program} is not installed");
-    }
-    installed
-}
-
-/// Like [`must_have`], but also requires a real Redis whose version starts with `version` (empty for any).
-/// Some systems install Valkey as `redis-server`, and Valkey's messages differ from those of Redis.
-pub fn must_have_redis(program: &str, version: &str) -> bool {
-    if !must_have(program) {
-        return false;
-    }
-    let output = Command::new(program).arg("--version").output().expect("run program");
-    let (found, expected) = (String::from_utf8_lossy(&output.stdout), format!("Redis server v={version}"));
-    if !found.starts_with(&expected) {
-        println!("skipped: needs {expected}, found {found}");
-    }
-    found.starts_with(&expected)
+/// Panics if the reference is not installed.
+#[track_caller]
+pub fn reference(name: &str) -> String {
+    let dir = std::env::var("AIKV_REFERENCES").unwrap_or_else(|_| "target/references".to_owned());
+    // Do not resolve links: Debian's server is a link to `redis-check-rdb`, and its name selects the mode.
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(dir).join(name);
+    assert!(path.exists(), "{} is missing; run scripts/install-references", path.display());
+    path.display().to_string()
 }
 
 /// Sends an HTTP GET request to a local port and returns the complete response.

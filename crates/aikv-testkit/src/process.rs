@@ -45,11 +45,6 @@ impl ServerProcess {
         ServerProcess::start(&program.to_string_lossy(), dir, &[&base, args].concat(), Readiness::Serving)
     }
 
-    /// Starts `redis-server` in `dir` and waits until it has loaded its data.
-    pub fn redis(dir: &Path, args: &[&str]) -> ServerProcess {
-        ServerProcess::program("redis-server", dir, args)
-    }
-
     /// Starts any server that accepts Redis options, and waits until it has loaded its data.
     pub fn program(program: &str, dir: &Path, args: &[&str]) -> ServerProcess {
         let base = ["--dir", dir.to_str().expect("a UTF-8 path"), "--daemonize", "no"];

@@ -4,7 +4,7 @@ use super::harness::{Cluster, call, text};
 use crate::metrics::wait_for_data;
 use aikv_testkit::browser::Browser;
 use aikv_testkit::port::free_port;
-use aikv_testkit::{must_have, serial_guard, wait_until};
+use aikv_testkit::{serial_guard, wait_until};
 use serde_json::Value;
 
 /// Starts one shard of three nodes in the zones `<i>0` to `<i>2`. Node 0 is the primary.
@@ -69,11 +69,9 @@ fn nodes_announce_their_dashboards_and_the_lag_of_a_stopped_replica() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn page_follows_failover_links_to_other_nodes_and_reports_lost_quorum() {
     let _serial = serial_guard();
-    if !must_have("chromium") {
-        return;
-    }
     let mut cluster = start_shard(&["--cluster-enabled", "yes"]);
     let ports = [0, 1, 2].map(|node| metrics_port(&cluster, node));
     let row =

@@ -4,7 +4,7 @@
 
 use super::harness::{call, text};
 use crate::AIKV;
-use aikv_testkit::{Reply, ServerProcess, must_have, serial_guard, signal, wait_until};
+use aikv_testkit::{Reply, ServerProcess, serial_guard, signal, wait_until};
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -212,10 +212,8 @@ impl Sandbox {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn quick_start_and_runbooks_work_as_written() {
-    if !must_have("redis-cli") {
-        return;
-    }
     let (_serial, sandbox, blocks) = (serial_guard(), Sandbox::new(), blocks());
     let sections: Vec<&[Block]> = blocks.chunk_by(|a, b| a.heading == b.heading).collect();
     for section in &sections {
@@ -244,10 +242,8 @@ fn quick_start_and_runbooks_work_as_written() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn local_cluster_stops_on_signal_and_restarts_with_its_data() {
-    if !must_have("redis-cli") {
-        return;
-    }
     let (_serial, sandbox) = (serial_guard(), Sandbox::new());
     let script = format!("exec '{}/scripts/local-cluster' '{AIKV}' nodes 7000", env!("CARGO_MANIFEST_DIR"));
     for count in 1..=2 {

@@ -3,7 +3,7 @@
 use super::harness::{Cluster, text};
 use crate::AIKV;
 use aikv_testkit::port::free_port;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, must_have_redis, wait_until};
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, reference, wait_until};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::Path;
@@ -248,12 +248,11 @@ fn follow_limits_flush_to_its_shard_and_stops_on_resharding() {
 }
 
 #[test]
+#[ignore = "needs redis-8"]
 fn follow_copies_redis_cluster_and_stops_when_primary_fails() {
-    if !must_have_redis("redis-server", "") {
-        return;
-    }
     let buses = [free_port().to_string(), free_port().to_string()];
-    let node = |bus: &String| start("redis-server", &["--cluster-enabled", "yes", "--cluster-port", bus]);
+    let node =
+        |bus: &String| start(&reference("redis-8"), &["--cluster-enabled", "yes", "--cluster-port", bus]);
     let (mut source, target) = (buses.each_ref().map(node), [start(AIKV, &[])]);
     run(&source[..1], &["CLUSTER ADDSLOTSRANGE 0 5000"]);
     let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", source[0].port, buses[0]);

@@ -1,10 +1,10 @@
 //! Repairs with the real `redis-cli --cluster fix`, and the commands on which it relies. The same cases run
-//! against each server in `AIKV_PEERS`, which confirms the results that the tables record for Redis.
+//! against Redis 8 and Valkey, which confirms the results that the tables record for Redis.
 
 use super::harness::{Cluster, call, text};
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_testkit::port::free_port;
-use aikv_testkit::{Reply, ServerProcess, must_have, wait_until};
+use aikv_testkit::{Reply, ServerProcess, reference, wait_until};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
@@ -195,53 +195,68 @@ impl RepairTest {
     }
 }
 
-/// Runs a test against AiKv and against each peer.
-fn on_all_servers(test: fn(RepairTest)) {
-    if !must_have("redis-cli") {
-        return;
-    }
-    test(RepairTest::start(None));
-    for program in std::env::var("AIKV_PEERS").iter().flat_map(|programs| programs.split(':')) {
-        println!("{program}");
-        test(RepairTest::start(Some(program)));
-    }
-}
-
 #[test]
+#[ignore = "needs redis-cli"]
 fn fix_closes_open_slots_and_keeps_all_keys() {
-    on_all_servers(|mut test| test.check(OPEN_SLOTS, &[]));
+    fix_open_slots(RepairTest::start(None));
+}
+
+fn fix_open_slots(mut test: RepairTest) {
+    test.check(OPEN_SLOTS, &[]);
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn fix_covers_slots_and_keeps_all_keys() {
-    on_all_servers(|mut test| UNCOVERED_SLOTS.chunks(1).for_each(|case| test.check(case, &[])));
+    fix_uncovered_slots(RepairTest::start(None));
+}
+
+fn fix_uncovered_slots(mut test: RepairTest) {
+    UNCOVERED_SLOTS.chunks(1).for_each(|case| test.check(case, &[]));
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn fix_merges_the_keys_of_multiple_owners() {
-    on_all_servers(|mut test| {
-        // Give each node more than 1000 keys, to keep the test fast. With fewer keys, a debug build verifies
-        // all slots after each command, and the tool's search for owners sends two commands for every slot.
-        for (index, slot) in [9_999, 10_000, 16_383].into_iter().enumerate() {
-            let tag = (0..).find(|tag: &u32| key_slot(tag.to_string().as_bytes()) == slot).expect("a tag");
-            let pairs: Vec<String> = (0..1001).map(|key| format!("{{{tag}}}{key} 1")).collect();
-            test.cluster.run_ok(index, &format!("MSET {}", pairs.join(" ")));
-        }
-        test.check(MULTIPLE_OWNERS, &["--cluster-search-multiple-owners"]);
-    });
+    fix_multiple_owners(RepairTest::start(None));
+}
+
+fn fix_multiple_owners(mut test: RepairTest) {
+    // Give each node more than 1000 keys, to keep the test fast. With fewer keys, a debug build verifies
+    // all slots after each command, and the tool's search for owners sends two commands for every slot.
+    for (index, slot) in [9_999, 10_000, 16_383].into_iter().enumerate() {
+        let tag = (0..).find(|tag: &u32| key_slot(tag.to_string().as_bytes()) == slot).expect("a tag");
+        let pairs: Vec<String> = (0..1001).map(|key| format!("{{{tag}}}{key} 1")).collect();
+        test.cluster.run_ok(index, &format!("MSET {}", pairs.join(" ")));
+    }
+    test.check(MULTIPLE_OWNERS, &["--cluster-search-multiple-owners"]);
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn fix_reassigns_the_slots_of_an_unreachable_primary() {
-    on_all_servers(|mut test| {
-        let tag = test.break_slot(&[Importing(1), Migrating(1), to_1(3)]);
-        test.cluster.nodes[2].kill();
-        let output = test.fix(&["--cluster-fix-with-unreachable-masters"]);
-        test.wait_for_agreement(2);
-        assert_eq!(test.reachable_keys(&tag), KEYS, "{output}");
-        assert!(!format!("{:?}", test.cluster.run(0, "CLUSTER SLOTS")).contains(&test.ids[2]), "{output}");
-        test.cluster.run_ok(0, &format!("CLUSTER FORGET {}", test.ids[2]));
-    });
+    fix_unreachable_primary(RepairTest::start(None));
+}
+
+fn fix_unreachable_primary(mut test: RepairTest) {
+    let tag = test.break_slot(&[Importing(1), Migrating(1), to_1(3)]);
+    test.cluster.nodes[2].kill();
+    let output = test.fix(&["--cluster-fix-with-unreachable-masters"]);
+    test.wait_for_agreement(2);
+    assert_eq!(test.reachable_keys(&tag), KEYS, "{output}");
+    assert!(!format!("{:?}", test.cluster.run(0, "CLUSTER SLOTS")).contains(&test.ids[2]), "{output}");
+    test.cluster.run_ok(0, &format!("CLUSTER FORGET {}", test.ids[2]));
+}
+
+#[test]
+#[ignore = "needs redis-8, valkey, redis-cli"]
+fn fix_has_the_recorded_results_on_peers() {
+    for program in ["redis-8", "valkey"].map(reference) {
+        println!("{program}");
+        for fix in [fix_open_slots, fix_uncovered_slots, fix_multiple_owners, fix_unreachable_primary] {
+            fix(RepairTest::start(Some(&program)));
+        }
+    }
 }
 
 #[test]

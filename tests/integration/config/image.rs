@@ -2,7 +2,7 @@
 
 use super::{aikv, can_log_in, dir_with, get, run_ok, start};
 use aikv_testkit::port::free_port;
-use aikv_testkit::{Reply, ServerProcess, must_have, wait_until};
+use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpStream, UdpSocket};
 use std::path::Path;
@@ -73,10 +73,8 @@ fn image_is_durable_and_monitored_with_any_arguments() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn image_health_check_follows_the_server() {
-    if !must_have("curl") {
-        return;
-    }
     let (volume, port) = (dir_with(&[]), free_port());
     let check = instruction("HEALTHCHECK").unwrap();
     let exit_code = || {

@@ -2,15 +2,14 @@
 //! they write.
 //!
 //! `tests/fixtures/peer-options.tsv` records what Redis 8.8 and Valkey 9.1 accept. Each row has an option and
-//! its values, and the row `user` has ACL rules. The servers in `AIKV_PEERS` are compared with the fixture,
+//! its values, and the row `user` has ACL rules. The reference servers are compared with the fixture,
 //! and `AIKV_UPDATE_CASES=1` adds what is missing. No command lists hidden options, so add their names by
 //! hand.
 
 use super::{aikv, can_log_in, dir_with, failure, get, run_ok, start, texts};
 use aikv_config::Config;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, must_have};
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, reference};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::process::Command;
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/peer-options.tsv");
@@ -41,11 +40,6 @@ fn write_fixture(accepted: &Accepted) {
         format!("{name}{}\n", values.iter().map(cell).collect::<String>())
     };
     std::fs::write(FIXTURE, accepted.iter().map(row).collect::<String>()).unwrap();
-}
-
-fn peers() -> Vec<String> {
-    let programs = std::env::var("AIKV_PEERS").unwrap_or_default();
-    programs.split(':').filter(|program| !program.is_empty()).map(str::to_owned).collect()
 }
 
 fn set_user(client: &mut Client, rule: &str) -> Reply {
@@ -130,10 +124,11 @@ fn accepted_rules(client: &mut Client) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "needs redis-8, valkey"]
 fn fixture_has_everything_that_peers_accept() {
     let recorded = read_fixture();
     let mut all = recorded.clone();
-    for program in peers() {
+    for program in ["redis-8", "valkey"].map(reference) {
         let server = ServerProcess::start_in_temp_dir(&program, &[], Readiness::Serving);
         let mut client = server.connect();
         let names = recorded.keys().cloned().collect::<Vec<_>>().join(" ");
@@ -152,29 +147,42 @@ fn fixture_has_everything_that_peers_accept() {
 }
 
 #[test]
-fn files_written_by_peers_start_aikv() {
-    for program in peers().into_iter().chain(must_have("redis-server").then(|| "redis-server".to_owned())) {
-        // The stock file is next to the `bin` directory of an installation.
-        let stock = Path::new(&program).with_file_name("../etc/redis.conf");
-        let stock = std::fs::read_to_string(stock).unwrap_or_default();
-        let local = format!("{stock}\ndir .\npidfile pid\nenable-debug-command yes\n");
-        let with_acl_file = format!("{local}aclfile users.acl\n");
-        for (text, save) in [(&local, "CONFIG REWRITE"), (&with_acl_file, "ACL SAVE")] {
-            let text = text.lines().filter(|line| !line.starts_with("dir /")).collect::<Vec<_>>().join("\n");
-            let dir = dir_with(&[("a.conf", &text), ("users.acl", "")]);
-            drop(start(dir.path(), aikv(&["a.conf"], &[])));
-            let mut command = Command::new(&program);
-            command.arg("a.conf");
-            let peer = start(dir.path(), command);
-            let mut client = peer.connect();
-            let set_user = "ACL SETUSER app on >x ~app:* +@read -keys (%W~log +xadd)";
-            for line in [set_user, "CONFIG SET maxmemory 7mb", save, "DEBUG CONFIG-REWRITE-FORCE-ALL"] {
-                run_ok(&mut client, line);
-            }
-            drop(peer);
-            let server = start(dir.path(), aikv(&["a.conf"], &[]));
-            assert!(can_log_in(&server, "app x"), "{program}");
-            assert_eq!(get(&mut server.connect(), "maxmemory"), (7 << 20).to_string());
+#[ignore = "needs redis-7"]
+fn files_written_by_redis_7_start_aikv() {
+    start_from_files_of(&reference("redis-7"), "");
+}
+
+#[test]
+#[ignore = "needs valkey"]
+fn files_written_by_valkey_start_aikv() {
+    start_from_files_of(&reference("valkey"), "");
+}
+
+#[test]
+#[ignore = "needs redis-8, redis-8.conf"]
+fn files_written_by_redis_8_start_aikv() {
+    start_from_files_of(&reference("redis-8"), &std::fs::read_to_string(reference("redis-8.conf")).unwrap());
+}
+
+/// `stock` is the text of the configuration file that `program` rewrites.
+fn start_from_files_of(program: &str, stock: &str) {
+    let local = format!("{stock}\ndir .\npidfile pid\nenable-debug-command yes\n");
+    let with_acl_file = format!("{local}aclfile users.acl\n");
+    for (text, save) in [(&local, "CONFIG REWRITE"), (&with_acl_file, "ACL SAVE")] {
+        let text = text.lines().filter(|line| !line.starts_with("dir /")).collect::<Vec<_>>().join("\n");
+        let dir = dir_with(&[("a.conf", &text), ("users.acl", "")]);
+        drop(start(dir.path(), aikv(&["a.conf"], &[])));
+        let mut command = Command::new(program);
+        command.arg("a.conf");
+        let peer = start(dir.path(), command);
+        let mut client = peer.connect();
+        let set_user = "ACL SETUSER app on >x ~app:* +@read -keys (%W~log +xadd)";
+        for line in [set_user, "CONFIG SET maxmemory 7mb", save, "DEBUG CONFIG-REWRITE-FORCE-ALL"] {
+            run_ok(&mut client, line);
         }
+        drop(peer);
+        let server = start(dir.path(), aikv(&["a.conf"], &[]));
+        assert!(can_log_in(&server, "app x"), "{program}");
+        assert_eq!(get(&mut server.connect(), "maxmemory"), (7 << 20).to_string());
     }
 }

@@ -4,7 +4,7 @@
 //! AiKv, such as `ufw` and `top`, are left out.
 
 use super::*;
-use aikv_testkit::{must_have, read_log};
+use aikv_testkit::read_log;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 const CONFIG: &str = include_str!("../../../config.toml");
@@ -70,10 +70,8 @@ impl Checkout {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn startup_commands_work_in_the_checkout() {
-    if !must_have("redis-cli") {
-        return;
-    }
     let checkout = Checkout::new();
     let mut first = checkout.start("./target/release/aikv", 0);
     checkout.expect("redis-cli SET mykey hello", "OK");
@@ -111,10 +109,8 @@ fn startup_commands_work_in_the_checkout() {
 }
 
 #[test]
+#[ignore = "needs redis-cli, redis-benchmark"]
 fn diagnostic_commands_work_in_the_checkout() {
-    if !must_have("redis-cli") || !must_have("redis-benchmark") {
-        return;
-    }
     let checkout = Checkout::new();
     let server = checkout.start("./aikv", 0);
     let mut monitor = server.connect();
@@ -157,10 +153,8 @@ fn diagnostic_commands_work_in_the_checkout() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn three_node_cluster_works_in_the_checkout() {
-    if !must_have("redis-cli") {
-        return;
-    }
     let checkout = Checkout::new();
     let start =
         |index: usize| checkout.start(&format!("aikv --host 127.0.0.1 --port {}", PORTS[index]), index);

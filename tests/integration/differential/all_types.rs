@@ -1,12 +1,9 @@
 //! Moves an RDB file with every data type from Redis to AiKv and back.
-//!
-//! Set `AIKV_REDIS_8` to a `redis-server` 8.8, and `AIKV_REDIS_MODULES` to the paths of RedisJSON, RediSearch,
-//! RedisBloom and RedisTimeSeries, separated by colons.
 
-use super::{Session, UNORDERED, normalize, redis_8, same_numbers, words};
+use super::{Session, UNORDERED, all_module_options, normalize, same_numbers, words};
 use crate::AIKV;
 use aikv_db::value::value_types;
-use aikv_testkit::{Readiness, Reply, ServerProcess};
+use aikv_testkit::{Readiness, Reply, ServerProcess, reference};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -137,11 +134,10 @@ fn start_from_copy(source: &mut Session, program: &str, args: &[&str], dir: &Pat
 }
 
 #[test]
+#[ignore = "needs redis-8, rejson.so, redisearch.so, redisbloom.so, redistimeseries.so"]
 fn rdb_file_with_every_type_moves_to_aikv_and_back() {
-    let (Some(program), Ok(modules)) = (redis_8(), std::env::var("AIKV_REDIS_MODULES")) else {
-        return println!("skipped: AIKV_REDIS_8 and AIKV_REDIS_MODULES must be set");
-    };
-    let args: Vec<&str> = modules.split(':').flat_map(|module| ["--loadmodule", module]).collect();
+    let (program, options) = (reference("redis-8"), all_module_options());
+    let args: Vec<&str> = options.iter().map(String::as_str).collect();
     let mut original = Session::start_with(&program, &args);
     write(&mut original, 0);
     let types: BTreeSet<String> =

@@ -1,13 +1,11 @@
 //! Differential test of arrays, and their exchange in RDB files and `DUMP` payloads.
-//!
-//! Set `AIKV_REDIS_8` to a `redis-server` 8.8.
 
 use super::Arg::{self, Fixed, Generated, KeyOf, OneOf};
-use super::{Session, compare, redis_8};
+use super::{Session, compare};
 use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
 use aikv_testkit::resp::Token;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess};
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, reference};
 
 const KEY_COUNT: u64 = 5;
 const K: Arg = KeyOf("array", KEY_COUNT);
@@ -105,8 +103,9 @@ fn is_known_difference(name: &str, theirs: &[u8], ours: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "needs redis-8"]
 fn array_commands_match_redis() {
-    let Some(program) = redis_8() else { return };
+    let program = reference("redis-8");
     compare(&mut Session::start(&program), &[COMMANDS], is_known_difference, |_| false);
 }
 
@@ -128,8 +127,9 @@ fn contents(client: &mut Client) -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "needs redis-8"]
 fn arrays_move_between_aikv_and_redis() {
-    let Some(program) = redis_8() else { return };
+    let program = reference("redis-8");
     let mut rng = Rng::from_seed(test_seed());
     for (from, to) in [(AIKV, &program[..]), (&program[..], AIKV)] {
         let mut source = Session::start(from);

@@ -1,11 +1,8 @@
 //! Checks the table of missing commands in `docs/limitations.md`.
-//!
-//! To compare it with `COMMAND LIST`, set `AIKV_REDIS_8` to a `redis-server` 8.8, and `AIKV_REDIS_MODULES` to
-//! the four modules of Redis Stack, separated by colons.
 
-use super::{Session, redis_8};
+use super::{Session, all_module_options};
 use crate::AIKV;
-use aikv_testkit::Reply;
+use aikv_testkit::{Reply, reference};
 use std::collections::BTreeSet;
 
 /// Returns the names in the first column of the table, in the form that `COMMAND LIST` uses.
@@ -39,11 +36,10 @@ fn missing_commands_are_absent_but_accepted_in_acl_rules() {
 }
 
 #[test]
+#[ignore = "needs redis-8, rejson.so, redisearch.so, redisbloom.so, redistimeseries.so"]
 fn all_missing_commands_are_documented() {
-    let (Some(program), Ok(modules)) = (redis_8(), std::env::var("AIKV_REDIS_MODULES")) else {
-        return println!("skipped: AIKV_REDIS_8 and AIKV_REDIS_MODULES must be set");
-    };
-    let args: Vec<&str> = modules.split(':').flat_map(|module| ["--loadmodule", module]).collect();
+    let (program, options) = (reference("redis-8"), all_module_options());
+    let args: Vec<&str> = options.iter().map(String::as_str).collect();
     let theirs = command_names(&mut Session::start_with(&program, &args));
     let ours = command_names(&mut Session::start(AIKV));
     // The subcommands of a missing command need no entries of their own.

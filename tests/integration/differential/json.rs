@@ -1,11 +1,9 @@
 //! Differential test against RedisJSON, with random documents, paths and commands. The replies, and the
 //! documents after each command, must be byte-identical.
-//!
-//! Set `AIKV_REJSON=PROGRAM:MODULE` to a `redis-server` 7.2 or later and the RedisJSON module. Redis Stack
-//! has both.
 
 use super::{Session, format_command, from_env, pick};
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::reference;
 
 const KEYS: &[&str] = &["a", "b", "c", "ab", "x y", "10", "0", "longer-than-fourteen", "q'q"];
 const SCALARS: &[&str] = &[
@@ -177,13 +175,9 @@ fn is_known_del_bug(args: &[Vec<u8>], theirs: &[u8], ours: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "needs redis-8, rejson.so"]
 fn json_commands_match_redisjson() {
-    let Ok(setting) = std::env::var("AIKV_REJSON") else {
-        println!("skipped: AIKV_REJSON=PROGRAM:MODULE is not set");
-        return;
-    };
-    let (program, module) = setting.split_once(':').expect("a program and a module");
-    let mut redis = Session::start_with(program, &["--loadmodule", module]);
+    let mut redis = Session::start_with(&reference("redis-8"), &["--loadmodule", &reference("rejson.so")]);
     let mut aikv = Session::start(crate::AIKV);
     let seed = test_seed();
     let mut rng = Rng::from_seed(seed);

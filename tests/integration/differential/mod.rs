@@ -1,7 +1,7 @@
 //! Differential test: sends random command sequences to AiKv and to a real `redis-server`, and requires
 //! byte-identical replies.
 //!
-//! Runs when `redis-server` 7.0 is on `PATH`. The seed is printed and can be set with `AIKV_SEED`.
+//! The reference is Redis 7.0. The seed is printed and can be set with `AIKV_SEED`.
 //! `AIKV_DIFF_COMMANDS` sets the number of commands (default 20,000). Intentional differences are listed in
 //! `KNOWN_DIFFERENCES`. The submodule `replicas` compares primaries with their replicas, and `newer` compares
 //! with later Redis and Valkey versions.
@@ -23,7 +23,7 @@ mod zset;
 
 use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
-use aikv_testkit::{Client, Readiness, ServerProcess, must_have_redis};
+use aikv_testkit::{Client, Readiness, ServerProcess, reference};
 
 /// An intentional difference: the command, the reason, and a predicate on the two replies (Redis, AiKv).
 type KnownDifference = (&'static str, &'static str, fn(&[u8], &[u8]) -> bool);
@@ -419,9 +419,10 @@ fn digests_may_differ(aikv: &mut Session, args: &[Vec<u8>]) -> bool {
     args[0] == b"DEBUG" && aikv.call(&[b"TYPE".to_vec(), args[2].clone()]) == b"+zset\r\n"
 }
 
-/// Returns the path of a `redis-server` 8.8, or `None` if the tests that need one are skipped.
-fn redis_8() -> Option<String> {
-    std::env::var("AIKV_REDIS_8").inspect_err(|_| println!("skipped: AIKV_REDIS_8 is not set")).ok()
+/// Returns the options that load all four modules.
+fn all_module_options() -> Vec<String> {
+    let modules = ["rejson.so", "redisearch.so", "redisbloom.so", "redistimeseries.so"];
+    modules.into_iter().flat_map(|name| ["--loadmodule".to_owned(), reference(name)]).collect()
 }
 
 fn pick<'a>(rng: &mut Rng, all: &[&'a str]) -> &'a str {
@@ -437,11 +438,9 @@ fn from_env(name: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "needs redis-7"]
 fn replies_match_redis() {
-    if must_have_redis("redis-server", "7.0.") {
-        let mut redis = Session::start("redis-server");
-        compare(&mut redis, COMMAND_GROUPS, is_known_difference, |_| false);
-    }
+    compare(&mut Session::start(&reference("redis-7")), COMMAND_GROUPS, is_known_difference, |_| false);
 }
 
 /// Sends the same random commands to `redis` and to a new AiKv server, and panics on the first unexpected

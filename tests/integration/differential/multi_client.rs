@@ -1,11 +1,11 @@
 //! Differential test with several clients against a real `redis-server`. Each client must receive identical
 //! bytes from both servers while clients block, watch keys, subscribe, turn off replies or disconnect.
 //!
-//! The test runs if `redis-server` is installed; `AIKV_REFERENCE` selects another binary. The seed is printed
-//! and can be set with `AIKV_SEED`. `AIKV_SESSION_STEPS` sets the number of steps (default 1,500).
+//! The seed is printed and can be set with `AIKV_SEED`. `AIKV_SESSION_STEPS` sets the number of steps
+//! (default 1,500).
 
 use aikv_sys::util::rng::{Rng, test_seed};
-use aikv_testkit::{Reply, ServerProcess, encode_request, must_have_redis, serial_guard};
+use aikv_testkit::{Reply, ServerProcess, encode_request, reference, serial_guard};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -196,12 +196,9 @@ impl TestServer {
 }
 
 #[test]
+#[ignore = "needs redis-8"]
 fn concurrent_clients_receive_same_bytes_as_from_redis() {
     let _serial = serial_guard();
-    let reference = std::env::var("AIKV_REFERENCE").unwrap_or_else(|_| "redis-server".to_owned());
-    if !must_have_redis(&reference, "") {
-        return;
-    }
     let env_number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
     let seed = test_seed();
     let (ours_dir, theirs_dir) =
@@ -211,7 +208,8 @@ fn concurrent_clients_receive_same_bytes_as_from_redis() {
         ours_dir.path(),
         &[&options[..], &["--storage-engine", "memory"]].concat(),
     ));
-    let mut theirs = TestServer::new(ServerProcess::program(&reference, theirs_dir.path(), &options));
+    let mut theirs =
+        TestServer::new(ServerProcess::program(&reference("redis-8"), theirs_dir.path(), &options));
     let mut rng = Rng::from_seed(seed);
     let mut history = Vec::new();
     for step in 0..env_number("AIKV_SESSION_STEPS").unwrap_or(1500) {

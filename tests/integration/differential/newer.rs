@@ -1,8 +1,9 @@
-//! Differential test for commands added after Redis 7.4. `AIKV_PEERS=PROGRAM:PROGRAM` lists the Redis 8.2 and
-//! Valkey 9.1 binaries to compare with. The older commands are also compared with Redis 8.2.
+//! Differential test for commands added after Redis 7.4, against Redis 8 and Valkey. The older commands are
+//! also compared with Redis 8.
 
 use super::Arg::{self, Field, Fixed, Generated, Int, Key, OneOf, Value};
 use super::{COMMAND_GROUPS, Session, compare, is_known_difference, stream};
+use aikv_testkit::reference;
 
 const S: Arg = Generated(stream::key);
 const I: Arg = Generated(stream::id);
@@ -99,20 +100,16 @@ fn triggers_redis_bug(args: &[Vec<u8>]) -> bool {
 }
 
 #[test]
-fn newer_commands_match_redis_8_and_valkey() {
-    let Ok(programs) = std::env::var("AIKV_PEERS") else {
-        println!("skipped: AIKV_PEERS is not set");
-        return;
-    };
-    for program in programs.split(':') {
-        println!("{program}");
-        let mut server = Session::start(program);
-        let version = server.call(&[b"INFO".to_vec(), b"server".to_vec()]);
-        let is_valkey = version.windows(15).any(|part| part == b"valkey_version:");
-        let specific = if is_valkey { VALKEY } else { REDIS };
-        let mut groups = vec![specific, BOTH];
-        // Valkey has changed the behavior of some older commands.
-        groups.extend(COMMAND_GROUPS.iter().filter(|_| !is_valkey));
-        compare(&mut server, &groups, is_known_in_newer, triggers_redis_bug);
-    }
+#[ignore = "needs redis-8"]
+fn newer_commands_match_redis_8() {
+    let groups = [&[REDIS, BOTH], COMMAND_GROUPS].concat();
+    compare(&mut Session::start(&reference("redis-8")), &groups, is_known_in_newer, triggers_redis_bug);
+}
+
+#[test]
+#[ignore = "needs valkey"]
+fn newer_commands_match_valkey() {
+    let mut valkey = Session::start(&reference("valkey"));
+    // Valkey has changed the behavior of some older commands.
+    compare(&mut valkey, &[VALKEY, BOTH], is_known_in_newer, triggers_redis_bug);
 }

@@ -1,11 +1,12 @@
 //! Runs random commands on a primary and compares its replicas with it. An AiKv primary gets a replica of
-//! every kind of server, and every other primary gets an AiKv replica. `AIKV_PEERS` lists additional server
-//! binaries, separated by `:`. DUMP payloads differ between versions, so values are compared by content.
+//! every kind of server, and every other primary gets an AiKv replica. DUMP payloads differ between versions,
+//! so values are compared by content.
 
 use super::Arg::{self, Field, Fixed, Key, OneOf, Value};
 use super::{COMMAND_GROUPS, Session, format_command, from_env};
+use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
-use aikv_testkit::has;
+use aikv_testkit::reference;
 use aikv_testkit::resp::Token;
 use std::time::{Duration, Instant};
 
@@ -171,8 +172,9 @@ impl KnownBugs {
 }
 
 /// Attaches replicas to a primary during a random workload, then compares each replica with the primary.
-fn replicate_and_compare(primary: &str, replicas: &[&str], seed: u64, commands: u64) {
-    let rng = &mut Rng::from_seed(seed);
+fn replicate_and_compare(primary: &str, replicas: &[&str]) {
+    let commands = from_env("AIKV_DIFF_COMMANDS").unwrap_or(5_000);
+    let rng = &mut Rng::from_seed(test_seed());
     let start = |program: &&str| Session::start(program);
     let (mut primary_server, mut replica_servers) =
         (start(&primary), replicas.iter().map(start).collect::<Vec<_>>());
@@ -240,18 +242,35 @@ fn replicate_and_compare(primary: &str, replicas: &[&str], seed: u64, commands: 
 }
 
 #[test]
+fn replica_matches_primary() {
+    replicate_and_compare(AIKV, &[AIKV]);
+}
+
+#[test]
+#[ignore = "needs redis-7, redis-8, valkey"]
 fn replicas_match_primary_across_server_versions() {
-    let extra = std::env::var("AIKV_PEERS").unwrap_or_default();
-    let programs =
-        std::iter::once("redis-server").chain(extra.split(':').filter(|program| !program.is_empty()));
-    let programs: Vec<&str> = programs.filter(|program| has(program)).collect();
-    assert!(!programs.is_empty() || std::env::var_os("CI").is_none(), "redis-server is missing");
-    let seed = test_seed();
-    let commands = from_env("AIKV_DIFF_COMMANDS").unwrap_or(5_000);
-    let aikv = crate::AIKV;
-    replicate_and_compare(aikv, &[&[aikv], &programs[..]].concat(), seed, commands);
-    for other in &programs {
-        replicate_and_compare(aikv, &[other], seed, commands);
-        replicate_and_compare(other, &[aikv], seed, commands);
-    }
+    replicate_and_compare(AIKV, &[AIKV, &reference("redis-7"), &reference("redis-8"), &reference("valkey")]);
+}
+
+fn replicate_both_ways(other: &str) {
+    replicate_and_compare(AIKV, &[other]);
+    replicate_and_compare(other, &[AIKV]);
+}
+
+#[test]
+#[ignore = "needs redis-7"]
+fn redis_7_replicates_to_and_from_aikv() {
+    replicate_both_ways(&reference("redis-7"));
+}
+
+#[test]
+#[ignore = "needs redis-8"]
+fn redis_8_replicates_to_and_from_aikv() {
+    replicate_both_ways(&reference("redis-8"));
+}
+
+#[test]
+#[ignore = "needs valkey"]
+fn valkey_replicates_to_and_from_aikv() {
+    replicate_both_ways(&reference("valkey"));
 }

@@ -1,11 +1,12 @@
 //! Differential test of the probabilistic types against RedisBloom, in RESP2 and RESP3. The two servers also
 //! exchange their keys at random times, and continue with each other's values.
 //!
-//! Set `AIKV_REDISBLOOM=PROGRAM:MODULE` to a `redis-server` 7.2 or later and RedisBloom 2.8 or later.
+//! The module must be RedisBloom 2.8 or later.
 
 use super::{Session, format_command, from_env, pick, words};
 use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::reference;
 
 type Request = Vec<Vec<u8>>;
 
@@ -200,18 +201,13 @@ struct Comparison {
 }
 
 impl Comparison {
-    /// Returns `None` if `AIKV_REDISBLOOM` is not set.
-    fn start() -> Option<Comparison> {
-        let Ok(setting) = std::env::var("AIKV_REDISBLOOM") else {
-            println!("skipped: AIKV_REDISBLOOM=PROGRAM:MODULE is not set");
-            return None;
-        };
-        let (program, module) = setting.split_once(':').expect("a program and a module");
-        let mut redis = Session::start_with(program, &["--loadmodule", module, "--rdbcompression", "no"]);
+    fn start() -> Comparison {
+        let [program, module] = ["redis-8", "redisbloom.so"].map(reference);
+        let mut redis = Session::start_with(&program, &["--loadmodule", &module, "--rdbcompression", "no"]);
         let is_version_8 = redis.call(&words("CONFIG GET bf-error-rate")) != b"*0\r\n";
         let (aikv, rng) =
             (Session::start_with(AIKV, &["--rdbcompression", "no"]), Rng::from_seed(test_seed()));
-        Some(Comparison { redis, aikv, is_version_8, rng, history: Vec::new() })
+        Comparison { redis, aikv, is_version_8, rng, history: Vec::new() }
     }
 
     fn call_both(&mut self, request: &Request) -> [Vec<u8>; 2] {
@@ -294,7 +290,7 @@ impl Comparison {
 }
 
 fn compare_family(family: &Family) {
-    let Some(mut comparison) = Comparison::start() else { return };
+    let mut comparison = Comparison::start();
     let commands = from_env("AIKV_DIFF_COMMANDS").unwrap_or(20_000);
     comparison.run(family, commands / 2);
     comparison.call_both(&words("HELLO 3"));
@@ -302,26 +298,31 @@ fn compare_family(family: &Family) {
 }
 
 #[test]
+#[ignore = "needs redis-8, redisbloom.so"]
 fn bloom_filters_match_redisbloom() {
     compare_family(&BLOOM);
 }
 
 #[test]
+#[ignore = "needs redis-8, redisbloom.so"]
 fn cuckoo_filters_match_redisbloom() {
     compare_family(&CUCKOO);
 }
 
 #[test]
+#[ignore = "needs redis-8, redisbloom.so"]
 fn count_min_sketches_match_redisbloom() {
     compare_family(&COUNT_MIN);
 }
 
 #[test]
+#[ignore = "needs redis-8, redisbloom.so"]
 fn top_k_matches_redisbloom() {
     compare_family(&TOP_K);
 }
 
 #[test]
+#[ignore = "needs redis-8, redisbloom.so"]
 fn small_t_digests_match_redisbloom() {
     compare_family(&T_DIGEST);
 }
@@ -329,8 +330,9 @@ fn small_t_digests_match_redisbloom() {
 /// Both servers merge the same centroids, provided that all values differ and no reads run between the
 /// writes.
 #[test]
+#[ignore = "needs redis-8, redisbloom.so"]
 fn large_t_digests_match_redisbloom() {
-    let Some(mut comparison) = Comparison::start() else { return };
+    let mut comparison = Comparison::start();
     for (key, compression) in KEYS.into_iter().zip([10, 100, 500]) {
         comparison.compare(&words(&format!("TDIGEST.CREATE {key} COMPRESSION {compression}")));
         for _ in 0..200 {

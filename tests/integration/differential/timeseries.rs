@@ -1,12 +1,12 @@
 //! Differential test of time series, and their exchange in RDB files and `DUMP` payloads.
 //!
-//! Set `AIKV_REDISTIMESERIES` to `PROGRAM:MODULE`, a `redis-server` and RedisTimeSeries 1.12. AiKv follows
-//! the newer module of Redis 8, so the generator avoids the cases in which the two differ.
+//! The module may be RedisTimeSeries 1.12. AiKv follows the newer module of Redis 8, so the generator avoids
+//! the cases in which the two differ.
 
 use super::{Session, from_env};
 use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess};
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, reference};
 
 const AGGREGATORS: &str = "min max sum avg count first last range std.p std.s var.p var.s twa";
 const POLICIES: &str = "block last last first min max sum";
@@ -16,13 +16,6 @@ const ALL_KEYS: &str = "a b c source closed recent appended weighted";
 /// end.
 const KEYS_WITH_LAST_SAMPLE: &str = "a b c source recent appended weighted";
 const COMMANDS_PER_EPISODE: u64 = 250;
-
-fn reference() -> Option<(String, String)> {
-    let skip = |_: &_| println!("skipped: AIKV_REDISTIMESERIES=PROGRAM:MODULE is not set");
-    let setting = std::env::var("AIKV_REDISTIMESERIES").inspect_err(skip).ok()?;
-    let (program, module) = setting.split_once(':').expect("a program and a module");
-    Some((program.to_owned(), module.to_owned()))
-}
 
 struct Generator {
     rng: Rng,
@@ -238,8 +231,9 @@ fn difference(theirs: &mut Client, ours: &mut Client, line: &str) -> Option<Stri
 }
 
 #[test]
+#[ignore = "needs redis-8, redistimeseries.so"]
 fn time_series_commands_match_redis() {
-    let Some((program, module)) = reference() else { return };
+    let [program, module] = ["redis-8", "redistimeseries.so"].map(reference);
     let (mut redis, mut aikv) =
         (Session::start_with(&program, &["--loadmodule", &module]), Session::start(AIKV));
     let (mut generator, mut differences) =
@@ -282,8 +276,9 @@ fn create_series(client: &mut Client) {
 }
 
 #[test]
+#[ignore = "needs redis-8, redistimeseries.so"]
 fn time_series_move_between_aikv_and_redis() {
-    let Some((program, module)) = reference() else { return };
+    let [program, module] = ["redis-8", "redistimeseries.so"].map(reference);
     let (redis, aikv) =
         ((&program[..], &["--save", "", "--loadmodule", &module][..]), (AIKV, &["--save", ""][..]));
     for (from, to) in [(aikv, redis), (redis, aikv)] {

@@ -1,12 +1,10 @@
 //! Differential test of vector sets, and their exchange in RDB files and `DUMP` payloads.
-//!
-//! Set `AIKV_REDIS_8` to a `redis-server` 8.8.
 
-use super::{Session, format_command, pick, redis_8, words};
+use super::{Session, format_command, pick, words};
 use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
 use aikv_testkit::resp::Token;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess};
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, reference};
 
 /// The arguments before and after the vector and element of `VADD`, for each key.
 const SETS: &[(&str, &str, &str)] = &[
@@ -69,8 +67,9 @@ fn assert_same_scores(theirs: &mut Client, ours: &mut Client, line: &str) {
 }
 
 #[test]
+#[ignore = "needs redis-8"]
 fn vector_set_commands_match_redis() {
-    let Some(program) = redis_8() else { return };
+    let program = reference("redis-8");
     let (mut redis, mut aikv) = (Session::start(&program), Session::start(AIKV));
     let mut rng = Rng::from_seed(test_seed());
     for _ in 0..5_000 {
@@ -142,8 +141,9 @@ fn assert_copied(original: &mut Client, copy: &mut Client, rng: &mut Rng) {
 }
 
 #[test]
+#[ignore = "needs redis-8"]
 fn vector_sets_move_between_aikv_and_redis() {
-    let Some(program) = redis_8() else { return };
+    let program = reference("redis-8");
     let mut rng = Rng::from_seed(test_seed());
     for (from, to) in [(AIKV, &program[..]), (&program[..], AIKV)] {
         let mut source = Session::start(from);

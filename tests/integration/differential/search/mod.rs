@@ -1,17 +1,14 @@
 //! Differential tests against RediSearch 2.10, with random writes and queries on hashes and JSON documents.
 //!
-//! Set `AIKV_REDISEARCH=PROGRAM:MODULE` to a `redis-server` 7.2 or later and the RediSearch module. The file
-//! `rejson.so` must be in the directory of that module. Results are compared as sets unless the query fixes
-//! their order.
+//! Results are compared as sets unless the query fixes their order.
 
 mod generator;
 
 use super::{Session, format_command, from_env};
 use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
-use aikv_testkit::Reply;
+use aikv_testkit::{Reply, reference};
 use generator::{Command, Comparison, Generator, Index, KEYS, words};
-use std::path::Path;
 
 /// Returns true if two replies are equal, apart from the rounding of numbers.
 fn is_equivalent(theirs: &Reply, ours: &Reply) -> bool {
@@ -62,16 +59,11 @@ struct Servers {
 }
 
 impl Servers {
-    fn start() -> Option<Servers> {
-        let Ok(setting) = std::env::var("AIKV_REDISEARCH") else {
-            println!("skipped: AIKV_REDISEARCH=PROGRAM:MODULE is not set");
-            return None;
-        };
-        let (program, search) = setting.split_once(':').expect("a program and a module");
-        let json = Path::new(search).with_file_name("rejson.so");
-        let modules = ["--loadmodule", json.to_str().unwrap(), "--loadmodule", search, "TIMEOUT", "0"];
+    fn start() -> Servers {
+        let [program, json, search] = ["redis-8", "rejson.so", "redisearch.so"].map(reference);
+        let modules = ["--loadmodule", &json, "--loadmodule", &search, "TIMEOUT", "0"];
         let mut servers = Servers {
-            redis: Session::start_with(program, &modules),
+            redis: Session::start_with(&program, &modules),
             // RediSearch 2.10 belongs to Redis 7.4, and some defaults follow the announced version.
             aikv: Session::start_with(AIKV, &["--announce-redis-version", "7.4.0"]),
             differences: Vec::new(),
@@ -79,7 +71,7 @@ impl Servers {
         // Only a listpack keeps the fields of a hash in order.
         servers.compare(words("CONFIG SET hash-max-listpack-value 1000").into());
         [Index::Hash, Index::Json].into_iter().for_each(|index| servers.compare(index.create().into()));
-        Some(servers)
+        servers
     }
 
     fn compare(&mut self, command: Command) {
@@ -104,8 +96,9 @@ fn command_count() -> u64 {
 }
 
 #[test]
+#[ignore = "needs redis-8, rejson.so, redisearch.so"]
 fn search_commands_match_redisearch() {
-    let Some(mut servers) = Servers::start() else { return };
+    let mut servers = Servers::start();
     let mut generator = Generator::new(Rng::from_seed(test_seed()));
     // RediSearch replies differently while the suggestion dictionary does not exist.
     servers.compare(words("FT.SUGADD names first 1").into());
@@ -123,8 +116,9 @@ fn search_commands_match_redisearch() {
 /// No document is replaced, because RediSearch counts the old version in its scores until its garbage
 /// collector runs.
 #[test]
+#[ignore = "needs redis-8, rejson.so, redisearch.so"]
 fn text_scores_match_redisearch() {
-    let Some(mut servers) = Servers::start() else { return };
+    let mut servers = Servers::start();
     let mut generator = Generator::new(Rng::from_seed(test_seed()));
     generator.has_vectors = false;
     for number in 0..KEYS {
