@@ -2,8 +2,11 @@
 # make ha         Run three local nodes that clients use like one server, until Ctrl-C. Needs redis-cli.
 # make cluster    Run a local cluster of three primaries and three replicas until Ctrl-C. Needs redis-cli.
 # make check      Check formatting, run Clippy, and run the tests that need no server process.
-# make test       Check formatting, run Clippy and rustdoc, and run all tests. The Tcl suites need tclsh
-#                 and redis-cli.
+# make test       Run all tests, except for the long runs and the tests that need a reference server.
+# make test-compat [REDIS_SRC=DIR]
+#                 Run the tests that compare AiKv with Redis and Valkey (see scripts/install-references), and
+#                 the Tcl suite of the Redis source tree DIR.
+# make test-full  Like `make test`, with more seeds, and repeated with I/O threads and with fork snapshots.
 # make check-packaging
 #                 Check the compose files, the Helm chart, the Grafana dashboard and the alert rules. Needs
 #                 python3, and uses docker-compose, helm and promtool if they are installed.
@@ -25,7 +28,7 @@ PREFIX ?= /usr/local
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: all ha cluster profile check check-packaging test lint rustdoc docs bench bench-search install deb dist fuzz sim clean
+.PHONY: all ha cluster profile check check-packaging test test-compat test-full lint rustdoc docs bench bench-search install deb dist fuzz sim clean
 
 PROFILE := $(abspath $(TARGET))/profile
 # A function that has changed since the profile was recorded is built without it. Do not warn about each one.
@@ -74,18 +77,17 @@ check: lint
 check-packaging: all
 	scripts/check-packaging ./aikv
 
-# These tests run a second time, with I/O threads.
-IO_THREAD_TESTS := batched_io:: debugger:: tls::certificate_ tls::invalid_client tls::replication_ \
-	server::a_half_closed server::client_disconnects server::disconnect_ server::killed_blocked \
-	server::long_pipelines server::maxclients server::monitors server::non_reading server::oversized \
-	server::quit_ server::shutdown_ server::slow_reader server::sync_ server::unbounded server::unix_socket
+# If CI is set, a missing need of a test fails the run, unless ALLOW_MISSING lists it.
+RUN_TESTS = CARGO='$(CARGO)' scripts/run-tests --allow-missing '$(ALLOW_MISSING)'
 
-test: lint rustdoc
-	$(CARGO) test
-	AIKV_IO_THREADS=3 $(CARGO) test --test integration -- $(IO_THREAD_TESTS)
-	if [ -n "$${CI+set}" ] || { command -v tclsh && command -v redis-cli; } >/dev/null; then \
-		$(MAKE) all && tests-tcl/run; \
-	else echo "Skipping tests-tcl: tclsh or redis-cli is missing"; fi
+test:
+	@$(RUN_TESTS)
+
+test-compat:
+	@$(RUN_TESTS) --compat $(if $(REDIS_SRC),--redis-src $(REDIS_SRC))
+
+test-full:
+	@$(RUN_TESTS) --full
 
 lint:
 	$(CARGO) fmt --all --check

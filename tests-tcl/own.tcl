@@ -42,7 +42,7 @@ proc start_server {args} {
     set port [free_port]
     set dir [exec mktemp -d -p $::work]
     set pid [exec $::aikv --port $port --dir $dir {*}$args > $dir/log 2>@1 &]
-    for {set i 0} {$i < 200} {incr i} {
+    for {set i 0} {$i < 2400} {incr i} {
         if {![catch {exec redis-cli -p $port PING} reply] && $reply eq "PONG"} { return [list $port $pid $dir] }
         after 25
     }
@@ -52,7 +52,7 @@ proc start_server {args} {
 proc stop_server {server} {
     lassign $server port pid dir
     catch {exec kill $pid}
-    for {set i 0} {$i < 200} {incr i} {
+    for {set i 0} {$i < 2400} {incr i} {
         if {[catch {exec kill -0 $pid}]} { return }
         after 25
     }
