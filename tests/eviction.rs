@@ -3,16 +3,13 @@
 
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
 
-use aikv::testing::server::Server;
+use aikv::testing::{SEED, START_MS, TestServer, config_with};
 use aikv_clients::client::ConnInfo;
-use aikv_collections::hash::seed_hashes;
-use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use std::ops::Range;
 
-const SEED: u64 = 7;
 /// Value length, large enough that all overhead is negligible.
 const VALUE_BYTES: usize = 1000;
 /// Number of keys written before `maxmemory` is set.
@@ -20,35 +17,26 @@ const KEYS: usize = 2000;
 /// Free memory in bytes when `maxmemory` is set. The tests then write several times as much.
 const HEADROOM: usize = 100 * VALUE_BYTES;
 
-struct TestServer {
-    server: Server,
+struct Fixture {
+    server: TestServer,
     client_index: ClientIndex,
 }
 
-impl TestServer {
-    fn new(options: &[(&str, &str)]) -> TestServer {
-        TestServer::with_background(Background::inline(), options)
+impl Fixture {
+    fn new(options: &[(&str, &str)]) -> Fixture {
+        Fixture::with_background(Background::inline(), options)
     }
 
-    fn with_background(background: Background, options: &[(&str, &str)]) -> TestServer {
-        seed_hashes(SEED);
-        let mut config = Config::default();
-        let pairs: Vec<_> = options.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect();
-        config.set(&pairs).expect("the options are valid");
-        let clock = Clock::fake(1_767_225_600_000);
-        let server = Server::new(config, clock, SEED, background);
-        let mut server = server.expect("the configuration is valid");
-        let client_index = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() });
-        let client_index = client_index.expect("accept client");
-        TestServer { server, client_index }
+    fn with_background(background: Background, options: &[(&str, &str)]) -> Fixture {
+        let mut server =
+            TestServer::try_new(config_with(options), Clock::fake(START_MS), SEED, background).unwrap();
+        let client_index = server.connect();
+        Fixture { server, client_index }
     }
 
     /// Runs an inline command and returns its reply.
     fn request(&mut self, request: &str) -> String {
-        self.server.begin_iteration();
-        let client = self.server.clients.get_mut(self.client_index).expect("client is connected");
-        client.query_buf.feed(format!("{request}\r\n").as_bytes());
-        self.server.process_input(self.client_index);
+        self.server.send(self.client_index, request);
         while self.server.before_sleep() || self.server.memory.eviction.is_evicting() {}
         drop(self.server.clients.take_pending_writes(Vec::new()));
         let client = self.server.clients.client_for_write(self.client_index).expect("client is connected");
@@ -110,7 +98,7 @@ fn eviction_policies_select_expected_keys() {
 
 /// A writable replica evicts only if `replica-ignore-maxmemory` is off.
 fn replica_evicts_unless_it_ignores_maxmemory() {
-    let mut node = TestServer::new(&[("replica-read-only", "no"), ("replica-ignore-maxmemory", "no")]);
+    let mut node = Fixture::new(&[("replica-read-only", "no"), ("replica-ignore-maxmemory", "no")]);
     (0..KEYS).for_each(|i| drop(node.set("old", i, "")));
     node.request("REPLICAOF 127.0.0.1 1");
     node.limit("allkeys-random");
@@ -126,7 +114,7 @@ fn replica_evicts_unless_it_ignores_maxmemory() {
 /// Large values are freed in the background, and that delay must not cause extra evictions.
 fn lazy_free_does_not_cause_extra_evictions() {
     let background = Background::start().expect("threads start");
-    let mut node = TestServer::with_background(background, &[]);
+    let mut node = Fixture::with_background(background, &[]);
     let members: Vec<String> = (0..2000).map(|i| format!("member:{i}")).collect();
     (0..100).for_each(|i| drop(node.request(&format!("SADD set:{i} {}", members.join(" ")))));
     node.limit("allkeys-random");
@@ -136,7 +124,7 @@ fn lazy_free_does_not_cause_extra_evictions() {
 }
 
 fn noeviction_rejects_writes() {
-    let mut node = TestServer::new(&[]);
+    let mut node = Fixture::new(&[]);
     (0..KEYS).for_each(|i| drop(node.set("old", i, "")));
     node.limit("noeviction");
     let rejected = (0..500).filter(|i| node.set("new", *i, "").starts_with("-OOM ")).count();
@@ -153,7 +141,7 @@ fn noeviction_rejects_writes() {
 }
 
 fn lru_evicts_idle_keys_first(policy: &str, options: &str) {
-    let mut node = TestServer::new(&[("maxmemory-samples", "10")]);
+    let mut node = Fixture::new(&[("maxmemory-samples", "10")]);
     for i in 0..KEYS {
         assert_eq!(node.set("old", i, options), "+OK\r\n");
     }
@@ -167,7 +155,7 @@ fn lru_evicts_idle_keys_first(policy: &str, options: &str) {
 }
 
 fn lfu_evicts_rarely_used_keys_first(policy: &str, options: &str) {
-    let mut node = TestServer::new(&[("maxmemory-samples", "10"), ("maxmemory-policy", policy)]);
+    let mut node = Fixture::new(&[("maxmemory-samples", "10"), ("maxmemory-policy", policy)]);
     for i in 0..KEYS {
         assert_eq!(node.set("old", i, options), "+OK\r\n");
     }
@@ -183,7 +171,7 @@ fn lfu_evicts_rarely_used_keys_first(policy: &str, options: &str) {
 }
 
 fn random_policy_evicts_uniformly(policy: &str) {
-    let mut node = TestServer::new(&[]);
+    let mut node = Fixture::new(&[]);
     (0..KEYS).for_each(|i| drop(node.set("old", i, "")));
     node.limit(policy);
     node.write_new("");
@@ -194,7 +182,7 @@ fn random_policy_evicts_uniformly(policy: &str) {
 }
 
 fn volatile_ttl_evicts_nearest_expiry_first() {
-    let mut node = TestServer::new(&[("maxmemory-samples", "10")]);
+    let mut node = Fixture::new(&[("maxmemory-samples", "10")]);
     for i in 0..KEYS {
         assert_eq!(node.set("old", i, &format!("EX {}", 10_000 + 10 * i)), "+OK\r\n");
     }
@@ -206,7 +194,7 @@ fn volatile_ttl_evicts_nearest_expiry_first() {
 }
 
 fn volatile_policy_keeps_persistent_keys(policy: &str) {
-    let mut node = TestServer::new(&[]);
+    let mut node = Fixture::new(&[]);
     (0..KEYS).for_each(|i| drop(node.set("lasting", i, "")));
     (0..KEYS).for_each(|i| drop(node.set("volatile", i, "EX 1000")));
     // Keys whose TTL is removed leave stale items in the timing wheel.
@@ -224,7 +212,7 @@ fn volatile_policy_keeps_persistent_keys(policy: &str) {
 }
 
 fn eviction_spreads_across_databases() {
-    let mut node = TestServer::new(&[]);
+    let mut node = Fixture::new(&[]);
     for db in 0..4 {
         node.request(&format!("SELECT {db}"));
         (0..KEYS / 4).for_each(|i| drop(node.set("old", i, "")));
@@ -243,10 +231,9 @@ fn eviction_spreads_across_databases() {
 /// Evicting a tracked key sends invalidation messages, which use more memory than the eviction frees.
 fn invalidation_messages_do_not_cause_evictions() {
     let mut node =
-        TestServer::new(&[("maxmemory-policy", "allkeys-lru"), ("maxmemory-eviction-tenacity", "100")]);
+        Fixture::new(&[("maxmemory-policy", "allkeys-lru"), ("maxmemory-eviction-tenacity", "100")]);
     let writer = node.client_index;
-    let accept =
-        |node: &mut TestServer| node.server.accept(ConnInfo { is_local: true, ..ConnInfo::default() });
+    let accept = |node: &mut Fixture| node.server.accept(ConnInfo { is_local: true, ..ConnInfo::default() });
     let trackers: Vec<ClientIndex> = (0..10).map(|_| accept(&mut node).expect("accept client")).collect();
     for client_index in &trackers {
         node.client_index = *client_index;

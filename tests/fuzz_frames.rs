@@ -6,6 +6,7 @@
 use aikv::testing::server::Server;
 use aikv::testing::server::command_table;
 use aikv::testing::server::exec::request::BatchResult;
+use aikv::testing::{START_MS, TestServer};
 use aikv_clients::client::{CloseMode, ConnInfo};
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
@@ -30,7 +31,7 @@ const CLIENTS: u64 = 4;
 
 /// An in-process server and the replies that its clients have received.
 struct Harness {
-    server: Server,
+    server: TestServer,
     /// The index of each connected client, with its replies.
     clients: Vec<(ClientIndex, Vec<u8>)>,
 }
@@ -39,7 +40,7 @@ impl Harness {
     fn new(seed: u64) -> Harness {
         let mut config = Config { proto_max_bulk_len: 1 << 20, slowlog_max_len: 8, ..Config::default() };
         config.renamed_commands = unsafe_commands().into_iter().map(|name| (name, String::new())).collect();
-        let server = Server::new(config, Clock::fake(1_767_225_600_000), seed, Background::inline());
+        let server = TestServer::try_new(config, Clock::fake(START_MS), seed, Background::inline());
         Harness { server: server.expect("commands can be disabled"), clients: Vec::new() }
     }
 
@@ -111,7 +112,7 @@ impl Harness {
         for (index, _) in std::mem::take(&mut self.clients) {
             self.server.on_connection_closed(index);
         }
-        self.server.time.clock.advance(3_600_000_000_000);
+        self.server.advance_ms(3_600_000);
         let index = self.connect();
         assert!(self.feed(index, b"FLUSHALL\r\nCLIENT UNPAUSE\r\nSLOWLOG RESET\r\n"));
         self.server.on_connection_closed(index);

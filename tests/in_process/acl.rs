@@ -2,49 +2,33 @@
 //! at each key position. Further tests try to bypass key permissions, forge replies, and make the server
 //! buffer output for unauthenticated clients.
 
-use aikv::testing::server::Server;
-use aikv_clients::client::{CloseMode, ConnInfo};
+use aikv::testing::{SEED, START_MS, TestServer};
+use aikv_clients::client::CloseMode;
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
+use aikv_sys::background::Background;
+use aikv_sys::clock::Clock;
 use std::collections::BTreeMap;
-
-const START_MS: i64 = 1_767_225_600_000;
 
 /// A server with two clients: `admin` runs as the default user, and `user` as the user `u`.
 struct Fixture {
-    server: Server,
+    server: TestServer,
     admin: ClientIndex,
     user: ClientIndex,
 }
 
 impl Fixture {
     fn new() -> Fixture {
-        let server = crate::new_server(Config::default(), START_MS);
-        let mut server = server.expect("the server starts");
-        let mut accept = || {
-            server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).expect("the client is accepted")
-        };
-        let (admin, user) = (accept(), accept());
-        let mut fixture = Fixture { server, admin, user };
+        let mut fixture = start(Config::default()).expect("the server starts");
         fixture.admin(&["ACL", "SETUSER", "u", "on", "nopass", "+@all", "&*", "~allowed*"]);
-        assert_eq!(fixture.send(user, &["AUTH", "u", "x"]), "+OK\r\n");
+        assert_eq!(fixture.send(fixture.user, &["AUTH", "u", "x"]), "+OK\r\n");
         fixture
     }
 
     /// Sends a request and returns the raw reply.
     fn send<A: AsRef<[u8]>>(&mut self, index: ClientIndex, argv: &[A]) -> String {
-        let mut request = format!("*{}\r\n", argv.len()).into_bytes();
-        for arg in argv {
-            let arg = arg.as_ref();
-            request.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
-            request.extend_from_slice(arg);
-            request.extend_from_slice(b"\r\n");
-        }
-        self.server.begin_iteration();
-        self.server.clients.get_mut(index).expect("the client exists").query_buf.feed(&request);
-        self.server.process_input(index);
-        let reply = self.server.clients.get_mut(index).expect("the client exists").reply.take();
-        String::from_utf8_lossy(&reply).into_owned()
+        self.server.send_raw(index, &aikv_testkit::encode_request(argv));
+        self.server.output(index)
     }
 
     fn admin(&mut self, argv: &[&str]) -> String {
@@ -434,10 +418,7 @@ fn unauthenticated_client_cannot_accumulate_output() {
 fn pile_up_output(require_password: &[&str]) {
     let mut fixture = Fixture::new();
     fixture.admin(require_password);
-    let unauthenticated = fixture
-        .server
-        .accept(ConnInfo { is_local: true, ..ConnInfo::default() })
-        .expect("the client is accepted");
+    let unauthenticated = fixture.server.connect();
     let mut max_pending = 0;
     for _ in 0..10_000 {
         fixture.server.begin_iteration();
@@ -455,10 +436,7 @@ fn pile_up_output(require_password: &[&str]) {
     assert_eq!(client.close, Some(CloseMode::Now), "closed at {max_pending} bytes");
     assert!(max_pending < 32 * 1024, "{max_pending} bytes");
     // The limit does not apply to an authenticated client.
-    let authenticated = fixture
-        .server
-        .accept(ConnInfo { is_local: true, ..ConnInfo::default() })
-        .expect("the client is accepted");
+    let authenticated = fixture.server.connect();
     assert_eq!(fixture.send(authenticated, &["AUTH", "secret"]), "+OK\r\n");
     for _ in 0..10_000 {
         fixture
@@ -476,10 +454,9 @@ fn pile_up_output(require_password: &[&str]) {
 // ---- Users from the configuration and from ACL files ----
 
 fn start(config: Config) -> Result<Fixture, String> {
-    let mut server = crate::new_server(config, START_MS)?;
-    let mut accept =
-        || server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).expect("the client is accepted");
-    let (admin, user) = (accept(), accept());
+    let server = TestServer::try_new(config, Clock::fake(START_MS), SEED, Background::inline());
+    let mut server = server.map_err(|error| error.to_string())?;
+    let (admin, user) = (server.connect(), server.connect());
     Ok(Fixture { server, admin, user })
 }
 

@@ -2,12 +2,10 @@
 //! The paths are listed in `docs/design/request-handling.md`. Everything that the user must not see contains
 //! `SECRET`.
 
-use aikv::testing::server::Server;
-use aikv_clients::client::ConnInfo;
+use aikv::testing::TestServer;
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
 
-const START_MS: i64 = 1_767_225_600_000;
 const FLUSH_CACHE: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
 /// The ways in which a connection of the user `wide` becomes restricted: through a command that the
 /// administrator sends, or one that the connection itself sends.
@@ -26,14 +24,14 @@ enum Sender {
 /// A server with the users `wide`, who may do everything, and `narrow`, who may run every command on the
 /// keys and channels `mine:*`.
 struct Fixture {
-    server: Server,
+    server: TestServer,
     admin: ClientIndex,
 }
 
 impl Fixture {
     fn new() -> Fixture {
-        let mut server = crate::new_server(Config::default(), START_MS).unwrap();
-        let admin = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+        let mut server = TestServer::new(Config::default());
+        let admin = server.connect();
         let mut fixture = Fixture { server, admin };
         fixture.admin("ACL SETUSER wide on nopass +@all ~* &*");
         fixture.admin("ACL SETUSER narrow on nopass +@all ~mine:* &mine:*");
@@ -42,28 +40,22 @@ impl Fixture {
 
     /// Connects a RESP3 client.
     fn login(&mut self, user: &str) -> ClientIndex {
-        let index = self.server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+        let index = self.server.connect();
         assert!(self.send(index, &format!("HELLO 3 AUTH {user} x")).starts_with('%'));
         index
     }
 
     /// Sends inline requests, completes the iteration and returns the client's output.
     fn send(&mut self, index: ClientIndex, requests: &str) -> String {
-        self.server.begin_iteration();
-        self.server.clients.get_mut(index).unwrap().query_buf.feed(format!("{requests}\r\n").as_bytes());
-        self.server.process_input(index);
+        self.server.send(index, requests);
         while self.server.before_sleep() {}
-        self.output(index)
+        self.server.output(index)
     }
 
     fn admin(&mut self, requests: &str) -> String {
         let reply = self.send(self.admin, requests);
         assert!(!reply.starts_with('-'), "{requests}: {reply}");
         reply
-    }
-
-    fn output(&mut self, index: ClientIndex) -> String {
-        String::from_utf8_lossy(&self.server.clients.get_mut(index).unwrap().reply.take()).into_owned()
     }
 
     fn restrict(&mut self, client: ClientIndex, (sender, request): (Sender, &str)) {
@@ -138,7 +130,7 @@ fn blocked_client_is_checked_again() {
     fixture.send(client, "BLPOP list 0");
     fixture.admin(RESTRICTIONS[0].1);
     fixture.admin("RPUSH list SECRET");
-    assert!(fixture.output(client).starts_with("-NOPERM"));
+    assert!(fixture.server.output(client).starts_with("-NOPERM"));
     assert_eq!(fixture.admin("LLEN list"), ":1\r\n");
 }
 
@@ -150,12 +142,12 @@ fn broadcast_tracking_sends_only_readable_keys() {
             let client = fixture.login("wide");
             fixture.send(client, &format!("CLIENT TRACKING ON BCAST {options}"));
             fixture.admin("SET SECRET 1");
-            assert!(fixture.output(client).contains("SECRET"));
+            assert!(fixture.server.output(client).contains("SECRET"));
             fixture.restrict(client, restriction);
             fixture.admin("MSET SECRET 2 mine:a 2");
-            assert_eq!(fixture.output(client), ">2\r\n$10\r\ninvalidate\r\n*1\r\n$6\r\nmine:a\r\n");
+            assert_eq!(fixture.server.output(client), ">2\r\n$10\r\ninvalidate\r\n*1\r\n$6\r\nmine:a\r\n");
             fixture.admin("ACL SETUSER wide resetkeys %W~*\r\nACL SETUSER narrow %W~*\r\nDEL SECRET");
-            assert_eq!(fixture.output(client), "");
+            assert_eq!(fixture.server.output(client), "");
         }
     }
 }
@@ -168,7 +160,7 @@ fn tracked_key_that_became_unreadable_flushes_the_cache() {
         fixture.send(client, "CLIENT TRACKING ON\r\nGET SECRET");
         fixture.restrict(client, restriction);
         fixture.admin("SET SECRET 1");
-        assert_eq!(fixture.output(client), FLUSH_CACHE);
+        assert_eq!(fixture.server.output(client), FLUSH_CACHE);
     }
 }
 
@@ -181,7 +173,7 @@ fn redirect_target_receives_only_readable_keys() {
         fixture
             .send(tracker, &format!("CLIENT TRACKING ON REDIRECT {} {mode}\r\nGET SECRET", id[1..].trim()));
         fixture.admin("SET SECRET 1");
-        assert_eq!(fixture.output(target), FLUSH_CACHE);
+        assert_eq!(fixture.server.output(target), FLUSH_CACHE);
     }
 }
 
@@ -197,10 +189,13 @@ fn subscriber_is_disconnected_when_it_loses_its_channel() {
             assert!(fixture.send(narrow, subscribe).starts_with("-NOPERM"));
             fixture.send(client, subscribe);
             fixture.admin(&format!("CONFIG SET notify-keyspace-events EA\r\n{publish}"));
-            assert!(fixture.output(client).contains("SECRET"), "{subscribe}");
+            assert!(fixture.server.output(client).contains("SECRET"), "{subscribe}");
             fixture.restrict(client, restriction);
             fixture.admin(publish);
-            assert!(fixture.is_closed(client) && !fixture.output(client).contains("SECRET"), "{subscribe}");
+            assert!(
+                fixture.is_closed(client) && !fixture.server.output(client).contains("SECRET"),
+                "{subscribe}"
+            );
         }
     }
 }
@@ -211,7 +206,7 @@ fn subscriber_stays_connected_if_its_new_user_has_the_channel() {
     let client = fixture.login("wide");
     fixture.send(client, "SUBSCRIBE mine:news\r\nAUTH narrow x");
     assert_eq!(fixture.admin("PUBLISH mine:news hello"), ":1\r\n");
-    assert!(fixture.output(client).contains("hello"));
+    assert!(fixture.server.output(client).contains("hello"));
 }
 
 #[test]
@@ -221,12 +216,12 @@ fn monitor_sees_arguments_only_with_all_keys_and_ends_with_its_permission() {
         let client = fixture.login("wide");
         fixture.send(client, "MONITOR");
         fixture.admin("SET SECRET 1");
-        assert!(fixture.output(client).contains("SECRET"));
+        assert!(fixture.server.output(client).contains("SECRET"));
         fixture.restrict(client, restriction);
         fixture.admin("SET SECRET 1");
-        assert!(fixture.output(client).ends_with("] \"SET\"\r\n"));
+        assert!(fixture.server.output(client).ends_with("] \"SET\"\r\n"));
         fixture.admin("ACL SETUSER wide resetkeys ~*\r\nACL SETUSER narrow ~*\r\nPUBLISH news SECRET");
-        assert!(fixture.output(client).ends_with("] \"PUBLISH\"\r\n"));
+        assert!(fixture.server.output(client).ends_with("] \"PUBLISH\"\r\n"));
         fixture.admin("ACL SETUSER wide -monitor\r\nACL SETUSER narrow -monitor");
         assert!(fixture.is_closed(client));
     }
@@ -297,5 +292,5 @@ fn client_text_cannot_forge_info_fields() {
 #[test]
 fn configured_default_user_limits_unauthenticated_clients_from_the_start() {
     let config = Config { users: vec!["default on >password +@all".into()], ..Config::default() };
-    assert!(crate::new_server(config, START_MS).unwrap().clients.limits.must_authenticate);
+    assert!(TestServer::new(config).clients.limits.must_authenticate);
 }

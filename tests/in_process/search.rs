@@ -1,13 +1,13 @@
 //! Tests of search commands that run in several time slices, with other clients acting between the slices.
 
-use aikv::testing::server::{Server, command_table};
-use aikv_clients::client::{CloseMode, ConnInfo};
+use aikv::testing::TestServer;
+use aikv::testing::server::command_table;
+use aikv_clients::client::CloseMode;
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::propagation::SinkKind;
 use aikv_sys::util::rng::{Rng, test_seed};
 
-const START_MS: i64 = 1_767_225_600_000;
 const DOCUMENTS: usize = 300;
 const CREATE: &str = "FT.CREATE i PREFIX 1 d: SCHEMA t TEXT n NUMERIC";
 const COUNT: &str = "FT.SEARCH i word LIMIT 0 0";
@@ -15,7 +15,7 @@ const LOWEST: &str = "FT.SEARCH i word SORTBY n LIMIT 0 2 RETURN 1 n";
 
 /// A server with some hashes but no index, on which every time slice is one small step.
 struct Fixture {
-    server: Server,
+    server: TestServer,
     /// The client whose commands stay in progress.
     slow: ClientIndex,
     other: ClientIndex,
@@ -23,10 +23,9 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        let mut server = crate::new_server(Config::default(), START_MS).unwrap();
+        let mut server = TestServer::new(Config::default());
         server.use_single_step_slices(1);
-        let [slow, other] =
-            [(); 2].map(|()| server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap());
+        let [slow, other] = [(); 2].map(|()| server.connect());
         let mut fixture = Fixture { server, slow, other };
         for n in 0..DOCUMENTS {
             fixture.call(&format!("HSET d:{n} t word n {n}"));
@@ -40,18 +39,11 @@ impl Fixture {
         fixture
     }
 
-    fn send(&mut self, client: ClientIndex, requests: &str) {
-        self.server.begin_iteration();
-        self.server.clients.get_mut(client).unwrap().query_buf.feed(format!("{requests}\r\n").as_bytes());
-        self.server.process_input(client);
-    }
-
     /// Runs event-loop iterations until the client has a reply. Returns the lines without the bulk lengths.
     fn receive(&mut self, client: ClientIndex) -> String {
         for _ in 0..100_000 {
-            let output = self.server.clients.get_mut(client).unwrap().reply.take();
-            if !output.is_empty() {
-                let text = String::from_utf8(output).unwrap();
+            let text = self.server.output(client);
+            if !text.is_empty() {
                 return text.lines().filter(|line| !line.starts_with('$')).collect::<Vec<_>>().join(" ");
             }
             assert!(self.server.has_urgent_work(), "the event loop would sleep");
@@ -62,22 +54,18 @@ impl Fixture {
     }
 
     fn call(&mut self, requests: &str) -> String {
-        self.send(self.other, requests);
+        self.server.send(self.other, requests);
         self.receive(self.other)
     }
 
     /// Starts a command that must need more than one slice.
     fn start(&mut self, request: &str) {
-        self.send(self.slow, request);
+        self.server.send(self.slow, request);
         assert!(self.server.clients.get(self.slow).unwrap().reply.is_empty(), "{request} did not yield");
     }
 
     fn finish(&mut self) -> String {
         self.receive(self.slow)
-    }
-
-    fn advance_ms(&mut self, ms: u64) {
-        self.server.time.clock.advance(ms * 1_000_000);
     }
 }
 
@@ -99,7 +87,7 @@ fn documents_that_disappear_during_a_query_are_replaced() {
     fixture.start(LOWEST);
     (0..20).for_each(|_| _ = fixture.server.before_sleep());
     fixture.call("DEL d:0\r\nSET d:1 string");
-    fixture.advance_ms(10);
+    fixture.server.advance_ms(10);
     let reply = fixture.finish();
     assert!(reply.starts_with("*5 ") && reply.ends_with(" d:3 *2 n 3 d:4 *2 n 4"), "{reply}");
 }
@@ -108,7 +96,7 @@ fn documents_that_disappear_during_a_query_are_replaced() {
 fn query_waits_for_the_initial_scan() {
     let mut fixture = Fixture::new();
     fixture.start(CREATE);
-    fixture.advance_ms(11);
+    fixture.server.advance_ms(11);
     assert_eq!(fixture.finish(), "+OK");
     assert!(fixture.call("FT.INFO i").contains("+indexing :1 "));
     fixture.call("DEL d:7\r\nHSET d:new t word\r\nHSET d:8 t other");
@@ -183,7 +171,7 @@ fn vsim_ends_although_its_results_keep_changing() {
 #[test]
 fn key_of_a_long_vsim_is_tracked_after_an_invalidation() {
     let mut fixture = with_vector_set();
-    fixture.send(fixture.slow, "HELLO 3\r\nCLIENT TRACKING ON");
+    fixture.server.send(fixture.slow, "HELLO 3\r\nCLIENT TRACKING ON");
     fixture.finish();
     fixture.start(&format!("{NEAREST} TRUTH"));
     fixture.call("VREM v e3");
@@ -297,19 +285,19 @@ fn transactions_and_scripts_run_queries_to_completion() {
 #[test]
 fn timeout_returns_a_marked_result_or_fails() {
     let mut fixture = Fixture::with_index();
-    fixture.send(fixture.slow, "HELLO 3");
+    fixture.server.send(fixture.slow, "HELLO 3");
     fixture.finish();
     for (policy, end) in
         [("return", "+warning *1 +Timeout limit was reached"), ("fail", "-Timeout limit was reached")]
     {
         fixture.call(&format!("CONFIG SET search-on-timeout {policy}"));
         fixture.start(&format!("{LOWEST} TIMEOUT 5"));
-        fixture.advance_ms(6);
+        fixture.server.advance_ms(6);
         let reply = fixture.finish();
         assert!(reply.ends_with(end), "{reply}");
     }
     fixture.start(LOWEST);
-    fixture.advance_ms(60_000);
+    fixture.server.advance_ms(60_000);
     assert!(fixture.finish().ends_with("+warning *0"), "there is no default timeout");
 }
 
@@ -350,16 +338,16 @@ fn user_needs_access_to_every_key_that_an_index_can_cover() {
         ("-@all ~* (+@all ~other:*)", false),
     ] {
         assert_eq!(fixture.call(&format!("ACL SETUSER u reset on nopass +@all {rules}")), "+OK");
-        fixture.send(fixture.slow, "AUTH u x");
+        fixture.server.send(fixture.slow, "AUTH u x");
         fixture.finish();
         let script = "EVAL \"return redis.call('ft.search', 'i', 'word')\" 0";
         for request in [COUNT, "FT.SEARCH alias word", "FT.INFO i", script] {
-            fixture.send(fixture.slow, request);
+            fixture.server.send(fixture.slow, request);
             assert_eq!(!fixture.finish().starts_with('-'), is_allowed, "{rules}: {request}");
         }
     }
     fixture.call("ACL SETUSER u reset on nopass +@all %R~*");
-    fixture.send(fixture.slow, "FT.DROPINDEX i DD");
+    fixture.server.send(fixture.slow, "FT.DROPINDEX i DD");
     assert_eq!(fixture.finish(), "-NOPERM No permissions to access a key");
 
     fixture.call("ACL SETUSER u reset on nopass +@all ~own:* %R~shared:*");
@@ -384,7 +372,7 @@ fn user_needs_access_to_every_key_that_an_index_can_cover() {
         ("FT.DEL temporary own:1", true),
     ] {
         assert_eq!(fixture.call(&format!("ACL DRYRUN u {request}")) == "+OK", is_allowed, "{request}");
-        fixture.send(fixture.slow, request);
+        fixture.server.send(fixture.slow, request);
         assert_eq!(!fixture.finish().starts_with("-NOPERM"), is_allowed, "{request}");
     }
 }

@@ -68,7 +68,8 @@ fn check_layers(file: &File) -> Vec<Violation> {
     let code = strip_comments_and_literals(&file.text);
     let mut violations = relative_imports_of_root(&code, module_path.len());
     for (offset, name) in crate_imports(&code) {
-        if !layers[..=layer].contains(&name) {
+        let is_test = module_path.contains(&"tests") || code[..offset].contains("mod tests {");
+        if !(layers[..=layer].contains(&name) || (is_test && name == "testing")) {
             let line = code[..offset].matches('\n').count() + 1;
             violations.push(Violation { line, message: format!("`{module}` must not import `{name}`") });
         }

@@ -28,7 +28,7 @@
 //! - `(closed)`: the server closed the connection.
 //! - `...`: any single reply or element.
 
-use aikv::testing::server::Server;
+use aikv::testing::TestServer;
 use aikv::testing::server::exec::request::BatchResult;
 use aikv_clients::client::{CloseMode, ConnInfo};
 use aikv_config::Config;
@@ -42,8 +42,6 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-/// The initial clock value of each transcript: 2026-01-01T00:00:00Z as Unix time in ms.
-const START_MS: i64 = 1_767_225_600_000;
 /// The pseudo client number under which propagated commands are collected.
 const PROPAGATION: usize = usize::MAX;
 /// Maximum number of event-loop iterations per step. Exceeding it means that the server never becomes idle.
@@ -189,7 +187,7 @@ struct TranscriptResult {
 
 fn run(name: &str, text: &str) -> TranscriptResult {
     let (mut updated, steps) = parse_transcript(name, text);
-    let mut test = TestServer::new();
+    let mut test = Fixture::new();
     let checks_propagation = steps.iter().any(|step| step.expected.contains_key(&PROPAGATION));
     let sink = checks_propagation.then(|| test.server.add_sink(SinkKind::Replica));
     let mut failed = Vec::new();
@@ -260,17 +258,16 @@ struct Output {
 }
 
 /// A server and its clients, by client number.
-struct TestServer {
-    server: Server,
+struct Fixture {
+    server: TestServer,
     client_indexes: BTreeMap<usize, ClientIndex>,
     closed: Vec<ClientIndex>,
 }
 
-impl TestServer {
-    fn new() -> TestServer {
-        let server = crate::new_server(Config::default(), START_MS);
-        let server = server.expect("the default configuration is valid");
-        TestServer { server, client_indexes: BTreeMap::new(), closed: Vec::new() }
+impl Fixture {
+    fn new() -> Fixture {
+        let server = TestServer::new(Config::default());
+        Fixture { server, client_indexes: BTreeMap::new(), closed: Vec::new() }
     }
 
     fn act(&mut self, action: &Action) {
@@ -282,7 +279,7 @@ impl TestServer {
         let mut ready = Vec::new();
         if let Action::Send(number, bytes) = action {
             let index = self.client_index(*number);
-            self.server.clients.get_mut(index).expect("the client is connected").query_buf.feed(bytes);
+            self.server.feed(index, bytes);
             ready.push(index);
         }
         self.run_until_idle(ready);
@@ -472,7 +469,7 @@ fn replies_are_rendered_and_compared() {
 
 #[test]
 fn pipeline_longer_than_one_batch_runs_completely() {
-    let mut test = TestServer::new();
+    let mut test = Fixture::new();
     let big = encode_request(&[b"ECHO".to_vec(), vec![b'x'; 40_000]]);
     let bytes = [b"PING\r\n".repeat(200), big.clone(), big, b"PING\r\n".repeat(130)].concat();
     test.act(&Action::Send(1, bytes));

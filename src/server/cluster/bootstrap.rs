@@ -395,9 +395,8 @@ impl Server {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::TestServer;
     use aikv_config::Config;
-    use aikv_sys::background::Background;
-    use aikv_sys::clock::Clock;
 
     /// `tls-cluster` was enabled at runtime on all nodes. After a restart, each node must keep its cluster
     /// port.
@@ -406,7 +405,7 @@ mod tests {
         let name = NodeId::from("a".repeat(40));
         let port_of = |tls_cluster: bool, recovered: Vec<RecoveredMember>| {
             let config = Config { port: 7000, tls_port: 7100, tls_cluster, ..Config::default() };
-            let mut server = Server::new(config, Clock::fake(1), 7, Background::inline()).unwrap();
+            let mut server = TestServer::new(config);
 
             let identity = NodeIdentity {
                 node_id: name.clone(),
@@ -423,7 +422,7 @@ mod tests {
                 rules,
                 seed: 7,
             });
-            (server.cluster_port(), bootstrap_members(&name, server.cluster.unwrap().topology()))
+            (server.cluster_port(), bootstrap_members(&name, server.cluster.as_ref().unwrap().topology()))
         };
         let (port, recovered) = port_of(false, Vec::new());
         assert_eq!(

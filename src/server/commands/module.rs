@@ -144,23 +144,16 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 #[cfg(test)]
 mod tests {
-    use crate::server::Server;
+    use crate::testing::TestServer;
     use aikv_clients::client::ConnInfo;
     use aikv_config::{Config, YesNoLocal};
-    use aikv_sys::background::Background;
-    use aikv_sys::clock::Clock;
 
     /// Returns the reply to a request under the given `enable-module-command` setting.
     fn reply(allowed: YesNoLocal, is_local: bool, request: &str) -> String {
-        aikv_collections::hash::seed_hashes(7);
         let config = Config { enable_module_command: allowed, protected_mode: false, ..Config::default() };
-        let mut server = Server::new(config, Clock::fake(1), 7, Background::inline()).unwrap();
+        let mut server = TestServer::new(config);
         let index = server.accept(ConnInfo { is_local, ..ConnInfo::default() }).unwrap();
-        let client = server.clients.get_mut(index).unwrap();
-        client.query_buf.feed(format!("{request}\r\n").as_bytes());
-        server.process_input(index);
-        let reply = server.clients.get_mut(index).unwrap().reply.take();
-        String::from_utf8(reply).unwrap()
+        server.request(index, request)
     }
 
     #[test]

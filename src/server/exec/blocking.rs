@@ -384,44 +384,32 @@ pub(crate) fn write_would_block_reply(client: &mut Client, on_timeout: OnTimeout
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use aikv_clients::client::ConnInfo;
+    use crate::testing::TestServer;
     use aikv_config::Config;
     use aikv_db::client_id::ClientIndex;
-    use aikv_sys::background::Background;
-    use aikv_sys::clock::Clock;
 
-    fn send(server: &mut Server, index: ClientIndex, request: &str) -> Vec<u8> {
-        server.begin_iteration();
-        server.clients.get_mut(index).unwrap().query_buf.feed(format!("{request}\r\n").as_bytes());
-        server.process_input(index);
+    fn send(server: &mut TestServer, index: ClientIndex, request: &str) -> String {
+        server.send(index, request);
         server.before_sleep();
-        server.clients.get_mut(index).unwrap().reply.take()
-    }
-
-    fn server_with(clients: usize) -> (Server, Vec<ClientIndex>) {
-        let server = Server::new(Config::default(), Clock::fake(1_767_225_600_000), 7, Background::inline());
-        let mut server = server.unwrap();
-        let mut accept = |_| server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
-        let indexes = (0..clients).map(&mut accept).collect();
-        (server, indexes)
+        server.output(index)
     }
 
     #[test]
     fn timeouts_ignore_wall_clock_jumps() {
-        let (mut server, indexes) = server_with(2);
-        assert_eq!(send(&mut server, indexes[0], "BLPOP k 1"), b"");
-        for (jump_ms, advance_ms, reply) in [(3_600_000, 500, &b""[..]), (-7_200_000, 600, b"*-1\r\n")] {
+        let mut server = TestServer::new(Config::default());
+        let indexes = [server.connect(), server.connect()];
+        assert_eq!(send(&mut server, indexes[0], "BLPOP k 1"), "");
+        for (jump_ms, advance_ms, reply) in [(3_600_000, 500, ""), (-7_200_000, 600, "*-1\r\n")] {
             server.time.clock.jump_wall_ms(jump_ms);
-            server.time.clock.advance(advance_ms * 1_000_000);
-            assert_eq!(send(&mut server, indexes[1], "PING"), b"+PONG\r\n");
-            assert_eq!(server.clients.get_mut(indexes[0]).unwrap().reply.take(), reply, "after {jump_ms}");
+            server.advance_ms(advance_ms);
+            assert_eq!(send(&mut server, indexes[1], "PING"), "+PONG\r\n");
+            assert_eq!(server.output(indexes[0]), reply, "after {jump_ms}");
         }
         send(&mut server, indexes[0], "CLIENT PAUSE 1000");
         server.time.clock.jump_wall_ms(-3_600_000);
-        server.time.clock.advance(1_001_000_000);
+        server.advance_ms(1_001);
         server.begin_iteration();
         server.before_sleep();
-        assert_eq!(send(&mut server, indexes[1], "PING"), b"+PONG\r\n");
+        assert_eq!(send(&mut server, indexes[1], "PING"), "+PONG\r\n");
     }
 }

@@ -328,20 +328,14 @@ const SLOW_LOG_LINE_US: u64 = 10_000;
 
 #[cfg(test)]
 mod tests {
-    use crate::server::Server;
-    use aikv_clients::client::ConnInfo;
+    use crate::testing::TestServer;
     use aikv_config::Config;
-    use aikv_sys::background::Background;
-    use aikv_sys::clock::Clock;
 
     #[test]
     fn slow_log_truncates_long_client_name() {
-        let config = Config { slowlog_log_slower_than: 0, ..Config::default() };
-        let mut server = Server::new(config, Clock::fake(0), 7, Background::inline()).unwrap();
-        let index = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
-        let requests = format!("CLIENT SETNAME {}\r\nSET k v\r\n", "n".repeat(5000));
-        server.clients.get_mut(index).unwrap().query_buf.feed(requests.as_bytes());
-        server.process_input(index);
+        let mut server = TestServer::new(Config { slowlog_log_slower_than: 0, ..Config::default() });
+        let index = server.connect();
+        server.send(index, &format!("CLIENT SETNAME {}\r\nSET k v", "n".repeat(5000)));
         let entry = server.stats.slowlog.iter().next().unwrap();
         assert_eq!((entry.args[0].as_slice(), entry.client_name.len() < 200), (&b"SET"[..], true));
     }

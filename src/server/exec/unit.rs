@@ -156,44 +156,33 @@ impl Server {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use aikv_clients::client::ConnInfo;
+    use crate::testing::{START_MS, TestServer};
     use aikv_config::Config;
     use aikv_db::client_id::ClientIndex;
-    use aikv_sys::background::Background;
-    use aikv_sys::clock::Clock;
-
-    const START_MS: i64 = 1_767_225_600_000;
 
     /// A server with one client and a sink that captures propagated commands.
     struct Fixture {
-        server: Server,
+        server: TestServer,
         index: ClientIndex,
         sink: SinkId,
     }
 
     impl Fixture {
         fn new() -> Fixture {
-            aikv_collections::hash::seed_hashes(7);
-            let server = Server::new(Config::default(), Clock::fake(START_MS), 7, Background::inline());
-            let mut server = server.unwrap();
+            let mut server = TestServer::new(Config::default());
             let sink = server.add_sink(SinkKind::Replica);
-            let index = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+            let index = server.connect();
             Fixture { server, index, sink }
         }
 
         /// Runs inline requests and returns the propagated commands, one string each.
         fn propagated(&mut self, requests: &[&str]) -> Vec<String> {
-            for request in requests {
-                let input = &mut self.server.clients.get_mut(self.index).unwrap().query_buf;
-                input.feed(format!("{request}\r\n").as_bytes());
-                self.server.begin_iteration();
-                self.server.process_input(self.index);
-            }
+            requests.iter().for_each(|request| self.server.send(self.index, request));
             self.take_propagated()
         }
 
         fn wait(&mut self, ms: u64) -> Vec<String> {
-            self.server.time.clock.advance(ms * 1_000_000);
+            self.server.advance_ms(ms);
             self.server.begin_iteration();
             while self.server.before_sleep() {}
             self.take_propagated()
@@ -211,35 +200,26 @@ mod tests {
         }
     }
 
-    /// Runs an inline request and returns the client's output.
-    fn send(server: &mut Server, index: ClientIndex, request: &str) -> String {
-        server.clients.get_mut(index).unwrap().query_buf.feed(format!("{request}\r\n").as_bytes());
-        server.begin_iteration();
-        server.process_input(index);
-        String::from_utf8(server.clients.get_mut(index).unwrap().reply.take()).unwrap()
-    }
-
     #[test]
     fn long_script_bounds_change_log_and_still_notifies() {
         let mut server = Fixture::new().server;
-        let [script, watcher, blocker, subscriber] =
-            [(); 4].map(|()| server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap());
-        send(&mut server, script, "CONFIG SET notify-keyspace-events E$");
-        send(&mut server, watcher, "WATCH first");
-        send(&mut server, blocker, "BLPOP list 0");
-        send(&mut server, subscriber, "SUBSCRIBE __keyevent@0__:set");
+        let [script, watcher, blocker, subscriber] = [(); 4].map(|()| server.connect());
+        server.request(script, "CONFIG SET notify-keyspace-events E$");
+        server.request(watcher, "WATCH first");
+        server.request(blocker, "BLPOP list 0");
+        server.request(subscriber, "SUBSCRIBE __keyevent@0__:set");
         let code = "redis.call('set', 'first', 1) redis.call('rpush', 'list', 1) redis.call('flushall') \
                     for i = 1, 5000 do redis.call('set', i, i) end redis.call('rpush', 'list', 2)";
-        assert_eq!(send(&mut server, script, &format!("EVAL \"{code}\" 0")), "$-1\r\n");
+        assert_eq!(server.request(script, &format!("EVAL \"{code}\" 0")), "$-1\r\n");
         let capacity = server.keyspace.changes.take().capacity();
         assert!(
             (CHANGE_LOG_CAPACITY / 2..=CHANGE_LOG_CAPACITY).contains(&capacity),
             "a larger buffer would have been freed"
         );
-        assert_eq!(send(&mut server, blocker, ""), "*2\r\n$4\r\nlist\r\n$1\r\n2\r\n");
-        let received = send(&mut server, subscriber, "");
+        assert_eq!(server.request(blocker, ""), "*2\r\n$4\r\nlist\r\n$1\r\n2\r\n");
+        let received = server.request(subscriber, "");
         assert_eq!((received.matches("message").count(), received.ends_with("\r\n5000\r\n")), (5001, true));
-        assert_eq!(send(&mut server, watcher, "MULTI\r\nPING\r\nEXEC"), "+OK\r\n+QUEUED\r\n*-1\r\n");
+        assert_eq!(server.request(watcher, "MULTI\r\nPING\r\nEXEC"), "+OK\r\n+QUEUED\r\n*-1\r\n");
     }
 
     #[test]

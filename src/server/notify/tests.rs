@@ -1,25 +1,12 @@
 //! Tests of push delivery.
 
-use crate::server::Server;
-use aikv_clients::client::ConnInfo;
+use crate::testing::TestServer;
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
-use aikv_sys::background::Background;
-use aikv_sys::clock::Clock;
 
-/// Runs inline requests for a client.
-fn send(server: &mut Server, index: ClientIndex, request: &str) {
-    server.begin_iteration();
-    server.clients.get_mut(index).expect("the client exists").query_buf.feed(request.as_bytes());
-    server.process_input(index);
-}
-
-fn server_with(clients: usize) -> (Server, Vec<ClientIndex>) {
-    let config = Config { maxclients: clients as u32, ..Config::default() };
-    let server = Server::new(config, Clock::fake(1_767_225_600_000), 7, Background::inline());
-    let mut server = server.unwrap();
-    let mut accept = |_| server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
-    let indexes = (0..clients).map(&mut accept).collect();
+fn server_with(clients: usize) -> (TestServer, Vec<ClientIndex>) {
+    let mut server = TestServer::new(Config { maxclients: clients as u32, ..Config::default() });
+    let indexes = (0..clients).map(|_| server.connect()).collect();
     (server, indexes)
 }
 
@@ -29,18 +16,16 @@ fn message_to_many_subscribers_is_stored_once() {
     let (mut server, mut indexes) = server_with(SUBSCRIBERS + 1);
     let publisher = indexes.pop().unwrap();
     for index in &indexes {
-        send(&mut server, *index, "SUBSCRIBE news\r\n");
-        server.clients.get_mut(*index).unwrap().reply.clear();
+        server.request(*index, "SUBSCRIBE news");
     }
     // One large message, then many that are small enough to be copied into a buffer.
     for (len, times) in [(1_000_000, 1), (1000, 50)] {
         let text = "m".repeat(len);
         for _ in 0..times {
-            let request = format!("*3\r\n$7\r\nPUBLISH\r\n$4\r\nnews\r\n${len}\r\n{text}\r\n");
-            send(&mut server, publisher, &request);
+            let request = format!("*3\r\n$7\r\nPUBLISH\r\n$4\r\nnews\r\n${len}\r\n{text}");
+            server.send(publisher, &request);
         }
-        let reply = server.clients.get_mut(publisher).unwrap().reply.take();
-        assert_eq!(reply, format!(":{SUBSCRIBERS}\r\n").repeat(times).into_bytes());
+        assert_eq!(server.output(publisher), format!(":{SUBSCRIBERS}\r\n").repeat(times));
         let framed = len + format!("*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n${len}\r\n\r\n").len();
         let mut first_addresses = None;
         for index in &indexes {
@@ -63,30 +48,27 @@ fn message_to_many_subscribers_is_stored_once() {
 #[test]
 fn field_expiry_invalidates_noloop_client() {
     let (mut server, indexes) = server_with(1);
-    send(&mut server, indexes[0], "HELLO 3\r\nHSET h f 1 g 2\r\nHPEXPIRE h 10 FIELDS 1 f\r\n");
-    send(&mut server, indexes[0], "CLIENT TRACKING ON NOLOOP\r\nHGETALL h\r\n");
-    server.clients.get_mut(indexes[0]).unwrap().reply.clear();
-    server.time.clock.advance(20_000_000);
-    send(&mut server, indexes[0], "HGET h f\r\n");
-    let reply = server.clients.get_mut(indexes[0]).unwrap().reply.take();
-    assert!(String::from_utf8(reply).unwrap().contains("invalidate"), "the cached hash is stale");
+    server.send(indexes[0], "HELLO 3\r\nHSET h f 1 g 2\r\nHPEXPIRE h 10 FIELDS 1 f");
+    server.request(indexes[0], "CLIENT TRACKING ON NOLOOP\r\nHGETALL h");
+    server.advance_ms(20);
+    assert!(server.request(indexes[0], "HGET h f").contains("invalidate"), "the cached hash is stale");
 }
 
 #[test]
 fn events_and_messages_in_one_unit_keep_their_order() {
     let (mut server, indexes) = server_with(2);
-    send(&mut server, indexes[0], "CONFIG SET notify-keyspace-events KEA\r\n");
-    send(&mut server, indexes[1], "SUBSCRIBE news __keyevent@0__:set __keyevent@0__:del\r\n");
-    let received = |server: &mut Server, request: &str| {
+    server.send(indexes[0], "CONFIG SET notify-keyspace-events KEA");
+    server.send(indexes[1], "SUBSCRIBE news __keyevent@0__:set __keyevent@0__:del");
+    let received = |server: &mut TestServer, request: &str| {
         server.clients.get_mut(indexes[1]).unwrap().reply.clear();
-        send(server, indexes[0], request);
-        let pushed = String::from_utf8(server.clients.get_mut(indexes[1]).unwrap().reply.take()).unwrap();
+        server.send(indexes[0], request);
+        let pushed = server.output(indexes[1]);
         let lines: Vec<&str> = pushed.lines().collect();
         lines.chunks(7).map(|message| message[6]).collect::<Vec<_>>().join(" ")
     };
-    let unit = "MULTI\r\nSET a 1\r\nPUBLISH news one\r\nDEL a\r\nSET b 1\r\nPUBLISH news two\r\nEXEC\r\n";
+    let unit = "MULTI\r\nSET a 1\r\nPUBLISH news one\r\nDEL a\r\nSET b 1\r\nPUBLISH news two\r\nEXEC";
     assert_eq!(received(&mut server, unit), "a one a b two");
     let script = "redis.call('set','c',1) redis.call('publish','news','x') redis.call('del','c')";
-    assert_eq!(received(&mut server, &format!("EVAL \"{script}\" 0\r\n")), "c x c");
-    assert_eq!(received(&mut server, "SET d 1\r\nPUBLISH news y\r\nSET e 1\r\n"), "d y e");
+    assert_eq!(received(&mut server, &format!("EVAL \"{script}\" 0")), "c x c");
+    assert_eq!(received(&mut server, "SET d 1\r\nPUBLISH news y\r\nSET e 1"), "d y e");
 }

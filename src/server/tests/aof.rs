@@ -1,8 +1,8 @@
 //! AOF tests on a complete server without sockets: file contents, held replies and disk errors. Injected
 //! faults and the working directory are process-wide, so these tests run serially.
 
-use crate::server::Server;
-use aikv_clients::client::{CloseMode, ConnInfo};
+use crate::testing::{SEED, START_MS, TestServer, config_with};
+use aikv_clients::client::CloseMode;
 use aikv_config::{Config, PrimaryAddress};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::propagation::{Durability, DurabilityPolicy};
@@ -14,11 +14,9 @@ use aikv_sys::file::{DiskFault, FileOperation, exclusive};
 use std::path::Path;
 use std::sync::MutexGuard;
 
-pub(super) const START_MS: i64 = 1_767_225_600_000;
-
 /// A server with the AOF enabled, running in its own temporary directory.
 pub(super) struct TestEnv {
-    pub(super) server: Server,
+    pub(super) server: TestServer,
     _dir: tempfile::TempDir,
     _guard: MutexGuard<'static, ()>,
 }
@@ -33,30 +31,26 @@ fn enter_temp_dir() -> (tempfile::TempDir, MutexGuard<'static, ()>) {
     let _measured = Clock::real();
     let dir = tempfile::tempdir().unwrap();
     std::env::set_current_dir(dir.path()).unwrap();
-    aikv_collections::hash::seed_hashes(7);
     (dir, guard)
 }
 
-fn start(options: &[(&str, &str)], background: Background) -> Server {
+fn start(options: &[(&str, &str)], background: Background) -> TestServer {
     start_at(options, background, START_MS)
 }
 
 /// Creates a server at the given Unix time. The server starts loading its files, but the load makes no
 /// progress until the caller runs the event loop.
-pub(super) fn create_at(options: &[(&str, &str)], background: Background, now_ms: i64) -> Server {
-    let mut config = Config::default();
-    if let Ok(method) = std::env::var("AIKV_SNAPSHOT_METHOD") {
-        config.set(&[(&b"snapshot-method"[..], method.as_bytes())]).unwrap();
-    }
-    let pairs: Vec<(&[u8], &[u8])> = options.iter().map(|(n, v)| (n.as_bytes(), v.as_bytes())).collect();
-    config.set(&pairs).unwrap();
-    let mut server = Server::new(config, Clock::fake(now_ms), 7, background).unwrap();
+pub(super) fn create_at(options: &[(&str, &str)], background: Background, now_ms: i64) -> TestServer {
+    let method = std::env::var("AIKV_SNAPSHOT_METHOD").ok();
+    let method = method.as_deref().map(|method| ("snapshot-method", method));
+    let config = config_with(&[method.as_slice(), options].concat());
+    let mut server = TestServer::try_new(config, Clock::fake(now_ms), SEED, background).unwrap();
     server.start_with_data(|| {});
     server
 }
 
 /// Creates a server at the given Unix time and loads its files.
-pub(super) fn start_at(options: &[(&str, &str)], background: Background, now_ms: i64) -> Server {
+pub(super) fn start_at(options: &[(&str, &str)], background: Background, now_ms: i64) -> TestServer {
     let mut server = create_at(options, background, now_ms);
     for _ in 0..1000 {
         server.begin_iteration();
@@ -75,17 +69,12 @@ impl TestEnv {
     }
 
     pub(super) fn client(&mut self) -> ClientIndex {
-        self.server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap()
+        self.server.connect()
     }
 
     /// Executes inline commands and finishes the event-loop iteration.
     pub(super) fn send(&mut self, index: ClientIndex, requests: &[&str]) {
-        for request in requests {
-            let input = &mut self.server.clients.get_mut(index).unwrap().query_buf;
-            input.feed(format!("{request}\r\n").as_bytes());
-            self.server.begin_iteration();
-            self.server.process_input(index);
-        }
+        requests.iter().for_each(|request| self.server.send(index, request));
         self.server.before_sleep();
     }
 
@@ -116,7 +105,7 @@ impl TestEnv {
     }
 
     pub(super) fn advance_time(&mut self, ms: u64) {
-        self.server.time.clock.advance(ms * 1_000_000);
+        self.server.advance_ms(ms);
         self.server.begin_iteration();
         self.server.run_cron();
         self.drain_background();
@@ -164,18 +153,9 @@ fn no_reply_is_sent_after_shutdown() {
 }
 
 /// Executes one inline command on a new client and returns the reply, even if it is held.
-pub(super) fn query(server: &mut Server, request: &str) -> String {
-    let index = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
-    let client = server.clients.get_mut(index).unwrap();
-    client.query_buf.feed(format!("{request}\r\n").as_bytes());
-    server.begin_iteration();
-    server.process_input(index);
-    let client = server.clients.get_mut(index).unwrap();
-    let (pending, mut slices) = (client.reply.pending_bytes(), Vec::new());
-    client.reply.slices(1000, pending, &mut slices);
-    let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.to_vec()).collect();
-    client.reply.advance(pending);
-    text(bytes)
+pub(super) fn query(server: &mut TestServer, request: &str) -> String {
+    let index = server.connect();
+    server.request(index, request)
 }
 
 /// Loads the files into a new server and returns the values of `keys`.
@@ -259,7 +239,7 @@ fn slow_disk_is_recorded_as_latency_event() {
         env.send(client, &["SET a 1"]);
         if policy == "always" {
             // The thread's sleep does not advance the fake clock.
-            env.server.time.clock.advance(200_000_000);
+            env.server.advance_ms(200);
         }
         env.drain_background();
         let latest = query(&mut env.server, "LATENCY LATEST");
@@ -328,7 +308,7 @@ fn switch_to_always_writes_already_acknowledged_commands() {
     // Run all three commands in one iteration, so that the first reply is still unsent when the policy
     // changes.
     for (index, line) in [(client, "SET a 1"), (other, "CONFIG SET appendfsync always"), (other, "SET a 2")] {
-        env.server.clients.get_mut(index).unwrap().query_buf.feed(format!("{line}\r\n").as_bytes());
+        env.server.feed(index, format!("{line}\r\n").as_bytes());
         env.server.process_input(index);
     }
     env.server.before_sleep();
@@ -667,7 +647,7 @@ fn restart_restores_offset_under_previous_replid() {
     for preamble in ["yes", "no"] {
         let mut env = TestEnv::new(&[("aof-use-rdb-preamble", preamble)]);
         let client = env.client();
-        let position = |server: &Server| {
+        let position = |server: &TestServer| {
             Some((server.repl_stream.repl_ids().replid.clone(), server.repl_stream.end_offset()))
         };
         let restarted = || {
@@ -911,8 +891,8 @@ fn aof_load_does_not_republish_messages() {
     written.extend_from_slice(unit.as_bytes());
     std::fs::write(&path, written).unwrap();
     let mut server = create_at(&[("appendonly", "yes"), ("save", "")], Background::inline(), START_MS);
-    let subscriber = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
-    server.clients.get_mut(subscriber).unwrap().query_buf.feed(b"SUBSCRIBE news\r\n");
+    let subscriber = server.connect();
+    server.feed(subscriber, b"SUBSCRIBE news\r\n");
     server.process_input(subscriber);
     let confirmed = server.clients.get(subscriber).unwrap().reply.pending_bytes();
     assert!(confirmed > 0 && server.is_loading());
@@ -932,9 +912,9 @@ fn failed_write_retry_does_not_disconnect_readers() {
     env.send(writer, &["SET e 1 PX 10"]);
     inject_fault(FileOperation::Write, libc::ENOSPC);
     env.send(writer, &["SET k 1"]);
-    env.server.time.clock.advance(1_100_000_000);
+    env.server.advance_ms(1_100);
     // The read expires the key, which adds a `DEL` to the AOF buffer.
-    env.server.clients.get_mut(reader).unwrap().query_buf.feed(b"GET e\r\n");
+    env.server.feed(reader, b"GET e\r\n");
     env.server.begin_iteration();
     env.server.process_input(reader);
     env.server.run_cron();

@@ -2,8 +2,8 @@
 //! same effect as when it first ran, even if its keys or fields have expired since then. The result must
 //! match a server that never stopped. The tests use random command sequences and a fake clock.
 
-use super::aof::{START_MS, TestEnv, create_at, query, start_at};
-use aikv_clients::client::ConnInfo;
+use super::aof::{TestEnv, create_at, query, start_at};
+use crate::testing::START_MS;
 use aikv_persistence::persistence::Persistence;
 use aikv_sys::background::Background;
 use aikv_sys::util::rng::{Rng, test_seed};
@@ -144,17 +144,17 @@ fn client_pause_during_aof_load_does_not_expire_keys() {
     assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
     let options = [("appendonly", "yes"), ("save", ""), ("loading-process-events-interval-bytes", "1024")];
     let mut restarted = create_at(&options, Background::inline(), START_MS + 1000);
-    let client = restarted.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
+    let client = restarted.connect();
     let mut iterations = 0;
     while restarted.is_loading() {
         iterations += 1;
         restarted.begin_iteration();
         if iterations == 3 {
-            restarted.clients.get_mut(client).unwrap().query_buf.feed(b"CLIENT PAUSE 5 WRITE\r\n");
+            restarted.feed(client, b"CLIENT PAUSE 5 WRITE\r\n");
             restarted.process_input(client);
-            assert_eq!(restarted.clients.get_mut(client).unwrap().reply.take(), b"+OK\r\n");
+            assert_eq!(restarted.output(client), "+OK\r\n");
         }
-        restarted.time.clock.advance(2_000_000);
+        restarted.advance_ms(2);
         restarted.before_sleep();
     }
     assert!(iterations > 10, "{iterations}");

@@ -1,9 +1,9 @@
 //! AOF tests for unusual conditions: reloading during a rewrite, files left by crashes, deleted directories,
 //! a full disk at startup and shutdown, and files written by Redis.
 
-use super::aof::{START_MS, TestEnv, query, start_at};
-use crate::server::Server;
+use super::aof::{TestEnv, query, start_at};
 use crate::server::environment::NetOp;
+use crate::testing::{START_MS, TestServer};
 use aikv_persistence::persistence::rdb::ownership::OwnRdbFiles;
 use aikv_persistence::persistence::{AofFailure, AofState, Persistence};
 use aikv_sys::background::Background;
@@ -15,7 +15,7 @@ const INCR: &str = "appendonlydir/appendonly.aof.1.incr.aof";
 const MANIFEST: &str = "appendonlydir/appendonly.aof.manifest";
 
 /// Starts a new server from the files on disk and asserts that the load succeeds.
-fn restarted() -> Server {
+fn restarted() -> TestServer {
     let mut server = start_at(&[("appendonly", "yes"), ("save", "")], Background::inline(), START_MS);
     let ops = server.env.take_net_requests();
     assert!(ops.is_empty(), "{ops:?}");
@@ -52,7 +52,7 @@ fn debug_loadaof_succeeds_in_every_rewrite_phase() {
         env.send(other, &["DEBUG LOADAOF", "PING"]);
         assert_eq!(query(&mut env.server, "DEBUG LOADAOF").get(..8), Some("-LOADING"));
         for _ in 0..2000 {
-            env.server.time.clock.advance(20_000_000);
+            env.server.advance_ms(20);
             env.server.begin_iteration();
             env.server.on_background_jobs_done();
             env.server.run_cron();
@@ -380,11 +380,11 @@ fn full_disk_under_everysec_loses_no_acknowledged_write() {
 #[test]
 fn path_check_is_not_counted_as_fsync() {
     let mut env = TestEnv::new(&[]);
-    env.server.time.clock.advance(1_100_000_000);
+    env.server.advance_ms(1_100);
     env.server.begin_iteration();
     env.server.run_cron();
     assert_eq!(env.server.persistence.aof.pending_fsyncs(), 0);
-    env.server.time.clock.advance(1_000_000);
+    env.server.advance_ms(1);
     env.drain_background();
     assert_eq!(env.server.persistence.aof.stats.fsync_durations.sum_ns, 0);
 }

@@ -2,36 +2,30 @@
 //! constantly moves every allocation.
 
 use crate::memory::defrag::DefragPass;
-use crate::server::Server;
-use aikv_clients::client::ConnInfo;
+use crate::testing::TestServer;
 use aikv_collections::hash::swap_table_seed_counter;
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
-use aikv_sys::background::Background;
-use aikv_sys::clock::Clock;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use aikv_sys::util::rng::{Rng, test_seed};
 
 const CLIENTS: u64 = 5;
 
 /// A server without sockets.
-struct TestServer {
-    server: Server,
+struct Fixture {
+    server: TestServer,
     client_indexes: Vec<ClientIndex>,
     defrag: Option<DefragPass>,
     seed_counter: u64,
 }
 
-impl TestServer {
+impl Fixture {
     /// If `select` is set, defrag steps run between commands.
-    fn new(select: Option<DefragSelection>) -> TestServer {
-        let server = Server::new(Config::default(), Clock::fake(1 << 40), 7, Background::inline());
-        let mut server = server.unwrap();
-        let client_indexes = (0..CLIENTS)
-            .map(|_| server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap())
-            .collect();
+    fn new(select: Option<DefragSelection>) -> Fixture {
+        let mut server = TestServer::new(Config::default());
+        let client_indexes = (0..CLIENTS).map(|_| server.connect()).collect();
         let defrag = select.map(|select| DefragPass::new(Defragger::new(select), &server.config, 0));
-        TestServer { server, client_indexes, defrag, seed_counter: 0 }
+        Fixture { server, client_indexes, defrag, seed_counter: 0 }
     }
 
     /// Runs a request and returns the output of every client.
@@ -43,14 +37,9 @@ impl TestServer {
     }
 
     fn run_request(&mut self, client: usize, request: &str, wait_ms: u64) -> Vec<Vec<u8>> {
-        self.server.time.clock.advance(wait_ms * 1_000_000);
-        self.server.begin_iteration();
-        let index = self.client_indexes[client];
+        self.server.advance_ms(wait_ms);
         let args: Vec<&str> = request.split_whitespace().collect();
-        let mut frame = format!("*{}\r\n", args.len());
-        args.iter().for_each(|word| frame.push_str(&format!("${}\r\n{word}\r\n", word.len())));
-        self.server.clients.get_mut(index).unwrap().query_buf.feed(frame.as_bytes());
-        self.server.process_input(index);
+        self.server.send_raw(self.client_indexes[client], &aikv_testkit::encode_request(&args));
         self.server.run_cron();
         while self.server.before_sleep() {}
         for index in self.server.clients.take_woken() {
@@ -62,17 +51,9 @@ impl TestServer {
                 defrag.step(&mut ctx);
             }
         }
-        self.client_indexes.iter().map(|index| output(&mut self.server, *index)).collect()
+        let output = |index: &ClientIndex| self.server.clients.get_mut(*index).unwrap().reply.take();
+        self.client_indexes.iter().map(output).collect()
     }
-}
-
-fn output(server: &mut Server, index: ClientIndex) -> Vec<u8> {
-    let reply = &mut server.clients.get_mut(index).unwrap().reply;
-    let (pending, mut slices) = (reply.pending_bytes(), Vec::new());
-    reply.slices(1000, pending, &mut slices);
-    let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.to_vec()).collect();
-    reply.advance(pending);
-    bytes
 }
 
 /// Generates a request from a template. Each `?` in the template becomes a number below 40, and each `*`
@@ -155,8 +136,8 @@ fn random_client_request(rng: &mut Rng) -> (usize, String) {
 #[test]
 fn defrag_does_not_change_replies() {
     let mut rng = Rng::from_seed(test_seed());
-    let mut baseline = TestServer::new(None);
-    let mut defragged = TestServer::new(Some(DefragSelection::All));
+    let mut baseline = Fixture::new(None);
+    let mut defragged = Fixture::new(Some(DefragSelection::All));
     let options = "CONFIG SET hash-max-listpack-entries 8 set-max-listpack-entries 8 \
         set-max-intset-entries 8 zset-max-listpack-entries 8 list-max-listpack-size 4 \
         stream-node-max-entries 5 active-defrag-max-scan-fields 20 notify-keyspace-events KEA \

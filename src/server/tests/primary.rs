@@ -54,8 +54,7 @@ fn partial_resync(env: &mut TestEnv, id: &str, offset: usize) -> (ClientIndex, V
 fn partial_resync_beyond_backlog_is_served_from_aof() {
     for policy in ["always", "everysec"] {
         let mut env = TestEnv::new(&[("repl-backlog-size", "16384"), ("appendfsync", policy)]);
-        let sink =
-            env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
+        let sink = env.server.add_sink(SinkKind::Replica);
         let (writer, mut stream) = (env.client(), Vec::new());
         write(&mut env, writer, sink, &mut stream);
         assert!(
@@ -86,8 +85,7 @@ fn partial_resync_beyond_backlog_is_served_from_aof() {
 fn slow_replica_is_served_from_aof_with_bounded_memory() {
     let limit = ("client-output-buffer-limit", "replica 100000 0 0");
     let mut env = TestEnv::new(&[("repl-backlog-size", "16384"), limit]);
-    let sink =
-        env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
+    let sink = env.server.add_sink(SinkKind::Replica);
     let (writer, mut stream) = (env.client(), Vec::new());
     env.send(writer, &["SET a 1"]);
     let id = env.server.repl_stream.repl_ids().replid.clone();
@@ -107,8 +105,7 @@ fn slow_replica_is_served_from_aof_with_bounded_memory() {
 fn unresponsive_replica_times_out_during_aof_catch_up() {
     let options = [("repl-backlog-size", "16384"), ("client-output-buffer-limit", "replica 100000 0 0")];
     let mut env = TestEnv::new(&options);
-    let sink =
-        env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
+    let sink = env.server.add_sink(SinkKind::Replica);
     let (writer, mut stream) = (env.client(), Vec::new());
     env.send(writer, &["SET a 1"]);
     let id = env.server.repl_stream.repl_ids().replid.clone();
@@ -129,8 +126,7 @@ fn unresponsive_replica_times_out_during_aof_catch_up() {
 fn writes_during_full_resync_follow_rdb() {
     let limit = ("client-output-buffer-limit", "replica 100000 0 0");
     let mut env = TestEnv::new(&[("repl-backlog-size", "16384"), ("repl-diskless-sync", "no"), limit]);
-    let sink =
-        env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
+    let sink = env.server.add_sink(SinkKind::Replica);
     let (writer, replica, mut stream) = (env.client(), env.client(), Vec::new());
     env.send(writer, &["SET a 1"]);
     env.send(replica, &["PSYNC ? -1"]);

@@ -1,9 +1,9 @@
 //! Tests of a replica and its AOF against a scripted primary. The AOF must contain the primary's stream
 //! verbatim, so that the replica can continue with a partial resync after a restart.
 
-use super::aof::{START_MS, TestEnv, query, start_at};
-use crate::server::Server;
+use super::aof::{TestEnv, query, start_at};
 use crate::server::environment::NetOp;
+use crate::testing::{START_MS, TestServer};
 use aikv_clients::client::ConnInfo;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::keyspace::HashedKey;
@@ -17,7 +17,7 @@ const REPLID: &str = "0123456789012345678901234567890123456789";
 const START_OFFSET: u64 = 1000;
 
 /// Completes the connection and the handshake up to `PSYNC`. Returns the index of the primary's client.
-fn connect(server: &mut Server) -> ClientIndex {
+fn connect(server: &mut TestServer) -> ClientIndex {
     let connects = server.env.take_net_requests().into_iter().find_map(|op| match op {
         NetOp::Connect(index, _) => Some(index),
         _ => None,
@@ -29,8 +29,8 @@ fn connect(server: &mut Server) -> ClientIndex {
 }
 
 /// Feeds bytes from the primary and runs the event loop.
-fn feed_from_primary(server: &mut Server, index: ClientIndex, bytes: &[u8]) {
-    server.clients.get_mut(index).unwrap().query_buf.feed(bytes);
+fn feed_from_primary(server: &mut TestServer, index: ClientIndex, bytes: &[u8]) {
+    server.feed(index, bytes);
     for _ in 0..10 {
         server.begin_iteration();
         server.process_input(index);
@@ -64,18 +64,18 @@ fn replica(options: &[(&str, &str)]) -> (TestEnv, ClientIndex) {
 }
 
 /// Starts a new server from the files on disk.
-fn restarted(options: &[(&str, &str)]) -> Server {
+fn restarted(options: &[(&str, &str)]) -> TestServer {
     let all = [&[("appendonly", "yes"), ("save", "")], options].concat();
     start_at(&all, Background::inline(), START_MS)
 }
 
 /// Returns the path of the open incr file.
-fn incr_path(server: &Server) -> PathBuf {
+fn incr_path(server: &TestServer) -> PathBuf {
     let aof = &server.persistence.aof;
     aof.files().dir().file(&aof.files().manifest().incrs.last().unwrap().name)
 }
 
-fn has_key(server: &Server, db: usize, key: &str) -> bool {
+fn has_key(server: &TestServer, db: usize, key: &str) -> bool {
     server.keyspace.peek(db, HashedKey::new(key.as_bytes())).is_some()
 }
 
@@ -144,7 +144,7 @@ fn unknown_commands_from_primary_do_not_fail_aof_load() {
     let (mut env, index) = replica(&[]);
     feed_from_primary(&mut env.server, index, &encode(&["OTHER.ADD v x", "GET", "SET a 1", "OTHER.ADD"]));
     // Promote in the same event-loop iteration as the last replicated command.
-    env.server.clients.get_mut(index).unwrap().query_buf.feed(&encode(&["OTHER.REM v x"]));
+    env.server.feed(index, &encode(&["OTHER.REM v x"]));
     env.server.process_input(index);
     query(&mut env.server, "REPLICAOF NO ONE");
     query(&mut env.server, "SET b 1");

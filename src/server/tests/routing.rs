@@ -3,13 +3,14 @@
 //! the key's hash, which works only after `enable_slot_hashes`. This test process does not call that
 //! function.
 
-use super::aof::{START_MS, query};
+use super::aof::query;
 use crate::scripting::ScriptTarget;
 use crate::server::Server;
 use crate::server::cluster::NodeBootstrap;
 use crate::server::cluster::route_error::RouteError;
 use crate::server::cluster::routing::route;
 use crate::server::exec::admission::Rejection;
+use crate::testing::{SEED, START_MS, TestServer};
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{AdmissionFlags, Client, ConnInfo};
 use aikv_cluster::ids::{MemberId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
@@ -33,13 +34,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Returns the primary of a single-shard cluster that owns all slots.
-fn node() -> Server {
+fn node() -> TestServer {
     node_with(Clock::fake(START_MS))
 }
 
-fn node_with(clock: Clock) -> Server {
-    let config = Config::default();
-    let mut server = Server::new(config, clock, 7, Background::inline()).unwrap();
+fn node_with(clock: Clock) -> TestServer {
+    let mut server = TestServer::try_new(Config::default(), clock, SEED, Background::inline()).unwrap();
     let identity = NodeIdentity {
         node_id: ("a".repeat(40)).into(),
         cluster_secret: String::new(),
@@ -170,11 +170,8 @@ fn ask_redirects_to_current_primary_of_target_shard() {
 fn busy_script_reply_is_held_without_lease() {
     let mut server = node_with(Clock::real());
     server.config.busy_reply_threshold = 1;
-    let index = server.accept(ConnInfo { is_local: true, ..ConnInfo::default() }).unwrap();
-    let script = b"EVAL \"for i = 1, 1000000 do end return 1\" 0\r\n";
-    server.clients.get_mut(index).unwrap().query_buf.feed(script);
-    server.begin_iteration();
-    server.process_input(index);
+    let index = server.connect();
+    server.send(index, "EVAL \"for i = 1, 1000000 do end return 1\" 0");
     assert!(server.scripting.is_suspended());
     while server.scripting.is_suspended() {
         server.begin_iteration();

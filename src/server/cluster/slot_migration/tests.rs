@@ -5,6 +5,7 @@ use super::key_cursor::KeyCursor;
 use super::state::SlotExport;
 use crate::server::Server;
 use crate::server::cluster::NodeBootstrap;
+use crate::testing::TestServer;
 use aikv_clients::client::{ClientRole, Clients};
 use aikv_cluster::ids::{MigrationId, ProposalId, ShardId, SlotRange, Term};
 use aikv_cluster::message::ClusterMessage;
@@ -20,13 +21,11 @@ use aikv_config::{Config, WriteAcks};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::propagation::{ReplOffset, SinkAck, SinkKind};
 use aikv_db::resp::{QueryBuffer, push_request};
-use aikv_sys::background::Background;
-use aikv_sys::clock::{Clock, MonoMs, UnixMs};
+use aikv_sys::clock::{MonoMs, UnixMs};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 
-fn node(config: Config) -> Server {
-    let clock = Clock::fake(1_767_225_600_000);
-    let mut server = Server::new(config, clock, 7, Background::inline()).unwrap();
+fn node(config: Config) -> TestServer {
+    let mut server = TestServer::new(config);
     let identity = NodeIdentity {
         node_id: ("a".to_owned()).into(),
         cluster_secret: String::new(),
@@ -272,7 +271,7 @@ fn disabled_commands_are_still_applied_and_forwarded() {
     assert_eq!(export.cursor.next_key(|_| Vec::new()), None);
     server.slot_migrations.export = Some(Box::new(export));
     server.track_writes_for_export(&requests(&["DEL a"]));
-    assert_eq!(server.slot_migrations.export.unwrap().window.unacked(), requests(&["DEL a"]));
+    assert_eq!(server.slot_migrations.export.as_ref().unwrap().window.unacked(), requests(&["DEL a"]));
 }
 
 #[test]
@@ -305,7 +304,7 @@ fn destination_of_a_rule_is_resent_if_its_unsent_source_is_written_and_deleted()
         let commands = requests(&[write, "DEL {x}source {x}renamed"]);
         execute(&mut server, &commands);
         server.track_writes_for_export(&commands);
-        let resent = server.slot_migrations.export.unwrap().cursor.take_keys_to_resend();
+        let resent = server.slot_migrations.export.as_mut().unwrap().cursor.take_keys_to_resend();
         assert!(resent.contains(&b"{x}destination"[..]), "{write}");
     }
 }
