@@ -5,7 +5,7 @@
 //! reply. The write throughput benchmark drives all connections from one thread, because 50 threads would
 //! cost more CPU time than any of the servers.
 
-use crate::client::{Client, encode};
+use crate::client::{connect, encode, send_all};
 use crate::load;
 use crate::probes::{all_servers, bench_result};
 use crate::server::ServerKind;
@@ -44,14 +44,14 @@ fn drive(port: u16, groups: &[ClientGroup]) -> Vec<f64> {
     for (group, count) in groups.iter().zip(&counts) {
         for connection in 0..group.connections {
             let (stop, count, make) = (Arc::clone(&stop), Arc::clone(count), group.make);
-            let mut client = Client::connect(port);
+            let mut client = connect(port);
             threads.push(std::thread::spawn(move || {
                 let (mut request, mut n) = (Vec::new(), connection as u64);
                 while !stop.load(Ordering::Relaxed) {
                     n = n.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
                     request.clear();
                     make(&mut request, n >> 33);
-                    client.send_all(&request, 1);
+                    send_all(&mut client, &request, 1);
                     count.fetch_add(1, Ordering::Relaxed);
                 }
             }));

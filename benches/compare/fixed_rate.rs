@@ -2,7 +2,7 @@
 //! measures each latency from the time at which the request was due. A client that waited for replies would
 //! send nothing during a stall, and so count the stall only once (coordinated omission).
 
-use crate::client::connect;
+use crate::client::open_stream;
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 use std::collections::VecDeque;
@@ -65,7 +65,7 @@ impl FixedRate {
 
 impl Connection {
     fn open(port: u16, poll: &Poll, index: usize) -> Connection {
-        let stream = connect(port);
+        let stream = open_stream(port);
         stream.set_nonblocking(true).expect("set O_NONBLOCK");
         let mut stream = TcpStream::from_std(stream);
         poll.registry().register(&mut stream, Token(index), Interest::READABLE).expect("register with epoll");

@@ -2,10 +2,11 @@
 //! collection is deleted, is overwritten or expires. A shared machine pauses any process occasionally, so
 //! slow PINGs are also counted on the idle server as a baseline.
 
-use crate::client::Client;
+use crate::client::{connect, number};
 use crate::probes::{COLLECTIONS, bench_result};
 use crate::server::ServerKind;
 use crate::{BenchResult, Goal, start};
+use aikv_testkit::Client;
 use std::time::{Duration, Instant};
 
 /// Number of elements in each collection.
@@ -26,7 +27,7 @@ const FREE_REQUESTS: &[(&str, &[&[u8]])] = &[
 /// Counts the PINGs and the commands that take more than 1 ms.
 pub fn stalls(_: &[ServerKind]) -> Vec<BenchResult> {
     let server = start(ServerKind::Aikv, &["--slowlog-log-slower-than", "1000", "--slowlog-max-len", "1000"]);
-    let (mut client, mut watcher) = (Client::connect(server.port), Client::connect(server.port));
+    let (mut client, mut watcher) = (connect(server.port), connect(server.port));
     let (mut before, mut during, mut commands) = (0, 0, 0.0);
     for collection in COLLECTIONS {
         for (cause, request) in FREE_REQUESTS {
@@ -34,14 +35,13 @@ pub fn stalls(_: &[ServerKind]) -> Vec<BenchResult> {
             // a hang.
             println!("  {}, {cause}", collection.command.escape_ascii());
             collection.fill(&mut client, b"big", LEN);
-            client.request(&[b"SET", b"other", b"value"]);
+            client.call(&[b"SET", b"other", b"value"]);
             before += count_stalls(&mut watcher);
             client.line("SLOWLOG RESET");
-            client.request(request);
+            client.call(request);
             during += count_stalls(&mut watcher);
-            let slow = client.line("SLOWLOG LEN");
-            commands += slow.trim_start_matches(':').trim().parse().unwrap_or(f64::NAN);
-            assert_eq!(client.line("DEL other big").trim().len(), 2, "DEL must return an integer");
+            commands += number(&mut client, "SLOWLOG LEN");
+            assert_eq!(client.inline("DEL other big").len(), 2, "DEL must return an integer");
         }
     }
     let before = f64::from(before);

@@ -1,10 +1,11 @@
-//! JSON benchmarks against RedisJSON. `AIKV_REJSON=PROGRAM:MODULE` names the server binary and the module.
+//! JSON benchmarks against RedisJSON. They need the references `redis-8` and `rejson.so`.
 
-use crate::client::{Client, LoadGenerator, encode};
+use crate::client::{LoadGenerator, connect, encode, info};
 use crate::load::Benchmark;
 use crate::probes::{all_servers, bench_result};
 use crate::server::ServerKind;
 use crate::{BenchResult, Goal, start};
+use aikv_testkit::Client;
 
 /// Size of a document in bytes.
 const SIZE: usize = 1024;
@@ -48,7 +49,7 @@ fn document(id: u64) -> String {
 }
 
 fn create_document(client: &mut Client, _: u16) {
-    client.request(&[b"JSON.SET", b"doc", b"$", document(0).as_bytes()]);
+    client.call(&[b"JSON.SET", b"doc", b"$", document(0).as_bytes()]);
 }
 
 /// Measures `used_memory` per document for 100,000 documents.
@@ -59,9 +60,8 @@ pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
     }
     let measure = |kind| {
         let server = start(kind, &[]);
-        let (mut client, mut generator) =
-            (Client::connect(server.port), LoadGenerator::connect(server.port, 10));
-        let before = client.info("memory", "used_memory");
+        let (mut client, mut generator) = (connect(server.port), LoadGenerator::connect(server.port, 10));
+        let before = info(&mut client, "memory", "used_memory");
         let mut next = 0;
         while next < DOCUMENTS {
             generator.round(100, "+OK\r\n".len(), &mut |out| {
@@ -70,7 +70,7 @@ pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
                 next += 1;
             });
         }
-        (client.info("memory", "used_memory") - before) / DOCUMENTS as f64
+        (info(&mut client, "memory", "used_memory") - before) / DOCUMENTS as f64
     };
     let values = all_servers(&[ServerKind::RedisJson]).map(measure).collect();
     let result = bench_result("JSON document of 1 KiB, 100k documents", values, "bytes", Goal::NoRegression);

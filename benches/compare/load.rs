@@ -1,9 +1,10 @@
 //! Request benchmarks. Each sends one kind of request and measures the server's CPU time per request.
 
-use crate::client::{Client, LoadGenerator, encode};
+use crate::client::{LoadGenerator, connect, encode};
 use crate::probes::all_servers;
-use crate::server::{ServerKind, ServerProcess};
+use crate::server::{BenchServer, ServerKind};
 use crate::{BenchResult, Goal};
+use aikv_testkit::Client;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
@@ -247,7 +248,7 @@ fn fill(port: u16, value: &[u8]) {
 
 fn strings_and_script(client: &mut Client, port: u16) {
     strings(client, port);
-    client.request(&[b"SCRIPT", b"LOAD", SCRIPT]);
+    client.call(&[b"SCRIPT", b"LOAD", SCRIPT]);
 }
 
 fn eval(out: &mut Vec<u8>, n: u64) {
@@ -384,7 +385,7 @@ fn big_hash(_: &mut Client, port: u16) {
 
 fn hash_of_50(client: &mut Client, _: u16) {
     for n in 10..60 {
-        client.request(&[b"HSET", b"hash", format!("field:{n}").as_bytes(), VALUE_16]);
+        client.call(&[b"HSET", b"hash", format!("field:{n}").as_bytes(), VALUE_16]);
     }
 }
 
@@ -405,7 +406,7 @@ fn push_elements(client: &mut Client, count: usize) {
     const BATCH_SIZE: usize = 1000;
     let mut request: Vec<&[u8]> = vec![b"RPUSH", b"list"];
     request.resize(2 + BATCH_SIZE, ELEMENT);
-    (0..count / BATCH_SIZE).for_each(|_| drop(client.request(&request)));
+    (0..count / BATCH_SIZE).for_each(|_| drop(client.call(&request)));
 }
 
 fn lpush(out: &mut Vec<u8>, _: u64) {
@@ -419,7 +420,7 @@ fn lrange(out: &mut Vec<u8>, _: u64) {
 /// Creates a stream whose last ID is far in the future. XADD then only increments the sequence number, so all
 /// new IDs have the same length.
 fn stream(client: &mut Client, _: u16) {
-    client.request(&[b"XADD", b"stream", b"9999999999999-1000000000", b"sensor", b"1", b"value", b"2"]);
+    client.call(&[b"XADD", b"stream", b"9999999999999-1000000000", b"sensor", b"1", b"value", b"2"]);
 }
 
 fn xadd(out: &mut Vec<u8>, _: u64) {
@@ -439,7 +440,7 @@ pub fn run_with_options(
     options: &[&str],
 ) -> BenchResult {
     let start =
-        |kind| catch_unwind(|| LoadedServer::start(ServerProcess::start(kind, options), benchmark)).ok();
+        |kind| catch_unwind(|| LoadedServer::start(BenchServer::start(kind, options), benchmark)).ok();
     let mut servers: Vec<Option<LoadedServer>> = all_servers(baselines).map(start).collect();
     assert!(servers[0].is_some(), "AiKv cannot run the benchmark");
     measure_alternating(benchmark.name, rounds, &mut servers, |server| {
@@ -488,29 +489,25 @@ fn interquartile_mean(mut samples: Vec<f64>) -> f64 {
 
 /// A populated server with the connections that generate its load.
 pub struct LoadedServer {
-    server: ServerProcess,
+    server: BenchServer,
     generator: LoadGenerator,
     seed: u64,
 }
 
 impl LoadedServer {
     /// Populates a newly started server and connects to it.
-    pub fn start(server: ServerProcess, benchmark: &Benchmark) -> LoadedServer {
+    pub fn start(server: BenchServer, benchmark: &Benchmark) -> LoadedServer {
         LoadedServer::with_connections(server, benchmark, CONNECTIONS)
     }
 
     /// Like [`LoadedServer::start`], with another number of connections.
-    pub fn with_connections(
-        server: ServerProcess,
-        benchmark: &Benchmark,
-        connections: usize,
-    ) -> LoadedServer {
-        (benchmark.prepare)(&mut Client::connect(server.port), server.port);
+    pub fn with_connections(server: BenchServer, benchmark: &Benchmark, connections: usize) -> LoadedServer {
+        (benchmark.prepare)(&mut connect(server.port), server.port);
         let generator = LoadGenerator::connect(server.port, connections);
         LoadedServer { server, generator, seed: 1 }
     }
 
-    pub fn server(&self) -> &ServerProcess {
+    pub fn server(&self) -> &BenchServer {
         &self.server
     }
 
@@ -523,11 +520,11 @@ impl LoadedServer {
 
     /// Runs one turn and returns the server's CPU time per request in microseconds.
     pub fn drive(&mut self, benchmark: &Benchmark) -> f64 {
-        self.drive_and_measure(benchmark, ServerProcess::cpu_ns)
+        self.drive_and_measure(benchmark, BenchServer::cpu_ns)
     }
 
     /// Like [`LoadedServer::drive`], for the CPU time that `cpu_ns` returns.
-    pub fn drive_and_measure(&mut self, benchmark: &Benchmark, cpu_ns: fn(&ServerProcess) -> u64) -> f64 {
+    pub fn drive_and_measure(&mut self, benchmark: &Benchmark, cpu_ns: fn(&BenchServer) -> u64) -> f64 {
         let (start, cpu) = (Instant::now(), cpu_ns(&self.server));
         let mut requests = 0;
         let seed = &mut self.seed;

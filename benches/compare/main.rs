@@ -7,11 +7,9 @@
 //!
 //! # Environment
 //!
-//! - `AIKV_PEERS=COMMAND:COMMAND` names the baselines. A command may include options and may start with `env
-//!   NAME=VALUE`. The default is `redis-server` and `valkey-server`, if installed. A baseline that does not
-//!   support a command is left out of that request benchmark. The other benchmarks need full support; use
-//!   `--only` to avoid them.
-//! - `AIKV_REJSON=PROGRAM:MODULE` enables the JSON benchmarks against that Redis binary and module.
+//! - `AIKV_REFERENCES=DIR` holds the baselines `redis-8` and `valkey`, and `rejson.so` for the JSON
+//!   benchmarks. The default is `target/references`. A missing reference is left out.
+//! - `AIKV_PROGRAM=PATH` selects the AiKv binary.
 //! - `AIKV_SCALE=FACTOR` multiplies the 22 million keys of the snapshot benchmark.
 //! - `AIKV_BULLMQ=DIR` enables the BullMQ benchmark (see the `queue` module).
 //!
@@ -21,6 +19,10 @@
 //!
 //! - `--only TEXT` runs the benchmarks whose name contains the text, and can be repeated. `--list` prints the
 //!   names.
+//! - `--baseline COMMAND` replaces the default baselines, for example with another AiKv build, and can be
+//!   repeated. A command may include options and may start with `env NAME=VALUE`. A baseline that does not
+//!   support a command is left out of that request benchmark. The other benchmarks need full support; use
+//!   `--only` to avoid them.
 //! - `--rounds N` sets the number of rounds of the request benchmarks.
 //! - `--timeout SECONDS` limits each benchmark. One that fails or times out does not stop the others.
 //! - `--write` updates `docs/performance.md` and its charts after each benchmark. Rows that were not run are
@@ -52,7 +54,7 @@ mod train;
 mod watchdog;
 
 use report::{Report, Section};
-use server::{ServerKind, ServerProcess};
+use server::{BenchServer, ServerKind};
 use std::time::Duration;
 pub use table::{BenchResult, Goal};
 
@@ -62,9 +64,12 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1200);
 const NOT_COMPARABLE: &str = "docs/performance.md is for other baselines, another CPU or another build";
 
 /// Command-line options.
+#[derive(Default)]
 struct BenchOptions {
     /// Empty if all benchmarks run.
     only: Vec<String>,
+    /// `None` selects the reference servers.
+    baselines: Option<Vec<ServerKind>>,
     rounds: usize,
     timeout: Duration,
     write: bool,
@@ -90,7 +95,7 @@ fn main() {
     if options.train {
         return train::train();
     }
-    let baselines = server::baselines();
+    let baselines = options.baselines.clone().unwrap_or_else(server::default_baselines);
     let json = [ServerKind::RedisJson].into_iter().filter(ServerKind::is_installed);
     let kevy = server::kevy();
     let with_kevy: Vec<ServerKind> = baselines.iter().copied().chain(kevy).collect();
@@ -173,8 +178,7 @@ impl Run {
 }
 
 fn parse_options() -> BenchOptions {
-    let mut options =
-        BenchOptions { only: Vec::new(), rounds: 5, timeout: DEFAULT_TIMEOUT, write: false, train: false };
+    let mut options = BenchOptions { rounds: 5, timeout: DEFAULT_TIMEOUT, ..BenchOptions::default() };
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
         let mut value = || args.next().unwrap_or_else(|| usage_error(&format!("{arg} needs a value")));
@@ -186,6 +190,7 @@ fn parse_options() -> BenchOptions {
             "--rounds" => options.rounds = number() as usize,
             "--timeout" => options.timeout = Duration::from_secs(number()),
             "--only" => options.only.push(value()),
+            "--baseline" => options.baselines.get_or_insert_default().push(parse_baseline(&value())),
             "--write" => options.write = true,
             "--train" => options.train = true,
             "--list" => {
@@ -203,6 +208,11 @@ fn parse_options() -> BenchOptions {
         usage_error(&format!("No benchmark has '{filter}' in its name. --list prints the names"));
     }
     options
+}
+
+fn parse_baseline(command: &str) -> ServerKind {
+    let baseline = server::find_baseline(command.split_whitespace());
+    baseline.unwrap_or_else(|| usage_error(&format!("`{command} --version` failed")))
 }
 
 fn benchmark_names() -> impl Iterator<Item = &'static str> {
@@ -226,7 +236,7 @@ pub fn percentile(mut values: Vec<f64>, percent: f64) -> f64 {
     values.get((values.len() as f64 * percent / 100.0) as usize).copied().unwrap_or(f64::NAN)
 }
 
-/// Starts a server; see [`ServerProcess::start`].
-pub fn start(kind: ServerKind, extra: &[&str]) -> ServerProcess {
-    ServerProcess::start(kind, extra)
+/// Starts a server; see [`BenchServer::start`].
+pub fn start(kind: ServerKind, extra: &[&str]) -> BenchServer {
+    BenchServer::start(kind, extra)
 }

@@ -1,6 +1,6 @@
 //! Memory usage of objects stored as hashes, both synthetic and modeled on real applications.
 
-use crate::client::{Client, LoadGenerator, encode};
+use crate::client::{LoadGenerator, connect, encode, info};
 use crate::probes::{all_servers, bench_result};
 use crate::server::ServerKind;
 use crate::{BenchResult, Goal, start};
@@ -81,8 +81,8 @@ fn cart(n: u64) -> Vec<(String, String)> {
 /// Returns `used_memory` per hash, including its key.
 fn bytes_per_key(kind: ServerKind, make: MakeFields) -> f64 {
     let server = start(kind, &[]);
-    let (mut client, mut generator) = (Client::connect(server.port), LoadGenerator::connect(server.port, 10));
-    let before = client.info("memory", "used_memory");
+    let (mut client, mut generator) = (connect(server.port), LoadGenerator::connect(server.port, 10));
+    let before = info(&mut client, "memory", "used_memory");
     let (mut next, reply) = (0, format!(":{}\r\n", make(0).len()));
     while next < KEYS {
         generator.round(100, reply.len(), &mut |out| {
@@ -93,7 +93,7 @@ fn bytes_per_key(kind: ServerKind, make: MakeFields) -> f64 {
             next += 1;
         });
     }
-    (client.info("memory", "used_memory") - before) / KEYS as f64
+    (info(&mut client, "memory", "used_memory") - before) / KEYS as f64
 }
 
 /// Measures all workloads.

@@ -1,7 +1,7 @@
 //! Benchmarks that measure something other than CPU time per request: memory per key, stalls during growth,
 //! expiry lag and the cost of idle connections.
 
-use crate::client::{Client, LoadGenerator, encode};
+use crate::client::{LoadGenerator, connect, encode, info, number};
 use crate::load::TURN;
 use crate::production::{bgsave, cluster, io_threads, latency, value_sizes};
 use crate::report::{
@@ -9,6 +9,7 @@ use crate::report::{
 };
 use crate::server::ServerKind;
 use crate::{BenchResult, Goal, median, start};
+use aikv_testkit::Client;
 use std::time::{Duration, Instant};
 
 /// A benchmark with its own setup, which may produce several rows.
@@ -89,9 +90,8 @@ fn memory_per_key(baselines: &[ServerKind]) -> Vec<BenchResult> {
     for (name, keys, options) in sets {
         let measure = |kind| {
             let server = start(kind, &[]);
-            let (mut client, mut generator) =
-                (Client::connect(server.port), LoadGenerator::connect(server.port, 10));
-            let mut memory = || [client.info("memory", "used_memory"), server.resident_bytes()];
+            let (mut client, mut generator) = (connect(server.port), LoadGenerator::connect(server.port, 10));
+            let mut memory = || [info(&mut client, "memory", "used_memory"), server.resident_bytes()];
             let before = memory();
             fill(&mut generator, keys, options);
             std::thread::sleep(PURGE_DELAY);
@@ -131,7 +131,7 @@ impl Collection {
         for first in (0..len).step_by(BATCH_SIZE as usize) {
             let mut args = vec![self.command.to_vec(), key.to_vec()];
             (first..first + BATCH_SIZE).for_each(|n| (self.add)(&mut args, n));
-            client.request(&args.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            client.call(&args.iter().map(Vec::as_slice).collect::<Vec<_>>());
         }
     }
 }
@@ -175,10 +175,10 @@ pub const COLLECTIONS: &[Collection] = &[
 fn memory_of_collections(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let measure = |collection: &Collection, kind| {
         let server = start(kind, &[]);
-        let mut client = Client::connect(server.port);
-        let before = client.info("memory", "used_memory");
+        let mut client = connect(server.port);
+        let before = info(&mut client, "memory", "used_memory");
         collection.fill(&mut client, b"collection", collection.len);
-        (client.info("memory", "used_memory") - before) / collection.len as f64
+        (info(&mut client, "memory", "used_memory") - before) / collection.len as f64
     };
     let result_for = |collection: &Collection| {
         let values = all_servers(baselines).map(|kind| measure(collection, kind)).collect();
@@ -196,12 +196,12 @@ fn stalls(_: &[ServerKind]) -> Vec<BenchResult> {
     const KEYS: u64 = 10_000_000;
     let server =
         start(ServerKind::Aikv, &["--slowlog-log-slower-than", "1000", "--slowlog-max-len", "100000"]);
-    let (mut client, mut generator) = (Client::connect(server.port), LoadGenerator::connect(server.port, 10));
+    let (mut client, mut generator) = (connect(server.port), LoadGenerator::connect(server.port, 10));
     let mut slow_sets = || -> f64 {
         fill(&mut generator, KEYS, &[]);
-        let count = client.line("SLOWLOG LEN");
+        let count = number(&mut client, "SLOWLOG LEN");
         client.line("SLOWLOG RESET");
-        count.trim_start_matches(':').trim().parse().unwrap_or(f64::NAN)
+        count
     };
     let (inserts, overwrites) = (slow_sets(), slow_sets());
     vec![
@@ -217,8 +217,7 @@ fn expiry_lag(baselines: &[ServerKind]) -> Vec<BenchResult> {
     const DUE: u64 = 1000;
     let measure = |kind| {
         let server = start(kind, &[]);
-        let (mut client, mut generator) =
-            (Client::connect(server.port), LoadGenerator::connect(server.port, 10));
+        let (mut client, mut generator) = (connect(server.port), LoadGenerator::connect(server.port, 10));
         let mut next = 0;
         while next < OTHERS {
             generator.round(100, 5, &mut |out| {
@@ -232,7 +231,7 @@ fn expiry_lag(baselines: &[ServerKind]) -> Vec<BenchResult> {
             let ttl_ms = 1000 + 2 * i;
             let (key, ttl) = (format!("due{i}"), ttl_ms.to_string());
             expire_times.push(Instant::now() + Duration::from_millis(ttl_ms));
-            client.request(&[b"SET", key.as_bytes(), b"v", b"PX", ttl.as_bytes()]);
+            client.call(&[b"SET", key.as_bytes(), b"v", b"PX", ttl.as_bytes()]);
         }
         lag_p99(&mut client, &expire_times, OTHERS)
     };
@@ -246,7 +245,7 @@ fn lag_p99(client: &mut Client, expire_times: &[Instant], others: u64) -> f64 {
     let (start, due) = (Instant::now(), expire_times.len() as u64);
     let mut lags: Vec<f64> = Vec::new();
     while (lags.len() as u64) < due && start.elapsed() < TIMEOUT {
-        let size: u64 = client.line("DBSIZE").trim_start_matches(':').trim().parse().unwrap_or(0);
+        let size = number(client, "DBSIZE") as u64;
         let deleted = (others + due).saturating_sub(size).min(due);
         while (lags.len() as u64) < deleted {
             // The keys expire in the order in which they were set.

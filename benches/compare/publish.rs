@@ -3,7 +3,7 @@
 use crate::client::{LoadGenerator, encode};
 use crate::load::{TURN, measure_alternating};
 use crate::probes::all_servers;
-use crate::server::{ServerKind, ServerProcess};
+use crate::server::{BenchServer, ServerKind};
 use crate::{BenchResult, start};
 use std::time::Instant;
 
@@ -21,7 +21,7 @@ const MESSAGE: &[u8; 64] = b"0123456789abcdef0123456789abcdef0123456789abcdef012
 
 /// A server with its publisher and subscribers.
 struct PubsubServer {
-    server: ServerProcess,
+    server: BenchServer,
     publisher: LoadGenerator,
     subscribers: LoadGenerator,
     pipeline: usize,

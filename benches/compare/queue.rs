@@ -4,7 +4,7 @@
 
 use crate::load::measure_alternating;
 use crate::probes::all_servers;
-use crate::server::{ServerKind, ServerProcess};
+use crate::server::{BenchServer, ServerKind};
 use crate::{BenchResult, start};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -17,7 +17,7 @@ const ROUNDS: usize = 8;
 /// A server and the Node.js application that uses it.
 struct QueueServer {
     application: Child,
-    server: ServerProcess,
+    server: BenchServer,
 }
 
 impl QueueServer {

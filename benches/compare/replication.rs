@@ -2,10 +2,10 @@
 //! of a full resync, and the latency that its start causes for clients. Primary and replica are always the
 //! same kind of server.
 
-use crate::client::{Client, LoadGenerator, encode};
+use crate::client::{LoadGenerator, connect, encode, info};
 use crate::load::{TURN, measure_alternating};
 use crate::probes::{all_servers, bench_result};
-use crate::server::{ServerKind, ServerProcess};
+use crate::server::{BenchServer, ServerKind};
 use crate::{BenchResult, Goal, median, start};
 use std::time::{Duration, Instant};
 
@@ -21,20 +21,20 @@ const WRITTEN_KEYS: u64 = 100_000;
 
 /// A primary with one replica.
 struct Pair {
-    primary: ServerProcess,
-    replica: ServerProcess,
+    primary: BenchServer,
+    replica: BenchServer,
     generator: LoadGenerator,
     seed: u64,
 }
 
 /// Waits until the replica has caught up with its primary. The arguments are ports.
 fn wait_for_replica(primary: u16, replica: u16) {
-    let (mut primary, mut replica) = (Client::connect(primary), Client::connect(replica));
+    let (mut primary, mut replica) = (connect(primary), connect(replica));
     let started = Instant::now();
     loop {
-        let is_up = replica.line("INFO replication").contains("master_link_status:up");
-        let offset = replica.info("replication", "slave_repl_offset");
-        if is_up && offset >= primary.info("replication", "master_repl_offset") {
+        let is_up = replica.inline("INFO replication").contains("master_link_status:up");
+        let offset = info(&mut replica, "replication", "slave_repl_offset");
+        if is_up && offset >= info(&mut primary, "replication", "master_repl_offset") {
             return;
         }
         assert!(started.elapsed() < Duration::from_secs(300), "timed out waiting for the replica");
@@ -121,9 +121,9 @@ fn fill(port: u16) {
 
 /// Runs a full resync to a new replica. Returns its duration in seconds, and the maximum SET latency in ms
 /// during its first half second, excluding the fork.
-fn resync_once(kind: ServerKind, primary: &ServerProcess) -> (f64, f64) {
+fn resync_once(kind: ServerKind, primary: &BenchServer) -> (f64, f64) {
     let replica = start(kind, &[]);
-    let (mut client, mut writer) = (Client::connect(replica.port), Client::connect(primary.port));
+    let (mut client, mut writer) = (connect(replica.port), connect(primary.port));
     let started = Instant::now();
     client.line(&format!("REPLICAOF 127.0.0.1 {}", primary.port));
     let mut longest = Duration::ZERO;
@@ -135,6 +135,6 @@ fn resync_once(kind: ServerKind, primary: &ServerProcess) -> (f64, f64) {
     wait_for_replica(primary.port, replica.port);
     let seconds = started.elapsed().as_secs_f64();
     assert_eq!(client.line("DBSIZE"), writer.line("DBSIZE"), "replica must have all keys");
-    let fork_ms = writer.info("stats", "latest_fork_usec") / 1000.0;
+    let fork_ms = info(&mut writer, "stats", "latest_fork_usec") / 1000.0;
     (seconds, (longest.as_secs_f64() * 1000.0 - fork_ms).max(0.0))
 }

@@ -1,11 +1,11 @@
 //! Starts and stops the servers under test. Each listens on a free loopback port, is pinned to the first core
 //! and is stopped by its own process ID.
 
+use crate::client::{connect, info};
 use aikv_testkit::port::free_port;
-use std::io::Write;
-use std::net::TcpStream;
+use aikv_testkit::{ServerProcess, reference, reference_path, wait_until};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// A server that AiKv is compared with.
@@ -22,30 +22,27 @@ pub struct Baseline {
 pub enum ServerKind {
     /// The AiKv build from this source tree.
     Aikv,
-    /// A server named in `AIKV_PEERS` or found on `PATH`.
+    /// A reference server, or one that `--baseline` names.
     Baseline(&'static Baseline),
-    /// Redis with the JSON module, as named by `AIKV_REJSON=PROGRAM:MODULE`.
+    /// Redis 8 with the JSON module.
     RedisJson,
 }
 
-/// Returns the servers named in `AIKV_PEERS`, or else Redis and Valkey if they are installed.
-pub fn baselines() -> Vec<ServerKind> {
-    let Ok(given) = std::env::var("AIKV_PEERS") else {
-        return ["redis-server", "valkey-server"].into_iter().filter_map(find_baseline).collect();
-    };
-    let require = |command| find_baseline(command).unwrap_or_else(|| panic!("`{command} --version` failed"));
-    given.split(':').map(require).collect()
+/// Returns Redis 8 and Valkey, if they are installed as references.
+pub fn default_baselines() -> Vec<ServerKind> {
+    let find = |name| find_baseline([reference_path(name).to_str()?]);
+    ["redis-8", "valkey"].into_iter().filter_map(find).collect()
 }
 
 /// Returns kevy, the closest alternative written in Rust, if it is installed. It runs only the request
 /// benchmarks and does not count toward the goals.
 pub fn kevy() -> Option<ServerKind> {
-    find_baseline("kevy --threads 1 --no-aof")
+    find_baseline(["kevy", "--threads", "1", "--no-aof"])
 }
 
 /// Returns the server that `command` starts, or `None` if it does not report a version.
-fn find_baseline(command: &str) -> Option<ServerKind> {
-    let command_line: Vec<String> = command.split_whitespace().map(str::to_owned).collect();
+pub fn find_baseline<'a>(command: impl IntoIterator<Item = &'a str>) -> Option<ServerKind> {
+    let command_line: Vec<String> = command.into_iter().map(str::to_owned).collect();
     let name = name_and_version(&command_line)?;
     // Leaking is fine: there are only a few, and they are needed until exit.
     Some(ServerKind::Baseline(Box::leak(Box::new(Baseline { name, command_line }))))
@@ -80,69 +77,98 @@ impl ServerKind {
             }
             ServerKind::Baseline(baseline) => baseline.command_line.clone(),
             ServerKind::RedisJson => {
-                let setting = std::env::var("AIKV_REJSON").unwrap_or_default();
-                let (program, module) = setting.split_once(':').unwrap_or_default();
-                [program, "--loadmodule", module].map(str::to_owned).into()
+                let modules = self.modules().iter().flat_map(|name| ["--loadmodule".into(), reference(name)]);
+                [reference("redis-8")].into_iter().chain(modules).collect()
             }
         }
     }
 
-    /// Returns true if the server binary can be run.
+    fn modules(&self) -> &[&str] {
+        match self {
+            ServerKind::Aikv | ServerKind::Baseline(_) => &[],
+            ServerKind::RedisJson => &["rejson.so"],
+        }
+    }
+
+    /// Returns true if Redis 8 and this server's modules are installed as references.
     pub fn is_installed(&self) -> bool {
-        Command::new(&self.command_line()[0]).arg("--version").stdout(Stdio::null()).status().is_ok()
+        self.modules().iter().chain(&["redis-8"]).all(|name| reference_path(name).exists())
     }
 }
 
 /// A running server process and its temporary working directory.
-pub struct ServerProcess {
-    child: Child,
+pub struct BenchServer {
+    process: ServerProcess,
     pub port: u16,
     kind: ServerKind,
+    cores: &'static str,
     dir: tempfile::TempDir,
 }
 
-impl ServerProcess {
+/// Starts a server on `cores` and waits until it listens.
+fn launch(kind: ServerKind, extra: &[&str], cores: &str, dir: &Path) -> ServerProcess {
+    let (port, command_line) = (free_port(), kind.command_line());
+    let mut command = Command::new(&command_line[0]);
+    command.args(&command_line[1..]).args(["--port", &port.to_string(), "--save", ""]).args(extra);
+    // A child inherits its parent's CPU affinity, so move this process to the server core while spawning.
+    pin(cores);
+    let mut process = ServerProcess::spawn(&mut command, dir, port);
+    pin(CLIENT_CORE);
+    wait_until("the server to listen", || {
+        assert!(matches!(process.child.try_wait(), Ok(None)), "{command:?} has exited:\n{}", process.log());
+        ServerProcess::try_connect(port).is_some()
+    });
+    process
+}
+
+impl BenchServer {
     /// Starts a server without persistence. `extra` holds options as `--name`, `value`.
-    pub fn start(kind: ServerKind, extra: &[&str]) -> ServerProcess {
-        ServerProcess::start_in(tempfile::tempdir().expect("create temp dir"), SERVER_CORE, kind, extra)
+    pub fn start(kind: ServerKind, extra: &[&str]) -> BenchServer {
+        BenchServer::start_on(SERVER_CORE, kind, extra)
     }
 
-    /// Like [`ServerProcess::start`], but the server may also use the client's core.
-    pub fn start_on_both_cores(kind: ServerKind, extra: &[&str]) -> ServerProcess {
-        let cores = format!("{SERVER_CORE},{CLIENT_CORE}");
-        ServerProcess::start_in(tempfile::tempdir().expect("create temp dir"), &cores, kind, extra)
+    /// Like [`BenchServer::start`], but the server may also use the client's core.
+    pub fn start_on_both_cores(kind: ServerKind, extra: &[&str]) -> BenchServer {
+        BenchServer::start_on(BOTH_CORES, kind, extra)
     }
 
-    /// Restarts the server with the files that it left behind.
-    pub fn restart(mut self, extra: &[&str]) -> ServerProcess {
-        let dir = std::mem::replace(&mut self.dir, tempfile::tempdir().expect("create temp dir"));
-        let kind = self.kind;
-        drop(self);
-        ServerProcess::start_in(dir, SERVER_CORE, kind, extra)
+    fn start_on(cores: &'static str, kind: ServerKind, extra: &[&str]) -> BenchServer {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let process = launch(kind, extra, cores, dir.path());
+        BenchServer { port: process.port, process, kind, cores, dir }
     }
 
-    fn start_in(dir: tempfile::TempDir, cores: &str, kind: ServerKind, extra: &[&str]) -> ServerProcess {
-        let port = free_port();
-        let command_line = kind.command_line();
-        let mut command = Command::new(&command_line[0]);
-        command.current_dir(dir.path()).args(&command_line[1..]);
-        command.args(["--port", &port.to_string(), "--save", ""]).args(extra);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        // A child inherits its parent's CPU affinity, so move this process to the server core while spawning.
-        pin(cores);
-        let child = command.spawn().expect("start server");
-        pin(CLIENT_CORE);
-        let mut server = ServerProcess { child, port, kind, dir };
-        wait_until("the server to listen", || {
-            assert!(matches!(server.child.try_wait(), Ok(None)), "the server has exited: {command:?}");
-            TcpStream::connect(("127.0.0.1", port)).is_ok()
-        });
-        server
+    /// Restarts the server on a new port, without extra options, and waits until it has loaded its files.
+    pub fn restart(&mut self) {
+        self.stop();
+        self.process = launch(self.kind, &[], self.cores, self.dir.path());
+        self.port = self.process.port;
+        let mut client = connect(self.port);
+        while info(&mut client, "persistence", "loading") != 0.0 {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    /// Requests a clean shutdown first, because an instrumented build (`make profile`) writes its profile on
+    /// exit.
+    fn stop(&mut self) {
+        const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+        if let Some(mut client) = ServerProcess::try_connect(self.port) {
+            client.send(&[b"SHUTDOWN", b"NOSAVE"]);
+        }
+        let start = Instant::now();
+        while self.kind == ServerKind::Aikv
+            && start.elapsed() < SHUTDOWN_TIMEOUT
+            && matches!(self.process.child.try_wait(), Ok(None))
+        {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        self.process.kill();
     }
 
     /// Pins the main thread to the server's core, and all other threads to the client's.
     pub fn isolate_main_thread(&self) {
-        let pid = self.child.id().to_string();
+        let pid = self.process.child.id().to_string();
         for args in [["-apc", CLIENT_CORE, &pid], ["-pc", SERVER_CORE, &pid]] {
             let output = Command::new("taskset").args(args).output().expect("run taskset from util-linux");
             assert!(output.status.success(), "{}", output.stderr.escape_ascii());
@@ -151,22 +177,22 @@ impl ServerProcess {
 
     /// Returns the resident set size in bytes.
     pub fn resident_bytes(&self) -> f64 {
-        proc_field_bytes(self.child.id(), "status", "VmRSS:").expect("the server is running")
+        proc_field_bytes(self.process.child.id(), "status", "VmRSS:").expect("the server is running")
     }
 
     pub fn child_pids(&self) -> Vec<u32> {
-        child_pids(self.child.id())
+        child_pids(self.process.child.id())
     }
 
     /// Returns the total CPU time of all threads in nanoseconds.
     pub fn cpu_ns(&self) -> u64 {
-        let tasks = std::fs::read_dir(format!("/proc/{}/task", self.child.id())).expect("read /proc");
+        let tasks = std::fs::read_dir(format!("/proc/{}/task", self.process.child.id())).expect("read /proc");
         tasks.flatten().map(|task| task_cpu_ns(&task.path())).sum()
     }
 
     /// Returns the CPU time of the main thread in nanoseconds.
     pub fn main_thread_cpu_ns(&self) -> u64 {
-        task_cpu_ns(Path::new(&format!("/proc/{0}/task/{0}", self.child.id())))
+        task_cpu_ns(Path::new(&format!("/proc/{0}/task/{0}", self.process.child.id())))
     }
 }
 
@@ -200,37 +226,15 @@ pub fn child_pids(parent: u32) -> Vec<u32> {
     pids.filter(|pid| proc_field(*pid, "status", "PPid:") == Some(parent.into())).collect()
 }
 
-/// Polls `condition`, and panics if it stays false for a minute.
-pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < Duration::from_secs(60), "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-impl Drop for ServerProcess {
-    /// Requests a clean shutdown first, because an instrumented build (`make profile`) writes its profile on
-    /// exit.
+impl Drop for BenchServer {
     fn drop(&mut self) {
-        const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-        if let Ok(mut socket) = TcpStream::connect(("127.0.0.1", self.port)) {
-            let _sent = socket.write_all(b"SHUTDOWN NOSAVE\r\n");
-        }
-        let start = Instant::now();
-        while self.kind == ServerKind::Aikv
-            && start.elapsed() < SHUTDOWN_TIMEOUT
-            && matches!(self.child.try_wait(), Ok(None))
-        {
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        let _killed = self.child.kill();
-        let _reaped = self.child.wait();
+        self.stop();
     }
 }
 
 const SERVER_CORE: &str = "0";
 const CLIENT_CORE: &str = "1";
+const BOTH_CORES: &str = "0,1";
 
 fn pin(core: &str) {
     if let Err(error) = aikv_sys::process::set_cpu_list(core) {

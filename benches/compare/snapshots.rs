@@ -1,8 +1,8 @@
 //! RDB benchmarks: CPU time per key for saving and loading.
 
-use crate::client::{Client, encode};
+use crate::client::{connect, encode, number, send_all};
 use crate::probes::{all_servers, bench_result};
-use crate::server::{ServerKind, ServerProcess, wait_until};
+use crate::server::{BenchServer, ServerKind};
 use crate::{BenchResult, Goal, median};
 
 /// A data set to save and load.
@@ -66,13 +66,13 @@ fn set(out: &mut Vec<u8>, n: u64) {
 }
 
 fn fill(port: u16, data: &Dataset) {
-    let mut client = Client::connect(port);
+    let mut client = connect(port);
     let mut next = 0;
     while next < data.keys {
         let mut out = Vec::new();
         let batch = 100.min(data.keys - next);
         (next..next + batch).for_each(|n| (data.make)(&mut out, n));
-        client.send_all(&out, batch as usize);
+        send_all(&mut client, &out, batch as usize);
         next += batch;
     }
 }
@@ -92,28 +92,27 @@ pub fn rates(baselines: &[ServerKind]) -> Vec<BenchResult> {
 
 /// Returns the save results and the load results of all servers.
 fn measure(baselines: &[ServerKind], data: &Dataset) -> [Vec<f64>; 2] {
-    let mut servers: Vec<ServerProcess> =
-        all_servers(baselines).map(|kind| crate::start(kind, &[])).collect();
+    let mut servers: Vec<BenchServer> = all_servers(baselines).map(|kind| crate::start(kind, &[])).collect();
     servers.iter().for_each(|server| fill(server.port, data));
     let per_key = |ns: u64| ns as f64 / 1000.0 / data.keys as f64;
     let [mut saves, mut loads] = [(); 2].map(|()| vec![Vec::new(); servers.len()]);
     for _ in 0..ROUNDS {
         for (server, saves) in servers.iter().zip(&mut saves) {
             let before = server.cpu_ns();
-            assert_eq!(Client::connect(server.port).line("SAVE").trim(), "+OK");
+            assert_eq!(connect(server.port).inline("SAVE"), "+OK");
             saves.push(per_key(server.cpu_ns() - before));
         }
     }
     for _ in 0..ROUNDS {
-        let load = |(server, loads): (ServerProcess, &mut Vec<f64>)| {
-            let server = server.restart(&[]);
-            let mut client = Client::connect(server.port);
-            wait_until("the server to load its data", || client.info("persistence", "loading") == 0.0);
+        for (server, loads) in servers.iter_mut().zip(&mut loads) {
+            server.restart();
             loads.push(per_key(server.cpu_ns()));
-            assert_eq!(client.line("DBSIZE").trim(), format!(":{}", data.keys), "all keys must be loaded");
-            server
-        };
-        servers = servers.into_iter().zip(&mut loads).map(load).collect();
+            assert_eq!(
+                number(&mut connect(server.port), "DBSIZE"),
+                data.keys as f64,
+                "all keys must be loaded"
+            );
+        }
     }
     [saves, loads].map(|samples| samples.into_iter().map(median).collect())
 }

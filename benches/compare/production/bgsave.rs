@@ -1,10 +1,10 @@
 //! The extra memory and the longest reply during BGSAVE of a large dataset, under reads and under writes.
 //! `AIKV_SCALE` multiplies the number of keys.
 
-use crate::client::{Client, LoadGenerator, encode};
+use crate::client::{LoadGenerator, connect, encode, info};
 use crate::fixed_rate::FixedRate;
 use crate::probes::bench_result;
-use crate::server::{ServerKind, ServerProcess, private_bytes};
+use crate::server::{BenchServer, ServerKind, private_bytes};
 use crate::{BenchResult, Goal};
 use aikv_sys::util::rng::{Rng, random_hex};
 use std::sync::LazyLock;
@@ -86,10 +86,10 @@ impl Workload {
     }
 
     /// Takes a snapshot under this workload.
-    fn snapshot_cost(self, server: &ServerProcess, keys: u64) -> SnapshotCost {
+    fn snapshot_cost(self, server: &BenchServer, keys: u64) -> SnapshotCost {
         // Purge first. Otherwise the snapshot could reuse freed pages that are still resident, which would
         // hide its cost.
-        assert_eq!(Client::connect(server.port).line("MEMORY PURGE").trim(), "+OK");
+        assert_eq!(connect(server.port).inline("MEMORY PURGE"), "+OK");
         std::thread::scope(|scope| {
             let snapshot = scope.spawn(|| run_bgsave(server));
             let longest_reply_ms = self.longest_reply_ms(server.port, keys, || snapshot.is_finished());
@@ -99,15 +99,15 @@ impl Workload {
 }
 
 /// Runs BGSAVE and samples the memory of the server and its child until the snapshot is complete.
-fn run_bgsave(server: &ServerProcess) -> SnapshotCost {
+fn run_bgsave(server: &BenchServer) -> SnapshotCost {
     // Let the workload start, so that it observes the fork.
     std::thread::sleep(10 * SAMPLE_INTERVAL);
-    let mut client = Client::connect(server.port);
+    let mut client = connect(server.port);
     let (before, started, mut extra_bytes) = (server.resident_bytes(), Instant::now(), 0f64);
-    assert!(client.line("BGSAVE").starts_with('+'), "the server has rejected BGSAVE");
+    assert!(client.inline("BGSAVE").starts_with('+'), "the server has rejected BGSAVE");
     // A server that forks does so before it replies.
     let children = server.child_pids();
-    while client.info("persistence", "rdb_bgsave_in_progress") == 1.0 {
+    while info(&mut client, "persistence", "rdb_bgsave_in_progress") == 1.0 {
         let sampled = Instant::now();
         let child_bytes: f64 = children.iter().copied().map(private_bytes).sum();
         extra_bytes = extra_bytes.max(server.resident_bytes() - before + child_bytes);
@@ -115,13 +115,13 @@ fn run_bgsave(server: &ServerProcess) -> SnapshotCost {
         // only a small share of the CPU.
         std::thread::sleep(SAMPLE_INTERVAL.max(10 * sampled.elapsed()));
     }
-    assert!(client.line("INFO persistence").contains("rdb_last_bgsave_status:ok"), "BGSAVE has failed");
+    assert!(client.inline("INFO persistence").contains("rdb_last_bgsave_status:ok"), "BGSAVE has failed");
     SnapshotCost { extra_bytes, seconds: started.elapsed().as_secs_f64(), longest_reply_ms: f64::NAN }
 }
 
 fn measure(kind: ServerKind, options: &[&str], keys: u64) -> Results {
     println!("  {} {} with {keys} keys", kind.name(), options.join(" "));
-    let server = ServerProcess::start_on_both_cores(kind, options);
+    let server = BenchServer::start_on_both_cores(kind, options);
     fill(server.port, keys);
     let started = Instant::now();
     let longest_idle_reply_ms =

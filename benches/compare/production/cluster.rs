@@ -2,13 +2,14 @@
 //! 50.
 
 use crate::aof::drive_sets;
-use crate::client::Client;
+use crate::client::connect;
 use crate::load::{TURN, measure_alternating};
 use crate::probes::{all_servers, bench_result};
-use crate::server::{ServerKind, ServerProcess, wait_until};
+use crate::server::{BenchServer, ServerKind};
 use crate::table::REQUESTS_PER_SECOND;
 use crate::{BenchResult, Goal, median, start};
 use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Reply, wait_until};
 use std::time::Instant;
 
 const ROUNDS: usize = 3;
@@ -17,7 +18,7 @@ const ROUNDS: usize = 3;
 struct Shard {
     kind: ServerKind,
     /// The primary comes first.
-    nodes: [ServerProcess; 3],
+    nodes: [BenchServer; 3],
     client: Client,
     writes: u64,
 }
@@ -34,19 +35,18 @@ impl Shard {
         let cluster_ports = [(); 3].map(|()| free_port().to_string());
         let options = ["--cluster-enabled", "yes", "--repl-diskless-sync-delay", "0", "--cluster-port"];
         let nodes = cluster_ports.each_ref().map(|port| start(kind, &[&options[..], &[port]].concat()));
-        let mut client = Client::connect(nodes[0].port);
-        assert_eq!(client.line("CLUSTER ADDSLOTSRANGE 0 16383").trim(), "+OK");
-        let reply = client.line("CLUSTER MYID");
-        let replicate = format!("CLUSTER REPLICATE {}", reply.lines().nth(1).expect("a node ID"));
+        let mut client = connect(nodes[0].port);
+        assert_eq!(client.inline("CLUSTER ADDSLOTSRANGE 0 16383"), "+OK");
+        let replicate = format!("CLUSTER REPLICATE {}", client.inline("CLUSTER MYID"));
         for node in &nodes[1..] {
-            let mut replica = Client::connect(node.port);
+            let mut replica = connect(node.port);
             let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", nodes[0].port, cluster_ports[0]);
-            assert_eq!(replica.line(&meet).trim(), "+OK");
-            wait_until("a node to become a replica", || replica.line(&replicate).trim() == "+OK");
+            assert_eq!(replica.inline(&meet), "+OK");
+            wait_until("a node to become a replica", || replica.inline(&replicate) == "+OK");
         }
         wait_until("both replicas to come online", || {
-            client.line("INFO replication").matches("state=online").count() == 2
-                && client.line("CLUSTER INFO").contains("cluster_state:ok")
+            client.inline("INFO replication").matches("state=online").count() == 2
+                && client.inline("CLUSTER INFO").contains("cluster_state:ok")
         });
         Shard { kind, nodes, client, writes: 0 }
     }
@@ -57,9 +57,9 @@ impl Shard {
         while started.elapsed() < TURN {
             self.writes += 1;
             let (key, sent) = (format!("key:{:012}", self.writes % 100_000), Instant::now());
-            assert_eq!(self.client.request(&[b"SET", key.as_bytes(), &[b'v'; 64]]).trim(), "+OK");
+            assert_eq!(self.client.call(&[b"SET", key.as_bytes(), &[b'v'; 64]]).text(), "OK");
             if write == Write::SetAndWait {
-                assert!(matches!(self.client.line("WAIT 1 0").trim(), ":1" | ":2"), "WAIT has failed");
+                assert!(matches!(self.client.line("WAIT 1 0"), Reply::Int(1 | 2)), "WAIT has failed");
             }
             latencies.push(sent.elapsed().as_secs_f64() * 1000.0);
         }
@@ -73,7 +73,7 @@ impl Shard {
 
     /// Sends SETs for one turn and returns the CPU time of all nodes per SET in microseconds.
     fn cpu_us(&mut self) -> f64 {
-        let cpu_ns = |shard: &Shard| shard.nodes.iter().map(ServerProcess::cpu_ns).sum::<u64>();
+        let cpu_ns = |shard: &Shard| shard.nodes.iter().map(BenchServer::cpu_ns).sum::<u64>();
         let (cpu_before, writes_before) = (cpu_ns(self), self.writes);
         self.latency_ms(Write::Set);
         (cpu_ns(self) - cpu_before) as f64 / 1000.0 / (self.writes - writes_before) as f64

@@ -2,7 +2,7 @@
 //! on a machine with enough cores.
 
 use crate::load::{self, LoadedServer, measure_alternating};
-use crate::server::{ServerKind, ServerProcess};
+use crate::server::{BenchServer, ServerKind};
 use crate::{BenchResult, Goal};
 
 const CONNECTIONS: usize = 200;
@@ -13,14 +13,14 @@ pub fn cpu_per_request(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let start = |kind: ServerKind| {
         // Skip Valkey. Its threads spin, so their CPU time does not reflect the cost of a request.
         (!kind.name().starts_with("Valkey")).then(|| {
-            let server = ServerProcess::start_on_both_cores(kind, &["--io-threads", "2"]);
+            let server = BenchServer::start_on_both_cores(kind, &["--io-threads", "2"]);
             let loaded = LoadedServer::with_connections(server, load::named("GET pipeline 1"), CONNECTIONS);
             loaded.server().isolate_main_thread();
             loaded
         })
     };
     let mut servers: Vec<_> = crate::probes::all_servers(baselines).map(start).collect();
-    let mut measure = |command: &str, threads: &str, cpu_ns: fn(&ServerProcess) -> u64, goal| {
+    let mut measure = |command: &str, threads: &str, cpu_ns: fn(&BenchServer) -> u64, goal| {
         let benchmark = load::named(&format!("{command} pipeline 1"));
         let drive = |server: &mut Option<LoadedServer>| {
             server.as_mut().map_or(f64::NAN, |server| server.drive_and_measure(benchmark, cpu_ns))
@@ -35,10 +35,10 @@ pub fn cpu_per_request(baselines: &[ServerKind]) -> Vec<BenchResult> {
         results.push(measure(
             command,
             "main thread",
-            ServerProcess::main_thread_cpu_ns,
+            BenchServer::main_thread_cpu_ns,
             Goal::RatioAtMost(0.5),
         ));
-        results.push(measure(command, "all threads", ServerProcess::cpu_ns, Goal::None));
+        results.push(measure(command, "all threads", BenchServer::cpu_ns, Goal::None));
     }
     results
 }

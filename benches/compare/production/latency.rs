@@ -1,9 +1,9 @@
 //! Latency percentiles of GET and SET at a fixed request rate, with the AOF of the shipped configuration.
 
-use crate::client::Client;
+use crate::client::connect;
 use crate::fixed_rate::FixedRate;
 use crate::probes::{all_servers, bench_result};
-use crate::server::{ServerKind, ServerProcess};
+use crate::server::{BenchServer, ServerKind};
 use crate::{BenchResult, Goal, aof, load, percentile, start};
 use std::time::{Duration, Instant};
 
@@ -17,14 +17,14 @@ const ROUNDS: usize = 4;
 pub fn percentiles(baselines: &[ServerKind]) -> Vec<BenchResult> {
     let servers: Vec<_> = all_servers(baselines).map(|kind| start(kind, &aof::options("everysec"))).collect();
     for server in &servers {
-        (load::named("GET pipeline 1").prepare)(&mut Client::connect(server.port), server.port);
+        (load::named("GET pipeline 1").prepare)(&mut connect(server.port), server.port);
     }
     // Let the servers fsync the keys that were just written.
     std::thread::sleep(2 * TURN);
     ["GET", "SET"].into_iter().flat_map(|command| measure(&servers, command)).collect()
 }
 
-fn measure(servers: &[ServerProcess], command: &str) -> [BenchResult; 3] {
+fn measure(servers: &[BenchServer], command: &str) -> [BenchResult; 3] {
     let load::Benchmark { make, reply_len, .. } = *load::named(&format!("{command} pipeline 1"));
     let client = FixedRate { requests_per_second: REQUESTS_PER_SECOND, connections: 50, burst: 1, reply_len };
     let mut latencies = vec![Vec::new(); servers.len()];

@@ -1,9 +1,9 @@
 //! Memory per string key when value sizes vary. A single size would favor the server whose allocation happens
 //! to fill one of the allocator's size classes.
 
-use crate::client::{Client, encode};
+use crate::client::{connect, encode, info, send_all};
 use crate::probes::{PURGE_DELAY, all_servers, bench_result};
-use crate::server::{ServerKind, ServerProcess};
+use crate::server::{BenchServer, ServerKind};
 use crate::{BenchResult, Goal, start};
 use aikv_sys::util::rng::Rng;
 use std::ops::RangeInclusive;
@@ -18,22 +18,22 @@ const BATCH: u64 = 100;
 
 /// A server with one dataset.
 struct FilledServer {
-    server: ServerProcess,
+    server: BenchServer,
     keys: u64,
     /// The result of [`memory_bytes`] before the keys were written.
     empty_bytes: [f64; 2],
 }
 
 /// Returns `used_memory` and the resident set size.
-fn memory_bytes(server: &ServerProcess) -> [f64; 2] {
-    [Client::connect(server.port).info("memory", "used_memory"), server.resident_bytes()]
+fn memory_bytes(server: &BenchServer) -> [f64; 2] {
+    [info(&mut connect(server.port), "memory", "used_memory"), server.resident_bytes()]
 }
 
 impl FilledServer {
     /// Writes the same sequence of sizes to every kind of server.
     fn start(kind: ServerKind, sizes: &RangeInclusive<u64>) -> FilledServer {
         let server = start(kind, &[]);
-        let (empty_bytes, mut client) = (memory_bytes(&server), Client::connect(server.port));
+        let (empty_bytes, mut client) = (memory_bytes(&server), connect(server.port));
         let (min, max) = (*sizes.start(), *sizes.end());
         let keys = MAX_KEYS.min(MAX_BYTES / min.midpoint(max)).next_multiple_of(BATCH);
         let (mut random, value) = (Rng::from_seed(1), vec![b'v'; max as usize]);
@@ -43,7 +43,7 @@ impl FilledServer {
                 let size = (min + random.below(max - min + 1)) as usize;
                 encode(&mut requests, &[b"SET", format!("key:{n:012}").as_bytes(), &value[..size]]);
             }
-            client.send_all(&requests, BATCH as usize);
+            send_all(&mut client, &requests, BATCH as usize);
         }
         FilledServer { server, keys, empty_bytes }
     }

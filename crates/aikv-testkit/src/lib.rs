@@ -22,7 +22,7 @@ pub use client::Client;
 pub use process::{LOG_FILE, Readiness, ServerProcess, read_log};
 pub use resp::{Reply, encode_request};
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -61,14 +61,19 @@ pub fn signal(pid: u32, signal: i32) {
 
 /// Returns the absolute path of a reference server or module, such as `redis-8` or `rejson.so`. References
 /// are in the directory `$AIKV_REFERENCES`, by default `target/references`, relative to the repository.
+pub fn reference_path(name: &str) -> PathBuf {
+    let dir = std::env::var("AIKV_REFERENCES").unwrap_or_else(|_| "target/references".to_owned());
+    // Do not resolve links: Debian's server is a link to `redis-check-rdb`, and its name selects the mode.
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(dir).join(name)
+}
+
+/// Like [`reference_path`], as a command-line argument.
 ///
 /// # Panics
 /// Panics if the reference is not installed.
 #[track_caller]
 pub fn reference(name: &str) -> String {
-    let dir = std::env::var("AIKV_REFERENCES").unwrap_or_else(|_| "target/references".to_owned());
-    // Do not resolve links: Debian's server is a link to `redis-check-rdb`, and its name selects the mode.
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(dir).join(name);
+    let path = reference_path(name);
     assert!(path.exists(), "{} is missing; run scripts/install-references", path.display());
     path.display().to_string()
 }
