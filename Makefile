@@ -16,7 +16,7 @@
 # make sim        Run the Raft group simulator and the cluster simulator with up to $(SEEDS) seeds per scenario.
 # make bench      Compare with Redis and Valkey, and fail on a regression. See benches/compare/main.rs.
 # make bench-search CACHE=DIR
-#                 Compare search and vector sets with Redis. See benches/search/main.py.
+#                 Compare search and vector sets with Redis. See benches/compare/search/mod.rs.
 # make profile    Record a profile for profile-guided optimization, which takes about 20 minutes. Later builds
 #                 use it until `make clean` and need 5 to 15% less CPU. Installs llvm-tools with rustup.
 # make install    Install the binary, without symbols, in $(PREFIX)/bin.
@@ -108,7 +108,8 @@ bench: all
 CACHE ?= $(TARGET)/bench-search
 PYTHON ?= python3
 bench-search: all
-	AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(TARGET))/release/aikv}" $(PYTHON) benches/search/main.py $(CACHE) $(ROWS)
+	$(PYTHON) benches/compare/search/dataset.py $(CACHE)
+	AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(TARGET))/release/aikv}" $(COMPARE) --search $(CACHE) $(ROWS)
 
 install: all
 	install -D -s -m 755 $(TARGET)/release/aikv $(DESTDIR)$(PREFIX)/bin/aikv

@@ -27,6 +27,8 @@
 //! - `--timeout SECONDS` limits each benchmark. One that fails or times out does not stop the others.
 //! - `--write` updates `docs/performance.md` and its charts after each benchmark. Rows that were not run are
 //!   kept as long as the baselines are the same.
+//! - `--search DIR` runs the search benchmarks instead, on the datasets in that directory. The default
+//!   baseline is `redis-8` with `redisearch.so` and `rejson.so`.
 //! - `--train` compares nothing and only runs a training workload for `make profile`.
 //!
 //! The exit code is 1 if a benchmark fails, exceeds its limit in `docs/performance.md` or newly misses its
@@ -47,6 +49,7 @@ mod publish;
 mod queue;
 mod replication;
 mod report;
+mod search;
 mod server;
 mod snapshots;
 mod table;
@@ -55,6 +58,7 @@ mod watchdog;
 
 use report::{Report, Section};
 use server::{BenchServer, ServerKind};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 pub use table::{BenchResult, Goal};
 
@@ -74,6 +78,9 @@ struct BenchOptions {
     timeout: Duration,
     write: bool,
     train: bool,
+    list: bool,
+    /// The directory of the datasets, if the search benchmarks run instead of the others.
+    search: Option<PathBuf>,
 }
 
 /// A run of the selected benchmarks.
@@ -95,6 +102,21 @@ fn main() {
     if options.train {
         return train::train();
     }
+    let run = match options.search.clone() {
+        Some(datasets) => run_search(options, &datasets),
+        None => run_general(options),
+    };
+    println!("\n{}", run.measured.format_sections());
+    if !run.failures.is_empty() {
+        eprintln!(
+            "Failed, beyond the regression limit or newly missing the goal: {}",
+            run.failures.join("; ")
+        );
+        std::process::exit(1);
+    }
+}
+
+fn run_general(options: BenchOptions) -> Run {
     let baselines = options.baselines.clone().unwrap_or_else(server::default_baselines);
     let json = [ServerKind::RedisJson].into_iter().filter(ServerKind::is_installed);
     let kevy = server::kevy();
@@ -123,14 +145,21 @@ fn main() {
     for probe in probes::PROBES {
         run.measure(probe.name, probe.section, |_| (probe.run)(&baselines));
     }
-    println!("\n{}", run.measured.format_sections());
-    if !run.failures.is_empty() {
-        eprintln!(
-            "Failed, beyond the regression limit or newly missing the goal: {}",
-            run.failures.join("; ")
-        );
-        std::process::exit(1);
+    run
+}
+
+fn run_search(options: BenchOptions, datasets: &Path) -> Run {
+    let redis = [ServerKind::RedisSearch].into_iter().filter(ServerKind::is_installed);
+    let baselines = options.baselines.clone().unwrap_or_else(|| redis.collect());
+    if options.write && baselines != [ServerKind::RedisSearch] {
+        usage_error("--write needs the references redis-8, redisearch.so and rejson.so as the baseline");
     }
+    let (servers, recorded) = (baselines.clone(), Report::read_search());
+    let mut run = Run { options, servers, measured: recorded.without_rows(), recorded, failures: Vec::new() };
+    for workload in search::WORKLOADS {
+        run.measure(workload.name, workload.section, |_| workload.compare(&baselines, datasets));
+    }
+    run
 }
 
 impl Run {
@@ -193,17 +222,19 @@ fn parse_options() -> BenchOptions {
             "--baseline" => options.baselines.get_or_insert_default().push(parse_baseline(&value())),
             "--write" => options.write = true,
             "--train" => options.train = true,
-            "--list" => {
-                benchmark_names().for_each(|name| println!("{name}"));
-                std::process::exit(0);
-            }
+            "--list" => options.list = true,
+            "--search" => options.search = Some(value().into()),
             // Passed by `cargo bench`.
             "--bench" => {}
             other => usage_error(&format!("Unknown option {other}")),
         }
     }
-    if let Some(filter) =
-        options.only.iter().find(|filter| !benchmark_names().any(|name| name.contains(*filter)))
+    let names = benchmark_names(&options);
+    if options.list {
+        println!("{}", names.join("\n"));
+        std::process::exit(0);
+    }
+    if let Some(filter) = options.only.iter().find(|filter| !names.iter().any(|name| name.contains(*filter)))
     {
         usage_error(&format!("No benchmark has '{filter}' in its name. --list prints the names"));
     }
@@ -215,9 +246,12 @@ fn parse_baseline(command: &str) -> ServerKind {
     baseline.unwrap_or_else(|| usage_error(&format!("`{command} --version` failed")))
 }
 
-fn benchmark_names() -> impl Iterator<Item = &'static str> {
+fn benchmark_names(options: &BenchOptions) -> Vec<&'static str> {
+    if options.search.is_some() {
+        return search::WORKLOADS.iter().map(|workload| workload.name).collect();
+    }
     let requests = load::BENCHMARKS.iter().chain(json::BENCHMARKS).map(|benchmark| benchmark.name);
-    requests.chain(probes::PROBES.iter().map(|probe| probe.name))
+    requests.chain(probes::PROBES.iter().map(|probe| probe.name)).collect()
 }
 
 fn usage_error(message: &str) -> ! {

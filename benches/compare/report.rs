@@ -75,6 +75,19 @@ The `fsync` rows use an AOF with that `appendfsync` policy and no automatic rewr
 AOF. A replica is the same kind of server as its primary, and shares its core. Full resyncs are diskless.",
 };
 
+/// The search tables are part of handwritten text, between the comments `<!-- title -->` and `<!-- end -->`.
+pub const VECTORS: Section = Section { title: "vectors", configuration: "" };
+pub const TEXT: Section = Section { title: "text", configuration: "" };
+
+impl Section {
+    /// Returns the position of a search table in the page.
+    fn marked_range(&self, page: &str) -> std::ops::Range<usize> {
+        let marker = format!("<!-- {} -->", self.title);
+        let start = page.find(&marker).expect("the table has a start marker") + marker.len();
+        start..start + page[start..].find("<!-- end -->").expect("the table has an end marker")
+    }
+}
+
 const SECTIONS: [&Section; 8] =
     [&SHIPPED, &SNAPSHOTS, &IO_THREADS, &CLUSTER, &MEMORY, &REQUESTS, &STALLS, &PERSISTENCE];
 
@@ -142,8 +155,8 @@ struct Table {
 
 /// The content of `docs/performance.md`.
 pub struct Report {
-    /// Describes the build, the CPU and the baselines.
-    setup: String,
+    /// Describes the build, the CPU and the baselines. `None` for the search tables, which have no limits.
+    setup: Option<String>,
     tables: Vec<Table>,
 }
 
@@ -151,23 +164,40 @@ fn docs_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")
 }
 
+fn read_page() -> String {
+    std::fs::read_to_string(docs_dir().join("performance.md")).unwrap_or_default()
+}
+
 impl Report {
     /// Creates a report without rows.
     pub fn new(baselines: &[ServerKind]) -> Report {
         let tables = SECTIONS.map(|section| Table { section, rows: Vec::new() });
-        Report { setup: describe_setup(baselines), tables: tables.into() }
+        Report { setup: Some(describe_setup(baselines)), tables: tables.into() }
     }
 
     /// Reads the recorded results. Returns `None` if they are for other baselines, another build or another
     /// CPU, because the ratios are then not comparable.
     pub fn read(baselines: &[ServerKind]) -> Option<Report> {
         let mut report = Report::new(baselines);
-        let text = std::fs::read_to_string(docs_dir().join("performance.md")).ok()?;
+        let text = read_page();
         for Table { section, rows } in &mut report.tables {
             let body = text.split("\n## ").find(|body| body.lines().next() == Some(section.title));
             *rows = parse_table(body.unwrap_or_default());
         }
-        text.contains(&report.setup).then_some(report)
+        text.contains(report.setup.as_ref()?).then_some(report)
+    }
+
+    /// Reads the recorded results of the search benchmark.
+    pub fn read_search() -> Report {
+        let page = read_page();
+        let read = |section| Table { section, rows: parse_table(&page[section.marked_range(&page)]) };
+        Report { setup: None, tables: [&VECTORS, &TEXT].map(read).into() }
+    }
+
+    /// Returns a report with the same sections and no rows.
+    pub fn without_rows(&self) -> Report {
+        let tables = self.tables.iter().map(|table| Table { section: table.section, rows: Vec::new() });
+        Report { setup: self.setup.clone(), tables: tables.collect() }
     }
 
     pub fn row(&self, name: &str) -> Option<&Row> {
@@ -205,19 +235,28 @@ impl Report {
 
     /// Writes `docs/performance.md` and its charts.
     pub fn write(&self) {
+        let mut page = read_page();
+        if let Some(setup) = &self.setup {
+            page.replace_range(..page.find(SEARCH_HEADING).unwrap_or(page.len()), &self.format_page(setup));
+        } else {
+            for Table { section, rows } in &self.tables {
+                page.replace_range(section.marked_range(&page), &format!("\n\n{}\n", format_table(rows)));
+            }
+        }
+        for chart in plot::CHARTS {
+            std::fs::write(docs_dir().join(chart.file), chart.render(&page)).expect("write the chart");
+        }
+        std::fs::write(docs_dir().join("performance.md"), page).expect("write the results");
+    }
+
+    /// Formats everything before [`SEARCH_HEADING`].
+    fn format_page(&self, setup: &str) -> String {
         let quote =
             |(label, name): &(&str, &str)| Some(format!("- {label}: {}\n", self.row(name)?.describe()));
         let summary: String = SUMMARY.iter().filter_map(quote).collect();
-        let (version, setup, sections) = (env!("CARGO_PKG_VERSION"), &self.setup, self.format_sections());
+        let (version, sections) = (env!("CARGO_PKG_VERSION"), self.format_sections());
         let head = format!("{INTRODUCTION}\n{summary}\nMeasured with AiKv {version}{setup}\n\n{CHARTS}");
-        let text = format!("{head}\n{sections}{LEGEND}");
-        for chart in plot::CHARTS {
-            std::fs::write(docs_dir().join(chart.file), chart.render(&text)).expect("write the chart");
-        }
-        let path = docs_dir().join("performance.md");
-        let previous = std::fs::read_to_string(&path).unwrap_or_default();
-        let search = previous.find(SEARCH_HEADING).map_or("", |start| &previous[start..]);
-        std::fs::write(path, text + search).expect("write the results");
+        format!("{head}\n{sections}{LEGEND}")
     }
 }
 

@@ -26,6 +26,8 @@ pub enum ServerKind {
     Baseline(&'static Baseline),
     /// Redis 8 with the JSON module.
     RedisJson,
+    /// Redis 8 with the search and JSON modules.
+    RedisSearch,
 }
 
 /// Returns Redis 8 and Valkey, if they are installed as references.
@@ -65,6 +67,7 @@ impl ServerKind {
             ServerKind::Aikv => "AiKv",
             ServerKind::Baseline(baseline) => &baseline.name,
             ServerKind::RedisJson => "RedisJSON",
+            ServerKind::RedisSearch => "Redis",
         }
     }
 
@@ -76,7 +79,7 @@ impl ServerKind {
                 vec![std::env::var("AIKV_PROGRAM").unwrap_or(env!("CARGO_BIN_EXE_aikv").to_owned())]
             }
             ServerKind::Baseline(baseline) => baseline.command_line.clone(),
-            ServerKind::RedisJson => {
+            ServerKind::RedisJson | ServerKind::RedisSearch => {
                 let modules = self.modules().iter().flat_map(|name| ["--loadmodule".into(), reference(name)]);
                 [reference("redis-8")].into_iter().chain(modules).collect()
             }
@@ -87,6 +90,7 @@ impl ServerKind {
         match self {
             ServerKind::Aikv | ServerKind::Baseline(_) => &[],
             ServerKind::RedisJson => &["rejson.so"],
+            ServerKind::RedisSearch => &["redisearch.so", "rejson.so"],
         }
     }
 
@@ -188,6 +192,11 @@ impl BenchServer {
     pub fn cpu_ns(&self) -> u64 {
         let tasks = std::fs::read_dir(format!("/proc/{}/task", self.process.child.id())).expect("read /proc");
         tasks.flatten().map(|task| task_cpu_ns(&task.path())).sum()
+    }
+
+    /// Like [`BenchServer::cpu_ns`], but includes threads that have exited. Redis starts one for each VSIM.
+    pub fn lifetime_cpu_ns(&self) -> u64 {
+        aikv_sys::process::cpu_time_ns(self.process.child.id()).expect("the server is running")
     }
 
     /// Returns the CPU time of the main thread in nanoseconds.

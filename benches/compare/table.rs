@@ -110,7 +110,7 @@ impl BenchResult {
             Goal::NoRegression => self.limit(previous).map(|limit| format!("{LIMIT_PREFIX}{limit:.2}")),
             Goal::RatioAtMost(max) => Some(format!("ratio ≤ {max:.2}")),
             Goal::RatioAtLeast(min) => Some(format!("ratio ≥ {min:.2}")),
-            Goal::AtMost(max) => Some(format!("≤ {}", (max * 10.0).round() / 10.0)),
+            Goal::AtMost(max) => Some(format!("≤ {}", (max * 100.0).round() / 100.0)),
             Goal::None => None,
         };
         Row {

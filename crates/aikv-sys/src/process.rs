@@ -70,6 +70,18 @@ pub fn cpu_usage() -> CpuUsage {
     CpuUsage { user_us, sys_us, children_user_us, children_sys_us, thread_user_us, thread_sys_us }
 }
 
+/// Returns the CPU time of a process in nanoseconds, including that of threads which have exited. Returns
+/// `None` if there is no such process.
+#[cfg(feature = "test-util")]
+pub fn cpu_time_ns(pid: u32) -> Option<u64> {
+    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    // SAFETY: the calls write only to `clock` and `time`.
+    let is_ok = unsafe {
+        libc::clock_getcpuclockid(pid as i32, &mut clock) == 0 && libc::clock_gettime(clock, &mut time) == 0
+    };
+    is_ok.then(|| time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
+}
+
 fn usage_of(target: libc::c_int) -> (u64, u64) {
     // SAFETY: all-zero is a valid `rusage`.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };

@@ -1,10 +1,14 @@
-"""The datasets of the search benchmark: WordNet's synonym sets, and embeddings of their definitions."""
+"""Writes the datasets of the search benchmark to the given directory, unless they are already there.
+
+synsets.tsv  WordNet's synonym sets, one per line, with the fields of `Synset`
+vectors.f32  embeddings of their definitions, as unit vectors of little-endian 32-bit floats
+queries.f32  more embeddings, none of which is among the vectors
+"""
 
 import random
-from dataclasses import dataclass
+import sys
+from dataclasses import astuple, dataclass
 from pathlib import Path
-
-import numpy as np
 
 # Debian's package `wordnet-base` installs the database here.
 WORDNET = Path("/usr/share/wordnet")
@@ -27,14 +31,6 @@ class Synset:
     file_number: int
 
 
-@dataclass(frozen=True)
-class Embeddings:
-    """Unit vectors of 32-bit floats, one per row. No query is among the vectors."""
-
-    vectors: np.ndarray
-    queries: np.ndarray
-
-
 def read_synsets():
     """Returns all 117,659 synonym sets. The manual page wndb(5) describes the format."""
     synsets = []
@@ -49,19 +45,10 @@ def read_synsets():
     return synsets
 
 
-def load_embeddings(cache):
-    """Reads the embeddings from the directory `cache`. The first call computes them, which takes minutes."""
-    path = cache / f"wordnet-{VECTORS}.npy"
-    if not path.exists():
-        print(f"Computing {VECTORS + QUERIES} embeddings", flush=True)
-        np.save(path, embed(VECTORS + QUERIES))
-    rows = np.load(path)
-    return Embeddings(vectors=rows[:VECTORS], queries=rows[VECTORS:])
-
-
 def embed(count):
     """Embeds `count` random definitions that still differ after truncation."""
     # Only this function needs these packages, so a cached dataset can be used without them.
+    import numpy as np
     import onnxruntime
     from huggingface_hub import hf_hub_download
     from tokenizers import Tokenizer, Truncation
@@ -91,3 +78,19 @@ def embed(count):
             }
             rows[batch] = session.run(None, inputs)[0].mean(axis=1)
     return rows / np.linalg.norm(rows, axis=1, keepdims=True)
+
+
+def main(directory):
+    directory.mkdir(parents=True, exist_ok=True)
+    if not (directory / "synsets.tsv").exists():
+        lines = ("\t".join(map(str, astuple(synset))) + "\n" for synset in read_synsets())
+        (directory / "synsets.tsv").write_text("".join(lines))
+    if not (directory / "queries.f32").exists():
+        print(f"Computing {VECTORS + QUERIES} embeddings, which takes minutes", flush=True)
+        rows = embed(VECTORS + QUERIES).astype("<f4")
+        rows[:VECTORS].tofile(directory / "vectors.f32")
+        rows[VECTORS:].tofile(directory / "queries.f32")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
