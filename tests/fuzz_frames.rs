@@ -6,6 +6,7 @@
 use aikv::testing::server::Server;
 use aikv::testing::server::command_table;
 use aikv::testing::server::exec::request::BatchResult;
+use aikv::testing::{START_MS, TestServer};
 use aikv_clients::client::{CloseMode, ConnInfo};
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
@@ -14,6 +15,7 @@ use aikv_sys::alloc::used_memory;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::rng::Rng;
+use aikv_testkit::resp::reply_len;
 
 /// Number of frames in the default run and in the long run.
 const FRAMES: u64 = 50_000;
@@ -29,7 +31,7 @@ const CLIENTS: u64 = 4;
 
 /// An in-process server and the replies that its clients have received.
 struct Harness {
-    server: Server,
+    server: TestServer,
     /// The index of each connected client, with its replies.
     clients: Vec<(ClientIndex, Vec<u8>)>,
 }
@@ -38,7 +40,7 @@ impl Harness {
     fn new(seed: u64) -> Harness {
         let mut config = Config { proto_max_bulk_len: 1 << 20, slowlog_max_len: 8, ..Config::default() };
         config.renamed_commands = unsafe_commands().into_iter().map(|name| (name, String::new())).collect();
-        let server = Server::new(config, Clock::fake(1_767_225_600_000), seed, Background::inline());
+        let server = TestServer::try_new(config, Clock::fake(START_MS), seed, Background::inline());
         Harness { server: server.expect("commands can be disabled"), clients: Vec::new() }
     }
 
@@ -110,7 +112,7 @@ impl Harness {
         for (index, _) in std::mem::take(&mut self.clients) {
             self.server.on_connection_closed(index);
         }
-        self.server.time.clock.advance(3_600_000_000_000);
+        self.server.advance_ms(3_600_000);
         let index = self.connect();
         assert!(self.feed(index, b"FLUSHALL\r\nCLIENT UNPAUSE\r\nSLOWLOG RESET\r\n"));
         self.server.on_connection_closed(index);
@@ -133,39 +135,10 @@ fn unsafe_commands() -> Vec<String> {
 fn check_replies(replies: &[u8]) {
     let mut at = 0;
     while at < replies.len() {
-        at = end_of_reply(replies, at).unwrap_or_else(|| {
+        at += reply_len(&replies[at..]).unwrap_or_else(|_| {
             let from = replies[at..].escape_ascii().to_string();
             panic!("malformed reply: {}", &from[..from.len().min(300)]);
         });
-    }
-}
-
-/// Returns the offset just past the reply that starts at `at`, or `None` if it is malformed or incomplete.
-fn end_of_reply(bytes: &[u8], at: usize) -> Option<usize> {
-    let line_end = at + bytes[at..].windows(2).position(|pair| pair == b"\r\n")?;
-    let head = std::str::from_utf8(&bytes[at + 1..line_end]).ok();
-    let next = line_end + 2;
-    let number = || head?.parse::<i64>().ok();
-    match bytes[at] {
-        b'+' | b'-' | b'_' | b',' | b'#' | b'(' => Some(next),
-        b':' => number().map(|_| next),
-        b'$' | b'=' => match number()? {
-            -1 => Some(next),
-            len => {
-                let end = next + usize::try_from(len).ok()?;
-                (bytes.get(end..end + 2)? == b"\r\n").then_some(end + 2)
-            }
-        },
-        kind @ (b'*' | b'~' | b'>' | b'%' | b'|') => {
-            let each = if matches!(kind, b'%' | b'|') { 2 } else { 1 };
-            let attribute = usize::from(kind == b'|');
-            let mut at = next;
-            for _ in 0..(number()?.max(0) as usize * each + attribute) {
-                at = end_of_reply(bytes, at)?;
-            }
-            Some(at)
-        }
-        _ => None,
     }
 }
 

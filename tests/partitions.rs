@@ -8,10 +8,8 @@
 //! `AIKV_PEER` to the absolute path of another server, or its name on `PATH`, to test that one instead.
 #![allow(clippy::disallowed_types)] // These tests run in real time.
 
-mod common;
-
 use aikv_sys::util::hash_slot::key_slot;
-use common::{AIKV, Client, Reply, ServerProcess, wait_until};
+use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
 use std::collections::HashSet;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -19,6 +17,9 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+/// The path of the binary under test.
+const AIKV: &str = env!("CARGO_BIN_EXE_aikv");
 
 const NODES: usize = 6;
 const WORKERS: usize = 12;
@@ -504,7 +505,7 @@ fn longest_gap(stats: &[Arc<Mutex<WorkerStats>>], from: Instant, to: Instant) ->
 }
 
 #[test]
-#[ignore = "needs root; AIKV_SECONDS sets the duration"]
+#[ignore = "changes the network; run as root; AIKV_SECONDS sets the duration"]
 fn acknowledged_writes_survive_kills_pauses_and_partitions() {
     let program = other_program().unwrap_or_else(|| AIKV.to_owned());
     let dir = tempfile::tempdir().expect("create directory");
@@ -518,7 +519,7 @@ fn acknowledged_writes_survive_kills_pauses_and_partitions() {
 }
 
 #[test]
-#[ignore = "needs root; AIKV_SECONDS sets the duration"]
+#[ignore = "changes the network; run as root; AIKV_SECONDS sets the duration"]
 fn standalone_clients_behind_a_balancer_lose_no_write_in_single_mode() {
     assert!(other_program().is_none(), "only AiKv has this mode");
     let dir = tempfile::tempdir().expect("create directory");
@@ -587,7 +588,7 @@ fn run_under_faults(program: &str, balancer_port: Option<u16>, inject: &mut dyn 
 
 /// On the throttled link, replicating the value takes longer than the election timeout.
 #[test]
-#[ignore = "needs root"]
+#[ignore = "changes the network; run as root"]
 fn large_value_on_slow_link_causes_no_failover() {
     let program = other_program().unwrap_or_else(|| AIKV.to_owned());
     let dir = tempfile::tempdir().expect("create directory");
@@ -639,7 +640,7 @@ fn wait_for_addresses(node_ids: &[String], hosts: &[String]) {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "changes the network; run as root"]
 fn nodes_rejoin_after_address_change() {
     let program = AIKV;
     let dir = tempfile::tempdir().expect("create directory");

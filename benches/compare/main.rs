@@ -7,11 +7,9 @@
 //!
 //! # Environment
 //!
-//! - `AIKV_PEERS=COMMAND:COMMAND` names the baselines. A command may include options and may start with `env
-//!   NAME=VALUE`. The default is `redis-server` and `valkey-server`, if installed. A baseline that does not
-//!   support a command is left out of that request benchmark. The other benchmarks need full support; use
-//!   `--only` to avoid them.
-//! - `AIKV_REJSON=PROGRAM:MODULE` enables the JSON benchmarks against that Redis binary and module.
+//! - `AIKV_REFERENCES=DIR` holds the baselines `redis-8` and `valkey`, and `rejson.so` for the JSON
+//!   benchmarks. The default is `target/references`. A missing reference is left out.
+//! - `AIKV_PROGRAM=PATH` selects the AiKv binary.
 //! - `AIKV_SCALE=FACTOR` multiplies the 22 million keys of the snapshot benchmark.
 //! - `AIKV_BULLMQ=DIR` enables the BullMQ benchmark (see the `queue` module).
 //!
@@ -21,10 +19,16 @@
 //!
 //! - `--only TEXT` runs the benchmarks whose name contains the text, and can be repeated. `--list` prints the
 //!   names.
+//! - `--baseline COMMAND` replaces the default baselines, for example with another AiKv build, and can be
+//!   repeated. A command may include options and may start with `env NAME=VALUE`. A baseline that does not
+//!   support a command is left out of that request benchmark. The other benchmarks need full support; use
+//!   `--only` to avoid them.
 //! - `--rounds N` sets the number of rounds of the request benchmarks.
 //! - `--timeout SECONDS` limits each benchmark. One that fails or times out does not stop the others.
 //! - `--write` updates `docs/performance.md` and its charts after each benchmark. Rows that were not run are
 //!   kept as long as the baselines are the same.
+//! - `--search DIR` runs the search benchmarks instead, on the datasets in that directory. The default
+//!   baseline is `redis-8` with `redisearch.so` and `rejson.so`.
 //! - `--train` compares nothing and only runs a training workload for `make profile`.
 //!
 //! The exit code is 1 if a benchmark fails, exceeds its limit in `docs/performance.md` or newly misses its
@@ -39,16 +43,13 @@ mod freeing;
 mod json;
 mod load;
 mod objects;
-#[path = "../../tests/common/plot.rs"]
-mod plot;
-#[path = "../../tests/common/port.rs"]
-mod port;
 mod probes;
 mod production;
 mod publish;
 mod queue;
 mod replication;
 mod report;
+mod search;
 mod server;
 mod snapshots;
 mod table;
@@ -56,7 +57,8 @@ mod train;
 mod watchdog;
 
 use report::{Report, Section};
-use server::{ServerKind, ServerProcess};
+use server::{BenchServer, ServerKind};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 pub use table::{BenchResult, Goal};
 
@@ -66,13 +68,19 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1200);
 const NOT_COMPARABLE: &str = "docs/performance.md is for other baselines, another CPU or another build";
 
 /// Command-line options.
+#[derive(Default)]
 struct BenchOptions {
     /// Empty if all benchmarks run.
     only: Vec<String>,
+    /// `None` selects the reference servers.
+    baselines: Option<Vec<ServerKind>>,
     rounds: usize,
     timeout: Duration,
     write: bool,
     train: bool,
+    list: bool,
+    /// The directory of the datasets, if the search benchmarks run instead of the others.
+    search: Option<PathBuf>,
 }
 
 /// A run of the selected benchmarks.
@@ -94,7 +102,22 @@ fn main() {
     if options.train {
         return train::train();
     }
-    let baselines = server::baselines();
+    let run = match options.search.clone() {
+        Some(datasets) => run_search(options, &datasets),
+        None => run_general(options),
+    };
+    println!("\n{}", run.measured.format_sections());
+    if !run.failures.is_empty() {
+        eprintln!(
+            "Failed, beyond the regression limit or newly missing the goal: {}",
+            run.failures.join("; ")
+        );
+        std::process::exit(1);
+    }
+}
+
+fn run_general(options: BenchOptions) -> Run {
+    let baselines = options.baselines.clone().unwrap_or_else(server::default_baselines);
     let json = [ServerKind::RedisJson].into_iter().filter(ServerKind::is_installed);
     let kevy = server::kevy();
     let with_kevy: Vec<ServerKind> = baselines.iter().copied().chain(kevy).collect();
@@ -122,14 +145,21 @@ fn main() {
     for probe in probes::PROBES {
         run.measure(probe.name, probe.section, |_| (probe.run)(&baselines));
     }
-    println!("\n{}", run.measured.format_sections());
-    if !run.failures.is_empty() {
-        eprintln!(
-            "Failed, beyond the regression limit or newly missing the goal: {}",
-            run.failures.join("; ")
-        );
-        std::process::exit(1);
+    run
+}
+
+fn run_search(options: BenchOptions, datasets: &Path) -> Run {
+    let redis = [ServerKind::RedisSearch].into_iter().filter(ServerKind::is_installed);
+    let baselines = options.baselines.clone().unwrap_or_else(|| redis.collect());
+    if options.write && baselines != [ServerKind::RedisSearch] {
+        usage_error("--write needs the references redis-8, redisearch.so and rejson.so as the baseline");
     }
+    let (servers, recorded) = (baselines.clone(), Report::read_search());
+    let mut run = Run { options, servers, measured: recorded.without_rows(), recorded, failures: Vec::new() };
+    for workload in search::WORKLOADS {
+        run.measure(workload.name, workload.section, |_| workload.compare(&baselines, datasets));
+    }
+    run
 }
 
 impl Run {
@@ -177,8 +207,7 @@ impl Run {
 }
 
 fn parse_options() -> BenchOptions {
-    let mut options =
-        BenchOptions { only: Vec::new(), rounds: 5, timeout: DEFAULT_TIMEOUT, write: false, train: false };
+    let mut options = BenchOptions { rounds: 5, timeout: DEFAULT_TIMEOUT, ..BenchOptions::default() };
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
         let mut value = || args.next().unwrap_or_else(|| usage_error(&format!("{arg} needs a value")));
@@ -190,28 +219,39 @@ fn parse_options() -> BenchOptions {
             "--rounds" => options.rounds = number() as usize,
             "--timeout" => options.timeout = Duration::from_secs(number()),
             "--only" => options.only.push(value()),
+            "--baseline" => options.baselines.get_or_insert_default().push(parse_baseline(&value())),
             "--write" => options.write = true,
             "--train" => options.train = true,
-            "--list" => {
-                benchmark_names().for_each(|name| println!("{name}"));
-                std::process::exit(0);
-            }
+            "--list" => options.list = true,
+            "--search" => options.search = Some(value().into()),
             // Passed by `cargo bench`.
             "--bench" => {}
             other => usage_error(&format!("Unknown option {other}")),
         }
     }
-    if let Some(filter) =
-        options.only.iter().find(|filter| !benchmark_names().any(|name| name.contains(*filter)))
+    let names = benchmark_names(&options);
+    if options.list {
+        println!("{}", names.join("\n"));
+        std::process::exit(0);
+    }
+    if let Some(filter) = options.only.iter().find(|filter| !names.iter().any(|name| name.contains(*filter)))
     {
         usage_error(&format!("No benchmark has '{filter}' in its name. --list prints the names"));
     }
     options
 }
 
-fn benchmark_names() -> impl Iterator<Item = &'static str> {
+fn parse_baseline(command: &str) -> ServerKind {
+    let baseline = server::find_baseline(command.split_whitespace());
+    baseline.unwrap_or_else(|| usage_error(&format!("`{command} --version` failed")))
+}
+
+fn benchmark_names(options: &BenchOptions) -> Vec<&'static str> {
+    if options.search.is_some() {
+        return search::WORKLOADS.iter().map(|workload| workload.name).collect();
+    }
     let requests = load::BENCHMARKS.iter().chain(json::BENCHMARKS).map(|benchmark| benchmark.name);
-    requests.chain(probes::PROBES.iter().map(|probe| probe.name))
+    requests.chain(probes::PROBES.iter().map(|probe| probe.name)).collect()
 }
 
 fn usage_error(message: &str) -> ! {
@@ -230,7 +270,7 @@ pub fn percentile(mut values: Vec<f64>, percent: f64) -> f64 {
     values.get((values.len() as f64 * percent / 100.0) as usize).copied().unwrap_or(f64::NAN)
 }
 
-/// Starts a server; see [`ServerProcess::start`].
-pub fn start(kind: ServerKind, extra: &[&str]) -> ServerProcess {
-    ServerProcess::start(kind, extra)
+/// Starts a server; see [`BenchServer::start`].
+pub fn start(kind: ServerKind, extra: &[&str]) -> BenchServer {
+    BenchServer::start(kind, extra)
 }

@@ -110,7 +110,7 @@ impl BenchResult {
             Goal::NoRegression => self.limit(previous).map(|limit| format!("{LIMIT_PREFIX}{limit:.2}")),
             Goal::RatioAtMost(max) => Some(format!("ratio ≤ {max:.2}")),
             Goal::RatioAtLeast(min) => Some(format!("ratio ≥ {min:.2}")),
-            Goal::AtMost(max) => Some(format!("≤ {}", (max * 10.0).round() / 10.0)),
+            Goal::AtMost(max) => Some(format!("≤ {}", (max * 100.0).round() / 100.0)),
             Goal::None => None,
         };
         Row {
@@ -171,7 +171,7 @@ impl Row {
 
 /// Parses the Markdown table in `text`.
 pub fn parse_table(text: &str) -> Vec<Row> {
-    let mut lines = text.lines().filter(|line| line.starts_with("| ")).map(crate::plot::cells);
+    let mut lines = text.lines().filter(|line| line.starts_with("| ")).map(aikv_testkit::plot::cells);
     let head = lines.next().unwrap_or_default();
     let parse = |cells: Vec<&str>| {
         let [name, unit, values @ .., ratio, goal, status] = &cells[..] else { return None };

@@ -28,7 +28,7 @@
 //! - `(closed)`: the server closed the connection.
 //! - `...`: any single reply or element.
 
-use aikv::testing::server::Server;
+use aikv::testing::TestServer;
 use aikv::testing::server::exec::request::BatchResult;
 use aikv_clients::client::{CloseMode, ConnInfo};
 use aikv_config::Config;
@@ -37,12 +37,11 @@ use aikv_db::propagation::SinkKind;
 use aikv_db::resp::QueryBuffer;
 use aikv_db::resp::request::RequestLimits;
 use aikv_sys::util::quote::{push_quoted, split_args};
+use aikv_testkit::resp::{Token, encode_request};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-/// The initial clock value of each transcript: 2026-01-01T00:00:00Z as Unix time in ms.
-const START_MS: i64 = 1_767_225_600_000;
 /// The pseudo client number under which propagated commands are collected.
 const PROPAGATION: usize = usize::MAX;
 /// Maximum number of event-loop iterations per step. Exceeding it means that the server never becomes idle.
@@ -157,18 +156,8 @@ fn request(line: &str) -> Option<Action> {
     };
     let (client, rest) = label(rest);
     let args = split_args(rest.as_bytes())?;
-    let bytes = if raw { args.concat() } else { encode(&args) };
+    let bytes = if raw { args.concat() } else { encode_request(&args) };
     Some(Action::Send(client.unwrap_or(1), bytes))
-}
-
-fn encode(args: &[Vec<u8>]) -> Vec<u8> {
-    let mut out = format!("*{}\r\n", args.len()).into_bytes();
-    for arg in args {
-        out.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
-        out.extend_from_slice(arg);
-        out.extend_from_slice(b"\r\n");
-    }
-    out
 }
 
 /// Parses a duration such as `10ms` or `3s`.
@@ -198,7 +187,7 @@ struct TranscriptResult {
 
 fn run(name: &str, text: &str) -> TranscriptResult {
     let (mut updated, steps) = parse_transcript(name, text);
-    let mut test = TestServer::new();
+    let mut test = Fixture::new();
     let checks_propagation = steps.iter().any(|step| step.expected.contains_key(&PROPAGATION));
     let sink = checks_propagation.then(|| test.server.add_sink(SinkKind::Replica));
     let mut failed = Vec::new();
@@ -269,17 +258,16 @@ struct Output {
 }
 
 /// A server and its clients, by client number.
-struct TestServer {
-    server: Server,
+struct Fixture {
+    server: TestServer,
     client_indexes: BTreeMap<usize, ClientIndex>,
     closed: Vec<ClientIndex>,
 }
 
-impl TestServer {
-    fn new() -> TestServer {
-        let server = crate::new_server(Config::default(), START_MS);
-        let server = server.expect("the default configuration is valid");
-        TestServer { server, client_indexes: BTreeMap::new(), closed: Vec::new() }
+impl Fixture {
+    fn new() -> Fixture {
+        let server = TestServer::new(Config::default());
+        Fixture { server, client_indexes: BTreeMap::new(), closed: Vec::new() }
     }
 
     fn act(&mut self, action: &Action) {
@@ -291,7 +279,7 @@ impl TestServer {
         let mut ready = Vec::new();
         if let Action::Send(number, bytes) = action {
             let index = self.client_index(*number);
-            self.server.clients.get_mut(index).expect("the client is connected").query_buf.feed(bytes);
+            self.server.feed(index, bytes);
             ready.push(index);
         }
         self.run_until_idle(ready);
@@ -416,39 +404,24 @@ impl Rendered {
         rendered
     }
 
-    /// Renders the reply at the start of `bytes` and returns the remaining bytes.
-    fn push_reply<'a>(&mut self, bytes: &'a [u8], depth: usize) -> Option<&'a [u8]> {
-        let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
-        let (line, mut rest) = (&bytes[..end], &bytes[end + 2..]);
-        let (mark, text) = (char::from(*line.first()?), std::str::from_utf8(&line[1..]).ok()?);
-        let indent = "  ".repeat(depth);
-        let elements = match (mark, text) {
-            ('$', "-1") | ('_', "") => self.push_line(indent, "(nil)"),
-            ('*', "-1") => self.push_line(indent, "(nil array)"),
-            ('$' | '=', len) => {
-                let len: usize = len.parse().ok()?;
-                let mut shown = if mark == '=' { b"=".to_vec() } else { Vec::new() };
-                push_quoted(&mut shown, rest.get(..len)?);
-                rest = rest.get(len..)?.strip_prefix(b"\r\n")?;
-                self.push_line(indent, &String::from_utf8_lossy(&shown))
+    /// Renders the reply at the start of `rest` and returns the remaining bytes.
+    fn push_reply<'a>(&mut self, mut rest: &'a [u8], depth: usize) -> Option<&'a [u8]> {
+        let token = Token::parse(&mut rest).ok()?;
+        let line = match (token.kind, token.number) {
+            (b'$', -1) | (b'_', _) => "(nil)".to_owned(),
+            (b'*', -1) => "(nil array)".to_owned(),
+            (b'$' | b'=', _) => {
+                let mut shown = if token.kind == b'=' { b"=".to_vec() } else { Vec::new() };
+                push_quoted(&mut shown, token.text);
+                String::from_utf8_lossy(&shown).into_owned()
             }
-            ('*' | '~' | '>', n) => {
-                self.push_line(indent, &format!("{mark}{n}")) + n.parse::<usize>().ok()?
-            }
-            ('%' | '|', n) => self.push_line(indent, &format!("{mark}{n}")) + 2 * n.parse::<usize>().ok()?,
-            ('+' | '-' | ':' | ',' | '#' | '(', _) => self.push_line(indent, &format!("{mark}{text}")),
-            _ => return None,
+            (kind, _) => format!("{}{}", char::from(kind), str::from_utf8(token.text).ok()?),
         };
-        for _ in 0..elements {
+        self.lines.push("  ".repeat(depth) + &line);
+        for _ in 0..token.element_count() {
             rest = self.push_reply(rest, depth + 1)?;
         }
         Some(rest)
-    }
-
-    /// Adds a line and returns 0, the element count of a scalar.
-    fn push_line(&mut self, indent: String, text: &str) -> usize {
-        self.lines.push(indent + text);
-        0
     }
 }
 
@@ -496,8 +469,8 @@ fn replies_are_rendered_and_compared() {
 
 #[test]
 fn pipeline_longer_than_one_batch_runs_completely() {
-    let mut test = TestServer::new();
-    let big = encode(&[b"ECHO".to_vec(), vec![b'x'; 40_000]]);
+    let mut test = Fixture::new();
+    let big = encode_request(&[b"ECHO".to_vec(), vec![b'x'; 40_000]]);
     let bytes = [b"PING\r\n".repeat(200), big.clone(), big, b"PING\r\n".repeat(130)].concat();
     test.act(&Action::Send(1, bytes));
     let output = test.outputs().remove(&1).expect("there are replies");

@@ -1,8 +1,6 @@
 //! Runs the scripts in `docs/backup.md` verbatim against a real server under write load, and tests `BACKUP`.
 
-use crate::common;
-
-use crate::common::{Reply, ServerProcess, must_have};
+use aikv_testkit::{Reply, ServerProcess};
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -30,7 +28,7 @@ fn run(name: &str, port: u16, backup: &Path) {
 }
 
 fn restore(data: &Path, backup: &Path) {
-    let mut command = Command::new(common::AIKV);
+    let mut command = Command::new(crate::AIKV);
     let output = command.current_dir(data).args(OPTIONS).arg("--restore").arg(backup).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
@@ -66,10 +64,8 @@ fn verify_pairs(server: &ServerProcess) -> u64 {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn documented_backup_scripts_restore_consistent_data() {
-    if !must_have("redis-cli") {
-        return;
-    }
     let (data, other) = (tempfile::TempDir::new().unwrap(), tempfile::TempDir::new().unwrap());
     let (rdb, sealed) = (other.path().join("backup.rdb"), other.path().join("backup.tar.gz"));
     // The scripts must not depend on the default names.
@@ -78,7 +74,7 @@ fn documented_backup_scripts_restore_consistent_data() {
     let stop = Arc::new(AtomicBool::new(false));
     let writer = write_pairs(&server, &stop);
     let mut admin = server.connect();
-    common::wait_until("the first pair", || admin.line("DBSIZE") != Reply::Int(0));
+    aikv_testkit::wait_until("the first pair", || admin.line("DBSIZE") != Reply::Int(0));
     admin.line("BGREWRITEAOF");
     run("backup-snapshot", server.port, &rdb);
     run("backup-log", server.port, &sealed);
@@ -106,10 +102,8 @@ fn documented_backup_scripts_restore_consistent_data() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn documented_backup_scripts_time_out_and_never_replace_a_backup() {
-    if !must_have("redis-cli") {
-        return;
-    }
     for name in ["backup-snapshot", "backup-log"] {
         let data = tempfile::TempDir::new().unwrap();
         let server =
@@ -124,10 +118,8 @@ fn documented_backup_scripts_time_out_and_never_replace_a_backup() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn snapshot_script_waits_for_a_transfer_to_a_replica() {
-    if !must_have("redis-cli") {
-        return;
-    }
     let data = tempfile::TempDir::new().unwrap();
     let slow = ["--repl-diskless-sync-delay", "0", "--rdb-key-save-delay", "100000000"];
     let server = ServerProcess::aikv(data.path(), &[OPTIONS, &slow].concat());
@@ -140,10 +132,8 @@ fn snapshot_script_waits_for_a_transfer_to_a_replica() {
 }
 
 #[test]
+#[ignore = "needs redis-cli"]
 fn archive_of_aof_script_can_be_extracted_into_an_empty_data_directory() {
-    if !must_have("redis-cli") {
-        return;
-    }
     let (data, empty) = (tempfile::TempDir::new().unwrap(), tempfile::TempDir::new().unwrap());
     let (server, archive) = (ServerProcess::aikv(data.path(), OPTIONS), data.path().join("backup.tar.gz"));
     server.connect().line("SET k v");
@@ -173,7 +163,7 @@ fn back_up_and_restore(appendonly: &str) {
     }
     client.line("SET before 1");
     assert_eq!(client.line("BACKUP START"), ok);
-    let state = |client: &mut common::Client| match client.line("BACKUP STATUS") {
+    let state = |client: &mut aikv_testkit::Client| match client.line("BACKUP STATUS") {
         Reply::Array(fields) => fields[1].clone(),
         other => panic!("{other:?}"),
     };
@@ -230,7 +220,7 @@ fn temporary_backup_aof_is_discarded_after_crash() {
     let mut client = server.connect();
     client.line("SET old 1");
     client.line("BACKUP START");
-    let is_incrementing = |client: &mut common::Client| match client.line("BACKUP STATUS") {
+    let is_incrementing = |client: &mut aikv_testkit::Client| match client.line("BACKUP STATUS") {
         Reply::Array(fields) => fields[1] == Reply::Text("incrementing".into()),
         other => panic!("{other:?}"),
     };

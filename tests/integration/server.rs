@@ -1,8 +1,9 @@
 //! End-to-end tests of the `aikv` binary: startup, shutdown, listeners, limits and socket behavior. Each test
 //! starts its own server in a temporary directory.
 
-use crate::common::port::free_port;
-use crate::common::{AIKV, Client, Readiness, Reply, ServerProcess, TEST_TIMEOUT, serial_guard, wait_until};
+use crate::AIKV;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, TEST_TIMEOUT, serial_guard, wait_until};
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::net::UnixStream;
@@ -260,8 +261,9 @@ fn external_address() -> Option<IpAddr> {
 }
 
 #[test]
+#[ignore = "needs default-route"]
 fn protected_mode_rejects_remote_clients() {
-    let Some(external) = external_address() else { return };
+    let external = external_address().expect("this host has a default route");
     let server = start(&["--bind", "*"]);
     let at = SocketAddr::new(external, server.port);
     let rejection = Client::connect(at).read_until_closed();

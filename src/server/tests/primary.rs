@@ -55,7 +55,7 @@ fn partial_resync_is_served_only_from_backlog() {
         let mut env = TestEnv::new(&[("repl-backlog-size", "16384"), ("appendfsync", policy)]);
         env.server.repl_stream.set_backlog_size(16384);
         let sink =
-            env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
+            env.server.add_sink(SinkKind::Replica);
         let (writer, mut stream) = (env.client(), Vec::new());
         write(&mut env, writer, sink, &mut stream);
         assert!(
@@ -83,11 +83,7 @@ fn replica_over_output_limit_is_disconnected_and_its_memory_freed() {
         for is_online in [true, false] {
             let mut env =
                 TestEnv::new(&[("repl-backlog-size", "16384"), ("client-output-buffer-limit", limit)]);
-            let sink = env
-                .server
-                .repl_stream
-                .add_sink(SinkKind::Replica, env.server.repl_stream.end_offset())
-                .unwrap();
+            let sink = env.server.add_sink(SinkKind::Replica);
             let (writer, replica, mut stream) = (env.client(), env.client(), Vec::new());
             // The RDB does not fit into the replica's output buffer, so a full resync cannot finish.
             env.send(writer, &["CONFIG SET rdbcompression no", "SETRANGE big 3000000 x"]);
@@ -124,8 +120,7 @@ fn unresponsive_replica_times_out() {
 fn writes_during_full_resync_follow_rdb() {
     let limit = ("client-output-buffer-limit", "replica 4mb 0 0");
     let mut env = TestEnv::new(&[("repl-backlog-size", "16384"), ("repl-diskless-sync", "no"), limit]);
-    let sink =
-        env.server.repl_stream.add_sink(SinkKind::Replica, env.server.repl_stream.end_offset()).unwrap();
+    let sink = env.server.add_sink(SinkKind::Replica);
     let (writer, replica, mut stream) = (env.client(), env.client(), Vec::new());
     env.send(writer, &["SET a 1"]);
     env.send(replica, &["PSYNC ? -1"]);

@@ -1,11 +1,13 @@
 //! Runs random commands on a primary and compares its replicas with it. An AiKv primary gets a replica of
-//! every kind of server, and every other primary gets an AiKv replica. `AIKV_PEERS` lists additional server
-//! binaries, separated by `:`. DUMP payloads differ between versions, so values are compared by content.
+//! every kind of server, and every other primary gets an AiKv replica. DUMP payloads differ between versions,
+//! so values are compared by content.
 
 use super::Arg::{self, Field, Fixed, Key, OneOf, Value};
 use super::{COMMAND_GROUPS, Session, format_command, from_env};
-use crate::common::has;
+use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::reference;
+use aikv_testkit::resp::Token;
 use std::time::{Duration, Instant};
 
 /// Maximum time for the replicas to catch up.
@@ -35,23 +37,9 @@ const LOCAL_COMMANDS: &[&str] = &["ACL", "AUTH", "CLIENT", "CONFIG", "DEBUG", "S
 const VERSION_DEPENDENT_FIELDS: &[&[u8]] = &[b"consumers", b"entries-read", b"lag"];
 
 /// Flattens a reply into its scalar values, in order.
-fn scalars(reply: &[u8]) -> Vec<Vec<u8>> {
-    let (mut found, mut pos) = (Vec::new(), 0);
-    while pos < reply.len() {
-        let end = pos + reply[pos..].iter().position(|byte| *byte == b'\r').expect("a line has an end");
-        let line = &reply[pos + 1..end];
-        let length = std::str::from_utf8(line).ok().and_then(|text| text.parse::<usize>().ok());
-        pos = end + 2;
-        match (reply[pos - line.len() - 3], length) {
-            (b'*', _) => {}
-            (b'$', Some(length)) => {
-                found.push(reply[pos..pos + length].to_vec());
-                pos += length + 2;
-            }
-            _ => found.push(line.to_vec()),
-        }
-    }
-    found
+fn scalars(mut reply: &[u8]) -> Vec<Vec<u8>> {
+    let tokens = std::iter::from_fn(|| (!reply.is_empty()).then(|| Token::parse(&mut reply).unwrap()));
+    tokens.filter(|token| token.kind != b'*').map(|token| token.text.to_vec()).collect()
 }
 
 fn call(server: &mut Session, args: &[&[u8]]) -> Vec<Vec<u8>> {
@@ -184,8 +172,9 @@ impl KnownBugs {
 }
 
 /// Attaches replicas to a primary during a random workload, then compares each replica with the primary.
-fn replicate_and_compare(primary: &str, replicas: &[&str], seed: u64, commands: u64) {
-    let rng = &mut Rng::from_seed(seed);
+fn replicate_and_compare(primary: &str, replicas: &[&str]) {
+    let commands = from_env("AIKV_DIFF_COMMANDS").unwrap_or(5_000);
+    let rng = &mut Rng::from_seed(test_seed());
     let start = |program: &&str| Session::start(program);
     let (mut primary_server, mut replica_servers) =
         (start(&primary), replicas.iter().map(start).collect::<Vec<_>>());
@@ -253,18 +242,35 @@ fn replicate_and_compare(primary: &str, replicas: &[&str], seed: u64, commands: 
 }
 
 #[test]
+fn replica_matches_primary() {
+    replicate_and_compare(AIKV, &[AIKV]);
+}
+
+#[test]
+#[ignore = "needs redis-7, redis-8, valkey"]
 fn replicas_match_primary_across_server_versions() {
-    let extra = std::env::var("AIKV_PEERS").unwrap_or_default();
-    let programs =
-        std::iter::once("redis-server").chain(extra.split(':').filter(|program| !program.is_empty()));
-    let programs: Vec<&str> = programs.filter(|program| has(program)).collect();
-    assert!(!programs.is_empty() || std::env::var_os("CI").is_none(), "redis-server is missing");
-    let seed = test_seed();
-    let commands = from_env("AIKV_DIFF_COMMANDS").unwrap_or(5_000);
-    let aikv = env!("CARGO_BIN_EXE_aikv");
-    replicate_and_compare(aikv, &[&[aikv], &programs[..]].concat(), seed, commands);
-    for other in &programs {
-        replicate_and_compare(aikv, &[other], seed, commands);
-        replicate_and_compare(other, &[aikv], seed, commands);
-    }
+    replicate_and_compare(AIKV, &[AIKV, &reference("redis-7"), &reference("redis-8"), &reference("valkey")]);
+}
+
+fn replicate_both_ways(other: &str) {
+    replicate_and_compare(AIKV, &[other]);
+    replicate_and_compare(other, &[AIKV]);
+}
+
+#[test]
+#[ignore = "needs redis-7"]
+fn redis_7_replicates_to_and_from_aikv() {
+    replicate_both_ways(&reference("redis-7"));
+}
+
+#[test]
+#[ignore = "needs redis-8"]
+fn redis_8_replicates_to_and_from_aikv() {
+    replicate_both_ways(&reference("redis-8"));
+}
+
+#[test]
+#[ignore = "needs valkey"]
+fn valkey_replicates_to_and_from_aikv() {
+    replicate_both_ways(&reference("valkey"));
 }

@@ -5,6 +5,7 @@ use super::key_cursor::KeyCursor;
 use super::state::SlotExport;
 use crate::server::Server;
 use crate::server::cluster::NodeBootstrap;
+use crate::testing::TestServer;
 use aikv_clients::client::{ClientRole, Clients};
 use aikv_cluster::ids::{MigrationId, ProposalId, ShardId, SlotRange, Term};
 use aikv_cluster::message::ClusterMessage;
@@ -20,13 +21,11 @@ use aikv_config::{Config, WriteAcks};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::propagation::{ReplOffset, SinkAck, SinkKind};
 use aikv_db::resp::{QueryBuffer, push_request};
-use aikv_sys::background::Background;
-use aikv_sys::clock::{Clock, MonoMs, UnixMs};
+use aikv_sys::clock::{MonoMs, UnixMs};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 
 fn node(config: Config) -> Server {
-    let clock = Clock::fake(1_767_225_600_000);
-    let mut server = Server::new(config, clock, 7, Background::inline()).unwrap();
+    let mut server = TestServer::new(config).into_inner();
     let identity = NodeIdentity {
         node_id: ("a".to_owned()).into(),
         cluster_secret: String::new(),

@@ -4,14 +4,24 @@ use std::fmt::Write;
 
 /// A bar chart in `docs/`.
 pub struct Chart {
+    /// The file name, without a directory.
     pub file: &'static str,
     /// The plotted rows: name in the table, label in the chart, and unit. Rows without a result are left out.
     rows: &'static [(&'static str, &'static str, &'static str)],
 }
 
-pub const CHARTS: [Chart; 2] = [
+/// The charts that `make bench` and `make docs` write.
+pub const CHARTS: [Chart; 3] = [
     Chart { file: "performance.svg", rows: WITHOUT_PERSISTENCE },
     Chart { file: "performance-production.svg", rows: PRODUCTION },
+    Chart { file: "performance-recall.svg", rows: RECALL },
+];
+
+const RECALL: &[(&str, &str, &str)] = &[
+    ("FT.SEARCH at recall 0.96", "HNSW, recall 0.96", "µs CPU"),
+    ("FT.SEARCH at recall 0.99", "HNSW, recall 0.99", "µs CPU"),
+    ("VSIM at recall 0.96", "VSIM, recall 0.96", "µs CPU"),
+    ("VSIM at recall 0.99", "VSIM, recall 0.99", "µs CPU"),
 ];
 
 const PRODUCTION: &[(&str, &str, &str)] = &[
