@@ -2,10 +2,12 @@
 
 use crate::port::free_port;
 use crate::{Client, Reply, TEST_TIMEOUT, signal, wait_until};
-use std::fs::{self, OpenOptions};
+use std::cell::Cell;
+use std::fs::{self, File, OpenOptions};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -33,6 +35,10 @@ pub struct ServerProcess {
     dir: PathBuf,
     /// Set if the directory is removed together with the process.
     temp_dir: Option<TempDir>,
+    /// Stays readable after the test has removed the directory.
+    log_file: File,
+    /// True if the test has sent SIGSTOP, so that a stall is part of its plan.
+    was_stopped: AtomicBool,
 }
 
 impl ServerProcess {
@@ -89,7 +95,15 @@ impl ServerProcess {
         command.current_dir(dir).stdin(Stdio::null());
         command.stdout(log.try_clone().expect("clone the log handle")).stderr(log);
         let child = command.spawn().expect("start the server");
-        ServerProcess { child, port, dir: dir.to_owned(), temp_dir: None }
+        let log_file = File::open(dir.join(LOG_FILE)).expect("open the log");
+        ServerProcess {
+            child,
+            port,
+            dir: dir.to_owned(),
+            temp_dir: None,
+            log_file,
+            was_stopped: false.into(),
+        }
     }
 
     /// The log before `log_start` belongs to earlier servers in the same directory.
@@ -127,6 +141,7 @@ impl ServerProcess {
 
     /// Sends a signal (`libc::SIGTERM`, ...) to the server.
     pub fn signal(&self, number: i32) {
+        self.was_stopped.fetch_or(number == libc::SIGSTOP, Ordering::Relaxed);
         signal(self.child.id(), number);
     }
 
@@ -152,8 +167,28 @@ impl ServerProcess {
     }
 }
 
+thread_local! {
+    static MAY_REPEAT: Cell<bool> = const { Cell::new(true) };
+}
+
+/// Makes any later failure of the calling test final. Call this before checking a guarantee that must hold
+/// across elections, such as the durability of acknowledged writes.
+///
+/// Most cluster tests assume which node is the primary, and a busy machine can cause an election. If such a
+/// test fails and one of its nodes has logged a stall, `scripts/run-tests` therefore repeats the test.
+pub fn forbid_repeat() {
+    MAY_REPEAT.set(false);
+}
+
 impl Drop for ServerProcess {
     fn drop(&mut self) {
+        if std::thread::panicking()
+            && MAY_REPEAT.get()
+            && !*self.was_stopped.get_mut()
+            && std::io::read_to_string(&self.log_file).is_ok_and(|log| log.contains("can cause an election"))
+        {
+            println!("STALLED {}", std::thread::current().name().unwrap_or_default());
+        }
         let _already_exited = self.child.kill();
         let _already_exited = self.child.wait();
     }

@@ -160,7 +160,7 @@ impl RaftThreadHandle {
             discovery: Discovery::default(),
             duplicates: Duplicates::default(),
             relay: None,
-            last_tick_us: 0,
+            last_tick_us: boot_time_us().saturating_sub(TICK_INTERVAL_US),
             last_conn_warning_us: 0,
             last_snapshot_warning_us: 0,
             last_conn_id: 0,
@@ -240,6 +240,15 @@ struct RaftThread {
     snapshots_received: u64,
 }
 
+/// Logs a pause that is too long for the election timeout, so that an operator can explain a failover.
+fn warn_if_stalled(subject: &str, start_us: u64, end_us: u64) {
+    const MAX_PAUSE_MS: u64 = 250;
+    let ms = end_us.saturating_sub(start_us) / 1000;
+    if ms > MAX_PAUSE_MS {
+        log::warn!("{subject} stalled for {ms} ms, which can cause an election. Check the CPU and disk load");
+    }
+}
+
 impl RaftThread {
     fn is_running(&self) -> bool {
         self.writer.is_some()
@@ -278,6 +287,7 @@ impl RaftThread {
         // After a stall, tick once instead of catching up on missed ticks.
         let is_tick = now_us >= self.last_tick_us + TICK_INTERVAL_US;
         if is_tick {
+            warn_if_stalled("The Raft thread", self.last_tick_us, now_us);
             self.last_tick_us = now_us;
             self.listener.maybe_retry(self.poll.registry(), LISTENER, now_us);
             self.time_out_handshakes(now_us);

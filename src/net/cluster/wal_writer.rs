@@ -316,7 +316,8 @@ impl JobRunner {
     fn run_batch(&mut self, first: WalJob) -> Option<Vec<WalCompletion>> {
         let JobRunner { disk, files, jobs, .. } = self;
         let mut written = Vec::new();
-        let until_us = boot_time_us() + BATCH_WINDOW_US;
+        let start_us = boot_time_us();
+        let until_us = start_us + BATCH_WINDOW_US;
         let next = || if boot_time_us() < until_us { jobs.try_recv().ok() } else { None };
         for job in std::iter::once(first).chain(std::iter::from_fn(next)) {
             match job {
@@ -352,6 +353,7 @@ impl JobRunner {
         for wal in files.values_mut() {
             disk.retry_forever("Failed to write the WAL", || wal.prepare_acks(policy))?;
         }
+        super::warn_if_stalled("A WAL write", start_us, boot_time_us());
         Some(written)
     }
 }

@@ -54,8 +54,7 @@ fn partial_resync_is_served_only_from_backlog() {
     for policy in ["always", "everysec"] {
         let mut env = TestEnv::new(&[("repl-backlog-size", "16384"), ("appendfsync", policy)]);
         env.server.repl_stream.set_backlog_size(16384);
-        let sink =
-            env.server.add_sink(SinkKind::Replica);
+        let sink = env.server.add_sink(SinkKind::Replica);
         let (writer, mut stream) = (env.client(), Vec::new());
         write(&mut env, writer, sink, &mut stream);
         assert!(

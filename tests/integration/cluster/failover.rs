@@ -1,6 +1,7 @@
 //! Failovers and restarts. Every acknowledged write must survive them.
 
 use super::harness::{Cluster, append, call, text};
+use aikv_sys::util::rng::test_size;
 use aikv_testkit::{Reply, serial_guard, wait_until};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +29,7 @@ fn acknowledged_writes_survive_killed_primaries() {
     }
     std::thread::sleep(Duration::from_millis(500));
     stop.store(true, Ordering::Relaxed);
+    aikv_testkit::forbid_repeat();
     for (key, worker) in workers.into_iter().enumerate() {
         let acknowledged = worker.join().expect("no worker fails");
         let key = format!("list:{key}");
@@ -90,9 +92,7 @@ fn failover_aborts_endless_script() {
 
 #[test]
 fn forced_failover_replaces_stalled_primary() {
-    // Run two clusters in parallel, because the test mostly sleeps.
-    let clusters = [(); 2].map(|()| std::thread::spawn(replace_sleeping_primaries));
-    clusters.into_iter().for_each(|cluster| cluster.join().expect("no panic"));
+    (0..test_size(1, 2)).for_each(|_| replace_sleeping_primaries());
 }
 
 fn replace_sleeping_primaries() {

@@ -81,6 +81,12 @@ pub fn test_seed() -> u64 {
     seed
 }
 
+/// Returns the number of seeds or rounds of a randomized test: `full` under `make test-full`, which sets
+/// `AIKV_FULL`, and `quick` otherwise.
+pub fn test_size<T>(quick: T, full: T) -> T {
+    if std::env::var_os("AIKV_FULL").is_some() { full } else { quick }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
