@@ -2,7 +2,7 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --release --locked && strip target/release/aikv
+RUN cargo build --release -p aikv --locked && strip target/release/aikv
 
 FROM debian:bookworm-slim
 # curl runs the health check, and redis-tools provides redis-cli for `docker exec`.

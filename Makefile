@@ -63,15 +63,16 @@ cluster: all
 
 # `cargo bench` builds its own server with the `test-util` feature, which changes the symbol hashes, so a
 # profile of that binary would not match a release build. AIKV_PROGRAM therefore selects the binary of
-# `cargo build --release`. The `quick` profile keeps `cargo bench` from overwriting that binary.
-COMPARE := $(CARGO) bench --profile quick --bench compare --
+# `cargo build --release`. A separate directory keeps benchmarks and tests from overwriting that binary.
+OPTIMIZED := --profile release --target-dir $(TARGET)/optimized
+COMPARE := $(CARGO) bench $(OPTIMIZED) --bench compare --
 
 # Build scripts are instrumented too. Their counts are deleted before the training run.
 LLVM_TOOLS = $$(rustc --print target-libdir)/../bin
 profile:
 	test -x $(LLVM_TOOLS)/llvm-profdata || rustup component add llvm-tools
 	rm -rf $(PROFILE)
-	RUSTFLAGS=-Cprofile-generate=$(PROFILE)/counts CARGO_TARGET_DIR=$(PROFILE)/build $(CARGO) build --release
+	RUSTFLAGS=-Cprofile-generate=$(PROFILE)/counts CARGO_TARGET_DIR=$(PROFILE)/build $(CARGO) build --release -p aikv
 	rm -rf $(PROFILE)/counts
 	AIKV_PROGRAM=$(PROFILE)/build/release/aikv $(COMPARE) --train
 	$(LLVM_TOOLS)/llvm-profdata merge -o $(PROFILE)/counts.profdata $(PROFILE)/counts
@@ -89,13 +90,13 @@ check-packaging: all
 # If CI is set, a missing need of a test fails the run, unless ALLOW_MISSING lists it.
 RUN_TESTS = CARGO='$(CARGO)' scripts/run-tests --allow-missing '$(ALLOW_MISSING)'
 
-test:
+test: toolchain
 	@$(RUN_TESTS)
 
-test-compat:
+test-compat: toolchain
 	@$(RUN_TESTS) --compat $(if $(REDIS_SRC),--redis-src $(REDIS_SRC))
 
-test-full:
+test-full: toolchain
 	@$(RUN_TESTS) --full
 
 lint:
@@ -133,7 +134,7 @@ STATIC := $(ARCH)-unknown-linux-musl
 DIST := aikv-$(VERSION)-linux-$(ARCH)
 DIST_FILES := config.toml README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE docs packaging
 dist:
-	$(CARGO) build --release --locked --target $(STATIC)
+	$(CARGO) build --release -p aikv --locked --target $(STATIC)
 	rm -rf $(TARGET)/dist/$(DIST)
 	mkdir -p $(TARGET)/dist/$(DIST)
 	cp -r $(TARGET)/$(STATIC)/release/aikv $(DIST_FILES) $(TARGET)/dist/$(DIST)
@@ -149,8 +150,8 @@ SEEDS ?= 10000
 
 # The first command runs the simulators of one Raft group and of declarative bootstrap.
 sim:
-	AIKV_SEEDS=$(SEEDS) $(CARGO) test --profile quick -p aikv-cluster --lib sim:: -- --nocapture
-	AIKV_SEED=1 AIKV_SEEDS=$(SEEDS) $(CARGO) test --profile quick --test cluster_sim -- --include-ignored --nocapture
+	AIKV_SEEDS=$(SEEDS) $(CARGO) test $(OPTIMIZED) -p aikv-cluster --lib sim:: -- --nocapture
+	AIKV_SEED=1 AIKV_SEEDS=$(SEEDS) $(CARGO) test $(OPTIMIZED) --test cluster_sim -- --include-ignored --nocapture
 
 clean:
 	$(CARGO) clean
