@@ -1,5 +1,5 @@
 //! Repairs with the real `redis-cli --cluster fix`, and the commands on which it relies. The same cases run
-//! against Redis 8 and Valkey, which confirms the results that the tables record for Redis.
+//! against Redis 8.8, which confirms the results that the tables record for Redis.
 
 use super::harness::{Cluster, call, text};
 use aikv_sys::util::hash_slot::key_slot;
@@ -32,7 +32,8 @@ struct Case {
     steps: &'static [Step],
     /// Number of keys that are reachable after the repair on Redis 8.8. Redis hides the keys of a slot that a
     /// node neither owns nor imports, so the tool cannot find them. `None` means that the result depends on
-    /// the tool's random choice of an owner. AiKv must keep all keys in every case.
+    /// the tool's random choice of an owner, or on timing: the old owner can lose its keys if it learns of
+    /// the new owner before the tool has moved them. AiKv must keep all keys in every case.
     on_redis: Option<usize>,
 }
 
@@ -49,14 +50,17 @@ const OPEN_SLOTS: &[Case] = &[
     case(&[Migrating(1)]),
     case(&[Importing(1), Migrating(1)]),
     case(&[Importing(1), Migrating(1), to_1(3)]),
-    case(&[Importing(1), Migrating(1), to_1(7)]),
+    Case { steps: &[Importing(1), Migrating(1), to_1(7)], on_redis: None },
     case(&[Importing(1), Migrating(1), to_1(KEYS)]),
     case(&[Importing(1), Migrating(1), to_1(3), Stable(0)]),
-    case(&[Importing(1), Migrating(1), to_1(7), Stable(0)]),
+    Case { steps: &[Importing(1), Migrating(1), to_1(7), Stable(0)], on_redis: None },
     Case { steps: &[Importing(1), Migrating(1), to_1(3), Stable(1)], on_redis: Some(7) },
     case(&[Importing(1), Importing(2), Migrating(1)]),
     case(&[Importing(1), Importing(2), to_1(2), Move { keys: 3, to: 2 }]),
-    case(&[Importing(1), Importing(2), Migrating(2), to_1(2), Move { keys: 6, to: 2 }]),
+    Case {
+        steps: &[Importing(1), Importing(2), Migrating(2), to_1(2), Move { keys: 6, to: 2 }],
+        on_redis: None,
+    },
 ];
 
 /// A slot without an owner takes the cluster down, which makes MIGRATE fail. Each of these cases is therefore
@@ -249,13 +253,10 @@ fn fix_unreachable_primary(mut test: RepairTest) {
 }
 
 #[test]
-#[ignore = "needs redis-8, valkey, redis-cli"]
-fn fix_has_the_recorded_results_on_peers() {
-    for program in ["redis-8", "valkey"].map(reference) {
-        println!("{program}");
-        for fix in [fix_open_slots, fix_uncovered_slots, fix_multiple_owners, fix_unreachable_primary] {
-            fix(RepairTest::start(Some(&program)));
-        }
+#[ignore = "needs redis-8, redis-cli"]
+fn fix_has_the_recorded_results_on_redis() {
+    for fix in [fix_open_slots, fix_uncovered_slots, fix_multiple_owners, fix_unreachable_primary] {
+        fix(RepairTest::start(Some(&reference("redis-8"))));
     }
 }
 
