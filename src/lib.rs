@@ -6,7 +6,11 @@
 #![forbid(unsafe_code)]
 #![warn(unreachable_pub)]
 
+mod admission;
 mod cli;
+mod cluster;
+mod environment;
+mod lifecycle;
 mod memory;
 mod metrics;
 mod net;

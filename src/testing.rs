@@ -112,12 +112,12 @@ pub mod server {
     pub use crate::server::{Server, command_table};
 
     pub mod cluster {
-        pub use crate::server::cluster::NodeBootstrap;
-        pub use crate::server::cluster::meet::MeetId;
+        pub use crate::cluster::bootstrap::NodeBootstrap;
+        pub use crate::environment::MeetId;
     }
 
     pub mod environment {
-        pub use crate::server::environment::{MeetExchange, NetOp};
+        pub use crate::environment::{MeetExchange, NetOp};
     }
 
     pub mod exec {
@@ -128,6 +128,6 @@ pub mod server {
     }
 
     pub mod migrate_conn {
-        pub use crate::server::migrate_conn::MigrateTransport;
+        pub use crate::environment::migrate_conn::MigrateTransport;
     }
 }

@@ -1,7 +1,7 @@
 //! Blocking outgoing connections with a timeout on each operation. MIGRATE uses them on the main thread, and
 //! the cluster uses them on helper threads.
 
-use crate::server::migrate_conn::MigrateTransport;
+use crate::environment::migrate_conn::MigrateTransport;
 use aikv_sys::log;
 use aikv_tls::{TlsContext, TlsStream, describe_error};
 use std::io::{self, Read, Write};

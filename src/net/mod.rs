@@ -21,8 +21,9 @@ mod resolver;
 mod tls_handshake;
 mod write;
 
+use crate::cluster::address::has_fixed_cluster_port;
+use crate::environment::{NetOp, RaftStartParams};
 use crate::server::Server;
-use crate::server::environment::{NetOp, RaftStartParams};
 use aikv_clients::client::{CloseMode, ConnInfo};
 use aikv_config::Config;
 use aikv_db::client_id::{ClientId, ClientIndex};
@@ -228,7 +229,7 @@ impl Reactor {
         // Process the server's network requests before sending replies. If CONFIG SET changes a port, the new
         // port is then open before the client gets its reply.
         self.process_net_requests();
-        if self.server.cluster.is_some() {
+        if self.server.cluster.is_enabled() {
             self.send_cluster_requests();
         }
         self.send_replies();
@@ -475,7 +476,7 @@ impl Reactor {
         // Nodes on one host often share a configuration file, so a node takes another port if its metrics
         // port is in use. An operator can still find the new port, because the nodes' dashboards link to each
         // other.
-        let is_node = config.cluster_enabled || self.server.cluster.is_some();
+        let is_node = config.cluster_enabled || self.server.cluster.is_enabled();
         let choice = if is_node { PortChoice::AnyIfInUse } else { PortChoice::Fixed };
         let (clock, registry) = (self.server.time.clock.clone(), self.poll.registry());
         let start = |listener| MetricsHandle::start(listener, clock, registry, METRICS);
@@ -528,7 +529,7 @@ impl Reactor {
                 NetOp::Fail(failure) => self.exit = Some(Err(failure)),
                 NetOp::Rebind => {
                     self.rebind();
-                    self.server.announce();
+                    self.server.if_node(|node, ctx| node.announce(ctx));
                 }
                 NetOp::ReloadClusterTls => self.reload_cluster_tls(),
                 NetOp::Connect(index, address) => {
@@ -575,8 +576,11 @@ impl Reactor {
     // ---- cluster ----
 
     fn start_raft_thread(&mut self, params: RaftStartParams) {
-        let choice =
-            if self.server.has_fixed_cluster_port() { PortChoice::Fixed } else { PortChoice::AnyIfInUse };
+        let choice = if has_fixed_cluster_port(&self.server.config) {
+            PortChoice::Fixed
+        } else {
+            PortChoice::AnyIfInUse
+        };
         let listener = ClusterListener::bind(&self.server.env.process.addresses, params.cluster_port, choice);
         self.server.env.process.cluster_port = listener.port();
         match RaftThreadHandle::start(params, listener, self.cluster_tls(), self.resolver.waker()) {
@@ -590,7 +594,7 @@ impl Reactor {
         // Try the metrics port again. If the port was in use while this server was standalone, the server has
         // been running without metrics. As a cluster node, it may choose another port.
         self.start_http_server();
-        self.server.announce();
+        self.server.if_node(|node, ctx| node.announce(ctx));
     }
 
     fn reload_cluster_tls(&self) {
@@ -625,7 +629,8 @@ impl Reactor {
 
     /// Sends the queued cluster requests to the Raft thread.
     fn send_cluster_requests(&mut self) {
-        let requests = self.server.cluster.as_mut().map(|cluster| cluster.take_outbox()).unwrap_or_default();
+        let requests =
+            self.server.cluster.node_mut().map(|cluster| cluster.take_outbox()).unwrap_or_default();
         if let Some(raft_thread) = self.raft_thread.as_ref().filter(|_| !requests.is_empty()) {
             raft_thread.send(requests.into_iter().map(cluster::RaftThreadMsg::Request));
         }

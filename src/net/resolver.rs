@@ -1,7 +1,7 @@
 //! Resolves hostnames for outgoing connections. A lookup can be slow, so it runs on its own thread instead of
 //! blocking the event loop. IP addresses are handled inline.
 
-use crate::server::environment::RemoteAddress;
+use crate::environment::RemoteAddress;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_sys::background;
 use mio::net::TcpStream;

@@ -26,7 +26,7 @@ impl Server {
     /// # Errors
     /// Returns the reply to send if `maxclients` or protected mode rejects the connection.
     pub fn accept(&mut self, conn: ConnInfo) -> Result<ClientIndex, RejectionReply> {
-        let clients = self.clients.len() + self.service.relay_connections();
+        let clients = self.clients.len() + self.cluster.service().relay_connections();
         if clients >= self.config.maxclients as usize && !self.close_lingering_client() {
             self.stats.counters.rejected_connections += 1;
             return Err(MAXCLIENTS_REACHED);

@@ -1,10 +1,11 @@
 //! Periodic jobs, like `serverCron` in Redis.
 
 use super::Server;
-use super::lifecycle::{Pause, PauseReason};
 use super::persistence::snapshot::ScanPacing;
 use super::process::apply_watchdog;
 use super::scheduler::Scheduler;
+use crate::cluster::Cluster;
+use crate::lifecycle::{Pause, PauseReason};
 use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_db::client_id::ClientIndex;
 use aikv_persistence::persistence::Persistence;
@@ -27,12 +28,12 @@ const JOBS: &[CronJob] = &[
     (100, Server::primary_link_cron),
     (100, Server::replicas_cron),
     (100, Server::meet_cron),
-    (100, Server::formation_cron),
-    (100, Server::cluster_health_cron),
+    (100, |server| server.with_cluster(Cluster::formation_cron)),
+    (100, |server| server.with_cluster(Cluster::cluster_health_cron)),
     (100, Server::reset_cron),
     (100, Server::resume_postponed_clients),
-    (1000, Server::replica_migration_cron),
-    (1000, Server::stray_keys_cron),
+    (1000, |server| server.if_node(|node, ctx| node.replica_migration_cron(ctx))),
+    (1000, |server| server.if_node(|node, ctx| node.stray_keys_cron(ctx.keyspace))),
     (1000, Server::service_cron),
     (200, |server| server.memory.big_keys.schedule(&server.config, server.time.now.mono_ms())),
     (100, Server::compact_tables),

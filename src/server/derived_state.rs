@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 impl Server {
     /// Recomputes all derived state.
     pub(super) fn refresh_derived_state(&mut self) {
-        if let Some(cluster) = &self.cluster {
+        if let Some(cluster) = self.cluster.node() {
             let always = self.config.appendfsync == Appendfsync::Always;
             cluster.fsync_always.store(always, Ordering::Relaxed);
         }
@@ -34,8 +34,8 @@ impl Server {
     fn compute_active_checks(&self) -> AdmissionFlags {
         let checks = [
             (AdmissionFlags::LOADING, self.lifecycle.is_loading()),
-            (AdmissionFlags::NO_CLUSTER, self.is_waiting_for_cluster()),
-            (AdmissionFlags::CLUSTER, self.cluster.is_some()),
+            (AdmissionFlags::NO_CLUSTER, self.cluster.is_waiting_for_cluster()),
+            (AdmissionFlags::CLUSTER, self.cluster.is_enabled()),
             (AdmissionFlags::ASYNC_LOADING, self.lifecycle.is_async_loading()),
             (AdmissionFlags::MEMORY, self.config.maxmemory > 0 && !self.ignores_maxmemory()),
             (AdmissionFlags::DISK, self.persistence.should_reject_writes(&self.config)),
@@ -88,7 +88,7 @@ impl Server {
     /// Returns true if this server does not evict keys, either because `import-mode` is on or because it is a
     /// replica that leaves eviction to its primary. Cluster replicas always leave eviction to the primary.
     fn ignores_maxmemory(&self) -> bool {
-        let ignores = self.config.replica_ignore_maxmemory || self.cluster.is_some();
+        let ignores = self.config.replica_ignore_maxmemory || self.cluster.is_enabled();
         self.config.import_mode || (self.lifecycle.is_replica() && ignores)
     }
 
@@ -106,7 +106,7 @@ impl Server {
         // `record_slow_command`. These features must see every command, so they need a threshold of 0.
         let needs_all_commands = c.commandlog_request_larger_than >= 0
             || c.commandlog_reply_larger_than >= 0
-            || (c.cluster_slot_stats_enabled.is_tracking() && self.cluster.is_some());
+            || (c.cluster_slot_stats_enabled.is_tracking() && self.cluster.is_enabled());
         if self.stats.hot_keys.is_tracking() || needs_all_commands {
             return 0;
         }
@@ -156,7 +156,7 @@ impl Server {
         if self.env.has_failed() {
             return;
         }
-        if let Some(cluster) = &self.cluster {
+        if let Some(cluster) = self.cluster.node() {
             let always = self.config.appendfsync == Appendfsync::Always;
             assert_eq!(cluster.fsync_always.load(Ordering::Relaxed), always, "stale fsync_always");
         }

@@ -1,13 +1,13 @@
 //! Construction and initialization of a [`Server`].
 
 use super::Server;
-use super::cluster::slot_migration::state::SlotMigrationState;
 use super::commands::registry;
 use super::cron::CronState;
-use super::environment::Environment;
 use super::exec::state::ExecutionUnit;
-use super::lifecycle::Lifecycle;
 use super::scripting::state::ScriptState;
+use crate::cluster::Cluster;
+use crate::environment::Environment;
+use crate::lifecycle::Lifecycle;
 use crate::memory::MemoryState;
 use aikv_clients::acl::{Acl, CommandCatalog};
 use aikv_clients::client::{AdmissionFlags, BlockedClients, Clients};
@@ -52,7 +52,6 @@ impl Server {
             budget,
             blocked: BlockedClients::default(),
             tasks: Default::default(),
-            fan_out: Default::default(),
             lifecycle: Lifecycle::default(),
             acl,
             pubsub: Pubsub::default(),
@@ -64,11 +63,7 @@ impl Server {
             time: CachedClock::new(clock),
             persistence: Persistence::default(),
             replication: Replication::default(),
-            cluster: None,
-            service: Default::default(),
-            meets: super::cluster::meet::Meets::new(),
-            formation: Default::default(),
-            slot_migrations: SlotMigrationState::default(),
+            cluster: Cluster::default(),
             load: None,
             env: Environment::default(),
             active_checks: AdmissionFlags::empty(),

@@ -9,8 +9,8 @@ impl Server {
     /// Evicts keys while used memory exceeds `maxmemory`, like `performEvictions` in Redis. Returns false if
     /// memory is still over the limit and nothing more can be evicted.
     pub(super) fn perform_evictions(&mut self) -> bool {
-        self.memory.eviction.uncounted_bytes =
-            self.uncounted_bytes() + self.slot_migrations.import_headroom_bytes();
+        self.memory.eviction.uncounted_bytes = self.uncounted_bytes()
+            + self.cluster.node().map_or(0, |node| node.slot_migrations.import_headroom_bytes());
         if !self.memory.eviction.start_round(&self.keyspace, &self.config, &self.time.clock) {
             return true;
         }
@@ -36,7 +36,7 @@ impl Server {
         let clients = self.replication.replicas.iter().filter_map(|(_, r)| self.clients.get(r.client_index));
         let output: usize = clients.map(|client| client.reply.memory_bytes()).sum();
         let raft_logs =
-            self.cluster.as_ref().map_or(0, |cluster| cluster.raft_status.log_bytes.load(Ordering::Relaxed));
+            self.cluster.node().map_or(0, |cluster| cluster.raft_status.log_bytes.load(Ordering::Relaxed));
         let stream_bytes =
             self.repl_stream.memory_bytes().saturating_sub(self.repl_stream.backlog_size() as usize);
         stream_bytes + self.persistence.aof.unwritten_bytes() + output + raft_logs as usize

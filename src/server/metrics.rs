@@ -63,12 +63,12 @@ impl Server {
         MetricsSnapshot {
             info: info::all_sections(self, access.show_keys) + &self.cluster_info(),
             unready_reason: self.unready_reason(),
-            cluster_failure: self.cluster_failure(),
+            cluster_failure: self.cluster.cluster_failure(&self.config),
             is_primary: self
                 .cluster
-                .as_ref()
+                .node()
                 .map_or(!self.lifecycle.is_replica(), |cluster| cluster.is_primary()),
-            raft: self.cluster.as_ref().map(|cluster| RaftDurations {
+            raft: self.cluster.node().map(|cluster| RaftDurations {
                 commits: cluster.stats.commits.clone(),
                 wal_fsyncs: cluster.stats.wal_fsyncs.clone(),
             }),
@@ -96,7 +96,7 @@ impl Server {
             let listed = self.clients.sample_notable(now).into_iter();
             listed.map(|client| ClientRow::new(client, now, access)).collect()
         });
-        let cluster = self.cluster.as_ref().map(|cluster| ClusterSnapshot {
+        let cluster = self.cluster.node().map(|cluster| ClusterSnapshot {
             my_id: cluster.my_id().clone(),
             topology: Arc::clone(cluster.topology()),
             health: cluster.raft_status.health(),

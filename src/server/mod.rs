@@ -7,13 +7,10 @@ pub(crate) mod commands;
 pub(crate) mod connections;
 pub(crate) mod cron;
 mod derived_state;
-pub(crate) mod environment;
 pub(crate) mod exec;
 mod init;
-pub(crate) mod lifecycle;
 mod memory;
 mod metrics;
-pub(crate) mod migrate_conn;
 mod notify;
 mod persistence;
 mod process;
@@ -28,8 +25,10 @@ mod tests;
 mod tls;
 
 use self::exec::state::{ExecutionUnit, ResolvedCommand};
+use crate::cluster::Cluster;
+use crate::environment::Environment;
+use crate::lifecycle::Lifecycle;
 use crate::memory::MemoryState;
-use crate::server::cluster::state::ClusterState;
 use aikv_clients::acl::Acl;
 use aikv_clients::client::{AdmissionFlags, BlockedClients, Client, Clients};
 use aikv_clients::pubsub::Pubsub;
@@ -47,11 +46,8 @@ use aikv_persistence::persistence::Persistence;
 use aikv_persistence::replication::Replication;
 use aikv_sys::background::Background;
 use aikv_sys::clock::CachedClock;
-use cluster::slot_migration::state::SlotMigrationState;
 pub use commands::registry::command_table;
 use cron::CronState;
-use environment::Environment;
-use lifecycle::Lifecycle;
 use persistence::state::LoadJob;
 use scripting::state::ScriptState;
 use std::sync::Arc;
@@ -131,19 +127,8 @@ pub struct Server {
     pub persistence: Persistence,
     /// The attached replicas and the link to the primary.
     pub replication: Replication,
-    /// `None` unless the server is a cluster node.
-    pub cluster: Option<Box<ClusterState>>,
-    /// The state of the service port. With `cluster-mode single`, clients use that port as if the cluster
-    /// were a standalone server.
-    pub(crate) service: cluster::service::ServiceState,
-    /// The `CLUSTER MEET` handshakes in progress.
-    meets: cluster::meet::Meets,
-    /// The state of creating or joining a cluster through `cluster-seeds`.
-    formation: cluster::formation::Formation,
-    /// Atomic slot migrations to and from this shard.
-    pub slot_migrations: SlotMigrationState,
-    /// The commands that involve all shards.
-    fan_out: cluster::fan_out::FanOutState,
+    /// Cluster mode.
+    pub cluster: Cluster,
     /// The dataset load in progress. Temporarily taken out while one of its steps runs.
     pub load: Option<LoadJob>,
     /// Process information and the interface to the network layer.

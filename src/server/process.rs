@@ -1,8 +1,8 @@
 //! Applies process-level options: the OOM score, the crash handler, the watchdog and jemalloc's background
 //! thread.
 
-use super::environment::ProcessInfo;
-use super::lifecycle::Lifecycle;
+use crate::environment::ProcessInfo;
+use crate::lifecycle::Lifecycle;
 use aikv_config::{Config, OomClass, OomScoreAdj};
 use aikv_sys::log;
 use aikv_sys::{alloc, crash, process};

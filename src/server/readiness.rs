@@ -28,6 +28,6 @@ impl Server {
             ),
         ];
         let reason = reasons.into_iter().find(|(applies, _)| *applies).map(|(_, reason)| reason.to_owned());
-        reason.or_else(|| self.node_failure())
+        reason.or_else(|| self.cluster.node_failure(&self.config, &self.lifecycle))
     }
 }

@@ -112,7 +112,7 @@ const JOBS: &[Job] = &[
     Job::new(Run::Sliced(Server::resume_next_task), |s| {
         Due::now_if(!s.tasks.is_empty() && !s.is_loading(), Due::Never)
     }),
-    Job::new(Run::Sliced(Server::advance_fan_out), |s| match &s.fan_out {
+    Job::new(Run::Sliced(Server::advance_fan_out), |s| match s.cluster.fan_out() {
         fan_out if fan_out.is_idle() => Due::Never,
         fan_out if fan_out.has_urgent_work() => Due::Now,
         fan_out => Due::WithinMs(Due::at(fan_out.next_deadline(), s.time.now.mono()).sleep_ms()),
@@ -135,7 +135,8 @@ const JOBS: &[Job] = &[
         Due::now_if(s.clients.has_work(), Due::POLLED)
     }),
     Job::even_during_script(Run::Whole(Server::flush_propagated), |s| {
-        Due::now_if(s.persistence.aof.is_delaying_batch() || s.slot_migrations.has_work(), Due::POLLED)
+        let is_exporting = s.cluster.node().is_some_and(|node| node.slot_migrations.has_work());
+        Due::now_if(s.persistence.aof.is_delaying_batch() || is_exporting, Due::POLLED)
     }),
     Job::even_during_script(Run::Whole(Server::feed_replicas), |s| {
         Due::now_if(!s.replication.replicas.is_empty() && s.has_pending_replica_output(), Due::POLLED)

@@ -36,7 +36,10 @@ impl Server {
         // Only a primary that accepts writes may expire an index. The same rule applies to keys. In a sharded
         // cluster, indexes never expire, because one shard does not know whether the other shards are using
         // an index.
-        if self.keyspace.expire_policy.deletes_on_access() && !self.is_loading() && !self.is_sharded() {
+        if self.keyspace.expire_policy.deletes_on_access()
+            && !self.is_loading()
+            && !self.cluster.is_sharded(&self.config)
+        {
             for id in self.search.idle_indexes(self.time.now.mono()) {
                 self.drop_idle_index(id);
             }

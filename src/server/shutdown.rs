@@ -2,8 +2,8 @@
 //! requests the process exit.
 
 use super::Server;
-use super::environment::NetOp;
-use super::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
+use crate::environment::NetOp;
+use crate::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
 use aikv_clients::client::{BlockReason, Client};
 use aikv_config::ShutdownFlags;
 use aikv_db::client_id::ClientId;
@@ -150,7 +150,7 @@ impl Server {
             && (self.persistence.has_save_points(&self.config) || aof_incomplete);
         // A node that is still waiting to create or join a cluster must not save. It has not loaded the
         // existing RDB file, and a save would overwrite that file.
-        let has_dataset = !self.is_loading() && !self.is_waiting_for_cluster();
+        let has_dataset = !self.is_loading() && !self.cluster.is_waiting_for_cluster();
         let should_save = (wants_save || flags.contains(ShutdownFlags::SAVE)) && has_dataset;
         // Archiving an incomplete AOF makes the next start load the RDB file instead. Do not archive the AOF
         // if the shutdown is going to fail, because the server then keeps writing to it.

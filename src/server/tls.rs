@@ -1,6 +1,6 @@
 //! Loads and reloads the TLS certificates and keys.
 
-use super::environment::{Environment, NetOp};
+use crate::environment::{Environment, NetOp};
 use aikv_config::Config;
 use aikv_sys::clock::Now;
 use aikv_sys::log;

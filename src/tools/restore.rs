@@ -5,8 +5,8 @@
 
 use super::ToolResult;
 use super::backup_source::{self, Dataset};
+use crate::environment::NetOp;
 use crate::server::Server;
-use crate::server::environment::NetOp;
 use crate::startup::{data_dir, print};
 use aikv_cluster::node_file;
 use aikv_config::{Config, Engine};

@@ -124,7 +124,7 @@ impl SimServer {
                 (format!("{from}:{}", 10_000 + connection % 50_000), format!("{host}:{PORT}"));
             // The relay is not simulated, so only a primary has clients on its service port.
             let is_service = world(|world| world.prefers_service_port(connection))
-                && server.cluster.as_ref().is_some_and(|cluster| cluster.shard.term().is_some());
+                && server.cluster.node().is_some_and(|cluster| cluster.shard.term().is_some());
             server
                 .accept(ConnInfo { addr, laddr, is_service, is_local: true, ..ConnInfo::default() })
                 .expect("maxclients is not reached")
@@ -162,7 +162,7 @@ impl SimServer {
         self.ready_again.extend(self.server.clients.take_woken());
         let net_ops = self.server.env.take_net_requests();
         let cluster_requests =
-            self.server.cluster.as_mut().map(|cluster| cluster.take_outbox()).unwrap_or_default();
+            self.server.cluster.node_mut().map(|cluster| cluster.take_outbox()).unwrap_or_default();
         let replies = self.replies();
         let closed = self.close();
         self.server.end_iteration(start_ns);

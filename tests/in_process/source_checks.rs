@@ -12,7 +12,11 @@ const LAYERS: &[(&str, &str)] = &[
     ("crates/aikv-db/src/", "client_id budget resp value keyspace search command stats propagation"),
     ("crates/aikv-persistence/src/", "progress_bar rdb aof replication persistence"),
     ("crates/aikv-clients/src/", "tracking pubsub acl client"),
-    ("src/", "scripting metrics memory server net startup tools cli testing"),
+    (
+        "src/",
+        "scripting metrics memory admission lifecycle environment cluster server \
+         net startup tools cli testing",
+    ),
 ];
 
 const MAX_COLUMNS: usize = 110;

@@ -3,8 +3,8 @@
 
 use super::RaftThread;
 use super::connection::{Hello, LINE_MAX, auth_tag, new_nonce, random_token};
+use crate::environment::migrate_conn::MigrateTransport;
 use crate::net::blocking_conn::dial;
-use crate::server::migrate_conn::MigrateTransport;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::meet::auth::tags_match;
 use aikv_cluster::version::{check_greeting, greeting};

@@ -1,7 +1,7 @@
 //! The cluster port. It is open on the same IP addresses as the client port.
 
+use crate::environment::PortReservation;
 use crate::net::listener::open_tcp;
-use crate::server::environment::PortReservation;
 use aikv_sys::log;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};

@@ -1,8 +1,8 @@
 //! Runs one `CLUSTER MEET` exchange with another server's client port, on a helper thread.
 
 use super::blocking::{BlockingConn, read_line};
-use crate::server::cluster::meet::MeetId;
-use crate::server::environment::MeetExchange;
+use crate::environment::MeetExchange;
+use crate::environment::MeetId;
 use aikv_cluster::meet::auth::{Initiator, Progress};
 use aikv_cluster::meet::{MeetError, MeetResponse};
 use aikv_db::resp::push_request;

@@ -32,8 +32,8 @@ mod standby;
 mod transport;
 mod wal_writer;
 
+use crate::environment::RaftStartParams;
 use crate::net::relay::RelayLink;
-use crate::server::environment::RaftStartParams;
 use aikv_cluster::address_book::{AddressChange, ProbeResult};
 use aikv_cluster::ids::{MemberId, NodeId};
 use aikv_cluster::message::ClusterMessage;

@@ -3,7 +3,7 @@
 
 use super::connection::random_token;
 use super::meet::{Timeouts, run_exchange};
-use crate::server::environment::SeedRound;
+use crate::environment::SeedRound;
 use aikv_cluster::formation::SeedReply;
 use aikv_cluster::meet::auth::Initiator;
 use aikv_cluster::meet::{MeetError, MeetRequest, MeetResponse};

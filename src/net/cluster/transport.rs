@@ -6,7 +6,7 @@ use super::{
     BULK, CONTROL, ClusterTls, FRAME_DUPLICATE, FRAME_MESSAGE, FRAME_RELAY, FRAME_SNAPSHOT_CHUNK, RaftThread,
     RaftThreadMsg, WARNING_LOG_INTERVAL_US,
 };
-use crate::server::environment::loopback_alias;
+use crate::environment::loopback_alias;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::MultiRaftReady;

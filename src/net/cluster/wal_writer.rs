@@ -4,7 +4,7 @@
 //! The lock holder is normally the WAL thread. During a [`DirectWrite`], it is the Raft thread.
 
 use super::{RaftThreadMsg, RaftThreadSender};
-use crate::server::environment::RaftStartParams;
+use crate::environment::RaftStartParams;
 use aikv_cluster::ids::{GroupId, MemberId};
 use aikv_cluster::multi_raft::RecoveredMember;
 use aikv_cluster::raft_group::{LogId, MemberKind, MemberLog, RaftMessage, WalBatch};

@@ -138,7 +138,7 @@ impl RelayHandle {
         let (sender, inbox) = channel();
         let main_thread = ServiceConnSender { sender: conn_sender, waker: main_waker };
         let link = RelayLink { sender, waker: Arc::new(Waker::new(poll.registry(), WAKER)?), main_thread };
-        let (status, tls) = (Arc::clone(server.service.relay_status()), server.env.tls.clone());
+        let (status, tls) = (Arc::clone(server.cluster.service().relay_status()), server.env.tls.clone());
         let thread = RelayThread::new(poll, listeners, inbox, link.main_thread.clone(), status, tls);
         let (running, exited) = channel();
         let mut handle = RelayHandle { link, incoming, published: MainThreadState::default(), exited };
@@ -161,9 +161,9 @@ impl RelayHandle {
     /// Publishes the server's state to the relay thread. Called once per event loop iteration.
     pub(super) fn publish(&mut self, server: &Server) {
         let room = (server.config.maxclients as usize).saturating_sub(server.clients.len());
-        server.service.relay_status().client_room.store(room, Ordering::Relaxed);
+        server.cluster.service().relay_status().client_room.store(room, Ordering::Relaxed);
         let state = MainThreadState {
-            is_serving: server.is_serving_service(),
+            is_serving: server.cluster.is_serving_service(&server.config),
             keepalive_s: server.config.tcp_keepalive,
         };
         if std::mem::replace(&mut self.published, state) != state {
@@ -185,7 +185,7 @@ impl Reactor {
         while let Some(relay) = &mut self.relay
             && let Ok(conn) = relay.incoming.try_recv()
         {
-            if self.server.is_serving_service() {
+            if self.server.cluster.is_serving_service(&self.server.config) {
                 self.admit_service_connection(conn);
             } else if conn.relay_node.is_none() {
                 relay.publish(&self.server);
@@ -207,7 +207,7 @@ impl Reactor {
         };
         let id = self.server.clients.get(index).map_or(ClientId::INTERNAL, |client| client.id);
         if let Some(node_id) = relay_node {
-            self.server.service.record_relayed_client(id, node_id);
+            self.server.cluster.service_mut().record_relayed_client(id, node_id);
         }
         let is_tls = stream.is_tls();
         let token = client_token(index, id);

@@ -4,11 +4,11 @@
 use super::pipe::{Pipe, Socket};
 use super::session::{Session, Side, Stage};
 use super::{ClientOrigin, MainThreadState, RelayMsg, ServiceConn, ServiceConnSender};
+use crate::cluster::service::RelayStatus;
 use crate::net::cluster::{RelayDial, RelayTarget};
 use crate::net::connection::{self, Stream, set_keepalive};
 use crate::net::listener::Listeners;
 use crate::net::{EVENTS_MAX, FIRST_LISTENER_TOKEN, TLS_IS_OFF, WAKER};
-use crate::server::cluster::service::RelayStatus;
 use crate::server::connections::MAXCLIENTS_REACHED;
 use aikv_sys::clock::{MonoMs, boot_time_us};
 use aikv_sys::{alloc, log};

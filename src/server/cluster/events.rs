@@ -1,7 +1,10 @@
 //! Handles events from the Raft thread, and replies to the clients that wait for a proposal.
 
+use crate::cluster::Cluster;
+use crate::cluster::service::check_topology_mode;
+use crate::cluster::state::ClusterState;
+use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
-use crate::server::lifecycle::{Pause, PauseReason};
 use aikv_clients::client::{BlockReason, Client};
 use aikv_clients::pubsub::SubscriptionKind;
 use aikv_cluster::ids::{MemberId, ProposalId};
@@ -9,7 +12,7 @@ use aikv_cluster::multi_raft::ClusterEvent;
 use aikv_cluster::raft_group::ApplyTask;
 use aikv_cluster::topology::{Topology, TopologyError};
 use aikv_db::client_id::ClientId;
-use aikv_db::command::error::CmdError;
+use aikv_db::command::CmdError;
 use aikv_sys::clock::MonoMs;
 use std::sync::Arc;
 
@@ -19,22 +22,27 @@ const PRIMARY_CHANGED: &str = "Script aborted: the primary of this shard has cha
 impl Server {
     /// Handles one event from the Raft thread.
     pub fn handle_cluster_event(&mut self, event: ClusterEvent) {
+        let Some(node) = self.cluster.node_mut() else { return };
         match event {
             ClusterEvent::Topology(topology) => self.on_topology_change(topology),
             ClusterEvent::ProposalResult { proposal_id, result } => {
                 self.on_proposal_result(proposal_id, &result)
             }
-            ClusterEvent::ObservedAddress(host) => self.announce_at(Some(host)),
-            ClusterEvent::FallbackHost(host) => self.announce_first_host(host),
+            ClusterEvent::ObservedAddress(host) => {
+                self.with_node(|node, ctx| node.announce_at(ctx, Some(host)))
+            }
+            ClusterEvent::FallbackHost(host) => {
+                self.with_node(|node, ctx| node.announce_first_host(ctx, host))
+            }
             ClusterEvent::Publish { channel, message, is_sharded } => {
                 let kind = if is_sharded { SubscriptionKind::Shard } else { SubscriptionKind::Channel };
                 self.publish_from_node(kind, &channel, &message);
             }
             ClusterEvent::MigrationChunk { from, chunk } => self.handle_import_chunk(&from, chunk),
             ClusterEvent::MigrationAck { migration_id, stream_id, status } => {
-                self.handle_import_ack(migration_id, stream_id, status)
+                node.handle_import_ack(self.time.now.mono(), migration_id, stream_id, status)
             }
-            ClusterEvent::FanOut { from, message } => self.fan_out.receive(from, message),
+            ClusterEvent::FanOut { from, message } => self.cluster.fan_out_mut().receive(from, message),
             ClusterEvent::FollowersAdvanced => self.process_replica_waits(),
             ClusterEvent::WalFsynced(offsets) => self.on_wal_fsynced(offsets),
             ClusterEvent::WriteStall(true) => {
@@ -47,61 +55,63 @@ impl Server {
     }
 
     fn on_topology_change(&mut self, topology: Arc<Topology>) {
-        if let Err(error) = self.check_topology_mode(&topology) {
+        if let Err(error) = check_topology_mode(&self.config, &topology) {
             return self.exit_with_error(error);
         }
-        let Some(cluster) = &mut self.cluster else { return };
-        let lost_slots = cluster.set_topology(topology);
-        cluster.propose_trim_barrier();
+        let node = self.cluster.expect_node();
+        let lost_slots = node.set_topology(topology);
+        node.propose_trim_barrier();
         lost_slots.into_iter().for_each(|slot| self.stats.slots.reset_slot(slot));
-        self.update_waiting_for_topology();
+        self.with_cluster(|cluster, ctx| cluster.update_waiting_for_topology(ctx));
         self.reconcile_slot_migrations();
-        self.record_failed_migrations();
-        self.follow_definitions();
-        self.recheck_shard_jobs();
-        self.announce();
+        self.with_node(|node, ctx| node.record_failed_migrations(ctx));
+        self.with_node(ClusterState::follow_definitions);
+        self.cluster.recheck_shard_jobs(&self.lifecycle);
+        self.with_node(|node, ctx| node.announce(ctx));
         self.end_moved_subscriptions();
         self.redirect_blocked_clients();
-        self.resume_meets();
+        self.with_cluster(Cluster::resume_meets);
         self.resume_postponed_clients();
     }
 
     fn on_proposal_result(&mut self, proposal_id: ProposalId, result: &Result<(), TopologyError>) {
-        if let Some(term) =
-            self.cluster.as_mut().and_then(|cluster| cluster.on_promotion_result(proposal_id, result.is_ok()))
-        {
+        if let Some(term) = self.cluster.expect_node().on_promotion_result(proposal_id, result.is_ok()) {
             self.become_shard_primary(term);
         }
         self.trim_migrated_slots(proposal_id, result.is_ok());
         self.on_migration_proposal_result(proposal_id, result);
-        self.on_definition_result(proposal_id, result);
+        let finished =
+            self.with_cluster(|cluster, ctx| cluster.on_definition_result(ctx, proposal_id, result));
+        if let Some(finished) = finished {
+            self.complete_call(finished);
+        }
         if !self.complete_transaction(proposal_id, result) {
             self.complete_proposal(proposal_id, &result.clone().map_err(|error| error.to_string()));
         }
     }
 
     fn on_apply_task(&mut self, member_id: MemberId, task: ApplyTask) {
-        let Some(cluster) = &mut self.cluster else { return };
+        let node = self.cluster.expect_node();
         let changes_primary = match task {
-            ApplyTask::BecomePrimary(_) => !cluster.is_primary(),
+            ApplyTask::BecomePrimary(_) => !node.is_primary(),
             ApplyTask::StepDown(_) | ApplyTask::LoadSnapshot(_) => true,
             _ => false,
         };
-        let changes_shard = cluster.shard.member_id() != member_id;
+        let changes_shard = node.shard.member_id() != member_id;
         if changes_shard || changes_primary {
             self.scripting.kill_suspended(PRIMARY_CHANGED);
         }
         if changes_shard {
-            cluster.shard.switch_member(member_id);
+            node.shard.switch_member(member_id);
             self.step_down(None);
         }
-        self.with_cluster(|cluster| cluster.shard.push_apply_task(task));
+        self.cluster.expect_node().shard.push_apply_task(task);
         self.run_apply_tasks();
     }
 
     /// Replies to the client that waits for the given proposal, if there is one.
-    pub(super) fn complete_proposal(&mut self, proposal_id: ProposalId, result: &Result<(), String>) {
-        if let Some(id) = self.cluster.as_mut().and_then(|cluster| cluster.proposals.take(proposal_id)) {
+    fn complete_proposal(&mut self, proposal_id: ProposalId, result: &Result<(), String>) {
+        if let Some(id) = self.cluster.expect_node().proposals.take(proposal_id) {
             self.reply_to_proposer(id, result);
         }
     }

@@ -1,36 +1,19 @@
 //! Switches a standalone server to cluster mode at run time, and resets a node (`CLUSTER RESET`).
 
+use super::bootstrap::ClusterModeSource;
+use crate::cluster::reset::PendingReset;
+use crate::environment::NetOp;
 use crate::memory::big_keys::BigKeys;
 use crate::server::Server;
-use crate::server::cluster::ClusterModeSource;
-use crate::server::environment::NetOp;
 use aikv_clients::client::blocked::WatchedKeys;
 use aikv_clients::client::{Client, CloseMode};
 use aikv_cluster::ids::ProposalId;
 use aikv_cluster::node_file;
-use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::wal::{self, ResetMode};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::search::FlushPolicy;
-use aikv_sys::clock::MonoMs;
 use aikv_sys::util::text::io_error_text;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
-
-/// In a two-node cluster, a node keeps running for at least this long after `CLUSTER RESET`. The other node
-/// may need this node's vote: this node may be about to become a voter, or may already be a voter without
-/// knowing it.
-const LEAVE_GRACE_MS: u64 = 1_000;
-/// The maximum time for which `CLUSTER RESET` waits for the other nodes to take over this node's votes.
-const LEAVE_TIMEOUT_MS: u64 = 10_000;
-
-/// A `CLUSTER RESET` that waits for the other nodes to take over this node's votes.
-pub(crate) struct PendingReset {
-    mode: ResetMode,
-    proposal_id: ProposalId,
-    earliest: MonoMs,
-    deadline: MonoMs,
-}
 
 impl Server {
     /// Checks that this server is a cluster node or could become one now.
@@ -39,7 +22,7 @@ impl Server {
     /// Fails if the server has keys, because cluster mode stores keys by slot. Also fails inside a
     /// transaction, on a replica, during FAILOVER, or if the disk is full.
     pub(super) fn check_can_become_node(&self) -> Result<(), String> {
-        if self.cluster.is_some() {
+        if self.cluster.is_enabled() {
             return Ok(());
         }
         let has_keys = self.keyspace.has_keys();
@@ -73,7 +56,7 @@ impl Server {
     /// See [`Server::check_can_become_node`]. Also fails if the cluster directory cannot be set up. The
     /// server is unchanged after an error.
     pub(crate) fn try_enable_cluster_mode(&mut self, client: &mut Client) -> Result<(), String> {
-        if self.cluster.is_some() {
+        if self.cluster.is_enabled() {
             return Ok(());
         }
         self.check_can_become_node()?;
@@ -81,7 +64,7 @@ impl Server {
             .prepare_node_bootstrap(ClusterModeSource::Command)
             .map_err(|error| format!("ERR {error}"))?;
         self.disconnect_other_databases(client);
-        self.meets.release_port();
+        self.cluster.meets_mut().release_port();
         self.enable_cluster_mode(bootstrap);
         Ok(())
     }
@@ -113,95 +96,25 @@ impl Server {
         self.env.process.set_process_title(&self.config);
     }
 
-    /// Starts `CLUSTER RESET` for the client that waits on `proposal_id`.
-    ///
-    /// If a node simply left a two-node cluster, the other node would lose its quorum. In a two-node cluster,
-    /// a node that serves no slots therefore first removes itself from the topology. In a larger cluster, the
-    /// remaining nodes can replace this node without its help. In a cluster of any size, a node that has been
-    /// removed from the topology keeps voting until its Raft groups have also removed it.
-    pub(crate) fn begin_reset(&mut self, mode: ResetMode, proposal_id: ProposalId) {
-        let Some(cluster) = &mut self.cluster else { return };
-        let topology = cluster.topology();
-        let serves_slots = topology.is_primary(cluster.my_id())
-            && cluster.shard_id().is_some_and(|shard_id| !topology.is_idle(shard_id));
-        let is_listed = topology.nodes.contains_key(cluster.my_id());
-        let is_pair = topology.nodes.len() - usize::from(is_listed) == 1;
-        if (is_listed && !is_pair) || serves_slots || cluster.pending_reset.is_some() {
-            return self.env.request(NetOp::LeaveCluster { mode, proposal_id });
-        }
-        if is_listed {
-            cluster.propose(TopologyChange::ForgetNode(cluster.my_id().clone()));
-        }
-        let now = self.time.now.mono();
-        let earliest = if is_pair { now.plus_ms(LEAVE_GRACE_MS) } else { now };
-        let deadline = now.plus_ms(LEAVE_TIMEOUT_MS);
-        cluster.pending_reset = Some(PendingReset { mode, proposal_id, earliest, deadline });
-    }
-
     /// Continues a `CLUSTER RESET` once the other nodes no longer need this one.
     pub(crate) fn reset_cron(&mut self) {
         let now = self.time.now.mono();
-        let Some(cluster) = &mut self.cluster else { return };
-        let is_needed = cluster.raft_status.is_vote_in_use.load(Ordering::Relaxed);
-        let is_due =
-            |reset: &mut PendingReset| now >= if is_needed { reset.deadline } else { reset.earliest };
-        let Some(PendingReset { mode, proposal_id, .. }) = cluster.pending_reset.take_if(is_due) else {
+        let Some(node) = self.cluster.node_mut() else { return };
+        let Some(PendingReset { mode, proposal_id, .. }) = node.take_due_reset(now) else {
             return;
         };
-        match self.check_can_reset(mode) {
+        match node.check_can_reset(&self.config, &self.keyspace, mode) {
             Ok(()) => self.env.request(NetOp::LeaveCluster { mode, proposal_id }),
             Err(error) => self.fail_reset(proposal_id, error),
         }
     }
 
     fn fail_reset(&mut self, proposal_id: ProposalId, error: &str) {
-        let Some(cluster) = &mut self.cluster else { return };
-        let exec_reply = cluster.transactions.take_deferred(proposal_id);
-        if let Some(client_id) = cluster.proposals.take(proposal_id) {
+        let node = self.cluster.expect_node();
+        let exec_reply = node.transactions.take_deferred(proposal_id);
+        if let Some(client_id) = node.proposals.take(proposal_id) {
             self.reply_to_reset(client_id, exec_reply, &Err(error.to_owned()));
         }
-    }
-
-    /// Checks that `CLUSTER RESET` would not delete the keys of a primary. As an exception, a hard reset is
-    /// allowed on a node that was removed with `CLUSTER FORGET` and accepts no writes. FLUSHALL cannot run on
-    /// such a node, so the reset is the only way to delete the keys.
-    pub(crate) fn check_can_reset(&self, mode: ResetMode) -> Result<(), &'static str> {
-        if !self.config.cluster_seeds.is_empty() && !self.standalone_data_files().is_empty() {
-            return Err("ERR An empty node must not have data files; move the RDB file out of the data \
-                directory first");
-        }
-        if !self.has_primary_copy() || !self.keyspace.has_keys() {
-            return Ok(());
-        }
-        match mode {
-            _ if !self.has_stranded_keys() => {
-                Err("ERR CLUSTER RESET can't be called with master nodes containing keys")
-            }
-            ResetMode::Soft => {
-                Err("ERR This node was removed from its cluster and may have the only copy of \
-                its keys. Run SAVE to keep them in an RDB file, then CLUSTER RESET HARD to delete them")
-            }
-            ResetMode::Hard => Ok(()),
-        }
-    }
-
-    /// Returns true if this node has keys, was removed with `CLUSTER FORGET`, and is not serving as primary.
-    /// Such a node will never accept a write, because only the metadata group can promote it to primary.
-    fn has_stranded_keys(&self) -> bool {
-        let Some(cluster) = &self.cluster else { return false };
-        cluster.raft_status.is_forgotten.load(Ordering::Relaxed)
-            && !cluster.is_primary()
-            && self.keyspace.has_keys()
-    }
-
-    /// Returns true if the topology records this node as its shard's primary. Also returns true for a
-    /// forgotten node that still leads its shard because no replica could take over.
-    fn has_primary_copy(&self) -> bool {
-        let Some(cluster) = &self.cluster else { return false };
-        if cluster.topology().nodes.contains_key(cluster.my_id()) {
-            return cluster.topology().is_primary(cluster.my_id());
-        }
-        cluster.raft_status.leader_id() == Some(cluster.shard.member_id())
     }
 
     fn restart_node(&mut self, dir: PathBuf) -> Result<(), String> {
@@ -219,21 +132,24 @@ impl Server {
     /// The client that waits on `proposal_id` gets OK. All other clients that wait for a proposal get an
     /// error.
     pub(crate) fn reset_cluster_state(&mut self, mode: ResetMode, proposal_id: ProposalId) {
-        let was_primary = self.has_primary_copy() && !self.has_stranded_keys();
+        let Some(node) = self.cluster.node() else { return };
+        let was_primary = node.has_primary_copy() && !node.has_stranded_keys(&self.keyspace);
         self.step_down(None);
         self.resume_postponed_clients();
-        let Some(mut cluster) = self.cluster.take() else { return };
-        let mut exec_reply = cluster.transactions.take_deferred(proposal_id);
+        let Some(mut node) = self.cluster.take_node() else { return };
+        let mut exec_reply = node.transactions.take_deferred(proposal_id);
         if !was_primary || !self.config.cluster_seeds.is_empty() {
             self.empty_for_full_resync();
         }
-        let removed = wal::reset_cluster_state(cluster.dir(), mode).map_err(|error| error.to_string());
-        if let Err(error) = removed.and_then(|()| self.restart_node(cluster.dir().to_owned())) {
+        let removed = wal::reset_cluster_state(node.dir(), mode).map_err(|error| error.to_string());
+        if let Err(error) = removed.and_then(|()| self.restart_node(node.dir().to_owned())) {
             self.exit_with_error(format!("CLUSTER RESET failed: {error}"));
         }
         self.end_moved_subscriptions();
-        self.cancel_meets();
-        for (pending_id, client_id) in cluster.proposals.blocked_clients() {
+        for meet in self.cluster.meets_mut().cancel_meets() {
+            self.reply_to_proposer(meet.client, &meet.result);
+        }
+        for (pending_id, client_id) in node.proposals.blocked_clients() {
             if pending_id == proposal_id {
                 self.reply_to_reset(client_id, exec_reply.take(), &Ok(()));
             } else {

@@ -46,7 +46,7 @@ impl Server {
     }
 
     /// Switches to the replicated users of a Raft snapshot. This also undoes uncommitted changes.
-    pub(crate) fn restore_replicated_users(&mut self, users: ReplicatedUsers) {
+    pub(super) fn restore_replicated_users(&mut self, users: ReplicatedUsers) {
         let old = std::mem::replace(&mut self.acl.replicated, users);
         let names: BTreeSet<Vec<u8>> = old.names().chain(self.acl.replicated.names()).cloned().collect();
         names.iter().for_each(|name| self.refresh_replicated_user(name));
@@ -86,15 +86,15 @@ impl Server {
     /// first waits until the node has caught up, and then switches from the stored copy to the users from the
     /// Raft log.
     pub(super) fn update_stored_users(&mut self) {
+        let Some(node) = self.cluster.node() else { return };
         match self.acl.stored {
             StoredUsers::Current => return,
-            StoredUsers::Recovering(_) if !self.has_applied_acl_changes() => return,
+            StoredUsers::Recovering(_) if !node.has_applied_acl_changes(&self.lifecycle) => return,
             StoredUsers::Recovering(_) => self.recover_with(ReplicatedUsers::default()),
             StoredUsers::Outdated => {}
         }
         self.acl.stored = StoredUsers::Current;
-        let Some(cluster) = &self.cluster else { return };
-        let (path, lines) = (cluster.dir().join(USERS_FILE), self.acl.replicated.encode());
+        let (path, lines) = (self.cluster.expect_node().dir().join(USERS_FILE), self.acl.replicated.encode());
         if lines.is_empty() && !path.exists() {
             return;
         }
@@ -102,17 +102,6 @@ impl Server {
             log::warn!("Failed to write the copy of the replicated users to {}: {error}", path.display());
             file::remove_if_exists(&path);
         }
-    }
-
-    /// Returns true if this node has applied the changes that its cluster committed before the node started.
-    fn has_applied_acl_changes(&self) -> bool {
-        let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.is_in_data_shard()) else {
-            return false;
-        };
-        // `has_caught_up` is true for a leader as soon as it is elected. However, a new leader may not have
-        // applied its whole log yet, so a leader counts as caught up only once it has become primary.
-        let is_follower = || cluster.raft_status.leader_id() != Some(cluster.shard.member_id());
-        cluster.is_primary() || (cluster.has_caught_up() && is_follower() && !self.is_loading())
     }
 
     fn refresh_replicated_user(&mut self, name: &[u8]) {

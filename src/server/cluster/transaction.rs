@@ -2,51 +2,39 @@
 //! usual. The changes are then proposed as one batch. When the batch has been decided, the result of each
 //! change is inserted into the EXEC reply, and the reply is sent.
 
+use crate::admission::reveals_data;
+use crate::cluster::state::transactions::{DataAccess, DeferredReply};
 use crate::server::Server;
-use crate::server::cluster::state::transactions::{DataAccess, DeferredReply};
-use crate::server::exec::held_replies::reveals_data;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_cluster::ids::ProposalId;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::{TopologyChange, TopologyError};
 use aikv_db::client_id::ClientId;
-use aikv_db::command::Outcome;
-use aikv_db::command::error::CmdError;
-use aikv_db::command::spec::Flags;
+use aikv_db::command::{CmdError, Outcome};
 
 impl Server {
-    /// Returns true if a transaction must run through [`Server::exec_topology_transaction`]. Always returns
-    /// false for a transaction with a script. If the script ran long enough to become busy, the server would
-    /// send the first part of the EXEC reply, and the results of the topology changes could no longer be
-    /// inserted into it.
-    #[inline]
-    pub(crate) fn may_change_topology(&self, queue: &MultiQueue) -> bool {
-        let has = |flag| queue.iter().any(|(command, _)| command.has_flag(flag));
-        self.cluster.is_some() && has(Flags::ADMIN) && !has(Flags::SCRIPT_RUNNER)
-    }
-
     /// Runs a transaction, and blocks the client if the transaction has changed the topology.
     #[cold]
     pub(crate) fn exec_topology_transaction(&mut self, client: &mut Client, queue: MultiQueue) -> Outcome {
         let accesses_data = queue.iter().any(|(command, _)| reveals_data(command));
         let start = client.reply.mark();
-        self.with_cluster(|cluster| cluster.transactions.begin(start, accesses_data));
+        self.cluster.expect_node().transactions.begin(start, accesses_data);
         client.reply.array(queue.len());
         let outcome = self.exec_queue(client, queue);
-        let Some(cluster) = &mut self.cluster else { return outcome };
-        let Some(transaction) = cluster.transactions.end() else { return outcome };
+        let node = self.cluster.expect_node();
+        let Some(transaction) = node.transactions.end() else { return outcome };
         let change = TopologyChange::Batch(transaction.changes);
         if client.close.is_some() {
             // The client is closing. Drop the reply, because the output buffer limit may already have
             // discarded part of it.
             client.reply.clear();
             if transaction.reset.is_none() {
-                cluster.propose(change);
+                node.propose(change);
             }
             return outcome;
         }
-        let access = DataAccess { term: cluster.shard.term(), end_offset: self.repl_stream.end_offset() };
+        let access = DataAccess { term: node.shard.term(), end_offset: self.repl_stream.end_offset() };
         let reply = DeferredReply {
             client_id: client.id,
             bytes: client.reply.copy_since(start),
@@ -54,11 +42,11 @@ impl Server {
             data_access: accesses_data.then_some(access),
         };
         client.reply.rewind(start);
-        let proposal_id = cluster.proposals.add(client.id);
-        cluster.transactions.defer(proposal_id, reply);
+        let proposal_id = node.proposals.add(client.id);
+        node.transactions.defer(proposal_id, reply);
         match transaction.reset {
-            Some(mode) => self.begin_reset(mode, proposal_id),
-            None => cluster.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change }),
+            Some(mode) => self.with_node(|node, ctx| node.begin_reset(ctx, mode, proposal_id)),
+            None => node.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change }),
         }
         self.blocked.block(client, BlockReason::Cluster);
         outcome
@@ -70,10 +58,10 @@ impl Server {
         proposal_id: ProposalId,
         result: &Result<(), TopologyError>,
     ) -> bool {
-        let Some(cluster) = &mut self.cluster else { return false };
-        let Some(reply) = cluster.transactions.take_deferred(proposal_id) else { return false };
-        cluster.proposals.take(proposal_id);
-        if reply.data_access.is_some_and(|access| access.term != cluster.shard.term()) {
+        let node = self.cluster.expect_node();
+        let Some(reply) = node.transactions.take_deferred(proposal_id) else { return false };
+        node.proposals.take(proposal_id);
+        if reply.data_access.is_some_and(|access| access.term != node.shard.term()) {
             // This node's role or term has changed since EXEC, so it is unknown whether the transaction's
             // writes have committed. Disconnect the client, like any other client whose reply still waits for
             // a commit when the primary steps down.
@@ -96,7 +84,9 @@ impl Server {
                 // durable up to `client.write_offset`.
                 client.write_offset = client.write_offset.max(access.end_offset);
                 let exec = client.last_command;
-                server.hold_reply_without_lease(client, start, exec.into_iter());
+                server.with_node(|node, ctx| {
+                    node.hold_reply_without_lease(ctx, client, start, exec.into_iter())
+                });
             }
         };
         self.unblock_with_reply(reply.client_id, |reason| matches!(reason, BlockReason::Cluster), write);

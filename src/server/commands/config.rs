@@ -1,6 +1,7 @@
 //! CONFIG GET, SET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
 
-use crate::server::environment::{Environment, NetOp};
+use crate::cluster::state::ClusterState;
+use crate::environment::{Environment, NetOp};
 use crate::server::process::{apply_crash_log, apply_jemalloc_thread, apply_watchdog};
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_config::{ApplyHook, Config, ConfigCaller, ConfigSyntax, RewriteScope, SetError};
@@ -294,7 +295,7 @@ impl Server {
             }
             ApplyHook::CrashLog => apply_crash_log(&self.config),
             ApplyHook::Watchdog => apply_watchdog(&self.config),
-            ApplyHook::Cluster => self.apply_cluster_options(),
+            ApplyHook::Cluster => self.if_node(ClusterState::apply_cluster_options),
             _ => {}
         }
     }

@@ -247,7 +247,7 @@ fn auth(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn select(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let databases = ctx.server.keyspace.databases() as i64;
-    if ctx.server.is_sharded() && ctx.args.get(1) != b"0" {
+    if ctx.server.cluster.is_sharded(&ctx.server.config) && ctx.args.get(1) != b"0" {
         return Err(CmdError::new("ERR SELECT is not allowed in cluster mode"));
     }
     let db = int_in(ctx.args.get(1), 0, databases - 1, error::DB_OUT_OF_RANGE)?;

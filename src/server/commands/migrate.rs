@@ -2,7 +2,7 @@
 //! result, a key cannot change after it is sent and before it is deleted, and the reply describes what
 //! actually happened.
 
-use crate::server::migrate_conn::{MigrateConn, MigrateDestination};
+use crate::environment::migrate_conn::{MigrateConn, MigrateDestination};
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_db::command::args::{self, ArgCursor};
 use aikv_db::command::error::{self, CmdError, CmdResult};
@@ -266,7 +266,8 @@ impl MigrateJob<'_, '_> {
         let compression = Compression::from_enabled(server.config.rdbcompression);
         // In a sharded cluster, the target node does not own the slot yet, so it would redirect a plain
         // RESTORE.
-        let restore: &[u8] = if server.is_sharded() { b"RESTORE-ASKING" } else { b"RESTORE" };
+        let restore: &[u8] =
+            if server.cluster.is_sharded(&server.config) { b"RESTORE-ASKING" } else { b"RESTORE" };
         let mut out = Vec::new();
         for (i, key) in self.keys.iter().enumerate() {
             let entry = server.keyspace.peek(self.local_db, *key);

@@ -290,10 +290,10 @@ fn publish(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
     }
     let receivers = ctx.server.publish_from_client(ctx.client, kind, ctx.args.get(1), ctx.args.get(2));
     ctx.client.reply.len_int(receivers);
-    if ctx.server.cluster.is_some() {
+    if let Some(node) = ctx.server.cluster.node_mut() {
         // Forward the message directly to the other nodes. If it went through the Raft log, each shard member
         // would publish it again.
-        ctx.server.publish_to_nodes(kind, ctx.args.get(1), ctx.args.get(2));
+        node.publish_to_nodes(kind, ctx.args.get(1), ctx.args.get(2));
     } else if ctx.server.replication.has_recent_replicas(
         &ctx.server.repl_stream,
         &ctx.server.config,

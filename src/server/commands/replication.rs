@@ -1,10 +1,10 @@
 //! The replication commands: `REPLICAOF`, `FAILOVER`, `ROLE`, `SYNC`, `PSYNC`, `REPLCONF` and `WAIT`. The
 //! handlers validate arguments and delegate to `server::replication`.
 
+use crate::cluster::shard_replicas::ShardReplica;
+use crate::lifecycle::PauseReason;
 use crate::server::cluster::replicated_acl::REPLCONF_ACL_USER;
-use crate::server::cluster::shard_replicas::ShardReplica;
 use crate::server::exec::blocking::deadline_after;
-use crate::server::lifecycle::PauseReason;
 use crate::server::replication::failover;
 use crate::server::replication::primary::psync::PENDING_OUTPUT;
 use crate::server::{ServerCtx, ServerHandler};
@@ -130,7 +130,7 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     const FAILING_OVER: CmdError = CmdError::new("ERR REPLICAOF not allowed while failing over.");
     const CLIENT_IS_REPLICA: CmdError = CmdError::new("ERR Command is not valid when client is a replica.");
     let (host, port) = (ctx.args.get(1), ctx.args.get(2));
-    if ctx.server.cluster.is_some() {
+    if ctx.server.cluster.is_enabled() {
         return Err(CmdError::new("ERR REPLICAOF not allowed in cluster mode."));
     }
     if ctx.server.replication.failover.is_some() {
@@ -171,7 +171,7 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn failover_command(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if ctx.server.cluster.is_some() {
+    if ctx.server.cluster.is_enabled() {
         return Err(CmdError::new("ERR FAILOVER not allowed in cluster mode."));
     }
     if ctx.args.len() == 2 && is_keyword(ctx.args.get(1), "abort") {
@@ -206,15 +206,15 @@ fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
     // A cluster node that has stepped down as primary reports itself as a replica, even before a new primary
     // is known.
     let unknown = || PrimaryAddress { host: "?".to_owned(), port: 0 };
-    let has_no_primary = server.cluster.as_ref().is_some_and(|cluster| cluster.is_stale());
+    let has_no_primary = server.cluster.node().is_some_and(|cluster| cluster.is_stale());
     if let Some(PrimaryAddress { host, port }) =
-        server.shard_primary().or_else(|| has_no_primary.then(unknown))
+        server.cluster.shard_primary(&server.config).or_else(|| has_no_primary.then(unknown))
     {
         reply.array(5);
         reply.bulk_str("slave");
         reply.bulk_str(&host);
         reply.int(i64::from(port));
-        reply.bulk_str(server.shard_link_state());
+        reply.bulk_str(server.cluster.shard_link_state(&server.lifecycle));
         reply.int(server.repl_stream.end_offset().0 as i64);
         return Ok(Outcome::Done);
     }
@@ -237,7 +237,8 @@ fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.int(server.repl_stream.end_offset().0 as i64);
     let online = server.replication.replicas.iter().filter(|(_, replica)| replica.is_online());
     let online: Vec<_> = online.collect();
-    let followers = server.shard_replicas().into_iter().filter(|replica| replica.is_online);
+    let followers =
+        server.cluster.shard_replicas(&server.config).into_iter().filter(|replica| replica.is_online);
     let followers: Vec<_> = followers.collect();
     reply.array(online.len() + followers.len());
     for ShardReplica { host, port, offset: has, .. } in followers {

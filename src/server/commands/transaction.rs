@@ -211,7 +211,7 @@ fn exec(ctx: &mut ServerCtx<'_>) -> CmdResult {
         ctx.client.reply.null_array();
         return Ok(Outcome::Done);
     }
-    if ctx.server.may_change_topology(&multi.queue) {
+    if ctx.server.cluster.may_change_topology(&multi.queue) {
         return Ok(ctx.server.exec_topology_transaction(ctx.client, multi.queue));
     }
     ctx.client.reply.array(multi.queue.len());

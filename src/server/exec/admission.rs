@@ -3,10 +3,9 @@
 //! check is active.
 
 use super::auth;
+use crate::admission::{Rejection, queued_commands};
 use crate::server::Server;
-use crate::server::cluster::{formation, routing};
 use crate::server::persistence::snapshot::check_snapshot;
-use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::Config;
 use aikv_db::command::error::{self, CmdError};
@@ -16,24 +15,14 @@ use aikv_db::keyspace::ExpirePolicy;
 use aikv_db::resp::{Args, Proto};
 use aikv_persistence::persistence::Persistence;
 
-/// The result of a failed admission check.
-pub(crate) enum Rejection {
-    /// Reply with this error.
-    Error(CmdError),
-    /// Leave the request in the query buffer and block the client until the request can be retried.
-    Postpone,
-    /// Like `Postpone`, but the request is retried when the snapshot's writer has made progress.
-    WaitForSnapshot,
-}
-
 type Check = fn(&mut Server, &Client, &Command, &Args<'_>) -> Result<(), Rejection>;
 
 /// All checks with their flags, in the order in which they run.
 const CHECKS: &[(AdmissionFlags, Check)] = &[
     (AdmissionFlags::AUTH, check_auth),
     (AdmissionFlags::ACL, auth::check_acl),
-    (AdmissionFlags::NO_CLUSTER, formation::check_membership),
-    (AdmissionFlags::CLUSTER, routing::route),
+    (AdmissionFlags::NO_CLUSTER, |server, _, command, _| server.cluster.check_membership(command)),
+    (AdmissionFlags::CLUSTER, check_route),
     (AdmissionFlags::REDIRECT, check_redirect),
     (AdmissionFlags::IMPORT, apply_import_mode),
     (AdmissionFlags::MEMORY, check_memory),
@@ -136,12 +125,17 @@ impl Server {
         if client.active_checks().contains(AdmissionFlags::ACL) {
             auth::check_acl_in_script(self, client, command, args)?;
         }
-        if self.active_checks.contains(AdmissionFlags::CLUSTER) {
+        if let Some(node) = self.cluster.node() {
             if command.has_flag(Flags::MODULE) && !self.is_already_admitted() {
-                self.check_cluster_scope(client, command).map_err(Rejection::Error)?;
+                node.check_cluster_scope(&self.config, client, command).map_err(Rejection::Error)?;
             }
-            self.route_in_script(client, command, args, wrote)
-                .map_err(|error| Rejection::Error(error.into()))?;
+            if !self.lifecycle.is_applying()
+                && let Some(mut router) = self.router()
+            {
+                router
+                    .route_in_script(client, command, args, wrote)
+                    .map_err(|error| Rejection::Error(error.into()))?;
+            }
         }
         let is_active = |check| self.active_checks.contains(check) && !self.is_already_admitted();
         if self.is_too_stale_for(command) {
@@ -191,7 +185,7 @@ impl Server {
     /// Counts the replicas last seen within `min-replicas-max-lag`. Lag is rounded down to whole seconds.
     pub(crate) fn good_replicas(&self) -> usize {
         let lag_ms = u64::from(self.config.min_replicas_max_lag) * 1000 + 999;
-        let followers = self.shard_replicas();
+        let followers = self.cluster.shard_replicas(&self.config);
         let good = followers.iter().filter(|replica| replica.is_online && replica.idle_ms <= lag_ms).count();
         good + self.replication.replicas.count_good(lag_ms, self.time.now.mono())
     }
@@ -215,14 +209,18 @@ impl Server {
     }
 }
 
-/// Returns the queued commands if `command` is an EXEC inside a transaction.
-pub(crate) fn queued_commands<'a>(client: &'a Client, command: &Command) -> Option<&'a MultiQueue> {
-    client.multi.as_ref().filter(|_| command.has_flag(Flags::EXEC)).map(|multi| &multi.queue)
-}
-
 /// Returns true if `command` is EXEC and any queued command satisfies `predicate`.
 pub(crate) fn any_queued(client: &Client, command: &Command, predicate: impl Fn(&Command) -> bool) -> bool {
     queued_commands(client, command).is_some_and(|queue| queue.iter().any(|(command, _)| predicate(command)))
+}
+
+pub(crate) fn check_route(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    args: &Args<'_>,
+) -> Result<(), Rejection> {
+    server.router().map_or(Ok(()), |mut router| router.route(client, command, args))
 }
 
 fn check_auth(

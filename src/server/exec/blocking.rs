@@ -3,7 +3,7 @@
 //! queue position and deadline. `Server::unblock_with_reply` handles a timeout of such a command, and also
 //! ends other kinds of waits, such as WAIT.
 
-use super::admission::Rejection;
+use crate::admission::Rejection;
 use crate::server::Server;
 use aikv_clients::client::blocked::{BlockSeq, DbKey};
 use aikv_clients::client::{AckWait, AckWaitKind, BlockReason, BlockedOnKeys, Client, ReplyMode};
@@ -269,16 +269,16 @@ impl Server {
         // On a cluster node, ask the Raft thread to report the followers' progress. Do this before the check
         // below, so that no acknowledgment is missed.
         if wait.replicas > 0 && !self.unit.deny_blocking {
-            self.watch_followers(true);
+            self.cluster.watch_followers(true);
         }
         if self.is_satisfied(wait) || self.unit.deny_blocking {
             self.write_acks(client, wait.kind);
         } else {
             self.replication.getack_pending |= wait.replicas > 0;
             if wait.kind == AckWaitKind::WaitAof {
-                self.request_wal_fsync();
+                self.if_node(|node, _| node.request_wal_fsync());
             }
-            if let Some(cluster) = self.cluster.as_mut().filter(|_| wait.replicas > 0) {
+            if let Some(cluster) = self.cluster.node_mut().filter(|_| wait.replicas > 0) {
                 cluster.shard.record_replica_wait();
             }
             self.blocked.block(client, BlockReason::Acks(wait));
@@ -287,7 +287,7 @@ impl Server {
 
     /// Returns true if the local AOF is healthy and fsynced up to `offset`.
     fn is_fsynced(&self, offset: ReplOffset) -> bool {
-        if self.cluster.is_some() {
+        if self.cluster.is_enabled() {
             return self.config.appendonly && self.fsynced_offset() >= offset;
         }
         self.persistence.aof.state() == AofState::On
@@ -297,8 +297,8 @@ impl Server {
 
     /// Returns the offset up to which the local AOF or, on a cluster node, the WAL is fsynced.
     fn fsynced_offset(&self) -> ReplOffset {
-        if self.cluster.is_some() {
-            return self.wal_fsynced_offset();
+        if self.cluster.is_enabled() {
+            return self.cluster.wal_fsynced_offset();
         }
         self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced))
     }
@@ -324,7 +324,7 @@ impl Server {
     /// Unblocks the clients whose writes have reached enough replicas.
     pub(crate) fn process_replica_waits(&mut self) {
         let candidates = self.blocked.replica_waiters_up_to(self.repl_stream.end_offset());
-        self.watch_followers(!candidates.is_empty());
+        self.cluster.watch_followers(!candidates.is_empty());
         for id in candidates {
             let wait = self.clients.index_of(id).and_then(|index| self.clients.get(index));
             let Some(BlockReason::Acks(wait)) = wait.and_then(|client| client.blocked.as_deref()) else {

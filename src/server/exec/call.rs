@@ -182,7 +182,7 @@ impl Server {
         args: Args<'_>,
         hash_hint: KeyHashHint,
     ) {
-        let outcome = if self.is_cluster_wide(command) {
+        let outcome = if self.cluster.is_cluster_wide(&self.config, command) {
             self.call_cluster_wide(client, command, args)
         } else {
             self.call(client, command, args, hash_hint)
@@ -266,7 +266,7 @@ impl Server {
         if self.stats.hot_keys.is_tracking() || self.stats.hot_keys.is_sampling() {
             self.record_hot_keys(client, command, args, mark, ns);
         }
-        if self.cluster.is_some() && self.config.cluster_slot_stats_enabled.is_tracking() {
+        if self.cluster.is_enabled() && self.config.cluster_slot_stats_enabled.is_tracking() {
             record_slot_stats(&mut self.stats, client, command, args, mark, ns);
         }
         let (us, ms) = (ns / 1000, ns / 1_000_000);

@@ -13,6 +13,7 @@
 //!   already made or seen.
 
 use super::state::CallStart;
+use crate::admission::reveals_data;
 use crate::server::Server;
 use aikv_clients::client::{Client, HeldReply};
 use aikv_db::client_id::ClientIndex;
@@ -21,13 +22,6 @@ use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_db::resp::Args;
-
-/// Returns true if the command's reply can reveal keys or values.
-pub(crate) fn reveals_data(command: &Command) -> bool {
-    let data_flags =
-        Flags::READONLY | Flags::WRITE | Flags::EXEC | Flags::SCRIPT_RUNNER | Flags::REVEALS_DATA;
-    command.spec.flags.any(data_flags)
-}
 
 impl Server {
     /// Holds the reply of a finished command until the offset that it depends on is durable. If `args` is
@@ -64,7 +58,7 @@ impl Server {
     /// node's deletion of the key is durable.
     #[cold]
     pub(super) fn hold_redirect(&mut self, client: &mut Client, start: u64) {
-        if self.cluster.as_ref().is_some_and(|cluster| !cluster.topology().migrating.is_empty()) {
+        if self.cluster.node().is_some_and(|cluster| !cluster.topology().migrating.is_empty()) {
             self.hold_output(
                 client,
                 HeldReply { output_offset: start, repl_offset: self.repl_stream.end_offset(), wrote: false },

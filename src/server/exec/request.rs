@@ -2,9 +2,9 @@
 //! and `Server::finish_command` surround every client command, including one that resumes after blocking or
 //! after a busy script. All per-command cleanup belongs in `finish_command`.
 
-use super::admission::Rejection;
 use super::call::NestedOutcome;
 use super::state::{CallStart, ResolvedCommand};
+use crate::admission::Rejection;
 use crate::server::Server;
 use crate::server::exec::held_replies::has_written;
 use crate::server::notify::tracking::end_caching;
@@ -59,13 +59,8 @@ impl Server {
         batch.clear();
         let start = client.output_end();
         self.run_batch(&mut client, &mut input, &mut batch);
-        if self.cluster.is_some() {
-            self.hold_reply_without_lease(
-                &mut client,
-                start,
-                batch.iter().filter_map(|resolved| resolved.command),
-            );
-        }
+        let commands = batch.iter().filter_map(|resolved| resolved.command);
+        self.if_node(|node, ctx| node.hold_reply_without_lease(ctx, &mut client, start, commands));
         self.batch = batch;
         let is_active = client.close.is_none() && client.blocked.is_none();
         if is_active && let Some(error) = input.take_error() {
@@ -90,7 +85,7 @@ impl Server {
         for at in 0.. {
             let Some((resolved, request)) = self.next_resolved(client.db, input, batch, at) else { break };
             let args = input.args(request);
-            if let Some(cluster) = &mut self.cluster {
+            if let Some(cluster) = self.cluster.node_mut() {
                 cluster
                     .routing
                     .set_first_key(resolved.hash_hint.index, slot_of_hash(resolved.hash_hint.hash) as u16);
@@ -275,7 +270,8 @@ impl Server {
     pub(crate) fn exec_queue(&mut self, client: &mut Client, mut queue: MultiQueue) -> Outcome {
         while let Some((command, args, hash_hint)) = queue.take_next() {
             // Cluster mode hashes keys differently, and may have been enabled since the command was queued.
-            let hash_hint = if self.is_sharded() { KeyHashHint::default() } else { hash_hint };
+            let hash_hint =
+                if self.cluster.is_sharded(&self.config) { KeyHashHint::default() } else { hash_hint };
             match self.admit_queued(client, command, &args) {
                 Err(Rejection::Error(error)) => self.reply_error(client, &error),
                 _ => {

@@ -132,7 +132,9 @@ impl Server {
             self.remember_reads(command, blocked.args.as_args());
         }
         self.finish_command(client, command, Some(&blocked.args.as_args()), call_start);
-        self.hold_reply_without_lease(client, output_start, std::iter::once(command));
+        self.if_node(|node, ctx| {
+            node.hold_reply_without_lease(ctx, client, output_start, std::iter::once(command))
+        });
     }
 
     fn begin_timed_slice(&mut self, client: &mut Client, command: &Command, deadline_ns: u64) -> Slice {

@@ -61,7 +61,7 @@ impl Server {
     /// Unsubscribes clients from shard channels whose slot has moved to another shard. Each client gets a
     /// `sunsubscribe` push, so that it can resubscribe there.
     pub(crate) fn end_moved_subscriptions(&mut self) {
-        let Some(cluster) = &self.cluster else { return };
+        let Some(cluster) = self.cluster.node() else { return };
         let has_moved = |name: &&ChannelName| !cluster.owns_slot(key_slot(name));
         let moved = self.pubsub.active(SubscriptionKind::Shard).into_iter().filter(has_moved);
         for name in moved.cloned().collect::<Vec<_>>() {

@@ -4,9 +4,11 @@
 
 use super::startup::DatasetSource;
 use super::state::{LoadInput, LoadJob, LoadRequester};
+use crate::cluster::bootstrap::should_start_in_cluster_mode;
+use crate::cluster::data_files::check_node_dirs;
+use crate::environment::NetOp;
+use crate::lifecycle::LoadSource;
 use crate::server::Server;
-use crate::server::environment::NetOp;
-use crate::server::lifecycle::LoadSource;
 use crate::server::replication::primary::new_repl_id;
 use crate::server::replication::replica::apply::selects_missing_db;
 use crate::server::replication::replica::full_resync::temp_sync_path;
@@ -42,7 +44,7 @@ impl Server {
     pub(crate) fn start_with_data(&mut self, on_ready: impl FnOnce() + Send + 'static) {
         self.with_persistence(Persistence::enable_saving);
         file::remove_stale_temp_files(Path::new("."), temp_sync_path);
-        let is_node = self.should_start_in_cluster_mode();
+        let is_node = should_start_in_cluster_mode(&self.config, &self.env.process);
         log::info!(
             "Running mode={}, port={}.",
             if is_node { "cluster" } else { "standalone" },
@@ -58,7 +60,7 @@ impl Server {
                 Err(error) => self.exit_with_error(error),
             };
         }
-        if let Err(error) = self.check_node_dirs() {
+        if let Err(error) = check_node_dirs(&self.config, &self.env.process) {
             return self.exit_with_error(error);
         }
         let requester = LoadRequester::Startup(Box::new(on_ready));

@@ -10,6 +10,7 @@ mod startup;
 pub(super) mod state;
 
 use super::Server;
+use crate::cluster::state::ClusterState;
 use aikv_clients::client::{AdmissionFlags, BlockReason, CloseMode};
 use aikv_db::command::error::CmdError;
 use aikv_db::propagation::{ReplOffset, ReplStream};
@@ -110,16 +111,18 @@ impl Server {
             }
             PersistEvent::BackgroundJobsDone => self.unblock_lazy_free_clients(),
             PersistEvent::RdbSaved { success } => self.on_bgsave_done(success),
-            PersistEvent::RaftSnapshotSaved { success } => self.on_raft_snapshot_saved(success),
+            PersistEvent::RaftSnapshotSaved { success } => {
+                self.if_node(|node, _| node.on_raft_snapshot_saved(success))
+            }
         }
     }
 
     /// Passes new commands to the Raft thread in cluster mode, and flushes the AOF. Called once per
     /// event-loop iteration, before replies are sent.
     pub(super) fn flush_propagated(&mut self) {
-        if self.cluster.is_some() {
+        if self.cluster.is_enabled() {
             self.submit_executed_writes();
-            self.advance_slot_export();
+            self.if_node(ClusterState::advance_slot_export);
         }
         if self.persistence.aof.has_work(&self.repl_stream) {
             self.with_persistence(Persistence::flush_aof_before_sleep);

@@ -127,7 +127,7 @@ impl Server {
                 );
             }
         }
-        if self.cluster.is_some() {
+        if self.cluster.is_enabled() {
             // Skip the remaining warnings on a cluster node. A node has its own checks of the data directory,
             // and cannot use `--restore`.
             return;
@@ -165,7 +165,7 @@ impl Server {
     pub(super) fn log_durability(&self) {
         let config = &self.config;
         let policy = config.appendfsync.name();
-        let summary = if self.cluster.is_some() {
+        let summary = if self.cluster.is_enabled() {
             format!("every write goes to the Raft log (appendfsync {policy})")
         } else if self.persistence.aof.state() != AofState::Off {
             let loss = match config.appendfsync {

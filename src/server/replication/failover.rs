@@ -1,8 +1,8 @@
 //! Implements `FAILOVER`, a coordinated role swap between this primary and one of its replicas. Writes are
 //! paused throughout, so no write is lost unless `FORCE` promotes a lagging replica.
 
+use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
-use crate::server::lifecycle::{Pause, PauseReason};
 use aikv_config::PrimaryAddress;
 use aikv_db::command::error::{self, CmdError};
 use aikv_persistence::replication::Failover;

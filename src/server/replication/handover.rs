@@ -1,8 +1,8 @@
 //! The `FAILOVER` and `SAFE` modifiers of a shutdown. A primary hands its role over to a replica before it
 //! exits: in a cluster by a Raft leadership transfer, and otherwise as the FAILOVER command does.
 
+use crate::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
 use crate::server::Server;
-use crate::server::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_config::ShutdownFlags;
 use aikv_sys::clock::MonoMs;
@@ -25,7 +25,7 @@ impl Server {
             return false;
         }
         let wait_ms = if flags.contains(ShutdownFlags::NOW) { 0 } else { wait_ms }.max(MIN_HANDOVER_MS);
-        if self.cluster.is_none() {
+        if !self.cluster.is_enabled() {
             // This fails only if a FAILOVER is already in progress, which serves the same purpose.
             let _ = self.start_failover(None, 0, false);
             // Writes must stay paused until the exit even if the failover is aborted.
@@ -41,7 +41,7 @@ impl Server {
     /// transfer as long as it is primary. After stepping down, the node keeps running until the topology
     /// names the new primary, because both the election and that topology change may need this node's votes.
     pub(in crate::server) fn continue_handover(&mut self) -> bool {
-        let Some(cluster) = &mut self.cluster else { return self.replication.failover.is_some() };
+        let Some(cluster) = self.cluster.node_mut() else { return self.replication.failover.is_some() };
         if cluster.is_primary() {
             cluster.send(ClusterRequest::HandOver);
         }
@@ -73,7 +73,7 @@ impl Server {
 
     /// Returns false if `SAFE` forbids the exit, because slots would lose their primary.
     pub(in crate::server) fn is_safe_to_exit(&self, flags: ShutdownFlags) -> bool {
-        let has_slots = self.cluster.as_ref().is_some_and(|cluster| {
+        let has_slots = self.cluster.node().is_some_and(|cluster| {
             cluster.shard_id().is_some_and(|shard_id| cluster.topology().has_slots(shard_id))
         });
         if !flags.contains(ShutdownFlags::SAFE) || !has_slots || !self.is_recorded_as_primary() {
@@ -92,14 +92,14 @@ impl Server {
     /// Returns true if this server is a primary. A cluster node checks the topology. After the node has
     /// stepped down as Raft leader, the topology still lists it as primary for a short time.
     fn is_recorded_as_primary(&self) -> bool {
-        match &self.cluster {
+        match self.cluster.node() {
             Some(cluster) => cluster.topology().is_primary(cluster.my_id()),
             None => !self.lifecycle.is_replica(),
         }
     }
 
     fn has_successor(&self) -> bool {
-        let Some(cluster) = &self.cluster else {
+        let Some(cluster) = self.cluster.node() else {
             return self.replication.replicas.iter().any(|(_, replica)| replica.is_online());
         };
         cluster.topology().nodes.iter().any(|(id, node)| {

@@ -10,9 +10,9 @@
 //! script's execution unit, so nothing is propagated.
 
 use super::state::DebugSession;
+use crate::environment::OpenBlockingSocket;
 use crate::scripting::ScriptStep;
 use crate::scripting::debugger::{Debugger, DebuggerAction, DebuggerConn};
-use crate::server::environment::OpenBlockingSocket;
 use crate::server::scripting::state::ScriptState;
 use crate::server::{Server, ServerCtx};
 use aikv_clients::client::{Client, CloseMode, DebugMode, ReplyMode};

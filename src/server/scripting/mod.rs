@@ -10,7 +10,8 @@ pub(crate) mod debugger;
 pub(crate) mod state;
 
 use super::Server;
-use super::exec::admission::{self, Rejection};
+use super::exec::admission;
+use crate::admission::Rejection;
 use crate::scripting::{CallArg, ReplyWriter, ScriptError, ScriptStep, ScriptTarget};
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, ClientRole, ReplyMode};
@@ -113,7 +114,7 @@ impl Server {
         if flags.has(ScriptFlags::UNDECLARED) && self.has_stale_data() {
             return Err(admission::STALE);
         }
-        if flags.has(ScriptFlags::NO_CLUSTER) && self.is_sharded() {
+        if flags.has(ScriptFlags::NO_CLUSTER) && self.cluster.is_sharded(&self.config) {
             return Err(NO_CLUSTER);
         }
         if flags.has(ScriptFlags::UNDECLARED) || flags.has(ScriptFlags::NO_WRITES) {
@@ -146,7 +147,9 @@ impl Server {
         read_only: bool,
     ) -> CmdResult {
         self.scripting.scripts.start(target, flags, read_only, self.time.now.mono_ns);
-        self.record_script_keys(command, &args);
+        if let Some(mut router) = self.router() {
+            router.record_script_keys(command, &args);
+        }
         let script_client = self.scripting.client.as_mut().expect("no other script is running");
         script_client.inherit_from(client);
         self.scripting.attach_debugger();
@@ -187,7 +190,7 @@ impl Server {
         let now_ns = self.time.now.mono_ns;
         // Yield early if the lease is lost. Another node may have become leader, and the server cannot handle
         // that event while the script is running.
-        let has_lost_lease = || self.cluster.as_ref().is_some_and(|cluster| cluster.has_lost_lease());
+        let has_lost_lease = || self.cluster.node().is_some_and(|cluster| cluster.has_lost_lease());
         self.scripting.scripts.run.as_ref().is_some_and(|run| {
             let ms = (now_ns - run.start_ns) / 1_000_000;
             if run.busy {
@@ -450,7 +453,9 @@ impl Server {
                 if requested_mode != initial_mode {
                     client.reply_mode = requested_mode.after_command();
                 }
-                self.hold_reply_without_lease(&mut client, start, std::iter::once(call.command));
+                self.if_node(|node, ctx| {
+                    node.hold_reply_without_lease(ctx, &mut client, start, std::iter::once(call.command))
+                });
                 self.clients.check_in(client);
             }
             None => {

@@ -723,7 +723,7 @@ fn waitaof_replies_after_fsync() {
 fn load() -> Result<Vec<u8>, String> {
     let mut server = start(&[("appendonly", "yes"), ("save", "")], Background::inline());
     for op in server.env.take_net_requests() {
-        if let crate::server::environment::NetOp::Fail(failure) = op {
+        if let crate::environment::NetOp::Fail(failure) = op {
             return Err(failure);
         }
     }

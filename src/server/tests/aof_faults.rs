@@ -2,7 +2,7 @@
 //! a full disk at startup and shutdown, and files written by Redis.
 
 use super::aof::{TestEnv, query, start_at};
-use crate::server::environment::NetOp;
+use crate::environment::NetOp;
 use crate::testing::{START_MS, TestServer};
 use aikv_persistence::persistence::rdb::ownership::OwnRdbFiles;
 use aikv_persistence::persistence::{AofFailure, AofState, Persistence};

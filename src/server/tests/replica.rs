@@ -2,7 +2,7 @@
 //! verbatim, so that the replica can continue with a partial resync after a restart.
 
 use super::aof::{TestEnv, query, start_at};
-use crate::server::environment::NetOp;
+use crate::environment::NetOp;
 use crate::testing::{START_MS, TestServer};
 use aikv_clients::client::ConnInfo;
 use aikv_db::client_id::ClientIndex;

@@ -4,12 +4,12 @@
 //! function.
 
 use super::aof::query;
+use crate::admission::Rejection;
+use crate::cluster::bootstrap::NodeBootstrap;
+use crate::cluster::route_error::RouteError;
 use crate::scripting::ScriptTarget;
 use crate::server::Server;
-use crate::server::cluster::NodeBootstrap;
-use crate::server::cluster::route_error::RouteError;
-use crate::server::cluster::routing::route;
-use crate::server::exec::admission::Rejection;
+use crate::server::exec::admission::check_route;
 use crate::testing::{SEED, START_MS, TestServer};
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{AdmissionFlags, Client, ConnInfo};
@@ -49,7 +49,7 @@ fn node_with(clock: Clock) -> TestServer {
     let (raft_config, rules) = (RaftConfig::default(), SafetyRules::default());
     let (recovered, dir) = (Vec::new(), PathBuf::new());
     server.start_cluster_node(NodeBootstrap { identity, recovered, dir, raft_config, rules, seed: 7 });
-    let cluster = server.cluster.as_mut().unwrap();
+    let cluster = server.cluster.expect_node();
     let mut topology = Topology::clone(cluster.topology());
     topology.slot_owners.fill(cluster.shard_id());
     // Use protocol version 1. The example nodes that tests add have that version, and could not join a newer
@@ -68,13 +68,13 @@ fn resolve(server: &Server, line: &str) -> (&'static Command, OwnedArgs) {
 
 fn route_line(server: &mut Server, client: &Client, line: &str) -> Result<(), Rejection> {
     let (command, args) = resolve(server, line);
-    route(server, client, command, &args.as_args())
+    check_route(server, client, command, &args.as_args())
 }
 
 fn route_script_line(server: &mut Server, line: &str) -> Result<(), RouteError<'static>> {
     let (command, args) = resolve(server, line);
     let client = server.scripting.client.take().unwrap();
-    let result = server.route_in_script(&client, command, &args.as_args(), false);
+    let result = server.router().unwrap().route_in_script(&client, command, &args.as_args(), false);
     server.scripting.client = Some(client);
     result
 }
@@ -113,12 +113,12 @@ fn only_primary_evicts_keys() {
 fn flushall_is_postponed_during_cutover_even_in_transaction() {
     let mut server = node();
     let paused_slot = key_slot(b"away");
-    server.cluster.as_mut().unwrap().routing.pause_slots(&[SlotRange::new(paused_slot, paused_slot)]);
+    server.cluster.expect_node().routing.pause_slots(&[SlotRange::new(paused_slot, paused_slot)]);
     assert!(matches!(route_line(&mut server, &client(), "FLUSHALL"), Err(Rejection::Postpone)));
     assert!(matches!(exec(&mut server, &["FLUSHALL"]), Err(Rejection::Postpone)));
     assert!(matches!(exec(&mut server, &["SET key value", "FLUSHALL"]), Err(Rejection::Postpone)));
     assert!(exec(&mut server, &["SET key value", "GET key"]).is_ok());
-    server.cluster.as_mut().unwrap().routing.unpause_slots();
+    server.cluster.expect_node().routing.unpause_slots();
     assert!(exec(&mut server, &["SET key value", "FLUSHALL"]).is_ok());
 }
 
@@ -130,7 +130,7 @@ fn suspended_script_keeps_its_slot_while_others_are_routed() {
     let (flags, _) = parse_script_shebang(b"#!lua\n").unwrap();
     server.scripting.scripts.start(ScriptTarget::Function(Vec::new()), flags, false, 0);
     let (command, args) = resolve(&server, line);
-    server.record_script_keys(command, &args.as_args());
+    server.router().unwrap().record_script_keys(command, &args.as_args());
     assert!(route_line(&mut server, &client(), "MGET other").is_ok());
     assert_eq!(route_script_line(&mut server, "GET key"), Ok(()));
     assert!(route_script_line(&mut server, "GET other").is_err());
@@ -139,7 +139,7 @@ fn suspended_script_keeps_its_slot_while_others_are_routed() {
 #[test]
 fn ask_redirects_to_current_primary_of_target_shard() {
     let mut server = node();
-    let cluster = server.cluster.as_mut().unwrap();
+    let cluster = server.cluster.expect_node();
     let mut topology = Topology::clone(cluster.topology());
     let my_id = cluster.my_id().clone();
     let name = |name: &str| NodeId::from(name);
@@ -183,7 +183,7 @@ fn busy_script_reply_is_held_without_lease() {
 #[test]
 fn node_with_unmigrated_keys_does_not_become_replica() {
     let mut server = node();
-    let cluster = server.cluster.as_mut().unwrap();
+    let cluster = server.cluster.expect_node();
     let mut topology = Topology::clone(cluster.topology());
     let my_shard = cluster.shard_id().unwrap();
     for change in [
@@ -200,8 +200,8 @@ fn node_with_unmigrated_keys_does_not_become_replica() {
     let key = HashedKey::new(b"key");
     server.keyspace.set(0, key, aikv_db::value::ValueType::String, payload, TtlUpdate::Clear);
     let mut migrates = || {
-        server.replica_migration_cron();
-        let outbox = server.cluster.as_mut().unwrap().take_outbox();
+        server.if_node(|node, ctx| node.replica_migration_cron(ctx));
+        let outbox = server.cluster.expect_node().take_outbox();
         let has_proposed = outbox.iter().any(|request| {
             matches!(request, ClusterRequest::Propose { change: TopologyChange::AddReplica { .. }, .. })
         });
@@ -215,7 +215,7 @@ fn node_with_unmigrated_keys_does_not_become_replica() {
 #[test]
 fn replica_without_primary_does_not_report_sync_in_progress() {
     let mut server = node();
-    let cluster = server.cluster.as_mut().unwrap();
+    let cluster = server.cluster.expect_node();
     let mut topology = Topology::clone(cluster.topology());
     let my_id = cluster.my_id().clone();
     for change in [

@@ -27,7 +27,7 @@ use aikv_sys::util::rng::Rng;
 use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, Subscribers, event};
 pub use db::Db;
 pub use lazy_free::LazyFreeHandle;
-use lru_lfu::AccessClock;
+use lru_lfu::{AccessClock, AccessPolicy};
 use snapshot::{Barrier, Snapshots};
 
 /// A key with its precomputed hash.
@@ -185,6 +185,18 @@ impl Keyspace {
             snapshots: Snapshots::default(),
             now_ms: 0,
         }
+    }
+
+    /// Creates an empty keyspace with as many databases as this one, in which keys do not expire.
+    pub fn new_temp(&self, config: &Config, wall_ms: i64) -> Box<Keyspace> {
+        let access = AccessClock::new(AccessPolicy::from_config(config), wall_ms);
+        // This keyspace only receives inserts, so it needs no lazy-free thread.
+        let free_thread = LazyFreeHandle::inline();
+        let seed = aikv_sys::process::os_random_u64();
+        let mut temp_keyspace = Keyspace::new(self.databases(), access, seed, free_thread);
+        temp_keyspace.expire_policy = ExpirePolicy::Ignore;
+        temp_keyspace.begin(wall_ms);
+        Box::new(temp_keyspace)
     }
 
     /// Starts an execution unit. All of its commands see `now_ms` (Unix time in ms) as the current time.

@@ -1,10 +1,11 @@
 //! Tests of atomic slot migration on one server, with the other side simulated by the test.
 
-use super::export_state::CUTOVER_TIMEOUT_MS;
-use super::key_cursor::KeyCursor;
-use super::state::SlotExport;
+use crate::cluster::bootstrap::NodeBootstrap;
+use crate::cluster::slot_migration::export_state::CUTOVER_TIMEOUT_MS;
+use crate::cluster::slot_migration::key_cursor::KeyCursor;
+use crate::cluster::slot_migration::state::SlotExport;
+use crate::cluster::state::ClusterState;
 use crate::server::Server;
-use crate::server::cluster::NodeBootstrap;
 use crate::testing::TestServer;
 use aikv_clients::client::{ClientRole, Clients};
 use aikv_cluster::ids::{MigrationId, ProposalId, ShardId, SlotRange, Term};
@@ -44,6 +45,10 @@ fn node(config: Config) -> Server {
     server
 }
 
+fn export_of(server: &mut Server) -> &mut Option<Box<SlotExport>> {
+    server.cluster.expect_node().slot_migrations.export_mut()
+}
+
 fn requests(lines: &[&str]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let args = |line: &&str| line.split(' ').map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>();
@@ -69,7 +74,7 @@ fn all_slots_migration(from: u64, to: u64) -> SlotMigration {
 
 /// Makes the server a primary that is the target of a migration of all slots.
 fn prepare_import(server: &mut Server) -> SlotMigration {
-    let cluster = server.cluster.as_mut().unwrap();
+    let cluster = server.cluster.expect_node();
     let my_shard = cluster.shard_id().unwrap().get();
     let migration = all_slots_migration(my_shard + 2, my_shard);
     let topology = cluster.topology_mut();
@@ -81,7 +86,7 @@ fn prepare_import(server: &mut Server) -> SlotMigration {
 
 /// Applies `BeginImport` to the topology.
 fn apply_begin_import(server: &mut Server) {
-    let topology = server.cluster.as_mut().unwrap().topology_mut();
+    let topology = server.cluster.expect_node().topology_mut();
     topology
         .apply(topology.version + 1, &TopologyChange::BeginImport(MigrationId(1)))
         .expect("the migration is in progress");
@@ -89,7 +94,7 @@ fn apply_begin_import(server: &mut Server) {
 }
 
 fn has_acked(server: &mut Server, expected: ImportStatus) -> bool {
-    let outbox = server.cluster.as_mut().unwrap().take_outbox();
+    let outbox = server.cluster.expect_node().take_outbox();
     outbox.iter().any(|request| match request {
         ClusterRequest::Send {
             message: ClusterMessage::MigrationAck { migration_id: MigrationId(1), status, .. },
@@ -112,10 +117,10 @@ fn import_waits_for_begin_import_in_topology() {
         cutover: None,
     };
     server.handle_import_chunk(&"b".into(), chunk(10, bytes.len()));
-    assert!(server.cluster.as_mut().unwrap().take_outbox().is_empty(), "the first chunk is missing");
+    assert!(server.cluster.expect_node().take_outbox().is_empty(), "the first chunk is missing");
     server.handle_import_chunk(&"b".into(), chunk(0, 10));
     server.handle_import_chunk(&"b".into(), chunk(10, bytes.len()));
-    let outbox = server.cluster.as_mut().unwrap().take_outbox();
+    let outbox = server.cluster.expect_node().take_outbox();
     assert!(
         matches!(
             outbox[..],
@@ -123,7 +128,7 @@ fn import_waits_for_begin_import_in_topology() {
         ),
         "{outbox:?}"
     );
-    assert!(server.slot_migrations.import.is_none());
+    assert!(server.cluster.expect_node().slot_migrations.import_mut().is_none());
     apply_begin_import(&mut server);
     assert!(has_acked(&mut server, ImportStatus::Received(bytes.len() as u64)));
     assert!(server.keyspace.peek(0, HashedKey::new(b"b")).is_some());
@@ -148,7 +153,7 @@ fn begin_import_is_proposed_again_after_cluster_merge() {
     );
     let proposes = |server: &mut Server| {
         server.reconcile_slot_migrations();
-        let outbox = server.cluster.as_mut().unwrap().take_outbox();
+        let outbox = server.cluster.expect_node().take_outbox();
         outbox.iter().any(|request| {
             matches!(
                 request,
@@ -157,7 +162,7 @@ fn begin_import_is_proposed_again_after_cluster_merge() {
         })
     };
     assert!(!proposes(&mut server));
-    let cluster = server.cluster.as_mut().unwrap();
+    let cluster = server.cluster.expect_node();
     let shard_id = cluster.shard_id().unwrap();
     cluster.topology_mut().shards.get_mut(&shard_id).unwrap().migrated_slots.clear();
     assert!(proposes(&mut server));
@@ -169,20 +174,29 @@ fn begin_import_is_proposed_again_after_cluster_merge() {
 fn cutover_is_proposed_only_after_keys_are_committed() {
     let mut server = node(Config { cluster_write_acks: WriteAcks::Local, ..Config::default() });
     let sink = server.add_sink(SinkKind::RaftGroup);
-    server.start_slot_import(&MigrationChunk {
-        migration_id: MigrationId(1),
-        stream_id: 1,
-        offset: 0,
-        bytes: Vec::new(),
-        cutover: None,
-    });
+    server.cluster.expect_node().start_slot_import(
+        server.time.now.mono(),
+        &MigrationChunk {
+            migration_id: MigrationId(1),
+            stream_id: 1,
+            offset: 0,
+            bytes: Vec::new(),
+            cutover: None,
+        },
+    );
     server.repl_stream.append_control_command(&[b"SET", b"key", b"value"]);
     let end = server.repl_stream.end_offset();
-    server.cluster.as_mut().unwrap().shard.begin_term(sink, ReplOffset(0));
-    server.slot_migrations.import.as_mut().unwrap().schedule_cutover(end, Cutover::default());
+    server.cluster.expect_node().shard.begin_term(sink, ReplOffset(0));
+    server
+        .cluster
+        .expect_node()
+        .slot_migrations
+        .import_mut()
+        .unwrap()
+        .schedule_cutover(end, Cutover::default());
     let proposes = |server: &mut Server| {
-        server.maybe_propose_cutover();
-        let outbox = server.cluster.as_mut().unwrap().take_outbox();
+        server.with_node(|node, ctx| node.maybe_propose_cutover(ctx));
+        let outbox = server.cluster.expect_node().take_outbox();
         outbox.iter().any(|request| {
             matches!(request, ClusterRequest::Propose { change: TopologyChange::Cutover { .. }, .. })
         })
@@ -219,16 +233,26 @@ fn rejected_key_cancels_migration() {
             ),
             "{payload}"
         );
-        assert_eq!(server.slot_migrations.import.is_none(), is_rejected);
+        assert_eq!(server.cluster.expect_node().slot_migrations.import_mut().is_none(), is_rejected);
     }
     // The source does not resend the stream and cancels the migration.
     let export = SlotExport::new(&migration, 2, MonoMs::default());
-    server.slot_migrations.export = Some(Box::new(export));
-    server.handle_import_ack(MigrationId(1), 2, ImportStatus::Rejected);
+    *export_of(&mut server) = Some(Box::new(export));
+    server.cluster.expect_node().handle_import_ack(
+        server.time.now.mono(),
+        MigrationId(1),
+        2,
+        ImportStatus::Rejected,
+    );
     // The response to a chunk that was still in flight.
-    server.handle_import_ack(MigrationId(1), 2, ImportStatus::Restart);
-    server.advance_slot_export();
-    let outbox = server.cluster.as_mut().unwrap().take_outbox();
+    server.cluster.expect_node().handle_import_ack(
+        server.time.now.mono(),
+        MigrationId(1),
+        2,
+        ImportStatus::Restart,
+    );
+    server.with_node(ClusterState::advance_slot_export);
+    let outbox = server.cluster.expect_node().take_outbox();
     assert!(
         outbox.iter().any(|request| matches!(
             request,
@@ -242,14 +266,14 @@ fn rejected_key_cancels_migration() {
 #[test]
 fn aborted_cutover_backs_off_exponentially() {
     let mut server = node(Config::default());
-    server.slot_migrations.export =
+    *export_of(&mut server) =
         Some(Box::new(SlotExport::new(&all_slots_migration(1, 3), 1, MonoMs::default())));
     let now = server.time.now.mono();
     let pauses = (1..9).map(ProposalId).map(|proposal_id| {
-        let export = server.slot_migrations.export.as_mut().unwrap();
+        let export = export_of(&mut server).as_mut().unwrap();
         export.state.begin_abort(proposal_id);
         server.on_migration_proposal_result(proposal_id, &Ok(()));
-        let state = &server.slot_migrations.export.as_ref().unwrap().state;
+        let state = &export_of(&mut server).as_ref().unwrap().state;
         state.earliest_cutover().map_or(0, |at| at.ms_since(now) / CUTOVER_TIMEOUT_MS)
     });
     assert_eq!(pauses.collect::<Vec<_>>(), [2, 4, 8, 16, 32, 64, 64, 64]);
@@ -269,9 +293,9 @@ fn disabled_commands_are_still_applied_and_forwarded() {
     assert!(!has(b"a") && has(b"b"));
     let mut export = SlotExport::new(&all_slots_migration(1, 3), 1, MonoMs::default());
     assert_eq!(export.cursor.next_key(|_| Vec::new()), None);
-    server.slot_migrations.export = Some(Box::new(export));
-    server.track_writes_for_export(&requests(&["DEL a"]));
-    assert_eq!(server.slot_migrations.export.unwrap().window.unacked(), requests(&["DEL a"]));
+    *export_of(&mut server) = Some(Box::new(export));
+    server.with_node(|node, ctx| node.track_writes_for_export(ctx, &requests(&["DEL a"])));
+    assert_eq!(export_of(&mut server).take().unwrap().window.unacked(), requests(&["DEL a"]));
 }
 
 #[test]
@@ -293,18 +317,18 @@ fn destination_of_a_rule_is_resent_if_its_unsent_source_is_written_and_deleted()
         ];
         execute(&mut server, &requests(&setup));
         let migration = prepare_import(&mut server);
-        server.slot_migrations.export = Some(Box::new(SlotExport::new(&migration, 1, MonoMs::default())));
-        server.advance_slot_export();
+        *export_of(&mut server) = Some(Box::new(SlotExport::new(&migration, 1, MonoMs::default())));
+        server.with_node(ClusterState::advance_slot_export);
         // This keyspace cannot list the keys of a slot, so the test positions the cursor itself.
         let mut cursor = KeyCursor::new([key_slot(b"x")].into_iter());
         let sent = cursor.next_key(|_| vec![b"{x}destination"[..].into(), b"{x}source"[..].into()]);
         assert_eq!(sent.as_deref(), Some(&b"{x}destination"[..]));
-        server.slot_migrations.export.as_mut().unwrap().cursor = cursor;
+        export_of(&mut server).as_mut().unwrap().cursor = cursor;
 
         let commands = requests(&[write, "DEL {x}source {x}renamed"]);
         execute(&mut server, &commands);
-        server.track_writes_for_export(&commands);
-        let resent = server.slot_migrations.export.unwrap().cursor.take_keys_to_resend();
+        server.with_node(|node, ctx| node.track_writes_for_export(ctx, &commands));
+        let resent = export_of(&mut server).take().unwrap().cursor.take_keys_to_resend();
         assert!(resent.contains(&b"{x}destination"[..]), "{write}");
     }
 }

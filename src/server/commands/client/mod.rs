@@ -4,8 +4,8 @@ pub(crate) mod filter;
 pub(crate) mod tracking;
 
 use super::connection::check_name;
+use crate::lifecycle::{Pause, PauseReason};
 use crate::server::exec::blocking::UNBLOCKED;
-use crate::server::lifecycle::{Pause, PauseReason};
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::info::RunningCommand;
 use aikv_clients::client::{AdmissionFlags, Client, CloseMode, ReplyMode};

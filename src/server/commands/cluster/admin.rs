@@ -24,7 +24,7 @@ fn ensure_cluster_mode(ctx: &mut ServerCtx<'_>) -> Result<(), CmdError> {
 /// Proposes a topology change and blocks the client until the result is known. Inside a transaction, the
 /// change is only recorded, and EXEC proposes it and waits. A script cannot wait, so it gets an error.
 pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdResult {
-    let Some(cluster) = &mut ctx.server.cluster else { return Err(DISABLED) };
+    let Some(cluster) = ctx.server.cluster.node_mut() else { return Err(DISABLED) };
     if ctx.server.unit.deny_blocking {
         cluster.transactions.record(change, &ctx.client.reply)?;
         return Ok(Outcome::Done);
@@ -230,7 +230,7 @@ pub(super) fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
         let text = "ERR To set a master the node must be empty and without assigned slots.";
         return Err(CmdError::new(text));
     }
-    let member_id = ctx.server.cluster.as_mut().ok_or(DISABLED)?.random_member_id();
+    let member_id = ctx.server.cluster.node_mut().ok_or(DISABLED)?.random_member_id();
     propose(ctx, TopologyChange::AddReplica { node_id: my_id, primary_id: primary, member_id })
 }
 
@@ -239,7 +239,7 @@ pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let has_option = |option: &str| ctx.args.len() == 3 && is_keyword(ctx.args.get(2), option);
     let (is_forced, is_takeover) = (has_option("force"), has_option("takeover"));
     let can_block = !ctx.server.unit.deny_blocking;
-    let cluster = ctx.server.cluster.as_mut().ok_or(DISABLED)?;
+    let cluster = ctx.server.cluster.node_mut().ok_or(DISABLED)?;
     if ctx.args.len() > 3 {
         return Err(error::wrong_subcommand(&ctx.args));
     }
@@ -269,7 +269,7 @@ pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub(super) fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    cluster_state(ctx)?;
+    let node = cluster_state(ctx)?;
     if ctx.args.len() > 3 {
         return Err(unknown_arguments(ctx));
     }
@@ -279,13 +279,13 @@ pub(super) fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
         Some(arg) if is_keyword(arg, "hard") => ResetMode::Hard,
         Some(_) => return Err(error::SYNTAX),
     };
-    ctx.server.check_can_reset(mode).map_err(CmdError::new)?;
+    node.check_can_reset(&ctx.server.config, &ctx.server.keyspace, mode).map_err(CmdError::new)?;
     if ctx.server.unit.deny_blocking {
-        ctx.server.cluster.as_mut().ok_or(DISABLED)?.transactions.record_reset(mode, &ctx.client.reply)?;
+        ctx.server.cluster.node_mut().ok_or(DISABLED)?.transactions.record_reset(mode, &ctx.client.reply)?;
         return Ok(Outcome::Done);
     }
-    let proposal_id = ctx.server.cluster.as_mut().ok_or(DISABLED)?.proposals.add(ctx.client.id);
-    ctx.server.begin_reset(mode, proposal_id);
+    let proposal_id = ctx.server.cluster.node_mut().ok_or(DISABLED)?.proposals.add(ctx.client.id);
+    ctx.server.if_node(|node, cluster_ctx| node.begin_reset(cluster_ctx, mode, proposal_id));
     ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
     Ok(Outcome::Done)
 }
@@ -320,7 +320,7 @@ pub(super) fn bump_epoch(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// CLUSTER INVITE: the receiving side of the `CLUSTER MEET` handshake (see `server::cluster::meet`).
+/// CLUSTER INVITE: the receiving side of the `CLUSTER MEET` handshake (see `cluster::meet`).
 pub(super) fn invite(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let is_request = is_keyword(ctx.args.get(2), "request");
     let limit = |index: usize| if is_request && index == 4 { MAX_REQUEST_BYTES } else { MAX_ARGUMENT_BYTES };
@@ -333,8 +333,10 @@ pub(super) fn invite(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let args: Vec<String> = (2..ctx.args.len()).map(|index| string_arg(ctx, index)).collect();
     let is_step = |name: &str| is_keyword(args[0].as_bytes(), name);
     let reply = match &args[1..] {
-        [] if is_step("challenge") => Ok(ctx.server.invite_challenge(ctx.client)),
-        [nonce, proofs] if is_step("prove") => ctx.server.invite_prove(ctx.client, nonce, proofs),
+        [] if is_step("challenge") => Ok(ctx.server.cluster.meets_mut().invite_challenge(ctx.client)),
+        [nonce, proofs] if is_step("prove") => ctx.server.with_cluster(|cluster, cluster_ctx| {
+            cluster.meets_mut().invite_prove(cluster_ctx, ctx.client, nonce, proofs)
+        }),
         [nonce, sealed] if is_step("request") => ctx.server.invite_request(ctx.client, nonce, sealed),
         _ => return Err(error::SYNTAX),
     };

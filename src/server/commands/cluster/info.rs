@@ -1,7 +1,8 @@
 //! CLUSTER subcommands that report nodes, shards, slots and the keys in a slot.
 
 use super::cluster_state;
-use crate::server::cluster::state::ClusterState;
+use crate::cluster::routing::endpoint;
+use crate::cluster::state::ClusterState;
 use crate::server::{Server, ServerCtx};
 use aikv_clients::client::Client;
 use aikv_cluster::health::NodeReport;
@@ -263,7 +264,7 @@ fn nodes_primary_first<'a>(topology: &'a Topology, shard: &'a Shard) -> Vec<(&'a
 }
 
 pub(super) fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
+    let cluster = ctx.server.cluster.node().ok_or(super::DISABLED)?;
     let is_tls = ctx.client.conn.is_tls;
     let (topology, server, reply) = (cluster.topology(), &*ctx.server, &mut ctx.client.reply);
     let mut ranges: Vec<(SlotRange, ShardId)> = Vec::new();
@@ -281,7 +282,7 @@ pub(super) fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
         reply.int(i64::from(last));
         for (name, node) in nodes {
             reply.array(4);
-            match server.endpoint(&node.address) {
+            match endpoint(&server.config, &node.address) {
                 "" => reply.null(),
                 endpoint => reply.bulk_str(endpoint),
             }
@@ -303,7 +304,7 @@ pub(super) fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
+    let cluster = ctx.server.cluster.node().ok_or(super::DISABLED)?;
     let (topology, server, reply) = (cluster.topology(), &*ctx.server, &mut ctx.client.reply);
     let local = NodeReport {
         repl_offset: server.repl_stream.end_offset().0,
@@ -324,7 +325,7 @@ pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
         for (name, node) in nodes {
             let role = if topology.is_primary(name) { "master" } else { "replica" };
             let report = if name == cluster.my_id() { Some(&local) } else { health.nodes.get(name) };
-            write_shard_node(server.endpoint(&node.address), name, node, role, report, reply);
+            write_shard_node(endpoint(&server.config, &node.address), name, node, role, report, reply);
         }
     }
     Ok(Outcome::Done)
@@ -369,7 +370,7 @@ fn write_shard_node(
 }
 
 pub(super) fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let cluster = ctx.server.cluster.as_deref().ok_or(super::DISABLED)?;
+    let cluster = ctx.server.cluster.node().ok_or(super::DISABLED)?;
     let reply = &mut ctx.client.reply;
     let others =
         cluster.topology().nodes.iter().filter(|(name, node)| *name != cluster.my_id() && !node.failed);
@@ -401,11 +402,11 @@ pub(super) fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// Returns the text of CLUSTER INFO, or `None` outside cluster mode.
 pub(crate) fn info_text(server: &Server) -> Option<String> {
-    let cluster = server.cluster.as_deref()?;
+    let cluster = server.cluster.node()?;
     let topology = cluster.topology();
     let assigned = topology.slot_owners.iter().filter(|owner| owner.is_some()).count();
     let failing = cluster.failed_slot_count();
-    let state = if server.cluster_failure().is_none() { "ok" } else { "fail" };
+    let state = if server.cluster.cluster_failure(&server.config).is_none() { "ok" } else { "fail" };
     let size = topology.shards.keys().filter(|id| topology.has_slots(**id)).count();
     let epoch = topology.shards.values().map(|shard| shard.epoch).max().unwrap_or(0);
     let my_epoch = topology.shard_of(cluster.my_id()).map_or(0, |(_, shard)| shard.epoch);
@@ -420,13 +421,13 @@ pub(crate) fn info_text(server: &Server) -> Option<String> {
         ("cluster_size", &size),
         ("cluster_current_epoch", &epoch),
         ("cluster_my_epoch", &my_epoch),
-        ("cluster_stray_keys", &server.stray_key_count()),
+        ("cluster_stray_keys", &cluster.stray_key_count(&server.keyspace)),
         ("total_cluster_links_buffer_limit_exceeded", &0),
     ];
     for (name, value) in fields {
         write!(text, "{name}:{value}\r\n").expect("writing to a String cannot fail");
     }
-    let identity = match server.wait_reason() {
+    let identity = match server.cluster.wait_reason() {
         Some(reason) => format!("cluster_waiting_for:{reason}\r\n"),
         None => format!("cluster_id:{:016x}\r\n", topology.cluster_id()),
     };

@@ -43,7 +43,7 @@ fn new_migration(
     slots: Vec<SlotRange>,
 ) -> Result<SlotMigration, CmdError> {
     let now = ctx.server.time.now.unix();
-    let cluster = ctx.server.cluster.as_mut().ok_or(super::DISABLED)?;
+    let cluster = ctx.server.cluster.node_mut().ok_or(super::DISABLED)?;
     let id = MigrationId(cluster.random_id());
     let shard = |name: &NodeId| match cluster.topology().nodes.get(name) {
         Some(node) if cluster.topology().is_primary(name) => {
@@ -126,7 +126,7 @@ fn write_integers(reply: &mut Reply, fields: &[(&str, i64)]) {
 
 pub(super) fn get_migrations(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let all = shard_migrations(ctx)?;
-    let remaining = ctx.server.slot_migrations.export_progress();
+    let remaining = cluster_state(ctx)?.slot_migrations.export_progress();
     let reply = &mut ctx.client.reply;
     reply.array(all.len());
     for (migration, is_export) in &all {
@@ -173,7 +173,7 @@ fn cancel(ctx: &mut ServerCtx<'_>, filter: impl Fn(&SlotMigration, bool) -> bool
     });
     let migration_ids: Vec<MigrationId> = all.map(|(migration, _)| migration.id).collect();
     let (count, time) = (migration_ids.len(), ctx.server.time.now.unix());
-    if let Some(cluster) = ctx.server.cluster.as_mut().filter(|_| count > 0) {
+    if let Some(cluster) = ctx.server.cluster.node_mut().filter(|_| count > 0) {
         cluster.propose(TopologyChange::CancelMigrations { migration_ids, time });
     }
     Ok(count)
@@ -260,9 +260,7 @@ fn import(ctx: &mut ServerCtx<'_>) -> CmdResult {
     // The reply is the migration ID and is sent at once, so it cannot report that the proposal was rejected.
     // Therefore validate the change on a copy of the topology first.
     topology.apply(topology.version + 1, &change).map_err(topology_error)?;
-    if let Some(cluster) = &mut ctx.server.cluster {
-        cluster.propose(change);
-    }
+    ctx.server.cluster.expect_node().propose(change);
     ctx.client.reply.bulk_str(&name);
     Ok(Outcome::Done)
 }
@@ -288,7 +286,7 @@ pub(super) fn trim_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     {
         return Err(CmdError::text(format!("ERR Slot {slot} is served or being migrated by this node")));
     }
-    ctx.server.delete_slot_keys(&slots);
+    ctx.server.if_node(|node, cluster_ctx| node.delete_slot_keys(cluster_ctx, &slots));
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

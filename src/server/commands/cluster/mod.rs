@@ -17,10 +17,10 @@ mod slot_stats;
 
 pub(crate) use info::{info_text, parse_slot};
 
-use crate::server::cluster::state::ClusterState;
+use crate::cluster::route_error::{DISABLED, topology_error};
+use crate::cluster::state::ClusterState;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::AdmissionFlags;
-use aikv_cluster::topology::TopologyError;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
@@ -539,15 +539,9 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
 ];
 
-pub(crate) const DISABLED: CmdError = CmdError::new("ERR This instance has cluster support disabled");
-
-pub(crate) fn topology_error(error: TopologyError) -> CmdError {
-    CmdError::text(error.to_string())
-}
-
 /// Returns the cluster state, or an error outside cluster mode.
 fn cluster_state<'a>(ctx: &'a ServerCtx<'_>) -> Result<&'a ClusterState, CmdError> {
-    ctx.server.cluster.as_deref().ok_or(DISABLED)
+    ctx.server.cluster.node().ok_or(DISABLED)
 }
 
 /// Like [`cluster_state`], for the subcommands that need keys to be stored by slot.

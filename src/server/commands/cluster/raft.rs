@@ -1,8 +1,8 @@
 //! CLUSTER RAFT and INFO raft, which report the Raft groups.
 
 use super::cluster_state;
+use crate::cluster::state::ClusterState;
 use crate::server::ServerCtx;
-use crate::server::cluster::state::ClusterState;
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, MemberState, node_name};
 use aikv_cluster::ids::GroupId;
 use aikv_cluster::topology::{FailureRisk, Topology};

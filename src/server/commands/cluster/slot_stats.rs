@@ -78,7 +78,7 @@ pub(super) fn slot_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// Returns the statistics of this shard's slots in `first..=last`.
 fn collect_rows(ctx: &ServerCtx<'_>, first: u16, last: u16) -> Vec<SlotRow> {
-    let Some(cluster) = &ctx.server.cluster else { return Vec::new() };
+    let Some(cluster) = ctx.server.cluster.node() else { return Vec::new() };
     let (db, usage) = (ctx.server.keyspace.db(0), &ctx.server.stats.slots);
     let owned = (first..=last).filter(|slot| cluster.owns_slot(*slot));
     owned.map(|slot| SlotRow { slot, key_count: db.slot_len(slot) as u64, usage: usage.get(slot) }).collect()

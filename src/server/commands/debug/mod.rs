@@ -210,7 +210,7 @@ fn reply_ok(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn change_repl_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if ctx.server.cluster.is_some() {
+    if ctx.server.cluster.is_enabled() {
         return Err(CmdError::new(
             "ERR The nodes of a shard share their replication ID through the Raft log",
         ));
@@ -338,7 +338,7 @@ pub(super) const NO_RELOAD_IN_CLUSTER: CmdError =
 
 fn load_aof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     use aikv_clients::client::BlockReason;
-    if ctx.server.cluster.is_some() {
+    if ctx.server.cluster.is_enabled() {
         return Err(NO_RELOAD_IN_CLUSTER);
     }
     if ctx.server.is_loading() {

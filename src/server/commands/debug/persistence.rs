@@ -31,7 +31,7 @@ pub(crate) fn reload(ctx: &mut ServerCtx<'_>) -> CmdResult {
             return Err(CmdError::new(text));
         }
     }
-    if !save && ctx.server.cluster.is_some() {
+    if !save && ctx.server.cluster.is_enabled() {
         return Err(NO_RELOAD_IN_CLUSTER);
     }
     if ctx.server.is_loading() {

@@ -1,7 +1,7 @@
 //! The HOTKEYS command, which finds the keys that use the most CPU time and network traffic during a tracking
 //! session.
 
-use crate::server::cluster::state::ClusterState;
+use crate::cluster::state::ClusterState;
 use crate::server::commands::cluster::parse_slot;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_db::command::Outcome;
@@ -82,7 +82,7 @@ fn start(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.stats.hot_keys.has_active_session(now.mono(), cpu_time) {
         return Err(RUNNING);
     }
-    let cluster = ctx.server.cluster.as_deref().filter(|_| ctx.server.is_sharded());
+    let cluster = ctx.server.cluster.node().filter(|_| ctx.server.cluster.is_sharded(&ctx.server.config));
     let options = parse_options(&mut ArgCursor::new(ctx.args, 2), cluster)?;
     ctx.server.stats.hot_keys.start_session(options, now, cpu_time);
     ctx.server.refresh_derived_state();
@@ -235,7 +235,7 @@ fn get(ctx: &mut ServerCtx<'_>) -> CmdResult {
         int("total-net-bytes", session.key_bytes());
     }
     reply.bulk_str("selected-slots");
-    let cluster = ctx.server.cluster.as_deref();
+    let cluster = ctx.server.cluster.node();
     let is_local = |slot: &u16| cluster.is_none_or(|cluster| cluster.owns_or_imports(*slot));
     if has_slot_filter {
         reply_slots(reply, options.slots.iter().copied());

@@ -1,7 +1,7 @@
 //! The INFO command, with one function per section. Field names follow Redis. A field for which AiKv has no
 //! meaningful value is omitted or reported as a constant.
 
-use crate::server::cluster::shard_replicas::ShardReplica;
+use crate::cluster::shard_replicas::ShardReplica;
 use crate::server::persistence::state::LoadingInfo;
 use crate::server::process::mode;
 use crate::server::{Server, ServerCtx, ServerHandler};
@@ -141,7 +141,7 @@ fn render(server: &Server, requested: &[String], is_service: bool) -> String {
     for (name, inclusion, write) in SECTIONS {
         let is_implied = match inclusion {
             Inclusion::ByDefault => all || default,
-            Inclusion::InCluster => (all || default) && server.cluster.is_some() && !is_service,
+            Inclusion::InCluster => (all || default) && server.cluster.is_enabled() && !is_service,
             Inclusion::WithAll => all,
             Inclusion::WithModules => all || is_requested("modules"),
             Inclusion::WhenNamed => false,
@@ -207,7 +207,7 @@ fn clients(s: &Server, f: &mut Fields) {
     let blocked = s.blocked.stats();
     let postponed = |client: &&Client| matches!(client.blocked.as_deref(), Some(BlockReason::Postponed));
     f.add("connected_clients", s.clients.len() - s.replication.replicas.len());
-    let connections = s.cluster.as_ref().map(|cluster| &cluster.raft_status.connections);
+    let connections = s.cluster.node().map(|cluster| &cluster.raft_status.connections);
     f.add("cluster_connections", connections.map_or(0, |count| count.load(Ordering::Relaxed)));
     f.add("maxclients", s.config.maxclients);
     let BufferSizes { input, output } = s.clients.peaks.largest();
@@ -545,7 +545,7 @@ fn replication(s: &Server, f: &mut Fields) {
     let (stream, end) = (&s.repl_stream, s.repl_stream.end_offset());
     f.add("role", if s.lifecycle.is_replica() { "slave" } else { "master" });
     primary_link(s, f);
-    f.add("connected_slaves", s.replication.replicas.len() + s.shard_replicas().len());
+    f.add("connected_slaves", s.replication.replicas.len() + s.cluster.shard_replicas(&s.config).len());
     if s.config.requires_replicas() {
         f.add("min_slaves_good_slaves", s.good_replicas());
     }
@@ -566,10 +566,10 @@ fn replication(s: &Server, f: &mut Fields) {
 
 /// Adds the state of the link to the primary, if this server is a replica.
 fn primary_link(s: &Server, f: &mut Fields) {
-    if let Some(PrimaryAddress { host, port }) = s.shard_primary() {
+    if let Some(PrimaryAddress { host, port }) = s.cluster.shard_primary(&s.config) {
         f.add("master_host", host);
         f.add("master_port", port);
-        let link = s.shard_link_state();
+        let link = s.cluster.shard_link_state(&s.lifecycle);
         f.add("master_link_status", if link == "connected" { "up" } else { "down" });
         f.add("master_last_io_seconds_ago", 0);
         f.add("master_sync_in_progress", u8::from(link == "sync"));
@@ -638,7 +638,7 @@ fn replicas(s: &Server, f: &mut Fields) {
         );
     }
     let first_index = s.replication.replicas.len();
-    for (i, replica) in s.shard_replicas().into_iter().enumerate() {
+    for (i, replica) in s.cluster.shard_replicas(&s.config).into_iter().enumerate() {
         let ShardReplica { host, port, offset, idle_ms, is_online } = replica;
         let (state, lag_s) = (if is_online { "online" } else { "send_bulk" }, idle_ms / 1000);
         let (host, offset) = (subfield(&host), offset.0);
@@ -755,15 +755,15 @@ fn latencystats(s: &Server, f: &mut Fields) {
 }
 
 fn raft(s: &Server, f: &mut Fields) {
-    if let Some(cluster) = &s.cluster {
+    if let Some(cluster) = s.cluster.node() {
         crate::server::commands::cluster::raft::info_fields(cluster, &mut |name, value| f.add(name, value));
     }
 }
 
 fn cluster(s: &Server, f: &mut Fields) {
-    f.add("cluster_enabled", u8::from(s.cluster.is_some() && !f.is_service));
+    f.add("cluster_enabled", u8::from(s.cluster.is_enabled() && !f.is_service));
     if s.config.is_single_mode() && !f.is_service {
-        s.service_info_fields(&mut |name, value| f.add(name, value));
+        s.cluster.service_info_fields(&s.config, &s.clients, &mut |name, value| f.add(name, value));
     }
 }
 

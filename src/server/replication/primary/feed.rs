@@ -171,10 +171,10 @@ impl Server {
         let psync_replicas =
             self.replication.replicas.iter().filter(|(_, replica)| has_acked(replica)).count();
         let always_fsyncs = || self.config.appendfsync == Appendfsync::Always;
-        if self.cluster.is_none() || (matches!(durability, Durability::Fsynced) && !always_fsyncs()) {
-            return psync_replicas + self.count_fsynced_shard_replicas(offset);
+        if !self.cluster.is_enabled() || (matches!(durability, Durability::Fsynced) && !always_fsyncs()) {
+            return psync_replicas + self.cluster.count_fsynced_shard_replicas(offset);
         }
-        let followers = self.shard_replicas();
+        let followers = self.cluster.shard_replicas(&self.config);
         psync_replicas
             + followers.iter().filter(|replica| replica.is_online && replica.offset >= offset).count()
     }

@@ -3,8 +3,8 @@
 
 use super::feed::OUTPUT_HIGH_WATER_BYTES;
 use super::new_repl_id;
+use crate::environment::NetOp;
 use crate::server::Server;
-use crate::server::environment::NetOp;
 use aikv_clients::client::CloseMode;
 use aikv_db::client_id::ClientId;
 use aikv_persistence::persistence::Persistence;

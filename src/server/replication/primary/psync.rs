@@ -1,8 +1,8 @@
 //! Serves `PSYNC` and `SYNC`: turns a client into a replica and chooses between a partial and a full resync.
 
 use super::new_repl_id;
+use crate::environment::NetOp;
 use crate::server::Server;
-use crate::server::environment::NetOp;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
 use aikv_db::command::error::CmdError;
 use aikv_db::propagation::{ReplIds, ReplOffset, ReplStream, SinkKind};

@@ -4,13 +4,12 @@
 //! whether clients can read the old dataset in the meantime.
 
 use super::input::{LinkStep, take_line};
+use crate::lifecycle::LoadSource;
 use crate::server::Server;
-use crate::server::lifecycle::LoadSource;
 use crate::server::persistence::state::{DisklessLoadState, LoadInput, LoadJob, LoadRequester};
 use aikv_clients::client::Client;
 use aikv_config::{Config, DisklessLoadMode};
-use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
-use aikv_db::keyspace::{ExpirePolicy, Keyspace, LazyFreeHandle};
+use aikv_db::keyspace::Keyspace;
 use aikv_db::propagation::{ReplId, ReplIds, ReplOffset};
 use aikv_persistence::persistence::Persistence;
 use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
@@ -88,7 +87,7 @@ impl Server {
             }
             self.empty_for_full_resync();
         }
-        let temp_keyspace = swap.then(|| self.new_temp_keyspace());
+        let temp_keyspace = swap.then(|| self.keyspace.new_temp(&self.config, self.time.now.wall_ms));
         let rdb_load = Box::new(self.with_persistence(|_, ctx| RdbLoad::diskless(total, ctx)));
         log::info!("MASTER <-> REPLICA sync: Loading DB in memory");
         let load = LoadJob {
@@ -103,17 +102,6 @@ impl Server {
             self.start_load(LoadSource::FullResync, load)
         }
         LinkStep::Continue
-    }
-
-    pub(crate) fn new_temp_keyspace(&self) -> Box<Keyspace> {
-        let access = AccessClock::new(AccessPolicy::from_config(&self.config), self.time.now.wall_ms);
-        // This keyspace only receives inserts, so it needs no lazy-free thread.
-        let free_thread = LazyFreeHandle::inline();
-        let seed = process::os_random_u64();
-        let mut temp_keyspace = Keyspace::new(self.keyspace.databases(), access, seed, free_thread);
-        temp_keyspace.expire_policy = ExpirePolicy::Ignore;
-        temp_keyspace.begin(self.time.now.wall_ms);
-        Box::new(temp_keyspace)
     }
 
     fn receive_rdb_to_file(&mut self, client: &mut Client) -> LinkStep {
@@ -277,7 +265,7 @@ impl Server {
     pub(crate) fn empty_for_full_resync(&mut self) {
         self.close_replicas();
         self.with_persistence(Persistence::stop_for_full_resync);
-        if self.cluster.is_none() {
+        if !self.cluster.is_enabled() {
             log::info!("MASTER <-> REPLICA sync: Flushing old data");
         }
         self.enter_unit();

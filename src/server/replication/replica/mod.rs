@@ -7,9 +7,9 @@ pub(crate) mod full_resync;
 mod input;
 
 use super::primary::new_repl_id;
+use crate::environment::{NetOp, RemoteAddress};
+use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
-use crate::server::environment::{NetOp, RemoteAddress};
-use crate::server::lifecycle::{Pause, PauseReason};
 use aikv_clients::client::{BlockReason, Client, ClientRole, CloseMode, ConnInfo};
 use aikv_config::PrimaryAddress;
 use aikv_db::client_id::{ClientId, ClientIndex};
@@ -319,7 +319,7 @@ impl Server {
     /// Returns true if clients may write to this replica. Never true in a cluster, where any replica may be
     /// promoted.
     pub(crate) fn is_writable_replica(&self) -> bool {
-        self.lifecycle.is_replica() && self.cluster.is_none() && !self.config.replica_read_only
+        self.lifecycle.is_replica() && !self.cluster.is_enabled() && !self.config.replica_read_only
     }
 
     /// Deletes the locally written keys that have expired. The primary does not have these keys and will send

@@ -1,0 +1,131 @@
+//! Chooses this node's cluster port and announces its address.
+
+use super::ClusterCtx;
+use super::state::ClusterState;
+use crate::environment::ProcessInfo;
+use aikv_cluster::node_file;
+use aikv_cluster::topology::NodeAddress;
+use aikv_config::Config;
+use std::path::Path;
+
+/// The default cluster port is the client port plus this offset, so 6379 maps to 50051. If the sum exceeds
+/// 65535, [`REDIS_BUS_PORT_OFFSET`] is used instead.
+const CLUSTER_PORT_OFFSET: u32 = 43_672;
+
+/// The offset of the cluster bus port in Redis.
+const REDIS_BUS_PORT_OFFSET: u32 = 10_000;
+
+/// Returns the default cluster port for a client port.
+pub(crate) fn default_cluster_port(port: u16) -> u16 {
+    let port = u32::from(port);
+    let fits = |port: &u32| *port <= u32::from(u16::MAX);
+    let first_fit = [port + CLUSTER_PORT_OFFSET, port + REDIS_BUS_PORT_OFFSET].into_iter().find(fits);
+    first_fit.map_or(port.saturating_sub(REDIS_BUS_PORT_OFFSET) as u16, |port| port as u16)
+}
+
+/// The ports on which clients connect. As in the configuration, 0 means disabled.
+struct ClientPorts {
+    plain: u16,
+    tls: u16,
+}
+
+fn client_ports(config: &Config, process: &ProcessInfo) -> ClientPorts {
+    ClientPorts { plain: process.port.max(config.port), tls: process.tls_port.max(config.tls_port) }
+}
+
+/// Returns the port that identifies this server among those that share a data directory.
+pub(crate) fn identifying_port(config: &Config, process: &ProcessInfo) -> u16 {
+    let ClientPorts { plain, tls } = client_ports(config, process);
+    if plain == 0 { tls } else { plain }
+}
+
+/// Returns true if this node must listen on exactly [`cluster_port`], because other nodes depend
+/// on that port.
+pub(crate) fn has_fixed_cluster_port(config: &Config) -> bool {
+    config.cluster_port != 0 || config.cluster_announce_bus_port != 0
+}
+
+/// Returns the cluster port for a client port. If `cluster-announce-bus-port` is set, the result is the
+/// bus port that Redis would use, which is the client port plus 10000. That option indicates a deployment
+/// that was set up for Redis. Such a deployment forwards traffic from the announced port to the port on
+/// which Redis would listen.
+fn derive_cluster_port(config: &Config, port: u16) -> u16 {
+    let redis_port = u16::try_from(u32::from(port) + REDIS_BUS_PORT_OFFSET).ok();
+    redis_port.filter(|_| config.cluster_announce_bus_port != 0).unwrap_or(default_cluster_port(port))
+}
+
+pub(crate) fn cluster_port(ctx: &ClusterCtx<'_>) -> u16 {
+    match (ctx.config.cluster_port, ctx.env.process.cluster_port) {
+        (0, 0) => {
+            let ClientPorts { plain, tls } = client_ports(ctx.config, &ctx.env.process);
+            let uses_tls_port = plain == 0 || (ctx.config.tls_cluster && tls > 0);
+            derive_cluster_port(ctx.config, if uses_tls_port { tls } else { plain })
+        }
+        (0, port) | (port, _) => port,
+    }
+}
+
+/// Keeps the cluster port of the previous run, provided that it derives from the current plaintext or TLS
+/// client port. Normally, `tls-cluster` decides which of those two ports the cluster port derives from.
+/// Without this function, changing that option would move every node to another cluster port at its next
+/// restart, and the nodes could not find each other.
+pub(super) fn restore_cluster_port(ctx: &mut ClusterCtx<'_>, dir: &Path, recorded: Option<&NodeAddress>) {
+    // Older versions did not persist the port, so fall back to the topology. Skip the fallback if
+    // `cluster-announce-bus-port` is set, because the announced port may differ from the listening port.
+    let recorded = recorded.filter(|_| ctx.config.cluster_announce_bus_port == 0);
+    let last_port = node_file::last_cluster_port(dir).or(recorded.map(|address| address.cluster_port));
+    let ClientPorts { plain, tls } = client_ports(ctx.config, &ctx.env.process);
+    let is_derived = |candidate: &u16| {
+        [plain, tls].iter().any(|port| *port > 0 && derive_cluster_port(ctx.config, *port) == *candidate)
+    };
+    if let Some(port) = last_port.filter(is_derived) {
+        ctx.env.process.cluster_port = port;
+    }
+}
+
+pub(super) fn zone(config: &Config) -> &str {
+    let zone = &config.cluster_zone;
+    if zone.is_empty() { &config.availability_zone } else { zone }
+}
+
+/// Returns the address that this node announces. The host is empty unless `cluster-announce-ip` is set.
+pub(super) fn my_address(ctx: &ClusterCtx<'_>) -> NodeAddress {
+    let config = ctx.config;
+    let ClientPorts { plain, tls } = client_ports(ctx.config, &ctx.env.process);
+    let or = |announced: u16, actual: u16| if announced == 0 { actual } else { announced };
+    NodeAddress {
+        host: config.cluster_announce_ip.clone(),
+        port: or(config.cluster_announce_port, plain),
+        tls_port: or(config.cluster_announce_tls_port, tls),
+        cluster_port: or(config.cluster_announce_bus_port, cluster_port(ctx)),
+        hostname: config.cluster_announce_hostname.clone(),
+    }
+}
+
+impl ClusterState {
+    /// Proposes a topology update if this node's address, zone or `cluster-replica-no-failover` has changed.
+    pub(crate) fn announce(&mut self, ctx: &ClusterCtx<'_>) {
+        self.announce_at(ctx, None);
+    }
+
+    /// Like [`ClusterState::announce`], but announces `observed_host`, the host at which other nodes have
+    /// reached this node. If `cluster-announce-ip` is set, `observed_host` is ignored.
+    pub(crate) fn announce_at(&mut self, ctx: &ClusterCtx<'_>, observed_host: Option<String>) {
+        let (mut address, zone) = (my_address(ctx), zone(ctx.config));
+        let Some(myself) = self.topology().nodes.get(self.my_id()) else { return };
+        if address.host.is_empty() {
+            // No IP address is configured, so use the one that other nodes observed.
+            address.host = observed_host.unwrap_or_else(|| myself.address.host.clone());
+        }
+        self.announce_address(address, ctx.config.cluster_replica_no_failover);
+        self.announce_zone(zone);
+    }
+
+    /// Announces `host`, unless the topology already has a host for this node.
+    pub(crate) fn announce_first_host(&mut self, ctx: &ClusterCtx<'_>, host: String) {
+        let myself = self.topology().nodes.get(self.my_id());
+        if myself.is_some_and(|myself| myself.address.host.is_empty()) {
+            self.announce_at(ctx, Some(host));
+        }
+    }
+}

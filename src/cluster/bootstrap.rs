@@ -1,0 +1,187 @@
+//! Recovers a node's identity and Raft members from disk, and creates its state.
+
+use super::address::{cluster_port, identifying_port, my_address, restore_cluster_port};
+use super::service::{check_topology_mode, configured_topology_mode};
+use super::state::ClusterState;
+use super::{Cluster, ClusterCtx};
+use crate::environment::{ProcessInfo, RaftStartParams};
+use aikv_cluster::ids::{MemberId, NodeId, ShardId};
+use aikv_cluster::multi_raft::{
+    ClusterRequest, MultiRaft, MultiRaftParams, RecoveredMember, bootstrap_members, recover_topology,
+};
+use aikv_cluster::node_file::{self, DiskIntegrity, NodeIdentity};
+use aikv_cluster::raft_group::safety_rules::SafetyRules;
+use aikv_cluster::raft_group::{self, RaftConfig};
+use aikv_cluster::topology::merge::NodeSecret;
+use aikv_cluster::topology::{JoiningNode, Topology};
+use aikv_cluster::version::PROTOCOL_VERSION;
+use aikv_cluster::wal::{self, ResetMode};
+use aikv_config::Config;
+use aikv_sys::log;
+use aikv_sys::process::{os_random, os_random_u64};
+use aikv_sys::util::digest::hex;
+use aikv_sys::util::rng::Rng;
+use bytes::Bytes;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Name of the file in the node directory that holds a new node's first Raft snapshot. Only a node that
+/// starts with functions or initial data has one.
+pub(crate) const INITIAL_SNAPSHOT: &str = "initial.rdb";
+
+/// Returns `length` random bytes from the OS, in hex.
+pub(crate) fn random_hex(length: usize) -> String {
+    let mut bytes = vec![0; length];
+    os_random(&mut bytes);
+    hex(&bytes)
+}
+
+/// Returns the members of a new node. Its shard starts from [`INITIAL_SNAPSHOT`] if that file exists.
+fn first_members(node_id: &NodeId, topology: &Topology, dir: &Path) -> Vec<RecoveredMember> {
+    let mut members = bootstrap_members(node_id, topology);
+    let path = dir.join(INITIAL_SNAPSHOT);
+    for member in members.iter_mut().filter(|member| !member.group_id.is_meta() && path.exists()) {
+        Arc::make_mut(&mut member.log.snapshot).data = path.as_os_str().as_encoded_bytes().to_vec().into();
+    }
+    members
+}
+
+/// Everything that a server needs to start as a cluster node.
+pub struct NodeBootstrap {
+    /// The identity under which the node runs.
+    pub identity: NodeIdentity,
+    /// The members recovered from disk. If empty, the node bootstraps a single-node cluster.
+    pub recovered: Vec<RecoveredMember>,
+    /// Directory that holds the node file, the WAL and the Raft snapshots.
+    pub dir: PathBuf,
+    /// The settings of the node's Raft groups.
+    pub raft_config: RaftConfig,
+    /// The enabled safety rules. Only tests disable any.
+    pub rules: SafetyRules,
+    /// Seed for the node's random choices, so that simulations are reproducible.
+    pub seed: u64,
+}
+
+impl NodeBootstrap {
+    pub(super) fn initial_snapshot_path(&self) -> PathBuf {
+        self.dir.join(INITIAL_SNAPSHOT)
+    }
+
+    /// Returns the `data` field of the first Raft snapshot. The field holds only the path of the RDB file,
+    /// [`NodeBootstrap::initial_snapshot_path`].
+    pub(super) fn initial_snapshot_data(&self) -> Bytes {
+        self.initial_snapshot_path().into_os_string().into_encoded_bytes().into()
+    }
+}
+
+/// Returns true if the server must start in cluster mode: either because `cluster-enabled` is set, or
+/// because the server was a cluster node when it last ran. The second reason does not apply if
+/// `replicaof` is set.
+pub(crate) fn should_start_in_cluster_mode(config: &Config, process: &ProcessInfo) -> bool {
+    config.cluster_enabled
+        || (config.replicaof.is_none() && node_file::has_node_file(identifying_port(config, process)))
+}
+
+/// Reads the identity and the Raft members in `dir`. The result has either two members (the metadata
+/// member and the data member) or none.
+pub(crate) fn load_node_dir(
+    ctx: &ClusterCtx<'_>,
+    dir: PathBuf,
+) -> io::Result<(NodeBootstrap, DiskIntegrity)> {
+    let new_credentials = || (random_hex(20).into(), random_hex(32));
+    let (identity, integrity) = NodeIdentity::open(&dir, ctx.time.clock.wall_ms(), new_credentials)?;
+    let mut recovered = wal::load_members(&dir, integrity)?;
+    if let Some(topology) = recover_topology(&recovered) {
+        check_topology_mode(ctx.config, &topology).map_err(io::Error::other)?;
+    }
+    let has = |kind: raft_group::MemberKind| recovered.iter().any(|member| member.kind == kind);
+    let is_complete = has(raft_group::MemberKind::Meta) && has(raft_group::MemberKind::Data);
+    if !recovered.is_empty() && !is_complete {
+        log::warn!("Discarding cluster state of an interrupted first start or reset");
+        wal::reset_cluster_state(&dir, ResetMode::Soft)?;
+        recovered.clear();
+    }
+    wal::remove_orphan_snapshots(&dir, &recovered)?;
+    if integrity != DiskIntegrity::Intact && recovered.iter().any(|member| member.log.lost_tail) {
+        log::warn!(
+            "Detected a power loss or a copied data directory. This node will recover committed entries \
+            from other nodes before it votes again"
+        );
+    }
+    let (raft_config, rules) = (RaftConfig::default(), SafetyRules::default());
+    Ok((NodeBootstrap { identity, recovered, dir, raft_config, rules, seed: os_random_u64() }, integrity))
+}
+
+fn node_timeout_us(config: &Config) -> u64 {
+    config.cluster_node_timeout.max(1000).saturating_mul(1000)
+}
+
+impl ClusterState {
+    /// Applies changed cluster options.
+    pub(crate) fn apply_cluster_options(&mut self, ctx: &mut ClusterCtx<'_>) {
+        let timeout_us = node_timeout_us(ctx.config);
+        self.send(ClusterRequest::SetNodeTimeout(timeout_us));
+        self.announce(ctx);
+        self.update_quorum_durability(ctx);
+    }
+}
+
+impl Cluster {
+    /// Creates the [`ClusterState`] and the Raft groups. Returns the parameters for the Raft thread.
+    pub(crate) fn create_node(
+        &mut self,
+        ctx: &mut ClusterCtx<'_>,
+        bootstrap: NodeBootstrap,
+    ) -> RaftStartParams {
+        let NodeBootstrap { identity, recovered, dir, raft_config, rules, seed } = bootstrap;
+        let my_id = &identity.node_id;
+        let mut rng = Rng::from_seed(seed);
+        let last_topology =
+            recover_topology(&recovered).filter(|topology| topology.nodes.contains_key(my_id));
+        restore_cluster_port(
+            ctx,
+            &dir,
+            last_topology.as_ref().map(|topology| &topology.nodes[my_id].address),
+        );
+        let cluster_port = cluster_port(ctx);
+
+        let mut single_node = Topology::single_node(JoiningNode {
+            node_id: my_id.clone(),
+            address: my_address(ctx),
+            meta_member_id: MemberId::random(&mut rng),
+            shard_id: ShardId::random(&mut rng),
+            member_id: MemberId::random(&mut rng),
+            slots: Vec::new(),
+            protocol_version: PROTOCOL_VERSION,
+        });
+        let secret = NodeSecret { value: identity.cluster_secret.clone(), incarnation: identity.incarnation };
+        single_node.set_secret(my_id, secret);
+        single_node.mode = configured_topology_mode(ctx.config);
+        let recovered =
+            if recovered.is_empty() { first_members(my_id, &single_node, &dir) } else { recovered };
+        let multi_raft = MultiRaft::new(MultiRaftParams {
+            node_id: my_id.clone(),
+            incarnation: identity.incarnation,
+            members: recovered.clone(),
+            config: raft_config,
+            node_timeout_us: node_timeout_us(ctx.config),
+            rules,
+            seed: rng.next_u64(),
+            now_us: ctx.time.clock.boot_time_us(),
+        });
+        let mut node =
+            ClusterState::new(&identity, multi_raft.data_member_id(), single_node, dir.clone(), rng);
+        if let Some(mut topology) = last_topology {
+            let myself = topology.nodes.get_mut(my_id).expect("the topology contains this node");
+            myself.address.hostname.clone_from(&ctx.config.cluster_announce_hostname);
+            node.set_provisional_topology(topology);
+        }
+        let raft_status = Arc::clone(&node.raft_status);
+        multi_raft.publish_shard_id(&raft_status);
+        let fsync_always = Arc::clone(&node.fsync_always);
+        log::info!("Starting in cluster mode with node ID {my_id}");
+        self.node = Some(Box::new(node));
+        RaftStartParams { multi_raft, identity, recovered, dir, cluster_port, raft_status, fsync_always }
+    }
+}

@@ -1,0 +1,137 @@
+//! Startup checks for data that was written in the other mode, cluster or standalone. A cluster node loads
+//! only its node directory, and a standalone server loads only an RDB file or an AOF. A server that finds
+//! data of the other mode must report it instead of silently starting empty.
+
+use super::address::identifying_port;
+use crate::environment::ProcessInfo;
+use aikv_cluster::node_file;
+use aikv_config::Config;
+use aikv_db::search::saved::SavedCatalog;
+use aikv_db::value::{EncodingLimits, Entry};
+use aikv_persistence::aof::manifest::Manifest;
+use aikv_persistence::persistence::aof_dir_in;
+use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
+use aikv_persistence::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
+use aikv_sys::log;
+use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+/// A visitor that fails at the first key, function library or search index.
+struct RejectData;
+
+impl RdbVisitor for RejectData {
+    fn on_select_db(&mut self, _: u64) -> Result<(), RejectReason> {
+        Ok(())
+    }
+
+    fn on_entry(&mut self, _: Entry, _: AccessInfo) -> Result<(), RejectReason> {
+        Err(RejectReason::other(""))
+    }
+
+    fn on_empty_key(&mut self, _: &[u8]) {}
+
+    fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
+        Err(RejectReason::other(""))
+    }
+
+    fn on_search_catalog(&mut self, _: SavedCatalog) -> Result<(), RejectReason> {
+        Err(RejectReason::other(""))
+    }
+
+    fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
+        Ok(())
+    }
+
+    fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), RejectReason> {
+        Err(RejectReason::other(""))
+    }
+}
+
+/// Returns true unless the file is known to hold no data. A file holds no data if it is missing or empty, or
+/// if it is an RDB file with no keys, functions or indexes.
+fn may_have_data(path: &Path, limits: EncodingLimits) -> bool {
+    let file = match File::open(path) {
+        Ok(file) if file.metadata().is_ok_and(|metadata| metadata.len() == 0) => return false,
+        Ok(file) => file,
+        Err(error) => return error.kind() != ErrorKind::NotFound,
+    };
+    // Read at most this much, to avoid decoding a large first value. An empty RDB file is far smaller.
+    const READ_BYTES_MAX: u64 = 1 << 20;
+    let mut loader = RdbLoader::new(file.take(READ_BYTES_MAX), limits, ChecksumMode::Skip);
+    let is_empty = matches!(loader.step(&mut RejectData, u64::MAX), Ok(RdbLoadStatus::Done));
+    !is_empty || !loader.into_source().1.is_empty()
+}
+
+fn list_files(files: &[PathBuf]) -> String {
+    files.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(" and ")
+}
+
+/// Returns the RDB file and the AOF of a standalone server or of Redis, if they contain data.
+pub(super) fn standalone_data_files(config: &Config) -> Vec<PathBuf> {
+    let has_data = |path: &Path| may_have_data(path, EncodingLimits::from_config(config));
+    let aof_dir = aof_dir_in(PathBuf::new(), config);
+    let mut found = vec![PathBuf::from(&config.dbfilename), aof_dir.legacy_file()];
+    found.retain(|path| has_data(path));
+    let has_aof = match Manifest::load(&aof_dir.manifest_path()) {
+        Ok(manifest) => manifest.iter().flat_map(Manifest::files).any(|f| has_data(&aof_dir.file(&f.name))),
+        Err(_) => true,
+    };
+    found.extend(has_aof.then(|| aof_dir.path()));
+    found
+}
+
+/// Checks the data directory before the server starts as a cluster node.
+///
+/// # Errors
+/// Fails if this is the node's first start and the directory has an RDB file or an AOF with data. An
+/// existing node logs a warning instead, because the file may come from the node's own SAVE.
+pub(crate) fn check_files_of_standalone_server(config: &Config) -> Result<(), String> {
+    let files = standalone_data_files(config);
+    if files.is_empty() {
+        return Ok(());
+    }
+    if node_file::find_node_dirs().is_empty() {
+        return Err(unloadable_files_error(config, &files));
+    }
+    let (dir, files) = (config.dir.display(), list_files(&files));
+    log::warn!(
+        "Not loading {files} in {dir}: a cluster node loads only its node directory. To restore a backup \
+         into a cluster, use aikv --import"
+    );
+    Ok(())
+}
+
+/// Returns the startup error for a new node that cannot load the data in `files`.
+pub(super) fn unloadable_files_error(config: &Config, files: &[PathBuf]) -> String {
+    let (dir, files) = (config.dir.display(), list_files(files));
+    format!(
+        "data_dir {dir} contains {files} with data, which a cluster node does not load. Start the node \
+         in an empty directory, and copy the data into the cluster with aikv --import (see \
+         docs/migrating-from-redis.md). To serve these files, start without cluster-enabled"
+    )
+}
+
+/// Checks the data directory before the server starts standalone.
+///
+/// # Errors
+/// Fails if a node with `cluster-enabled yes` last ran here on the same port. Any other node directory is
+/// logged but is not an error, because several servers may share the data directory.
+pub(crate) fn check_node_dirs(config: &Config, process: &ProcessInfo) -> Result<(), String> {
+    for node in node_file::find_node_dirs() {
+        let path = config.dir.join(&node.path);
+        let path = path.display();
+        let port = node.port.map_or_else(|| "its port".to_owned(), |port| format!("port {port}"));
+        if node.needs_cluster_enabled && node.port == Some(identifying_port(config, process)) {
+            return Err(format!(
+                "{path} contains the data of a cluster node, which a standalone server does not load. \
+                 Set cluster-enabled yes to start that node, or choose another data_dir"
+            ));
+        }
+        log::warn!(
+            "Starting as a standalone server, without the data of the cluster node in {path}. To \
+             start that node instead, use {port} and cluster-enabled yes"
+        );
+    }
+    Ok(())
+}

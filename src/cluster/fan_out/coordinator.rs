@@ -1,0 +1,163 @@
+//! Coordinates a cluster-wide command. The coordinator is the node that the client is connected to. This node
+//! sends the command to the other nodes, and replies to the client when all have responded.
+
+use crate::cluster::{Cluster, ClusterCtx};
+use aikv_clients::client::Clients;
+use aikv_cluster::fan_out::{Audience, FanOutMessage, Gather, GatherError, Outgoing};
+use aikv_cluster::ids::GatherId;
+use aikv_db::client_id::ClientId;
+use aikv_db::command::cluster_scope::{ClusterScope, Distributed};
+use aikv_db::command::table::Command;
+use aikv_db::command::task::{Progress, Task};
+use aikv_db::command::{CmdError, Ctx, Outcome};
+use aikv_db::resp::byte_list::encode_list;
+use aikv_db::resp::{OwnedArgs, Proto};
+use aikv_sys::clock::MonoMs;
+use bytes::Bytes;
+
+const LEFT_CLUSTER: CmdError = CmdError::new("ERR The node has left its cluster");
+
+/// A command whose client is blocked until the other nodes have responded.
+pub(crate) struct ClusterCall {
+    pub client_id: ClientId,
+    pub command: &'static Command,
+    pub args: OwnedArgs,
+    pub proto: Proto,
+}
+
+/// The step that follows when all nodes have responded.
+pub(super) enum Continuation {
+    Merge(&'static Distributed),
+    /// Propose the change to the index definitions. The shards have finished the work that must precede it.
+    Define,
+    /// Send this reply. The change to the index definitions is committed, so the reply is sent even if some
+    /// node has not confirmed the change.
+    Reply(Vec<u8>),
+}
+
+/// A request that waits for other nodes.
+pub(super) struct Coordination {
+    call: ClusterCall,
+    gather: Gather,
+    continuation: Continuation,
+}
+
+impl Coordination {
+    pub(super) fn next_poll(&self) -> MonoMs {
+        self.gather.next_poll()
+    }
+}
+
+/// Writes the reply of a [`ClusterCall`]. It runs as a task, so that the request budget, time slicing and
+/// command statistics apply to it.
+pub(crate) enum Completion {
+    Reply(Vec<u8>),
+    Error(CmdError),
+    Merge(&'static Distributed, Vec<Bytes>),
+    Merging(Box<dyn Task>),
+}
+
+impl Task for Completion {
+    fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        match self {
+            Completion::Reply(bytes) => ctx.reply.raw(bytes),
+            Completion::Error(error) => return Err(error.clone()),
+            Completion::Merging(task) => return task.step(ctx),
+            Completion::Merge(distributed, parts) => {
+                if let Outcome::Continue(task) = (distributed.merge)(ctx, parts)? {
+                    *self = Completion::Merging(*task);
+                    return Ok(Progress::Pending);
+                }
+            }
+        }
+        Ok(Progress::Done)
+    }
+}
+
+fn error_reply(error: GatherError) -> CmdError {
+    match error {
+        GatherError::Failed(text) => CmdError::text(text),
+        other => CmdError::text(other.to_string()),
+    }
+}
+
+/// A gather for which all nodes have responded or an error has occurred.
+pub(crate) struct EndedGather {
+    id: GatherId,
+    result: Result<Vec<Bytes>, CmdError>,
+}
+
+/// A call whose reply can now be written.
+pub(crate) struct FinishedCall {
+    pub call: ClusterCall,
+    pub completion: Completion,
+}
+
+impl Cluster {
+    /// Starts a call. Returns the reply if it is known at once, or `None` if the client must wait.
+    pub(crate) fn start_call(&mut self, ctx: &ClusterCtx<'_>, call: ClusterCall) -> Option<Completion> {
+        let ClusterScope::Shards(distributed) = call.command.spec.cluster_scope else {
+            return self.start_definition_change(ctx, call);
+        };
+        self.start_gather(ctx, call, Continuation::Merge(distributed));
+        None
+    }
+
+    pub(super) fn start_gather(
+        &mut self,
+        ctx: &ClusterCtx<'_>,
+        call: ClusterCall,
+        continuation: Continuation,
+    ) {
+        let (id, max_bytes) = (GatherId(self.expect_node().random_id()), ctx.budget.memory_limit());
+        let gather = if let Continuation::Reply(_) = continuation {
+            Gather::new(id, Audience::Nodes, Bytes::new(), max_bytes)
+        } else {
+            Gather::new(id, Audience::Shards, encode_list(call.args.as_args().iter()).into(), max_bytes)
+        };
+        self.fan_out.coordinations.insert(id, Coordination { call, gather, continuation });
+    }
+
+    pub(super) fn on_shard_response(&mut self, now: MonoMs, message: FanOutMessage) {
+        if let Some(node) = &self.node
+            && let Some(coordination) = self.fan_out.coordinations.get_mut(&message.id.gather)
+        {
+            coordination.gather.on_message(node.topology(), message, now);
+        }
+    }
+
+    /// Sends the requests that are due, and returns the gathers that have ended.
+    pub(crate) fn poll_coordinations(&mut self, clients: &Clients, now: MonoMs) -> Vec<EndedGather> {
+        let (mut outgoing, mut ended) = (Vec::new(), Vec::new());
+        for (id, Coordination { call, gather, continuation }) in &mut self.fan_out.coordinations {
+            let is_abandoned =
+                matches!(continuation, Continuation::Merge(_)) && clients.index_of(call.client_id).is_none();
+            let result = match &self.node {
+                Some(node) if !is_abandoned => {
+                    gather.poll(node.topology(), now).map(|result| result.map_err(error_reply))
+                }
+                _ => Some(Err(LEFT_CLUSTER)),
+            };
+            match result {
+                Some(result) => ended.push(EndedGather { id: *id, result }),
+                None => outgoing.extend(gather.take_outgoing()),
+            }
+        }
+        outgoing.into_iter().for_each(|Outgoing { to, message }| self.send_fan_out(to, message));
+        ended
+    }
+
+    /// Takes the step that follows a gather. Returns `None` if the client must keep waiting.
+    pub(crate) fn continue_call(&mut self, ctx: &ClusterCtx<'_>, ended: EndedGather) -> Option<FinishedCall> {
+        let Coordination { call, continuation, .. } = self.fan_out.coordinations.remove(&ended.id)?;
+        let completion = match (continuation, ended.result) {
+            (Continuation::Reply(reply), _) => Completion::Reply(reply),
+            (_, Err(error)) => Completion::Error(error),
+            (Continuation::Define, Ok(_)) => {
+                return self.expect_node().resume_definition_change(ctx, call, 0);
+            }
+            (Continuation::Merge(distributed), Ok(parts)) => Completion::Merge(distributed, parts),
+        };
+        Some(FinishedCall { call, completion })
+    }
+}

@@ -1,0 +1,195 @@
+//! Index definitions in a sharded cluster. The topology holds the authoritative definitions, and each node
+//! updates its search catalog to match. A command that changes the definitions takes these steps:
+//!
+//! 1. The command's ordinary handler runs on a copy of the definitions. This run produces the reply and the
+//!    change.
+//! 2. The shards do any work that must precede the change, such as deleting documents.
+//! 3. The node proposes the change. If a concurrent change was committed first, the handler runs again.
+//! 4. The node waits until the other nodes have the change, so that the client can send its next command to
+//!    any node.
+
+use super::coordinator::{ClusterCall, Completion, Continuation, FinishedCall};
+use super::shard::step_job;
+use crate::cluster::route_error::{DISABLED, topology_error};
+use crate::cluster::state::ClusterState;
+use crate::cluster::{Cluster, ClusterCtx};
+use aikv_cluster::byte_string::ByteString;
+use aikv_cluster::ids::ProposalId;
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::topology::definitions::{DefinitionChange, DefinitionMap};
+use aikv_cluster::topology::{Topology, TopologyChange, TopologyError};
+use aikv_db::budget::{Budget, request_limits};
+use aikv_db::command::table::Handler;
+use aikv_db::command::task::Progress;
+use aikv_db::command::{CmdError, Ctx};
+use aikv_db::resp::Reply;
+use aikv_db::search::Catalog;
+use aikv_db::search::saved::SavedCatalog;
+use aikv_sys::log;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Number of times that a change may conflict with a concurrent change before its client gets `TRYAGAIN`.
+const MAX_CONFLICTS: u32 = 100;
+
+const INVALID_ENTRY: &str = "The topology has an index definition that this release cannot read";
+const TEMPORARY: CmdError = CmdError::new("ERR TEMPORARY indexes are not supported in a sharded cluster");
+
+/// The effect that a command would have.
+struct Draft {
+    reply: Vec<u8>,
+    /// `None` if the command changes nothing.
+    change: Option<DefinitionChange>,
+}
+
+struct ProposedChange {
+    call: ClusterCall,
+    reply: Vec<u8>,
+    conflicts: u32,
+}
+
+/// The definition changes that this node has started, and the definitions that its catalog currently has.
+#[derive(Default)]
+pub(crate) struct DefinitionState {
+    proposed: BTreeMap<ProposalId, ProposedChange>,
+    /// The topology from which the catalog was last updated.
+    applied: Option<Arc<Topology>>,
+}
+
+impl Cluster {
+    /// Starts a command that changes definitions. Returns the reply if it is known at once, or `None` if the
+    /// client must wait.
+    pub(super) fn start_definition_change(
+        &mut self,
+        ctx: &ClusterCtx<'_>,
+        call: ClusterCall,
+    ) -> Option<Completion> {
+        let node = self.expect_node();
+        match node.draft_change(ctx, &call) {
+            Err(error) => return Some(Completion::Error(error)),
+            Ok(Draft { reply, change: None }) => return Some(Completion::Reply(reply)),
+            Ok(_) if call.command.spec.cluster_scope.shard_handler(&call.args.as_args()).is_some() => {
+                self.start_gather(ctx, call, Continuation::Define)
+            }
+            Ok(Draft { reply, change: Some(change) }) => {
+                node.propose_definitions(ProposedChange { call, reply, conflicts: 0 }, change)
+            }
+        }
+        None
+    }
+
+    /// If this proposal is a change to the definitions, continues the command that waits for it.
+    /// Returns that command if it has finished.
+    pub(crate) fn on_definition_result(
+        &mut self,
+        ctx: &ClusterCtx<'_>,
+        proposal_id: ProposalId,
+        result: &Result<(), TopologyError>,
+    ) -> Option<FinishedCall> {
+        let node = self.expect_node();
+        let ProposedChange { call, reply, conflicts } = node.definitions.proposed.remove(&proposal_id)?;
+        node.proposals.take(proposal_id);
+        let completion = match result {
+            Ok(()) => {
+                self.start_gather(ctx, call, Continuation::Reply(reply));
+                return None;
+            }
+            Err(TopologyError::DefinitionsChanged) if conflicts < MAX_CONFLICTS => {
+                return node.resume_definition_change(ctx, call, conflicts + 1);
+            }
+            Err(error) => Completion::Error(topology_error(error.clone())),
+        };
+        Some(FinishedCall { call, completion })
+    }
+}
+
+impl ClusterState {
+    /// Runs the command of a blocked client again on the newest definitions, and proposes the resulting
+    /// change. Returns the call if there is nothing to propose.
+    pub(super) fn resume_definition_change(
+        &mut self,
+        ctx: &ClusterCtx<'_>,
+        call: ClusterCall,
+        conflicts: u32,
+    ) -> Option<FinishedCall> {
+        let completion = match self.draft_change(ctx, &call) {
+            Err(error) => Completion::Error(error),
+            Ok(Draft { reply, change: None }) => Completion::Reply(reply),
+            Ok(Draft { reply, change: Some(change) }) => {
+                self.propose_definitions(ProposedChange { call, reply, conflicts }, change);
+                return None;
+            }
+        };
+        Some(FinishedCall { call, completion })
+    }
+
+    /// Runs the handler of a command on a copy of the definitions, in an empty keyspace.
+    fn draft_change(&self, ctx: &ClusterCtx<'_>, call: &ClusterCall) -> Result<Draft, CmdError> {
+        let Handler::Data(handler) = call.command.handler else { return Err(DISABLED) };
+        let definitions = &self.topology().definitions;
+        let (mut keyspace, mut catalog) =
+            (ctx.keyspace.new_temp(ctx.config, ctx.time.now.wall_ms), Catalog::default());
+        let before = decode_catalog(definitions.entries()).ok_or_else(|| INVALID_ENTRY.to_owned());
+        before
+            .and_then(|before| {
+                before.install(&mut catalog, &mut keyspace, ctx.config).map_err(|error| error.to_string())
+            })
+            .map_err(|error| CmdError::text(format!("ERR {error}")))?;
+        let (args, mut reply, mut run) = (call.args.as_args(), Reply::new(call.proto), None);
+        let name = call.command.spec.name;
+        let budget = Budget::new(request_limits(ctx.config));
+        let mut command_ctx =
+            Ctx::new(&mut keyspace, &mut catalog, 0, args, &mut reply, ctx.config, &budget, name);
+        while step_job(handler, &mut run, &mut command_ctx, ctx.time.now.mono())? == Progress::Pending {}
+        if catalog.iter().any(|entry| entry.schema().idle_timeout_s.is_some()) {
+            return Err(TEMPORARY);
+        }
+        let after = encode_catalog(&SavedCatalog::definitions_of(&catalog));
+        let change = (after != *definitions.entries())
+            .then(|| definitions.change_to(after))
+            .transpose()
+            .map_err(topology_error)?;
+        Ok(Draft { reply: reply.take(), change })
+    }
+
+    fn propose_definitions(&mut self, proposed: ProposedChange, change: DefinitionChange) {
+        let proposal_id = self.proposals.add(proposed.call.client_id);
+        self.definitions.proposed.insert(proposal_id, proposed);
+        let change = TopologyChange::Define(change);
+        self.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
+    }
+
+    /// Updates the catalog if the definitions in the topology have changed.
+    pub(crate) fn follow_definitions(&mut self, ctx: &mut ClusterCtx<'_>) {
+        let is_current = |applied: &Arc<Topology>| applied.definitions == self.topology().definitions;
+        if !self.definitions.applied.as_ref().is_some_and(is_current) {
+            self.impose_definitions(ctx);
+        }
+    }
+
+    /// Makes the catalog match the topology. This overrides any definitions that were loaded from a file.
+    pub(crate) fn impose_definitions(&mut self, ctx: &mut ClusterCtx<'_>) {
+        if ctx.config.is_single_mode() {
+            return;
+        }
+        let topology = Arc::clone(self.topology());
+        let wanted = decode_catalog(topology.definitions.entries());
+        self.definitions.applied = Some(topology);
+        let result = wanted.ok_or_else(|| INVALID_ENTRY.to_owned()).and_then(|wanted| {
+            wanted.impose_on(ctx.search, ctx.keyspace, ctx.config).map_err(|error| error.to_string())
+        });
+        if let Err(error) = result {
+            // The node can safely keep running. A query fails if any shard lacks the index, so clients never
+            // get an incomplete result.
+            log::error!("{error}. Queries fail on this node; check that all nodes run the same release");
+        }
+    }
+}
+
+fn encode_catalog(catalog: &SavedCatalog) -> DefinitionMap {
+    catalog.to_entries().map(|(name, contents)| (ByteString(name), ByteString(contents))).collect()
+}
+
+fn decode_catalog(entries: &DefinitionMap) -> Option<SavedCatalog> {
+    SavedCatalog::from_entries(entries.iter().map(|(name, contents)| (&*name.0, &*contents.0)))
+}

@@ -1,0 +1,174 @@
+//! The state of the cluster for CLUSTER INFO and the health checks, and the Raft statistics that the main
+//! thread collects. The Raft thread determines the health of each Raft group; see [`aikv_cluster::health`].
+
+use super::state::ClusterState;
+use super::{Cluster, ClusterCtx};
+use crate::lifecycle::Lifecycle;
+use aikv_cluster::health::{ClusterHealth, group_name};
+use aikv_cluster::ids::ShardId;
+use aikv_config::Config;
+use aikv_db::propagation::ReplOffset;
+use aikv_db::stats::histogram::Durations;
+use aikv_sys::log;
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+
+#[derive(Default)]
+pub(crate) struct RaftStats {
+    /// Time from the submission of an entry to the report of its commit.
+    pub commits: Durations,
+    pub wal_fsyncs: Durations,
+    pub snapshots_saved: u64,
+    pub snapshots_failed: u64,
+    pub snapshots_loaded: u64,
+    uncommitted: VecDeque<SubmittedEntry>,
+    /// Whether the cluster state that was last logged is `ok`. `None` before the first check.
+    was_ok: Option<bool>,
+}
+
+struct SubmittedEntry {
+    end_offset: ReplOffset,
+    submitted_ns: u64,
+}
+
+impl RaftStats {
+    pub(super) fn on_submitted(&mut self, end_offset: ReplOffset, now_ns: u64) {
+        self.uncommitted.push_back(SubmittedEntry { end_offset, submitted_ns: now_ns });
+    }
+
+    /// Records the commit of the entries up to `offset`, and returns the longest latency in nanoseconds.
+    pub(crate) fn on_committed(&mut self, offset: ReplOffset, now_ns: u64) -> u64 {
+        let mut longest_ns = 0;
+        while let Some(entry) = self.uncommitted.pop_front_if(|entry| entry.end_offset <= offset) {
+            let latency_ns = now_ns.saturating_sub(entry.submitted_ns);
+            self.commits.record(latency_ns);
+            longest_ns = longest_ns.max(latency_ns);
+        }
+        longest_ns
+    }
+
+    pub(crate) fn on_step_down(&mut self) {
+        self.uncommitted.clear();
+    }
+}
+
+impl ClusterState {
+    /// Returns why a shard serves no requests, or `None` if it is up.
+    fn shard_outage(&self, health: &ClusterHealth, id: ShardId) -> Option<String> {
+        let name = || group_name(id.group_id());
+        let primary = self.topology().primary_of(id).and_then(|node_id| self.topology().nodes.get(node_id));
+        match health.groups.get(&id.group_id()) {
+            // `health` can be 100 ms old, so it may not show yet that this node has become primary.
+            _ if self.shard_id() == Some(id) && self.is_writable_primary(health) => None,
+            None => Some(format!("{} is starting", name())),
+            Some(group) => match &group.waiting_for {
+                Some(cause) => Some(format!("{} is waiting for {cause}", name())),
+                None if primary.is_none_or(|node| node.failed) => {
+                    Some(format!("the primary of {} has failed", name()))
+                }
+                None => None,
+            },
+        }
+    }
+
+    fn is_writable_primary(&self, health: &ClusterHealth) -> bool {
+        let members = health.nodes.get(self.my_id()).into_iter().flat_map(|node| &node.members);
+        let mut data_member = members.filter(|member| member.member_id == self.shard.member_id());
+        self.is_primary() && !data_member.any(|member| member.is_disk_stalled)
+    }
+
+    /// Returns the shards that own slots and serve no requests.
+    fn outages(&self) -> Vec<ShardOutage> {
+        let health = self.raft_status.health();
+        let outage = |id: &ShardId| {
+            let reason = self.shard_outage(&health, *id)?;
+            let slots = self.topology().slot_owners.iter().filter(|owner| **owner == Some(*id)).count();
+            (slots > 0).then_some(ShardOutage { reason, slots })
+        };
+        self.topology().shards.keys().filter_map(outage).collect()
+    }
+
+    /// Returns the number of slots whose shard serves no requests.
+    pub(crate) fn failed_slot_count(&self) -> usize {
+        self.outages().iter().map(|outage| outage.slots).sum()
+    }
+
+    /// Returns the number of nodes that have the `fail` flag. No node can be given that flag while the
+    /// metadata group is down, so the count then also includes the unreachable members of that group.
+    pub(crate) fn failed_node_count(&self) -> usize {
+        let health = self.raft_status.health();
+        let down_meta = health.groups.iter().filter(|(id, group)| id.is_meta() && !group.is_up());
+        let unreachable: Vec<_> = down_meta
+            .flat_map(|(_, group)| &group.members)
+            .filter(|member| member.state == aikv_cluster::health::MemberState::Unreachable)
+            .map(|member| &member.node_id)
+            .collect();
+        self.topology().nodes.iter().filter(|(id, node)| node.failed || unreachable.contains(id)).count()
+    }
+}
+
+struct ShardOutage {
+    reason: String,
+    slots: usize,
+}
+
+impl Cluster {
+    /// Returns why `cluster_state` is `fail`, or `None` if it is `ok` or this server is not a node.
+    pub(crate) fn cluster_failure(&self, config: &Config) -> Option<String> {
+        let node = self.node.as_ref()?;
+        if let Some(reason) = self.wait_reason() {
+            return Some(format!("waiting for {reason}"));
+        }
+        if let Some(outage) = node.outages().into_iter().next() {
+            return Some(outage.reason);
+        }
+        if node.raft_status.is_topology_stale.load(Ordering::Relaxed) {
+            let health = node.raft_status.health();
+            let meta = health.groups.iter().find(|(id, _)| id.is_meta());
+            return Some(match meta.and_then(|(_, group)| group.waiting_for.as_ref()) {
+                Some(cause) => format!("the metadata group is waiting for {cause}"),
+                None => "this node receives no topology changes, or cannot write them to disk".to_owned(),
+            });
+        }
+        (!node.is_cluster_up(config)).then(|| "not all slots are served".to_owned())
+    }
+
+    /// Returns why this node cannot serve its own shard, or `None` if there is no failure or this server is
+    /// not a node.
+    pub(crate) fn node_failure(&self, config: &Config, lifecycle: &Lifecycle) -> Option<String> {
+        let node = self.node.as_ref()?;
+        if self.is_waiting_for_cluster() {
+            return self.cluster_failure(config);
+        }
+        let Some(shard_id) = node.shard_id() else {
+            return Some("the cluster has forgotten this node".to_owned());
+        };
+        if let Some(reason) = self.service_failure(config) {
+            return Some(reason);
+        }
+        let is_behind = !node.is_primary() && self.shard_link_state(lifecycle) != "connected";
+        node.shard_outage(&node.raft_status.health(), shard_id)
+            .or_else(|| is_behind.then(|| "this replica is not in sync with its primary".to_owned()))
+    }
+
+    /// Exchanges statistics with the Raft and WAL threads, and logs a change of `cluster_state`.
+    pub(crate) fn cluster_health_cron(&mut self, ctx: &mut ClusterCtx<'_>) {
+        let (failure, is_loading) = (self.cluster_failure(ctx.config), ctx.lifecycle.is_loading());
+        let Some(node) = &mut self.node else { return };
+        node.raft_status.repl_offset.store(ctx.repl_stream.end_offset().0, Ordering::Relaxed);
+        node.raft_status.is_loading.store(is_loading, Ordering::Relaxed);
+        if let Some(address) = ctx.env.process.metrics_address {
+            node.raft_status.metrics_address.get_or_init(|| address);
+        }
+        let fsync_times_us = aikv_cluster::wal::take_fsync_times_us();
+        fsync_times_us.iter().for_each(|us| node.stats.wal_fsyncs.record(us * 1000));
+        match (node.stats.was_ok.replace(failure.is_none()), failure) {
+            (Some(true), Some(reason)) => log::warn!("Cluster state changed: fail ({reason})"),
+            (Some(false) | None, None) => log::info!("Cluster state changed: ok"),
+            _ => {}
+        }
+        if let Some(longest_us) = fsync_times_us.into_iter().max() {
+            ctx.stats.latency.record("raft-wal-fsync", ctx.config, ctx.time.now, longest_us / 1000);
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! The node's input to its shard's Raft log: executed writes, lease probes, and the results of apply tasks.
+
+use super::ClusterCtx;
+use super::state::ClusterState;
+use crate::admission::reveals_data;
+use aikv_clients::client::{Client, HeldReply};
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::raft_group::ApplyResult;
+use aikv_config::WriteAcks;
+use aikv_db::command::table::Command;
+use aikv_db::keyspace::Keyspace;
+use aikv_db::propagation::ReplStream;
+use aikv_sys::util::hash_slot::SLOTS;
+use bytes::Bytes;
+use std::sync::atomic::Ordering;
+
+/// Target size of a Raft entry. An entry can be larger, because an execution unit is never split across
+/// entries.
+const ENTRY_BYTES: usize = 1 << 20;
+
+impl ClusterState {
+    pub(crate) fn send_apply_result(&mut self, result: ApplyResult) {
+        self.send(ClusterRequest::ApplyResult { member_id: self.shard.member_id(), result });
+    }
+
+    /// Submits newly executed writes to the Raft thread as log entries. Does nothing on a replica.
+    pub(crate) fn submit_writes(&mut self, ctx: &mut ClusterCtx<'_>) {
+        self.append_fsync_barrier(ctx.repl_stream);
+        let (Some(sink), Some(term)) = (self.shard.sink(), self.shard.term()) else { return };
+        let mut entry = Vec::new();
+        while let Some(chunk) = ctx.repl_stream.read_chunk(sink, usize::MAX) {
+            entry.extend_from_slice(&chunk.bytes);
+            let offset = ctx.repl_stream.read_offset(sink);
+            if (chunk.ends_unit && entry.len() >= ENTRY_BYTES) || offset == ctx.repl_stream.end_offset() {
+                let commands = Bytes::from(std::mem::take(&mut entry));
+                self.track_writes_for_export(ctx, &commands);
+                self.stats.on_submitted(offset, ctx.time.now.mono_ns);
+                self.send_apply_result(ApplyResult::Executed { term, commands, end_offset: offset.0 });
+            }
+        }
+        ctx.repl_stream.trim();
+        self.request_replica_reports();
+    }
+
+    /// Reports to the Raft thread that clients are paused, which lets a leadership transfer proceed. In
+    /// single mode, the transfer disconnects the clients. The primary therefore delays the report until all
+    /// its writes are committed, so that every executed request gets its reply first.
+    pub(crate) fn maybe_report_pause(&mut self, ctx: &ClusterCtx<'_>) {
+        let is_uncommitted = |sink| ctx.repl_stream.fsynced_offset(sink) < ctx.repl_stream.end_offset();
+        if ctx.config.is_single_mode() && self.shard.sink().is_some_and(is_uncommitted) {
+            return;
+        }
+        if let Some(term) = self.shard.take_unreported_pause() {
+            self.send_apply_result(ApplyResult::Paused(term));
+        }
+    }
+
+    /// Makes replies to writes wait for a quorum if this node is primary and `cluster-write-acks` is
+    /// `quorum`.
+    pub(crate) fn update_quorum_durability(&mut self, ctx: &mut ClusterCtx<'_>) {
+        let has_sink = self.shard.sink().is_some();
+        ctx.repl_stream.set_quorum_required(has_sink && ctx.config.cluster_write_acks == WriteAcks::Quorum);
+    }
+
+    /// Schedules the deletion of keys in slots that have migrated to another shard. A previous primary may
+    /// have left such keys behind.
+    pub(crate) fn find_slots_to_trim(&mut self, keyspace: &Keyspace) {
+        let is_migrated = |slot: &u16| self.can_trim_slot(*slot) && !self.may_hold_keys(*slot);
+
+        let migrated = (0..SLOTS).filter(|slot| keyspace.db(0).slot_len(*slot) > 0).filter(is_migrated);
+        self.schedule_trim(migrated.collect());
+    }
+
+    /// If the leader lease has expired, holds back the client's replies from output offset `start` onward,
+    /// provided that they depend on data. Without a lease, another node may already be primary, and the
+    /// replies could be stale. The replies are released once a later entry commits. If there is no
+    /// uncommitted entry, a PING is appended to create one.
+    pub(crate) fn hold_reply_without_lease(
+        &self,
+        ctx: &mut ClusterCtx<'_>,
+        client: &mut Client,
+        start: u64,
+        mut commands: impl Iterator<Item = &'static Command>,
+    ) {
+        if ctx.config.cluster_write_acks != WriteAcks::Quorum
+            || !self.is_primary()
+            || client.output_end() <= start
+            || self.has_valid_lease(ctx.time.clock.boot_time_us())
+        {
+            return;
+        }
+        // Commands that do not depend on data, such as CLUSTER INFO, must work during an outage.
+        if !commands.any(reveals_data) {
+            return;
+        }
+        append_lease_probe(ctx.repl_stream);
+        let repl_offset = ctx.repl_stream.end_offset();
+        ctx.clients.hold(client, HeldReply { output_offset: start, repl_offset, wrote: false });
+    }
+
+    /// Publishes the size of the latest snapshot, from which the Raft thread derives the snapshot interval.
+    pub(crate) fn record_snapshot_size(&mut self, bytes: u64) {
+        self.raft_status.snapshot_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Reports to the Raft thread that the child process writing a Raft snapshot has exited.
+    pub(crate) fn on_raft_snapshot_saved(&mut self, saved: bool) {
+        let Some((request_id, file)) = self.snapshots.finish() else { return };
+        self.stats.snapshots_saved += u64::from(saved);
+        self.stats.snapshots_failed += u64::from(!saved);
+        if let Some(metadata) = file.metadata().ok().filter(|_| saved) {
+            self.record_snapshot_size(metadata.len());
+        }
+        self.send_apply_result(ApplyResult::SnapshotFinished {
+            seq: request_id,
+            data: saved.then(|| file.into_os_string().into_encoded_bytes().into()),
+        });
+    }
+}
+
+/// Ensures that the stream ends with an uncommitted command, by appending a PING if necessary. The commit
+/// of that command proves that this node was still the leader, and so takes the place of a valid lease.
+pub(super) fn append_lease_probe(repl_stream: &mut ReplStream) {
+    if repl_stream.durable_offset() >= repl_stream.end_offset() {
+        repl_stream.append_control_command(&[b"PING"]);
+    }
+}

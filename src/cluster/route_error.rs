@@ -1,0 +1,70 @@
+//! The reasons for which a cluster node does not serve a request, and their error replies.
+
+use aikv_cluster::topology::TopologyError;
+use aikv_db::command::error::CmdError;
+use std::fmt;
+
+pub(crate) const DISABLED: CmdError = CmdError::new("ERR This instance has cluster support disabled");
+
+pub(crate) fn topology_error(error: TopologyError) -> CmdError {
+    CmdError::text(error.to_string())
+}
+
+/// Why a request cannot run on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RouteError<'a> {
+    /// Another node serves the slot.
+    Moved(Redirect<'a>),
+    /// The slot is migrating, and the keys are no longer here.
+    Ask(Redirect<'a>),
+    /// The keys belong to several slots.
+    CrossSlot,
+    /// A slot migration is in progress, and the request needs keys from both the source and the target shard.
+    TryAgain,
+    ClusterDown,
+    /// The slot is unassigned, or its shard has no known primary.
+    SlotNotServed,
+    /// This node's shard is electing a primary.
+    NoPrimary,
+    CrossSlotInScript,
+    /// A script accessed an undeclared key that this node does not serve.
+    NotLocalInScript,
+    ClusterDownInScript,
+}
+
+/// Where the client must send its request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Redirect<'a> {
+    pub slot: u16,
+    pub endpoint: &'a str,
+    pub port: u16,
+}
+
+impl fmt::Display for Redirect<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}:{}", self.slot, self.endpoint, self.port)
+    }
+}
+
+impl From<RouteError<'_>> for CmdError {
+    fn from(error: RouteError<'_>) -> CmdError {
+        CmdError::new(match error {
+            RouteError::Moved(to) => return CmdError::text(format!("MOVED {to}")),
+            RouteError::Ask(to) => return CmdError::text(format!("ASK {to}")),
+            RouteError::CrossSlot => "CROSSSLOT Keys in request don't hash to the same slot",
+            RouteError::TryAgain => "TRYAGAIN Multiple keys request during rehashing of slot",
+            RouteError::ClusterDown => "CLUSTERDOWN The cluster is down",
+            RouteError::SlotNotServed => "CLUSTERDOWN Hash slot not served",
+            RouteError::NoPrimary => "CLUSTERDOWN The shard is electing a new primary, try again shortly",
+            RouteError::CrossSlotInScript => {
+                "ERR Script attempted to access keys that do not hash to the same slot"
+            }
+            RouteError::NotLocalInScript => {
+                "ERR Script attempted to access a non local key in a cluster node"
+            }
+            RouteError::ClusterDownInScript => {
+                "ERR Script attempted to execute a command while the cluster is down"
+            }
+        })
+    }
+}

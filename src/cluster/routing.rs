@@ -1,0 +1,508 @@
+//! Cluster request routing, the counterpart of `getNodeByQuery` in Redis. Decides from a request's hash slot
+//! whether this node serves it, postpones it, or replies with MOVED, ASK, TRYAGAIN, CROSSSLOT or CLUSTERDOWN.
+//! The check is inactive outside cluster mode.
+
+use super::route_error::{DISABLED, Redirect, RouteError};
+use super::state::ClusterState;
+use crate::admission::{Rejection, queued_commands, reveals_data};
+use crate::scripting::Scripts;
+use aikv_clients::client::multi::MultiQueue;
+use aikv_clients::client::{BlockReason, Client, ClientRole};
+use aikv_clients::pubsub::SubscriptionKind;
+use aikv_cluster::ids::NodeId;
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::topology::NodeAddress;
+use aikv_config::{Config, EndpointType};
+use aikv_db::command::key_specs::{KeyRef, find_keys, single_key_index};
+use aikv_db::command::spec::access::NOT_KEY;
+use aikv_db::command::spec::{Flags, Spec};
+use aikv_db::command::table::{Command, Handler};
+use aikv_db::keyspace::{HashedKey, Keyspace};
+use aikv_db::resp::Args;
+use aikv_db::value::timeseries;
+use aikv_sys::clock::CachedClock;
+use aikv_sys::util::hash_slot::key_slot;
+use std::iter::once;
+use std::sync::atomic::Ordering;
+
+/// How long requests are postponed while the shard elects a primary, before they are rejected.
+const ELECTION_WAIT_MS: u64 = 2_000;
+/// How long to wait for the topology to name the new primary before redirecting to the Raft leader.
+const TOPOLOGY_WAIT_MS: u64 = 150;
+
+/// The hash slots that the keys of a request map to.
+enum KeySlots {
+    None,
+    One(u16),
+    /// Several slots. The value is the slot of the first key.
+    Multiple(u16),
+}
+
+/// How a request uses its slot.
+#[derive(Clone, Copy)]
+enum SlotAccess {
+    Write,
+    Read,
+    /// Sharded Pub/Sub, which every member of the shard can serve.
+    Channel,
+}
+
+/// Describes the distinct keys of a request for a slot that is migrating key by key.
+struct KeyCounts {
+    /// True if the request writes to a time series whose linked key is missing on this node. A linked key is
+    /// the other end of a compaction rule. That key may already be on the other shard of the migration, where
+    /// the rule could not update it.
+    splits_rule: bool,
+    /// Number of keys that do not exist on this node.
+    missing: usize,
+    total: usize,
+}
+
+/// A command and its arguments.
+type Call<'a> = (&'a Command, Args<'a>);
+
+/// The request that is being routed.
+#[derive(Clone, Copy)]
+struct RoutedRequest<'a> {
+    client: &'a Client,
+    command: &'a Command,
+    args: &'a Args<'a>,
+}
+
+impl<'a> RoutedRequest<'a> {
+    /// Returns the command and, for EXEC, the queued commands.
+    fn calls(self) -> impl Iterator<Item = Call<'a>> {
+        let queued = queued_commands(self.client, self.command).into_iter().flat_map(MultiQueue::iter);
+        once((self.command, *self.args)).chain(queued.map(|(command, args)| -> Call<'a> { (command, args) }))
+    }
+
+    fn access(self) -> SlotAccess {
+        let any = |predicate: fn(&Command) -> bool| self.calls().any(|(command, _)| predicate(command));
+        if any(|command| command.has_flag(Flags::WRITE)) {
+            SlotAccess::Write
+        } else if any(|command| has_shard_channels(command.spec)) {
+            SlotAccess::Channel
+        } else {
+            SlotAccess::Read
+        }
+    }
+}
+
+/// Computes the hash slot shared by all keys of `calls`.
+fn slot_of<'a>(calls: impl Iterator<Item = Call<'a>>) -> KeySlots {
+    let mut found: Option<u16> = None;
+    let mut keys: Vec<KeyRef> = Vec::new();
+    for (command, args) in calls {
+        if let Some(index) = single_key_index(command.spec).filter(|_| found.is_none()) {
+            found = args.try_get(index).map(key_slot);
+            continue;
+        }
+        keys.clear();
+        // Ignore malformed arguments here. The command itself rejects them.
+        find_keys(command.spec, &args, &mut keys);
+        for (index, _) in &keys {
+            let slot = key_slot(args.get(*index));
+            if let Some(first) = found.filter(|first| *first != slot) {
+                return KeySlots::Multiple(first);
+            }
+            found = Some(slot);
+        }
+    }
+    found.map_or(KeySlots::None, KeySlots::One)
+}
+
+/// Returns true for a write without keys, such as FLUSHALL, which may affect every slot.
+fn is_keyless_write(command: &Command, args: Args<'_>) -> bool {
+    command.has_flag(Flags::WRITE) && matches!(slot_of(once((command, args))), KeySlots::None)
+}
+
+/// Returns true if the command's key arguments are shard channels.
+fn has_shard_channels(spec: &Spec) -> bool {
+    spec.keys.first().is_some_and(|key| key.access & NOT_KEY != 0)
+}
+
+#[cold]
+fn reject(error: RouteError<'_>) -> Rejection {
+    Rejection::Error(error.into())
+}
+
+/// A node together with the server state that routing reads. Routing runs for every command, so it does not
+/// use the larger `ClusterCtx`.
+pub(crate) struct Router<'a> {
+    pub node: &'a mut ClusterState,
+    pub config: &'a Config,
+    pub time: &'a CachedClock,
+    pub keyspace: &'a Keyspace,
+    pub scripts: &'a mut Scripts,
+}
+
+impl ClusterState {
+    /// Forwards a published message to all other nodes or, for a shard channel, to the nodes of this shard.
+    pub(crate) fn publish_to_nodes(&mut self, kind: SubscriptionKind, channel: &[u8], message: &[u8]) {
+        let (channel, message) = (channel.to_vec(), message.to_vec());
+        let is_sharded = kind == SubscriptionKind::Shard;
+        self.send(ClusterRequest::Publish { channel, message, is_sharded });
+    }
+
+    /// Returns true if every slot has a working primary, or if `cluster-require-full-coverage` is off.
+    pub(super) fn is_cluster_up(&self, config: &Config) -> bool {
+        self.routing.has_full_coverage() || !config.cluster_require_full_coverage
+    }
+
+    /// Returns the error for a blocked client whose slot is no longer served here.
+    pub(crate) fn reroute_blocked(&self, config: &Config, client: &Client) -> Option<RouteError<'_>> {
+        let call = match client.blocked.as_deref()? {
+            BlockReason::Keys(waiting) => (waiting.command, waiting.args.as_args()),
+            BlockReason::Task(running) => (running.command, running.args.as_args()),
+            _ => return None,
+        };
+        let KeySlots::One(slot) = slot_of(once(call)) else { return None };
+        if !self.is_cluster_up(config) {
+            return Some(RouteError::ClusterDown);
+        }
+        (!self.owns_or_imports(slot)).then(|| self.redirect_to_owner(config, slot, client))
+    }
+
+    /// Returns the MOVED error for a slot of another shard, or CLUSTERDOWN if that shard has no primary.
+    fn redirect_to_owner(&self, config: &Config, slot: u16, client: &Client) -> RouteError<'_> {
+        let primary = self.topology().primary_of_slot(slot);
+        primary.map_or(RouteError::SlotNotServed, |primary| {
+            self.redirect(config, RouteError::Moved, slot, primary, client)
+        })
+    }
+
+    /// Returns a redirect of the given kind to a node, or CLUSTERDOWN if the node is unknown.
+    fn redirect<'a>(
+        &'a self,
+        config: &Config,
+        kind: fn(Redirect<'a>) -> RouteError<'a>,
+        slot: u16,
+        to: &NodeId,
+        client: &Client,
+    ) -> RouteError<'a> {
+        let Some(node) = self.topology().nodes.get(to) else { return RouteError::SlotNotServed };
+        let port = node.address.port_for(client.conn.is_tls);
+        kind(Redirect { slot, endpoint: endpoint(config, &node.address), port })
+    }
+}
+
+impl Router<'_> {
+    /// The cluster admission check: rejects or postpones a request that this node cannot serve now.
+    #[inline]
+    pub(crate) fn route(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: &Args<'_>,
+    ) -> Result<(), Rejection> {
+        if !matches!(client.role, ClientRole::Normal | ClientRole::Monitor) {
+            return Ok(());
+        }
+        if command.has_flag(Flags::MODULE) {
+            self.node.check_cluster_scope(self.config, client, command).map_err(Rejection::Error)?;
+        }
+        let request = RoutedRequest { client, command, args };
+        if self.config.is_single_mode() {
+            return self.route_in_single_mode(request);
+        }
+        let first_key = self.node.routing.first_key();
+        if queued_commands(client, command).is_none_or(MultiQueue::is_empty)
+            && let Some((index, slot)) = first_key
+            && single_key_index(command.spec) == Some(index)
+        {
+            let access = if command.has_flag(Flags::WRITE) { SlotAccess::Write } else { SlotAccess::Read };
+            return self.route_slot(request, slot, access);
+        }
+        let slot = match slot_of(request.calls()) {
+            KeySlots::None => None,
+            KeySlots::Multiple(_) => return Err(reject(RouteError::CrossSlot)),
+            KeySlots::One(slot) => Some(slot),
+        };
+        self.route_request(request, slot)
+    }
+
+    /// Routes a request whose keys are in `slot`, or which has no keys.
+    fn route_request(&mut self, request: RoutedRequest<'_>, slot: Option<u16>) -> Result<(), Rejection> {
+        self.node.routing.set_script_slot(slot);
+        self.route_keyless_write(request)?;
+        let is_unresolved = self.node.shard.has_unresolved_writes();
+        if is_unresolved && slot.is_none() && reveals_data(request.command) {
+            return Err(reject(RouteError::ClusterDown));
+        }
+        slot.map_or(Ok(()), |slot| self.route_slot(request, slot, request.access()))
+    }
+
+    /// Routes a request with `cluster-mode single`, where the primary serves any combination of keys.
+    fn route_in_single_mode(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
+        let RoutedRequest { client, command, .. } = request;
+        // The service port imitates a standalone server, so reject cluster commands. Client libraries use
+        // this error to detect standalone mode.
+        if client.conn.is_service
+            && !matches!(command.handler, Handler::Data(_))
+            && command.spec.group == "cluster"
+        {
+            return Err(Rejection::Error(DISABLED));
+        }
+        if self.node.serves_data() {
+            return Ok(());
+        }
+        if client.conn.is_service {
+            // Leadership is being transferred. Postpone the request. If the transfer succeeds, the client is
+            // disconnected.
+            self.node.routing.record_postponed_client();
+            return Err(Rejection::Postpone);
+        }
+        match slot_of(request.calls()) {
+            KeySlots::None => self.route_request(request, None),
+            KeySlots::One(slot) | KeySlots::Multiple(slot) => self.route_request(request, Some(slot)),
+        }
+    }
+
+    /// Admits a request for `slot`, postpones it, or returns the error to reply with.
+    fn route_slot(
+        &mut self,
+        request: RoutedRequest<'_>,
+        slot: u16,
+        access: SlotAccess,
+    ) -> Result<(), Rejection> {
+        let is_up = self.node.is_cluster_up(self.config);
+        if self.node.routing.is_slot_paused(slot) {
+            self.node.routing.record_postponed_client();
+            return Err(Rejection::Postpone);
+        }
+        if is_up && self.node.serves_stable_slot(slot) {
+            return Ok(());
+        }
+        let result =
+            self.check_cluster_state(access).and_then(|()| self.check_slot_owner(request, slot, access));
+        match result {
+            Ok(()) => Ok(()),
+            Err(RouteError::NoPrimary) => Err(self.wait_for_primary()),
+            Err(error) => Err(reject(error)),
+        }
+    }
+
+    /// Handles a write that affects all keys. The write is postponed during the cutover (the final step) of a
+    /// slot migration, and while it is unclear which node is primary.
+    fn route_keyless_write(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
+        let is_primary = self.node.is_primary();
+        if (is_primary && !self.node.routing.is_in_cutover())
+            || !request.calls().any(|(command, args)| is_keyless_write(command, args))
+        {
+            return Ok(());
+        }
+        if is_primary {
+            self.node.routing.record_postponed_client();
+            return Err(Rejection::Postpone);
+        }
+        let may_be_primary = self.node.recorded_primary().is_none_or(|name| name == self.node.my_id());
+        if may_be_primary { Err(self.wait_for_primary()) } else { Ok(()) }
+    }
+
+    /// Postpones a request while the shard elects a primary. Rejects the request instead if this node is
+    /// partitioned, or once [`ELECTION_WAIT_MS`] has passed.
+    #[cold]
+    fn wait_for_primary(&mut self) -> Rejection {
+        let now = self.time.now.mono();
+        if now < self.node.shard.mark_leaderless(now).plus_ms(ELECTION_WAIT_MS)
+            && !self.node.raft_status.is_partitioned.load(Ordering::Relaxed)
+        {
+            self.node.routing.record_postponed_client();
+            return Rejection::Postpone;
+        }
+        reject(RouteError::NoPrimary)
+    }
+
+    /// Returns CLUSTERDOWN if the cluster is down and no option allows this kind of access in that state.
+    fn check_cluster_state(&self, access: SlotAccess) -> Result<(), RouteError<'static>> {
+        let allowed = match access {
+            SlotAccess::Write => false,
+            SlotAccess::Read => self.config.cluster_allow_reads_when_down,
+            SlotAccess::Channel => self.config.cluster_allow_pubsubshard_when_down,
+        };
+        if allowed || self.node.is_cluster_up(self.config) { Ok(()) } else { Err(RouteError::ClusterDown) }
+    }
+
+    fn check_slot_owner(
+        &self,
+        request: RoutedRequest<'_>,
+        slot: u16,
+        access: SlotAccess,
+    ) -> Result<(), RouteError<'_>> {
+        let RoutedRequest { client, command, .. } = request;
+        let topology = self.node.topology();
+        let owner = topology.owner_of(slot);
+        if owner.is_none() {
+            return Err(RouteError::SlotNotServed);
+        }
+        if !self.node.is_primary() {
+            return if owner == self.node.shard_id() {
+                self.route_on_replica(client, slot, access)
+            } else {
+                Err(self.node.redirect_to_owner(self.config, slot, client))
+            };
+        }
+        // Also allow MIGRATE for stray keys, which are keys in a slot that this node does not serve.
+        // `redis-cli` moves such keys to the slot's owner without first setting the slot to `MIGRATING`.
+        let has_keys = || !self.keyspace.is_slot_invisible(slot) && self.keyspace.db(0).slot_len(slot) > 0;
+        if command.has_flag(Flags::MOVES_KEYS) && (self.node.owns_or_imports(slot) || has_keys()) {
+            return Ok(());
+        }
+        if owner == self.node.shard_id() {
+            let Some(to) = topology.migrating.get(&slot) else { return Ok(()) };
+            return match self.count_keys(request) {
+                KeyCounts { missing: 0, splits_rule: false, .. } => Ok(()),
+                KeyCounts { missing, total, splits_rule: false } if missing == total => {
+                    // The target shard's primary may have changed since the migration started.
+                    let primary = topology.nodes.get(to).and_then(|node| topology.primary_of(node.shard_id));
+                    Err(self.node.redirect(self.config, RouteError::Ask, slot, primary.unwrap_or(to), client))
+                }
+                _ => Err(RouteError::TryAgain),
+            };
+        }
+        if self.node.is_importing(slot)
+            && (client.is_asking_for_next_command() || command.has_flag(Flags::ASKING))
+        {
+            let KeyCounts { missing, total, splits_rule } = self.count_keys(request);
+            return if splits_rule || (total > 1 && missing > 0) {
+                Err(RouteError::TryAgain)
+            } else {
+                Ok(())
+            };
+        }
+        Err(self.node.redirect_to_owner(self.config, slot, client))
+    }
+
+    /// Routes a request for one of this shard's slots on a replica.
+    fn route_on_replica(&self, client: &Client, slot: u16, access: SlotAccess) -> Result<(), RouteError<'_>> {
+        let is_replica_read = matches!(access, SlotAccess::Read)
+            && client.flags.readonly
+            && !self.node.shard.has_uncommitted_writes();
+        let is_stale = self.node.is_stale();
+        if is_replica_read && is_stale && !self.config.cluster_allow_reads_when_down {
+            return Err(RouteError::ClusterDown);
+        }
+        // A stale replica gets here only with `cluster-allow-reads-when-down`, and then serves data of any
+        // age.
+        let may_read = matches!(access, SlotAccess::Channel)
+            || (is_replica_read && (is_stale || self.node.has_caught_up()));
+        match self.node.recorded_primary() {
+            _ if may_read => Ok(()),
+            Some(primary) if primary != self.node.my_id() && !self.node.shard.is_promotion_pending() => {
+                Err(self.node.redirect(self.config, RouteError::Moved, slot, primary, client))
+            }
+            _ => {
+                let leader = self.unannounced_leader();
+                Err(leader.map_or(RouteError::NoPrimary, |to| {
+                    self.node.redirect(self.config, RouteError::Moved, slot, to, client)
+                }))
+            }
+        }
+    }
+
+    /// Returns the shard's Raft leader if the topology is late in naming a new primary. This happens when
+    /// this node still receives messages but its outgoing messages are lost.
+    fn unannounced_leader(&self) -> Option<&NodeId> {
+        let since = self.node.shard.leaderless_since()?;
+        let leader = self.node.raft_status.leader_id()?;
+        let is_late = self.time.now.mono() >= since.plus_ms(TOPOLOGY_WAIT_MS);
+        let members = &self.node.topology().shards.get(&self.node.shard_id()?)?.members;
+        members.get(&leader).filter(|name| is_late && *name != self.node.my_id())
+    }
+
+    fn count_keys(&self, request: RoutedRequest<'_>) -> KeyCounts {
+        let mut keys: Vec<&[u8]> = Vec::new();
+        let mut found: Vec<KeyRef> = Vec::new();
+        for (command, args) in request.calls() {
+            found.clear();
+            find_keys(command.spec, &args, &mut found);
+            found.retain(|(_, access)| access & NOT_KEY == 0);
+            keys.extend(found.iter().map(|(index, _)| args.get(*index)));
+        }
+        keys.sort_unstable();
+        keys.dedup();
+        // A script's declared keys never count as missing. They were present when the script started, so only
+        // the script itself can have deleted them.
+        let run = self.scripts.run.as_ref().filter(|_| request.client.role == ClientRole::Script);
+        let is_declared =
+            |key: &[u8]| run.is_some_and(|run| run.keys.iter().any(|declared| **declared == *key));
+        let exists = |key: &[u8]| {
+            let entry = self.keyspace.peek(0, HashedKey::new(key));
+            entry.is_some_and(|entry| entry.expiry().is_none_or(|at| at > self.time.now.wall_ms))
+        };
+        let is_missing = |key: &&&[u8]| !exists(key) && !is_declared(key);
+        let has_missing_peer = |key: &&[u8]| {
+            let entry = self.keyspace.peek(0, HashedKey::new(key));
+            let series = entry.as_deref().and_then(timeseries::view);
+            series.is_some_and(|series| series.linked_keys().any(|peer| is_missing(&&peer)))
+        };
+        // RESTORE-ASKING is exempt from the check for linked keys. MIGRATE moves keys with this command, so
+        // the command must be able to replace a series whose linked key is missing.
+        let is_client_write =
+            matches!(request.access(), SlotAccess::Write) && !request.command.has_flag(Flags::ASKING);
+        KeyCounts {
+            splits_rule: is_client_write && keys.iter().any(has_missing_peer),
+            missing: keys.iter().filter(is_missing).count(),
+            total: keys.len(),
+        }
+    }
+
+    /// Records the slot of a script that is starting. If that slot is `MIGRATING` or is not owned by this
+    /// shard, also records the script's declared keys.
+    pub(crate) fn record_script_keys(&mut self, command: &Command, args: &Args<'_>) {
+        let Some(run) = &mut self.scripts.run else { return };
+        run.slot = self.node.routing.script_slot();
+        if run.slot.is_some_and(|slot| !self.node.routing.is_slot_stable(slot)) {
+            let mut found: Vec<KeyRef> = Vec::new();
+            find_keys(command.spec, args, &mut found);
+            run.keys = found.iter().map(|(index, _)| args.get(*index).into()).collect();
+        }
+    }
+
+    /// Checks that a command called by a script may access its keys on this node. Once the script has written
+    /// (`wrote`), the cluster state is no longer checked, so that the script is not aborted halfway.
+    pub(crate) fn route_in_script(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: &Args<'_>,
+        wrote: bool,
+    ) -> Result<(), RouteError<'static>> {
+        if client.role == ClientRole::Primary || (self.config.is_single_mode() && self.node.serves_data()) {
+            return Ok(());
+        }
+        let request = RoutedRequest { client, command, args };
+        let slot = match slot_of(request.calls()) {
+            KeySlots::None if command.has_flag(Flags::WRITE) && self.node.routing.is_in_cutover() => {
+                return Err(RouteError::TryAgain);
+            }
+            KeySlots::None => return Ok(()),
+            KeySlots::Multiple(_) if !self.config.is_single_mode() => {
+                return Err(RouteError::CrossSlotInScript);
+            }
+            KeySlots::One(slot) | KeySlots::Multiple(slot) => slot,
+        };
+        let access = request.access();
+        if !wrote && self.check_cluster_state(access).is_err() {
+            return Err(RouteError::ClusterDownInScript);
+        }
+        if self.node.routing.is_slot_paused(slot)
+            || !(self.node.serves_stable_slot(slot) || self.check_slot_owner(request, slot, access).is_ok())
+        {
+            return Err(RouteError::NotLocalInScript);
+        }
+        let run = self.scripts.run.as_mut().filter(|run| run.single_slot && !self.config.is_single_mode());
+        let script_slot = run.map_or(slot, |run| *run.slot.get_or_insert(slot));
+        if script_slot == slot { Ok(()) } else { Err(RouteError::CrossSlotInScript) }
+    }
+}
+
+/// Returns the endpoint to give to clients, according to `cluster-preferred-endpoint-type`.
+pub(crate) fn endpoint<'a>(config: &Config, address: &'a NodeAddress) -> &'a str {
+    match config.cluster_preferred_endpoint_type {
+        EndpointType::Ip => &address.host,
+        EndpointType::Hostname if address.hostname.is_empty() => "?",
+        EndpointType::Hostname => &address.hostname,
+        EndpointType::UnknownEndpoint => "",
+    }
+}

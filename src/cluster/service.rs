@@ -1,0 +1,192 @@
+//! The server's side of `cluster-mode single`: which node serves the clients of the service port, and when
+//! those clients are disconnected. A follower relays the connections on its service port to the leader. The
+//! sockets are in `net::relay`.
+
+use super::Cluster;
+use super::state::ClusterState;
+use crate::lifecycle::Lifecycle;
+use aikv_clients::client::{Client, Clients};
+use aikv_cluster::ids::NodeId;
+use aikv_cluster::topology::{Topology, TopologyMode};
+use aikv_config::Config;
+use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_sys::clock::MonoMs;
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+
+/// Grace period for a newly relayed client. During this time, the client stays connected even if the follower
+/// that relays it is not known to be running. A follower that has just started can relay clients before its
+/// first status report arrives.
+const FIRST_REPORT_MS: u64 = 2_000;
+
+/// Status that the relay thread and the main thread share. The relay thread writes all fields unless noted
+/// otherwise.
+#[derive(Default)]
+pub(crate) struct RelayStatus {
+    /// `maxclients` minus the number of clients on the main thread. Written by the main thread.
+    pub client_room: AtomicUsize,
+    /// Another node is known to be the leader.
+    pub has_leader: AtomicBool,
+    /// Connections that are relayed or waiting.
+    pub connections: AtomicUsize,
+    /// Connections that a leader has accepted from this node.
+    pub connections_total: AtomicU64,
+    /// Connections that were closed because there was no leader or `maxclients` was reached.
+    pub refused: AtomicU64,
+    /// Bytes relayed from clients.
+    pub input_bytes: AtomicU64,
+    /// Bytes relayed to clients.
+    pub output_bytes: AtomicU64,
+}
+
+/// The state of the service port. Unlike [`ClusterState`], it outlives `CLUSTER RESET`.
+#[derive(Default)]
+pub(crate) struct ServiceState {
+    relay_status: Arc<RelayStatus>,
+    /// The follower through which each relayed client is connected. Closed clients are removed lazily.
+    relayed: HashMap<ClientId, NodeId>,
+}
+
+impl ServiceState {
+    pub(crate) fn relay_status(&self) -> &Arc<RelayStatus> {
+        &self.relay_status
+    }
+
+    /// Returns the number of connections that the relay thread holds. These connections count toward
+    /// `maxclients`.
+    pub(crate) fn relay_connections(&self) -> usize {
+        self.relay_status.connections.load(Relaxed)
+    }
+
+    pub(crate) fn record_relayed_client(&mut self, id: ClientId, node_id: NodeId) {
+        self.relayed.insert(id, node_id);
+    }
+
+    /// Returns the clients whose relaying follower is not in `running_nodes`, and forgets the closed clients.
+    pub(crate) fn unreachable_clients(
+        &mut self,
+        clients: &Clients,
+        now: MonoMs,
+        running_nodes: &[NodeId],
+    ) -> Vec<ClientIndex> {
+        let mut unreachable = Vec::new();
+        let is_old = |client: &Client| now.ms_since(client.info.created_at) >= FIRST_REPORT_MS;
+        self.relayed.retain(|id, node_id| {
+            let Some(index) = clients.index_of(*id) else { return false };
+            if !running_nodes.contains(node_id) && clients.get(index).is_some_and(is_old) {
+                unreachable.push(index);
+            }
+            true
+        });
+        unreachable
+    }
+}
+
+impl ClusterState {
+    /// Returns true if this node belongs to the shard that holds the data of a single-mode cluster. In single
+    /// mode, a shard owns either all slots or none, so checking slot 0 is enough.
+    pub(crate) fn is_in_data_shard(&self) -> bool {
+        self.routing.is_slot_stable(0)
+    }
+
+    /// Returns true if this node has applied the changes that its cluster committed before the node started.
+    pub(crate) fn has_applied_acl_changes(&self, lifecycle: &Lifecycle) -> bool {
+        if !self.is_in_data_shard() {
+            return false;
+        }
+        // `has_caught_up` is true for a leader as soon as it is elected. However, a new leader may not have
+        // applied its whole log yet, so a leader counts as caught up only once it has become primary.
+        let is_follower = || self.raft_status.leader_id() != Some(self.shard.member_id());
+        self.is_primary() || (self.has_caught_up() && is_follower() && !lifecycle.is_loading())
+    }
+
+    /// Returns true if this node is the primary of the shard that holds the data of a single-mode cluster.
+    #[inline]
+    pub(super) fn serves_data(&self) -> bool {
+        self.is_primary() && self.is_in_data_shard()
+    }
+}
+
+impl Cluster {
+    /// Returns true if this server is a cluster node that divides its keys into hash slots.
+    #[inline]
+    pub(crate) fn is_sharded(&self, config: &Config) -> bool {
+        self.is_enabled() && !config.is_single_mode()
+    }
+
+    /// Returns true if this node is the primary of a single-mode cluster. That primary executes every
+    /// request.
+    #[inline]
+    pub(crate) fn is_serving_service(&self, config: &Config) -> bool {
+        config.is_single_mode() && self.node.as_deref().is_some_and(ClusterState::serves_data)
+    }
+
+    /// Returns why the service port can neither serve nor relay a client. Returns `None` if the port can do
+    /// either, or if the cluster is sharded.
+    pub(super) fn service_failure(&self, config: &Config) -> Option<String> {
+        let node = self.node.as_ref().filter(|_| config.is_single_mode())?;
+        let reason = if !node.is_in_data_shard() {
+            "this node is not a member of the shard that holds the data"
+        } else if !node.is_primary() && !self.service.relay_status.has_leader.load(Relaxed) {
+            "this node is not in contact with a leader"
+        } else {
+            return None;
+        };
+        Some(reason.to_owned())
+    }
+
+    /// Passes the INFO fields of the service port to `add`.
+    pub(crate) fn service_info_fields(
+        &self,
+        config: &Config,
+        clients: &Clients,
+        add: &mut dyn FnMut(&str, &dyn Display),
+    ) {
+        let relay = &self.service.relay_status;
+        let state = if self.is_serving_service(config) {
+            "serving"
+        } else if self.is_enabled() && self.service_failure(config).is_none() {
+            "relaying"
+        } else {
+            "waiting"
+        };
+        add("cluster_mode", &"single");
+        add("service_port", &config.service_port);
+        add("service_tls_port", &config.service_tls_port);
+        add("service_state", &state);
+        add("service_clients", &clients.iter().filter(|client| client.conn.is_service).count());
+        add("relay_connections", &relay.connections.load(Relaxed));
+        add("relay_connections_total", &relay.connections_total.load(Relaxed));
+        add("relay_connections_refused", &relay.refused.load(Relaxed));
+        add("relay_input_bytes", &relay.input_bytes.load(Relaxed));
+        add("relay_output_bytes", &relay.output_bytes.load(Relaxed));
+    }
+}
+
+/// Returns the mode that the configuration selects.
+pub(super) fn configured_topology_mode(config: &Config) -> TopologyMode {
+    if config.is_single_mode() {
+        TopologyMode::Single { databases: config.databases }
+    } else {
+        TopologyMode::Sharded
+    }
+}
+
+/// Checks that this server is configured for the cluster with the given topology.
+///
+/// # Errors
+/// Returns a message for the operator if `cluster-mode` or `databases` differs.
+pub(crate) fn check_topology_mode(config: &Config, topology: &Topology) -> Result<(), String> {
+    let (recorded, configured) = (topology.mode, configured_topology_mode(config));
+    if recorded == configured {
+        return Ok(());
+    }
+    Err(format!(
+        "This node belongs to a cluster that was created with {recorded}, but this server has \
+         {configured}. Restore those settings. To change them, create a new cluster and copy the data \
+         with aikv --import"
+    ))
+}

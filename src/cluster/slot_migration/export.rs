@@ -1,0 +1,256 @@
+//! The source side of an atomic slot migration: streams keys and writes, and starts or aborts the cutover.
+
+use super::export_state::CutoverStep;
+use super::send_window::WINDOW_BYTES;
+use super::state::SlotExport;
+use crate::cluster::ClusterCtx;
+use crate::cluster::state::ClusterState;
+use aikv_cluster::ids::{MigrationId, NodeId, ProposalId};
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
+use aikv_cluster::topology::TopologyChange;
+use aikv_cluster::topology::slot_migration::{Cutover, ImportStatus, SlotMigration};
+use aikv_db::command::key_specs::{KeyRef, find_keys};
+use aikv_db::keyspace::{HashedKey, Keyspace};
+use aikv_db::resp::{QueryBuffer, RequestLimits};
+use aikv_db::value::timeseries;
+use aikv_persistence::rdb::{Compression, dump};
+use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
+use aikv_sys::util::hash_slot::key_slot;
+use aikv_timeseries::Series;
+use std::sync::Arc;
+
+/// Key data added to the stream per event loop iteration.
+const BYTES_PER_ITERATION: usize = 128 * 1024;
+/// The export restarts if this many bytes of forwarded commands are unacknowledged. The target is then too
+/// slow or unreachable.
+const LAG_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// Upper bound on the size of a RESTORE command without its key and payload.
+const RESTORE_OVERHEAD_BYTES: usize = 4096;
+
+/// Returns the time series that compaction rules link to `key`. A write to `key` can change these series,
+/// although the command does not name them. The result also includes series that were changed through a rule
+/// earlier in this event loop iteration, even if that rule has since been deleted.
+fn linked_series(keyspace: &Keyspace, key: &[u8]) -> Vec<Vec<u8>> {
+    let entry = keyspace.peek(0, HashedKey::new(key));
+    let linked = entry.as_deref().and_then(timeseries::view).into_iter().flat_map(Series::linked_keys);
+    let linked = linked.chain(keyspace.logged_linked_writes(key));
+    linked.filter(|other| key_slot(other) == key_slot(key)).map(Vec::from).collect()
+}
+
+impl ClusterState {
+    /// Starts or advances the export. Called once per event loop iteration, after the iteration's writes have
+    /// been tracked.
+    pub(crate) fn advance_slot_export(&mut self, ctx: &mut ClusterCtx<'_>) {
+        if !self.is_primary() || self.topology().migrations.is_empty() {
+            return ctx.keyspace.stop_linked_write_log();
+        }
+        if ctx.is_script_suspended {
+            return;
+        }
+        if self.slot_migrations.export.is_none() {
+            self.start_slot_export(ctx.time.now.mono());
+        }
+        let Some(mut export) = self.slot_migrations.export.take() else {
+            return ctx.keyspace.stop_linked_write_log();
+        };
+        ctx.keyspace.restart_linked_write_log();
+        let target_len = (export.window.unacked().len() + BYTES_PER_ITERATION).min(WINDOW_BYTES);
+        while export.window.unacked().len() < target_len
+            && !export.state.has_failed()
+            && let Some(key) = export.cursor.next_key(|slot| ctx.keyspace.db(0).slot_keys(slot, usize::MAX))
+        {
+            export_key(ctx.keyspace, &mut export, &key);
+        }
+        if export.cursor.has_sent_all_keys() && export.window.has_space() {
+            // Some keys are marked for resending, because a write to them could not be forwarded. Resend them
+            // all in one step. If they were resent gradually, the export might never finish, because a
+            // multi-key write to a marked key marks the other keys of that write again.
+            for key in export.cursor.take_keys_to_resend() {
+                if !export.state.has_failed() {
+                    export_key(ctx.keyspace, &mut export, &key);
+                }
+            }
+        }
+        if export.state.has_failed() {
+            self.propose_cancel_export(ctx, &mut export);
+            self.slot_migrations.export = Some(export);
+            return;
+        }
+        self.send_export_chunks(ctx, &mut export);
+        if export.window.lag_bytes() < LAG_BYTES_MAX || !export.state.is_streaming() {
+            self.slot_migrations.export = Some(export);
+        }
+    }
+
+    /// Proposes canceling the migration. Repeats the proposal periodically until the topology shows that the
+    /// migration has ended.
+    fn propose_cancel_export(&mut self, ctx: &ClusterCtx<'_>, export: &mut SlotExport) {
+        if export.state.take_cancel_due(ctx.time.now.mono()) {
+            self.propose(TopologyChange::CancelMigrations {
+                migration_ids: vec![export.id],
+                time: ctx.time.now.unix(),
+            });
+        }
+    }
+
+    /// Starts exporting the next migration from this shard. A target imports one migration at a time, so a
+    /// migration must wait while an earlier migration to the same target is active.
+    fn start_slot_export(&mut self, now: MonoMs) {
+        assert!(self.is_primary() && self.slot_migrations.export.is_none(), "a primary runs one export");
+        let topology = Arc::clone(self.topology());
+        let is_first = |migration: &&SlotMigration| {
+            Some(migration.source.shard_id) == self.shard_id()
+                && topology
+                    .active_migrations()
+                    .find(|other| other.target.shard_id == migration.target.shard_id)
+                    .is_some_and(|first| first.id == migration.id)
+        };
+        if let Some(migration) = topology.active_migrations().find(is_first) {
+            self.slot_migrations.export = Some(Box::new(SlotExport::new(migration, self.random_id(), now)));
+        }
+    }
+
+    /// Passes newly propagated commands to the export. The export forwards a command to the target if all
+    /// keys of the command were already sent and none is marked for resending.
+    pub(crate) fn track_writes_for_export(&mut self, ctx: &ClusterCtx<'_>, commands: &[u8]) {
+        let Some(export) = &mut self.slot_migrations.export else { return };
+        let mut input = QueryBuffer::new();
+        let mut found: Vec<KeyRef> = Vec::new();
+        input.feed(commands);
+        loop {
+            input.parse(RequestLimits { bulk_bytes_max: i64::MAX as u64, unauthenticated: false });
+            while let Some(request) = input.next_request() {
+                let args = input.args(request);
+                let command = ctx.table.resolve(&args).or_else(|| ctx.table.resolve_original(&args));
+                let Some(command) = command else { continue };
+                found.clear();
+                find_keys(command.spec, &args, &mut found);
+                let mut keys: Vec<&[u8]> = found.iter().map(|(index, _)| args.get(*index)).collect();
+                let linked: Vec<Vec<u8>> =
+                    keys.iter().flat_map(|key| linked_series(ctx.keyspace, key)).collect();
+                keys.extend(linked.iter().map(Vec::as_slice));
+                export.track_write(&keys, args.iter());
+            }
+            if !input.has_more() {
+                break;
+            }
+        }
+    }
+
+    /// Sends as many chunks as the window allows, and starts, repeats or aborts the cutover.
+    fn send_export_chunks(&mut self, ctx: &ClusterCtx<'_>, export: &mut SlotExport) {
+        let now = ctx.time.now.mono();
+        let topology = Arc::clone(self.topology());
+        let to = topology.active_migrations().find(|migration| migration.id == export.id);
+        let Some(to) = to.and_then(|migration| topology.primary_of(migration.target.shard_id)) else {
+            return;
+        };
+        let Some(sink) = self.shard.sink() else { return };
+        export.window.release_committed(ctx.repl_stream.end_offset(), ctx.repl_stream.fsynced_offset(sink));
+        export.window.maybe_rewind(now);
+        while let Some((offset, bytes)) = export.window.next_chunk() {
+            self.send(ClusterRequest::Send { to: to.clone(), message: export.chunk(offset, bytes, None) });
+        }
+        while let Some(step) = export.state.advance(&export.cursor, &export.window, now) {
+            match step {
+                CutoverStep::Start => self.routing.pause_slots(&export.ranges),
+                CutoverStep::SendFinalChunk => self.send_final_chunk(export, to),
+                CutoverStep::Abort => self.abort_cutover(export),
+            }
+        }
+    }
+
+    /// Sends the empty final chunk, which allows the target to propose the cutover.
+    fn send_final_chunk(&mut self, export: &SlotExport, to: &NodeId) {
+        assert!(!export.state.is_streaming(), "the slots are paused before the target may take them");
+        assert!(export.window.is_released(), "the whole stream is committed");
+        let Some(term) = self.shard.term() else { return };
+        let cutover = Cutover { attempt: export.state.attempt(), member: self.shard.member_id(), term };
+        let chunk = export.chunk(export.window.end_offset(), Vec::new(), Some(cutover));
+        self.send(ClusterRequest::Send { to: to.clone(), message: chunk });
+    }
+
+    /// Proposes invalidating the current cutover attempt. Requests stay postponed until the result is known,
+    /// because the target's cutover proposal may still be applied first.
+    fn abort_cutover(&mut self, export: &mut SlotExport) {
+        assert!(!export.state.is_streaming(), "a cutover is in progress");
+        let change = TopologyChange::NewCutoverAttempt {
+            migration_id: export.id,
+            attempt: export.state.attempt() + 1,
+        };
+        export.state.begin_abort(self.propose_tracked(change));
+    }
+
+    /// Resumes serving the slots if the given proposal has aborted the cutover attempt. If the proposal's
+    /// outcome is unknown, proposes the abort again. Returns true if the slots are served again.
+    pub(crate) fn on_abort_result(&mut self, now: MonoMs, proposal_id: ProposalId, is_unknown: bool) -> bool {
+        let aborted = self.slot_migrations.export.take_if(|export| export.state.is_aborted_by(proposal_id));
+        let Some(mut export) = aborted else { return false };
+        if is_unknown {
+            self.abort_cutover(&mut export);
+            self.slot_migrations.export = Some(export);
+            return false;
+        }
+        export.state.finish_abort(now);
+        if !export.state.needs_restart() {
+            self.slot_migrations.export = Some(export);
+        }
+        self.routing.unpause_slots();
+        true
+    }
+
+    /// Handles the target's response to a chunk.
+    pub(crate) fn handle_import_ack(
+        &mut self,
+        now: MonoMs,
+        id: MigrationId,
+        stream_id: u64,
+        status: ImportStatus,
+    ) {
+        let Some(export) = self
+            .slot_migrations
+            .export
+            .as_mut()
+            .filter(|export| (export.id, export.stream_id) == (id, stream_id))
+        else {
+            return;
+        };
+        if export.state.has_failed() {
+            // The export has failed, but some chunks may still be in flight. The target requests a restart
+            // when it receives them. Ignore those requests.
+            return;
+        }
+        match status {
+            ImportStatus::Restart => {
+                export.state.request_restart();
+                if export.state.is_streaming() {
+                    self.slot_migrations.export = None;
+                }
+            }
+            ImportStatus::Rejected => {
+                log::error!("Slot migration {id:040x} rejected; see the target's server log");
+                export.state.fail();
+            }
+            ImportStatus::Received(offset) => export.window.ack(offset, now),
+        }
+    }
+}
+
+/// Appends a command that recreates the current state of `key` on the target: RESTORE, or DEL if the key
+/// no longer exists.
+fn export_key(keyspace: &Keyspace, export: &mut SlotExport, key: &[u8]) {
+    let Some(entry) = keyspace.peek(0, HashedKey::new(key)) else {
+        return export.window.push_key([&b"DEL"[..], key].into_iter());
+    };
+    let expiry = entry.expiry().unwrap_or(0).to_string();
+    let payload = dump::dump(&entry, Compression::from_enabled(false));
+    if payload.len() + key.len() > MAX_ENTRY_BYTES - RESTORE_OVERHEAD_BYTES {
+        let name = String::from_utf8_lossy(key);
+        log::error!("Cannot migrate slots: key {name} exceeds the Raft entry size limit");
+        return export.state.fail();
+    }
+    let args: [&[u8]; 6] = [b"RESTORE", key, expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
+    export.window.push_key(args.into_iter());
+}

@@ -1,0 +1,114 @@
+//! Atomic slot migration: the server moves whole slots to another shard, without ASK redirects.
+//!
+//! 1. The source primary streams each key as a RESTORE command, followed by later writes to the keys it has
+//!    sent. The source keeps serving the slots, and sends only data that its shard has committed.
+//! 2. The target primary records `BeginImport` in the topology and applies the stream. Its shard commits
+//!    these writes like any others, but the keys are hidden from clients.
+//! 3. When little is left to send, the source postpones requests for the slots and sends a final chunk.
+//! 4. Once its shard has committed the whole stream, the target proposes the *cutover*, the topology change
+//!    that gives it the slots. The topology accepts the cutover only if the source has not invalidated this
+//!    cutover attempt and still has the same primary.
+//!
+//! A failure before the cutover is applied leaves the slots with the source. If the cutover takes too long,
+//! the source invalidates the attempt in the topology before it resumes serving, so the two shards never
+//! serve a slot at the same time. The topology's side is in `aikv_cluster::topology::slot_migration`.
+
+mod export;
+pub(crate) mod export_state;
+pub(crate) mod import;
+pub(crate) mod key_cursor;
+mod send_window;
+pub(crate) mod state;
+
+use super::ClusterCtx;
+use super::state::ClusterState;
+use aikv_cluster::ids::{MigrationId, NodeId};
+use aikv_cluster::topology::TopologyChange;
+use aikv_cluster::topology::slot_migration::{MigrationChunk, SlotMigration};
+use aikv_db::keyspace::change_log::KeyspaceChange;
+use import::SlotImport;
+use state::SlotMigrationState;
+use std::sync::Arc;
+
+impl ClusterState {
+    /// Drops migrations that have ended, and hides the keys that are being imported or await deletion.
+    /// Returns the buffered chunks, each with its sender.
+    pub(crate) fn reconcile_migration_state(
+        &mut self,
+        ctx: &mut ClusterCtx<'_>,
+    ) -> Vec<(NodeId, MigrationChunk)> {
+        let topology = Arc::clone(self.topology());
+        let is_moving = |id: MigrationId| topology.active_migrations().any(|migration| migration.id == id);
+        if self.slot_migrations.export.as_ref().is_some_and(|export| !is_moving(export.id)) {
+            self.slot_migrations.export = None;
+            self.routing.unpause_slots();
+        }
+        if self.slot_migrations.import.as_ref().is_some_and(|import| !is_moving(import.migration_id())) {
+            self.slot_migrations.import = None;
+            self.routing.set_import_cutover_pending(false);
+        }
+        let migration_of = |import: &SlotImport| {
+            topology.active_migrations().find(|migration| migration.id == import.migration_id())
+        };
+        let is_new = |slot: u16| !self.can_trim_slot(slot);
+        if let Some(migration) = self.slot_migrations.import.as_deref().and_then(migration_of)
+            && migration.iter_slots().any(is_new)
+        {
+            // Propose `BeginImport` again, because the topology has lost it. This happens when this cluster
+            // merges into another one, and the other cluster copied this cluster's topology before
+            // `BeginImport` was applied.
+            let change = TopologyChange::BeginImport(migration.id);
+            self.propose(change);
+        }
+        ctx.keyspace.set_invisible_slots(&self.invisible_slots());
+        self.release_import_headroom();
+        std::mem::take(&mut self.slot_migrations.early_chunks)
+    }
+
+    /// Proposes recording the end time of each migration that has just failed. Only the primaries of the
+    /// migration's source and target shards do so.
+    pub(crate) fn record_failed_migrations(&mut self, ctx: &ClusterCtx<'_>) {
+        if !self.is_primary() {
+            return;
+        }
+        let is_local = |migration: &&SlotMigration| {
+            [&migration.source, &migration.target].iter().any(|end| Some(end.shard_id) == self.shard_id())
+        };
+        let failed = self.topology().migrations.iter().filter(|migration| migration.needs_end_time());
+        let migration_ids: Vec<MigrationId> = failed.filter(is_local).map(|migration| migration.id).collect();
+        if !migration_ids.is_empty() {
+            self.propose(TopologyChange::CancelMigrations { migration_ids, time: ctx.time.now.unix() });
+        }
+    }
+
+    /// Restarts the migrations after the keyspace was flushed. No cutover can be in progress here, because
+    /// flushes are postponed during a cutover.
+    pub(crate) fn on_flush_restart_migrations(&mut self) {
+        if !std::mem::take(&mut self.slot_migrations.is_trimming) {
+            self.reset_slot_migrations();
+        }
+    }
+
+    /// Discards all local migration state, because this node is no longer primary or its data was flushed.
+    pub(crate) fn reset_slot_migrations(&mut self) {
+        self.slot_migrations = SlotMigrationState::default();
+        self.routing.unpause_slots();
+        self.routing.set_import_cutover_pending(false);
+    }
+
+    /// Deletes all keys in `slots` without propagating. For client tracking and WATCH, this counts as a flush
+    /// of the database.
+    pub(crate) fn delete_slot_keys(&mut self, ctx: &mut ClusterCtx<'_>, slots: &[u16]) {
+        ctx.search.sync(ctx.keyspace);
+        for slot in slots {
+            let key_count = ctx.keyspace.db(0).slot_len(*slot);
+            ctx.keyspace.drop_slot(0, *slot);
+            ctx.keyspace.changes.dirty += key_count as u64;
+        }
+        self.slot_migrations.is_trimming = true;
+        ctx.keyspace.changes.record_db_change(KeyspaceChange::Flush(Some(0)));
+        // Hide the flush from the search indexes, which must keep the documents of all other slots.
+        ctx.keyspace.changes.mark_indexed();
+        ctx.search.sweep_all();
+    }
+}

@@ -1,0 +1,173 @@
+//! State of the atomic slot migrations that this node takes part in. The `export` and `import` modules
+//! describe and drive the protocol.
+
+use super::export_state::ExportState;
+use super::import::SlotImport;
+use super::key_cursor::KeyCursor;
+use super::send_window::{SendWindow, WINDOW_BYTES};
+use aikv_cluster::ids::{MigrationId, NodeId, SlotRange};
+use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::topology::slot_migration::{Cutover, MigrationChunk, SlotMigration, ranges_contain};
+use aikv_sys::clock::MonoMs;
+use aikv_sys::util::hash_slot::key_slot;
+
+/// The atomic slot migrations in progress on this primary: at most one export and one import.
+#[derive(Default)]
+pub(crate) struct SlotMigrationState {
+    pub(super) export: Option<Box<SlotExport>>,
+    pub(super) import: Option<Box<SlotImport>>,
+    /// The first chunks of an import, each with its sender, buffered until the topology records
+    /// `BeginImport`.
+    pub(super) early_chunks: Vec<(NodeId, MigrationChunk)>,
+    /// True if the pending flush notification comes from deleting the keys of some slots, not from FLUSHALL.
+    /// Such a flush must not restart the migrations.
+    pub(super) is_trimming: bool,
+    pub(super) import_headroom_bytes: usize,
+}
+
+/// The source side of an atomic slot migration.
+pub(crate) struct SlotExport {
+    pub id: MigrationId,
+    /// Identifies this stream. A restarted export gets a new ID.
+    pub stream_id: u64,
+    /// All slots of the migration.
+    pub ranges: Vec<SlotRange>,
+    pub cursor: KeyCursor,
+    pub window: SendWindow,
+    pub state: ExportState,
+}
+
+impl SlotExport {
+    pub(crate) fn new(migration: &SlotMigration, stream_id: u64, now: MonoMs) -> SlotExport {
+        SlotExport {
+            id: migration.id,
+            stream_id,
+            ranges: migration.slots.clone(),
+            cursor: KeyCursor::new(migration.iter_slots()),
+            window: SendWindow::new(now),
+            state: ExportState::new(migration.attempt, now),
+        }
+    }
+
+    /// Handles a write to `keys` during the export. The command is forwarded if the target has current values
+    /// of all its keys. Otherwise, any of `keys` that were already sent are marked for resending.
+    pub(super) fn track_write<'a>(
+        &mut self,
+        keys: &[&[u8]],
+        request: impl ExactSizeIterator<Item = &'a [u8]>,
+    ) {
+        let is_exported = |key: &&[u8]| ranges_contain(&self.ranges, key_slot(key));
+        if !self.state.has_failed() && keys.iter().any(is_exported) && self.cursor.track_write(keys) {
+            self.window.push(request);
+        }
+    }
+
+    /// Wraps part of the stream in a message for the target.
+    pub(super) fn chunk(&self, offset: u64, bytes: Vec<u8>, cutover: Option<Cutover>) -> ClusterMessage {
+        ClusterMessage::MigrationChunk(MigrationChunk {
+            migration_id: self.id,
+            stream_id: self.stream_id,
+            offset,
+            bytes,
+            cutover,
+        })
+    }
+}
+
+impl SlotMigrationState {
+    /// Returns the number of bytes by which an import may exceed `maxmemory`. This node learns the size of
+    /// the imported keys only after it has stored them, so an import can exceed the limit before it is
+    /// rejected. Eviction tolerates this excess. Otherwise the node would evict its own keys to make room for
+    /// imported keys, which it deletes anyway after rejecting the import.
+    pub(crate) fn import_headroom_bytes(&self) -> usize {
+        self.import_headroom_bytes
+    }
+
+    /// Raises the import headroom to at least a full send window plus `chunk_bytes`. `chunk_bytes` is the
+    /// memory that was allocated by applying one chunk.
+    pub(crate) fn reserve_import_headroom(&mut self, chunk_bytes: usize) {
+        self.import_headroom_bytes = self.import_headroom_bytes.max(WINDOW_BYTES + chunk_bytes);
+    }
+
+    /// Returns true if the export has keys to send and its window has space, so the event loop must not
+    /// sleep.
+    pub(crate) fn has_work(&self) -> bool {
+        self.export.as_ref().is_some_and(|export| {
+            !export.state.has_failed() && export.window.has_space() && !export.cursor.is_done()
+        })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn export_mut(&mut self) -> &mut Option<Box<SlotExport>> {
+        &mut self.export
+    }
+
+    #[cfg(test)]
+    pub(crate) fn import_mut(&mut self) -> Option<&mut SlotImport> {
+        self.import.as_deref_mut()
+    }
+
+    /// Returns the migration ID of the current export and the number of unacknowledged bytes.
+    pub(crate) fn export_progress(&self) -> Option<(MigrationId, usize)> {
+        self.export.as_ref().map(|export| (export.id, export.window.unacked().len()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use aikv_cluster::ids::ShardId;
+    use aikv_cluster::topology::slot_migration::{MigrationEndpoint, MigrationState};
+    use aikv_sys::clock::UnixMs;
+
+    fn migration_of(slots: Vec<SlotRange>) -> SlotMigration {
+        SlotMigration {
+            id: MigrationId(1),
+            source: MigrationEndpoint { shard_id: ShardId::new(1), node_id: "a".into() },
+            target: MigrationEndpoint { shard_id: ShardId::new(2), node_id: "b".into() },
+            slots,
+            attempt: 0,
+            state: MigrationState::InProgress,
+            start_time: UnixMs::default(),
+            end_time: UnixMs::default(),
+        }
+    }
+
+    #[test]
+    fn write_is_forwarded_only_if_target_has_all_its_keys() {
+        let slot = key_slot(b"{x}a");
+        let mut export =
+            SlotExport::new(&migration_of(vec![SlotRange::new(slot, slot)]), 1, MonoMs::default());
+        let is_forwarded = |export: &mut SlotExport, keys: &[&[u8]]| {
+            let before = export.window.unacked().len();
+            export.track_write(keys, [&b"X"[..]].into_iter());
+            export.window.unacked().len() > before
+        };
+        assert!(!is_forwarded(&mut export, &[b"{x}a"]), "the key has not been sent yet");
+        export.cursor.next_key(|_| vec![b"{x}a"[..].into(), b"{x}b"[..].into()]);
+        assert!(
+            is_forwarded(&mut export, &[b"{x}a"])
+                && !is_forwarded(&mut export, &[b"{x}b"])
+                && !is_forwarded(&mut export, &[b"y"])
+        );
+        assert!(export.cursor.take_keys_to_resend().is_empty());
+        assert!(!is_forwarded(&mut export, &[b"{x}a", b"{x}b"]), "the target is missing one of the keys");
+        assert!(!is_forwarded(&mut export, &[b"{x}a"]), "the key is already marked to be resent");
+        assert_eq!(export.cursor.take_keys_to_resend().iter().collect::<Vec<_>>(), [b"{x}a"]);
+    }
+
+    #[test]
+    fn large_value_does_not_count_as_lag() {
+        let now = MonoMs::from_ms(5_000);
+        let mut export = SlotExport::new(&migration_of(vec![SlotRange::new(0, 1)]), 1, now);
+        assert_eq!(export.state.earliest_cutover(), Some(now), "the cutover has not started");
+        export.window.push_key([&[0; 1000][..]].into_iter());
+        assert_eq!(export.window.lag_bytes(), 0);
+        let key = export.window.end_offset();
+        export.window.push([&b"X"[..]].into_iter());
+        let request = export.window.end_offset() - key;
+        assert_eq!(export.window.lag_bytes(), request);
+        export.window.ack(key + 1, now);
+        assert_eq!(export.window.lag_bytes(), request - 1);
+    }
+}

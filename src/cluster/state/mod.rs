@@ -1,0 +1,394 @@
+//! The main thread's view of the cluster: the topology, this node's role in its shard, pending apply tasks
+//! and proposals, and the queue of requests for the Raft thread.
+
+mod proposals;
+mod replica_migration;
+mod routing_cache;
+mod shard;
+mod slot_trim;
+mod snapshot;
+pub(crate) mod transactions;
+
+use crate::cluster::fan_out::definitions::DefinitionState;
+use crate::cluster::reset::PendingReset;
+use crate::cluster::slot_migration::state::SlotMigrationState;
+use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId, Term};
+use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
+use aikv_cluster::node_file::NodeIdentity;
+use aikv_cluster::topology::{NodeAddress, Topology, TopologyChange};
+use aikv_sys::util::rng::Rng;
+use proposals::PendingProposals;
+use replica_migration::ReplicaMigrationState;
+use routing_cache::RoutingCache;
+use shard::ShardState;
+use slot_trim::SlotTrim;
+use snapshot::SnapshotState;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use transactions::Transactions;
+
+/// Cluster state owned by the main thread. Exists only in cluster mode.
+pub struct ClusterState {
+    pub routing: RoutingCache,
+    pub shard: ShardState,
+    pub proposals: PendingProposals,
+    pub(crate) transactions: Transactions,
+    pub(super) definitions: DefinitionState,
+    pub(super) pending_reset: Option<PendingReset>,
+    pub snapshots: SnapshotState,
+    pub replica_migration: ReplicaMigrationState,
+    /// Atomic slot migrations to and from this shard.
+    pub(crate) slot_migrations: SlotMigrationState,
+    /// Status published by the Raft thread.
+    pub raft_status: Arc<SharedRaftStatus>,
+    /// True if the WAL must be fsynced before entries are acknowledged (`appendfsync always`). Read by the
+    /// WAL writer thread.
+    pub fsync_always: Arc<AtomicBool>,
+    pub(crate) stats: super::health::RaftStats,
+    pub(super) wal_fsyncs: super::wal_fsync::WalFsyncs,
+    my_id: NodeId,
+    topology: Arc<Topology>,
+    /// `None` after the cluster has forgotten this node.
+    shard_id: Option<ShardId>,
+    trim: SlotTrim,
+    /// The slots with stray keys, as last logged.
+    stray_slots: Vec<u16>,
+    dir: PathBuf,
+    rng: Rng,
+    outbox: Vec<ClusterRequest>,
+}
+
+impl ClusterState {
+    /// Creates the state of a node that starts as a replica. `member_id` is the node's ID in its shard's Raft
+    /// group.
+    pub fn new(
+        identity: &NodeIdentity,
+        member_id: MemberId,
+        topology: Topology,
+        dir: PathBuf,
+        rng: Rng,
+    ) -> ClusterState {
+        ClusterState {
+            routing: RoutingCache::new(),
+            shard: ShardState::new(member_id),
+            proposals: PendingProposals::default(),
+            transactions: Transactions::default(),
+            definitions: DefinitionState::default(),
+            pending_reset: None,
+            snapshots: SnapshotState::default(),
+            replica_migration: ReplicaMigrationState::default(),
+            slot_migrations: SlotMigrationState::default(),
+            raft_status: Arc::default(),
+            fsync_always: Arc::default(),
+            stats: Default::default(),
+            wal_fsyncs: Default::default(),
+            my_id: identity.node_id.clone(),
+            shard_id: topology.nodes.get(&identity.node_id).map(|node| node.shard_id),
+            topology: Arc::new(topology),
+            trim: SlotTrim::default(),
+            stray_slots: Vec::new(),
+            dir,
+            rng,
+            outbox: Vec::new(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn my_id(&self) -> &NodeId {
+        &self.my_id
+    }
+
+    /// Returns the directory that holds this node's WAL and Raft snapshots.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns a random nonzero ID, for example for a slot migration or its stream. IDs are unique across the
+    /// cluster with overwhelming probability.
+    pub(crate) fn random_id(&mut self) -> u64 {
+        self.rng.next_u64() | 1
+    }
+
+    pub(crate) fn random_member_id(&mut self) -> MemberId {
+        MemberId::random(&mut self.rng)
+    }
+
+    // ---- topology ----
+
+    #[inline]
+    pub fn topology(&self) -> &Arc<Topology> {
+        &self.topology
+    }
+
+    /// Gives tests access to the topology without updating the state that derives from it.
+    #[cfg(test)]
+    pub(crate) fn topology_mut(&mut self) -> &mut Topology {
+        Arc::make_mut(&mut self.topology)
+    }
+
+    /// Returns the ID of this node's shard according to the topology, or `None` if the cluster has forgotten
+    /// this node.
+    #[inline]
+    pub fn shard_id(&self) -> Option<ShardId> {
+        self.shard_id
+    }
+
+    /// Returns the node that the topology records as the primary of this node's shard.
+    pub(super) fn recorded_primary(&self) -> Option<&NodeId> {
+        self.topology.primary_of(self.shard_id?)
+    }
+
+    /// Returns true if the recorded primary of this node's shard has the `fail` flag.
+    pub(crate) fn has_failed_primary(&self) -> bool {
+        self.recorded_primary().and_then(|id| self.topology.nodes.get(id)).is_some_and(|node| node.failed)
+    }
+
+    /// Returns true if this node is in contact with the metadata group, the Raft group that stores the
+    /// topology.
+    pub(crate) fn has_current_topology(&self) -> bool {
+        !self.raft_status.is_topology_stale.load(Ordering::Relaxed)
+    }
+
+    /// Installs a new topology and recomputes the routing cache and the slots to trim (the slots whose
+    /// leftover keys must be deleted). Returns the slots that this node's shard no longer owns.
+    pub(crate) fn set_topology(&mut self, topology: Arc<Topology>) -> Vec<u16> {
+        let shard_id = topology.nodes.get(&self.my_id).map(|node| node.shard_id);
+        let mut lost_slots = Vec::new();
+        if shard_id == self.shard_id
+            && let Some(shard_id) = shard_id
+        {
+            lost_slots = self.topology.slots_lost_in(&topology, shard_id);
+            self.trim.on_topology_change(&self.topology, &topology, shard_id, &lost_slots);
+            if let Some(last) = lost_slots.last().filter(|_| !topology.has_slots(shard_id)) {
+                self.replica_migration.set_last_slot_target(topology.owner_of(*last));
+            }
+        } else {
+            self.trim.set_slots(Vec::new());
+        }
+        if shard_id.and_then(|id| topology.primary_of(id)).is_some_and(|primary| *primary != self.my_id) {
+            // Another node is primary, so requests can be redirected instead of postponed.
+            self.shard.clear_leaderless();
+        }
+        self.shard_id = shard_id;
+        self.routing.rebuild(&topology, shard_id);
+        self.topology = topology;
+        lost_slots
+    }
+
+    /// Installs the last persisted topology, so that it is available to clients that connect before the Raft
+    /// groups have started. The shard ID and the routing cache do not change until
+    /// [`ClusterState::set_topology`].
+    pub(super) fn set_provisional_topology(&mut self, topology: Topology) {
+        self.topology = Arc::new(topology);
+    }
+
+    /// Proposes a topology update for this node's address and for its `cluster-replica-no-failover` setting,
+    /// if they have changed. The local copy of the topology is updated at once, without waiting for the
+    /// proposals.
+    pub(super) fn announce_address(&mut self, address: NodeAddress, no_failover: bool) {
+        let Some(myself) = self.topology.nodes.get(&self.my_id) else { return };
+        if myself.address == address && myself.no_failover == no_failover {
+            return;
+        }
+        let Some(myself) = Arc::make_mut(&mut self.topology).nodes.get_mut(&self.my_id) else { return };
+        let old_address = std::mem::replace(&mut myself.address, address.clone());
+        let old_no_failover = std::mem::replace(&mut myself.no_failover, no_failover);
+        if address != old_address {
+            self.propose(TopologyChange::SetAddress { node_id: self.my_id.clone(), address });
+        }
+        if no_failover != old_no_failover {
+            self.propose(TopologyChange::SetNoFailover { node_id: self.my_id.clone(), no_failover });
+        }
+    }
+
+    /// Proposes recording `zone` as this node's zone, if the topology has a different one. Like
+    /// [`ClusterState::announce_address`], updates the local copy at once.
+    pub(super) fn announce_zone(&mut self, zone: &str) {
+        if self.topology.nodes.get(&self.my_id).is_some_and(|myself| myself.zone != zone)
+            && let Some(myself) = Arc::make_mut(&mut self.topology).nodes.get_mut(&self.my_id)
+        {
+            zone.clone_into(&mut myself.zone);
+            self.propose(TopologyChange::SetZone { node_id: self.my_id.clone(), zone: zone.to_owned() });
+        }
+    }
+
+    // ---- slots ----
+
+    /// Returns true if this node is the primary for `slot` and the slot is not `MIGRATING`. This is the
+    /// routing fast path.
+    #[inline]
+    pub(super) fn serves_stable_slot(&self, slot: u16) -> bool {
+        self.routing.is_slot_stable(slot) && self.is_primary()
+    }
+
+    /// Returns true if this shard owns `slot`. A forgotten node has no shard, and so owns nothing.
+    pub(crate) fn owns_slot(&self, slot: u16) -> bool {
+        self.shard_id.is_some() && self.topology.owner_of(slot) == self.shard_id
+    }
+
+    /// Returns true if this shard owns `slot` or is `IMPORTING` it key by key.
+    pub(crate) fn owns_or_imports(&self, slot: u16) -> bool {
+        self.owns_slot(slot) || self.is_importing(slot)
+    }
+
+    /// Returns true if this shard is `IMPORTING` the slot key by key.
+    pub(crate) fn is_importing(&self, slot: u16) -> bool {
+        self.shard_id.is_some_and(|id| self.topology.is_importing(slot, id))
+    }
+
+    /// Returns true if this shard may delete its keys in `slot`, because another shard owns the slot and has
+    /// all of those keys.
+    pub(super) fn can_trim_slot(&self, slot: u16) -> bool {
+        self.shard_id.is_some_and(|id| self.topology.can_trim_slot(slot, id))
+    }
+
+    /// Returns true if this shard owns `slot` or imports it, either key by key or by atomic slot migration.
+    pub(super) fn may_hold_keys(&self, slot: u16) -> bool {
+        self.owns_or_imports(slot) || self.shard_id.is_some_and(|id| self.topology.is_migrating_to(slot, id))
+    }
+
+    /// Returns the slots whose keys are stored here but hidden from clients: the slots that an atomic
+    /// migration is importing, and the slots that wait to be trimmed.
+    pub(crate) fn invisible_slots(&self) -> Vec<u16> {
+        let imports = self
+            .topology
+            .active_migrations()
+            .filter(|migration| Some(migration.target.shard_id) == self.shard_id);
+        imports
+            .flat_map(|migration| migration.iter_slots())
+            .chain(self.trim.slots().iter().copied())
+            .collect()
+    }
+
+    /// Records the slots that have stray keys, and returns true if that list has changed.
+    pub(super) fn update_stray_slots(&mut self, slots: &[u16]) -> bool {
+        std::mem::replace(&mut self.stray_slots, slots.to_vec()) != slots
+    }
+
+    /// Replaces the slots to trim and proposes the read barrier that must precede their trimming.
+    pub(super) fn schedule_trim(&mut self, slots: Vec<u16>) {
+        assert!(self.is_primary(), "only a primary deletes keys");
+        self.trim.set_slots(slots);
+        self.propose_trim_barrier();
+    }
+
+    pub(super) fn has_slots_to_trim(&self) -> bool {
+        !self.trim.slots().is_empty()
+    }
+
+    /// Proposes a no-op as a read barrier if there are slots to trim. The local topology may be stale, so no
+    /// key is deleted before the no-op is applied. See [`ClusterState::take_slots_to_trim`].
+    pub(crate) fn propose_trim_barrier(&mut self) {
+        if self.is_primary() && self.trim.needs_barrier() {
+            let proposal_id = self.propose_tracked(TopologyChange::Noop);
+            self.trim.begin_barrier(proposal_id);
+        }
+    }
+
+    /// Returns the slots whose keys can now be deleted. The list is empty unless three conditions hold:
+    /// `proposal_id` is the trim barrier, the barrier was applied, and this node is still primary.
+    pub(crate) fn take_slots_to_trim(&mut self, proposal_id: ProposalId, is_applied: bool) -> Vec<u16> {
+        if !self.trim.end_barrier(proposal_id) || !is_applied || !self.is_primary() {
+            return Vec::new();
+        }
+        self.trim.take_slots().into_iter().filter(|slot| !self.may_hold_keys(*slot)).collect()
+    }
+
+    // ---- role ----
+
+    /// Returns true if this node serves as primary. Returns false during a leadership transfer.
+    #[inline]
+    pub(crate) fn is_primary(&self) -> bool {
+        self.shard.is_primary()
+    }
+
+    /// Proposes recording this node as the shard's primary for `term`. Returns false, without proposing, if
+    /// this node is already primary in that term.
+    ///
+    /// A new leader must wait for this proposal before it serves clients, for two reasons. First, the
+    /// leader's copy of the topology may lack changes that the shard's committed entries depend on. Applying
+    /// the proposal brings that copy up to date. Second, once the proposal is applied, a previous primary can
+    /// no longer give slots away.
+    pub(crate) fn propose_promotion(&mut self, term: Term) -> bool {
+        let is_new = self.shard.term() != Some(term);
+        if is_new {
+            let change = match self.shard_id {
+                Some(shard_id) => {
+                    TopologyChange::SetPrimary { shard_id, member_id: self.shard.member_id(), term }
+                }
+                None => TopologyChange::Noop,
+            };
+            let proposal_id = self.propose_tracked(change);
+            self.shard.begin_promotion(term, proposal_id);
+        }
+        is_new
+    }
+
+    /// Handles a proposal result for the pending promotion. Returns the term in which this node may now serve
+    /// as primary, or `None` if the result is for another proposal. If the promotion failed, proposes it
+    /// again and returns `None`.
+    pub(crate) fn on_promotion_result(&mut self, proposal_id: ProposalId, is_applied: bool) -> Option<Term> {
+        let term = self.shard.promotion_term(proposal_id)?;
+        if !is_applied {
+            self.propose_promotion(term);
+            return None;
+        }
+        self.shard.end_promotion();
+        Some(term)
+    }
+
+    /// Returns true if this replica's data is at most slightly older than the primary's.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.raft_status.has_caught_up.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if the shard's leader has been unreachable for several seconds, so local data may be
+    /// stale.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.raft_status.is_stale.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if the leader lease is valid at `now_us`, the time since boot. If the lease is valid, a
+    /// read that completed before `now_us` is linearizable.
+    pub(super) fn has_valid_lease(&self, now_us: u64) -> bool {
+        now_us < self.raft_status.lease_expiry_us.load(Ordering::Acquire)
+    }
+
+    /// Returns true if the main thread still acts as primary but the Raft thread reports no lease.
+    pub(crate) fn has_lost_lease(&self) -> bool {
+        self.is_primary() && self.raft_status.lease_expiry_us.load(Ordering::Acquire) == 0
+    }
+
+    // ---- requests to the Raft thread ----
+
+    /// Queues a request for the Raft thread. The queue is flushed once per event loop iteration.
+    pub fn send(&mut self, request: ClusterRequest) {
+        self.outbox.push(request);
+    }
+
+    /// Asks the replicas to report their progress if a client has just blocked in WAIT or WAITAOF. Call this
+    /// after the client's writes have been submitted.
+    pub(super) fn request_replica_reports(&mut self) {
+        if self.shard.take_new_replica_wait() {
+            self.send(ClusterRequest::AwaitReplicas);
+        }
+    }
+
+    /// Takes all queued requests for the Raft thread.
+    pub fn take_outbox(&mut self) -> Vec<ClusterRequest> {
+        std::mem::take(&mut self.outbox)
+    }
+
+    /// Proposes a topology change whose result is not needed.
+    pub(crate) fn propose(&mut self, change: TopologyChange) {
+        self.send(ClusterRequest::Propose { proposal_id: None, change });
+    }
+
+    /// Proposes a topology change and returns the ID under which its result will be reported.
+    pub(super) fn propose_tracked(&mut self, change: TopologyChange) -> ProposalId {
+        let proposal_id = self.proposals.next_id();
+        self.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
+        proposal_id
+    }
+}

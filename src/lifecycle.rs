@@ -1,0 +1,272 @@
+//! The server's lifecycle state: loading, client pauses, replica mode and shutdown. This state determines how
+//! expired keys are treated.
+
+use aikv_config::ShutdownFlags;
+use aikv_db::keyspace::ExpirePolicy;
+use aikv_sys::clock::MonoMs;
+use aikv_sys::signals::Signal;
+
+/// The source of the dataset that is being loaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LoadSource {
+    /// An RDB file.
+    Rdb,
+    /// The AOF, which records the deletion of each expired key.
+    Aof,
+    /// A full resync. The primary sends the deletions of expired keys.
+    FullResync,
+}
+
+/// The reason for a client pause. Each reason starts and ends independently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PauseReason {
+    /// CLIENT PAUSE.
+    Client,
+    /// A shutdown is waiting for replicas to catch up.
+    Shutdown,
+    /// FAILOVER is waiting for a replica to catch up.
+    Failover,
+    /// A cluster node stalls new writes, because too many earlier writes are waiting for a slow disk or for a
+    /// quorum.
+    Backpressure,
+    /// A promoted replica has an incomplete AOF and is waiting for an AOF rewrite to finish.
+    Promotion,
+}
+
+/// The scope and duration of a client pause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pause {
+    /// Whether all commands are paused instead of only writes.
+    pub all: bool,
+    /// End of the pause. [`MonoMs::MAX`] if it lasts until it is ended explicitly.
+    pub until: MonoMs,
+}
+
+/// The event for which a shutdown waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ShutdownWait {
+    /// All replicas have caught up.
+    CatchUp,
+    /// A replica has become the primary (`SHUTDOWN FAILOVER`).
+    Handover,
+}
+
+/// A shutdown that is waiting for replicas.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PendingShutdown {
+    pub flags: ShutdownFlags,
+    pub wait: ShutdownWait,
+    /// When the shutdown proceeds anyway.
+    pub until: MonoMs,
+}
+
+/// Loading, pause, replica and shutdown state of the server.
+#[derive(Default)]
+pub struct Lifecycle {
+    pending_shutdown: Option<PendingShutdown>,
+    /// `None` while the server is serving normally.
+    loading: Option<LoadSource>,
+    /// Indexed by `PauseReason`.
+    pauses: [Option<Pause>; 5],
+    /// Whether a new dataset is loading while the old one is still served (`repl-diskless-load swapdb`).
+    async_loading: bool,
+    /// Whether this server is a replica.
+    is_replica: bool,
+    /// Whether a command from the primary is executing.
+    is_applying: bool,
+    /// A shutdown signal that has not been acted on yet.
+    shutdown_signal: Option<Signal>,
+    is_exiting: bool,
+}
+
+impl Lifecycle {
+    pub(crate) fn start_loading(&mut self, source: LoadSource) {
+        self.loading = Some(source);
+    }
+
+    pub(crate) fn start_async_loading(&mut self) {
+        self.async_loading = true;
+    }
+
+    /// Ends both normal and async loading.
+    pub(crate) fn finish_loading(&mut self) {
+        self.loading = None;
+        self.async_loading = false;
+    }
+
+    pub(crate) fn is_async_loading(&self) -> bool {
+        self.async_loading
+    }
+
+    #[inline]
+    pub(crate) fn is_loading(&self) -> bool {
+        self.loading.is_some()
+    }
+
+    /// Returns true while the AOF is being loaded.
+    pub(crate) fn is_replaying(&self) -> bool {
+        self.loading == Some(LoadSource::Aof)
+    }
+
+    pub(crate) fn set_replica(&mut self, is_replica: bool) {
+        self.is_replica = is_replica;
+        aikv_sys::logging::set_replica(is_replica);
+    }
+
+    #[inline]
+    pub(crate) fn is_replica(&self) -> bool {
+        self.is_replica
+    }
+
+    pub(crate) fn set_applying(&mut self, is_applying: bool) {
+        self.is_applying = is_applying;
+    }
+
+    /// Returns true while a command from the primary is executing.
+    #[inline]
+    pub(crate) fn is_applying(&self) -> bool {
+        self.is_applying
+    }
+
+    /// Starts a pause. An existing pause for the same reason can become stricter or longer, but never weaker
+    /// or shorter.
+    pub fn pause(&mut self, reason: PauseReason, pause: Pause) {
+        let current = &mut self.pauses[reason as usize];
+        let old = current.unwrap_or(pause);
+        *current = Some(Pause { all: pause.all || old.all, until: pause.until.max(old.until) });
+    }
+
+    pub(crate) fn is_paused_for(&self, reason: PauseReason) -> bool {
+        self.pauses[reason as usize].is_some()
+    }
+
+    /// Ends a pause. Returns false if there was none for this reason.
+    pub(crate) fn unpause(&mut self, reason: PauseReason) -> bool {
+        self.pauses[reason as usize].take().is_some()
+    }
+
+    /// Ends the pauses that have timed out. Returns true if there were any.
+    pub(crate) fn end_expired_pauses(&mut self, now: MonoMs) -> bool {
+        let mut ended = false;
+        for pause in &mut self.pauses {
+            ended |= pause.take_if(|pause| pause.until <= now).is_some();
+        }
+        ended
+    }
+
+    /// Returns the combination of all active pauses: the strictest scope and the earliest end time.
+    pub(crate) fn current_pause(&self) -> Option<Pause> {
+        let combine = |a: Pause, b: Pause| Pause { all: a.all || b.all, until: a.until.min(b.until) };
+        self.pauses.iter().flatten().copied().reduce(combine)
+    }
+
+    /// Records a shutdown signal.
+    pub(crate) fn request_shutdown(&mut self, signal: Signal) {
+        self.shutdown_signal = Some(signal);
+    }
+
+    /// Returns true if a shutdown signal is pending or a shutdown is waiting for replicas.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.shutdown_signal.is_some() || self.pending_shutdown.is_some()
+    }
+
+    /// Takes the pending shutdown signal, in order to act on it or cancel it.
+    pub(crate) fn take_shutdown_signal(&mut self) -> Option<Signal> {
+        self.shutdown_signal.take()
+    }
+
+    /// Returns the shutdown that is waiting for replicas, if any.
+    pub(crate) fn pending_shutdown(&self) -> Option<PendingShutdown> {
+        self.pending_shutdown
+    }
+
+    /// Delays a shutdown until the replicas have caught up.
+    pub(crate) fn defer_shutdown(&mut self, shutdown: PendingShutdown) {
+        self.pending_shutdown = Some(shutdown);
+    }
+
+    /// Cancels the shutdown that is waiting for replicas. Returns false if there is none.
+    pub(crate) fn cancel_pending_shutdown(&mut self) -> bool {
+        self.pending_shutdown.take().is_some()
+    }
+
+    /// Records that the shutdown has finished writing the data files. The process exits at the end of this
+    /// iteration.
+    pub(crate) fn begin_exit(&mut self) {
+        self.is_exiting = true;
+    }
+
+    pub(crate) fn is_exiting(&self) -> bool {
+        self.is_exiting
+    }
+
+    /// Returns how expired keys must be treated in the current state. `active` is false if active expiry is
+    /// disabled.
+    pub(crate) fn expire_policy(&self, active: bool) -> ExpirePolicy {
+        match self.loading {
+            Some(LoadSource::Aof | LoadSource::FullResync) => ExpirePolicy::Ignore,
+            Some(LoadSource::Rdb) if self.is_replica => ExpirePolicy::Ignore,
+            // Ignore expiry, because the key still existed when the primary ran the command.
+            _ if self.is_applying => ExpirePolicy::Ignore,
+            // Deleting a key is a write, which neither a replica nor a paused server may make.
+            _ if self.is_replica || self.pauses.iter().any(Option::is_some) => ExpirePolicy::Hide,
+            Some(LoadSource::Rdb) => ExpirePolicy::LazyOnly,
+            None if !active => ExpirePolicy::LazyOnly,
+            None => ExpirePolicy::Active,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_does_not_change_expire_policy_during_aof_load() {
+        let mut lifecycle = Lifecycle::default();
+        assert_eq!(
+            (lifecycle.expire_policy(true), lifecycle.expire_policy(false)),
+            (ExpirePolicy::Active, ExpirePolicy::LazyOnly)
+        );
+        lifecycle.start_loading(LoadSource::Aof);
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until: MonoMs::from_ms(5) });
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        lifecycle.unpause(PauseReason::Client);
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until: MonoMs::from_ms(5) });
+        lifecycle.finish_loading();
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Hide);
+    }
+
+    #[test]
+    fn replica_never_deletes_expired_keys() {
+        let mut lifecycle = Lifecycle::default();
+        lifecycle.set_replica(true);
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Hide);
+        lifecycle.set_applying(true);
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+        lifecycle.set_applying(false);
+        lifecycle.start_loading(LoadSource::Rdb);
+        assert_eq!(lifecycle.expire_policy(true), ExpirePolicy::Ignore);
+    }
+
+    #[test]
+    fn repeated_pause_only_gets_stricter_and_longer() {
+        let mut lifecycle = Lifecycle::default();
+        lifecycle.pause(PauseReason::Client, Pause { all: true, until: MonoMs::from_ms(5) });
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until: MonoMs::from_ms(9) });
+        lifecycle.pause(PauseReason::Client, Pause { all: false, until: MonoMs::from_ms(7) });
+        assert_eq!(lifecycle.current_pause(), Some(Pause { all: true, until: MonoMs::from_ms(9) }));
+        lifecycle.pause(PauseReason::Shutdown, Pause { all: false, until: MonoMs::from_ms(7) });
+        assert_eq!(lifecycle.current_pause(), Some(Pause { all: true, until: MonoMs::from_ms(7) }));
+        assert!(
+            lifecycle.end_expired_pauses(MonoMs::from_ms(8))
+                && !lifecycle.end_expired_pauses(MonoMs::from_ms(8))
+        );
+        assert!(
+            lifecycle.unpause(PauseReason::Client)
+                && !lifecycle.unpause(PauseReason::Client)
+                && lifecycle.current_pause().is_none()
+        );
+    }
+}

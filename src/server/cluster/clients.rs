@@ -1,0 +1,66 @@
+//! Routes clients, and resumes, redirects or disconnects them when the topology or this node's role changes.
+
+use crate::cluster::routing::Router;
+use crate::server::Server;
+use aikv_clients::client::{Client, CloseMode};
+use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::command::CmdError;
+
+impl Server {
+    /// Returns the request router, or `None` on a standalone server.
+    #[inline]
+    pub(crate) fn router(&mut self) -> Option<Router<'_>> {
+        let (node, scripts) = (self.cluster.node_mut()?, &mut self.scripting.scripts);
+        Some(Router { node, config: &self.config, time: &self.time, keyspace: &self.keyspace, scripts })
+    }
+
+    /// Resumes the postponed clients. Their requests are routed again and may be postponed again.
+    pub(crate) fn resume_postponed_clients(&mut self) {
+        if self.cluster.node_mut().is_some_and(|node| node.routing.take_has_postponed_clients()) {
+            self.unblock_postponed_clients();
+        }
+    }
+
+    /// Unblocks the clients whose slot is no longer served here. This applies to clients that are blocked on
+    /// keys, and to clients that wait for a task whose command has keys. If the cluster is down, every such
+    /// client gets CLUSTERDOWN. Otherwise, a client gets MOVED if its slot has moved.
+    pub(super) fn redirect_blocked_clients(&mut self) {
+        if self.config.is_single_mode() {
+            return;
+        }
+        let node = self.cluster.expect_node();
+        let moved = |client: &Client| Some((client.id, node.reroute_blocked(&self.config, client)?.into()));
+        let redirects: Vec<(ClientId, CmdError)> = self.clients.iter().filter_map(moved).collect();
+        for (id, error) in redirects {
+            if !self.fail_task(id, &error) {
+                self.unblock(id, Some(&error));
+            }
+        }
+    }
+
+    /// Disconnects the clients of the service port. Their pending replies are sent first, except for replies
+    /// that are held back, for example until a write commits. The clients must reconnect, because their
+    /// transactions, subscriptions and tracked keys do not exist on the next leader.
+    pub(super) fn close_service_clients(&mut self) {
+        let is_open = |client: &&Client| client.conn.is_service && client.close.is_none();
+        let indexes: Vec<ClientIndex> =
+            self.clients.iter().filter(is_open).map(|client| client.index).collect();
+        indexes.into_iter().for_each(|index| self.close_client(index, CloseMode::AfterReply));
+    }
+
+    /// Disconnects the clients that this node can no longer serve or reach. Called once per second.
+    pub(crate) fn service_cron(&mut self) {
+        self.update_stored_users();
+        let Some(node) = self.cluster.node().filter(|_| self.config.is_single_mode()) else { return };
+        let running_nodes = node.raft_status.health().running_nodes();
+        if node.shard.term().is_none() || !node.is_in_data_shard() {
+            self.close_service_clients();
+        }
+        // Disconnect the clients that were relayed by a follower that is no longer running. TCP would take
+        // minutes to notice the loss. In that time, a client blocked in a command such as BLPOP would pop
+        // elements that no application receives.
+        let now = self.time.now.mono();
+        let unreachable = self.cluster.service_mut().unreachable_clients(&self.clients, now, &running_nodes);
+        unreachable.into_iter().for_each(|index| self.close_client(index, CloseMode::Now));
+    }
+}

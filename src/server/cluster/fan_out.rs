@@ -1,0 +1,79 @@
+//! The steps of a cluster-wide command that block its client, write its reply or open an execution unit.
+
+use crate::admission::Rejection;
+use crate::cluster::fan_out::coordinator::{ClusterCall, Completion, FinishedCall};
+use crate::cluster::fan_out::shard::Job;
+use crate::server::Server;
+use aikv_clients::client::{BlockReason, Client};
+use aikv_db::command::Outcome;
+use aikv_db::command::table::Command;
+use aikv_db::resp::Args;
+
+impl Server {
+    /// Handles the queued messages and continues all requests. Called once per event loop iteration.
+    #[cold]
+    pub(crate) fn advance_fan_out(&mut self, deadline_ns: u64) {
+        if let Some(job) = self.cluster.take_oldest_job() {
+            self.run_job(job, deadline_ns);
+        }
+        self.with_cluster(|cluster, ctx| cluster.report_shard_work(ctx));
+        loop {
+            while let Some(job) = self.with_cluster(|cluster, ctx| cluster.handle_messages(ctx)) {
+                self.run_job(job, self.time.clock.mono_ns() + self.tasks.slice_ns());
+            }
+            for ended in self.cluster.poll_coordinations(&self.clients, self.time.now.mono()) {
+                if let Some(finished) = self.with_cluster(|cluster, ctx| cluster.continue_call(ctx, ended)) {
+                    self.complete_call(finished);
+                }
+            }
+            if !self.cluster.fan_out().has_messages() {
+                break;
+            }
+        }
+    }
+
+    /// Starts a command that involves all shards. Blocks the client unless the reply is already known.
+    #[cold]
+    pub(crate) fn call_cluster_wide(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+    ) -> Outcome {
+        let call =
+            ClusterCall { client_id: client.id, command, args: args.to_owned(), proto: client.reply.proto };
+        if let Some(completion) = self.with_cluster(|cluster, ctx| cluster.start_call(ctx, call)) {
+            return Outcome::Continue(Box::new(Box::new(completion)));
+        }
+        self.blocked.block(client, BlockReason::Cluster);
+        Outcome::Done
+    }
+
+    /// Unblocks the client and writes its reply.
+    pub(super) fn complete_call(&mut self, FinishedCall { call, mut completion }: FinishedCall) {
+        let write = |server: &mut Server, client: &mut Client, _: &BlockReason| {
+            let args = call.args.as_args();
+            // Run the admission checks again. While the client waited, the index may have been replaced by
+            // one with the same name but with key prefixes that the user may not read.
+            if let Completion::Merge(..) = completion
+                && let Err(Rejection::Error(error)) = server.admit_again(client, call.command, args)
+            {
+                completion = Completion::Error(error);
+            }
+            server.start_task(client, call.command, args, Box::new(completion));
+        };
+        self.unblock_with_reply(call.client_id, |reason| matches!(reason, BlockReason::Cluster), write);
+    }
+
+    /// Runs one slice of a job, and then responds or queues the job again.
+    fn run_job(&mut self, job: Job, deadline_ns: u64) {
+        let write_error = if job.is_write() { self.write_rejection() } else { None };
+        let slice = self.with_cluster(|cluster, ctx| cluster.begin_slice(ctx, job, write_error));
+        let Some(mut slice) = slice else { return };
+        self.time.refresh();
+        self.enter_unit();
+        let result = self.with_cluster(|_, ctx| slice.run_job_steps(ctx, deadline_ns));
+        self.leave_unit();
+        self.with_cluster(|cluster, ctx| cluster.finish_slice(ctx, slice, result));
+    }
+}
