@@ -234,7 +234,7 @@ impl RdbVisitor for KeyspaceLoader<'_> {
     }
 
     fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), RejectReason> {
-        self.ks.insert_restored(self.db, entry).map_err(|_| "duplicate".to_string())
+        self.ks.insert_restored(self.db, entry).map_err(|_| RejectReason::other("duplicate"))
     }
 
     fn on_empty_key(&mut self, _: &[u8]) {}
