@@ -1,6 +1,6 @@
 //! WAITAOF on a cluster node, where the Raft WAL takes the place of the AOF. The primary appends an *fsync
 //! barrier* to the Raft log, and each member fsyncs its WAL before it acknowledges the barrier. See
-//! [`aikv_cluster::raft_group::FSYNC_BARRIER`].
+//! `FSYNC_BARRIER` in `aikv-cluster`.
 
 use super::Cluster;
 use super::state::ClusterState;

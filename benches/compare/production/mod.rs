@@ -1,7 +1,7 @@
 //! Benchmarks of what users notice in production, as opposed to the cost of deeply pipelined commands.
 
-pub mod bgsave;
-pub mod cluster;
-pub mod io_threads;
-pub mod latency;
-pub mod value_sizes;
+pub(crate) mod bgsave;
+pub(crate) mod cluster;
+pub(crate) mod io_threads;
+pub(crate) mod latency;
+pub(crate) mod value_sizes;
