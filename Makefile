@@ -12,7 +12,8 @@
 #                 python3, and uses docker-compose, helm and promtool if they are installed.
 # make docs       Regenerate docs/config.md, docs/commands.md and the shell completions in packaging/.
 # make fuzz       Run the fuzzers: a million requests, half a million corrupt RDB files, 40,000 scripts, and
-#                 half a million commands whose results must survive replication and restarts.
+#                 half a million commands whose results must survive replication and restarts. Then kill
+#                 servers and replicas hundreds of times under load.
 # make sim        Run the Raft group simulator and the cluster simulator with up to $(SEEDS) seeds per scenario.
 # make bench      Compare with Redis and Valkey, and fail on a regression. See benches/compare/main.rs.
 # make bench-search CACHE=DIR
@@ -144,7 +145,7 @@ dist:
 
 fuzz:
 	$(CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture
-	$(CARGO) test --test integration fuzz_ -- --ignored --nocapture
+	$(CARGO) test --test integration -- --ignored --nocapture fuzz_ crash:: replicas_converge
 
 SEEDS ?= 10000
 

@@ -4,6 +4,7 @@ use crate::port::free_port;
 use crate::{Client, Reply, TEST_TIMEOUT, signal, wait_until};
 use std::cell::Cell;
 use std::fs::{self, File, OpenOptions};
+use std::io::{Seek, SeekFrom};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -92,10 +93,11 @@ impl ServerProcess {
     pub fn spawn(command: &mut Command, dir: &Path, port: u16) -> ServerProcess {
         let log =
             OpenOptions::new().create(true).append(true).open(dir.join(LOG_FILE)).expect("open the log");
+        let mut log_file = File::open(dir.join(LOG_FILE)).expect("open the log");
+        log_file.seek(SeekFrom::End(0)).expect("skip the output of earlier servers");
         command.current_dir(dir).stdin(Stdio::null());
         command.stdout(log.try_clone().expect("clone the log handle")).stderr(log);
         let child = command.spawn().expect("start the server");
-        let log_file = File::open(dir.join(LOG_FILE)).expect("open the log");
         ServerProcess {
             child,
             port,
@@ -175,19 +177,20 @@ thread_local! {
 /// across elections, such as the durability of acknowledged writes.
 ///
 /// Most cluster tests assume which node is the primary, and a busy machine can cause an election. If such a
-/// test fails and one of its nodes has logged a stall, `scripts/run-tests` therefore repeats the test.
+/// test fails, one of its nodes has logged a stall and none has crashed, `scripts/run-tests` repeats it.
 pub fn forbid_repeat() {
     MAY_REPEAT.set(false);
 }
 
 impl Drop for ServerProcess {
     fn drop(&mut self) {
-        if std::thread::panicking()
-            && MAY_REPEAT.get()
-            && !*self.was_stopped.get_mut()
-            && std::io::read_to_string(&self.log_file).is_ok_and(|log| log.contains("can cause an election"))
-        {
-            println!("STALLED {}", std::thread::current().name().unwrap_or_default());
+        if std::thread::panicking() {
+            let log = std::io::read_to_string(&self.log_file).unwrap_or_default();
+            if !MAY_REPEAT.get() || log.contains("BUG REPORT") {
+                println!("NOT REPEATABLE");
+            } else if log.contains("can cause an election") && !*self.was_stopped.get_mut() {
+                println!("STALLED {}", std::thread::current().name().unwrap_or_default());
+            }
         }
         let _already_exited = self.child.kill();
         let _already_exited = self.child.wait();
