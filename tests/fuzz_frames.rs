@@ -14,7 +14,7 @@ use aikv_db::command::spec::Flags;
 use aikv_sys::alloc::used_memory;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
-use aikv_sys::util::rng::Rng;
+use aikv_sys::util::rng::{Rng, test_size};
 use aikv_testkit::resp::reply_len;
 
 /// Number of frames in the default run and in the long run.
@@ -311,7 +311,7 @@ fn fuzz(frames: u64) {
 
 #[test]
 fn random_frames_get_well_formed_replies() {
-    fuzz(FRAMES);
+    fuzz(test_size(FRAMES / 4, FRAMES));
 }
 
 #[test]

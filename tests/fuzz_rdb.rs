@@ -17,7 +17,7 @@ use aikv_persistence::rdb::{
     self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions, dump,
 };
 use aikv_sys::alloc::used_memory;
-use aikv_sys::util::rng::Rng;
+use aikv_sys::util::rng::{Rng, test_size};
 use aikv_timeseries::{
     Aggregator, Buckets, Compaction, DuplicatePolicy, Encoding, Label, Rule, Sample, Series, Settings,
 };
@@ -384,7 +384,7 @@ fn run(default_rounds: u64) {
 
 #[test]
 fn corrupted_rdbs_and_payloads_load_safely() {
-    run(ROUNDS);
+    run(test_size(ROUNDS / 4, ROUNDS));
 }
 
 #[test]

@@ -198,8 +198,9 @@ fn slots_can_be_counted_listed_and_moved() {
         set(&mut from, 0, &format!("{{{}}}{number}", number % 70), number, ttl);
     }
     let all = keys(&from, 0);
-    for slot in 0..SLOTS {
-        let expected: BTreeSet<_> = all.keys().filter(|key| key_slot(key) == slot).cloned().collect();
+    let mut by_slot = vec![BTreeSet::new(); usize::from(SLOTS)];
+    all.keys().for_each(|key| _ = by_slot[usize::from(key_slot(key))].insert(key.clone()));
+    for (slot, expected) in (0..SLOTS).zip(by_slot) {
         assert_eq!(from.db(0).slot_len(slot), expected.len());
         let listed = from.db(0).slot_keys(slot, usize::MAX);
         assert_eq!(listed.into_iter().map(Vec::from).collect::<BTreeSet<_>>(), expected);

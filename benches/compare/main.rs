@@ -60,7 +60,7 @@ use report::{Report, Section};
 use server::{BenchServer, ServerKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-pub use table::{BenchResult, Goal};
+pub(crate) use table::{BenchResult, Goal};
 
 /// Default time limit of one benchmark. The snapshots of 22 million keys take longest.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1200);
@@ -260,17 +260,17 @@ fn usage_error(message: &str) -> ! {
 }
 
 /// Returns the median, or NaN if there are no values.
-pub fn median(values: Vec<f64>) -> f64 {
+pub(crate) fn median(values: Vec<f64>) -> f64 {
     percentile(values, 50.0)
 }
 
 /// Returns the value that `percent` of the values are below, or NaN if there are none.
-pub fn percentile(mut values: Vec<f64>, percent: f64) -> f64 {
+pub(crate) fn percentile(mut values: Vec<f64>, percent: f64) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get((values.len() as f64 * percent / 100.0) as usize).copied().unwrap_or(f64::NAN)
 }
 
 /// Starts a server; see [`BenchServer::start`].
-pub fn start(kind: ServerKind, extra: &[&str]) -> BenchServer {
+pub(crate) fn start(kind: ServerKind, extra: &[&str]) -> BenchServer {
     BenchServer::start(kind, extra)
 }

@@ -13,8 +13,14 @@ pub(crate) type Dial = fn(&str, u16, Duration, Option<&TlsContext>) -> io::Resul
 /// A blocking byte stream. A call fails with `TimedOut` if it makes no progress for the `idle` duration.
 pub trait MigrateTransport: Send {
     /// Sends all bytes.
+    ///
+    /// # Errors
+    /// Fails on a timeout or a broken connection.
     fn send(&mut self, bytes: &[u8], idle: Duration) -> io::Result<()>;
     /// Receives some bytes. Returns 0 at end of stream.
+    ///
+    /// # Errors
+    /// Fails on a timeout or a broken connection.
     fn receive(&mut self, buf: &mut [u8], idle: Duration) -> io::Result<usize>;
 }
 

@@ -18,6 +18,7 @@ mod node;
 mod scenario;
 mod world;
 
+use aikv_sys::util::rng::test_size;
 use scenario::failures;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -25,10 +26,10 @@ fn env_or(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// Runs a scenario with `default` seeds, or with `AIKV_SEEDS` seeds up to `max_seeds`.
+/// Runs a scenario with one seed (`default` in a full run), or with `AIKV_SEEDS` seeds up to `max_seeds`.
 fn run_seeds(default: u64, max_seeds: u64, scenario: fn(u64) -> Result<world::SimStats, String>) {
     aikv_collections::hash::seed_hashes(7);
-    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", default).min(max_seeds));
+    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, default)).min(max_seeds));
     for seed in first..first + count {
         if let Err(error) = scenario(seed) {
             panic!("AIKV_SEED={seed}: {error}");
@@ -47,7 +48,7 @@ fn minority_recovers_with_forced_takeover() {
 #[test]
 fn nodes_converge_after_power_loss_everywhere() {
     aikv_collections::hash::seed_hashes(7);
-    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", 8).min(1000));
+    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, 8)).min(1000));
     let mut total = world::SimStats::default();
     for seed in first..first + count {
         match failures::run_power_loss(seed) {
@@ -101,8 +102,10 @@ fn topology_change_reaches_200_nodes_within_a_second() {
 #[test]
 fn history_is_linearizable_under_faults_and_migrations() {
     aikv_collections::hash::seed_hashes(7);
-    let (first, count, step) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", 6), env_or("AIKV_STEP", 1));
-    let regressions = REGRESSION_SEEDS.iter().copied().filter(|_| std::env::var("AIKV_SEED").is_err());
+    let (first, count, step) =
+        (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, 6)), env_or("AIKV_STEP", 1));
+    let regressions = REGRESSION_SEEDS.iter().copied().take(test_size(1, usize::MAX));
+    let regressions = regressions.filter(|_| std::env::var("AIKV_SEED").is_err());
     let (mut total, mut failed) = (world::SimStats::default(), Vec::new());
     for seed in regressions.chain((0..count).map(|i| first + i * step)) {
         let outcome = catch_unwind(AssertUnwindSafe(|| failures::run(seed)));

@@ -260,10 +260,14 @@ fn no_data_command_exceeds_reply_limit() {
     let blocking = names("blocking");
     let groups = setups.map(|(category, setup)| (names(category), setup));
     for (commands, setup) in groups {
+        let reset = expand(&format!("FLUSHALL ; {setup}"));
+        let reset: Vec<Vec<&str>> = reset.split(" ; ").map(|request| request.split(' ').collect()).collect();
         for name in commands.iter().filter(|name| !blocking.contains(name)) {
             let Reply::Text(name) = name else { panic!("{name:?}") };
             for shape in shapes {
-                run(&mut client, &format!("FLUSHALL ; {setup}"));
+                for request in &reset {
+                    assert!(!client.try_call_raw(request).unwrap().starts_with(b"-"), "{setup}");
+                }
                 let request = expand(&format!("{} {shape}", name.replace('|', " ")));
                 let reply = client.try_call_raw(&request.split(' ').collect::<Vec<_>>());
                 let len = reply.unwrap_or_else(|error| panic!("{name} {shape}: {error}")).len();

@@ -5,7 +5,7 @@
 //! The seed is printed. `AIKV_SEED` reproduces a run, `AIKV_SCRIPTS` sets the number of scripts, and `make
 //! fuzz` starts the long run.
 
-use aikv_sys::util::rng::Rng;
+use aikv_sys::util::rng::{Rng, test_size};
 use aikv_testkit::{Client, Reply, ServerProcess, serial_guard};
 use std::time::{Duration, Instant};
 
@@ -225,7 +225,7 @@ fn run(caller: &mut Client, other: &mut Client, code: &str) -> Result<bool, Stri
 #[test]
 fn scripts() {
     let _serial = serial_guard();
-    fuzz(SCRIPTS);
+    fuzz(test_size(SCRIPTS / 4, SCRIPTS));
 }
 
 #[test]

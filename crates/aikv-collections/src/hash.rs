@@ -41,6 +41,7 @@ pub fn enable_slot_hashes() {
 }
 
 /// Returns true if key hashes embed the hash slot.
+#[inline]
 pub fn hashes_embed_slots() -> bool {
     SEEDS.get().is_some_and(|seeds| seeds.embed_slots.load(Ordering::Relaxed))
 }

@@ -1,6 +1,6 @@
-//! Settings of the process that depend on several options: daemonizing and the server log.
+//! Settings of the process that depend on several options: daemonizing, the server log and `oom_score_adj`.
 
-use super::{Config, LogFormat, LogTimestampFormat, Supervised, YesNoAuto};
+use super::{Config, LogFormat, LogTimestampFormat, OomScoreAdj, Supervised, YesNoAuto};
 use aikv_sys::logging as logger;
 use std::path::PathBuf;
 
@@ -58,5 +58,33 @@ fn is_supervised(supervised: Supervised) -> bool {
             ["NOTIFY_SOCKET", "UPSTART_JOB"].iter().any(|name| std::env::var_os(name).is_some())
         }
         Supervised::Systemd | Supervised::Upstart => true,
+    }
+}
+
+/// The role of a process, used as an index into `oom-score-adj-values`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OomClass {
+    /// The server, as a primary.
+    Primary = 0,
+    /// The server, as a replica.
+    Replica = 1,
+    /// A fork child.
+    Child = 2,
+}
+
+/// The kernel accepts scores from -1000 to 1000.
+const OOM_SCORE_MAX: i32 = 1000;
+
+impl Config {
+    /// Returns the score for `class`. `base` is the process's score before any adjustment. Returns `None` if
+    /// `oom-score-adj` is `no`. Also returns `None` if the adjustment is relative and `base` is unknown.
+    pub fn oom_score(&self, class: OomClass, base: Option<i32>) -> Option<i32> {
+        let value = self.oom_score_adj_values[class as usize];
+        let score = match self.oom_score_adj {
+            OomScoreAdj::No => return None,
+            OomScoreAdj::Relative => base? + value,
+            _ => value,
+        };
+        Some(score.clamp(-OOM_SCORE_MAX, OOM_SCORE_MAX))
     }
 }

@@ -301,7 +301,7 @@ pub(super) fn value(literal: TomlValue) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use aikv_sys::util::rng::Rng;
+    use aikv_sys::util::rng::{Rng, test_size};
 
     const CONF: &str = "\
 # My server
@@ -428,7 +428,7 @@ include other.conf
             assert_eq!(lost.map(|option| option.name), None, "{text}");
             assert_eq!(back.users, config.users, "{text}");
         };
-        for round in 0..60 {
+        for round in 0..test_size(8, 60) {
             let (first, mut second) = (random(), random());
             // Users are not written to the configuration file when `aclfile` is set.
             if second.aclfile.is_empty() {

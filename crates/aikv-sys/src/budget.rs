@@ -106,6 +106,7 @@ impl Budget {
     }
 
     /// Returns how many more bytes the request may allocate.
+    #[inline]
     pub fn bytes_left(&self) -> usize {
         self.memory_limit().saturating_sub(self.allocated_bytes())
     }

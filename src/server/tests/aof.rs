@@ -812,7 +812,7 @@ fn random_aof_corruption_does_not_panic() {
     let seed = 5;
     println!("seed {seed}");
     let mut rng = aikv_sys::util::rng::Rng::from_seed(seed);
-    for _ in 0..300 {
+    for _ in 0..aikv_sys::util::rng::test_size(100, 300) {
         let mut corrupt = original.clone();
         for _ in 0..1 + rng.below(3) {
             let at = rng.below(corrupt.len() as u64) as usize;

@@ -6,7 +6,7 @@ use super::aof::{TestEnv, create_at, query, start_at};
 use crate::testing::START_MS;
 use aikv_persistence::persistence::Persistence;
 use aikv_sys::background::Background;
-use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_sys::util::rng::{Rng, test_seed, test_size};
 
 /// Upper bound of the generated TTLs.
 const MAX_TTL_MS: u64 = 4_000;
@@ -99,7 +99,7 @@ fn request(rng: &mut Rng) -> String {
 #[test]
 fn aof_replay_after_ttls_passed_matches_running_server() {
     let mut rng = Rng::from_seed(test_seed());
-    for round in 0..30 {
+    for round in 0..test_size(10, 30) {
         let mut env = TestEnv::new(&[("appendfsync", "no")]);
         let (client, mut elapsed_ms) = (env.client(), 0);
         let mut program = Vec::new();

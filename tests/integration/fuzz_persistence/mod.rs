@@ -16,7 +16,7 @@ mod snapshot;
 use crate::AIKV;
 use aikv::testing::server::command_table;
 use aikv_db::command::spec::{Flags, Spec};
-use aikv_sys::util::rng::test_seed;
+use aikv_sys::util::rng::{test_seed, test_size};
 use aikv_testkit::{Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
 use generator::{Generator, Request, Timeouts};
 use snapshot::{Activity, DATABASES, Inspector, Snapshot, Value, assert_equal, call};
@@ -291,7 +291,7 @@ fn fuzz(default_rounds: u64) {
 
 #[test]
 fn accepted_writes_survive() {
-    fuzz(ROUNDS);
+    fuzz(test_size(1, ROUNDS));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use aikv_db::value::{EncodingLimits, Entry, ListpackValue, ValueType, digest::va
 use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
 use aikv_persistence::rdb::{AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, dump::dump};
 use aikv_sys::util::digest::{hex, sha1};
-use aikv_sys::util::rng::test_seed;
+use aikv_sys::util::rng::{test_seed, test_size};
 use aikv_testkit::{Client, ServerProcess, wait_until};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -165,7 +165,7 @@ fn fuzz(rounds: usize) {
 
 #[test]
 fn snapshot_is_unaffected_by_later_commands() {
-    fuzz(ROUNDS);
+    fuzz(test_size(ROUNDS / 3, ROUNDS));
 }
 
 #[test]

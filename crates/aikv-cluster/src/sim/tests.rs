@@ -60,7 +60,8 @@ fn env_or(name: &str, default: u64) -> u64 {
 
 /// Runs `AIKV_SEEDS` seeds, starting at `AIKV_SEED`.
 fn run_many(faults: FaultProfile, default: u64) {
-    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", default));
+    let (first, count) =
+        (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", aikv_sys::util::rng::test_size(3, default)));
     let mut total = super::SimStats::default();
     let mut failed = Vec::new();
     for seed in first..first + count {

@@ -105,7 +105,7 @@ fn run(random: &mut Random, limits: QuicklistLimits, steps: usize) {
 #[test]
 fn random_operations_match_vec_deque() {
     let mut random = Random::from_env();
-    let steps = if cfg!(miri) { 60 } else { 6_000 };
+    let steps = if cfg!(miri) { 60 } else { aikv_sys::util::rng::test_size(1_500, 6_000) };
     for fill in [-2, -1, 3, 1, 40, 0, -5] {
         for (compress_depth, plain_threshold) in [(0, 0), (1, 0), (2, 20), (1, 1)] {
             run(&mut random, QuicklistLimits { fill, compress_depth, plain_threshold }, steps);

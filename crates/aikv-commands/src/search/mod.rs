@@ -1,6 +1,6 @@
 //! The commands of the query engine (FT.*). Replies and errors follow RediSearch 2.10.
 //!
-//! A query has three parts: a request is parsed, a [`Task`](aikv_db::command::task::Task) runs it on the local index and
+//! A query has three parts: a request is parsed, a `Task` runs it on the local index and
 //! produces plain data, and a reply is written from that data. If the index is still scanning the existing
 //! keys, the query waits, so that it does not miss the keys that the scan has yet to reach.
 

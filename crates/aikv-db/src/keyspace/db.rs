@@ -460,19 +460,17 @@ impl Db {
         if self.len() > 1000 {
             return;
         }
-        let count = |entries: &mut dyn Iterator<Item = DictRef<'_, Entry>>| {
-            entries.fold(KeyCounts::default(), |mut sum, entry| {
-                sum.update(KeyCounts::default(), KeyCounts::of(&entry));
-                sum
-            })
-        };
-        assert_eq!(count(&mut self.iter()), self.totals, "database counts do not match the entries");
-        let labels = |entry: DictRef<'_, Entry>| Some(timeseries::view(&entry)?.labels().iter().count());
-        assert_eq!(
-            self.iter().filter_map(labels).sum::<usize>(),
-            self.labels.label_count(),
-            "stale label index"
-        );
-        self.tables.check(|table| count(&mut table.iter()));
+        let (mut totals, mut labels) = (KeyCounts::default(), 0);
+        self.tables.check(|table| {
+            let mut counts = KeyCounts::default();
+            for entry in table.iter() {
+                counts.update(KeyCounts::default(), KeyCounts::of(&entry));
+                labels += timeseries::view(&entry).map_or(0, |series| series.labels().iter().count());
+            }
+            totals.update(KeyCounts::default(), counts);
+            counts
+        });
+        assert_eq!(totals, self.totals, "database counts do not match the entries");
+        assert_eq!(labels, self.labels.label_count(), "stale label index");
     }
 }

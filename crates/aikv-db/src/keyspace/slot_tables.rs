@@ -291,19 +291,26 @@ impl DbTables {
         SlotTable { entries: std::mem::replace(entries, new.entries), counts }
     }
 
-    /// Verifies the counts of every slot and group, using `count` to recount a table.
-    pub(crate) fn check(&self, count: impl Fn(&Dict<Entry>) -> KeyCounts) {
-        if let DbTables::BySlot(slots) = self {
-            for (table, counts) in slots.tables.iter().zip(&slots.counts) {
-                // Most tables are empty, and a debug build runs this after every command.
-                if !table.is_empty() || (counts.keys | counts.volatile | counts.volatile_fields) != 0 {
-                    assert_eq!(count(table), *counts, "slot counts do not match the entries");
-                }
+    /// Verifies the counts of every slot and group. Calls `count` once to recount each table that has keys.
+    pub(crate) fn check(&self, mut count: impl FnMut(&Dict<Entry>) -> KeyCounts) {
+        let slots = match self {
+            DbTables::Single(table) => {
+                count(table);
+                return;
             }
-            let sums =
-                slots.counts.chunks(SLOTS_PER_GROUP).map(|group| group.iter().map(|c| c.keys).sum::<usize>());
-            assert!(sums.eq(slots.groups), "group counts do not match the slots");
+            DbTables::BySlot(slots) => slots,
+        };
+        // A debug build runs this after every command, and would spend most of its time in iterators.
+        let (mut slot, mut groups) = (0, [0; SLOT_COUNT / SLOTS_PER_GROUP]);
+        while slot < SLOT_COUNT {
+            let (table, counts) = (&slots.tables[slot], &slots.counts[slot]);
+            if !table.is_empty() || (counts.keys | counts.volatile | counts.volatile_fields) != 0 {
+                assert_eq!(count(table), *counts, "slot counts do not match the entries");
+                groups[slot / SLOTS_PER_GROUP] += counts.keys;
+            }
+            slot += 1;
         }
+        assert_eq!(groups, slots.groups, "group counts do not match the slots");
     }
 }
 

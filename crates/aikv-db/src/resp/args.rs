@@ -58,6 +58,7 @@ impl<'a> Args<'a> {
     }
 
     /// Returns argument `i`, or `None` if it is out of range.
+    #[inline]
     pub fn try_get(&self, i: usize) -> Option<&'a [u8]> {
         (i < self.args.len()).then(|| self.get(i))
     }
@@ -76,6 +77,7 @@ impl<'a> Args<'a> {
     }
 
     /// Returns the arguments from index `i` onward, for a subcommand or a nested command.
+    #[inline]
     pub fn skip(&self, i: usize) -> Args<'a> {
         Args { buf: self.buf, args: &self.args[i.min(self.args.len())..], big: self.big }
     }

@@ -259,6 +259,7 @@ pub fn is_empty(entry: &Entry) -> bool {
 
 /// Returns the earliest expire time of a hash field (Unix time in ms), or `None` if the value has no field
 /// TTLs.
+#[inline]
 pub fn next_field_expiry(entry: &Entry) -> Option<i64> {
     match entry.payload() {
         Payload::Object(Object::Hash(_)) => hash::view(entry, i64::MIN).next_expiry(),

@@ -149,6 +149,7 @@ impl Buffer for PackedBuffer<'_> {
         bytes(self.0).expect("the encoding is packed")
     }
 
+    #[inline]
     fn bytes_mut(&mut self) -> &mut [u8] {
         match self.0.payload_mut() {
             PayloadMut::Inline(bytes) => bytes,

@@ -356,7 +356,7 @@ impl<R: Read> AofReader<R> {
         while self.buffer.len() - self.next < wanted {
             let len = self.buffer.len();
             let read_size = READ_CHUNK_BYTES.max(wanted.saturating_sub(len).min(64 << 20));
-            self.buffer.resize(len + read_size, 0);
+            aikv_sys::util::resize_zeroed(&mut self.buffer, len + read_size);
             let read = self.source.read(&mut self.buffer[len..]);
             self.buffer.truncate(len + *read.as_ref().unwrap_or(&0));
             match read {
@@ -457,7 +457,7 @@ fn has_later_checksum(mut file: impl Read, from: u64) -> io::Result<bool> {
     let mut window_offset = from;
     loop {
         let len = window.len();
-        window.resize(len + READ_CHUNK_BYTES, 0);
+        aikv_sys::util::resize_zeroed(&mut window, len + READ_CHUNK_BYTES);
         let n = file.read(&mut window[len..])?;
         window.truncate(len + n);
         let found = window.windows(CHECKSUM_PREFIX.len()).enumerate().filter(|(_, w)| *w == CHECKSUM_PREFIX);

@@ -372,7 +372,7 @@ mod tests {
     };
     use aikv_db::resp::OwnedArgs;
     use aikv_sys::file::{DiskFault, FileOperation, exclusive};
-    use aikv_sys::util::rng::Rng;
+    use aikv_sys::util::rng::{Rng, test_size};
     use std::io::Cursor;
 
     /// Returns a small AOF with timestamp annotations and a checksum after every command.
@@ -498,7 +498,7 @@ mod tests {
         let seed = 11;
         let mut rng = Rng::from_seed(seed);
         let bytes = sample();
-        for _ in 0..20_000 {
+        for _ in 0..test_size(4_000, 20_000) {
             let mut corrupt = bytes.clone();
             for _ in 0..1 + rng.below(4) {
                 let at = rng.below(corrupt.len() as u64) as usize;

@@ -15,3 +15,8 @@ pub mod rng;
 pub mod shrink;
 pub mod sort;
 pub mod text;
+
+/// Like `buffer.resize(len, 0)`, which writes one byte at a time in a crate that is not optimized.
+pub fn resize_zeroed(buffer: &mut Vec<u8>, len: usize) {
+    buffer.resize(len, 0);
+}

@@ -8,7 +8,8 @@ fn env_or(name: &str, default: u64) -> u64 {
 
 #[test]
 fn one_cluster_forms_under_all_faults() {
-    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", 40));
+    let (first, count) =
+        (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", aikv_sys::util::rng::test_size(10, 40)));
     let mut coverage = Coverage::default();
     for seed in first..first + count {
         if let Err(error) = run(seed, FoundingRule::AllNodes, &mut coverage) {

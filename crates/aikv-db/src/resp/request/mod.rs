@@ -224,7 +224,7 @@ impl QueryBuffer {
             let target = self.filled + extra.max(self.filled);
             self.count_moved(self.filled);
             self.buf.reserve_exact(target - self.buf.len());
-            self.buf.resize(target, 0);
+            aikv_sys::util::resize_zeroed(&mut self.buf, target);
         }
     }
 

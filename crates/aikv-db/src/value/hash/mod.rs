@@ -194,6 +194,7 @@ impl<'a> HashView<'a> {
     }
 
     /// Returns the earliest expire time of any field, including expired ones.
+    #[inline]
     pub fn next_expiry(self) -> Option<i64> {
         match self.repr {
             HashRepr::Listpack(_) | HashRepr::Shaped(_) => None,

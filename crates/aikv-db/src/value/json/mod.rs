@@ -72,9 +72,9 @@ pub trait ObjectExt<'a> {
     /// Returns the number of members.
     fn len(self) -> usize;
     /// Returns true for `{}`.
-    fn is_empty(self) -> bool
+    fn is_empty(&self) -> bool
     where
-        Self: Sized,
+        Self: Copy,
     {
         self.len() == 0
     }
