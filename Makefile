@@ -94,7 +94,7 @@ RUN_TESTS = CARGO='$(CARGO)' scripts/run-tests --allow-missing '$(ALLOW_MISSING)
 test: toolchain
 	@$(RUN_TESTS)
 
-test-compat: toolchain
+test-compat: toolchain $(if $(REDIS_SRC),all)
 	@$(RUN_TESTS) --compat $(if $(REDIS_SRC),--redis-src $(REDIS_SRC))
 
 test-full: toolchain

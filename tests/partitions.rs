@@ -5,7 +5,7 @@
 //! databases behind a round-robin balancer.
 //!
 //! Run with `AIKV_SECONDS=3600 cargo test --release --test partitions -- --ignored --nocapture`. Set
-//! `AIKV_PEER` to the absolute path of another server, or its name on `PATH`, to test that one instead.
+//! `AIKV_PEER` to the name of a reference server, such as `valkey`, to test that one instead.
 #![allow(clippy::disallowed_types)] // These tests run in real time.
 
 use aikv_sys::util::hash_slot::key_slot;
@@ -30,7 +30,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Returns the server binary to test instead of AiKv, if any.
 fn other_program() -> Option<String> {
-    std::env::var("AIKV_PEER").ok()
+    std::env::var("AIKV_PEER").ok().map(|name| aikv_testkit::reference(&name))
 }
 
 /// Returns the second octet of the subnet. Set `AIKV_NET=78` to run a second instance concurrently.

@@ -150,7 +150,7 @@ mod tests {
     use crate::value::{self, ValueType, digest, set, zset};
     use aikv_collections::entry::NewPayload;
     use aikv_sys::defrag::DefragSelection;
-    use aikv_sys::util::rng::{Rng, test_seed, test_size};
+    use aikv_sys::util::rng::{Rng, test_seed};
     use std::collections::HashMap;
 
     const START_MS: i64 = 1_767_225_600_000;
@@ -214,7 +214,7 @@ mod tests {
         let (mut model, mut now_ms, mut passes) = (Model::new(), START_MS, 0);
         let (mut pass, mut defragger) = (KeyspaceDefrag::default(), Defragger::new(DefragSelection::All));
         ks.begin(now_ms);
-        for round in 0..test_size(6_000, 12_000) {
+        for round in 0..12_000 {
             passes += usize::from(!ks.defrag_step(&mut pass, 100, &mut defragger));
             // The key count alternates between growing to a few hundred and shrinking.
             let keys = [500, 30][round / 3_000 % 2];
