@@ -80,10 +80,8 @@ profile:
 	rm -rf $(PROFILE)/build $(PROFILE)/counts
 	$(MAKE) all
 
-# The Raft simulator and the AOF corruption fuzzer are slow, so only `make test` runs them.
-# Selecting packages with `-p` would change the enabled features, and `make test` would have to rebuild.
 check: lint
-	$(CARGO) test --lib --test in_process -- --skip sim:: --skip aof::writer::tests::random_corruption
+	@$(RUN_TESTS) --unit
 
 check-packaging: all
 	scripts/check-packaging ./aikv
