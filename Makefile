@@ -14,6 +14,9 @@
 # make fuzz       Run the fuzzers: a million requests, half a million corrupt RDB files, 40,000 scripts, and
 #                 half a million commands whose results must survive replication and restarts. Then kill
 #                 servers and replicas hundreds of times under load.
+# make fuzz-guided [FUZZ_SECONDS=300]
+#                 Run each coverage-guided fuzz target in tests/fuzz under AddressSanitizer. Needs cargo-fuzz.
+# make sanitize   Run the tests of the crates that have unsafe code under AddressSanitizer.
 # make sim        Run the Raft group simulator and the cluster simulator with up to $(SEEDS) seeds per scenario.
 # make bench      Compare with Redis and Valkey, and fail on a regression. See benches/compare/main.rs.
 # make bench-search CACHE=DIR
@@ -29,7 +32,7 @@ PREFIX ?= /usr/local
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: all toolchain ha cluster profile check check-packaging test test-compat test-full lint rustdoc docs bench bench-search install deb dist fuzz sim clean
+.PHONY: all toolchain ha cluster profile check check-packaging test test-compat test-full lint rustdoc docs bench bench-search install deb dist fuzz fuzz-guided sanitize sim clean
 
 PROFILE := $(abspath $(TARGET))/profile
 # A function that has changed since the profile was recorded is built without it. Do not warn about each one.
@@ -144,6 +147,26 @@ dist:
 fuzz:
 	$(CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture
 	$(CARGO) test --test integration -- --ignored --nocapture fuzz_ crash:: replicas_converge
+
+# Sanitizers are unstable options of rustc. RUSTC_BOOTSTRAP enables them on the stable toolchain.
+FUZZ_SECONDS ?= 300
+FUZZ_TARGETS ?= $(basename $(notdir $(wildcard tests/fuzz/targets/*.rs)))
+FUZZ_DIR := $(abspath $(TARGET))/fuzz
+fuzz-guided:
+	AIKV_CORPUS=$(FUZZ_DIR)/corpus $(CARGO) test --test fuzz_rdb guided
+	cp Cargo.lock tests/fuzz
+	for target in $(FUZZ_TARGETS); do \
+		RUSTC_BOOTSTRAP=1 $(CARGO) fuzz run --fuzz-dir tests/fuzz --target-dir $(FUZZ_DIR) $$target \
+			$(FUZZ_DIR)/corpus/$$target -- -max_total_time=$(FUZZ_SECONDS) -max_len=4096 -timeout=60 || exit; \
+	done
+
+# Several tests leak on purpose. The second command proves that the sanitizer is active.
+SANITIZE = RUSTC_BOOTSTRAP=1 RUSTFLAGS=-Zsanitizer=address ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1 \
+	$(CARGO) test --target $(shell rustc --print host-tuple) --target-dir $(TARGET)/sanitize --lib --no-fail-fast \
+	-p aikv-sys -p aikv-collections -p aikv-lua --features aikv-sys/sanitizer,corosensei/sanitizer
+sanitize:
+	$(SANITIZE)
+	$(SANITIZE) -- --ignored use_after_free 2>&1 | grep 'ERROR: AddressSanitizer: heap-use-after-free'
 
 SEEDS ?= 10000
 

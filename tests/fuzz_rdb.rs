@@ -3,24 +3,25 @@
 //! `AIKV_SEED` to repeat a run and `AIKV_ROUNDS` to change its length. For the long run, use `cargo test
 //! --test fuzz_rdb -- --ignored`.
 
+#[path = "fuzz/checks/mod.rs"]
+mod checks;
+
 use aikv_collections::hash::seed_hashes;
-use aikv_config::Config;
 use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
 use aikv_db::keyspace::{Keyspace, LazyFreeHandle};
-use aikv_db::value::digest::value_digest;
 use aikv_db::value::stream::{self, IdSpec, Stream};
 use aikv_db::value::{
     EncodingLimits, Entry, ValueType, empty_entry, hash, list, module_type, set, string, value_types, zset,
 };
-use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
-use aikv_persistence::rdb::{
-    self, AccessInfo, Compression, RdbLoadStatus, RdbLoader, RdbVisitor, RdbWriteOptions, dump,
-};
+use aikv_persistence::rdb::{self, Compression, RdbWriteOptions, dump};
 use aikv_sys::alloc::used_memory;
+use aikv_sys::util::quote::split_args;
 use aikv_sys::util::rng::{Rng, test_size};
+use aikv_testkit::resp::encode_request;
 use aikv_timeseries::{
     Aggregator, Buckets, Compaction, DuplicatePolicy, Encoding, Label, Rule, Sample, Series, Settings,
 };
+use checks::{DEFAULT_LIMITS, TIGHT_LIMITS, assert_round_trips};
 
 /// Number of rounds in the default run.
 const ROUNDS: u64 = 5_000;
@@ -274,46 +275,6 @@ fn corrupt(rng: &mut Rng, bytes: &mut Vec<u8>, end: usize) {
     }
 }
 
-/// A visitor that collects the loaded entries.
-struct EntryCollector {
-    entries: Vec<Entry>,
-}
-
-impl RdbVisitor for EntryCollector {
-    fn on_select_db(&mut self, _: u64) -> Result<(), RejectReason> {
-        Ok(())
-    }
-
-    fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), RejectReason> {
-        self.entries.push(entry);
-        Ok(())
-    }
-
-    fn on_empty_key(&mut self, _: &[u8]) {}
-
-    fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
-        Ok(())
-    }
-
-    fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
-        Ok(())
-    }
-
-    fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), RejectReason> {
-        Err(RejectReason::other("no modules"))
-    }
-}
-
-/// Asserts that a loaded value survives a `DUMP` and `RESTORE` round trip.
-fn assert_round_trips(entry: &Entry, limits: &EncodingLimits) {
-    let payload = dump::dump(entry, Compression::Off);
-    let restored =
-        dump::restore(&payload, entry.key(), None, limits).expect("a dumped value can be restored");
-    let mut restored = restored.expect("the value is not empty");
-    restored.set_expiry(entry.expiry());
-    assert_eq!(value_digest(&restored), value_digest(entry));
-}
-
 fn snapshot(rng: &mut Rng, limits: &EncodingLimits) -> Vec<u8> {
     let mut ks = Keyspace::new(2, AccessClock::new(AccessPolicy::Lru, NOW_MS), 1, LazyFreeHandle::inline());
     ks.begin(NOW_MS);
@@ -337,24 +298,24 @@ fn snapshot(rng: &mut Rng, limits: &EncodingLimits) -> Vec<u8> {
     rdb::write(sink, &ks, &[b"library"], &options, &mut ()).expect("writing to a Vec succeeds").0.into_inner()
 }
 
+fn env_number(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
 fn run(default_rounds: u64) {
-    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let (seed, rounds) = (number("AIKV_SEED").unwrap_or(1), number("AIKV_ROUNDS").unwrap_or(default_rounds));
+    let (seed, rounds) =
+        (env_number("AIKV_SEED").unwrap_or(1), env_number("AIKV_ROUNDS").unwrap_or(default_rounds));
     println!("AIKV_SEED={seed} AIKV_ROUNDS={rounds}");
     seed_hashes(seed);
     let mut rng = Rng::from_seed(seed);
-    let default_limits = EncodingLimits::from_config(&Config::default());
-    let mut tight_limits = default_limits;
-    tight_limits.hash.max_listpack_entries = 4;
-    tight_limits.zset.max_listpack_entries = 4;
-    tight_limits.set.max_listpack_entries = 4;
-    tight_limits.set.max_intset_entries = 4;
-    tight_limits.list.fill = 4;
     let before = used_memory();
     let (mut accepted, mut rejected) = (0, 0);
     for round in 0..rounds {
-        let (from, to) =
-            if round % 2 == 0 { (&default_limits, &tight_limits) } else { (&tight_limits, &default_limits) };
+        let (from, to) = if round % 2 == 0 {
+            (&*DEFAULT_LIMITS, &*TIGHT_LIMITS)
+        } else {
+            (&*TIGHT_LIMITS, &*DEFAULT_LIMITS)
+        };
         let mut payload = match rng.below(8) {
             0 => json_payload(&mut rng),
             _ => dump::dump(&random_entry(&mut rng, b"k", from), Compression::Lzf),
@@ -371,10 +332,9 @@ fn run(default_rounds: u64) {
         let mut file = snapshot(&mut rng, from);
         let end = file.len();
         corrupt(&mut rng, &mut file, end);
-        let mut collector = EntryCollector { entries: Vec::new() };
-        let mut loader = RdbLoader::new(&file[..], *to, ChecksumMode::Skip);
-        while let Ok(RdbLoadStatus::More) = loader.step(&mut collector, 1 + rng.below(500)) {}
-        collector.entries.iter().for_each(|entry| assert_round_trips(entry, from));
+        checks::load_rdb(&file, to, 1 + rng.below(500))
+            .iter()
+            .for_each(|entry| assert_round_trips(entry, from));
         let used = used_memory().saturating_sub(before);
         assert!(used < MEMORY_MAX, "round {round}: {used} bytes in use");
     }
@@ -391,4 +351,55 @@ fn corrupted_rdbs_and_payloads_load_safely() {
 #[ignore = "takes minutes; run with make fuzz"]
 fn corrupted_rdbs_and_payloads_load_safely_long() {
     run(ROUNDS_LONG);
+}
+
+/// Returns the arguments of the requests in the transcripts.
+fn transcript_requests() -> Vec<Vec<Vec<u8>>> {
+    let files = std::fs::read_dir("tests/transcripts").expect("list the transcripts").flatten();
+    let text: String = files.map(|file| std::fs::read_to_string(file.path()).expect("read a file")).collect();
+    text.lines().filter_map(|line| split_args(line.strip_prefix("> ")?.as_bytes())).collect()
+}
+
+/// Runs a fuzz target on `inputs`. If `AIKV_CORPUS` is set, also writes the inputs to that directory.
+fn seed_target(name: &str, check: fn(&[u8]), inputs: impl Iterator<Item = Vec<u8>>) {
+    let inputs: Vec<_> = inputs.inspect(|input| check(input)).collect();
+    assert!(!inputs.is_empty(), "{name} has no seeds");
+    let Some(corpus) = std::env::var_os("AIKV_CORPUS") else { return };
+    let dir = std::path::Path::new(&corpus).join(name);
+    std::fs::create_dir_all(&dir).expect("create the corpus");
+    for (number, input) in inputs.iter().enumerate() {
+        std::fs::write(dir.join(format!("seed-{number}")), input).expect("write a seed");
+    }
+}
+
+#[test]
+fn guided_fuzz_targets_pass_on_their_seeds() {
+    const DOCUMENT: &[u8] = br#"{"a":1,"b":[1,2.5,{"x":[null]}],"c":{"x":true,"a":"s"},"d":"str"}"#;
+    const ANNOTATIONS: &[u8] = b"#CRC:0000000000000000@0\r\n#TS:1\r\n#AT:a:1:0\r\n";
+    seed_hashes(env_number("AIKV_SEED").unwrap_or(1));
+    let (rng, requests) = (&mut Rng::from_seed(1), transcript_requests());
+    let streams = requests.chunks(4).step_by(40);
+    let streams = streams.map(|chunk| chunk.iter().flat_map(|args| encode_request(args)).collect::<Vec<_>>());
+    let second_args = |prefix: &'static [u8]| {
+        requests.iter().filter_map(move |args| args.get(2).filter(|_| args[0].starts_with(prefix)).cloned())
+    };
+    let limits = [&*DEFAULT_LIMITS, &*TIGHT_LIMITS].into_iter().cycle();
+    seed_target("resp", checks::resp, streams.clone());
+    seed_target("aof", checks::aof, streams.map(|stream| [ANNOTATIONS, &stream].concat()));
+    seed_target("query", checks::query, second_args(b"FT."));
+    seed_target(
+        "jsonpath",
+        checks::jsonpath,
+        second_args(b"JSON.").map(|path| [&path, DOCUMENT].join(&b'\n')),
+    );
+    let indexes = include_bytes!("fixtures/search-indexes-redis-stack.rdb").to_vec();
+    seed_target(
+        "rdb",
+        checks::rdb,
+        limits.clone().take(50).map(|limits| snapshot(rng, limits)).chain([indexes]),
+    );
+    let entries = limits.take(300).map(|limits| random_entry(rng, b"k", limits));
+    seed_target("restore", checks::restore, entries.map(|entry| dump::dump(&entry, Compression::Off)));
+    let runs = (0..16).map(|kind| [kind].into_iter().chain((0..40).map(|_| rng.below(64) as u8)).collect());
+    seed_target("collections", checks::collections, runs);
 }

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-full, sim, fuzz]
+        target: [test-full, sim, fuzz, fuzz-guided, sanitize]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
@@ -22,6 +22,8 @@ jobs:
         with:
           cache-key: ${{ matrix.target }}
       - run: .ci/run install
+      - if: matrix.target == 'fuzz-guided'
+        run: cargo install cargo-fuzz --locked
       - run: make ${{ matrix.target }} SEEDS=2000
 
   compat:

@@ -192,7 +192,7 @@ impl ScriptCache {
         const BATCH_SIZE: usize = 32;
         for id in from..(from + BATCH_SIZE).min(self.scripts.capacity()) {
             let Some(script) = self.scripts.get_mut(id) else { continue };
-            if !defragger.should_move(script.body.as_ptr()) {
+            if !defragger.should_copy(&script.body) {
                 defragger.misses += 1;
                 continue;
             }

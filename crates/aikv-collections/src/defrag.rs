@@ -73,7 +73,7 @@ pub fn defrag_vec<T>(owner: &mut Vec<T>, defragger: &mut Defragger) {
 pub fn defrag_deque<T>(owner: &mut VecDeque<T>, defragger: &mut Defragger) {
     // Use the address of an element to check whether the allocation should move. This avoids rearranging a
     // deque that then stays in place.
-    if owner.front().is_some_and(|element| defragger.should_move(std::ptr::from_ref(element).cast())) {
+    if should_rebuild(1, owner.front().map(std::ptr::from_ref).into_iter(), defragger) {
         let mut vec = Vec::from(take(owner));
         defrag_vec(&mut vec, defragger);
         *owner = VecDeque::from(vec);
@@ -103,16 +103,17 @@ fn should_rebuild<T>(
     elements: impl Iterator<Item = *const T>,
     defragger: &mut Defragger,
 ) -> bool {
-    if len == 0 || len > MAX_REBUILD_LEN {
+    if size_of::<T>() == 0 || len > MAX_REBUILD_LEN {
         return false;
     }
     let samples = elements.step_by(NODE_ELEMENTS).take(REBUILD_SAMPLES);
     let (mut to_move, mut sampled) = (0, 0);
     for element in samples {
-        to_move += usize::from(defragger.should_move(element.cast()));
+        // SAFETY: the callers in this module pass elements of a container that stores them on the heap.
+        to_move += usize::from(unsafe { defragger.should_move(element.cast()) });
         sampled += 1;
     }
-    2 * to_move >= sampled
+    sampled > 0 && 2 * to_move >= sampled
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //! of collections. They determine the memory used per key and the cost of each operation.
 //!
 //! A database is a [`dict::Dict`] of [`entry::Entry`] values. The caller hashes a key once and passes that
-//! hash to each lookup. Never call `mem::forget` on a [`dict::DictMut`]: the table could keep a stale
-//! pointer. This crate knows no command, option or client; limits and the current time are arguments.
+//! hash to each lookup. This crate knows no command, option or client; limits and the current time are
+//! arguments.
 //!
 //! Suggested reading order: `hash`, `dict`, `entry`, `blob` and `timing_wheel`; then the compact encodings
 //! (`buffer`, `listpack`, `intset`); then the large ones (`element`, `sorted_set`, `quicklist`).

@@ -50,8 +50,11 @@ impl<H, T> ThinVec<H, T> {
     }
 
     /// Moves the elements `from[at..]` into a new vector of exact size.
+    ///
+    /// # Panics
+    /// Panics if `at` exceeds the length of `from`.
     pub fn split_off(extra: H, from: &mut Vec<T>, at: usize) -> Self {
-        let count = from.len() - at;
+        let count = from[at..].len();
         let mut new: Self = ThinVec::with_capacity(extra, count);
         // SAFETY: the elements are within `from`, and the new block has capacity for them. `set_len` keeps
         // `from` from dropping them.
@@ -173,7 +176,7 @@ impl<H, T> ThinVec<H, T> {
     fn layout(capacity: usize) -> Layout {
         assert!(u32::try_from(capacity).is_ok(), "vector capacity exceeds u32");
         let align = align_of::<Header<H>>().max(align_of::<T>()).max(8);
-        let size = Self::DATA_OFFSET + capacity * size_of::<T>();
+        let size = capacity.saturating_mul(size_of::<T>()).saturating_add(Self::DATA_OFFSET);
         Layout::from_size_align(size, align).expect("vector size overflow")
     }
 
@@ -278,5 +281,11 @@ mod tests {
     fn split_off_allocates_exact_size() {
         let mut vec: Vec<u64> = (0..3).collect();
         assert_eq!(ThinVec::split_off((), &mut vec, 0).allocated_bytes(), 8 + 3 * 8);
+    }
+
+    #[test]
+    #[should_panic(expected = "out of range")]
+    fn split_off_beyond_the_length_panics() {
+        ThinVec::split_off((), &mut vec![1], usize::MAX);
     }
 }

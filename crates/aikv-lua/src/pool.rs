@@ -1,6 +1,7 @@
 //! Free lists for Lua's small allocations. Even a short script creates hundreds of objects, and the collector
 //! frees them in bursts that overflow the global allocator's thread cache.
 
+use aikv_sys::alloc::IS_INSTRUMENTED;
 use aikv_sys::prefetch::prefetch;
 use std::alloc::Layout;
 
@@ -54,7 +55,7 @@ impl Pool {
     #[inline]
     pub(super) unsafe fn free(&mut self, block: *mut u8, size: usize) {
         let class = size.div_ceil(CLASS_BYTES);
-        if size <= SMALL_BYTES && self.pooled_bytes < POOLED_BYTES_MAX {
+        if !IS_INSTRUMENTED && size <= SMALL_BYTES && self.pooled_bytes < POOLED_BYTES_MAX {
             let block: *mut FreeBlock = block.cast();
             (*block).next = self.lists[class];
             self.lists[class] = block;

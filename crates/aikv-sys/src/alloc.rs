@@ -10,10 +10,16 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// The allocator for all binaries, including tests. Miri cannot call C, so it keeps the system allocator.
-#[cfg(not(miri))]
-#[global_allocator]
-static GLOBAL: Jemalloc = Jemalloc;
+#[cfg(any(miri, feature = "sanitizer"))]
+mod system;
+
+/// True in builds for Miri and for sanitizers, which must see each allocation. Such builds use the system
+/// allocator, and must not keep freed blocks for reuse.
+pub const IS_INSTRUMENTED: bool = cfg!(any(miri, feature = "sanitizer"));
+
+/// The allocator for all other binaries, including tests.
+#[cfg_attr(not(any(miri, feature = "sanitizer")), global_allocator)]
+static _GLOBAL: Jemalloc = Jemalloc;
 
 /// jemalloc built with 8-byte size classes (`JEMALLOC_SYS_WITH_LG_QUANTUM=3` in `.cargo/config.toml`). The
 /// usual Rust wrapper for jemalloc assumes 16-byte classes and would return misaligned blocks. `Jemalloc`
@@ -133,6 +139,8 @@ fn init_counters() -> Counters {
         deallocated: read_ctl(c"thread.deallocatedp").unwrap_or(&ZERO),
         published: 0,
     };
+    #[cfg(any(miri, feature = "sanitizer"))]
+    let found = Counters { allocated: system::NET_ALLOCATED.with(Cell::as_ptr), ..found };
     COUNTERS.set(found);
     // Accessing `AT_EXIT` registers its destructor. The access can fail if the thread is already exiting. The
     // thread's remaining frees are then not counted.
@@ -140,7 +148,7 @@ fn init_counters() -> Counters {
     found
 }
 
-/// Replaces jemalloc's counters when they are unavailable (under Miri).
+/// Replaces jemalloc's counters when they are unavailable.
 static ZERO: u64 = 0;
 
 impl Counters {
@@ -194,14 +202,14 @@ pub fn size_class(size: usize) -> usize {
 }
 
 /// Returns the usable size of an allocation, which is at least the requested size. Returns 0 for null and
-/// under Miri.
+/// without jemalloc.
 ///
 /// # Safety
 /// `block` must be null or the start of a live allocation of the global allocator.
 #[cfg(test)]
 #[inline]
 pub(crate) unsafe fn usable_size<T: ?Sized>(block: *const T) -> usize {
-    if cfg!(miri) {
+    if IS_INSTRUMENTED {
         return 0;
     }
     // SAFETY: the caller guarantees that `block` is null or a live jemalloc allocation.
@@ -341,7 +349,7 @@ pub(super) struct Mib<const N: usize>([usize; N]);
 impl<const N: usize> Mib<N> {
     /// Translates a name. Returns `None` if the name is unknown to jemalloc or does not have `N` components.
     pub(super) fn lookup(name: &std::ffi::CStr) -> Option<Mib<N>> {
-        if cfg!(miri) {
+        if IS_INSTRUMENTED {
             return None;
         }
         let (mut mib, mut parts) = ([0; N], N);
@@ -397,7 +405,7 @@ pub(super) fn set_thread_cache(on: bool) {
 /// # Safety
 /// The size of `layout` must not be 0.
 pub(super) unsafe fn allocate_uncached(layout: Layout) -> *mut u8 {
-    if cfg!(miri) {
+    if IS_INSTRUMENTED {
         // SAFETY: the caller guarantees a nonzero size.
         return unsafe { std::alloc::alloc(layout) };
     }
@@ -411,7 +419,7 @@ pub(super) unsafe fn allocate_uncached(layout: Layout) -> *mut u8 {
 /// # Safety
 /// `block` must be a live block of the global allocator that was allocated with `layout`.
 pub(super) unsafe fn free_uncached(block: *mut u8, layout: Layout) {
-    if cfg!(miri) {
+    if IS_INSTRUMENTED {
         // SAFETY: the caller guarantees a live block that was allocated with `layout`.
         return unsafe { std::alloc::dealloc(block, layout) };
     }
@@ -475,7 +483,7 @@ pub fn control_action(name: &std::ffi::CStr) -> bool {
 
 /// Reads a `mallctl` value. `T` must be the type that jemalloc documents for the name.
 fn read_ctl<T: Copy>(name: &std::ffi::CStr) -> Option<T> {
-    if cfg!(miri) {
+    if IS_INSTRUMENTED {
         return None;
     }
     let mut value = std::mem::MaybeUninit::<T>::uninit();
@@ -493,7 +501,7 @@ fn read_ctl<T: Copy>(name: &std::ffi::CStr) -> Option<T> {
 /// Writes a `mallctl` value and returns true on success. `T` must be the type that jemalloc documents for the
 /// name.
 fn write_ctl<T: Copy>(name: &std::ffi::CStr, mut value: T) -> bool {
-    if cfg!(miri) {
+    if IS_INSTRUMENTED {
         return false;
     }
     let none = std::ptr::null_mut();
@@ -507,7 +515,7 @@ fn write_ctl<T: Copy>(name: &std::ffi::CStr, mut value: T) -> bool {
 fn trigger_ctl(name: &std::ffi::CStr) -> bool {
     let none = std::ptr::null_mut();
     // SAFETY: `name` is NUL-terminated, and with null pointers jemalloc reads and writes no value.
-    !cfg!(miri) && unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), none, none.cast(), none, 0) == 0 }
+    !IS_INSTRUMENTED && unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), none, none.cast(), none, 0) == 0 }
 }
 
 /// Returns the calling thread's net allocated bytes, which concurrent tests do not affect.
@@ -522,6 +530,7 @@ mod tests {
     use crate::util::rng::Rng;
 
     #[test]
+    #[cfg_attr(feature = "sanitizer", ignore = "needs jemalloc")]
     fn malloc_conf_is_applied() {
         assert_eq!(read_ctl::<u32>(c"opt.narenas"), Some(1));
         assert_eq!(read_ctl::<isize>(c"opt.dirty_decay_ms"), Some(500));
@@ -530,6 +539,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(feature = "sanitizer", ignore = "needs jemalloc")]
     fn blocks_are_aligned_zeroed_and_preserved_by_realloc() {
         let mut rng = Rng::from_seed(17);
         let mut live: Vec<(*mut u8, Layout)> = Vec::new();
@@ -566,6 +576,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(feature = "sanitizer", ignore = "needs jemalloc")]
     fn size_classes_use_8_byte_quantum() {
         assert_eq!([1, 8, 9, 17, 24, 33, 49].map(size_class), [8, 8, 16, 24, 24, 40, 56]);
         let text = vec![0u8; 33].into_boxed_slice();
@@ -595,6 +606,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(feature = "sanitizer", ignore = "needs jemalloc")]
     fn stats_are_consistent() {
         let block = std::hint::black_box(vec![1u8; 8 << 20]);
         let stats = stats();

@@ -13,6 +13,7 @@
 use crate::alloc;
 use std::alloc::{Layout, handle_alloc_error};
 use std::ptr::NonNull;
+use std::sync::Arc;
 
 /// The blocks for which [`Defragger::should_move`] returns true.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,8 +119,17 @@ impl Defragger {
         alloc::set_thread_cache(true);
     }
 
+    /// Returns true if the block of `shared` should be replaced by a copy.
+    pub fn should_copy(&mut self, shared: &Arc<[u8]>) -> bool {
+        // SAFETY: the bytes are inside the block, unless there are none.
+        !shared.is_empty() && unsafe { self.should_move(shared.as_ptr()) }
+    }
+
     /// Returns true if the block that contains `address` should be moved. Does not update `hits` or `misses`.
-    pub fn should_move(&mut self, address: *const u8) -> bool {
+    ///
+    /// # Safety
+    /// `address` must be inside a live block of the global allocator. jemalloc does not check that.
+    pub unsafe fn should_move(&mut self, address: *const u8) -> bool {
         if self.selection == DefragSelection::All {
             return true;
         }
@@ -163,7 +173,8 @@ impl Defragger {
     /// every pointer to it before that pointer is used.
     #[inline]
     pub unsafe fn maybe_move(&mut self, block: NonNull<u8>, layout: Layout) -> Option<NonNull<u8>> {
-        if !self.should_move(block.as_ptr()) {
+        // SAFETY: the caller guarantees a live block.
+        if !unsafe { self.should_move(block.as_ptr()) } {
             self.misses += 1;
             return None;
         }
@@ -231,6 +242,7 @@ mod tests {
     use std::alloc::{alloc, dealloc};
 
     #[test]
+    #[cfg_attr(feature = "sanitizer", ignore = "needs jemalloc")]
     fn blocks_in_sparse_slabs_are_compacted() {
         // Use an uncommon size class, so that concurrent tests barely affect the stats.
         let layout = Layout::from_size_align(3_000, 8).unwrap();
@@ -275,6 +287,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(feature = "sanitizer", ignore = "needs jemalloc")]
     fn bin_is_derived_from_slab_geometry() {
         let defragger = Defragger::default();
         assert!(defragger.bins.len() > 30 && defragger.query.is_some() && defragger.batch_query.is_some());

@@ -1,17 +1,15 @@
-//! Child processes for RDB saves and AOF rewrites. A fork child sees a copy-on-write snapshot of memory. A
-//! child must follow these rules:
-//!
-//! - Read only the data that the main thread owns.
-//! - Take no lock that another thread might have held at the time of the fork. This rules out `println!` and
-//!   channels; the server log is safe.
-//! - Exit by returning a status.
+//! Child processes for RDB saves and AOF rewrites. A fork child sees a copy-on-write snapshot of memory, in
+//! which all other threads have stopped forever. Safe code cannot reach what those threads were changing, but
+//! hangs if it waits for them. A child must therefore take no lock that another thread might have held. This
+//! rules out `println!` and channels; the server log is safe.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::fs::OpenOptionsExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::process::{self, check};
-use crate::util::sort::ColdSort;
 
 /// A child's process id.
 pub type Pid = i32;
@@ -43,8 +41,9 @@ pub fn in_child() -> bool {
 /// # Errors
 /// Fails if the kernel cannot create the process, for example for lack of memory.
 pub fn fork(child: impl FnOnce() -> i32) -> io::Result<Pid> {
-    // SAFETY: jemalloc and glibc make their locks usable in the child through `pthread_atfork`, and the rules
-    // of this module forbid `child` to take any other lock.
+    // SAFETY: jemalloc and glibc make their locks usable in the child through `pthread_atfork`. Any other lock
+    // that was held stays held, so the data that it guards is unreachable. The child never returns, so no
+    // borrow by another thread ends. The io_uring queues, the only writable shared memory, are not inherited.
     match unsafe { libc::fork() } {
         -1 => Err(io::Error::last_os_error()),
         0 => {
@@ -86,30 +85,32 @@ pub fn report_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
     Ok((reader, writer))
 }
 
-/// Closes all inherited descriptors in a child, except the standard streams and `keep`. Otherwise, a
+/// Closes all inherited files and sockets in a child, except the standard streams and `keep`. Otherwise, a
 /// connection that the parent closes would stay open for the client until the child exits.
+///
+/// The descriptors still have owners, so their numbers must not be reused. Each is replaced by a descriptor
+/// on which all I/O fails. If no descriptor is free for that, the files stay open.
 ///
 /// # Panics
 /// Panics outside a fork child.
 pub fn close_inherited(keep: &[RawFd]) {
     assert!(in_child(), "close_inherited may only be called in a fork child");
-    let mut kept: Vec<u32> = keep.iter().filter_map(|fd| u32::try_from(*fd).ok()).collect();
-    kept.cold_sort();
-    let mut first = 3;
-    for fd in kept.into_iter().chain([u32::MAX]) {
-        // SAFETY: the child never uses these descriptors and exits without running the destructors of their
-        // owners.
-        if fd > first && unsafe { libc::syscall(libc::SYS_close_range, first, fd - 1, 0) } != 0 {
-            // `close_range` needs Linux 5.9, and containers may forbid it.
-            let end = fd.min(u32::try_from(process::raise_open_files(0)).unwrap_or(u32::MAX));
-            for fd in first..end {
-                // SAFETY: the child never uses this descriptor and exits without running its owner's
-                // destructor. Closing a descriptor that is not open is harmless.
-                unsafe { libc::close(fd as RawFd) };
+    let Ok(inert) = File::options().read(true).custom_flags(libc::O_PATH).open("/") else { return };
+    for fd in (3..descriptor_table_size()).filter(|fd| !keep.contains(fd)) {
+        // SAFETY: the calls take no pointers, and the set of open descriptors does not change.
+        unsafe {
+            if libc::fcntl(fd, libc::F_GETFD) != -1 {
+                libc::dup2(inert.as_raw_fd(), fd);
             }
         }
-        first = first.max(fd.saturating_add(1));
     }
+}
+
+/// Returns a number that is above every open descriptor.
+fn descriptor_table_size() -> RawFd {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let size = status.lines().find_map(|line| line.strip_prefix("FDSize:")?.trim().parse().ok());
+    size.unwrap_or_else(|| process::raise_open_files(0).try_into().unwrap_or(RawFd::MAX))
 }
 
 /// Reaps the child without blocking. Returns `None` if it is still running.
@@ -191,10 +192,11 @@ mod tests {
     fn close_inherited_keeps_only_listed_descriptors() {
         let (mut reader, mut writer) = report_pipe().unwrap();
         assert_eq!(reader.read(&mut [0; 8]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
-        let (_keep, other) = io::pipe().unwrap();
+        let (_keep, mut other) = io::pipe().unwrap();
         let pid = fork(|| {
             close_inherited(&[writer.as_raw_fd()]);
-            let mut other = std::mem::ManuallyDrop::new(other);
+            // None of these files may get the descriptor of `other`.
+            let _new: Vec<_> = (0..other.as_raw_fd()).map(|_| File::create("/dev/null")).collect();
             i32::from(writer.write_all(b"report").is_err()) + 2 * i32::from(other.write_all(b"x").is_ok())
         });
         assert_eq!(wait(pid.unwrap()).unwrap(), ChildExit::Exited(0));

@@ -272,7 +272,7 @@ impl Pubsub {
         let by_name = &mut self.names[kind as usize];
         defrag_vec(&mut by_name.get_mut(name)?.small, defragger);
         let (shared, subscribers) = by_name.get_key_value(name)?;
-        if subscribers.len() > DEFRAG_MAX_SUBSCRIBERS || !defragger.should_move(shared.as_ptr()) {
+        if subscribers.len() > DEFRAG_MAX_SUBSCRIBERS || !defragger.should_copy(shared) {
             defragger.misses += 1;
             return None;
         }

@@ -41,7 +41,7 @@ impl<E: DictElement> Dict<E> {
         for lane in segment.bucket(index).occupied() {
             let word_ptr = LanePosition { segment, bucket: index, lane }.word_ptr();
             // SAFETY: the lane is occupied, and the table is mutably borrowed.
-            let mut element = unsafe { DictMut::<E>::new(word_ptr) };
+            let mut element = unsafe { DictMut::new(self, word_ptr) };
             each(&mut element, defragger);
         }
         match next_bucket_cursor(segment, at) {

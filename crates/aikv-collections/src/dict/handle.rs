@@ -1,6 +1,7 @@
 //! The trait for elements of a `Dict` ([`DictElement`]) and the guards through which callers access them
 //! ([`DictRef`] and [`DictMut`]).
 
+use super::Dict;
 use super::segment::{slot_address, slot_window, slot_word};
 use crate::hash::hash_bytes;
 use std::marker::PhantomData;
@@ -84,11 +85,11 @@ impl<E: DictElement> Deref for DictRef<'_, E> {
 /// An exclusive reference to an element in a `Dict`. The element may reallocate itself while it is borrowed,
 /// and dropping the guard writes the new address to the table. The key must not change.
 ///
-/// Never pass a `DictMut` to `mem::forget`: the table would keep the old address.
+/// Until then, the table may hold a stale address, so its directory is empty. A guard that is forgotten thus
+/// leaks the elements, as a forgotten `vec::Drain` does.
 pub struct DictMut<'a, E: DictElement> {
     address: NonNull<u8>,
-    word: NonNull<u64>,
-    table: PhantomData<&'a mut E>,
+    table: &'a mut Dict<E>,
 }
 
 impl<'a, E: DictElement> DictMut<'a, E> {
@@ -99,13 +100,16 @@ impl<'a, E: DictElement> DictMut<'a, E> {
     }
 
     /// # Safety
-    /// `word` must point to the slot word of an occupied lane in a `Dict<E>`. The table must stay mutably
-    /// borrowed for the guard's lifetime.
+    /// `word` must point to the slot word of an occupied lane in `table`, which must not be partly drained.
     #[inline(always)]
-    pub(super) unsafe fn new(word: NonNull<u64>) -> Self {
-        // SAFETY: the caller guarantees that `word` points to a live, initialized slot word.
-        let address = slot_address(unsafe { word.read() });
-        DictMut { address, word, table: PhantomData }
+    pub(super) unsafe fn new(table: &'a mut Dict<E>, word: NonNull<u64>) -> Self {
+        debug_assert_eq!(table.directory.len(), 1 << table.depth());
+        table.borrowed_word = word.as_ptr().expose_provenance();
+        // SAFETY: a length of 0 is always valid, and the caller guarantees that `word` is live.
+        unsafe {
+            table.directory.set_len(0);
+            DictMut { address: slot_address(word.read()), table }
+        }
     }
 }
 
@@ -131,12 +135,14 @@ impl<E: DictElement> DerefMut for DictMut<'_, E> {
 impl<E: DictElement> Drop for DictMut<'_, E> {
     #[inline(always)]
     fn drop(&mut self) {
-        // SAFETY: this guard borrows the table mutably, so the slot word is alive and not aliased.
-        let old = unsafe { self.word.read() };
-        if slot_address(old) != self.address {
-            let new = slot_word(self.address, slot_window(old));
-            // SAFETY: as above.
-            unsafe { self.word.write(new) }
+        let word = std::ptr::with_exposed_provenance_mut::<u64>(self.table.borrowed_word);
+        // SAFETY: this guard borrows the table mutably, so the slot word is alive and not aliased, and the
+        // directory still has the words that it had in `new`.
+        unsafe {
+            if slot_address(*word) != self.address {
+                *word = slot_word(self.address, slot_window(*word));
+            }
+            self.table.directory.set_len(1 << self.table.depth());
         }
     }
 }

@@ -66,6 +66,8 @@ pub struct Dict<E: DictElement> {
     segment_bytes: usize,
     /// Odd multiplier that remixes hashes for this table. 0 until the first allocation.
     seed: u64,
+    /// Address of the slot word of the current [`DictMut`]. Keeps the guard within two registers.
+    borrowed_word: usize,
     elements: PhantomData<E>,
 }
 
@@ -107,6 +109,7 @@ impl<E: DictElement> Dict<E> {
             full_depth_segments: 0,
             segment_bytes: 0,
             seed: 0,
+            borrowed_word: 0,
             elements: PhantomData,
         }
     }
@@ -141,7 +144,7 @@ impl<E: DictElement> Dict<E> {
     pub fn get_mut(&mut self, hash: u64, key: &[u8]) -> Option<DictMut<'_, E>> {
         let found = self.find(hash, |element| keys_equal(element.key(), key))?;
         // SAFETY: the lane is occupied, and the guard borrows the table mutably.
-        Some(unsafe { DictMut::new(found.word_ptr()) })
+        Some(unsafe { DictMut::new(self, found.word_ptr()) })
     }
 
     /// Returns true if an element has `key`. `hash` must be the hash of `key`.
@@ -174,7 +177,7 @@ impl<E: DictElement> Dict<E> {
             word_ptr = self.rehash_and_find(self.seeded(hash), segment, word);
         }
         // SAFETY: the lane was just filled, and the guard borrows the table mutably.
-        unsafe { DictMut::new(word_ptr) }
+        unsafe { DictMut::new(self, word_ptr) }
     }
 
     /// Looks up an element for modification. If `is_dead` returns true for the element, the element is
@@ -191,7 +194,7 @@ impl<E: DictElement> Dict<E> {
             return DictLookup::Dead(self.take(hash, found));
         }
         // SAFETY: the pointer refers to an occupied lane of this table, which the guard borrows mutably.
-        DictLookup::Live(unsafe { DictMut::new(found.word_ptr()) })
+        DictLookup::Live(unsafe { DictMut::new(self, found.word_ptr()) })
     }
 
     /// Removes and returns the element with this key.
@@ -217,7 +220,7 @@ impl<E: DictElement> Dict<E> {
 
     /// Drops up to `max` elements. Returns true once the table is empty and can be reused. Until then, do not
     /// use the table except to drain it further or drop it.
-    pub(crate) fn drain_some(&mut self, max: usize) -> bool {
+    fn drain_some(&mut self, max: usize) -> bool {
         let mut remaining = max;
         while let Some(&word) = self.directory.last() {
             // SAFETY: every directory word refers to a live segment, and `self` is mutably borrowed.

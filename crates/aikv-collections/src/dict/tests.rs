@@ -461,3 +461,13 @@ fn scan_order_of_one_table_does_not_cluster_another() {
     let cost = lookup_cost(&filled::<false>(&chosen), &chosen);
     assert!(cfg!(miri) || cost < 1.15 * baseline, "{} members: {cost}, others {baseline}", chosen.len());
 }
+
+#[test]
+fn forgotten_guard_leaves_no_stale_address() {
+    let item = |value| Item::<false>(Box::new((value, b"key".to_vec())));
+    let mut dict = std::mem::ManuallyDrop::new(table());
+    let mut guard = dict.insert_new(hash_key(b"key"), item(1));
+    *guard = item(2);
+    std::mem::forget(guard);
+    assert!(dict.iter().next().is_none() && dict.get(hash_key(b"key"), b"key").is_none());
+}

@@ -26,7 +26,8 @@ impl SortedSet {
         if cursor < TABLE_CURSOR_BASE {
             let members = &mut self.members;
             let next = self.tree.defrag_leaf(cursor as usize, defragger, &mut |link, defragger| {
-                if !defragger.should_move(link.address()) {
+                // SAFETY: links in the tree point to live members.
+                if !unsafe { defragger.should_move(link.address()) } {
                     defragger.misses += 1;
                     return link;
                 }
