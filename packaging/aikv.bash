@@ -312,6 +312,8 @@ _aikv() {
             --cluster-shards
             --cluster-secret-file
             --cluster-node-timeout
+            --cluster-stuck-timeout
+            --cluster-disk-reserve
             --cluster-port
             --cluster-announce-ip
             --cluster-announce-port

@@ -251,6 +251,18 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'aikv_raft_disk_full{job="aikv",instance="bad"}', values: 1x30}
+      - {series: 'aikv_raft_disk_full{job="aikv",instance="good"}', values: 0x30}
+    alert_rule_test:
+      - alertname: AiKvDiskFull
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "bad has no room for new data. Delete keys or add disk space."
+
+  - interval: 1m
+    input_series:
       - {series: 'aikv_raft_snapshots_failed_total{job="aikv",instance="bad"}', values: 0+1x30}
       - {series: 'aikv_raft_snapshots_failed_total{job="aikv",instance="good"}', values: 3x30}
     alert_rule_test:

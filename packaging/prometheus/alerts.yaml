@@ -140,6 +140,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write its Raft log. Its disk is full or hangs."
 
+      - alert: AiKvDiskFull
+        expr: aikv_raft_disk_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no room for new data. Delete keys or add disk space."
+
       - alert: AiKvSnapshotsFailing
         expr: increase(aikv_raft_snapshots_failed_total[15m]) > 0
         labels: {severity: warning}

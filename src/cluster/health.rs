@@ -4,7 +4,7 @@
 use super::state::ClusterState;
 use super::{Cluster, ClusterCtx};
 use crate::lifecycle::Lifecycle;
-use aikv_cluster::health::{ClusterHealth, group_name};
+use aikv_cluster::health::{ClusterHealth, MemberHealth, MemberState, group_name};
 use aikv_cluster::ids::ShardId;
 use aikv_config::Config;
 use aikv_db::propagation::ReplOffset;
@@ -53,6 +53,19 @@ impl RaftStats {
 }
 
 impl ClusterState {
+    /// Shows the Raft thread that the main thread is not stuck. Work in time slices, such as loading, is
+    /// progress. A busy script is not, because no other client is served meanwhile.
+    pub(crate) fn report_progress(&self, config: &Config) {
+        let (timeout_ms, sleep_ms) = (config.cluster_stuck_timeout, u64::from(1000 / config.hz.max(1)));
+        self.raft_status.vitals.report_progress((timeout_ms > 0).then_some((timeout_ms + sleep_ms) * 1000));
+    }
+
+    /// Returns true if this node's own disk has no room for new data.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        let health = self.raft_status.health();
+        health.nodes.get(self.my_id()).is_some_and(|node| node.members.iter().any(|own| own.is_disk_full))
+    }
+
     /// Returns why a shard serves no requests, or `None` if it is up.
     fn shard_outage(&self, health: &ClusterHealth, id: ShardId) -> Option<String> {
         let name = || group_name(id.group_id());
@@ -72,9 +85,9 @@ impl ClusterState {
     }
 
     fn is_writable_primary(&self, health: &ClusterHealth) -> bool {
-        let members = health.nodes.get(self.my_id()).into_iter().flat_map(|node| &node.members);
-        let mut data_member = members.filter(|member| member.member_id == self.shard.member_id());
-        self.is_primary() && !data_member.any(|member| member.is_disk_stalled)
+        let group = self.shard_id().and_then(|id| health.groups.get(&id.group_id()));
+        let is_stalled = |voter: &MemberHealth| voter.state == MemberState::DiskStalled;
+        self.is_primary() && !group.is_some_and(|group| group.voters().any(is_stalled))
     }
 
     /// Returns the shards that own slots and serve no requests.
@@ -100,7 +113,7 @@ impl ClusterState {
         let down_meta = health.groups.iter().filter(|(id, group)| id.is_meta() && !group.is_up());
         let unreachable: Vec<_> = down_meta
             .flat_map(|(_, group)| &group.members)
-            .filter(|member| member.state == aikv_cluster::health::MemberState::Unreachable)
+            .filter(|member| member.state == MemberState::Unreachable)
             .map(|member| &member.node_id)
             .collect();
         self.topology().nodes.iter().filter(|(id, node)| node.failed || unreachable.contains(id)).count()
@@ -113,6 +126,11 @@ struct ShardOutage {
 }
 
 impl Cluster {
+    /// Returns true if this node leads a shard that rejects new data for lack of disk space.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        self.node.as_ref().is_some_and(|node| node.is_out_of_space)
+    }
+
     /// Returns why `cluster_state` is `fail`, or `None` if it is `ok` or this server is not a node.
     pub(crate) fn cluster_failure(&self, config: &Config) -> Option<String> {
         let node = self.node.as_ref()?;
@@ -157,6 +175,7 @@ impl Cluster {
         let Some(node) = &mut self.node else { return };
         node.raft_status.repl_offset.store(ctx.repl_stream.end_offset().0, Ordering::Relaxed);
         node.raft_status.is_loading.store(is_loading, Ordering::Relaxed);
+        node.raft_status.vitals.set_disk_reserve(ctx.config.cluster_disk_reserve);
         if let Some(address) = ctx.env.process.metrics_address {
             node.raft_status.metrics_address.get_or_init(|| address);
         }

@@ -21,6 +21,8 @@ pub(crate) struct MetricsSnapshot {
     pub info: String,
     /// Why the server is not ready for clients, or `None` if it is ready.
     pub unready_reason: Option<String>,
+    /// Why the server has no room for new data, or `None` if it has room.
+    pub capacity_failure: Option<&'static str>,
     /// Why `cluster_state` is `fail`, or `None` if it is `ok` or the server is standalone.
     pub cluster_failure: Option<String>,
     /// True if the server accepts writes as a primary.
@@ -70,18 +72,27 @@ impl MetricsSnapshot {
     }
 
     /// Returns why this server cannot serve clients at `now_ns`, or `None` if it can.
-    fn readiness_failure(&self, now_ns: u64) -> Option<String> {
+    fn service_failure(&self, now_ns: u64) -> Option<String> {
         self.stall(now_ns, STALL_THRESHOLD_NS).or_else(|| self.unready_reason.clone())
     }
 
-    /// Like [`MetricsSnapshot::readiness_failure`], but also fails if any part of the cluster is down.
-    fn health_failure(&self, now_ns: u64) -> Option<String> {
-        self.readiness_failure(now_ns).or_else(|| self.cluster_failure.clone())
+    /// A cluster node without room for new data stays ready, because its whole shard would leave the load
+    /// balancer otherwise.
+    fn readiness_failure(&self, now_ns: u64) -> Option<String> {
+        if self.raft.is_some() { self.service_failure(now_ns) } else { self.health_failure(now_ns) }
     }
 
-    /// Like [`MetricsSnapshot::health_failure`], but also fails unless the server is a primary.
+    /// Fails if this server rejects any requests, or if any part of the cluster is down.
+    fn health_failure(&self, now_ns: u64) -> Option<String> {
+        self.service_failure(now_ns)
+            .or_else(|| self.cluster_failure.clone())
+            .or_else(|| self.capacity_failure.map(str::to_owned))
+    }
+
+    /// Fails unless the server is a primary that serves at least reads and deletions.
     fn primary_failure(&self, now_ns: u64) -> Option<String> {
-        self.health_failure(now_ns)
+        self.service_failure(now_ns)
+            .or_else(|| self.cluster_failure.clone())
             .or_else(|| (!self.is_primary).then(|| "this server is a replica".to_owned()))
     }
 }

@@ -571,6 +571,7 @@ mod tests {
         let snapshot = MetricsSnapshot {
             info: fields + LABELED_FIELDS,
             unready_reason: None,
+            capacity_failure: None,
             cluster_failure: None,
             is_primary: true,
             raft: Some(Default::default()),

@@ -35,6 +35,8 @@ const RAFT_METRICS: &[RaftMetric] = &[
         "1 while this node recovers entries that it may have lost, otherwise 0."),
     metric("raft_disk_stalled", "aikv_raft_disk_stalled", Gauge,
         "1 while WAL writes fail or do not complete, otherwise 0."),
+    metric("raft_disk_full", "aikv_raft_disk_full", Gauge,
+        "1 while this node's disk has no room for new data, otherwise 0."),
     metric("raft_meta_role", "aikv_raft_meta_is_leader", Gauge,
         "1 if this node leads the metadata group, otherwise 0."),
     metric("raft_meta_term", "aikv_raft_meta_term", Gauge, "Current Raft term of the metadata group."),

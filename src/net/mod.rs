@@ -321,6 +321,7 @@ impl Reactor {
             } else {
                 self.close_on_worker(index);
             }
+            self.relay.iter_mut().for_each(|relay| relay.on_client_closed(index));
             self.server.on_connection_closed(index);
         }
     }

@@ -58,6 +58,9 @@ pub(crate) struct CronState {
 impl Server {
     /// Runs the jobs that are due.
     pub fn run_cron(&mut self) {
+        if let Some(node) = self.cluster.node().filter(|_| !self.scripting.is_suspended()) {
+            node.report_progress(&self.config);
+        }
         // Run no jobs during a busy script, because a snapshot, eviction or expiry would observe the script's
         // partial writes.
         if self.config.debug.pause_cron || self.scripting.is_suspended() {

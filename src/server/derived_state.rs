@@ -39,6 +39,7 @@ impl Server {
             (AdmissionFlags::ASYNC_LOADING, self.lifecycle.is_async_loading()),
             (AdmissionFlags::MEMORY, self.config.maxmemory > 0 && !self.ignores_maxmemory()),
             (AdmissionFlags::DISK, self.persistence.should_reject_writes(&self.config)),
+            (AdmissionFlags::DISK, self.cluster.is_out_of_space()),
             (AdmissionFlags::PAUSE, self.lifecycle.current_pause().is_some()),
             (AdmissionFlags::MONITORS, self.clients.has_monitors()),
             (AdmissionFlags::TRACKING, !self.tracking.is_empty()),

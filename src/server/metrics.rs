@@ -63,6 +63,7 @@ impl Server {
         MetricsSnapshot {
             info: info::all_sections(self, access.show_keys) + &self.cluster_info(),
             unready_reason: self.unready_reason(),
+            capacity_failure: self.capacity_failure(),
             cluster_failure: self.cluster.cluster_failure(&self.config),
             is_primary: self
                 .cluster

@@ -4,6 +4,17 @@ use super::Server;
 use aikv_clients::client::AdmissionFlags;
 
 impl Server {
+    /// Returns why this server has no room for new data. Reads and deletions still work in that state.
+    pub(super) fn capacity_failure(&self) -> Option<&'static str> {
+        let is_out_of_memory = self.active_checks.contains(AdmissionFlags::MEMORY)
+            && self.memory.eviction.is_out_of_memory(&self.keyspace, &self.config);
+        if is_out_of_memory {
+            return Some("used memory exceeds maxmemory, and no key can be evicted");
+        }
+        let node = self.cluster.node()?;
+        (node.is_out_of_space || node.is_disk_full()).then_some("not enough disk space for new data")
+    }
+
     /// Returns why this server rejects requests that it normally serves, or `None` if it is ready.
     pub(super) fn unready_reason(&self) -> Option<String> {
         if let Some(load) = self.load.as_ref().filter(|_| self.is_loading()) {
@@ -14,14 +25,11 @@ impl Server {
         if let Some(error) = self.persistence.write_rejection(&self.config) {
             return Some(error.trim_start_matches("MISCONF ").to_owned());
         }
-        let is_out_of_memory = self.active_checks.contains(AdmissionFlags::MEMORY)
-            && self.memory.eviction.is_out_of_memory(&self.keyspace, &self.config);
         let reasons = [
             (self.is_loading(), "loading data"),
             (self.lifecycle.pending_shutdown().is_some(), "shutting down"),
             (self.scripting.scripts.is_busy(), "a script has exceeded busy-reply-threshold"),
             (!self.replication.is_primary_or_connected(), "the link to the primary is down"),
-            (is_out_of_memory, "used memory exceeds maxmemory, and no key can be evicted"),
             (
                 !self.lifecycle.is_replica() && self.write_rejection().is_some(),
                 "fewer replicas are connected than min-replicas-to-write requires",

@@ -51,7 +51,8 @@ impl Worker {
 }
 
 /// Error codes that guarantee that the command had no effect and may be retried.
-const RETRYABLE_ERRORS: [&str; 5] = ["TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY"];
+const RETRYABLE_ERRORS: [&str; 6] =
+    ["MISCONF", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY"];
 
 impl World {
     fn reads_replicas(worker: usize) -> bool {

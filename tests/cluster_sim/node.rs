@@ -22,6 +22,8 @@ use std::time::Duration;
 
 /// The client port of every node. Each node has its own IP address.
 pub const PORT: u16 = 7000;
+/// The value of `cluster-stuck-timeout`.
+pub const STUCK_TIMEOUT_MS: u64 = 3_000;
 
 thread_local! {
     /// The nodes that have moved. This map is not part of the `World`, so that [`host`] works while the
@@ -102,6 +104,7 @@ impl SimServer {
         let method = std::env::var("AIKV_SNAPSHOT_METHOD").unwrap_or_else(|_| "thread".to_owned());
         config.set(&[(&b"snapshot-method"[..], method.as_bytes())]).expect("a snapshot method");
         config.port = PORT;
+        config.cluster_stuck_timeout = STUCK_TIMEOUT_MS;
         config.cluster_mode = mode;
         // The debug assertions would scan all keys after every iteration.
         config.enable_debug_assert = false;

@@ -680,6 +680,12 @@ options_with_ignored! {
         /// Time in milliseconds after which an unreachable node is considered to be failing.
         "cluster-node-timeout" cluster_node_timeout: u64 = 15000, int(0, LONG_MAX), MODIFIABLE,
             apply: ApplyHook::Cluster;
+        /// Time in milliseconds that one command or script may block a primary before a replica takes over.
+        /// A replica that is blocked for this long does not become primary. 0 disables the timeout.
+        "cluster-stuck-timeout" cluster_stuck_timeout: u64 = 15000, int(0, INT_MAX), MODIFIABLE;
+        /// Disk space that a node keeps free for deletions, in addition to the room for its next snapshot.
+        /// A shard without this space rejects new data. 0 uses an eighth of the disk, up to 256 MiB.
+        "cluster-disk-reserve" cluster_disk_reserve: u64 = 0, Memory { min: 0, max: 1 << 60 }, MODIFIABLE;
         /// Port for node-to-node traffic.
         /// 0 uses the client port plus 43672, or plus 10000 if that would exceed 65535 or
         /// `cluster-announce-bus-port` is set.

@@ -185,16 +185,26 @@ pub fn write_at(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the space that an unprivileged user can still use on the file system of `file`.
+/// The capacity of a file system.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskSpace {
+    /// The space that an unprivileged user can still use.
+    pub available_bytes: u64,
+    /// 0 if the file system does not report its size.
+    pub total_bytes: u64,
+}
+
+/// Measures the file system of `file`.
 ///
 /// # Errors
 /// Returns the error of `fstatvfs`.
-pub fn available_bytes(file: &File) -> io::Result<u64> {
+pub fn disk_space(file: &File) -> io::Result<DiskSpace> {
     // SAFETY: all-zero is a valid `statvfs`.
     let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
     // SAFETY: the descriptor is open, and `stats` outlives the call.
     check(unsafe { libc::fstatvfs(file.as_raw_fd(), &raw mut stats) })?;
-    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
+    let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+    Ok(DiskSpace { available_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) })
 }
 
 /// Sets the length of a file, in bytes.

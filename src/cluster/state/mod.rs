@@ -45,6 +45,8 @@ pub struct ClusterState {
     /// True if the WAL must be fsynced before entries are acknowledged (`appendfsync always`). Read by the
     /// WAL writer thread.
     pub fsync_always: Arc<AtomicBool>,
+    /// The value of the last `ClusterEvent::OutOfSpace`.
+    pub(crate) is_out_of_space: bool,
     pub(crate) stats: super::health::RaftStats,
     pub(super) wal_fsyncs: super::wal_fsync::WalFsyncs,
     my_id: NodeId,
@@ -81,6 +83,7 @@ impl ClusterState {
             slot_migrations: SlotMigrationState::default(),
             raft_status: Arc::default(),
             fsync_always: Arc::default(),
+            is_out_of_space: false,
             stats: Default::default(),
             wal_fsyncs: Default::default(),
             my_id: identity.node_id.clone(),

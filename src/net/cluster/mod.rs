@@ -14,12 +14,14 @@
 //! - `standby`: the Raft loop, and the thread that takes it over while the Raft thread is blocked in a WAL
 //!   write.
 //! - `wal_writer`: the threads that write and fsync the WAL.
+//! - `disk_gauge`: measures the free disk space.
 //! - `snapshot_transfer`, `meet` and `seeds`: blocking exchanges, each with its own thread and connection.
 //! - `blocking`: the connection type that those exchanges and the address probes use.
 
 mod blocking;
 mod connection;
 mod discovery;
+mod disk_gauge;
 mod duplicates;
 mod inbox;
 mod listener;

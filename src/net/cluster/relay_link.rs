@@ -113,6 +113,9 @@ impl RaftThread {
         feed.refresh_at_us = now_us + REFRESH_INTERVAL_US;
         let (link, leader) = (feed.link.clone(), feed.leader.clone());
         link.set_target(leader.and_then(|(term, node_id)| self.relay_target(term, node_id)));
+        if self.multi_raft.is_stuck() {
+            link.disconnect_direct_clients();
+        }
     }
 
     fn relay_target(&mut self, term: Term, node_id: NodeId) -> Option<RelayTarget> {
@@ -134,7 +137,12 @@ impl RaftThread {
             // that reads slowly.
             socket2::SockRef::from(tcp).set_tcp_user_timeout(None)?;
         }
-        feed.link.serve(ServiceConn { stream: conn.stream, origin, relay_node: Some(conn.node_id) });
+        feed.link.serve(ServiceConn {
+            stream: conn.stream,
+            origin,
+            relay_node: Some(conn.node_id),
+            duplicate: None,
+        });
         Ok(())
     }
 }

@@ -3,6 +3,7 @@
 //! All jobs pass through one queue, and the thread that holds the lock on [`JobRunner`] runs them in order.
 //! The lock holder is normally the WAL thread. During a [`DirectWrite`], it is the Raft thread.
 
+use super::disk_gauge::DiskGauge;
 use super::{RaftThreadMsg, RaftThreadSender};
 use crate::environment::RaftStartParams;
 use aikv_cluster::ids::{GroupId, MemberId};
@@ -184,6 +185,7 @@ pub(super) fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -
         jobs,
         fsync_always: Arc::clone(&fsync_always),
         fsyncer: Fsyncer::start(&params.dir)?,
+        gauge: DiskGauge::open(&params.dir, Arc::clone(&params.raft_status))?,
         thread_sender,
         has_failed: false,
     }));
@@ -280,6 +282,7 @@ struct JobRunner {
     jobs: Receiver<WalJob>,
     fsync_always: Arc<AtomicBool>,
     fsyncer: Fsyncer,
+    gauge: DiskGauge,
     thread_sender: RaftThreadSender,
     /// A job was abandoned, so the later ones must not be written.
     has_failed: bool,
@@ -308,13 +311,14 @@ impl JobRunner {
             }
         };
         self.fsyncer.maybe_submit(&mut self.files);
+        self.gauge.maybe_measure();
         progress
     }
 
     /// Runs `first` and the jobs after it. Returns `None` if shutdown was requested while the disk was
     /// failing.
     fn run_batch(&mut self, first: WalJob) -> Option<Vec<WalCompletion>> {
-        let JobRunner { disk, files, jobs, .. } = self;
+        let JobRunner { disk, files, jobs, gauge, .. } = self;
         let mut written = Vec::new();
         let start_us = boot_time_us();
         let until_us = start_us + BATCH_WINDOW_US;
@@ -331,6 +335,7 @@ impl JobRunner {
                         }
                     };
                     disk.retry_forever("Failed to write the WAL", || wal.write(&batch))?;
+                    gauge.record_write(&batch);
                     let messages = batch.messages.into_iter().map(|message| (group_id, message)).collect();
                     written.push(WalCompletion {
                         member_id,
@@ -376,6 +381,7 @@ mod tests {
             files: HashMap::new(),
             jobs,
             fsync_always: Arc::default(),
+            gauge: DiskGauge::open(dir.path(), Arc::default()).expect("open the directory"),
             fsyncer: Fsyncer { files, submitted_us: boot_time_us() },
             thread_sender,
             has_failed: false,

@@ -22,11 +22,13 @@ use super::{Reactor, WAKER, client_token};
 use crate::server::Server;
 use aikv_clients::client::CloseMode;
 use aikv_cluster::ids::NodeId;
-use aikv_db::client_id::ClientId;
+use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_sys::{background, log};
 use aikv_tls::TlsContext;
 use mio::{Poll, Waker};
 pub(super) use origin::ClientOrigin;
+use socket2::Socket;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,6 +45,9 @@ pub(super) struct ServiceConn {
     pub origin: ClientOrigin,
     /// The follower that relays the client, or `None` if the client connected to this node.
     pub relay_node: Option<NodeId>,
+    /// A second descriptor for the socket of a direct client, to be kept as long as the client. The relay
+    /// thread has a weak reference, with which it disconnects the client from a stuck main thread.
+    pub duplicate: Option<Arc<Socket>>,
 }
 
 /// The part of the main thread's state that the relay thread needs.
@@ -63,6 +68,8 @@ enum RelayMsg {
     /// A connection that the main thread sends back, because it had stopped serving clients by the time the
     /// connection arrived.
     Declined(ServiceConn),
+    /// From the Raft thread: the main thread is stuck, and another node leads.
+    DisconnectDirectClients,
     Shutdown,
 }
 
@@ -100,6 +107,10 @@ impl RelayLink {
         self.send(RelayMsg::Target(target));
     }
 
+    pub(super) fn disconnect_direct_clients(&self) {
+        self.send(RelayMsg::DisconnectDirectClients);
+    }
+
     /// Passes a client to the main thread.
     pub(super) fn serve(&self, conn: ServiceConn) {
         self.main_thread.send(conn);
@@ -112,6 +123,8 @@ pub(super) struct RelayHandle {
     link: RelayLink,
     incoming: Receiver<ServiceConn>,
     published: MainThreadState,
+    /// See [`ServiceConn::duplicate`].
+    duplicates: BTreeMap<ClientIndex, Arc<Socket>>,
     /// Disconnects when the thread has exited.
     exited: Receiver<()>,
 }
@@ -141,7 +154,13 @@ impl RelayHandle {
         let (status, tls) = (Arc::clone(server.cluster.service().relay_status()), server.env.tls.clone());
         let thread = RelayThread::new(poll, listeners, inbox, link.main_thread.clone(), status, tls);
         let (running, exited) = channel();
-        let mut handle = RelayHandle { link, incoming, published: MainThreadState::default(), exited };
+        let mut handle = RelayHandle {
+            link,
+            incoming,
+            published: MainThreadState::default(),
+            duplicates: BTreeMap::new(),
+            exited,
+        };
         handle.publish(server);
         background::spawn_thread("aikv-relay", move || {
             thread.run();
@@ -152,6 +171,10 @@ impl RelayHandle {
 
     pub(super) fn link(&self) -> RelayLink {
         self.link.clone()
+    }
+
+    pub(super) fn on_client_closed(&mut self, index: ClientIndex) {
+        self.duplicates.remove(&index);
     }
 
     pub(super) fn set_tls(&self, tls: Option<TlsContext>) {
@@ -197,7 +220,7 @@ impl Reactor {
     }
 
     fn admit_service_connection(&mut self, conn: ServiceConn) {
-        let ServiceConn { mut stream, origin, relay_node } = conn;
+        let ServiceConn { mut stream, origin, relay_node, duplicate } = conn;
         if relay_node.is_some() && !matches!(stream.write(&ACCEPTED), Ok(1)) {
             return;
         }
@@ -208,6 +231,9 @@ impl Reactor {
         let id = self.server.clients.get(index).map_or(ClientId::INTERNAL, |client| client.id);
         if let Some(node_id) = relay_node {
             self.server.cluster.service_mut().record_relayed_client(id, node_id);
+        }
+        if let Some((relay, duplicate)) = self.relay.as_mut().zip(duplicate) {
+            relay.duplicates.insert(index, duplicate);
         }
         let is_tls = stream.is_tls();
         let token = client_token(index, id);

@@ -18,9 +18,9 @@ use mio::{Events, Interest, Poll, Token};
 use slab::Slab;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Size of one read. A connection buffers at most this many bytes in each direction.
@@ -71,6 +71,8 @@ pub(super) struct RelayThread {
     /// succeeded.
     dial_failure: Option<(MonoMs, String)>,
     sessions: Slab<Session>,
+    /// The clients that were passed to the main thread; see [`ServiceConn::duplicate`].
+    direct_clients: Vec<Weak<socket2::Socket>>,
     /// The sessions that are not in [`Stage::Relaying`]. While there are none, the thread reads no clock.
     unsettled: BTreeSet<usize>,
     /// When the unsettled sessions are next examined.
@@ -110,6 +112,7 @@ impl RelayThread {
             target: None,
             dial_failure: None,
             sessions: Slab::new(),
+            direct_clients: Vec::new(),
             unsettled: BTreeSet::new(),
             settle_at: MonoMs::default(),
             ready: Vec::new(),
@@ -181,6 +184,11 @@ impl RelayThread {
                 self.add_session(conn.stream, conn.origin, Stage::Waiting)
             }
             RelayMsg::Declined(_) => {}
+            RelayMsg::DisconnectDirectClients => {
+                for socket in self.direct_clients.drain(..).filter_map(|socket| socket.upgrade()) {
+                    let _already_closed = socket.shutdown(std::net::Shutdown::Both);
+                }
+            }
             RelayMsg::Shutdown => self.shut_down(),
         }
         self.settle_soon();
@@ -248,12 +256,8 @@ impl RelayThread {
         for _ in 0..ACCEPTS_MAX {
             let accepted = self.listeners.as_ref().map_or(Ok(None), |all| all.accept(listener))?;
             let Some((stream, conn)) = accepted else { return Ok(Backlog::Empty) };
-            if self.main_state.is_serving && !conn.is_tls {
-                self.main_thread.send(ServiceConn {
-                    stream,
-                    origin: ClientOrigin::new(conn),
-                    relay_node: None,
-                });
+            if self.is_serving() && !conn.is_tls {
+                self.pass_to_main_thread(stream, ClientOrigin::new(conn));
             } else if self.sessions.len() >= self.status.client_room.load(Relaxed) {
                 self.status.refused.fetch_add(1, Relaxed);
                 connection::reject(stream, &conn, MAXCLIENTS_REACHED);
@@ -376,7 +380,10 @@ impl RelayThread {
             let has_no_leader = self.target.is_none() || self.dial_failure.is_some();
             let can_dial = self.dial_failure.as_ref().is_none_or(|(retry_at, _)| now >= *retry_at);
             match self.sessions[key].stage {
-                Stage::Waiting if self.main_state.is_serving => self.pass_to_main_thread(key),
+                Stage::Waiting if self.is_serving() => {
+                    let Session { client, origin, .. } = self.remove(key);
+                    self.pass_to_main_thread(client.stream, origin);
+                }
                 Stage::Waiting if is_late && has_no_leader => self.refuse(key),
                 Stage::Waiting if can_dial && dials < DIALS_MAX => {
                     dials += 1;
@@ -403,9 +410,20 @@ impl RelayThread {
         Ok(())
     }
 
-    fn pass_to_main_thread(&mut self, key: usize) {
-        let Session { client, origin, .. } = self.remove(key);
-        self.main_thread.send(ServiceConn { stream: client.stream, origin, relay_node: None });
+    /// A blocked main thread cannot report that it was deposed, so the Raft thread's target has priority.
+    fn is_serving(&self) -> bool {
+        self.main_state.is_serving && self.target.is_none()
+    }
+
+    fn pass_to_main_thread(&mut self, stream: Stream, origin: ClientOrigin) {
+        if self.direct_clients.len() == self.direct_clients.capacity() {
+            self.direct_clients.retain(|socket| socket.strong_count() > 0);
+            self.direct_clients.reserve(self.direct_clients.len());
+        }
+        let duplicate =
+            stream.tcp().and_then(|tcp| socket2::SockRef::from(tcp).try_clone().ok()).map(Arc::new);
+        self.direct_clients.extend(duplicate.iter().map(Arc::downgrade));
+        self.main_thread.send(ServiceConn { stream, origin, relay_node: None, duplicate });
     }
 
     fn refuse(&mut self, key: usize) {

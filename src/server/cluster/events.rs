@@ -49,6 +49,10 @@ impl Server {
                 self.begin_pause(PauseReason::Backpressure, Pause { all: false, until: MonoMs::MAX });
             }
             ClusterEvent::WriteStall(false) => self.end_pause(PauseReason::Backpressure),
+            ClusterEvent::OutOfSpace(is_out_of_space) => {
+                node.is_out_of_space = is_out_of_space;
+                self.refresh_derived_state();
+            }
             ClusterEvent::Fatal(error) => self.exit_with_error(error),
             ClusterEvent::ApplyTask { member_id, task } => self.on_apply_task(member_id, task),
         }

@@ -150,6 +150,7 @@ impl Server {
             return Err(Rejection::Error(error));
         }
         if is_active(AdmissionFlags::DISK) {
+            check_disk_space(self, client, command)?;
             check_persistence_error(&self.persistence, &self.config)
         } else {
             Ok(())
@@ -334,11 +335,26 @@ fn check_disk(
     let writes =
         command.has_flag(Flags::WRITE) || any_queued(client, command, |queued| queued.has_flag(Flags::WRITE));
     if writes || command.has_flag(Flags::HEALTH_CHECK) {
+        check_disk_space(server, client, command)?;
         check_persistence_error(&server.persistence, &server.config)
     } else {
         Ok(())
     }
 }
+
+/// While the shard is out of disk space, rejects the writes that `maxmemory` would reject.
+fn check_disk_space(server: &Server, client: &Client, command: &Command) -> Result<(), Rejection> {
+    let adds_data = |command: &Command| command.has_flag(Flags::WRITE) && command.has_flag(Flags::DENYOOM);
+    if server.cluster.is_out_of_space() && (adds_data(command) || any_queued(client, command, adds_data)) {
+        return Err(Rejection::Error(NO_SPACE));
+    }
+    Ok(())
+}
+
+const NO_SPACE: CmdError = CmdError::new(
+    "MISCONF Not enough disk space for new data. Reads and deletions still work. Delete keys or add \
+     disk space.",
+);
 
 /// Rejects writes on a read-only replica, or when there are too few good replicas.
 fn check_writable(

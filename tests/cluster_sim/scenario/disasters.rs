@@ -13,15 +13,15 @@ use crate::world::{SimEvent, World, step_until, world};
 use aikv_cluster::multi_raft::MultiRaft;
 use std::time::Duration;
 
-fn layout(shards: usize, members: usize, everysec: bool) -> ScenarioConfig {
+pub fn layout(shards: usize, members: usize, everysec: bool) -> ScenarioConfig {
     ScenarioConfig { merges: false, shards, members, everysec, fault_duration: Duration::ZERO }
 }
 
-fn random(below: usize) -> usize {
+pub fn random(below: usize) -> usize {
     world(|world| world.rng.below(below as u64)) as usize
 }
 
-fn pause(max_ms: usize) {
+pub fn pause(max_ms: usize) {
     step_until(Duration::from_millis(random(max_ms) as u64), || false);
 }
 
@@ -37,7 +37,7 @@ fn run_workers() {
 }
 
 /// Waits until no node is marked as failed, and all groups have the voters that the topology plans for them.
-fn wait_for_placement() -> Result<(), String> {
+pub fn wait_for_placement() -> Result<(), String> {
     let is_placed = |world: &mut World| {
         let rafts = world.nodes.iter().map(|node| node.raft.as_deref());
         let is_done = |raft: &MultiRaft| {

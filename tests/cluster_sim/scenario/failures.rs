@@ -70,7 +70,7 @@ pub fn run_single_mode_handovers(seed: u64) -> Result<SimStats, String> {
     })
 }
 
-fn start_workers_and_faults() {
+pub fn start_workers_and_faults() {
     world(|world| {
         world.log_trace(|| "cluster created".to_owned());
         (0..WORKERS).for_each(|worker| world.schedule(1_000, SimEvent::StartOp(worker)));

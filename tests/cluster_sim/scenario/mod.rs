@@ -4,6 +4,7 @@ mod checks;
 mod disasters;
 pub mod failures;
 mod forming;
+mod liveness;
 mod operator;
 mod promises;
 mod repair;

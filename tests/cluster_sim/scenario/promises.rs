@@ -20,7 +20,7 @@ fn run_in_shard(seed: u64, members: usize, scenario: fn() -> Result<(), String>)
     })
 }
 
-fn expect_error(result: Result<RespReply, String>, part: &str) -> Result<(), String> {
+pub fn expect_error(result: Result<RespReply, String>, part: &str) -> Result<(), String> {
     match result {
         Err(error) if error.contains(part) => Ok(()),
         other => Err(format!("expected an error with {part:?}, got {other:?}")),

@@ -6,7 +6,7 @@ use aikv_cluster::topology::Topology;
 use std::sync::Arc;
 
 /// Which of an isolated node's messages are dropped.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     Incoming,
     Outgoing,

@@ -8,6 +8,7 @@ pub mod disk;
 pub mod faults;
 mod links;
 mod network;
+pub mod outages;
 mod process;
 
 use crate::client::{WORKERS, Worker};
@@ -170,6 +171,9 @@ pub struct SimNode {
     /// The main thread runs a slow command until this time.
     pub busy_until: u64,
     pub slow_disk_until: u64,
+    pub free_bytes: u64,
+    /// The machine does not boot.
+    is_absent: bool,
     /// The machine lost power and has not restarted since.
     lost_power: bool,
     /// Consecutive iterations without sleeping.
@@ -491,6 +495,8 @@ impl SimNode {
             paused_until: 0,
             busy_until: 0,
             slow_disk_until: 0,
+            free_bytes: outages::DISK_BYTES,
+            is_absent: false,
             lost_power: false,
             busy_iterations: 0,
         }

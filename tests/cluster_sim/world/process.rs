@@ -1,5 +1,6 @@
 //! Starts and stops the simulated processes, and runs their main and Raft threads.
 
+use super::outages::DISK_BYTES;
 use super::{
     ConnOwner, Connection, DiskJob, MAX_BUSY_ITERATIONS, MemberDisk, SimEvent, SnapshotReport, TICK_US,
     World, WrittenBatch,
@@ -13,6 +14,7 @@ use aikv_cluster::raft_group::RaftConfig;
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::wal::ResetMode;
 use aikv_config::ClusterMode;
+use aikv_sys::file::DiskSpace;
 use aikv_sys::util::rng::random_hex;
 
 impl World {
@@ -23,7 +25,7 @@ impl World {
         let node_dir = self.dir.join(format!("node-{idx}"));
         std::fs::create_dir_all(&node_dir).expect("create node directory");
         let node = &mut self.nodes[idx];
-        if node.up {
+        if node.up || node.is_absent {
             return;
         }
         let lost_power = std::mem::take(&mut node.lost_power);
@@ -141,9 +143,12 @@ impl World {
 
     /// Returns true if any node may be missing entries that it acknowledged.
     pub fn any_lost_tail(&self) -> bool {
-        self.nodes
-            .iter()
-            .any(|node| node.lost_power || node.disk.members.values().any(|stored| stored.written.lost_tail))
+        (0..self.nodes.len()).any(|idx| self.has_lost_tail(idx))
+    }
+
+    pub fn has_lost_tail(&self, idx: usize) -> bool {
+        let node = &self.nodes[idx];
+        node.lost_power || node.disk.members.values().any(|stored| stored.written.lost_tail)
     }
 
     // ---- main thread ----
@@ -170,6 +175,8 @@ impl World {
         node.paused_until = 0;
         node.busy_until = 0;
         node.slow_disk_until = 0;
+        node.free_bytes = DISK_BYTES;
+        node.is_absent = false;
         node.raft_scheduled = false;
         node.main_due_at = u64::MAX;
         self.wake_raft_thread(idx, 0);
@@ -306,6 +313,8 @@ impl World {
             raft.report_snapshot(from, to, succeeded, &mut ready);
         }
         if std::mem::take(&mut node.tick_due) {
+            let space = DiskSpace { available_bytes: node.free_bytes, total_bytes: DISK_BYTES };
+            node.status.vitals.report_disk_space(space);
             raft.tick(now_us, &mut ready);
         }
         raft.handle_ready(&mut ready);

@@ -192,8 +192,10 @@ fn member_state(member: &Member<'_>, leader: Option<&MemberReport>) -> MemberSta
     match report {
         Some(report) if report.is_disk_stalled => MemberState::DiskStalled,
         _ if !is_reachable => MemberState::Unreachable,
+        Some(report) if report.is_stuck => MemberState::Stuck,
         Some(report) if report.is_recovering => MemberState::Recovering,
         Some(_) if member.is_loading => MemberState::Loading,
+        Some(report) if report.is_disk_full => MemberState::DiskFull,
         _ => MemberState::Online,
     }
 }

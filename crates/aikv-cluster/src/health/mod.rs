@@ -1,8 +1,8 @@
 //! The health of all Raft groups, as one node sees it.
 //!
 //! A node is a member of only a few groups, and the topology cannot record an outage of the metadata group.
-//! Every node therefore sends a [`NodeReport`] to all others, outside of Raft. The reports are used only for
-//! monitoring: no routing, election or failure detection depends on them.
+//! Every node therefore sends a [`NodeReport`] to all others, outside of Raft. The reports serve monitoring
+//! and show a leader which disks are full. No routing, election or failure detection depends on them.
 //!
 //! - `assess`: derives a group's state from the reports.
 //! - `monitor`: keeps the reports and logs the changes.
@@ -78,6 +78,12 @@ pub struct MemberReport {
     pub is_recovering: bool,
     /// The member's WAL writes are not completing.
     pub is_disk_stalled: bool,
+    /// The member's node has no room for new data; see `cluster-disk-reserve`.
+    #[serde(default)]
+    pub is_disk_full: bool,
+    /// The member holds data, and its main thread has exceeded `cluster-stuck-timeout`.
+    #[serde(default)]
+    pub(crate) is_stuck: bool,
 }
 
 /// The message that a node periodically sends to all others. It is encoded as JSON, so a later version may
@@ -123,6 +129,10 @@ pub enum MemberState {
     Recovering,
     /// The member's WAL writes are not completing.
     DiskStalled,
+    /// The node has no room for new data.
+    DiskFull,
+    /// The node's main thread makes no progress.
+    Stuck,
     /// There is no contact with the member.
     Unreachable,
 }
@@ -135,13 +145,15 @@ impl MemberState {
             MemberState::Loading => "loading",
             MemberState::Recovering => "recovering",
             MemberState::DiskStalled => "disk-stalled",
+            MemberState::DiskFull => "disk-full",
+            MemberState::Stuck => "stuck",
             MemberState::Unreachable => "unreachable",
         }
     }
 
     /// Returns true if a voter in this state counts toward a quorum.
     fn is_available(self) -> bool {
-        !matches!(self, MemberState::DiskStalled | MemberState::Unreachable)
+        !matches!(self, MemberState::DiskStalled | MemberState::Stuck | MemberState::Unreachable)
     }
 }
 

@@ -47,6 +47,8 @@ fn member(id: u64, leader: Option<u64>) -> MemberReport {
         is_serving: leader == Some(id) && id == PRIMARY,
         is_recovering: false,
         is_disk_stalled: false,
+        is_disk_full: false,
+        is_stuck: false,
     }
 }
 

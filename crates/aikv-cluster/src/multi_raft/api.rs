@@ -137,6 +137,8 @@ pub enum ClusterEvent {
     WalFsynced(crate::raft_group::FsyncedOffsets),
     /// Client writes must pause (`true`) or may resume (`false`). See `RaftGroup::should_stall_writes`.
     WriteStall(bool),
+    /// This leader must reject new data for lack of disk space (`true`), or may accept it again (`false`).
+    OutOfSpace(bool),
     /// The process must exit with this error.
     Fatal(String),
 }
@@ -227,6 +229,8 @@ pub struct SharedRaftStatus {
     pub shard_id: AtomicU64,
     /// Number of open connections to other nodes. Written by the transport.
     pub connections: AtomicU64,
+    /// Written by the main thread and the WAL thread.
+    pub vitals: super::Vitals,
     pub(super) health: Mutex<Arc<ClusterHealth>>,
 }
 

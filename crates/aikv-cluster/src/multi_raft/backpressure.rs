@@ -61,7 +61,8 @@ impl MultiRaft {
         let (shard_id, group) = (self.groups.shard_id(), self.groups.data());
         if group.is_ready_to_lead() {
             ready.log_lines.push(
-                "Requesting a failover because the primary is shutting down or has a slow disk".to_owned(),
+                "Requesting a failover because the primary is shutting down or has a slow or full disk"
+                    .to_owned(),
             );
             ready.messages.push((
                 primary.clone(),

@@ -29,12 +29,18 @@ pub(super) struct HealthState {
 
 /// Returns true if the other nodes should learn of the change without waiting for the next report.
 fn has_role_changed(old: &NodeReport, new: &NodeReport) -> bool {
-    let role = |member: &MemberReport| (member.member_id, member.term, member.leader, member.is_serving);
+    let role = |member: &MemberReport| {
+        (member.member_id, member.term, member.leader, member.is_serving, member.is_disk_full)
+    };
     !old.members.iter().map(role).eq(new.members.iter().map(role))
 }
 
 impl MultiRaft {
     pub(super) fn on_node_report(&mut self, from: &NodeId, report: NodeReport, ready: &mut MultiRaftReady) {
+        let group_id = self.groups.shard_id().group_id();
+        for member in report.members.iter().filter(|member| member.group_id == group_id) {
+            self.groups.data_mut().set_member_full(member.member_id, member.is_disk_full);
+        }
         if self.health.monitor.record(from, report, self.now_us) && !self.is_forgotten {
             // The sender has just joined or returned, and has no report from this node yet.
             ready.messages.push((from.clone(), ClusterMessage::NodeReport(self.health.sent.clone())));

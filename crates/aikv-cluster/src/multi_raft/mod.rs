@@ -15,6 +15,7 @@
 //! - `takeover`: forced recovery after the permanent loss of a quorum.
 //! - `failure_detector`: node liveness and the metadata leader's periodic checks.
 //! - `backpressure`: write stalls and failover from a slow disk.
+//! - `vitals`: a stuck main thread, and a lack of disk space.
 //! - `snapshot_gc`: removal of RDB files that no log adopted.
 //! - `merge`: requests to merge into another cluster.
 
@@ -33,6 +34,7 @@ mod status;
 mod takeover;
 #[cfg(test)]
 mod tests;
+mod vitals;
 
 use crate::address_book::host_of;
 use crate::ids::{GroupId, MemberId, NodeId, ProposalId, Term};
@@ -58,6 +60,7 @@ use status::StatusTimes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use takeover::PendingTakeover;
+pub use vitals::Vitals;
 
 /// Time without a leader after which a group's local state is considered stale.
 const LEADERLESS_TIMEOUT_US: u64 = 3_000_000;
@@ -137,6 +140,7 @@ pub struct MultiRaft {
     last_cron_us: u64,
     now_us: u64,
     status_times: StatusTimes,
+    vitals: vitals::VitalsState,
     health: health::HealthState,
     /// The last value sent in [`ClusterEvent::WalFsynced`].
     reported_fsyncs: crate::raft_group::FsyncedOffsets,
@@ -189,6 +193,7 @@ impl MultiRaft {
             last_cron_us: 0,
             now_us,
             status_times: StatusTimes::new(now_us),
+            vitals: vitals::VitalsState::default(),
             health: health::HealthState::default(),
             reported_fsyncs: Default::default(),
             last_replica_us: None,
@@ -276,8 +281,10 @@ impl MultiRaft {
     /// Handles a message from the node `from`.
     pub fn handle_message(&mut self, from: &NodeId, message: ClusterMessage, ready: &mut MultiRaftReady) {
         // The failure detector ignores health reports. A node with a stalled disk still sends them, but must
-        // be marked as failed.
-        if !matches!(message, ClusterMessage::NodeReport(_)) {
+        // be marked as failed. The same goes for the heartbeat responses of that node.
+        let is_stalled =
+            matches!(&message, ClusterMessage::Raft { envelope, .. } if envelope.is_from_stalled_disk());
+        if !is_stalled && !matches!(message, ClusterMessage::NodeReport(_)) {
             self.detector.record_message(from, self.now_us);
         }
         self.track_file_in_message(&message);

@@ -68,6 +68,7 @@ impl MultiRaft {
         let groups = self.groups.current().map(|(_, group)| group);
         status.log_bytes.store(groups.map(|group| group.log().heap_bytes()).sum(), Ordering::Relaxed);
         self.groups.data_mut().set_snapshot_bytes(status.snapshot_bytes.load(Ordering::Relaxed));
+        self.check_vitals(&status.vitals, ready);
         self.update_write_stall(ready);
         self.report_fsyncs(ready);
         self.publish_health(status, ready);

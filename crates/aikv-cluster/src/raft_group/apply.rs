@@ -249,6 +249,10 @@ impl ApplyState {
         matches!(self.phase, ApplyPhase::Loading { .. } | ApplyPhase::Stopping(_))
     }
 
+    pub(super) fn is_saving_snapshot(&self) -> bool {
+        self.snapshot_requested || self.pending_snapshot.is_some()
+    }
+
     pub(crate) fn step_down(&mut self, out: &mut GroupReady) {
         if let ApplyPhase::Leading { term, .. } = self.phase {
             self.phase = ApplyPhase::Stopping(term);
@@ -554,6 +558,7 @@ impl RaftGroup {
             && self.apply_state.applied_index >= leader_state.first_index
             && self.apply_state.tail_term.is_none();
         if self.kind == MemberKind::Data
+            && !self.is_caretaker
             && self.apply_state.phase == ApplyPhase::Following
             && (up_to_date || !self.rules.is_enabled(SafetyRule::ApplyBeforeServing))
         {
@@ -574,7 +579,8 @@ impl RaftGroup {
         let entries = self.apply_state.verified_index.entries_since(self.log().snapshot.last_included.index);
         let needed = self.raft.store().snapshot_needed.get()
             || self.apply_state.bytes_since_snapshot >= interval.bytes
-            || entries >= interval.entries;
+            || entries >= interval.entries
+            || self.needs_snapshot_for_space();
         // Do not start another snapshot while the previous one waits for its last entry to be committed. If
         // the group has no quorum, the new snapshot would have to wait too.
         let can_start = matches!(self.apply_state.phase, ApplyPhase::Following | ApplyPhase::Leading { .. })

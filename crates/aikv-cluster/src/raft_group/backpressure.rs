@@ -1,6 +1,6 @@
 //! Handling of slow, stalled or full disks and of lagging replicas.
 //!
-//! - A follower whose disk is stalled behaves as if it were down: it neither responds nor campaigns. The
+//! - A follower whose disk is stalled does not campaign, and responds only to renew the lease. The
 //!   follower also queues no new WAL writes, because the messages that wait for those writes would be
 //!   obsolete by the time they could be sent. A primary with a stalled disk invites replicas to take over.
 //! - The primary stalls writes so that a slow replica can keep up, as long as that replica makes progress. A
@@ -14,14 +14,15 @@ use super::compaction::LogSize;
 use super::leader::Successor;
 use super::{Follower, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
-use raft::StateRole;
+use raft::eraftpb::{Message, MessageType};
+use raft::{ReadState, StateRole};
 use std::mem::take;
 
 /// Minimum throughput expected of a disk, even a slow one. Used to extend the stall timeout for large writes.
 const DISK_BYTES_PER_TICK: u64 = 100 << 10;
 
-/// A replica that is allowed to become primary and has caught up at least once. The primary stalls writes if
-/// even the most advanced candidate lags too far.
+/// A reachable replica that is allowed to become primary. The primary stalls writes if even the most advanced
+/// candidate lags too far.
 #[derive(Clone, Copy)]
 pub(crate) struct FailoverCandidate {
     id: MemberId,
@@ -29,6 +30,8 @@ pub(crate) struct FailoverCandidate {
     match_index: LogIndex,
     /// The tick at which the candidate last made progress or was caught up.
     progress_tick: u64,
+    /// The part of the lag that does not stall writes. `None` while the candidate makes no progress.
+    allowed_lag_bytes: Option<u64>,
 }
 
 /// Measures how stale a replica is. The replica samples the leader's last index from a heartbeat. The replica
@@ -69,7 +72,7 @@ impl RaftGroup {
 
     /// Drains outgoing messages without creating a `Ready`, so that no batches pile up for a stalled disk. A
     /// leader's messages need no persistence and are sent. A follower's messages are dropped, because they
-    /// would be obsolete by the time they could be sent.
+    /// would be obsolete by the time they could be sent. The exception is a heartbeat response in a shard.
     pub(super) fn drain_without_disk(&mut self, now_us: u64, out: &mut GroupReady) {
         let messages = take(&mut self.raft.raft.msgs);
         if self.raft.raft.state == StateRole::Leader {
@@ -77,10 +80,31 @@ impl RaftGroup {
             for state in take(&mut self.raft.raft.read_states) {
                 self.on_heartbeat_quorum(&state.request_ctx, now_us);
             }
+        } else if self.kind != MemberKind::Meta {
+            let is_response = |message: &Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
+            let responses = messages.into_iter().filter(is_response);
+            out.messages.extend(responses.map(|message| self.envelope(Message { reject: true, ..message })));
         }
     }
 
-    /// If this primary's disk is slow, returns the members that the primary should invite to take over. The
+    /// Counts the heartbeat response of a member with a stalled disk toward the lease, which needs no disk.
+    /// For all other purposes the member is down. Given the response, `raft` would send it more entries.
+    pub(super) fn on_stalled_response(&mut self, message: &Message) {
+        let raft = &mut self.raft.raft;
+        let leader_state = self.leader_state.as_mut().filter(|state| state.term == Term(message.term));
+        let Some((leader_state, progress)) = leader_state.zip(raft.mut_prs().get_mut(message.from)) else {
+            return;
+        };
+        progress.recent_active = true;
+        leader_state.stalled_ticks.insert(MemberId(message.from), self.ticks);
+        let acks = raft.read_only.recv_ack(message.from, &message.context).cloned();
+        if acks.is_some_and(|acks| raft.prs().has_quorum(&acks)) {
+            raft.r.read_only.advance(&message.context, &super::logger::raft_logger());
+            raft.read_states.push(ReadState { index: 0, request_ctx: message.context.to_vec() });
+        }
+    }
+
+    /// If this primary's disk is slow or full, returns the members to invite to take over. The
     /// disk is slow if it is stalled, or if the persisted index is far behind the commit index. The result is
     /// empty if the disk keeps up, or if an election would need this member's vote.
     pub(crate) fn faster_successors(&self) -> Vec<MemberId> {
@@ -92,10 +116,10 @@ impl RaftGroup {
         let stall_confirmed = self.ticks >= self.disk_stall_tick + 2 * self.config.election_ticks as u64;
         let lags =
             disk_lag > self.config.max_pending_bytes / 4 || (self.is_disk_stalled() && stall_confirmed);
-        if !lags || !self.is_serving() || !self.has_quorum_without_self() {
+        if !(lags || self.should_yield_for_space()) || !self.is_serving() || !self.has_quorum_without_self() {
             return Vec::new();
         }
-        self.caught_up_successors()
+        self.caught_up_successors().into_iter().filter(|id| lags || !self.is_member_full(*id)).collect()
     }
 
     /// Returns the members that this primary can transfer leadership to. A successor must be nearly up to
@@ -122,18 +146,18 @@ impl RaftGroup {
         self.is_serving() && (over_limit || self.candidate_lag_bytes() > limit / 4)
     }
 
-    /// Returns by how many bytes the most advanced failover candidate lags, or 0 if there is no candidate.
+    /// Returns the smallest lag of a failover candidate beyond its allowance, or 0 if no candidate makes
+    /// progress.
     fn candidate_lag_bytes(&self) -> u64 {
         let candidates = self.leader_state.iter().flat_map(|leader_state| &leader_state.failover_candidates);
-        candidates
-            .map(|candidate| candidate.match_index)
-            .max()
-            .map_or(0, |match_index| self.log().bytes_after(match_index))
+        let excess = |candidate: &FailoverCandidate| {
+            Some(self.log().bytes_after(candidate.match_index).saturating_sub(candidate.allowed_lag_bytes?))
+        };
+        candidates.filter_map(excess).min().unwrap_or(0)
     }
 
-    /// Updates the failover candidates. A replica becomes a candidate by catching up, and remains a candidate
-    /// while it is reachable and makes progress. A replica that has lost this status must catch up again to
-    /// regain it.
+    /// Updates the failover candidates. A replica that returns may keep the lag with which it starts. That
+    /// allowance shrinks by half of what the replica stores, so writes continue and the replica catches up.
     pub(super) fn update_failover_candidates(&mut self) {
         let Some(leader_state) = &self.leader_state else { return };
         let (now, stall_timeout_ticks, followers) =
@@ -143,10 +167,21 @@ impl RaftGroup {
             let is_reachable = |follower: &&Follower| follower.id == id && follower.idle_us <= timeout_us;
             let follower = followers.iter().find(is_reachable)?;
             let previous = leader_state.failover_candidates.iter().find(|candidate| candidate.id == id);
-            if follower.is_online || previous.is_some_and(|candidate| candidate.match_index < match_index) {
-                return Some(FailoverCandidate { id, match_index, progress_tick: now });
-            }
-            previous.filter(|candidate| now <= candidate.progress_tick + stall_timeout_ticks).copied()
+            let (lag_bytes, mut progress_tick) = (self.log().bytes_after(match_index), now);
+            let allowed_lag_bytes = match previous {
+                _ if follower.is_online => Some(0),
+                Some(old) if old.match_index < match_index && match_index >= self.log().base.index => {
+                    let stored_bytes = self.log().bytes_after(old.match_index) - lag_bytes;
+                    let allowed = old.allowed_lag_bytes.map(|bytes| bytes.saturating_sub(stored_bytes / 2));
+                    Some(allowed.unwrap_or(lag_bytes).min(lag_bytes))
+                }
+                Some(old) => {
+                    progress_tick = old.progress_tick;
+                    old.allowed_lag_bytes.filter(|_| now <= progress_tick + stall_timeout_ticks)
+                }
+                None => None,
+            };
+            Some(FailoverCandidate { id, match_index, progress_tick, allowed_lag_bytes })
         };
         let candidates = self.successors().into_iter().filter_map(candidate).collect();
         self.leader_state.as_mut().expect("this member is the leader").failover_candidates = candidates;

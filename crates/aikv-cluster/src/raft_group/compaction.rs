@@ -1,7 +1,7 @@
 //! When a member takes a snapshot, and how much of its log it keeps afterward (Raft paper, section 7).
 
 use super::safety_rules::SafetyRule;
-use super::{GroupReady, GroupSnapshot, LogId, MemberKind, RaftGroup, WalBatch};
+use super::{DiskUsage, GroupReady, GroupSnapshot, LogId, MemberKind, RaftGroup, WalBatch};
 use crate::ids::{LogIndex, MemberId};
 use raft::eraftpb::Entry;
 use raft::{Progress, ProgressState};
@@ -56,13 +56,14 @@ impl RaftGroup {
 
     /// Returns the first index to retain when a snapshot covers the log up to `index`.
     ///
-    /// Some entries are always kept for members that lag slightly. A leader also keeps the entries that
+    /// Some entries are usually kept for members that lag slightly. A leader also keeps the entries that
     /// reachable members still need. In particular, while a snapshot is being transferred, the leader keeps
     /// the entries that follow that snapshot. Otherwise the receiver would need another snapshot right away.
     /// The entries kept for reachable members are limited to the size of a snapshot or
     /// `max_witness_log_bytes`, whichever is larger.
     pub(super) fn first_retained_index(&self, index: LogIndex) -> LogIndex {
-        let baseline = index.saturating_sub(self.config.retained_entries) + 1;
+        let retained = if self.disk_usage() == DiskUsage::Normal { self.config.retained_entries } else { 0 };
+        let baseline = index.saturating_sub(retained) + 1;
         let baseline =
             baseline.max(self.log().first_index_within(index, self.config.snapshot_threshold_bytes / 2));
         let since = self.ticks.saturating_sub(self.config.election_ticks as u64);
@@ -82,6 +83,14 @@ impl RaftGroup {
         min_needed.filter(|_| self.is_leader()).map_or(baseline, |first| baseline.min(first.max(limit)))
     }
 
+    /// A witness must not use up the reserve of its node. On a full disk, the witness therefore keeps less
+    /// log, provided that a data member leads and thus has another copy.
+    fn witness_log_limit_bytes(&self) -> u64 {
+        let has_primary = || self.live_leader_id().is_some_and(|id| self.membership.is_data_voter(id));
+        let divisor = if self.disk_usage() == DiskUsage::Full && has_primary() { 4 } else { 1 };
+        self.config.max_witness_log_bytes / divisor
+    }
+
     /// Compacts a witness's log. Normally, an entry is removed only if every data member has it in a
     /// snapshot. If the log exceeds `max_witness_log_bytes`, the oldest entries are removed even if a data
     /// member still needs them. A witness's snapshot holds only a log ID and the membership.
@@ -94,7 +103,7 @@ impl RaftGroup {
         let index = if self.rules.is_enabled(SafetyRule::WitnessKeepsLog) {
             // Compaction should be infrequent, because each one starts a new WAL segment. A log that exceeds
             // the limit is therefore reduced to seven eighths of the limit.
-            let max_bytes = self.config.max_witness_log_bytes;
+            let max_bytes = self.witness_log_limit_bytes();
             let keep_bytes = if self.log().bytes_after(LogIndex::ZERO) > max_bytes {
                 max_bytes - max_bytes / 8
             } else {

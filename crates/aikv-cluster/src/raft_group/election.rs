@@ -76,6 +76,20 @@ impl RaftGroup {
         }
     }
 
+    /// Lets a `no_failover` member campaign if it must reject a data member's outdated log. Neither could be
+    /// elected otherwise. Like a witness, the winner only passes on its log and then the leadership.
+    pub(super) fn maybe_campaign_as_caretaker(&mut self, candidate: SenderStatus) {
+        if self.membership.is_no_failover(self.id)
+            && self.raft.raft.state == StateRole::Follower
+            && self.leader_id().is_none()
+            && candidate.witness_base.is_none()
+            && candidate.last_id < self.last_log_id()
+        {
+            self.campaign();
+            self.is_caretaker = true;
+        }
+    }
+
     /// Tallies a vote response. A rejection is passed to `raft` immediately. A granted vote is withheld until
     /// it is safe to count.
     pub(super) fn on_vote_response(&mut self, message: Message, status: SenderStatus) {

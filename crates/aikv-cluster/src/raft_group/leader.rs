@@ -40,6 +40,8 @@ pub(crate) struct LeaderState {
     transfer_attempts: usize,
     /// The replicas whose lag can stall writes.
     pub(crate) failover_candidates: Vec<FailoverCandidate>,
+    /// For each member, the tick of its last heartbeat response that reported a stalled disk.
+    pub(crate) stalled_ticks: BTreeMap<MemberId, u64>,
     pub(crate) barriers: Barriers,
 }
 
@@ -53,11 +55,14 @@ pub(crate) struct LeaderTransfer {
     pub(crate) paused: bool,
 }
 
-/// Whether the leader counts itself toward a quorum.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SelfVote {
-    Counted,
-    Excluded,
+/// Whether the thread that runs a data member's state machine makes progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MainThread {
+    Running,
+    /// One command has been running for seconds. A primary stays, but elections prefer other members.
+    Blocked,
+    /// The command has exceeded `cluster-stuck-timeout`. The member only votes and stores the log.
+    Stuck,
 }
 
 /// Another voter that may become primary. The derived order compares the match index first.
@@ -81,6 +86,7 @@ impl RaftGroup {
             self.apply_state.step_down(out);
             self.resume_recovery_after_leading();
         }
+        self.is_caretaker &= self.raft.raft.state != StateRole::Follower;
         if is_leader && self.leader_state.is_none() {
             self.leader_state = Some(LeaderState {
                 term,
@@ -95,6 +101,7 @@ impl RaftGroup {
                 transfer: None,
                 transfer_attempts: 0,
                 failover_candidates: Vec::new(),
+                stalled_ticks: BTreeMap::new(),
                 barriers: Barriers::default(),
             });
             let event = self.on_elected();
@@ -113,6 +120,14 @@ impl RaftGroup {
     pub(super) fn tick_leader(&mut self, now_us: u64, out: &mut GroupReady) {
         if !self.has_quorum() {
             return self.step_down_without_quorum(out);
+        }
+        if self.is_stuck()
+            && let Some(successor) = self.electable_successor()
+        {
+            return self.step_down_for(Some(successor), out);
+        }
+        if self.is_caretaker && !self.successors().iter().any(|other| self.can_store_entries(other.id)) {
+            return self.step_down(out);
         }
         let committed = self.commit_index();
         let Some(leader_state) = &mut self.leader_state else { return };
@@ -140,29 +155,53 @@ impl RaftGroup {
     }
 
     /// Returns true if a quorum responded within the election timeout (Raft dissertation, section 6.2).
+    /// Members with stalled disks count, so that reads continue.
     fn has_quorum(&self) -> bool {
-        self.is_quorum_reachable(SelfVote::Counted)
+        self.is_quorum(|id| id == self.id || self.can_store_entries(id) || self.has_stalled_disk(id))
     }
 
     /// Returns true if the other reachable voters could elect a leader without this member's vote.
     pub(super) fn has_quorum_without_self(&self) -> bool {
-        self.is_quorum_reachable(SelfVote::Excluded)
+        self.is_quorum(|id| id != self.id && self.can_store_entries(id))
     }
 
-    /// Returns true if the voters seen within the election timeout form a quorum. During joint consensus,
-    /// both configurations must have one.
-    fn is_quorum_reachable(&self, self_vote: SelfVote) -> bool {
+    fn is_within_election_timeout(&self, tick: u64) -> bool {
+        tick + self.config.election_ticks as u64 >= self.ticks
+    }
+
+    /// Returns true if a member is in contact with this leader and has a working disk.
+    pub(super) fn can_store_entries(&self, id: MemberId) -> bool {
         let Some(leader_state) = &self.leader_state else { return false };
-        let since = self.ticks.saturating_sub(self.config.election_ticks as u64);
-        let seen_recently =
-            |id: MemberId| self.membership.last_seen_tick(id).max(leader_state.elected_tick) >= since;
-        let is_reachable = |id: &&u64| {
-            let id = MemberId(**id);
-            if id == self.id { self_vote == SelfVote::Counted } else { seen_recently(id) }
-        };
+        let seen_tick = self.membership.last_seen_tick(id).max(leader_state.elected_tick);
+        if id == self.id { !self.is_disk_stalled() } else { self.is_within_election_timeout(seen_tick) }
+    }
+
+    fn has_stalled_disk(&self, id: MemberId) -> bool {
+        let tick = self.leader_state.as_ref().and_then(|leader_state| leader_state.stalled_ticks.get(&id));
+        tick.is_some_and(|tick| self.is_within_election_timeout(*tick))
+    }
+
+    /// Returns true if the included voters form a quorum. During joint consensus, both configurations must
+    /// have one.
+    pub(super) fn is_quorum(&self, is_included: impl Fn(MemberId) -> bool) -> bool {
+        let count = |ids: &[u64]| ids.iter().filter(|id| is_included(MemberId(**id))).count();
         let conf_state = self.membership.current();
         let configs = [&conf_state.voters, &conf_state.voters_outgoing];
-        configs.iter().all(|ids| ids.is_empty() || ids.iter().filter(is_reachable).count() > ids.len() / 2)
+        configs.iter().all(|ids| ids.is_empty() || count(ids) > ids.len() / 2)
+    }
+
+    pub(crate) fn set_main_thread(&mut self, state: MainThread) {
+        self.main_thread = state;
+    }
+
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.main_thread == MainThread::Stuck
+    }
+
+    /// Returns the most up-to-date member that could be elected if this leader stepped down now.
+    fn electable_successor(&self) -> Option<MemberId> {
+        let best = self.successors().into_iter().find(|successor| self.can_store_entries(successor.id))?;
+        (best.match_index == self.last_index() || self.has_quorum_without_self()).then_some(best.id)
     }
 
     /// Steps down after losing contact with the quorum. Also sends `MsgTimeoutNow` to the best successor, so
@@ -322,6 +361,7 @@ impl RaftGroup {
     /// Returns true if the member has responded to this leader since `raft` last checked for a quorum.
     fn is_active(&self, id: MemberId) -> bool {
         self.raft.raft.prs().get(id.0).is_some_and(|progress| progress.recent_active)
+            && !self.has_stalled_disk(id)
     }
 
     /// Returns the reachable witness whose log starts earliest, if that log starts before this member's. A
@@ -343,13 +383,15 @@ impl RaftGroup {
         self.kind = MemberKind::Witness;
         self.raft.mut_store().kind = MemberKind::Witness;
         self.apply_state.demote_to_witness();
+        self.main_thread = MainThread::Running;
     }
 
-    /// Starts an election now. Does nothing if this member is not a voter, or is a sole voter with an
-    /// incomplete log.
+    /// Starts an election now. Does nothing if this member is not a voter, is stuck, or is a sole voter with
+    /// an incomplete log.
     pub(crate) fn campaign(&mut self) {
         // `raft` would let a member with an empty configuration win without any votes.
-        if self.is_voter() && !self.is_incomplete_sole_voter() {
+        if self.is_voter() && !self.is_stuck() && !self.is_incomplete_sole_voter() {
+            self.is_caretaker = false;
             // If `raft` rejects the campaign, there is nothing else to do.
             let _ignored = self.raft.campaign();
         }

@@ -183,6 +183,10 @@ impl Membership {
         self.desired.no_failover.contains(&id)
     }
 
+    pub(crate) fn is_data_voter(&self, id: MemberId) -> bool {
+        self.desired.data_voters.contains(&id)
+    }
+
     pub(crate) fn is_witness(&self, id: MemberId) -> bool {
         self.desired.witnesses.contains(&id)
     }

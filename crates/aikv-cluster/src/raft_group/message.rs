@@ -57,7 +57,17 @@ pub(crate) enum MessageBody {
     ApplyReport,
 }
 
+/// Returns true for the heartbeat response of a member whose disk is stalled. The mark is the `reject` field,
+/// which `raft` and older nodes ignore in this type of message.
+pub(super) fn is_stalled_response(message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.reject
+}
+
 impl RaftMessage {
+    pub(crate) fn is_from_stalled_disk(&self) -> bool {
+        matches!(&self.body, MessageBody::Raft(message) if is_stalled_response(message))
+    }
+
     /// Returns true if the message is an append or a snapshot.
     pub(crate) fn has_log_data(&self) -> bool {
         matches!(&self.body, MessageBody::Raft(message)

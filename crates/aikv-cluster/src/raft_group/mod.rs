@@ -14,12 +14,14 @@
 //! - `election`, `recovery`: voting and catch-up when members may have lost acknowledged entries.
 //! - `membership`: configuration changes.
 //! - `backpressure`: slow or stalled disks and lagging replicas.
+//! - `disk_space`: early snapshots and the rejection of new data before a disk is full.
 //! - `safety_rules`: mechanisms that the simulator can disable one at a time.
 
 mod apply;
 mod backpressure;
 mod commit_notice;
 mod compaction;
+mod disk_space;
 mod election;
 mod fsync_barrier;
 mod leader;
@@ -38,10 +40,13 @@ use apply::ApplyState;
 pub use apply::{ApplyResult, ApplyTask, SnapshotSource};
 use backpressure::StalenessProbe;
 use commit_notice::ReceivedNotices;
+pub(crate) use disk_space::DiskUsage;
+use disk_space::SpaceGuard;
 use election::VoteTally;
 pub(crate) use fsync_barrier::FSYNC_BARRIER;
 pub use fsync_barrier::FsyncedOffsets;
 use leader::LeaderState;
+pub(crate) use leader::MainThread;
 pub(crate) use membership::DesiredMembership;
 pub use membership::Follower;
 use membership::Membership;
@@ -202,6 +207,10 @@ pub(crate) struct RaftGroup {
     /// counts as stalled.
     disk_stall_tick: u64,
     staleness: StalenessProbe,
+    space: SpaceGuard,
+    main_thread: MainThread,
+    /// This `no_failover` member campaigns or leads only to pass on its log.
+    is_caretaker: bool,
     /// Size of the newest snapshot's data, or 0 if unknown.
     snapshot_bytes: u64,
     ticks: u64,
@@ -284,6 +293,9 @@ impl RaftGroup {
             pending_write: None,
             disk_stall_tick: 0,
             staleness: StalenessProbe::default(),
+            space: SpaceGuard::default(),
+            main_thread: MainThread::Running,
+            is_caretaker: false,
             snapshot_bytes: 0,
             ticks: 0,
         }
@@ -457,12 +469,13 @@ impl RaftGroup {
         self.election_timeout.ticks + if self.cannot_serve() { spread } else { 0 }
     }
 
-    /// Keeps a follower's election timer from firing if the member must not campaign. Three kinds of member
-    /// must not campaign: a member with `no_failover`, a sole voter with an incomplete log, and a member
-    /// whose stalled disk cannot persist a vote. The leader ID is still cleared at the timeout, so that the
-    /// member can vote for others.
+    /// Keeps a follower's election timer from firing if the member must not campaign. Four kinds of member
+    /// must not campaign: a member with `no_failover`, a stuck member, a sole voter with an incomplete log,
+    /// and a member whose stalled disk cannot persist a vote. The leader ID is still cleared at the timeout,
+    /// so that the member can vote for others.
     fn suppress_campaign(&mut self) {
         let suppress = self.membership.is_no_failover(self.id)
+            || self.is_stuck()
             || self.is_incomplete_sole_voter()
             || self.is_disk_stalled();
         let (last_tick, raft) = (self.election_timeout_ticks().saturating_sub(1), &mut self.raft.raft);
@@ -491,7 +504,12 @@ impl RaftGroup {
     /// Returns true if this member could win an election but not serve: it is a witness, or its state machine
     /// is not ready.
     fn cannot_serve(&self) -> bool {
-        self.kind == MemberKind::Witness || self.apply_state.is_busy() || self.is_replaying()
+        let is_blocked = self.main_thread != MainThread::Running && !self.apply_state.is_primary();
+        self.kind == MemberKind::Witness
+            || self.apply_state.is_busy()
+            || self.is_replaying()
+            || is_blocked
+            || self.is_caretaker
     }
 
     /// Handles a message from another member.
@@ -528,7 +546,10 @@ impl RaftGroup {
         if is_vote_request && self.is_leader() && !self.membership.contains(from) {
             return self.on_unknown_member(from);
         }
-        if !self.should_accept(&mut message) {
+        if message::is_stalled_response(&message) {
+            return self.on_stalled_response(&message);
+        }
+        if !self.should_accept(&mut message) || (msg_type == MessageType::MsgTimeoutNow && self.is_stuck()) {
             return;
         }
         if self.conflicts_with_committed(&message) {
@@ -553,6 +574,7 @@ impl RaftGroup {
         }
         if is_vote_request {
             self.waive_log_check(&mut message, status);
+            self.maybe_campaign_as_caretaker(status);
         }
         if matches!(msg_type, MsgRequestVoteResponse | MsgRequestPreVoteResponse) {
             self.on_vote_response(message, status);

@@ -40,10 +40,13 @@ impl RaftGroup {
             last_index: self.last_index(),
             commit_index: self.commit_index(),
             snapshot_index: self.log().snapshot.last_included.index,
-            // A leader with a stalled disk can commit entries only if the other voters form a quorum.
-            is_serving: self.is_serving() && (!self.is_disk_stalled() || self.has_quorum_without_self()),
+            is_serving: self.is_serving()
+                && !self.is_stuck()
+                && self.is_quorum(|id| self.can_store_entries(id)),
             is_recovering: self.recovery.is_some(),
             is_disk_stalled: self.is_disk_stalled(),
+            is_disk_full: self.is_member_full(self.id),
+            is_stuck: self.is_stuck(),
         }
     }
 }

@@ -252,7 +252,7 @@ pub(super) fn deliver(group: &mut RaftGroup, message: Message) -> GroupReady {
 }
 
 #[test]
-fn heartbeat_responses_continue_on_slow_disk_and_stop_on_stall() {
+fn heartbeat_responses_continue_on_slow_disk_and_report_a_stall() {
     let raft_config = RaftConfig::default();
     let mut group = witness(raft_config);
     let append = append(2, 2, 1, 1);
@@ -274,7 +274,8 @@ fn heartbeat_responses_continue_on_slow_disk_and_stop_on_stall() {
                 deliver(group, heartbeat());
             }
         }
-        deliver(group, heartbeat()).messages.iter().any(is_heartbeat_response)
+        let response = deliver(group, heartbeat()).messages.into_iter().find(is_heartbeat_response);
+        !response.expect("the lease needs no disk").is_from_stalled_disk()
     };
     let stall_ticks = 10 * raft_config.election_ticks;
     assert!(responds_after(&mut group, stall_ticks / 2) && !responds_after(&mut group, stall_ticks / 2));
@@ -477,6 +478,13 @@ fn writes_stall_only_for_failover_candidate_that_makes_progress() {
     let has_slow_disk = |sim: &mut Sim, idx: usize| sim.machines[idx].disk.slow_until = u64::MAX;
     assert_eq!(stalls_writes(has_slow_disk), (true, true));
     assert_eq!(stalls_writes(|sim, idx| sim.network.no_log_to = Some(idx)), (true, false));
+    let returns_with_slow_disk = |sim: &mut Sim, idx: usize| {
+        sim.network.no_log_to = Some(idx);
+        sim.run_for(5_000_000);
+        sim.network.no_log_to = None;
+        has_slow_disk(sim, idx);
+    };
+    assert_eq!(stalls_writes(returns_with_slow_disk), (true, true));
     let has_no_failover = |sim: &mut Sim, idx: usize| {
         has_slow_disk(sim, idx);
         sim.desired.no_failover.extend(sim.machines[idx].id);

@@ -75,6 +75,11 @@ impl Server {
         if !chunk.bytes.is_empty() && !self.check_import_memory(chunk.migration_id, chunk.bytes.len()) {
             return false;
         }
+        if !chunk.bytes.is_empty() && self.cluster.is_out_of_space() {
+            let id = chunk.migration_id;
+            log::error!("Rejecting slot migration {id:040x}: this shard needs more disk space");
+            return false;
+        }
         let errors = self.stats.counters.unexpected_error_replies;
         let used_before = alloc::used_memory();
         import.append_chunk(chunk);

@@ -107,6 +107,7 @@ pub(crate) fn info_fields(cluster: &ClusterState, add: &mut dyn FnMut(&str, &dyn
         add("raft_apply_lag", &data.commit_index.entries_since(applied));
         add("raft_recovering", &u8::from(data.is_recovering));
         add("raft_disk_stalled", &u8::from(members.iter().any(|member| member.is_disk_stalled)));
+        add("raft_disk_full", &u8::from(data.is_disk_full));
         add("raft_witness_of_shards", &witnesses.len());
         add("raft_meta_role", &meta.role.name());
         add("raft_meta_term", &meta.term);

@@ -132,3 +132,41 @@ fn follower_delivers_outstanding_replies_before_it_exits() {
     service.cluster.nodes[follower].shut_down(b"NOW");
     assert_eq!(client.read_until_closed(), "+OK\r\n");
 }
+
+#[test]
+fn clients_of_a_stuck_leader_reach_its_successor() {
+    let service = ServiceCluster::start(&["--enable-debug-command", "yes", "--busy-reply-threshold", "50"]);
+    for request in ["EVAL \"redis.call('SET', 'half', 1) while true do end\" 0\r\n", "DEBUG SLEEP 1000\r\n"] {
+        service.wait_until_redundant();
+        let leader = service.leader(&[0, 1, 2]);
+        let mut clients = [0, 1, 2].map(|index| service.connect(index));
+        service.cluster.run_ok(leader, "CONFIG SET cluster-stuck-timeout 500");
+        clients[leader].send_raw(request.as_bytes());
+        clients.iter_mut().for_each(|client| drop(client.read_until_closed()));
+        assert_eq!(service.connect(leader).line("SET key value"), ok());
+        assert_eq!(service.connect(leader).line("EXISTS half"), Reply::Int(0));
+    }
+}
+
+#[test]
+fn leader_without_room_for_new_data_stays_in_rotation() {
+    let ports = [(); 3].map(|()| free_port());
+    let service = ServiceCluster::start_with(|index| vec!["--metrics-port".into(), ports[index].to_string()]);
+    for (option, value, reason) in
+        [("maxmemory", "1", "maxmemory"), ("cluster-disk-reserve", "9999999gb", "disk space")]
+    {
+        let set = |value| {
+            (0..3).for_each(|index| service.cluster.run_ok(index, &format!("CONFIG SET {option} {value}")))
+        };
+        wait_until("a write", || service.connect(0).line("SET key value") == ok());
+        set(value);
+        let get = |path| http_get(ports[service.leader(&[0, 1, 2])], path);
+        wait_until("the alert", || get("/health").contains(reason));
+        wait_until("the checks", || {
+            ["/readyz", "/health?role=primary"].into_iter().all(|path| get(path).contains(" 200 "))
+        });
+        super::assert_error(service.connect(0).line("SET other value"), reason);
+        assert_eq!(service.connect(0).line("DEL key"), Reply::Int(1));
+        set("0");
+    }
+}

@@ -110,15 +110,21 @@ impl Topology {
         self.nodes.get(node_id).is_none_or(|node| node.failed)
     }
 
-    /// Returns the data members of a shard that should vote. All healthy members vote. If fewer than two are
-    /// healthy, failed members bring the count up to two. The other failed members become learners, so that
-    /// the remaining voters can tolerate another failure.
+    /// Returns the data members of a shard that should vote. One failed member becomes a learner if that
+    /// leaves an odd number of at least three voters, with the help of a witness if necessary. Those voters
+    /// tolerate another failure, and every majority of the shard's nodes is still a quorum. With fewer
+    /// voters, a majority that includes a returning member could not elect a leader.
     pub(crate) fn data_voters(&self, shard: &Shard) -> Vec<MemberId> {
         let mut members: Vec<_> =
             shard.members.iter().map(|(id, node_id)| (self.is_failed(node_id), *id)).collect();
         members.cold_sort();
-        let healthy = members.iter().filter(|(failed, _)| !failed).count();
-        members.into_iter().take(healthy.max(2)).map(|(_, id)| id).collect()
+        let can_be_witness = |(node_id, node): (&NodeId, &ClusterNode)| {
+            !node.failed && !shard.members.values().any(|member| member == node_id)
+        };
+        let has_witness = || !shard.witnesses.is_empty() || self.nodes.iter().any(can_be_witness);
+        let count = members.len();
+        members.pop_if(|(failed, _)| *failed && count > 2 && (count.is_multiple_of(2) || has_witness()));
+        members.into_iter().map(|(_, id)| id).collect()
     }
 
     fn sites(&self) -> Vec<Site<'_>> {
