@@ -70,6 +70,17 @@ impl Fixture {
 }
 
 #[test]
+fn query_nested_as_deeply_as_redis_allows_is_answered() {
+    let mut fixture = Fixture::with_index();
+    for operands in [["|a", "|b"], ["|other", " word"]] {
+        let closings: String = (0..250).map(|level| format!("{})", operands[level % 2])).collect();
+        let query =
+            format!("FT.SEARCH i \"{}word{closings}\" INKEYS 1 d:7 NOCONTENT DIALECT 2", "(".repeat(250));
+        assert_eq!(fixture.call(&query), "*2 :1 d:7");
+    }
+}
+
+#[test]
 fn long_query_lets_other_clients_run_and_counts_as_one_call() {
     let mut fixture = Fixture::with_index();
     fixture.start(&format!("{LOWEST}\r\nECHO next"));
@@ -256,7 +267,10 @@ fn work_that_cannot_be_interrupted_fails_under_the_request_budget() {
     assert!(fixture.call(&clauses).contains("request-work-limit"));
     let tags = |len| format!("FT.SEARCH i word HIGHLIGHT TAGS {} x", "x".repeat(len));
     assert!(fixture.call(&tags(10_000)).starts_with("*21 :300"), "each slice has its own budget");
-    assert_eq!(fixture.call(&tags(50_000)), "-The highlighted text exceeds the request budget");
+    assert_eq!(
+        fixture.call(&tags(50_000)),
+        "-SEARCH_LIMIT_OVER The highlighted text exceeds the request budget"
+    );
 }
 
 #[test]
@@ -287,9 +301,10 @@ fn timeout_returns_a_marked_result_or_fails() {
     let mut fixture = Fixture::with_index();
     fixture.server.send(fixture.slow, "HELLO 3");
     fixture.finish();
-    for (policy, end) in
-        [("return", "+warning *1 +Timeout limit was reached"), ("fail", "-Timeout limit was reached")]
-    {
+    for (policy, end) in [
+        ("return", "+warning *1 +Timeout limit was reached"),
+        ("fail", "-SEARCH_TIMEOUT Timeout limit was reached"),
+    ] {
         fixture.call(&format!("CONFIG SET search-on-timeout {policy}"));
         fixture.start(&format!("{LOWEST} TIMEOUT 5"));
         fixture.server.advance_ms(6);
@@ -308,7 +323,10 @@ fn query_fails_if_its_index_is_replaced() {
         fixture.start(LOWEST);
         fixture.call(drop);
         fixture.call(CREATE);
-        assert_eq!(fixture.finish(), "-The index was dropped while the query was running");
+        assert_eq!(
+            fixture.finish(),
+            "-SEARCH_INDEX_DROPPED_BG The index was dropped while the query was running"
+        );
     }
 }
 

@@ -76,6 +76,18 @@ choices! {
         Return = "return",
         /// An error.
         Fail = "fail",
+        /// Equivalent to `return`, which always keeps to the time limit.
+        ReturnStrict = "return-strict",
+    }
+
+    /// The values of `search-on-oom`, which has no effect.
+    OnOom {
+        /// Redis returns no results.
+        Return = "return",
+        /// Redis returns an error.
+        Fail = "fail",
+        /// Redis runs the query.
+        Ignore = "ignore",
     }
 
     /// The fsync policy of the AOF (`appendfsync`).

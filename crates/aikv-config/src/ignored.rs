@@ -284,10 +284,65 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "search-enable-unstable-features" search_enable_unstable_features: bool = false, YesNo, MODIFIABLE,
             note: Some("all search features are always enabled");
         /// How a query behaves when memory runs out.
-        "search-on-oom" search_on_oom: String = "return".to_owned(), TEXT, MODIFIABLE,
+        "search-on-oom" search_on_oom: OnOom = OnOom::Return, OneOf, MODIFIABLE,
             note: Some("a query that exceeds the request budget always fails");
+        /// Length of a pause in the initial scan, in microseconds.
+        "search-bg-index-sleep-duration-us" search_bg_index_sleep_duration_us: u32 = 1, int(1, 999_999),
+            MODIFIABLE, note: NO_SEARCH_THREADS;
+        /// Time limit in milliseconds for connecting to a shard.
+        "search-connect-timeout" search_connect_timeout: u32 = 10_000, int(0, INT_MAX), MODIFIABLE,
+            note: NO_SEARCH_THREADS;
+        /// Share of the memory that buffers writes to indexes on disk.
+        "search-disk-buffer-percentage" search_disk_buffer_percentage: u32 = 20, int(0, 100), MODIFIABLE,
+            note: NO_SEARCH_TUNING;
+        /// Hide expired keys and fields from queries.
+        "search-monitor-expiration" search_monitor_expiration: bool = true, YesNo, MODIFIABLE,
+            note: Some("queries never return expired keys or fields");
+        /// Percentage of `maxmemory` at which the initial scan stops.
+        "search-_bg-index-mem-pct-thr" search_bg_index_mem_pct_thr: u32 = 100, int(0, 100), MODIFIABLE,
+            note: NO_SEARCH_TUNING;
+        /// Time in seconds that the initial scan waits for memory.
+        "search-_bg-index-oom-pause-time" search_bg_index_oom_pause_time: u32 = 0, int(0, UINT_MAX),
+            MODIFIABLE, note: NO_SEARCH_TUNING;
+        /// Run the queries of transactions and scripts on the main thread.
+        "search-_fallback-to-main-thread-when-block-client-unavailable"
+            search_fallback_to_main_thread: bool = true, YesNo, MODIFIABLE, note: NO_SEARCH_THREADS;
+        /// Free a dropped index on another thread.
+        "search-_free-resource-on-thread" search_free_resource_on_thread: bool = true, YesNo, MODIFIABLE,
+            note: NO_SEARCH_THREADS;
+        /// Report search statistics even if there is no index.
+        "search-_info-on-zero-indexes" search_info_on_zero_indexes: bool = false, YesNo, MODIFIABLE,
+            note: Some("INFO always has all search fields");
+        /// Minimum delay before the keys of a migrated slot are deleted.
+        "search-_min-trim-delay-ms" search_min_trim_delay_ms: u32 = 2000, int(1, UINT_MAX), MODIFIABLE,
+            note: FIXED_MIGRATION_LIMITS;
+        /// Maximum delay before the keys of a migrated slot are deleted.
+        "search-_max-trim-delay-ms" search_max_trim_delay_ms: u32 = 5000, int(1, UINT_MAX), MODIFIABLE,
+            note: FIXED_MIGRATION_LIMITS;
+        /// Interval between checks for queries that read a migrated slot.
+        "search-_trimming-state-check-delay-ms" search_trimming_state_check_delay_ms: u32 = 100,
+            int(1, UINT_MAX), MODIFIABLE, note: FIXED_MIGRATION_LIMITS;
+        /// Index numbers with single precision.
+        "search-_numeric-compress" search_numeric_compress: bool = false, YesNo, MODIFIABLE,
+            note: NO_SEARCH_TUNING;
+        /// Number of inner levels of a numeric index that store documents.
+        "search-_numeric-ranges-parents" search_numeric_ranges_parents: u32 = 0, int(0, 2), MODIFIABLE,
+            note: NO_SEARCH_TUNING;
+        /// Include times in FT.PROFILE.
+        "search-_print-profile-clock" search_print_profile_clock: bool = true, YesNo, MODIFIABLE,
+            note: Some("FT.PROFILE always reports times");
+        /// Order the clauses of an intersection by their number of alternatives.
+        "search-_prioritize-intersect-union-children"
+            search_prioritize_intersect_union_children: bool = false, YesNo, MODIFIABLE,
+            note: NO_SEARCH_TUNING;
+        /// Apply the restrictions of indexes on disk.
+        "search-_simulate-in-flex" search_simulate_in_flex: bool = false, YesNo, MODIFIABLE,
+            note: NO_SEARCH_TUNING;
+        /// Path of a library with scorers and query expanders.
+        "search-ext-load" search_ext_load: String = String::new(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE,
+            note: NO_MODULES;
         /// Path of the configuration for Chinese word segmentation.
-        "search-friso-ini" search_friso_ini: String = String::new(), TEXT, MODIFIABLE,
+        "search-friso-ini" search_friso_ini: String = String::new(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE,
             note: Some("Chinese text is indexed without a dictionary");
     }
     Tls {

@@ -90,7 +90,7 @@ options_with_ignored! {
             aliases: &["bgsave_cpulist"];
         /// Redis version reported to clients in INFO and HELLO. Empty reports 8.8.0.
         /// Clients enable features by this version. It also selects the default scorer of search and the
-        /// layout of a few replies, but no command depends on it.
+        /// layout of a few replies. Below 8, JSON.DEL keeps a document that it has emptied.
         "announce-redis-version" announce_redis_version: String = String::new(),
             checked("a version such as 8.2.0", version), MODIFIABLE;
     }
@@ -519,10 +519,10 @@ options_with_ignored! {
         /// Minimum number of characters in a word that is stemmed.
         "search-min-stem-len" search_min_stem_len: usize = 4, int(2, UINT_MAX), MODIFIABLE;
         /// Minimum number of characters in a word that is matched phonetically.
-        "search-min-phonetic-term-len" search_min_phonetic_term_len: usize = 3, int(1, UINT_MAX), MODIFIABLE;
+        "search-min-phonetic-term-len" search_min_phonetic_term_len: usize = 3, int(1, LONG_MAX), MODIFIABLE;
         /// Distance in words between the elements of a JSON array in a TEXT field.
         /// The distance keeps a phrase from matching across two elements.
-        "search-multi-text-slop" search_multi_text_slop: u32 = 100, int(1, UINT_MAX),
+        "search-multi-text-slop" search_multi_text_slop: u32 = 100, int(0, UINT_MAX),
             IMMUTABLE | ALLOW_SAME_VALUE;
         /// Divisor that the `BM25STD.TANH` scorer applies to a score before normalizing it.
         "search-bm25std-tanh-factor" search_bm25std_tanh_factor: u32 = 4, int(1, 10_000), MODIFIABLE;
@@ -530,7 +530,7 @@ options_with_ignored! {
         /// A query that matches more terms fails. Redis silently uses only the first 200.
         "search-max-prefix-expansions" search_max_prefix_expansions: usize = 100_000, int(1, LONG_MAX),
             MODIFIABLE;
-        /// Maximum offset and maximum count in the LIMIT of FT.SEARCH.
+        /// Maximum number of results of FT.SEARCH, including those that LIMIT skips.
         "search-max-search-results" search_max_search_results: usize = 1_000_000, int(0, 1 << 31), MODIFIABLE;
         /// Maximum number of rows that FT.AGGREGATE may return.
         "search-max-aggregate-results" search_max_aggregate_results: usize = 1 << 31, int(0, 1 << 31),
@@ -539,7 +539,7 @@ options_with_ignored! {
         "search-max-aggregate-groups" search_max_aggregate_groups: usize = 1_000_000, int(1, LONG_MAX),
             MODIFIABLE;
         /// Maximum nesting depth of a query.
-        "search-max-query-depth" search_max_query_depth: usize = 128, int(1, 128), MODIFIABLE;
+        "search-max-query-depth" search_max_query_depth: usize = 256, int(1, 256), MODIFIABLE;
         /// Maximum number of dimensions of a new VECTOR field.
         "search-max-dimensions" search_max_dimensions: usize = 32_768, int(1, 32_768), MODIFIABLE;
         /// Maximum number of open cursors per index.

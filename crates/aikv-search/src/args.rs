@@ -9,14 +9,38 @@ use std::fmt::Display;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ArgError {
     /// The value of the named option is missing or invalid.
-    #[error("Bad arguments for {0}: {1}")]
+    #[error("SEARCH_PARSE_ARGS Bad arguments for {0}: {1}")]
     BadValue(String, Problem),
     /// A malformed option that has its own error message.
-    #[error("{0}")]
+    #[error("SEARCH_PARSE_ARGS {0}")]
     Malformed(&'static str),
     /// Like `Malformed`, with a message that quotes an argument or a limit.
-    #[error("{0}")]
+    #[error("SEARCH_PARSE_ARGS {0}")]
     Invalid(String),
+    /// An error with another code than `SEARCH_PARSE_ARGS`.
+    #[error("{code} {1}", code = .0.name())]
+    Coded(Code, String),
+}
+
+keyword_enum! {
+    /// The code of an [`ArgError::Coded`].
+    pub enum Code {
+        Attribute = "SEARCH_ATTR_BAD",
+        Definition = "SEARCH_ADD_ARGS",
+        Duplicate = "SEARCH_PARAM_DUP",
+        Limit = "SEARCH_LIMIT_OVER",
+        Path = "SEARCH_PATH_BAD",
+        Query = "SEARCH_QUERY_BAD",
+        Syntax = "SEARCH_SYNTAX",
+        Unrecognized = "SEARCH_ARG_UNRECOGNIZED",
+    }
+}
+
+impl Code {
+    /// Returns the error with this code and `message`.
+    pub fn error(self, message: impl Into<String>) -> ArgError {
+        ArgError::Coded(self, message.into())
+    }
 }
 
 /// The reason why the value of an option is invalid.
@@ -84,6 +108,11 @@ impl<'a> Arguments<'a> {
             && self.take().is_some()
     }
 
+    /// Consumes the next argument if it is one of `keywords`, and returns that keyword.
+    pub fn take_one_of(&mut self, keywords: &[&'static str]) -> Option<&'static str> {
+        keywords.iter().copied().find(|keyword| self.take_keyword(keyword))
+    }
+
     /// Consumes `count` arguments. If there are fewer, consumes them all and returns `None`.
     pub fn take_many(&mut self, count: usize) -> Option<&'a [&'a [u8]]> {
         self.rest.split_off(..count.min(self.rest.len())).filter(|taken| taken.len() == count)
@@ -140,16 +169,14 @@ impl<'a> Arguments<'a> {
 
     /// Returns the error for an unexpected next argument.
     pub(crate) fn unknown(mut self, option: &str) -> ArgError {
-        ArgError::Invalid(format!(
-            "Unknown argument `{}` in {option}",
-            lossy(self.take().unwrap_or_default())
-        ))
+        Code::Unrecognized
+            .error(format!("Unknown argument `{}` in {option}", lossy(self.take().unwrap_or_default())))
     }
 
     /// Returns the error for a next argument that is not an option of the command.
     pub fn unknown_option(mut self) -> ArgError {
         let (position, option) = (self.total - self.rest.len(), quoted(self.take().unwrap_or_default()));
-        ArgError::Invalid(format!("Unknown argument `{option}` at position {position} for <main>"))
+        Code::Unrecognized.error(format!("Unknown argument `{option}` at position {position} for <main>"))
     }
 }
 

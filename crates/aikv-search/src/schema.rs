@@ -42,6 +42,8 @@ bitflags! {
         const SKIP_INITIAL_SCAN = 1 << 5;
         /// Set if FT.CREATE was given the LANGUAGE option, even with the default language.
         const NAMES_LANGUAGE = 1 << 6;
+        /// `INDEXALL ENABLE`, a hint that is only reported.
+        const INDEX_ALL = 1 << 7;
     }
 
     /// The options of a field that have no argument.

@@ -1,6 +1,6 @@
 //! Spelling correction for FT.SPELLCHECK, and the custom dictionaries of FT.DICTADD.
 
-use crate::analysis::is_within_distance;
+use crate::analysis::{fold_case, is_within_distance};
 use crate::index::Index;
 use crate::query::Query;
 use crate::schema::FieldId;
@@ -169,8 +169,8 @@ impl SpellCheck {
                 }
             };
             for candidate in candidates {
-                work.spend(COMPARISON_WORK_PER_BYTE * misspelling.word.len());
-                if is_within_distance(&misspelling.word, candidate, self.options.distance) {
+                work.spend(COMPARISON_WORK_PER_BYTE * misspelling.word.len() + candidate.len());
+                if is_within_distance(&misspelling.word, &fold_case(candidate), self.options.distance) {
                     let score = misspelling.score(index, candidate, work);
                     if score > 0.0 || dictionary.is_some() {
                         misspelling.scores.insert(candidate.to_vec(), score);

@@ -233,7 +233,9 @@ impl Accumulator {
             State::Mean { total, has_overflowed } => {
                 let count = self.count as f64;
                 let earlier = if *has_overflowed { *total / count * (count - 1.0) } else { *total / count };
-                (*total, *has_overflowed) = (earlier + value / count, true);
+                // The mean of finite values is finite, even if its rounding is not.
+                let max = if earlier.is_finite() && value.is_finite() { f64::MAX } else { f64::INFINITY };
+                (*total, *has_overflowed) = ((earlier + value / count).clamp(-max, max), true);
             }
             State::Extremes { min, max } => widen(min, max, value, value),
             State::First(first) => *first = if self.count == 1 { value } else { *first },

@@ -64,6 +64,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
 /// The RediSearch 2 names that cannot be derived from the option name. To derive the old name of any other
 /// option, remove `search-`, convert the rest to upper case and replace hyphens with underscores.
 const IRREGULAR_NAMES: &[(&str, &str)] = &[
+    ("search-ext-load", "EXTLOAD"),
     ("search-fork-gc-sleep-before-exit", "FORKGC_SLEEP_BEFORE_EXIT"),
     ("search-friso-ini", "FRISOINI"),
     ("search-gc-scan-size", "GCSCANSIZE"),
@@ -148,9 +149,9 @@ fn write_option(reply: &mut Reply, option: &OldOption, value: &str, detail: Deta
 
 fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let found = old_options().into_iter().find(|option| is_keyword(ctx.args.get(2), &option.name));
-    let OldOption { name, spec } = found.ok_or(CmdError::new("Invalid option"))?;
+    let OldOption { name, spec } = found.ok_or(CmdError::new("SEARCH_OPTION_INVALID Invalid option"))?;
     if spec.has(IMMUTABLE) {
-        return Err(CmdError::new("Not modifiable at runtime"));
+        return Err(CmdError::new("SEARCH_OPTION_BAD Not modifiable at runtime"));
     }
     let number = parse_i64(ctx.args.get(3));
     let value = match ctx.args.get(3) {
@@ -162,9 +163,9 @@ fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let is_numeric = parse_i64(spec.value(&ctx.server.config).text().as_bytes()).is_some();
     // Search options are read where they are used, so there is no hook to run.
     ctx.server.config.set(&[(spec.name.as_bytes(), value)]).map_err(|_| match number {
-        _ if !is_numeric => CmdError::text(format!("Invalid {name} value")),
-        Some(_) => CmdError::new("Value is outside acceptable bounds"),
-        None => CmdError::new("Could not convert argument to expected type"),
+        _ if !is_numeric => CmdError::text(format!("SEARCH_VALUE_BAD Invalid {name} value")),
+        Some(_) => CmdError::new("SEARCH_PARSE_ARGS Value is outside acceptable bounds"),
+        None => CmdError::new("SEARCH_PARSE_ARGS Could not convert argument to expected type"),
     })?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)

@@ -178,7 +178,8 @@ fn is_known_del_bug(args: &[Vec<u8>], theirs: &[u8], ours: &[u8]) -> bool {
 #[ignore = "needs redis-8, rejson.so"]
 fn json_commands_match_redisjson() {
     let mut redis = Session::start_with(&reference("redis-8"), &["--loadmodule", &reference("rejson.so")]);
-    let mut aikv = Session::start(crate::AIKV);
+    // Before Redis 8, JSON.DEL keeps a document that it has emptied.
+    let mut aikv = Session::start_with(crate::AIKV, &["--announce-redis-version", "7.4.0"]);
     let seed = test_seed();
     let mut rng = Rng::from_seed(seed);
     let count = from_env("AIKV_DIFF_COMMANDS").unwrap_or(20_000);

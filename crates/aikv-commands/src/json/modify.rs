@@ -76,7 +76,7 @@ pub(super) const POWER: Operation = Operation {
 pub(super) fn number(ctx: &mut Ctx<'_>, operation: &Operation) -> CmdResult {
     let path_arg = PathArg::new(ctx.args.get(2))?;
     let raw = text(ctx.args.get(3))?;
-    let operand = parse::parse_exact(raw).map_err(with_code);
+    let operand = parse(raw).map_err(with_code);
     let is_applying = ctx.is_applying;
     let is_number = |node: &Node| node.as_f64().is_some();
     let update =
@@ -168,7 +168,7 @@ pub(super) fn strappend(ctx: &mut Ctx<'_>) -> CmdResult {
         None => (PathArg::ROOT, ctx.args.get(2)),
     };
     let raw = text(raw)?;
-    let tail = parse::parse_exact(raw).map_err(with_code);
+    let tail = parse(raw).map_err(with_code);
     let bytes_max = ctx.max_value_bytes();
     let is_text = |node: &Node| matches!(node.view(), JsonView::Text(_));
     let cost = |estimate: &mut Estimate<'_>, node: &Node, earlier: usize| {
@@ -197,6 +197,9 @@ pub(super) fn strappend(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 pub(super) fn clear(ctx: &mut Ctx<'_>) -> CmdResult {
+    if ctx.args.len() > 3 && !ctx.is_applying {
+        return Err(error::wrong_arity(ctx.name));
+    }
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let not_clear = |node: &Node| {
         if node.is_container() {

@@ -430,7 +430,7 @@ pub(super) fn arrindex(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     let key = ctx.key(1);
     with_document(ctx, key, |document, reply, budget| {
-        let value = parse::parse_exact(value).map_err(with_code)?;
+        let value = parse(value).map_err(with_code)?;
         let document = document.ok_or_else(|| missing(path_arg.raw))?;
         if path_arg.legacy {
             let node = first(&path_arg, document, budget)?;

@@ -10,7 +10,7 @@ use aikv_db::keyspace::change_log::KeyspaceEvent;
 use aikv_db::keyspace::{DeleteReason, HashedKey, TtlUpdate};
 use aikv_db::value::json::NodeExt;
 use aikv_db::value::json::cost::{CopyCost, add_member_change, add_merge};
-use aikv_db::value::json::{JsonPath, JsonString, Node, NodeLocation, PathSegment};
+use aikv_db::value::json::{JsonPath, JsonString, JsonView, Node, NodeLocation, PathSegment};
 use aikv_db::value::{Object, ValueType};
 use aikv_sys::util::sort::ColdSort;
 use std::cmp::Ordering;
@@ -204,9 +204,29 @@ fn store(
     Ok(Outcome::Done)
 }
 
+/// The types of the FPHA option, each with the smallest magnitude that it rounds to infinity.
+const FLOAT_TYPES: [(&str, f64); 4] = [
+    ("BF16", 3.396_177_529_230_46e38),
+    ("FP16", 65_520.0),
+    ("FP32", 3.402_823_567_797_336_6e38),
+    ("FP64", f64::INFINITY),
+];
+
+/// Returns true if `node` contains an array of numbers in which a float reaches `limit`.
+fn overflows(node: &Node, limit: f64) -> bool {
+    let children = node.children();
+    if matches!(node.view(), JsonView::Array(_)) && children.iter().all(|it| it.as_f64().is_some()) {
+        return children
+            .iter()
+            .any(|it| matches!(it.view(), JsonView::Float(number) if number.abs() >= limit));
+    }
+    children.iter().any(|child| overflows(child, limit))
+}
+
 pub(super) fn set(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::new(ctx.args.get(2))?;
     let (mut condition, mut at) = (SetCondition::Always, 4);
+    let mut float_type = None;
     while let Some(arg) = ctx.args.try_get(at) {
         at += 1;
         if is_keyword(arg, "NX") && condition == SetCondition::Always {
@@ -220,13 +240,18 @@ pub(super) fn set(ctx: &mut Ctx<'_>) -> CmdResult {
             // In Redis 8.8, FPHA sets the floating-point precision with which numeric arrays are stored. AiKv
             // validates the option but keeps full precision.
             let kind = ctx.args.try_get(at).ok_or_else(|| wrong_arity(ctx.name))?;
-            if !["BF16", "FP16", "FP32", "FP64"].iter().any(|known| is_keyword(kind, known)) {
-                return Err(CmdError::new("ERR invalid FPHA type"));
-            }
+            let known = FLOAT_TYPES.iter().find(|(name, _)| is_keyword(kind, name));
+            float_type = Some(known.ok_or(CmdError::new("ERR invalid FPHA type"))?);
             at += 1;
         } else {
             return Err(error::SYNTAX);
         }
+    }
+    if let Some((name, limit)) = float_type
+        && !ctx.is_applying
+        && overflows(&value(ctx, 3)?, *limit)
+    {
+        return Err(CmdError::text(format!("ERR value out of range for {name}")));
     }
     store(ctx, &path_arg, condition, SET, WriteMode::Replace)
 }
@@ -358,17 +383,26 @@ pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let key = ctx.key(1);
     let mut entry = ctx.ks.write(ctx.db, key);
+    let mut is_emptied = false;
     let count = match entry.as_deref_mut().map(common::of_mut).transpose()? {
         None => 0,
         Some(_) if path_arg.is_root() => 1,
         Some(document) => {
             let locations = find_locations(&path_arg.compile()?, document, ctx.budget)?;
             charge_deletion(document, &locations, ctx.budget)?;
-            delete_at(document, locations)
+            let count = delete_at(document, locations);
+            is_emptied = document.children().is_empty();
+            count
         }
     };
     drop(entry);
-    if count > 0 && path_arg.is_root() {
+    // Redis 8 deletes an emptied document. A log from an earlier version may go on to write to the document,
+    // so replay keeps it, and the deletion of the key is propagated explicitly.
+    let deletes_emptied = is_emptied && !ctx.is_applying && ctx.config.is_announced_at_least(8, 0);
+    if count > 0 && deletes_emptied {
+        ctx.propagate_as(&[b"JSON.DEL", key.bytes]);
+    }
+    if count > 0 && (path_arg.is_root() || deletes_emptied) {
         ctx.ks.remove(ctx.db, key, DeleteReason::User);
     }
     if count > 0 {

@@ -13,8 +13,8 @@ use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome};
 use aikv_db::search::IndexId;
 use aikv_db::search::aggregation::PipelineInput;
 use aikv_db::search::cursors::{Cursor, CursorId};
-use aikv_search::aggregate::{Plan, Property, SCORE_PROPERTY, Source};
-use aikv_search::args::{Arguments, parse_count};
+use aikv_search::aggregate::{Layout, Plan, Property, SCORE_PROPERTY, Source, Steps};
+use aikv_search::args::{ArgError, Arguments, parse_count, quoted};
 use aikv_search::exec::{Order, Request};
 use aikv_search::query::Query;
 
@@ -108,7 +108,7 @@ impl AggregateCall {
         let args: Vec<_> = ctx.args.skip(2).iter().collect();
         let mut rest = Arguments::new(&args);
         let text = rest.take().ok_or(SYNTAX)?;
-        let request = PipelineRequest::parse(rest, ctx.config)?;
+        let mut request = PipelineRequest::parse(rest, ctx.config, Steps::default(), parse_layout)?;
         let query = request.options.parse_query(text, index_entry(ctx, id)?.index(), ctx.config)?;
         let returned = |name, source| Property { name, source, is_returned: true };
         let distances = query.distance_names().into_iter().enumerate();
@@ -123,7 +123,8 @@ impl AggregateCall {
         Request {
             order: Order::Unordered,
             limit: usize::MAX,
-            with_scores: self.request.adds_scores,
+            with_scores: self.request.adds_scores || self.plan.layout().contains(Layout::SCORES),
+            in_fields: ctx.search.get(self.id).and_then(|it| self.request.options.in_fields(it.schema())),
             keeps_changed_hits: true,
             ..self.request.options.engine_request(self.query.clone(), ctx)
         }
@@ -140,6 +141,19 @@ impl AggregateCall {
         let page = Some(Page::first(ctx, aggregation, self.request.cursor));
         continue_with(PageTask { query, page, timeout_ms: self.request.timeout_ms(ctx.config) })
     }
+}
+
+fn parse_layout(args: &mut Arguments<'_>, steps: &mut Steps) -> Result<bool, ArgError> {
+    if let Some(option) = args.take_one_of(&["RETURN", "HIGHLIGHT", "SUMMARIZE"]) {
+        return Err(ArgError::Invalid(format!("{option} is not supported on FT.AGGREGATE")));
+    }
+    let options = [
+        ("WITHSCORES", Layout::SCORES),
+        ("WITHSORTKEYS", Layout::SORT_KEYS),
+        ("NOCONTENT", Layout::NO_CONTENT),
+    ];
+    let found = options.into_iter().find(|(keyword, _)| args.take_keyword(keyword));
+    Ok(found.inspect(|(_, layout)| steps.add_layout(*layout)).is_some())
 }
 
 pub(super) fn aggregate(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -199,9 +213,9 @@ fn cursor_id(ctx: &Ctx<'_>) -> Result<CursorId, CmdError> {
     args::int(ctx.args.get(3)).map(CursorId).map_err(|_| CmdError::new("Bad cursor ID"))
 }
 
-fn take_cursor(ctx: &mut Ctx<'_>, id: CursorId) -> Option<Cursor> {
-    let index = find_index(ctx, ctx.args.get(2)).ok()?;
-    ctx.search.cursors.take(id, index, ctx.ks.now_ms())
+fn take_cursor(ctx: &mut Ctx<'_>, id: CursorId) -> Result<Option<Cursor>, CmdError> {
+    let index = find_index(ctx, ctx.args.get(2))?;
+    Ok(ctx.search.cursors.take(id, index, ctx.ks.now_ms()))
 }
 
 fn read_cursor(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -209,15 +223,19 @@ fn read_cursor(ctx: &mut Ctx<'_>) -> CmdResult {
     let args: Vec<_> = ctx.args.skip(4).iter().collect();
     let mut options = Arguments::new(&args);
     let mut page_rows = None;
-    // Ignore all options except COUNT, as Redis does. For example, redis-py can send MAXIDLE.
+    // Ignore MAXIDLE, which redis-py can send.
     while let Some(option) = options.take() {
         let value = options.take().ok_or(SYNTAX)?;
         if args::is_keyword(option, "COUNT") {
-            let rows = parse_count(value, 0).map_err(|_| CmdError::new("Bad value for COUNT"))?;
+            let rows = parse_count(value, 0)
+                .map_err(|_| CmdError::text(format!("Bad value for COUNT: `{}`", quoted(value))))?;
             page_rows = Some(rows).filter(|rows| *rows > 0);
+        } else if !args::is_keyword(option, "MAXIDLE") {
+            return Err(CmdError::text(format!("Unknown argument `{}`", quoted(option))));
         }
     }
-    let mut cursor = take_cursor(ctx, id).ok_or(CmdError::new("Cursor not found"))?;
+    let mut cursor =
+        take_cursor(ctx, id)?.ok_or_else(|| CmdError::text(format!("Cursor not found, id: {}", id.0)))?;
     cursor.options.page_rows = page_rows.unwrap_or(cursor.options.page_rows);
     let timeout_ms = cursor.options.timeout_ms;
     continue_with(PageTask { query: None, page: Some(Page::next(ctx, id, cursor)), timeout_ms })
@@ -225,7 +243,7 @@ fn read_cursor(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn delete_cursor(ctx: &mut Ctx<'_>) -> CmdResult {
     let id = cursor_id(ctx)?;
-    take_cursor(ctx, id).ok_or(CmdError::new("Cursor does not exist"))?;
+    take_cursor(ctx, id)?.ok_or(CmdError::new("Cursor does not exist"))?;
     ctx.reply.ok();
     Ok(Outcome::Done)
 }

@@ -1,6 +1,7 @@
 //! FT.HYBRID, which runs a text query and a vector query and fuses their rankings. The syntax and the replies
-//! follow Redis 8.4.
+//! follow Redis 8.8.
 
+use super::options::engine_error;
 use super::pipeline::{
     LocalQuery, Page, PipelineRequest, allocate_cursor_id, new_aggregation, store_cursor, write_cells,
 };
@@ -11,7 +12,7 @@ use aikv_db::command::task::{Progress, Task, continue_with};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn};
 use aikv_db::search::IndexId;
 use aikv_db::search::cursors::{Cursor, CursorOptions};
-use aikv_search::aggregate::{Hybrid, Plan, Ranking, Row};
+use aikv_search::aggregate::{Hybrid, Plan, Ranking, Row, Steps};
 use aikv_search::args::Arguments;
 use aikv_search::exec::{Direction, Order, Request, Scorer};
 use aikv_search::schema::{DistanceMetric, FieldKind};
@@ -60,8 +61,10 @@ impl HybridCall {
         let id = find_index(ctx, ctx.args.get(1))?;
         let args: Vec<&[u8]> = ctx.args.skip(2).iter().collect();
         let mut rest = Arguments::new(&args);
-        let clauses = Hybrid::parse(&mut rest)?;
-        let mut request = PipelineRequest::parse(rest, ctx.config)?;
+        let mut clauses = Hybrid::parse(&mut rest).map_err(engine_error)?;
+        let mut request = PipelineRequest::parse(rest, ctx.config, Steps::for_hybrid(), |args, _| {
+            clauses.parse_option(args)
+        })?;
         // Use at least dialect 2, because dialect 1 does not support query parameters. The scorer defaults to
         // BM25STD, as in Redis 8, which introduced this command.
         request.options.dialect = Some(request.options.dialect_number(ctx.config).max(2));
@@ -69,14 +72,14 @@ impl HybridCall {
         request.options.scorer =
             clauses.scorer().or(request.options.scorer).or(configured).or(Some(Scorer::Bm25Std));
         if request.cursor.is_none() {
-            request.steps.limit_by_default();
+            clauses.limit_by_default(&mut request.steps)?;
         }
         let plan = request.plan(ctx, id, &clauses.properties(&request.steps))?;
         let (schema, name) = (index_entry(ctx, id)?.schema(), clauses.vector_field());
         let metric = match schema.field_id(name.as_bytes()).map(|field| &schema.field(field).kind) {
             Some(FieldKind::Vector(options)) => options.metric,
-            Some(_) => return Err(CmdError::text(format!("Expected a VECTOR field `{name}`"))),
-            None => return Err(CmdError::text(format!("Unknown field `{name}`"))),
+            Some(_) => return Err(CmdError::text(format!("SEARCH_SYNTAX Expected a VECTOR field `{name}`"))),
+            None => return Err(CmdError::text(format!("SEARCH_SYNTAX Unknown field `{name}`"))),
         };
         Ok(HybridCall { id, clauses, request, plan, metric })
     }
@@ -91,8 +94,12 @@ impl HybridCall {
                 Some(name) => Order::Distance { name: name.into_bytes(), direction: Direction::Ascending },
                 None => Order::Score,
             };
-            let request =
-                Request { order, limit: self.clauses.limit(ranking), ..options.engine_request(query, ctx) };
+            let request = Request {
+                in_fields: options.in_fields(index.schema()),
+                order,
+                limit: self.clauses.limit(ranking),
+                ..options.engine_request(query, ctx)
+            };
             let query = LocalQuery::new(self.id, request, options.json_format(ctx.config));
             queries.push(RankingQuery { ranking, query });
         }

@@ -1,7 +1,7 @@
 //! FT.INFO. Clients read parts of the reply by position, so the reply has exactly the fields of RediSearch,
 //! in the same order.
 
-use super::{READS_INDEX, UNKNOWN_INDEX, find_index, index_entry};
+use super::{READS_INDEX, find_index, index_entry};
 use aikv_db::command::cluster_scope::{ClusterScope, Distributed, INVALID_PART};
 use aikv_db::command::spec::Spec;
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome};
@@ -46,7 +46,17 @@ enum Item {
 type Pairs = Vec<(Cow<'static, str>, Item)>;
 
 fn status(text: impl AsRef<[u8]>) -> Item {
-    Item::Status(text.as_ref().to_vec())
+    Item::Status(escape_line_breaks(text.as_ref()))
+}
+
+/// Prepares a name for a status reply, as Redis does.
+pub(super) fn escape_line_breaks(text: &[u8]) -> Vec<u8> {
+    let pieces = text.chunks(1).flat_map(|byte| match byte {
+        b"\r" => br"\r",
+        b"\n" => br"\n",
+        other => other,
+    });
+    pieces.copied().collect()
 }
 
 fn pairs(items: impl IntoIterator<Item = (&'static str, Item)>) -> Pairs {
@@ -138,7 +148,7 @@ fn combine(name: &str, mut values: Vec<f64>) -> f64 {
 }
 
 fn describe_index(ctx: &mut Ctx<'_>) -> Result<Pairs, CmdError> {
-    let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX)?;
+    let id = find_index(ctx, ctx.args.get(1))?;
     let entry = index_entry(ctx, id)?;
     let (schema, index) = (entry.schema(), entry.index());
     let mut stats = index.stats();
@@ -148,9 +158,12 @@ fn describe_index(ctx: &mut Ctx<'_>) -> Result<Pairs, CmdError> {
     }
     let mut items = vec![
         ("index_name", status(entry.name())),
-        ("index_options", describe_options(schema.flags)),
+        ("index_options", describe_options(schema)),
         ("index_definition", describe_definition(schema)),
-        ("attributes", Item::Array(schema.fields.iter().map(describe_field).collect())),
+        (
+            "attributes",
+            Item::Array(schema.fields.iter().map(|it| describe_field(it, schema.key_type)).collect()),
+        ),
     ];
     items.extend(describe_sizes(&stats, index.memory_bytes()));
     items.extend([
@@ -166,16 +179,26 @@ fn describe_index(ctx: &mut Ctx<'_>) -> Result<Pairs, CmdError> {
     if let Some(words) = &schema.stop_words {
         items.push(("stopwords_list", Item::Array(words.iter().cloned().map(Item::Bulk).collect())));
     }
+    let mut errors = describe_failures(index.failures());
+    if let Item::Map(errors) = &mut errors {
+        errors.push(("background indexing status".into(), status("OK")));
+    }
     let dialect = |n: u8| (format!("dialect_{n}").into(), Item::Int(entry.has_used_dialect(n).into()));
     items.extend([
         ("dialect_stats", Item::Map((1..=4).map(dialect).collect())),
-        ("Index Errors", describe_failures(index.failures())),
+        ("Index Errors", errors),
         ("field statistics", describe_field_failures(entry)),
     ]);
     Ok(pairs(items))
 }
 
-fn describe_options(flags: IndexFlags) -> Item {
+fn describe_options(schema: &Schema) -> Item {
+    const NARROW_TEXT_FIELDS: usize = 32;
+    let mut flags = schema.flags;
+    let texts = schema.fields.iter().filter(|it| matches!(it.kind, FieldKind::Text(_)) && it.is_indexed());
+    if texts.count() > NARROW_TEXT_FIELDS && !flags.contains(IndexFlags::NO_FIELDS) {
+        flags |= IndexFlags::MAX_TEXT_FIELDS;
+    }
     let names = [
         (IndexFlags::NO_FREQS, "NOFREQS"),
         (IndexFlags::NO_FIELDS, "NOFIELDS"),
@@ -199,6 +222,7 @@ fn describe_definition(schema: &Schema) -> Item {
         ("default_score", Some(Item::Double(schema.score))),
         ("score_field", optional(&schema.score_field)),
         ("payload_field", optional(&schema.payload_field)),
+        ("indexes_all", Some(status(schema.flags.contains(IndexFlags::INDEX_ALL).to_string()))),
     ];
     Item::Map(pairs(items.into_iter().filter_map(|(name, item)| Some((name, item?)))))
 }
@@ -207,7 +231,7 @@ fn name_field(field: &Field) -> Pairs {
     pairs([("identifier", status(&field.path)), ("attribute", status(&field.name))])
 }
 
-fn describe_field(field: &Field) -> Item {
+fn describe_field(field: &Field, key_type: KeyType) -> Item {
     let mut items = name_field(field);
     items.push(("type".into(), status(field.kind.name())));
     items.extend(match &field.kind {
@@ -218,11 +242,13 @@ fn describe_field(field: &Field) -> Item {
         FieldKind::Numeric | FieldKind::Geo => Pairs::new(),
     });
     let has = |flag: FieldFlags| field.flags.contains(flag);
-    let is_sortable_number = field.is_sortable() && field.kind == FieldKind::Numeric;
+    let is_case_sensitive = matches!(field.kind, FieldKind::Tag(tag) if tag.case_sensitive);
+    let is_never_normalized =
+        is_case_sensitive || field.kind == FieldKind::Numeric || key_type == KeyType::Json;
     let flags = [
-        (matches!(field.kind, FieldKind::Tag(tag) if tag.case_sensitive), "CASESENSITIVE"),
+        (is_case_sensitive, "CASESENSITIVE"),
         (field.is_sortable(), "SORTABLE"),
-        (has(FieldFlags::UNNORMALIZED) || is_sortable_number, "UNF"),
+        (has(FieldFlags::UNNORMALIZED) || (field.is_sortable() && is_never_normalized), "UNF"),
         (matches!(field.kind, FieldKind::Text(text) if text.no_stem), "NOSTEM"),
         (has(FieldFlags::NO_INDEX), "NOINDEX"),
         (has(FieldFlags::WITH_SUFFIX_TRIE), "WITHSUFFIXTRIE"),

@@ -4,9 +4,7 @@
 //! is nothing to do, for example because the index already exists.
 
 use super::deletion::Deletion;
-use super::{
-    READS, READS_INDEX, UNKNOWN_INDEX, WRITES, WRITES_INDEX, find_index, index_entry, prepare_index,
-};
+use super::{READS, READS_INDEX, WRITES, WRITES_INDEX, find_index, index_entry, prepare_index};
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::wrong_arity;
@@ -15,8 +13,8 @@ use aikv_db::command::task::{Progress, Task, continue_with};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome, Propagate};
 use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::search::{Definition, IndexId, Readiness, definition, delete_keys};
-use aikv_search::args::{Arguments, quoted};
-use aikv_search::schema::{Field, FieldKind, IndexFlags};
+use aikv_search::args::{Arguments, Code, quoted};
+use aikv_search::schema::{Field, FieldKind, IndexFlags, KeyType};
 
 const CREATE: Spec = Spec {
     name: "ft.create",
@@ -47,7 +45,7 @@ const DROP_INDEX: Spec = Spec {
     summary: "Drops an index and, with DD, deletes its documents.",
     complexity: "O(1), or O(N) with DD, where N is the number of documents.",
     usage: "index [DD]",
-    cluster_scope: ClusterScope::Definitions { prepare: |args| drop_index_option(args).shard_handler() },
+    cluster_scope: ClusterScope::Definitions { prepare: |args| drop_index_option(args)?.shard_handler() },
     ..WRITES
 };
 const DROP: Spec = Spec {
@@ -57,7 +55,7 @@ const DROP: Spec = Spec {
     complexity: "O(N) where N is the number of documents, or O(1) with KEEPDOCS.",
     usage: "index [KEEPDOCS]",
     deprecated: Some(Deprecated { since: "2.0.0", replaced_by: "FT.DROPINDEX" }),
-    cluster_scope: ClusterScope::Definitions { prepare: |args| legacy_drop_option(args).shard_handler() },
+    cluster_scope: ClusterScope::Definitions { prepare: |args| legacy_drop_option(args)?.shard_handler() },
     ..DROP_INDEX
 };
 const ALIAS_ADD: Spec = Spec {
@@ -132,8 +130,8 @@ const SCAN_WAIT_MS: u64 = 10;
 /// Maximum number of keys in one propagated DEL.
 const KEYS_PER_DEL: usize = 1024;
 
-const UNKNOWN_INDEX_TO_DROP: CmdError = CmdError::new("Unknown Index name");
-const UNKNOWN_ALIAS_TARGET: CmdError = CmdError::new("Unknown index name (or name is an alias itself)");
+const UNKNOWN_ALIAS_TARGET: CmdError =
+    CmdError::new("SEARCH_INDEX_NOT_FOUND Unknown index name (or name is an alias itself)");
 
 fn has_index(ctx: &mut Ctx<'_>) -> bool {
     ctx.search.sync(ctx.ks);
@@ -164,7 +162,12 @@ fn args_from(ctx: &Ctx<'_>, first: usize) -> Definition {
 fn create(ctx: &mut Ctx<'_>) -> CmdResult {
     let definition = args_from(ctx, 2);
     let schema = if has_index(ctx) { None } else { Some(definition::parse(&definition)?) };
-    schema.iter().try_for_each(|schema| check_dimensions(ctx, &schema.fields))?;
+    if let Some(schema) = &schema {
+        if schema.flags.contains(IndexFlags::NO_FIELDS | IndexFlags::MAX_TEXT_FIELDS) && !ctx.is_applying {
+            return Err(Code::Query.error("MAXTEXTFIELDS cannot be used with NOFIELDS").into());
+        }
+        check_fields(ctx, schema.key_type, &schema.fields)?;
+    }
     let id = ctx.search.create(ctx.ks, ctx.db, ctx.args.get(1), definition, ctx.config)?;
     if schema.is_some_and(|schema| schema.flags.contains(IndexFlags::SKIP_INITIAL_SCAN)) {
         return finish_change(ctx);
@@ -172,12 +175,16 @@ fn create(ctx: &mut Ctx<'_>) -> CmdResult {
     await_scan(ctx, id)
 }
 
-fn check_dimensions(ctx: &Ctx<'_>, fields: &[Field]) -> Result<(), CmdError> {
+fn check_fields(ctx: &Ctx<'_>, key_type: KeyType, fields: &[Field]) -> Result<(), CmdError> {
+    if ctx.is_applying {
+        return Ok(());
+    }
+    definition::check_new_fields(ctx.args.get(1), key_type, fields)?;
     let max = ctx.config.search_max_dimensions;
     let is_too_large = |field: &&Field| matches!(&field.kind, FieldKind::Vector(it) if it.dimensions > max);
-    match fields.iter().find(is_too_large).filter(|_| !ctx.is_applying) {
+    match fields.iter().find(is_too_large) {
         Some(field) => Err(CmdError::text(format!(
-            "Field `{}` has more dimensions than search-max-dimensions allows",
+            "SEARCH_LIMIT_OVER Field `{}` has more dimensions than search-max-dimensions allows",
             quoted(&field.name)
         ))),
         None => Ok(()),
@@ -223,7 +230,7 @@ struct Alteration {
 }
 
 fn parse_alteration(ctx: &mut Ctx<'_>) -> Result<Alteration, CmdError> {
-    let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX)?;
+    let id = find_index(ctx, ctx.args.get(1))?;
     let args: Vec<_> = ctx.args.skip(2).iter().collect();
     let mut cursor = Arguments::new(&args);
     let skips_scan = cursor.take_keyword("SKIPINITIALSCAN");
@@ -238,7 +245,12 @@ fn parse_alteration(ctx: &mut Ctx<'_>) -> Result<Alteration, CmdError> {
 
 fn alter(ctx: &mut Ctx<'_>) -> CmdResult {
     let Alteration { id, skips_scan, fields } = parse_alteration(ctx)?;
-    check_dimensions(ctx, &definition::parse_added_fields(index_entry(ctx, id)?.definition(), &fields)?)?;
+    let entry = index_entry(ctx, id)?;
+    check_fields(
+        ctx,
+        entry.schema().key_type,
+        &definition::parse_added_fields(entry.definition(), &fields)?,
+    )?;
     ctx.search.alter(id, &fields)?;
     if skips_scan {
         return finish_change(ctx);
@@ -272,15 +284,22 @@ impl Documents {
     }
 }
 
-/// As in Redis, an unknown option is ignored. Some clients send an empty string instead of omitting DD.
-fn drop_index_option(args: &Args<'_>) -> Documents {
-    let deletes = args.try_get(2).is_some_and(|option| is_keyword(option, "DD"));
-    if deletes { Documents::Delete } else { Documents::Keep }
+fn drop_index_option(args: &Args<'_>) -> Option<Documents> {
+    drop_option(args, Documents::Keep, "DD", Documents::Delete)
 }
 
-fn legacy_drop_option(args: &Args<'_>) -> Documents {
-    let keeps = |option: &[u8]| is_keyword(option, "KEEPDOCS") || is_keyword(option, "_FORCEKEEPDOCS");
-    if args.try_get(2).is_some_and(keeps) { Documents::Keep } else { Documents::Delete }
+fn legacy_drop_option(args: &Args<'_>) -> Option<Documents> {
+    drop_option(args, Documents::Delete, "KEEPDOCS", Documents::Keep)
+}
+
+/// Returns `None` if the arguments are invalid. Some clients send an empty string instead of no option.
+fn drop_option(args: &Args<'_>, default: Documents, keyword: &str, named: Documents) -> Option<Documents> {
+    match args.try_get(2).unwrap_or_default() {
+        _ if args.len() > 3 => None,
+        b"" => Some(default),
+        option if is_keyword(option, keyword) => Some(named),
+        option => is_keyword(option, "_FORCEKEEPDOCS").then_some(Documents::Keep),
+    }
 }
 
 fn drop_index(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -293,18 +312,21 @@ fn legacy_drop(ctx: &mut Ctx<'_>) -> CmdResult {
 
 /// Deletes the documents of an index on one shard, and keeps the index.
 fn delete_documents(ctx: &mut Ctx<'_>) -> CmdResult {
-    let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX_TO_DROP)?;
+    let id = find_index(ctx, ctx.args.get(1))?;
     let mut keys = ctx.search.document_keys(ctx.ks, id);
     keys.retain(|key| ctx.key_filter.is_none_or(|is_in_scope| is_in_scope(key)));
     ctx.propagate = Propagate::As(del_commands(&delete_keys(ctx.ks, ctx.db, keys)).collect());
     Ok(Outcome::Done)
 }
 
-fn remove_index(ctx: &mut Ctx<'_>, documents: Documents) -> CmdResult {
+fn remove_index(ctx: &mut Ctx<'_>, documents: Option<Documents>) -> CmdResult {
     if ctx.args.len() > 3 {
         return Err(wrong_arity(ctx.name));
     }
-    let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX_TO_DROP)?;
+    let id = find_index(ctx, ctx.args.get(1))?;
+    // Earlier versions accepted any option, and logged the deletion of the documents separately.
+    let documents = documents.or(ctx.is_applying.then_some(Documents::Keep));
+    let documents = documents.ok_or_else(|| Code::Unrecognized.error("Unknown argument"))?;
     match (documents, Deletion::new(ctx, id)) {
         (Documents::Delete, Some(deletion)) => continue_with(deletion),
         _ => drop_now(ctx, id, documents),
@@ -343,7 +365,11 @@ pub(super) fn del_commands(keys: &[Vec<u8>]) -> impl Iterator<Item = OwnedArgs> 
 
 fn alias_target(ctx: &mut Ctx<'_>) -> Result<IndexId, CmdError> {
     ctx.search.sync(ctx.ks);
-    ctx.search.find_name(ctx.db, ctx.args.get(2)).ok_or(UNKNOWN_ALIAS_TARGET)
+    let id = ctx.search.find_name(ctx.db, ctx.args.get(2)).ok_or(UNKNOWN_ALIAS_TARGET)?;
+    if has_index(ctx) && !ctx.is_applying {
+        return Err(CmdError::new("SEARCH_ALIAS_CONFLICT Alias conflicts with an existing index name"));
+    }
+    Ok(id)
 }
 
 fn alias_add(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -364,7 +390,7 @@ fn alias_del(ctx: &mut Ctx<'_>) -> CmdResult {
         return finish_change(ctx);
     }
     Err(CmdError::new(if is_index {
-        "Alias does not belong to provided spec"
+        "SEARCH_INDEX_NOT_FOUND Alias does not belong to provided spec"
     } else {
         "Alias does not exist"
     }))
@@ -383,6 +409,6 @@ fn list(ctx: &mut Ctx<'_>) -> CmdResult {
     ctx.search.sync(ctx.ks);
     let entries: Vec<_> = ctx.search.iter().filter(|entry| entry.db() == ctx.db).collect();
     ctx.reply.set(entries.len());
-    entries.iter().for_each(|entry| ctx.reply.status(entry.name()));
+    entries.iter().for_each(|entry| ctx.reply.status(&super::info::escape_line_breaks(entry.name())));
     Ok(Outcome::Done)
 }

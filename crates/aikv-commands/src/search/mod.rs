@@ -1,4 +1,4 @@
-//! The commands of the query engine (FT.*). Replies and errors follow RediSearch 2.10.
+//! The commands of the query engine (FT.*). Replies and errors follow Redis 8.8.
 //!
 //! A query has three parts: a request is parsed, a `Task` runs it on the local index and
 //! produces plain data, and a reply is written from that data. If the index is still scanning the existing
@@ -50,18 +50,19 @@ pub(crate) const WRITES_INDEX: Spec = Spec { flags: WRITES.flags.with(Flags::NAM
 
 /// The RESP3 warning of a partial result.
 pub(crate) const TIMEOUT_WARNING: &str = "Timeout limit was reached";
-/// The error for an unknown index, in commands other than queries.
-pub(crate) const UNKNOWN_INDEX: CmdError = CmdError::new("Unknown index name");
-const INDEX_DROPPED: CmdError = CmdError::new("The index was dropped while the query was running");
+/// The error for an index that a command has found before.
+pub(crate) const UNKNOWN_INDEX: CmdError = CmdError::new("SEARCH_INDEX_NOT_FOUND Index not found");
+const INDEX_DROPPED: CmdError =
+    CmdError::new("SEARCH_INDEX_DROPPED_BG The index was dropped while the query was running");
 
 /// Finds an index of the selected database by its name or an alias, and counts the use.
 ///
 /// # Errors
-/// Fails if there is no such index. The error text is the one that FT.SEARCH uses.
+/// Fails if there is no such index.
 pub(crate) fn find_index(ctx: &mut Ctx<'_>, name: &[u8]) -> Result<IndexId, CmdError> {
     ctx.search.sync(ctx.ks);
     let Some(entry) = ctx.search.find(ctx.db, name).and_then(|id| ctx.search.get_mut(id)) else {
-        return Err(CmdError::text(format!("{}: no such index", quoted(name))));
+        return Err(CmdError::text(format!("SEARCH_INDEX_NOT_FOUND Index not found: {}", quoted(name))));
     };
     entry.record_use();
     Ok(entry.id())
@@ -95,7 +96,7 @@ pub(crate) fn timeout_ms(config: &Config, explicit: Option<u64>) -> Option<u64> 
 pub(crate) fn allow_partial_result(ctx: &mut Ctx<'_>) -> Result<(), CmdError> {
     ctx.search.stats.timeouts += 1;
     match ctx.config.search_on_timeout {
-        OnTimeout::Return => Ok(()),
+        OnTimeout::Return | OnTimeout::ReturnStrict => Ok(()),
         OnTimeout::Fail => Err(TIMED_OUT),
     }
 }

@@ -2,17 +2,21 @@
 
 use aikv_config::Config;
 use aikv_db::command::{CmdError, Ctx};
+use aikv_db::resp::Proto;
 use aikv_db::search::JsonFormat;
 use aikv_search::args::{ArgError, Arguments, Problem, parse_count, quoted};
 use aikv_search::exec::{Limits, Request, Scorer};
 use aikv_search::index::Index;
 use aikv_search::query::{self, Dialect, Params, ParseOptions, Query};
-use aikv_search::schema::Language;
+use aikv_search::schema::{FieldId, KeyType, Language, Schema};
 use std::fmt::Display;
 
-const INVALID_DIALECT: CmdError = CmdError::new("DIALECT requires a non negative integer >=1 and <= 4");
+const INVALID_DIALECT: CmdError =
+    CmdError::new("SEARCH_PARSE_ARGS DIALECT requires a non negative integer >=1 and <= 4");
+const INVALID_TANH_FACTOR: ArgError =
+    ArgError::Malformed("BM25STD_TANH_FACTOR must be between 1 and 10000 inclusive");
 const REPEATED_PARAMS: CmdError =
-    CmdError::new("Multiple PARAMS are not allowed. Parameters can be defined only once");
+    CmdError::new("SEARCH_ADD_ARGS Multiple PARAMS are not allowed. Parameters can be defined only once");
 
 /// The FORMAT option: how a reply shows JSON values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,6 +43,12 @@ pub(crate) struct QueryOptions {
     pub(crate) slop: Option<u32>,
     pub(crate) in_order: bool,
     pub(crate) format: ValueFormat,
+    tanh_factor: Option<u32>,
+    in_keys: Option<Vec<Vec<u8>>>,
+    /// An empty list allows all text fields.
+    in_fields: Vec<Vec<u8>>,
+    /// The argument of the HAMMING scorer.
+    payload: Option<Vec<u8>>,
 }
 
 impl QueryOptions {
@@ -56,21 +66,35 @@ impl QueryOptions {
                 return Err(REPEATED_PARAMS);
             }
         } else if cursor.take_keyword("DIALECT") {
-            let arg = cursor.take().ok_or(CmdError::new("Need an argument for DIALECT"))?;
+            let arg = cursor.take().ok_or(CmdError::new("SEARCH_PARSE_ARGS Need an argument for DIALECT"))?;
             let dialect = parse_count(arg, 1).ok().filter(|number| *number <= 4);
             self.dialect = Some(dialect.ok_or(INVALID_DIALECT)? as u8);
         } else if cursor.take_keyword("TIMEOUT") {
-            let arg = cursor.take().ok_or(CmdError::new("Need argument for TIMEOUT"))?;
+            let arg = cursor.take().ok_or(CmdError::new("SEARCH_PARSE_ARGS Need argument for TIMEOUT"))?;
             let ms = parse_count(arg, 0);
-            self.timeout_ms =
-                Some(ms.map_err(|_| CmdError::new("TIMEOUT requires a non negative integer"))? as u64);
+            self.timeout_ms = Some(
+                ms.map_err(|_| CmdError::new("SEARCH_PARSE_ARGS TIMEOUT requires a non negative integer"))?
+                    as u64,
+            );
         } else if cursor.take_keyword("SCORER") {
-            let name = cursor.value("SCORER")?;
-            let unknown = || CmdError::text(format!("No such scorer {}", quoted(name)));
-            self.scorer = Some(Scorer::parse(name).ok_or_else(unknown)?);
+            self.scorer = Some(Scorer::parse_argument(cursor)?);
+        } else if cursor.take_keyword("BM25STD_TANH_FACTOR") {
+            let arg = cursor.take().ok_or(ArgError::Malformed("Need an argument for BM25STD_TANH_FACTOR"))?;
+            let factor = parse_count(arg, 1).ok().filter(|factor| *factor <= 10_000);
+            self.tanh_factor = Some(factor.ok_or(INVALID_TANH_FACTOR)? as u32);
+        } else if cursor.take_keyword("INKEYS") {
+            self.in_keys = Some(cursor.list("INKEYS")?.to_vec());
+        } else if cursor.take_keyword("INFIELDS") {
+            self.in_fields = cursor.list("INFIELDS")?.to_vec();
+        } else if cursor.take_keyword("PAYLOAD") {
+            self.payload = Some(cursor.value("PAYLOAD")?.to_vec());
+        } else if cursor.take_keyword("EXPANDER") {
+            // As in Redis, an unknown expander expands nothing.
+            self.verbatim |=
+                !matches!(cursor.value("EXPANDER")?, b"DEFAULT" | b"SBSTEM" | b"SYNONYM" | b"PHONETIC");
         } else if cursor.take_keyword("LANGUAGE") {
             let language = Language::parse(cursor.value("LANGUAGE")?);
-            self.language = Some(language.ok_or(CmdError::new("No such language"))?);
+            self.language = Some(language.ok_or(CmdError::new("SEARCH_QUERY_BAD No such language"))?);
         } else if cursor.take_keyword("SLOP") {
             self.slop = match cursor.count("SLOP", 0) {
                 Ok(slop) => Some(slop.try_into().unwrap_or(u32::MAX)),
@@ -79,11 +103,30 @@ impl QueryOptions {
                 Err(error) => return Err(error.into()),
             };
         } else if cursor.take_keyword("FORMAT") {
-            self.format = parse_format(cursor.value("FORMAT")?)?;
+            let missing = CmdError::new("SEARCH_VALUE_BAD Need an argument for FORMAT");
+            self.format = parse_format(cursor.take().ok_or(missing)?)?;
         } else {
-            return Ok(false);
+            // Ignore both options, because the total is always exact.
+            return Ok(cursor.take_one_of(&["WITHCOUNT", "WITHOUTCOUNT"]).is_some());
         }
         Ok(true)
+    }
+
+    /// Checks that the FORMAT option suits the dialect, the protocol and the index.
+    pub(super) fn check_format(&self, proto: Proto, schema: &Schema) -> Result<(), CmdError> {
+        Err(CmdError::new(match (self.format, self.dialect, proto, schema.key_type) {
+            (ValueFormat::String, ..) => return Ok(()),
+            (_, Some(..3), ..) => "SEARCH_LIMIT_OVER EXPAND format requires dialect 3 or greater",
+            (.., Proto::Resp2, _) => "SEARCH_VALUE_BAD EXPAND format is only supported with RESP3",
+            (.., KeyType::Hash) => "SEARCH_VALUE_BAD EXPAND format is only supported with JSON",
+            _ => return Ok(()),
+        }))
+    }
+
+    /// Resolves the names of INFIELDS.
+    pub(super) fn in_fields(&self, schema: &Schema) -> Option<Vec<FieldId>> {
+        let ids = self.in_fields.iter().filter_map(|name| schema.field_id(name));
+        (!self.in_fields.is_empty()).then(|| ids.collect())
     }
 
     pub(crate) fn dialect_number(&self, config: &Config) -> u8 {
@@ -128,7 +171,9 @@ impl QueryOptions {
     pub(crate) fn engine_request(&self, query: Query, ctx: &Ctx<'_>) -> Request {
         Request {
             scorer: self.scorer.unwrap_or_else(|| default_scorer(ctx.config)),
-            tanh_factor: ctx.config.search_bm25std_tanh_factor.into(),
+            tanh_factor: self.tanh_factor.unwrap_or(ctx.config.search_bm25std_tanh_factor).into(),
+            in_keys: self.in_keys.clone(),
+            payload: self.payload.clone(),
             dialect: self.syntax(ctx.config),
             verbatim: self.verbatim,
             language: self.language,
@@ -157,7 +202,7 @@ fn parse_format(name: &[u8]) -> Result<ValueFormat, CmdError> {
     match name.to_ascii_uppercase().as_slice() {
         b"STRING" => Ok(ValueFormat::String),
         b"EXPAND" => Ok(ValueFormat::Expand),
-        _ => Err(CmdError::text(format!("FORMAT {} is not supported", quoted(name)))),
+        _ => Err(CmdError::text(format!("SEARCH_PARSE_ARGS FORMAT {} is not supported", quoted(name)))),
     }
 }
 

@@ -2,6 +2,7 @@
 //! splitting a result into pages.
 
 use super::options::{QueryOptions, ValueFormat, engine_error};
+use super::reply::{format_sort_key, write_json, write_number};
 use super::rows::EncodedRows;
 use super::{TIMEOUT_WARNING, index_entry, prepare_index, timeout_ms};
 use aikv_config::Config;
@@ -12,11 +13,12 @@ use aikv_db::resp::{Proto, Reply};
 use aikv_db::search::aggregation::{Aggregation, Dataset, HitRow, Hits};
 use aikv_db::search::cursors::{Cursor, CursorId, CursorOptions};
 use aikv_db::search::{IndexId, JsonFormat, Readiness};
-use aikv_search::aggregate::{Limits, Output, Plan, Property, Row, Steps, Value, format_number, row_bytes};
-use aikv_search::args::Arguments;
-use aikv_search::exec::{Execution, Request};
-
-const TOO_MANY_CURSORS: CmdError = CmdError::new("Too many cursors allocated for index");
+use aikv_search::aggregate::{
+    Layout, Limits, Output, Plan, Property, Row, Steps, Value, format_number, row_bytes,
+};
+use aikv_search::args::{ArgError, Arguments, Code};
+use aikv_search::exec::{Execution, Request, SortKey};
+use aikv_search::schema::KeyType;
 
 /// The arguments that follow the query.
 #[derive(Default)]
@@ -28,24 +30,26 @@ pub(super) struct PipelineRequest {
 }
 
 impl PipelineRequest {
-    /// Parses the remaining arguments. The cursor must have started at the query.
-    pub(super) fn parse(mut rest: Arguments<'_>, config: &Config) -> Result<PipelineRequest, CmdError> {
-        let mut request = PipelineRequest::default();
+    /// Parses the remaining arguments. The cursor must have started at the query. `parse_own` consumes one of
+    /// the options that only this command has, or returns false.
+    pub(super) fn parse(
+        mut rest: Arguments<'_>,
+        config: &Config,
+        steps: Steps,
+        mut parse_own: impl FnMut(&mut Arguments<'_>, &mut Steps) -> Result<bool, ArgError>,
+    ) -> Result<PipelineRequest, CmdError> {
+        let mut request = PipelineRequest { steps, ..PipelineRequest::default() };
         while !rest.is_done() {
             if rest.take_keyword("ADDSCORES") {
                 request.adds_scores = true;
             } else if rest.take_keyword("WITHCURSOR") {
                 request.cursor = Some(parse_cursor_options(&mut rest, config)?);
-            } else if rest.take_keyword("WITHCOUNT") || rest.take_keyword("WITHOUTCOUNT") {
-                // Ignore both options, because the total is always exact.
-            } else if !request.options.parse_option(&mut rest)?
+            } else if !parse_own(&mut rest, &mut request.steps)?
+                && !request.options.parse_option(&mut rest)?
                 && !request.steps.parse_step(&mut rest).map_err(engine_error)?
             {
                 return Err(rest.unknown_option().into());
             }
-        }
-        if request.options.format == ValueFormat::Expand {
-            return Err(CmdError::new("EXPAND format is only supported by FT.SEARCH"));
         }
         let timeout_ms = request.timeout_ms(config);
         request.cursor = request.cursor.map(|options| CursorOptions { timeout_ms, ..options });
@@ -56,8 +60,21 @@ impl PipelineRequest {
         timeout_ms(config, self.options.timeout_ms)
     }
 
-    pub(super) fn plan(&self, ctx: &Ctx<'_>, id: IndexId, properties: &[Property]) -> Result<Plan, CmdError> {
-        Plan::new(&self.steps, index_entry(ctx, id)?.schema(), properties).map_err(engine_error)
+    pub(super) fn plan(
+        &mut self,
+        ctx: &Ctx<'_>,
+        id: IndexId,
+        properties: &[Property],
+    ) -> Result<Plan, CmdError> {
+        let schema = index_entry(ctx, id)?.schema();
+        self.options.check_format(ctx.reply.proto, schema)?;
+        if schema.key_type == KeyType::Json && self.options.json_format(ctx.config) == JsonFormat::AllValues {
+            self.steps.add_layout(Layout::JSON_ARRAYS);
+        }
+        if self.options.format == ValueFormat::Expand {
+            self.steps.add_layout(Layout::EXPAND);
+        }
+        Plan::new(&self.steps, schema, properties).map_err(engine_error)
     }
 
     /// Counts the query in the statistics.
@@ -232,8 +249,9 @@ impl Page {
     }
 
     fn write_rows(&self, reply: &mut Reply, total: usize, completeness: Completeness) {
+        let layout = self.aggregation.plan().layout();
         if reply.proto != Proto::Resp3 {
-            reply.array(1 + self.rows.len());
+            reply.array(1 + self.rows.len() * row_parts(layout).count());
             reply.len_int(total);
             return self.rows.write(reply);
         }
@@ -243,7 +261,7 @@ impl Page {
         reply.simple("total_results");
         reply.len_int(total);
         reply.simple("format");
-        reply.simple("STRING");
+        reply.simple(if layout.contains(Layout::EXPAND) { "EXPAND" } else { "STRING" });
         reply.simple("results");
         reply.array(self.rows.len());
         self.rows.write(reply);
@@ -255,16 +273,44 @@ impl Page {
     }
 }
 
+/// One element of a row of FT.AGGREGATE.
+struct RowPart {
+    /// The name of the element in RESP3.
+    name: &'static str,
+    write: fn(&mut Reply, &Plan, &Row),
+}
+
+fn row_parts(layout: Layout) -> impl Iterator<Item = RowPart> {
+    let score = RowPart { name: "score", write: |reply, plan, row| reply.double(plan.score(row)) };
+    let parts = [
+        layout.contains(Layout::SCORES).then_some(score),
+        layout.contains(Layout::SORT_KEYS).then_some(RowPart { name: "sortkey", write: write_sort_key }),
+        (!layout.contains(Layout::NO_CONTENT))
+            .then_some(RowPart { name: "extra_attributes", write: write_cells }),
+    ];
+    parts.into_iter().flatten()
+}
+
 /// Writes a row of FT.AGGREGATE or FT.CURSOR READ.
 pub(super) fn write_aggregate_row(reply: &mut Reply, plan: &Plan, row: &Row) {
     if reply.proto != Proto::Resp3 {
-        return write_cells(reply, plan, row);
+        return row_parts(plan.layout()).for_each(|part| (part.write)(reply, plan, row));
     }
-    reply.map(2);
-    reply.simple("extra_attributes");
-    write_cells(reply, plan, row);
+    reply.map(row_parts(plan.layout()).count() + 1);
+    for part in row_parts(plan.layout()) {
+        reply.simple(part.name);
+        (part.write)(reply, plan, row);
+    }
     reply.simple("values");
     reply.array(0);
+}
+
+fn write_sort_key(reply: &mut Reply, plan: &Plan, row: &Row) {
+    match plan.sort_key(row) {
+        Some(Value::Number(number)) => reply.bulk(&format_sort_key(&SortKey::Number(*number))),
+        Some(Value::String(text)) => reply.bulk(&format_sort_key(&SortKey::String(text.to_vec()))),
+        _ => reply.null(),
+    }
 }
 
 pub(super) fn write_cells(reply: &mut Reply, plan: &Plan, row: &Row) {
@@ -272,7 +318,7 @@ pub(super) fn write_cells(reply: &mut Reply, plan: &Plan, row: &Row) {
     reply.map(cells.len());
     for cell in cells {
         reply.bulk(cell.name);
-        write_value(reply, cell.value);
+        write_value(reply, cell.value, plan.layout());
     }
 }
 
@@ -289,7 +335,10 @@ pub(super) fn allocate_cursor_id(
     needed: usize,
 ) -> Result<CursorId, CmdError> {
     if ctx.search.cursors.count_of(index) + needed > ctx.config.search_index_cursor_limit {
-        return Err(TOO_MANY_CURSORS);
+        let limit = ctx.config.search_index_cursor_limit;
+        return Err(Code::Limit
+            .error(format!("INDEX_CURSOR_LIMIT of {limit} has been reached for an index"))
+            .into());
     }
     let now_ms = ctx.now_ms();
     Ok(ctx.search.cursors.allocate_id(now_ms))
@@ -300,20 +349,23 @@ pub(super) fn store_cursor(ctx: &mut Ctx<'_>, id: CursorId, cursor: Cursor) {
 }
 
 /// The recursion is limited by the number of steps in a pipeline.
-fn write_value(reply: &mut Reply, value: &Value) {
+fn write_value(reply: &mut Reply, value: &Value, layout: Layout) {
     match value {
         Value::Null => reply.null(),
+        Value::Json(matches) if layout.contains(Layout::EXPAND) => write_json(reply, &matches.text),
+        Value::Json(matches) => reply.bulk(&matches.text),
+        Value::Number(number) if layout.contains(Layout::EXPAND) => write_number(reply, *number),
         Value::Number(number) => reply.bulk_str(&format_number(*number)),
         Value::String(bytes) => reply.bulk(bytes),
         Value::Array(items) => {
             reply.array(items.len());
-            items.iter().for_each(|item| write_value(reply, item));
+            items.iter().for_each(|item| write_value(reply, item, layout));
         }
         Value::Map(entries) => {
             reply.map(entries.len());
             for entry in entries.iter() {
                 reply.bulk(&entry.name);
-                write_value(reply, &entry.value);
+                write_value(reply, &entry.value, layout);
             }
         }
     }

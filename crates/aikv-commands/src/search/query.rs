@@ -12,7 +12,6 @@ use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::Spec;
 use aikv_db::command::task::{Progress, Task, continue_with};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn};
-use aikv_db::resp::Proto;
 use aikv_db::search::{CatalogEntry, IndexId, JsonFormat, KeyDocument, Readiness, ReturnedField};
 use aikv_search::aggregate::format_number;
 use aikv_search::args::quoted;
@@ -81,14 +80,7 @@ pub(super) fn search(ctx: &mut Ctx<'_>) -> CmdResult {
 pub(super) fn parse_search(ctx: &mut Ctx<'_>) -> Result<(IndexId, SearchRequest), CmdError> {
     let id = find_index(ctx, ctx.args.get(1))?;
     let request = SearchRequest::parse(ctx.args.skip(2), ctx.config)?;
-    if request.options.format == ValueFormat::Expand {
-        if ctx.reply.proto != Proto::Resp3 {
-            return Err(CmdError::new("EXPAND format is only supported with RESP3"));
-        }
-        if index_entry(ctx, id)?.schema().key_type != KeyType::Json {
-            return Err(CmdError::new("EXPAND format is only supported with JSON"));
-        }
-    }
+    request.options.check_format(ctx.reply.proto, index_entry(ctx, id)?.schema())?;
     Ok((id, request))
 }
 
@@ -240,16 +232,12 @@ impl SearchTask {
             let clauses = std::iter::once(query.root).chain(request.filters.iter().cloned());
             query.root = Node::new(NodeKind::And(clauses.collect()));
         }
-        let field_ids =
-            |names: &Vec<Vec<u8>>| names.iter().filter_map(|name| schema.field_id(name)).collect();
         Ok(Request {
             order: self.order(&query, schema)?,
             limit: if request.limit == 0 { 0 } else { request.offset + request.limit },
             with_scores: request.with_scores,
             explain_scores: request.explains_scores,
-            in_keys: request.in_keys.clone(),
-            in_fields: request.in_fields.as_ref().filter(|names| !names.is_empty()).map(field_ids),
-            payload: request.payload.clone(),
+            in_fields: request.options.in_fields(schema),
             ..request.options.engine_request(query, ctx)
         })
     }
@@ -262,7 +250,10 @@ impl SearchTask {
         } else if query.distance_names().iter().any(|distance| distance.as_bytes() == name) {
             Ok(Order::Distance { name: name.clone(), direction })
         } else {
-            Err(CmdError::text(format!("Property `{}` not loaded nor in schema", quoted(name))))
+            Err(CmdError::text(format!(
+                "SEARCH_PROP_NOT_FOUND Property `{}` not loaded nor in schema",
+                quoted(name)
+            )))
         }
     }
 }
@@ -316,7 +307,13 @@ impl PageLoader {
     ) -> Result<Progress, CmdError> {
         let (index, results) = (entry.index(), &self.results);
         let columns = plan_columns(request, entry.schema(), results.distance_names());
-        let loader = RowLoader { ctx, entry, results, format: request.options.json_format(ctx.config) };
+        let loader = RowLoader {
+            ctx,
+            entry,
+            results,
+            format: request.options.json_format(ctx.config),
+            value_format: request.options.format,
+        };
         while let Some(hit) = results.hits().get(self.position) {
             if work.is_exhausted() {
                 return Ok(Progress::Pending);
@@ -407,6 +404,7 @@ struct RowLoader<'a> {
     entry: &'a CatalogEntry,
     results: &'a Results,
     format: JsonFormat,
+    value_format: ValueFormat,
 }
 
 impl RowLoader<'_> {
@@ -459,7 +457,11 @@ impl RowLoader<'_> {
             match *column {
                 Column::Distance { position, name } => {
                     let distance = self.results.distance(position, hit.id);
-                    fields.extend(distance.map(|distance| field(name, format_number(distance).into_bytes())));
+                    let text = distance.map(|distance| match self.value_format {
+                        ValueFormat::String => format_number(distance),
+                        ValueFormat::Expand => distance.to_string(),
+                    });
+                    fields.extend(text.map(|text| field(name, text.into_bytes())));
                 }
                 Column::Key { name } => fields.push(field(name, key.to_vec())),
                 Column::Value { identifier, name } => {

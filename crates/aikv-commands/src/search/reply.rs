@@ -150,15 +150,31 @@ fn write_optional(reply: &mut Reply, value: Option<&[u8]>) {
 
 fn write_field(reply: &mut Reply, field: &ReturnedField, format: ValueFormat) {
     reply.bulk(&field.name);
-    // With EXPAND, the values from the document are JSON arrays. A distance remains a string.
-    let array = field.value.as_deref().filter(|text| format == ValueFormat::Expand && text.starts_with(b"["));
-    match array.and_then(|text| json::parse::parse_stored(std::str::from_utf8(text).ok()?).ok()) {
-        Some(node) => write_expanded(&node, reply),
-        None => write_optional(reply, field.value.as_deref()),
+    // With EXPAND, each value except the key is JSON text: an array from the document, or a distance.
+    match &field.value {
+        Some(text) if format == ValueFormat::Expand && field.name != b"__key" => write_json(reply, text),
+        value => write_optional(reply, value.as_deref()),
     }
 }
 
-fn format_sort_key(key: &SortKey) -> Vec<u8> {
+/// Writes a JSON array or a number with RESP3 types, and any other text as a string.
+pub(super) fn write_json(reply: &mut Reply, text: &[u8]) {
+    let array = str::from_utf8(text).ok().filter(|text| text.starts_with('['));
+    match array.and_then(|text| json::parse::parse_stored(text).ok()) {
+        Some(node) => write_expanded(&node, reply),
+        None => match num::parse_f64(text) {
+            Some(number) => write_number(reply, number),
+            None => reply.bulk(text),
+        },
+    }
+}
+
+/// Writes a number for FORMAT EXPAND, in which a whole number is an integer.
+pub(super) fn write_number(reply: &mut Reply, number: f64) {
+    if number as i64 as f64 == number { reply.int(number as i64) } else { reply.double(number) }
+}
+
+pub(super) fn format_sort_key(key: &SortKey) -> Vec<u8> {
     match key {
         SortKey::Number(number) => {
             let mut text = vec![b'#'];

@@ -6,6 +6,7 @@ use aikv_db::command::CmdError;
 use aikv_db::command::error::SYNTAX;
 use aikv_db::resp::Args;
 use aikv_search::aggregate::Window;
+use aikv_search::args::ArgError::Malformed;
 use aikv_search::args::{Arguments, parse_number, quoted};
 use aikv_search::exec::Direction;
 use aikv_search::highlight::Markup;
@@ -56,10 +57,6 @@ pub(crate) struct SearchRequest {
     pub(crate) explains_scores: bool,
     pub(crate) with_payloads: bool,
     pub(crate) with_sort_keys: bool,
-    pub(crate) in_keys: Option<Vec<Vec<u8>>>,
-    pub(crate) in_fields: Option<Vec<Vec<u8>>>,
-    /// The argument of the HAMMING scorer.
-    pub(crate) payload: Option<Vec<u8>>,
     /// The FILTER and GEOFILTER options, which a document must match in addition to the query.
     pub(crate) filters: Vec<Node>,
     pub(crate) markup: Markup,
@@ -72,13 +69,21 @@ impl SearchRequest {
         let mut cursor = Arguments::new(&args);
         let query = cursor.take().ok_or(SYNTAX)?.to_vec();
         let mut request = SearchRequest { query, limit: DEFAULT_LIMIT, ..SearchRequest::default() };
+        let mut has_empty_filter = false;
         while !cursor.is_done() {
+            let (before, filters) = (cursor.rest(), request.filters.len());
             if !request.markup.parse_option(&mut cursor)? && !request.options.parse_option(&mut cursor)? {
                 request.parse_option(&mut cursor, config)?;
             }
+            let consumed = &before[..before.len() - cursor.rest().len()];
+            has_empty_filter |= request.filters.len() > filters && consumed.iter().any(|arg| arg.is_empty());
         }
+        if has_empty_filter && request.options.dialect_number(config) > 1 {
+            return Err(Malformed("Numeric/Geo filter value/s cannot be empty").into());
+        }
+        request.limit = request.limit.min(config.search_max_search_results - request.offset);
         if request.explains_scores && !request.with_scores {
-            return Err(CmdError::new("EXPLAINSCORE must be accompanied with WITHSCORES"));
+            return Err(CmdError::new("SEARCH_PARSE_ARGS EXPLAINSCORE must be accompanied with WITHSCORES"));
         }
         if let Content::Fields(fields) = &mut request.content {
             let mut names = HashSet::new();
@@ -97,17 +102,13 @@ impl SearchRequest {
             b"WITHPAYLOADS" => self.with_payloads = true,
             b"WITHSORTKEYS" => self.with_sort_keys = true,
             b"LIMIT" => self.parse_limit(cursor, config.search_max_search_results)?,
+            b"SORTBY" if self.sort_by.is_some() => {
+                return Err(Malformed("Multiple SORTBY steps are not allowed").into());
+            }
             b"SORTBY" => self.sort_by = Some(parse_sort_by(cursor)?),
-            b"INKEYS" => self.in_keys = Some(cursor.list("INKEYS")?.to_vec()),
-            b"INFIELDS" => self.in_fields = Some(cursor.list("INFIELDS")?.to_vec()),
-            b"PAYLOAD" => self.payload = Some(cursor.value("PAYLOAD")?.to_vec()),
             b"FILTER" => self.filters.push(parse_numeric_filter(cursor)?),
             b"GEOFILTER" => self.filters.push(parse_geo_filter(cursor)?),
-            // Ignore EXPANDER. Custom query expanders come from extensions, which AiKv does not have, and
-            // Redis also ignores an expander that it does not know.
-            b"EXPANDER" => _ = cursor.value("EXPANDER")?,
-            // Ignore both options, because the total is always exact.
-            b"WITHCOUNT" | b"WITHOUTCOUNT" => {}
+            b"ADDSCORES" => return Err(Malformed("ADDSCORES is not supported on FT.SEARCH").into()),
             _ => return Err(start.unknown_option().into()),
         }
         Ok(())
@@ -116,10 +117,10 @@ impl SearchRequest {
     fn parse_limit(&mut self, cursor: &mut Arguments<'_>, max: usize) -> Result<(), CmdError> {
         Window { offset: self.offset, count: self.limit } = Window::parse(cursor)?;
         if self.limit > max {
-            return Err(CmdError::text(format!("LIMIT exceeds maximum of {max}")));
+            return Err(CmdError::text(format!("SEARCH_LIMIT_OVER LIMIT exceeds maximum of {max}")));
         }
         if self.offset > max {
-            return Err(CmdError::text(format!("OFFSET exceeds maximum of {max}")));
+            return Err(CmdError::text(format!("SEARCH_LIMIT_OVER OFFSET exceeds maximum of {max}")));
         }
         Ok(())
     }
@@ -132,8 +133,12 @@ impl SearchRequest {
             Content::Fields(fields) => fields,
         };
         while let Some(source) = args.take() {
-            let missing = CmdError::new("RETURN path AS name - must be accompanied with NAME");
+            let missing =
+                CmdError::new("SEARCH_PARSE_ARGS RETURN path AS name - must be accompanied with NAME");
             let name = if args.take_keyword("AS") { args.take().ok_or(missing)? } else { source };
+            if name != source && name.eq_ignore_ascii_case(b"AS") {
+                return Err(Malformed("Alias for RETURN cannot be `AS`").into());
+            }
             fields.push(Projection { source: source.to_vec(), name: name.to_vec() });
         }
         if !fields.is_empty() {
@@ -144,8 +149,11 @@ impl SearchRequest {
 }
 
 fn parse_sort_by(cursor: &mut Arguments<'_>) -> Result<SortBy, CmdError> {
-    let name = cursor.take().ok_or(CmdError::new("Bad SORTBY arguments"))?.to_vec();
+    let name = cursor.take().ok_or(CmdError::new("SEARCH_PARSE_ARGS Bad SORTBY arguments"))?.to_vec();
     let is_descending = !cursor.take_keyword("ASC") && cursor.take_keyword("DESC");
+    if cursor.take_keyword("MAX") {
+        return Err(Malformed("SORTBY MAX is not supported by FT.SEARCH").into());
+    }
     Ok(SortBy { name, direction: if is_descending { Direction::Descending } else { Direction::Ascending } })
 }
 
@@ -153,12 +161,17 @@ fn field_name(arg: &[u8]) -> FieldName {
     FieldName { name: String::from_utf8_lossy(arg).into_owned(), offset: 0 }
 }
 
+/// In dialect 1, Redis reads an empty value of a filter as 0.
+fn zero_if_empty(arg: &[u8]) -> &[u8] {
+    if arg.is_empty() { b"0" } else { arg }
+}
+
 fn parse_numeric_filter(cursor: &mut Arguments<'_>) -> Result<Node, CmdError> {
     let Some(&[field, lower, upper]) = cursor.take_many(3) else {
-        return Err(CmdError::new("FILTER requires 3 arguments"));
+        return Err(CmdError::new("SEARCH_PARSE_ARGS FILTER requires 3 arguments"));
     };
     let bound = |arg: &[u8], error: fn(String) -> ParseError| {
-        let number = num::parse_f64(arg.strip_prefix(b"(").unwrap_or(arg));
+        let number = num::parse_f64(arg.strip_prefix(b"(").unwrap_or(zero_if_empty(arg)));
         number.ok_or_else(|| CmdError::text(error(quoted(arg).into_owned()).to_string()))
     };
     let range = NumericRange {
@@ -172,14 +185,14 @@ fn parse_numeric_filter(cursor: &mut Arguments<'_>) -> Result<Node, CmdError> {
 
 fn parse_geo_filter(cursor: &mut Arguments<'_>) -> Result<Node, CmdError> {
     if cursor.rest().len() < 5 {
-        return Err(CmdError::new("GEOFILTER requires 5 arguments"));
+        return Err(CmdError::new("SEARCH_PARSE_ARGS GEOFILTER requires 5 arguments"));
     }
     let field = field_name(cursor.value("GEOFILTER")?);
-    let mut number = |name: &str| cursor.parse(name, parse_number);
+    let mut number = |name: &str| cursor.parse(name, |arg| parse_number(zero_if_empty(arg)));
     let (longitude, latitude, radius) = (number("<lon>")?, number("<lat>")?, number("<radius>")?);
     let unit = cursor.value("GEOFILTER")?;
     let unit = DistanceUnit::parse(unit)
-        .ok_or_else(|| CmdError::text(format!("Unknown distance unit {}", quoted(unit))))?;
+        .ok_or_else(|| CmdError::text(format!("SEARCH_PARSE_ARGS Unknown distance unit {}", quoted(unit))))?;
     if longitude.abs() > 180.0 || latitude.abs() > 90.0 {
         return Err(CmdError::text(ParseError::GeoCoordinates.to_string()));
     }

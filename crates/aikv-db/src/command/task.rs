@@ -40,7 +40,7 @@ pub trait Task {
 }
 
 /// A task has exceeded its time limit.
-pub const TIMED_OUT: CmdError = CmdError::new("Timeout limit was reached");
+pub const TIMED_OUT: CmdError = CmdError::new("SEARCH_TIMEOUT Timeout limit was reached");
 
 /// Wraps a task in a command result. A handler returns this result so that the server runs the task.
 ///

@@ -6,16 +6,19 @@
 use super::{CatalogEntry, IndexId, JsonFormat, KeyDocument, ReturnedField};
 use crate::budget::Budget;
 use crate::keyspace::Keyspace;
+use crate::value::json::{JsonView, NodeExt, parse};
 use aikv_search::aggregate::{
-    AggregateError, Limits, MapEntry, Output, Pipeline, Plan, Row, RowSource, Source, Value,
+    AggregateError, JsonMatches, Layout, Limits, MapEntry, Output, Pipeline, Plan, Row, RowSource, Source,
+    Value,
 };
 use aikv_search::analysis;
 use aikv_search::exec::{Hit, Results};
 use aikv_search::index::{ColumnValue, DocId};
-use aikv_search::schema::{FieldId, FieldKind, KeyType};
+use aikv_search::schema::{FieldId, FieldKind, KeyType, Schema};
 use aikv_sys::util::num::parse_f64;
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 
 /// The units of work charged for reading one value.
 const VALUE_WORK: usize = 8;
@@ -157,9 +160,13 @@ impl<'a> DocumentReader<'a> {
     fn uses_column(&self, source: &Source, id: FieldId) -> bool {
         let field = self.dataset.entry.schema().field(id);
         let is_implicit = matches!(source, Source::SortValue(_));
-        let is_single = !self.is_json() || matches!(self.hits.format, JsonFormat::FirstValue);
-        let is_equivalent = is_single && (is_implicit || field.kind == FieldKind::Numeric);
-        self.dataset.entry.index().has_column(id) && (is_equivalent || (is_implicit && field.is_sortable()))
+        // A column has only the first value of a JSON path.
+        let is_equivalent = if self.is_json() {
+            is_implicit && self.hits.format == JsonFormat::FirstValue
+        } else {
+            is_implicit || field.kind == FieldKind::Numeric
+        };
+        is_equivalent && self.dataset.entry.index().has_column(id)
     }
 
     fn document(&self) -> Option<&KeyDocument<'a>> {
@@ -198,21 +205,73 @@ impl<'a> DocumentReader<'a> {
     }
 }
 
-struct HitSource<'a> {
-    hits: &'a mut Hits,
+struct InputSource<'a> {
+    input: &'a mut PipelineInput,
     plan: &'a Plan,
     dataset: Dataset<'a>,
 }
 
-impl RowSource for HitSource<'_> {
+impl RowSource for InputSource<'_> {
     fn remaining(&self) -> usize {
-        self.hits.remaining()
+        match &*self.input {
+            PipelineInput::Hits(hits) => hits.remaining(),
+            PipelineInput::Rows(rows) => rows.len(),
+        }
     }
 
     #[inline]
     fn next_row(&mut self, row: &mut Row, work: &Budget) -> bool {
-        self.hits.read_into(row, self.plan, self.dataset, work).is_some()
+        let has_row = match self.input {
+            PipelineInput::Hits(hits) => hits.read_into(row, self.plan, self.dataset, work).is_some(),
+            PipelineInput::Rows(rows) => rows.next_row(row, work),
+        };
+        if has_row && self.plan.layout().contains(Layout::JSON_ARRAYS) {
+            self.plan
+                .visit_inputs(row, |source, value| decode_json(self.dataset.entry.schema(), source, value));
+        }
+        has_row
     }
+}
+
+/// Replaces the text of JSON matches with a [`Value::Json`]. Shards exchange only the text.
+fn decode_json(schema: &Schema, source: &Source, value: &mut Value) {
+    match (source, &mut *value) {
+        (Source::AllFields, Value::Map(entries)) => {
+            Arc::make_mut(entries).iter_mut().for_each(|it| decode_json(schema, source, &mut it.value));
+        }
+        (Source::Key, _) => {}
+        (_, Value::String(text)) => {
+            let Some(list) = str::from_utf8(text).ok().and_then(|it| it.strip_prefix('[')?.strip_suffix(']'))
+            else {
+                return;
+            };
+            let first = first_scalar(list.strip_prefix('[').unwrap_or(list));
+            // As in Redis, the only value of a SORTABLE field has no brackets, unless LOAD names the field.
+            let is_bare = matches!(source, Source::SortValue(id) if schema.field(*id).is_sortable())
+                && !list.starts_with('[')
+                && parse(list).is_ok();
+            let first = first.unwrap_or_else(|| Value::String(text.clone()));
+            *value = if is_bare {
+                first
+            } else {
+                Value::Json(Arc::new(JsonMatches { first, text: text.clone() }))
+            };
+        }
+        _ => {}
+    }
+}
+
+/// Returns the first of several JSON values, unless that value is an array or an object.
+fn first_scalar(list: &str) -> Option<Value> {
+    if list.starts_with(['[', '{']) {
+        return None;
+    }
+    let node = parse::parse_stored(list).ok()?;
+    Some(match node.view() {
+        JsonView::Text(text) => Value::string(text),
+        JsonView::Bool(value) => Value::Number(value.into()),
+        _ => node.as_f64().map_or(Value::Null, Value::Number),
+    })
 }
 
 /// The rows that enter a pipeline.
@@ -272,11 +331,6 @@ impl Aggregation {
     /// # Errors
     /// Fails if an expression fails or a limit is exceeded.
     pub fn poll(&mut self, dataset: Dataset<'_>, work: &Budget) -> Result<Output, AggregateError> {
-        match &mut self.input {
-            PipelineInput::Hits(hits) => {
-                self.pipeline.poll(&mut HitSource { hits, plan: &self.plan, dataset }, work)
-            }
-            PipelineInput::Rows(rows) => self.pipeline.poll(rows, work),
-        }
+        self.pipeline.poll(&mut InputSource { input: &mut self.input, plan: &self.plan, dataset }, work)
     }
 }

@@ -2,7 +2,8 @@
 //! configuration, so a definition that was accepted once can always be loaded again.
 
 use super::Definition;
-use aikv_search::args::{ArgError, Arguments, Problem, parse_count, parse_number, quoted};
+use super::document::parse_path;
+use aikv_search::args::{ArgError, Arguments, Code, Problem, parse_count, parse_number, quoted};
 use aikv_search::schema::{
     CoordinateSystem, DistanceMetric, Field, FieldFlags, FieldKind, IndexFlags, KeyType, Language,
     MAX_FIELDS, MAX_TEXT_FIELDS, Schema, TagOptions, TextOptions, VectorAlgorithm, VectorHint, VectorOptions,
@@ -20,10 +21,8 @@ const SVS_COMPRESSIONS: [&str; 6] = ["LVQ4", "LVQ8", "LVQ4x4", "LVQ4x8", "LeanVe
 
 const NO_SCHEMA: ArgError = ArgError::Malformed("No schema found");
 const NO_FIELDS: ArgError = ArgError::Malformed("Fields arguments are missing");
-const INVALID_MATCHER: ArgError = ArgError::Malformed(
-    "Matcher Format: <2 chars algorithm>:<2 chars language>. Support algorithms: double metaphone (dm). \
-     Supported languages: English (en), French (fr), Portuguese (pt) and Spanish (es)",
-);
+const INVALID_MATCHER: &str = "Matcher Format: <2 chars algorithm>:<2 chars language>. Support algorithms: \
+    double metaphone (dm). Supported languages: English (en), French (fr), Portuguese (pt) and Spanish (es)";
 
 fn borrow_all(args: &[Vec<u8>]) -> Vec<&[u8]> {
     args.iter().map(Vec::as_slice).collect()
@@ -64,6 +63,39 @@ pub fn parse_added_fields(definition: &[Vec<u8>], args: &[Vec<u8>]) -> Result<Ve
     Ok(schema.fields.split_off(old_fields))
 }
 
+/// Checks the fields that a client adds to the index `name`. [`parse`] accepts more, because it also reads
+/// the definitions that earlier versions have stored.
+///
+/// # Errors
+/// Fails if a JSON path is invalid or the options of a vector field contradict each other.
+pub fn check_new_fields(name: &[u8], key_type: KeyType, fields: &[Field]) -> Result<(), ArgError> {
+    for field in fields {
+        if key_type == KeyType::Json && parse_path(&field.path).is_none() {
+            let [path, field, name] = [field.path.as_slice(), &field.name, name].map(quoted);
+            return Err(Code::Path
+                .error(format!("Invalid JSONPath '{path}' in attribute '{field}' in index '{name}'")));
+        }
+        if let FieldKind::Vector(options) = &field.kind {
+            check_hints(&options.hints).map_err(ArgError::Malformed)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_hints(hints: &[VectorHint]) -> Result<(), &'static str> {
+    let value = |name: &str| hints.iter().rfind(|hint| hint.name == name).map(|hint| hint.value.as_bytes());
+    match (value("COMPRESSION"), value("TRAINING_THRESHOLD")) {
+        (_, Some(threshold)) if parse_count(threshold, 1024).is_err() => {
+            Err("Invalid TRAINING_THRESHOLD: cannot be lower than DEFAULT_BLOCK_SIZE (1024)")
+        }
+        (None, Some(_)) => Err("TRAINING_THRESHOLD is irrelevant when compression was not requested"),
+        (kind, _) if value("REDUCE").is_some() && !kind.is_some_and(|it| it.starts_with(b"LeanVec")) => {
+            Err("REDUCE is irrelevant when compression is not of type LeanVec")
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Appends the arguments of new fields to a definition. The fields must be valid. The name of the first new
 /// field could be misread as an option of the last old field. For example, in `a TEXT weight NUMERIC`, the
 /// name `weight` would be parsed as the WEIGHT option of `a`. In that case, the words `SCHEMA ADD` are
@@ -83,13 +115,13 @@ fn parse_index_option(option: &[u8], args: &mut Arguments<'_>, schema: &mut Sche
         b"FILTER" => schema.filter = Some(args.value("FILTER")?.to_vec()),
         b"LANGUAGE" => {
             let language = Language::parse(args.value("LANGUAGE")?);
-            schema.language = language.ok_or(ArgError::Malformed("Invalid language"))?;
+            schema.language = language.ok_or_else(|| Code::Definition.error("Invalid language"))?;
             schema.flags |= IndexFlags::NAMES_LANGUAGE;
         }
         b"LANGUAGE_FIELD" => schema.language_field = Some(args.value("LANGUAGE_FIELD")?.to_vec()),
         b"SCORE" => {
             let score = args.parse("SCORE", parse_number).ok().filter(|score| (0.0..=1.0).contains(score));
-            schema.score = score.ok_or(ArgError::Malformed("Invalid score"))?;
+            schema.score = score.ok_or_else(|| Code::Definition.error("Invalid score"))?;
         }
         b"SCORE_FIELD" => schema.score_field = Some(args.value("SCORE_FIELD")?.to_vec()),
         b"PAYLOAD_FIELD" => schema.payload_field = Some(args.value("PAYLOAD_FIELD")?.to_vec()),
@@ -101,11 +133,14 @@ fn parse_index_option(option: &[u8], args: &mut Arguments<'_>, schema: &mut Sche
         b"NOFREQS" => schema.flags |= IndexFlags::NO_FREQS,
         b"MAXTEXTFIELDS" => schema.flags |= IndexFlags::MAX_TEXT_FIELDS,
         b"SKIPINITIALSCAN" => schema.flags |= IndexFlags::SKIP_INITIAL_SCAN,
-        // ASYNC and INDEXALL are accepted and ignored. In Redis, they trade freshness or memory for speed,
-        // but never change a result.
-        b"ASYNC" => {}
-        b"INDEXALL" if args.take_keyword("ENABLE") || args.take_keyword("DISABLE") => {}
-        _ => return Err(ArgError::Invalid(format!("Unknown argument `{}`", quoted(option)))),
+        // These options never change a result in Redis.
+        b"ASYNC" | b"NOSCOREIDX" => {}
+        b"INDEXALL" if args.take_keyword("ENABLE") => schema.flags |= IndexFlags::INDEX_ALL,
+        b"INDEXALL" if args.take_keyword("DISABLE") => schema.flags -= IndexFlags::INDEX_ALL,
+        b"INDEXALL" => {
+            return Err(Code::Definition.error("Invalid argument for `INDEXALL`, use ENABLE/DISABLE"));
+        }
+        _ => return Err(Code::Unrecognized.error(format!("Unknown argument `{}`", quoted(option)))),
     }
     Ok(())
 }
@@ -114,7 +149,7 @@ fn parse_key_type(name: &[u8]) -> Result<KeyType, ArgError> {
     match name.to_ascii_uppercase().as_slice() {
         b"HASH" => Ok(KeyType::Hash),
         b"JSON" => Ok(KeyType::Json),
-        _ => Err(ArgError::Invalid(format!("Invalid rule type: {}", quoted(name)))),
+        _ => Err(Code::Definition.error(format!("Invalid rule type: {}", quoted(name)))),
     }
 }
 
@@ -126,10 +161,10 @@ fn parse_fields(mut args: Arguments<'_>, schema: &mut Schema) -> Result<(), ArgE
     while let Some(path) = args.take() {
         let name = if args.take_keyword("AS") { required(&mut args, "AS")? } else { path };
         if schema.field_id(name).is_some() {
-            return Err(ArgError::Invalid(format!("Duplicate field in schema - {}", quoted(name))));
+            return Err(Code::Query.error(format!("Duplicate field in schema - {}", quoted(name))));
         }
         if schema.fields.len() == MAX_FIELDS {
-            return Err(ArgError::Invalid(format!("Schema is limited to {MAX_FIELDS} fields")));
+            return Err(Code::Limit.error(format!("Schema is limited to {MAX_FIELDS} fields")));
         }
         let kind = parse_kind(&mut args, name, schema.key_type)?;
         let mut field = Field { name: name.to_vec(), ..Field::new(path, kind) };
@@ -141,7 +176,7 @@ fn parse_fields(mut args: Arguments<'_>, schema: &mut Schema) -> Result<(), ArgE
     }
     let is_text = |field: &&Field| matches!(field.kind, FieldKind::Text(_)) && field.is_indexed();
     if schema.fields.iter().filter(is_text).count() > MAX_TEXT_FIELDS {
-        return Err(ArgError::Invalid(format!("Schema is limited to {MAX_TEXT_FIELDS} TEXT fields")));
+        return Err(Code::Limit.error(format!("Schema is limited to {MAX_TEXT_FIELDS} TEXT fields")));
     }
     Ok(())
 }
@@ -180,7 +215,7 @@ fn parse_field_options(args: &mut Arguments<'_>, field: &mut Field) -> Result<()
     }
     if field.flags.contains(FieldFlags::NO_INDEX | FieldFlags::INDEX_MISSING) {
         let name = quoted(&field.name);
-        let text = format!("'Field `{name}` cannot be defined with both `NOINDEX` and `INDEXMISSING`'");
+        let text = format!("'Field cannot be defined with both `NOINDEX` and `INDEXMISSING` `{name}` '");
         return Err(ArgError::Invalid(text));
     }
     Ok(())
@@ -209,7 +244,7 @@ fn parse_kind_option(args: &mut Arguments<'_>, kind: &mut FieldKind) -> Result<b
         }
         FieldKind::Text(text) if args.take_keyword("PHONETIC") => {
             if !PHONETIC_MATCHERS.contains(&required(args, "PHONETIC")?) {
-                return Err(INVALID_MATCHER);
+                return Err(Code::Query.error(INVALID_MATCHER));
             }
             text.phonetic = true;
         }
@@ -230,19 +265,22 @@ fn parse_vector(args: &mut Arguments<'_>) -> Result<VectorOptions, ArgError> {
     let algorithm =
         args.parse("vector similarity algorithm", |arg| VectorAlgorithm::parse(arg).ok_or(Problem::Unknown))?;
     let count = args.count("vector similarity number of parameters", 0)?;
+    if algorithm == VectorAlgorithm::Hnsw && count > args.rest().len() {
+        return Err(ArgError::Malformed("Bad arguments for vector similarity: not enough arguments"));
+    }
     if !count.is_multiple_of(2) {
         return Err(ArgError::Invalid(format!(
             "Bad number of arguments for vector similarity index: got {count} but expected even number as \
              algorithm parameters (should be submitted as named arguments)"
         )));
     }
-    let available = args.rest().len();
-    let Some(attributes) = args.take_many(count) else {
-        return Err(ArgError::Invalid(format!("Expected {count} parameters but got {available}")));
-    };
+    let attributes = &args.rest()[..count.min(args.rest().len())];
     let mut options = VectorOptions::new(algorithm, VectorType::Float32, 1, DistanceMetric::L2);
     for pair in attributes.chunks(2) {
-        parse_vector_attribute(pair[0], pair[1], &mut options)?;
+        parse_vector_attribute(pair[0], pair.get(1).copied().unwrap_or_default(), &mut options)?;
+    }
+    if args.take_many(count).is_none() {
+        return Err(ArgError::Invalid(format!("Expected {count} parameters but got {}", attributes.len())));
     }
     for required in ["TYPE", "DIM", "DISTANCE_METRIC"] {
         if !attributes.iter().step_by(2).any(|name| name.eq_ignore_ascii_case(required.as_bytes())) {
@@ -262,37 +300,35 @@ fn parse_vector(args: &mut Arguments<'_>) -> Result<VectorOptions, ArgError> {
 fn parse_vector_attribute(name: &[u8], value: &[u8], options: &mut VectorOptions) -> Result<(), ArgError> {
     use VectorAlgorithm::{Flat, Hnsw, SvsVamana};
     let algorithm = options.algorithm;
-    let invalid = |what: &str, error: Problem| {
-        error.for_option(format_args!("vector similarity {} index {what}", algorithm.name()))
-    };
-    let count = |what: &str, min: usize| parse_count(value, min).map_err(|error| invalid(what, error));
     let keyword = quoted(name).to_ascii_uppercase();
+    let invalid = |error: Problem| {
+        error.for_option(format_args!("vector similarity {} index `{keyword}`", algorithm.name()))
+    };
+    let count = |min: usize| parse_count(value, min).map_err(invalid);
     match (keyword.as_str(), algorithm) {
         ("TYPE", _) => {
-            options.element_type =
-                VectorType::parse(value).ok_or_else(|| invalid("type", Problem::Unknown))?;
+            options.element_type = VectorType::parse(value).ok_or_else(|| invalid(Problem::Unknown))?;
         }
         ("DISTANCE_METRIC", _) => {
-            options.metric =
-                DistanceMetric::parse(value).ok_or_else(|| invalid("metric", Problem::Unknown))?;
+            options.metric = DistanceMetric::parse(value).ok_or_else(|| invalid(Problem::Unknown))?;
         }
-        ("DIM", _) => match count("dim", 1)? {
+        ("DIM", _) => match count(1)? {
             dimensions @ ..=MAX_DIMENSIONS => options.dimensions = dimensions,
-            _ => return Err(invalid("dim", Problem::OutOfRange)),
+            _ => return Err(invalid(Problem::OutOfRange)),
         },
-        ("M", Hnsw) => options.m = count("m", 1)?,
-        ("EF_CONSTRUCTION", Hnsw) => options.ef_construction = count("efConstruction", 1)?,
-        ("EF_RUNTIME", Hnsw) => options.ef_runtime = Some(count("efRuntime", 1)?),
+        ("M", Hnsw) => options.m = count(1)?,
+        ("EF_CONSTRUCTION", Hnsw) => options.ef_construction = count(1)?,
+        ("EF_RUNTIME", Hnsw) => options.ef_runtime = Some(count(1)?),
         ("EPSILON", Hnsw | SvsVamana) => {
             let positive = |epsilon: f64| if epsilon > 0.0 { Ok(epsilon) } else { Err(Problem::OutOfRange) };
             let epsilon = parse_number(value).and_then(positive);
-            options.epsilon = epsilon.map_err(|error| invalid("epsilon", error))?;
+            options.epsilon = epsilon.map_err(invalid)?;
         }
-        ("INITIAL_CAP", Flat | Hnsw) => _ = count("initial cap", 0)?,
-        ("BLOCK_SIZE", Flat) => _ = count("blocksize", 1)?,
+        ("INITIAL_CAP", Flat | Hnsw) => _ = count(0)?,
+        ("BLOCK_SIZE", Flat) => _ = count(1)?,
         ("COMPRESSION", SvsVamana) => {
             let known = SVS_COMPRESSIONS.iter().find(|known| value.eq_ignore_ascii_case(known.as_bytes()));
-            let value = known.ok_or_else(|| invalid("compression", Problem::Unknown))?.to_string();
+            let value = known.ok_or_else(|| invalid(Problem::Unknown))?.to_string();
             options.hints.push(VectorHint { name: keyword, value });
         }
         (
@@ -303,7 +339,7 @@ fn parse_vector_attribute(name: &[u8], value: &[u8], options: &mut VectorOptions
             | "REDUCE",
             SvsVamana,
         ) => {
-            let value = count(&keyword.to_ascii_lowercase(), 1)?.to_string();
+            let value = count(1)?.to_string();
             options.hints.push(VectorHint { name: keyword, value });
         }
         _ => {

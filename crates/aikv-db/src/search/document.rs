@@ -34,7 +34,7 @@ pub struct ReturnedField {
     pub value: Option<Vec<u8>>,
 }
 
-/// The parsed JSON paths of a schema. As in Redis, a path that is not valid matches nothing.
+/// The parsed JSON paths of a schema. An invalid path, which an older definition may have, matches nothing.
 #[derive(Default)]
 pub(super) struct SchemaPaths {
     fields: Vec<Option<JsonPath>>,
@@ -66,9 +66,10 @@ impl SchemaPaths {
     }
 }
 
-/// Parses a JSONPath or a path in the legacy syntax.
-fn parse_path(bytes: &[u8]) -> Option<JsonPath> {
-    JsonPath::parse(&json::path::from_any_syntax(std::str::from_utf8(bytes).ok()?)).ok()
+/// Parses a JSONPath or a path in the legacy syntax. Unlike in JSON commands, `$name` means `$.name`.
+pub(super) fn parse_path(bytes: &[u8]) -> Option<JsonPath> {
+    let text = std::str::from_utf8(bytes).ok()?;
+    JsonPath::parse(&if text.starts_with('$') { text.into() } else { json::path::from_any_syntax(text) }).ok()
 }
 
 #[derive(Clone, Copy)]

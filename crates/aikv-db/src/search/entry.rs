@@ -78,7 +78,7 @@ impl CatalogEntry {
         settings: IndexSettings,
     ) -> Result<CatalogEntry, SearchError> {
         let schema = definition::parse(&definition)?;
-        let filter = schema.filter.as_deref().map(Expr::parse).transpose()?;
+        let filter = schema.filter.as_deref().map(Expr::parse_index_filter).transpose()?;
         let mut entry = CatalogEntry {
             id,
             name: name.to_vec(),

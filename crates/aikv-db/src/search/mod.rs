@@ -30,18 +30,17 @@ use aikv_search::expr::ExprError;
 /// The arguments of FT.CREATE after the index name, followed by the fields that FT.ALTER has added.
 pub type Definition = Vec<Vec<u8>>;
 
-/// The reason why the catalog rejects a change. `Display` writes the error reply. As in Redis, the text has
-/// no error code.
+/// The reason why the catalog rejects a change. `Display` writes the error reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SearchError {
     /// The name of a new index is taken.
-    #[error("Index already exists")]
+    #[error("SEARCH_INDEX_EXISTS Index already exists")]
     IndexExists,
     /// The name of a new alias is taken.
-    #[error("Alias already exists")]
+    #[error("SEARCH_INDEX_EXISTS Alias already exists")]
     AliasExists,
     /// The index has been dropped.
-    #[error("Unknown index name")]
+    #[error("SEARCH_INDEX_NOT_FOUND Index not found")]
     UnknownIndex,
     /// The arguments of FT.CREATE or FT.ALTER are invalid.
     #[error(transparent)]

@@ -107,11 +107,11 @@ pub const MODULE_TYPES: &[&ModuleType] = &[
 
 /// The modules that `MODULE LIST` reports.
 pub const MODULES: &[Module] = &[
-    Module { name: "ReJSON", version: 20803, command_groups: &["json"] },
-    Module { name: "search", version: 21005, command_groups: &["search"] },
+    Module { name: "ReJSON", version: 80800, command_groups: &["json"] },
+    Module { name: "search", version: 80800, command_groups: &["search"] },
     Module { name: "vectorset", version: 1, command_groups: &["vector-set"] },
-    Module { name: "bf", version: 20802, command_groups: &["bf", "cf", "cms", "topk", "tdigest"] },
-    Module { name: "timeseries", version: 11202, command_groups: &["timeseries"] },
+    Module { name: "bf", version: 80800, command_groups: &["bf", "cf", "cms", "topk", "tdigest"] },
+    Module { name: "timeseries", version: 80800, command_groups: &["timeseries"] },
 ];
 
 /// Returns all types.

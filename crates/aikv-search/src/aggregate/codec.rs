@@ -49,6 +49,7 @@ fn put_value(out: &mut Vec<u8>, value: &Value) {
             out.push(STRING);
             put_bytes(out, bytes);
         }
+        Value::Json(matches) => put_value(out, &Value::String(matches.text.clone())),
         Value::Array(items) => {
             out.push(ARRAY);
             put_len(out, items.len());

@@ -7,11 +7,11 @@
 use super::value::set_cell;
 use super::{AggregateError, KEY_PROPERTY, Plan, Property, Row, SCORE_PROPERTY, Source, Steps, Value};
 use crate::args::ArgError::{self, Malformed};
-use crate::args::Arguments;
+use crate::args::{Arguments, Code, parse_count, parse_number};
 use crate::exec::Scorer;
 use crate::query::{
     self, FieldName, Knn, Node, NodeKind, ParseOptions, Query, VectorOption, VectorRange, VectorSearch,
-    VectorUse, lossy,
+    VectorUse, check_shard_ratio, lossy,
 };
 use crate::schema::DistanceMetric;
 use hashbrown::HashMap;
@@ -23,6 +23,10 @@ const DEFAULT_LINEAR_WEIGHTS: [f64; 2] = [0.3, 0.7];
 /// The name under which a range query reports each hit's vector distance. A range query reports distances
 /// only if it has such an alias.
 const RANGE_DISTANCE: &str = "__vsim_distance";
+const NO_DIALECT: ArgError = Malformed(
+    "DIALECT is not supported in FT.HYBRID or any of its subqueries. Please check the documentation on \
+     search-default-dialect configuration.",
+);
 
 /// One of the two queries of FT.HYBRID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,16 +83,24 @@ pub struct Hybrid {
     /// The YIELD_SCORE_AS name of each ranking's score, indexed by `Ranking`.
     aliases: [Option<String>; 2],
     combined_alias: Option<String>,
+    /// NOSORT: the reply has all fused rows, instead of the best ten.
+    is_unsorted: bool,
 }
 
 impl Hybrid {
-    /// Consumes the SEARCH clause, the VSIM clause and the optional COMBINE clause, in that order.
+    /// Consumes the optional number of queries, the SEARCH clause and the VSIM clause, in that order.
     ///
     /// # Errors
     /// Fails if a clause is missing or malformed.
-    pub fn parse(args: &mut Arguments<'_>) -> Result<Hybrid, ArgError> {
+    pub fn parse(args: &mut Arguments<'_>) -> Result<Hybrid, AggregateError> {
         if !args.take_keyword("SEARCH") {
-            return Err(Malformed("SEARCH argument is required"));
+            let invalid = |_| Code::Syntax.error("Invalid subqueries count: expected an unsigned integer");
+            if args.count("SEARCH", 1).map_err(invalid)? != Ranking::ALL.len() {
+                return Err(Malformed("FT.HYBRID currently supports only two subqueries").into());
+            }
+            if !args.take_keyword("SEARCH") {
+                return Err(Code::Syntax.error("SEARCH keyword is required").into());
+            }
         }
         let mut hybrid = Hybrid {
             text: args.value("SEARCH")?.to_vec(),
@@ -102,80 +114,140 @@ impl Hybrid {
             window: DEFAULT_WINDOW,
             aliases: [None, None],
             combined_alias: None,
+            is_unsorted: false,
         };
         while !args.take_keyword("VSIM") {
             if args.take_keyword("SCORER") {
-                hybrid.scorer =
-                    Some(Scorer::parse(args.value("SCORER")?).ok_or(Malformed("No such scorer"))?);
+                hybrid.scorer = Some(Scorer::parse_argument(args)?);
+            } else if args.take_keyword("DIALECT") {
+                return Err(NO_DIALECT.into());
+            } else if args.is_done() {
+                return Err(Code::Syntax.error("VSIM argument is required").into());
             } else if !parse_alias(args, &mut hybrid.aliases[Ranking::Text as usize])? {
-                return Err(if args.is_done() {
-                    Malformed("VSIM argument is required")
-                } else {
-                    args.unknown("SEARCH")
-                });
+                return Err(args.unknown("SEARCH").into());
             }
         }
         hybrid.parse_vector_clause(args)?;
-        if args.take_keyword("COMBINE") {
-            hybrid.parse_combine(args)?;
-        }
         Ok(hybrid)
     }
 
-    fn parse_vector_clause(&mut self, args: &mut Arguments<'_>) -> Result<(), ArgError> {
+    /// Consumes COMBINE or NOSORT, which may appear anywhere among the steps. Returns false for other
+    /// arguments.
+    ///
+    /// # Errors
+    /// Fails if the option is malformed or is DIALECT.
+    pub fn parse_option(&mut self, args: &mut Arguments<'_>) -> Result<bool, ArgError> {
+        if args.take_keyword("COMBINE") {
+            self.parse_combine(args)?;
+        } else if args.take_keyword("NOSORT") {
+            self.is_unsorted = true;
+        } else {
+            return if args.take_keyword("DIALECT") { Err(NO_DIALECT) } else { Ok(false) };
+        }
+        Ok(true)
+    }
+
+    /// Applies the default LIMIT to `steps`, unless NOSORT was given.
+    ///
+    /// # Errors
+    /// Fails if the steps contradict NOSORT.
+    pub fn limit_by_default(&self, steps: &mut Steps) -> Result<(), ArgError> {
+        if !self.is_unsorted {
+            steps.limit_by_default();
+        } else if steps.has_sort() {
+            return Err(Malformed("NOSORT is not allowed with SORTBY"));
+        }
+        Ok(())
+    }
+
+    fn parse_vector_clause(&mut self, args: &mut Arguments<'_>) -> Result<(), AggregateError> {
         let field = args.value("VSIM")?.strip_prefix(b"@");
-        self.vector_field = lossy(field.ok_or(Malformed("Missing @ prefix for vector field name"))?);
+        self.vector_field =
+            lossy(field.ok_or_else(|| Code::Syntax.error("Missing @ prefix for vector field name"))?);
         self.vector = args.value("VSIM")?.to_vec();
         if args.take_keyword("KNN") {
-            let mut list = self.parse_vector_options(args.list("KNN")?, "K")?;
-            self.neighbors = Neighbors::Nearest(list.count("K", 1)?);
+            self.parse_neighbors(args, "KNN", &["K", "EF_RUNTIME", "SHARD_K_RATIO"])?;
         } else if args.take_keyword("RANGE") {
-            let mut list = self.parse_vector_options(args.list("RANGE")?, "RADIUS")?;
-            self.neighbors = Neighbors::Within(list.non_negative("RADIUS")?);
+            self.parse_neighbors(args, "RANGE", &["RADIUS", "EPSILON"])?;
         }
         if args.take_keyword("FILTER") {
             self.parse_filter(args)?;
         }
-        parse_alias(args, &mut self.aliases[Ranking::Vector as usize]).map(|_| ())
+        parse_alias(args, &mut self.aliases[Ranking::Vector as usize])?;
+        Ok(())
     }
 
-    /// Reads the name-value pairs in `list`. Returns a cursor positioned at the value of the option named
-    /// `required`, or an empty cursor if that option is absent.
-    fn parse_vector_options<'a>(
+    /// Reads the count and the name-value pairs of KNN or RANGE. The first of `names` is required.
+    fn parse_neighbors(
         &mut self,
-        mut list: Arguments<'a>,
-        required: &'static str,
-    ) -> Result<Arguments<'a>, ArgError> {
-        let mut value = Arguments::new(&[]);
+        args: &mut Arguments<'_>,
+        clause: &str,
+        names: &[&'static str],
+    ) -> Result<(), AggregateError> {
+        let count = args
+            .count(clause, 0)
+            .map_err(|_| Malformed("Invalid argument count: expected an unsigned integer"))?;
+        let provided = args.rest().len();
+        let too_few =
+            || Code::Syntax.error(format!("Expected arguments {count}, but {provided} were provided"));
+        let mut list = Arguments::new(args.take_many(count).ok_or_else(too_few)?);
+        let mut seen = Vec::new();
         while !list.is_done() {
-            if list.take_keyword(required) {
-                value = list;
-                list.value(required)?;
-            } else if !parse_alias(&mut list, &mut self.aliases[Ranking::Vector as usize])? {
-                self.vector_options
-                    .push(VectorOption { name: list.text("VSIM")?, value: list.text("VSIM")? });
+            if parse_alias(&mut list, &mut self.aliases[Ranking::Vector as usize])? {
+                continue;
+            }
+            let name = list.take_one_of(names).ok_or_else(|| list.unknown(clause))?;
+            if seen.contains(&name) {
+                return Err(Code::Duplicate.error(format!("Duplicate {name} argument")).into());
+            }
+            seen.push(name);
+            let value = list.value(name)?;
+            match (name, parse_count(value, 1), parse_number(value)) {
+                ("K", Ok(k), _) => self.neighbors = Neighbors::Nearest(k),
+                ("RADIUS", _, Ok(radius @ 0.0..)) => self.neighbors = Neighbors::Within(radius),
+                ("EF_RUNTIME", Ok(ef), _) => self.add_vector_option(name, ef),
+                ("EPSILON", _, Ok(epsilon)) if epsilon > 0.0 => self.add_vector_option(name, epsilon),
+                ("SHARD_K_RATIO", ..) => check_shard_ratio(value)?,
+                _ => return Err(Code::Syntax.error(format!("Invalid {name} value")).into()),
             }
         }
-        Ok(value)
+        if !seen.contains(&names[0]) {
+            return Err(ArgError::Invalid(format!("Missing required argument {}", names[0])).into());
+        }
+        Ok(())
     }
 
-    /// Reads `query [POLICY policy] [BATCH_SIZE size]`, which may be preceded by a count. POLICY and
-    /// BATCH_SIZE are only hints, so they are validated and then ignored.
+    fn add_vector_option(&mut self, name: &str, value: impl ToString) {
+        self.vector_options.push(VectorOption { name: name.to_owned(), value: value.to_string() });
+    }
+
+    /// Reads `query [POLICY policy] [BATCH_SIZE size]`, which may be preceded by a count.
     fn parse_filter(&mut self, args: &mut Arguments<'_>) -> Result<(), ArgError> {
-        let mut after_list = *args;
-        let mut list = after_list.list("FILTER").ok().filter(|list| !list.is_done());
-        if list.is_some() {
-            *args = after_list;
-        }
-        let args = list.as_mut().unwrap_or(args);
-        self.filter = Some(args.value("FILTER")?.to_vec());
+        let first = args.take().ok_or(Malformed("Missing argument count for FILTER"))?;
+        let Ok(count) = parse_count(first, 0) else { return self.parse_filter_options(first, args) };
+        let provided = args.rest().len();
+        let Some(mut list) = args.take_many(count).map(Arguments::new) else {
+            let text =
+                format!("Not enough arguments in FILTER, specified {count} but provided only {provided}");
+            return Err(Code::Syntax.error(text));
+        };
+        self.parse_filter_options(list.value("FILTER")?, &mut list)?;
+        if list.is_done() { Ok(()) } else { Err(list.unknown("FILTER")) }
+    }
+
+    fn parse_filter_options(&mut self, filter: &[u8], args: &mut Arguments<'_>) -> Result<(), ArgError> {
+        self.filter = Some(filter.to_vec());
         loop {
             if args.take_keyword("BATCH_SIZE") {
-                args.count("BATCH_SIZE", 1)?;
+                self.add_vector_option("BATCH_SIZE", args.count("BATCH_SIZE", 1)?);
             } else if !args.take_keyword("POLICY") {
                 return Ok(());
-            } else if !["ADHOC", "ADHOC_BF", "BATCHES"].iter().any(|policy| args.take_keyword(policy)) {
-                return Err(args.unknown("POLICY"));
+            } else if args.take_keyword("ADHOC") {
+                self.add_vector_option("HYBRID_POLICY", "ADHOC_BF");
+            } else if args.take_keyword("BATCHES") {
+                self.add_vector_option("HYBRID_POLICY", "BATCHES");
+            } else {
+                return Err(Malformed("POLICY: Invalid value for argument"));
             }
         }
     }
@@ -183,26 +255,33 @@ impl Hybrid {
     fn parse_combine(&mut self, args: &mut Arguments<'_>) -> Result<(), ArgError> {
         if args.take_keyword("LINEAR") {
             self.fusion = Fusion::Linear { weights: DEFAULT_LINEAR_WEIGHTS };
-        } else if !args.take_keyword("RRF") {
+        } else if args.take_keyword("RRF") {
+            self.fusion = Fusion::Reciprocal { constant: DEFAULT_RRF_CONSTANT };
+        } else {
             return Err(args.unknown("COMBINE"));
         }
         let has_list = args.rest().first().is_some_and(|arg| arg.first().is_some_and(u8::is_ascii_digit));
         let mut list = if has_list { args.list("COMBINE")? } else { Arguments::new(&[]) };
+        let (mut alpha, mut beta) = (None, None);
         while !list.is_done() {
             match &mut self.fusion {
                 Fusion::Reciprocal { constant } if list.take_keyword("CONSTANT") => {
                     *constant = list.non_negative("CONSTANT")?
                 }
-                Fusion::Linear { weights } if list.take_keyword("ALPHA") => {
-                    weights[0] = list.non_negative("ALPHA")?
+                Fusion::Linear { .. } if list.take_keyword("ALPHA") => {
+                    alpha = Some(list.non_negative("ALPHA")?)
                 }
-                Fusion::Linear { weights } if list.take_keyword("BETA") => {
-                    weights[1] = list.non_negative("BETA")?
-                }
+                Fusion::Linear { .. } if list.take_keyword("BETA") => beta = Some(list.non_negative("BETA")?),
                 _ if list.take_keyword("WINDOW") => self.window = list.count("WINDOW", 1)?,
                 _ if parse_alias(&mut list, &mut self.combined_alias)? => {}
                 _ => return Err(list.unknown("COMBINE")),
             }
+        }
+        match (alpha, beta) {
+            (Some(alpha), Some(beta)) => self.fusion = Fusion::Linear { weights: [alpha, beta] },
+            (Some(_), None) => return Err(Code::Syntax.error("Missing value for BETA")),
+            (None, Some(_)) => return Err(Code::Syntax.error("Missing value for ALPHA")),
+            (None, None) => {}
         }
         parse_alias(args, &mut self.combined_alias).map(|_| ())
     }
@@ -232,11 +311,16 @@ impl Hybrid {
     /// Fails if the query is malformed or has a vector clause of its own.
     pub fn query(&self, ranking: Ranking, options: &ParseOptions<'_>) -> Result<Query, AggregateError> {
         if ranking == Ranking::Text {
-            let mut root = parse_without_vectors(&self.text, options)?;
+            let mut root = parse_without_vectors(&self.text, "SEARCH", options)?;
             exclude_tags_from_score(&mut root);
             return Ok(Query { root, knn: None });
         }
-        let root = parse_without_vectors(self.filter.as_deref().unwrap_or(b"*"), options)?;
+        let root = parse_without_vectors(self.filter.as_deref().unwrap_or(b"*"), "VSIM FILTER", options)?;
+        let mut has_weight = false;
+        root.visit(&mut |node| has_weight |= node.attributes.weight.is_some());
+        if has_weight {
+            return Err(AggregateError::WeightedFilter);
+        }
         let name = self.vector.strip_prefix(b"$").filter(|name| query::lexer::word_len(name) == name.len());
         let blob = name.map_or(Ok(self.vector.as_slice()), |name| options.params.get(name))?;
         let field = FieldName { name: self.vector_field.clone(), offset: 0 };
@@ -384,12 +468,16 @@ fn parse_alias(args: &mut Arguments<'_>, alias: &mut Option<String>) -> Result<b
     Ok(is_present)
 }
 
-fn parse_without_vectors(text: &[u8], options: &ParseOptions<'_>) -> Result<Node, AggregateError> {
+fn parse_without_vectors(
+    text: &[u8],
+    clause: &'static str,
+    options: &ParseOptions<'_>,
+) -> Result<Node, AggregateError> {
     let query = query::parse(text, options)?;
     let mut has_vectors = query.knn.is_some();
     query.root.visit(&mut |node| has_vectors |= matches!(node.kind, NodeKind::VectorRange(_)));
     if has_vectors {
-        return Err(Malformed("Vector expressions are not allowed in FT.HYBRID SEARCH or FILTER").into());
+        return Err(AggregateError::NestedVector(clause));
     }
     Ok(query.root)
 }

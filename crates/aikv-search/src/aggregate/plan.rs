@@ -7,8 +7,8 @@ use super::group::Grouping;
 use super::sort::{SortKey, Window};
 use super::steps::{Arrangement, DEFAULT_WINDOW, Load, MAX_PROPERTIES, NamedReducer, Step};
 use super::value::cell;
-use super::{AggregateError, KEY_PROPERTY, Row, Steps, Value};
-use crate::args::ArgError::Malformed;
+use super::{AggregateError, KEY_PROPERTY, Layout, Row, SCORE_PROPERTY, Steps, Value};
+use crate::args::Code;
 use crate::expr::{Expr, MATCHED_TERMS};
 use crate::schema::{FieldId, Schema};
 use hashbrown::HashMap;
@@ -128,6 +128,7 @@ pub struct Plan {
     inputs: Vec<Input>,
     operations: Vec<Operation>,
     columns: Columns,
+    layout: Layout,
 }
 
 impl Plan {
@@ -137,6 +138,12 @@ impl Plan {
         let mut planner = Planner { plan: Plan::default(), schema, properties, is_grouped: false };
         for property in properties.iter().filter(|property| property.is_returned) {
             planner.load(&Load { identifier: property.name.clone(), name: property.name.clone() })?;
+        }
+        planner.plan.layout = steps.layout();
+        if steps.layout().contains(Layout::SCORES)
+            && planner.plan.columns.find(SCORE_PROPERTY.as_bytes()).is_none()
+        {
+            planner.add_input(SCORE_PROPERTY, Role::Hidden, Source::Score)?;
         }
         steps.list().iter().try_for_each(|step| planner.add_step(step))?;
         Ok(planner.plan)
@@ -156,6 +163,33 @@ impl Plan {
             row.resize_with(input.column, || None);
             row.push(read(&input.source));
         }
+    }
+
+    /// Calls `visit` for each value of an input row.
+    pub fn visit_inputs(&self, row: &mut Row, mut visit: impl FnMut(&Source, &mut Value)) {
+        for input in &self.inputs {
+            if let Some(Some(value)) = row.get_mut(input.column) {
+                visit(&input.source, value);
+            }
+        }
+    }
+
+    /// Returns the options of the reply.
+    pub fn layout(&self) -> Layout {
+        self.layout
+    }
+
+    /// Returns the score of a result for [`Layout::SCORES`]. The score of a group is 0.
+    pub fn score(&self, row: &[Option<Value>]) -> f64 {
+        self.columns.find(SCORE_PROPERTY.as_bytes()).and_then(|at| cell(row, at)?.to_number()).unwrap_or(0.0)
+    }
+
+    /// Returns the first value by which a result is sorted.
+    pub fn sort_key<'a>(&self, row: &'a [Option<Value>]) -> Option<&'a Value> {
+        let last =
+            self.operations.iter().rfind(|it| matches!(it, Operation::Sort { .. } | Operation::Group(_)));
+        let Operation::Sort { keys, .. } = last? else { return None };
+        cell(row, keys.first()?.property).map(Value::plain)
     }
 
     /// Returns the properties of a result, in the order of the reply.
@@ -197,7 +231,7 @@ impl Planner<'_> {
     fn add_step(&mut self, step: &Step) -> Result<(), AggregateError> {
         let operation = match step {
             Step::Load(_) | Step::LoadAll if self.is_grouped => {
-                return Err(Malformed("LOAD cannot be applied after projectors or reducers").into());
+                return Err(Code::Query.error("LOAD cannot be applied after projectors or reducers").into());
             }
             Step::Load(loads) => return loads.iter().try_for_each(|load| self.load(load)),
             Step::LoadAll if self.loads_all() => return Ok(()),
@@ -307,7 +341,7 @@ impl Planner<'_> {
         let returned = self.plan.columns.list.iter().filter(|column| column.role == Role::Returned);
         let returned: Vec<String> = returned.map(|column| column.name.clone()).collect();
         for NamedReducer { reducer, name } in reducers {
-            let column = |name: &str| self.resolve(name, AggregateError::UnknownReducerProperty);
+            let column = |name: &str| self.resolve(name, AggregateError::UnknownExpressionProperty);
             grouping.reducers.push(reducer.bind(&returned, column)?);
             columns.add(name, Role::Returned)?;
         }

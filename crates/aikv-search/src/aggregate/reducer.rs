@@ -1,11 +1,11 @@
 //! The reducers of GROUPBY: their arguments, and their state for one group.
 
 use super::sort::{SortKey, Sorter, Window};
-use super::steps::property_name;
+use super::steps::{DEFAULT_WINDOW, property_name};
 use super::value::cell;
 use super::{AggregateError, MapEntry, Row, Value};
 use crate::args::ArgError::{self, Malformed};
-use crate::args::Arguments;
+use crate::args::{Arguments, Code};
 use aikv_sys::budget::Budget;
 use aikv_sys::util::rng::Rng;
 use std::collections::{BTreeSet, btree_set};
@@ -63,7 +63,9 @@ impl Reducer<String> {
             is_distinct: false,
         };
         match function {
-            Function::Count if !args.is_done() => return Err(Malformed("Count accepts 0 values only").into()),
+            Function::Count if !args.is_done() => {
+                return Err(Code::Attribute.error("Count accepts 0 values only").into());
+            }
             Function::Count => {}
             _ if args.is_done() => return Err(AggregateError::ReducerArguments(function.name())),
             Function::Collect => reducer.parse_collect(&mut args)?,
@@ -123,6 +125,9 @@ impl Reducer<String> {
             } else if args.take_keyword("LIMIT") {
                 self.window = Window::parse(args)?;
             } else {
+                if !self.order.is_empty() && self.window == Window::ALL {
+                    self.window = DEFAULT_WINDOW;
+                }
                 return Ok(());
             }
         }
@@ -193,6 +198,7 @@ impl Moments {
             Function::Avg => self.sum / self.count,
             Function::StdDev if self.count < 2.0 => 0.0,
             Function::StdDev => (self.squares / (self.count - 1.0)).sqrt(),
+            _ if self.count == 0.0 => f64::NAN,
             _ => self.sum,
         }
     }

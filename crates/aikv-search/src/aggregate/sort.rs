@@ -4,7 +4,7 @@
 use super::steps::parse_list;
 use super::value::cell;
 use super::{AggregateError, Row, Value, row_bytes};
-use crate::args::{ArgError, Arguments};
+use crate::args::{ArgError, Arguments, Code};
 use crate::exec::Direction;
 use crate::query::lossy;
 use aikv_sys::budget::Budget;
@@ -55,12 +55,13 @@ impl Window {
     /// Consumes the two arguments of LIMIT.
     ///
     /// # Errors
-    /// Fails unless two non-negative integers follow.
+    /// Fails unless two non-negative integers follow, or if an empty window has an offset.
     pub fn parse(args: &mut Arguments<'_>) -> Result<Window, ArgError> {
         if args.rest().len() < 2 {
             return Err(ArgError::Malformed("LIMIT requires two arguments"));
         }
         match (args.count("LIMIT", 0), args.count("LIMIT", 0)) {
+            (Ok(1..), Ok(0)) => Err(Code::Limit.error("The `offset` of the LIMIT must be 0 when `num` is 0")),
             (Ok(offset), Ok(count)) => Ok(Window { offset, count }),
             _ => Err(ArgError::Malformed("LIMIT needs two numeric arguments")),
         }

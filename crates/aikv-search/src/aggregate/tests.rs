@@ -110,8 +110,20 @@ fn rows_are_loaded_computed_filtered_and_sorted() {
         ("SORTBY 3 @g DESC @n MAX 3", "4; g=b,c n=2; g=b; g=a n=1.5"),
         ("LIMIT 1 1 SORTBY 1 @n", "4; n=2"),
         ("LIMIT 0 0", "4"),
-        ("APPLY @n+1 AS x", "n: has no value, consider using EXISTS if applicable"),
+        (
+            "APPLY @n+1 AS x",
+            "SEARCH_VALUE_NOT_FOUND Could not find the value for a parameter name, consider using EXISTS if \
+             applicable for n",
+        ),
     ]);
+}
+
+#[test]
+fn only_sorting_by_a_key_limits_the_rows_by_default() {
+    let input = [(); 12].map(|()| document("a", Some(1.0)));
+    let count = |steps| run(steps, &input).unwrap().matches("g=a").count();
+    assert_eq!(count("LOAD 1 g SORTBY 0"), 12);
+    assert_eq!(count("GROUPBY 0 REDUCE COLLECT 6 FIELDS 1 @g SORTBY 1 @n AS c"), 10);
 }
 
 #[test]
@@ -157,16 +169,19 @@ fn groups_can_be_split_and_grouped_again() {
 #[test]
 fn bad_steps_get_the_errors_of_redis() {
     check(&[
-        ("SORTBY 1 n", "MISSING ASC or DESC after sort field (n)"),
-        ("SORTBY 1 @z", "Property `z` not loaded nor in schema"),
-        ("GROUPBY 1 @z", "No such property `z`"),
-        ("GROUPBY 2 @g @g", "Property `g` specified more than once"),
-        ("GROUPBY 1 @g APPLY @n", "Property `n` not loaded nor in pipeline"),
-        ("GROUPBY 1 @g LOAD 1 n", "LOAD cannot be applied after projectors or reducers"),
-        ("GROUPBY x", "Bad arguments for GROUPBY: Could not convert argument to expected type"),
-        ("GROUPBY 0 REDUCE SUM 0", "Missing arguments for SUM"),
-        ("LIMIT -1 1", "LIMIT needs two numeric arguments"),
-        ("LIMIT 0 1001", "LIMIT exceeds maximum of 1000"),
+        ("SORTBY 1 n", "SEARCH_PARSE_ARGS MISSING ASC or DESC after sort field (n)"),
+        ("SORTBY 1 @z", "SEARCH_PROP_NOT_FOUND Property `z` not loaded nor in schema"),
+        ("GROUPBY 1 @z", "SEARCH_PROP_NOT_FOUND No such property `z`"),
+        ("GROUPBY 2 @g @g", "SEARCH_FIELD_DUP Property `g` specified more than once"),
+        ("GROUPBY 1 @g APPLY @n", "SEARCH_PROP_NOT_FOUND Property not loaded nor in pipeline: `n`"),
+        ("GROUPBY 1 @g LOAD 1 n", "SEARCH_QUERY_BAD LOAD cannot be applied after projectors or reducers"),
+        (
+            "GROUPBY x",
+            "SEARCH_PARSE_ARGS Bad arguments for GROUPBY: Could not convert argument to expected type",
+        ),
+        ("GROUPBY 0 REDUCE SUM 0", "SEARCH_PARSE_ARGS Missing arguments for SUM"),
+        ("LIMIT -1 1", "SEARCH_PARSE_ARGS LIMIT needs two numeric arguments"),
+        ("LIMIT 0 1001", "SEARCH_LIMIT_OVER LIMIT exceeds maximum of 1000"),
     ]);
 }
 
@@ -199,6 +214,7 @@ fn sorting_a_window_agrees_with_a_full_stable_sort() {
         let mut model: Vec<(u64, u64)> = (0..rng.below(30)).map(|id| (id, rng.below(6))).collect();
         let input: Vec<_> = model.iter().map(|(id, n)| document(&id.to_string(), Some(*n as f64))).collect();
         let (offset, count) = (rng.below(10) as usize, rng.below(25) as usize);
+        let offset = if count == 0 { 0 } else { offset };
         model.sort_by_key(|(_, number)| std::cmp::Reverse(*number));
         let mut expected = model.len().to_string();
         expected.extend(model.iter().skip(offset).take(count).map(|(id, n)| format!("; g={id} n={n}")));
@@ -209,7 +225,8 @@ fn sorting_a_window_agrees_with_a_full_stable_sort() {
 fn fuse(clauses: &str) -> Result<String, AggregateError> {
     let args = split(clauses);
     let mut args = Arguments::new(&args);
-    let hybrid = Hybrid::parse(&mut args)?;
+    let mut hybrid = Hybrid::parse(&mut args)?;
+    hybrid.parse_option(&mut args)?;
     let steps = parse_steps(&mut args)?;
     let plan = Plan::new(&steps, &schema(), &hybrid.properties(&steps))?;
     // The hits are out of order, as they are when several shards supply them.
@@ -242,7 +259,7 @@ fn rankings_are_fused_by_rank_or_by_score() {
 
 #[test]
 fn hybrid_clauses_become_two_queries() {
-    let args = split("SEARCH @g:{x} VSIM @v $b RANGE 4 EPSILON 0.5 RADIUS 2 FILTER 3 @n:[1] POLICY ADHOC");
+    let args = split("SEARCH @g:{x} VSIM @v $b RANGE 4 EPSILON 0.5 RADIUS 2 FILTER 1 @n:[1]");
     let hybrid = Hybrid::parse(&mut Arguments::new(&args)).unwrap();
     let params = Params::from_pairs(&["b", "abcd"]).unwrap();
     let options =

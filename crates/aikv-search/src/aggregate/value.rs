@@ -26,6 +26,17 @@ pub enum Value {
     Array(Arc<[Value]>),
     /// Named values, such as the fields of `LOAD *`.
     Map(Arc<[MapEntry]>),
+    /// The matches of a JSON path, from dialect 3 on.
+    Json(Arc<JsonMatches>),
+}
+
+/// A reply shows all matches of a JSON path, but the pipeline computes, sorts and groups with the first.
+#[derive(Debug)]
+pub struct JsonMatches {
+    /// The first match, or the first element of that match if it is an array. Never a [`Value::Json`].
+    pub first: Value,
+    /// The JSON array of all matches.
+    pub text: Arc<[u8]>,
 }
 
 /// One named value of a [`Value::Map`].
@@ -43,6 +54,12 @@ impl Value {
         Value::String(bytes.as_ref().into())
     }
 
+    /// Returns the value to compute with, which is never a [`Value::Json`].
+    #[inline]
+    pub(crate) fn plain(&self) -> &Value {
+        if let Value::Json(matches) = self { &matches.first } else { self }
+    }
+
     pub(crate) fn from_bool(value: bool) -> Value {
         Value::Number(f64::from(value))
     }
@@ -54,11 +71,12 @@ impl Value {
             Value::String(bytes) => !bytes.is_empty(),
             Value::Array(items) => !items.is_empty(),
             Value::Map(entries) => !entries.is_empty(),
+            Value::Json(matches) => matches.first.is_true(),
         }
     }
 
     pub(crate) fn as_bytes(&self) -> Option<&[u8]> {
-        match self {
+        match self.plain() {
             Value::String(bytes) => Some(bytes),
             _ => None,
         }
@@ -66,7 +84,7 @@ impl Value {
 
     /// Returns the value as a number. A string is parsed.
     pub(crate) fn to_number(&self) -> Option<f64> {
-        match self {
+        match self.plain() {
             Value::Number(number) => Some(*number),
             Value::String(bytes) => parse_f64(bytes),
             _ => None,
@@ -75,7 +93,7 @@ impl Value {
 
     /// Returns the value as text. A number is formatted as it would be in a reply.
     pub(crate) fn to_text(&self) -> Option<Cow<'_, [u8]>> {
-        match self {
+        match self.plain() {
             Value::Number(number) => Some(format_number(*number).into_bytes().into()),
             Value::String(bytes) => Some(Cow::Borrowed(bytes)),
             _ => None,
@@ -95,6 +113,7 @@ impl Value {
             Value::String(bytes) => bytes.len(),
             Value::Array(items) => items.iter().map(Value::size_bytes).sum(),
             Value::Map(entries) => entries.iter().map(|it| it.name.len() + it.value.size_bytes()).sum(),
+            Value::Json(matches) => matches.first.size_bytes() + matches.text.len(),
         }
     }
 
@@ -105,6 +124,7 @@ impl Value {
             Value::String(_) => 2,
             Value::Array(_) => 3,
             Value::Map(_) => 4,
+            Value::Json(matches) => matches.first.rank(),
         }
     }
 }
@@ -133,7 +153,7 @@ fn canonical(number: f64) -> f64 {
 
 impl Ord for Value {
     fn cmp(&self, other: &Value) -> Ordering {
-        match (self, other) {
+        match (self.plain(), other.plain()) {
             (Value::Number(left), Value::Number(right)) => canonical(*left).total_cmp(&canonical(*right)),
             (Value::String(left), Value::String(right)) => left.cmp(right),
             (Value::Array(left), Value::Array(right)) => left.cmp(right),
@@ -168,6 +188,7 @@ impl Hash for Value {
             Value::String(bytes) => bytes.hash(state),
             Value::Array(items) => hash_nested(items, state),
             Value::Map(entries) => hash_nested(entries, state),
+            Value::Json(matches) => hash_nested(&matches.first, state),
         }
     }
 }

@@ -55,6 +55,7 @@ keyword_enum! {
         Serbian = "serbian",
         Spanish = "spanish",
         Swedish = "swedish",
+        Tagalog = "tagalog",
         Tamil = "tamil",
         Turkish = "turkish",
         Yiddish = "yiddish",
@@ -68,7 +69,7 @@ impl Language {
             Language::Armenian => Algorithm::Armenian,
             Language::Basque => Algorithm::Basque,
             Language::Catalan => Algorithm::Catalan,
-            Language::Chinese => return None,
+            Language::Chinese | Language::Tagalog => return None,
             Language::Danish => Algorithm::Danish,
             // Snowball 3 replaced its Dutch stemmer. Redis has the earlier one.
             Language::Dutch => Algorithm::DutchPorter,

@@ -7,7 +7,7 @@ mod tokenizer;
 pub use language::{Language, phonetic_code, stem};
 pub(crate) use patterns::is_within_distance;
 pub(crate) use patterns::{FuzzyMatch, FuzzyMatcher, Matcher};
-pub(crate) use tokenizer::{CjkRuns, fold_case, is_cjk};
+pub(crate) use tokenizer::{CjkRuns, fold_case, is_cjk, is_cjk_phrase};
 pub use tokenizer::{Token, tokenize};
 pub(crate) use tokenizer::{cjk_pair, split_query_word, whole_words};
 
@@ -43,6 +43,8 @@ impl StopWords {
 #[derive(Clone, Debug, Default)]
 pub struct Synonyms {
     groups_by_word: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
+    /// The words of each group that satisfy [`is_cjk_phrase`].
+    phrases_by_group: BTreeMap<Vec<u8>, Vec<String>>,
     memberships: u64,
     memory_bytes: usize,
 }
@@ -58,12 +60,24 @@ impl Synonyms {
         self.groups_by_word.iter().map(|(word, groups)| (word.as_slice(), groups.as_slice()))
     }
 
+    /// Returns the words in the groups of `word` that satisfy [`is_cjk_phrase`], which may include `word`.
+    pub(crate) fn cjk_synonyms(&self, word: &str) -> impl Iterator<Item = &String> + use<'_> {
+        let groups = if self.phrases_by_group.is_empty() { &[] } else { self.groups_of(word.as_bytes()) };
+        groups.iter().filter_map(|group| self.phrases_by_group.get(group)).flatten()
+    }
+
     pub(crate) fn add(&mut self, group: &[u8], word: &[u8]) {
         let groups = self.groups_by_word.entry(fold_case(word).into_owned()).or_default();
         if !groups.iter().any(|known| known == group) {
             groups.push(group.to_vec());
             self.memberships += 1;
-            self.memory_bytes += group.len() + word.len() + 6 * size_of::<Vec<u8>>();
+            let bytes = group.len() + word.len() + 6 * size_of::<Vec<u8>>();
+            self.memory_bytes += bytes;
+            if is_cjk_phrase(word) {
+                let phrase = String::from_utf8_lossy(word).to_lowercase();
+                self.phrases_by_group.entry(group.to_vec()).or_default().push(phrase);
+                self.memory_bytes += bytes;
+            }
         }
     }
 

@@ -145,6 +145,11 @@ pub(crate) fn is_cjk(token: &[u8]) -> bool {
     first_char(token).is_some_and(|(c, _)| classify(c) == Class::Cjk)
 }
 
+/// Returns true if `word` has CJK characters and is therefore split into several tokens.
+pub(crate) fn is_cjk_phrase(word: &[u8]) -> bool {
+    tokenize(word).any(|token| is_cjk(&token.text) && token.range.len() < word.len())
+}
+
 /// If `token` is a CJK character and the next character in `text` is also one, returns the pair.
 pub(crate) fn cjk_pair<'a>(text: &'a [u8], token: &Token<'_>) -> Option<&'a [u8]> {
     let rest = &text[token.range.end..];

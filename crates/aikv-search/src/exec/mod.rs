@@ -401,7 +401,7 @@ impl Results {
         let pass = self.pass_of(id);
         work.spend(pass.plan.root.size() * WORK_PER_CLAUSE);
         if self.needs.scores {
-            pass.scoring.explain(index, &pass.plan.root, id)
+            pass.scoring.explain(index, &pass.plan.root, id, self.ranked.max_score)
         } else {
             Explanation::default()
         }

@@ -19,7 +19,7 @@ use aikv_sys::util::sort::ColdSort;
 
 /// Matching a pattern against one term can take time proportional to the product of their lengths, and cannot
 /// be interrupted.
-const MAX_PATTERN_BYTES: usize = 1_024;
+pub(super) const MAX_PATTERN_BYTES: usize = 1_024;
 /// The maximum number of shape and vector range clauses in a query. All of these clauses can refer to the
 /// same large parameter, so a short query could otherwise take long to plan. Planning cannot be interrupted.
 const MAX_COSTLY_CLAUSES: usize = 256;
@@ -52,6 +52,12 @@ impl Plan {
         let (mut costly_clauses, mut work) = (0, 0);
         request.query.root.visit(&mut |node| {
             work += planning_work(&node.kind, index.schema().fields.len());
+            if let NodeKind::Term(word) = &node.kind
+                && work <= request.limits.max_pause_work
+            {
+                work += index.synonyms().groups_of(word.as_bytes()).len() * TAG_WORK;
+                work += index.synonyms().cjk_synonyms(word).map(|it| it.len() * CLAUSE_WORK).sum::<usize>();
+            }
             costly_clauses +=
                 usize::from(matches!(node.kind, NodeKind::Shape { .. } | NodeKind::VectorRange(_)));
         });
@@ -137,6 +143,11 @@ struct Planner<'a> {
     has_proximity: bool,
 }
 
+fn union(children: Vec<Node>) -> Node {
+    let estimate = children.iter().fold(0u64, |sum, child| sum.saturating_add(child.estimate));
+    Node::new(Kind::Or(Union::new(children)), estimate)
+}
+
 fn nothing() -> Node {
     Node::new(Kind::Nothing, 0)
 }
@@ -149,11 +160,7 @@ impl<'a> Planner<'a> {
                 let children = self.nodes(children, scope)?;
                 self.intersection(children, self.proximity(node.attributes))
             }
-            NodeKind::Or(children) => {
-                let children = self.nodes(children, scope)?;
-                let estimate = children.iter().fold(0u64, |sum, child| sum.saturating_add(child.estimate));
-                Node::new(Kind::Or(Union::new(children)), estimate)
-            }
+            NodeKind::Or(children) => union(self.nodes(children, scope)?),
             NodeKind::Not(child) => {
                 Node::new(Kind::Not(Box::new(self.node(child, scope)?)), NEGATION_ESTIMATE)
             }
@@ -202,7 +209,7 @@ impl<'a> Planner<'a> {
         let range = |leaf| Node::new(Kind::Range(Box::new(leaf)), RANGE_ESTIMATE);
         let planned = match leaf {
             NodeKind::All => Some(Node::new(Kind::All, EVERYTHING_ESTIMATE)),
-            NodeKind::Term(word) => Some(self.word(word, scope)?),
+            NodeKind::Term(word) => Some(self.word_or_cjk_synonyms(word, scope)?),
             NodeKind::Phrase(words) => Some(self.phrase(words.iter().map(String::as_str), scope)?),
             NodeKind::Pattern(pattern) => Some(self.text_pattern(pattern, scope)?),
             NodeKind::Fuzzy { term, distance } => {
@@ -225,7 +232,9 @@ impl<'a> Planner<'a> {
                 let leaf = self.vector(&query.search, target, name.as_ref())?;
                 leaf.map(|leaf| Node::new(Kind::Vector(Box::new(leaf)), COSTLY_ESTIMATE))
             }
-            NodeKind::Missing(name) => self.resolve(name, None)?.map(|it| self.missing(it)).transpose()?,
+            NodeKind::Missing(name) => {
+                self.resolve(name, None)?.map(|it| self.missing(it, name)).transpose()?
+            }
             _ => None,
         };
         Ok(planned.unwrap_or_else(nothing))
@@ -295,6 +304,28 @@ impl<'a> Planner<'a> {
         Node::new(Kind::Terms(Box::new(leaf)), estimate)
     }
 
+    /// A CJK word is indexed character by character, and so not under its synonym groups. The query must
+    /// search for each such synonym as a phrase.
+    fn word_or_cjk_synonyms(&mut self, text: &str, scope: Scope) -> Planned {
+        let (word, synonyms) = (self.word(text, scope)?, self.index.synonyms());
+        let mut phrases = synonyms.cjk_synonyms(text).peekable();
+        if self.request.verbatim
+            || self.index.schema().cjk_runs() == CjkRuns::Whole
+            || phrases.peek().is_none()
+        {
+            return Ok(word);
+        }
+        let mut children = vec![word];
+        for phrase in phrases.filter(|phrase| *phrase != text) {
+            children.push(self.phrase(std::iter::once(phrase.as_str()), scope)?);
+        }
+        if analysis::is_cjk_phrase(text.as_bytes()) {
+            let groups = synonyms.groups_of(text.as_bytes()).iter();
+            children.push(self.terms(groups.map(|it| Term::new(Derived::Synonym.term(it), scope.fields))));
+        }
+        Ok(union(children))
+    }
+
     /// Plans a word together with its synonyms, its phonetic code and its stem.
     fn word(&mut self, text: &str, scope: Scope) -> Planned {
         let pieces = split_query_word(text, self.index.schema().cjk_runs());
@@ -331,7 +362,10 @@ impl<'a> Planner<'a> {
         let pieces = words.flat_map(|word| split_query_word(word, self.index.schema().cjk_runs()));
         for word in pieces.filter(|word| !self.index.stop_words().contains(word)) {
             let indexes_empty = |field: &Field| field.flags.contains(FieldFlags::INDEX_EMPTY);
-            if word.is_empty() && self.mask_where(indexes_empty) & scope.fields == 0 {
+            if word.is_empty()
+                && scope.fields != FieldMask::MAX
+                && self.mask_where(indexes_empty) & scope.fields == 0
+            {
                 return Err(ExecError::EmptyNotIndexed);
             }
             children.push(self.terms([Term::new(SmallBytes::new(&word), scope.fields)]));
@@ -359,7 +393,12 @@ impl<'a> Planner<'a> {
     /// Returns `None` if the pattern is too short to match anything.
     fn matcher(&self, kind: PatternKind, text: &[u8]) -> Result<Option<Matcher>, ExecError> {
         if text.len() > MAX_PATTERN_BYTES {
-            return Err(ExecError::PatternTooLong);
+            return Err(ExecError::PatternTooLong(match kind {
+                PatternKind::Prefix => "PREFIX",
+                PatternKind::Suffix => "SUFFIX",
+                PatternKind::Infix => "INFIX",
+                PatternKind::Wildcard => "Wildcard",
+            }));
         }
         let is_long_enough =
             kind == PatternKind::Wildcard || text.len() >= self.request.limits.min_prefix_len;
@@ -407,10 +446,10 @@ impl<'a> Planner<'a> {
         Ok(Node::new(Kind::Shape(Box::new(ShapeLeaf::new(id, relation, shape))), COSTLY_ESTIMATE))
     }
 
-    fn missing(&self, id: FieldId) -> Planned {
+    fn missing(&self, id: FieldId, name: &FieldName) -> Planned {
         let field = self.field(id);
         if !field.flags.contains(FieldFlags::INDEX_MISSING) {
-            return Err(ExecError::MissingNotIndexed(String::from_utf8_lossy(&field.name).into()));
+            return Err(ExecError::MissingNotIndexed(name.clone()));
         }
         Ok(Node::new(Kind::Missing(id), self.index.field(id).missing().len()))
     }
@@ -426,7 +465,9 @@ impl<'a> Planner<'a> {
         if search.blob.len() != options.blob_bytes() {
             return Err(ExecError::BlobSize { actual: search.blob.len(), expected: options.blob_bytes() });
         }
-        if options.algorithm == VectorAlgorithm::Flat && search.ef_runtime.is_some() {
+        if options.algorithm == VectorAlgorithm::Flat
+            && (search.ef_runtime.is_some() || search.epsilon.is_some())
+        {
             return Err(ExecError::VectorOption);
         }
         let query = decode_blob(&search.blob, options.element_type);

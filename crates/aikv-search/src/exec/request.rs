@@ -1,8 +1,10 @@
 //! The input of a query, and the reasons why it can fail.
 
+use super::plan::MAX_PATTERN_BYTES;
 use crate::analysis::Language;
+use crate::args::{ArgError, Arguments, Code, quoted};
 use crate::index::ShapeError;
-use crate::query::{Dialect, Query};
+use crate::query::{Dialect, FieldName, Query};
 use crate::schema::FieldId;
 
 keyword_enum! {
@@ -19,6 +21,17 @@ keyword_enum! {
         DisMax = "DISMAX",
         DocScore = "DOCSCORE",
         Hamming = "HAMMING",
+    }
+}
+
+impl Scorer {
+    /// Consumes the value of the SCORER option.
+    ///
+    /// # Errors
+    /// Fails if the value is missing or names no scorer.
+    pub fn parse_argument(args: &mut Arguments<'_>) -> Result<Scorer, ArgError> {
+        let name = args.value("SCORER")?;
+        Scorer::parse(name).ok_or_else(|| Code::Query.error(format!("No such scorer {}", quoted(name))))
     }
 }
 
@@ -162,7 +175,7 @@ impl Request {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExecError {
     /// A clause names a field that is not in the schema.
-    #[error("Unknown field at offset {offset} near {name}")]
+    #[error("SEARCH_SYNTAX Unknown field at offset {offset} near {name}")]
     UnknownField {
         /// The byte position in the query.
         offset: usize,
@@ -170,7 +183,7 @@ pub enum ExecError {
         name: String,
     },
     /// A clause does not suit the type of its field.
-    #[error("Expected a {expected} field at offset {offset} near {name}")]
+    #[error("SEARCH_SYNTAX Expected a {expected} field at offset {offset} near {name}")]
     WrongFieldType {
         /// The type that the clause needs.
         expected: &'static str,
@@ -180,21 +193,24 @@ pub enum ExecError {
         name: String,
     },
     /// `ismissing` names a field without INDEXMISSING.
-    #[error("'ismissing' requires field '{0}' to be defined with 'INDEXMISSING'")]
-    MissingNotIndexed(String),
+    #[error(
+        "SEARCH_SYNTAX 'ismissing' requires defining the field with 'INDEXMISSING' at offset {} near {}",
+        .0.offset, .0.name
+    )]
+    MissingNotIndexed(FieldName),
     /// The query searches for an empty string in a field without INDEXEMPTY.
-    #[error("Use `INDEXEMPTY` in field creation in order to index and query for empty strings")]
+    #[error("SEARCH_SYNTAX Use `INDEXEMPTY` in field creation in order to index and query for empty strings")]
     EmptyNotIndexed,
     /// `$phonetic` is used on a field without PHONETIC.
-    #[error("field does not support phonetics")]
+    #[error("SEARCH_QUERY_BAD field does not support phonetics")]
     NotPhonetic,
     /// The shape in the query is invalid.
-    #[error("Error querying geoshape index: {0}")]
+    #[error("SEARCH_VALUE_BAD Error querying geoshape index: {0}")]
     Shape(#[from] ShapeError),
     /// The query vector does not fit the field's type and dimension.
     #[error(
-        "Error parsing vector similarity query: query vector blob size ({actual}) does not match index's \
-         expected size ({expected})."
+        "SEARCH_QUERY_BAD Error parsing vector similarity query: query vector blob size ({actual}) does \
+         not match index's expected size ({expected})."
     )]
     BlobSize {
         /// The bytes given.
@@ -203,36 +219,41 @@ pub enum ExecError {
         expected: usize,
     },
     /// The query vector contains NaN or infinity.
-    #[error("Error parsing vector similarity query: the query vector has a component that is not finite")]
+    #[error(
+        "SEARCH_QUERY_BAD Error parsing vector similarity query: the query vector has a component that \
+         is not finite"
+    )]
     VectorNotFinite,
-    /// EF_RUNTIME is given for a FLAT field.
-    #[error("Error parsing vector similarity parameters: Invalid option")]
+    /// EF_RUNTIME or EPSILON is given for a FLAT field.
+    #[error("SEARCH_OPTION_INVALID Invalid option (Error parsing vector similarity parameters)")]
     VectorOption,
     /// The name of a distance is also the name of a field.
-    #[error("Property `{0}` already exists in schema")]
+    #[error("SEARCH_INDEX_EXISTS Property `{0}` already exists in schema")]
     DistanceNameInSchema(String),
     /// Two vector clauses yield their distances under the same name.
-    #[error("Property `{0}` specified more than once")]
+    #[error("SEARCH_FIELD_DUP Property `{0}` specified more than once")]
     DuplicateDistanceName(String),
     /// SORTBY names neither a field nor a distance.
-    #[error("Property `{0}` not loaded nor in schema")]
+    #[error("SEARCH_PROP_NOT_FOUND Property `{0}` not loaded nor in schema")]
     UnknownSortKey(String),
     /// A pattern exceeds the fixed length limit.
-    #[error("A prefix, suffix or wildcard pattern is too long")]
-    PatternTooLong,
+    #[error("SEARCH_LIMIT_OVER {0} query string is too long. Maximum allowed length is {MAX_PATTERN_BYTES}")]
+    PatternTooLong(&'static str),
     /// The vector and shape clauses exceed their fixed limits.
-    #[error("The query has too many vector or shape clauses, or its shapes have too many points")]
+    #[error(
+        "SEARCH_LIMIT_OVER The query has too many vector or shape clauses, or its shapes have too many points"
+    )]
     TooManyCostlyClauses,
     /// [`Limits::max_expansions`] is exceeded.
-    #[error("The query expands to more terms than search-max-prefix-expansions allows")]
+    #[error("SEARCH_LIMIT_OVER The query expands to more terms than search-max-prefix-expansions allows")]
     TooManyExpansions,
     /// [`Limits::max_memory_bytes`] is exceeded.
-    #[error("The query needs more memory than one request may use")]
+    #[error("SEARCH_OOM The query needs more memory than one request may use")]
     OutOfMemory,
     /// [`Limits::max_pause_work`] is exceeded.
     #[error("ERR the request needs more work than request-work-limit allows")]
     TooMuchWork,
     /// The index was cleared between two time slices.
-    #[error("The index was emptied while the query was running")]
+    #[error("SEARCH_INDEX_DROPPED_BG The index was emptied while the query was running")]
     IndexCleared,
 }

@@ -83,11 +83,18 @@ impl Scoring {
         Evaluation { scoring: self, index, root, trace: None }
     }
 
-    pub(super) fn explain(&self, index: &Index, root: &Node, id: DocId) -> Explanation {
+    pub(super) fn explain(&self, index: &Index, root: &Node, id: DocId, max_score: f64) -> Explanation {
         let mut evaluation = Evaluation { trace: Some(Vec::new()), ..self.evaluation(index, root) };
         let words = evaluation.clause_scores(&[id])[0];
-        evaluation.total(id, words, None, &Budget::unlimited());
-        evaluation.trace.and_then(|mut trace| trace.pop()).unwrap_or_default()
+        let score = evaluation.total(id, words, None, &Budget::unlimited());
+        let mut explanation = evaluation.trace.and_then(|mut trace| trace.pop()).unwrap_or_default();
+        if self.scorer == Scorer::Bm25StdNorm && max_score > 0.0 {
+            explanation.text = format!(
+                "Final BM25STD.NORM: {:.2} = Original Score: {score:.2} / Max Score: {max_score:.2}",
+                score / max_score
+            );
+        }
+        explanation
     }
 }
 

@@ -1,6 +1,6 @@
 //! Evaluates an expression for one row.
 
-use super::{ExprError, Function, Lookup, Node, Operation, Operator};
+use super::{Expr, ExprError, Function, Lookup, Missing, Node, Operation, Operator};
 use crate::aggregate::Value;
 use crate::query::lossy;
 use std::cmp::Ordering;
@@ -12,14 +12,14 @@ const BYTES_PER_WORK_UNIT: usize = 16;
 
 /// The evaluation of one expression on one row.
 pub(super) struct Evaluation<'a> {
-    properties: &'a [String],
+    expr: &'a Expr,
     lookup: Lookup<'a>,
     processed_bytes: usize,
 }
 
 impl<'a> Evaluation<'a> {
-    pub(super) fn new(properties: &'a [String], lookup: Lookup<'a>) -> Evaluation<'a> {
-        Evaluation { properties, lookup, processed_bytes: 0 }
+    pub(super) fn new(expr: &'a Expr, lookup: Lookup<'a>) -> Evaluation<'a> {
+        Evaluation { expr, lookup, processed_bytes: 0 }
     }
 
     pub(super) fn work(&self) -> usize {
@@ -30,12 +30,9 @@ impl<'a> Evaluation<'a> {
         let value = match node {
             Node::Literal(value) => value.clone(),
             Node::Property(position) => (self.lookup)(*position)
-                .ok_or_else(|| ExprError::NoValue(self.properties[*position].clone()))?,
+                .ok_or_else(|| ExprError::NoValue(self.expr.properties[*position].clone()))?,
             Node::Not(operand) => Value::from_bool(!self.evaluate(operand)?.is_true()),
-            Node::Chain { first, rest } => {
-                let first = self.evaluate(first)?;
-                rest.iter().try_fold(first, |left, operation| self.operate(&left, operation))?
-            }
+            Node::Chain { first, rest } => self.chain(first, rest)?,
             Node::Call { function, args } => self.call(*function, args)?,
         };
         self.processed_bytes += value.size_bytes();
@@ -51,6 +48,28 @@ impl<'a> Evaluation<'a> {
             Operator::And if !left.is_true() => Ok(Value::from_bool(false)),
             operator => apply(operator, left, &self.evaluate(&operation.operand)?),
         }
+    }
+
+    fn chain(&mut self, first: &Node, rest: &[Operation]) -> Result<Value, ExprError> {
+        let mut result = self.evaluate(first);
+        for (position, operation) in rest.iter().enumerate() {
+            let is_tolerant = self.expr.missing == Missing::IsFalse && !operation.operator.is_arithmetic();
+            let is_missing = |error: &ExprError, node: &Node| {
+                is_tolerant && matches!((error, node), (ExprError::NoValue(_), Node::Property(_)))
+            };
+            let left = match result {
+                Err(error) if position == 0 && is_missing(&error, first) => {
+                    (operation.operator == Operator::Or).then_some(Value::Null)
+                }
+                left => Some(left?),
+            };
+            result = match left.map(|left| self.operate(&left, operation)) {
+                Some(Err(error)) if !is_missing(&error, &operation.operand) => return Err(error),
+                Some(Ok(value)) => Ok(value),
+                _ => Ok(Value::from_bool(false)),
+            };
+        }
+        result
     }
 
     /// `exists` and `case` do not evaluate all of their arguments.
@@ -100,7 +119,7 @@ fn compare(left: &Value, right: &Value) -> Result<Option<Ordering>, ExprError> {
     let number = |value: &Value| {
         value.to_number().ok_or_else(|| ExprError::Incomparable(lossy(value.as_bytes().unwrap_or_default())))
     };
-    Ok(match (left, right) {
+    Ok(match (left.plain(), right.plain()) {
         (Value::Null, _) | (_, Value::Null) => Some(left.cmp(right)),
         (Value::Number(_), _) | (_, Value::Number(_)) => number(left)?.partial_cmp(&number(right)?),
         _ => Some(left.cmp(right)),

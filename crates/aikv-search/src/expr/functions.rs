@@ -58,7 +58,7 @@ impl Function {
             Function::MatchedTerms => 0..=1,
             Function::TimeFormat => 1..=2,
             Function::Split => 1..=3,
-            Function::Format => 1..=usize::MAX,
+            Function::Format => 1..=u16::MAX as usize,
             Function::Contains | Function::StartsWith | Function::ParseTime => 2..=2,
             Function::GeoDistance => 2..=4,
             Function::Case | Function::SubStr => 3..=3,
@@ -146,7 +146,7 @@ impl<'a> Arguments<'a> {
     }
 
     fn integer(&self, position: usize) -> Result<i64, ExprError> {
-        match self.values[position] {
+        match *self.values[position].plain() {
             Value::Number(number) => Ok(number as i64),
             _ => Err(self.wrong_type(position)),
         }

@@ -27,6 +27,14 @@ pub type Lookup<'a> = &'a dyn Fn(usize) -> Option<Value>;
 pub struct Expr {
     root: Node,
     properties: Vec<String>,
+    missing: Missing,
+}
+
+/// The outcome of a comparison or a logical operation that reads a missing property.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Missing {
+    Fails,
+    IsFalse,
 }
 
 impl Expr {
@@ -34,6 +42,15 @@ impl Expr {
     /// Fails on bad syntax, on an unknown function and if the expression is too large or deep.
     pub fn parse(text: &[u8]) -> Result<Expr, ExprError> {
         parser::parse(text)
+    }
+
+    /// Parses the FILTER of an index, in which a comparison with a missing property is false instead of an
+    /// error. So is a missing operand of `&&` or `||`.
+    ///
+    /// # Errors
+    /// Fails like [`Expr::parse`].
+    pub fn parse_index_filter(text: &[u8]) -> Result<Expr, ExprError> {
+        Ok(Expr { missing: Missing::IsFalse, ..parser::parse(text)? })
     }
 
     /// Returns the distinct properties that the expression reads, without their `@`.
@@ -44,7 +61,7 @@ impl Expr {
     /// # Errors
     /// Fails if a property has no value, if an operand has the wrong type or if a string grows too large.
     pub(crate) fn evaluate(&self, lookup: Lookup<'_>, work: &Budget) -> Result<Value, ExprError> {
-        let mut evaluation = Evaluation::new(&self.properties, lookup);
+        let mut evaluation = Evaluation::new(self, lookup);
         let result = evaluation.evaluate(&self.root);
         work.spend(evaluation.work());
         result
@@ -104,7 +121,7 @@ enum Operator {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExprError {
     /// The text does not follow the grammar.
-    #[error("Syntax error at offset {offset} near '{near}'")]
+    #[error("SEARCH_EXPR Syntax error at offset {offset} near '{near}'")]
     Syntax {
         /// The byte position in the expression.
         offset: usize,
@@ -112,34 +129,44 @@ pub enum ExprError {
         near: String,
     },
     /// A bare word is neither a constant nor a function call.
-    #[error("Unknown symbol '{0}'")]
+    #[error("SEARCH_EXPR Unknown symbol '{0}'")]
     UnknownSymbol(String),
     /// A call names no known function.
-    #[error("Unknown function name '{0}'")]
+    #[error("SEARCH_EXPR Unknown function name '{0}'")]
     UnknownFunction(String),
     /// The named function has too few or too many arguments.
-    #[error("Invalid arguments for function '{0}'")]
-    ArgumentCount(&'static str),
+    #[error("SEARCH_EXPR Function '{function}' expects {expected} arguments, but got {actual}")]
+    ArgumentCount {
+        /// The name of the function.
+        function: &'static str,
+        /// The accepted number or range, in words.
+        expected: String,
+        /// The number of arguments in the call.
+        actual: usize,
+    },
     /// The expression exceeds a fixed limit of the parser.
-    #[error("The expression is too long or too deeply nested")]
+    #[error("SEARCH_LIMIT_OVER The expression is too long or too deeply nested")]
     TooComplex,
     /// One evaluation exceeds the fixed limit on processed bytes.
-    #[error("The expression processes too much data")]
+    #[error("SEARCH_LIMIT_OVER The expression processes too much data")]
     TooMuchData,
     /// The row lacks the named property.
-    #[error("{0}: has no value, consider using EXISTS if applicable")]
+    #[error(
+        "SEARCH_VALUE_NOT_FOUND Could not find the value for a parameter name, consider using EXISTS if \
+         applicable for {0}"
+    )]
     NoValue(String),
     /// An operand of arithmetic cannot be converted to a number.
-    #[error("Could not convert value to a number")]
+    #[error("SEARCH_NUMERIC_VALUE_INVALID Invalid numeric value")]
     NotANumber,
     /// A number is compared with a value that cannot be converted to one.
-    #[error("Error converting string '{0}' to number")]
+    #[error("SEARCH_NUMERIC_VALUE_INVALID Error converting string '{0}' to number")]
     Incomparable(String),
     /// The argument of `to_number` is not numeric.
-    #[error("to_number: cannot convert string '{0}'")]
+    #[error("SEARCH_PARSE_ARGS to_number: cannot convert string '{0}'")]
     ToNumber(String),
     /// A function cannot use the type of an argument.
-    #[error("Invalid type for argument {position} in function '{function}'")]
+    #[error("SEARCH_PARSE_ARGS Invalid type for argument {position} in function '{function}'")]
     ArgumentType {
         /// The index of the argument.
         position: usize,
@@ -147,12 +174,12 @@ pub enum ExprError {
         function: &'static str,
     },
     /// `format` has more specifiers than values.
-    #[error("Not enough arguments for format")]
+    #[error("SEARCH_PARSE_ARGS Not enough arguments for format")]
     FormatArguments,
     /// `format` has an unsupported `%` specifier.
-    #[error("Unknown format specifier passed")]
+    #[error("SEARCH_PARSE_ARGS Unknown format specifier passed")]
     FormatSpecifier,
     /// An argument of `geodistance` is not a location.
-    #[error("Invalid geo string")]
+    #[error("SEARCH_PARSE_ARGS Invalid geo string")]
     GeoString,
 }

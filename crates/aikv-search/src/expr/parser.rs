@@ -1,6 +1,6 @@
 //! Parses an expression by precedence climbing.
 
-use super::{Expr, ExprError, Function, MATCHED_TERMS, Node, Operation, Operator};
+use super::{Expr, ExprError, Function, MATCHED_TERMS, Missing, Node, Operation, Operator};
 use crate::aggregate::Value;
 use crate::query::lexer::{number_len, quoted_len, unescape, word_len};
 use crate::query::lossy;
@@ -41,6 +41,10 @@ enum Precedence {
 }
 
 impl Operator {
+    pub(super) fn is_arithmetic(self) -> bool {
+        self.precedence() > Precedence::Comparison
+    }
+
     fn precedence(self) -> Precedence {
         match self {
             Operator::Or => Precedence::Or,
@@ -76,7 +80,7 @@ pub(super) fn parse(text: &[u8]) -> Result<Expr, ExprError> {
     if !parser.rest.is_empty() {
         return Err(parser.unexpected());
     }
-    Ok(Expr { root, properties: parser.properties })
+    Ok(Expr { root, properties: parser.properties, missing: Missing::Fails })
 }
 
 struct Parser<'a> {
@@ -204,6 +208,7 @@ impl<'a> Parser<'a> {
             return match name.to_ascii_lowercase().as_slice() {
                 b"null" => Ok(Node::Literal(Value::Null)),
                 b"inf" => Ok(Node::Literal(Value::Number(f64::INFINITY))),
+                _ if word_len(self.rest) > 0 => Err(self.unexpected()),
                 _ => Err(ExprError::UnknownSymbol(lossy(name))),
             };
         }
@@ -216,7 +221,9 @@ impl<'a> Parser<'a> {
             args.push(self.expression(Precedence::Or)?);
         }
         if !function.arity().contains(&args.len()) {
-            return Err(ExprError::ArgumentCount(function.name()));
+            let (min, max) = function.arity().into_inner();
+            let expected = if min == max { min.to_string() } else { format!("between {min} and {max}") };
+            return Err(ExprError::ArgumentCount { function: function.name(), expected, actual: args.len() });
         }
         if function == Function::MatchedTerms {
             args.insert(0, self.property(MATCHED_TERMS.to_owned())?);

@@ -36,8 +36,8 @@ fn operators_have_the_conventional_precedence() {
         ("!0==2 && 1<2", "1"),
         ("1 || @missing", "1"),
         ("0 && @missing", "0"),
-        ("1+", "Syntax error at offset 1 near '1'"),
-        ("foo", "Unknown symbol 'foo'"),
+        ("1+", "SEARCH_EXPR Syntax error at offset 1 near '1'"),
+        ("foo", "SEARCH_EXPR Unknown symbol 'foo'"),
     ]);
 }
 
@@ -48,10 +48,14 @@ fn comparisons_convert_strings_only_next_to_numbers() {
         ("'10'<9", "0"),
         ("@n==\"1.50\"", "1"),
         ("'a'!=1", "1"),
-        ("'a'<1", "Error converting string 'a' to number"),
+        ("'a'<1", "SEARCH_NUMERIC_VALUE_INVALID Error converting string 'a' to number"),
         ("NULL<1 && NULL==NULL", "1"),
-        ("'a'+1", "Could not convert value to a number"),
-        ("@no==1", "no: has no value, consider using EXISTS if applicable"),
+        ("'a'+1", "SEARCH_NUMERIC_VALUE_INVALID Invalid numeric value"),
+        (
+            "@no==1",
+            "SEARCH_VALUE_NOT_FOUND Could not find the value for a parameter name, consider using EXISTS if \
+             applicable for no",
+        ),
         ("case(exists(@no), @no, 7)", "7"),
     ]);
 }
@@ -76,14 +80,14 @@ fn string_and_geo_functions_match_redis() {
     check(&[
         ("UPPER(@t)", "HELLO"),
         ("upper(1)", "Null"),
-        ("upper()", "Invalid arguments for function 'upper'"),
+        ("upper()", "SEARCH_EXPR Function 'upper' expects 1 arguments, but got 0"),
         ("format('%s %s %s %%', substr(@t,-3,-1), substr(@t,1,2), substr(@t,9,1))", "ll el  %"),
-        ("format('%s')", "Not enough arguments for format"),
+        ("format('%s')", "SEARCH_PARSE_ARGS Not enough arguments for format"),
         ("contains('aaa','aa') + contains('abc','') + startswith(@t,'He') + strlen(@t)", "12"),
         ("split('a, b,,c ') == split('a-b-c', '-')", "1"),
-        ("to_number('x')", "to_number: cannot convert string 'x'"),
+        ("to_number('x')", "SEARCH_PARSE_ARGS to_number: cannot convert string 'x'"),
         ("geodistance('1,2', 3, 4)", "314371.93"),
-        ("geodistance('x', 3, 4)", "Invalid geo string"),
+        ("geodistance('x', 3, 4)", "SEARCH_PARSE_ARGS Invalid geo string"),
     ]);
 }
 

@@ -67,7 +67,9 @@ impl FieldMatcher {
                 self.add_inexact(Matcher::Fuzzy(FuzzyMatcher::new(term.as_bytes(), distance)), term);
             }
         }
-        for word in clause.words() {
+        let is_expanded = self.language.is_some() && matches!(clause, ClauseKind::Term(_));
+        let expanded = clause.words().iter().filter(|_| is_expanded);
+        for word in expanded.flat_map(|word| index.synonyms().cjk_synonyms(word)).chain(clause.words()) {
             let tokens: Vec<_> = tokenize(word.as_bytes()).map(|token| token.text.into_owned()).collect();
             if tokens.iter().any(|token| is_cjk(token)) {
                 self.compared_bytes += word.len();

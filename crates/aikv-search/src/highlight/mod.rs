@@ -58,13 +58,13 @@ struct Summary {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MarkupError {
     /// FIELDS names a field that is not in the schema.
-    #[error("No such property `{0}`")]
+    #[error("SEARCH_PROP_NOT_FOUND No such property `{0}`")]
     UnknownField(String),
     /// The index was created with NOOFFSETS or NOHL.
-    #[error("Cannot use highlight/summarize because NOOFSETS was specified at index level")]
+    #[error("SEARCH_QUERY_BAD Cannot use HIGHLIGHT/SUMMARIZE because NOOFSETS was specified at index level")]
     Disabled,
     /// The work or the added bytes exceed their limit.
-    #[error("The highlighted text exceeds the request budget")]
+    #[error("SEARCH_LIMIT_OVER The highlighted text exceeds the request budget")]
     TooExpensive,
 }
 

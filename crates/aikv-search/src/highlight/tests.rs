@@ -92,9 +92,18 @@ fn summary_prefers_fragments_with_more_distinct_words() {
 #[test]
 fn invalid_or_expensive_markup_is_rejected() {
     let error = |options, budget| try_mark("one", options, LONG_TEXT, &budget).unwrap_err();
-    assert_eq!(parse_markup("HIGHLIGHT FIELDS 2 t").unwrap_err().to_string(), "Bad arguments for HIGHLIGHT");
-    assert_eq!(parse_markup("HIGHLIGHT TAGS a").unwrap_err().to_string(), "Bad arguments for HIGHLIGHT");
-    assert_eq!(parse_markup("SUMMARIZE LEN -1").unwrap_err().to_string(), "Bad arguments for SUMMARIZE");
+    assert_eq!(
+        parse_markup("HIGHLIGHT FIELDS 2 t").unwrap_err().to_string(),
+        "SEARCH_PARSE_ARGS Bad arguments for HIGHLIGHT"
+    );
+    assert_eq!(
+        parse_markup("HIGHLIGHT TAGS a").unwrap_err().to_string(),
+        "SEARCH_PARSE_ARGS Bad arguments for HIGHLIGHT"
+    );
+    assert_eq!(
+        parse_markup("SUMMARIZE LEN -1").unwrap_err().to_string(),
+        "SEARCH_PARSE_ARGS Bad arguments for SUMMARIZE"
+    );
     assert_eq!(error("SUMMARIZE FIELDS 1 x", Budget::unlimited()), MarkupError::UnknownField("x".to_owned()));
     assert_eq!(error("HIGHLIGHT", Budget::with_quota(usize::MAX, 6)), MarkupError::TooExpensive);
     assert_eq!(error("HIGHLIGHT", Budget::with_steps(100)), MarkupError::TooExpensive);

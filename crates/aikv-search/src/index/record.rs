@@ -13,6 +13,7 @@ use crate::analysis::{Language, fold_case};
 use crate::document::{Attribute, Document, Value};
 use crate::schema::{Field, FieldFlags, FieldKind, KeyType, Schema, TagOptions, VectorOptions};
 
+const MAX_GEO_BYTES: usize = 128;
 /// The most bytes of a value that an error message quotes.
 const MAX_QUOTED_BYTES: usize = 128;
 
@@ -20,13 +21,19 @@ const MAX_QUOTED_BYTES: usize = 128;
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum IndexingError {
     /// A NUMERIC field holds this text, which is not a number.
-    #[error("Invalid numeric value: '{0}'")]
+    #[error("SEARCH_NUMERIC_VALUE_INVALID Invalid numeric value: '{0}'")]
     Number(String),
     /// A GEO field does not hold a longitude and a latitude.
-    #[error("Invalid geo string")]
+    #[error("SEARCH_PARSE_ARGS Invalid geo string")]
     GeoString,
+    /// A GEO field is too long to hold a point.
+    #[error("SEARCH_PARSE_ARGS Geo string cannot be longer than {MAX_GEO_BYTES} bytes")]
+    GeoLength,
+    /// The only value of a JSON path has the wrong type for its field.
+    #[error("SEARCH_JSON_TYPE_INVALID Invalid JSON type: {0}")]
+    JsonType(&'static str),
     /// A point is outside the area that a geohash covers.
-    #[error("Invalid geo coordinates: {longitude:.6}, {latitude:.6}")]
+    #[error("SEARCH_GEO_COORDINATES_INVALID Invalid geo coordinates: {longitude:.6}, {latitude:.6}")]
     GeoCoordinates {
         /// Degrees east.
         longitude: f64,
@@ -34,13 +41,16 @@ pub enum IndexingError {
         latitude: f64,
     },
     /// A GEOSHAPE field holds an invalid shape.
-    #[error("Error indexing geoshape: {0}")]
+    #[error("SEARCH_VALUE_BAD Error indexing geoshape: {0}")]
     Shape(#[from] ShapeError),
     /// A GEOSHAPE field has several values.
-    #[error("GEOSHAPE fields can only contain one shape")]
+    #[error("SEARCH_VALUE_BAD GEOSHAPE fields can only contain one shape")]
     MultipleShapes,
     /// A binary vector does not fit the field's type and dimension.
-    #[error("Could not add vector with blob size {actual} (expected size {expected})")]
+    #[error(
+        "SEARCH_VECTOR_BLOB_SIZE_MISMATCH Could not add vector with blob size {actual} (expected size \
+         {expected})"
+    )]
     BlobSize {
         /// The bytes given.
         actual: usize,
@@ -48,7 +58,7 @@ pub enum IndexingError {
         expected: usize,
     },
     /// A JSON vector does not fit the field's dimension.
-    #[error("Invalid vector length. Expected {expected}, got {actual}")]
+    #[error("SEARCH_VECTOR_LEN_BAD Invalid vector length. Expected {expected}, got {actual}")]
     VectorLength {
         /// The components given.
         actual: usize,
@@ -56,13 +66,13 @@ pub enum IndexingError {
         expected: usize,
     },
     /// A component of a vector is not a finite number.
-    #[error("VECTOR fields can only contain arrays of finite numbers")]
+    #[error("SEARCH_VALUE_BAD VECTOR fields can only contain arrays of finite numbers")]
     VectorComponent,
     /// A JSON value does not suit a TEXT or TAG field.
-    #[error("TEXT/TAG fields can only contain strings or nulls")]
+    #[error("SEARCH_VALUE_BAD TEXT/TAG fields can only contain strings or nulls")]
     NotString,
     /// A JSON value does not suit a NUMERIC field.
-    #[error("NUMERIC fields can only contain numeric or nulls")]
+    #[error("SEARCH_VALUE_BAD NUMERIC fields can only contain numeric or nulls")]
     NotNumber,
 }
 
@@ -80,9 +90,26 @@ fn flatten(values: Vec<Value<'_>>) -> impl Iterator<Item = Value<'_>> {
     elements.filter(|value| !matches!(value, Value::Null))
 }
 
+/// Returns the error for a JSON value that does not suit its field.
+fn wrong_type(value: &Value<'_>) -> IndexingError {
+    IndexingError::JsonType(match value {
+        Value::String(_) => "String type can represent only TEXT, TAG, GEO or GEOMETRY field",
+        Value::Number(_) => "Numeric type can represent only NUMERIC field",
+        Value::Bool(_) => "Boolean type can be represent only TAG field",
+        Value::Array(_) => "Array type cannot represent GEOMETRY field",
+        Value::Object => "Object type can represent only GEOMETRY fields",
+        Value::Null => "Null type is not supported",
+    })
+}
+
 pub(crate) fn strings<'a>(values: Vec<Value<'a>>, field: &Field) -> Result<Vec<Text<'a>>, IndexingError> {
     if let ([Value::Bool(value)], FieldKind::Tag(_)) = (&values[..], &field.kind) {
         return Ok(vec![Cow::Borrowed(if *value { &b"true"[..] } else { b"false" })]);
+    }
+    if let ([value @ (Value::Number(_) | Value::Bool(_) | Value::Object)], _)
+    | ([value @ Value::Array(_)], FieldKind::GeoShape(_)) = (&values[..], &field.kind)
+    {
+        return Err(wrong_type(value));
     }
     let string = |value| match value {
         Value::String(text) => Ok(text),
@@ -102,6 +129,11 @@ pub(super) fn tags(texts: &[Text<'_>], options: TagOptions, flags: FieldFlags) -
 
 /// Returns the values of a numeric field, each encoded as a `u64` that sorts like the number.
 pub(crate) fn numbers(values: Vec<Value<'_>>, key_type: KeyType) -> Result<Vec<u64>, IndexingError> {
+    if let ([value @ (Value::String(_) | Value::Bool(_) | Value::Object)], KeyType::Json) =
+        (&values[..], key_type)
+    {
+        return Err(wrong_type(value));
+    }
     let number = |value| match value {
         Value::Number(number) => Ok(number),
         Value::String(text) if key_type == KeyType::Hash => parse_f64(&text).ok_or_else(|| {
@@ -114,6 +146,9 @@ pub(crate) fn numbers(values: Vec<Value<'_>>, key_type: KeyType) -> Result<Vec<u
 
 /// Parses a longitude and a latitude, separated by a comma or a space.
 pub(super) fn geohash(text: &[u8]) -> Result<u64, IndexingError> {
+    if text.len() > MAX_GEO_BYTES {
+        return Err(IndexingError::GeoLength);
+    }
     let mut parts = text.split(|byte| matches!(byte, b',' | b' ')).filter(|part| !part.is_empty());
     let mut next = || parts.next().map(parse_f64_lax);
     let (Some(Some(longitude)), Some(Some(latitude)), None) = (next(), next(), next()) else {

@@ -7,9 +7,6 @@ use super::{
 };
 use aikv_sys::util::num::parse_f64;
 
-/// The largest latitude, north or south, that a geohash can represent.
-const MAX_LATITUDE: f64 = 85.051_128_78;
-
 /// A number in brackets.
 #[derive(Clone, Copy)]
 struct Bound {
@@ -135,7 +132,7 @@ impl Parser<'_> {
         let radius = self.number()?;
         let unit = DistanceUnit::parse(self.value()?).ok_or(ParseError::GeoUnit)?;
         let (longitude, latitude) = (first.value, second.value);
-        if longitude.abs() > 180.0 || latitude.abs() > MAX_LATITUDE {
+        if longitude.abs() > 180.0 || latitude.abs() > 90.0 {
             return Err(ParseError::GeoCoordinates);
         }
         if radius <= 0.0 {

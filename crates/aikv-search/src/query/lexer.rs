@@ -98,16 +98,27 @@ impl<'a> Lexer<'a> {
     }
 
     fn scan_quoted(&mut self, rest: &'a [u8]) -> Result<bool, ParseError> {
-        let has_single_quotes = self.dialect > Dialect::V1;
+        let is_dialect_2 = self.dialect > Dialect::V1;
         let (kind, start) = match rest {
             [b'"', ..] => (TokenKind::Quoted, 1),
-            [b'\'', ..] if has_single_quotes => (TokenKind::Quoted, 1),
-            [b'w', b'\'', ..] if has_single_quotes => (TokenKind::Pattern(PatternKind::Wildcard), 2),
+            [b'\'', ..] if is_dialect_2 => (TokenKind::Quoted, 1),
+            [b'*', b'"' | b'\'', ..] if is_dialect_2 => (TokenKind::Pattern(PatternKind::Suffix), 2),
+            [b'w', b'"' | b'\'', ..] if is_dialect_2 => (TokenKind::Pattern(PatternKind::Wildcard), 2),
             _ => return Ok(false),
         };
         let (quote, body) = (rest[start - 1], &rest[start..]);
         match quoted_len(body, quote) {
-            Some(len) => self.push(kind, &body[..len], start + len + 1),
+            Some(0) if kind == TokenKind::Pattern(PatternKind::Suffix) => return Ok(false),
+            Some(len) => {
+                let has_star = is_dialect_2 && len > 0 && body[len + 1..].starts_with(b"*");
+                let starred = match kind {
+                    TokenKind::Quoted if has_star => Some(PatternKind::Prefix),
+                    TokenKind::Pattern(PatternKind::Suffix) if has_star => Some(PatternKind::Infix),
+                    _ => None,
+                };
+                let end = start + len + 1 + usize::from(starred.is_some());
+                self.push(starred.map_or(kind, TokenKind::Pattern), &body[..len], end);
+            }
             // A lone apostrophe is ordinary punctuation.
             None if quote == b'\'' => return Ok(false),
             None => {
@@ -118,13 +129,12 @@ impl<'a> Lexer<'a> {
         Ok(true)
     }
 
-    /// Scans a comparison operator such as `<=`. An operator is recognized only if the previous token is a
-    /// field name.
+    /// Scans a comparison operator such as `<=`. Only white space may separate the operator from its field
+    /// name and from its operand.
     fn scan_comparison(&mut self, rest: &[u8]) -> bool {
-        if self.dialect == Dialect::V1 || self.tokens.last().is_none_or(|last| last.kind != TokenKind::Field)
-        {
-            return false;
-        }
+        let field =
+            self.tokens.last().filter(|last| last.kind == TokenKind::Field && self.dialect > Dialect::V1);
+        let Some(field_end) = field.map(|field| field.offset + 1 + field.text.len()) else { return false };
         let (comparison, len) = match rest {
             [b'=', b'=', ..] => (Comparison::Equal, 2),
             [b'!', b'=', ..] => (Comparison::NotEqual, 2),
@@ -134,6 +144,13 @@ impl<'a> Lexer<'a> {
             [b'>', ..] => (Comparison::Greater, 1),
             _ => return false,
         };
+        let has_operand = matches!(
+            rest[len..].trim_ascii_start(),
+            [b'0'..=b'9' | b'+' | b'-' | b'.' | b'$' | b'i' | b'I', ..]
+        );
+        if !has_operand || !self.input[field_end..self.position].trim_ascii_end().is_empty() {
+            return false;
+        }
         self.push(TokenKind::Comparison(comparison), &[], len);
         true
     }
@@ -185,12 +202,14 @@ pub(crate) fn word_len(text: &[u8]) -> usize {
 }
 
 /// Returns the length of the decimal number at the start of `text`, or 0.
-pub(crate) fn number_len(text: &[u8], allows_leading_point: bool) -> usize {
+pub(crate) fn number_len(text: &[u8], allows_bare_point: bool) -> usize {
     let digits_end = |start: usize| start + text[start..].iter().take_while(|c| c.is_ascii_digit()).count();
     let start = usize::from(text.starts_with(b"-"));
     let mut end = digits_end(start);
-    if (end > start || allows_leading_point) && matches!(text[end..], [b'.', b'0'..=b'9', ..]) {
+    if (end > start || allows_bare_point) && matches!(text[end..], [b'.', b'0'..=b'9', ..]) {
         end = digits_end(end + 1);
+    } else if end > start && allows_bare_point && matches!(text[end..], [b'.', b'e' | b'E', ..]) {
+        end += 1;
     }
     match text[end..] {
         _ if end == start => 0,

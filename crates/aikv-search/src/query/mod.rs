@@ -15,7 +15,7 @@ mod vector;
 pub use ast::*;
 pub use explain::{Expander, explain};
 pub use parser::parse;
-pub(crate) use vector::VectorUse;
+pub(crate) use vector::{VectorUse, check_shard_ratio};
 
 use std::collections::HashMap;
 
@@ -90,7 +90,7 @@ pub struct ParseOptions<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// The text does not follow the grammar.
-    #[error("Syntax error at offset {offset} near {near}")]
+    #[error("SEARCH_SYNTAX Syntax error at offset {offset} near {near}")]
     Syntax {
         /// The byte position in the query.
         offset: usize,
@@ -98,25 +98,25 @@ pub enum ParseError {
         near: String,
     },
     /// The word at this byte position is not a shape predicate such as WITHIN.
-    #[error("Syntax error: Expecting a geoshape predicate at offset {0}")]
+    #[error("SEARCH_SYNTAX Syntax error: Expecting a geoshape predicate at offset {0}")]
     ShapeRelation(usize),
     /// [`ParseOptions::max_depth`] or the parser's own limit is exceeded.
-    #[error("The query is nested more deeply than search-max-query-depth allows")]
+    #[error("SEARCH_LIMIT_OVER The query is nested more deeply than search-max-query-depth allows")]
     TooDeep,
     /// The text, its tokens, its parameters or its explanation exceed a fixed limit.
-    #[error("The query is too large")]
+    #[error("SEARCH_LIMIT_OVER The query is too large")]
     TooLarge,
     /// The arguments of PARAMS are not pairs of a name and a value.
-    #[error("Parameters must be specified in PARAM VALUE pairs")]
+    #[error("SEARCH_ADD_ARGS Parameters must be specified in PARAM VALUE pairs")]
     UnpairedParameter,
     /// PARAMS defines this name twice.
-    #[error("Duplicate parameter `{0}`")]
+    #[error("SEARCH_ADD_ARGS Duplicate parameter `{0}`")]
     DuplicateParameter(String),
     /// The query uses a name that PARAMS does not define.
-    #[error("No such parameter `{0}`")]
+    #[error("SEARCH_PARAM_NOT_FOUND Parameter not found `{0}`")]
     UnknownParameter(String),
     /// A parameter does not hold the number that its place requires.
-    #[error("Invalid numeric value ({value}) for parameter `{name}`")]
+    #[error("SEARCH_NUMERIC_VALUE_INVALID Invalid numeric value ({value}) for parameter `{name}`")]
     NumericParameter {
         /// The name without `$`.
         name: String,
@@ -124,25 +124,25 @@ pub enum ParseError {
         value: String,
     },
     /// The minimum of a range is not a number.
-    #[error("Bad lower range: {0}")]
+    #[error("SEARCH_PARSE_ARGS Bad lower range: {0}")]
     LowerBound(String),
     /// The maximum of a range is not a number.
-    #[error("Bad upper range: {0}")]
+    #[error("SEARCH_PARSE_ARGS Bad upper range: {0}")]
     UpperBound(String),
     /// The unit of a radius is not a [`DistanceUnit`].
-    #[error("Invalid GeoFilter unit")]
+    #[error("SEARCH_SYNTAX Invalid GeoFilter unit")]
     GeoUnit,
     /// The center of a circle is out of range.
-    #[error("Invalid GeoFilter lat/lon")]
+    #[error("SEARCH_SYNTAX Invalid GeoFilter lat/lon")]
     GeoCoordinates,
     /// The radius of a circle is out of range.
-    #[error("Invalid GeoFilter radius")]
+    #[error("SEARCH_SYNTAX Invalid GeoFilter radius")]
     GeoRadius,
     /// `=>{...}` names an attribute that the clause does not have.
-    #[error("Invalid attribute {0}")]
+    #[error("SEARCH_OPTION_INVALID Invalid attribute {0}")]
     UnknownAttribute(String),
     /// An attribute in `=>{...}` has an invalid value.
-    #[error("Invalid value ({value}) for `{name}`")]
+    #[error("SEARCH_SYNTAX Invalid value ({value}) for `{name}`")]
     AttributeValue {
         /// The name of the attribute.
         name: String,
@@ -150,13 +150,24 @@ pub enum ParseError {
         value: String,
     },
     /// One vector clause gives its distance two names.
-    #[error("Distance field was specified twice for vector query: {0} and {1}")]
+    #[error("SEARCH_FIELD_DUP Distance field was specified twice for vector query: {0} and {1}")]
     DuplicateDistanceAlias(String, String),
     /// The radius of VECTOR_RANGE is below zero.
-    #[error("Error parsing vector similarity query: negative radius ({0}) given in a range query")]
+    #[error(
+        "SEARCH_QUERY_BAD Error parsing vector similarity query: negative radius ({0}) given in a range query"
+    )]
     NegativeRadius(String),
+    /// SHARD_K_RATIO is not above 0 and at most 1.
+    #[error("SEARCH_QUERY_BAD Invalid shard k ratio value '{0}'")]
+    ShardRatio(String),
+    /// The K of a KNN clause exceeds the limit that this variant holds.
+    #[error(
+        "SEARCH_QUERY_BAD Error parsing vector similarity query: query KNN K parameter is too large, must \
+         not exceed {0}"
+    )]
+    TooManyNeighbors(u64),
     /// An option of a vector clause is invalid.
-    #[error("Error parsing vector similarity parameters: {0}")]
+    #[error("{0} (Error parsing vector similarity parameters)")]
     VectorOption(VectorOptionError),
 }
 
@@ -164,26 +175,29 @@ pub enum ParseError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VectorOptionError {
     /// There is no such option.
-    #[error("Invalid option")]
+    #[error("SEARCH_OPTION_INVALID Invalid option")]
     Unknown,
     /// The option is repeated.
-    #[error("Parameter was specified twice")]
+    #[error("SEARCH_PARAM_DUP Parameter was specified twice")]
     Duplicate,
     /// The value is malformed or out of range.
-    #[error("Invalid value was given")]
+    #[error("SEARCH_VALUE_BAD Invalid value was given")]
     Value,
     /// HYBRID_POLICY names no known policy.
-    #[error("invalid hybrid policy was given")]
+    #[error("SEARCH_HYBRID_POLICY_BAD invalid hybrid policy was given")]
     Policy,
     /// The option needs a KNN clause with a filter.
-    #[error("hybrid query attributes were sent for a non-hybrid query")]
+    #[error("SEARCH_HYBRID_ATTR_NON_HYBRID hybrid query attributes were sent for a non-hybrid query")]
     NotHybrid,
     /// The option needs a VECTOR_RANGE clause.
-    #[error("range query attributes were sent for a non-range query")]
+    #[error("SEARCH_RANGE_ATTR_NON_RANGE range query attributes were sent for a non-range query")]
     NotRange,
-    /// The named option conflicts with `HYBRID_POLICY ADHOC_BF`.
-    #[error("'{0}' is irrelevant for 'ADHOC_BF' policy")]
-    NeedsBatches(&'static str),
+    /// BATCH_SIZE conflicts with `HYBRID_POLICY ADHOC_BF`.
+    #[error("SEARCH_ADHOC_BATCH_SIZE_IRRELEVANT 'batch size' is irrelevant for the selected policy")]
+    UnusedBatchSize,
+    /// EF_RUNTIME conflicts with `HYBRID_POLICY ADHOC_BF`.
+    #[error("SEARCH_ADHOC_EF_RUNTIME_IRRELEVANT 'EF_RUNTIME' is irrelevant for the selected policy")]
+    UnusedEfRuntime,
 }
 
 pub(crate) fn lossy(bytes: &[u8]) -> String {

@@ -14,8 +14,8 @@ use super::{
 use crate::analysis;
 
 /// The upper bound of [`ParseOptions::max_depth`]. This bound prevents a stack overflow, because all code
-/// that walks a query is recursive.
-const MAX_DEPTH: usize = 128;
+/// that walks a query is recursive. The parser stack of Redis has the same size.
+const MAX_DEPTH: usize = 256;
 /// Limits the total size of the parameter values that are substituted into a query. A query can refer to one
 /// large parameter many times, and each reference makes a copy.
 const MAX_SUBSTITUTED_BYTES: usize = 64 << 20;
@@ -308,7 +308,8 @@ impl<'a> Parser<'a> {
         while distance < MAX_FUZZY_DISTANCE && self.eat(b'%') {
             distance += 1;
         }
-        let term = normalize(self.value()?);
+        let is_empty = self.peek() == TokenKind::Quoted && self.ahead(0).text.is_empty();
+        let term = normalize(if is_empty { self.advance().text } else { self.value()? });
         for _ in 0..distance {
             self.expect_symbol(b'%')?;
         }

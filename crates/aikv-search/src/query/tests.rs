@@ -49,12 +49,12 @@ fn dialect_1_binds_prefix_operators_loosely() {
 #[test]
 fn dialect_1_rejects_the_newer_syntax() {
     let cases = [
-        ("$w", "Syntax error at offset 0 near w"),
-        ("(*)", "Syntax error at offset 1 near"),
-        ("@n:[1]", "Syntax error at offset 5 near 1"),
-        ("@n>1", "Syntax error at offset 3 near 1"),
-        ("*=>[KNN 3 @v $b]", "Syntax error at offset 1 near >["),
-        ("ismissing(@g)", "Syntax error at offset 12 near g"),
+        ("$w", "SEARCH_SYNTAX Syntax error at offset 0 near w"),
+        ("(*)", "SEARCH_SYNTAX Syntax error at offset 1 near"),
+        ("@n:[1]", "SEARCH_SYNTAX Syntax error at offset 5 near 1"),
+        ("@n>1", "SEARCH_SYNTAX Syntax error at offset 3 near 1"),
+        ("*=>[KNN 3 @v $b]", "SEARCH_SYNTAX Syntax error at offset 1 near >["),
+        ("ismissing(@g)", "SEARCH_SYNTAX Syntax error at offset 12 near g"),
     ];
     check(Dialect::V1, &cases);
 }
@@ -69,10 +69,10 @@ fn dialect_2_binds_prefix_operators_tightly() {
         ("@t|u:aa|@u:bb", "|{ @t|u:aa @u:bb }"),
         ("aa bb=>{$weight:2}", "&{ aa bb => {$weight: 2;} }"),
         ("(@t:(aa bb))=>{$slop:1;}", "@t:&{ @t:aa @t:bb } => { $slop: 1; $inorder: false; }"),
-        ("@t:(@u:aa)", "Syntax error at offset 4 near u"),
+        ("@t:(@u:aa)", "SEARCH_SYNTAX Syntax error at offset 4 near u"),
         ("((*))", "<WILDCARD>"),
-        ("aa *", "Syntax error at offset 3 near aa"),
-        ("(aa", "Syntax error at offset 1 near aa"),
+        ("aa *", "SEARCH_SYNTAX Syntax error at offset 3 near aa"),
+        ("(aa", "SEARCH_SYNTAX Syntax error at offset 1 near aa"),
     ];
     check(Dialect::V2, &cases);
 }
@@ -90,11 +90,12 @@ fn words_are_unescaped_and_stop_words_dropped() {
         ("@t:''", "@t:\"\""),
         ("-12 1.5 12ab", "&{ -12 1.5 12ab }"),
         ("Aa* *bb *cc* w'd?\\*'", "&{ PREFIX{aa*} SUFFIX{*bb} INFIX{*cc*} WILDCARD{d?\\*} }"),
+        (r#""a-"* *'-b' *"c.d"* w"e?""#, "&{ PREFIX{a-*} SUFFIX{*-b} INFIX{*c.d*} WILDCARD{e?} }"),
         ("$w $w* %%$w%%", "&{ he-llo PREFIX{he-llo*} FUZZY{he-llo} }"),
-        ("%%%%aa%%%%", "Syntax error at offset 3 near"),
-        ("$zz", "No such parameter `zz`"),
-        ("aa=>{$foo:2}", "Invalid attribute foo"),
-        ("aa=>{$weight:x}", "Invalid value (x) for `weight`"),
+        ("%%%%aa%%%%", "SEARCH_SYNTAX Syntax error at offset 3 near"),
+        ("$zz", "SEARCH_PARAM_NOT_FOUND Parameter not found `zz`"),
+        ("aa=>{$foo:2}", "SEARCH_OPTION_INVALID Invalid attribute foo"),
+        ("aa=>{$weight:x}", "SEARCH_SYNTAX Invalid value (x) for `weight`"),
     ];
     check(Dialect::V2, &cases);
 }
@@ -103,17 +104,17 @@ fn words_are_unescaped_and_stop_words_dropped() {
 fn field_clauses_are_parsed_and_validated() {
     let cases = [
         (r#"@g:{A\-b | the  c | "x-y" | $w | ab*}"#, "TAG:@g { A-b the c x-y He-llo PREFIX{ab*} }"),
-        ("@g:{a-b}", "Syntax error at offset 5 near a"),
-        ("@g:{}", "Syntax error at offset 4 near g"),
+        ("@g:{a-b}", "SEARCH_SYNTAX Syntax error at offset 5 near a"),
+        ("@g:{}", "SEARCH_SYNTAX Syntax error at offset 4 near g"),
         ("@n:[(-1e-1 +inf]", "NUMERIC {-0.100000 < @n <= inf}"),
         ("@n:[-inf,(.5]", "NUMERIC {-inf <= @n < 0.500000}"),
         ("@n:[-$k]", "NUMERIC {-3.000000 <= @n <= -3.000000}"),
         ("@n != 1", "NOT{ NUMERIC {1.000000 <= @n <= 1.000000} }"),
         ("@n>$k", "NUMERIC {3.000000 < @n <= inf}"),
-        ("@n:[$w 1]", "Bad lower range: He-llo"),
+        ("@n:[$w 1]", "SEARCH_PARSE_ARGS Bad lower range: He-llo"),
         ("@l:[1 2 3 KM]", "GEO l:{1.000000,2.000000 --> 3.000000 km}"),
-        ("@l:[1 200 3 km]", "Invalid GeoFilter lat/lon"),
-        ("@l:[1 2 3 xx]", "Invalid GeoFilter unit"),
+        ("@l:[1 200 3 km]", "SEARCH_SYNTAX Invalid GeoFilter lat/lon"),
+        ("@l:[1 2 3 xx]", "SEARCH_SYNTAX Invalid GeoFilter unit"),
         ("@s:[within $p]", "GEOSHAPE{2 POINT(1 1)}"),
         ("-ismissing(@g)", "NOT{ ISMISSING{g} }"),
     ];
@@ -134,7 +135,7 @@ fn vector_clauses_keep_their_options() {
     assert_eq!(option_error("EF_RUNTIME 0"), ParseError::VectorOption(VectorOptionError::Value));
     assert_eq!(option_error("BATCH_SIZE 1"), ParseError::VectorOption(VectorOptionError::NotHybrid));
     assert_eq!(option_error("AS a AS b"), ParseError::DuplicateDistanceAlias("a".into(), "b".into()));
-    assert_eq!(error("*=>[KNN -1 @v $b]").to_string(), "Syntax error at offset 8 near -1");
+    assert_eq!(error("*=>[KNN -1 @v $b]").to_string(), "SEARCH_SYNTAX Syntax error at offset 8 near -1");
     assert_eq!(error("@v:[VECTOR_RANGE -1 $b]"), ParseError::NegativeRadius("-1".into()));
 }
 

@@ -8,6 +8,11 @@ use super::{
 };
 use aikv_sys::util::num::{parse_f64, parse_u64};
 
+/// The largest K that Redis accepts.
+const MAX_NEIGHBORS: u64 = 1 << 58;
+/// The attributes that Redis knows, but rejects for some kinds of queries and indexes.
+const CONDITIONAL_ATTRIBUTES: [&str; 2] = ["ef_runtime", "rerank"];
+
 /// The kind of vector query, which determines the valid options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VectorUse {
@@ -35,6 +40,9 @@ impl Parser<'_> {
         }
         self.advance();
         let k = self.neighbor_count()?;
+        if k as u64 > MAX_NEIGHBORS {
+            return Err(ParseError::TooManyNeighbors(MAX_NEIGHBORS));
+        }
         let field = self.field_name()?;
         let mut search = self.vector(field)?;
         let usage = VectorUse::knn(filter);
@@ -112,19 +120,31 @@ impl VectorSearch {
         usage: VectorUse,
     ) -> Result<(), ParseError> {
         if attribute.name.eq_ignore_ascii_case("yield_distance_as") {
-            self.set_alias(attribute.value)
-        } else {
-            self.set_option(attribute, usage)
+            return self.set_alias(attribute.value);
         }
+        let name = attribute.name.clone();
+        let is_known = CONDITIONAL_ATTRIBUTES.iter().any(|known| name.eq_ignore_ascii_case(known));
+        self.set_option(attribute, usage).map_err(|error| match error {
+            ParseError::VectorOption(VectorOptionError::Unknown) if !is_known => {
+                ParseError::UnknownAttribute(name)
+            }
+            error => error,
+        })
     }
 
     pub(crate) fn set_option(&mut self, option: VectorOption, usage: VectorUse) -> Result<(), ParseError> {
+        if option.name.eq_ignore_ascii_case("shard_k_ratio") {
+            check_shard_ratio(option.value.as_bytes())?;
+        }
         self.read_option(&option, usage).map_err(ParseError::VectorOption)?;
         self.options.push(option);
         if self.option("hybrid_policy").is_some_and(|policy| policy.eq_ignore_ascii_case("adhoc_bf")) {
-            for (name, label) in [("batch_size", "batch size"), ("ef_runtime", "EF_RUNTIME")] {
+            for (name, error) in [
+                ("batch_size", VectorOptionError::UnusedBatchSize),
+                ("ef_runtime", VectorOptionError::UnusedEfRuntime),
+            ] {
                 if self.option(name).is_some() {
-                    return Err(ParseError::VectorOption(VectorOptionError::NeedsBatches(label)));
+                    return Err(ParseError::VectorOption(error));
                 }
             }
         }
@@ -158,10 +178,14 @@ impl VectorSearch {
             "hybrid_policy" => require_one_of(&["batches", "adhoc_bf"], VectorOptionError::Policy)?,
             "batch_size" | "search_buffer_capacity" => count.map(|_| ())?,
             "use_search_history" => require_one_of(&["on", "off", "auto"], VectorOptionError::Value)?,
-            "shard_k_ratio" if fraction? > 1.0 => return Err(VectorOptionError::Value),
             "shard_k_ratio" => {}
             _ => return Err(VectorOptionError::Unknown),
         }
         Ok(())
     }
+}
+
+pub(crate) fn check_shard_ratio(value: &[u8]) -> Result<(), ParseError> {
+    let is_valid = parse_f64(value).is_some_and(|ratio| ratio > 0.0 && ratio <= 1.0);
+    if is_valid { Ok(()) } else { Err(ParseError::ShardRatio(lossy(value))) }
 }

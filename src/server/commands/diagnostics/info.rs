@@ -686,6 +686,7 @@ fn modules(_: &Server, out: &mut Fields) {
 
 fn search(s: &Server, f: &mut Fields) {
     let sum = |measure: fn(&CatalogEntry) -> u64| s.search.iter().map(measure).sum::<u64>();
+    f.add("search_version", "8.8.0");
     f.add("search_number_of_indexes", sum(|_| 1));
     f.add("search_number_of_active_indexes_indexing", sum(|entry| entry.is_building().into()));
     f.add("search_total_num_docs_in_indexes", sum(|entry| entry.index().len() as u64));

@@ -160,7 +160,7 @@ fn definitions_belong_to_the_whole_cluster() {
     assert_indexes(&mut late.connect());
 
     cluster.run_ok(1, "FT.DROPINDEX books DD");
-    assert_error(late.connect().line("FT.SEARCH shelf *"), "no such index");
+    assert_error(late.connect().line("FT.SEARCH shelf *"), "SEARCH_INDEX_NOT_FOUND");
     let mut keys = [0, 1].map(|index| cluster.run(index, "KEYS book:*"));
     keys.sort_by_key(|keys| *keys == Reply::Array(Vec::new()));
     assert_eq!(keys, [Reply::Array(vec![Reply::Text("book:3".into())]), Reply::Array(Vec::new())]);

@@ -10,7 +10,7 @@ use aikv_sys::util::rng::{Rng, test_seed};
 use aikv_testkit::{Reply, reference};
 use generator::{Command, Comparison, Generator, Index, KEYS, words};
 
-/// Returns true if two replies are equal, apart from the rounding of numbers.
+/// Returns true if two replies are equal, apart from the rounding of numbers and the error codes of 8.8.
 fn is_equivalent(theirs: &Reply, ours: &Reply) -> bool {
     match (theirs, ours) {
         (Reply::Array(a), Reply::Array(b)) => {
@@ -20,6 +20,9 @@ fn is_equivalent(theirs: &Reply, ours: &Reply) -> bool {
             (Ok(a), Ok(b)) => (a - b).abs() <= 1e-6 * a.abs().max(1.0),
             _ => false,
         },
+        (Reply::Error(a), Reply::Error(b)) if a != b && b.starts_with("SEARCH_") => {
+            b.split_once(' ').is_some_and(|(_, message)| message == a)
+        }
         _ => theirs == ours,
     }
 }

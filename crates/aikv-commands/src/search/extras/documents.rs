@@ -1,7 +1,6 @@
 //! FT.GET, FT.MGET and FT.DEL, which date from RediSearch 1, where an index owned its documents. These
 //! commands take keys as arguments, so a cluster routes them by key, like ordinary commands.
 
-use super::vocabulary::UNKNOWN_INDEX_CAPITALIZED;
 use crate::search::{READS_INDEX, WRITES_INDEX, find_index};
 use aikv_db::budget::BYTES_PER_STEP;
 use aikv_db::command::cluster_scope::ClusterScope;
@@ -55,7 +54,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 ];
 
 fn named_index(ctx: &mut Ctx<'_>) -> Result<IndexId, CmdError> {
-    find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX_CAPITALIZED)
+    find_index(ctx, ctx.args.get(1))
 }
 
 fn get(ctx: &mut Ctx<'_>) -> CmdResult {

@@ -42,7 +42,7 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
         b"SEARCH" => query::search,
         b"AGGREGATE" => aggregate::aggregate,
         b"HYBRID" => hybrid::hybrid,
-        _ => return Err(CmdError::new("No `SEARCH` or `AGGREGATE` provided")),
+        _ => return Err(CmdError::new("No `SEARCH`, `AGGREGATE`, or `HYBRID` provided")),
     };
     // Accept and ignore LIMITED. In Redis, it hides the words that a pattern expands to, but AiKv never lists
     // those words.
@@ -55,7 +55,8 @@ fn profile(ctx: &mut Ctx<'_>) -> CmdResult {
     // The text query of FT.HYBRID follows the keyword SEARCH. Only the clauses of that text query are
     // profiled, not the vector query.
     let is_hybrid = is_keyword(ctx.args.get(2), "HYBRID");
-    let text = rest.try_get(usize::from(is_hybrid)).unwrap_or_default();
+    let keyword = rest.iter().position(|arg| is_hybrid && is_keyword(arg, "SEARCH"));
+    let text = rest.try_get(keyword.map_or(0, |at| at + 1)).unwrap_or_default();
     let id = find_index(ctx, ctx.args.get(1))?;
     let query = options.parse_query(text, index_entry(ctx, id)?.index(), ctx.config);
     let mut args = OwnedArgs::from_slices(&[ctx.args.get(0), ctx.args.get(1)]);

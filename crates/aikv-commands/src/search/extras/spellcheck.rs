@@ -1,8 +1,7 @@
 //! FT.SPELLCHECK, which proposes corrections for each query word that occurs in no document.
 
-use super::vocabulary::UNKNOWN_INDEX_CAPITALIZED;
 use crate::search::options::QueryOptions;
-use crate::search::{READS_INDEX, find_index, prepare_index};
+use crate::search::{READS_INDEX, UNKNOWN_INDEX, find_index, prepare_index};
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::Spec;
@@ -32,10 +31,10 @@ const NO_DISTANCE: CmdError = CmdError::new("DISTANCE arg is given but no DISTAN
 const BAD_DISTANCE: CmdError =
     CmdError::new("bad distance given, distance must be a natural number between 1 to 4");
 const NO_TERMS: CmdError = CmdError::new("TERM arg is given but no TERM params comes after");
-const BAD_TERMS: CmdError = CmdError::new("bad format, exlude/include operation was not given");
+const BAD_TERMS: CmdError = CmdError::new("bad format, exclude/include operation was not given");
 
 fn spellcheck(ctx: &mut Ctx<'_>) -> CmdResult {
-    let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX_CAPITALIZED)?;
+    let id = find_index(ctx, ctx.args.get(1))?;
     let mut options = SpellCheckOptions { distance: 1, include: Vec::new(), exclude: Vec::new() };
     let mut query_options = QueryOptions::default();
     let args: Vec<_> = ctx.args.skip(3).iter().collect();
@@ -51,7 +50,7 @@ fn spellcheck(ctx: &mut Ctx<'_>) -> CmdResult {
             cursor.take();
         }
     }
-    let index = ctx.search.get(id).ok_or(UNKNOWN_INDEX_CAPITALIZED)?.index();
+    let index = ctx.search.get(id).ok_or(UNKNOWN_INDEX)?.index();
     let query = query_options.parse_query(ctx.args.get(2), index, ctx.config)?;
     task::continue_with(SpellCheckTask { id, query, options, check: None })
 }
@@ -87,7 +86,7 @@ impl Task for SpellCheckTask {
         if prepare_index(ctx, self.id)? == Readiness::Building {
             return Ok(Progress::Pending);
         }
-        let index = ctx.search.get(self.id).ok_or(UNKNOWN_INDEX_CAPITALIZED)?.index();
+        let index = ctx.search.get(self.id).ok_or(UNKNOWN_INDEX)?.index();
         let dictionaries = &ctx.search.dictionaries;
         let start = || SpellCheck::new(index, dictionaries, &self.query, self.options.clone());
         let check = self.check.get_or_insert_with(start);

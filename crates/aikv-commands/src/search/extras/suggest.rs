@@ -141,7 +141,9 @@ impl Lookup {
                 b"MAX" => lookup.count = parse_max(options.take())?,
                 _ => {
                     let option = clip(option, MAX_QUOTED_BYTES);
-                    return Err(CmdError::text([b"Unrecognized argument: ", option].concat()));
+                    return Err(CmdError::text(
+                        [b"SEARCH_PARSE_ARGS Unrecognized argument: ", option].concat(),
+                    ));
                 }
             }
         }
@@ -151,7 +153,7 @@ impl Lookup {
 
 fn parse_max(arg: Option<&[u8]>) -> Result<usize, CmdError> {
     let count = arg.ok_or(Problem::Missing).and_then(|arg| parse_count(arg, 1));
-    count.map_err(|problem| CmdError::text(format!("MAX: {problem}")))
+    count.map_err(|problem| CmdError::text(format!("SEARCH_PARSE_ARGS MAX: {problem}")))
 }
 
 fn sugget(ctx: &mut Ctx<'_>) -> CmdResult {

@@ -54,14 +54,13 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 ];
 
 /// Redis capitalizes this error differently for different commands.
-pub(super) const UNKNOWN_INDEX_CAPITALIZED: CmdError = CmdError::new("Unknown Index name");
 
 fn tagvals(ctx: &mut Ctx<'_>) -> CmdResult {
-    let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX_CAPITALIZED)?;
-    let schema = ctx.search.get(id).ok_or(UNKNOWN_INDEX_CAPITALIZED)?.schema();
-    let field = schema.field_id(ctx.args.get(2)).ok_or(CmdError::new("No such field"))?;
+    let id = find_index(ctx, ctx.args.get(1))?;
+    let schema = ctx.search.get(id).ok_or(UNKNOWN_INDEX)?.schema();
+    let field = schema.field_id(ctx.args.get(2)).ok_or(CmdError::new("SEARCH_ATTR_BAD No such field"))?;
     if !matches!(schema.field(field).kind, FieldKind::Tag(_)) {
-        return Err(CmdError::new("Not a tag field"));
+        return Err(CmdError::new("SEARCH_ATTR_BAD Not a tag field"));
     }
     task::continue_with(TagValues { id, field, from: Vec::new(), rows: EncodedRows::new(ctx) })
 }
@@ -80,7 +79,7 @@ impl Task for TagValues {
         if prepare_index(ctx, self.id)? == Readiness::Building {
             return Ok(Progress::Pending);
         }
-        let index = ctx.search.get(self.id).ok_or(UNKNOWN_INDEX_CAPITALIZED)?.index();
+        let index = ctx.search.get(self.id).ok_or(UNKNOWN_INDEX)?.index();
         let (from, work) = (std::mem::take(&mut self.from), ctx.search.work());
         for value in index.tag_values(self.field, &from) {
             if work.is_exhausted() {
@@ -96,7 +95,7 @@ impl Task for TagValues {
 }
 
 fn synupdate(ctx: &mut Ctx<'_>) -> CmdResult {
-    let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX)?;
+    let id = find_index(ctx, ctx.args.get(1))?;
     let args: Vec<_> = ctx.args.skip(3).iter().collect();
     let mut cursor = Arguments::new(&args);
     let skips_scan = cursor.take_keyword("SKIPINITIALSCAN");
@@ -110,7 +109,7 @@ fn synupdate(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn syndump(ctx: &mut Ctx<'_>) -> CmdResult {
-    let id = find_index(ctx, ctx.args.get(1)).map_err(|_| UNKNOWN_INDEX)?;
+    let id = find_index(ctx, ctx.args.get(1))?;
     let mut words: Vec<_> = ctx.search.get(id).ok_or(UNKNOWN_INDEX)?.index().synonyms().iter().collect();
     words.cold_sort();
     ctx.reply.map(words.len());

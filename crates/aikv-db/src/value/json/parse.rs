@@ -9,19 +9,11 @@ use std::fmt;
 
 use serde::de::{DeserializeSeed, Error, MapAccess, SeqAccess, Visitor};
 
-/// Parses the value at the start of `text`. Like RedisJSON, this ignores any trailing text.
-///
-/// # Errors
-/// Fails if the value is malformed or nested too deeply.
-pub fn parse(text: &str) -> Result<Node, JsonError> {
-    read(&mut Deserializer::from_str(text))
-}
-
 /// Parses `text` as exactly one value and rejects trailing text.
 ///
 /// # Errors
 /// Fails if the value is malformed, nested too deeply or followed by more text.
-pub fn parse_exact(text: &str) -> Result<Node, JsonError> {
+pub fn parse(text: &str) -> Result<Node, JsonError> {
     let mut source = Deserializer::from_str(text);
     let node = read(&mut source)?;
     source.end().map_err(|error| JsonError(error.to_string().into()))?;
@@ -29,7 +21,7 @@ pub fn parse_exact(text: &str) -> Result<Node, JsonError> {
 }
 
 /// Parses a document from an RDB, an AOF or a primary. Such a document may be nested more deeply than client
-/// input.
+/// input. Text after the value is ignored, because Redis Stack 7.4 accepts and propagates such text.
 ///
 /// # Errors
 /// Fails if the value is malformed or nested too deeply.

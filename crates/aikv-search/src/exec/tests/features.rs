@@ -89,7 +89,10 @@ fn empty_and_missing_values_need_their_options() {
     db.set("b", &[("g", "y")]);
     assert_eq!([db.find("@t:\"\""), db.find("@g:{\"\"}"), db.find("ismissing(@t)")], ["a", "a", "b"]);
     assert_eq!(db.error(db.request("@h:{\"\"}")), ExecError::EmptyNotIndexed);
-    assert_eq!(db.error(db.request("ismissing(@h)")), ExecError::MissingNotIndexed("h".into()));
+    assert_eq!(
+        db.error(db.request("ismissing(@h)")),
+        ExecError::MissingNotIndexed(crate::query::FieldName { name: "h".into(), offset: 10 })
+    );
 }
 
 #[test]
@@ -209,9 +212,12 @@ fn invalid_value_removes_the_whole_document() {
 fn queries_that_do_not_fit_the_schema_fail() {
     let mut db = Db::new(vec![text("t"), vector("v", VectorAlgorithm::Flat, 1)]);
     let error = |query, blob: &[u8]| db.error(db.request_with(query, blob)).to_string();
-    assert_eq!(error("@x:{a}", b""), "Unknown field at offset 0 near x");
-    assert_eq!(error("@t:[1 2]", b""), "Expected a NUMERIC field at offset 0 near t");
-    assert_eq!(error("*=>[KNN 1 @v $p AS t]", b"1234"), "Property `t` already exists in schema");
+    assert_eq!(error("@x:{a}", b""), "SEARCH_SYNTAX Unknown field at offset 0 near x");
+    assert_eq!(error("@t:[1 2]", b""), "SEARCH_SYNTAX Expected a NUMERIC field at offset 0 near t");
+    assert_eq!(
+        error("*=>[KNN 1 @v $p AS t]", b"1234"),
+        "SEARCH_INDEX_EXISTS Property `t` already exists in schema"
+    );
     assert!(error("*=>[KNN 1 @v $p]", b"123").contains("blob size (3)"));
     assert_eq!(db.ranked(Request { dialect: Dialect::V1, ..db.request("@x:{a}") }), "");
 

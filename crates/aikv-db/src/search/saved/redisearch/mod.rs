@@ -94,4 +94,4 @@ const VECTOR_TYPES: [VectorType; 6] = [
 ];
 const LANGUAGES: &str = "english arabic basque catalan chinese danish dutch finnish french german greek \
     hindi hungarian italian indonesian irish lithuanian nepali norwegian portuguese romanian russian \
-    spanish swedish tamil turkish armenian serbian yiddish";
+    spanish swedish tamil turkish armenian serbian yiddish tagalog";

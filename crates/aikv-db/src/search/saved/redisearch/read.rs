@@ -106,8 +106,8 @@ impl Reader<'_> {
         if language != Language::English.name() {
             self.push_pair("LANGUAGE", language);
         }
-        if self.version >= VERSION_INDEX_ALL {
-            self.input.unsigned()?;
+        if self.version >= VERSION_INDEX_ALL && self.input.unsigned()? != 0 {
+            self.push_pair("INDEXALL", "ENABLE");
         }
         Some(())
     }
