@@ -17,11 +17,33 @@ use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
+/// The aux field of a Raft snapshot that holds a replicated user.
+pub(crate) const USER_FIELD: &str = "aikv-acl-user";
+/// The aux field of a Raft snapshot that holds the replicated options.
+pub(crate) const OPTIONS_FIELD: &str = "aikv-options";
+/// The aux field of a Raft snapshot that holds a script from SCRIPT LOAD.
+pub(crate) const SCRIPT_FIELD: &str = "aikv-script";
+
+pub(crate) struct AuxField {
+    pub name: String,
+    pub value: Vec<u8>,
+}
+
 /// A visitor that fails at the first key, function library or search index.
-struct RejectData;
+#[derive(Default)]
+struct RejectData {
+    aux_fields: Vec<AuxField>,
+    has_database: bool,
+}
 
 impl RdbVisitor for RejectData {
+    fn on_aux_field(&mut self, name: &[u8], value: &[u8]) {
+        let name = String::from_utf8_lossy(name).into_owned();
+        self.aux_fields.push(AuxField { name, value: value.to_vec() });
+    }
+
     fn on_select_db(&mut self, _: u64) -> Result<(), RejectReason> {
+        self.has_database = true;
         Ok(())
     }
 
@@ -59,8 +81,18 @@ fn may_have_data(path: &Path, limits: EncodingLimits) -> bool {
     // Read at most this much, to avoid decoding a large first value. An empty RDB file is far smaller.
     const READ_BYTES_MAX: u64 = 1 << 20;
     let mut loader = RdbLoader::new(file.take(READ_BYTES_MAX), limits, ChecksumMode::Skip);
-    let is_empty = matches!(loader.step(&mut RejectData, u64::MAX), Ok(RdbLoadStatus::Done));
+    let is_empty = matches!(loader.step(&mut RejectData::default(), u64::MAX), Ok(RdbLoadStatus::Done));
     !is_empty || !loader.into_source().1.is_empty()
+}
+
+/// Returns the aux fields that precede the data of an RDB file. Stops silently at an error, which the caller
+/// encounters again when it loads the file.
+pub(crate) fn read_aux_fields(config: &Config, path: &Path) -> Vec<AuxField> {
+    let Ok(file) = File::open(path) else { return Vec::new() };
+    let mut loader = RdbLoader::new(file, EncodingLimits::from_config(config), ChecksumMode::Skip);
+    let mut visitor = RejectData::default();
+    while !visitor.has_database && matches!(loader.step(&mut visitor, 1), Ok(RdbLoadStatus::More)) {}
+    visitor.aux_fields
 }
 
 fn list_files(files: &[PathBuf]) -> String {

@@ -19,6 +19,7 @@
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
 //! - `health`: `cluster_state`, readiness and the Raft statistics.
 //! - `data_files`: checks at startup for data files from the other mode (standalone or cluster).
+//! - `options`: the options that were set on the service port.
 //! - `wal_fsync`: WAITAOF.
 //! - `stray_keys`: reports keys in slots that this node does not serve.
 
@@ -29,6 +30,7 @@ pub(crate) mod fan_out;
 pub(crate) mod formation;
 mod health;
 pub(crate) mod meet;
+pub(crate) mod options;
 mod raft_log;
 mod replica_migration;
 pub(crate) mod reset;
@@ -58,6 +60,7 @@ use aikv_sys::clock::CachedClock;
 use fan_out::FanOutState;
 use formation::Formation;
 use meet::Meets;
+use options::ClusterOptions;
 use service::ServiceState;
 use state::ClusterState;
 
@@ -69,6 +72,7 @@ pub struct Cluster {
     /// The state of the service port. With `cluster-mode single`, clients use that port as if the cluster
     /// were a standalone server.
     service: ServiceState,
+    options: ClusterOptions,
     /// The `CLUSTER MEET` handshakes in progress.
     meets: Meets,
     /// The state of creating or joining a cluster through `cluster-seeds`.
@@ -126,6 +130,14 @@ impl Cluster {
     /// completes a reset, so a check for cluster mode holds for a whole command or event.
     pub(crate) fn take_node(&mut self) -> Option<Box<ClusterState>> {
         self.node.take()
+    }
+
+    pub(crate) fn options(&self) -> &ClusterOptions {
+        &self.options
+    }
+
+    pub(crate) fn options_mut(&mut self) -> &mut ClusterOptions {
+        &mut self.options
     }
 
     pub(crate) fn service(&self) -> &ServiceState {

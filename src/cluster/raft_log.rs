@@ -2,14 +2,12 @@
 
 use super::ClusterCtx;
 use super::state::ClusterState;
-use crate::admission::reveals_data;
 use aikv_clients::client::{Client, HeldReply};
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::ApplyResult;
 use aikv_config::WriteAcks;
-use aikv_db::command::table::Command;
 use aikv_db::keyspace::Keyspace;
-use aikv_db::propagation::ReplStream;
+use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_sys::util::hash_slot::SLOTS;
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
@@ -71,31 +69,45 @@ impl ClusterState {
         self.schedule_trim(migrated.collect());
     }
 
-    /// If the leader lease has expired, holds back the client's replies from output offset `start` onward,
-    /// provided that they depend on data. Without a lease, another node may already be primary, and the
-    /// replies could be stale. The replies are released once a later entry commits. If there is no
-    /// uncommitted entry, a PING is appended to create one.
-    pub(crate) fn hold_reply_without_lease(
-        &self,
-        ctx: &mut ClusterCtx<'_>,
-        client: &mut Client,
-        start: u64,
-        mut commands: impl Iterator<Item = &'static Command>,
-    ) {
+    /// Checks the leader lease after a read. Without a lease, another node may already be primary, and the
+    /// read could be stale. Returns the offset whose commit proves otherwise, if that proof is needed.
+    pub(crate) fn confirm_leadership(&self, ctx: &mut ClusterCtx<'_>) -> Option<ReplOffset> {
         if ctx.config.cluster_write_acks != WriteAcks::Quorum
-            || !self.is_primary()
-            || client.output_end() <= start
+            || self.shard.term().is_none()
             || self.has_valid_lease(ctx.time.clock.boot_time_us())
         {
-            return;
+            return None;
         }
-        // Commands that do not depend on data, such as CLUSTER INFO, must work during an outage.
-        if !commands.any(reveals_data) {
-            return;
+        if !self.is_primary() {
+            // The log must not grow during a leadership transfer. If the transfer fails, a probe follows.
+            return Some(ctx.repl_stream.end_offset() + 1);
         }
-        append_lease_probe(ctx.repl_stream);
-        let repl_offset = ctx.repl_stream.end_offset();
-        ctx.clients.hold(client, HeldReply { output_offset: start, repl_offset, wrote: false });
+        self.append_lease_probe(ctx.repl_stream);
+        Some(ctx.repl_stream.end_offset())
+    }
+
+    /// Ensures that the stream ends with a command that the Raft thread has not seen, by appending a PING if
+    /// necessary. A submitted command proves nothing, because a quorum may have accepted it before the read.
+    pub(crate) fn append_lease_probe(&self, repl_stream: &mut ReplStream) {
+        if self.shard.sink().is_some_and(|sink| repl_stream.read_offset(sink) == repl_stream.end_offset()) {
+            repl_stream.append_control_command(&[b"PING"]);
+        }
+    }
+
+    /// Holds the client's replies from output offset `start` onward until the leadership is confirmed.
+    pub(crate) fn hold_reply_without_lease(&self, ctx: &mut ClusterCtx<'_>, client: &mut Client, start: u64) {
+        if client.output_end() > start
+            && let Some(repl_offset) = self.confirm_leadership(ctx)
+        {
+            ctx.clients.hold(client, HeldReply { output_offset: start, repl_offset, wrote: false });
+        }
+    }
+
+    /// Returns false on a replica whose data may be outdated or uncommitted. A primary holds its output
+    /// instead.
+    pub(crate) fn can_serve_sync(&self) -> bool {
+        self.is_primary()
+            || (self.has_caught_up() && !self.is_stale() && !self.shard.has_uncommitted_writes())
     }
 
     /// Publishes the size of the latest snapshot, from which the Raft thread derives the snapshot interval.
@@ -115,13 +127,5 @@ impl ClusterState {
             seq: request_id,
             data: saved.then(|| file.into_os_string().into_encoded_bytes().into()),
         });
-    }
-}
-
-/// Ensures that the stream ends with an uncommitted command, by appending a PING if necessary. The commit
-/// of that command proves that this node was still the leader, and so takes the place of a valid lease.
-pub(super) fn append_lease_probe(repl_stream: &mut ReplStream) {
-    if repl_stream.durable_offset() >= repl_stream.end_offset() {
-        repl_stream.append_control_command(&[b"PING"]);
     }
 }

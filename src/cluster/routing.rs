@@ -3,6 +3,7 @@
 //! The check is inactive outside cluster mode.
 
 use super::route_error::{DISABLED, Redirect, RouteError};
+use super::service::require_own_port;
 use super::state::ClusterState;
 use crate::admission::{Rejection, queued_commands, reveals_data};
 use crate::scripting::Scripts;
@@ -15,7 +16,7 @@ use aikv_cluster::topology::NodeAddress;
 use aikv_config::{Config, EndpointType};
 use aikv_db::command::key_specs::{KeyRef, find_keys, single_key_index};
 use aikv_db::command::spec::access::NOT_KEY;
-use aikv_db::command::spec::{Flags, Spec};
+use aikv_db::command::spec::{Flags, Scope, Spec};
 use aikv_db::command::table::{Command, Handler};
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::Args;
@@ -242,6 +243,9 @@ impl Router<'_> {
             && command.spec.group == "cluster"
         {
             return Err(Rejection::Error(DISABLED));
+        }
+        if command.spec.scope == Some(Scope::Node) {
+            require_own_port(client, command.spec.name).map_err(Rejection::Error)?;
         }
         if self.node.serves_data() {
             return Ok(());

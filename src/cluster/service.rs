@@ -10,6 +10,7 @@ use aikv_cluster::ids::NodeId;
 use aikv_cluster::topology::{Topology, TopologyMode};
 use aikv_config::Config;
 use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::command::CmdError;
 use aikv_sys::clock::MonoMs;
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -164,6 +165,20 @@ impl Cluster {
         add("relay_input_bytes", &relay.input_bytes.load(Relaxed));
         add("relay_output_bytes", &relay.output_bytes.load(Relaxed));
     }
+}
+
+/// Checks that `client` may use the command or option `name`, whose scope is one node.
+///
+/// # Errors
+/// Fails on the service port, even on the leader's, so that a mistake shows before the first failover.
+pub(crate) fn require_own_port(client: &Client, name: &str) -> Result<(), CmdError> {
+    if !client.conn.is_service {
+        return Ok(());
+    }
+    Err(CmdError::text(format!(
+        "ERR '{name}' concerns one node and is not allowed on the service port. Connect to that node's own \
+         port (the option 'port') instead. For backups, use redis-cli --rdb"
+    )))
 }
 
 /// Returns the mode that the configuration selects.

@@ -157,8 +157,20 @@ impl ScriptCache {
         Ok(ScriptId(id))
     }
 
+    /// Implements SCRIPT LOAD, which guarantees that the script stays cached, even if EVAL added it first.
+    pub(crate) fn load(&mut self, body: &[u8]) -> Result<ScriptId, CmdError> {
+        let id = self.find_body(body).map_or_else(|| self.add(body, ScriptOrigin::Load, &mut 0), Ok)?;
+        self.pin(id);
+        Ok(id)
+    }
+
+    /// Returns the scripts that SCRIPT LOAD added.
+    pub(crate) fn loaded_bodies(&self) -> impl Iterator<Item = &[u8]> {
+        self.scripts.iter().filter(|(_, script)| script.lru_links.is_none()).map(|(_, script)| &*script.body)
+    }
+
     /// Exempts a script from eviction.
-    pub(crate) fn pin(&mut self, id: ScriptId) {
+    fn pin(&mut self, id: ScriptId) {
         self.lru_remove(id.0);
     }
 

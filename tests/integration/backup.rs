@@ -14,7 +14,7 @@ fn script(name: &str) -> String {
     rest.split("\n```").next().expect("the code block must be closed").to_owned()
 }
 
-fn output(name: &str, port: u16, backup: &Path, timeout_s: u32) -> std::process::Output {
+pub fn output(name: &str, port: u16, backup: &Path, timeout_s: u32) -> std::process::Output {
     let mut command = Command::new("sh");
     command.arg("-c").arg(script(name));
     command.env("PORT", port.to_string()).env("BACKUP", backup).env("TIMEOUT", timeout_s.to_string());

@@ -3,7 +3,7 @@
 
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Flags, KeySpec, SPEC, Spec, WRITE_DENYOOM, access, key, range};
+use aikv_db::command::spec::{Acl, Flags, KeySpec, SPEC, Scope, Spec, WRITE_DENYOOM, access, key, range};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::value::hyperloglog::{self as hll, CorruptHll, HllEncoding, REGISTERS, Registers, SparseRun};
@@ -63,6 +63,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "pfdebug",
+            scope: Some(Scope::Cluster),
             arity: 3,
             flags: WRITE_DENYOOM.with(Flags::ADMIN),
             keys: &[key(2, access::RW | access::ACCESS)],
@@ -76,6 +77,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "pfselftest",
+            scope: Some(Scope::Leader),
             arity: 1,
             flags: Flags::ADMIN,
             summary: "Runs a self-test of the HyperLogLog implementation.",

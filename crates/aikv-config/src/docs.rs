@@ -18,6 +18,8 @@ You can set an option in five ways:
 - At runtime, unless the option is marked *Startup only*: `CONFIG SET maxmemory 1gb`. `CONFIG REWRITE` saves
   such changes to the configuration file.
 
+An option's [scope](high-availability.md#administration) decides what `CONFIG SET` does on the service port.
+
 If no file is given, AiKv reads `./config.toml` if it exists.
 
 Keys in `config.toml` can be written with `_` or `-`, and options that take several values can be arrays.
@@ -89,6 +91,8 @@ pub fn config_markdown() -> String {
             out.push_str(&format!("- Environment: `{variable}`{from_file}\n"));
             if option.has(IMMUTABLE) {
                 out.push_str("- Startup only\n");
+            } else {
+                out.push_str(&format!("- Scope: {}\n", option.scope.name()));
             }
             if option.has(PROTECTED) {
                 out.push_str("- `CONFIG SET` requires `enable-protected-configs`\n");

@@ -27,7 +27,7 @@ pub(super) const NO_SEARCH_TUNING: Option<&str> = Some("AiKv's indexes use other
 #[rustfmt::skip]
 macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
     $($table)*
-    Server {
+    Server(Scope::Node) {
         /// Accept Multipath TCP connections from clients.
         "mptcp" mptcp: bool = false, YesNo, MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
         /// Addresses to listen on for RDMA connections.
@@ -78,12 +78,12 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "min-string-size-avoid-copy-reply-threaded" min_string_size_avoid_copy_reply_threaded: u32 = 65536,
             int(0, INT_MAX), MODIFIABLE | HIDDEN, note: NO_IO_TUNING;
     }
-    Clients {
+    Clients(Scope::Cluster) {
         /// RESP version of new connections.
         "client-default-resp" client_default_resp: u8 = 2, int(2, 3), IMMUTABLE | HIDDEN,
             note: Some("connections always start with RESP2");
     }
-    Persistence {
+    Persistence(Scope::Node) {
         /// Whether to reject RDB files with a newer format version.
         "rdb-version-check" rdb_version_check: String = "strict".to_owned(),
             checked("strict or relaxed", strict_or_relaxed), MODIFIABLE,
@@ -92,7 +92,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "aof-load-corrupt-tail-max-size" aof_load_corrupt_tail_max_size: u64 = 0, int(0, LONG_MAX),
             MODIFIABLE, note: Some("repair a corrupt AOF with `aikv --check-aof --fix`");
     }
-    Logging {
+    Logging(Scope::Node) {
         /// Run a memory test after a crash.
         "crash-memcheck-enabled" crash_memcheck_enabled: bool = true, YesNo, MODIFIABLE,
             note: Some("AiKv has no memory test");
@@ -102,12 +102,12 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "debug-context" debug_context: String = String::new(), TEXT, MODIFIABLE | HIDDEN,
             note: Some("crash reports have no such field");
     }
-    Security {
+    Security(Scope::Cluster) {
         /// Which clients may run MODULE.
         "enable-module-command" enable_module_command: YesNoLocal = YesNoLocal::No, OneOf, IMMUTABLE,
             note: NO_MODULES;
     }
-    Memory {
+    Memory(Scope::Cluster) {
         /// Effort spent on deleting expired keys in the background, from 1 to 10.
         "active-expire-effort" active_expire_effort: u32 = 1, int(1, 10), MODIFIABLE,
             note: Some("AiKv always deletes keys when they expire");
@@ -127,7 +127,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "lazyexpire-nested-arbitrary-keys" lazyexpire_nested_arbitrary_keys: bool = true, YesNo,
             MODIFIABLE | HIDDEN, note: Some("AiKv always deletes keys when they expire");
     }
-    Types {
+    Types(Scope::Cluster) {
         /// Number of threads for time series queries that span shards.
         "ts-num-threads" ts_num_threads: u32 = 3, int(1, 16), MODIFIABLE,
             note: Some("time series queries run on the main thread, in time slices");
@@ -135,7 +135,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "vset-force-single-threaded-execution" vset_force_single_threaded_execution: bool = false, YesNo,
             MODIFIABLE, note: Some("vector set commands always run on the main thread");
     }
-    Replication {
+    Replication(Scope::Node) {
         /// Send the RDB to replicas over a separate connection during a full resync.
         "dual-channel-replication-enabled" dual_channel_replication_enabled: bool = false, YesNo, MODIFIABLE,
             note: SINGLE_CONNECTION;
@@ -148,7 +148,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Send the RDB to replicas over a separate connection (Redis option).
         "repl-rdb-channel" repl_rdb_channel: bool = true, YesNo, MODIFIABLE | HIDDEN, note: SINGLE_CONNECTION;
     }
-    Cluster {
+    Cluster(Scope::Node) {
         /// File in which a node stores its cluster configuration.
         "cluster-config-file" cluster_config_file: String = "nodes.conf".to_owned(), TEXT, IMMUTABLE,
             note: Some("the topology is stored in the `cluster` directory inside the data directory");
@@ -214,7 +214,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "cluster-message-gossip-perc" cluster_message_gossip_perc: u32 = 10, int(1, 100), MODIFIABLE | HIDDEN,
             note: Some("nodes use Raft instead of gossip");
     }
-    Search {
+    Search(Scope::Cluster) {
         /// Number of threads that run queries.
         "search-workers" search_workers: u32 = 0, int(0, UINT_MAX), MODIFIABLE, note: NO_SEARCH_THREADS;
         /// Number of threads that run during loading and resharding.
@@ -345,7 +345,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "search-friso-ini" search_friso_ini: String = String::new(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE,
             note: Some("Chinese text is indexed without a dictionary");
     }
-    Tls {
+    Tls(Scope::Node) {
         /// File with Diffie-Hellman parameters.
         "tls-dh-params-file" tls_dh_params_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
             apply: ApplyHook::Tls, note: NO_DH;
@@ -353,7 +353,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "tls-session-cache-size" tls_session_cache_size: u32 = 20480, int(0, INT_MAX), MODIFIABLE,
             note: NO_SESSIONS;
     }
-    Lua {
+    Lua(Scope::Cluster) {
         /// Give scripts access to deprecated Lua functions.
         "lua-enable-deprecated-api" lua_enable_deprecated_api: bool = false, YesNo, MODIFIABLE | HIDDEN,
             aliases: &["lua-enable-insecure-api"],

@@ -4,6 +4,8 @@
 //! `Setting` that parses it, and its flags. Optional attributes follow: the TOML key, a command line alias,
 //! aliases and the apply hook. Options that are accepted but have no effect are in the `ignored` module.
 //!
+//! Each section declares the [`Scope`] of its options. An entry that differs has the attribute `scope`.
+//!
 //! The doc comment of an entry is the user-facing description in `docs/config.md`. Its first line is also the
 //! help text in zsh completion, so that line should be a complete sentence.
 //!
@@ -17,14 +19,14 @@ use super::ignored::*;
 use super::setting::*;
 use super::{
     ALLOW_SAME_VALUE, ApplyHook, DENY_LOADING, HIDDEN, IMMUTABLE, MODIFIABLE, MULTI_ARG, PROTECTED,
-    SENSITIVE, VOLATILE,
+    SENSITIVE, Scope, VOLATILE,
 };
 use aikv_sys::util::num::parse_f64;
 use aikv_timeseries::{DuplicatePolicy, Encoding, parse_compaction_policy};
 use std::path::PathBuf;
 
 options_with_ignored! {
-    Server {
+    Server(Scope::Node) {
         /// Addresses to listen on.
         /// `*` means all IPv4 addresses and `::*` all IPv6 addresses. Prefix an address with `-` to skip it
         /// if it is unavailable on this host.
@@ -56,7 +58,8 @@ options_with_ignored! {
         /// Path of the PID file. If empty, a PID file is written only when `daemonize` is enabled.
         "pidfile" pidfile: String = String::new(), TEXT, IMMUTABLE;
         /// Frequency of periodic background tasks, in runs per second.
-        "hz" hz: u32 = 10, Int { clamp: Some((1, 500)), ..int(0, INT_MAX) }, MODIFIABLE, apply: ApplyHook::Hz;
+        "hz" hz: u32 = 10, Int { clamp: Some((1, 500)), ..int(0, INT_MAX) }, MODIFIABLE, apply: ApplyHook::Hz,
+            scope: Scope::Cluster;
         /// Maximum time in seconds that a shutdown waits for lagging replicas to catch up.
         "shutdown-timeout" shutdown_timeout: u32 = 10, int(0, INT_MAX), MODIFIABLE;
         /// SHUTDOWN modifiers to apply on SIGINT.
@@ -78,7 +81,8 @@ options_with_ignored! {
         "proc-title-template" proc_title_template: String = "{title} {listen-addr} {server-mode}".to_owned(),
             checked("text with variables in braces", proc_title), MODIFIABLE, apply: ApplyHook::ProcTitle;
         /// Locale used to compare strings in SORT ... ALPHA.
-        "locale-collate" locale_collate: String = String::new(), TEXT, MODIFIABLE, apply: ApplyHook::Locale;
+        "locale-collate" locale_collate: String = String::new(), TEXT, MODIFIABLE, apply: ApplyHook::Locale,
+            scope: Scope::Cluster;
         /// CPUs to pin the server to.
         "server-cpulist" server_cpulist: String = String::new(), CpuList, IMMUTABLE,
             aliases: &["server_cpulist"];
@@ -92,11 +96,12 @@ options_with_ignored! {
         /// Clients enable features by this version. It also selects the default scorer of search and the
         /// layout of a few replies. Below 8, JSON.DEL keeps a document that it has emptied.
         "announce-redis-version" announce_redis_version: String = String::new(),
-            checked("a version such as 8.2.0", version), MODIFIABLE;
+            checked("a version such as 8.2.0", version), MODIFIABLE, scope: Scope::Cluster;
     }
-    Clients {
+    Clients(Scope::Cluster) {
         /// Maximum number of connected clients.
-        "maxclients" maxclients: u32 = 10000, int(1, UINT_MAX), MODIFIABLE, apply: ApplyHook::Maxclients;
+        "maxclients" maxclients: u32 = 10000, int(1, UINT_MAX), MODIFIABLE, apply: ApplyHook::Maxclients,
+            scope: Scope::Node;
         /// Disconnect a client after it has been idle for this many seconds. 0 disables the timeout.
         "timeout" timeout: u32 = 0, int(0, INT_MAX), MODIFIABLE;
         /// Interval between TCP keepalive probes, in seconds. 0 disables keepalive.
@@ -134,7 +139,7 @@ options_with_ignored! {
         /// Above the limit, the oldest keys are invalidated.
         "tracking-table-max-keys" tracking_table_max_keys: usize = 1_000_000, int(0, LONG_MAX), MODIFIABLE;
     }
-    Storage {
+    Storage(Scope::Node) {
         /// Storage engine. Both engines serve all data from memory.
         /// `memory` writes to disk only as configured by `save` and `appendonly`. `aidb` always keeps an
         /// append-only file (AOF), plus RDB snapshots as configured by `save`, and locks `data_dir` against
@@ -146,7 +151,7 @@ options_with_ignored! {
         "dir" dir: PathBuf = PathBuf::from("."), Directory, MODIFIABLE | PROTECTED | DENY_LOADING | VOLATILE,
             toml: Some("data_dir"), flag: Some("data-dir"), apply: ApplyHook::Dir;
     }
-    Persistence {
+    Persistence(Scope::Node) {
         /// Save points for RDB snapshots, as pairs of seconds and changes. Empty disables them.
         /// A snapshot is saved when, for any pair, that much time has passed and at least that many changes
         /// were made since the last snapshot.
@@ -180,7 +185,7 @@ options_with_ignored! {
         /// Count the deep validation of RESTORE payloads in INFO.
         /// AiKv always validates payloads fully, regardless of this option.
         "sanitize-dump-payload" sanitize_dump_payload: SanitizeDumpPayload = SanitizeDumpPayload::No, OneOf,
-            MODIFIABLE;
+            MODIFIABLE, scope: Scope::Cluster;
         /// Log every write to the append-only file (AOF).
         "appendonly" appendonly: bool = false, YesNo, MODIFIABLE | DENY_LOADING, apply: ApplyHook::Appendonly;
         /// Base name of the AOF files.
@@ -229,12 +234,12 @@ options_with_ignored! {
         /// Delay in microseconds after loading each key. For tests.
         "key-load-delay" key_load_delay: i32 = 0, int(i32::MIN as i128, INT_MAX), MODIFIABLE | HIDDEN;
     }
-    Logging {
+    Logging(Scope::Node) {
         /// Minimum severity of messages in the server log.
         /// Use `error`, `warn`, `info`, `debug` or `trace`, or the Redis names `warning`, `notice` (same as
         /// `info`), `verbose`, `debug` and `nothing`.
         "loglevel" loglevel: LogLevel = LogLevel::Notice, OneOf, MODIFIABLE, toml: Some("level"),
-            apply: ApplyHook::Log;
+            apply: ApplyHook::Log, scope: Scope::Cluster;
         /// Path of the server log file. Empty logs to standard output.
         "logfile" logfile: String = String::new(), TEXT, IMMUTABLE, toml: Some("file");
         /// Write the server log to standard output. `auto` does so only if there is no log file.
@@ -267,7 +272,8 @@ options_with_ignored! {
         /// Log registers, a stack trace and server state when the process crashes.
         "crash-log-enabled" crash_log_enabled: bool = true, YesNo, MODIFIABLE, apply: ApplyHook::CrashLog;
         /// Omit keys and values from the server log.
-        "hide-user-data-from-log" hide_user_data_from_log: bool = false, YesNo, MODIFIABLE;
+        "hide-user-data-from-log" hide_user_data_from_log: bool = false, YesNo, MODIFIABLE,
+            scope: Scope::Cluster;
         /// Check internal invariants after every event loop iteration. For tests.
         "enable-debug-assert" enable_debug_assert: bool = false, YesNo, IMMUTABLE | HIDDEN;
         /// Exit instead of aborting on a panic. For tests.
@@ -278,7 +284,7 @@ options_with_ignored! {
         /// File to which all requests and replies are written. For tests.
         "req-res-logfile" req_res_logfile: String = String::new(), TEXT, IMMUTABLE | HIDDEN;
     }
-    Slowlog {
+    Slowlog(Scope::Cluster) {
         /// Record commands in the slow log if they take longer than this many microseconds.
         /// 0 records every command, and -1 disables the slow log.
         "slowlog-log-slower-than" slowlog_log_slower_than: i64 = 10000, int(-1, LONG_MAX), MODIFIABLE,
@@ -304,7 +310,7 @@ options_with_ignored! {
         "commandlog-large-reply-max-len" commandlog_large_reply_max_len: usize = 128, int(0, LONG_MAX),
             MODIFIABLE, apply: ApplyHook::Slowlog;
     }
-    Latency {
+    Latency(Scope::Cluster) {
         /// Duration in milliseconds at which an event is recorded for LATENCY. 0 disables this.
         "latency-monitor-threshold" latency_monitor_threshold: u64 = 0, int(0, LONG_MAX), MODIFIABLE;
         /// Keep a latency histogram for each command.
@@ -314,7 +320,7 @@ options_with_ignored! {
             99.9],
             Percentiles, MODIFIABLE | MULTI_ARG;
     }
-    Metrics {
+    Metrics(Scope::Node) {
         /// HTTP port for the dashboard (`/`), Prometheus (`/metrics`) and health checks (`/health`).
         /// 0 disables the HTTP server.
         "metrics-port" metrics_port: u16 = 0, PORT, IMMUTABLE | ALLOW_SAME_VALUE, toml: Some("port");
@@ -326,7 +332,7 @@ options_with_ignored! {
         "metrics-password" metrics_password: Secret = Secret::default(), TEXT, MODIFIABLE | SENSITIVE,
             toml: Some("password");
     }
-    Security {
+    Security(Scope::Cluster) {
         /// Password for the `default` user. Empty means no password.
         "requirepass" requirepass: Password = Password::default(), AnyBytes, MODIFIABLE | SENSITIVE,
             apply: ApplyHook::RequirePass;
@@ -342,7 +348,7 @@ options_with_ignored! {
         /// Which clients may run DEBUG.
         "enable-debug-command" enable_debug_command: YesNoLocal = YesNoLocal::Local, OneOf, IMMUTABLE;
     }
-    Memory {
+    Memory(Scope::Cluster) {
         /// Memory limit, enforced according to `maxmemory-policy`. 0 means no limit.
         "maxmemory" maxmemory: u64 = 0, Memory { min: 0, max: u64::MAX }, MODIFIABLE,
             apply: ApplyHook::Maxmemory;
@@ -372,7 +378,7 @@ options_with_ignored! {
         "lazyfree-lazy-user-flush" lazyfree_lazy_user_flush: bool = false, YesNo, MODIFIABLE;
         /// Let jemalloc return unused memory to the OS from a background thread.
         "jemalloc-bg-thread" jemalloc_bg_thread: bool = true, YesNo, MODIFIABLE,
-            apply: ApplyHook::JemallocThread;
+            apply: ApplyHook::JemallocThread, scope: Scope::Node;
         /// Number of threads for client sockets and TLS, including the main thread, which runs all commands.
         /// Raise it if the main thread is saturated by clients that do not pipeline, and other CPUs are idle.
         /// At most one additional thread is started for each available CPU.
@@ -384,11 +390,11 @@ options_with_ignored! {
         /// Adjust the score that the kernel's OOM killer uses for this process.
         /// `yes` and `relative` add `oom-score-adj-values` to the initial score; `absolute` replaces it.
         "oom-score-adj" oom_score_adj: OomScoreAdj = OomScoreAdj::No, OneOf, MODIFIABLE,
-            apply: ApplyHook::OomScoreAdj;
+            apply: ApplyHook::OomScoreAdj, scope: Scope::Node;
         /// OOM score adjustments for a primary, a replica and a background child process.
         "oom-score-adj-values" oom_score_adj_values: [i32; 3] = [0, 200, 800], OomScores,
             MODIFIABLE | MULTI_ARG,
-            apply: ApplyHook::OomScoreAdj;
+            apply: ApplyHook::OomScoreAdj, scope: Scope::Node;
         /// Enable active defragmentation.
         /// Keys and values are moved incrementally so that fragmented pages can be returned to the OS.
         "activedefrag" activedefrag: bool = false, YesNo, MODIFIABLE;
@@ -407,7 +413,7 @@ options_with_ignored! {
         "active-defrag-max-scan-fields" active_defrag_max_scan_fields: usize = 1000, int(1, LONG_MAX),
             MODIFIABLE;
     }
-    Types {
+    Types(Scope::Cluster) {
         /// Maximum number of fields in a hash that uses the compact listpack encoding.
         "hash-max-listpack-entries" hash_max_listpack_entries: usize = 512, int(0, LONG_MAX), MODIFIABLE,
             aliases: &["hash-max-ziplist-entries"], apply: ApplyHook::Encodings;
@@ -501,7 +507,7 @@ options_with_ignored! {
         "ts-compaction-policy" ts_compaction_policy: String = String::new(),
             checked("rules such as avg:1M:30d", compaction_policy), MODIFIABLE;
     }
-    Search {
+    Search(Scope::Cluster) {
         /// Dialect of queries that have no DIALECT argument.
         "search-default-dialect" search_default_dialect: u8 = 1, int(1, 4), MODIFIABLE;
         /// Scoring function of queries that have no SCORER argument.
@@ -549,7 +555,7 @@ options_with_ignored! {
         /// Number of rows per read of a cursor that has no COUNT argument.
         "search-cursor-read-size" search_cursor_read_size: usize = 1000, int(1, INT_MAX), MODIFIABLE;
     }
-    Pubsub {
+    Pubsub(Scope::Cluster) {
         /// Keyspace notifications to publish, as flag characters. Empty disables them.
         /// Channel types: `K` per key, `E` per event. Event classes: `g` generic, `$` string, `l` list, `s`
         /// set, `h` hash, `z` sorted set, `x` expired, `e` evicted, `t` stream, `d` module, `A` all of these;
@@ -559,7 +565,7 @@ options_with_ignored! {
             MODIFIABLE,
             apply: ApplyHook::Notify;
     }
-    Lua {
+    Lua(Scope::Cluster) {
         /// Time in milliseconds after which a running script is considered busy. 0 means no limit.
         /// Other clients then get BUSY errors and can run SCRIPT KILL or FUNCTION KILL.
         "busy-reply-threshold" busy_reply_threshold: u64 = 5000, int(0, LONG_MAX), MODIFIABLE,
@@ -569,7 +575,7 @@ options_with_ignored! {
         "lua-memory-limit" lua_memory_limit: u64 = 1 << 30, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE,
             apply: ApplyHook::Scripts;
     }
-    Replication {
+    Replication(Scope::Node) {
         /// Host and port of the primary to replicate from.
         "replicaof" replicaof: Option<PrimaryAddress> = None, ReplicaOf, IMMUTABLE | MULTI_ARG,
             aliases: &["slaveof"];
@@ -581,7 +587,8 @@ options_with_ignored! {
             aliases: &["primaryauth"];
         /// Suspend expiration and eviction while a migration tool imports data into this server.
         /// The tool identifies itself with CLIENT IMPORT-SOURCE and can then access expired keys.
-        "import-mode" import_mode: bool = false, YesNo, MODIFIABLE, apply: ApplyHook::ClientMemory;
+        "import-mode" import_mode: bool = false, YesNo, MODIFIABLE, apply: ApplyHook::ClientMemory,
+            scope: Scope::Leader;
         /// Let a replica serve possibly stale data while it is disconnected from its primary.
         "replica-serve-stale-data" replica_serve_stale_data: bool = true, YesNo, MODIFIABLE,
             aliases: &["slave-serve-stale-data"];
@@ -610,21 +617,22 @@ options_with_ignored! {
         "replica-priority" replica_priority: u32 = 100, int(0, INT_MAX), MODIFIABLE,
             aliases: &["slave-priority"];
         /// Close a replication connection after this many seconds without data from the other side.
-        "repl-timeout" repl_timeout: u32 = 60, int(1, INT_MAX), MODIFIABLE;
+        "repl-timeout" repl_timeout: u32 = 60, int(1, INT_MAX), MODIFIABLE, scope: Scope::Cluster;
         /// Interval in seconds at which a primary pings its replicas.
         "repl-ping-replica-period" repl_ping_replica_period: u32 = 10, int(1, INT_MAX), MODIFIABLE,
-            aliases: &["repl-ping-slave-period"];
+            aliases: &["repl-ping-slave-period"], scope: Scope::Cluster;
         /// Size of the replication backlog, which keeps recent writes for partial resyncs.
         "repl-backlog-size" repl_backlog_size: u64 = 1 << 20, Memory { min: 1, max: SIGNED_MAX }, MODIFIABLE,
-            apply: ApplyHook::ReplBacklog;
+            apply: ApplyHook::ReplBacklog, scope: Scope::Cluster;
         /// Free the replication backlog after this many seconds without replicas. 0 never frees it.
-        "repl-backlog-ttl" repl_backlog_ttl: u64 = 3600, int(0, LONG_MAX), MODIFIABLE;
+        "repl-backlog-ttl" repl_backlog_ttl: u64 = 3600, int(0, LONG_MAX), MODIFIABLE, scope: Scope::Cluster;
         /// Disable TCP_NODELAY on replica connections, so that the kernel coalesces small packets.
         "repl-disable-tcp-nodelay" repl_disable_tcp_nodelay: bool = false, YesNo, MODIFIABLE;
         /// Stream the RDB to replicas during a full resync instead of writing it to disk first.
         "repl-diskless-sync" repl_diskless_sync: bool = true, YesNo, MODIFIABLE;
         /// Time in seconds to wait for more replicas before starting a diskless full resync.
-        "repl-diskless-sync-delay" repl_diskless_sync_delay: u32 = 5, int(0, INT_MAX), MODIFIABLE;
+        "repl-diskless-sync-delay" repl_diskless_sync_delay: u32 = 5, int(0, INT_MAX), MODIFIABLE,
+            scope: Scope::Cluster;
         /// Start a diskless full resync as soon as this many replicas are waiting.
         /// 0 always waits for the whole `repl-diskless-sync-delay`.
         "repl-diskless-sync-max-replicas" repl_diskless_sync_max_replicas: u32 = 0, int(0, INT_MAX),
@@ -638,15 +646,15 @@ options_with_ignored! {
         /// Reject writes if fewer than this many replicas are within `min-replicas-max-lag`.
         /// 0 disables the check.
         "min-replicas-to-write" min_replicas_to_write: u32 = 0, int(0, INT_MAX), MODIFIABLE,
-            aliases: &["min-slaves-to-write"], apply: ApplyHook::GoodReplicas;
+            aliases: &["min-slaves-to-write"], apply: ApplyHook::GoodReplicas, scope: Scope::Cluster;
         /// Maximum lag in seconds for a replica to count toward `min-replicas-to-write`.
         "min-replicas-max-lag" min_replicas_max_lag: u32 = 10, int(0, INT_MAX), MODIFIABLE,
-            aliases: &["min-slaves-max-lag"], apply: ApplyHook::GoodReplicas;
+            aliases: &["min-slaves-max-lag"], apply: ApplyHook::GoodReplicas, scope: Scope::Cluster;
         /// How to react when a command from the primary or the AOF fails.
         "propagation-error-behavior" propagation_error_behavior: PropagationErrorBehavior =
             PropagationErrorBehavior::Ignore, OneOf, MODIFIABLE;
     }
-    Cluster {
+    Cluster(Scope::Node) {
         /// Run as a cluster node.
         "cluster-enabled" cluster_enabled: bool = false, YesNo, IMMUTABLE;
         /// How the cluster divides its data.
@@ -679,10 +687,11 @@ options_with_ignored! {
         "cluster-secret-file" cluster_secret_file: String = String::new(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Time in milliseconds after which an unreachable node is considered to be failing.
         "cluster-node-timeout" cluster_node_timeout: u64 = 15000, int(0, LONG_MAX), MODIFIABLE,
-            apply: ApplyHook::Cluster;
+            apply: ApplyHook::Cluster, scope: Scope::Cluster;
         /// Time in milliseconds that one command or script may block a primary before a replica takes over.
         /// A replica that is blocked for this long does not become primary. 0 disables the timeout.
-        "cluster-stuck-timeout" cluster_stuck_timeout: u64 = 15000, int(0, INT_MAX), MODIFIABLE;
+        "cluster-stuck-timeout" cluster_stuck_timeout: u64 = 15000, int(0, INT_MAX), MODIFIABLE,
+            scope: Scope::Cluster;
         /// Disk space that a node keeps free for deletions, in addition to the room for its next snapshot.
         /// A shard without this space rejects new data. 0 uses an eighth of the disk, up to 256 MiB.
         "cluster-disk-reserve" cluster_disk_reserve: u64 = 0, Memory { min: 0, max: 1 << 60 }, MODIFIABLE;
@@ -713,7 +722,7 @@ options_with_ignored! {
         /// `quorum` waits until a majority of the shard has the write. `local` replies immediately, as Redis
         /// does, so a failover can lose acknowledged writes.
         "cluster-write-acks" cluster_write_acks: WriteAcks = WriteAcks::Quorum, OneOf, MODIFIABLE,
-            apply: ApplyHook::Cluster;
+            apply: ApplyHook::Cluster, scope: Scope::Cluster;
         /// Reject all commands while any hash slot is not served.
         "cluster-require-full-coverage" cluster_require_full_coverage: bool = true, YesNo, MODIFIABLE;
         /// Serve reads while the cluster is down.
@@ -742,7 +751,7 @@ options_with_ignored! {
         /// Interval between pings to other nodes, in milliseconds. 0 uses the default. For tests.
         "cluster-ping-interval" cluster_ping_interval: u64 = 0, int(0, LONG_MAX), MODIFIABLE | HIDDEN;
     }
-    Tls {
+    Tls(Scope::Node) {
         /// TCP port for TLS connections. 0 disables it.
         "tls-port" tls_port: u16 = 0, int(0, 65535), MODIFIABLE, apply: ApplyHook::TlsPort;
         /// Server certificate file, in PEM format.

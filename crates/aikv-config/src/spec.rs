@@ -28,6 +28,30 @@ pub(crate) const VOLATILE: OptionFlags = 64;
 /// in AiKv have this flag, so that those tools work.
 pub(crate) const ALLOW_SAME_VALUE: OptionFlags = 128;
 
+/// What an option or an administrative command concerns. The scope decides how the service port of
+/// `cluster-mode single` treats a request. A node's own port accepts every scope.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Scope {
+    /// One machine, such as its files or sockets. The service port refuses the request, because its clients
+    /// cannot choose the machine.
+    Node,
+    /// The whole cluster. A change is replicated.
+    Cluster,
+    /// The cluster's connections, statistics and temporary modes, which exist only on the current leader.
+    Leader,
+}
+
+impl Scope {
+    /// Returns the name that the documentation uses.
+    pub fn name(self) -> &'static str {
+        match self {
+            Scope::Node => "node",
+            Scope::Cluster => "cluster",
+            Scope::Leader => "leader",
+        }
+    }
+}
+
 /// The action needed to put a changed option into effect. The server performs the action, so that this
 /// crate does not depend on other subsystems. Variants are named after their option or subsystem.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -178,6 +202,8 @@ pub struct OptionSpec {
     /// An additional name on the command line.
     pub(crate) flag: Option<&'static str>,
     pub(crate) flags: OptionFlags,
+    /// Defaults to the scope of the section, or to `Node` for an `IMMUTABLE` option.
+    pub scope: Scope,
     /// The action to run after a change.
     pub(crate) apply: ApplyHook,
     /// If set, the option is accepted but ignored, and this text explains why.
@@ -194,13 +220,14 @@ pub struct OptionSpec {
 
 impl OptionSpec {
     /// Defaults for the attributes that an entry of the option table omits.
-    pub(super) const BASE: OptionSpec = OptionSpec {
+    const BASE: OptionSpec = OptionSpec {
         name: "",
         aliases: &[],
         section: Section::Server,
         toml: None,
         flag: None,
         flags: 0,
+        scope: Scope::Node,
         apply: ApplyHook::None,
         note: None,
         doc: &[],
@@ -208,6 +235,17 @@ impl OptionSpec {
         view: |_| unreachable!("every entry sets `view`"),
         is_equal: |_, _| true,
     };
+
+    /// Returns the defaults for an entry with `flags` in a section of the table that declares `scope`.
+    pub(super) const fn base(scope: Scope, flags: OptionFlags) -> OptionSpec {
+        OptionSpec { scope: if flags & IMMUTABLE == 0 { scope } else { Scope::Node }, ..OptionSpec::BASE }
+    }
+
+    /// Returns true if the Raft log may carry the option's value. The log holds no secrets, so `requirepass`
+    /// is replicated as a password hash of the default user instead.
+    pub fn is_replicated(&self) -> bool {
+        self.scope == Scope::Cluster && !self.has(SENSITIVE)
+    }
 
     /// Returns the option's value in `config`, for formatting.
     pub fn value<'a>(&self, config: &'a Config) -> Box<dyn OptionValue + 'a> {
@@ -233,7 +271,7 @@ impl OptionSpec {
 /// Generates `Config`, its `Default` implementation and `OPTIONS` from entries of the form `"name" field:
 /// type = default, setting, flags, attribute: value, ...;`.
 macro_rules! options {
-    ($( $section:ident { $(
+    ($( $section:ident ($scope:expr) { $(
         $(#[doc = $doc:literal])+
         $name:literal $field:ident : $type:ty = $default:expr, $kind:expr, $flags:expr $(,
             $attribute:ident : $value:expr)*;
@@ -291,7 +329,7 @@ macro_rules! options {
                 view: |config| Box::new(super::setting::Typed { setting: $kind, value: &config.$field }),
                 is_equal: |one, other| one.$field == other.$field,
                 $( $attribute: $value, )*
-                ..super::OptionSpec::BASE
+                ..super::OptionSpec::base($scope, $flags)
             };
             SPEC
         }, )+ )+ ];

@@ -3,7 +3,6 @@
 //! the primary must serve the requested slots during the whole computation. Second, the primary must not send
 //! the part until all writes that the part depends on are committed.
 
-use crate::cluster::raft_log::append_lease_probe;
 use crate::cluster::state::ClusterState;
 use crate::cluster::{Cluster, ClusterCtx};
 use crate::lifecycle::Lifecycle;
@@ -355,11 +354,7 @@ impl ClusterState {
         if ctx.config.cluster_write_acks != WriteAcks::Quorum {
             return ReplOffset::default();
         }
-        let now_us = ctx.time.clock.boot_time_us();
-        if !self.has_valid_lease(now_us) {
-            append_lease_probe(ctx.repl_stream);
-        }
-        ctx.repl_stream.end_offset()
+        self.confirm_leadership(ctx).unwrap_or(ctx.repl_stream.end_offset())
     }
 }
 

@@ -5,7 +5,7 @@
 //! cluster whose first snapshot cannot be loaded would never elect a primary.
 
 use crate::cluster::bootstrap::NodeBootstrap;
-use crate::cluster::data_files::{standalone_data_files, unloadable_files_error};
+use crate::cluster::data_files::{OPTIONS_FIELD, USER_FIELD, standalone_data_files, unloadable_files_error};
 use aikv_cluster::wal;
 use aikv_config::Config;
 use aikv_db::search::saved::SavedCatalog;
@@ -20,14 +20,14 @@ use std::path::Path;
 /// A visitor that rejects what a node cannot or must not load.
 struct InitialDataCheck {
     databases: u32,
-    /// True if the file defines ACL users. Such a file is rejected, because it comes from outside the cluster
-    /// and is not trusted to define users.
-    has_users: bool,
+    /// True if the file defines ACL users or options. Such a file is rejected, because it comes from outside
+    /// the cluster and is not trusted to define them.
+    has_settings: bool,
 }
 
 impl RdbVisitor for InitialDataCheck {
     fn on_aux_field(&mut self, name: &[u8], _: &[u8]) {
-        self.has_users |= name == b"aikv-acl-user";
+        self.has_settings |= name == USER_FIELD.as_bytes() || name == OPTIONS_FIELD.as_bytes();
     }
 
     fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
@@ -92,14 +92,15 @@ pub(crate) fn copy_initial_data(config: &Config, bootstrap: &NodeBootstrap) -> R
 }
 
 fn verify_initial_data(config: &Config, path: &Path) -> io::Result<()> {
-    let mut check = InitialDataCheck { databases: config.databases, has_users: false };
+    let mut check = InitialDataCheck { databases: config.databases, has_settings: false };
     let limits = EncodingLimits::from_config(config);
     let mut loader = RdbLoader::new(File::open(path)?, limits, ChecksumMode::Verify);
     let mut step = || loader.step(&mut check, u64::MAX).map_err(|error| io::Error::other(error.to_string()));
     while step()? == RdbLoadStatus::More {}
-    if check.has_users {
+    if check.has_settings {
         return Err(io::Error::other(
-            "the file defines ACL users. Load it into a standalone server and run SAVE to remove them",
+            "the file defines ACL users or options. Load it into a standalone server and run SAVE to remove \
+             them",
         ));
     }
     // This check also runs when the snapshot is sent to another node. Run it now, to detect a failure

@@ -1,13 +1,15 @@
 //! Connects the keyspace to the shard's Raft log. A primary submits the writes that it has executed, and a
 //! replica applies committed entries. Role changes and Raft snapshots are handled here too.
 
+use super::settings;
+use crate::cluster::options::OptionValues;
 use crate::cluster::state::ClusterState;
 use crate::lifecycle::{LoadSource, Pause, PauseReason};
 use crate::server::Server;
 use crate::server::persistence::state::{LoadInput, LoadJob, LoadRequester};
 use crate::server::replication::primary::new_repl_id;
 use aikv_clients::acl::ReplicatedUsers;
-use aikv_clients::client::{ClientRole, Clients, CloseMode};
+use aikv_clients::client::{ClientRole, Clients};
 use aikv_cluster::ids::{ProposalId, Term};
 use aikv_cluster::raft_group::{ApplyResult, ApplyTask, FsyncedOffsets, GroupSnapshot};
 use aikv_config::WriteAcks;
@@ -76,6 +78,9 @@ impl Server {
         if is_new {
             self.cluster.expect_node().find_slots_to_trim(&self.keyspace);
             self.update_stored_users();
+        } else {
+            // Replies that were held during the failed transfer wait for the next commit.
+            self.with_node(|node, ctx| node.append_lease_probe(ctx.repl_stream));
         }
         self.refresh_derived_state();
         self.end_pause(PauseReason::Failover);
@@ -114,9 +119,8 @@ impl Server {
             if waits_for_quorum && self.repl_stream.fsynced_offset(sink) < self.repl_stream.end_offset() {
                 node.shard.mark_unresolved_writes();
             }
-            for index in self.clients.held_indexes() {
-                self.close_client(index, CloseMode::Now);
-            }
+            self.close_clients_of_term();
+            settings::end_temporary_modes(self);
             self.repl_stream.ack(sink, SinkAck::Closed);
             self.with_node(ClusterState::update_quorum_durability);
         }
@@ -182,11 +186,13 @@ impl Server {
         self.cluster.expect_node().shard.record_applied(snapshot.last_included.index);
         if snapshot.data.is_empty() {
             self.restore_replicated_users(ReplicatedUsers::default());
+            settings::adopt_options(self, OptionValues::default());
             self.with_node(ClusterState::impose_definitions);
             self.restart_aof_if_stopped();
             return self.cluster.expect_node().send_apply_result(ApplyResult::SnapshotLoaded);
         }
         let path = PathBuf::from(String::from_utf8_lossy(&snapshot.data).into_owned());
+        settings::restore_from_snapshot(self, &path);
         match self.with_persistence(|_, world| RdbLoad::open(&path, world)) {
             Ok(loading) => {
                 self.cluster.expect_node().record_snapshot_size(loading.total_bytes);
@@ -232,10 +238,10 @@ impl Server {
         let name = node.snapshots.next_file_name(self.time.clock.boot_time_us());
         let file = node.dir().join(name);
         self.repl_stream.mark_shared();
-        let users = self.acl.replicated.encode();
+        let fields = settings::snapshot_fields(self);
         let started = source.filter(|_| {
             let saving =
-                self.with_persistence(|persist, world| persist.save_raft_snapshot(world, &file, &users));
+                self.with_persistence(|persist, world| persist.save_raft_snapshot(world, &file, fields));
             if let Err(error) = &saving {
                 log::warn!("Failed to start a Raft snapshot: {error}");
                 self.cluster.expect_node().stats.snapshots_failed += 1;

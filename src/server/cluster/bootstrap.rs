@@ -1,9 +1,11 @@
 //! Starts a cluster node: from its directory, as a new single-node cluster, or through `cluster-seeds`.
 
+use super::settings::adopt_options;
 use crate::cluster::address::identifying_port;
 use crate::cluster::bootstrap::{INITIAL_SNAPSHOT, NodeBootstrap, load_node_dir, random_hex};
 use crate::cluster::data_files::check_files_of_standalone_server;
 use crate::cluster::formation::initial_data::copy_initial_data;
+use crate::cluster::options::OptionValues;
 use crate::environment::NetOp;
 use crate::lifecycle::PauseReason;
 use crate::server::Server;
@@ -103,6 +105,7 @@ impl Server {
     /// thread. The node starts as a replica.
     pub fn start_cluster_node(&mut self, bootstrap: NodeBootstrap) {
         let params = self.with_cluster(|cluster, ctx| cluster.create_node(ctx, bootstrap));
+        adopt_options(self, OptionValues::default());
         self.recover_stored_users(&params.dir);
         // End any write stall left from before a CLUSTER RESET.
         self.end_pause(PauseReason::Backpressure);

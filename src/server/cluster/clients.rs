@@ -2,9 +2,10 @@
 
 use crate::cluster::routing::Router;
 use crate::server::Server;
-use aikv_clients::client::{Client, CloseMode};
+use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::CmdError;
+use aikv_persistence::persistence::Persistence;
 
 impl Server {
     /// Returns the request router, or `None` on a standalone server.
@@ -38,6 +39,20 @@ impl Server {
         }
     }
 
+    /// Disconnects the clients that depend on a primary's term, before the primary stops holding output. Held
+    /// replies, unfinished commands and replication streams may contain writes that never commit, and an
+    /// import relies on `import-mode`.
+    pub(super) fn close_clients_of_term(&mut self) {
+        let is_unfinished = |client: &&Client| {
+            client.flags.is_import_source
+                || matches!(client.blocked.as_deref(), Some(BlockReason::Task(_) | BlockReason::LazyFree))
+        };
+        let mut indexes = self.clients.held_indexes();
+        indexes.extend(self.clients.iter().filter(is_unfinished).map(|client| client.index));
+        indexes.into_iter().for_each(|index| self.close_client(index, CloseMode::Now));
+        self.close_replicas();
+    }
+
     /// Disconnects the clients of the service port. Their pending replies are sent first, except for replies
     /// that are held back, for example until a write commits. The clients must reconnect, because their
     /// transactions, subscriptions and tracked keys do not exist on the next leader.
@@ -53,8 +68,12 @@ impl Server {
         self.update_stored_users();
         let Some(node) = self.cluster.node().filter(|_| self.config.is_single_mode()) else { return };
         let running_nodes = node.raft_status.health().running_nodes();
+        let has_current_data = node.has_applied_acl_changes(&self.lifecycle);
         if node.shard.term().is_none() || !node.is_in_data_shard() {
             self.close_service_clients();
+        }
+        if has_current_data {
+            self.with_persistence(Persistence::retire_outdated_rdb);
         }
         // Disconnect the clients that were relayed by a follower that is no longer running. TCP would take
         // minutes to notice the loss. In that time, a client blocked in a command such as BLPOP would pop

@@ -12,6 +12,7 @@
 //! - `slot_migration`: applies imported keys, and deletes exported ones.
 //! - `fan_out`: `call_cluster_wide` starts a command that involves all shards, such as a search.
 //! - `replicated_acl`: ACL changes on the service port.
+//! - `settings`: the options, scripts and temporary modes across a failover.
 //! - `transaction`: `exec_topology_transaction` runs an EXEC that may change the topology.
 
 mod apply;
@@ -22,6 +23,7 @@ mod fan_out;
 mod meet;
 mod mode_switch;
 pub(crate) mod replicated_acl;
+pub(crate) mod settings;
 mod slot_migration;
 mod transaction;
 

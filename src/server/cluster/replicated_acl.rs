@@ -30,6 +30,7 @@ impl Server {
         }
         let rules = self.acl.rules_to_replicate(name);
         self.acl.replicated.insert(name, &rules);
+        self.acl.warn_if_overridden(name);
         self.acl.mark_stored_users_outdated();
         let args = OwnedArgs::from_slices(&[b"REPLCONF", REPLCONF_ACL_USER.as_bytes(), name, &rules]);
         self.repl_stream.also_propagate(client.db, args);
@@ -108,8 +109,12 @@ impl Server {
         if self.config.cluster_ignore_replicated_acl {
             return;
         }
-        match self.acl.resolve_user(name) {
-            Some(user) if self.acl.user(name) == Some(&user) => {}
+        let resolved = self.acl.resolve_user(name);
+        if self.acl.user(name) == resolved.as_ref() {
+            return;
+        }
+        self.acl.warn_if_overridden(name);
+        match resolved {
             Some(user) => {
                 // As in Redis, removing a password normally leaves the user's sessions open. While this node
                 // still uses its stored copy of the users, however, a client may have logged in with a
@@ -151,6 +156,7 @@ impl Server {
         if !client.conn.is_service && !self.config.cluster_ignore_replicated_acl {
             let resolve = |name: &Vec<u8>| Some((name.clone(), self.acl.resolve_user(name)?));
             users = all_names.iter().filter_map(resolve).collect();
+            all_names.iter().for_each(|name| self.acl.warn_if_overridden(name));
         }
         self.change_all_users(users, client);
         all_names.iter().for_each(|name| self.replicate_user(client, name));

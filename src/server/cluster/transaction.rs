@@ -71,7 +71,6 @@ impl Server {
             return true;
         }
         let write = |server: &mut Server, client: &mut Client, _: &BlockReason| {
-            let start = client.output_end();
             server.write_exec_reply(client, &reply, |index| {
                 let own_result = match result {
                     Err(TopologyError::InBatch(results)) => &results[index],
@@ -83,10 +82,6 @@ impl Server {
                 // After the client is unblocked, the server holds the reply until the replication stream is
                 // durable up to `client.write_offset`.
                 client.write_offset = client.write_offset.max(access.end_offset);
-                let exec = client.last_command;
-                server.with_node(|node, ctx| {
-                    node.hold_reply_without_lease(ctx, client, start, exec.into_iter())
-                });
             }
         };
         self.unblock_with_reply(reply.client_id, |reason| matches!(reason, BlockReason::Cluster), write);

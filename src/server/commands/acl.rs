@@ -7,7 +7,7 @@ use aikv_clients::acl::{AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Sel
 use aikv_db::command::Outcome;
 use aikv_db::command::args::{int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult, wrong_arity};
-use aikv_db::command::spec::{ACL_NAMES, Acl, Flags, SPEC, Spec};
+use aikv_db::command::spec::{ACL_NAMES, Acl, Flags, SPEC, Scope, Spec};
 use aikv_db::resp::Reply;
 use aikv_sys::clock::UnixMs;
 use aikv_sys::log;
@@ -48,6 +48,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "acl|deluser",
+            scope: Some(Scope::Cluster),
             arity: -3,
             flags: SECRET,
             summary: "Deletes users and closes their connections.",
@@ -61,6 +62,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "acl|dryrun",
+            scope: Some(Scope::Cluster),
             arity: -4,
             since: "7.0.0",
             summary: "Checks whether a user may run a command, without running it.",
@@ -83,6 +85,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "acl|getuser",
+            scope: Some(Scope::Cluster),
             arity: 3,
             flags: SECRET,
             summary: "Returns the ACL rules of a user.",
@@ -110,6 +113,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "acl|list",
+            scope: Some(Scope::Cluster),
             arity: 2,
             summary: "Returns the rules of all users in ACL file format.",
             complexity: PER_USER,
@@ -120,6 +124,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "acl|load",
+            scope: Some(Scope::Cluster),
             arity: 2,
             summary: "Reloads the users from the ACL file.",
             complexity: PER_USER,
@@ -130,6 +135,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "acl|log",
+            scope: Some(Scope::Leader),
             arity: -2,
             summary: "Returns or clears the log of recent ACL denials.",
             complexity: "O(N) with N being the number of entries shown.",
@@ -142,6 +148,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "acl|save",
+            scope: Some(Scope::Node),
             arity: 2,
             summary: "Saves the users to the ACL file.",
             complexity: PER_USER,
@@ -153,6 +160,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "acl|setuser",
+            scope: Some(Scope::Cluster),
             arity: -3,
             flags: SECRET,
             summary: "Creates a user or modifies its rules.",
@@ -170,6 +178,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "acl|users",
+            scope: Some(Scope::Cluster),
             arity: 2,
             summary: "Lists the names of all users.",
             complexity: PER_USER,

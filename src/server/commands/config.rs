@@ -1,13 +1,17 @@
-//! CONFIG GET, SET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
+//! CONFIG GET, SET, UNSET, REWRITE and RESETSTAT, and the hooks that put changed options into effect.
 
 use crate::cluster::state::ClusterState;
 use crate::environment::{Environment, NetOp};
+use crate::server::cluster::settings::{check_scope, propagate_options, replicate_options};
 use crate::server::process::{apply_crash_log, apply_jemalloc_thread, apply_watchdog};
 use crate::server::{Server, ServerCtx, ServerHandler};
-use aikv_config::{ApplyHook, Config, ConfigCaller, ConfigSyntax, RewriteScope, SetError};
+use aikv_config::{
+    ApplyHook, Config, ConfigCaller, ConfigSyntax, OptionSpec, PendingApply, RewriteScope, SetError, lookup,
+};
 use aikv_db::command::Outcome;
-use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::command::args::is_keyword;
+use aikv_db::command::error::{CmdError, CmdResult, MAX_QUOTED_BYTES, clip};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Scope, Spec};
 use aikv_db::keyspace::LazyFreeOptions;
 use aikv_db::keyspace::lru_lfu::AccessPolicy;
 use aikv_persistence::persistence::Persistence;
@@ -17,6 +21,7 @@ use aikv_sys::util::sort::ColdSort;
 use std::path::Path;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::LOADING).with(Flags::STALE);
+const REQUIREPASS: &str = "requirepass";
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
@@ -35,6 +40,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "config|get",
+            scope: Some(Scope::Cluster),
             arity: -3,
             flags: ADMIN,
             group: "server",
@@ -50,6 +56,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "config|set",
+            scope: Some(Scope::Cluster),
             arity: -4,
             flags: ADMIN.with(Flags::SENSITIVE_OPTIONS),
             group: "server",
@@ -65,7 +72,22 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
     (
         Spec {
+            name: "config|unset",
+            scope: Some(Scope::Cluster),
+            arity: -3,
+            flags: ADMIN,
+            group: "server",
+            summary: "Returns parameters that were set on the service port to each node's configured value.",
+            complexity: "O(N) when N is the number of configuration parameters provided",
+            usage: "parameter [parameter ...]",
+            ..SPEC
+        },
+        ServerHandler::Server(config_unset),
+    ),
+    (
+        Spec {
             name: "config|resetstat",
+            scope: Some(Scope::Leader),
             arity: 2,
             flags: ADMIN,
             group: "server",
@@ -79,6 +101,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "config|rewrite",
+            scope: Some(Scope::Node),
             arity: 2,
             flags: ADMIN,
             group: "server",
@@ -111,7 +134,8 @@ fn config_get(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.map(found.len());
     for (name, value) in found {
         reply.bulk_str(name);
-        reply.bulk(&value);
+        let replicated = (name == REQUIREPASS).then(|| ctx.server.acl.overriding_password(&value));
+        reply.bulk(&replicated.flatten().unwrap_or(value));
     }
     Ok(Outcome::Done)
 }
@@ -121,46 +145,84 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(aikv_db::command::error::wrong_arity("config|set"));
     }
     let args: Vec<&[u8]> = ctx.args.iter().skip(2).collect();
-    let pairs: Vec<(&[u8], &[u8])> = args.chunks(2).map(|pair| (pair[0], pair[1])).collect();
+    let mut pairs: Vec<(&[u8], &[u8])> = args.chunks(2).map(|pair| (pair[0], pair[1])).collect();
+    // Some tools write back what CONFIG GET returned. A password's hash must not become the password.
+    if let Some(shown) = ctx.server.acl.overriding_password(ctx.server.config.requirepass.as_bytes()) {
+        pairs.retain(|(name, value)| !is_keyword(name, REQUIREPASS) || *value != shown);
+    }
+    let options: Vec<&OptionSpec> = pairs.iter().filter_map(|(name, _)| lookup(name)).collect();
+    check_scope(ctx, &options)?;
     let caller = ConfigCaller {
         local: ctx.client.conn.is_local,
         loading: ctx.server.is_loading() || ctx.server.lifecycle.is_async_loading(),
     };
-    let (saved, saved_tls) = (ctx.server.config.clone(), ctx.server.env.tls.clone());
-    let mut pending = ctx.server.config.set_for(&pairs, caller).map_err(|e| set_error(&e))?;
-    // Start with the hooks that can fail. The other hooks have effects that cannot be undone, such as
-    // disconnecting clients or trimming the slow log. Among the hooks that can fail, `appendonly` comes last,
-    // because it is hard to roll back: once the AOF is disabled, it cannot be re-enabled immediately.
-    pending.cold_sort_by_key(|hook| hook.apply == ApplyHook::Appendonly);
-    for (i, hook) in pending.iter().enumerate() {
-        if let Err(reason) = ctx.server.apply_fallible(hook.apply) {
-            ctx.server.config.restore(saved);
-            // Rerun the completed hooks with the old values.
-            for done in &pending[..i] {
-                if let Err(error) = ctx.server.apply_fallible(done.apply) {
-                    log::error!("CONFIG SET failed to roll back {}: {error}", done.option);
-                }
-            }
-            // While the hooks ran, subsystems may also have cached the new values of other options. Refresh
-            // those caches from the restored configuration.
-            ctx.server.apply_all();
-            ctx.server.env.tls = saved_tls;
-            return Err(set_error(&SetError::not_applied(*hook, &reason)));
-        }
-    }
-    pending.iter().for_each(|hook| ctx.server.apply_infallible(hook.apply));
+    let pending = set_options(ctx.server, &pairs, caller).map_err(|error| set_error(&error))?;
+    replicate_options(ctx, &options);
     // On the service port, apply `requirepass` even if its value is unchanged. An earlier Raft leader may
     // have replicated another password for the default user, so this node's `requirepass` may not be the
     // password in effect.
     let overrides_replicated = ctx.client.conn.is_service
         && ctx.server.acl.is_default_user_replicated()
-        && pairs.iter().any(|(name, _)| name.eq_ignore_ascii_case(b"requirepass"));
+        && options.iter().any(|option| option.name == REQUIREPASS);
     if overrides_replicated || pending.iter().any(|hook| hook.apply == ApplyHook::RequirePass) {
         ctx.server.apply_password(Some(ctx.client));
         ctx.server.replicate_user(ctx.client, aikv_clients::acl::DEFAULT_USER);
+        ctx.server.refresh_derived_state();
     }
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+/// Sets options atomically and puts them into effect, except for `requirepass`. Returns their hooks.
+///
+/// # Errors
+/// Fails without changing anything if an option is rejected or a hook fails.
+pub(crate) fn set_options(
+    server: &mut Server,
+    pairs: &[(&[u8], &[u8])],
+    caller: ConfigCaller,
+) -> Result<Vec<PendingApply>, SetError> {
+    let (saved, saved_tls) = (server.config.clone(), server.env.tls.clone());
+    let mut pending = server.config.set_for(pairs, caller)?;
+    // Start with the hooks that can fail. The other hooks have effects that cannot be undone, such as
+    // disconnecting clients or trimming the slow log. Among the hooks that can fail, `appendonly` comes last,
+    // because it is hard to roll back: once the AOF is disabled, it cannot be re-enabled immediately.
+    pending.cold_sort_by_key(|hook| hook.apply == ApplyHook::Appendonly);
+    for (i, hook) in pending.iter().enumerate() {
+        if let Err(reason) = server.apply_fallible(hook.apply) {
+            server.config.restore(saved);
+            // Rerun the completed hooks with the old values.
+            for done in &pending[..i] {
+                if let Err(error) = server.apply_fallible(done.apply) {
+                    log::error!("CONFIG SET failed to roll back {}: {error}", done.option);
+                }
+            }
+            // While the hooks ran, subsystems may also have cached the new values of other options. Refresh
+            // those caches from the restored configuration.
+            server.apply_all();
+            server.env.tls = saved_tls;
+            return Err(SetError::not_applied(*hook, &reason));
+        }
+    }
+    pending.iter().for_each(|hook| server.apply_infallible(hook.apply));
     // This call applies the options that have no hook, such as the lazy free and LFU settings.
-    ctx.server.apply_all();
+    server.apply_all();
+    Ok(pending)
+}
+
+fn config_unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    if !ctx.client.conn.is_service {
+        return Err(CmdError::new("ERR CONFIG UNSET is allowed only on the service port"));
+    }
+    let mut values = ctx.server.cluster.options().replicated().clone();
+    for name in ctx.args.iter().skip(2) {
+        let Some(option) = lookup(name).filter(|option| option.is_replicated()) else {
+            let name = clip(name, MAX_QUOTED_BYTES).escape_ascii();
+            return Err(CmdError::text(format!("ERR '{name}' is not an option that can be unset")));
+        };
+        values.remove(option);
+    }
+    propagate_options(ctx, values);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -204,6 +266,7 @@ fn rewrite(ctx: &mut ServerCtx<'_>, scope: RewriteScope) -> CmdResult {
     ctx.server.config.users = ctx.server.acl.directives(&ctx.server.config);
     let new = ctx.server.config.rewrite(&old, syntax, scope).map_err(|e| failed(e.to_string()))?;
     aikv_sys::file::write_atomically(path, &new).map_err(|e| failed(e.to_string()))?;
+    ctx.server.cluster.options_mut().set_configured(&ctx.server.config);
     log::info!("CONFIG REWRITE executed with success.");
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -218,6 +281,8 @@ fn config_help(ctx: &mut ServerCtx<'_>) -> CmdResult {
             "    Return parameters that match the glob patterns, with their values.",
             "SET <parameter> <value> [<parameter> <value> ...]",
             "    Set parameters atomically: if one is rejected, none is changed.",
+            "UNSET <parameter> [<parameter> ...]",
+            "    On the service port, return parameters to each node's configured value.",
             "RESETSTAT",
             "    Reset the statistics reported by INFO.",
             "REWRITE",

@@ -5,7 +5,7 @@
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::command::spec::{Flags, SPEC, Scope, Spec};
 use aikv_db::resp::Reply;
 use aikv_db::value::MODULES;
 use aikv_db::value::module_type::Module;
@@ -30,6 +30,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "module|list",
+            scope: Some(Scope::Leader),
             arity: 2,
             flags: ADMIN,
             summary: "Lists the Redis modules whose data types are built in.",
@@ -42,6 +43,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "module|load",
+            scope: Some(Scope::Node),
             arity: -3,
             flags: LOADING,
             summary: "Always fails: AiKv does not load modules.",
@@ -53,6 +55,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "module|loadex",
+            scope: Some(Scope::Node),
             arity: -3,
             flags: LOADING,
             since: "7.0.0",
@@ -65,6 +68,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "module|unload",
+            scope: Some(Scope::Node),
             arity: 3,
             flags: LOADING,
             summary: "Always fails: built-in modules cannot be unloaded.",

@@ -5,7 +5,7 @@
 use crate::server::commands;
 use crate::server::{ServerFn, ServerHandler};
 use aikv_commands::COMMAND_GROUPS;
-use aikv_db::command::spec::Flags;
+use aikv_db::command::spec::{Acl, Flags};
 use aikv_db::command::table::{CommandTable, Handler, RenameError};
 
 /// Returns the command table and the handler list. `renames` holds the `rename-command` directives; the error
@@ -30,6 +30,9 @@ pub(crate) fn build_table(renames: &[(String, String)]) -> Result<(CommandTable,
             RenameError::Unknown => format!("No such command in rename-command: {name}"),
             RenameError::Taken => format!("Target command name already exists: {name}"),
         })?;
+    for command in table.commands().iter().filter(|command| command.acl.has(Acl::ADMIN)) {
+        assert!(command.spec.scope.is_some(), "{} must declare its scope", command.spec.name);
+    }
     Ok((table, handlers))
 }
 

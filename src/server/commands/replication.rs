@@ -1,9 +1,11 @@
 //! The replication commands: `REPLICAOF`, `FAILOVER`, `ROLE`, `SYNC`, `PSYNC`, `REPLCONF` and `WAIT`. The
 //! handlers validate arguments and delegate to `server::replication`.
 
+use crate::cluster::options::OptionValues;
 use crate::cluster::shard_replicas::ShardReplica;
 use crate::lifecycle::PauseReason;
 use crate::server::cluster::replicated_acl::REPLCONF_ACL_USER;
+use crate::server::cluster::settings::adopt_options;
 use crate::server::exec::blocking::deadline_after;
 use crate::server::replication::failover;
 use crate::server::replication::primary::psync::PENDING_OUTPUT;
@@ -12,7 +14,7 @@ use aikv_clients::client::{AckWait, AckWaitKind, BlockReason, ClientRole};
 use aikv_config::PrimaryAddress;
 use aikv_db::command::args::{self, ArgCursor, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
+use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Scope, Spec};
 use aikv_db::command::{Outcome, Propagate};
 use aikv_db::propagation::ReplOffset;
 use aikv_persistence::replication::primary_link::PrimaryLink;
@@ -30,6 +32,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "failover",
+            scope: Some(Scope::Node),
             arity: -1,
             flags: ADMIN.with(Flags::STALE),
             since: "6.2.0",
@@ -42,6 +45,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "psync",
+            scope: Some(Scope::Leader),
             arity: -3,
             flags: SYNC_FLAGS,
             since: "2.8.0",
@@ -54,6 +58,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "replconf",
+            scope: Some(Scope::Leader),
             arity: -1,
             flags: ADMIN.with(Flags::LOADING).with(Flags::STALE).with(Flags::ALLOW_BUSY),
             since: "3.0.0",
@@ -65,6 +70,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "replicaof",
+            scope: Some(Scope::Node),
             arity: 3,
             flags: REPLICAOF_FLAGS,
             since: "5.0.0",
@@ -77,6 +83,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "role",
+            scope: Some(Scope::Leader),
             arity: 1,
             flags: Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE).with(Flags::FAST),
             acl: Acl::ADMIN.with(Acl::DANGEROUS),
@@ -89,6 +96,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "slaveof",
+            scope: Some(Scope::Node),
             arity: 3,
             flags: REPLICAOF_FLAGS,
             summary: "Makes the server a replica of another server, or promotes it to primary.",
@@ -101,6 +109,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "sync",
+            scope: Some(Scope::Leader),
             arity: 1,
             flags: SYNC_FLAGS,
             summary: "Requests a full resync and the replication stream. Used by old replicas and tools.",
@@ -266,7 +275,8 @@ fn check_can_sync(ctx: &mut ServerCtx<'_>) -> Result<(), CmdError> {
     if ctx.server.replication.failover.is_some() {
         return Err(FAILING_OVER);
     }
-    if !ctx.server.replication.is_primary_or_connected() {
+    let is_outdated = ctx.server.cluster.node().is_some_and(|node| !node.can_serve_sync());
+    if is_outdated || !ctx.server.replication.is_primary_or_connected() {
         return Err(NO_LINK);
     }
     if !ctx.client.reply.is_empty() {
@@ -311,6 +321,10 @@ fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if is_from_primary && ctx.args.len() == 4 && is_keyword(ctx.args.get(1), REPLCONF_ACL_USER) {
         ctx.server.apply_replicated_user(ctx.args.get(2), ctx.args.get(3));
         ctx.client.reply.ok();
+        return Ok(Outcome::Done);
+    }
+    if is_from_primary && let Some(values) = OptionValues::from_record(ctx.args) {
+        adopt_options(ctx.server, values);
         return Ok(Outcome::Done);
     }
     if ctx.args.len().is_multiple_of(2) {

@@ -1,17 +1,22 @@
 //! FT.CONFIG, the older interface to the `search-*` options. It uses the names of RediSearch 2, such as
 //! `ON_TIMEOUT` for `search-on-timeout`.
 
+use crate::server::cluster::settings::{check_scope, replicate_options};
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_commands::SEARCH;
 use aikv_config::{IMMUTABLE, OPTIONS, OptionSpec, Section, TomlValue};
 use aikv_db::command::Outcome;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Deprecated, Flags, Spec};
+use aikv_db::command::spec::{Deprecated, Flags, Scope, Spec};
 use aikv_db::resp::{Proto, Reply};
 use aikv_sys::util::num::parse_i64;
 
-const ADMIN: Spec = Spec { flags: SEARCH.flags.with(Flags::ADMIN).with(Flags::NOSCRIPT), ..SEARCH };
+const ADMIN: Spec = Spec {
+    scope: Some(Scope::Cluster),
+    flags: SEARCH.flags.with(Flags::ADMIN).with(Flags::NOSCRIPT),
+    ..SEARCH
+};
 const USE_CONFIG_GET: Option<Deprecated> = Some(Deprecated { since: "8.0.0", replaced_by: "`CONFIG GET`" });
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
@@ -153,6 +158,7 @@ fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if spec.has(IMMUTABLE) {
         return Err(CmdError::new("SEARCH_OPTION_BAD Not modifiable at runtime"));
     }
+    check_scope(ctx, &[spec])?;
     let number = parse_i64(ctx.args.get(3));
     let value = match ctx.args.get(3) {
         value if is_keyword(value, "true") => &b"yes"[..],
@@ -167,6 +173,7 @@ fn set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         Some(_) => CmdError::new("SEARCH_PARSE_ARGS Value is outside acceptable bounds"),
         None => CmdError::new("SEARCH_PARSE_ARGS Could not convert argument to expected type"),
     })?;
+    replicate_options(ctx, &[spec]);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

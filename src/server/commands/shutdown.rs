@@ -7,12 +7,13 @@ use aikv_config::ShutdownFlags;
 use aikv_db::command::Outcome;
 use aikv_db::command::args::{ArgCursor, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::command::spec::{Flags, SPEC, Scope, Spec};
 use aikv_sys::log;
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
         name: "shutdown",
+        scope: Some(Scope::Node),
         arity: -1,
         flags: Flags::ADMIN
             .with(Flags::NOSCRIPT)

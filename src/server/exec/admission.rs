@@ -449,7 +449,10 @@ fn check_pause(
     command: &Command,
     _: &Args<'_>,
 ) -> Result<(), Rejection> {
-    let writes = |c: &Command| c.has_flag(Flags::WRITE) || c.has_flag(Flags::MAY_REPLICATE);
+    let writes = |c: &Command| {
+        c.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE)
+            || (c.has_flag(Flags::WRITE_IN_CLUSTER) && server.cluster.is_enabled())
+    };
     let queued_writes = || any_queued(client, command, writes);
     // Queuing a write has no effect yet. The pause applies to EXEC instead.
     let queuing = client.multi.is_some() && !command.has_flag(Flags::IMMEDIATE_IN_MULTI);

@@ -74,10 +74,9 @@ impl Server {
                 _ => client.last_command,
             };
             let command = command.expect("a blocked client has a command");
-            // Some commands run once more when they time out, so their reply can reveal the data in their
-            // keys. Pass the arguments, so that the reply is held until the writes to those keys are durable.
-            let args = match (&reason, command.spec.on_timeout) {
-                (BlockReason::Keys(blocked), OnTimeout::Rerun { .. }) => Some(blocked.args.as_args()),
+            // Even a timeout reveals the state of the command's keys.
+            let args = match &reason {
+                BlockReason::Keys(blocked) => Some(blocked.args.as_args()),
                 _ => None,
             };
             self.finish_command(&mut client, command, args.as_ref(), call_start);

@@ -3,9 +3,10 @@
 //! and `ReplStream` tracks the durable offset.
 //!
 //! - The reply to a write depends on that write.
-//! - The reply to a read depends on any non-durable writes to the command's keys.
-//! - The replies to EXEC, scripts, SORT and data commands without key arguments (such as KEYS) depend on all
-//!   writes. The replies to all remaining commands, such as PING, depend on no write.
+//! - The reply to a read depends on any non-durable writes to the keys that the command looked up.
+//! - The replies to EXEC, scripts, scans and data commands without key arguments depend on all writes. On the
+//!   service port, so do the replies about the replicated users, options and scripts.
+//! - The replies to all remaining commands, such as PING, depend on no write.
 //! - A push, such as a keyspace event, may reveal the writes of the execution unit that caused it. The push
 //!   therefore depends on all writes up to the end of that unit.
 //! - A message from a top-level PUBLISH depends only on the publisher's own writes. The publisher composed
@@ -17,20 +18,21 @@ use crate::admission::reveals_data;
 use crate::server::Server;
 use aikv_clients::client::{Client, HeldReply};
 use aikv_db::client_id::ClientIndex;
-use aikv_db::command::key_specs::{KeyRef, find_keys, single_key_index};
-use aikv_db::command::spec::Flags;
+use aikv_db::command::key_specs::{KeyRef, find_keys};
+use aikv_db::command::spec::{Flags, Scope};
 use aikv_db::command::table::Command;
+use aikv_db::keyspace::reads::{KeyDigest, ReadSet};
 use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_db::resp::Args;
 
 impl Server {
-    /// Holds the reply of a finished command until the offset that it depends on is durable. If `args` is
-    /// `None`, the reply depends on the client's last write.
+    /// Holds the reply of a finished command until the offset that it depends on is durable. `read_offset` is
+    /// the result of [`read_dependency`]. If it is `None`, the reply depends on the client's last write.
     pub(super) fn hold_reply(
         &mut self,
         client: &mut Client,
         command: &Command,
-        args: Option<&Args<'_>>,
+        read_offset: Option<ReplOffset>,
         call_start: &CallStart,
     ) {
         let start = call_start.output_offset;
@@ -38,9 +40,9 @@ impl Server {
             return;
         }
         let wrote = has_written(&self.repl_stream, command, call_start);
-        let (offset, wrote) = match args {
+        let (offset, wrote) = match read_offset {
             _ if wrote => (self.repl_stream.end_offset(), !command.has_flag(Flags::READONLY)),
-            Some(args) => (read_dependency(&self.repl_stream, client.db, command, args), false),
+            Some(offset) => (offset, false),
             None => (client.write_offset, true),
         };
         self.hold_output(client, HeldReply { output_offset: start, repl_offset: offset, wrote });
@@ -90,26 +92,39 @@ impl Server {
     }
 }
 
-/// Returns the replication offset that the reply of a non-writing command depends on.
-fn read_dependency(repl_stream: &ReplStream, db: usize, command: &Command, args: &Args<'_>) -> ReplOffset {
-    let end = repl_stream.end_offset();
-    if repl_stream.durable_offset() >= end {
-        return ReplOffset::default();
+/// Returns the replication offset of the last write that a command may have seen. Returns `None` if the reply
+/// does not depend on the replicated state, and so needs no leader lease either. That includes commands that
+/// only count keys, such as INFO, because they must work during an outage.
+pub(super) fn read_dependency(
+    repl_stream: &ReplStream,
+    reads: &mut ReadSet,
+    client: &Client,
+    command: &Command,
+    args: Option<&Args<'_>>,
+) -> Option<ReplOffset> {
+    let (is_complete, keys) = (reads.is_complete(), reads.finish());
+    let has_lookups = keys.len() > 0;
+    let (spec, end) = (command.spec, repl_stream.end_offset());
+    if !(has_lookups
+        || reveals_data(command)
+        || (client.conn.is_service && spec.scope == Some(Scope::Cluster)))
+    {
+        return None;
     }
-    if !reveals_data(command) {
-        return ReplOffset::default();
+    // These commands can also read state outside the keyspace: watches, functions and search indexes.
+    let reads_more =
+        spec.keys.is_empty() || spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER | Flags::NAMES_INDEX);
+    if repl_stream.durable_offset() >= end || !is_complete || reads_more {
+        return Some(end);
     }
-    if command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER | Flags::READS_OTHER_KEYS) {
-        return end;
+    if has_lookups {
+        return Some(repl_stream.read_dependency(keys));
     }
-    if let Some(key) = single_key_index(command.spec).and_then(|index| args.try_get(index)) {
-        return repl_stream.read_dependency(db, std::iter::once(key));
-    }
-    let mut keys: Vec<KeyRef> = Vec::new();
-    if !find_keys(command.spec, args, &mut keys) {
-        return end;
-    }
-    repl_stream.read_dependency(db, keys.iter().map(|(index, _)| args.get(*index)))
+    // A timeout looks up nothing, but reveals that the command's keys have no data.
+    let mut declared: Vec<KeyRef> = Vec::new();
+    let Some(args) = args.filter(|args| find_keys(spec, args, &mut declared)) else { return Some(end) };
+    let keys = declared.iter().map(|(index, _)| KeyDigest::new(client.db, args.get(*index)));
+    Some(repl_stream.read_dependency(keys))
 }
 
 /// Returns true if the command wrote data. Published messages are also propagated, but do not count.

@@ -4,9 +4,9 @@
 
 use super::call::NestedOutcome;
 use super::state::{CallStart, ResolvedCommand};
-use crate::admission::Rejection;
+use crate::admission::{Rejection, reveals_data};
 use crate::server::Server;
-use crate::server::exec::held_replies::has_written;
+use crate::server::exec::held_replies::{has_written, read_dependency};
 use crate::server::notify::tracking::end_caching;
 use crate::server::scheduler::SLICE_NS;
 use aikv_clients::acl::Acl;
@@ -59,8 +59,9 @@ impl Server {
         batch.clear();
         let start = client.output_end();
         self.run_batch(&mut client, &mut input, &mut batch);
-        let commands = batch.iter().filter_map(|resolved| resolved.command);
-        self.if_node(|node, ctx| node.hold_reply_without_lease(ctx, &mut client, start, commands));
+        if std::mem::take(&mut self.unit.batch_needs_lease) {
+            self.if_node(|node, ctx| node.hold_reply_without_lease(ctx, &mut client, start));
+        }
         self.batch = batch;
         let is_active = client.close.is_none() && client.blocked.is_none();
         if is_active && let Some(error) = input.take_error() {
@@ -137,6 +138,7 @@ impl Server {
                 let start = client.output_end();
                 let processed = self.reject_command(client, Some(command), args, &error);
                 self.hold_redirect(client, start);
+                self.unit.batch_needs_lease |= reveals_data(command);
                 return processed;
             }
             Err(Rejection::Postpone) => return self.postpone(client, BlockReason::Postponed),
@@ -148,7 +150,9 @@ impl Server {
         }
         let call_start = self.begin_command(client);
         self.call_for_client(client, command, args, resolved.hash_hint);
-        self.finish_command(client, command, Some(&args), call_start);
+        if self.finish_before_lease_check(client, command, Some(&args), call_start) {
+            self.unit.batch_needs_lease = true;
+        }
         RequestResult::Consumed
     }
 
@@ -188,6 +192,9 @@ impl Server {
     pub(crate) fn begin_command(&mut self, client: &Client) -> CallStart {
         let call_start = self.resume_command(client);
         self.enter_unit();
+        if self.repl_stream.is_holding_replies() {
+            self.keyspace.reads().begin();
+        }
         call_start
     }
 
@@ -205,8 +212,9 @@ impl Server {
     /// Finishes a client's command: leaves the execution unit, applies CLIENT REPLY, ends CLIENT CACHING,
     /// holds the reply if the writes that it depends on are not durable yet, and appends pending pushes. If
     /// the client is blocked, this function still leaves the unit, but the reply is handled when the client
-    /// is unblocked. If `args` is `None`, the reply depends on the client's last write.
-    #[inline(always)]
+    /// is unblocked. If `args` is `None`, the reply depends on the client's last write. A cluster primary
+    /// without a leader lease also holds every reply that depends on data.
+    #[inline]
     pub(crate) fn finish_command(
         &mut self,
         client: &mut Client,
@@ -214,6 +222,29 @@ impl Server {
         args: Option<&Args<'_>>,
         call_start: CallStart,
     ) {
+        let start = call_start.output_offset;
+        if self.finish_before_lease_check(client, command, args, call_start) {
+            self.if_node(|node, ctx| node.hold_reply_without_lease(ctx, client, start));
+        }
+    }
+
+    /// Does the rest of [`Server::finish_command`], and returns true if the caller must check the lease. That
+    /// check reads a clock, so the requests of a batch share one.
+    #[inline(always)]
+    #[must_use]
+    fn finish_before_lease_check(
+        &mut self,
+        client: &mut Client,
+        command: &Command,
+        args: Option<&Args<'_>>,
+        call_start: CallStart,
+    ) -> bool {
+        // Evaluate the reads first, because leaving the unit can run the commands of blocked clients.
+        let dependency = if self.repl_stream.is_holding_replies() {
+            read_dependency(&self.repl_stream, self.keyspace.reads(), client, command, args)
+        } else {
+            None
+        };
         self.leave_unit();
         self.unit.client_id = call_start.outer_client_id;
         if has_written(&self.repl_stream, command, &call_start) {
@@ -221,7 +252,8 @@ impl Server {
             client.write_offset = self.repl_stream.end_offset();
         }
         if client.blocked.is_some() {
-            return self.defer_reply(client, &call_start);
+            self.defer_reply(client, &call_start);
+            return false;
         }
         if client.reply_mode != ReplyMode::On {
             // Subscription confirmations are pushes, which CLIENT REPLY does not suppress.
@@ -233,9 +265,10 @@ impl Server {
             end_caching(&mut self.tracking, client, Some(command));
         }
         if self.repl_stream.is_holding_replies() {
-            self.hold_reply(client, command, args, &call_start);
+            self.hold_reply(client, command, args.map(|_| dependency.unwrap_or_default()), &call_start);
         }
         self.flush_pending_pushes(client);
+        dependency.is_some()
     }
 
     /// Handles a command that has blocked and will complete its reply later. If replies are off, any partial

@@ -32,6 +32,8 @@ pub struct ExecutionUnit {
     pub(crate) notified_changes: usize,
     /// Whether a reply of this unit was dropped because it exceeded the request budget.
     pub(crate) has_dropped_reply: bool,
+    /// Whether a reply in the running batch of requests depends on data, and so on the leader lease.
+    pub(super) batch_needs_lease: bool,
     /// Whether FLUSHALL ran in this unit.
     pub(crate) flushed_all: bool,
     /// True while blocked clients are being served. Keys that become ready in the process are queued instead

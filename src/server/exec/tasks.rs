@@ -115,7 +115,8 @@ impl Server {
         let command = blocked.command;
         self.time.refresh();
         let call_start = self.begin_command(client);
-        let output_start = call_start.output_offset;
+        // The reads of earlier slices are no longer known.
+        self.keyspace.reads().record_all();
         let slice = self.begin_timed_slice(client, command, deadline_ns);
         let progress = self.run_slice(client, command, blocked.args.as_args(), &mut blocked.run, slice);
         client.blocked = Some(Box::new(BlockReason::Task(blocked)));
@@ -132,9 +133,6 @@ impl Server {
             self.remember_reads(command, blocked.args.as_args());
         }
         self.finish_command(client, command, Some(&blocked.args.as_args()), call_start);
-        self.if_node(|node, ctx| {
-            node.hold_reply_without_lease(ctx, client, output_start, std::iter::once(command))
-        });
     }
 
     fn begin_timed_slice(&mut self, client: &mut Client, command: &Command, deadline_ns: u64) -> Slice {

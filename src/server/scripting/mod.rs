@@ -13,6 +13,7 @@ use super::Server;
 use super::exec::admission;
 use crate::admission::Rejection;
 use crate::scripting::{CallArg, ReplyWriter, ScriptError, ScriptStep, ScriptTarget};
+use crate::server::exec::state::CallStart;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, ClientRole, ReplyMode};
 use aikv_config::Config;
@@ -270,11 +271,12 @@ impl Server {
     fn run_for_script(&mut self, client: &mut Client, args: Args<'_>) {
         // The AOF and replicas share one stream. `redis.set_repl` therefore cannot control them separately,
         // and a single flag decides whether a command is propagated to both. That flag is `REPL_REPLICA` if
-        // there is a backlog, and `REPL_AOF` otherwise.
+        // there is a backlog, and `REPL_AOF` otherwise. A cluster ignores the flags, because it would lose an
+        // acknowledged write that is not in the Raft log.
         let has_backlog = self.repl_stream.backlog_size() > 0;
         let vm = self.scripting.scripts.vm();
         client.reply.proto = if vm.resp() == 3 { Proto::Resp3 } else { Proto::Resp2 };
-        let muted = !vm.propagates(has_backlog);
+        let muted = !vm.propagates(has_backlog) && !self.cluster.is_enabled();
         let mark = client.reply.mark();
         if let Some((debugger, vm)) = self.scripting.logging_debugger() {
             debugger.log_call(vm, &args.iter().collect::<Vec<_>>());
@@ -447,15 +449,13 @@ impl Server {
                 self.resume_aof_load_after_script(client);
             }
             Some(call) => {
-                let start = call_start.output_offset;
+                // Earlier slices may have written the start of the reply, so hold all unsent output.
+                let call_start = CallStart { output_offset: client.bytes_out, ..call_start };
                 self.blocked.unblock(&mut client);
                 self.finish_command(&mut client, call.command, Some(&call.args.as_args()), call_start);
                 if requested_mode != initial_mode {
                     client.reply_mode = requested_mode.after_command();
                 }
-                self.if_node(|node, ctx| {
-                    node.hold_reply_without_lease(ctx, &mut client, start, std::iter::once(call.command))
-                });
                 self.clients.check_in(client);
             }
             None => {

@@ -46,6 +46,7 @@ enum Kind {
 const KINDS: &[(&str, Kind)] = &[
     ("ping", Kind::Ignored),
     ("replconf", Kind::Ignored),
+    ("script", Kind::Ignored),
     ("select", Kind::Select),
     ("multi", Kind::Multi),
     ("exec", Kind::Exec),

@@ -322,7 +322,9 @@ fn rdb_file_of_one_founder_becomes_the_initial_data() {
     wait_until("every node to have the data", || {
         (0..3).all(|index| fleet.connect(index).info("db5").starts_with("keys=1"))
     });
-    assert_eq!(fs::read(&kept).unwrap(), original);
+    wait_until("the outdated file to be moved aside", || !kept.exists());
+    let mut dirs = fs::read_dir(fleet.dir(1)).unwrap().flatten();
+    assert_eq!(dirs.find_map(|dir| fs::read(dir.path().join("dump.rdb")).ok()), Some(original));
     assert_eq!(fleet.call("GET first"), Reply::Text("saved".into()));
 
     fleet.wipe(1);

@@ -9,7 +9,7 @@
 //! and `AIKV_ROUNDS` to change its length. Expiry and blocking depend on timing, so a run repeats only roughly.
 
 mod foreign_input;
-mod generator;
+pub mod generator;
 mod oracle;
 mod snapshot;
 

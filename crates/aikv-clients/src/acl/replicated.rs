@@ -4,6 +4,7 @@
 
 use super::{Acl, DEFAULT_USER, User, Users, merge_selector_args};
 use aikv_sys::log;
+use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::quote::{join_args, split_args};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,6 +72,36 @@ impl Acl {
         self.replicated.0.contains_key(DEFAULT_USER)
     }
 
+    /// Returns what CONFIG GET shows instead of `requirepass` if the replicated default user has another
+    /// password: `#` and the hash, as in ACL LIST, or nothing for a user without a password.
+    pub fn overriding_password(&self, requirepass: &[u8]) -> Option<Vec<u8>> {
+        let hashes = self.default_user().passwords();
+        let is_current =
+            hashes.contains(&sha256_hex(requirepass)) || (hashes.is_empty() && requirepass.is_empty());
+        (self.replicated_rules(DEFAULT_USER).is_some() && !is_current)
+            .then(|| hashes.first().map(|hash| format!("#{hash}").into_bytes()).unwrap_or_default())
+    }
+
+    /// Logs a warning if this node's files define the user `name` differently from the replicated state.
+    pub fn warn_if_overridden(&self, name: &[u8]) {
+        let replicated = self.replicated_rules(name).zip(self.configured.get(name));
+        if replicated.is_some_and(|(rules, configured)| *rules != configured.describe()) {
+            log::warn!(
+                "The replicated user '{}' overrides this node's configuration, including its password. To \
+                 change the user, run ACL SETUSER or ACL LOAD on the service port",
+                name.escape_ascii()
+            );
+        }
+    }
+
+    fn replicated_rules(&self, name: &[u8]) -> Option<&Vec<u8>> {
+        let stored = match &self.stored {
+            StoredUsers::Recovering(users) => users.0.get(name),
+            StoredUsers::Outdated | StoredUsers::Current => None,
+        };
+        stored.or_else(|| self.replicated.0.get(name))
+    }
+
     /// Returns the rules that replicate the current state of the user `name`.
     pub fn rules_to_replicate(&self, name: &[u8]) -> Vec<u8> {
         self.users.get(name).map_or_else(Vec::new, |user| user.describe())
@@ -85,11 +116,7 @@ impl Acl {
     /// Returns the user `name`, built from its replicated rules or, if it has not been changed, taken from
     /// the configuration. Returns `None` if the user was deleted or is not defined.
     pub fn resolve_user(&self, name: &[u8]) -> Option<Arc<User>> {
-        let stored = match &self.stored {
-            StoredUsers::Recovering(users) => users.0.get(name),
-            StoredUsers::Outdated | StoredUsers::Current => None,
-        };
-        match stored.or_else(|| self.replicated.0.get(name)) {
+        match self.replicated_rules(name) {
             None => self.configured.get(name).cloned(),
             Some(rules) if rules.is_empty() && name != DEFAULT_USER => None,
             Some(rules) => Some(Arc::new(self.parse_replicated(name, rules))),

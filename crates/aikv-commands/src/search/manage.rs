@@ -8,7 +8,7 @@ use super::{READS, READS_INDEX, WRITES, WRITES_INDEX, find_index, index_entry, p
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::wrong_arity;
-use aikv_db::command::spec::{Acl, Deprecated, Flags, Spec};
+use aikv_db::command::spec::{Acl, Deprecated, Flags, Scope, Spec};
 use aikv_db::command::task::{Progress, Task, continue_with};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome, Propagate};
 use aikv_db::resp::{Args, OwnedArgs};
@@ -96,6 +96,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "ft._list",
+            scope: Some(Scope::Cluster),
             arity: 1,
             acl: Acl::SEARCH.with(Acl::SLOW).with(Acl::ADMIN),
             since: "2.0.0",

@@ -1,6 +1,6 @@
 //! Generates `docs/commands.md` from the command specs. A test checks that the file is up to date.
 
-use super::spec::{ACL_NAMES, FLAG_NAMES, Spec, origin};
+use super::spec::{ACL_NAMES, Acl, FLAG_NAMES, Spec, origin};
 use std::collections::{BTreeMap, BTreeSet};
 
 const INTRO: &str = "\
@@ -11,7 +11,8 @@ This page lists every command that AiKv supports, by group. Clients get the same
 
 *Since* is the version that introduced a command: a Redis version, unless another server is named. In a syntax
 line, uppercase words are literal, `[a]` is optional, `a | b` is a choice, `<...>` groups a required choice,
-and `a [a ...]` can be repeated.
+and `a [a ...]` can be repeated. *Scope* decides how the [service port](high-availability.md#administration)
+treats an administrative command.
 ";
 
 /// Returns the contents of `docs/commands.md` for the given specs.
@@ -107,6 +108,9 @@ fn command_section(spec: &Spec) -> String {
     out.push_str(&format!("- Flags: {}\n", names(flags.map(|(_, name)| *name).collect())));
     let categories = ACL_NAMES.iter().filter(|(category, _)| spec.acl_categories().has(*category));
     out.push_str(&format!("- Categories: {}\n", names(categories.map(|(_, name)| *name).collect())));
+    if let Some(scope) = spec.scope.filter(|_| spec.acl_categories().has(Acl::ADMIN)) {
+        out.push_str(&format!("- Scope: {}\n", scope.name()));
+    }
     out.push_str(&format!("- Since: {}\n", spec.since));
     if let Some(deprecated) = &spec.deprecated {
         let (since, replacement) = (deprecated.since, deprecated.replaced_by);

@@ -5,6 +5,7 @@
 //! as in the COMMAND INFO reply of Redis.
 
 use super::cluster_scope::ClusterScope;
+pub use aikv_config::Scope;
 
 /// The static metadata of a command. Each subcommand has its own spec, with a name like `config|get`.
 #[derive(Clone, Copy, Debug)]
@@ -15,6 +16,8 @@ pub struct Spec {
     pub arity: i32,
     /// The properties by which the server decides how to admit and run the command.
     pub flags: Flags,
+    /// What the command concerns. The command table requires a scope for the category `@admin`.
+    pub scope: Option<Scope>,
     /// ACL categories in addition to those implied by the flags.
     pub acl: Acl,
     /// Where the keys are among the arguments, and how they are accessed.
@@ -56,6 +59,7 @@ pub const SPEC: Spec = Spec {
     name: "",
     arity: 0,
     flags: Flags(0),
+    scope: None,
     acl: Acl(0),
     keys: &[],
     member: 0,
@@ -193,6 +197,8 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     NO_AUTH = 13, "no_auth";
     /// May be propagated although it is not a write command.
     MAY_REPLICATE = 14, "";
+    /// Like `MAY_REPLICATE`, but only on a cluster node.
+    WRITE_IN_CLUSTER = 37, "";
     /// Has key specs, but may be called without keys.
     NO_MANDATORY_KEYS = 15, "no_mandatory_keys";
     /// Must be enabled by an `enable-*-command` option.

@@ -82,7 +82,7 @@ impl Keyspace {
     /// evictions.
     pub fn evict_one(&mut self, scope: EvictionScope, order: EvictionOrder, samples: usize) -> Option<usize> {
         if scope == EvictionScope::Volatile {
-            for database in &mut self.dbs {
+            for database in self.dbs.iter_mut() {
                 database.refill_if_volatile_rare(self.now_ms);
             }
         }

@@ -39,7 +39,7 @@ impl Keyspace {
     /// its fields before and after the modification.
     #[inline]
     pub fn update_field_expiry(&mut self, db: usize, key: HashedKey<'_>, old: Option<i64>, new: Option<i64>) {
-        self.dbs[db].update_field_expiry(key.hash, old, new, self.now_ms);
+        self.dbs.for_key_mut(db, key).update_field_expiry(key.hash, old, new, self.now_ms);
     }
 
     /// Deletes each field in `fields` that has expired (lazy expiry). Does nothing under
@@ -54,7 +54,7 @@ impl Keyspace {
             return true;
         }
         let (now_ms, cutoff_ms) = (self.now_ms, self.expiry_cutoff_ms());
-        let Some(mut entry) = self.dbs[db].get_mut(key) else { return false };
+        let Some(mut entry) = self.dbs.for_key_mut(db, key).get_mut(key) else { return false };
         let old = next_field_expiry(&entry);
         let mut removed = Vec::new();
         for field in fields {
@@ -67,7 +67,7 @@ impl Keyspace {
         }
         let (new, empty) = (next_field_expiry(&entry), hash::view(&entry, i64::MIN).is_empty());
         drop(entry);
-        self.dbs[db].update_field_expiry(key.hash, old, new, now_ms);
+        self.dbs.for_key_mut(db, key).update_field_expiry(key.hash, old, new, now_ms);
         self.record_expired_fields(db, key, &removed, empty);
         !empty
     }
@@ -84,7 +84,7 @@ impl Keyspace {
     /// Deletes up to `max` expired fields. Returns how many were deleted and whether the hash still exists.
     fn expire_some_fields(&mut self, db: usize, key: HashedKey<'_>, max: usize) -> (usize, bool) {
         let (now_ms, cutoff_ms, changes) = (self.now_ms, self.expiry_cutoff_ms(), &mut self.changes);
-        let Some(mut entry) = self.dbs[db].get_mut(key) else { return (0, false) };
+        let Some(mut entry) = self.dbs.for_key_mut(db, key).get_mut(key) else { return (0, false) };
         let old = next_field_expiry(&entry);
         if old.is_none_or(|at| at > cutoff_ms) {
             // No field has expired, so return before modifying the hash. A modification may have to wait for
@@ -98,7 +98,7 @@ impl Keyspace {
         });
         let (new, empty) = (next_field_expiry(&entry), hash::view(&entry, i64::MIN).is_empty());
         drop(entry);
-        self.dbs[db].update_field_expiry(key.hash, old, new, now_ms);
+        self.dbs.for_key_mut(db, key).update_field_expiry(key.hash, old, new, now_ms);
         self.record_expired_fields(db, key, &fields, empty);
         (removed, !empty)
     }
@@ -149,7 +149,7 @@ impl Keyspace {
         if !exists {
             return None;
         }
-        self.dbs[db].get(key).and_then(|entry| earliest_expiry(&entry))
+        self.dbs.for_key(db, key).get(key).and_then(|entry| earliest_expiry(&entry))
     }
 }
 

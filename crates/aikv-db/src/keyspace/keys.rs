@@ -164,7 +164,7 @@ impl Keyspace {
         std::mem::swap(&mut self.dbs, &mut other.dbs);
         self.clear_eviction_pool();
         self.changes.record_db_change(KeyspaceChange::Flush(None));
-        other.dbs.into_iter().filter_map(|db| self.release_db(db)).collect()
+        other.dbs.drain(..).filter_map(|db| self.release_db(db)).collect()
     }
 
     /// Returns the expire time of a key as Unix time in ms, even if it has passed.

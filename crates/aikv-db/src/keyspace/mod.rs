@@ -13,6 +13,7 @@ mod keys;
 mod lazy_free;
 mod load;
 pub mod lru_lfu;
+pub mod reads;
 mod series;
 mod slot_tables;
 pub mod snapshot;
@@ -28,6 +29,7 @@ use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, Subscribers, event};
 pub use db::Db;
 pub use lazy_free::LazyFreeHandle;
 use lru_lfu::{AccessClock, AccessPolicy};
+use reads::{Databases, ReadSet};
 use snapshot::{Barrier, Snapshots};
 
 /// A key with its precomputed hash.
@@ -125,7 +127,7 @@ pub struct KeyspaceStats {
 
 /// All databases of a server, with their expiry, eviction and change-tracking state.
 pub struct Keyspace {
-    dbs: Vec<Db>,
+    dbs: Databases,
     /// The changes made by the current execution unit.
     pub changes: ChangeLog,
     /// The counters for INFO.
@@ -168,7 +170,7 @@ impl Keyspace {
     /// Creates a keyspace with `databases` empty databases.
     pub fn new(databases: usize, access: AccessClock, seed: u64, free_thread: LazyFreeHandle) -> Self {
         Keyspace {
-            dbs: (0..databases).map(|_| Db::default()).collect(),
+            dbs: Databases::new(databases),
             changes: ChangeLog::default(),
             stats: KeyspaceStats::default(),
             access,
@@ -258,7 +260,8 @@ impl Keyspace {
         &self,
         keys: impl Iterator<Item = (usize, u64)> + Clone,
     ) -> [Option<DictRef<'_, Entry>>; PREFETCH_BATCH_SIZE] {
-        Db::prefetch(keys.map(|(db, hash)| (&self.dbs[db], hash)))
+        let dbs = &self.dbs[..];
+        Db::prefetch(keys.map(move |(db, hash)| (&dbs[db], hash)))
     }
 
     /// Prefetches the memory needed to insert a new key.
@@ -269,6 +272,12 @@ impl Keyspace {
 
     // ---- lookups ----
 
+    /// Returns the record of what the running command has read.
+    #[inline]
+    pub fn reads(&mut self) -> &mut ReadSet {
+        &mut self.dbs.reads
+    }
+
     /// Looks up a key for reading, like `lookupKeyRead` in Redis. Counts a hit or miss, updates the LRU or
     /// LFU field, and records a `keymiss` event on a miss.
     #[inline]
@@ -278,7 +287,7 @@ impl Keyspace {
 
     /// Like [`Keyspace::read`], for a command that counts as a read but may modify the value (XACK, PFCOUNT).
     pub fn read_mut(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
-        self.dbs[db].before_change(key, Barrier::ReadMut);
+        self.dbs.for_key_mut(db, key).before_change(key, Barrier::ReadMut);
         self.read_as(db, key, LookupMode::Full)
     }
 
@@ -296,7 +305,7 @@ impl Keyspace {
     fn read_as(&mut self, db: usize, key: HashedKey<'_>, mode: LookupMode) -> Option<DictMut<'_, Entry>> {
         let touch_on_access = self.touch_on_access && !self.has_fork_child && mode == LookupMode::Full;
         let cutoff_ms = self.expiry_cutoff_ms();
-        match self.dbs[db].lookup_for_read(key, cutoff_ms, self.expire_policy) {
+        match self.dbs.for_key_mut(db, key).lookup_for_read(key, cutoff_ms, self.expire_policy) {
             db::EntryLookup::Found(mut entry) => {
                 self.stats.hits += 1;
                 if touch_on_access {
@@ -322,7 +331,7 @@ impl Keyspace {
     #[inline]
     pub fn write(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
         let (touch_on_access, cutoff_ms) = (self.touch_on_access, self.expiry_cutoff_ms());
-        match self.dbs[db].lookup(key, cutoff_ms, self.expire_policy) {
+        match self.dbs.for_key_mut(db, key).lookup(key, cutoff_ms, self.expire_policy) {
             db::EntryLookup::Found(mut entry) => {
                 if touch_on_access {
                     let old = entry.clock();
@@ -342,13 +351,13 @@ impl Keyspace {
     /// Looks up a key without any side effects. Returns `None` if it has expired.
     pub fn peek(&self, db: usize, key: HashedKey<'_>) -> Option<DictRef<'_, Entry>> {
         let cutoff_ms = self.expiry_cutoff_ms();
-        self.dbs[db].get(key).filter(|e| e.expiry().is_none_or(|t| t > cutoff_ms))
+        self.dbs.for_key(db, key).get(key).filter(|e| e.expiry().is_none_or(|t| t > cutoff_ms))
     }
 
     /// Returns true if the key is still stored but has expired. WATCH needs this distinction.
     pub fn is_expired(&self, db: usize, key: HashedKey<'_>) -> bool {
         let cutoff_ms = self.expiry_cutoff_ms();
-        self.dbs[db].get(key).is_some_and(|e| e.expiry().is_some_and(|t| t <= cutoff_ms))
+        self.dbs.for_key(db, key).get(key).is_some_and(|e| e.expiry().is_some_and(|t| t <= cutoff_ms))
     }
 
     /// Returns true if the key exists. May delete an expired key, but does not count a hit or miss.
@@ -478,7 +487,7 @@ impl Keyspace {
     /// that the key can be inserted.
     fn remove_hidden_entry(&mut self, db: usize, key: HashedKey<'_>) {
         if self.expire_policy == ExpirePolicy::Hide
-            && let Some(old) = self.dbs[db].remove(key)
+            && let Some(old) = self.dbs.for_key_mut(db, key).remove(key)
         {
             record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &old);
         }
@@ -508,7 +517,7 @@ impl Keyspace {
             return None;
         }
         let cutoff_ms = self.expiry_cutoff_ms();
-        let entry = self.dbs[db].remove(key)?;
+        let entry = self.dbs.for_key_mut(db, key).remove(key)?;
         if entry.expiry().is_some_and(|at| at <= cutoff_ms) {
             record_expired(&mut self.stats, &mut self.changes, self.lazy_free, db, &entry);
             free_entry(&self.free_thread, entry, self.lazy_free.expire);
@@ -574,7 +583,7 @@ impl Keyspace {
     pub fn record_overwrite(&mut self, db: usize, key: HashedKey<'_>, old_kind: Option<ValueType>) {
         let Some(old_kind) = old_kind else { return };
         self.record_event(db, key.bytes, event::OVERWRITTEN);
-        if self.dbs[db].get(key).is_some_and(|entry| entry_type(&entry) != old_kind) {
+        if self.dbs.for_key(db, key).get(key).is_some_and(|entry| entry_type(&entry) != old_kind) {
             self.record_event(db, key.bytes, event::TYPE_CHANGED);
         }
     }
@@ -636,7 +645,7 @@ impl Keyspace {
 
     /// Checks the key counts. Runs after execution units in tests and debug builds.
     pub fn check_invariants(&self) {
-        for database in &self.dbs {
+        for database in self.dbs.iter() {
             database.check_invariants();
         }
     }

@@ -24,6 +24,7 @@ mod unsynced_keys;
 use crate::command::Propagate;
 use crate::command::table::Command;
 use crate::keyspace::change_log::{ChangeLog, KeyspaceChange};
+use crate::keyspace::reads::KeyDigest;
 use crate::resp::{Args, OwnedArgs};
 pub use aikv_collections::append_block::BlockView;
 use backlog::ReplBuffer;
@@ -516,12 +517,12 @@ impl ReplStream {
 
     /// Returns the offset that a read of `keys` must wait for, or 0 if all writes to them are durable. A read
     /// without keys may have seen any write, so it depends on the end of the stream.
-    pub fn read_dependency<'a>(&self, db: usize, keys: impl Iterator<Item = &'a [u8]>) -> ReplOffset {
+    pub fn read_dependency(&self, keys: impl Iterator<Item = KeyDigest>) -> ReplOffset {
         let mut keys = keys.peekable();
         match keys.peek() {
             None => self.end_offset(),
             Some(_) => {
-                let last = keys.map(|key| self.unsynced_keys.last_write(db, key)).max();
+                let last = keys.map(|key| self.unsynced_keys.last_write(key)).max();
                 last.filter(|offset| *offset > self.durable_offset).unwrap_or_default()
             }
         }

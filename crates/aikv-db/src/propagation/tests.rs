@@ -178,8 +178,9 @@ fn reads_depend_only_on_non_durable_writes_to_their_keys() {
         offset
     };
     let (a, b) = (write(&mut stream, "a"), write(&mut stream, "b"));
-    let dependency =
-        |stream: &ReplStream, keys: &[&str]| stream.read_dependency(0, keys.iter().map(|key| key.as_bytes()));
+    let dependency = |stream: &ReplStream, keys: &[&str]| {
+        stream.read_dependency(keys.iter().map(|key| KeyDigest::new(0, key.as_bytes())))
+    };
     assert_eq!(dependency(&stream, &["a"]), a);
     assert_eq!(dependency(&stream, &["a", "b"]), b);
     assert_eq!(dependency(&stream, &["c"]), ReplOffset(0));

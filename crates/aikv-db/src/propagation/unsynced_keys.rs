@@ -3,7 +3,7 @@
 
 use super::ReplOffset;
 use crate::keyspace::change_log::{ChangeKind, KeyspaceChange};
-use aikv_collections::hash::hash_bytes;
+use crate::keyspace::reads::KeyDigest;
 
 /// Table size. A collision only adds latency, because a read then also waits for writes to the other keys in
 /// its bucket.
@@ -18,8 +18,8 @@ pub(super) struct UnsyncedKeys {
     last_global_write: ReplOffset,
 }
 
-fn bucket_index(db: usize, key: &[u8]) -> usize {
-    (hash_bytes(key) ^ (db as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15)) as usize % BUCKETS
+fn bucket_index(key: KeyDigest) -> usize {
+    usize::from(key.0) % BUCKETS
 }
 
 impl UnsyncedKeys {
@@ -31,14 +31,14 @@ impl UnsyncedKeys {
                 if self.buckets.is_empty() {
                     self.buckets = vec![ReplOffset::default(); BUCKETS];
                 }
-                self.buckets[bucket_index(*db, key)] = offset;
+                self.buckets[bucket_index(KeyDigest::new(*db, key))] = offset;
             }
             KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => self.last_global_write = offset,
         }
     }
 
     /// Returns the offset that a read of `key` depends on.
-    pub(crate) fn last_write(&self, db: usize, key: &[u8]) -> ReplOffset {
-        self.buckets.get(bucket_index(db, key)).copied().unwrap_or_default().max(self.last_global_write)
+    pub(crate) fn last_write(&self, key: KeyDigest) -> ReplOffset {
+        self.buckets.get(bucket_index(key)).copied().unwrap_or_default().max(self.last_global_write)
     }
 }

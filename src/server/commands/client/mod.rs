@@ -13,7 +13,7 @@ use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::Outcome;
 use aikv_db::command::args::{int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Scope, Spec};
 use aikv_sys::util::num;
 use aikv_sys::util::sort::ColdSort;
 use filter::{ClientFilter, FilterCommand};
@@ -22,7 +22,8 @@ const BASE_FLAGS: Flags = Flags::NOSCRIPT.with(Flags::LOADING).with(Flags::STALE
 const ADMIN: Flags = BASE_FLAGS.with(Flags::ADMIN);
 const EVERY_NODE: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
 const UNORDERED: &[&str] = &["nondeterministic_output"];
-const BASE_SPEC: Spec = Spec { flags: BASE_FLAGS, acl: Acl::CONNECTION, group: "connection", ..SPEC };
+const BASE_SPEC: Spec =
+    Spec { scope: Some(Scope::Leader), flags: BASE_FLAGS, acl: Acl::CONNECTION, group: "connection", ..SPEC };
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (

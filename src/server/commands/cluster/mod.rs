@@ -23,7 +23,7 @@ use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::AdmissionFlags;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
+use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Scope, Spec};
 
 const TOPOLOGY_WRITE: Flags = Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
 const TOPOLOGY_READ: Flags = Flags::LOADING.with(Flags::STALE);
@@ -35,7 +35,7 @@ const CLIENT: Flags = Flags::FAST.with(Flags::LOADING).with(Flags::STALE);
 const NONDETERMINISTIC: &[&str] = &["nondeterministic_output"];
 
 /// Defaults shared by all specs in this file.
-const CLUSTER: Spec = Spec { group: "cluster", since: "3.0.0", ..SPEC };
+const CLUSTER: Spec = Spec { scope: Some(Scope::Node), group: "cluster", since: "3.0.0", ..SPEC };
 
 const O_SLOTS: &str = "O(N) where N is the number of slots specified.";
 const O_NODES: &str = "O(N) where N is the number of nodes.";

@@ -4,9 +4,10 @@
 pub(crate) mod inspect;
 pub(crate) mod persistence;
 
+use crate::cluster::service::require_own_port;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::command::spec::{Flags, SPEC, Scope, Spec};
 use aikv_db::command::{Outcome, args};
 use aikv_sys::log;
 use aikv_sys::util::{memsize, num};
@@ -15,6 +16,7 @@ use std::ops::RangeInclusive;
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
         name: "debug",
+        scope: Some(Scope::Cluster),
         arity: -2,
         flags: Flags::ADMIN
             .with(Flags::NOSCRIPT)
@@ -39,6 +41,14 @@ struct Subcommand {
     /// The argument syntax shown by HELP.
     usage: &'static str,
     help: &'static str,
+    scope: Scope,
+}
+
+impl Subcommand {
+    /// Marks a subcommand that stops a node, or changes its files or only its copy of the data.
+    const fn for_node(self) -> Subcommand {
+        Subcommand { scope: Scope::Node, ..self }
+    }
 }
 
 const fn sub(
@@ -48,7 +58,7 @@ const fn sub(
     usage: &'static str,
     help: &'static str,
 ) -> Subcommand {
-    Subcommand { name, argc, run, usage, help }
+    Subcommand { name, argc, run, usage, help, scope: Scope::Leader }
 }
 
 /// No upper bound.
@@ -57,7 +67,7 @@ const ANY: usize = usize::MAX;
 /// All subcommands except HELP, in the order in which HELP lists them.
 const SUBCOMMANDS: &[Subcommand] = &[
     sub("AOF-FLUSH-SLEEP", 1..=1, aof_flush_sleep, "<microseconds>", "Sleep in each AOF flush."),
-    sub("ASSERT", 0..=ANY, assert, "", "Crash with a failed assertion."),
+    sub("ASSERT", 0..=ANY, assert, "", "Crash with a failed assertion.").for_node(),
     sub(
         "CHANGE-REPL-ID",
         0..=0,
@@ -73,7 +83,8 @@ const SUBCOMMANDS: &[Subcommand] = &[
         super::config::rewrite_all,
         "",
         "Run CONFIG REWRITE with all options.",
-    ),
+    )
+    .for_node(),
     sub("DICT-RESIZING", 1..=1, reply_ok, "<0|1>", "No effect; hash tables grow incrementally."),
     sub("DIGEST", 0..=0, inspect::digest, "", "Return a digest of the whole dataset."),
     sub("DIGEST-VALUE", 0..=ANY, inspect::digest_value, "<key> [<key> ...]", "Digest of each key's value."),
@@ -83,7 +94,8 @@ const SUBCOMMANDS: &[Subcommand] = &[
         persistence::disk_fault,
         "NONE | <WRITE|SYNC|RENAME> <SHORT|ENOSPC|EIO|EACCES> [<bytes>]",
         "Inject a disk error.",
-    ),
+    )
+    .for_node(),
     sub("DROP-CLUSTER-PACKET-FILTER", 1..=1, reply_ok, "<type>", "No effect; nodes do not gossip."),
     sub("ERROR", 1..=1, error_reply, "<text>", "Reply with this error."),
     sub("HTSTATS", 1..=2, inspect::htstats, "<db> [full]", "Show statistics of a database's hash table."),
@@ -101,10 +113,11 @@ const SUBCOMMANDS: &[Subcommand] = &[
     sub("MALLCTL", 1..=1, inspect::mallctl, "<name>", "Read a numeric jemalloc control."),
     sub("MALLCTL-STR", 2..=2, inspect::mallctl_action, "<name> VOID", "Run a jemalloc control action."),
     sub("OBJECT", 1..=1, inspect::object, "<key>", "Show low-level details of a key's value."),
-    sub("OOM", 0..=ANY, out_of_memory, "", "Crash with an out-of-memory error."),
-    sub("PANIC", 0..=ANY, panic, "", "Crash with a panic."),
+    sub("OOM", 0..=ANY, out_of_memory, "", "Crash with an out-of-memory error.").for_node(),
+    sub("PANIC", 0..=ANY, panic, "", "Crash with a panic.").for_node(),
     sub("PAUSE-CRON", 1..=1, pause_cron, "<0|1>", "Pause or resume periodic jobs."),
-    sub("POPULATE", 1..=3, populate, "<count> [<prefix>] [<size>]", "Create strings <prefix>:<n>."),
+    sub("POPULATE", 1..=3, populate, "<count> [<prefix>] [<size>]", "Create strings <prefix>:<n>.")
+        .for_node(),
     sub("PROTOCOL", 1..=1, inspect::protocol, "<type>", "Reply with a sample of a protocol type."),
     sub("QUICKLIST", 1..=2, inspect::quicklist, "<key> [<0|1>]", "Log the nodes of a quicklist."),
     sub(
@@ -130,7 +143,7 @@ const SUBCOMMANDS: &[Subcommand] = &[
         "PEAK-RESET-TIME <NEVER|RESET|ms>, RESIZING <0|1>.",
     ),
     sub("SDSLEN", 1..=1, inspect::sdslen, "<key>", "Show the lengths of a key and its string value."),
-    sub("SEGFAULT", 0..=ANY, segfault, "", "Crash with a segmentation fault."),
+    sub("SEGFAULT", 0..=ANY, segfault, "", "Crash with a segmentation fault.").for_node(),
     sub("SET-ACTIVE-EXPIRE", 1..=1, set_active_expire, "<0|1>", "Disable or enable active expiry."),
     sub(
         "SET-DISABLE-DENY-SCRIPTS",
@@ -153,7 +166,8 @@ const SUBCOMMANDS: &[Subcommand] = &[
         persistence::snapshot,
         "PAUSE | STEP | RESUME | SKIP-BARRIER <name>",
         "Control the scan and the write barriers of threaded snapshots.",
-    ),
+    )
+    .for_node(),
     sub(
         "STRINGMATCH-LEN",
         2..=2,
@@ -172,10 +186,11 @@ fn debug(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return help(ctx);
     }
     let found = SUBCOMMANDS.iter().find(|sub| args::is_keyword(name, sub.name) && sub.argc.contains(&argc));
-    match found {
-        Some(sub) => (sub.run)(ctx),
-        None => Err(error::wrong_subcommand(&ctx.args)),
+    let sub = found.ok_or_else(|| error::wrong_subcommand(&ctx.args))?;
+    if sub.scope == Scope::Node {
+        require_own_port(ctx.client, &format!("DEBUG {}", sub.name))?;
     }
+    (sub.run)(ctx)
 }
 
 fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {

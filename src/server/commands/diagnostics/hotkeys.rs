@@ -7,7 +7,7 @@ use crate::server::{ServerCtx, ServerHandler};
 use aikv_db::command::Outcome;
 use aikv_db::command::args::{ArgCursor, int_in};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::command::spec::{Flags, SPEC, Scope, Spec};
 use aikv_db::resp::Reply;
 use aikv_db::stats::hotkeys::{CpuTime, HotkeysOptions};
 use aikv_db::stats::top_k::WeightedKey;
@@ -19,7 +19,18 @@ const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT);
 /// Builds the spec of a HOTKEYS subcommand.
 const fn spec(name: &'static str, arity: i32, usage: &'static str, summary: &'static str) -> Spec {
     let tips = &["request_policy:special"];
-    Spec { name, arity, flags: ADMIN, group: "server", since: "8.6.0", summary, usage, tips, ..SPEC }
+    Spec {
+        name,
+        arity,
+        scope: Some(Scope::Leader),
+        flags: ADMIN,
+        group: "server",
+        since: "8.6.0",
+        summary,
+        usage,
+        tips,
+        ..SPEC
+    }
 }
 
 const START_USAGE: &str = "METRICS count [CPU] [NET] [COUNT k] [DURATION seconds] [SAMPLE ratio] \
@@ -185,7 +196,7 @@ fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-fn cpu_time() -> CpuTime {
+pub(crate) fn cpu_time() -> CpuTime {
     let usage = process::cpu_usage();
     CpuTime { user_us: usage.user_us, sys_us: usage.sys_us }
 }

@@ -763,6 +763,11 @@ fn raft(s: &Server, f: &mut Fields) {
 
 fn cluster(s: &Server, f: &mut Fields) {
     f.add("cluster_enabled", u8::from(s.cluster.is_enabled() && !f.is_service));
+    let options = s.cluster.options().replicated().iter();
+    let names: Vec<_> = options.map(|(name, _)| String::from_utf8_lossy(name)).collect();
+    if !names.is_empty() {
+        f.add("replicated_options", names.join(","));
+    }
     if s.config.is_single_mode() && !f.is_service {
         s.cluster.service_info_fields(&s.config, &s.clients, &mut |name, value| f.add(name, value));
     }

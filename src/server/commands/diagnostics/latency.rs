@@ -3,7 +3,7 @@
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::command::spec::{Flags, SPEC, Scope, Spec};
 use aikv_db::command::table::Command;
 use aikv_db::stats::latency::LatencySeries;
 use aikv_sys::util::text::lowercase;
@@ -14,7 +14,18 @@ const TIPS: &[&str] = &["nondeterministic_output", "request_policy:all_nodes", "
 
 /// Builds the spec of a LATENCY subcommand.
 const fn spec(name: &'static str, arity: i32, usage: &'static str, summary: &'static str) -> Spec {
-    Spec { name, arity, flags: ADMIN, group: "server", since: "2.8.13", summary, usage, tips: TIPS, ..SPEC }
+    Spec {
+        name,
+        arity,
+        scope: Some(Scope::Leader),
+        flags: ADMIN,
+        group: "server",
+        since: "2.8.13",
+        summary,
+        usage,
+        tips: TIPS,
+        ..SPEC
+    }
 }
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[

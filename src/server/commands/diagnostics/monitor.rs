@@ -4,11 +4,12 @@ use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::ClientRole;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::command::spec::{Flags, SPEC, Scope, Spec};
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
     Spec {
         name: "monitor",
+        scope: Some(Scope::Leader),
         arity: 1,
         flags: Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::LOADING).with(Flags::STALE),
         group: "server",

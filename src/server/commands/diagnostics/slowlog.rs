@@ -4,7 +4,7 @@ use crate::server::{ServerCtx, ServerHandler};
 use aikv_db::command::Outcome;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::command::spec::{Flags, SPEC, Scope, Spec};
 use aikv_db::resp::Args;
 use aikv_db::stats::{SlowLog, Stats};
 use aikv_sys::util::num;
@@ -13,7 +13,8 @@ const ADMIN: Flags = Flags::ADMIN.with(Flags::LOADING).with(Flags::STALE);
 /// Default number of entries returned by SLOWLOG GET.
 const DEFAULT_COUNT: usize = 10;
 
-const COMMANDLOG: Spec = Spec { flags: ADMIN, group: "server", since: "valkey 8.1.0", ..SPEC };
+const COMMANDLOG: Spec =
+    Spec { scope: Some(Scope::Leader), flags: ADMIN, group: "server", since: "valkey 8.1.0", ..SPEC };
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
@@ -32,6 +33,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "slowlog|get",
+            scope: Some(Scope::Leader),
             arity: -2,
             flags: ADMIN,
             group: "server",
@@ -53,6 +55,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "slowlog|len",
+            scope: Some(Scope::Leader),
             arity: 2,
             flags: ADMIN,
             group: "server",
@@ -66,6 +69,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "slowlog|reset",
+            scope: Some(Scope::Leader),
             arity: 2,
             flags: ADMIN,
             group: "server",

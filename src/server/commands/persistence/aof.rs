@@ -6,7 +6,7 @@ use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::{AckWait, AckWaitKind, BlockReason};
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Scope, Spec};
 use aikv_db::command::{Outcome, args};
 use aikv_persistence::persistence::{Persistence, RewriteStatus};
 
@@ -14,6 +14,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "bgrewriteaof",
+            scope: Some(Scope::Node),
             arity: 1,
             flags: Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::NO_ASYNC_LOADING),
             group: "server",

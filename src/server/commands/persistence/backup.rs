@@ -3,12 +3,18 @@
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Flags, SPEC, Spec};
+use aikv_db::command::spec::{Flags, SPEC, Scope, Spec};
 use aikv_persistence::persistence::Persistence;
 use aikv_persistence::persistence::error::BackupError;
 
-const BACKUP: Spec =
-    Spec { flags: Flags::ADMIN.with(Flags::NOSCRIPT), group: "server", since: "8.10.0", arity: 2, ..SPEC };
+const BACKUP: Spec = Spec {
+    scope: Some(Scope::Node),
+    flags: Flags::ADMIN.with(Flags::NOSCRIPT),
+    group: "server",
+    since: "8.10.0",
+    arity: 2,
+    ..SPEC
+};
 
 const BACKUP_QUERY: Spec = Spec { flags: Flags::ADMIN.with(Flags::STALE), ..BACKUP };
 

@@ -3,7 +3,7 @@
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::command::spec::{Acl, Flags, SPEC, Scope, Spec};
 use aikv_db::command::{Outcome, Propagate};
 use aikv_persistence::persistence::Persistence;
 use aikv_persistence::persistence::child::{ChildKind, error_text};
@@ -14,6 +14,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "save",
+            scope: Some(Scope::Node),
             arity: 1,
             flags: SAVE_FLAGS.with(Flags::NO_MULTI),
             group: "server",
@@ -26,6 +27,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "bgsave",
+            scope: Some(Scope::Node),
             arity: -1,
             flags: SAVE_FLAGS,
             group: "server",
@@ -39,6 +41,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "lastsave",
+            scope: Some(Scope::Node),
             arity: 1,
             flags: Flags::LOADING.with(Flags::STALE).with(Flags::FAST),
             acl: Acl::ADMIN.with(Acl::DANGEROUS),
@@ -72,6 +75,7 @@ fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     ctx.propagate = Propagate::Never;
     ctx.server.with_persistence(Persistence::save_blocking).map_err(|error| save_error(&error))?;
+    ctx.server.persistence.rdb.mark_requested();
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -82,6 +86,7 @@ fn bgsave(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !cursor.is_done() {
         return Err(error::SYNTAX);
     }
+    ctx.server.persistence.rdb.mark_requested();
     let in_transaction = ctx.server.unit.deny_blocking;
     match child_kind(ctx) {
         Some(ChildKind::Rdb) => return Err(SAVE_RUNNING),

@@ -8,9 +8,10 @@ use crate::server::scripting::{NOT_ALLOWED, should_interrupt_scripts};
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::DebugMode;
 use aikv_db::command::Outcome;
+use aikv_db::command::Propagate;
 use aikv_db::command::args::{self, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access};
+use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Scope, Spec, access};
 use aikv_db::command::table::ScriptSource;
 
 /// Flags shared by all commands that run scripts.
@@ -115,6 +116,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "script|exists",
+            scope: Some(Scope::Cluster),
             arity: -3,
             summary: "Returns whether scripts exist in the script cache.",
             complexity: "O(N) with N being the number of scripts to check (so checking a single script is an \
@@ -128,6 +130,8 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "script|flush",
+            flags: Flags::NOSCRIPT.with(Flags::WRITE_IN_CLUSTER),
+            scope: Some(Scope::Cluster),
             arity: -2,
             summary: "Empties the script cache.",
             complexity: "O(N) with N being the number of scripts in cache",
@@ -163,8 +167,9 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "script|load",
+            scope: Some(Scope::Cluster),
             arity: 3,
-            flags: Flags::NOSCRIPT.with(Flags::STALE),
+            flags: Flags::NOSCRIPT.with(Flags::STALE).with(Flags::WRITE_IN_CLUSTER),
             summary: "Loads a script into the script cache.",
             complexity: "O(N) with N being the length in bytes of the script body.",
             usage: "script",
@@ -176,6 +181,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "script|show",
+            scope: Some(Scope::Cluster),
             arity: 3,
             since: "valkey 8.0.0",
             summary: "Returns the source code of a cached script.",
@@ -328,6 +334,7 @@ fn flush(ctx: &mut ServerCtx<'_>) -> CmdResult {
     } else {
         drop(old)
     }
+    propagate_in_cluster(ctx);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -339,16 +346,18 @@ fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let body = ctx.args.get(2);
     let cache = &mut ctx.server.scripting.scripts.cache;
-    let id = match cache.find_body(body) {
-        Some(id) => id,
-        None => cache.add(body, ScriptOrigin::Load, &mut ctx.server.stats.counters.evicted_scripts)?,
-    };
-    // SCRIPT LOAD guarantees that the script stays cached, even if EVAL added it first.
-    cache.pin(id);
+    let id = cache.load(ctx.args.get(2))?;
     ctx.client.reply.bulk(&cache.get(id).sha);
+    propagate_in_cluster(ctx);
     Ok(Outcome::Done)
+}
+
+/// Replicates a change of a cluster primary's script cache, so that the change survives a failover.
+fn propagate_in_cluster(ctx: &mut ServerCtx<'_>) {
+    if ctx.server.cluster.is_enabled() {
+        ctx.propagate = Propagate::Always;
+    }
 }
 
 fn show(ctx: &mut ServerCtx<'_>) -> CmdResult {

@@ -6,7 +6,7 @@
 
 use super::full_resync::StreamStart;
 use crate::server::Server;
-use aikv_clients::client::Client;
+use aikv_clients::client::{Client, HeldReply};
 use aikv_config::Appendfsync;
 use aikv_db::client_id::ClientId;
 use aikv_db::propagation::{Durability, ReplOffset, SinkAck};
@@ -86,6 +86,7 @@ impl Server {
         if client.close.is_some() {
             return self.clients.check_in(client);
         }
+        let start = client.output_end();
         client.reply.raw(&std::mem::take(&mut replica.psync_reply));
         let mut complete = false;
         match &mut replica.state {
@@ -110,7 +111,7 @@ impl Server {
             }
             _ => {}
         }
-        self.clients.check_in(client);
+        self.check_in_replica(client, start);
         if complete {
             self.put_replica_online(id, StreamStart::Now);
         }
@@ -119,9 +120,24 @@ impl Server {
     pub(super) fn write_to_replica(&mut self, id: ClientId, write: impl FnOnce(&mut Client)) {
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
         let Some(mut client) = self.clients.check_out(replica.client_index) else { return };
+        let start = client.output_end();
         if client.close.is_none() {
             client.reply.raw(&std::mem::take(&mut replica.psync_reply));
             write(&mut client);
+        }
+        self.check_in_replica(client, start);
+    }
+
+    /// Checks in a replica that has new output from offset `start` on. In a cluster, that output is held
+    /// until the writes in it are committed, whether it belongs to the snapshot or to the stream.
+    fn check_in_replica(&mut self, mut client: Box<Client>, start: u64) {
+        if self.cluster.is_enabled()
+            && client.output_end() > start
+            && let Some(replica) = self.replication.replicas.get(client.id)
+        {
+            let repl_offset =
+                replica.sink.map_or(replica.start_offset, |sink| self.repl_stream.read_offset(sink));
+            self.hold_output(&mut client, HeldReply { output_offset: start, repl_offset, wrote: false });
         }
         self.clients.check_in(client);
     }

@@ -43,6 +43,8 @@ impl Server {
             self.replication.stats.sync_partial_err += u64::from(!id.starts_with(b"?"));
         }
         self.replication.stats.sync_full += 1;
+        // A snapshot is a read. It is held until its offset commits, which includes any probe from this call.
+        self.if_node(|node, ctx| _ = node.confirm_leadership(ctx));
         self.make_replica(client, ReplicaState::WaitBgsaveStart(now)).pre_psync = from.is_none();
         if !self.try_attach_to_bgsave(client.id) && self.config.repl_diskless_sync_delay > 0 {
             log::info!("Delay next BGSAVE for diskless SYNC");

@@ -40,6 +40,15 @@ fn users_and_selected_database_survive_failover_snapshot_restart_and_an_empty_di
     assert!(has_text(service.cluster.dirs[2].path(), "~app:*"), "the log has the user");
     assert!(!service.cluster.dirs.iter().any(|dir| has_text(dir.path(), PASSWORD)));
 
+    // The snapshot also carries the options and scripts, and its keys are loaded under those options.
+    assert_eq!(client.line("CONFIG SET set-max-listpack-entries 1"), ok());
+    assert_eq!(client.line("SADD set a b"), Reply::Int(2));
+    let sha = super::text(client.call(&[
+        b"SCRIPT",
+        b"LOAD",
+        b"-- \xff\nreturn redis.call('OBJECT', 'ENCODING', 'set')",
+    ]));
+
     // Only the first of the following log entries contains a SELECT, and a snapshot replaces that entry. The
     // later writes must still go to database 7.
     assert_eq!(client.line("SELECT 7"), ok());
@@ -57,8 +66,11 @@ fn users_and_selected_database_survive_failover_snapshot_restart_and_an_empty_di
     for index in 0..3 {
         wait_for_reply(&service, index, "DEBUG DIGEST", &digest);
         wait_for_reply(&service, index, "ACL LIST", &users);
+        wait_for_reply(&service, index, &format!("SCRIPT EXISTS {sha}"), &Reply::Array(vec![Reply::Int(1)]));
+        assert!(service.info(index, "replicated_options").contains("set-max-listpack-entries"));
     }
     let mut client = service.connect(0);
+    assert_eq!(client.line(&format!("EVALSHA {sha} 0")), Reply::Text("hashtable".into()));
     assert_error(client.line("AUTH revoked any"), "WRONGPASS");
     assert_eq!(client.line(&format!("AUTH app {PASSWORD}")), ok());
 }
@@ -146,7 +158,7 @@ fn uncommitted_acl_change_is_undone() {
     let mut client = service.connect(leader);
     let users = client.line("ACL LIST");
     followers.iter().for_each(|index| service.cluster.nodes[*index].kill());
-    client.send_raw(b"ACL SETUSER ghost\r\nACL DELUSER kept\r\n");
+    client.send_raw(b"ACL SETUSER ghost\r\nACL DELUSER kept\r\nCONFIG SET hz 20\r\n");
     assert_eq!(client.read(), None, "the change has no quorum");
     service.cluster.nodes[leader].signal(libc::SIGSTOP);
     followers.iter().for_each(|index| service.restart(*index, &[]));
@@ -155,4 +167,5 @@ fn uncommitted_acl_change_is_undone() {
     wait_for_reply(&service, leader, "DBSIZE", &Reply::Int(1));
     aikv_testkit::forbid_repeat();
     assert_eq!(service.cluster.run(leader, "ACL LIST"), users);
+    assert_eq!(service.info(leader, "configured_hz"), "10");
 }

@@ -3,7 +3,9 @@
 mod acl;
 mod failover;
 mod mode;
+mod quorum;
 mod relay;
+mod scope;
 mod search;
 
 use super::harness::{Cluster, text};

@@ -139,7 +139,7 @@ fn relayed_connections_count_toward_maxclients_and_appear_in_metrics() {
     }
     assert_eq!(operator.info("relay_connections_refused"), "1");
     // The leader's limit applies to relayed clients too.
-    assert_eq!(service.connect(leader).line("CONFIG SET maxclients 1"), ok());
+    service.cluster.run_ok(leader, "CONFIG SET maxclients 1");
     let mut client =
         ServerProcess::try_connect(service.service_ports[(leader + 2) % 3]).expect("the port is open");
     assert_eq!(client.read_until_closed(), "-ERR max number of clients reached\r\n");

@@ -21,6 +21,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Number of bytes that a fingerprint covers at each end of the file.
 const SAMPLE_BYTES: u64 = 4096;
+/// How long a single-mode node leaves the file from `SAVE` or `BGSAVE` in place.
+const REQUESTED_RDB_LIFETIME_S: u64 = 3600;
 
 /// A hash of an RDB file's length, its header (which has the creation time) and its end (which has the
 /// checksum of the whole file). Unlike an inode number, the fingerprint stays the same when the data
@@ -183,6 +185,48 @@ impl Persistence {
         self.adopt_if_installed(&ctx.config.dbfilename, fingerprint);
         self.store_own_rdb_files(ctx);
         installed
+    }
+
+    /// Moves the RDB file of a single-mode node aside. The service port refuses `BGSAVE`, and a backup job
+    /// that ignores this error would otherwise copy the same old file every night.
+    ///
+    /// The node's own file replaces its predecessor, as in a save. A foreign file, such as the cluster's
+    /// initial data, is kept for good. Only the first call moves a foreign file, because a file that appears
+    /// later may be part of a restore.
+    pub fn retire_outdated_rdb(&mut self, ctx: &mut PersistCtx<'_>) {
+        let (name, now_s) = (&ctx.config.dbfilename, ctx.now.wall_ms / 1000);
+        let is_wanted =
+            self.rdb.is_requested && now_s.abs_diff(self.rdb.last_save_s) < REQUESTED_RDB_LIFETIME_S;
+        if self.rdb.node_list_path.is_none() || is_wanted || self.rdb.scheduled || self.is_saving_rdb() {
+            return;
+        }
+        self.rdb.is_requested = false;
+        let is_first_call = !std::mem::replace(&mut self.rdb.has_checked_foreign, true);
+        let moved = if !self.rdb.own_files.files.is_empty() && self.rdb.own_files.is_own(name) {
+            self.rdb.own_files.files.clear();
+            let target = PathBuf::from(format!("{name}.outdated"));
+            // Closing the last handle frees the blocks of the replaced file, which can take long.
+            let replaced = File::open(&target);
+            let renamed = fs::rename(name, &target);
+            ctx.keyspace.drop_later(Box::new(replaced), 1);
+            renamed.map(|()| target)
+        } else if is_first_call && self.rdb.own_files.is_foreign(name) {
+            let mut kept = KeptDir::new(Path::new("."), now_s);
+            kept.keep_file(Path::new(name)).map(|()| kept.path().map(Path::to_owned).unwrap_or_default())
+        } else {
+            return;
+        };
+        match moved {
+            Ok(target) => log::warn!(
+                "Moved {name} to {}, because a node does not keep that file current. For backups, use \
+                 redis-cli --rdb",
+                target.display()
+            ),
+            Err(error) => log::warn!(
+                "Failed to move the outdated {name} aside: {}. Do not use it as a backup",
+                io_error_text(&error)
+            ),
+        }
     }
 
     pub(super) fn is_saving_rdb(&self) -> bool {

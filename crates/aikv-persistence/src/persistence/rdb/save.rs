@@ -56,6 +56,10 @@ pub struct RdbState {
     pub own_files: OwnRdbFiles,
     /// Where a cluster node stores `own_files`.
     pub(super) node_list_path: Option<PathBuf>,
+    /// True if the RDB file comes from `SAVE` or `BGSAVE`, so that an operator may be about to copy it.
+    pub(super) is_requested: bool,
+    /// True once a node has looked for a foreign RDB file to retire.
+    pub(super) has_checked_foreign: bool,
     /// The value of `dbfilename` when the current child started.
     child_file_name: String,
     /// The keyspace's dirty counter as of the last save.
@@ -69,6 +73,11 @@ pub struct RdbState {
 }
 
 impl RdbState {
+    /// Records that a client has requested the RDB file; see [`Persistence::retire_outdated_rdb`].
+    pub fn mark_requested(&mut self) {
+        self.is_requested = true;
+    }
+
     /// Marks the next flush of the keyspace as part of a reload.
     pub fn mark_reloading(&mut self) {
         self.reloading = true;
@@ -276,7 +285,8 @@ impl Persistence {
         write_rdb_file(ctx, &temp, &mut ()).and_then(|()| rename_durably(&temp, path))
     }
 
-    /// Starts a child that writes the shard's Raft snapshot to `path`. `users` are the replicated ACL users.
+    /// Starts a child that writes the shard's Raft snapshot to `path`. `aux_fields` holds the replicated
+    /// state that is not part of the dataset.
     ///
     /// # Errors
     /// Fails if the child cannot be started. The child's result arrives later as an event.
@@ -284,12 +294,12 @@ impl Persistence {
         &mut self,
         ctx: &mut PersistCtx<'_>,
         path: &Path,
-        users: &[String],
+        aux_fields: Vec<(&'static str, String)>,
     ) -> io::Result<()> {
         // Keep the temporary file in the target directory, because a rename cannot cross file systems.
         let temp = path.with_extension("part.rdb");
         let mut options = snapshot_options(ctx);
-        options.aux_fields.extend(users.iter().map(|user| ("aikv-acl-user", user.clone())));
+        options.aux_fields.extend(aux_fields);
         let (contents, path) = (rdb_file(ctx, options), std::path::absolute(path)?);
         let work: ChildWork = Box::new(move |dataset, reporter| {
             reporter.write_temp_file(&contents, dataset)?;

@@ -1,0 +1,97 @@
+//! The options that were set on the service port. They are part of the replicated state, and override the
+//! configuration of every node.
+
+use aikv_config::{Config, OPTIONS, OptionSpec, Scope, lookup};
+use aikv_db::resp::{Args, OwnedArgs};
+use aikv_sys::log;
+use std::collections::BTreeMap;
+
+/// The start of the Raft log record, which continues with the name and value of every replicated option.
+/// Older releases and Redis replicas ignore a `REPLCONF ACK` from their primary, whereas they treat an
+/// unknown command as a divergence.
+const RECORD_PREFIX: [&[u8]; 3] = [b"REPLCONF", b"ACK", b"aikv-options"];
+
+/// The values of options by name, as CONFIG GET returns them.
+#[derive(Clone, Default)]
+pub(crate) struct OptionValues(BTreeMap<Vec<u8>, Vec<u8>>);
+
+impl OptionValues {
+    /// Decodes the result of [`OptionValues::to_record`]. Returns `None` for any other command.
+    pub(crate) fn from_record(args: Args<'_>) -> Option<OptionValues> {
+        let args: Vec<&[u8]> = args.iter().collect();
+        let pairs = args.strip_prefix(&RECORD_PREFIX)?.chunks_exact(2);
+        Some(OptionValues(pairs.map(|pair| (pair[0].to_vec(), pair[1].to_vec())).collect()))
+    }
+
+    pub(crate) fn to_record(&self) -> OwnedArgs {
+        let pairs = self.iter().flat_map(|(name, value)| [name, value]);
+        OwnedArgs::from_slices(&RECORD_PREFIX.into_iter().chain(pairs).collect::<Vec<_>>())
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.0.iter().map(|(name, value)| (&name[..], &value[..]))
+    }
+
+    /// Records the value that `option` has in `config`.
+    pub(crate) fn insert(&mut self, option: &OptionSpec, config: &Config) {
+        self.0.insert(option.name.into(), option.value(config).bytes());
+    }
+
+    pub(crate) fn remove(&mut self, option: &OptionSpec) {
+        self.0.remove(option.name.as_bytes());
+    }
+}
+
+/// The replicated options, and the values that they override on this node.
+#[derive(Default)]
+pub(crate) struct ClusterOptions {
+    /// May include the options of a newer release, which this node passes on without applying them.
+    replicated: OptionValues,
+    /// The configuration as of the start or the last CONFIG REWRITE.
+    configured: Box<Config>,
+}
+
+impl ClusterOptions {
+    pub(crate) fn replicated(&self) -> &OptionValues {
+        &self.replicated
+    }
+
+    pub(crate) fn set_configured(&mut self, config: &Config) {
+        *self.configured = config.clone();
+    }
+
+    /// Replaces the replicated options, and returns the values that the server must put into effect. An
+    /// option that is no longer replicated returns to its configured value.
+    pub(crate) fn replace(&mut self, values: OptionValues) -> OptionValues {
+        let old = std::mem::replace(&mut self.replicated, values);
+        let find = |name: &[u8]| lookup(name).filter(|option| option.is_replicated());
+        let mut effective = self.configured_values(old.iter().filter_map(|(name, _)| find(name)));
+        for (name, value) in &self.replicated.0 {
+            let Some(option) = find(name) else {
+                log::warn!("Ignoring the replicated option {}. Upgrade this node", name.escape_ascii());
+                continue;
+            };
+            let own = option.value(&self.configured).bytes();
+            if own != *value && old.0.get(name) != Some(value) {
+                let (name, value, own) = (option.name, value.escape_ascii(), own.escape_ascii());
+                log::warn!(
+                    "The replicated option {name} '{value}' overrides this node's configuration ('{own}'). \
+                     Update the configuration, or run CONFIG UNSET {name} on the service port"
+                );
+            }
+            effective.0.insert(name.clone(), value.clone());
+        }
+        effective
+    }
+
+    /// Returns the values to which a leader's temporary options return when it steps down.
+    pub(crate) fn values_after_leadership(&self) -> OptionValues {
+        self.configured_values(OPTIONS.iter().filter(|option| option.scope == Scope::Leader))
+    }
+
+    fn configured_values(&self, options: impl Iterator<Item = &'static OptionSpec>) -> OptionValues {
+        let mut values = OptionValues::default();
+        options.for_each(|option| values.insert(option, &self.configured));
+        values
+    }
+}

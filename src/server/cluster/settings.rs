@@ -1,0 +1,123 @@
+//! What happens to a server's settings at a failover: cluster-wide options and loaded scripts carry over, and
+//! temporary modes end.
+
+use crate::cluster::data_files::{OPTIONS_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields};
+use crate::cluster::options::OptionValues;
+use crate::cluster::service::require_own_port;
+use crate::lifecycle::PauseReason;
+use crate::server::commands::config::set_options;
+use crate::server::commands::diagnostics::hotkeys::cpu_time;
+use crate::server::{Server, ServerCtx};
+use aikv_cluster::version::PROTOCOL_VERSION;
+use aikv_config::{ConfigCaller, OptionSpec, Scope};
+use aikv_db::command::CmdError;
+use aikv_db::resp::OwnedArgs;
+use aikv_sys::log;
+use aikv_sys::util::quote::{join_args, split_args};
+use std::path::Path;
+
+/// Checks that the client may set `options` on the port that it uses.
+///
+/// # Errors
+/// On the service port, fails for an option of one node. Also fails during a rolling upgrade, because a node
+/// of an older release could drop a replicated option.
+pub(crate) fn check_scope(ctx: &ServerCtx<'_>, options: &[&OptionSpec]) -> Result<(), CmdError> {
+    let Some(node) = ctx.server.cluster.node().filter(|_| ctx.client.conn.is_service) else { return Ok(()) };
+    if let Some(option) = options.iter().find(|option| option.scope == Scope::Node) {
+        return require_own_port(ctx.client, option.name);
+    }
+    match node.topology().nodes.iter().find(|(_, node)| node.protocol_version < PROTOCOL_VERSION) {
+        Some((id, _)) if options.iter().any(|option| option.is_replicated()) => Err(CmdError::text(format!(
+            "ERR Options cannot be replicated until node {id} is upgraded. Use each node's own port meanwhile"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Replicates the current values of `options`, if the client has set them on the service port.
+pub(crate) fn replicate_options(ctx: &mut ServerCtx<'_>, options: &[&OptionSpec]) {
+    let mut options = options.iter().filter(|option| option.is_replicated()).peekable();
+    if ctx.client.conn.is_service && options.peek().is_some() {
+        let mut values = ctx.server.cluster.options().replicated().clone();
+        options.for_each(|option| values.insert(option, &ctx.server.config));
+        propagate_options(ctx, values);
+    }
+}
+
+/// Makes `values` the replicated options of the cluster. As for any write, the reply waits for the commit.
+pub(crate) fn propagate_options(ctx: &mut ServerCtx<'_>, values: OptionValues) {
+    ctx.server.repl_stream.also_propagate(ctx.client.db, values.to_record());
+    adopt_options(ctx.server, values);
+}
+
+/// Makes `values` the replicated options of this node. A standalone replica keeps its own options.
+pub(crate) fn adopt_options(server: &mut Server, values: OptionValues) {
+    if server.config.is_single_mode() {
+        let effective = server.cluster.options_mut().replace(values);
+        put_into_effect(server, &effective);
+    }
+}
+
+/// Sets the options one by one, so that a value that this node rejects does not affect the others.
+fn put_into_effect(server: &mut Server, values: &OptionValues) {
+    for (name, value) in values.iter() {
+        if server.config.get_bytes(&[name]).iter().any(|(_, current)| current != value)
+            && let Err(error) =
+                set_options(server, &[(name, value)], ConfigCaller { local: true, loading: false })
+        {
+            log::warn!("This node cannot use the cluster's value of an option, and keeps its own: {error}");
+        }
+    }
+}
+
+/// Returns the aux fields of a Raft snapshot: the replicated state that is not part of the dataset.
+pub(super) fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
+    let text = |line: Vec<u8>| String::from_utf8(line).expect("non-ASCII bytes are escaped");
+    let users = server.acl.replicated.encode().into_iter().map(|user| (USER_FIELD, user));
+    let scripts = server.scripting.scripts.cache.loaded_bodies();
+    let mut fields: Vec<_> =
+        users.chain(scripts.map(|body| (SCRIPT_FIELD, text(join_args([body]))))).collect();
+    let options = server.cluster.options().replicated();
+    if options.iter().next().is_some() {
+        fields.push((OPTIONS_FIELD, text(join_args(options.to_record().as_args().iter()))));
+    }
+    fields
+}
+
+/// Switches to the options and scripts of a Raft snapshot, which also undoes uncommitted changes. Runs before
+/// the keys are loaded, because options determine their encodings.
+pub(super) fn restore_from_snapshot(server: &mut Server, path: &Path) {
+    let cache = &mut server.scripting.scripts.cache;
+    // The limit is that of the last scripting command, and the next one sets it again.
+    cache.set_limit(0);
+    if !cache.is_empty() {
+        drop(cache.flush());
+    }
+    let mut options = None;
+    for field in read_aux_fields(&server.config, path) {
+        let words = split_args(&field.value).unwrap_or_default();
+        let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+        if field.name == OPTIONS_FIELD {
+            options = OptionValues::from_record(OwnedArgs::from_slices(&words).as_args());
+        } else if field.name == SCRIPT_FIELD
+            && let Err(error) = cache.load(&words.concat())
+        {
+            log::warn!("Skipping a script in {}: {}", path.display(), error.as_bytes().escape_ascii());
+        }
+    }
+    adopt_options(server, options.unwrap_or_default());
+}
+
+/// Ends the temporary modes of a primary that steps down. The request that would end such a mode goes to the
+/// next primary, so the mode would still be on when this node is elected again.
+pub(super) fn end_temporary_modes(server: &mut Server) {
+    server.stats.hot_keys.stop_session(server.time.now.mono(), cpu_time());
+    // In a sharded cluster, DEBUG always addresses a particular node.
+    if server.config.is_single_mode() {
+        server.config.debug = Default::default();
+        server.keyspace.list_plain_threshold = 0;
+    }
+    server.end_pause(PauseReason::Client);
+    let values = server.cluster.options().values_after_leadership();
+    put_into_effect(server, &values);
+}

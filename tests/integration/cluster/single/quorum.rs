@@ -1,0 +1,325 @@
+//! What a leader sends while it has no quorum, in both cluster modes. The tests take the place of the Raft
+//! thread, so they decide when the lease ends and when writes commit.
+
+use crate::fuzz_persistence::generator::{Generator, Request, Timeouts};
+use aikv::testing::server::cluster::NodeBootstrap;
+use aikv::testing::server::command_table;
+use aikv::testing::{TestServer, config_with};
+use aikv_clients::client::{CloseMode, ConnInfo};
+use aikv_cluster::ids::{ProtocolVersion, Term};
+use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
+use aikv_cluster::node_file::NodeIdentity;
+use aikv_cluster::raft_group::ApplyTask;
+use aikv_cluster::topology::Topology;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::command::spec::{Flags, Scope, Spec};
+use aikv_sys::util::rng::{Rng, test_seed, test_size};
+use aikv_testkit::encode_request;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+const TERM: Term = Term(1);
+
+struct Leader {
+    server: TestServer,
+    _dir: tempfile::TempDir,
+}
+
+/// Returns a leader with a lease for each cluster mode.
+fn leaders() -> [Leader; 2] {
+    ["single", "sharded"].map(Leader::new)
+}
+
+impl Leader {
+    fn new(mode: &str) -> Leader {
+        let mut config = config_with(&[
+            ("cluster-mode", mode),
+            ("snapshot-method", "fork"),
+            ("proto-max-bulk-len", "1mb"),
+        ]);
+        (config.cluster_enabled, config.enable_debug_assert, config.repl_diskless_sync_delay) =
+            (true, false, 0);
+        let (mut server, dir) = (TestServer::new(config), tempfile::tempdir().expect("create a directory"));
+        server.persistence.inline_child = true;
+        let (node_id, boot_id) = ("a".repeat(40).into(), String::new());
+        server.start_cluster_node(NodeBootstrap {
+            identity: NodeIdentity { node_id, cluster_secret: String::new(), incarnation: 1, boot_id },
+            recovered: Vec::new(),
+            dir: dir.path().to_owned(),
+            raft_config: Default::default(),
+            rules: Default::default(),
+            seed: 7,
+        });
+        let node = server.cluster.node().expect("a node");
+        let mut topology = Topology::clone(node.topology());
+        topology.slot_owners.fill(node.shard_id());
+        server.handle_cluster_event(ClusterEvent::Topology(Arc::new(topology)));
+        let mut leader = Leader { server, _dir: dir };
+        leader.apply(ApplyTask::BecomePrimary(TERM));
+        for request in leader.server.cluster.node_mut().expect("a node").take_outbox() {
+            if let ClusterRequest::Propose { proposal_id: Some(proposal_id), .. } = request {
+                leader
+                    .server
+                    .handle_cluster_event(ClusterEvent::ProposalResult { proposal_id, result: Ok(()) });
+            }
+        }
+        leader.set_lease_expiry(u64::MAX);
+        leader
+    }
+
+    fn apply(&mut self, task: ApplyTask) {
+        let member_id = self.server.cluster.node().expect("a node").shard.member_id();
+        self.server.handle_cluster_event(ClusterEvent::ApplyTask { member_id, task });
+    }
+
+    fn set_lease_expiry(&self, us: u64) {
+        self.server.cluster.node().expect("a node").raft_status.lease_expiry_us.store(us, Ordering::Release);
+    }
+
+    fn commit(&mut self) {
+        self.apply(ApplyTask::Committed(self.server.repl_stream.end_offset().0));
+    }
+
+    fn wait_ms(&mut self, ms: u64) {
+        self.server.advance_ms(ms);
+        self.server.begin_iteration();
+        self.server.before_sleep();
+    }
+
+    /// Sends requests on a new connection, which uses the service port if there is one.
+    fn send(&mut self, requests: impl AsRef<[u8]>) -> ClientIndex {
+        let conn = ConnInfo {
+            is_local: true,
+            is_service: self.server.config.is_single_mode(),
+            ..ConnInfo::default()
+        };
+        let client = self.server.accept(conn).expect("the client is accepted");
+        self.server.send_raw(client, &[requests.as_ref(), b"\r\n"].concat());
+        self.wait_ms(0);
+        client
+    }
+
+    /// Returns all output that the network layer may have sent to a client so far.
+    fn received(&mut self, client: ClientIndex) -> String {
+        let durable = self.server.repl_stream.durable_offset();
+        let client = self.server.clients.get_mut(client).expect("the client exists");
+        let (sendable, mut slices) = (client.sendable_bytes(durable), Vec::new());
+        if client.close != Some(CloseMode::Now) {
+            client.reply.slices(1000, sendable, &mut slices);
+        }
+        slices.iter().map(|slice| String::from_utf8_lossy(slice)).collect()
+    }
+
+    fn ask(&mut self, requests: &str) -> String {
+        let client = self.send(requests);
+        self.received(client)
+    }
+
+    /// Returns what a client receives within `ms`, and disconnects the client.
+    fn call(&mut self, request: &Request, ms: u64) -> String {
+        self.server.keyspace.rng = Rng::from_seed(1);
+        let client = self.send(encode_request(request));
+        self.wait_ms(ms);
+        let reply = self.received(client);
+        self.server.close_client(client, CloseMode::Now);
+        self.server.on_connection_closed(client);
+        reply
+    }
+
+    fn fill(&mut self, generator: &mut Generator) {
+        generator.setup().iter().for_each(|request| _ = self.call(request, 0));
+        self.commit();
+    }
+}
+
+/// Returns the commands that satisfy `predicate`, except MIGRATE, which would open a connection.
+fn specs(predicate: impl Fn(&Spec) -> bool) -> Vec<&'static Spec> {
+    let table = command_table();
+    let specs = table.commands().iter().map(|command| command.spec);
+    specs.filter(|spec| !spec.flags.any(Flags::CONTAINER | Flags::MOVES_KEYS) && predicate(spec)).collect()
+}
+
+fn generator() -> Generator {
+    let (mut generator, writes) =
+        (Generator::new(test_seed(), 0), specs(|spec| spec.flags.has(Flags::WRITE)));
+    generator.choose_commands(&writes, &writes);
+    generator
+}
+
+/// Returns true for the commands that may succeed without a lease, because they reveal no replicated state.
+fn is_local(spec: &Spec, is_single_mode: bool) -> bool {
+    const NAMES: &str = "acl|cat acl|genpass acl|whoami command function|stats himport|discard \
+        himport|discardall himport|prepare info memory|doctor memory|malloc-stats memory|purge memory|stats \
+        multi script|debug time unwatch wait waitaof";
+    NAMES.split(' ').any(|name| name == spec.name || Some(name) == spec.container())
+        || ["connection", "pubsub"].contains(&spec.group)
+        || spec.short_name() == "help"
+        || spec.scope.is_some_and(|scope| scope == Scope::Leader || !is_single_mode)
+}
+
+#[test]
+fn no_command_reveals_data_without_a_lease() {
+    for mut leader in leaders() {
+        let (mut generator, is_single_mode) = (generator(), leader.server.config.is_single_mode());
+        leader.fill(&mut generator);
+        leader.set_lease_expiry(0);
+        let mut leaks = Vec::new();
+        for spec in specs(|spec| spec.flags.has(Flags::REVEALS_DATA) || !is_local(spec, is_single_mode)) {
+            let request = generator.request(spec, Timeouts::Short);
+            let reply = leader.call(&request, 1000);
+            // Even the error of a data command, such as WRONGTYPE, can reveal data.
+            let may_fail =
+                !spec.flags.any(Flags::READONLY | Flags::WRITE) || !spec.accepts_argc(request.len());
+            if !(reply.is_empty() || (may_fail && reply.starts_with('-'))) {
+                leaks.push(format!("{}: {reply}", spec.name));
+            }
+            leader.commit();
+        }
+        assert_eq!(leaks, [""; 0]);
+        assert!(leader.ask("PING\r\nINFO").contains("# Keyspace"), "diagnosis must work during an outage");
+    }
+}
+
+#[test]
+fn no_read_reveals_an_uncommitted_write() {
+    // These replies describe the memory layout, which also changes without a write.
+    let is_stable = |spec: &Spec| !spec.name.contains("debug") && spec.container() != Some("memory");
+    let reads = specs(|spec| spec.flags.has(Flags::READONLY) && is_stable(spec));
+    for mut leader in leaders() {
+        let (mut generator, mut answered) = (generator(), 0);
+        for spec in reads.iter().cycle().take(reads.len() * test_size(1, 50)) {
+            let writes = specs(|write| {
+                write.flags.has(Flags::WRITE) && [spec.group, "generic"].contains(&write.group)
+            });
+            if answered == 0 || generator.below(20) == 0 {
+                leader.fill(&mut generator);
+            }
+            let read = generator.request(spec, Timeouts::Short);
+            let [first, committed] = [(); 2].map(|()| leader.call(&read, 0));
+            for _ in 0..3 {
+                let write = generator.choose_command(&writes);
+                leader.call(&generator.request(write, Timeouts::Short), 0);
+            }
+            let reply = leader.call(&read, 0);
+            assert!(reply.is_empty() || reply == committed || first != committed, "{}: {reply}", spec.name);
+            answered += usize::from(!reply.is_empty());
+            leader.commit();
+        }
+        assert!(answered > 20, "reads of unchanged keys must not wait");
+    }
+}
+
+#[test]
+fn read_waits_for_the_keys_that_it_looked_up() {
+    for mut leader in leaders() {
+        leader.send("TS.CREATE {t}a\r\nTS.CREATE {t}b\r\nTS.CREATERULE {t}a {t}b AGGREGATION sum 1000");
+        leader.commit();
+        leader.send("TS.ADD {t}a 1 777");
+        assert_eq!(leader.ask("TS.GET {t}b\r\nGET other"), "*0\r\n$-1\r\n");
+        let readers = ["TS.GET {t}b LATEST", "TS.RANGE {t}b - + LATEST"].map(|line| leader.send(line));
+        assert_eq!(readers.map(|reader| leader.received(reader)), ["", ""]);
+        leader.commit();
+        assert!(readers.iter().all(|reader| leader.received(*reader).contains("777")));
+    }
+}
+
+#[test]
+fn timeout_waits_for_the_commit_and_the_lease() {
+    for mut leader in leaders() {
+        let causes: [fn(&mut Leader); 3] = [
+            |leader| _ = leader.send("MULTI\r\nRPUSH list a\r\nDEL list\r\nEXEC"),
+            |leader| leader.set_lease_expiry(0),
+            |leader| leader.apply(ApplyTask::Pause(TERM)),
+        ];
+        for cause in causes {
+            let client = leader.send("BLPOP list 0.01");
+            cause(&mut leader);
+            leader.wait_ms(20);
+            assert_eq!(leader.received(client), "");
+            leader.apply(ApplyTask::BecomePrimary(TERM));
+            leader.wait_ms(0);
+            leader.commit();
+            assert_eq!(leader.received(client), "*-1\r\n");
+        }
+    }
+}
+
+#[test]
+fn commit_of_an_earlier_write_does_not_replace_the_lease() {
+    for mut leader in leaders() {
+        leader.send("SET other 1");
+        let earlier = leader.server.repl_stream.end_offset();
+        leader.set_lease_expiry(0);
+        let client = leader.send("GET key");
+        leader.apply(ApplyTask::Committed(earlier.0));
+        assert_eq!(leader.received(client), "");
+        leader.commit();
+        assert_eq!(leader.received(client), "$-1\r\n");
+    }
+}
+
+#[test]
+fn replica_receives_only_committed_data() {
+    for mut leader in leaders() {
+        leader.send("SET in-snapshot 1");
+        let replica = leader.send("REPLCONF capa eof");
+        let sent_bytes = leader.server.output(replica).len() as u64;
+        leader.server.clients.get_mut(replica).expect("the client exists").bytes_out += sent_bytes;
+        leader.server.send(replica, "PSYNC ? -1");
+        for _ in 0..10 {
+            leader.server.replication.rdb_pipe.iter_mut().for_each(|pipe| pipe.readable = true);
+            leader.wait_ms(1);
+        }
+        assert_eq!(leader.received(replica), "");
+        leader.commit();
+        assert!(leader.received(replica).contains("in-snapshot"));
+        leader.server.send(replica, "REPLCONF ACK 0");
+        leader.send("SET in-stream 1");
+        leader.commit();
+        leader.send("SET lost 1");
+        let stream = leader.received(replica);
+        assert!(stream.contains("in-stream") && !stream.contains("lost"));
+        leader.apply(ApplyTask::StepDown(TERM));
+        assert_eq!(leader.received(replica), "");
+        let late = leader.server.connect();
+        assert!(leader.server.request(late, "SYNC").starts_with("-NOMASTERLINK"));
+    }
+}
+
+#[test]
+fn loaded_scripts_and_all_script_writes_enter_the_log() {
+    for mut leader in leaders() {
+        let write =
+            |flag| format!("EVAL \"redis.set_repl(redis.REPL_{flag}) return redis.call('INCR','k')\" 1 k");
+        for line in [&write("REPLICA"), &write("NONE"), "SCRIPT LOAD return", "SCRIPT FLUSH"] {
+            assert_eq!(leader.ask(line), "", "{line}");
+            leader.commit();
+        }
+    }
+}
+
+#[test]
+fn step_down_ends_temporary_modes() {
+    for mut leader in leaders() {
+        leader.send("CONFIG SET import-mode yes\r\nHOTKEYS START METRICS 1 CPU");
+        leader.send("DEBUG SET-ACTIVE-EXPIRE 0");
+        let import = leader.send("CLIENT IMPORT-SOURCE ON\r\nCLIENT PAUSE 99999");
+        assert_eq!(leader.received(import), "+OK\r\n+OK\r\n");
+        leader.apply(ApplyTask::StepDown(TERM));
+        assert_eq!(leader.received(import), "");
+        let (operator, server) = (leader.server.connect(), &mut leader.server);
+        assert!(server.request(operator, "CONFIG GET import-mode").ends_with("no\r\n"));
+        assert_eq!(server.request(operator, "HOTKEYS STOP"), "$-1\r\n");
+        assert_eq!(server.config.debug.active_expire, server.config.is_single_mode());
+    }
+}
+
+#[test]
+fn options_are_not_replicated_to_an_older_release() {
+    let mut leader = Leader::new("single");
+    let mut topology = Topology::clone(leader.server.cluster.node().expect("a node").topology());
+    topology.nodes.values_mut().for_each(|node| node.protocol_version = ProtocolVersion(1));
+    leader.server.handle_cluster_event(ClusterEvent::Topology(Arc::new(topology)));
+    assert!(leader.ask("CONFIG SET hz 20").contains("is upgraded"));
+    assert_eq!(leader.server.config.hz, 10);
+}
