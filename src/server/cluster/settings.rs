@@ -9,7 +9,7 @@ use crate::server::commands::config::set_options;
 use crate::server::commands::diagnostics::hotkeys::cpu_time;
 use crate::server::{Server, ServerCtx};
 use aikv_cluster::version::PROTOCOL_VERSION;
-use aikv_config::{ConfigCaller, OptionSpec, Scope};
+use aikv_config::{ConfigCaller, OptionSpec, Scope, lookup};
 use aikv_db::command::CmdError;
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::log;
@@ -61,7 +61,7 @@ pub(crate) fn adopt_options(server: &mut Server, values: OptionValues) {
 /// Sets the options one by one, so that a value that this node rejects does not affect the others.
 fn put_into_effect(server: &mut Server, values: &OptionValues) {
     for (name, value) in values.iter() {
-        if server.config.get_bytes(&[name]).iter().any(|(_, current)| current != value)
+        if lookup(name).is_some_and(|option| option.value(&server.config).bytes() != value)
             && let Err(error) =
                 set_options(server, &[(name, value)], ConfigCaller { local: true, loading: false })
         {

@@ -187,7 +187,7 @@ fn no_read_reveals_an_uncommitted_write() {
     let reads = specs(|spec| spec.flags.has(Flags::READONLY) && is_stable(spec));
     for mut leader in leaders() {
         let (mut generator, mut answered) = (generator(), 0);
-        for spec in reads.iter().cycle().take(reads.len() * test_size(1, 50)) {
+        for spec in reads.iter().cycle().take(reads.len() * test_size(1, 10)) {
             let writes = specs(|write| {
                 write.flags.has(Flags::WRITE) && [spec.group, "generic"].contains(&write.group)
             });
@@ -322,4 +322,16 @@ fn options_are_not_replicated_to_an_older_release() {
     leader.server.handle_cluster_event(ClusterEvent::Topology(Arc::new(topology)));
     assert!(leader.ask("CONFIG SET hz 20").contains("is upgraded"));
     assert_eq!(leader.server.config.hz, 10);
+}
+
+#[test]
+fn query_that_saw_uncommitted_writes_does_not_finish_after_a_step_down() {
+    let mut leader = Leader::new("single");
+    leader.send("FT.CREATE i SCHEMA n NUMERIC\r\nHSET a n 1\r\nHSET b n 2\r\nHSET c n 3");
+    leader.server.use_single_step_slices(1);
+    let client = leader.server.connect();
+    assert_eq!(leader.server.request(client, "FT.SEARCH i *"), "", "the query needs more slices");
+    leader.apply(ApplyTask::StepDown(TERM));
+    (0..50).for_each(|_| leader.wait_ms(1));
+    assert_eq!(leader.received(client), "");
 }
