@@ -19,6 +19,8 @@
 # make sanitize   Run the tests of the crates that have unsafe code under AddressSanitizer.
 # make sim        Run the Raft group simulator and the cluster simulator with up to $(SEEDS) seeds per scenario.
 # make bench      Compare with Redis and Valkey, and fail on a regression. See benches/compare/main.rs.
+# make bench-stalls
+#                 Send inflated requests, and print those that block other clients longest.
 # make bench-search CACHE=DIR
 #                 Compare search and vector sets with Redis. See benches/compare/search/mod.rs.
 # make profile    Record a profile for profile-guided optimization, which takes about 20 minutes. Later builds
@@ -32,7 +34,7 @@ PREFIX ?= /usr/local
 CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: all toolchain ha cluster profile check check-packaging test test-compat test-full lint rustdoc docs bench bench-search install deb dist fuzz fuzz-guided sanitize sim clean
+.PHONY: all toolchain ha cluster profile check check-packaging test test-compat test-full lint rustdoc docs bench bench-stalls bench-search install deb dist fuzz fuzz-guided sanitize sim clean
 
 PROFILE := $(abspath $(TARGET))/profile
 # A function that has changed since the profile was recorded is built without it. Do not warn about each one.
@@ -122,6 +124,10 @@ PYTHON ?= python3
 bench-search: all
 	$(PYTHON) benches/compare/search/dataset.py $(CACHE)
 	AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(TARGET))/release/aikv}" $(COMPARE) --search $(CACHE) $(ROWS)
+
+bench-stalls: all
+	AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(TARGET))/release/aikv}" \
+		$(CARGO) test --test integration -- --ignored --nocapture longest_stalls
 
 install: all
 	install -D -s -m 755 $(TARGET)/release/aikv $(DESTDIR)$(PREFIX)/bin/aikv

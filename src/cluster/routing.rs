@@ -152,11 +152,8 @@ impl ClusterState {
 
     /// Returns the error for a blocked client whose slot is no longer served here.
     pub(crate) fn reroute_blocked(&self, config: &Config, client: &Client) -> Option<RouteError<'_>> {
-        let call = match client.blocked.as_deref()? {
-            BlockReason::Keys(waiting) => (waiting.command, waiting.args.as_args()),
-            BlockReason::Task(running) => (running.command, running.args.as_args()),
-            _ => return None,
-        };
+        let BlockReason::Keys(waiting) = client.blocked.as_deref()? else { return None };
+        let call = (waiting.command, waiting.args.as_args());
         let KeySlots::One(slot) = slot_of(once(call)) else { return None };
         if !self.is_cluster_up(config) {
             return Some(RouteError::ClusterDown);

@@ -31,6 +31,13 @@ fn batch_read_socket<'a>(connection: &'a Connection, client: &Client) -> Option<
     connection.batchable_socket().filter(|_| is_normal && is_between_requests && was_short)
 }
 
+/// Returns true if a blocked client that has sent EOF must still be served.
+fn must_stay_open(connection: &Connection, client: &Client) -> bool {
+    client.blocked.as_deref().is_some_and(|reason| {
+        matches!(reason, BlockReason::Snapshot) || (reason.survives_half_close() && !connection.has_failed())
+    })
+}
+
 impl Reactor {
     pub(super) fn process_ready_clients(&mut self) {
         let mut ready = std::mem::take(&mut self.ready);
@@ -179,6 +186,10 @@ impl Reactor {
                 ReadResult::WouldBlock => {}
                 ReadResult::Closed => {
                     client.query_buf.return_shared(&mut self.shared_query_buffer);
+                    if must_stay_open(connection, client) {
+                        // The EOF is read again when the client is unblocked.
+                        return false;
+                    }
                     // The client may have half-closed the connection and still expect a reply. Such a reply
                     // is either still held until its write is durable, or was released earlier in this
                     // iteration and has not been sent yet.
@@ -190,7 +201,8 @@ impl Reactor {
                 }
             }
         } else if connection.is_read_closed()
-            && client.blocked.as_deref().is_some_and(|reason| !matches!(reason, BlockReason::Snapshot))
+            && client.blocked.is_some()
+            && !must_stay_open(connection, client)
         {
             // The client disconnected while blocked. Its remaining requests are dropped.
             self.server.close_client(index, CloseMode::Now);

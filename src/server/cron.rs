@@ -128,6 +128,7 @@ impl Server {
     /// Unblocks all postponed clients. If another pause is still in effect, the commands that it affects are
     /// postponed again.
     pub(super) fn unblock_postponed_clients(&mut self) {
+        self.tasks.retry_postponed();
         self.refresh_derived_state();
         let postponed = |client: &&Client| {
             matches!(client.blocked.as_deref(), Some(BlockReason::Postponed | BlockReason::Snapshot))

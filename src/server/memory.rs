@@ -3,6 +3,7 @@
 
 use super::Server;
 use crate::memory::defrag::{DefragConditions, DefragCtx, DefragState};
+use aikv_db::budget::TemporaryMemory;
 use std::sync::atomic::Ordering;
 
 impl Server {
@@ -32,6 +33,7 @@ impl Server {
     /// Returns the memory that does not count toward `maxmemory`: replica output, the replication buffer
     /// beyond the backlog, unwritten AOF data and the Raft logs. If these buffers counted, they could trigger
     /// evictions. Each eviction is propagated as a deletion, so the buffers would grow further.
+    /// The temporary memory of tasks and cursors does not count either, so that a read evicts nothing.
     pub(crate) fn uncounted_bytes(&self) -> usize {
         let clients = self.replication.replicas.iter().filter_map(|(_, r)| self.clients.get(r.client_index));
         let output: usize = clients.map(|client| client.reply.memory_bytes()).sum();
@@ -39,7 +41,8 @@ impl Server {
             self.cluster.node().map_or(0, |cluster| cluster.raft_status.log_bytes.load(Ordering::Relaxed));
         let stream_bytes =
             self.repl_stream.memory_bytes().saturating_sub(self.repl_stream.backlog_size() as usize);
-        stream_bytes + self.persistence.aof.unwritten_bytes() + output + raft_logs as usize
+        let buffers = stream_bytes + self.persistence.aof.unwritten_bytes() + output + raft_logs as usize;
+        buffers + TemporaryMemory::total_bytes()
     }
 
     /// Runs a slice of active defrag if one is due.

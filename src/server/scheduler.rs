@@ -108,10 +108,7 @@ const JOBS: &[Job] = &[
     Job::new(Run::Whole(Server::end_expired_pauses), |s| {
         Due::at(s.lifecycle.current_pause().map(|pause| pause.until), s.time.now.mono())
     }),
-    // The dataset is incomplete during a load.
-    Job::new(Run::Sliced(Server::resume_next_task), |s| {
-        Due::now_if(!s.tasks.is_empty() && !s.is_loading(), Due::Never)
-    }),
+    Job::new(Run::Sliced(Server::resume_next_task), |s| Due::now_if(!s.tasks.is_empty(), Due::Never)),
     Job::new(Run::Sliced(Server::advance_fan_out), |s| match s.cluster.fan_out() {
         fan_out if fan_out.is_idle() => Due::Never,
         fan_out if fan_out.has_urgent_work() => Due::Now,

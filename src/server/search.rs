@@ -5,6 +5,7 @@
 use super::Server;
 use aikv_clients::acl::{Denial, DenialReason, User};
 use aikv_commands::drop_commands;
+use aikv_db::budget::{TemporaryMemory, request_limits};
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::resp::Args;
@@ -32,6 +33,9 @@ impl Server {
             return;
         }
         self.search.cursors.expire(self.keyspace.now_ms());
+        if TemporaryMemory::total_bytes() > request_limits(&self.config).memory_bytes {
+            self.search.release_retired_documents();
+        }
         self.search.schedule_maintenance();
         // Only a primary that accepts writes may expire an index. The same rule applies to keys. In a sharded
         // cluster, indexes never expire, because one shard does not know whether the other shards are using
@@ -63,6 +67,20 @@ impl Server {
     }
 }
 
+fn index_position(command: &Command) -> Option<usize> {
+    command.has_flag(Flags::NAMES_INDEX).then(|| 1 + usize::from(command.spec.container().is_some()))
+}
+
+/// Returns the index that a command names.
+pub(crate) fn named_index(
+    search: &Catalog,
+    db: usize,
+    command: &Command,
+    args: &Args<'_>,
+) -> Option<IndexId> {
+    search.find(db, args.try_get(index_position(command)?)?)
+}
+
 /// Returns a denial if the command names an index whose prefixes can match keys that `user` may not
 /// access.
 pub(crate) fn find_index_denial(
@@ -72,10 +90,7 @@ pub(crate) fn find_index_denial(
     command: &Command,
     args: &Args<'_>,
 ) -> Option<Denial> {
-    if !command.has_flag(Flags::NAMES_INDEX) {
-        return None;
-    }
-    let position = 1 + usize::from(command.spec.container().is_some());
+    let position = index_position(command)?;
     let name = args.try_get(position)?;
     let allows = |prefixes: &[Vec<u8>], may_delete| {
         user.can_use_index(command.id, command.spec, args, prefixes, may_delete)

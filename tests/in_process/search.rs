@@ -4,6 +4,7 @@ use aikv::testing::TestServer;
 use aikv::testing::server::command_table;
 use aikv_clients::client::CloseMode;
 use aikv_config::Config;
+use aikv_db::budget::TemporaryMemory;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::propagation::SinkKind;
 use aikv_sys::util::rng::{Rng, test_seed};
@@ -208,8 +209,10 @@ fn documents_of_a_large_index_are_deleted_and_propagated_in_steps() {
     fixture.start("FT.DROPINDEX i DD");
     assert_eq!(fixture.call("DBSIZE"), ":299");
     fixture.call("CLIENT PAUSE 1000 WRITE");
-    assert!(fixture.finish().starts_with("-ERR The server stopped accepting writes"));
-    assert_eq!(fixture.call("DBSIZE\r\nCLIENT UNPAUSE"), ":299 +OK");
+    (0..20).for_each(|_| _ = fixture.server.before_sleep());
+    fixture.call("CONFIG SET min-replicas-to-write 1\r\nCLIENT UNPAUSE");
+    assert!(fixture.finish().starts_with("-NOREPLICAS"));
+    assert_eq!(fixture.call("DBSIZE\r\nCONFIG SET min-replicas-to-write 0"), ":299 +OK");
 
     fixture.start("FT.DROPINDEX i DD");
     fixture.call("HSET d:new t word");
@@ -328,6 +331,69 @@ fn query_fails_if_its_index_is_replaced() {
             "-SEARCH_INDEX_DROPPED_BG The index was dropped while the query was running"
         );
     }
+}
+
+#[test]
+fn each_slice_passes_the_admission_checks() {
+    for (change, error) in [
+        ("ACL SETUSER u -@all", "-NOPERM"),
+        ("ACL SETUSER u resetkeys", "-NOPERM"),
+        ("FT.ALIASDEL a\r\nACL SETUSER u resetkeys", "-NOPERM"),
+        ("CONFIG SET replica-serve-stale-data no\r\nREPLICAOF primary 1", "-MASTERDOWN"),
+    ] {
+        let mut fixture = Fixture::with_index();
+        fixture.call("FT.ALIASADD a i\r\nACL SETUSER u on nopass ~d:* +@all");
+        fixture.server.request(fixture.slow, "AUTH u x");
+        fixture.start("FT.SEARCH a word");
+        fixture.call(change);
+        assert!(fixture.finish().starts_with(error), "{change}");
+        assert_eq!(TemporaryMemory::total_bytes(), 0);
+    }
+    let mut fixture = Fixture::new();
+    fixture.start(CREATE);
+    fixture.call("CONFIG SET min-replicas-to-write 1");
+    assert_eq!(fixture.finish(), "+OK", "the index exists, so an error would be wrong");
+}
+
+#[test]
+fn expired_keys_are_not_revealed_by_an_index() {
+    let mut fixture = Fixture::new();
+    fixture.call("FT.CREATE e PREFIX 1 e: SCHEMA t TEXT g TAG n NUMERIC");
+    fixture.call(
+        "HSET e:0 n 1\r\nHSET e:1 t secret g secret\r\nHSET e:secret n x\r\nTS.CREATE s LABELS a secret",
+    );
+    fixture.call("PEXPIRE e:1 5\r\nPEXPIRE e:secret 5\r\nPEXPIRE s 5\r\nDEBUG SET-ACTIVE-EXPIRE 0");
+    let page = fixture.call("FT.AGGREGATE e * LOAD 1 t WITHCURSOR COUNT 1");
+    let reads = ["FT.TAGVALS e g", "FT.SPELLCHECK e secrex", "FT.INFO e", "TS.QUERYLABELS VALUES a"];
+    assert_eq!(reads.map(|read| fixture.call(read).contains("secret")), [true; 4]);
+    fixture.server.advance_ms(10);
+    assert_eq!(reads.map(|read| fixture.call(read).contains("secret")), [false; 4]);
+    assert!(fixture.call("FT.INFO e").contains("num_docs :1 "));
+    assert_eq!(fixture.call("FT.SEARCH e secret LIMIT 0 0"), "*1 :0");
+    assert_eq!(
+        fixture.call(&format!("FT.CURSOR READ e {}", page.rsplit(':').next().unwrap())),
+        "*2 *1 :0 :0"
+    );
+}
+
+#[test]
+fn cursor_keeps_only_the_versions_that_it_can_read() {
+    let mut fixture = Fixture::with_index();
+    let page = fixture.call("FT.AGGREGATE i * LOAD 1 n WITHCURSOR COUNT 1");
+    let read = format!("FT.CURSOR READ i {}", page.rsplit(':').next().unwrap());
+    let cursor_bytes = TemporaryMemory::total_bytes();
+    (0..50).for_each(|_| _ = fixture.call(&read));
+    assert_eq!(TemporaryMemory::total_bytes(), cursor_bytes);
+    (0..3 * DOCUMENTS).for_each(|n| _ = fixture.call(&format!("HINCRBY d:{} n 1", n % DOCUMENTS)));
+    assert!(fixture.call("FT.INFO i").contains(&format!("max_doc_id :{} ", 2 * DOCUMENTS)));
+    assert!(TemporaryMemory::total_bytes() > cursor_bytes);
+    fixture.call(&format!("CONFIG SET request-memory-limit {cursor_bytes}"));
+    fixture.server.advance_ms(1000);
+    fixture.server.begin_iteration();
+    fixture.server.run_cron();
+    (0..2 * DOCUMENTS).for_each(|_| _ = fixture.server.before_sleep());
+    assert!(fixture.call(&read).contains("Cursor not found"));
+    assert_eq!(TemporaryMemory::total_bytes(), 0);
 }
 
 #[test]

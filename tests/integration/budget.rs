@@ -197,7 +197,7 @@ fn amplifying_scripts_fail() {
         case("SADD k «x»1000", "EVAL return~#redis.call('srandmember','k',-1e8) 0", MEMORY),
         case(STRING, "EVAL return~#redis.call('mget'«,'k'»200) 0", MEMORY),
         case(STRING, "EVAL local~s=redis.call('get','k')~redis.call('rpush','l'«,s»200) 0", MEMORY),
-        case(STRING, "EVAL local~a={}~a[1]=a~a[2]=a~return~a 0", MEMORY),
+        case(STRING, "EVAL local~a={}~a[1]=a~a[2]=a~return~a 0", WORK),
         case(STRING, "EVAL local~s=redis.call('get','k')~return~{«s,»5000} 0", MEMORY),
         case(STRING, "EVAL return~#string.rep('x',5e8) 0", LUA_MEMORY),
         case(STRING, "EVAL local~s='x'~for~i=1,29~do~s=s..s~end 0", LUA_MEMORY),
@@ -207,6 +207,114 @@ fn amplifying_scripts_fail() {
         case(STRING, "EVAL local~s=redis.call('get','k')~return~#struct.pack('«s»200'«,s»200) 0", LUA_MEMORY),
         case(NESTED_TEXT, "EVAL return~redis.call('json.del','k','$«TEN»6') 0", WORK),
     ]);
+}
+
+const RULES: &str = "TS.CREATE k DUPLICATE_POLICY LAST ; EVAL for~i=1,60~do~redis.call('ts.create',i)~\
+                     redis.call('ts.createrule','k',i,'aggregation','sum',1)~end 0";
+
+#[test]
+fn amplifying_time_series_commands_fail_and_change_nothing() {
+    assert_all_fail_cleanly(&[
+        case(RULES, "RENAME k «x»100000", MEMORY),
+        case("TS.CREATE k LABELS« a 1»30000", "TS.MGET SELECTED_LABELS« b»50 FILTER a=1", WORK),
+    ]);
+}
+
+#[test]
+fn work_limit_applies_without_a_memory_limit() {
+    let server = start("--request-work-limit 100000 --busy-reply-threshold 0");
+    let mut client = server.connect();
+    for request in [
+        "ARSET k 1 «x»60000 ; ARMGET k« 1»2000",
+        "HSET k f «x»60000 ; HMGET k« f»2000",
+        "JSON.SET k $ [«0,»2000null] ; JSON.GET k INDENT «x»60000",
+        "ARSET k 1 «x»60000 ; ARGREP k - + GLOB *«x»25y",
+        "TOPK.RESERVE k 1000000",
+        "PFADD k 1 ; PFDEBUG TODENSE k ; PFCOUNT« k»100",
+        "EVAL for~i=1,9000~do~redis.call('ts.add','k',i,1)~end 0 ; TS.RANGE k - + AGGREGATION twa,twa 1",
+    ] {
+        assert_error(&run(&mut client, &format!("FLUSHALL ; {request}")), WORK, request);
+    }
+    // A result that repeats nothing is free.
+    let reply = run(&mut client, "EVAL local~t={}~for~i=1,30000~do~t[i]={i}~end~return~t 0");
+    assert!(matches!(reply, Reply::Array(rows) if rows.len() == 30_000));
+    assert!(!server.log().contains("Slow script"), "a threshold of 0 sets no limit");
+}
+
+#[test]
+fn rule_that_rewrites_blocks_of_its_destination_is_charged() {
+    let server = start("--request-work-limit 100000");
+    let fill = "EVAL for~i=1,60~do~for~t=1,40~do~redis.call('ts.add',i,1e6+t,1)~end~end 0";
+    let samples: String = (1..20).map(|timestamp| format!(" k {timestamp} 1")).collect();
+    let reply = run(&mut server.connect(), &format!("{RULES} ; {fill} ; TS.MADD{samples}"));
+    let Reply::Array(replies) = reply else { panic!("{reply:?}") };
+    assert_error(replies.last().unwrap(), WORK, "TS.MADD");
+}
+
+const INDEX: &str = "FT.CREATE i SCHEMA n NUMERIC t TEXT ; \
+    EVAL for~i=1,500~do~redis.call('hset',i,'n',i,'t','w'..i,'f',ARGV[1])~end 0 «x»2000";
+const SORT_ALL: &str = "FT.AGGREGATE i * LOAD * SORTBY 2 @n ASC LIMIT 0 500";
+
+#[test]
+fn queries_and_cursors_evict_nothing_and_share_a_limit() {
+    let server = start("--maxmemory-policy allkeys-lru --request-memory-limit 8mb");
+    let mut client = server.connect();
+    run(&mut client, &format!("{INDEX} ; FT.AGGREGATE i *"));
+    let used: usize = client.info("used_memory").parse().unwrap();
+    client.line(&format!("CONFIG SET maxmemory {}", used + 600_000));
+    let open = format!("{SORT_ALL} WITHCURSOR COUNT 1");
+    let cursors = (0..10).take_while(|_| matches!(client.line(&open), Reply::Array(_))).count();
+    assert!((2..5).contains(&cursors), "{cursors}");
+    assert_error(&client.line(&open), MEMORY, &open);
+    assert!(matches!(client.line(&format!("{SORT_ALL} LIMIT 499 1")), Reply::Array(rows) if rows.len() == 2));
+    assert_eq!(client.info("evicted_keys"), "0");
+    client.line("FT.DROPINDEX i");
+    assert_eq!(client.info("mem_not_counted_for_evict"), "0");
+}
+
+#[test]
+fn half_closed_client_gets_the_replies_during_and_after_a_task() {
+    for threads in [1, 2] {
+        let server = start(&format!("--io-threads {threads}"));
+        run(&mut server.connect(), INDEX);
+        for (rest, end) in [("", "\r\n"), ("ECHO last\r\n", "last\r\n")] {
+            let mut client = server.connect();
+            client.send_raw(format!("{SORT_ALL} LIMIT 499 1\r\n{rest}").as_bytes());
+            client.stream().shutdown(std::net::Shutdown::Write).unwrap();
+            let replies = client.read_until_closed();
+            assert!(replies.contains("w500") && replies.ends_with(end), "{threads} threads: {replies}");
+        }
+    }
+}
+
+#[test]
+fn full_resync_waits_for_debug_loadaof() {
+    let primary = start("--repl-diskless-sync-delay 0");
+    let replica =
+        start("--appendonly yes --key-load-delay 1000 --loading-process-events-interval-bytes 1024");
+    let mut client = replica.connect();
+    run(&mut client, "PING« ; SET k xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx»600");
+    let requests = format!("REPLICAOF 127.0.0.1 {}\r\nDEBUG LOADAOF\r\n", primary.port);
+    client.assert_reply(requests.as_bytes(), "+OK\r\n+OK\r\n");
+    wait_until("the full resync", || client.info("master_link_status") == "up");
+    assert_eq!(client.line("DBSIZE"), Reply::Int(0));
+}
+
+#[test]
+fn default_memory_limit_follows_the_cgroup() {
+    const MB: u64 = 1 << 20;
+    let limit = |groups: &str, file: &str| {
+        aikv_sys::util::cgroup::memory_limit(|path| match path.strip_prefix("/sys/fs/cgroup") {
+            Ok(path) => Some(if path == file { "268435456\n" } else { "max\n" }.to_owned()),
+            Err(_) => Some(groups.to_owned()),
+        })
+    };
+    assert_eq!(limit("0::/", "memory.max"), Some(256 * MB));
+    assert_eq!(limit("0::/pod/container", "pod/memory.max"), Some(256 * MB));
+    assert_eq!(limit("5:cpu:/a\n4:memory:/docker/id\n0::/", "memory/memory.limit_in_bytes"), Some(256 * MB));
+    assert_eq!(limit("0::/pod", "other/memory.max"), None);
+    let host = aikv_db::budget::HostMemory { physical_bytes: 8192 * MB, cgroup_bytes: Some(256 * MB) };
+    assert_eq!([0, 64, 128, 512].map(|maxmemory| host.request_bytes(maxmemory * MB) / MB), [64, 96, 64, 16]);
 }
 
 #[test]

@@ -17,6 +17,7 @@ mod defrag;
 mod differential;
 mod fuzz_persistence;
 mod fuzz_scripts;
+mod inflation;
 mod io_threads;
 mod metrics;
 mod metrics_privacy;

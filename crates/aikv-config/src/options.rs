@@ -126,6 +126,8 @@ options_with_ignored! {
         /// Maximum memory that one command, transaction or script may allocate, including its reply.
         /// 0 selects three times `maxmemory`, but at least 256mb and at most half of the machine's memory.
         /// Without `maxmemory`, 0 selects half of the machine's memory.
+        /// In a container, 0 selects at most half of what the cgroup's limit leaves beyond `maxmemory`, or a
+        /// quarter of that limit without `maxmemory`. All running queries and cursors share one such limit.
         "request-memory-limit" request_memory_limit: u64 = 0, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE;
         /// Maximum work that one command or transaction may spend on JSON paths, glob patterns, repeated
         /// keys and similar arguments, in steps of about 10 nanoseconds. 0 means no limit.

@@ -2,7 +2,8 @@
 //!
 //! Most handlers need no budget code, because their cost is proportional to the size of their arguments plus
 //! the size of the data that they read. For some handlers, the cost can be the product of those two sizes.
-//! Such a handler must use [`Budget`] before it changes anything:
+//! The shared path charges for repeated keys and for the reply (`command::metering`). For any other product,
+//! a handler must use [`Budget`] before it changes anything:
 //!
 //! - [`Budget::charge`] counts work, in steps of about 10 ns.
 //! - [`Budget::reserve`] checks that an allocation fits, before it is made.
@@ -16,6 +17,9 @@
 
 use aikv_config::Config;
 use aikv_sys::process::total_system_memory;
+use aikv_sys::util::cgroup;
+use std::cell::Cell;
+use std::marker::PhantomData;
 use std::sync::LazyLock;
 
 pub use aikv_sys::budget::{Budget, BudgetLimits, Exceeded};
@@ -32,15 +36,45 @@ pub const BYTES_PER_STEP: usize = 16;
 /// propagated command and in the replication stream.
 pub const COPIES_OF_A_WRITE: usize = 4;
 
+/// The memory that the process can use.
+#[derive(Clone, Copy)]
+pub struct HostMemory {
+    /// The memory of the machine.
+    pub physical_bytes: u64,
+    /// The limit of the container, if there is one.
+    pub cgroup_bytes: Option<u64>,
+}
+
+impl HostMemory {
+    /// Returns the values that were read at the first call.
+    pub fn current() -> HostMemory {
+        static HOST: LazyLock<HostMemory> = LazyLock::new(|| HostMemory {
+            physical_bytes: total_system_memory(),
+            cgroup_bytes: cgroup::memory_limit(|path| std::fs::read_to_string(path).ok()),
+        });
+        *HOST
+    }
+
+    /// Returns the lower of the two limits.
+    pub fn usable_bytes(self) -> u64 {
+        self.physical_bytes.min(self.cgroup_bytes.unwrap_or(u64::MAX))
+    }
+
+    /// Returns the default of `request-memory-limit`.
+    pub fn request_bytes(self, maxmemory: u64) -> u64 {
+        let wanted = if maxmemory == 0 { u64::MAX } else { maxmemory.saturating_mul(MAXMEMORY_MULTIPLE) };
+        let wanted = wanted.min(self.usable_bytes() / 2).max(AUTOMATIC_MIN_BYTES);
+        let Some(limit) = self.cgroup_bytes else { return wanted };
+        let spare = if maxmemory == 0 { limit / 2 } else { limit.saturating_sub(maxmemory).max(limit / 8) };
+        // A buffer exists twice while it grows.
+        wanted.min(spare / 2)
+    }
+}
+
 /// Reads `request-memory-limit`, where 0 means automatic, and `request-work-limit`, where 0 means no limit.
 pub fn request_limits(config: &Config) -> BudgetLimits {
-    static SYSTEM_BYTES: LazyLock<u64> = LazyLock::new(total_system_memory);
-    let automatic = match config.maxmemory {
-        0 => *SYSTEM_BYTES / 2,
-        bytes => bytes.saturating_mul(MAXMEMORY_MULTIPLE).min(*SYSTEM_BYTES / 2),
-    };
     let memory_bytes = match config.request_memory_limit {
-        0 => automatic.max(AUTOMATIC_MIN_BYTES),
+        0 => HostMemory::current().request_bytes(config.maxmemory),
         bytes => bytes,
     };
     let steps = match config.request_work_limit {
@@ -48,6 +82,47 @@ pub fn request_limits(config: &Config) -> BudgetLimits {
         steps => steps as usize,
     };
     BudgetLimits { memory_bytes: memory_bytes as usize, steps }
+}
+
+thread_local! {
+    /// Kept per thread, like the allocator's counters from which eviction subtracts this sum.
+    static TEMPORARY_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// The tasks and cursors of all clients hold too much memory.
+pub struct NoTemporaryMemory;
+
+/// Accounts for memory that a task or a cursor holds between execution units, until this value is dropped.
+/// Such memory does not count toward `maxmemory`. `request-memory-limit` limits the total instead.
+#[derive(Default)]
+pub struct TemporaryMemory {
+    bytes: usize,
+    same_thread: PhantomData<*const ()>,
+}
+
+impl TemporaryMemory {
+    /// Returns the bytes of all owners.
+    #[inline]
+    pub fn total_bytes() -> usize {
+        TEMPORARY_BYTES.get()
+    }
+
+    /// Returns the bytes of this owner.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Replaces the bytes of this owner.
+    pub fn set(&mut self, bytes: usize) {
+        TEMPORARY_BYTES.set(TEMPORARY_BYTES.get() - self.bytes + bytes);
+        self.bytes = bytes;
+    }
+}
+
+impl Drop for TemporaryMemory {
+    fn drop(&mut self) {
+        self.set(0);
+    }
 }
 
 /// The cost of changes that are planned but not yet applied.

@@ -33,6 +33,8 @@ pub trait ReplyWriter {
     fn map(&mut self, len: usize);
     /// Writes a set header.
     fn set(&mut self, len: usize);
+    /// Receives the work of the conversion so far, in steps of about 10 ns, after each chunk but the last.
+    fn record_steps(&mut self, _total: usize) {}
 }
 
 /// The Lua stack indexes at which the field names of [`base_slot::NAMES`] are permanently stored.
@@ -264,6 +266,11 @@ pub enum WriteProgress {
 const CHUNK_BYTES: usize = 256 * 1024;
 /// Bytes added to the estimated reply size for each value, in addition to the value's string data.
 const VALUE_BYTES: usize = 16;
+/// The work of looking for the special fields of a table, such as `err`.
+const TABLE_STEPS: usize = 20;
+/// The work of counting and fetching one element of a table.
+const ELEMENT_STEPS: usize = 2;
+const BYTES_PER_STEP: usize = 12;
 
 /// The position within a return value that is being written. The writer uses an explicit stack instead of
 /// recursion, so that a deeply nested value cannot overflow the native stack.
@@ -274,6 +281,8 @@ pub(super) struct ReplyCursor {
     /// Estimated bytes written so far. Writing an aggregate's header adds one byte per element to this
     /// estimate.
     bytes: usize,
+    /// The work so far, without that of copying `bytes`.
+    steps: usize,
 }
 
 impl ReplyCursor {
@@ -305,6 +314,7 @@ pub(super) unsafe fn write(
             return WriteProgress::TooLong;
         }
     }
+    out.record_steps(cursor.steps + cursor.bytes / BYTES_PER_STEP);
     WriteProgress::Partial
 }
 
@@ -340,6 +350,7 @@ unsafe fn next_value(l: LuaState, frames: &mut Vec<Frame>) -> bool {
 unsafe fn write_top(l: LuaState, resp: u8, out: &mut dyn ReplyWriter, cursor: &mut ReplyCursor) {
     cursor.bytes += VALUE_BYTES;
     if ffi::lua_checkstack(l, 6) == 0 {
+        cursor.steps += TABLE_STEPS;
         let text = b"ERR reached lua stack limit".to_vec();
         out.error(&ScriptError { text, ..ScriptError::default() });
         return ffi::lua_pop(l, 1);
@@ -371,6 +382,7 @@ unsafe fn write_table(l: LuaState, out: &mut dyn ReplyWriter, cursor: &mut Reply
     // If the table has a special field such as `ok`, that field's value stays on the stack above the table.
     // Both must then be popped.
     let mut popped = 2;
+    cursor.steps += TABLE_STEPS;
     if push_field(l, name::ERR) == ffi::LUA_TSTRING {
         cursor.count_string(l);
         ffi::lua_pop(l, 1);
@@ -396,6 +408,7 @@ unsafe fn write_table(l: LuaState, out: &mut dyn ReplyWriter, cursor: &mut Reply
         let remaining = count_elements(l);
         out.array(remaining as usize);
         cursor.bytes += remaining as usize;
+        cursor.steps += ELEMENT_STEPS * remaining as usize;
         return cursor.frames.push(Frame::Array { next: 1, remaining });
     }
     ffi::lua_pop(l, popped);
@@ -432,6 +445,7 @@ unsafe fn start_pairs(l: LuaState, frame: Frame, count: usize, cursor: &mut Repl
     ffi::lua_remove(l, -2);
     ffi::lua_pushnil(l);
     cursor.bytes += count;
+    cursor.steps += 2 * ELEMENT_STEPS * count;
     cursor.frames.push(frame);
 }
 

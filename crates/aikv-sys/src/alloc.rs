@@ -518,8 +518,8 @@ fn trigger_ctl(name: &std::ffi::CStr) -> bool {
     !IS_INSTRUMENTED && unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), none, none.cast(), none, 0) == 0 }
 }
 
-/// Returns the calling thread's net allocated bytes, which concurrent tests do not affect.
-#[cfg(test)]
+/// Returns the calling thread's net allocated bytes, which other threads do not affect.
+#[inline]
 pub(super) fn thread_net_allocated() -> i64 {
     counters().net_allocated()
 }

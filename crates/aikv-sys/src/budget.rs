@@ -9,7 +9,7 @@
 //! The memory of a request is read from the allocator. That is impossible for work that spans time slices,
 //! because other requests allocate in between. Such work counts its own bytes against a quota.
 
-use crate::alloc::used_memory;
+use crate::alloc::{thread_net_allocated, used_memory};
 use crate::util::glob::{self, Case};
 use std::cell::Cell;
 
@@ -25,6 +25,10 @@ const MEMORY_CHECK_STEPS: usize = 4096;
 /// Ordinary patterns need one or two comparisons per byte.
 const FREE_COMPARISONS_PER_BYTE: usize = 32;
 const COMPARISONS_PER_STEP: usize = 4;
+/// Bytes of output that can be written in one step, including the growth of the buffer.
+const OUTPUT_BYTES_PER_STEP: usize = 8;
+/// Output of up to this multiple of the used memory costs no steps, so that all data can be read at once.
+const FREE_OUTPUT_MULTIPLE: usize = 2;
 
 /// The limit that a request has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +72,8 @@ pub struct Budget {
     /// The used memory at the request's first memory check. Stays `None` for an ordinary command, which makes
     /// no such check.
     baseline_bytes: Cell<Option<usize>>,
+    /// The value of the thread's allocation counter at which [`Budget::command_bytes`] is zero.
+    command_origin: Cell<i64>,
     /// Whether the request can still use [`Budget::free_pass`].
     has_free_pass: Cell<bool>,
     /// The limit that the running command has reached.
@@ -111,6 +117,22 @@ impl Budget {
         self.memory_limit().saturating_sub(self.allocated_bytes())
     }
 
+    /// Returns the size of the largest output that the work limit allows. Only a command that repeats or
+    /// expands stored data can reach this size.
+    pub fn max_output_bytes(&self) -> usize {
+        let stored_bytes = used_memory().saturating_sub(self.allocated_bytes());
+        let paid_bytes = self.work_limit().saturating_mul(OUTPUT_BYTES_PER_STEP);
+        paid_bytes.saturating_add(FREE_OUTPUT_MULTIPLE * stored_bytes)
+    }
+
+    /// Checks the total size of output that is built outside the reply buffer.
+    ///
+    /// # Errors
+    /// Fails if `bytes` exceeds [`Budget::max_output_bytes`].
+    pub fn check_output(&self, bytes: usize) -> Result<(), Exceeded> {
+        if bytes <= self.max_output_bytes() { Ok(()) } else { self.exceed(Exceeded::Work) }
+    }
+
     /// Returns the steps that can still be charged, or `usize::MAX` for an exempt command.
     #[inline]
     pub fn steps_left(&self) -> usize {
@@ -140,8 +162,9 @@ impl Budget {
 
     /// Runs work whose allocations belong to the dataset and not to the request, such as building an index.
     pub fn without_counting_memory<T>(&self, work: impl FnOnce() -> T) -> T {
-        let before = used_memory();
+        let (before, thread_before) = (used_memory(), thread_net_allocated());
         let result = work();
+        self.command_origin.set(self.command_origin.get() + thread_net_allocated() - thread_before);
         let baseline = self.baseline_bytes.get();
         self.baseline_bytes.set(baseline.map(|bytes| (bytes + used_memory()).saturating_sub(before)));
         result
@@ -150,15 +173,15 @@ impl Budget {
     /// Matches a glob pattern and charges for excessive backtracking. Returns false once the budget is
     /// exceeded.
     pub fn matches_glob(&self, pattern: &[u8], text: &[u8]) -> bool {
-        self.matches_glob_as(pattern, text, Case::Sensitive)
+        self.matches_glob_as(pattern, text, Case::Sensitive, FREE_COMPARISONS_PER_BYTE)
     }
 
-    /// Like [`Budget::matches_glob`], but can ignore case.
-    pub fn matches_glob_as(&self, pattern: &[u8], text: &[u8], case: Case) -> bool {
+    /// Like [`Budget::matches_glob`], but can ignore case and sets the number of free comparisons.
+    pub fn matches_glob_as(&self, pattern: &[u8], text: &[u8], case: Case, free_per_byte: usize) -> bool {
         if self.status().is_err() {
             return false;
         }
-        let free = FREE_COMPARISONS_PER_BYTE * (text.len() + 8);
+        let free = free_per_byte * (text.len() + 8);
         let max = self.steps_left().saturating_mul(COMPARISONS_PER_STEP).saturating_add(free);
         let (is_match, comparisons) = glob::matches_within(pattern, text, case, max);
         let steps = comparisons.saturating_sub(free).div_ceil(COMPARISONS_PER_STEP);
@@ -186,6 +209,7 @@ impl Budget {
             steps_left: Cell::new(limits.steps),
             quota_bytes: Cell::new(usize::MAX),
             baseline_bytes: Cell::new(None),
+            command_origin: Cell::new(0),
             has_free_pass: Cell::new(true),
             exceeded: Cell::new(None),
         }
@@ -243,6 +267,25 @@ impl Budget {
     #[inline]
     pub fn memory_limit(&self) -> usize {
         if self.is_exempt { usize::MAX } else { self.limits.memory_bytes }
+    }
+
+    /// Returns the work limit in steps, or `usize::MAX` for an exempt command.
+    #[inline]
+    pub fn work_limit(&self) -> usize {
+        if self.is_exempt { usize::MAX } else { self.limits.steps }
+    }
+
+    /// Starts to measure [`Budget::command_bytes`]. A task passes the bytes that its earlier slices left
+    /// allocated.
+    #[inline]
+    pub fn measure_command(&self, held_bytes: usize) {
+        self.command_origin.set(thread_net_allocated() - held_bytes as i64);
+    }
+
+    /// Returns the memory that the measured command holds. Unlike [`Budget::allocated_bytes`], the result
+    /// depends neither on other threads nor on the earlier commands of a transaction.
+    pub fn command_bytes(&self) -> usize {
+        usize::try_from(thread_net_allocated() - self.command_origin.get()).unwrap_or(0)
     }
 
     /// Returns by how much the request has increased the used memory.

@@ -12,6 +12,8 @@ use std::hash::BuildHasher;
 
 /// The memory of one `Posting`, assuming that the B-tree nodes are two thirds full.
 const POSTING_BYTES: usize = 36;
+/// A lookup chooses among this many expressions of a filter, because it may read the candidates of each.
+const MAX_COMPARED_LISTS: usize = 8;
 
 /// States that a series has a label. Sorts by label, so that the series of one label are adjacent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,7 +81,9 @@ impl LabelIndex {
         // Look up only one of the filter's expressions, preferably the one with the fewest candidates. To
         // find that expression without reading long lists in full, read at most `limit` candidates per
         // expression. Raise `limit` until some expression has fewer than `limit` candidates.
-        let lists = || filter.matchers.iter().filter_map(|matcher| matcher.required_labels());
+        let lists = || {
+            filter.matchers.iter().filter_map(|matcher| matcher.required_labels()).take(MAX_COMPARED_LISTS)
+        };
         let mut limit = if lists().count() == 1 { usize::MAX } else { 16 };
         let mut hashes = Vec::new();
         if lists().next().is_none() {

@@ -152,8 +152,8 @@ impl LabelFilter {
         self.matchers.iter().all(|matcher| matcher.matches(labels))
     }
 
-    /// Returns an upper bound on the bytes that [`LabelFilter::matches`] reads for these labels.
-    pub fn cost_bytes(&self, labels: Labels<&[u8]>) -> usize {
-        self.matchers.len() * labels.0.len()
+    /// Returns the number of labels that [`LabelFilter::matches`] may compare.
+    pub fn comparisons(&self, labels: Labels<&[u8]>) -> usize {
+        self.matchers.len() * labels.iter().count()
     }
 }

@@ -37,7 +37,9 @@ pub use aikv_collections::sorted_set::Direction;
 pub use index::LabelIndex;
 pub use labels::{FilterError, Label, LabelFilter, Labels};
 pub use policy::{DefaultRule, parse_compaction_policy};
-pub use query::{Aggregation, BucketTimestamp, RangeQuery, Row, reduce, rows};
+pub use query::{
+    Aggregation, BucketTimestamp, RangeQuery, Row, STEPS_PER_CELL, STEPS_PER_SAMPLE, reduce, rows,
+};
 pub use reader::SampleFilter;
 pub use rule::{Change, Compaction, Rule, Update};
 pub use samples::BlockInfo;

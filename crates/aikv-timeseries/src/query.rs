@@ -5,10 +5,16 @@
 use crate::aggregate::{Accumulator, interpolate};
 use crate::reader::{Neighbors, Reader, Summation};
 use crate::{Aggregator, Buckets, Direction, MAX_TIMESTAMP, Sample, SampleFilter, Series, Span};
+use aikv_sys::budget::{Budget, Exceeded};
 
 const CELL_BYTES: usize = 8;
-/// Number of rows between calls of the `admit` callback, which lets the caller abort a query.
-const ROWS_PER_CHECK: usize = 1024;
+/// The budget steps for computing and sending one cell, which is a timestamp or a value in a row.
+pub const STEPS_PER_CELL: usize = 4;
+/// The budget steps for a row that is a stored sample.
+pub const STEPS_PER_SAMPLE: usize = 3;
+/// The memory that one cell takes in the result and in the reply.
+const REPLY_BYTES_PER_CELL: usize = 24;
+const DECODED_SAMPLES_PER_STEP: usize = 4;
 
 /// Which point of a bucket is used as the timestamp of the bucket's row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,30 +100,26 @@ impl RangeQuery {
     /// of that rule's open bucket.
     ///
     /// # Errors
-    /// Stops and returns the error if `admit` fails. That callback is called regularly, because a result can
-    /// be a hundred times larger than its series. Its argument is the number of rows that the caller should
-    /// count as extra work. The number is normally 0, because the result has at most one row per sample, so
-    /// the size of the series already bounds the cost. That bound does not hold if empty buckets are reported
-    /// or if each row has several values.
-    pub fn run<E>(
+    /// Fails if `budget` does not cover the samples and rows. A result can be a hundred times larger than its
+    /// series.
+    pub fn run(
         &self,
         series: &Series,
         latest: Option<Sample>,
         out: &mut Vec<u8>,
-        mut admit: impl FnMut(usize) -> Result<(), E>,
-    ) -> Result<usize, E> {
+        budget: &Budget,
+    ) -> Result<usize, Exceeded> {
         let is_newest = |latest: &Sample| series.last().is_none_or(|last| last.timestamp < latest.timestamp);
         let latest = latest.filter(|latest| is_newest(latest) && self.span.contains(latest.timestamp));
-        let mut reader = series.reader().for_query(&self.filter, latest);
+        let max_samples = budget.steps_left().saturating_mul(DECODED_SAMPLES_PER_STEP);
+        let mut reader = series.reader().for_query(&self.filter, latest, max_samples);
         match &self.aggregation {
             None => {
                 let (mut rows, mut status) = (0, Ok(()));
                 reader.find(self.span, self.direction, |sample| {
                     Row::push(out, *sample);
                     rows += 1;
-                    if rows % ROWS_PER_CHECK == 0 {
-                        status = admit(0);
-                    }
+                    status = budget.charge(STEPS_PER_SAMPLE);
                     rows == self.max_rows || status.is_err()
                 });
                 status?;
@@ -125,15 +127,15 @@ impl RangeQuery {
             Some(aggregation) if aggregation.reports_empty => {
                 if let Some(span) = self.span_with_empty_buckets(&mut reader) {
                     let buckets = (span.to - span.from) / aggregation.buckets.duration_ms + 2;
-                    admit(self.max_rows.min(buckets as usize))?;
-                    self.push_buckets(aggregation, &mut reader, span, out, || admit(0))?;
+                    let cells = self.max_rows.min(buckets as usize).saturating_mul(1 + self.width());
+                    budget.reserve(cells.saturating_mul(REPLY_BYTES_PER_CELL))?;
+                    self.push_buckets(aggregation, &mut reader, span, out, budget)?;
                 }
             }
-            Some(aggregation) => {
-                let rows = if self.width() > 1 { ROWS_PER_CHECK } else { 0 };
-                self.push_buckets(aggregation, &mut reader, self.span, out, || admit(rows))?;
-            }
+            Some(aggregation) => self.push_buckets(aggregation, &mut reader, self.span, out, budget)?,
         }
+        // This fails if the reader has stopped at `max_samples`.
+        budget.charge(reader.samples_read().div_ceil(DECODED_SAMPLES_PER_STEP))?;
         Ok(reader.samples_read())
     }
 
@@ -150,14 +152,14 @@ impl RangeQuery {
         (from <= to).then_some(Span { from, to })
     }
 
-    fn push_buckets<E>(
+    fn push_buckets(
         &self,
         aggregation: &Aggregation,
         reader: &mut Reader<'_>,
         mut rest: Span,
         out: &mut Vec<u8>,
-        mut check: impl FnMut() -> Result<(), E>,
-    ) -> Result<(), E> {
+        budget: &Budget,
+    ) -> Result<(), Exceeded> {
         let (mut rows, is_forward) = (0, self.direction == Direction::Forward);
         while rows < self.max_rows && rest.from <= rest.to {
             let next = if aggregation.reports_empty {
@@ -166,12 +168,8 @@ impl RangeQuery {
                 reader.find(rest, self.direction, |_| true).map(|sample| sample.timestamp)
             };
             let Some(bucket) = next.map(|timestamp| aggregation.buckets.containing(timestamp)) else { break };
-            if self.push_bucket(aggregation, reader, bucket, out) {
-                rows += 1;
-                if rows % ROWS_PER_CHECK == 0 {
-                    check()?;
-                }
-            }
+            budget.charge((1 + self.width()) * STEPS_PER_CELL)?;
+            rows += usize::from(self.push_bucket(aggregation, reader, bucket, out));
             match bucket.from.checked_sub(1) {
                 _ if is_forward => rest.from = bucket.to + 1,
                 Some(to) => rest.to = to,

@@ -77,16 +77,32 @@ pub(crate) struct Reader<'a> {
     /// two samples again for each empty bucket in that gap.
     gap: Option<Neighbors>,
     samples_read: usize,
+    /// After this many samples, all further segments appear empty.
+    max_samples: usize,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(samples: &'a Samples, retained: Span) -> Reader<'a> {
         let cache = Default::default();
-        Reader { samples, retained, filter: &NO_FILTER, extra: None, cache, gap: None, samples_read: 0 }
+        Reader {
+            samples,
+            retained,
+            filter: &NO_FILTER,
+            extra: None,
+            cache,
+            gap: None,
+            samples_read: 0,
+            max_samples: usize::MAX,
+        }
     }
 
-    pub(crate) fn for_query(self, filter: &'a SampleFilter, extra: Option<Sample>) -> Reader<'a> {
-        Reader { filter, extra, ..self }
+    pub(crate) fn for_query(
+        self,
+        filter: &'a SampleFilter,
+        extra: Option<Sample>,
+        max_samples: usize,
+    ) -> Reader<'a> {
+        Reader { filter, extra, max_samples, ..self }
     }
 
     /// Returns the number of samples that were decoded, as a measure of the work so far.
@@ -105,6 +121,7 @@ impl<'a> Reader<'a> {
         if cached.replace(segment) != Some(segment) {
             samples.clear();
             match self.samples.blocks().get(segment) {
+                _ if self.samples_read > self.max_samples => {}
                 Some(block) if self.filter.can_accept_any(block) => block.decode_into(samples),
                 Some(_) => {}
                 None => samples.extend(self.samples.tail().iter().copied().chain(self.extra)),

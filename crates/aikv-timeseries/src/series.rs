@@ -286,8 +286,14 @@ impl Series {
     }
 
     /// Applies a change from the rule of another series. The duplicate policy does not apply to such a
-    /// change.
-    pub fn apply(&mut self, change: Change) {
+    /// change. Returns the work in addition to that of [`Series::rule_work`].
+    pub fn apply(&mut self, change: Change) -> usize {
+        let blocks = match change {
+            Change::Put(Sample { timestamp, .. }) => {
+                self.samples.overlapping(Span { from: timestamp, ..Span::ALL })
+            }
+            Change::Delete(span) => self.samples.overlapping(span),
+        };
         match change {
             Change::Put(sample) if self.last().is_none_or(|last| last.timestamp < sample.timestamp) => {
                 self.append(sample);
@@ -301,6 +307,8 @@ impl Series {
                 self.samples.delete(span, self.settings.encoding);
             }
         }
+        // A block is decoded and encoded again.
+        if blocks.is_empty() { 0 } else { 2 * MAX_BLOCK_SAMPLES }
     }
 
     // ---- Rules ----

@@ -5,6 +5,7 @@ use crate::cluster::{Cluster, ClusterCtx};
 use aikv_clients::client::Clients;
 use aikv_cluster::fan_out::{Audience, FanOutMessage, Gather, GatherError, Outgoing};
 use aikv_cluster::ids::GatherId;
+use aikv_db::budget::TemporaryMemory;
 use aikv_db::client_id::ClientId;
 use aikv_db::command::cluster_scope::{ClusterScope, Distributed};
 use aikv_db::command::table::Command;
@@ -40,6 +41,8 @@ pub(super) struct Coordination {
     call: ClusterCall,
     gather: Gather,
     continuation: Continuation,
+    /// The parts that have arrived.
+    memory: TemporaryMemory,
 }
 
 impl Coordination {
@@ -64,6 +67,7 @@ impl Task for Completion {
             Completion::Error(error) => return Err(error.clone()),
             Completion::Merging(task) => return task.step(ctx),
             Completion::Merge(distributed, parts) => {
+                ctx.budget.measure_command(parts.iter().map(Bytes::len).sum());
                 if let Outcome::Continue(task) = (distributed.merge)(ctx, parts)? {
                     *self = Completion::Merging(*task);
                     return Ok(Progress::Pending);
@@ -115,13 +119,15 @@ impl Cluster {
         } else {
             Gather::new(id, Audience::Shards, encode_list(call.args.as_args().iter()).into(), max_bytes)
         };
-        self.fan_out.coordinations.insert(id, Coordination { call, gather, continuation });
+        let memory = TemporaryMemory::default();
+        self.fan_out.coordinations.insert(id, Coordination { call, gather, continuation, memory });
     }
 
     pub(super) fn on_shard_response(&mut self, now: MonoMs, message: FanOutMessage) {
         if let Some(node) = &self.node
             && let Some(coordination) = self.fan_out.coordinations.get_mut(&message.id.gather)
         {
+            coordination.memory.set(coordination.memory.bytes() + message.payload.len());
             coordination.gather.on_message(node.topology(), message, now);
         }
     }
@@ -129,7 +135,7 @@ impl Cluster {
     /// Sends the requests that are due, and returns the gathers that have ended.
     pub(crate) fn poll_coordinations(&mut self, clients: &Clients, now: MonoMs) -> Vec<EndedGather> {
         let (mut outgoing, mut ended) = (Vec::new(), Vec::new());
-        for (id, Coordination { call, gather, continuation }) in &mut self.fan_out.coordinations {
+        for (id, Coordination { call, gather, continuation, .. }) in &mut self.fan_out.coordinations {
             let is_abandoned =
                 matches!(continuation, Continuation::Merge(_)) && clients.index_of(call.client_id).is_none();
             let result = match &self.node {

@@ -316,6 +316,7 @@ impl JobSlice {
         // RESP3, and the coordinator checks whether the client's protocol permits the options.
         let (args, mut reply) = (job.args.as_args(), Reply::new(Proto::Resp3));
         ctx.budget.set_exempt(false);
+        ctx.budget.measure_command(job.run.as_ref().map_or(0, TaskRun::held_bytes));
         let max_bytes = ctx.budget.memory_limit().min(MAX_PART_BYTES);
         reply.set_limit(max_bytes);
         let name = job.command.spec.name;
@@ -339,7 +340,7 @@ impl JobSlice {
             _ if reply.is_full() || reply.shared_bytes() > max_bytes => Err(Exceeded::Memory.into()),
             (None, Progress::Done) => Ok(Some(reply.take().into())),
             (None, Progress::Pending) => {
-                job.run.iter_mut().for_each(|run| run.allocated_bytes += ctx.budget.allocated_bytes());
+                job.run.iter_mut().try_for_each(|run| run.pause(ctx.budget))?;
                 Ok(None)
             }
         }
@@ -371,7 +372,7 @@ pub(super) fn step_job(
         let run = run.insert(TaskRun::new(*task, now));
         return run.task.step(ctx);
     };
-    ctx.budget.reserve(run.allocated_bytes)?;
+    ctx.budget.reserve(run.held_bytes())?;
     if run.take_timeout(now) {
         return run.task.on_timeout(ctx);
     }

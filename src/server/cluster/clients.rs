@@ -23,8 +23,8 @@ impl Server {
     }
 
     /// Unblocks the clients whose slot is no longer served here. This applies to clients that are blocked on
-    /// keys, and to clients that wait for a task whose command has keys. If the cluster is down, every such
-    /// client gets CLUSTERDOWN. Otherwise, a client gets MOVED if its slot has moved.
+    /// keys. If the cluster is down, every such client gets CLUSTERDOWN. Otherwise, a client gets MOVED if
+    /// its slot has moved.
     pub(super) fn redirect_blocked_clients(&mut self) {
         if self.config.is_single_mode() {
             return;
@@ -33,9 +33,7 @@ impl Server {
         let moved = |client: &Client| Some((client.id, node.reroute_blocked(&self.config, client)?.into()));
         let redirects: Vec<(ClientId, CmdError)> = self.clients.iter().filter_map(moved).collect();
         for (id, error) in redirects {
-            if !self.fail_task(id, &error) {
-                self.unblock(id, Some(&error));
-            }
+            self.unblock(id, Some(&error));
         }
     }
 

@@ -96,13 +96,6 @@ impl Server {
         })
     }
 
-    /// Fails the task (a command that runs in time slices) on which a client is blocked. The client receives
-    /// `error`. Returns false if the client has no task.
-    pub(crate) fn fail_task(&mut self, id: ClientId, error: &CmdError) -> bool {
-        let has_task = |reason: &BlockReason| matches!(reason, BlockReason::Task(_));
-        self.unblock_with_reply(id, has_task, |server, client, _| server.reply_error(client, error))
-    }
-
     fn reply_to_unserved(&mut self, client: &mut Client, blocked: &BlockedOnKeys, error: Option<&CmdError>) {
         if let (None, OnTimeout::Rerun { blocking_args, .. }) = (error, blocked.command.spec.on_timeout) {
             let args = blocked.args.slice(0..blocked.args.len() - blocking_args);

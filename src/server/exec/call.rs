@@ -156,7 +156,7 @@ impl Server {
                 ctx.reads_all_keys = reads_all_keys;
                 ctx.in_script = client.role == ClientRole::Script;
                 ctx.is_applying = self.budget.is_exempt();
-                let result = run(&mut ctx);
+                let result = ctx.run(command, run);
                 (result, ctx.propagate)
             }
             Handler::Server(function) | Handler::Script(function, _) => {

@@ -3,8 +3,10 @@
 //! is dropped if the client disconnects. One task runs per event-loop iteration, in round-robin order, so the
 //! latency of other clients does not grow with the number of tasks.
 
+use crate::admission::Rejection;
 use crate::server::Server;
 use crate::server::scheduler::SLICE_NS;
+use crate::server::search::named_index;
 use aikv_clients::client::{BlockReason, BlockedTask, Client, ClientRole};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::cluster_scope::KeyFilter;
@@ -20,12 +22,14 @@ use std::rc::Rc;
 pub(crate) struct TaskQueue {
     /// May contain clients that have disconnected.
     clients: VecDeque<ClientId>,
+    /// The clients whose next slice an admission check has postponed.
+    postponed: Vec<ClientId>,
     slice_ns: u64,
 }
 
 impl Default for TaskQueue {
     fn default() -> TaskQueue {
-        TaskQueue { clients: VecDeque::new(), slice_ns: SLICE_NS }
+        TaskQueue { clients: VecDeque::new(), postponed: Vec::new(), slice_ns: SLICE_NS }
     }
 }
 
@@ -33,6 +37,11 @@ impl TaskQueue {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.clients.is_empty()
+    }
+
+    /// Lets the postponed tasks go through the admission checks again.
+    pub(crate) fn retry_postponed(&mut self) {
+        self.clients.extend(self.postponed.drain(..));
     }
 
     /// Returns the time for which a task runs before other clients are served.
@@ -49,12 +58,45 @@ struct Slice {
     max_reply_bytes: usize,
 }
 
+/// Replaces a task that is no longer admitted, and writes its reply.
+struct Rejected(Result<(), CmdError>);
+
+impl Task for Rejected {
+    fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        self.0.clone()?;
+        ctx.reply.ok();
+        Ok(Progress::Done)
+    }
+}
+
 /// Returns a filter for the keys that the client's user may read. Returns `None` if no filter is needed,
 /// because the command reads only the keys in its arguments, or because the user may read all keys.
 fn readable_keys(client: &Client, command: &Command) -> Option<KeyFilter> {
     let user = client.user().filter(|_| command.has_flag(Flags::READS_OTHER_KEYS))?;
     let user = Some(user).filter(|user| !user.can_read_all_keys())?.clone();
     Some(Rc::new(move |key: &[u8]| user.can_read_key(key)))
+}
+
+/// Runs the admission checks of a new command before a later slice of a task.
+fn admit_slice(server: &mut Server, client: &mut Client, blocked: &BlockedTask) -> Result<(), Rejection> {
+    let (command, args) = (blocked.command, blocked.args.as_args());
+    if let Some(node) = server.cluster.node_mut() {
+        // The cached slot belongs to the last request that was parsed.
+        node.routing.set_first_key(0, 0);
+    }
+    // The checks expect a command that is not counted yet. ASKING depends on that count.
+    client.commands -= 1;
+    let admitted = server.admit(client, command, &args);
+    client.commands += 1;
+    server.flush_pending_pushes(client);
+    admitted?;
+    let may_delete = command.has_flag(Flags::DELETES_DOCUMENTS);
+    if let Some((user, entry)) = client.user().zip(blocked.index.and_then(|id| server.search.get(id)))
+        && !user.can_use_index(command.id, command.spec, &args, &entry.schema().prefixes, may_delete)
+    {
+        return Err(Rejection::Error(CmdError::new("NOPERM No permissions to access a key")));
+    }
+    Ok(())
 }
 
 impl Server {
@@ -74,11 +116,13 @@ impl Server {
         args: Args<'_>,
         task: Box<dyn Task>,
     ) {
+        debug_assert!(command.has_flag(Flags::MODULE), "`Ctx::run` must have started to measure memory");
         let mut run = TaskRun::new(task, self.time.now.mono());
         run.busy_ns = self.time.now.mono_ns - self.unit.time_ns;
         let slice = self.begin_timed_slice(client, command, self.time.now.mono_ns + self.tasks.slice_ns);
         if self.run_slice(client, command, args, &mut run, slice) == Progress::Pending {
-            let blocked = BlockedTask { command, args: args.to_owned(), run };
+            let index = named_index(&self.search, client.db, command, &args);
+            let blocked = BlockedTask { command, args: args.to_owned(), run, index };
             self.blocked.block(client, BlockReason::Task(Box::new(blocked)));
             self.tasks.clients.push_back(client.id);
         }
@@ -114,9 +158,22 @@ impl Server {
     fn resume_task(&mut self, client: &mut Client, mut blocked: Box<BlockedTask>, deadline_ns: u64) {
         let command = blocked.command;
         self.time.refresh();
+        let rejection = match admit_slice(self, client, &blocked) {
+            Ok(()) => None,
+            Err(Rejection::Error(error)) => Some(error),
+            Err(Rejection::Postpone | Rejection::WaitForSnapshot) => {
+                client.blocked = Some(Box::new(BlockReason::Task(blocked)));
+                return self.tasks.postponed.push(client.id);
+            }
+        };
         let call_start = self.begin_command(client);
         // The reads of earlier slices are no longer known.
         self.keyspace.reads().record_all();
+        if let Some(error) = rejection {
+            let result = if blocked.run.task.has_succeeded() { Ok(()) } else { Err(error) };
+            blocked.run.task = Box::new(Rejected(result));
+        }
+        self.budget.measure_command(blocked.run.held_bytes());
         let slice = self.begin_timed_slice(client, command, deadline_ns);
         let progress = self.run_slice(client, command, blocked.args.as_args(), &mut blocked.run, slice);
         client.blocked = Some(Box::new(BlockReason::Task(blocked)));
@@ -161,7 +218,6 @@ impl Server {
         self.time.refresh();
         if is_pending && result.is_ok() {
             run.busy_ns += self.time.now.mono_ns - start_ns;
-            run.allocated_bytes += self.budget.allocated_bytes();
             return Progress::Pending;
         }
         self.finish_call(client, command, args, mark, start_ns.saturating_sub(run.busy_ns), result);
@@ -183,24 +239,26 @@ impl Server {
         ctx.readable_keys = readable_keys.as_ref();
         ctx.in_script = client.role == ClientRole::Script;
         ctx.is_applying = self.budget.is_exempt();
-        let mut run_until_pause = || loop {
-            self.budget.reserve(run.allocated_bytes)?;
-            if run.task.step(&mut ctx)? == Progress::Done {
+        let run_until_pause = |ctx: &mut Ctx<'_>| loop {
+            self.budget.reserve(run.held_bytes())?;
+            if run.task.step(ctx)? == Progress::Done {
                 return Ok(Progress::Done);
             }
             self.time.refresh();
-            if run.take_timeout(self.time.now.mono()) && run.task.on_timeout(&mut ctx)? == Progress::Done {
+            if run.take_timeout(self.time.now.mono()) && run.task.on_timeout(ctx)? == Progress::Done {
                 return Ok(Progress::Done);
             }
             match slice.deadline_ns {
-                Some(ns) if self.time.now.mono_ns >= ns => return Ok(Progress::Pending),
-                Some(_) => {}
+                Some(ns) if self.time.now.mono_ns < ns => {}
+                // The allocations of a write belong to the dataset.
+                Some(_) if command.has_flag(Flags::WRITE) => return Ok(Progress::Pending),
+                Some(_) => return run.pause(&self.budget).map(|()| Progress::Pending),
                 // Do not charge a write to the budget. The write has already taken effect, so exceeding the
                 // budget must not turn its reply into an error.
                 None if command.has_flag(Flags::WRITE) => {}
                 None => self.budget.charge(ctx.search.step_work())?,
             }
         };
-        (run_until_pause(), ctx.propagate)
+        (ctx.limit_output(command, run_until_pause), ctx.propagate)
     }
 }

@@ -39,6 +39,8 @@ pub(super) const KILLED: &str = "Script killed by user with SCRIPT KILL...";
 const SHUT_DOWN: &str = "Script killed by server shutdown";
 /// The error for a return value whose reply would exceed `lua-memory-limit`.
 const REPLY_TOO_LONG: &str = "ERR Script reply exceeds lua-memory-limit";
+/// One pass over the Lua heap is free. A result costs more only if it contains a table or string many times.
+const HEAP_BYTES_PER_FREE_STEP: usize = 4;
 
 const UNKNOWN: CmdError = CmdError::new("ERR Unknown Redis command called from script");
 const WRONG_ARITY: CmdError = CmdError::new("ERR Wrong number of args calling Redis command from script");
@@ -57,9 +59,14 @@ struct ClientReplyWriter<'a> {
     stats: &'a mut Stats,
     /// Set if the value contains an error that was not already counted.
     has_error: &'a mut bool,
+    /// The work of converting the value so far.
+    steps: usize,
 }
 
 impl ReplyWriter for ClientReplyWriter<'_> {
+    fn record_steps(&mut self, total: usize) {
+        self.steps = total;
+    }
     fn null(&mut self) {
         self.reply.null();
     }
@@ -197,7 +204,8 @@ impl Server {
             if run.busy {
                 now_ns >= self.scripting.slice_end_ns
             } else {
-                ms >= self.config.busy_reply_threshold || (ms >= LEASE_CHECK_AFTER_MS && has_lost_lease())
+                (1..=ms).contains(&self.config.busy_reply_threshold)
+                    || (ms >= LEASE_CHECK_AFTER_MS && has_lost_lease())
             }
         })
     }
@@ -379,18 +387,22 @@ impl Server {
             let max_bytes = self.limit_script_reply(client);
             let ScriptState { scripts, reply_has_error, .. } = &mut self.scripting;
             let (reply, stats) = (&mut client.reply, &mut self.stats);
-            let result =
-                scripts.finish(&mut ClientReplyWriter { reply, stats, has_error: reply_has_error }, too_long);
+            let mut writer = ClientReplyWriter { reply, stats, has_error: reply_has_error, steps: 0 };
+            let result = scripts.finish(&mut writer, too_long);
+            let free_steps = || scripts.used_bytes() / HEAP_BYTES_PER_FREE_STEP;
+            let is_too_slow =
+                result.is_none() && writer.steps.saturating_sub(free_steps()) > self.budget.work_limit();
             // The reply is written in chunks. Each chunk may fit the limit even though the whole reply does
             // not, so also compare the total size with the limit.
             let is_full =
                 client.reply.is_full() || (result.is_none() && client.reply.buffered_bytes() > max_bytes);
             client.reply.remove_limit();
-            if is_full && result.is_none() {
+            if (is_full || is_too_slow) && result.is_none() {
                 scripts.clear_run();
             }
             match result {
                 _ if is_full => break Err(self.drop_reply(client, max_bytes)),
+                _ if is_too_slow => break Err(Exceeded::Work.into()),
                 Some(Ok(())) => break Ok(Outcome::Done),
                 Some(Err(failure)) if failure.counted => break Err(CmdError::counted(failure.text)),
                 Some(Err(failure)) => break Err(CmdError::text(failure.text)),

@@ -213,6 +213,13 @@ impl BlockReason {
         matches!(self, BlockReason::Keys(_) | BlockReason::Postponed | BlockReason::Acks(_))
     }
 
+    /// Returns true if the command would not block in Redis, so that a client may close its sending side and
+    /// still expect all replies.
+    pub fn survives_half_close(&self) -> bool {
+        use BlockReason::*;
+        matches!(self, Snapshot | LazyFree | Loading | AofRewrite | Cluster | Task(_))
+    }
+
     /// Returns true if the client counts toward `blocked_clients` in INFO: its command blocks by design, not
     /// because of the server's state.
     pub fn counts_as_blocked(&self) -> bool {
@@ -249,6 +256,8 @@ pub struct BlockedTask {
     pub args: OwnedArgs,
     /// The remaining work and its cost so far.
     pub run: TaskRun,
+    /// The index that the command named when it started. The name may refer to another index by now.
+    pub index: Option<aikv_db::search::IndexId>,
 }
 
 /// The condition that WAIT or WAITAOF blocks on.

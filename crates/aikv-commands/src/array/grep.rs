@@ -12,6 +12,8 @@ use aikv_db::value::array::IndexRange;
 use aikv_sys::util::glob::Case;
 use memchr::memmem::Finder;
 
+/// Lower than for key names, because the elements can make up the whole dataset.
+const FREE_COMPARISONS_PER_BYTE: usize = 2;
 const PREDICATES_MAX: usize = 250;
 const REGEX_BYTES_MAX: usize = 2048;
 
@@ -136,7 +138,9 @@ impl<'a> Matcher<'a> {
         let is_match = |predicate: &Predicate<'_>| match predicate {
             Predicate::Exact(wanted) => folded == wanted,
             Predicate::Substring(finder) => finder.find(folded).is_some(),
-            Predicate::Glob(pattern) => self.budget.matches_glob_as(pattern, text, self.case),
+            Predicate::Glob(pattern) => {
+                self.budget.matches_glob_as(pattern, text, self.case, FREE_COMPARISONS_PER_BYTE)
+            }
             Predicate::Regex(regex) => regex.is_match(text, self.budget),
         };
         if let [predicate] = &self.predicates[..] {

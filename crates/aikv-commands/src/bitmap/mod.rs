@@ -310,7 +310,6 @@ const OPS: &[(&str, BitopKind)] = &[
 fn bitop(ctx: &mut Ctx<'_>) -> CmdResult {
     let arg = ctx.args.get(1);
     let &(name, op) = OPS.iter().find(|(name, _)| is_keyword(arg, name)).ok_or(error::SYNTAX)?;
-    ctx.charge_repeated_keys(3..ctx.args.len())?;
     let mut result = match op {
         BitopKind::All(op) => combine_keys(ctx, 3, op)?,
         BitopKind::Not if ctx.args.len() != 4 => return Err(NOT_NEEDS_ONE_KEY),

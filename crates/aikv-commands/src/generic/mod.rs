@@ -243,6 +243,7 @@ fn rename_key(ctx: &mut Ctx<'_>, if_exists: IfExists) -> Result<bool, CmdError> 
     if from.bytes == to.bytes || (if_exists == IfExists::Skip && ctx.ks.exists(db, to)) {
         return Ok(false);
     }
+    super::timeseries::charge_rename(ctx, from, to.bytes)?;
     let old_kind = ctx.ks.type_before_overwrite(db, to);
     ctx.ks.move_key((db, from), (db, to));
     ctx.ks.record_write(db, from.bytes, RENAME_FROM);

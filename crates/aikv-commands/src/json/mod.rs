@@ -59,6 +59,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "json.mget",
             arity: -3,
+            flags: READ.flags.with(Flags::READS_PARTS),
             keys: &[range(1, -2, 1, access::RO | access::ACCESS)],
             summary: "Returns the values at a path from multiple documents.",
             usage: "key [key ...] path",

@@ -1,6 +1,6 @@
 //! FT.DROPINDEX DD on a large index. The command deletes the documents in steps and then drops the index.
 //!
-//! Other clients and the replicas see the documents disappear gradually. If the client disconnects or the
+//! Other clients and the replicas see the documents disappear gradually. If the connection breaks or the
 //! server stops accepting writes, the deletion stops. The index and its remaining documents then stay, and
 //! the client can repeat the command.
 

@@ -217,9 +217,11 @@ impl HybridTask {
     ) -> Result<(), CmdError> {
         let HybridCall { id, clauses, plan, .. } = &self.call;
         let mut cursors = Vec::new();
+        let bytes_per_cursor = ctx.budget.command_bytes() / Ranking::ALL.len();
         for rows in clauses.separate(self.candidates.take_rows(), plan) {
             let mut aggregation = new_aggregation(ctx, *id, plan.clone())?;
             aggregation.set_input(rows.into());
+            ctx.search.cursors.reserve(&mut aggregation, bytes_per_cursor, ctx.budget)?;
             cursors
                 .push((allocate_cursor_id(ctx, *id, Ranking::ALL.len())?, Cursor { aggregation, options }));
         }

@@ -5,6 +5,7 @@ use super::{READS_INDEX, find_index, index_entry};
 use aikv_db::command::cluster_scope::{ClusterScope, Distributed, INVALID_PART};
 use aikv_db::command::spec::Spec;
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome};
+use aikv_db::keyspace::HashedKey;
 use aikv_db::resp::byte_list::{decode_list, encode_list};
 use aikv_db::resp::{Proto, Reply};
 use aikv_db::search::CatalogEntry;
@@ -152,8 +153,10 @@ fn describe_index(ctx: &mut Ctx<'_>) -> Result<Pairs, CmdError> {
     let entry = index_entry(ctx, id)?;
     let (schema, index) = (entry.schema(), entry.index());
     let mut stats = index.stats();
+    stats.documents = index.visible_len(ctx.expiry_cutoff_ms()) as u64;
     if let Some(is_in_scope) = ctx.key_filter {
         let ids = std::iter::successors(index.next_document(None), |last| index.next_document(Some(*last)));
+        let ids = ids.filter(|id| index.is_visible(*id, ctx.expiry_cutoff_ms()));
         stats.documents = ids.filter(|id| is_in_scope(index.key(*id))).count() as u64;
     }
     let mut items = vec![
@@ -179,7 +182,7 @@ fn describe_index(ctx: &mut Ctx<'_>) -> Result<Pairs, CmdError> {
     if let Some(words) = &schema.stop_words {
         items.push(("stopwords_list", Item::Array(words.iter().cloned().map(Item::Bulk).collect())));
     }
-    let mut errors = describe_failures(index.failures());
+    let mut errors = describe_failures(ctx, index.failures());
     if let Item::Map(errors) = &mut errors {
         errors.push(("background indexing status".into(), status("OK")));
     }
@@ -187,7 +190,7 @@ fn describe_index(ctx: &mut Ctx<'_>) -> Result<Pairs, CmdError> {
     items.extend([
         ("dialect_stats", Item::Map((1..=4).map(dialect).collect())),
         ("Index Errors", errors),
-        ("field statistics", describe_field_failures(entry)),
+        ("field statistics", describe_field_failures(ctx, entry)),
     ]);
     Ok(pairs(items))
 }
@@ -331,20 +334,22 @@ fn describe_cursors(ctx: &Ctx<'_>, entry: &CatalogEntry) -> Item {
     Item::Map(pairs(items.map(|(name, value)| (name, Item::Int(value as u64)))))
 }
 
-fn describe_failures(failures: &Failures) -> Item {
+/// The last error can quote a value, so the error and its key are shown only while that key exists.
+fn describe_failures(ctx: &Ctx<'_>, failures: &Failures) -> Item {
+    let key = failures.last_key.as_deref().filter(|key| ctx.ks.peek(ctx.db, HashedKey::new(key)).is_some());
     Item::Map(pairs([
         ("indexing failures", Item::Int(failures.count)),
-        ("last indexing error", status(failures.last_error.as_deref().unwrap_or("N/A"))),
-        ("last indexing error key", Item::Bulk(failures.last_key.clone().unwrap_or_else(|| b"N/A".to_vec()))),
+        ("last indexing error", status(key.and(failures.last_error.as_deref()).unwrap_or("N/A"))),
+        ("last indexing error key", Item::Bulk(key.unwrap_or(b"N/A").to_vec())),
     ]))
 }
 
-fn describe_field_failures(entry: &CatalogEntry) -> Item {
+fn describe_field_failures(ctx: &Ctx<'_>, entry: &CatalogEntry) -> Item {
     let describe = |(position, field): (usize, &Field)| {
         let mut items = name_field(field);
         items.push((
             "Index Errors".into(),
-            describe_failures(entry.index().field_failures(FieldId(position))),
+            describe_failures(ctx, entry.index().field_failures(FieldId(position))),
         ));
         Item::Map(items)
     };

@@ -217,6 +217,10 @@ impl Task for AwaitScan {
         Some(SCAN_WAIT_MS)
     }
 
+    fn has_succeeded(&self) -> bool {
+        true
+    }
+
     fn on_timeout(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
         ctx.reply.ok();
         Ok(Progress::Done)

@@ -60,7 +60,7 @@ const INDEX_DROPPED: CmdError =
 /// # Errors
 /// Fails if there is no such index.
 pub(crate) fn find_index(ctx: &mut Ctx<'_>, name: &[u8]) -> Result<IndexId, CmdError> {
-    ctx.search.sync(ctx.ks);
+    ctx.budget.without_counting_memory(|| ctx.search.sync(ctx.ks));
     let Some(entry) = ctx.search.find(ctx.db, name).and_then(|id| ctx.search.get_mut(id)) else {
         return Err(CmdError::text(format!("SEARCH_INDEX_NOT_FOUND Index not found: {}", quoted(name))));
     };

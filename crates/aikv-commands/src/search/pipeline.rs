@@ -20,6 +20,9 @@ use aikv_search::args::{ArgError, Arguments, Code};
 use aikv_search::exec::{Execution, Request, SortKey};
 use aikv_search::schema::KeyType;
 
+/// Upper bound for the size of the task of FT.CURSOR READ, which must not add up over many reads.
+const TASK_BYTES_MAX: usize = 8192;
+
 /// The arguments that follow the query.
 #[derive(Default)]
 pub(super) struct PipelineRequest {
@@ -229,7 +232,7 @@ impl Page {
     }
 
     /// Writes the reply of FT.AGGREGATE or FT.CURSOR READ, and stores the cursor if there are more pages.
-    pub(super) fn reply(self, ctx: &mut Ctx<'_>, completeness: Completeness) -> Result<(), CmdError> {
+    pub(super) fn reply(mut self, ctx: &mut Ctx<'_>, completeness: Completeness) -> Result<(), CmdError> {
         let Some(options) = self.cursor else {
             self.write_rows(ctx.reply, self.aggregation.total(), completeness);
             return Ok(());
@@ -239,6 +242,12 @@ impl Page {
             Some(id) => Some(id),
             None => Some(allocate_cursor_id(ctx, self.aggregation.index(), 1)?),
         };
+        if id.is_some() {
+            // The cursor keeps all that this command has allocated, except for the page and the task.
+            let freed_bytes = self.rows.memory_bytes() + self.cursor_id.map_or(0, |_| TASK_BYTES_MAX);
+            let kept_bytes = ctx.budget.command_bytes().saturating_sub(freed_bytes);
+            ctx.search.cursors.reserve(&mut self.aggregation, kept_bytes, ctx.budget)?;
+        }
         ctx.reply.array(2);
         self.write_rows(ctx.reply, self.rows.len(), completeness);
         ctx.reply.int(id.map_or(0, |id| id.0));

@@ -5,6 +5,7 @@ use aikv_db::budget::{Budget, Exceeded};
 use aikv_db::command::Ctx;
 use aikv_db::resp::Reply;
 use aikv_db::resp::reply::{OutputPart, SHARED_BYTES_MIN};
+use aikv_sys::alloc::size_class;
 use bytes::Bytes;
 
 /// Size of a chunk of encoded rows. It is large enough that the client's output buffer shares the chunk
@@ -39,6 +40,12 @@ impl EncodedRows {
 
     pub(super) fn size_bytes(&self) -> usize {
         self.chunks.iter().map(Bytes::len).sum::<usize>() + self.tail.pending_bytes()
+    }
+
+    /// Returns an upper bound of the allocated memory.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let sizes = self.chunks.iter().map(Bytes::len).chain([self.tail.memory_bytes()]);
+        sizes.map(|bytes| size_class(bytes) + 4 * size_of::<Bytes>()).sum()
     }
 
     /// Appends the row that `write` encodes.

@@ -146,7 +146,6 @@ impl SetOp {
 /// Looks up each key once to check its type and to apply the side effects of a read: lazy expiration, access
 /// time and hit statistics.
 fn touch(ctx: &mut Ctx<'_>, keys: std::ops::Range<usize>) -> Result<(), CmdError> {
-    ctx.charge_repeated_keys(keys.clone())?;
     for i in keys {
         let key = ctx.key(i);
         check_type(ctx.ks.read(ctx.db, key), ValueType::Set)?;

@@ -185,7 +185,6 @@ fn parse_sources(ctx: &mut Ctx<'_>, grid: Grid) -> Result<Vec<i64>, CmdError> {
 
 fn sum_sources(ctx: &Ctx<'_>, grid: Grid, weights: Vec<i64>) -> Result<CountMinSketch, CmdError> {
     let indexes = FIRST_SOURCE..FIRST_SOURCE + weights.len();
-    ctx.charge_repeated_keys(indexes.clone())?;
     let entries: Vec<_> = indexes.map(|index| ctx.ks.peek(ctx.db, ctx.key(index))).collect();
     let sources = entries
         .iter()

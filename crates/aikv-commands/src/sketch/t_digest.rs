@@ -265,7 +265,9 @@ fn merge(ctx: &mut Ctx<'_>) -> CmdResult {
     for index in kept_compression.map(|_| 1).into_iter().chain(request.sources) {
         let entry = ctx.ks.peek(ctx.db, ctx.key(index));
         let source: &TDigest = entry.as_deref().and_then(module_type::view).ok_or(MISSING)?;
-        ctx.budget.charge(result.totals().centroids + source.totals().centroids)?;
+        // Both digests are sorted, which costs more per centroid in a large digest.
+        let centroids = result.totals().centroids + source.totals().centroids;
+        ctx.budget.charge(centroids * ((centroids >> 10) + 2).ilog2() as usize)?;
         result.add_digest(source)?;
     }
     // As in Redis, the result is a new key without a TTL.

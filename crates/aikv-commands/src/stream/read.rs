@@ -33,7 +33,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "xread",
             arity: -4,
-            flags: Flags::READONLY.with(Flags::BLOCKING),
+            flags: Flags::READONLY.with(Flags::BLOCKING).with(Flags::READS_PARTS),
             keys: &[after_streams(1)],
             summary: "Returns entries with IDs greater than the given ones from one or more streams. \
                 Optionally blocks until an entry is available.",
@@ -54,7 +54,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "xreadgroup",
             arity: -7,
-            flags: Flags::WRITE.with(Flags::BLOCKING),
+            flags: Flags::WRITE.with(Flags::BLOCKING).with(Flags::READS_PARTS),
             keys: &[after_streams(4)],
             summary: "Returns new or pending entries from one or more streams for a consumer in a group. \
                 Optionally blocks until an entry is available.",

@@ -15,7 +15,7 @@ mod reply;
 mod rules;
 mod write;
 
-pub(super) use rules::{follow_rename, unlink_copy};
+pub(super) use rules::{charge_rename, follow_rename, unlink_copy};
 
 use aikv_db::command::spec::{
     Acl, Flags, KeySpec, OnTimeout, READS_KEY, SPEC, Spec, access, key, keynum, range,
@@ -95,6 +95,7 @@ const RANGE: Spec = Spec {
     ..READ
 };
 const NRANGE: Spec = Spec {
+    flags: READ.flags.with(Flags::READS_PARTS),
     arity: -5,
     keys: &[keynum(1, access::RO | access::ACCESS)],
     since: "8.10.0",

@@ -7,12 +7,8 @@ use aikv_db::command::{BlockOn, CmdError, CmdResult, Ctx, Outcome, error};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::resp::{OwnedArgs, Reply};
 use aikv_db::value::{ValueType, timeseries};
-use aikv_timeseries::{Direction, MAX_TIMESTAMP, RangeQuery, Sample, Series, Span, rows};
+use aikv_timeseries::{Direction, MAX_TIMESTAMP, RangeQuery, STEPS_PER_CELL, Sample, Series, Span, rows};
 
-/// The budget steps charged for computing and sending one cell, which is a timestamp or a value in a row.
-const STEPS_PER_CELL: usize = 4;
-/// The memory that one cell takes in the result and in the reply.
-const BYTES_PER_CELL: usize = 24;
 /// Number of blocking arguments at the end of a blocked TS.READ: `BLOCK milliseconds min-count`.
 pub(super) const BLOCKING_ARGS: usize = 3;
 
@@ -21,21 +17,6 @@ pub(super) const BLOCKING_ARGS: usize = 3;
 /// time.
 pub(super) fn touch(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> Result<(), CmdError> {
     series_of(ctx.ks.read(ctx.db, key).as_deref()).map(drop)
-}
-
-/// Appends the result of a query to `out`, and returns the number of samples that were read.
-pub(super) fn run_query(
-    query: &RangeQuery,
-    series: &Series,
-    latest: Option<Sample>,
-    budget: &Budget,
-    out: &mut Vec<u8>,
-) -> Result<usize, Exceeded> {
-    query.run(series, latest, out, |rows| {
-        let cells = rows.saturating_mul(1 + query.width());
-        budget.reserve(cells.saturating_mul(BYTES_PER_CELL))?;
-        budget.charge(cells.saturating_mul(STEPS_PER_CELL))
-    })
 }
 
 /// Returns the sample that TS.GET and TS.MGET report.
@@ -63,7 +44,7 @@ pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Like [`run_query`], for a key that has already been checked with [`touch`].
+/// Runs a query on a key that has already been checked with [`touch`].
 fn query_key(
     ctx: &Ctx<'_>,
     key: HashedKey<'_>,
@@ -74,7 +55,7 @@ fn query_key(
     let entry = ctx.ks.peek(ctx.db, key);
     let series = series_of(entry.as_deref())?;
     let latest = includes_latest.then(|| rules::latest_sample(ctx, key.bytes, series)).flatten();
-    Ok(run_query(query, series, latest, ctx.budget, out)?)
+    Ok(query.run(series, latest, out, ctx.budget)?)
 }
 
 pub(super) fn range(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -124,8 +105,7 @@ fn reply_table(ctx: &mut Ctx<'_>, direction: Direction) -> CmdResult {
         }
         let (key, mut result) = (ctx.key(at), Vec::new());
         touch(ctx, key)?;
-        // Charge for the samples read, because a command can list the same key any number of times.
-        ctx.budget.charge(query_key(ctx, key, &options.query, options.includes_latest, &mut result)?)?;
+        query_key(ctx, key, &options.query, options.includes_latest, &mut result)?;
         columns.push(Column { result, width: options.query.width() });
     }
     write_table(ctx.reply, &columns, &options.query, ctx.budget)?;
@@ -211,7 +191,7 @@ pub(super) fn read(ctx: &mut Ctx<'_>) -> CmdResult {
     let query = RangeQuery { max_rows: max_count as usize, ..RangeQuery::new(Span { from, ..Span::ALL }) };
     let mut result = Vec::new();
     if let Some(series) = series {
-        run_query(&query, series, None, ctx.budget, &mut result)?;
+        query.run(series, None, &mut result, ctx.budget)?;
     }
     let is_short = |wait: &Wait| (rows(&result, 1).len() as u64) < wait.min_count && from <= MAX_TIMESTAMP;
     let Some(Wait { timeout_ms, min_count }) = wait.filter(is_short) else {

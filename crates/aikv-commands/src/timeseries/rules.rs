@@ -9,6 +9,7 @@
 use super::options::{Words, fail, non_negative, parse_aggregators};
 use super::{event, series_of};
 use aikv_config::Config;
+use aikv_db::budget::{BYTES_PER_STEP, Estimate, Exceeded};
 use aikv_db::command::{CmdError, CmdResult, Ctx, Outcome};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::value::{module_type, timeseries};
@@ -19,6 +20,11 @@ use std::collections::BTreeSet;
 /// Returns false if the keys could be on different shards.
 pub(super) fn can_link(config: &Config, source: &[u8], destination: &[u8]) -> bool {
     !config.uses_slots() || key_slot(source) == key_slot(destination)
+}
+
+/// Returns the work of copying, hashing and comparing the two names of a link.
+fn link_steps(source: &[u8], destination: &[u8]) -> usize {
+    4 * (source.len() + destination.len()) / BYTES_PER_STEP
 }
 
 /// Calls `read` with the series at `key`. Returns `None` if `key` holds no series, or could be on a different
@@ -63,7 +69,11 @@ pub(super) fn latest_sample(ctx: &Ctx<'_>, key: &[u8], series: &Series) -> Optio
 /// Updates the destination of a rule after a write to `source`. Does nothing if the rule is inactive.
 #[inline(never)]
 pub(super) fn update_destination(ctx: &mut Ctx<'_>, source: &[u8], Update { destination, change }: &Update) {
-    let apply = |series: &mut Series| (series.source() == Some(source)).then(|| series.apply(*change));
+    // The source has changed already, so this update cannot fail. The next sample of the request can.
+    let budget = ctx.budget;
+    budget.spend(link_steps(source, destination));
+    let apply =
+        |series: &mut Series| (series.source() == Some(source)).then(|| budget.spend(series.apply(*change)));
     if !can_link(ctx.config, source, destination)
         || change_series(ctx, destination, apply).flatten().is_none()
     {
@@ -169,6 +179,14 @@ fn has_links(ctx: &Ctx<'_>, db: usize, key: HashedKey<'_>) -> bool {
     ctx.ks.peek(db, key).is_some_and(|entry| {
         timeseries::view(&entry).is_some_and(|series| series.linked_keys().next().is_some())
     })
+}
+
+/// Called before a key is renamed. Each linked series will store a copy of the new name.
+pub(crate) fn charge_rename(ctx: &Ctx<'_>, from: HashedKey<'_>, to: &[u8]) -> Result<(), Exceeded> {
+    let entry = ctx.ks.peek(ctx.db, from);
+    let Some(series) = entry.as_deref().and_then(timeseries::view) else { return Ok(()) };
+    let mut estimate = Estimate::new(ctx.budget);
+    series.linked_keys().try_for_each(|peer| estimate.add(link_steps(from.bytes, peer), to.len()))
 }
 
 /// Called after a key has been renamed. If the key holds a series, updates the source and the destinations of

@@ -62,6 +62,7 @@ fn add_sample(
         let series: &mut Series = module_type::view_mut(&mut entry).ok_or(NOT_A_SERIES)?;
         if !series.rules().is_empty() {
             ctx.budget.charge(series.rule_work(sample.timestamp))?;
+            ctx.budget.reserve(0)?;
         }
         let chosen = policy.or(series.settings().duplicate_policy);
         let policy = chosen.unwrap_or(ctx.config.ts_duplicate_policy);

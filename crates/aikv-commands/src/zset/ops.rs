@@ -202,7 +202,6 @@ impl Plan {
                 return Err(error::WRONG_TYPE);
             }
         }
-        ctx.charge_repeated_keys(keys.clone())?;
         let weights = vec![1.0; count];
         let (aggregate, scores) = (Aggregate::Sum, Scores::Without);
         let mut plan = Plan { keys, weights, aggregate, scores, limit: 0 };

@@ -10,17 +10,12 @@ use crate::keyspace::change_log::Subscribers;
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::resp::{Args, OwnedArgs, Reply};
 use crate::search::Catalog;
-use crate::value::{self, list};
+use crate::value::list;
 use aikv_collections::dict::PREFETCH_BATCH_SIZE;
 use aikv_collections::hash::hash_key;
 use aikv_config::Config;
-use std::collections::HashSet;
 use std::ops::Range;
 
-/// A command with at most this many keys is not checked for repeated keys.
-const UNCHECKED_KEYS_MAX: usize = 4;
-/// Bytes of a collection that can be processed in one step of the request budget.
-const COLLECTION_BYTES_PER_STEP: usize = 4;
 /// Approximate size of the keywords, numbers and framing of a propagated command.
 const PROPAGATED_COMMAND_BYTES: usize = 160;
 
@@ -162,24 +157,6 @@ impl<'a> Ctx<'a> {
             bytes,
             hash: if i == self.hash_hint.index as usize { self.hash_hint.hash } else { hash_now(bytes) },
         }
-    }
-
-    /// Charges the request budget for keys that appear more than once in the argument range `keys`, because
-    /// each repetition processes the value again. Returns the total size of the repeated values in bytes.
-    ///
-    /// # Errors
-    /// Fails if the request budget is exhausted.
-    pub fn charge_repeated_keys(&self, keys: Range<usize>) -> Result<usize, CmdError> {
-        if keys.len() <= UNCHECKED_KEYS_MAX {
-            return Ok(0);
-        }
-        let (mut seen, mut total_bytes) = (HashSet::with_capacity(keys.len()), 0);
-        for at in keys.filter(|at| !seen.insert(self.args.get(*at))) {
-            let bytes = self.ks.peek(self.db, self.key(at)).map_or(0, |entry| value::memory_bytes(&entry));
-            self.budget.charge(bytes / COLLECTION_BYTES_PER_STEP)?;
-            total_bytes += bytes;
-        }
-        Ok(total_bytes)
     }
 
     /// Parses argument `i` as an integer.

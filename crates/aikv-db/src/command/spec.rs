@@ -245,6 +245,8 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     YIELDS = 55, "";
     /// Moves keys of a migrating slot, and therefore runs locally instead of being redirected.
     MOVES_KEYS = 46, "";
+    /// Reads only a part of each key and charges for that part, so a repeated key is not charged in full.
+    READS_PARTS = 61, "";
     /// The reply depends on the dataset, although the command has neither `READONLY` nor `WRITE`.
     REVEALS_DATA = 47, "";
     /// The first argument names a search index. The user must be allowed to read every key that the index

@@ -51,6 +51,8 @@ pub struct Command {
     pub acl: Acl,
     /// Index of the first key argument, for prefetching. 0 if the position is not fixed.
     pub first_key: usize,
+    /// True if the command processes a whole value again each time that its key is repeated.
+    pub(super) rereads_keys: bool,
     /// The subcommands, with their lowercase short names.
     pub subcommands: Vec<(&'static str, &'static Command)>,
     /// For a scripting command, one copy of this entry for each combination of script flags. Empty for other
@@ -251,7 +253,17 @@ fn leak(
             _ => fixed_first_key(spec),
         };
         let subcommands = subcommands.clone();
-        Box::leak(Box::new(Command { id, spec, handler, acl, first_key, subcommands, variants }))
+        let rereads_keys = super::metering::rereads_keys(spec);
+        Box::leak(Box::new(Command {
+            id,
+            spec,
+            handler,
+            acl,
+            first_key,
+            rereads_keys,
+            subcommands,
+            variants,
+        }))
     };
     let variant = |flags: ScriptFlags| -> &'static Command {
         let flags = flags.command_flags(spec.flags);

@@ -5,6 +5,7 @@
 //! iterations. Inside MULTI and scripts, the task runs to completion.
 
 use super::{CmdError, CmdResult, Ctx, Outcome};
+use crate::budget::{Budget, NoTemporaryMemory, TemporaryMemory};
 use aikv_sys::clock::MonoMs;
 
 pub use aikv_search::work::Progress;
@@ -13,8 +14,8 @@ pub use aikv_search::work::Progress;
 ///
 /// A time slice consists of one or more calls to `step`. The dataset can change between two steps, so a task
 /// holds names and IDs but no references. The server drops a task without notice if its client disconnects. A
-/// task that changes the dataset must add the equivalent commands to `ctx.propagate`, and must check in each
-/// step that the server still accepts writes.
+/// task that changes the dataset must add the equivalent commands to `ctx.propagate`. Each slice passes the
+/// admission checks of a new command.
 pub trait Task {
     /// Does about `ctx.search.step_work()` units of work. Only the step that returns `Done` writes a reply.
     /// `ctx.args` holds the original arguments.
@@ -37,10 +38,24 @@ pub trait Task {
     fn on_timeout(&mut self, _ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
         Err(TIMED_OUT)
     }
+
+    /// Returns true if the command has already succeeded and the task only delays its OK. If a later slice is
+    /// not admitted, the server then replies OK instead of the error.
+    fn has_succeeded(&self) -> bool {
+        false
+    }
 }
 
 /// A task has exceeded its time limit.
 pub const TIMED_OUT: CmdError = CmdError::new("SEARCH_TIMEOUT Timeout limit was reached");
+
+impl From<NoTemporaryMemory> for CmdError {
+    fn from(_: NoTemporaryMemory) -> CmdError {
+        CmdError::new(
+            "ERR running queries and open cursors need more memory than request-memory-limit allows",
+        )
+    }
+}
 
 /// Wraps a task in a command result. A handler returns this result so that the server runs the task.
 ///
@@ -61,14 +76,30 @@ pub struct TaskRun {
     /// The duration of the earlier slices, which the statistics and the slow log attribute to the command.
     pub busy_ns: u64,
     /// The memory that the earlier slices have allocated, which counts toward the request budget.
-    pub allocated_bytes: usize,
+    memory: TemporaryMemory,
 }
 
 impl TaskRun {
     /// Starts the accounting for `task`. Its timeout counts from `now`.
     pub fn new(task: Box<dyn Task>, now: MonoMs) -> TaskRun {
         let deadline = task.timeout_ms().map(|ms| now.plus_ms(ms));
-        TaskRun { task, deadline, busy_ns: 0, allocated_bytes: 0 }
+        TaskRun { task, deadline, busy_ns: 0, memory: TemporaryMemory::default() }
+    }
+
+    /// Returns the memory that the earlier slices have left allocated.
+    pub fn held_bytes(&self) -> usize {
+        self.memory.bytes()
+    }
+
+    /// Accounts for the memory that a read-only task keeps until its next slice.
+    ///
+    /// # Errors
+    /// Fails if the task has grown, and all tasks and cursors together exceed the limit.
+    pub fn pause(&mut self, budget: &Budget) -> Result<(), CmdError> {
+        let before = self.memory.bytes();
+        self.memory.set(budget.command_bytes());
+        let fits = self.memory.bytes() <= before || TemporaryMemory::total_bytes() <= budget.memory_limit();
+        if fits { Ok(()) } else { Err(NoTemporaryMemory.into()) }
     }
 
     /// Returns true on the first call after the task has run out of time, and false on all other calls.

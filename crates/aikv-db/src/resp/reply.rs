@@ -338,6 +338,15 @@ impl Reply {
         self.limit_kib = u32::try_from(end / 1024 + 2).unwrap_or(u32::MAX);
     }
 
+    /// Allows at most about `bytes` more in the inline buffer. Returns false, and changes nothing, if the
+    /// current limit is lower.
+    pub(crate) fn lower_limit(&mut self, bytes: usize) -> bool {
+        let old_kib = self.limit_kib;
+        self.set_limit(self.buffered_bytes().saturating_add(bytes));
+        self.limit_kib = self.limit_kib.min(old_kib);
+        self.limit_kib < old_kib
+    }
+
     /// Lets the output grow to any size.
     #[inline]
     pub fn remove_limit(&mut self) {

@@ -4,7 +4,7 @@
 //! a document that has been changed is read with its new values.
 
 use super::{CatalogEntry, IndexId, JsonFormat, KeyDocument, ReturnedField};
-use crate::budget::Budget;
+use crate::budget::{Budget, TemporaryMemory};
 use crate::keyspace::Keyspace;
 use crate::value::json::{JsonView, NodeExt, parse};
 use aikv_search::aggregate::{
@@ -295,6 +295,8 @@ pub struct Aggregation {
     plan: Plan,
     pipeline: Pipeline,
     input: PipelineInput,
+    /// Zero until a cursor keeps the aggregation. Until then, its task accounts for the memory.
+    pub(super) memory: TemporaryMemory,
 }
 
 impl Aggregation {
@@ -303,7 +305,8 @@ impl Aggregation {
     /// # Errors
     /// Fails if the plan exceeds `limits`.
     pub fn new(index: IndexId, plan: Plan, limits: &Limits) -> Result<Aggregation, AggregateError> {
-        Ok(Aggregation { index, pipeline: Pipeline::new(&plan, limits)?, plan, input: Vec::new().into() })
+        let (pipeline, memory) = (Pipeline::new(&plan, limits)?, TemporaryMemory::default());
+        Ok(Aggregation { index, pipeline, plan, input: Vec::new().into(), memory })
     }
 
     /// Supplies the input rows. This must precede the first [`Aggregation::poll`].

@@ -16,6 +16,7 @@ use aikv_search::index::{Index, IndexSettings};
 use aikv_search::spelling::Dictionaries;
 use aikv_search::work::{Progress, QUANTUM};
 use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
 use foldhash::HashMap;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -330,6 +331,7 @@ impl Catalog {
         for id in self.prefixes.matches(key) {
             let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.db == db) else { continue };
             entry.refresh(ks, key);
+            entry.account_for_retired();
             if entry.has_background_work() {
                 self.busy.insert(id);
             }
@@ -410,6 +412,7 @@ impl Catalog {
         if entry.build(ks, &work) == Progress::Done && entry.index_mut().maintain(&work) == Progress::Done {
             self.busy.remove(&entry.id);
         }
+        entry.account_for_retired();
         Some(entry)
     }
 
@@ -418,6 +421,21 @@ impl Catalog {
     pub fn schedule_maintenance(&mut self) {
         self.busy
             .extend(self.entries.values().filter(|entry| entry.has_background_work()).map(|entry| entry.id));
+    }
+
+    /// Closes the cursors of the index that keeps the most memory in old versions of documents. Writes make
+    /// that memory grow, and a write must not fail because of a cursor.
+    pub fn release_retired_documents(&mut self) {
+        let retaining = self.iter().filter(|entry| entry.index().retired_bytes() > 0);
+        let Some(entry) = retaining.max_by_key(|entry| entry.index().retired_bytes()) else { return };
+        if let count @ 1.. = self.cursors.count_of(entry.id) {
+            log::warn!(
+                "Closing {count} cursors of index '{}': the old documents that they keep exceed \
+                 request-memory-limit. Delete unused cursors or raise the limit",
+                entry.name().escape_ascii()
+            );
+            self.cursors.close_all_of(entry.id);
+        }
     }
 
     /// Advances the timers of the TEMPORARY indexes, and returns the indexes whose idle timeout has passed.

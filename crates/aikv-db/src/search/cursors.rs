@@ -5,6 +5,7 @@
 
 use super::IndexId;
 use super::aggregation::Aggregation;
+use crate::budget::{Budget, NoTemporaryMemory};
 use std::collections::BTreeMap;
 
 /// The ID that clients see. An ID is never 0, because 0 in a reply marks the end of the result.
@@ -48,6 +49,26 @@ impl Cursors {
     pub fn allocate_id(&mut self, now_unix_ms: i64) -> CursorId {
         self.last_id = CursorId(now_unix_ms.max(self.last_id.0 + 1));
         self.last_id
+    }
+
+    /// Adds `bytes` to the memory of an aggregation that is about to be stored as a cursor.
+    ///
+    /// # Errors
+    /// Fails if the cursors would hold more than half of the limit for temporary memory. The other half keeps
+    /// queries working while abandoned cursors wait for their expiry.
+    pub fn reserve(
+        &self,
+        aggregation: &mut Aggregation,
+        bytes: usize,
+        budget: &Budget,
+    ) -> Result<(), NoTemporaryMemory> {
+        let own_bytes = aggregation.memory.bytes() + bytes;
+        let others = self.idle.values().map(|idle| idle.cursor.aggregation.memory.bytes());
+        if bytes > 0 && own_bytes + others.sum::<usize>() > budget.memory_limit() / 2 {
+            return Err(NoTemporaryMemory);
+        }
+        aggregation.memory.set(own_bytes);
+        Ok(())
     }
 
     /// Stores a cursor until its next read, and starts its idle time.

@@ -6,7 +6,7 @@
 use super::document::{KeyDocument, KeyDocuments, SchemaPaths};
 use super::field_expiry::FieldExpiry;
 use super::{Definition, IndexId, SearchError, definition};
-use crate::budget::Budget;
+use crate::budget::{Budget, TemporaryMemory};
 use crate::keyspace::Keyspace;
 use aikv_search::aggregate;
 use aikv_search::document::{Attribute, Document, Value};
@@ -56,6 +56,8 @@ pub struct CatalogEntry {
     sweep: Option<DocumentSweep>,
     field_expiry: FieldExpiry,
     usage: IndexUsage,
+    /// The old versions of documents that the index keeps for queries and cursors.
+    retired: TemporaryMemory,
 }
 
 /// Counters for FT.INFO, and the timer of a TEMPORARY index.
@@ -92,6 +94,7 @@ impl CatalogEntry {
             sweep: None,
             field_expiry: FieldExpiry::default(),
             usage: IndexUsage::default(),
+            retired: TemporaryMemory::default(),
         };
         if !entry.schema().flags.contains(IndexFlags::SKIP_INITIAL_SCAN) {
             entry.start_scan();
@@ -164,6 +167,11 @@ impl CatalogEntry {
         }
         (self.sweep, self.field_expiry) = (None, FieldExpiry::default());
         std::mem::replace(&mut self.index, empty)
+    }
+
+    /// Call this after documents were changed or purged.
+    pub(super) fn account_for_retired(&mut self) {
+        self.retired.set(self.index.retired_bytes());
     }
 
     pub(super) fn into_index(self) -> Index {
@@ -249,6 +257,7 @@ impl CatalogEntry {
 
     /// Continues the sweep and the scan. Returns `Done` when the index agrees with the keyspace.
     pub(super) fn build(&mut self, ks: &Keyspace, work: &Budget) -> Progress {
+        self.index.set_expiry_cutoff(ks.expiry_cutoff_ms());
         loop {
             let expired = self.field_expiry.next_due(ks.expiry_cutoff_ms());
             if expired.is_none() && !self.is_building() {

@@ -51,8 +51,8 @@ pub(crate) struct Snapshot {
     pub(crate) average_length: f64,
 }
 
-/// A generation is one version of the live set. It tracks the snapshots of that version, and lists the IDs
-/// that were retired between this generation and the next.
+/// A generation is one version of the live set. It tracks the snapshots of that version, and lists retired
+/// IDs that this version contains.
 struct Generation {
     snapshots: Weak<RoaringBitmap>,
     retired: Vec<DocId>,
@@ -61,6 +61,10 @@ struct Generation {
 impl Generation {
     fn has_snapshots(&self) -> bool {
         self.snapshots.strong_count() > 0
+    }
+
+    fn can_read(&self, id: DocId) -> bool {
+        self.snapshots.upgrade().is_some_and(|live| live.contains(id.0))
     }
 }
 
@@ -74,7 +78,7 @@ pub(crate) struct Expiry {
 /// The document table, which assigns IDs to keys and holds the data that belongs to no field.
 pub(crate) struct Documents {
     live: Arc<RoaringBitmap>,
-    /// Oldest first. A retired ID is purged when its generation and all older ones have no snapshots.
+    /// Oldest first. A retired ID is purged when no snapshot contains it.
     generations: VecDeque<Generation>,
     free: RoaringBitmap,
     next_id: u32,
@@ -128,8 +132,13 @@ impl Documents {
         Arc::ptr_eq(&self.live, &snapshot.live) && self.generations.is_empty()
     }
 
-    pub(super) fn has_snapshots(&self) -> bool {
-        Arc::strong_count(&self.live) > 1 || self.generations.iter().any(Generation::has_snapshots)
+    /// Returns true if a snapshot contains this live document, which therefore must not change.
+    pub(super) fn is_in_snapshot(&self, id: DocId) -> bool {
+        Arc::strong_count(&self.live) > 1 || self.generations.iter().rev().any(|it| it.can_read(id))
+    }
+
+    pub(super) fn retired_count(&self) -> usize {
+        self.generations.iter().map(|generation| generation.retired.len()).sum()
     }
 
     /// Starts a new generation if snapshots share the live set.
@@ -159,32 +168,35 @@ impl Documents {
         id
     }
 
-    /// Removes a live document. If no snapshot exists, returns the document's ID, and the caller must purge
+    /// Removes a live document. If no snapshot contains it, returns its ID, and the caller must purge
     /// the document now. Otherwise, queues the ID for `next_to_purge` and returns `None`.
     pub(super) fn retire(&mut self, id: DocId) -> Option<DocId> {
         self.ids_by_key.remove(key_of(&self.keys, id), id.0);
         self.total_length -= u64::from(self.norms(id).length);
         self.live_mut().remove(id.0);
-        if !self.has_snapshots() {
-            return Some(id);
-        }
-        self.generations.back_mut()?.retired.push(id);
+        self.keep_for_snapshot(id)
+    }
+
+    /// Lists a retired ID in the newest generation that can read it. Returns the ID if there is none.
+    fn keep_for_snapshot(&mut self, id: DocId) -> Option<DocId> {
+        let Some(reader) = self.generations.iter_mut().rfind(|it| it.can_read(id)) else { return Some(id) };
+        reader.retired.push(id);
         None
     }
 
     pub(super) fn can_purge(&self) -> bool {
-        self.generations.front().is_some_and(|oldest| !oldest.has_snapshots())
+        !self.generations.iter().all(Generation::has_snapshots)
     }
 
-    /// Returns a retired ID that no snapshot contains. The caller must purge it.
+    /// Examines one retired ID of a generation without snapshots. Returns the ID if no other snapshot
+    /// contains it, and the caller must then purge it.
     pub(super) fn next_to_purge(&mut self) -> Option<DocId> {
-        while self.can_purge() {
-            if let Some(id) = self.generations.front_mut()?.retired.pop() {
-                return Some(id);
-            }
-            self.generations.pop_front();
-        }
-        None
+        let at = self.generations.iter().position(|generation| !generation.has_snapshots())?;
+        let Some(id) = self.generations[at].retired.pop() else {
+            self.generations.remove(at);
+            return None;
+        };
+        self.keep_for_snapshot(id)
     }
 
     pub(super) fn purge(&mut self, id: DocId) {

@@ -102,6 +102,8 @@ pub struct Index {
     failures: Failures,
     /// The number of calls to `Index::clear`.
     epoch: u64,
+    /// See [`Index::set_expiry_cutoff`].
+    expiry_cutoff_ms: i64,
 }
 
 impl Index {
@@ -119,6 +121,7 @@ impl Index {
             garbage: Garbage::default(),
             failures: Failures::default(),
             epoch: 0,
+            expiry_cutoff_ms: i64::MIN,
         };
         fields.into_iter().for_each(|field| index.add_field(field));
         index
@@ -194,6 +197,15 @@ impl Index {
         self.is_live(id) && self.documents.expire_ms(id).is_none_or(|at_ms| at_ms > expiry_cutoff_ms)
     }
 
+    /// Hides the words and tags of the documents that expire at or before this Unix time.
+    pub fn set_expiry_cutoff(&mut self, expiry_cutoff_ms: i64) {
+        self.expiry_cutoff_ms = expiry_cutoff_ms;
+    }
+
+    fn is_in_vocabulary(&self, id: u32) -> bool {
+        self.is_visible(DocId(id), self.expiry_cutoff_ms)
+    }
+
     /// Returns the live document with the lowest ID above `after`.
     pub fn next_document(&self, after: Option<DocId>) -> Option<DocId> {
         self.documents.live().range(after.map_or(0, |id| id.0 + 1)..).next().map(DocId)
@@ -244,13 +256,16 @@ impl Index {
     pub(crate) fn term_document_count(&self, word: &[u8], field: Option<FieldId>) -> u64 {
         let mask = field.map_or(FieldMask::MAX, |field| self.field(field).text_mask());
         let entries = self.text.postings(word).into_iter().flat_map(|postings| postings.iter());
-        entries.filter(|it| self.is_live(DocId(it.id)) && Posting::decode(it.body).fields & mask != 0).count()
-            as u64
+        entries
+            .filter(|it| self.is_in_vocabulary(it.id) && Posting::decode(it.body).fields & mask != 0)
+            .count() as u64
     }
 
     /// Returns true if a live document has the word.
     pub(crate) fn has_word(&self, word: &[u8]) -> bool {
-        self.text.postings(word).is_some_and(|postings| postings.iter().any(|it| self.is_live(DocId(it.id))))
+        self.text
+            .postings(word)
+            .is_some_and(|postings| postings.iter().any(|it| self.is_in_vocabulary(it.id)))
     }
 
     /// Returns the distinct tags of the live documents in byte order, starting at `from`.
@@ -258,7 +273,7 @@ impl Index {
         let range = (Bound::Included(from), Bound::Unbounded);
         let tags = self.field(field).tags();
         let sets = tags.into_iter().flat_map(move |tags| tags.sets().range::<[u8], _>(range));
-        sets.filter(|(_, ids)| ids.intersection_len(self.documents.live()) > 0).map(|(tag, _)| &**tag)
+        sets.filter(|(_, ids)| ids.any(|id| self.is_in_vocabulary(id))).map(|(tag, _)| &**tag)
     }
 
     /// Returns the graph of each HNSW field. A returned graph shares its links with the index, which copies

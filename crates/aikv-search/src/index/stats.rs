@@ -118,6 +118,20 @@ impl Index {
             + stats.key_table_bytes
     }
 
+    /// Estimates the memory of the old versions of documents that only queries and cursors can still read.
+    pub fn retired_bytes(&self) -> usize {
+        match self.documents.retired_count() {
+            0 => 0,
+            retired => (self.memory_bytes() - self.stats().vector_bytes) / (retired + self.len()) * retired,
+        }
+    }
+
+    /// Counts the documents that expire after the cutoff.
+    pub fn visible_len(&self, expiry_cutoff_ms: i64) -> usize {
+        let expired = self.documents.expiries(None).take_while(|expiry| expiry.at_ms <= expiry_cutoff_ms);
+        self.len() - expired.filter(|expiry| self.is_live(expiry.id)).count()
+    }
+
     /// Returns the indexing failures of all fields.
     pub fn failures(&self) -> &Failures {
         &self.failures

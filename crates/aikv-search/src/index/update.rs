@@ -3,7 +3,7 @@
 //!
 //! Tags, numbers, shapes and vectors are updated in place. A document gets a new ID in two cases. One is a
 //! change of its text, because the old postings cannot be found without the old text. The other is a change
-//! while a query is reading the index.
+//! while a query can read the document.
 
 use aikv_sys::budget::Budget;
 use roaring::RoaringBitmap;
@@ -75,7 +75,7 @@ impl Index {
                 self.documents.set_expire_ms(id, document.expire_ms());
                 return Ok(Change::Unchanged);
             }
-            Some(id) if !self.documents.has_snapshots() => id,
+            Some(id) if !self.documents.is_in_snapshot(id) => id,
             _ => self.assign_id(key, current, &record),
         };
         for (field, values) in self.fields.iter_mut().zip(record.fields) {
@@ -192,10 +192,10 @@ impl Index {
     /// Purges retired documents, sweeps their postings and links vectors. Queries return correct results even
     /// if this function never runs, but the memory of old documents is then not freed.
     pub fn maintain(&mut self, work: &Budget) -> Progress {
-        while !work.is_exhausted()
-            && let Some(id) = self.documents.next_to_purge()
-        {
-            self.purge(id);
+        while !work.is_exhausted() && self.documents.can_purge() {
+            if let Some(id) = self.documents.next_to_purge() {
+                self.purge(id);
+            }
             work.spend(20 + 40 * self.fields.len());
         }
         if self.garbage.sweep.is_none() && self.is_sweep_due() {

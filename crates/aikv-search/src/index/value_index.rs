@@ -72,6 +72,14 @@ impl IdSet {
         }
     }
 
+    pub(crate) fn any(&self, predicate: impl Fn(u32) -> bool) -> bool {
+        match self {
+            IdSet::One(id) => predicate(*id),
+            IdSet::Array(ids) => ids.iter().copied().any(predicate),
+            IdSet::Bitmap(ids) => ids.iter().any(predicate),
+        }
+    }
+
     /// Adds the IDs that are also in `within` to `out`, and returns the work done.
     pub(crate) fn add_to(&self, out: &mut RoaringBitmap, within: &RoaringBitmap) -> usize {
         let ids = match self {

@@ -356,7 +356,7 @@ fn load_aof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.cluster.is_enabled() {
         return Err(NO_RELOAD_IN_CLUSTER);
     }
-    if ctx.server.is_loading() {
+    if ctx.server.is_loading() || ctx.server.lifecycle.is_async_loading() {
         return Err(crate::server::exec::admission::LOADING);
     }
     if let Err(failure) = ctx.server.reload_aof(ctx.client.id) {

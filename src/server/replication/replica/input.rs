@@ -25,8 +25,8 @@ impl Server {
     pub(crate) fn process_primary_input(&mut self, mut client: Box<Client>) -> BatchResult {
         client.info.last_active_at = self.time.now.mono();
         self.keyspace.touch_on_access = true;
-        if self.scripting.is_suspended() {
-            // Nothing else may access the keyspace while a script is busy.
+        if self.scripting.is_suspended() || self.lifecycle.is_replaying() {
+            // Nothing else may access the keyspace while a script is busy or DEBUG LOADAOF replays the AOF.
             client.query_buf.set_read_paused(true);
             self.clients.check_in(client);
             return BatchResult::More;
@@ -50,6 +50,10 @@ impl Server {
             return LinkStep::Stop;
         }
         link.last_io_at = now;
+        if matches!(link.state(), LinkState::Handshake(_) | LinkState::Receiving(_)) {
+            // These states do not parse requests, which is what otherwise ends a pause.
+            client.query_buf.set_read_paused(false);
+        }
         match link.state() {
             LinkState::Handshake(_) => self.handle_handshake_reply(client),
             LinkState::Receiving(_) => self.receive_rdb(client),

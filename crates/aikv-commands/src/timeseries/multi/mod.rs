@@ -11,7 +11,7 @@ mod request;
 
 pub(super) use request::{Mget, Mrange, Mrevrange, QueryIndex, QueryLabels};
 
-use super::read::{newest_sample, run_query};
+use super::read::newest_sample;
 use super::rules;
 use aikv_collections::dict::PREFETCH_BATCH_SIZE;
 use aikv_db::budget::{BYTES_PER_STEP, Exceeded};
@@ -82,7 +82,8 @@ impl Scan {
     /// Adds a record for the series if the series matches the filter. Returns the units of work spent.
     fn visit(&mut self, ctx: &Ctx<'_>, key: &[u8], series: &Series) -> Result<usize, Exceeded> {
         let (request, labels) = (&self.request, series.labels());
-        let filter_work = request.filter.cost_bytes(labels) / BYTES_PER_STEP;
+        let filter_work =
+            request.filter.comparisons(labels) + (key.len() + labels.as_bytes().len()) / BYTES_PER_STEP;
         ctx.budget.charge(filter_work)?;
         if !request.filter.matches(labels) || ctx.key_filter.is_some_and(|is_in_scope| !is_in_scope(key)) {
             return Ok(filter_work);
@@ -102,7 +103,7 @@ impl Scan {
                 let latest =
                     request.includes_latest.then(|| rules::latest_sample(ctx, key, series)).flatten();
                 let start = out.len();
-                let samples_read = run_query(&ranges.query, series, latest, ctx.budget, out)?;
+                let samples_read = ranges.query.run(series, latest, out, ctx.budget)?;
                 Ok(filter_work + samples_read + (out.len() - start) / BYTES_PER_STEP)
             }
         })

@@ -43,9 +43,12 @@ impl PrintOptions<'_> {
     fn admit(&self, steps: usize, bytes: usize, out: &Vec<u8>) -> bool {
         let Some(budget) = self.budget else { return true };
         let must_grow = out.capacity() - out.len() < bytes + NUMBER_BYTES_MAX;
+        let can_grow = || {
+            budget.reserve(out.capacity().max(bytes)).and_then(|()| budget.check_output(out.len() + bytes))
+        };
         budget.status().is_ok()
             && budget.charge(steps + bytes / TEXT_BYTES_PER_STEP).is_ok()
-            && (!must_grow || budget.reserve(out.capacity().max(bytes)).is_ok())
+            && (!must_grow || can_grow().is_ok())
     }
 
     /// Appends a quoted and escaped JSON string.

@@ -28,7 +28,7 @@ pub const MAX_INCREMENT: u32 = 100_000;
 const FINGERPRINT_SEED: u32 = 1919;
 const CELL_BYTES: usize = 8;
 /// Number of heap entries that can be searched in the time of one probe.
-const ENTRIES_PER_PROBE: usize = 16;
+const ENTRIES_PER_PROBE: usize = 8;
 
 /// A saved heap entry consists of six 32-bit words. The constants below are their indexes.
 const ENTRY_BYTES: usize = 24;
