@@ -49,6 +49,7 @@ _aikv() {
         --activedefrag) words='yes no' ;;
         --ts-duplicate-policy) words='block last first min max sum' ;;
         --ts-encoding) words='compressed uncompressed' ;;
+        --search-indexing) words='yes no' ;;
         --search-on-timeout) words='return fail' ;;
         --import-mode) words='yes no' ;;
         --replica-serve-stale-data) words='yes no' ;;
@@ -256,6 +257,7 @@ _aikv() {
             --ts-ignore-max-time-diff
             --ts-ignore-max-val-diff
             --ts-compaction-policy
+            --search-indexing
             --search-default-dialect
             --search-default-scorer
             --search-timeout

@@ -5,6 +5,7 @@
 use aikv_config::{Config, MaxmemoryPolicy};
 use aikv_db::keyspace::Keyspace;
 use aikv_db::keyspace::evict::{EvictionOrder, EvictionScope};
+use aikv_db::search::Catalog;
 use aikv_sys::alloc;
 use aikv_sys::clock::Clock;
 
@@ -122,11 +123,12 @@ impl EvictionState {
     pub(crate) fn perform_evictions(
         &mut self,
         keyspace: &mut Keyspace,
+        search: &mut Catalog,
         config: &Config,
         clock: &Clock,
     ) -> bool {
         let result = match scope_and_order(config.maxmemory_policy) {
-            Some((scope, order)) => self.evict_by(scope, order, keyspace, config, clock),
+            Some((scope, order)) => self.evict_by(scope, order, keyspace, search, config, clock),
             None => EvictionResult::NothingLeft,
         };
         self.evicting = result == EvictionResult::OutOfTime;
@@ -138,6 +140,7 @@ impl EvictionState {
         scope: EvictionScope,
         order: EvictionOrder,
         keyspace: &mut Keyspace,
+        search: &mut Catalog,
         config: &Config,
         clock: &Clock,
     ) -> EvictionResult {
@@ -145,17 +148,22 @@ impl EvictionState {
         let time_limit_ns = eviction_time_limit_ns(config.maxmemory_eviction_tenacity);
         let (to_free, mut freed, mut evictions) = (self.excess_bytes(keyspace, config), 0, 0);
         loop {
+            // The indexes free the memory of an evicted key later and in steps. Without waiting for that,
+            // eviction would take far too many keys.
+            let has_reclaimed = !search.is_empty() && search.reclaim(keyspace);
             if freed >= to_free || self.excess_bytes(keyspace, config) == 0 {
                 return EvictionResult::WithinLimit;
             }
-            let Some(bytes) = keyspace.evict_one(scope, order, samples) else {
+            let evicted_bytes =
+                if has_reclaimed { Some(0) } else { keyspace.evict_one(scope, order, samples) };
+            let Some(bytes) = evicted_bytes else {
                 // Pending lazy frees may still bring memory below the limit.
                 let pending = keyspace.free_thread().pending_objects() > 0;
                 return if pending { EvictionResult::WithinLimit } else { EvictionResult::NothingLeft };
             };
             freed += bytes;
             evictions += 1;
-            if evictions % EVICTIONS_PER_TIME_CHECK == 0
+            if (has_reclaimed || evictions % EVICTIONS_PER_TIME_CHECK == 0)
                 && clock.mono_ns() - self.round_started_ns > time_limit_ns
             {
                 return EvictionResult::OutOfTime;

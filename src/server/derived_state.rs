@@ -22,6 +22,7 @@ impl Server {
         self.memory.eviction.eviction_paused = self.is_eviction_paused();
         self.slow_threshold_ns = self.compute_slow_threshold_ns();
         self.budget.set_limits(request_limits(&self.config));
+        self.refresh_index_limits();
         self.refresh_expire_policy();
         let had_limit = self.clients.limits.memory_max > 0;
         self.clients.limits = self.compute_client_limits();

@@ -17,8 +17,12 @@ impl Server {
         }
         let evicted = self.keyspace.stats.evicted;
         self.enter_unit();
-        let enough =
-            self.memory.eviction.perform_evictions(&mut self.keyspace, &self.config, &self.time.clock);
+        let enough = self.memory.eviction.perform_evictions(
+            &mut self.keyspace,
+            &mut self.search,
+            &self.config,
+            &self.time.clock,
+        );
         self.leave_unit();
         if self.lifecycle.is_replica() && self.keyspace.stats.evicted != evicted {
             // Record that this replica has local writes, because its dataset no longer matches its AOF. The

@@ -36,6 +36,8 @@ impl Server {
             ),
         ];
         let reason = reasons.into_iter().find(|(applies, _)| *applies).map(|(_, reason)| reason.to_owned());
-        reason.or_else(|| self.cluster.node_failure(&self.config, &self.lifecycle))
+        reason
+            .or_else(|| self.cluster.node_failure(&self.config, &self.lifecycle))
+            .or_else(|| self.search.unready_reason().map(str::to_owned))
     }
 }

@@ -16,6 +16,7 @@ impl Server {
     /// purging deleted documents.
     #[inline(never)]
     pub(super) fn run_index_slice(&mut self, deadline_ns: u64) {
+        self.refresh_index_limits();
         self.enter_unit();
         let mut now_ns = self.time.clock.mono_ns();
         while let Some(entry) = self.search.step_background_work(&mut self.keyspace) {
@@ -26,6 +27,14 @@ impl Server {
             }
         }
         self.leave_unit();
+        if self.config.maxmemory > 0 {
+            self.memory.eviction.schedule_eviction();
+        }
+    }
+
+    pub(super) fn refresh_index_limits(&mut self) {
+        let transient_bytes = self.keyspace.free_thread().pending_bytes() + self.keyspace.snapshot_bytes();
+        self.search.set_limits(&self.config, self.uncounted_bytes() + transient_bytes);
     }
 
     pub(super) fn search_cron(&mut self) {
@@ -36,6 +45,7 @@ impl Server {
         if TemporaryMemory::total_bytes() > request_limits(&self.config).memory_bytes {
             self.search.release_retired_documents();
         }
+        self.refresh_index_limits();
         self.search.schedule_maintenance();
         // Only a primary that accepts writes may expire an index. The same rule applies to keys. In a sharded
         // cluster, indexes never expire, because one shard does not know whether the other shards are using
@@ -47,6 +57,8 @@ impl Server {
             for id in self.search.idle_indexes(self.time.now.mono()) {
                 self.drop_idle_index(id);
             }
+        } else {
+            self.search.restart_idle_timers();
         }
     }
 

@@ -9,5 +9,6 @@ mod acl_paths;
 mod conformance;
 mod docs;
 mod search;
+mod search_cost;
 mod source_checks;
 mod transcripts;

@@ -17,7 +17,7 @@ const LIMIT_BYTES: usize = 4 << 20;
 const SMALL_LIMITS: &str = "--request-memory-limit 4mb --request-work-limit 600000 --appendonly yes \
                             --appendfsync no --auto-aof-rewrite-percentage 0";
 
-fn start(options: &str) -> ServerProcess {
+pub fn start(options: &str) -> ServerProcess {
     let args: Vec<&str> = ["--save", ""].into_iter().chain(options.split_whitespace()).collect();
     ServerProcess::start_in_temp_dir(AIKV, &args, Readiness::Serving)
 }
@@ -32,7 +32,7 @@ fn expand(template: &str) -> String {
 
 /// Runs the requests in a template, which are separated by ` ; `, and returns the last reply. `TEN` selects
 /// the first element of an array ten times. A `~` is a space within an argument.
-fn run(client: &mut Client, template: &str) -> Reply {
+pub fn run(client: &mut Client, template: &str) -> Reply {
     let text = expand(template).replace("TEN", "[0,0,0,0,0,0,0,0,0,0]");
     let mut last = Reply::Nil;
     for request in text.split(" ; ") {
@@ -46,7 +46,7 @@ fn run(client: &mut Client, template: &str) -> Reply {
 }
 
 #[track_caller]
-fn assert_error(reply: &Reply, text: &str, request: &str) {
+pub fn assert_error(reply: &Reply, text: &str, request: &str) {
     let shown: String = format!("{reply:?}").chars().take(200).collect();
     assert!(matches!(reply, Reply::Error(error) if error.contains(text)), "{request}: {shown}");
 }

@@ -26,6 +26,7 @@ mod rdb;
 mod rdb_compat;
 mod replication;
 mod search_files;
+mod search_limits;
 mod search_model;
 mod server;
 mod sketch_limits;

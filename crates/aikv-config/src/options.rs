@@ -510,6 +510,10 @@ options_with_ignored! {
             checked("rules such as avg:1M:30d", compaction_policy), MODIFIABLE;
     }
     Search(Scope::Cluster) {
+        /// Whether this server adds keys to its search indexes.
+        /// Start with `no` to load the data without building the indexes, for example to drop one. The
+        /// definitions are still saved and replicated. A query fails if its index is not up to date.
+        "search-indexing" search_indexing: bool = true, YesNo, MODIFIABLE, scope: Scope::Node;
         /// Dialect of queries that have no DIALECT argument.
         "search-default-dialect" search_default_dialect: u8 = 1, int(1, 4), MODIFIABLE;
         /// Scoring function of queries that have no SCORER argument.

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use aikv_sys::budget::{Budget, Exceeded};
+
 use crate::schema::FieldId;
 
 /// The value of a hash field, or one match of a JSON path. The value of a hash field is always a string.
@@ -38,8 +40,11 @@ pub enum Attribute {
 /// The current value of one key.
 pub trait Document {
     /// Returns the value of the hash field `path`, or all matches of the JSON path `path`. The result is
-    /// empty if there is no such value.
-    fn values(&self, attribute: Attribute, path: &[u8]) -> Vec<Value<'_>>;
+    /// empty if there is no such value. Spends the cost of reading on `work`.
+    ///
+    /// # Errors
+    /// Fails if the JSON paths exceed their limit for this document, which does not depend on `work`.
+    fn values(&self, attribute: Attribute, path: &[u8], work: &Budget) -> Result<Vec<Value<'_>>, Exceeded>;
 
     /// Returns the Unix time from which queries must ignore the document. This is when the key expires, or
     /// when a hash field that is in the schema expires, whichever comes first.

@@ -10,9 +10,12 @@ use aikv_sys::budget::Budget;
 use aikv_sys::util::sort::ColdSort;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::rc::Rc;
 
 /// The work units charged for comparing a misspelled word with a candidate, per byte of the misspelled word.
 const COMPARISON_WORK_PER_BYTE: usize = 2;
+/// The work of finding a word in a dictionary.
+const LOOKUP_WORK: usize = 20;
 
 /// The custom dictionaries, by name. Each dictionary is a set of words that FT.SPELLCHECK can include or
 /// exclude. No dictionary is empty.
@@ -74,7 +77,7 @@ pub struct SpellCheckOptions {
 pub struct Misspelling {
     word: Vec<u8>,
     /// The fields in which the query looks for the word. `None` means all.
-    fields: Option<Vec<FieldId>>,
+    fields: Option<Rc<[FieldId]>>,
     /// The score of each correction.
     scores: BTreeMap<Vec<u8>, f64>,
 }
@@ -103,12 +106,7 @@ impl Misspelling {
     }
 
     fn score(&self, index: &Index, correction: &[u8], work: &Budget) -> f64 {
-        let count_in = |field| index.term_document_count(correction, field);
-        let documents = match &self.fields {
-            None => count_in(None),
-            Some(fields) => fields.iter().map(|field| count_in(Some(*field))).max().unwrap_or(0),
-        };
-        work.spend(documents as usize);
+        let documents = index.term_document_count(correction, self.fields.as_deref(), work);
         documents as f64 / index.len().max(1) as f64
     }
 }
@@ -117,6 +115,8 @@ impl Misspelling {
 /// index and then one scan over each included dictionary.
 pub struct SpellCheck {
     options: SpellCheckOptions,
+    /// The words of the query that have yet to be looked up.
+    unchecked: std::vec::IntoIter<Misspelling>,
     misspellings: Vec<Misspelling>,
     /// The number of finished scans.
     scans: usize,
@@ -125,26 +125,27 @@ pub struct SpellCheck {
 }
 
 impl SpellCheck {
-    /// Collects the words of `query` that are neither in the index nor in an excluded dictionary.
-    pub fn new(
-        index: &Index,
-        dictionaries: &Dictionaries,
-        query: &Query,
-        options: SpellCheckOptions,
-    ) -> Self {
-        let excluded: Vec<_> = options.exclude.iter().filter_map(|name| dictionaries.get(name)).collect();
-        let is_known =
-            |word: &[u8]| excluded.iter().any(|words| words.contains(word)) || index.has_word(word);
-        let mut misspellings = Vec::new();
+    /// Collects the words of `query`.
+    pub fn new(index: &Index, query: &Query, mut options: SpellCheckOptions) -> Self {
+        for names in [&mut options.include, &mut options.exclude] {
+            names.cold_sort();
+            names.dedup();
+        }
+        let mut words = Vec::new();
         for TextClause { kind, fields, .. } in text_clauses(query, index.schema()) {
-            let unknown = kind.words().iter().filter(|word| !word.is_empty() && !is_known(word.as_bytes()));
-            misspellings.extend(unknown.map(|word| Misspelling {
+            words.extend(kind.words().iter().filter(|word| !word.is_empty()).map(|word| Misspelling {
                 word: word.clone().into_bytes(),
                 fields: fields.clone(),
                 scores: BTreeMap::new(),
             }));
         }
-        SpellCheck { options, misspellings, scans: 0, last_word: None }
+        SpellCheck {
+            options,
+            unchecked: words.into_iter(),
+            misspellings: Vec::new(),
+            scans: 0,
+            last_word: None,
+        }
     }
 
     /// Returns the misspellings in query order. Their corrections are complete once `step` has returned
@@ -155,6 +156,18 @@ impl SpellCheck {
 
     /// Continues the search for corrections until it ends or `work` runs out.
     pub fn step(&mut self, index: &Index, dictionaries: &Dictionaries, work: &Budget) -> Progress {
+        for candidate in self.unchecked.by_ref() {
+            let (word, exclude) = (&candidate.word, &self.options.exclude);
+            work.spend(LOOKUP_WORK * (1 + exclude.len()));
+            let is_excluded =
+                exclude.iter().filter_map(|name| dictionaries.get(name)).any(|it| it.contains(word));
+            if !is_excluded && !index.has_word(word, work) {
+                self.misspellings.push(candidate);
+            }
+            if work.is_exhausted() {
+                return Progress::Pending;
+            }
+        }
         let scans_per_word = 1 + self.options.include.len();
         while let Some(misspelling) = self.misspellings.get_mut(self.scans / scans_per_word) {
             let resume_after = self.last_word.take();
@@ -182,7 +195,7 @@ impl SpellCheck {
                 }
             }
             self.scans += 1;
-            work.spend(1);
+            work.spend(LOOKUP_WORK);
             if work.is_exhausted() {
                 return Progress::Pending;
             }

@@ -3,12 +3,13 @@
 use crate::query::{Node, NodeKind, Pattern, Query};
 use crate::schema::{FieldId, Schema};
 use aikv_sys::util::sort::ColdSort;
+use std::rc::Rc;
 
 /// A leaf of a query that matches words in text fields.
 pub(crate) struct TextClause<'a> {
     pub(crate) kind: ClauseKind<'a>,
     /// The fields to which the clause is restricted. `None` means all.
-    pub(crate) fields: Option<Vec<FieldId>>,
+    pub(crate) fields: Option<Rc<[FieldId]>>,
     /// True if the clause is nested in an odd number of negations.
     pub(crate) is_negated: bool,
 }
@@ -44,7 +45,7 @@ pub(crate) fn text_clauses<'a>(query: &'a Query, schema: &Schema) -> Vec<TextCla
 fn collect<'a>(
     node: &'a Node,
     schema: &Schema,
-    fields: Option<&[FieldId]>,
+    fields: Option<&Rc<[FieldId]>>,
     is_negated: bool,
     clauses: &mut Vec<TextClause<'a>>,
 ) {
@@ -60,7 +61,7 @@ fn collect<'a>(
             let mut allowed: Vec<_> = named.filter(|id| fields.is_none_or(|all| all.contains(id))).collect();
             allowed.cold_sort();
             allowed.dedup();
-            return collect(child, schema, Some(&allowed), is_negated, clauses);
+            return collect(child, schema, Some(&allowed.into()), is_negated, clauses);
         }
         _ => {
             for child in node.children() {
@@ -69,5 +70,5 @@ fn collect<'a>(
             return;
         }
     };
-    clauses.push(TextClause { kind, fields: fields.map(<[_]>::to_vec), is_negated });
+    clauses.push(TextClause { kind, fields: fields.cloned(), is_negated });
 }

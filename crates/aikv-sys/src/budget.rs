@@ -67,6 +67,7 @@ pub struct Budget {
     /// fail.
     is_exempt: bool,
     steps_left: Cell<usize>,
+    spent_steps: Cell<usize>,
     /// The bytes that [`Budget::allocate`] may still take.
     quota_bytes: Cell<usize>,
     /// The used memory at the request's first memory check. Stays `None` for an ordinary command, which makes
@@ -207,6 +208,7 @@ impl Budget {
             limits,
             is_exempt: false,
             steps_left: Cell::new(limits.steps),
+            spent_steps: Cell::new(0),
             quota_bytes: Cell::new(usize::MAX),
             baseline_bytes: Cell::new(None),
             command_origin: Cell::new(0),
@@ -233,6 +235,7 @@ impl Budget {
     #[inline]
     pub fn renew_work(&mut self) {
         self.steps_left.set(self.limits.steps);
+        self.spent_steps.set(0);
         self.has_free_pass.set(true);
     }
 
@@ -335,6 +338,22 @@ impl Budget {
     #[inline]
     pub fn spend(&self, steps: usize) {
         self.steps_left.set(self.steps_left.get().saturating_sub(steps));
+        self.spent_steps.set(self.spent_steps.get().saturating_add(steps));
+    }
+
+    /// Returns the sum of all calls of [`Budget::spend`], including the steps beyond the limit.
+    #[inline]
+    pub fn spent_steps(&self) -> usize {
+        self.spent_steps.get()
+    }
+
+    /// Call this before work whose cost is known only afterward. The steps that each command adds to a
+    /// transaction do not pay for such work.
+    ///
+    /// # Errors
+    /// Fails if [`Budget::spent_steps`] exceeds the work limit.
+    pub fn check_spent(&self) -> Result<(), Exceeded> {
+        if self.spent_steps() > self.limits.steps { self.exceed(Exceeded::Work) } else { Ok(()) }
     }
 
     /// Returns true if no step is left, so that a task must pause.

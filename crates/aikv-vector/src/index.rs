@@ -6,6 +6,19 @@ use crate::saved::{self, GraphSnapshot, InvalidGraph, SavedNode};
 use crate::{MAX_DIMENSIONS, NodeId};
 use std::collections::BTreeSet;
 
+/// The unused rows are worth freeing if they are this fraction of all rows and have `MIN_UNUSED_BYTES`.
+const ROWS_PER_UNUSED_ROW: usize = 8;
+const MIN_UNUSED_BYTES: usize = 64 << 10;
+
+/// The last row was dropped, after its contents were copied to another row.
+#[derive(Clone, Copy, Debug)]
+pub struct MovedRow {
+    /// The ID of the dropped row.
+    pub from: NodeId,
+    /// The new ID of its vector. Equals `from` if the row was unused.
+    pub to: NodeId,
+}
+
 /// The settings with which a [`VectorIndex`] is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexOptions {
@@ -31,7 +44,7 @@ pub struct VectorIndex {
     graph: Option<Graph>,
     /// A bitmap of the rows that hold a vector.
     live: Vec<u64>,
-    free: Vec<NodeId>,
+    free: BTreeSet<NodeId>,
     unlinked: BTreeSet<NodeId>,
     /// The number of vectors that were linked or imported. `link_next` uses this counter as the seed that
     /// determines the level of a node.
@@ -48,7 +61,7 @@ impl VectorIndex {
             codes: Codes::new(options.dim, options.metric, options.quantization),
             graph: options.graph.map(|graph| Graph::new(graph.m)),
             live: Vec::new(),
-            free: Vec::new(),
+            free: BTreeSet::new(),
             unlinked: BTreeSet::new(),
             link_count: 0,
         }
@@ -97,7 +110,7 @@ impl VectorIndex {
     /// Panics if the length of the code is not [`Quantization::code_bytes`].
     pub fn insert_code(&mut self, code: Code<'_>) -> NodeId {
         let next = NodeId(u32::try_from(self.codes.rows()).expect("an index has fewer than 2^32 vectors"));
-        let id = self.free.pop().unwrap_or(next);
+        let id = self.free.pop_first().unwrap_or(next);
         self.codes.set(id, code);
         self.toggle_live(id);
         if let Some(graph) = &mut self.graph {
@@ -141,7 +154,8 @@ impl VectorIndex {
         }
     }
 
-    /// Removes a vector if it exists. The next insertion reuses its ID and its memory.
+    /// Removes a vector if it exists. Its row stays until an insertion reuses the ID, or until
+    /// [`VectorIndex::compact_one`] frees the row.
     pub fn remove(&mut self, id: NodeId) {
         if !self.contains(id) {
             return;
@@ -155,7 +169,7 @@ impl VectorIndex {
         }
         self.unlinked.remove(&id);
         self.toggle_live(id);
-        self.free.push(id);
+        self.free.insert(id);
     }
 
     /// Removes the vector `id` and reassigns that ID to the last vector, like [`Vec::swap_remove`]. Unlike
@@ -172,6 +186,47 @@ impl VectorIndex {
         }
         self.codes.swap_remove(id);
         self.toggle_live(NodeId(self.codes.rows() as u32));
+    }
+
+    /// Returns true if removals have left so many unused rows that the owner should compact the index.
+    pub fn is_sparse(&self) -> bool {
+        let (unused, rows) = (self.free.len(), self.codes.rows());
+        unused > rows / ROWS_PER_UNUSED_ROW && self.memory_bytes() / rows * unused >= MIN_UNUSED_BYTES
+    }
+
+    /// Frees one unused row, or returns `None` if there is none. A running search must start again,
+    /// because a vector can get another ID.
+    pub fn compact_one(&mut self) -> Option<MovedRow> {
+        let from = NodeId(self.codes.rows().checked_sub(1)? as u32);
+        let to = self.free.take(&from).or_else(|| self.free.pop_first())?;
+        self.graph.iter_mut().for_each(|graph| graph.swap_remove(to));
+        self.codes.swap_remove(to);
+        self.toggle_live(from);
+        self.toggle_live(to);
+        if self.unlinked.remove(&from) {
+            self.unlinked.insert(to);
+        }
+        Some(MovedRow { from, to })
+    }
+
+    /// Estimates the work of [`VectorIndex::link_next`], in steps of about 10 ns.
+    pub fn link_steps(&self) -> usize {
+        let ef = self.options.graph.map_or(0, |graph| graph.ef_construction);
+        self.steps_for(self.graph.as_ref().map_or(0, |graph| graph.insertion_comparisons(ef)))
+    }
+
+    /// Estimates the work of [`VectorIndex::remove`], in steps of about 10 ns.
+    pub fn removal_steps(&self, id: NodeId) -> usize {
+        self.steps_for(self.graph.as_ref().map_or(0, |graph| graph.removal_comparisons(id)))
+    }
+
+    /// Returns the memory that each vector reserves for its links.
+    pub fn link_bytes(&self) -> usize {
+        self.graph.as_ref().map_or(0, |graph| graph.capacity(0) * size_of::<NodeId>())
+    }
+
+    fn steps_for(&self, comparisons: usize) -> usize {
+        (comparisons + 4) * (4 + self.options.quantization.code_bytes(self.options.dim) / 192)
     }
 
     /// Returns the stored form of a vector, which must exist.
@@ -206,7 +261,7 @@ impl VectorIndex {
 
     /// Returns the estimated heap size of the codes, the graph and the ID sets.
     pub fn memory_bytes(&self) -> usize {
-        let id_bytes = (self.free.capacity() + 2 * self.unlinked.len()) * size_of::<NodeId>();
+        let id_bytes = 2 * (self.free.len() + self.unlinked.len()) * size_of::<NodeId>();
         let graph_bytes = self.graph.as_ref().map_or(0, Graph::memory_bytes);
         self.codes.memory_bytes() + graph_bytes + self.live.capacity() * size_of::<u64>() + id_bytes
     }

@@ -20,7 +20,7 @@ mod traversal;
 
 pub use code::{Code, Metric, Quantization};
 pub use graph::GraphOptions;
-pub use index::{IndexOptions, VectorIndex};
+pub use index::{IndexOptions, MovedRow, VectorIndex};
 pub use rows::Chunk;
 pub use rows::{Rows, SharedRows};
 pub use saved::{GraphImport, GraphSnapshot, ImportStep, InvalidGraph, SavedNode};

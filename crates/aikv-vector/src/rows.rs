@@ -116,7 +116,7 @@ impl<T: Copy + Default, C: Chunk<T>> Rows<T, C> {
     }
 
     /// Removes a row and moves the last row into its place.
-    pub(crate) fn swap_remove(&mut self, id: NodeId) {
+    pub fn swap_remove(&mut self, id: NodeId) {
         let last = NodeId(self.len as u32 - 1);
         let moved = self.row(last).to_vec();
         self.row_mut(id).copy_from_slice(&moved);

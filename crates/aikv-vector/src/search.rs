@@ -45,6 +45,10 @@ pub trait Source {
     /// Returns the exact distance of a node, or `None` to exclude the node from the results. Not called for
     /// [`Quantization::Float`].
     fn rescore(&mut self, id: NodeId, estimate: f32) -> Option<f32>;
+    /// Returns true if `rescore` has used up the time slice.
+    fn must_pause(&self) -> bool {
+        false
+    }
 }
 
 /// How a [`Search`] finds its candidates.
@@ -210,7 +214,7 @@ impl Search {
                 Phase::Rescore { .. } => self.rescore_next(index, source),
             };
             *work = work.saturating_sub(comparisons * unit);
-            if *work == 0 {
+            if *work == 0 || (comparisons >= RESCORE_COST && source.must_pause()) {
                 return false;
             }
         }
@@ -354,7 +358,7 @@ impl Search {
         // Skip this check for the inner product. That distance has no natural zero, so a relative error has
         // no meaning.
         if error > MAX_RELATIVE_ERROR * reach.abs() && index.options().metric != Metric::InnerProduct {
-            return self.restart_as_scan();
+            self.restart_as_scan();
         }
         RESCORE_COST
     }

@@ -213,7 +213,9 @@ impl Cluster {
         // describe the same moment as the part.
         let pacing =
             if job.is_write() || !open_slots.is_empty() { Pacing::Atomic } else { job.request.pacing };
-        if pacing == Pacing::Atomic && ctx.search.iter().any(CatalogEntry::is_building) {
+        let is_behind =
+            |entry: &CatalogEntry| if job.is_write() { entry.is_building() } else { !entry.can_answer() };
+        if pacing == Pacing::Atomic && ctx.search.pause().is_none() && ctx.search.iter().any(is_behind) {
             // An index is still being built. Requeue the job and let the background task finish the index,
             // because finishing it here would block all clients.
             self.fan_out.shard_work.jobs.push_back(job);

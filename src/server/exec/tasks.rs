@@ -99,6 +99,24 @@ fn admit_slice(server: &mut Server, client: &mut Client, blocked: &BlockedTask) 
     Ok(())
 }
 
+/// Runs one step. A step overruns its share of work if it meets a large value. A read that cannot pause pays
+/// for that, even if the step is its last.
+fn step_task(
+    run: &mut TaskRun,
+    command: &Command,
+    slice: Slice,
+    ctx: &mut Ctx<'_>,
+) -> Result<Progress, CmdError> {
+    if slice.deadline_ns.is_some() || command.has_flag(Flags::WRITE) {
+        return run.task.step(ctx);
+    }
+    ctx.budget.check_spent()?;
+    let share_end = ctx.search.spent_steps().saturating_add(ctx.search.step_work());
+    let progress = run.task.step(ctx);
+    ctx.budget.spend(ctx.search.spent_steps().saturating_sub(share_end));
+    progress
+}
+
 impl Server {
     /// Makes every time slice run a single step, which does `step_work` units of work. Tests use this to run
     /// writes between the steps of a task.
@@ -241,7 +259,7 @@ impl Server {
         ctx.is_applying = self.budget.is_exempt();
         let run_until_pause = |ctx: &mut Ctx<'_>| loop {
             self.budget.reserve(run.held_bytes())?;
-            if run.task.step(ctx)? == Progress::Done {
+            if step_task(run, command, slice, ctx)? == Progress::Done {
                 return Ok(Progress::Done);
             }
             self.time.refresh();

@@ -48,6 +48,10 @@ impl Server {
         let atomicity = if self.unit.atomic { Atomicity::Transaction } else { Atomicity::Individual };
         self.repl_stream.flush_pending(&mut self.keyspace.changes, atomicity);
         let mut changes = self.take_changes();
+        // A whole load counts as one unit, because the indexes scan all keys afterward.
+        if !self.is_loading() {
+            self.search.renew_unit_work();
+        }
         self.process_changes(changes.drain(..));
         if changes.capacity() <= CHANGE_LOG_CAPACITY {
             self.keyspace.changes.put_back(changes);

@@ -5,10 +5,10 @@
 //! the client can repeat the command.
 
 use super::manage::{Documents, del_commands, drop_now};
-use super::{index_entry, prepare_index};
+use super::{build_index, complete_index, index_entry};
 use aikv_db::command::task::{Progress, Task};
 use aikv_db::command::{CmdError, Ctx};
-use aikv_db::search::{IndexId, Readiness, delete_keys};
+use aikv_db::search::{Goal, IndexId, Readiness, delete_keys};
 use aikv_search::index::DocId;
 
 /// An index with at most this many documents is dropped with its documents in one atomic step.
@@ -53,7 +53,12 @@ impl Task for Deletion {
         if !accepts_writes(ctx) {
             return Err(INTERRUPTED);
         }
-        if prepare_index(ctx, self.id)? == Readiness::Building {
+        // The request budget must not end the command after the first deletion.
+        let readiness = match self.remaining {
+            None => complete_index(ctx, self.id)?,
+            Some(_) => build_index(ctx, self.id, Goal::Complete)?,
+        };
+        if readiness == Readiness::Building {
             return Ok(Progress::Pending);
         }
         let entry = index_entry(ctx, self.id)?;
@@ -65,10 +70,13 @@ impl Task for Deletion {
         let index = entry.index();
         let remaining = self.remaining.get_or_insert(index.len());
         let count = ctx.search.step_work().div_ceil(DOCUMENT_WORK).min(*remaining);
-        let ids = std::iter::successors(index.next_document(self.last), |id| index.next_document(Some(*id)));
+        // Documents move to lower IDs while the index shrinks.
+        let first = index.next_document(self.last).or_else(|| index.next_document(None));
+        let ids = std::iter::successors(first, |id| index.next_document(Some(*id)));
         let ids = ids.take(count).inspect(|id| self.last = Some(*id));
         let keys: Vec<_> = ids.map(|id| index.key(id).to_vec()).collect();
-        if keys.is_empty() {
+        // A transaction cannot pause, and dropping the index is cheaper than removing each document.
+        if keys.is_empty() || ctx.search.is_deferring() {
             return drop_now(ctx, self.id, Documents::Delete).map(|_| Progress::Done);
         }
         *remaining -= keys.len();

@@ -3,6 +3,7 @@
 use super::options::engine_error;
 use super::request::SearchRequest;
 use super::{READS_INDEX, find_index, index_entry};
+use aikv_db::budget::Budget;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::Spec;
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome};
@@ -52,7 +53,11 @@ fn describe(ctx: &mut Ctx<'_>) -> Result<String, CmdError> {
     let index = index_entry(ctx, id)?.index();
     let query = options.parse_query(&query, index, ctx.config)?;
     let language = options.language.unwrap_or(index.schema().language);
-    let text = query::explain(&query, &Expansions { index, language, is_verbatim: options.verbatim });
+    let text = query::explain(
+        &query,
+        &Expansions { index, language, is_verbatim: options.verbatim, budget: ctx.budget },
+    );
+    ctx.budget.status()?;
     // Create an execution only to validate the query against the schema.
     Execution::new(index, options.engine_request(query, ctx)).map_err(engine_error)?;
     text.map_err(engine_error)
@@ -63,9 +68,16 @@ struct Expansions<'a> {
     index: &'a Index,
     language: Language,
     is_verbatim: bool,
+    budget: &'a Budget,
 }
 
 impl Expansions<'_> {
+    fn can_afford(&self, word: &str, fields: Option<&[&str]>) -> bool {
+        let lookups = self.index.schema().fields.len() * fields.map_or(1, <[_]>::len);
+        self.budget.status().is_ok()
+            && self.budget.charge(lookups + self.index.synonyms().expansion_steps(word.as_bytes())).is_ok()
+    }
+
     fn has_field(&self, names: Option<&[&str]>, predicate: fn(&TextOptions) -> bool) -> bool {
         self.index.schema().fields.iter().any(|field| {
             matches!(&field.kind, FieldKind::Text(options) if predicate(options))
@@ -76,7 +88,7 @@ impl Expansions<'_> {
 
 impl Expander for Expansions<'_> {
     fn expand(&self, word: &str, fields: Option<&[&str]>, attributes: &Attributes) -> Vec<String> {
-        if self.is_verbatim || attributes.is_verbatim || word.is_empty() {
+        if self.is_verbatim || attributes.is_verbatim || word.is_empty() || !self.can_afford(word, fields) {
             return Vec::new();
         }
         let marked = |mark: &str, term: &[u8]| format!("{mark}{}", String::from_utf8_lossy(term));

@@ -8,7 +8,7 @@ use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::resp::byte_list::{decode_list, encode_list};
 use aikv_db::resp::{Proto, Reply};
-use aikv_db::search::CatalogEntry;
+use aikv_db::search::{CatalogEntry, Pause};
 use aikv_search::index::{Failures, IndexStats};
 use aikv_search::schema::{
     Field, FieldFlags, FieldId, FieldKind, IndexFlags, KeyType, Language, Schema, VectorAlgorithm,
@@ -184,7 +184,11 @@ fn describe_index(ctx: &mut Ctx<'_>) -> Result<Pairs, CmdError> {
     }
     let mut errors = describe_failures(ctx, index.failures());
     if let Item::Map(errors) = &mut errors {
-        errors.push(("background indexing status".into(), status("OK")));
+        let lacks_memory = entry.is_building() && ctx.search.pause() == Some(Pause::OutOfMemory);
+        errors.push((
+            "background indexing status".into(),
+            status(if lacks_memory { "OOM failure" } else { "OK" }),
+        ));
     }
     let dialect = |n: u8| (format!("dialect_{n}").into(), Item::Int(entry.has_used_dialect(n).into()));
     items.extend([

@@ -4,7 +4,7 @@
 //! is nothing to do, for example because the index already exists.
 
 use super::deletion::Deletion;
-use super::{READS, READS_INDEX, WRITES, WRITES_INDEX, find_index, index_entry, prepare_index};
+use super::{READS, READS_INDEX, WRITES, WRITES_INDEX, complete_index, find_index, index_entry};
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::wrong_arity;
@@ -206,7 +206,10 @@ struct AwaitScan(IndexId);
 
 impl Task for AwaitScan {
     fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
-        if prepare_index(ctx, self.0) == Ok(Readiness::Building) {
+        // The command has taken effect, so it must not exceed the budget. Stop after half of it.
+        if ctx.budget.spent_steps() < ctx.budget.steps_left()
+            && complete_index(ctx, self.0) == Ok(Readiness::Building)
+        {
             return Ok(Progress::Pending);
         }
         ctx.reply.ok();
@@ -315,9 +318,18 @@ fn legacy_drop(ctx: &mut Ctx<'_>) -> CmdResult {
     remove_index(ctx, legacy_drop_option(&ctx.args))
 }
 
+/// Completes an index whose documents a client wants to delete.
+fn finish_scan(ctx: &mut Ctx<'_>, id: IndexId) -> Result<(), CmdError> {
+    while !ctx.is_applying && index_entry(ctx, id)?.is_building() {
+        complete_index(ctx, id)?;
+    }
+    Ok(())
+}
+
 /// Deletes the documents of an index on one shard, and keeps the index.
 fn delete_documents(ctx: &mut Ctx<'_>) -> CmdResult {
     let id = find_index(ctx, ctx.args.get(1))?;
+    finish_scan(ctx, id)?;
     let mut keys = ctx.search.document_keys(ctx.ks, id);
     keys.retain(|key| ctx.key_filter.is_none_or(|is_in_scope| is_in_scope(key)));
     ctx.propagate = Propagate::As(del_commands(&delete_keys(ctx.ks, ctx.db, keys)).collect());
@@ -341,7 +353,10 @@ fn remove_index(ctx: &mut Ctx<'_>, documents: Option<Documents>) -> CmdResult {
 pub(super) fn drop_now(ctx: &mut Ctx<'_>, id: IndexId, documents: Documents) -> CmdResult {
     let name = index_entry(ctx, id)?.name().to_vec();
     let keys = match documents {
-        Documents::Delete => ctx.search.remove_with_documents(ctx.ks, id),
+        Documents::Delete => {
+            finish_scan(ctx, id)?;
+            ctx.search.remove_with_documents(ctx.ks, id)
+        }
         Documents::Keep => {
             ctx.search.remove(ctx.ks, id);
             Vec::new()

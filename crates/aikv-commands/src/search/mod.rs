@@ -26,7 +26,7 @@ use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 use aikv_db::command::task::TIMED_OUT;
 use aikv_db::command::{CmdError, Ctx};
-use aikv_db::search::{CatalogEntry, IndexId, Readiness};
+use aikv_db::search::{CatalogEntry, Goal, IndexId, Readiness};
 use aikv_search::args::quoted;
 
 /// Spec defaults for all search commands.
@@ -72,9 +72,23 @@ pub(crate) fn find_index(ctx: &mut Ctx<'_>, name: &[u8]) -> Result<IndexId, CmdE
 /// index is still building.
 ///
 /// # Errors
-/// Fails if the index has been dropped.
+/// Fails if the index has been dropped, or lacks documents while indexing is paused.
 pub(crate) fn prepare_index(ctx: &mut Ctx<'_>, id: IndexId) -> Result<Readiness, CmdError> {
-    ctx.budget.without_counting_memory(|| ctx.search.prepare(ctx.ks, id)).ok_or(INDEX_DROPPED)
+    build_index(ctx, id, Goal::Answer)
+}
+
+fn build_index(ctx: &mut Ctx<'_>, id: IndexId, goal: Goal) -> Result<Readiness, CmdError> {
+    ctx.budget.without_counting_memory(|| ctx.search.prepare(ctx.ks, id, goal))?.ok_or(INDEX_DROPPED)
+}
+
+/// Does one step toward [`Goal::Complete`] at the expense of the request. For write commands, whose steps
+/// the server does not charge.
+fn complete_index(ctx: &mut Ctx<'_>, id: IndexId) -> Result<Readiness, CmdError> {
+    ctx.budget.check_spent()?;
+    let spent_before = ctx.search.spent_steps();
+    let readiness = build_index(ctx, id, Goal::Complete);
+    ctx.budget.spend(ctx.search.spent_steps() - spent_before);
+    readiness
 }
 
 /// # Errors

@@ -4,7 +4,7 @@
 //! a document that has been changed is read with its new values.
 
 use super::{CatalogEntry, IndexId, JsonFormat, KeyDocument, ReturnedField};
-use crate::budget::{Budget, TemporaryMemory};
+use crate::budget::{BYTES_PER_STEP, Budget, TemporaryMemory};
 use crate::keyspace::Keyspace;
 use crate::value::json::{JsonView, NodeExt, parse};
 use aikv_search::aggregate::{
@@ -24,6 +24,8 @@ use std::sync::Arc;
 const VALUE_WORK: usize = 8;
 /// The units of work charged for opening a key.
 const KEY_WORK: usize = 40;
+/// The units of work charged for tokenizing and stemming one byte.
+const ANALYSIS_WORK: usize = 4;
 
 /// The state of the server that is needed to read the documents of an index.
 #[derive(Clone, Copy)]
@@ -100,9 +102,10 @@ impl Hits {
             index.doc_id(index.key(hit.id)).filter(|id| index.is_visible(*id, dataset.expiry_cutoff_ms))?
         };
         let reader = DocumentReader { hits: self, dataset, hit, id, document: OnceCell::new() };
+        let steps_left = dataset.budget.steps_left();
         plan.read_row(row, |source| dataset.budget.status().ok().and_then(|()| reader.read(source)));
         if reader.document.get().is_some() {
-            work.spend(KEY_WORK);
+            work.spend(KEY_WORK + steps_left.saturating_sub(dataset.budget.steps_left()));
         }
         Some(hit)
     }
@@ -128,15 +131,15 @@ impl<'a> DocumentReader<'a> {
     #[inline]
     fn read(&self, source: &Source) -> Option<Value> {
         match source {
-            Source::Key => Some(Value::string(self.key())),
+            Source::Key => self.copy(self.key()),
             Source::Score => Some(Value::Number(self.hit.score)),
             Source::Yielded(position) => self.hits.distance(*position, self.hit.id).map(Value::Number),
             Source::MatchedTerms => Some(self.matched_terms()),
             Source::Field(field) | Source::SortValue(field) if self.uses_column(source, *field) => {
-                self.dataset.entry.index().value(self.id, *field).map(|value| match value {
-                    ColumnValue::Number(number) => Value::Number(number),
-                    ColumnValue::String(bytes) => Value::string(bytes),
-                })
+                match self.dataset.entry.index().value(self.id, *field)? {
+                    ColumnValue::Number(number) => Some(Value::Number(number)),
+                    ColumnValue::String(bytes) => self.copy(bytes),
+                }
             }
             Source::Field(field) | Source::SortValue(field) => {
                 self.load(&self.dataset.entry.schema().field(*field).path)
@@ -150,6 +153,10 @@ impl<'a> DocumentReader<'a> {
                 Some(Value::Map(self.document()?.load_all(self.hits.format).into_iter().map(entry).collect()))
             }
         }
+    }
+
+    fn copy(&self, bytes: &[u8]) -> Option<Value> {
+        self.dataset.budget.charge(bytes.len() / BYTES_PER_STEP).ok().map(|()| Value::string(bytes))
     }
 
     fn is_json(&self) -> bool {
@@ -194,7 +201,7 @@ impl<'a> DocumentReader<'a> {
         let fields = index.schema().fields.iter().filter(|it| matches!(it.kind, FieldKind::Text(_)));
         let texts = fields.filter_map(|field| self.document()?.load(&field.path, JsonFormat::AllValues));
         let mut matched = BTreeSet::new();
-        for text in texts {
+        for text in texts.take_while(|text| self.dataset.budget.charge(text.len() * ANALYSIS_WORK).is_ok()) {
             for word in analysis::tokenize(&text).map(|token| token.text) {
                 let stem = analysis::stem(&word, index.language(self.id));
                 let stem = [b"+", stem.as_deref().unwrap_or(&word)].concat();

@@ -4,21 +4,37 @@
 //! at the end of each execution unit and before each search command, so a write is visible to the next query.
 //! Two kinds of change bypass the log and need an explicit call: loading keys needs [`Catalog::rescan_all`],
 //! and dropping hash slots needs [`Catalog::sweep_all`].
+//!
+//! An execution unit may spend a limited amount of work on indexing. Its other changes go to the backlog of
+//! each index, for which queries wait.
 
+use super::backlog::{ScanReason, queued_bytes};
 use super::cursors::Cursors;
 use super::prefixes::PrefixTable;
-use super::{CatalogEntry, Definition, SearchError, definition};
+use super::throttle::Throttle;
+use super::{CatalogEntry, Definition, Pause, SearchError, definition};
 use crate::budget::Budget;
 use crate::keyspace::change_log::{ChangeKind, KeyspaceChange, Subscribers, event};
 use crate::keyspace::{DeleteReason, HashedKey, Keyspace};
 use aikv_config::Config;
 use aikv_search::index::{Index, IndexSettings};
 use aikv_search::spelling::Dictionaries;
-use aikv_search::work::{Progress, QUANTUM};
+use aikv_search::work::QUANTUM;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use foldhash::HashMap;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+/// The indexing work after which an execution unit defers its changes: about 0.2 s, and a little for each
+/// changed key.
+const UNIT_WORK: usize = 20_000_000;
+const UNIT_WORK_PER_KEY: usize = 300;
+/// Beyond this size of all backlogs, an index that cannot apply a change scans all keys again.
+const MAX_BACKLOG_BYTES: usize = 32 << 20;
+/// Beyond this size of the deferred changes, all indexes do so. Even finding the indexes of each key could
+/// take too long.
+const MAX_DEFERRED_BYTES: usize = 8 * MAX_BACKLOG_BYTES;
 
 /// Identifies an index for as long as it exists. IDs are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -27,10 +43,19 @@ pub struct IndexId(u64);
 /// The state of an index as a query finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// The index agrees with the keyspace.
+    /// The index has reached the [`Goal`].
     Ready,
     /// Some keys have not been indexed yet.
     Building,
+}
+
+/// The state that a command needs an index to be in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Goal {
+    /// The index has every write. A rescan for a new field or synonym may be running.
+    Answer,
+    /// No scan is running.
+    Complete,
 }
 
 /// The effect of FLUSHDB and FLUSHALL on the indexes.
@@ -84,6 +109,14 @@ pub struct Catalog {
     last_id: IndexId,
     flush_policy: FlushPolicy,
     step_work: usize,
+    /// The budget of the current step. All steps share it, so that it knows their real cost.
+    step: Rc<Budget>,
+    /// The indexing work that the current execution unit may still do.
+    unit_work: Budget,
+    /// The size of the backlogs at the last cron run, plus that of all changes deferred since.
+    deferred_bytes: usize,
+    throttle: Throttle,
+    logged_pause: Option<Pause>,
     /// Counters that the query commands update.
     pub stats: CatalogStats,
     /// The open cursors of all indexes.
@@ -104,6 +137,11 @@ impl Default for Catalog {
             last_id: IndexId(0),
             flush_policy: FlushPolicy::default(),
             step_work: QUANTUM,
+            step: Rc::new(Budget::with_steps(QUANTUM)),
+            unit_work: Budget::with_steps(UNIT_WORK),
+            deferred_bytes: 0,
+            throttle: Throttle::UNLIMITED,
+            logged_pause: None,
             stats: CatalogStats::default(),
             cursors: Cursors::default(),
             dictionaries: Dictionaries::default(),
@@ -158,8 +196,40 @@ impl Catalog {
     }
 
     /// Returns the amount of work that one step may do.
-    pub fn work(&self) -> Budget {
-        Budget::with_steps(self.step_work)
+    pub fn work(&self) -> Rc<Budget> {
+        self.step.reset_steps(self.step_work);
+        Rc::clone(&self.step)
+    }
+
+    /// Returns the total cost of all steps so far. A step can cost more than [`Catalog::work`] grants,
+    /// because it pauses only between two documents or values.
+    pub fn spent_steps(&self) -> usize {
+        self.step.spent_steps()
+    }
+
+    /// Reads `search-indexing` and `maxmemory`, toward which `uncounted_bytes` of used memory do not count.
+    pub fn set_limits(&mut self, config: &Config, uncounted_bytes: usize) {
+        self.throttle.configure(config, uncounted_bytes);
+    }
+
+    /// Returns why no documents are indexed at the moment.
+    pub fn pause(&self) -> Option<Pause> {
+        self.throttle.pause()
+    }
+
+    /// Returns why queries keep the server from being ready. A new index is no such reason, because one
+    /// FT.CREATE would take all nodes out of service. Neither is `search-indexing no`, under which the
+    /// operator must be able to reach the server.
+    pub fn unready_reason(&self) -> Option<&'static str> {
+        match self.pause() {
+            None if self.iter().any(|entry| entry.backlog.scan_reason() == Some(ScanReason::Loaded)) => {
+                Some("building the search indexes")
+            }
+            Some(Pause::OutOfMemory) if !self.iter().all(CatalogEntry::can_answer) => {
+                Some("a search index needs more memory than maxmemory allows")
+            }
+            _ => None,
+        }
     }
 
     /// Sets the amount that [`Catalog::work`] grants. Zero is treated as 1.
@@ -224,6 +294,7 @@ impl Catalog {
         entry.aliases.iter().for_each(|alias| self.aliases.remove(alias, id));
         self.prefixes.remove(&entry.schema().prefixes, id);
         self.busy.remove(&id);
+        self.throttle.release(entry.index().memory_bytes());
         self.cursors.close_all_of(id);
         Some(entry)
     }
@@ -257,11 +328,15 @@ impl Catalog {
         delete_keys(ks, db, keys)
     }
 
-    /// Returns the keys of all documents. An unfinished scan is completed first.
+    /// Returns the keys of all documents. An unfinished scan is completed first, without any limit. That
+    /// is for commands from a Redis primary or its AOF. Other callers must first reach [`Goal::Complete`].
     pub fn document_keys(&mut self, ks: &mut Keyspace, id: IndexId) -> Vec<Vec<u8>> {
         self.sync(ks);
         let Some(entry) = self.entries.get_mut(&id) else { return Vec::new() };
-        while entry.build(ks, &Budget::unlimited()) == Progress::Pending {}
+        let mut throttle = Throttle::UNLIMITED;
+        while entry.build(ks, Goal::Complete, &mut throttle, &Budget::unlimited()) == Ok(Readiness::Building)
+        {
+        }
         let index = entry.index();
         let ids = std::iter::successors(index.next_document(None), |last| index.next_document(Some(*last)));
         ids.map(|id| index.key(id).to_vec()).collect()
@@ -302,6 +377,16 @@ impl Catalog {
         ks.changes.mark_indexed();
     }
 
+    /// Gives the next execution unit its amount of indexing work.
+    pub fn renew_unit_work(&mut self) {
+        self.unit_work.reset_steps(UNIT_WORK);
+    }
+
+    /// Returns true if the current execution unit has used up its indexing work.
+    pub fn is_deferring(&self) -> bool {
+        self.unit_work.is_exhausted()
+    }
+
     fn apply_changes(&mut self, ks: &Keyspace) {
         // Skip consecutive entries for the same key. One command often records a key several times, and a
         // script may write one key in a loop.
@@ -311,7 +396,9 @@ impl Catalog {
                 KeyspaceChange::Key { kind: ChangeKind::EventOnly | ChangeKind::MetadataOnly, .. }
                 | KeyspaceChange::Fields { .. } => {}
                 KeyspaceChange::Key { db, key, .. } => {
-                    if previous.replace((db, key)) != Some((db, key)) {
+                    if previous.replace((db, key)) != Some((db, key))
+                        && self.deferred_bytes <= MAX_DEFERRED_BYTES
+                    {
                         self.refresh_key(ks, *db, key);
                     }
                 }
@@ -325,14 +412,26 @@ impl Catalog {
                 }
             }
         }
+        if self.deferred_bytes > MAX_DEFERRED_BYTES {
+            self.start_over(ScanReason::Incomplete);
+        }
     }
 
     fn refresh_key(&mut self, ks: &Keyspace, db: usize, key: &[u8]) {
+        if !self.is_deferring() {
+            self.unit_work.reset_steps(self.unit_work.steps_left() + UNIT_WORK_PER_KEY);
+        }
         for id in self.prefixes.matches(key) {
             let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.db == db) else { continue };
-            entry.refresh(ks, key);
-            entry.account_for_retired();
-            if entry.has_background_work() {
+            let is_applied = entry.try_refresh(ks, key, &mut self.throttle, &self.unit_work);
+            if !is_applied {
+                self.deferred_bytes += queued_bytes(key);
+                match self.deferred_bytes {
+                    ..=MAX_BACKLOG_BYTES => entry.defer(ks, key),
+                    _ => entry.backlog.start_over(ScanReason::Incomplete),
+                }
+            }
+            if !is_applied || entry.has_background_work(&self.throttle) {
                 self.busy.insert(id);
             }
         }
@@ -363,35 +462,76 @@ impl Catalog {
     }
 
     /// Schedules a scan that indexes all keys again. Call this after changing the schema or the synonyms of
-    /// the index.
+    /// the index. Queries keep running during the scan.
     pub fn rescan(&mut self, id: IndexId) {
+        self.start_scan(id, ScanReason::Redefined);
+    }
+
+    pub(super) fn start_scan(&mut self, id: IndexId, reason: ScanReason) {
         if let Some(entry) = self.entries.get_mut(&id) {
-            entry.start_scan();
+            entry.backlog.start_scan(reason);
             self.busy.insert(id);
         }
     }
 
     /// Schedules a scan of all keys for each index. Call this after loading keys.
     pub fn rescan_all(&mut self) {
-        self.entries.values_mut().for_each(CatalogEntry::start_scan);
+        self.start_over(ScanReason::Loaded);
+        self.deferred_bytes = 0;
+        self.renew_unit_work();
+    }
+
+    fn start_over(&mut self, reason: ScanReason) {
+        self.entries.values_mut().for_each(|entry| entry.backlog.start_over(reason));
         self.busy.extend(self.entries.keys());
     }
 
     /// Schedules the removal of the documents whose keys are gone. Call this after dropping hash slots.
     pub fn sweep_all(&mut self) {
-        self.entries.values_mut().for_each(CatalogEntry::start_sweep);
+        self.entries.values_mut().for_each(|entry| entry.backlog.start_sweep());
         self.busy.extend(self.entries.keys());
     }
 
     /// Does at most one step of work to bring an index up to date, and returns whether the index is ready.
     /// Returns `None` if the index has been dropped.
-    pub fn prepare(&mut self, ks: &mut Keyspace, id: IndexId) -> Option<Readiness> {
+    ///
+    /// # Errors
+    /// Fails if the index cannot reach `goal`, because indexing is paused.
+    pub fn prepare(
+        &mut self,
+        ks: &mut Keyspace,
+        id: IndexId,
+        goal: Goal,
+    ) -> Result<Option<Readiness>, SearchError> {
         self.sync(ks);
         let work = self.work();
-        Some(match self.entries.get_mut(&id)?.build(ks, &work) {
-            Progress::Done => Readiness::Ready,
-            Progress::Pending => Readiness::Building,
-        })
+        Ok(self
+            .entries
+            .get_mut(&id)
+            .map(|entry| entry.build(ks, goal, &mut self.throttle, &work))
+            .transpose()?)
+    }
+
+    /// Returns true if an index has a document for `key`, even an expired one. If the index may not have
+    /// read the key yet, the key is indexed first, and the cost is spent on `budget`.
+    ///
+    /// # Errors
+    /// Fails if the key cannot be indexed, because indexing is paused.
+    pub fn has_indexed(
+        &mut self,
+        ks: &Keyspace,
+        id: IndexId,
+        key: &[u8],
+        budget: &Budget,
+    ) -> Result<bool, SearchError> {
+        let (work, spent_before) = (self.work(), self.spent_steps());
+        let entry = self.entries.get_mut(&id).ok_or(SearchError::UnknownIndex)?;
+        if entry.backlog.may_contain(key) && self.prefixes.matches(key).any(|other| other == id) {
+            self.throttle.pause().map_or(Ok(()), Err)?;
+            entry.try_refresh(ks, key, &mut self.throttle, &work);
+            budget.spend(work.spent_steps() - spent_before);
+        }
+        Ok(entry.index().doc_id(key).is_some())
     }
 
     // ---- Background work ----
@@ -409,18 +549,57 @@ impl Catalog {
         let next = self.busy.range(IndexId(self.last_served.0 + 1)..).next();
         self.last_served = *next.or(self.busy.first())?;
         let entry = self.entries.get_mut(&self.last_served)?;
-        if entry.build(ks, &work) == Progress::Done && entry.index_mut().maintain(&work) == Progress::Done {
+        // A rescan leaves garbage behind, so the two run side by side, each with a step of its own.
+        while !work.is_exhausted() && entry.reclaim(ks, &mut self.throttle, &work) {}
+        work.reset_steps(self.step_work);
+        if entry.build(ks, Goal::Complete, &mut self.throttle, &work) != Ok(Readiness::Building) {
+            let _ = self.throttle.measure(|| entry.index_mut().maintain(&work));
+        }
+        if !entry.has_background_work(&self.throttle) {
             self.busy.remove(&entry.id);
         }
         entry.account_for_retired();
         Some(entry)
     }
 
+    /// Applies the deletions so far, and does one step of freeing the index memory of deleted keys. Returns
+    /// false if there is nothing to free. Eviction takes the next key only then.
+    pub fn reclaim(&mut self, ks: &mut Keyspace) -> bool {
+        self.sync(ks);
+        let work = self.work();
+        let reclaim =
+            |id| self.entries.get_mut(id).is_some_and(|it| it.reclaim(ks, &mut self.throttle, &work));
+        self.busy.iter().any(reclaim)
+    }
+
     /// Schedules background work that arose without a write. For example, a deleted document can be purged
     /// once the last query that could read it has ended.
     pub fn schedule_maintenance(&mut self) {
-        self.busy
-            .extend(self.entries.values().filter(|entry| entry.has_background_work()).map(|entry| entry.id));
+        let busy = self.entries.values().filter(|entry| entry.has_background_work(&self.throttle));
+        self.busy.extend(busy.map(|entry| entry.id));
+        self.deferred_bytes = self.iter().map(|entry| entry.backlog.key_bytes()).sum();
+        self.log_pause();
+    }
+
+    fn log_pause(&mut self) {
+        let pause = self.pause();
+        match pause {
+            _ if pause == self.logged_pause => {}
+            None => log::info!("Search indexing has resumed"),
+            Some(Pause::Disabled) => {
+                log::warn!("Search indexing is off. To resume, set search-indexing to yes")
+            }
+            Some(Pause::OutOfMemory) => log::warn!(
+                "Search indexing is paused for lack of memory. Raise maxmemory, delete keys or drop an \
+                 index; INFO indexes shows their sizes"
+            ),
+        }
+        self.logged_pause = pause;
+    }
+
+    /// Restarts the timers of the TEMPORARY indexes. Call this while the server may not see their queries.
+    pub fn restart_idle_timers(&mut self) {
+        self.entries.values_mut().for_each(CatalogEntry::restart_idle_timer);
     }
 
     /// Closes the cursors of the index that keeps the most memory in old versions of documents. Writes make

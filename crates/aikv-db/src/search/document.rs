@@ -2,7 +2,7 @@
 //! effects: it counts no hit, does not change the LRU or LFU field, and deletes nothing.
 
 use super::path_budget::{BASE_STEPS, extended_steps};
-use crate::budget::{Budget, Exceeded};
+use crate::budget::{BYTES_PER_STEP, Budget, Exceeded};
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::value::hash::{self, HashView};
 use crate::value::json::{self, JsonPath, JsonView, Node, PrintOptions};
@@ -12,6 +12,7 @@ use aikv_collections::entry::Payload;
 use aikv_collections::listpack::ListpackValue;
 use aikv_search::document::{Attribute, Document, DocumentSource, Value};
 use aikv_search::schema::{KeyType, Schema};
+use aikv_search::work::MAX_DOCUMENT_BYTES;
 use aikv_sys::util::num;
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -113,10 +114,10 @@ impl<'a> KeyDocument<'a> {
     }
 
     /// Returns the earliest expire time of the hash fields that have not expired yet.
-    pub(super) fn next_field_expiry(&self) -> Option<i64> {
+    pub(super) fn next_field_expiry(&self, work: &Budget) -> Option<i64> {
         let Content::Hash(view) = self.content() else { return None };
         if view.has_expired_fields() {
-            return view.iter().filter_map(|field| field.expiry).min();
+            return view.iter().inspect(|_| work.spend(2)).filter_map(|field| field.expiry).min();
         }
         view.next_expiry()
     }
@@ -159,7 +160,7 @@ impl<'a> KeyDocument<'a> {
     fn select<'n>(&self, path: &JsonPath, root: &'n Node) -> Result<Vec<&'n Node>, Exceeded> {
         match self.budget {
             Some(budget) => path.select(root, budget),
-            None => self.within_path_budget(root, |budget| path.select(root, budget)),
+            None => self.within_path_budget(root, &Budget::unlimited(), |budget| path.select(root, budget)),
         }
     }
 
@@ -190,43 +191,54 @@ impl<'a> KeyDocument<'a> {
     }
 
     /// Returns the values of a hash field or JSON path that is not part of the schema.
-    pub(super) fn other_values(&self, identifier: &[u8]) -> Vec<Value<'_>> {
+    pub(super) fn other_values(&self, identifier: &[u8], work: &Budget) -> Result<Vec<Value<'_>>, Exceeded> {
         match self.content() {
-            Content::Hash(view) => hash_values(view, identifier),
-            Content::Json(root) => self.json_values(parse_path(identifier).as_ref(), root),
+            Content::Hash(view) => Ok(hash_values(view, identifier, work)),
+            Content::Json(root) => self.json_values(parse_path(identifier).as_ref(), root, work),
         }
     }
 
     /// Runs `read` within `path_budget`. The first time that the budget runs out, it is extended according to
-    /// the size of the document `root`, and `read` runs again.
+    /// the size of the document `root`, and `read` runs again. Spends the cost on `work`.
     fn within_path_budget<T>(
         &self,
         root: &Node,
+        work: &Budget,
         read: impl Fn(&Budget) -> Result<T, Exceeded>,
     ) -> Result<T, Exceeded> {
-        let mut result = read(&self.path_budget);
+        let attempt = || {
+            let steps_left = self.path_budget.steps_left();
+            let result = read(&self.path_budget);
+            work.spend(steps_left - self.path_budget.steps_left());
+            result
+        };
+        let mut result = attempt();
         if result.is_err() && !self.is_extended.replace(true) {
-            self.path_budget.reset_steps(extended_steps(root));
-            result = read(&self.path_budget);
+            self.path_budget.reset_steps(extended_steps(root, work));
+            result = attempt();
         }
         self.path_budget.reset_steps(if result.is_ok() { self.path_budget.steps_left() } else { 0 });
         result
     }
 
-    fn json_values<'n>(&self, path: Option<&JsonPath>, root: &'n Node) -> Vec<Value<'n>> {
-        let Some(path) = path else { return Vec::new() };
+    fn json_values<'n>(
+        &self,
+        path: Option<&JsonPath>,
+        root: &'n Node,
+        work: &Budget,
+    ) -> Result<Vec<Value<'n>>, Exceeded> {
+        let Some(path) = path else { return Ok(Vec::new()) };
         // Charge the budget for converting the matched values, not only for evaluating the path. A path such
         // as `$..*` matches nested values as well as their containers, so the same array or string can be
         // converted many times.
         let read =
             |budget: &Budget| path.select(root, budget)?.into_iter().map(|it| convert(it, budget)).collect();
-        // If the path is too expensive, return an object. No field type accepts an object, so the engine
-        // counts an indexing failure.
-        self.within_path_budget(root, read).unwrap_or_else(|_| vec![Value::Object])
+        self.within_path_budget(root, work, read)
     }
 }
 
-fn hash_values<'a>(view: HashView<'a>, field: &[u8]) -> Vec<Value<'a>> {
+fn hash_values<'a>(view: HashView<'a>, field: &[u8], work: &Budget) -> Vec<Value<'a>> {
+    work.spend(8 + field.len() / BYTES_PER_STEP);
     let bytes = view.get(field).map(|value| match value {
         ListpackValue::Str(bytes) => Cow::Borrowed(bytes),
         ListpackValue::Int(_) => Cow::Owned(value.to_vec()),
@@ -249,6 +261,7 @@ fn convert<'a>(node: &'a Node, budget: &Budget) -> Result<Value<'a>, Exceeded> {
         }
         JsonView::Array(elements) => {
             budget.charge(elements.len() * STEPS_PER_ELEMENT)?;
+            budget.allocate(elements.len() * size_of::<Value<'_>>())?;
             let mut values = Vec::with_capacity(elements.len());
             for element in elements.iter() {
                 values.push(convert(element, budget)?);
@@ -260,10 +273,10 @@ fn convert<'a>(node: &'a Node, budget: &Budget) -> Result<Value<'a>, Exceeded> {
 }
 
 impl Document for KeyDocument<'_> {
-    fn values(&self, attribute: Attribute, path: &[u8]) -> Vec<Value<'_>> {
+    fn values(&self, attribute: Attribute, path: &[u8], work: &Budget) -> Result<Vec<Value<'_>>, Exceeded> {
         match self.content() {
-            Content::Hash(view) => hash_values(view, path),
-            Content::Json(root) => self.json_values(self.paths.get(attribute), root),
+            Content::Hash(view) => Ok(hash_values(view, path, work)),
+            Content::Json(root) => self.json_values(self.paths.get(attribute), root, work),
         }
     }
 
@@ -296,7 +309,7 @@ impl<'a> KeyDocuments<'a> {
             cutoff_ms: self.ks.expiry_cutoff_ms(),
             paths: self.paths,
             budget: None,
-            path_budget: Budget::with_steps(BASE_STEPS),
+            path_budget: Budget::with_quota(BASE_STEPS, 2 * MAX_DOCUMENT_BYTES),
             is_extended: Cell::new(false),
         };
         (has_type(&entry, value_type) && !document.is_empty()).then_some(document)

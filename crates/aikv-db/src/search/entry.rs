@@ -3,44 +3,21 @@
 //! Every update reads the current value of a key, whatever the change was. Updates are therefore idempotent,
 //! and the scan of the existing keys can overlap with writes in any order.
 
+use super::backlog::{Backlog, KEY_WORK, ScanReason};
 use super::document::{KeyDocument, KeyDocuments, SchemaPaths};
 use super::field_expiry::FieldExpiry;
-use super::{Definition, IndexId, SearchError, definition};
-use crate::budget::{Budget, TemporaryMemory};
+use super::throttle::Throttle;
+use super::{Definition, Goal, IndexId, Pause, Readiness, SearchError, definition};
+use crate::budget::{BYTES_PER_STEP, Budget, Exceeded, TemporaryMemory};
 use crate::keyspace::Keyspace;
 use aikv_search::aggregate;
 use aikv_search::document::{Attribute, Document, Value};
 use aikv_search::expr::Expr;
-use aikv_search::index::{DocId, Index, IndexSettings};
+use aikv_search::index::{Index, IndexSettings};
 use aikv_search::schema::{Field, FieldKind, IndexFlags, Schema};
-use aikv_search::work::Progress;
+use aikv_search::work::within_document_limit;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::num;
-
-/// The work that is charged for indexing one document. The real cost varies from 1 to 200 µs.
-const DOCUMENT_WORK: usize = 5_000;
-/// The work that is charged for looking at one key without indexing it.
-const KEY_WORK: usize = 20;
-/// Number of keys to take from the database at a time.
-const SCAN_BATCH_KEYS: usize = 64;
-
-/// A pass over the keys of the database.
-#[derive(Default)]
-struct KeyScan {
-    /// `None` once the last batch has been taken.
-    cursor: Option<u64>,
-    /// The keys of the current batch that start with one of the index's prefixes.
-    batch: Vec<Box<[u8]>>,
-    visited_keys: usize,
-    /// The number of keys in the database when the most recent batch was taken.
-    total_keys: usize,
-}
-
-/// A pass over the indexed documents. The pass removes each document whose key no longer exists.
-#[derive(Default)]
-struct DocumentSweep {
-    last: Option<DocId>,
-}
 
 /// An index with its name, its definition and its database.
 pub struct CatalogEntry {
@@ -52,8 +29,7 @@ pub struct CatalogEntry {
     index: Index,
     paths: SchemaPaths,
     filter: Option<Expr>,
-    scan: Option<KeyScan>,
-    sweep: Option<DocumentSweep>,
+    pub(super) backlog: Backlog,
     field_expiry: FieldExpiry,
     usage: IndexUsage,
     /// The old versions of documents that the index keeps for queries and cursors.
@@ -90,14 +66,13 @@ impl CatalogEntry {
             paths: SchemaPaths::new(&schema),
             index: Index::new(schema, settings),
             filter,
-            scan: None,
-            sweep: None,
+            backlog: Backlog::default(),
             field_expiry: FieldExpiry::default(),
             usage: IndexUsage::default(),
             retired: TemporaryMemory::default(),
         };
         if !entry.schema().flags.contains(IndexFlags::SKIP_INITIAL_SCAN) {
-            entry.start_scan();
+            entry.backlog.start_scan(ScanReason::Incomplete);
         }
         Ok(entry)
     }
@@ -165,7 +140,7 @@ impl CatalogEntry {
         for (word, groups) in self.index.synonyms().iter() {
             groups.iter().for_each(|group| empty.add_synonyms(group, &[word]));
         }
-        (self.sweep, self.field_expiry) = (None, FieldExpiry::default());
+        self.field_expiry = FieldExpiry::default();
         std::mem::replace(&mut self.index, empty)
     }
 
@@ -180,134 +155,174 @@ impl CatalogEntry {
 
     // ---- Updates ----
 
-    /// Makes the index agree with the current value of `key`, which must start with one of the index's
-    /// prefixes.
-    pub(super) fn refresh(&mut self, ks: &Keyspace, key: &[u8]) {
+    /// Applies a change to `key`, which must start with one of the index's prefixes. Returns false without
+    /// doing so if `work` is used up or indexing is paused.
+    pub(super) fn try_refresh(
+        &mut self,
+        ks: &Keyspace,
+        key: &[u8],
+        throttle: &mut Throttle,
+        work: &Budget,
+    ) -> bool {
+        let is_allowed = !work.is_exhausted() && (throttle.pause().is_none() || !self.is_stored(ks, key));
+        if is_allowed {
+            throttle.measure(|| self.refresh(ks, key, work));
+        }
+        is_allowed
+    }
+
+    /// Leaves a change to `key` to the background task or the next query.
+    pub(super) fn defer(&mut self, ks: &Keyspace, key: &[u8]) {
+        if self.is_stored(ks, key) { self.backlog.add_written(key) } else { self.backlog.add_deleted(key) }
+    }
+
+    fn is_stored(&self, ks: &Keyspace, key: &[u8]) -> bool {
+        self.documents(ks).get_stored(key).is_some()
+    }
+
+    /// Makes the index agree with the current value of `key`. Must run inside [`Throttle::measure`].
+    fn refresh(&mut self, ks: &Keyspace, key: &[u8], work: &Budget) {
         let key_type = self.schema().key_type;
         let document = KeyDocuments { ks, db: self.db, key_type, paths: &self.paths }.get_stored(key);
-        self.field_expiry.set(key, document.as_ref().and_then(KeyDocument::next_field_expiry));
-        match document.filter(|document| self.passes_filter(key, document)) {
-            Some(document) => {
+        work.spend(KEY_WORK + key.len() / BYTES_PER_STEP);
+        self.backlog.mark_read(key);
+        self.field_expiry.set(key, document.as_ref().and_then(|it| it.next_field_expiry(work)));
+        match document.as_ref().map(|document| (document, self.passes_filter(key, document, work))) {
+            Some((document, Ok(true))) => {
                 self.usage.idle_since = None;
                 // Ignore an indexing error, because the write itself has already succeeded. The index counts
                 // the failure for FT.INFO.
-                let _ = self.index.update(key, &document);
+                let _ = self.index.update(key, document, work);
             }
-            None => {
-                self.index.remove(key);
-            }
+            Some((_, Err(limit))) => self.index.reject(key, &limit.into(), work),
+            _ => _ = self.index.remove(key, work),
         }
+        self.account_for_retired();
     }
 
-    /// Returns true if the index has a document for `key`, even an expired one. A running scan may not have
-    /// reached the key yet. During a scan, a key without a document is therefore indexed first.
-    pub fn has_indexed(&mut self, ks: &Keyspace, key: &[u8]) -> bool {
-        if self.scan.is_some() && self.schema().covers_key(key) && self.index.doc_id(key).is_none() {
-            self.refresh(ks, key);
-        }
-        self.index.doc_id(key).is_some()
-    }
-
-    fn passes_filter(&self, key: &[u8], document: &KeyDocument<'_>) -> bool {
-        let Some(filter) = &self.filter else { return true };
-        filter.matches(&|position: usize| {
-            let name = filter.properties()[position].as_bytes();
-            if name == b"__key" {
-                return Some(aggregate::Value::string(key));
-            }
-            let Some(id) = self.schema().field_id(name) else {
-                return filter_operand(document.other_values(name).first()?);
+    fn passes_filter(&self, key: &[u8], document: &KeyDocument<'_>, work: &Budget) -> Result<bool, Exceeded> {
+        let Some(filter) = &self.filter else { return Ok(true) };
+        within_document_limit(work, |limit| {
+            let lookup = |position: usize| {
+                let value =
+                    self.filter_property(filter.properties()[position].as_bytes(), key, document, limit);
+                value.inspect_err(|_| limit.reset_steps(0)).ok()?
             };
-            let field = self.schema().field(id);
-            match document.values(Attribute::Field(id), &field.path).first()? {
-                Value::String(text) if field.kind == FieldKind::Numeric => {
-                    num::parse_f64(text).map(aggregate::Value::Number)
-                }
-                value => filter_operand(value),
+            filter.matches(&lookup, limit)
+        })
+    }
+
+    fn filter_property(
+        &self,
+        name: &[u8],
+        key: &[u8],
+        document: &KeyDocument<'_>,
+        limit: &Budget,
+    ) -> Result<Option<aggregate::Value>, Exceeded> {
+        limit.charge(self.schema().fields.len() + name.len())?;
+        if name == b"__key" {
+            return Ok(Some(aggregate::Value::string(key)));
+        }
+        let Some(id) = self.schema().field_id(name) else {
+            return Ok(document.other_values(name, limit)?.first().and_then(filter_operand));
+        };
+        let field = self.schema().field(id);
+        Ok(match document.values(Attribute::Field(id), &field.path, limit)?.first() {
+            Some(Value::String(text)) if field.kind == FieldKind::Numeric => {
+                limit.charge(text.len())?;
+                num::parse_f64(text).map(aggregate::Value::Number)
             }
+            value => value.and_then(filter_operand),
         })
     }
 
     // ---- Background work ----
 
-    /// Starts to index all keys of the database, from the beginning.
-    pub(super) fn start_scan(&mut self) {
-        self.scan = Some(KeyScan { cursor: Some(0), ..KeyScan::default() });
-    }
-
-    /// Starts to remove the documents whose keys were deleted without an entry in the change log.
-    pub(super) fn start_sweep(&mut self) {
-        self.sweep = Some(DocumentSweep::default());
-    }
-
     /// Returns true while the index may disagree with the keyspace.
     pub fn is_building(&self) -> bool {
-        self.scan.is_some() || self.sweep.is_some()
+        self.backlog.has_removals() || self.backlog.has_updates()
+    }
+
+    /// Returns false if a query would have to wait or would fail, because the index lacks some writes.
+    pub fn can_answer(&self) -> bool {
+        !self.backlog.blocks_queries()
     }
 
     /// Returns the fraction of the keys that has been scanned, from 0 to 1.
     pub fn scan_fraction(&self) -> f64 {
-        let fraction = |scan: &KeyScan| (scan.visited_keys as f64 / scan.total_keys.max(1) as f64).min(0.99);
-        self.scan.as_ref().map_or(1.0, fraction)
+        self.backlog.scan_fraction()
     }
 
-    pub(super) fn has_background_work(&self) -> bool {
-        self.is_building() || self.index.needs_maintenance()
+    pub(super) fn has_background_work(&self, throttle: &Throttle) -> bool {
+        self.backlog.has_removals()
+            || self.index.needs_maintenance()
+            || ((self.backlog.has_updates() || self.index.has_misplaced()) && throttle.pause().is_none())
     }
 
-    /// Continues the sweep and the scan. Returns `Done` when the index agrees with the keyspace.
-    pub(super) fn build(&mut self, ks: &Keyspace, work: &Budget) -> Progress {
+    /// Works on the backlog until the index has reached `goal` or `work` is used up.
+    pub(super) fn build(
+        &mut self,
+        ks: &Keyspace,
+        goal: Goal,
+        throttle: &mut Throttle,
+        work: &Budget,
+    ) -> Result<Readiness, Pause> {
         self.index.set_expiry_cutoff(ks.expiry_cutoff_ms());
         loop {
             let expired = self.field_expiry.next_due(ks.expiry_cutoff_ms());
-            if expired.is_none() && !self.is_building() {
-                return Progress::Done;
+            let is_behind = match goal {
+                Goal::Answer => {
+                    !self.can_answer() || (self.backlog.has_young_scan() && throttle.pause().is_none())
+                }
+                Goal::Complete => self.is_building(),
+            };
+            if expired.is_none() && !is_behind {
+                return Ok(Readiness::Ready);
             }
             if work.is_exhausted() {
-                return Progress::Pending;
+                return Ok(Readiness::Building);
             }
-            if let Some(key) = expired {
-                self.refresh(ks, &key);
-                work.spend(DOCUMENT_WORK);
-            } else if let Some(sweep) = self.sweep.take() {
-                self.sweep = self.sweep_next(sweep, ks, work);
-            } else if let Some(scan) = self.scan.take() {
-                self.scan = self.scan_next(scan, ks, work);
+            match (self.backlog.has_removals(), throttle.pause(), expired) {
+                (true, _, _) => throttle.measure(|| self.remove_next(ks, work)),
+                (_, Some(pause), _) => return Err(pause),
+                (_, _, Some(key)) => throttle.measure(|| self.refresh(ks, &key, work)),
+                (_, _, None) => throttle.measure(|| self.update_next(ks, work)),
             }
         }
     }
 
-    fn sweep_next(&mut self, sweep: DocumentSweep, ks: &Keyspace, work: &Budget) -> Option<DocumentSweep> {
-        let id = self.index.next_document(sweep.last)?;
-        work.spend(KEY_WORK);
-        if self.documents(ks).get_stored(self.index.key(id)).is_none() {
-            let key = self.index.key(id).to_vec();
-            self.refresh(ks, &key);
-            work.spend(DOCUMENT_WORK);
+    fn remove_next(&mut self, ks: &Keyspace, work: &Budget) {
+        let Some(key) = self.backlog.next_removal(&self.index) else { return };
+        work.spend(KEY_WORK + key.len() / BYTES_PER_STEP);
+        if !self.is_stored(ks, &key) {
+            self.refresh(ks, &key, work);
         }
-        Some(DocumentSweep { last: Some(id) })
     }
 
-    /// Does the next step of the scan: indexes one key or takes the next batch of keys. After the last key,
-    /// applies any vector graphs that were loaded from a file. Returns `None` when the scan is complete.
-    fn scan_next(&mut self, mut scan: KeyScan, ks: &Keyspace, work: &Budget) -> Option<KeyScan> {
-        if let Some(key) = scan.batch.pop() {
-            self.refresh(ks, &key);
-            work.spend(DOCUMENT_WORK);
-            return Some(scan);
+    fn update_next(&mut self, ks: &Keyspace, work: &Budget) {
+        let keys = KeyDocuments { ks, db: self.db, key_type: self.schema().key_type, paths: &self.paths };
+        let spent_before = work.spent_steps();
+        if let Some(key) = self.backlog.next_update(&mut self.index, keys, work) {
+            self.refresh(ks, &key, work);
         }
-        let Some(cursor) = scan.cursor else {
-            return (self.index.finish_loading(work) == Progress::Pending).then_some(scan);
-        };
-        let (database, schema) = (ks.db(self.db), self.schema());
-        let next = database.scan(cursor, SCAN_BATCH_KEYS, &mut |entry| {
-            scan.visited_keys += 1;
-            if schema.covers_key(entry.key()) {
-                scan.batch.push(entry.key().into());
-            }
-        });
-        work.spend(SCAN_BATCH_KEYS * KEY_WORK);
-        Some(KeyScan { cursor: (next != 0).then_some(next), total_keys: database.len(), ..scan })
+        self.backlog.record_work(work.spent_steps() - spent_before);
+    }
+
+    /// Frees memory that deleted keys have left behind. Returns false if there was none.
+    pub(super) fn reclaim(&mut self, ks: &Keyspace, throttle: &mut Throttle, work: &Budget) -> bool {
+        if self.backlog.has_removals() {
+            throttle.measure(|| self.remove_next(ks, work));
+        } else if self.index.has_garbage() {
+            throttle.measure(|| self.index.collect_garbage(work));
+            self.account_for_retired();
+        } else if throttle.pause().is_none()
+            && let Some(key) = self.index.take_misplaced()
+        {
+            throttle.measure(|| self.refresh(ks, &key, work));
+        } else {
+            return false;
+        }
+        true
     }
 
     // ---- Usage ----
@@ -343,10 +358,16 @@ impl CatalogEntry {
         self.usage.background_ns
     }
 
-    /// Advances the timer of a TEMPORARY index. Returns true if the index has been idle for long enough.
+    pub(super) fn restart_idle_timer(&mut self) {
+        self.usage.idle_since = None;
+    }
+
+    /// Advances the timer of a TEMPORARY index. Returns true if the index has been idle for long enough,
+    /// and knows all the documents that must be deleted with it.
     pub(super) fn check_idle_timeout(&mut self, now: MonoMs) -> bool {
         let Some(timeout_s) = self.schema().idle_timeout_s else { return false };
         now.ms_since(*self.usage.idle_since.get_or_insert(now)) >= timeout_s.saturating_mul(1000)
+            && !self.is_building()
     }
 }
 

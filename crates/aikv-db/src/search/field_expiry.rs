@@ -22,6 +22,9 @@ impl FieldExpiry {
             && let Some((key, old_ms)) = self.by_key.remove_entry(key)
         {
             self.by_time.remove(&(old_ms, key));
+            if self.by_key.len() < self.by_key.capacity() / 8 {
+                self.by_key.shrink_to_fit();
+            }
         }
         if let Some(at_ms) = at_ms {
             let key: Arc<[u8]> = key.into();

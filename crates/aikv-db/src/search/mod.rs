@@ -1,7 +1,9 @@
 //! The search indexes of a server, kept up to date with the keyspace. The engine is in `aikv-search`.
 //!
 //! - `catalog`: all indexes, their names, and the code that applies the keyspace's change log to them.
-//! - `entry`: one index, with its scan of the existing keys.
+//! - `entry`: one index, and the code that indexes one key.
+//! - `backlog`: the keys that an index has yet to read.
+//! - `throttle`: pauses indexing when memory runs out.
 //! - `definition`: the arguments of FT.CREATE.
 //! - `document`: reads hashes and JSON values for the engine and for replies.
 //! - `saved`: stores index definitions and vector graphs in files.
@@ -9,6 +11,7 @@
 //! This layer has no clock. Long work is done in steps, which the server repeats until a time slice ends.
 
 pub mod aggregation;
+mod backlog;
 mod catalog;
 pub mod cursors;
 pub mod definition;
@@ -19,10 +22,12 @@ mod field_expiry;
 mod path_budget;
 mod prefixes;
 pub mod saved;
+mod throttle;
 
-pub use catalog::{Catalog, FlushPolicy, IndexId, Readiness, delete_keys};
+pub use catalog::{Catalog, FlushPolicy, Goal, IndexId, Readiness, delete_keys};
 pub use document::{JsonFormat, KeyDocument, ReturnedField};
 pub use entry::CatalogEntry;
+pub use throttle::Pause;
 
 use aikv_search::args::ArgError;
 use aikv_search::expr::ExprError;
@@ -48,4 +53,7 @@ pub enum SearchError {
     /// The FILTER expression of FT.CREATE is invalid.
     #[error(transparent)]
     Filter(#[from] ExprError),
+    /// The index is not up to date and cannot catch up.
+    #[error(transparent)]
+    Paused(#[from] Pause),
 }

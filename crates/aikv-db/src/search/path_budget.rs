@@ -4,7 +4,9 @@
 //! Indexing is part of a write, and an index must not make a write fail or pause. The limit depends only on
 //! the document, so that a replica indexes the same documents as its primary.
 
+use crate::budget::Budget;
 use crate::value::json::{JsonView, Node};
+use aikv_search::work::MAX_DOCUMENT_STEPS;
 
 /// The base allowance: the steps that are allowed regardless of the document's size. Ordinary paths need only
 /// a small part of this allowance.
@@ -18,10 +20,12 @@ const MAX_NODE_STEPS: usize = 30_000_000;
 const STEPS_PER_TEXT_BYTE: usize = 16;
 
 /// Returns the steps that all paths may take in the document `root` after [`BASE_STEPS`] have run out.
-pub(super) fn extended_steps(root: &Node) -> usize {
+pub(super) fn extended_steps(root: &Node, work: &Budget) -> usize {
     let mut size = Size::default();
     size.add(root);
-    BASE_STEPS + (size.nodes * STEPS_PER_NODE).min(MAX_NODE_STEPS) + size.text_bytes * STEPS_PER_TEXT_BYTE
+    work.spend(size.nodes);
+    let steps = (size.nodes * STEPS_PER_NODE).min(MAX_NODE_STEPS) + size.text_bytes * STEPS_PER_TEXT_BYTE;
+    (BASE_STEPS + steps).min(MAX_DOCUMENT_STEPS)
 }
 
 #[derive(Default)]

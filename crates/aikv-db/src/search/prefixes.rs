@@ -2,6 +2,7 @@
 //! not on the number of indexes. This matters because a server may have one index per tenant.
 
 use super::IndexId;
+use aikv_sys::util::sort::ColdSort;
 use foldhash::HashMap;
 use std::collections::BTreeMap;
 
@@ -14,14 +15,16 @@ pub(super) struct PrefixTable {
 
 impl PrefixTable {
     pub(super) fn insert(&mut self, prefixes: &[Vec<u8>], id: IndexId) {
+        // Leave out each prefix that a shorter one covers, so that a key matches the index at most once.
+        let mut prefixes: Vec<_> = prefixes.iter().collect();
+        prefixes.cold_sort();
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
         for prefix in prefixes {
             let ids = self.indexes.entry(prefix.clone()).or_default();
             if ids.is_empty() {
                 *self.lengths.entry(prefix.len()).or_default() += 1;
             }
-            if ids.last() != Some(&id) {
-                ids.push(id);
-            }
+            ids.push(id);
         }
     }
 
@@ -37,8 +40,7 @@ impl PrefixTable {
         self.lengths.retain(|_, count| *count > 0);
     }
 
-    /// Looks up the prefixes that `key` starts with, and returns their indexes. An index with several
-    /// matching prefixes is returned once per prefix.
+    /// Looks up the prefixes that `key` starts with, and returns their indexes.
     pub(super) fn matches<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = IndexId> + 'a {
         let prefixes = self.lengths.keys().map_while(|length| key.get(..*length));
         prefixes.filter_map(|prefix| self.indexes.get(prefix)).flatten().copied()

@@ -17,7 +17,7 @@ use std::hash::BuildHasher;
 const MAX_GROUPS_PER_ROW: usize = 1 << 16;
 /// Limits the bytes that are processed for a row that belongs to several groups. Such a row is processed
 /// again for each group, and the query cannot pause until the row is finished.
-const MAX_BYTES_PER_ROW: usize = 64 << 20;
+pub(super) const MAX_BYTES_PER_ROW: usize = 64 << 20;
 /// The work of finding a row's group.
 const LOOKUP_WORK: usize = 4;
 /// The work of creating or freeing a group or a distinct value. This estimate includes a cache miss.
@@ -77,6 +77,11 @@ impl Grouper {
             max_groups: limits.max_groups.min(u32::MAX as usize),
             rng: Rng::from_seed(limits.seed),
         }
+    }
+
+    /// Returns the columns that are read from each row, once for each use.
+    pub(super) fn columns(&self) -> impl Iterator<Item = usize> {
+        self.grouping.keys.iter().copied().chain(self.grouping.reducers.iter().flat_map(Reducer::columns))
     }
 
     pub(super) fn group_count(&self) -> usize {

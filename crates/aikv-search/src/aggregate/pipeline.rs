@@ -1,10 +1,10 @@
-//! Runs a [`Plan`] one row at a time, so that the caller can pause between any two rows.
+//! Runs a [`Plan`] one row at a time, so that the caller can pause between any two rows or expressions.
 //!
 //! A row passes through the stages until a stage drops it, or until a sort or grouping stage retains it. When
 //! the source is exhausted, the sort and grouping stages are emptied from first to last. The rows from each
 //! emptied stage pass through the stages after it.
 
-use super::group::Grouper;
+use super::group::{Grouper, MAX_BYTES_PER_ROW};
 use super::plan::{BoundExpr, Operation};
 use super::sort::{Sorter, Window};
 use super::value::{cell, set_cell};
@@ -18,6 +18,8 @@ const STAGE_WORK: usize = 4;
 const SORT_WORK: usize = 16;
 /// The number of row bytes that can be processed in one unit of work.
 const BYTES_PER_WORK_UNIT: usize = 16;
+/// Up to this size of a row, the sizes of its values do not matter to a stage.
+const SMALL_ROW_BYTES: usize = 256;
 
 /// The settings of one run.
 #[derive(Clone, Copy, Debug)]
@@ -79,11 +81,18 @@ enum Stage {
     Limit { window: Window, input_rows: usize },
 }
 
+/// A row that was between two stages when the time slice ended.
+struct PausedRow {
+    row: Row,
+    next_stage: usize,
+}
+
 /// A resumable run of a [`Plan`], which turns input rows into result rows.
 pub struct Pipeline {
     stages: Vec<Stage>,
     /// The stage that is being emptied, or `None` while the source is read.
     draining: Option<usize>,
+    paused: Option<PausedRow>,
     /// Tracks the memory of the values that the stages retain. A shared value is counted once for each use,
     /// just as a reply repeats the value for each use. The memory limit therefore also bounds the size of the
     /// results.
@@ -112,7 +121,14 @@ impl Pipeline {
             });
         }
         let memory = Budget::with_quota(usize::MAX, limits.max_memory_bytes);
-        Ok(Pipeline { stages, draining: None, memory, max_rows: limits.max_rows, output_rows: 0 })
+        Ok(Pipeline {
+            stages,
+            draining: None,
+            paused: None,
+            memory,
+            max_rows: limits.max_rows,
+            output_rows: 0,
+        })
     }
 
     /// Returns the total number of results, which comes from the last SORTBY, LIMIT or GROUPBY stage. SORTBY
@@ -136,14 +152,19 @@ impl Pipeline {
         let mut row = Row::new();
         while !work.is_exhausted() {
             work.spend(STAGE_WORK);
+            let resumed_stage = self.paused.take().map(|paused| {
+                row = paused.row;
+                paused.next_stage
+            });
             let has_row = match self.draining {
+                _ if resumed_stage.is_some() => true,
                 None => self.read(source, &mut row, work),
                 Some(position) if position < self.stages.len() => {
                     self.drain(position, work).map(|next| row = next).is_some()
                 }
                 Some(_) => return Ok(Output::Done),
             };
-            let first_stage = self.draining.map_or(0, |position| position + 1);
+            let first_stage = resumed_stage.unwrap_or(self.draining.map_or(0, |position| position + 1));
             if has_row && self.process(first_stage, &mut row, work)? {
                 self.output_rows += 1;
                 let is_allowed = self.output_rows <= self.max_rows;
@@ -196,7 +217,11 @@ impl Pipeline {
     fn process(&mut self, first_stage: usize, row: &mut Row, work: &Budget) -> Result<bool, AggregateError> {
         let mut bytes = row_bytes(row);
         work.spend(bytes / BYTES_PER_WORK_UNIT);
-        for stage in &mut self.stages[first_stage..] {
+        for (stage, position) in self.stages[first_stage..].iter_mut().zip(first_stage..) {
+            if position > first_stage && work.is_exhausted() {
+                self.paused = Some(PausedRow { row: std::mem::take(row), next_stage: position });
+                return Ok(false);
+            }
             work.spend(STAGE_WORK);
             match stage {
                 Stage::Apply { expr, column } => {
@@ -218,8 +243,12 @@ impl Pipeline {
                         return Ok(false);
                     }
                 }
-                Stage::Group(grouper) => return grouper.push(row, &self.memory, work).map(|()| false),
+                Stage::Group(grouper) => {
+                    count_reads(grouper.columns(), row, bytes, work)?;
+                    return grouper.push(row, &self.memory, work).map(|()| false);
+                }
                 Stage::Sort(sorter) => {
+                    count_reads(sorter.columns(), row, bytes, work)?;
                     work.spend(SORT_WORK);
                     return sorter.push(std::mem::take(row), &self.memory).map(|()| false);
                 }
@@ -227,6 +256,25 @@ impl Pipeline {
         }
         Ok(true)
     }
+}
+
+/// Counts the work of a stage that reads `columns` of a row of `bytes`. The stage can name one large value
+/// thousands of times.
+#[inline]
+fn count_reads(
+    mut columns: impl Iterator<Item = usize>,
+    row: &Row,
+    bytes: usize,
+    work: &Budget,
+) -> Result<(), AggregateError> {
+    if bytes > SMALL_ROW_BYTES {
+        let add = |sum: usize, column| {
+            Some(sum + cell(row, column).map_or(0, Value::size_bytes))
+                .filter(|sum| *sum <= bytes + MAX_BYTES_PER_ROW)
+        };
+        work.spend(columns.try_fold(0, add).ok_or(AggregateError::TooComplex)? / BYTES_PER_WORK_UNIT);
+    }
+    Ok(())
 }
 
 fn evaluate(bound: &BoundExpr, row: &[Option<Value>], work: &Budget) -> Result<Value, AggregateError> {

@@ -210,6 +210,10 @@ impl Reducer<usize> {
         self.inputs.len() + self.order.len()
     }
 
+    pub(super) fn columns(&self) -> impl Iterator<Item = usize> {
+        self.inputs.iter().copied().chain(self.order.iter().map(|key| key.property))
+    }
+
     pub(super) fn start(&self) -> Accumulator {
         match self.function {
             Function::Count => Accumulator::Count(0),
@@ -258,8 +262,7 @@ impl Reducer<usize> {
                 }
             }
             Accumulator::Rows(sorter) => {
-                let columns = self.inputs.iter().chain(self.order.iter().map(|key| &key.property));
-                sorter.push(columns.map(|column| cell(row, *column).cloned()).collect(), memory)?;
+                sorter.push(self.columns().map(|column| cell(row, column).cloned()).collect(), memory)?;
             }
             Accumulator::Sample { values, seen } => {
                 let Some(value) = value else { return Ok(()) };

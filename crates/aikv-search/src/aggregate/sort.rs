@@ -131,6 +131,10 @@ impl Sorter {
         Sorter { keys, window, heap: BinaryHeap::new(), reversed: Vec::new(), input_rows: 0 }
     }
 
+    pub(super) fn columns(&self) -> impl Iterator<Item = usize> {
+        self.keys.iter().map(|key| key.property)
+    }
+
     pub(super) fn input_rows(&self) -> usize {
         self.input_rows
     }

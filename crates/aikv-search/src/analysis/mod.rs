@@ -55,6 +55,11 @@ impl Synonyms {
         self.groups_by_word.get(word).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns the work of copying or comparing the groups of `word`.
+    pub fn expansion_steps(&self, word: &[u8]) -> usize {
+        self.groups_of(&fold_case(word)).iter().map(|group| 10 + group.len()).sum()
+    }
+
     /// Returns each word with the IDs of its groups.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[Vec<u8>])> {
         self.groups_by_word.iter().map(|(word, groups)| (word.as_slice(), groups.as_slice()))

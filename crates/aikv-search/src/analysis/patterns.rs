@@ -26,6 +26,17 @@ impl Matcher {
         }
     }
 
+    /// Returns an upper bound for the work of [`Matcher::check`] and of copying the term.
+    pub(crate) fn steps(&self, term: &[u8]) -> usize {
+        let comparisons_per_byte = match self {
+            Matcher::Pattern { kind: PatternKind::Wildcard, text } => text.len().min(term.len()),
+            Matcher::Pattern { kind: PatternKind::Infix, text } => 1 + text.len() / 64,
+            Matcher::Pattern { .. } => 1,
+            Matcher::Fuzzy(matcher) => return 2 + matcher.word.len().min(term.len()) + term.len() / 16,
+        };
+        2 + term.len() * comparisons_per_byte / 4
+    }
+
     pub(crate) fn check(&self, term: &[u8]) -> FuzzyMatch {
         let is_match = match self {
             Matcher::Fuzzy(matcher) => return matcher.check(term),

@@ -4,6 +4,7 @@ use aikv_sys::budget::{Budget, Exceeded};
 use roaring::RoaringBitmap;
 
 use super::ExecError;
+use crate::analysis::{FuzzyMatch, Matcher};
 use crate::document::DocumentSource;
 use crate::index::Index;
 use crate::index::documents::Snapshot;
@@ -48,6 +49,13 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
+    /// Compares a term or a tag with a pattern, unless that could take too long without a pause.
+    pub(super) fn check(&self, matcher: &Matcher, term: &[u8]) -> Result<FuzzyMatch, ExecError> {
+        let steps = matcher.steps(term);
+        self.work.spend(steps);
+        if steps > self.max_pause_work { Err(ExecError::TooMuchWork) } else { Ok(matcher.check(term)) }
+    }
+
     pub(super) fn add_expansion(&mut self) -> Result<(), ExecError> {
         *self.expansions_left = self.expansions_left.checked_sub(1).ok_or(ExecError::TooManyExpansions)?;
         Ok(())

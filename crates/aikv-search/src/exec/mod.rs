@@ -148,6 +148,7 @@ impl Execution {
         let (needs, max_pause_work) = (self.needs, self.state.request.limits.max_pause_work);
         let mut cx =
             Context { index, source, snapshot, needs, budget, work, max_pause_work, expansions_left };
+        work.spend(std::mem::take(&mut self.state.plan.unspent_steps));
         while !matches!(self.state.phase, Phase::Done) {
             if self.state.run_phase(&mut cx)? == Progress::Pending {
                 return Ok(Progress::Pending);
@@ -187,6 +188,7 @@ impl Execution {
             candidates &= in_keys;
         }
         self.state.candidates = Some(candidates);
+        self.state.plan.unspent_steps = 0;
         match self.step(index, source, &Budget::with_steps(self.state.request.limits.max_pause_work))? {
             Progress::Done => Ok(()),
             Progress::Pending => Err(ExecError::TooMuchWork),

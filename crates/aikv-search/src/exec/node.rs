@@ -87,7 +87,7 @@ impl Node {
             Kind::Terms(leaf) => leaf.run(cx, within, out)?,
             Kind::Tags(leaf) => leaf.run(cx, within, out)?,
             Kind::Range(leaf) => leaf.run(cx, within, out),
-            Kind::Shape(leaf) => leaf.run(cx, within, out),
+            Kind::Shape(leaf) => leaf.run(cx, within, out)?,
             Kind::Vector(leaf) => leaf.run(cx, within, out)?,
             Kind::And(intersection) => intersection.run(cx, within, out)?,
             Kind::Or(union) => union.run(cx, within, out)?,

@@ -15,6 +15,7 @@ use crate::index::text::Derived;
 use crate::index::vector::decode_blob;
 use crate::query::{self, Attributes, Dialect, FieldName, NodeKind, Pattern, PatternKind, TagValue};
 use crate::schema::{Field, FieldFlags, FieldId, FieldKind, IndexFlags, VectorAlgorithm};
+use aikv_sys::budget::Budget;
 use aikv_sys::util::sort::ColdSort;
 
 /// Matching a pattern against one term can take time proportional to the product of their lengths, and cannot
@@ -45,6 +46,8 @@ pub(super) struct Plan {
     pub(super) knn: Option<VectorLeaf>,
     pub(super) distance_names: Vec<Vec<u8>>,
     pub(super) has_proximity: bool,
+    /// The work of planning, until the first time slice has counted it.
+    pub(super) unspent_steps: usize,
 }
 
 impl Plan {
@@ -55,7 +58,7 @@ impl Plan {
             if let NodeKind::Term(word) = &node.kind
                 && work <= request.limits.max_pause_work
             {
-                work += index.synonyms().groups_of(word.as_bytes()).len() * TAG_WORK;
+                work += index.synonyms().expansion_steps(word.as_bytes());
                 work += index.synonyms().cjk_synonyms(word).map(|it| it.len() * CLAUSE_WORK).sum::<usize>();
             }
             costly_clauses +=
@@ -64,9 +67,8 @@ impl Plan {
         if costly_clauses > MAX_COSTLY_CLAUSES {
             return Err(ExecError::TooManyCostlyClauses);
         }
-        if work > request.limits.max_pause_work {
-            return Err(ExecError::TooMuchWork);
-        }
+        let budget = Budget::with_steps(request.limits.max_pause_work);
+        budget.charge(work)?;
         let names = request.query.distance_names();
         for (position, name) in names.iter().enumerate() {
             if index.schema().field_id(name.as_bytes()).is_some() {
@@ -76,7 +78,8 @@ impl Plan {
                 return Err(ExecError::DuplicateDistanceName(name.clone()));
             }
         }
-        let mut planner = Planner { index, request, names: &names, has_proximity: false, shape_points: 0 };
+        let mut planner =
+            Planner { index, request, names: &names, has_proximity: false, shape_points: 0, budget };
         let fields = request.in_fields.as_ref().map_or(FieldMask::MAX, |fields| planner.text_mask(fields));
         let mut root = planner.node(&request.query.root, Scope { fields, phonetic: None })?;
         let mut knn = None;
@@ -87,11 +90,13 @@ impl Plan {
             }
         }
         let has_proximity = planner.has_proximity;
+        let unspent_steps = request.limits.max_pause_work - planner.budget.steps_left();
         Ok(Plan {
             root,
             knn,
             distance_names: names.into_iter().map(String::into_bytes).collect(),
             has_proximity,
+            unspent_steps,
         })
     }
 
@@ -140,6 +145,8 @@ struct Planner<'a> {
     request: &'a Request,
     names: &'a [String],
     shape_points: usize,
+    /// Limits the work of planning, which cannot pause.
+    budget: Budget,
     has_proximity: bool,
 }
 
@@ -333,6 +340,7 @@ impl<'a> Planner<'a> {
             return self.phrase(std::iter::once(text), scope);
         };
         let mut terms = vec![Term::new(SmallBytes::new(word), scope.fields)];
+        self.budget.charge(self.index.synonyms().expansion_steps(word))?;
         let groups = self.index.synonyms().groups_of(word);
         terms.extend(groups.iter().map(|group| Term::new(Derived::Synonym.term(group), scope.fields)));
         let phonetic_fields = self.mask_where(|it| matches!(it.kind, FieldKind::Text(text) if text.phonetic));
@@ -442,6 +450,7 @@ impl<'a> Planner<'a> {
         if self.shape_points > MAX_SHAPE_POINTS {
             return Err(ExecError::TooManyCostlyClauses);
         }
+        self.budget.charge(shape.validation_steps())?;
         shape.validate()?;
         Ok(Node::new(Kind::Shape(Box::new(ShapeLeaf::new(id, relation, shape))), COSTLY_ESTIMATE))
     }

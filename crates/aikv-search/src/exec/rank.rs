@@ -332,6 +332,9 @@ impl Ranking {
         key: Option<ColumnValue<'_>>,
         hit: Hit,
     ) -> Result<(), ExecError> {
+        if let Some(ColumnValue::String(text)) = key {
+            cx.work.spend(text.len() / 32);
+        }
         if self.heap.len() == self.capacity {
             if self.heap.peek().is_some_and(|worst| worst.compare_with(key, hit.id).is_lt()) {
                 return Ok(());
@@ -369,7 +372,8 @@ fn load_sort_key(cx: &mut Context<'_>, id: DocId, field_id: FieldId) -> Option<S
     cx.work.spend(LOAD_WORK);
     let field = cx.index.schema().field(field_id);
     let document = cx.source.document(cx.index.key(id))?;
-    let values = document.values(Attribute::Field(field_id), &field.path);
+    let values = document.values(Attribute::Field(field_id), &field.path, cx.work).ok()?;
+    cx.work.spend(record::reading_steps(&values) / 8);
     if field.kind != FieldKind::Numeric {
         let first = record::strings(values, field).ok()?.into_iter().next()?;
         return Some(SortKey::String(first.into_owned()));

@@ -177,8 +177,7 @@ impl TermsLeaf {
                 *from = word.to_vec();
                 return Ok(Progress::Pending);
             }
-            cx.work.spend(2 + word.len() / 4);
-            match matcher.check(word) {
+            match cx.check(matcher, word)? {
                 FuzzyMatch::Yes => {
                     cx.add_expansion()?;
                     cx.budget.allocate(size_of::<Term>() + word.len())?;

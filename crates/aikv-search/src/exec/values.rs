@@ -60,7 +60,13 @@ impl TagsLeaf {
         if let (1, Some((tag, idf))) = (self.found.len(), self.found.first_key_value()) {
             return visit(tag, *idf);
         }
-        let tags = index.field(self.field).tags().map_or(&[][..], |tags| tags.values(id));
+        let Some(store) = index.field(self.field).tags() else { return };
+        let tags = store.values(id);
+        // The work that is counted for scoring depends on the size of the clause, and not of the document.
+        if tags.len() > 4 * self.found.len() {
+            let has_tag = |tag: &Tag| store.sets().get(tag).is_some_and(|ids| ids.contains(id));
+            return self.found.iter().filter(|(tag, _)| has_tag(tag)).for_each(|(tag, idf)| visit(tag, *idf));
+        }
         let mut matching: Vec<_> = tags.iter().filter_map(|tag| self.found.get_key_value(tag)).collect();
         matching.sort_unstable_by_key(|(tag, _)| *tag);
         matching.dedup_by_key(|(tag, _)| *tag);
@@ -101,8 +107,7 @@ impl TagsLeaf {
                             *from = tag.to_vec();
                             return Ok(Progress::Pending);
                         }
-                        cx.work.spend(4 + tag.len() / 4);
-                        if matcher.check(tag) == FuzzyMatch::Yes {
+                        if cx.check(matcher, tag)? == FuzzyMatch::Yes {
                             cx.add_expansion()?;
                             add(cx, tag, ids)?;
                         }
@@ -236,8 +241,8 @@ impl ShapeLeaf {
         cx: &mut Context<'_>,
         within: &RoaringBitmap,
         out: &mut RoaringBitmap,
-    ) -> Progress {
-        let Some(shapes) = cx.index.field(self.field).shapes() else { return Progress::Done };
+    ) -> Step {
+        let Some(shapes) = cx.index.field(self.field).shapes() else { return Ok(Progress::Done) };
         let candidates = self.candidates.get_or_insert_with(|| {
             if self.relation == ShapeRelation::Disjoint {
                 return within.clone();
@@ -247,15 +252,17 @@ impl ShapeLeaf {
             cx.work.spend(LOOKUP_WORK + 4 * near.len() as usize);
             if near.len() < MAX_TREE_CANDIDATES as u64 { near & within } else { within.clone() }
         });
+        let mut status = Ok(());
         let progress = self.filter.run(candidates, out, cx.work, |id, work| {
-            let relates = |shape: &Shape| shape.relates(self.relation, &self.shape);
-            let (holds, cost) = shapes.get(DocId(id)).map_or((false, 1), relates);
-            work.spend(cost);
-            holds
+            work.spend(2);
+            let Some(shape) = shapes.get(DocId(id)) else { return false };
+            let holds = shape.relates(self.relation, &self.shape, cx.max_pause_work, work);
+            holds.inspect_err(|limit| status = Err(*limit)) == Ok(true)
         });
+        status?;
         if progress == Progress::Done {
             candidates.clear();
         }
-        progress
+        Ok(progress)
     }
 }

@@ -1,5 +1,6 @@
 //! KNN and range searches in a vector field, restricted to a set of documents.
 
+use aikv_sys::budget::Budget;
 use aikv_vector::{Neighbor, NodeId, SCAN_LIMIT, Search, SearchOptions, Source, Strategy};
 use hashbrown::HashMap;
 use roaring::RoaringBitmap;
@@ -38,6 +39,10 @@ pub(super) struct VectorLeaf {
     /// dead or has several vectors.
     spare: usize,
     search: Option<Search>,
+    /// [`VectorField::moved_nodes`] at the start of `search`.
+    moved_nodes: u64,
+    /// The exact distances in documents with several vectors, so that each document is read only once.
+    rescored: HashMap<(DocId, NodeId), f32>,
     distances: HashMap<DocId, f32>,
 }
 
@@ -51,6 +56,8 @@ impl VectorLeaf {
             name_index: None,
             spare: 0,
             search: None,
+            moved_nodes: 0,
+            rescored: HashMap::new(),
             distances: HashMap::new(),
         }
     }
@@ -67,6 +74,10 @@ impl VectorLeaf {
         out: &mut RoaringBitmap,
     ) -> Step {
         let Some(vectors) = cx.index.field(self.field).vectors() else { return Ok(Progress::Done) };
+        if std::mem::replace(&mut self.moved_nodes, vectors.moved_nodes()) != vectors.moved_nodes() {
+            self.search = None;
+            self.rescored.clear();
+        }
         while !cx.work.is_exhausted() {
             let (wanted, radius) = match self.target {
                 Target::Nearest(k) => (k, None),
@@ -77,11 +88,14 @@ impl VectorLeaf {
                 let strategy = self.strategy(cx, vectors, within);
                 Search::new(vectors.index(), &self.query, SearchOptions { limit, radius, strategy })
             });
-            let mut source = Candidates { index: cx.index, keys: cx.source, leaf: self, vectors, within };
+            let rescored_bytes = self.rescored.allocation_size();
+            let mut source =
+                Candidates { index: cx.index, keys: cx.source, leaf: self, vectors, within, work: cx.work };
             let granted = (cx.work.steps_left().min(1 << 30) / WORK_PER_COMPARISON).max(1);
             let mut remaining = granted;
             let is_done = search.step(vectors.index(), &mut source, &mut remaining);
             cx.work.spend((granted - remaining) * WORK_PER_COMPARISON);
+            cx.budget.allocate(self.rescored.allocation_size() - rescored_bytes)?;
             if !is_done {
                 self.search = Some(search);
                 continue;
@@ -128,9 +142,10 @@ impl VectorLeaf {
 struct Candidates<'a> {
     index: &'a Index,
     keys: &'a dyn DocumentSource,
-    leaf: &'a VectorLeaf,
+    leaf: &'a mut VectorLeaf,
     vectors: &'a VectorField,
     within: &'a RoaringBitmap,
+    work: &'a Budget,
 }
 
 impl Source for Candidates<'_> {
@@ -140,14 +155,27 @@ impl Source for Candidates<'_> {
 
     fn rescore(&mut self, node: NodeId, _estimate: f32) -> Option<f32> {
         let id = self.vectors.document(node)?;
-        let position = self.vectors.nodes(id).iter().position(|other| *other == node)?;
+        if let Some(distance) = self.leaf.rescored.get(&(id, node)) {
+            return Some(*distance);
+        }
         let schema = self.index.schema();
         let field = schema.field(self.leaf.field);
         let FieldKind::Vector(options) = &field.kind else { return None };
         let document = self.keys.document(self.index.key(id))?;
-        let values = document.values(Attribute::Field(self.leaf.field), &field.path);
+        let values = document.values(Attribute::Field(self.leaf.field), &field.path, self.work).ok()?;
         let blobs = record::blobs(values, options, schema.key_type).ok()?;
-        let vector = decode_blob(blobs.get(position)?, options.element_type);
-        Some(self.vectors.index().options().metric.distance(&self.leaf.query, &vector))
+        let (metric, nodes) = (self.vectors.index().options().metric, self.vectors.nodes(id));
+        let mut distances = blobs
+            .iter()
+            .map(|blob| metric.distance(&self.leaf.query, &decode_blob(blob, options.element_type)));
+        if nodes == [node] {
+            return distances.next();
+        }
+        self.leaf.rescored.extend(nodes.iter().map(|node| (id, *node)).zip(distances));
+        self.leaf.rescored.get(&(id, node)).copied()
+    }
+
+    fn must_pause(&self) -> bool {
+        self.work.is_exhausted()
     }
 }

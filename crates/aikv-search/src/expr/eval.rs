@@ -6,9 +6,9 @@ use crate::query::lossy;
 use std::cmp::Ordering;
 
 /// The limit for the total size of the operands and intermediate results of one evaluation.
-pub(super) const MAX_BYTES: usize = 64 << 20;
-/// The bytes that can be copied or compared in one unit of work.
-const BYTES_PER_WORK_UNIT: usize = 16;
+const MAX_BYTES: usize = 64 << 20;
+/// The bytes that can be scanned in one unit of work.
+const BYTES_PER_WORK_UNIT: usize = 8;
 
 /// The evaluation of one expression on one row.
 pub(super) struct Evaluation<'a> {
@@ -35,11 +35,14 @@ impl<'a> Evaluation<'a> {
             Node::Chain { first, rest } => self.chain(first, rest)?,
             Node::Call { function, args } => self.call(*function, args)?,
         };
-        self.processed_bytes += value.size_bytes();
-        if self.processed_bytes > MAX_BYTES {
-            return Err(ExprError::TooMuchData);
-        }
+        self.count(value.size_bytes())?;
         Ok(value)
+    }
+
+    /// Counts bytes that are copied or compared, or other work that takes as long.
+    pub(super) fn count(&mut self, bytes: usize) -> Result<(), ExprError> {
+        self.processed_bytes += bytes;
+        if self.processed_bytes > MAX_BYTES { Err(ExprError::TooMuchData) } else { Ok(()) }
     }
 
     fn operate(&mut self, left: &Value, operation: &Operation) -> Result<Value, ExprError> {
@@ -83,7 +86,8 @@ impl<'a> Evaluation<'a> {
                 let branch = if self.evaluate(condition)?.is_true() { if_true } else { if_false };
                 self.evaluate(branch)
             }
-            _ => function.call(&args.iter().map(|arg| self.evaluate(arg)).collect::<Result<Vec<_>, _>>()?),
+            _ => function
+                .call(&args.iter().map(|arg| self.evaluate(arg)).collect::<Result<Vec<_>, _>>()?, self),
         }
     }
 }

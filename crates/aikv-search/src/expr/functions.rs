@@ -1,7 +1,7 @@
 //! The built-in functions of expressions.
 
 use super::ExprError;
-use super::eval::MAX_BYTES;
+use super::eval::Evaluation;
 use super::time::{self, DateTime};
 use crate::aggregate::Value;
 use crate::query::lossy;
@@ -68,7 +68,9 @@ impl Function {
 
     /// The parser has checked the number of arguments. `values` is never empty, because the parser gives even
     /// `matched_terms()` a hidden first argument.
-    pub(super) fn call(self, values: &[Value]) -> Result<Value, ExprError> {
+    pub(super) fn call(self, values: &[Value], evaluation: &mut Evaluation<'_>) -> Result<Value, ExprError> {
+        evaluation
+            .count(values.iter().filter_map(Value::as_bytes).map(|it| self.slowness(it) * it.len()).sum())?;
         let args = Arguments { function: self, values };
         let first = &values[0];
         let math = |calculate: fn(f64) -> f64| Value::Number(first.to_number().map_or(f64::NAN, calculate));
@@ -82,7 +84,9 @@ impl Function {
             Function::Sqrt => math(f64::sqrt),
             Function::Lower => change_case(first, str::to_lowercase, <[u8]>::to_ascii_lowercase),
             Function::Upper => change_case(first, str::to_uppercase, <[u8]>::to_ascii_uppercase),
-            Function::Contains => Value::Number(count_occurrences(args.string(0)?, args.string(1)?)? as f64),
+            Function::Contains => {
+                Value::Number(count_occurrences(args.string(0)?, args.string(1)?, evaluation)? as f64)
+            }
             Function::StartsWith => Value::from_bool(args.string(0)?.starts_with(args.string(1)?)),
             Function::StrLen => Value::Number(args.string(0)?.len() as f64),
             Function::SubStr => Value::string(substring(args.string(0)?, args.integer(1)?, args.integer(2)?)),
@@ -108,6 +112,15 @@ impl Function {
                 optional_integer(time.and_then(|time| self.time_part(&time)))
             }
         })
+    }
+
+    /// Returns how many times longer the function takes for an argument than a scan of that argument.
+    fn slowness(self, argument: &[u8]) -> usize {
+        match self {
+            Function::Lower | Function::Upper if !argument.is_ascii() => 8,
+            Function::TimeFormat | Function::ParseTime => 32,
+            _ => 0,
+        }
     }
 
     fn time_part(self, time: &DateTime) -> Option<i64> {
@@ -164,20 +177,16 @@ fn change_case(value: &Value, of_text: fn(&str) -> String, of_bytes: fn(&[u8]) -
     })
 }
 
-/// Counts overlapping occurrences. The worst case is quadratic, so the function fails after comparing more
-/// than `MAX_BYTES` bytes.
-fn count_occurrences(text: &[u8], part: &[u8]) -> Result<usize, ExprError> {
+/// Counts overlapping occurrences. The worst case is quadratic, so every compared byte is counted.
+fn count_occurrences(text: &[u8], part: &[u8], evaluation: &mut Evaluation<'_>) -> Result<usize, ExprError> {
     if part.is_empty() {
         return Ok(text.len() + 1);
     }
-    let (mut count, mut compared_bytes) = (0, 0);
+    let mut count = 0;
     for window in text.windows(part.len()) {
         let common = window.iter().zip(part).take_while(|(left, right)| left == right).count();
         count += usize::from(common == part.len());
-        compared_bytes += common;
-        if compared_bytes > MAX_BYTES {
-            return Err(ExprError::TooMuchData);
-        }
+        evaluation.count(common)?;
     }
     Ok(count)
 }

@@ -11,7 +11,7 @@ mod tests;
 mod time;
 
 use crate::aggregate::Value;
-use aikv_sys::budget::Budget;
+use aikv_sys::budget::{Budget, Exceeded};
 use eval::Evaluation;
 use functions::Function;
 
@@ -68,8 +68,15 @@ impl Expr {
     }
 
     /// Returns true if the expression has a value and that value is true.
-    pub fn matches(&self, lookup: Lookup<'_>) -> bool {
-        self.evaluate(lookup, &Budget::unlimited()).is_ok_and(|value| value.is_true())
+    ///
+    /// # Errors
+    /// Fails if the evaluation processes too much data, or if it and `lookup` use up `limit`.
+    pub fn matches(&self, lookup: Lookup<'_>, limit: &Budget) -> Result<bool, Exceeded> {
+        let result = self.evaluate(lookup, limit);
+        if result == Err(ExprError::TooMuchData) || limit.is_exhausted() {
+            return Err(Exceeded::Work);
+        }
+        Ok(result.is_ok_and(|value| value.is_true()))
     }
 }
 

@@ -4,6 +4,7 @@ use crate::analysis::{FuzzyMatch, FuzzyMatcher, Matcher, is_cjk, phonetic_code, 
 use crate::index::Index;
 use crate::schema::{Language, TextOptions};
 use crate::text_clauses::ClauseKind;
+use aikv_sys::budget::{Budget, Exceeded};
 use hashbrown::HashSet;
 use std::ops::Range;
 
@@ -101,11 +102,6 @@ impl FieldMatcher {
         forms
     }
 
-    /// Estimates the work of [`FieldMatcher::find`].
-    pub(super) fn work(&self, text: &[u8]) -> usize {
-        text.len().saturating_mul(WORK_PER_BYTE + self.compared_bytes / 4)
-    }
-
     fn matches_word(&self, index: &Index, word: &[u8]) -> bool {
         self.forms.contains(&Form::Word(word.to_vec()))
             || self.expansions(index, word).iter().any(|form| self.forms.contains(form))
@@ -113,11 +109,13 @@ impl FieldMatcher {
     }
 
     /// Returns the matches in text order. They do not overlap or touch.
-    pub(super) fn find(&self, index: &Index, text: &[u8]) -> Vec<Match> {
+    pub(super) fn find(&self, index: &Index, text: &[u8], budget: &Budget) -> Result<Vec<Match>, Exceeded> {
+        budget.charge(text.len().saturating_mul(WORK_PER_BYTE + self.compared_bytes / 4))?;
         let stop_words = index.stop_words();
         let tokens: Vec<_> = tokenize(text).filter(|token| !stop_words.contains(&token.text)).collect();
         let mut matches: Vec<Match> = Vec::new();
         for (position, token) in tokens.iter().enumerate() {
+            budget.charge(index.synonyms().expansion_steps(&token.text))?;
             let starts_here = |sequence: &&Vec<Vec<u8>>| {
                 let following = tokens[position..].iter().take(sequence.len());
                 following.map(|token| &*token.text).eq(sequence.iter().map(Vec::as_slice))
@@ -132,6 +130,6 @@ impl FieldMatcher {
                 _ => matches.push(Match { bytes, position }),
             }
         }
-        matches
+        Ok(matches)
     }
 }

@@ -203,13 +203,15 @@ impl Highlighter {
                 let mut clauses = text_clauses(&self.query, index.schema());
                 let words: usize = clauses.iter().map(|clause| clause.kind.words().len().max(1)).sum();
                 budget.charge(words * CLAUSE_WORK)?;
+                for word in clauses.iter().flat_map(|clause| clause.kind.words()) {
+                    budget.charge(index.synonyms().expansion_steps(word.as_bytes()))?;
+                }
                 clauses.retain(|it| !it.is_negated && it.fields.as_ref().is_none_or(|ids| ids.contains(&id)));
                 let kinds = clauses.iter().map(|clause| clause.kind);
                 entry.insert(FieldMatcher::new(index, options, self.language, kinds))
             }
         };
-        budget.charge(matcher.work(text))?;
-        let matches = matcher.find(index, text);
+        let matches = matcher.find(index, text, budget)?;
         let no_tags = Tags::default();
         let tags = tags.unwrap_or(&no_tags);
         let separator_bytes = summary.map_or(0, |summary| summary.separator.len());

@@ -64,6 +64,11 @@ impl<T: Default + PartialEq> Column<T> {
         self.set(id, T::default())
     }
 
+    /// Returns true if more than a third of the allocated cells would be unused with `len` values.
+    pub(crate) fn is_sparse_for(&self, len: usize) -> bool {
+        self.capacity > len + len / 2 + CHUNK_LEN
+    }
+
     /// Returns the memory of the column, without the heap allocations of its values.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.capacity * size_of::<T>() + self.chunks.capacity() * size_of::<Chunk<T>>()

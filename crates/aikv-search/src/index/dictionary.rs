@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use aikv_sys::prefetch::prefetch;
-use roaring::RoaringBitmap;
 
 use super::column::btree_bytes;
 use super::id_table::IdTable;
@@ -18,7 +17,7 @@ use super::text::DERIVED_MARK;
 /// The array of slots grows in chunks, so that no write has to copy the whole array.
 const CHUNK_LEN: usize = 1024;
 
-/// The position of a term in the dictionary. The slot of a removed term is reused.
+/// The position of a term in the dictionary. A removal moves the last term into the gap.
 #[derive(Clone, Copy, Default)]
 pub(super) struct TermId(u32);
 
@@ -61,12 +60,18 @@ impl Slots {
         self.len += 1;
         id
     }
+
+    fn pop(&mut self) -> Option<Slot> {
+        let slot = self.chunks.last_mut()?.pop()?;
+        self.chunks.pop_if(|chunk| chunk.is_empty());
+        self.len -= 1;
+        Some(slot)
+    }
 }
 
 /// Maps each term to its posting list, and keeps the words sorted for pattern searches.
 pub(super) struct Dictionary {
     slots: Slots,
-    free: RoaringBitmap,
     ids: IdTable,
     /// All terms except the empty word and the derived terms (stems, phonetic codes and synonym groups).
     words: BTreeSet<SmallBytes>,
@@ -84,12 +89,12 @@ fn heap_bytes(term: &SmallBytes) -> usize {
 
 impl Dictionary {
     pub(super) fn new(seed: u64) -> Dictionary {
-        let (slots, free, words) = Default::default();
-        Dictionary { slots, free, ids: IdTable::new(seed), words, term_heap_bytes: 0 }
+        let (slots, words) = Default::default();
+        Dictionary { slots, ids: IdTable::new(seed), words, term_heap_bytes: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.slots.len as usize - self.free.len() as usize
+        self.slots.len as usize
     }
 
     #[inline]
@@ -114,8 +119,7 @@ impl Dictionary {
     }
 
     fn add(&mut self, term: SmallBytes) -> TermId {
-        let id = self.free.min().unwrap_or_else(|| self.slots.grow());
-        self.free.remove(id);
+        let id = self.slots.grow();
         self.term_heap_bytes += heap_bytes(&term);
         if is_word(&term) {
             self.words.insert(term.clone());
@@ -125,19 +129,24 @@ impl Dictionary {
         TermId(id)
     }
 
-    pub(super) fn remove(&mut self, id: TermId) {
-        let Slot { term, .. } = std::mem::take(self.slots.get_mut(id.0));
-        self.term_heap_bytes -= heap_bytes(&term);
-        self.words.remove(&term);
-        self.ids.remove(&term, id.0);
-        self.free.insert(id.0);
+    /// Removes a term and gives its ID to the last term.
+    pub(super) fn swap_remove(&mut self, id: TermId) {
+        for id in [id.0, self.slots.len - 1] {
+            self.ids.remove(id, |id| &self.slots.get(id).term);
+        }
+        let Some(mut slot) = self.slots.pop() else { return };
+        if self.has_slot(id) {
+            std::mem::swap(&mut slot, self.slots.get_mut(id.0));
+            self.ids.insert(id.0, |id| &self.slots.get(id).term);
+        }
+        self.term_heap_bytes -= heap_bytes(&slot.term);
+        self.words.remove(&slot.term);
         if self.len() == 0 {
-            (self.slots, self.free) = Default::default();
             self.ids.clear();
         }
     }
 
-    /// Returns false if `id` lies beyond the last slot. A slot without a term has an empty posting list.
+    /// Returns false if `id` lies beyond the last slot.
     pub(super) fn has_slot(&self, id: TermId) -> bool {
         id.0 < self.slots.len
     }

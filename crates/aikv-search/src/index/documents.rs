@@ -7,8 +7,8 @@
 //! 3. *Purged*: the columns are cleared, and only text postings mention the ID.
 //! 4. *Free*: a sweep has removed the postings, and the ID can be assigned again.
 //!
-//! Reusing free IDs keeps the range of IDs dense. Renumbering the documents would do so too, but would have
-//! to wait until all queries and cursors have finished.
+//! Reusing free IDs keeps the range of IDs dense. If many documents are deleted, those with the highest IDs
+//! are indexed again under free IDs, so that the columns can shrink.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -171,7 +171,7 @@ impl Documents {
     /// Removes a live document. If no snapshot contains it, returns its ID, and the caller must purge
     /// the document now. Otherwise, queues the ID for `next_to_purge` and returns `None`.
     pub(super) fn retire(&mut self, id: DocId) -> Option<DocId> {
-        self.ids_by_key.remove(key_of(&self.keys, id), id.0);
+        self.ids_by_key.remove(id.0, |id| key_of(&self.keys, DocId(id)));
         self.total_length -= u64::from(self.norms(id).length);
         self.live_mut().remove(id.0);
         self.keep_for_snapshot(id)
@@ -208,6 +208,18 @@ impl Documents {
 
     pub(super) fn recycle(&mut self, ids: RoaringBitmap) {
         self.free |= ids;
+    }
+
+    /// Returns a document that should move to a lower ID. A snapshot would keep both versions.
+    pub(super) fn misplaced(&self) -> Option<DocId> {
+        let (lowest_free, highest) = (self.free.min()?, self.live.max()?);
+        let is_sparse = lowest_free < highest && self.keys.is_sparse_for(self.live.len() as usize);
+        (is_sparse && !self.is_in_snapshot(DocId(highest))).then_some(DocId(highest))
+    }
+
+    /// Makes the next update of a document assign a new ID, as if its text had changed.
+    pub(super) fn invalidate_text(&mut self, id: DocId) {
+        self.text_fingerprints.set(id, self.text_fingerprint(id).wrapping_add(1));
     }
 
     pub(super) fn key(&self, id: DocId) -> &[u8] {

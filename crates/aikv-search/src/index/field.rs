@@ -1,10 +1,11 @@
 //! The data that an index keeps for one field of its schema.
 
+use aikv_sys::budget::Budget;
 use roaring::RoaringBitmap;
 
 use super::column::Column;
 use super::postings::FieldMask;
-use super::record::{self, IndexingError, Text};
+use super::record::{self, ENTRY_WORK, IndexingError, Text, charge_entry};
 use super::shape::{Shape, ShapeIndex};
 use super::small_bytes::SmallBytes;
 use super::value_index::{Tag, ValueIndex, decode_number};
@@ -123,15 +124,20 @@ impl FieldIndex {
         self.sort_key(id).or_else(first_tag).map(ColumnValue::String)
     }
 
-    /// Validates `values`. `current` is the document's ID, if it has one.
+    /// Validates `values`, and charges `limit` for storing them. `current` is the document's ID, if it has
+    /// one.
     pub(super) fn read<'a>(
         &self,
         field: &Field,
         key_type: KeyType,
         values: Vec<Value<'a>>,
         current: Option<DocId>,
+        limit: &Budget,
     ) -> Result<FieldRecord<'a>, IndexingError> {
         let is_missing = values.is_empty() && field.flags.contains(FieldFlags::INDEX_MISSING);
+        if !matches!(self.store, Store::Ignored) {
+            limit.charge(1 + record::reading_steps(&values))?;
+        }
         let mut sort_key = None;
         let mut strings = |values| -> Result<Vec<Text<'a>>, IndexingError> {
             let texts = record::strings(values, field)?;
@@ -142,16 +148,19 @@ impl FieldIndex {
             (_, Store::Ignored) => Content::None,
             (FieldKind::Text(_), _) => Content::Texts(strings(values)?),
             (FieldKind::Tag(options), _) => {
-                Content::Tags(record::tags(&strings(values)?, *options, field.flags))
+                Content::Tags(record::tags(&strings(values)?, *options, field.flags, limit)?)
             }
             (FieldKind::Numeric, _) => Content::Keys(record::numbers(values, key_type)?),
             (FieldKind::Geo, _) => Content::Keys(
                 strings(values)?.iter().map(|it| record::geohash(it)).collect::<Result<_, _>>()?,
             ),
-            (FieldKind::GeoShape(system), _) => self.read_shape(&strings(values)?, *system, current)?,
+            (FieldKind::GeoShape(system), _) => {
+                self.read_shape(&strings(values)?, *system, current, limit)?
+            }
             (FieldKind::Vector(options), Store::Vectors(store)) => {
                 let mut vectors = Vec::new();
                 for blob in record::blobs(values, options, key_type)? {
+                    charge_entry(limit, options.dimensions * size_of::<f32>() + store.index().link_bytes())?;
                     let components = decode_blob(&blob, options.element_type);
                     if !components.iter().all(|component| component.is_finite()) {
                         return Err(IndexingError::VectorComponent);
@@ -167,6 +176,10 @@ impl FieldIndex {
         {
             sort_key = None;
         }
+        if let Content::Keys(keys) = &content {
+            keys.iter().try_for_each(|_| charge_entry(limit, 0))?;
+        }
+        limit.allocate(sort_key.as_ref().map_or(0, SmallBytes::heap_bytes))?;
         Ok(FieldRecord { content, sort_key, is_missing })
     }
 
@@ -175,12 +188,17 @@ impl FieldIndex {
         texts: &[Text<'_>],
         system: CoordinateSystem,
         current: Option<DocId>,
+        limit: &Budget,
     ) -> Result<Content<'static>, IndexingError> {
         let shape = match texts {
             [] => return Ok(Content::None),
             [text] => Shape::parse(text, system)?,
             _ => return Err(IndexingError::MultipleShapes),
         };
+        // An unchanged shape is charged too, because a node that rebuilds the index must validate it.
+        let steps = shape.validation_steps();
+        limit.charge(steps).inspect_err(|_| limit.spend(steps))?;
+        charge_entry(limit, shape.memory_bytes())?;
         if current.and_then(|id| self.shapes()?.get(id)) != Some(&shape) {
             shape.validate()?;
         }
@@ -204,17 +222,19 @@ impl FieldIndex {
 
     /// Replaces everything but the text postings. Passing `FieldRecord::default()` removes the document's
     /// values from this field.
-    pub(super) fn set(&mut self, id: DocId, record: FieldRecord<'_>) {
+    pub(super) fn set(&mut self, id: DocId, record: FieldRecord<'_>, work: &Budget) {
+        let old_tags = self.tags().map_or(0, |tags| tags.values(id).len());
+        work.spend(4 + ENTRY_WORK * (old_tags + self.keys().map_or(0, |keys| keys.values(id).len())));
         match (&mut self.store, record.content) {
             (Store::Ignored | Store::Text(_), _) => {}
             (Store::Tags(store), Content::Tags(tags)) => store.set(id, tags),
             (Store::Tags(store), _) => store.set(id, Vec::new()),
             (Store::Numbers(store) | Store::Points(store), Content::Keys(keys)) => store.set(id, keys),
             (Store::Numbers(store) | Store::Points(store), _) => store.set(id, Vec::new()),
-            (Store::Shapes(store), Content::Shape(shape)) => store.set(id, Some(shape)),
-            (Store::Shapes(store), _) => store.set(id, None),
-            (Store::Vectors(store), Content::Vectors(vectors)) => store.set(id, &vectors),
-            (Store::Vectors(store), _) => store.set(id, &[]),
+            (Store::Shapes(store), Content::Shape(shape)) => store.set(id, Some(shape), work),
+            (Store::Shapes(store), _) => store.set(id, None, work),
+            (Store::Vectors(store), Content::Vectors(vectors)) => store.set(id, &vectors, work),
+            (Store::Vectors(store), _) => store.set(id, &[], work),
         }
         self.sort_key_heap_bytes += record.sort_key.as_ref().map_or(0, SmallBytes::heap_bytes);
         self.sort_key_heap_bytes -= self.sort_keys.set(id, record.sort_key).map_or(0, |key| key.heap_bytes());

@@ -51,12 +51,19 @@ impl IdTable {
         self.heap_bytes += table.allocation_size();
     }
 
-    pub(super) fn remove(&mut self, name: &[u8], id: u32) {
-        let hash = xxh3_64_with_seed(name, self.seed);
+    /// Removes an ID whose string `name_of` still returns.
+    pub(super) fn remove<'a>(&mut self, id: u32, name_of: impl Fn(u32) -> &'a [u8]) {
+        let hash_of = |id: &u32| xxh3_64_with_seed(name_of(*id), self.seed);
+        let hash = hash_of(&id);
         if let Some(table) = self.tables.get_mut(table_number(hash))
             && let Ok(entry) = table.find_entry(hash, |other| *other == id)
         {
             entry.remove();
+            if table.len() < table.capacity() / 4 {
+                self.heap_bytes -= table.allocation_size();
+                table.shrink_to(2 * table.len(), hash_of);
+                self.heap_bytes += table.allocation_size();
+            }
         }
     }
 

@@ -251,21 +251,33 @@ impl Index {
         self.text.words(from)
     }
 
-    /// Counts the live documents that contain `word` in `field`, or in any field if `field` is `None`. Reads
-    /// the word's entire posting list.
-    pub(crate) fn term_document_count(&self, word: &[u8], field: Option<FieldId>) -> u64 {
-        let mask = field.map_or(FieldMask::MAX, |field| self.field(field).text_mask());
-        let entries = self.text.postings(word).into_iter().flat_map(|postings| postings.iter());
-        entries
-            .filter(|it| self.is_in_vocabulary(it.id) && Posting::decode(it.body).fields & mask != 0)
-            .count() as u64
+    /// Counts the live documents that contain `word`. With `fields`, returns the highest count of any one of
+    /// those fields.
+    pub(crate) fn term_document_count(&self, word: &[u8], fields: Option<&[FieldId]>, work: &Budget) -> u64 {
+        let Some(fields) = fields else { return self.live_postings(word, work).count() as u64 };
+        work.spend(fields.len());
+        let mask = fields.iter().fold(0, |mask, field| mask | self.field(*field).text_mask());
+        let mut counts = [0; FieldMask::BITS as usize];
+        for mut bits in self.live_postings(word, work).map(|posting| posting.fields & mask) {
+            while bits != 0 {
+                counts[bits.trailing_zeros() as usize] += 1;
+                bits &= bits - 1;
+            }
+        }
+        counts.into_iter().max().unwrap_or(0)
     }
 
     /// Returns true if a live document has the word.
-    pub(crate) fn has_word(&self, word: &[u8]) -> bool {
-        self.text
-            .postings(word)
-            .is_some_and(|postings| postings.iter().any(|it| self.is_in_vocabulary(it.id)))
+    pub(crate) fn has_word(&self, word: &[u8], work: &Budget) -> bool {
+        self.live_postings(word, work).next().is_some()
+    }
+
+    fn live_postings(&self, word: &[u8], work: &Budget) -> impl Iterator<Item = Posting<'_>> {
+        let entries = self.text.postings(word).into_iter().flat_map(|postings| postings.iter());
+        entries
+            .inspect(|_| work.spend(2))
+            .filter(|it| self.is_in_vocabulary(it.id))
+            .map(|it| Posting::decode(it.body))
     }
 
     /// Returns the distinct tags of the live documents in byte order, starting at `from`.

@@ -279,6 +279,9 @@ impl LongList {
             }
             _ => self.replace(position, 1, [block]),
         }
+        if self.blocks.len() < self.blocks.capacity() / 4 {
+            self.blocks.shrink_to_fit();
+        }
     }
 }
 

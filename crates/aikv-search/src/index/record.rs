@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use aikv_sys::budget::{Budget, Exceeded};
 use aikv_sys::util::geohash::{self, LATITUDE_MAX, LONGITUDE_MAX, Point};
 use aikv_sys::util::num::{parse_f64, parse_f64_lax};
 
@@ -16,6 +17,10 @@ use crate::schema::{Field, FieldFlags, FieldKind, KeyType, Schema, TagOptions, V
 const MAX_GEO_BYTES: usize = 128;
 /// The most bytes of a value that an error message quotes.
 const MAX_QUOTED_BYTES: usize = 128;
+/// The work of adding an entry to an index structure, or of removing one.
+pub(super) const ENTRY_WORK: usize = 60;
+/// The memory of such an entry, without its content.
+const ENTRY_BYTES: usize = 96;
 
 /// The reason why a document is left out of an index. FT.INFO reports the `Display` text.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -74,6 +79,37 @@ pub enum IndexingError {
     /// A JSON value does not suit a NUMERIC field.
     #[error("SEARCH_VALUE_BAD NUMERIC fields can only contain numeric or nulls")]
     NotNumber,
+    /// The document exceeds the fixed limit on work.
+    #[error("The document needs too much work to index")]
+    TooMuchWork,
+    /// The document exceeds the fixed limit on memory.
+    #[error("The document needs too much memory to index")]
+    TooMuchMemory,
+}
+
+impl From<Exceeded> for IndexingError {
+    fn from(limit: Exceeded) -> IndexingError {
+        match limit {
+            Exceeded::Work => IndexingError::TooMuchWork,
+            Exceeded::Memory => IndexingError::TooMuchMemory,
+        }
+    }
+}
+
+/// Pays for one entry in an index structure, such as a tag or a vector, that has `bytes` of content.
+pub(super) fn charge_entry(limit: &Budget, bytes: usize) -> Result<(), Exceeded> {
+    limit.allocate(ENTRY_BYTES + bytes)?;
+    limit.charge(ENTRY_WORK + bytes / 8)
+}
+
+/// Returns the work of parsing or hashing `values`, or of converting them to lowercase.
+pub(crate) fn reading_steps(values: &[Value<'_>]) -> usize {
+    let steps = |value: &Value<'_>| match value {
+        Value::String(text) => 4 + text.len() / if text.is_ascii() { 4 } else { 1 },
+        Value::Array(elements) => reading_steps(elements),
+        _ => 1,
+    };
+    values.iter().map(steps).sum()
 }
 
 pub(super) type Text<'a> = Cow<'a, [u8]>;
@@ -118,12 +154,20 @@ pub(crate) fn strings<'a>(values: Vec<Value<'a>>, field: &Field) -> Result<Vec<T
     flatten(values).map(string).collect()
 }
 
-pub(super) fn tags(texts: &[Text<'_>], options: TagOptions, flags: FieldFlags) -> Vec<Tag> {
+pub(super) fn tags(
+    texts: &[Text<'_>],
+    options: TagOptions,
+    flags: FieldFlags,
+    limit: &Budget,
+) -> Result<Vec<Tag>, Exceeded> {
     let parts = texts.iter().flat_map(|text| text.split(move |byte| Some(*byte) == options.separator));
     parts
         .map(|tag| if options.separator.is_some() { tag.trim_ascii() } else { tag })
         .filter(|tag| !tag.is_empty() || flags.contains(FieldFlags::INDEX_EMPTY))
-        .map(|tag| if options.case_sensitive { Tag::from(tag) } else { Tag::from(&*fold_case(tag)) })
+        .map(|tag| {
+            charge_entry(limit, tag.len())?;
+            Ok(if options.case_sensitive { Tag::from(tag) } else { Tag::from(&*fold_case(tag)) })
+        })
         .collect()
 }
 
@@ -194,21 +238,29 @@ fn array_to_blob(elements: &[Value<'_>], options: &VectorOptions) -> Result<Vec<
 }
 
 /// Reads the score, language and payload. As in Redis, an invalid value selects the default.
-pub(super) fn metadata(schema: &Schema, document: &dyn Document) -> Metadata {
-    let first =
-        |attribute, path: &Option<Vec<u8>>| document.values(attribute, path.as_ref()?).into_iter().next();
-    let string = |attribute, path: &Option<Vec<u8>>| match first(attribute, path)? {
-        Value::String(text) => Some(text),
-        _ => None,
+pub(super) fn metadata(
+    schema: &Schema,
+    document: &dyn Document,
+    limit: &Budget,
+) -> Result<Metadata, Exceeded> {
+    let first = |attribute, path: &Option<Vec<u8>>| -> Result<_, Exceeded> {
+        let Some(path) = path else { return Ok(None) };
+        let value = document.values(attribute, path, limit)?.into_iter().next();
+        if let Some(Value::String(text)) = &value {
+            charge_entry(limit, text.len())?;
+        }
+        Ok(value)
     };
-    let score = match first(Attribute::Score, &schema.score_field) {
+    let string = |value| if let Some(Value::String(text)) = value { Some(text) } else { None };
+    let score = match first(Attribute::Score, &schema.score_field)? {
         Some(Value::Number(score)) => Some(score),
         Some(Value::String(text)) => parse_f64(&text),
         _ => None,
     };
-    Metadata {
+    Ok(Metadata {
         score: score.map(|score| score as f32).filter(|score| score.is_finite()),
-        language: string(Attribute::Language, &schema.language_field).and_then(|name| Language::parse(&name)),
-        payload: string(Attribute::Payload, &schema.payload_field).map(|payload| payload.into()),
-    }
+        language: string(first(Attribute::Language, &schema.language_field)?)
+            .and_then(|it| Language::parse(&it)),
+        payload: string(first(Attribute::Payload, &schema.payload_field)?).map(|payload| payload.into()),
+    })
 }

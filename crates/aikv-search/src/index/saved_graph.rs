@@ -18,8 +18,6 @@ use crate::work::Progress;
 
 /// The work of copying the links of one node.
 const COPY_WORK: usize = 100;
-/// The work of finding new links for one node.
-const REPAIR_WORK: usize = 2_000;
 
 /// The bytes of a saved graph are invalid, so its links must be computed again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -178,7 +176,7 @@ impl PendingGraph {
         while !work.is_exhausted() {
             work.spend(match self.import.step(index, links, &self.nodes) {
                 ImportStep::Copied => COPY_WORK,
-                ImportStep::Repaired => REPAIR_WORK,
+                ImportStep::Repaired => index.link_steps() / 8,
                 ImportStep::Finished => return Progress::Done,
             });
         }

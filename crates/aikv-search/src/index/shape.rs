@@ -2,19 +2,25 @@
 //!
 //! Edges are straight lines in both coordinate systems. SPHERICAL only restricts the range of coordinates.
 
+use aikv_sys::budget::{Budget, Exceeded};
 use geo::{Coord, Geometry, LineString, Point, Polygon, Relate, Validation};
 use rstar::primitives::{GeomWithData, Rectangle};
-use rstar::{AABB, Envelope, RTree};
+use rstar::{AABB, Envelope, RTree, SelectionFunction};
 
 use super::DocId;
 use super::column::Column;
 use crate::query::ShapeRelation;
 use crate::schema::CoordinateSystem;
+use crate::work::MAX_DOCUMENT_STEPS;
 
 /// Validating a polygon can take quadratic time, and cannot be interrupted.
 const MAX_POINTS: usize = 4_096;
 /// Products of larger coordinates could overflow.
 const MAX_FLAT_COORDINATE: f64 = 1e50;
+/// The work that relating two rings takes for each pair of edges that may cross.
+const CROSSING_WORK: usize = 100;
+/// Up to this many pairs of edges, counting the crossings is not worth the time.
+const MAX_UNCOUNTED_PAIRS: usize = 4_096;
 
 /// The reason why the well-known text of a shape was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -77,27 +83,71 @@ impl Shape {
         if self.geometry.is_valid() { Ok(()) } else { Err(ShapeError::Invalid) }
     }
 
-    /// Tests whether this shape has `relation` to `other`. Returns the result and the work that the test
-    /// took.
-    pub(crate) fn relates(&self, relation: ShapeRelation, other: &Shape) -> (bool, usize) {
+    /// Estimates the work of [`Shape::validate`], which compares all pairs of edges and relates all pairs of
+    /// rings.
+    pub(crate) fn validation_steps(&self) -> usize {
+        let holes = self.rings().count().saturating_sub(1);
+        let crossings = if holes == 0 { 0 } else { self.crossing_steps(self, |ring, other| ring < other) };
+        self.point_count * (self.point_count / 2 + 20 * (1 + holes)) + crossings
+    }
+
+    fn rings(&self) -> impl Iterator<Item = &LineString> {
+        let polygon = if let Geometry::Polygon(polygon) = &self.geometry { Some(polygon) } else { None };
+        polygon.into_iter().flat_map(|it| std::iter::once(it.exterior()).chain(it.interiors()))
+    }
+
+    /// Returns the bounding box of each edge, with the number of its ring.
+    fn edges(&self) -> RTree<GeomWithData<Rectangle<[f64; 2]>, u32>> {
+        let edges = self.rings().zip(0..).flat_map(|(ring, number)| {
+            let bounds = ring.lines().map(|edge| Rectangle::from_corners(edge.start.into(), edge.end.into()));
+            bounds.map(move |bounds| GeomWithData::new(bounds, number))
+        });
+        RTree::bulk_load(edges.collect())
+    }
+
+    /// Estimates the work for the edges that may cross, in the pairs of rings that `is_counted` selects.
+    fn crossing_steps(&self, other: &Shape, is_counted: fn(u32, u32) -> bool) -> usize {
+        let all_pairs = self.point_count * other.point_count;
+        if all_pairs <= MAX_UNCOUNTED_PAIRS {
+            return all_pairs * 4;
+        }
+        let (edges, other_edges) = (self.edges(), other.edges());
+        let pairs = edges.intersection_candidates_with_other_tree(&other_edges);
+        let pairs = pairs.filter(|(edge, other)| is_counted(edge.data, other.data));
+        pairs.take(MAX_DOCUMENT_STEPS / CROSSING_WORK).count() * CROSSING_WORK
+    }
+
+    /// Tests whether this shape has `relation` to `other`, unless that takes more than `max_steps`.
+    pub(crate) fn relates(
+        &self,
+        relation: ShapeRelation,
+        other: &Shape,
+        max_steps: usize,
+        work: &Budget,
+    ) -> Result<bool, Exceeded> {
         if !self.bounds.intersects(&other.bounds) {
-            return (relation == ShapeRelation::Disjoint, 2);
+            return Ok(relation == ShapeRelation::Disjoint);
+        }
+        let steps =
+            300 + 50 * (self.point_count + other.point_count) + self.crossing_steps(other, |_, _| true);
+        work.spend(steps);
+        if steps > max_steps.min(MAX_DOCUMENT_STEPS) {
+            return Err(Exceeded::Work);
         }
         let matrix = self.geometry.relate(&other.geometry);
-        let holds = match relation {
+        Ok(match relation {
             ShapeRelation::Within => matrix.is_within(),
             ShapeRelation::Contains => matrix.is_contains(),
             ShapeRelation::Intersects => matrix.is_intersects(),
             ShapeRelation::Disjoint => matrix.is_disjoint(),
-        };
-        (holds, 300 + 50 * (self.point_count + other.point_count))
+        })
     }
 
     pub(crate) fn point_count(&self) -> usize {
         self.point_count
     }
 
-    fn memory_bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Shape>() + 2 * size_of::<TreeEntry>() + self.point_count * size_of::<Coord>()
     }
 
@@ -126,6 +176,24 @@ fn parse_coordinates(text: &str, system: CoordinateSystem) -> Result<Coord, Shap
 
 type TreeEntry = GeomWithData<Rectangle<[f64; 2]>, DocId>;
 
+/// Finds the entry of a document and counts the work. If many shapes are equal, the search visits them all.
+struct EntrySearch<'a> {
+    id: DocId,
+    bounds: AABB<[f64; 2]>,
+    work: &'a Budget,
+}
+
+impl SelectionFunction<TreeEntry> for EntrySearch<'_> {
+    fn should_unpack_parent(&self, envelope: &AABB<[f64; 2]>) -> bool {
+        self.work.spend(8);
+        envelope.contains_envelope(&self.bounds)
+    }
+
+    fn should_unpack_leaf(&self, entry: &TreeEntry) -> bool {
+        entry.data == self.id
+    }
+}
+
 /// The shapes of one field, with an R-tree of their bounding boxes.
 #[derive(Default)]
 pub(crate) struct ShapeIndex {
@@ -139,10 +207,10 @@ impl ShapeIndex {
         self.shapes.get(id)?.as_deref()
     }
 
-    pub(super) fn set(&mut self, id: DocId, shape: Option<Box<Shape>>) {
+    pub(super) fn set(&mut self, id: DocId, shape: Option<Box<Shape>>, work: &Budget) {
         if let Some(previous) = self.shapes.take(id) {
             self.heap_bytes -= previous.memory_bytes();
-            self.tree.remove(&previous.tree_entry(id));
+            self.tree.remove_with_selection_function(EntrySearch { id, bounds: previous.bounds, work });
         }
         if let Some(shape) = shape {
             self.heap_bytes += shape.memory_bytes();

@@ -5,7 +5,7 @@ use super::field::Store;
 use super::record::IndexingError;
 use crate::schema::FieldId;
 
-/// The documents that were left out of an index because of an invalid value.
+/// The documents that were left out of an index because of an invalid value or their cost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Failures {
     /// The number of failed attempts, which can include one key several times.
@@ -77,7 +77,7 @@ impl Index {
             positions: text.positions,
             text_bytes: self.text.memory_bytes() + self.synonyms.memory_bytes(),
             position_bytes: text.positions as usize,
-            doc_table_bytes: self.documents.table_bytes(),
+            doc_table_bytes: self.documents.table_bytes() + self.text.size_table_bytes(),
             key_table_bytes: self.documents.key_table_bytes(),
             sweeps: self.garbage.finished_sweeps,
             swept_bytes: text.swept_bytes,

@@ -4,12 +4,13 @@
 //! those words. These derived terms start with a byte that UTF-8 never uses. They therefore sort after all
 //! words and never collide with a word.
 
-use aikv_sys::budget::Budget;
+use aikv_sys::budget::{Budget, Exceeded};
 use std::ops::Bound;
 
 use hashbrown::HashMap;
 use roaring::RoaringBitmap;
 
+use super::column::Column;
 use super::dictionary::{Dictionary, TermId};
 use super::documents::Norms;
 use super::postings::{Draft, Entry, FieldMask, Postings};
@@ -23,6 +24,15 @@ use crate::work::Progress;
 pub(crate) const DERIVED_MARK: u8 = 0xff;
 /// The weight of a stem relative to its word, as in Redis.
 const STEM_WEIGHT: f64 = 0.2;
+/// The work for each occurrence of a term, and for the stem and the phonetic code of a word.
+const OCCURRENCE_WORK: usize = 6;
+const STEM_WORK: usize = 20;
+const PHONETIC_WORK: usize = 80;
+/// The work and the memory for each distinct term of a document, if the term is new to the index.
+const TERM_WORK: usize = 80;
+const TERM_BYTES: usize = 128;
+/// Postings of purged documents below this size are no reason for a sweep.
+const MIN_DEAD_BYTES: usize = 256 << 10;
 
 /// The kinds of derived terms, with the prefixes that Redis shows for them.
 #[derive(Clone, Copy)]
@@ -53,6 +63,7 @@ pub(super) struct Analyzer<'a> {
     pub(super) language: Language,
     pub(super) cjk_runs: CjkRuns,
     pub(super) output: DocumentTerms,
+    pub(super) limit: &'a Budget,
 }
 
 /// Collects the terms of one document before they enter the posting lists.
@@ -93,8 +104,9 @@ impl Analyzer<'_> {
         options: TextOptions,
         mask: FieldMask,
         texts: &[impl AsRef<[u8]>],
-    ) {
+    ) -> Result<(), Exceeded> {
         for (number, text) in texts.iter().map(AsRef::as_ref).enumerate() {
+            self.limit.charge(1 + text.len())?;
             self.output.reserve_for(text);
             if number > 0 {
                 // The gap keeps a phrase from matching across the elements of an array.
@@ -102,12 +114,12 @@ impl Analyzer<'_> {
                 self.output.position = self.output.position.saturating_add(gap);
             }
             if text.is_empty() && field.flags.contains(FieldFlags::INDEX_EMPTY) {
-                self.add_word(text, options, mask);
+                self.add_word(text, options, mask)?;
             }
             if self.cjk_runs == CjkRuns::Whole && !text.is_ascii() {
                 let stop_words = self.stop_words;
                 for word in analysis::whole_words(text).filter(|word| !stop_words.contains(word)) {
-                    self.add_word(&word, options, mask);
+                    self.add_word(&word, options, mask)?;
                 }
                 continue;
             }
@@ -115,18 +127,40 @@ impl Analyzer<'_> {
                 if self.stop_words.contains(&token.text) {
                     continue;
                 }
-                self.add_word(&token.text, options, mask);
+                self.add_word(&token.text, options, mask)?;
                 if let Some(pair) = analysis::cjk_pair(text, &token) {
-                    self.output.add(SmallBytes::new(pair), mask, options.weight);
+                    self.add_term(SmallBytes::new(pair), mask, options.weight, 1)?;
                 }
             }
         }
+        Ok(())
     }
 
-    fn add_word(&mut self, word: &[u8], options: TextOptions, mask: FieldMask) {
+    /// Like [`DocumentTerms::add`], but charges for `forms` terms of this size.
+    fn add_term(
+        &mut self,
+        term: SmallBytes,
+        mask: FieldMask,
+        weight: f64,
+        forms: usize,
+    ) -> Result<u32, Exceeded> {
+        let (len, known_terms) = (term.len(), self.output.drafts.len());
+        self.limit.charge(OCCURRENCE_WORK + len)?;
+        let frequency = self.output.add(term, mask, weight);
+        if self.output.drafts.len() > known_terms {
+            self.limit.charge(forms * TERM_WORK)?;
+            self.limit.allocate(forms * TERM_BYTES + 2 * len)?;
+        }
+        Ok(frequency)
+    }
+
+    fn add_word(&mut self, word: &[u8], options: TextOptions, mask: FieldMask) -> Result<(), Exceeded> {
+        // Every word pays for a stem and a phonetic code, because the minimum lengths differ between nodes.
+        let (stems, codes) = (usize::from(!options.no_stem), usize::from(options.phonetic));
+        self.limit.charge(stems * STEM_WORK + codes * PHONETIC_WORK)?;
+        self.output.position = self.output.position.saturating_add(1);
+        let frequency = self.add_term(SmallBytes::new(word), mask, options.weight, 1 + stems + codes)?;
         let output = &mut self.output;
-        output.position = output.position.saturating_add(1);
-        let frequency = output.add(SmallBytes::new(word), mask, options.weight);
         output.norms.length = output.norms.length.saturating_add(frequency);
         if !options.no_stem
             && word.len() >= self.settings.min_stem_len
@@ -141,8 +175,9 @@ impl Analyzer<'_> {
             output.add(Derived::Phonetic.term(&code), mask, options.weight);
         }
         for group in self.synonyms.groups_of(word) {
-            output.add(Derived::Synonym.term(group), mask, options.weight);
+            self.add_term(Derived::Synonym.term(group), mask, options.weight, 1)?;
         }
+        Ok(())
     }
 }
 
@@ -179,11 +214,17 @@ impl TextCounters {
 pub(crate) struct TextIndex {
     dictionary: Dictionary,
     counters: TextCounters,
+    /// The size of the terms and postings of each document that has not been purged, and their sum.
+    sizes: Column<u32>,
+    live_bytes: usize,
+    /// The sum of the sizes that were purged since the start of the last sweep.
+    dead_bytes: usize,
 }
 
 impl TextIndex {
     pub(super) fn new(seed: u64) -> TextIndex {
-        TextIndex { dictionary: Dictionary::new(seed), counters: TextCounters::default() }
+        let (counters, sizes) = Default::default();
+        TextIndex { dictionary: Dictionary::new(seed), counters, sizes, live_bytes: 0, dead_bytes: 0 }
     }
 
     pub(crate) fn postings(&self, term: &[u8]) -> Option<&Postings> {
@@ -197,6 +238,9 @@ impl TextIndex {
 
     pub(super) fn insert(&mut self, id: DocId, document: DocumentTerms, flags: IndexFlags) -> Norms {
         let DocumentTerms { mut drafts, norms, .. } = document;
+        let size: usize = drafts.iter().map(|(term, draft)| term.len() + draft.positions.len()).sum();
+        self.sizes.set(id, size as u32);
+        self.live_bytes += size;
         // Most of the time goes to cache misses. Running each stage as a separate short loop lets the CPU
         // overlap those misses.
         drafts.keys().for_each(|term| self.dictionary.prefetch(term));
@@ -219,6 +263,23 @@ impl TextIndex {
         norms
     }
 
+    /// Counts the postings of a document as garbage.
+    pub(super) fn purge(&mut self, id: DocId) {
+        let size = self.sizes.take(id) as usize;
+        self.live_bytes -= size;
+        self.dead_bytes += size;
+    }
+
+    /// Returns true if the garbage exceeds the live postings divided by `divisor`.
+    pub(super) fn has_dead_share(&self, divisor: usize) -> bool {
+        self.dead_bytes > MIN_DEAD_BYTES.max(self.live_bytes / divisor)
+    }
+
+    pub(super) fn start_sweep(&mut self) -> SweepCursor {
+        self.dead_bytes = 0;
+        SweepCursor::default()
+    }
+
     /// Removes the documents in `dead` from all posting lists. Also removes each term whose list becomes
     /// empty.
     pub(super) fn sweep(
@@ -239,17 +300,24 @@ impl TextIndex {
     fn sweep_block(&mut self, dead: &RoaringBitmap, cursor: SweepCursor, work: &Budget) -> SweepCursor {
         let postings = self.dictionary.postings_mut(cursor.term);
         let swept = self.counters.track(postings, |postings| postings.sweep_block(cursor.id, dead));
-        work.spend(4 + swept.visited * if swept.removed > 0 { 4 } else { 1 });
+        work.spend(
+            4 + swept.visited * if swept.removed > 0 { 4 } else { 1 } + swept.removed_positions as usize / 4,
+        );
         self.counters.records -= swept.removed;
         self.counters.positions -= swept.removed_positions;
         if swept.removed > 0 && postings.block_count() == 0 {
-            work.spend(50);
-            self.dictionary.remove(cursor.term);
+            work.spend(TERM_WORK);
+            self.dictionary.swap_remove(cursor.term);
+            return SweepCursor { id: 0, ..cursor };
         }
         match swept.next_id {
             Some(id) => SweepCursor { id, ..cursor },
             None => SweepCursor { term: cursor.term.next(), id: 0 },
         }
+    }
+
+    pub(super) fn size_table_bytes(&self) -> usize {
+        self.sizes.memory_bytes()
     }
 
     pub(super) fn term_count(&self) -> usize {

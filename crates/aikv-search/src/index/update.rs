@@ -5,7 +5,7 @@
 //! change of its text, because the old postings cannot be found without the old text. The other is a change
 //! while a query can read the document.
 
-use aikv_sys::budget::Budget;
+use aikv_sys::budget::{Budget, Exceeded};
 use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -17,17 +17,15 @@ use super::vector::VectorField;
 use super::{Change, DocId, Index};
 use crate::document::{Attribute, Document};
 use crate::schema::{FieldId, FieldKind};
-use crate::work::Progress;
+use crate::work::{Progress, within_document_limit};
 
 /// A sweep reads all postings, so a sweep starts only when the number of purged IDs reaches the number of
-/// live IDs divided by this constant.
+/// live IDs divided by this constant, or when the sizes of their postings have that ratio.
 const LIVE_PER_PURGED: u64 = 4;
 /// The minimum number of purged IDs for a sweep while the index has live documents. Purged IDs are not reused
 /// before a sweep, so a small index assigns IDs in ascending order. Documents with equal scores therefore
 /// stay in insertion order.
 const MIN_PURGED: u64 = 256;
-/// The work of linking one vector.
-const LINK_WORK: usize = 20_000;
 
 /// The IDs that only text postings still mention.
 #[derive(Default)]
@@ -60,15 +58,34 @@ struct Record<'a> {
 
 impl Index {
     /// Indexes the current value of a key. If no indexed value has changed, only the expire time is updated.
+    /// Spends the cost on `work`, which does not affect the result.
     ///
     /// # Errors
-    /// If a value is invalid, the whole document is left out of the index and the failure is counted.
-    pub fn update(&mut self, key: &[u8], document: &dyn Document) -> Result<Change, IndexingError> {
+    /// If a value is invalid or the document is too expensive, the whole document is left out of the index
+    /// and the failure is counted.
+    pub fn update(
+        &mut self,
+        key: &[u8],
+        document: &dyn Document,
+        work: &Budget,
+    ) -> Result<Change, IndexingError> {
+        self.try_update(key, document, work).inspect_err(|error| self.reject(key, error, work))
+    }
+
+    /// Leaves a key out of the index and counts an indexing failure.
+    pub fn reject(&mut self, key: &[u8], error: &IndexingError, work: &Budget) {
+        self.failures.record(key, error);
+        self.remove(key, work);
+    }
+
+    fn try_update(
+        &mut self,
+        key: &[u8],
+        document: &dyn Document,
+        work: &Budget,
+    ) -> Result<Change, IndexingError> {
         let current = self.documents.find(key);
-        let record = self.read(key, document, current).inspect_err(|error| {
-            self.failures.record(key, error);
-            self.remove(key);
-        })?;
+        let record = within_document_limit(work, |limit| self.read(key, document, current, limit))?;
         let same_text = current.filter(|id| self.documents.text_fingerprint(*id) == record.text_fingerprint);
         let id = match same_text {
             Some(id) if self.has_record(id, &record) => {
@@ -76,10 +93,10 @@ impl Index {
                 return Ok(Change::Unchanged);
             }
             Some(id) if !self.documents.is_in_snapshot(id) => id,
-            _ => self.assign_id(key, current, &record),
+            _ => self.assign_id(key, current, &record, work)?,
         };
         for (field, values) in self.fields.iter_mut().zip(record.fields) {
-            field.set(id, values);
+            field.set(id, values, work);
         }
         self.documents.set_metadata(id, record.metadata);
         self.documents.set_expire_ms(id, document.expire_ms());
@@ -87,13 +104,13 @@ impl Index {
     }
 
     /// Returns false if the key is not in the index.
-    pub fn remove(&mut self, key: &[u8]) -> bool {
+    pub fn remove(&mut self, key: &[u8], work: &Budget) -> bool {
         let Some(id) = self.documents.find(key) else { return false };
         // Remove the vectors now, even if a running query can still see the document. That query would leave
         // a retired document out of its vector search results anyway.
-        self.vector_fields_mut().for_each(|field| field.set(id, &[]));
+        self.vector_fields_mut().for_each(|field| field.set(id, &[], work));
         if let Some(id) = self.documents.retire(id) {
-            self.purge(id);
+            self.purge(id, work);
         }
         true
     }
@@ -103,14 +120,18 @@ impl Index {
         key: &[u8],
         document: &'a dyn Document,
         current: Option<DocId>,
+        limit: &Budget,
     ) -> Result<Record<'a>, IndexingError> {
+        record::charge_entry(limit, key.len())?;
         let mut fields = Vec::with_capacity(self.fields.len());
         for (number, (field, index)) in self.schema.fields.iter().zip(&mut self.fields).enumerate() {
-            let values = document.values(Attribute::Field(FieldId(number)), &field.path);
-            let record = index.read(field, self.schema.key_type, values, current);
+            let values = document.values(Attribute::Field(FieldId(number)), &field.path, limit);
+            let record = values
+                .map_err(IndexingError::from)
+                .and_then(|values| index.read(field, self.schema.key_type, values, current, limit));
             fields.push(record.inspect_err(|error| index.failures.record(key, error))?);
         }
-        let metadata = record::metadata(&self.schema, document);
+        let metadata = record::metadata(&self.schema, document, limit)?;
         let language = metadata.language.unwrap_or(self.schema.language);
         let context = self.settings.seed ^ (self.synonyms.version() << 20) ^ ((language as u64) << 12);
         let mut text_fingerprint = 0;
@@ -130,21 +151,28 @@ impl Index {
     }
 
     /// Assigns a new ID to a key and indexes its text. The key's vectors keep their graph nodes.
-    fn assign_id(&mut self, key: &[u8], previous: Option<DocId>, record: &Record<'_>) -> DocId {
+    fn assign_id(
+        &mut self,
+        key: &[u8],
+        previous: Option<DocId>,
+        record: &Record<'_>,
+        work: &Budget,
+    ) -> Result<DocId, Exceeded> {
+        let terms = within_document_limit(work, |limit| self.analyze(record, limit))?;
         let unreferenced = previous.and_then(|previous| self.documents.retire(previous));
         let id = self.documents.add(key);
         if let Some(previous) = previous {
             self.vector_fields_mut().for_each(|field| field.transfer(previous, id));
         }
         if let Some(previous) = unreferenced {
-            self.purge(previous);
+            self.purge(previous, work);
         }
-        let norms = self.text.insert(id, self.analyze(record), self.schema.flags);
+        let norms = self.text.insert(id, terms, self.schema.flags);
         self.documents.set_text(id, record.text_fingerprint, norms);
-        id
+        Ok(id)
     }
 
-    fn analyze(&self, record: &Record<'_>) -> DocumentTerms {
+    fn analyze(&self, record: &Record<'_>, limit: &Budget) -> Result<DocumentTerms, Exceeded> {
         let mut analyzer = Analyzer {
             settings: &self.settings,
             stop_words: &self.stop_words,
@@ -152,20 +180,23 @@ impl Index {
             language: record.metadata.language.unwrap_or(self.schema.language),
             cjk_runs: self.schema.cjk_runs(),
             output: DocumentTerms::default(),
+            limit,
         };
         for ((field, index), values) in self.schema.fields.iter().zip(&self.fields).zip(&record.fields) {
             if let (FieldKind::Text(options), Content::Texts(texts), mask @ 1..) =
                 (&field.kind, &values.content, index.text_mask())
             {
-                analyzer.add_field(field, *options, mask, texts);
+                analyzer.add_field(field, *options, mask, texts)?;
             }
         }
-        analyzer.output
+        Ok(analyzer.output)
     }
 
-    fn purge(&mut self, id: DocId) {
+    fn purge(&mut self, id: DocId, work: &Budget) {
+        work.spend(record::ENTRY_WORK);
+        self.text.purge(id);
         for field in &mut self.fields {
-            field.set(id, FieldRecord::default());
+            field.set(id, FieldRecord::default(), work);
         }
         self.documents.purge(id);
         self.garbage.purged.insert(id.0);
@@ -178,29 +209,60 @@ impl Index {
     /// Returns true if [`Index::maintain`] has work. Dropping an execution or its results can create such
     /// work, because retired documents can then be purged.
     pub fn needs_maintenance(&self) -> bool {
+        self.has_garbage() || self.fields.iter().filter_map(FieldIndex::vectors).any(VectorField::can_link)
+    }
+
+    /// Returns true if [`Index::take_misplaced`] has a key.
+    pub fn has_misplaced(&self) -> bool {
+        self.documents.misplaced().is_some()
+    }
+
+    /// Returns a key whose high ID keeps the columns from shrinking. The caller must update the key, which
+    /// then gets a lower ID.
+    pub fn take_misplaced(&mut self) -> Option<Vec<u8>> {
+        let id = self.documents.misplaced()?;
+        self.documents.invalidate_text(id);
+        Some(self.key(id).to_vec())
+    }
+
+    /// Returns true if [`Index::collect_garbage`] has work.
+    pub fn has_garbage(&self) -> bool {
         self.documents.can_purge()
             || self.garbage.sweep.is_some()
             || self.is_sweep_due()
-            || self.fields.iter().filter_map(FieldIndex::vectors).any(VectorField::can_link)
+            || self.fields.iter().filter_map(FieldIndex::vectors).any(VectorField::has_garbage)
     }
 
     fn is_sweep_due(&self) -> bool {
         let (purged, live) = (self.garbage.purged.len(), self.documents.live().len());
-        purged >= MIN_PURGED.max(live / LIVE_PER_PURGED) || (purged > 0 && live == 0)
+        purged >= MIN_PURGED.max(live / LIVE_PER_PURGED)
+            || (purged > 0 && live == 0)
+            || self.text.has_dead_share(LIVE_PER_PURGED as usize)
     }
 
     /// Purges retired documents, sweeps their postings and links vectors. Queries return correct results even
     /// if this function never runs, but the memory of old documents is then not freed.
     pub fn maintain(&mut self, work: &Budget) -> Progress {
+        self.collect_garbage(work);
+        for field in self.vector_fields_mut() {
+            while !work.is_exhausted() && field.can_link() {
+                field.link_next(work);
+            }
+        }
+        if self.needs_maintenance() { Progress::Pending } else { Progress::Done }
+    }
+
+    /// Does the part of the maintenance that frees memory.
+    pub fn collect_garbage(&mut self, work: &Budget) {
         while !work.is_exhausted() && self.documents.can_purge() {
             if let Some(id) = self.documents.next_to_purge() {
-                self.purge(id);
+                self.purge(id, work);
             }
-            work.spend(20 + 40 * self.fields.len());
+            work.spend(20);
         }
         if self.garbage.sweep.is_none() && self.is_sweep_due() {
             let ids = std::mem::take(&mut self.garbage.purged);
-            self.garbage.sweep = Some(Sweep { ids, cursor: SweepCursor::default() });
+            self.garbage.sweep = Some(Sweep { ids, cursor: self.text.start_sweep() });
         }
         if let Some(mut sweep) = self.garbage.sweep.take() {
             match self.text.sweep(&sweep.ids, &mut sweep.cursor, work) {
@@ -211,12 +273,6 @@ impl Index {
                 }
             }
         }
-        for field in self.vector_fields_mut() {
-            while !work.is_exhausted() && field.can_link() {
-                field.link_next();
-                work.spend(LINK_WORK);
-            }
-        }
-        if self.needs_maintenance() { Progress::Pending } else { Progress::Done }
+        self.vector_fields_mut().for_each(|field| field.collect_garbage(work));
     }
 }

@@ -64,6 +64,14 @@ impl IdSet {
         }
     }
 
+    pub(crate) fn contains(&self, id: DocId) -> bool {
+        match self {
+            IdSet::One(only) => *only == id.0,
+            IdSet::Array(ids) => ids.contains(&id.0),
+            IdSet::Bitmap(ids) => ids.contains(id.0),
+        }
+    }
+
     pub(crate) fn intersection_len(&self, other: &RoaringBitmap) -> u64 {
         match self {
             IdSet::One(id) => u64::from(other.contains(*id)),

@@ -1,7 +1,9 @@
 //! VECTOR fields: the mapping between documents and the nodes of a vector index.
 
 use aikv_sys::budget::Budget;
-use aikv_vector::{GraphOptions, IndexOptions, Metric, NodeId, Quantization, Rows, SharedRows, VectorIndex};
+use aikv_vector::{
+    GraphOptions, IndexOptions, Metric, MovedRow, NodeId, Quantization, Rows, SharedRows, VectorIndex,
+};
 use half::{bf16, f16};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -14,6 +16,10 @@ use crate::work::Progress;
 /// A new vector is *unlinked* until it is added to the HNSW graph, and queries must scan the unlinked
 /// vectors. To keep that scan short, each insertion links one vector if more than this many are unlinked.
 const MAX_UNLINKED: usize = 1_024;
+/// Stands in for the document of a node in `VectorField::orphans`.
+const NO_DOCUMENT: u32 = u32::MAX;
+/// The work of giving a node another ID.
+const MOVE_WORK: usize = 300;
 
 /// Converts a blob to the `f32` components that all distances are computed with.
 pub(crate) fn decode_blob(blob: &[u8], element_type: VectorType) -> Vec<f32> {
@@ -59,6 +65,11 @@ pub(crate) struct VectorField {
     fingerprints: SharedRows<u64>,
     /// A graph from a file that has not been applied yet. While this is set, new vectors are not linked.
     pending_graph: Option<PendingGraph>,
+    /// The nodes that belong to no document and have yet to be removed. A removal repairs the graph, so
+    /// removing all vectors of a large document at once would take too long.
+    orphans: Vec<NodeId>,
+    is_compacting: bool,
+    moved_nodes: u64,
 }
 
 impl VectorField {
@@ -82,6 +93,9 @@ impl VectorField {
             documents: Rows::new(1),
             fingerprints: SharedRows::new(1),
             pending_graph: None,
+            orphans: Vec::new(),
+            is_compacting: false,
+            moved_nodes: 0,
         }
     }
 
@@ -103,7 +117,15 @@ impl VectorField {
 
     #[inline]
     pub(crate) fn document(&self, node: NodeId) -> Option<DocId> {
-        self.documents.contains(node).then(|| DocId(self.documents.row(node)[0]))
+        self.documents
+            .contains(node)
+            .then(|| DocId(self.documents.row(node)[0]))
+            .filter(|id| id.0 != NO_DOCUMENT)
+    }
+
+    /// Returns how often a node has received another ID. A search must start again when this number changes.
+    pub(crate) fn moved_nodes(&self) -> u64 {
+        self.moved_nodes
     }
 
     pub(super) fn has_vectors(&self, id: DocId, vectors: &[Vector]) -> bool {
@@ -112,8 +134,8 @@ impl VectorField {
     }
 
     /// Replaces the vectors of a document. If the document already has the same vector at the same position
-    /// in its list, the existing node is kept.
-    pub(super) fn set(&mut self, id: DocId, vectors: &[Vector]) {
+    /// in its list, the existing node is kept. Graph changes beyond `work` are left to the maintenance.
+    pub(super) fn set(&mut self, id: DocId, vectors: &[Vector], work: &Budget) {
         let previous = self.nodes.take(id);
         let mut previous = previous.as_slice().iter().copied();
         let mut nodes = Vec::with_capacity(vectors.len());
@@ -121,32 +143,75 @@ impl VectorField {
             match previous.next() {
                 Some(node) if self.fingerprints.row(node)[0] == vector.fingerprint => nodes.push(node),
                 replaced => {
-                    replaced.into_iter().for_each(|node| self.remove(node));
-                    nodes.push(self.insert(id, vector));
+                    replaced.into_iter().for_each(|node| self.detach(node, work));
+                    nodes.push(self.insert(id, vector, work));
                 }
             }
         }
-        previous.for_each(|node| self.remove(node));
+        previous.for_each(|node| self.detach(node, work));
         self.nodes.set(id, Values::new(nodes));
     }
 
-    fn insert(&mut self, document: DocId, vector: &Vector) -> NodeId {
+    fn insert(&mut self, document: DocId, vector: &Vector, work: &Budget) -> NodeId {
         let node = self.index.insert(&vector.components);
         self.documents.set(node, &[document.0]);
         self.fingerprints.set(node, &[vector.fingerprint]);
         if let Some(graph) = &mut self.pending_graph {
             graph.claim(node, vector.fingerprint);
         }
-        if self.index.unlinked_len() > MAX_UNLINKED {
-            self.link_next();
+        if self.index.unlinked_len() > MAX_UNLINKED && !work.is_exhausted() {
+            self.link_next(work);
         }
         node
     }
 
-    fn remove(&mut self, node: NodeId) {
+    fn detach(&mut self, node: NodeId, work: &Budget) {
+        self.documents.set(node, &[NO_DOCUMENT]);
+        if work.is_exhausted() { self.orphans.push(node) } else { self.remove(node, work) }
+    }
+
+    fn remove(&mut self, node: NodeId, work: &Budget) {
+        work.spend(self.index.removal_steps(node));
         self.index.remove(node);
         if let Some(graph) = &mut self.pending_graph {
             graph.release(node);
+        }
+        if self.index.is_empty() {
+            (self.documents, self.fingerprints) = (Rows::new(1), SharedRows::new(1));
+        }
+    }
+
+    pub(super) fn has_garbage(&self) -> bool {
+        !self.orphans.is_empty()
+            || (self.pending_graph.is_none() && (self.is_compacting || self.index.is_sparse()))
+    }
+
+    /// Removes the orphans, and then frees the unused rows.
+    pub(super) fn collect_garbage(&mut self, work: &Budget) {
+        while !work.is_exhausted() && self.has_garbage() {
+            match self.orphans.pop() {
+                Some(node) => self.remove(node, work),
+                None => self.compact_one(work),
+            }
+        }
+        if self.orphans.is_empty() {
+            self.orphans = Vec::new();
+        }
+    }
+
+    fn compact_one(&mut self, work: &Budget) {
+        let moved = self.index.compact_one();
+        self.is_compacting = moved.is_some();
+        let Some(MovedRow { from, to }) = moved else { return };
+        self.documents.swap_remove(to);
+        self.fingerprints.swap_remove(to);
+        self.moved_nodes += 1;
+        work.spend(MOVE_WORK);
+        if let Some(id) = self.document(to) {
+            let nodes: Vec<_> =
+                self.nodes(id).iter().map(|node| if *node == from { to } else { *node }).collect();
+            work.spend(nodes.len() / 16);
+            self.nodes.set(id, Values::new(nodes));
         }
     }
 
@@ -163,8 +228,9 @@ impl VectorField {
         self.pending_graph.is_none() && self.index.unlinked_len() > 0
     }
 
-    pub(super) fn link_next(&mut self) {
+    pub(super) fn link_next(&mut self, work: &Budget) {
         if self.can_link() {
+            work.spend(self.index.link_steps());
             self.index.link_next();
         }
     }

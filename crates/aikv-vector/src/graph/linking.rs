@@ -19,6 +19,16 @@ struct Pair {
 }
 
 impl Graph {
+    /// Estimates how many codes [`Graph::insert`] compares.
+    pub(crate) fn insertion_comparisons(&self, ef: usize) -> usize {
+        ef.clamp(self.m, MAX_CANDIDATES).min(self.nodes.len()) * self.m
+    }
+
+    /// Estimates how many codes [`Graph::remove`] compares.
+    pub(crate) fn removal_comparisons(&self, id: NodeId) -> usize {
+        self.links(id, 0).len() * REPAIR_GROUP
+    }
+
     /// Moves greedily from the entry node down to `level`, and returns the nearest node that it found.
     pub(crate) fn descend(&self, codes: &Codes, query: Code<'_>, level: usize) -> Option<Neighbor> {
         let mut nearest = codes.neighbor(query, self.entry()?);

@@ -689,6 +689,8 @@ fn search(s: &Server, f: &mut Fields) {
     f.add("search_version", "8.8.0");
     f.add("search_number_of_indexes", sum(|_| 1));
     f.add("search_number_of_active_indexes_indexing", sum(|entry| entry.is_building().into()));
+    f.add("search_number_of_unavailable_indexes", sum(|entry| (!entry.can_answer()).into()));
+    f.add("search_indexing_paused", u8::from(s.search.pause().is_some()));
     f.add("search_total_num_docs_in_indexes", sum(|entry| entry.index().len() as u64));
     f.size("search_used_memory_indexes", sum(|entry| entry.index().memory_bytes() as u64));
     f.add("search_used_memory_vector_index", sum(|entry| entry.index().stats().vector_bytes as u64));
@@ -704,13 +706,14 @@ fn indexes(s: &Server, f: &mut Fields) {
         f.add(
             format_args!("index{i}"),
             format_args!(
-                "db={},docs={},bytes={},failures={},uses={},indexed={:.3},name={}",
+                "db={},docs={},bytes={},failures={},uses={},indexed={:.3},available={},name={}",
                 entry.db(),
                 index.len(),
                 index.memory_bytes(),
                 index.failures().count,
                 entry.uses(),
                 entry.scan_fraction(),
+                u8::from(entry.can_answer()),
                 quote_key(entry.name())
             ),
         );

@@ -100,6 +100,21 @@ fn wait_until_redundant(cluster: &Cluster) {
 }
 
 #[test]
+fn cluster_without_indexing_changes_definitions_and_builds_them_later() {
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes", "--search-indexing", "no"]);
+    cluster.meet();
+    cluster.assign_slots(2);
+    cluster.run_ok(0, CREATE);
+    cluster.run_ok(0, "FT.CREATE other SCHEMA n NUMERIC");
+    let reference = fill(&cluster);
+    assert_error(cluster.run(0, "FT.SEARCH idx *"), "search-indexing");
+    assert_error(cluster.run(0, "FT.DROPINDEX other DD"), "search-indexing");
+    cluster.run_ok(1, "FT.DROPINDEX other");
+    (0..2).for_each(|node| cluster.run_ok(node, "CONFIG SET search-indexing yes"));
+    assert_same_replies(&cluster.nodes[0], &reference);
+}
+
+#[test]
 fn every_node_queries_all_shards() {
     let cluster = start(2, 3);
     let reference = fill(&cluster);

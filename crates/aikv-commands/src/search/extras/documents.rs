@@ -70,12 +70,10 @@ fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Returns `None` if the key is not a document of the index. As in Redis, returns an empty list for a JSON
-/// document.
-fn load_fields(ctx: &mut Ctx<'_>, id: IndexId, key: &[u8]) -> Option<Vec<ReturnedField>> {
-    let entry = ctx.search.get_mut(id)?;
-    let is_indexed = ctx.budget.without_counting_memory(|| entry.has_indexed(ctx.ks, key));
-    let document = entry.document(ctx.ks, key).filter(|_| is_indexed)?;
+/// Returns `None` if the key holds no document. As in Redis, returns an empty list for a JSON document.
+fn load_fields(ctx: &Ctx<'_>, id: IndexId, key: &[u8]) -> Option<Vec<ReturnedField>> {
+    let entry = ctx.search.get(id)?;
+    let document = entry.document(ctx.ks, key)?;
     let mut fields = match entry.schema().key_type {
         KeyType::Hash => document.load_all(JsonFormat::FirstValue),
         KeyType::Json => Vec::new(),
@@ -85,7 +83,10 @@ fn load_fields(ctx: &mut Ctx<'_>, id: IndexId, key: &[u8]) -> Option<Vec<Returne
 }
 
 fn reply_document(ctx: &mut Ctx<'_>, id: IndexId, key: &[u8]) -> Result<(), CmdError> {
-    let Some(fields) = load_fields(ctx, id, key) else {
+    ctx.budget.check_spent()?;
+    let is_indexed =
+        ctx.budget.without_counting_memory(|| ctx.search.has_indexed(ctx.ks, id, key, ctx.budget))?;
+    let Some(fields) = is_indexed.then(|| load_fields(ctx, id, key)).flatten() else {
         ctx.reply.null();
         return Ok(());
     };

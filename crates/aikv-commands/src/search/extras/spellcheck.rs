@@ -88,7 +88,7 @@ impl Task for SpellCheckTask {
         }
         let index = ctx.search.get(self.id).ok_or(UNKNOWN_INDEX)?.index();
         let dictionaries = &ctx.search.dictionaries;
-        let start = || SpellCheck::new(index, dictionaries, &self.query, self.options.clone());
+        let start = || SpellCheck::new(index, &self.query, self.options.clone());
         let check = self.check.get_or_insert_with(start);
         let progress = check.step(index, dictionaries, &ctx.search.work());
         if progress == Progress::Done {

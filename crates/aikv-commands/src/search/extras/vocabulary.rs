@@ -1,7 +1,8 @@
 //! The commands for the vocabulary of an index: FT.TAGVALS, FT.SYNUPDATE and FT.SYNDUMP.
 
 use crate::search::rows::EncodedRows;
-use crate::search::{READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, prepare_index};
+use crate::search::{READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, index_entry, prepare_index};
+use aikv_db::budget::{BYTES_PER_STEP, COPIES_OF_A_WRITE, Estimate};
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, Spec};
@@ -53,8 +54,6 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
-/// Redis capitalizes this error differently for different commands.
-
 fn tagvals(ctx: &mut Ctx<'_>) -> CmdResult {
     let id = find_index(ctx, ctx.args.get(1))?;
     let schema = ctx.search.get(id).ok_or(UNKNOWN_INDEX)?.schema();
@@ -99,6 +98,14 @@ fn synupdate(ctx: &mut Ctx<'_>) -> CmdResult {
     let args: Vec<_> = ctx.args.skip(3).iter().collect();
     let mut cursor = Arguments::new(&args);
     let skips_scan = cursor.take_keyword("SKIPINITIALSCAN");
+    // Each word gets a copy of the group's ID, which is first compared with the word's other groups.
+    let (synonyms, mut estimate) = (index_entry(ctx, id)?.index().synonyms(), Estimate::new(ctx.budget));
+    for word in cursor.rest() {
+        estimate.add(
+            synonyms.expansion_steps(word) / BYTES_PER_STEP,
+            ctx.args.get(2).len() * COPIES_OF_A_WRITE,
+        )?;
+    }
     ctx.search.get_mut(id).ok_or(UNKNOWN_INDEX)?.index_mut().add_synonyms(ctx.args.get(2), cursor.rest());
     if !skips_scan {
         ctx.search.rescan(id);

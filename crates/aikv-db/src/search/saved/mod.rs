@@ -9,6 +9,7 @@ pub mod codec;
 pub mod redisearch;
 mod shared;
 
+use super::backlog::ScanReason;
 use super::{Catalog, CatalogEntry, Definition, IndexId, SearchError, definition, dictionary_rdb};
 use crate::keyspace::Keyspace;
 use aikv_config::Config;
@@ -140,6 +141,7 @@ impl SavedCatalog {
             }
             let id = index.create(catalog, keyspace, config).map_err(|error| index.rejected(error))?;
             index.add_aliases(catalog, id);
+            catalog.start_scan(id, ScanReason::Loaded);
         }
         Ok(())
     }
@@ -193,7 +195,7 @@ impl SavedIndex {
         }
         // Scan even if the definition has SKIPINITIALSCAN. That option applied only to the keys that existed
         // when the index was first created.
-        catalog.rescan(id);
+        catalog.start_scan(id, ScanReason::Incomplete);
         Ok(id)
     }
 

@@ -78,7 +78,14 @@ fn words_expand_to_stems_sounds_and_synonyms() {
     assert_eq!(db.find("child"), "a");
     let words: Vec<_> = db.index.terms(std::ops::Bound::Excluded(b"john")).collect();
     assert_eq!(words, [b"running", b"walking"]);
-    assert_eq!([0, 1].map(|field| db.index.term_document_count(b"boy", Some(FieldId(field)))), [1, 0]);
+    assert_eq!(
+        [0, 1].map(|field| db.index.term_document_count(
+            b"boy",
+            Some(&[FieldId(field)]),
+            &Budget::unlimited()
+        )),
+        [1, 0]
+    );
 }
 
 #[test]
@@ -158,7 +165,7 @@ fn random_shapes_are_rejected_or_contain_themselves() {
     let mut db = Db::new(vec![Field::new(b"s", FieldKind::GeoShape(CoordinateSystem::Flat))]);
     for round in 0..1_500 {
         let (key, shape) = (round % 5, random_shape(&mut rng));
-        if db.index.update(&[b'a' + key as u8], &&Doc::new(&[("s", &shape)])).is_ok() {
+        if db.index.update(&[b'a' + key as u8], &&Doc::new(&[("s", &shape)]), &Budget::unlimited()).is_ok() {
             let keys = db.ranked(db.request_with("@s:[CONTAINS $p]", shape.as_bytes()));
             assert!(keys.contains(char::from(b'a' + key as u8)), "{shape}");
         }
@@ -202,7 +209,10 @@ fn invalid_value_removes_the_whole_document() {
     ];
     for (field, value, error) in cases {
         db.set("a", &[("t", "word")]);
-        assert_eq!(db.index.update(b"a", &&Doc::new(&[("t", "word"), (field, value)])), Err(error));
+        assert_eq!(
+            db.index.update(b"a", &&Doc::new(&[("t", "word"), (field, value)]), &Budget::unlimited()),
+            Err(error)
+        );
         assert_eq!(db.find("word"), "");
     }
     assert_eq!((db.index.failures().count, db.index.field_failures(FieldId(2)).count), (4, 2));

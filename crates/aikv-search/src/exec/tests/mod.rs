@@ -7,6 +7,8 @@ mod pauses;
 
 use std::collections::BTreeMap;
 
+use aikv_sys::budget::Exceeded;
+
 use super::*;
 use crate::document::{Attribute, Document, Value};
 use crate::index::{Change, IndexSettings};
@@ -38,8 +40,8 @@ impl Doc {
 }
 
 impl Document for &Doc {
-    fn values(&self, _: Attribute, path: &[u8]) -> Vec<Value<'_>> {
-        self.values.get(path).cloned().unwrap_or_default()
+    fn values(&self, _: Attribute, path: &[u8], _: &Budget) -> Result<Vec<Value<'_>>, Exceeded> {
+        Ok(self.values.get(path).cloned().unwrap_or_default())
     }
 
     fn expire_ms(&self) -> Option<i64> {
@@ -93,7 +95,7 @@ impl Db {
     }
 
     fn put(&mut self, key: impl ToString, doc: Doc) -> Change {
-        let change = self.index.update(key.to_string().as_bytes(), &&doc).unwrap();
+        let change = self.index.update(key.to_string().as_bytes(), &&doc, &Budget::unlimited()).unwrap();
         self.docs.insert(key.to_string(), doc);
         change
     }
@@ -104,7 +106,7 @@ impl Db {
 
     fn delete(&mut self, key: impl ToString) {
         let key = key.to_string();
-        assert_eq!(self.index.remove(key.as_bytes()), self.docs.remove(&key).is_some());
+        assert_eq!(self.index.remove(key.as_bytes(), &Budget::unlimited()), self.docs.remove(&key).is_some());
     }
 
     fn maintain(&mut self) {

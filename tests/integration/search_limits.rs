@@ -1,0 +1,106 @@
+//! The memory of search indexes, which needs a process of its own, and a start without indexing.
+
+use crate::budget::{assert_error, run, start};
+use crate::search_files::{assert_indexes, create_indexes};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Reply, ServerProcess, http_get, wait_until};
+
+const COUNT: &str = "FT.SEARCH i * LIMIT 0 0";
+
+/// Returns a schema that indexes the field `f` under several names.
+fn copies(count: usize, kind: &str) -> String {
+    (0..count).map(|n| format!("f AS f{n} {kind} ")).collect()
+}
+
+/// Writes hashes whose field `f` is the result of a Lua expression of `i`.
+fn fill(client: &mut Client, keys: usize, value: &str) {
+    let script = format!("for i = 1, {keys} do redis.call('HSET', i, 'f', {value}) end");
+    assert_eq!(client.call(&[b"EVAL", script.as_bytes(), b"0"]), Reply::Nil);
+}
+
+fn used_bytes(client: &mut Client) -> usize {
+    client.info("used_memory").parse().unwrap()
+}
+
+#[test]
+fn eviction_keeps_a_share_of_the_indexed_keys() {
+    let vector = "VECTOR FLAT 6 TYPE INT8 DIM 1024 DISTANCE_METRIC L2";
+    for (schema, keys, value) in [
+        (copies(2, vector), 1_000, "string.rep('a', 1024)"),
+        (copies(1, "TEXT"), 200, "string.rep('a', 10000) .. i"),
+        (copies(8, "NUMERIC"), 8_000, "1"),
+    ] {
+        let server = start("--maxmemory-policy allkeys-random");
+        let mut client = server.connect();
+        run(&mut client, &format!("FT.CREATE i SCHEMA {schema}"));
+        fill(&mut client, 1, value);
+        let empty_bytes = used_bytes(&mut client);
+        fill(&mut client, keys, value);
+        client.line(COUNT);
+        let limit = empty_bytes.midpoint(used_bytes(&mut client));
+        client.line(&format!("CONFIG SET maxmemory {limit}"));
+        wait_until("the eviction", || used_bytes(&mut client) < limit + 50_000);
+        client.line("CONFIG SET maxmemory 0");
+        let Reply::Int(left) = client.line("DBSIZE") else { panic!("a number") };
+        assert!((keys / 8..keys).contains(&(left as usize)), "{schema}: {left}");
+        assert_eq!(client.line(COUNT), Reply::Array(vec![Reply::Int(left)]));
+    }
+}
+
+#[test]
+fn indexing_pauses_above_maxmemory_on_every_path_and_resumes() {
+    let (dir, metrics_port) = (tempfile::tempdir().unwrap(), free_port());
+    let start_primary =
+        || ServerProcess::aikv(dir.path(), &["--maxmemory", "16mb", "--repl-diskless-sync-delay", "0"]);
+    let assert_paused = |server: &ServerProcess| {
+        let mut client = server.connect();
+        wait_until("the pause", || client.info("search_indexing_paused") == "1");
+        assert_error(&client.line(COUNT), "more memory than maxmemory", COUNT);
+        assert!(used_bytes(&mut client) < 48 << 20);
+    };
+    let mut primary = start_primary();
+    let replica = start(&format!("--maxmemory 16mb --metrics-port {metrics_port}"));
+    replica.connect().line(&format!("REPLICAOF 127.0.0.1 {}", primary.port));
+    wait_until("the link", || replica.connect().info("master_link_status") == "up");
+    // A sort key is the cheapest way to use memory. All keys together need 100 MB.
+    run(&mut primary.connect(), &format!("FT.CREATE i SCHEMA {}", copies(50, "TEXT SORTABLE UNF NOINDEX")));
+    fill(&mut primary.connect(), 100, "string.rep('a', 20000)");
+    [&primary, &replica].into_iter().for_each(assert_paused);
+    wait_until("the report", || http_get(metrics_port, "/readyz").contains("a search index needs"));
+    drop(replica);
+    primary.shut_down(b"SAVE");
+    let primary = start_primary();
+    assert_paused(&primary);
+    let mut client = primary.connect();
+    assert_error(&client.line("FT.DROPINDEX i DD"), "maxmemory", "DD");
+    client.line("CONFIG SET maxmemory-policy allkeys-random");
+    wait_until("the index", || client.line(COUNT) == Reply::Array(vec![client.line("DBSIZE")]));
+}
+
+#[test]
+fn start_without_indexing_keeps_the_definitions_and_can_drop_one() {
+    for appendonly in ["no", "yes"] {
+        let dir = tempfile::tempdir().unwrap();
+        let start = |indexing| {
+            ServerProcess::aikv(dir.path(), &["--appendonly", appendonly, "--search-indexing", indexing])
+        };
+        let mut server = start("yes");
+        create_indexes(&mut server.connect());
+        server.connect().line("FT.CREATE i SCHEMA t TEXT");
+        server.shut_down(b"SAVE");
+
+        let mut server = start("no");
+        let mut client = server.connect();
+        assert_error(&client.line(COUNT), "search-indexing", COUNT);
+        assert_eq!(client.info("search_total_num_docs_in_indexes"), "0");
+        run(&mut client, "FT.DROPINDEX i ; BGREWRITEAOF");
+        wait_until("the rewrite", || client.info("aof_rewrite_in_progress") == "0");
+        server.shut_down(b"SAVE");
+
+        let server = start("no");
+        let mut client = server.connect();
+        client.line("CONFIG SET search-indexing yes");
+        assert_indexes(&mut client);
+        assert!(matches!(client.line(COUNT), Reply::Error(_)));
+    }
+}
