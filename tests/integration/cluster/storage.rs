@@ -70,6 +70,9 @@ fn corrupt_snapshot_or_wal_is_repaired_from_the_shard() {
     wait_until("the replica", || is_online(&cluster) && has_keys(&cluster, 1, 20));
     // The primary's copy of the snapshot is corrupt too, so the primary must write a new one.
     cluster.nodes[1].kill();
+    // The new snapshot contains this write, which cannot reach the replica before the snapshot does.
+    let mut writer = cluster.nodes[0].connect();
+    writer.send(&[b"SET", b"key:0", b"uncommitted"]);
     corrupt(cluster.dirs[1].path(), "received-", b"value-5");
     corrupt(cluster.dirs[0].path(), "saved-", b"value-5");
     cluster.restart(1);

@@ -498,8 +498,8 @@ impl RaftGroup {
                 // A primary executes every entry before appending it.
                 self.apply_state.applied_index = self.last_index();
                 self.apply_state.verified_index = commit_index;
-                let mut end_offset = None;
-                while self.apply_state.uncommitted.front().is_some_and(|entry| entry.index <= commit_index) {
+                let (replicated, mut end_offset) = (self.replicated_index(), None);
+                while self.apply_state.uncommitted.front().is_some_and(|entry| entry.index <= replicated) {
                     end_offset = self.apply_state.uncommitted.pop_front().map(|entry| entry.end_offset);
                 }
                 out.apply_tasks.extend(end_offset.map(ApplyTask::Committed));
@@ -554,7 +554,7 @@ impl RaftGroup {
     /// (Raft paper, section 8).
     fn maybe_become_primary(&mut self, out: &mut GroupReady) {
         let Some(leader_state) = &self.leader_state else { return };
-        let up_to_date = self.commit_index() >= leader_state.first_index
+        let up_to_date = self.replicated_index() >= leader_state.first_index
             && self.apply_state.applied_index >= leader_state.first_index
             && self.apply_state.tail_term.is_none();
         if self.kind == MemberKind::Data

@@ -43,6 +43,8 @@ pub(crate) struct LeaderState {
     /// For each member, the tick of its last heartbeat response that reported a stalled disk.
     pub(crate) stalled_ticks: BTreeMap<MemberId, u64>,
     pub(crate) barriers: Barriers,
+    /// The last index that this leader committed alone. See [`RaftGroup::commit_for_repair`].
+    pub(crate) repair_commit: LogIndex,
 }
 
 /// A leadership transfer in progress (Raft dissertation, section 3.10).
@@ -103,6 +105,7 @@ impl RaftGroup {
                 failover_candidates: Vec::new(),
                 stalled_ticks: BTreeMap::new(),
                 barriers: Barriers::default(),
+                repair_commit: LogIndex::ZERO,
             });
             let event = self.on_elected();
             out.events.push(event);

@@ -662,6 +662,7 @@ impl RaftGroup {
     /// Collects all pending work into `out`. Call this after each batch of inputs.
     pub(crate) fn handle_ready(&mut self, now_us: u64, out: &mut GroupReady) {
         self.commit_noticed_entries();
+        self.commit_for_repair();
         if self.is_disk_stalled() {
             self.drain_without_disk(now_us, out);
         }

@@ -257,6 +257,44 @@ impl RaftGroup {
         batch.lost_tail = Some(false);
     }
 
+    /// Commits the leader's log without the only other voter, if that voter has lost its log and waits for a
+    /// new snapshot. The snapshot contains the primary's uncommitted tail, so it waits for a commit, which
+    /// would otherwise wait for the snapshot.
+    ///
+    /// With two voters, every election needs this leader's vote, so every later leader has these entries.
+    /// Clients still wait for the second copy; see [`RaftGroup::replicated_index`].
+    pub(super) fn commit_for_repair(&mut self) {
+        if !self.raft.store().snapshot_needed.get() || self.kind != MemberKind::Data {
+            return;
+        }
+        let ConfState { voters, voters_outgoing, .. } = self.membership.current();
+        let needs_own_vote = |ids: &[u64]| ids.is_empty() || (ids.len() <= 2 && ids.contains(&self.id.0));
+        let has_lost_log = |id: &u64| {
+            let status = self.membership.status_of(MemberId(*id));
+            status.is_some_and(|status| status.lost_tail && status.last_id.index < self.log().base.index)
+        };
+        let is_deadlocked =
+            needs_own_vote(voters) && needs_own_vote(voters_outgoing) && voters.iter().any(has_lost_log);
+        let index = self.persisted_index();
+        if let Some(leader_state) = self.leader_state.as_mut().filter(|_| is_deadlocked)
+            && self.raft.raft.raft_log.maybe_commit(index.0, leader_state.term.0)
+        {
+            leader_state.repair_commit = index;
+        }
+    }
+
+    /// Returns the highest committed index that a majority has stored. The result is below the commit index
+    /// only after [`RaftGroup::commit_for_repair`].
+    pub(super) fn replicated_index(&self) -> LogIndex {
+        let committed = self.commit_index();
+        if self.leader_state.as_ref().is_none_or(|leader_state| leader_state.repair_commit < committed) {
+            return committed;
+        }
+        let ConfState { voters, voters_outgoing, .. } = self.membership.current();
+        let matched = voters.iter().chain(voters_outgoing).filter_map(|id| self.match_index(MemberId(*id)));
+        matched.fold(committed, LogIndex::min)
+    }
+
     /// Clears the lost-tail flag of a leader once the first entry of its term is committed. From then on, the
     /// leader's log is authoritative.
     pub(super) fn maybe_finish_leader_recovery(&mut self, out: &mut GroupReady) {

@@ -4,7 +4,7 @@ use super::faults::Traffic;
 use super::tests::{deliver, sim_config, single_member};
 use super::{
     FaultProfile, GroupParams, GroupReady, MemberKind, MemberLog, MessageBody, MessageType, RaftConfig,
-    RaftGroup, Sim, SimConfig,
+    RaftGroup, Reply, Sim, SimConfig,
 };
 use crate::ids::{LogIndex, MemberId};
 use crate::raft_group::safety_rules::SafetyRules;
@@ -263,4 +263,32 @@ fn corrupt_snapshot_is_replaced_before_it_is_sent() {
     sim.run_for(5_000_000);
     let log = &sim.machines[0].disk.written;
     assert!(!log.lost_tail && log.snapshot.data != corrupt && sim.stats.snapshot_requests > requests);
+}
+
+/// The replica loses its log as soon as it votes, or later. The primary then has uncommitted entries, which
+/// include the end of joint consensus in the first case. A long outage also makes the primary step down.
+#[test]
+fn pair_is_repaired_although_the_primary_has_a_corrupt_snapshot_and_uncommitted_entries() {
+    for (voting_us, outage_us) in [(0, 100_000), (0, 1_000_000), (200_000, 100_000), (200_000, 1_000_000)] {
+        let mut sim = single_member(1);
+        sim.add_member(MemberKind::Data);
+        while sim.machines[0].group.as_ref().is_some_and(|group| group.conf_state().voters.len() < 2) {
+            sim.step().expect("no invariant is violated");
+        }
+        sim.run_for(voting_us);
+        sim.kill(1);
+        sim.run_for(outage_us);
+        let primary = sim.machines[0].group.as_mut().expect("running");
+        assert!(primary.commit_index() < primary.log().last_id().index);
+        primary.reject_snapshot(&primary.log().snapshot.data.clone());
+        let writes = |sim: &Sim| sim.ops.iter().filter(|entry| entry.op.reply == Some(Reply::Done)).count();
+        let writes_before = writes(&sim);
+        sim.network.snapshot_delay_us = 2_000_000;
+        sim.maybe_discard_log(1);
+        sim.run_for(2_000_000);
+        assert_eq!(writes(&sim), writes_before, "a write with one copy was acknowledged");
+        sim.heal();
+        sim.config.fault_duration_us = 0;
+        sim.run().unwrap_or_else(|error| panic!("after {voting_us} and {outage_us} us: {error}"));
+    }
 }
