@@ -12,11 +12,11 @@ use aikv_cluster::raft_group::{LogId, MemberKind, MemberLog, RaftMessage, WalBat
 use aikv_cluster::wal::{self, FsyncPolicy, Wal};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::log;
+use aikv_sys::mmap::AppendOnlyFile;
 use aikv_sys::{alloc, background};
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -222,7 +222,7 @@ impl WalDisk {
 /// Handle to the thread that fsyncs once per second, so that writes continue during an fsync.
 struct Fsyncer {
     /// A rendezvous channel: sending succeeds only when the previous fsyncs have finished.
-    files: SyncSender<Vec<Arc<File>>>,
+    files: SyncSender<Vec<Arc<AppendOnlyFile>>>,
     /// When files were last submitted.
     submitted_us: u64,
 }
@@ -230,7 +230,7 @@ struct Fsyncer {
 impl Fsyncer {
     fn start(dir: &Path) -> io::Result<Fsyncer> {
         let dir = dir.to_owned();
-        let (files, unsynced) = sync_channel::<Vec<Arc<File>>>(0);
+        let (files, unsynced) = sync_channel::<Vec<Arc<AppendOnlyFile>>>(0);
         let work = move || unsynced.iter().flatten().for_each(|file| wal::sync_or_exit(&file, &dir));
         background::spawn_thread("aikv-log-sync", work)?;
         Ok(Fsyncer { files, submitted_us: boot_time_us() })
@@ -372,7 +372,7 @@ mod tests {
     use raft::eraftpb;
 
     /// Runs the writer until the job channel closes and returns the messages that it sent.
-    fn write_all(jobs: Receiver<WalJob>, files: SyncSender<Vec<Arc<File>>>) -> Vec<RaftThreadMsg> {
+    fn write_all(jobs: Receiver<WalJob>, files: SyncSender<Vec<Arc<AppendOnlyFile>>>) -> Vec<RaftThreadMsg> {
         let dir = tempfile::tempdir().expect("create a temporary directory");
         let poll = Poll::new().expect("epoll");
         let (thread_sender, inbox) = Inbox::new(Waker::new(poll.registry(), Token(0)).expect("an eventfd"));

@@ -1,6 +1,6 @@
 //! Fault injection for the simulated machines and network.
 
-use super::{MemberKind, MemberLog, Network, Sim, SimEvent};
+use super::{Disk, MemberKind, MemberLog, Network, Sim, SimEvent, WriteFault};
 use crate::ids::MemberId;
 use raft::eraftpb::HardState;
 use std::collections::BTreeSet;
@@ -94,6 +94,31 @@ impl Sim {
         self.schedule(after, SimEvent::Boot(idx));
     }
 
+    /// Decides whether a machine's next WAL write gets a fault. Prefers batches that change several files.
+    pub(super) fn should_disturb_write(&mut self, idx: usize) -> bool {
+        let one_in = match self.machines[idx].disk.queue.front() {
+            Some(batch) if batch.install_snapshot.is_some() => 5,
+            Some(batch) if batch.snapshot.is_some() || batch.must_sync => 100,
+            _ => 2000,
+        };
+        let has_disk_faults = matches!(self.config.faults, FaultProfile::All | FaultProfile::PowerLoss);
+        has_disk_faults && !self.healed && self.rng.below(one_in) == 0
+    }
+
+    pub(super) fn random_write_fault(&mut self) -> WriteFault {
+        let after_changes = self.rng.below(12).saturating_sub(3);
+        WriteFault { after_changes, written_percent: self.rng.below(101) as usize }
+    }
+
+    pub(super) fn crash_during_write(&mut self, idx: usize) {
+        self.log_trace(|| format!("{idx} crashes during a write"));
+        if self.rng.below(2) == 0 || self.machines.iter().any(|machine| machine.disk.written.lost_tail) {
+            self.kill_and_restart(idx, 50_000)
+        } else {
+            self.power_loss(&[idx])
+        }
+    }
+
     fn inject_random_fault(&mut self) {
         let used_machines = self.used_machines();
         let random = self.pick(&used_machines);
@@ -127,7 +152,7 @@ impl Sim {
             13 => {
                 let any_lost_tail =
                     |sim: &Sim| sim.machines.iter().any(|machine| machine.disk.written.lost_tail);
-                if self.config.everysec && !any_lost_tail(self) && self.machines[victim].group.is_some() {
+                if !any_lost_tail(self) && self.machines[victim].group.is_some() {
                     self.power_loss(&[victim]);
                 }
             }
@@ -163,11 +188,11 @@ impl Sim {
         }
         self.witness_has_lost_entries |= self.machines[idx].kind == MemberKind::Witness;
         self.kill_and_restart(idx, 50_000);
-        let disk = &mut self.machines[idx].disk;
+        let machine = &mut self.machines[idx];
         let mut log = MemberLog::default();
-        log.hard_state = HardState { commit: 0, ..disk.written.hard_state.clone() };
+        log.hard_state = HardState { commit: 0, ..machine.disk.written.hard_state.clone() };
         (log.lost_tail, log.was_discarded) = (true, true);
-        (disk.written, disk.synced) = (log.clone(), log);
+        machine.disk = Disk::new(machine.kind, &log);
     }
 
     /// Returns true if some entries exist only on the data member `idx`. A witness that has lost entries may
@@ -177,7 +202,7 @@ impl Sim {
             let others = self.machines.iter().enumerate().filter(|(other, _)| *other != idx);
             others.filter(move |(_, other)| other.kind == kind).map(|(_, other)| &other.disk)
         };
-        let replica_end = other_disks(MemberKind::Data).map(|disk| disk.synced.last_id().index).max();
+        let replica_end = other_disks(MemberKind::Data).map(|disk| disk.synced_commit).max();
         self.witness_has_lost_entries
             && self.machines[idx].kind == MemberKind::Data
             && other_disks(MemberKind::Witness).any(|disk| Some(disk.written.base.index) > replica_end)
@@ -237,6 +262,10 @@ impl Sim {
             self.machines[free].replace(id, kind);
             self.boot(free);
         }
+        self.publish_desired_membership();
+    }
+
+    pub(super) fn publish_desired_membership(&mut self) {
         let desired = self.desired.clone();
         self.machines
             .iter_mut()

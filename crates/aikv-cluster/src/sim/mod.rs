@@ -6,27 +6,35 @@
 //! whole servers.
 //!
 //! - `state_machine`: the replicated data.
+//! - `disk`, `files`: the real WAL on simulated files.
 //! - `faults`: fault injection.
 //! - `linearizability`, `check`: the final checks.
-//! - `tests`, `cost_tests`, `repair_tests`: the scenarios.
+//! - `tests`, `cost_tests`, `repair_tests`, `rule_tests`, `peer_tests`: the scenarios.
 
 mod check;
 mod cost_tests;
+mod disk;
 mod faults;
+mod files;
 mod repair_tests;
+mod rule_tests;
 mod state_machine;
 mod tests;
 
 use crate::ids::{LogIndex, MemberId, Term};
 use crate::linearizability::{Op, Reply};
+use crate::node_file::DiskIntegrity;
 use crate::raft_group::ApplyResult;
 use crate::raft_group::safety_rules::{SafetyRule, SafetyRules};
 use crate::raft_group::{
     ApplyTask, DesiredMembership, GroupEvent, GroupParams, GroupReady, MemberKind, MemberLog, MessageBody,
-    RaftConfig, RaftGroup, RaftMessage, WalBatch,
+    RaftConfig, RaftGroup, RaftMessage,
 };
+use crate::wal::FsyncPolicy;
 use aikv_sys::util::rng::Rng;
+use disk::Disk;
 use faults::FaultProfile;
+use files::WriteFault;
 use raft::eraftpb::{ConfState, MessageType};
 use state_machine::{Request, StepOutput, TestStateMachine};
 use std::cmp::Reverse;
@@ -114,14 +122,6 @@ enum SimEvent {
     /// Starts this machine's process.
     Boot(usize),
     Heal,
-}
-
-struct Disk {
-    written: MemberLog,
-    synced: MemberLog,
-    queue: VecDeque<WalBatch>,
-    free_at: u64,
-    slow_until: u64,
 }
 
 struct Machine {
@@ -273,7 +273,7 @@ impl Sim {
             let kind =
                 if idx >= config.data_members && idx < size { MemberKind::Witness } else { MemberKind::Data };
             let clock_rate = 980 + sim.rng.below(41);
-            sim.machines.push(Machine::new(id, kind, log, clock_rate));
+            sim.machines.push(Machine::new(id, kind, Disk::new(kind, &log), clock_rate));
             sim.boot(idx);
         }
         for client in 0..CLIENTS {
@@ -325,9 +325,7 @@ impl Sim {
             return;
         }
         machine.incarnation += 1;
-        machine.disk.written.recover(machine.kind);
-        // Like `Wal::open`, fsync the recovered log before sending anything.
-        machine.disk.synced = machine.disk.written.clone();
+        machine.disk.open();
         let (log, incarnation) = (machine.disk.written.clone(), machine.incarnation);
         let (raft_config, rules) = (config.raft_config, config.rules);
         let params =
@@ -341,39 +339,43 @@ impl Sim {
         }
     }
 
-    /// Kills a machine's process. A random prefix of its pending batches still reaches the disk.
-    fn kill(&mut self, idx: usize) {
-        let queued = self.machines[idx].disk.queue.len() as u64;
-        let written_count = self.rng.below(queued + 1);
-        let everysec = self.config.everysec;
-        let machine = &mut self.machines[idx];
-        if machine.group.take().is_none() {
-            return;
-        }
-        for _ in 0..written_count {
-            let batch = machine.disk.queue.pop_front().expect("the batch is queued");
-            machine.disk.persist(&batch, everysec);
-        }
-        machine.disk.queue.clear();
+    fn fsync_policy(&self) -> FsyncPolicy {
+        if self.config.everysec { FsyncPolicy::EverySecond } else { FsyncPolicy::Always }
     }
 
-    /// Simulates a power loss: kills the process and discards everything that was not fsynced.
+    /// Ends a machine's process at a random point of its pending batches. Returns false if it was down.
+    fn end_process(&mut self, idx: usize) -> bool {
+        let (policy, machine) = (self.fsync_policy(), &mut self.machines[idx]);
+        if machine.group.take().is_none() {
+            return false;
+        }
+        let mut queue = std::mem::take(&mut machine.disk.queue);
+        let written_count = self.rng.below(queue.len() as u64 + 1) as usize;
+        queue.drain(..written_count).for_each(|batch| machine.disk.persist(&batch, policy, None));
+        if let Some(batch) = queue.pop_front() {
+            let fault = WriteFault { written_percent: 100, ..self.random_write_fault() };
+            self.machines[idx].disk.interrupt(batch, policy, fault);
+        }
+        true
+    }
+
+    fn kill(&mut self, idx: usize) {
+        if self.end_process(idx) {
+            self.machines[idx].disk.replay(DiskIntegrity::Intact);
+        }
+    }
+
+    /// Simulates a power loss. A directed test loses everything that was not fsynced, and a random run may
+    /// lose only a part.
     fn cut_power(&mut self, idx: usize) {
-        self.kill(idx);
-        let (everysec, rules) = (self.config.everysec, self.config.rules);
+        self.end_process(idx);
+        let is_partial = self.config.faults != FaultProfile::None && self.rng.below(4) > 0;
         let disk = &mut self.machines[idx].disk;
-        if !everysec {
-            disk.synced = disk.written.clone();
-            return;
+        let commit = disk.written.hard_state.commit;
+        disk.cut_power(is_partial.then_some(&mut self.rng));
+        if !self.config.rules.is_enabled(SafetyRule::CommitIndexWithLog) {
+            disk.written.hard_state.commit = commit;
         }
-        let state = &disk.written.hard_state;
-        disk.synced.hard_state.term = state.term;
-        disk.synced.hard_state.vote = state.vote;
-        if !rules.is_enabled(SafetyRule::CommitIndexWithLog) {
-            disk.synced.hard_state.commit = state.commit;
-        }
-        disk.synced.lost_tail = true;
-        disk.written = disk.synced.clone();
     }
 
     // ---- thread iterations ----
@@ -424,6 +426,9 @@ impl Sim {
         machine.group = Some(group);
         self.check_membership(idx, applied, members)?;
         self.dispatch_output(idx, out)?;
+        if has_log_conflict && !self.power_losses.iter().any(|(_, majority)| *majority) {
+            return Err(format!("machine {idx} has committed an entry that its leader does not have"));
+        }
         if has_log_conflict && self.machines[idx].id.is_some_and(|id| self.desired.voters().contains(&id)) {
             self.replace_member(idx);
         }
@@ -695,8 +700,7 @@ impl Sim {
                 self.disk_done(idx)
             }
             SimEvent::Fsync { idx, incarnation } if is_running(self, idx, incarnation) => {
-                let disk = &mut self.machines[idx].disk;
-                disk.synced = disk.written.clone();
+                self.machines[idx].disk.sync();
                 self.schedule(400_000, SimEvent::Fsync { idx, incarnation });
             }
             SimEvent::SnapshotFinished { idx, incarnation, seq, data }
@@ -766,46 +770,25 @@ impl Sim {
     }
 
     fn disk_done(&mut self, idx: usize) {
-        let everysec = self.config.everysec;
-        let machine = &mut self.machines[idx];
+        if self.should_disturb_write(idx) {
+            return self.crash_during_write(idx);
+        }
+        let fault = self.should_disturb_write(idx).then(|| self.random_write_fault());
+        let (policy, machine) = (self.fsync_policy(), &mut self.machines[idx]);
         let Some(batch) = machine.disk.queue.pop_front() else { return };
-        machine.disk.persist(&batch, everysec);
+        machine.disk.persist(&batch, policy, fault);
         machine.persisted.extend(batch.ready_number);
         batch.messages.into_iter().for_each(|message| self.send(idx, message));
         self.wake_raft_thread(idx, 0);
     }
 }
 
-impl Disk {
-    /// Writes a batch. Like `Wal::write`, immediately fsyncs the term, the vote, configuration changes and
-    /// snapshots.
-    fn persist(&mut self, batch: &WalBatch, everysec: bool) {
-        self.written.apply_batch(batch);
-        if !everysec {
-            return;
-        }
-        if batch.must_sync
-            || batch.snapshot.is_some()
-            || batch.install_snapshot.is_some()
-            || batch.lost_tail == Some(false)
-        {
-            self.synced = self.written.clone();
-        } else {
-            let state = &self.written.hard_state;
-            self.synced.hard_state.term = state.term;
-            self.synced.hard_state.vote = state.vote;
-            self.synced.lost_tail = self.written.lost_tail;
-        }
-    }
-}
-
 impl Machine {
-    fn new(id: Option<MemberId>, kind: MemberKind, log: MemberLog, clock_rate: u64) -> Machine {
-        let (written, synced) = (log.clone(), log);
+    fn new(id: Option<MemberId>, kind: MemberKind, disk: Disk, clock_rate: u64) -> Machine {
         Machine {
             id,
             kind,
-            disk: Disk { written, synced, queue: VecDeque::new(), free_at: 0, slow_until: 0 },
+            disk,
             incarnation: 0,
             group: None,
             state_machine: TestStateMachine::default(),
@@ -828,16 +811,8 @@ impl Machine {
 
     /// Starts a new process on this machine, keeping only the disk contents.
     fn reset(&mut self, group: RaftGroup, rules: SafetyRules) {
-        let disk = Disk {
-            written: std::mem::take(&mut self.disk.written),
-            synced: std::mem::take(&mut self.disk.synced),
-            queue: VecDeque::new(),
-            free_at: 0,
-            slow_until: 0,
-        };
         let incarnation = self.incarnation;
-        *self = Machine::new(self.id, self.kind, MemberLog::default(), self.clock_rate);
-        self.disk = disk;
+        *self = Machine::new(self.id, self.kind, std::mem::take(&mut self.disk), self.clock_rate);
         self.incarnation = incarnation;
         self.group = Some(group);
         self.state_machine.rules = rules;
@@ -846,7 +821,7 @@ impl Machine {
     /// Wipes this machine for a new member.
     fn replace(&mut self, id: MemberId, kind: MemberKind) {
         let incarnation = self.incarnation;
-        *self = Machine::new(Some(id), kind, MemberLog::default(), self.clock_rate);
+        *self = Machine::new(Some(id), kind, Disk::new(kind, &MemberLog::default()), self.clock_rate);
         self.incarnation = incarnation;
     }
 }

@@ -201,7 +201,7 @@ fn restored_sole_voter_does_not_lead_a_joint_configuration() {
 
 /// Returns true if a member has stored a configuration change that it does not know to be committed, and that
 /// follows the addition of a learner.
-fn has_pending_promotion(sim: &Sim, idx: usize) -> bool {
+pub(super) fn has_pending_promotion(sim: &Sim, idx: usize) -> bool {
     let (group, log) = (sim.machines[idx].group.as_ref().expect("running"), &sim.machines[idx].disk.written);
     let mut uncommitted = (group.commit_index().0 + 1..).map_while(|index| log.entry(LogIndex(index)));
     !group.conf_state().learners.is_empty()
@@ -236,7 +236,7 @@ fn election_in_the_previous_configuration_loses_no_write() {
         old_log.lost_tail = true;
         sim.run_for(100_000);
         sim.kill(leader);
-        sim.machines[leader].disk.written = old_log;
+        sim.machines[leader].disk = super::Disk::new(MemberKind::Data, &old_log);
         sim.kill(current);
         sim.kill(4);
         sim.network = Default::default();

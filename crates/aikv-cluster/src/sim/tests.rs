@@ -592,7 +592,7 @@ fn follower_with_stalled_disk_drops_appends_over_limit() {
     );
 }
 
-/// Each safety rule, with the fault profile that exposes a failure when the rule is disabled.
+/// Each safety rule without a directed scenario, with the fault profile that fails when the rule is disabled.
 const RULE_PROFILES: &[(SafetyRule, FaultProfile)] = &[
     (SafetyRule::Fence, FaultProfile::All),
     (SafetyRule::ApplyBeforeServing, FaultProfile::All),
@@ -601,21 +601,17 @@ const RULE_PROFILES: &[(SafetyRule, FaultProfile)] = &[
     (SafetyRule::VoteBlackout, FaultProfile::SplitBrain),
     (SafetyRule::NoLeaseAfterTransfer, FaultProfile::SplitBrain),
     (SafetyRule::UndoUncommitted, FaultProfile::All),
-    (SafetyRule::CommitIndexWithLog, FaultProfile::PowerLoss),
     (SafetyRule::SnapshotAfterCommit, FaultProfile::All),
     (SafetyRule::SnapshotMembership, FaultProfile::Membership),
     (SafetyRule::WitnessKeepsLog, FaultProfile::All),
     (SafetyRule::WitnessTransfers, FaultProfile::All),
-    (SafetyRule::SyncConfChanges, FaultProfile::Membership),
-    (SafetyRule::DelayRemoval, FaultProfile::Membership),
-    (SafetyRule::RecoverLostTail, FaultProfile::PowerLoss),
     (SafetyRule::RecoveringVotes, FaultProfile::PowerLoss),
 ];
 
 #[test]
-#[ignore = "takes minutes, and four rules have no failing seed yet; see docs/limitations.md"]
+#[ignore = "searches hundreds of seeds"]
 fn every_rule_is_needed() {
-    std::panic::set_hook(Box::new(|_| {}));
+    super::rule_tests::directed_scenarios_fail_only_without_their_rule();
     let max_seeds = env_or("AIKV_SEEDS", 2000);
     let mut unproven = Vec::new();
     let only = std::env::var("AIKV_RULE").ok();

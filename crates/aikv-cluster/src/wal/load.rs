@@ -4,6 +4,7 @@
 //! data from the other members. The corrupt member's files are moved aside, not deleted. In every other case
 //! the node stops and changes nothing.
 
+use super::file_system::{FileSystem, OsFiles};
 use super::member_files::MemberState;
 use super::replay::{ReplayedLog, TornTail, replay_member};
 use super::{is_rdb_file, member_dir_path, snapshot_data_path};
@@ -13,7 +14,7 @@ use crate::node_file::DiskIntegrity;
 use crate::raft_group::MemberKind;
 use aikv_sys::util::sort::ColdSort;
 use aikv_sys::{file, log};
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
@@ -41,8 +42,9 @@ pub fn load_members(dir: &Path, integrity: DiskIntegrity) -> io::Result<Vec<Reco
     for member in list_members(dir)? {
         let GroupMember { group_id, member_id } = member;
         let member_dir = member_dir_path(dir, group_id, member_id);
-        let state = MemberState::read(&member_dir).map_err(|error| with_advice(&error, REPLACE_NODE))?;
-        match replay_member(&member_dir, state, integrity) {
+        let state =
+            MemberState::read(&OsFiles, &member_dir).map_err(|error| with_advice(&error, REPLACE_NODE))?;
+        match replay_member(&OsFiles, &member_dir, state, integrity) {
             Ok(ReplayedLog { log, torn_tail }) => {
                 let state = MemberState { lost_tail: log.lost_tail, ..state };
                 torn_tails.extend(torn_tail.map(|tail| (tail, state)));
@@ -58,12 +60,25 @@ pub fn load_members(dir: &Path, integrity: DiskIntegrity) -> io::Result<Vec<Reco
     // topology, which the metadata member stores.
     corrupt_members.cold_sort_by_key(|corrupt| corrupt.state.kind != MemberKind::Meta);
     corrupt_members.iter().try_for_each(|corrupt| corrupt.check_repairable(&members))?;
-    torn_tails.iter().try_for_each(|(tail, state)| remove_torn_tail(tail, *state))?;
+    torn_tails.iter().try_for_each(|(tail, state)| remove_torn_tail(&OsFiles, tail, *state))?;
     for corrupt in corrupt_members {
         let empty = corrupt.set_aside(dir, &members)?;
         members.push(empty);
     }
     Ok(members)
+}
+
+/// Loads one member as [`load_members`] does, but treats corruption as an error.
+#[cfg(test)]
+pub(crate) fn load_member(
+    files: &impl FileSystem,
+    member_dir: &Path,
+    integrity: DiskIntegrity,
+) -> io::Result<crate::raft_group::MemberLog> {
+    let state = MemberState::read(files, member_dir)?;
+    let ReplayedLog { log, torn_tail } = replay_member(files, member_dir, state, integrity)?;
+    let state = MemberState { lost_tail: log.lost_tail, ..state };
+    torn_tail.map_or(Ok(()), |tail| remove_torn_tail(files, &tail, state)).map(|()| log)
 }
 
 /// Returns the members that have a directory with a state file.
@@ -88,11 +103,11 @@ fn with_advice(error: &io::Error, advice: &str) -> io::Error {
 /// Truncates the torn tail of a segment, so that any later damage in the segment is recognized as corruption.
 /// The state file, whose `lost_tail` flag records that entries may be missing, is written first. Otherwise a
 /// crash right after the truncation would leave no evidence that entries were lost.
-fn remove_torn_tail(tail: &TornTail, state: MemberState) -> io::Result<()> {
+fn remove_torn_tail(files: &impl FileSystem, tail: &TornTail, state: MemberState) -> io::Result<()> {
     let TornTail { path, offset } = tail;
     log::warn!("Removing an incomplete write at offset {offset} of the Raft WAL segment {}", path.display());
-    state.store(file::directory_of(path))?;
-    file::truncate(&File::options().write(true).open(path)?, *offset)
+    state.store(files, file::directory_of(path))?;
+    files.truncate(&files.open_append(path)?, *offset)
 }
 
 impl CorruptMember {
@@ -125,7 +140,7 @@ impl CorruptMember {
         let GroupMember { group_id, member_id } = self.member;
         let member_dir = member_dir_path(dir, group_id, member_id);
         let state = MemberState { lost_tail: true, was_discarded: true, ..self.state };
-        state.store(&member_dir)?;
+        state.store(&OsFiles, &member_dir)?;
         let target = create_corrupt_dir(dir)?;
         let is_in_use =
             |path: &Path| intact.iter().any(|member| snapshot_data_path(&member.log.snapshot.data) == path);

@@ -1,13 +1,13 @@
 //! The formats of a member's state file and snapshot file. This module also verifies the RDB file that a
 //! shard's snapshot refers to. A function that finds corruption returns an error of the kind `InvalidData`.
 
+use super::file_system::FileSystem;
 use crate::ids::{MemberId, Term};
 use crate::raft_group::{GroupSnapshot, LogId, MemberKind, MemberLog, WalBatch};
-use aikv_sys::file;
 use aikv_sys::util::checksum::{Crc64, crc64};
 use raft::eraftpb::ConfState;
 use std::fmt::Display;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -75,17 +75,17 @@ impl MemberState {
     }
 
     /// Atomically writes the state file.
-    pub(crate) fn store(self, member_dir: &Path) -> io::Result<()> {
+    pub(crate) fn store(self, files: &impl FileSystem, member_dir: &Path) -> io::Result<()> {
         let (kind, term, vote) = (kind_name(self.kind), self.term, MemberId::to_raw(self.vote));
         let [lost_tail, was_discarded, always] =
             [self.lost_tail, self.was_discarded, self.policy == FsyncPolicy::Always].map(u8::from);
         let line = add_checksum(format!("{kind} {term} {vote} {lost_tail} {was_discarded} {always}"));
-        file::write_atomically(&member_dir.join("state"), line.as_bytes())
+        files.write_atomically(&member_dir.join("state"), line.as_bytes())
     }
 
-    pub(crate) fn read(member_dir: &Path) -> io::Result<MemberState> {
+    pub(crate) fn read(files: &impl FileSystem, member_dir: &Path) -> io::Result<MemberState> {
         let path = member_dir.join("state");
-        MemberState::decode(&fs::read(&path)?).ok_or_else(|| corrupt(&path, "the state file is corrupt"))
+        MemberState::decode(&files.read(&path)?).ok_or_else(|| corrupt(&path, "the state file is corrupt"))
     }
 
     fn decode(line: &[u8]) -> Option<MemberState> {
@@ -141,8 +141,8 @@ pub(super) fn encode_snapshot(snapshot: &GroupSnapshot) -> Vec<u8> {
 }
 
 /// Reads a snapshot file. If the file does not exist, returns the empty snapshot at index 0.
-pub(super) fn read_snapshot(path: &Path) -> io::Result<GroupSnapshot> {
-    match fs::read(path) {
+pub(super) fn read_snapshot(files: &impl FileSystem, path: &Path) -> io::Result<GroupSnapshot> {
+    match files.read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(GroupSnapshot::default()),
         bytes => decode_snapshot(&bytes?).ok_or_else(|| corrupt(path, "the snapshot file is corrupt")),
     }

@@ -12,6 +12,7 @@
 //! record has a header line that starts with `#`, and the payload of a shard entry is a sequence of RESP
 //! commands, so AOF tools can read a shard's segments.
 //!
+//! - `file_system`: the file operations, which the simulator replaces.
 //! - `record`: the format of WAL records.
 //! - `member_files`: the formats of the state and snapshot files.
 //! - `replay`: reads one member's files, and distinguishes a torn tail (an incomplete write at the end of the
@@ -19,6 +20,7 @@
 //! - `load`: reads all members at startup, and sets corrupt files aside if the other nodes of the shard can
 //!   replace their contents.
 
+pub(crate) mod file_system;
 mod fsync_times;
 mod load;
 mod member_files;
@@ -35,16 +37,20 @@ use crate::node_file::{LOCK_FILE, PLAN_FILE, PORT_FILE, RDB_LIST_FILE, mark_poss
 use crate::raft_group::storage::LogId;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
 use crate::version::FORMAT_FILE;
+use aikv_sys::file;
 use aikv_sys::log;
+use aikv_sys::mmap::AppendOnlyFile;
 use aikv_sys::util::sort::ColdSort;
-use aikv_sys::{file, mmap};
 use bytes::Bytes;
+use file_system::{FileSystem, OsFiles};
+#[cfg(test)]
+pub(crate) use load::load_member;
 pub use load::load_members;
 pub use member_files::{FsyncPolicy, read_rdb_file};
 use member_files::{MemberState, encode_snapshot, read_snapshot};
 use record::RecordHeader;
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, IoSlice};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -82,11 +88,12 @@ pub enum ResetMode {
 }
 
 /// The write-ahead log of one Raft member, together with its state and snapshot files.
-pub struct Wal {
+pub struct Wal<F: FileSystem = OsFiles> {
+    files: F,
     member_dir: PathBuf,
     segments: Vec<Segment>,
     /// The active segment.
-    file: Arc<File>,
+    file: Arc<F::File>,
     /// Valid bytes in the active segment.
     size: u64,
     /// Bytes of the active segment that are known to be fsynced.
@@ -140,7 +147,7 @@ pub fn remove_orphan_snapshots(dir: &Path, members: &[RecoveredMember]) -> io::R
 pub fn create_members(dir: &Path, members: &[RecoveredMember]) -> io::Result<()> {
     for RecoveredMember { group_id, member_id, kind, log } in members {
         let wal = Wal::open(dir, *group_id, *member_id, *kind, log)?;
-        wal.state.store(&wal.member_dir)?;
+        wal.state.store(&OsFiles, &wal.member_dir)?;
     }
     Ok(())
 }
@@ -191,7 +198,7 @@ pub fn remove_member_files(dir: &Path, group: GroupId, member: MemberId) -> io::
 
 /// Returns the path of the RDB file that a member's snapshot refers to, if any.
 fn rdb_path_of(member_dir: &Path) -> Option<PathBuf> {
-    let snapshot = read_snapshot(&member_dir.join("snapshot")).ok()?;
+    let snapshot = read_snapshot(&OsFiles, &member_dir.join("snapshot")).ok()?;
     Some(resolve_rdb_path(member_dir, &snapshot.data)).filter(|path| is_rdb_file(path))
 }
 
@@ -201,7 +208,11 @@ fn is_rdb_file(path: &Path) -> bool {
 
 /// Removes an RDB file that is no longer referenced. A failure is only logged.
 pub fn remove_rdb_file(path: &Path) {
-    if let Err(error) = file::remove(path) {
+    remove_rdb_file_in(&OsFiles, path);
+}
+
+fn remove_rdb_file_in(files: &impl FileSystem, path: &Path) {
+    if let Err(error) = files.remove(path) {
         log::warn!("Failed to remove snapshot file {}: {error}", path.display());
     }
 }
@@ -229,10 +240,9 @@ fn resolve_rdb_path(member_dir: &Path, data: &[u8]) -> PathBuf {
     }
 }
 
-fn list_segments(member_dir: &Path) -> io::Result<Vec<Segment>> {
+fn list_segments(files: &impl FileSystem, member_dir: &Path) -> io::Result<Vec<Segment>> {
     let mut segments = Vec::new();
-    for entry in fs::read_dir(member_dir)? {
-        let path = entry?.path();
+    for path in files.list(member_dir)? {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let numbers =
             name.strip_prefix("log.").map(|rest| rest.split('.').map_while(|n| n.parse().ok()).collect());
@@ -263,19 +273,27 @@ impl Wal {
         kind: MemberKind,
         log: &MemberLog,
     ) -> io::Result<Wal> {
-        let member_dir = member_dir_path(dir, group, member);
-        fs::create_dir_all(&member_dir)?;
+        Wal::open_in(OsFiles, member_dir_path(dir, group, member), kind, log)
+    }
+}
+
+impl<F: FileSystem> Wal<F> {
+    pub(crate) fn open_in(
+        files: F,
+        member_dir: PathBuf,
+        kind: MemberKind,
+        log: &MemberLog,
+    ) -> io::Result<Wal<F>> {
         // A member exists once its first batch has written the state file. If that file is missing, discard
         // any files left by an interrupted attempt to create the member.
-        let has_state_file = member_dir.join("state").exists();
+        let has_state_file = files.exists(&member_dir.join("state"));
         if !has_state_file {
-            fs::remove_dir_all(&member_dir)?;
-            fs::create_dir(&member_dir)?;
-            file::fsync_dir(dir)?;
+            files.create_empty_dir(&member_dir)?;
+            files.fsync_dir(file::directory_of(&member_dir))?;
         }
-        let segments = list_segments(&member_dir)?;
+        let segments = list_segments(&files, &member_dir)?;
         for segment in &segments {
-            file::fsync(&File::open(&segment.path)?)?;
+            files.fsync(&files.open_append(&segment.path)?)?;
         }
         let last = log.last_id();
         let state = MemberState::of(kind, log);
@@ -283,10 +301,11 @@ impl Wal {
             // Persist the lost-tail flag now. The flag means that acknowledged entries may be missing. The
             // node file records a power loss only until all WALs are open. After that, the flag is the only
             // record of the loss.
-            state.store(&member_dir)?;
+            state.store(&files, &member_dir)?;
         }
-        let (file, segment) = create_segment(&member_dir, &segments, last)?;
+        let (file, segment) = create_segment(&files, &member_dir, &segments, last)?;
         let mut wal = Wal {
+            files,
             member_dir,
             segments,
             file: Arc::new(file),
@@ -305,10 +324,12 @@ impl Wal {
             has_torn_write: false,
         };
         wal.segments.push(segment);
-        if log.snapshot.last_included.index > LogIndex(0) && !wal.member_dir.join("snapshot").exists() {
+        if log.snapshot.last_included.index > LogIndex(0)
+            && !wal.files.exists(&wal.member_dir.join("snapshot"))
+        {
             wal.write_snapshot(&log.snapshot)?;
         }
-        file::fsync_dir(&wal.member_dir)?;
+        wal.files.fsync_dir(&wal.member_dir)?;
         if log.base == last && log.snapshot.last_included == last {
             // Finish a snapshot installation that a crash may have interrupted.
             wal.remove_old_segments()?;
@@ -368,7 +389,7 @@ impl Wal {
 
     fn store_state(&mut self, state: MemberState) -> io::Result<()> {
         if state != self.state || !self.has_state_file {
-            state.store(&self.member_dir)?;
+            state.store(&self.files, &self.member_dir)?;
             self.state = state;
             self.has_state_file = true;
         }
@@ -389,7 +410,7 @@ impl Wal {
         self.truncate_torn_write()?;
         let parts = lines.iter().flat_map(|(head, data)| [head.as_bytes(), data]);
         let mut slices: Vec<IoSlice<'_>> = parts.map(IoSlice::new).collect();
-        let (written, result) = file::append_vectored(&self.file, self.size, &mut slices);
+        let (written, result) = self.files.append(&self.file, self.size, &mut slices);
         if let Err(error) = result {
             self.has_torn_write |= written > 0;
             self.truncate_torn_write()?;
@@ -419,7 +440,7 @@ impl Wal {
     /// the recorded offsets of later entries would be wrong.
     fn truncate_torn_write(&mut self) -> io::Result<()> {
         if self.has_torn_write {
-            file::truncate(&self.file, self.size)?;
+            self.files.truncate(&self.file, self.size)?;
             self.has_torn_write = false;
         }
         Ok(())
@@ -440,7 +461,7 @@ impl Wal {
         }
         let pending_offload = std::mem::take(&mut self.pending_offload);
         // If the file system does not support mmap, the payloads stay on the heap.
-        let Ok(mapping) = mmap::map_range(&self.file, from, self.size) else { return };
+        let Some(mapping) = self.files.map_range(&self.file, from, self.size) else { return };
         for PayloadLocation { log_id, offset, length } in pending_offload {
             let start = (offset - from) as usize;
             self.offloaded.push((log_id, mapping.slice(start..start + length)));
@@ -450,7 +471,7 @@ impl Wal {
     /// Fsyncs the active segment if it has unsynced data. Exits the process on failure; see [`sync_or_exit`].
     pub fn sync(&mut self) {
         if self.unsynced {
-            sync_or_exit(&self.file, self.member_dir.parent().unwrap_or(&self.member_dir));
+            self.files.sync_or_exit(&self.file, self.member_dir.parent().unwrap_or(&self.member_dir));
             self.unsynced = false;
             self.synced_size = self.size;
             self.needs_background_sync = false;
@@ -458,7 +479,7 @@ impl Wal {
     }
 
     /// Returns the active segment if it needs a background fsync. [`Wal::sync`] does not rely on that fsync.
-    pub fn file_to_sync(&self) -> Option<Arc<File>> {
+    pub fn file_to_sync(&self) -> Option<Arc<F::File>> {
         self.needs_background_sync.then(|| Arc::clone(&self.file))
     }
 
@@ -474,24 +495,24 @@ impl Wal {
     /// Deletes all segments except the active one, after a snapshot has replaced the whole log.
     fn remove_old_segments(&mut self) -> io::Result<()> {
         let old = self.segments.len() - 1;
-        self.segments.drain(..old).try_for_each(|old| file::remove(&old.path))
+        self.segments.drain(..old).try_for_each(|old| self.files.remove(&old.path))
     }
 
     fn write_snapshot(&self, snapshot: &GroupSnapshot) -> io::Result<()> {
         let path = self.member_dir.join("snapshot");
-        let old = read_snapshot(&path).unwrap_or_default();
-        file::write_atomically(&path, &encode_snapshot(snapshot))?;
+        let old = read_snapshot(&self.files, &path).unwrap_or_default();
+        self.files.write_atomically(&path, &encode_snapshot(snapshot))?;
         if self.state.kind == MemberKind::Data && old.data != snapshot.data && !old.data.is_empty() {
             // The previous snapshot's RDB file is no longer referenced.
-            remove_rdb_file(&resolve_rdb_path(&self.member_dir, &old.data));
+            remove_rdb_file_in(&self.files, &resolve_rdb_path(&self.member_dir, &old.data));
         }
         Ok(())
     }
 
     /// Starts a new segment whose first entry follows `prev`.
     fn start_segment(&mut self, prev: LogId) -> io::Result<()> {
-        let (file, segment) = create_segment(&self.member_dir, &self.segments, prev)?;
-        file::fsync_dir(&self.member_dir)?;
+        let (file, segment) = create_segment(&self.files, &self.member_dir, &self.segments, prev)?;
+        self.files.fsync_dir(&self.member_dir)?;
         self.map_pending_payloads(OFFLOAD_BATCH_BYTES / 8);
         self.pending_offload.clear();
         self.file = Arc::new(file);
@@ -508,7 +529,7 @@ impl Wal {
     /// Deletes the segments that contain no entry after `compact_index`.
     fn remove_compacted_segments(&mut self, compact_index: LogIndex) -> io::Result<()> {
         while self.segments.len() > 1 && self.segments[1].prev.index <= compact_index {
-            file::remove(&self.segments.remove(0).path)?;
+            self.files.remove(&self.segments.remove(0).path)?;
         }
         Ok(())
     }
@@ -519,9 +540,9 @@ impl Wal {
 /// The kernel reports a writeback error only once and may then drop the dirty pages, so a successful retry
 /// would prove nothing. The other nodes continue, and this node recovers the missing entries from them after
 /// a restart.
-pub fn sync_or_exit(segment: &File, dir: &Path) {
+pub fn sync_or_exit(segment: &AppendOnlyFile, dir: &Path) {
     let started_us = aikv_sys::clock::boot_time_us();
-    let result = file::fdatasync(segment);
+    let result = segment.sync();
     fsync_times::record(aikv_sys::clock::boot_time_us() - started_us);
     if let Err(error) = result {
         if let Err(error) = mark_possible_loss(dir) {
@@ -532,8 +553,13 @@ pub fn sync_or_exit(segment: &File, dir: &Path) {
     }
 }
 
-fn create_segment(member_dir: &Path, existing: &[Segment], prev: LogId) -> io::Result<(File, Segment)> {
+fn create_segment<F: FileSystem>(
+    files: &F,
+    member_dir: &Path,
+    existing: &[Segment],
+    prev: LogId,
+) -> io::Result<(F::File, Segment)> {
     let seq = existing.last().map_or(1, |segment| segment.seq + 1);
     let path = member_dir.join(format!("log.{seq}.{}.{}", prev.index, prev.term));
-    Ok((file::open_append(&path)?, Segment { seq, prev, path }))
+    Ok((files.open_append(&path)?, Segment { seq, prev, path }))
 }

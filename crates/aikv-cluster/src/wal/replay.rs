@@ -4,15 +4,14 @@
 //! segment that had not been fsynced. Both cases count as a torn tail. Damage anywhere else is corruption,
 //! because it affects entries that were already durable.
 
-use super::member_files::{FsyncPolicy, MemberState, corrupt, read_rdb_file, read_snapshot};
+use super::file_system::FileSystem;
+use super::member_files::{FsyncPolicy, MemberState, corrupt, read_snapshot};
 use super::record::{Record, RecordError, RecordType, read_record, scan_records};
 use super::{OFFLOAD_BATCH_BYTES, Segment, list_segments, resolve_rdb_path};
 use crate::node_file::DiskIntegrity;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog};
-use aikv_sys::mmap;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,6 +40,7 @@ struct SegmentData {
 /// # Errors
 /// Fails with the kind `InvalidData` if a file is corrupt or missing.
 pub(super) fn replay_member(
+    files: &impl FileSystem,
     member_dir: &Path,
     state: MemberState,
     integrity: DiskIntegrity,
@@ -53,8 +53,8 @@ pub(super) fn replay_member(
         DiskIntegrity::PowerLoss => !syncs_acks,
         DiskIntegrity::Copied => true,
     };
-    log.install_snapshot(Arc::new(read_checked_snapshot(member_dir, state.kind)?));
-    let segments = list_segments(member_dir)?;
+    log.install_snapshot(Arc::new(read_checked_snapshot(files, member_dir, state.kind)?));
+    let segments = list_segments(files, member_dir)?;
     if segments.is_empty() && !state.was_discarded {
         return Err(corrupt(member_dir, "the WAL segments are missing"));
     }
@@ -63,7 +63,11 @@ pub(super) fn replay_member(
         if !has_predecessor || segment.prev.index > log.last_id().index {
             restart_log_at(segment, &mut log)?;
         }
-        let data = SegmentData::load(&segment.path)?;
+        let mut data = SegmentData::load(files, &segment.path)?;
+        if data.is_mapped && pos + 1 == segments.len() && data.has_invalid_record() {
+            // A torn tail cannot be truncated while it is mapped.
+            data = SegmentData { bytes: data.bytes.to_vec().into(), is_mapped: false };
+        }
         let offset = data.replay(&segment.path, &mut log)?;
         has_predecessor = offset == data.bytes.len();
         match segments.get(pos + 1) {
@@ -85,12 +89,16 @@ pub(super) fn replay_member(
     Ok(ReplayedLog { log, torn_tail })
 }
 
-fn read_checked_snapshot(member_dir: &Path, kind: MemberKind) -> io::Result<GroupSnapshot> {
-    let mut snapshot = read_snapshot(&member_dir.join("snapshot"))?;
+fn read_checked_snapshot(
+    files: &impl FileSystem,
+    member_dir: &Path,
+    kind: MemberKind,
+) -> io::Result<GroupSnapshot> {
+    let mut snapshot = read_snapshot(files, &member_dir.join("snapshot"))?;
     if kind == MemberKind::Data && !snapshot.data.is_empty() {
         // The node directory may have been renamed since the snapshot was written.
         let path = resolve_rdb_path(member_dir, &snapshot.data);
-        read_rdb_file(&path, |_| Ok(()))?;
+        files.verify_rdb(&path)?;
         snapshot.data = path.into_os_string().into_encoded_bytes().into();
     }
     Ok(snapshot)
@@ -109,15 +117,19 @@ fn restart_log_at(segment: &Segment, log: &mut MemberLog) -> io::Result<()> {
 
 impl SegmentData {
     /// Reads a small segment into memory, and maps a large one.
-    fn load(path: &Path) -> io::Result<SegmentData> {
-        let file = File::open(path)?;
-        let length = file.metadata()?.len();
-        if length >= OFFLOAD_BATCH_BYTES
-            && let Ok(bytes) = mmap::map_range(&file, 0, length)
-        {
+    fn load(files: &impl FileSystem, path: &Path) -> io::Result<SegmentData> {
+        if let Some(bytes) = files.map(path, OFFLOAD_BATCH_BYTES) {
             return Ok(SegmentData { bytes, is_mapped: true });
         }
-        Ok(SegmentData { bytes: fs::read(path)?.into(), is_mapped: false })
+        Ok(SegmentData { bytes: files.read(path)?.into(), is_mapped: false })
+    }
+
+    fn has_invalid_record(&self) -> bool {
+        let mut rest = &self.bytes[..];
+        while let Ok(record) = read_record(rest) {
+            rest = &rest[record.size..];
+        }
+        !rest.is_empty()
     }
 
     /// Replays the records into `log` up to the first invalid one. Returns the size of the valid records.

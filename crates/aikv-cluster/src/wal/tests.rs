@@ -7,7 +7,6 @@ use crate::node_file::DiskIntegrity;
 use crate::topology::{JoiningNode, Topology};
 use aikv_sys::util::checksum::crc64;
 use raft::eraftpb::{Entry, HardState};
-use std::io::Write as _;
 
 #[test]
 fn shared_rdb_file_is_removed_with_last_member() {
@@ -155,7 +154,7 @@ fn torn_write_is_truncated_before_next_append() {
     let entry = |index| Entry { index, term: 1, data: vec![index as u8; 9].into(), ..Entry::default() };
     let write = |index| WalBatch { entries: vec![entry(index)], ..WalBatch::default() };
     wal.write(&write(2)).expect("write");
-    (&*wal.file).write_all(b"#RAFT:entry").expect("write");
+    wal.file.append(wal.size, &mut [IoSlice::new(b"#RAFT:entry")]).1.expect("write");
     wal.has_torn_write = true;
     wal.write(&write(3)).expect("write");
     let reloaded = load_members(dir.path(), DiskIntegrity::Intact).expect("load members").remove(0).log;
@@ -230,6 +229,19 @@ impl NodeDir {
         let members = load_members(self.dir.path(), integrity)?;
         Ok(members.into_iter().find(|member| member.kind == MemberKind::Data).expect("a data member").log)
     }
+}
+
+#[test]
+fn large_segment_loses_its_torn_tail_but_no_mapped_bytes() {
+    let mut node = NodeDir::new(1, FsyncPolicy::EverySecond);
+    let mut batch = entries(6..8);
+    batch.entries[0].data = vec![1; OFFLOAD_BATCH_BYTES as usize].into();
+    node.wal.write(&batch).expect("write");
+    let mapped = node.load(DiskIntegrity::Intact).expect("load members");
+    node.wal.file.truncate(node.wal.size - 1).expect_err("the last byte is mapped");
+    drop(mapped);
+    node.wal.file.truncate(node.wal.size - 1).expect("truncate");
+    assert_eq!(node.load(DiskIntegrity::Intact).expect("load members").last_id().index, LogIndex(6));
 }
 
 fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {

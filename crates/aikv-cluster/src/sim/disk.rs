@@ -1,0 +1,198 @@
+//! A machine's disk: the real [`Wal`] on simulated files. After each crash, the replayed log is compared with
+//! the batches that the WAL had reported as written.
+
+use super::files::{SimFiles, WriteFault};
+use crate::ids::LogIndex;
+use crate::node_file::DiskIntegrity;
+use crate::raft_group::{LogId, MemberKind, MemberLog, WalBatch};
+use crate::wal::file_system::FileSystem;
+use crate::wal::{FsyncPolicy, Wal, load_member, snapshot_data_path};
+use aikv_sys::util::rng::Rng;
+use std::collections::VecDeque;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+
+const MEMBER_DIR: &str = "node/member";
+
+#[derive(Default)]
+pub(super) struct Disk {
+    kind: MemberKind,
+    files: Rc<SimFiles>,
+    /// `None` while the process is down.
+    wal: Option<Wal<Rc<SimFiles>>>,
+    rdb_count: u64,
+    /// The batch during which the process has crashed.
+    interrupted: WalBatch,
+    /// The log that the completed batches describe.
+    pub(super) written: MemberLog,
+    /// The commit index at the last fsync. No power loss may remove the entries up to this index.
+    pub(super) synced_commit: LogIndex,
+    pub(super) queue: VecDeque<WalBatch>,
+    pub(super) free_at: u64,
+    pub(super) slow_until: u64,
+}
+
+impl Disk {
+    /// Creates the files of a member that has `log`.
+    pub(super) fn new(kind: MemberKind, log: &MemberLog) -> Disk {
+        let mut disk = Disk { kind, ..Disk::default() };
+        disk.written.was_discarded = log.was_discarded;
+        disk.open();
+        disk.persist(&log.to_wal_batch(), FsyncPolicy::Always, None);
+        disk.written = log.clone();
+        disk.replay(DiskIntegrity::Intact);
+        disk
+    }
+
+    pub(super) fn open(&mut self) {
+        let wal = Wal::open_in(Rc::clone(&self.files), MEMBER_DIR.into(), self.kind, &self.written);
+        self.wal = Some(wal.expect("the WAL opens"));
+        (self.free_at, self.slow_until) = (0, 0);
+    }
+
+    /// Moves the data of a batch's snapshots to files, as in a real shard.
+    fn store_snapshots(&mut self, batch: &WalBatch) -> WalBatch {
+        let mut batch = batch.clone();
+        let snapshots = batch.snapshot.iter_mut().chain(&mut batch.install_snapshot);
+        for snapshot in snapshots.filter(|new| self.kind == MemberKind::Data && !new.data.is_empty()) {
+            self.rdb_count += 1;
+            let path = format!("node/{}.rdb", self.rdb_count);
+            self.files.write_atomically(Path::new(&path), &snapshot.data).expect("no fault is set");
+            Arc::make_mut(snapshot).data = path.into();
+        }
+        batch
+    }
+
+    fn try_write(&mut self, batch: &WalBatch, policy: FsyncPolicy, fault: Option<WriteFault>) -> bool {
+        let wal = self.wal.as_mut().expect("the process is running");
+        self.files.fault.set(fault);
+        let result = wal.write(batch).and_then(|()| wal.prepare_acks(policy));
+        self.files.fault.set(None);
+        result.is_ok()
+    }
+
+    /// Writes a batch. If `fault` makes the first attempt fail, retries as the WAL thread does.
+    pub(super) fn persist(&mut self, batch: &WalBatch, policy: FsyncPolicy, fault: Option<WriteFault>) {
+        let stored = self.store_snapshots(batch);
+        assert!(self.try_write(&stored, policy, fault) || self.try_write(&stored, policy, None));
+        self.written.apply_batch(batch);
+        if policy == FsyncPolicy::Always || batch.must_sync || batch.snapshot.is_some() {
+            self.synced_commit = LogIndex(self.written.hard_state.commit);
+        }
+    }
+
+    /// Writes a batch until `fault` ends the process. [`Disk::replay`] or [`Disk::cut_power`] must follow.
+    pub(super) fn interrupt(&mut self, batch: WalBatch, policy: FsyncPolicy, fault: WriteFault) {
+        let stored = self.store_snapshots(&batch);
+        self.try_write(&stored, policy, Some(fault));
+        self.interrupted = batch;
+    }
+
+    /// Runs the background fsync.
+    pub(super) fn sync(&mut self) {
+        let wal = self.wal.as_mut().expect("the process is running");
+        if let Some(file) = wal.file_to_sync() {
+            wal.mark_sync_submitted();
+            self.files.fsync(&file).expect("no fault is set");
+        }
+        self.synced_commit = LogIndex(self.written.hard_state.commit);
+    }
+
+    /// See [`SimFiles::cut_power`].
+    pub(super) fn cut_power(&mut self, rng: Option<&mut Rng>) {
+        self.files.cut_power(rng);
+        self.replay(DiskIntegrity::PowerLoss);
+    }
+
+    /// Closes the WAL, and replaces `written` with the log that the next process starts from.
+    pub(super) fn replay(&mut self, integrity: DiskIntegrity) {
+        let mut log = load_member(&self.files, Path::new(MEMBER_DIR), integrity).expect("nothing is corrupt");
+        if self.kind == MemberKind::Data && !log.snapshot.data.is_empty() {
+            let data = self.files.read(&snapshot_data_path(&log.snapshot.data)).expect("the file exists");
+            Arc::make_mut(&mut log.snapshot).data = data.into();
+        }
+        let last_included = log.snapshot.last_included;
+        assert_eq!(log.term_of(last_included.index), Some(last_included.term), "the log fits the snapshot");
+        assert!(log.last_id().index >= self.synced_commit, "fsynced entries are lost");
+        if self.wal.take().is_some() {
+            self.check_acknowledged(&log, integrity);
+        }
+        self.written = log;
+        self.interrupted = WalBatch::default();
+        self.queue.clear();
+    }
+
+    fn check_acknowledged(&self, log: &MemberLog, integrity: DiskIntegrity) {
+        let (old, new) = (&self.written.hard_state, &log.hard_state);
+        assert!(new.term > old.term || (new.term == old.term && [0, new.vote].contains(&old.vote)));
+        let may_lose_tail = log.lost_tail && integrity == DiskIntegrity::PowerLoss;
+        let is_overwritten = |id: LogId| {
+            let WalBatch { install_snapshot, entries, .. } = &self.interrupted;
+            install_snapshot.is_some() || entries.first().is_some_and(|first| first.index <= id.index.0)
+        };
+        let first = log.snapshot.last_included.index.0 + 1;
+        for entry in (first..).map_while(|index| self.written.entry(LogIndex(index))) {
+            let id = LogId::of(entry);
+            if entry.index <= new.commit.min(old.commit) || !(may_lose_tail || is_overwritten(id)) {
+                assert_eq!(log.entry(id.index), Some(entry), "an acknowledged entry is lost");
+            }
+        }
+    }
+}
+
+mod tests {
+    use super::*;
+    use crate::ids::{MemberId, Term};
+    use crate::raft_group::GroupSnapshot;
+    use raft::eraftpb::{Entry, HardState};
+
+    const POLICY: FsyncPolicy = FsyncPolicy::Always;
+
+    fn entries(term: u64, indexes: std::ops::Range<u64>, commit: u64) -> WalBatch {
+        let entries = indexes.map(|index| Entry { term, index, ..Entry::default() }).collect();
+        let hard_state = Some(HardState { term, commit, ..HardState::default() });
+        WalBatch { entries, hard_state, ..WalBatch::default() }
+    }
+
+    /// Returns an open disk with the uncommitted entries 2 to 29 of term 2, in several segments.
+    fn disk_with_tail(kind: MemberKind) -> Disk {
+        let mut disk = Disk::new(kind, &MemberLog::bootstrap(&[MemberId(1)]));
+        for indexes in [2..20, 20..30] {
+            disk.open();
+            disk.persist(&entries(2, indexes, 1), POLICY, None);
+        }
+        disk
+    }
+
+    #[test]
+    fn snapshot_replaces_a_longer_log_despite_a_fault_at_any_point() {
+        for seed in 0..600 {
+            println!("seed {seed}");
+            let mut rng = Rng::from_seed(seed);
+            let mut disk = disk_with_tail([MemberKind::Data, MemberKind::Witness][rng.below(2) as usize]);
+            disk.persist(&entries(3, 0..0, 1), POLICY, None);
+            let last_included = LogId { term: Term(3), index: LogIndex(10) };
+            let snapshot = Arc::new(GroupSnapshot { last_included, ..GroupSnapshot::default() });
+            let batch = WalBatch { install_snapshot: Some(snapshot), ..entries(3, 11..13, 10) };
+            let fault = WriteFault { after_changes: rng.below(12), written_percent: 70 };
+            match seed % 2 {
+                0 => disk.interrupt(batch, POLICY, fault),
+                _ => disk.persist(&batch, POLICY, Some(fault)),
+            }
+            disk.cut_power(Some(&mut rng));
+        }
+    }
+
+    #[test]
+    fn torn_batch_raises_the_term_and_commits_only_its_surviving_entries() {
+        let mut disk = disk_with_tail(MemberKind::Data);
+        disk.interrupt(entries(3, 30..40, 39), POLICY, WriteFault { after_changes: 0, written_percent: 55 });
+        disk.replay(DiskIntegrity::Intact);
+        let term = disk.written.hard_state.term;
+        disk.open();
+        disk.persist(&entries(4, 35..40, 34), POLICY, None);
+        disk.replay(DiskIntegrity::Intact);
+        assert_eq!((term, disk.written.hard_state.commit), (3, 34));
+    }
+}

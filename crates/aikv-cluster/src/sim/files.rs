@@ -1,0 +1,144 @@
+//! An in-memory file system that guarantees only what POSIX does. A power loss can cut off or zero any data
+//! that was not fsynced, and can undo each change to a directory since the directory's last fsync.
+
+use crate::wal::file_system::FileSystem;
+use aikv_sys::util::rng::Rng;
+use bytes::Bytes;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind, IoSlice};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+#[derive(Default)]
+pub(crate) struct Inode {
+    bytes: Vec<u8>,
+    synced_size: usize,
+}
+
+type SimFile = Rc<RefCell<Inode>>;
+
+/// Makes all changes fail from some point on, as after a crash or on a full disk.
+#[derive(Clone, Copy)]
+pub(super) struct WriteFault {
+    /// The number of changes that still succeed.
+    pub(super) after_changes: u64,
+    /// If the first failing change is an append, the part of its bytes that is written.
+    pub(super) written_percent: usize,
+}
+
+#[derive(Default)]
+pub(crate) struct SimFiles {
+    names: RefCell<BTreeMap<PathBuf, SimFile>>,
+    synced_names: RefCell<BTreeMap<PathBuf, SimFile>>,
+    pub(super) fault: Cell<Option<WriteFault>>,
+}
+
+impl SimFiles {
+    fn begin_change(&self) -> io::Result<()> {
+        let Some(fault) = self.fault.get() else { return Ok(()) };
+        let after_changes = fault.after_changes.checked_sub(1).ok_or(ErrorKind::StorageFull)?;
+        self.fault.set(Some(WriteFault { after_changes, ..fault }));
+        Ok(())
+    }
+
+    /// Loses a random part of what was not fsynced, or all of it if there is no `rng`.
+    pub(super) fn cut_power(&self, mut rng: Option<&mut Rng>) {
+        let mut up_to = |max: usize| rng.as_mut().map_or(0, |rng| rng.below(max as u64 + 1) as usize);
+        let versions = [self.synced_names.take(), self.names.take()];
+        for path in versions.iter().flat_map(BTreeMap::keys).collect::<BTreeSet<_>>() {
+            let Some(file) = versions[up_to(1)].get(path) else { continue };
+            let Inode { bytes, synced_size } = &mut *file.borrow_mut();
+            bytes.truncate(*synced_size + up_to(bytes.len() - *synced_size));
+            let hole_start = *synced_size + up_to(bytes.len() - *synced_size);
+            bytes.iter_mut().skip(hole_start).take(512 * up_to(1)).for_each(|byte| *byte = 0);
+            *synced_size = bytes.len();
+            self.names.borrow_mut().insert(path.clone(), Rc::clone(file));
+        }
+        self.synced_names.replace(self.names.borrow().clone());
+    }
+}
+
+impl FileSystem for Rc<SimFiles> {
+    type File = SimFile;
+
+    fn exists(&self, path: &Path) -> bool {
+        self.names.borrow().contains_key(path)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        Ok(self.names.borrow().keys().filter(|path| path.parent() == Some(dir)).cloned().collect())
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        Ok(self.names.borrow().get(path).ok_or(ErrorKind::NotFound)?.borrow().bytes.clone())
+    }
+
+    fn map(&self, _path: &Path, _min_bytes: u64) -> Option<Bytes> {
+        None
+    }
+
+    fn map_range(&self, _file: &SimFile, _from: u64, _to: u64) -> Option<Bytes> {
+        None
+    }
+
+    fn verify_rdb(&self, path: &Path) -> io::Result<()> {
+        self.read(path).map(drop)
+    }
+
+    fn create_empty_dir(&self, dir: &Path) -> io::Result<()> {
+        self.list(dir)?.iter().try_for_each(|path| self.remove(path))
+    }
+
+    fn fsync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.begin_change()?;
+        let (mut synced, names) = (self.synced_names.borrow_mut(), self.names.borrow().clone());
+        synced.retain(|path, _| path.parent() != Some(dir));
+        synced.extend(names.into_iter().filter(|(path, _)| path.parent() == Some(dir)));
+        Ok(())
+    }
+
+    fn write_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        self.begin_change()?;
+        let inode = Inode { bytes: bytes.to_vec(), synced_size: bytes.len() };
+        self.names.borrow_mut().insert(path.to_owned(), Rc::new(inode.into()));
+        self.fsync_dir(aikv_sys::file::directory_of(path))
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.begin_change()?;
+        self.names.borrow_mut().remove(path).map(drop).ok_or(ErrorKind::NotFound.into())
+    }
+
+    fn open_append(&self, path: &Path) -> io::Result<SimFile> {
+        self.begin_change()?;
+        Ok(Rc::clone(self.names.borrow_mut().entry(path.to_owned()).or_default()))
+    }
+
+    fn append(&self, file: &SimFile, size: u64, slices: &mut [IoSlice<'_>]) -> (usize, io::Result<()>) {
+        let (bytes, size, result) = (&mut file.borrow_mut().bytes, size as usize, self.begin_change());
+        assert_eq!(bytes.len(), size, "the WAL knows the size of its segment");
+        slices.iter().for_each(|slice| bytes.extend_from_slice(slice));
+        if let Some(fault) = self.fault.get().filter(|_| result.is_err()) {
+            bytes.truncate(size + (bytes.len() - size) * fault.written_percent / 100);
+        }
+        (bytes.len() - size, result)
+    }
+
+    fn truncate(&self, file: &SimFile, size: u64) -> io::Result<()> {
+        self.begin_change()?;
+        let Inode { bytes, synced_size } = &mut *file.borrow_mut();
+        bytes.truncate(size as usize);
+        *synced_size = bytes.len().min(*synced_size);
+        Ok(())
+    }
+
+    fn fsync(&self, file: &SimFile) -> io::Result<()> {
+        self.begin_change().map(|()| self.sync_or_exit(file, Path::new("")))
+    }
+
+    fn sync_or_exit(&self, file: &SimFile, _node_dir: &Path) {
+        let Inode { bytes, synced_size } = &mut *file.borrow_mut();
+        *synced_size = bytes.len();
+    }
+}

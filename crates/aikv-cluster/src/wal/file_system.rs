@@ -1,0 +1,107 @@
+//! The file operations with which a member's WAL is written and replayed. The simulator implements them in
+//! memory, so that it can tear and lose the writes of the real WAL code.
+
+use aikv_sys::file;
+use aikv_sys::mmap::AppendOnlyFile;
+use bytes::Bytes;
+use std::fs;
+use std::io::{self, IoSlice};
+use std::path::{Path, PathBuf};
+
+/// The methods behave like their namesakes in `aikv_sys::file` and `std::fs`.
+pub trait FileSystem {
+    type File;
+
+    fn exists(&self, path: &Path) -> bool;
+    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
+    /// Maps a whole file. Returns `None` if the file is smaller than `min_bytes` or cannot be mapped.
+    fn map(&self, path: &Path, min_bytes: u64) -> Option<Bytes>;
+    fn map_range(&self, file: &Self::File, from: u64, to: u64) -> Option<Bytes>;
+    fn verify_rdb(&self, path: &Path) -> io::Result<()>;
+    /// Creates a directory, or deletes the contents of an existing one.
+    fn create_empty_dir(&self, dir: &Path) -> io::Result<()>;
+    fn fsync_dir(&self, dir: &Path) -> io::Result<()>;
+    fn write_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()>;
+    fn remove(&self, path: &Path) -> io::Result<()>;
+    fn open_append(&self, path: &Path) -> io::Result<Self::File>;
+    fn append(&self, file: &Self::File, size: u64, slices: &mut [IoSlice<'_>]) -> (usize, io::Result<()>);
+    fn truncate(&self, file: &Self::File, size: u64) -> io::Result<()>;
+    fn fsync(&self, file: &Self::File) -> io::Result<()>;
+    fn sync_or_exit(&self, file: &Self::File, node_dir: &Path);
+}
+
+/// The file system of the operating system.
+pub struct OsFiles;
+
+impl FileSystem for OsFiles {
+    type File = AppendOnlyFile;
+
+    fn exists(&self, path: &Path) -> bool {
+        path.exists()
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        fs::read(path)
+    }
+
+    fn map(&self, path: &Path, min_bytes: u64) -> Option<Bytes> {
+        let length = Some(path.metadata().ok()?.len()).filter(|length| *length >= min_bytes)?;
+        AppendOnlyFile::open(path).ok()?.map_range(0, length).ok()
+    }
+
+    fn map_range(&self, file: &AppendOnlyFile, from: u64, to: u64) -> Option<Bytes> {
+        file.map_range(from, to).ok()
+    }
+
+    fn verify_rdb(&self, path: &Path) -> io::Result<()> {
+        super::read_rdb_file(path, |_| Ok(()))
+    }
+
+    fn create_empty_dir(&self, dir: &Path) -> io::Result<()> {
+        fs::create_dir_all(dir)?;
+        fs::remove_dir_all(dir)?;
+        fs::create_dir(dir)
+    }
+
+    fn fsync_dir(&self, dir: &Path) -> io::Result<()> {
+        file::fsync_dir(dir)
+    }
+
+    fn write_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        file::write_atomically(path, bytes)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        file::remove(path)
+    }
+
+    fn open_append(&self, path: &Path) -> io::Result<AppendOnlyFile> {
+        AppendOnlyFile::open(path)
+    }
+
+    fn append(
+        &self,
+        file: &AppendOnlyFile,
+        size: u64,
+        slices: &mut [IoSlice<'_>],
+    ) -> (usize, io::Result<()>) {
+        file.append(size, slices)
+    }
+
+    fn truncate(&self, file: &AppendOnlyFile, size: u64) -> io::Result<()> {
+        file.truncate(size)
+    }
+
+    fn fsync(&self, file: &AppendOnlyFile) -> io::Result<()> {
+        file.sync()
+    }
+
+    fn sync_or_exit(&self, file: &AppendOnlyFile, node_dir: &Path) {
+        super::sync_or_exit(file, node_dir);
+    }
+}
