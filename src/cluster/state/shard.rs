@@ -94,7 +94,7 @@ impl ShardState {
     }
 
     pub(super) fn begin_promotion(&mut self, term: Term, proposal_id: ProposalId) {
-        assert_ne!(self.term(), Some(term), "this node is not yet primary in the term");
+        assert_eq!(self.role, ShardRole::Replica, "a primary steps down before its next term");
         self.pending_promotion = Some(PendingPromotion { term, proposal_id });
     }
 
@@ -116,6 +116,7 @@ impl ShardState {
 
     /// Prepares a new term as primary. Writes from `offset` on reach the Raft log through `sink`.
     pub(crate) fn begin_term(&mut self, sink: SinkId, offset: ReplOffset) {
+        assert!(self.sink.is_none(), "the previous term has ended");
         self.sink = Some(sink);
         self.term_start_offset = offset;
         self.applied_index = None;
@@ -123,6 +124,8 @@ impl ShardState {
 
     /// Starts serving as primary, after [`ShardState::begin_term`] or after a failed leadership transfer.
     pub(crate) fn become_primary(&mut self, term: Term) {
+        assert!(self.term().is_none_or(|own| own == term), "{:?} cannot serve in term {term}", self.role);
+        assert!(!self.is_promotion_pending(), "the topology has recorded this primary");
         self.role = ShardRole::Primary { term };
         self.leaderless_since = None;
         self.has_uncommitted_writes = false;
@@ -131,6 +134,7 @@ impl ShardState {
 
     /// Stops serving while leadership is transferred.
     pub(crate) fn begin_transfer(&mut self, term: Term) {
+        assert_eq!(self.role, ShardRole::Primary { term }, "only a serving primary pauses");
         self.role = ShardRole::Transferring { term, is_pause_reported: false };
     }
 
@@ -143,6 +147,7 @@ impl ShardState {
 
     /// Becomes a replica. On a former primary, returns the sink, which the caller must close.
     pub(crate) fn step_down(&mut self) -> Option<SinkId> {
+        assert!(self.sink.is_none() || self.term().is_some(), "only a primary feeds the Raft log");
         self.has_uncommitted_writes |= self.term().is_some();
         self.pending_promotion = None;
         self.leaderless_since = None;
@@ -219,12 +224,17 @@ impl ShardState {
     }
 
     pub(crate) fn pop_apply_task(&mut self) -> Option<ApplyTask> {
-        self.apply_queue.pop_front()
+        let task = self.apply_queue.pop_front()?;
+        if let ApplyTask::Apply { last_index, .. } = task {
+            assert!(self.applied_index <= Some(last_index), "entries are applied in order");
+        }
+        Some(task)
     }
 
     /// Records that the keyspace reflects the log up to `index`. Any writes that this node made as a primary
     /// have by now been committed, or undone by loading a snapshot.
     pub(crate) fn record_applied(&mut self, index: LogIndex) {
+        assert_eq!(self.role, ShardRole::Replica, "a primary applies no entries");
         self.applied_index = Some(index);
         self.has_uncommitted_writes = false;
         self.has_unresolved_writes = false;

@@ -310,6 +310,13 @@ impl RaftThread {
             match kind {
                 FRAME_MESSAGE => match ClusterMessage::decode(&bytes) {
                     Some(ClusterMessage::ObservedAddress(_)) if self.is_at_recorded_address() => {}
+                    // The data of a shard's snapshot is a local path, which only `receive_snapshot` may set.
+                    Some(ClusterMessage::Raft { group_id, envelope })
+                        if !group_id.is_meta()
+                            && envelope.snapshot_data().is_some_and(|path| !path.is_empty()) =>
+                    {
+                        return Err(io::Error::other("a snapshot arrived without its file"));
+                    }
                     Some(message) => {
                         self.discovery.addresses.on_message(&message);
                         self.multi_raft.handle_message(&node_id, message, output);

@@ -41,7 +41,8 @@ use crate::ids::{GroupId, MemberId, NodeId, ProposalId, Term};
 use crate::message::ClusterMessage;
 use crate::raft_group::safety_rules::SafetyRules;
 use crate::raft_group::{
-    GroupEvent, GroupParams, GroupReady, MemberKind, MemberLog, RaftConfig, RaftGroup, RaftMessage,
+    GroupEvent, GroupParams, GroupReady, InvalidMessage, MemberKind, MemberLog, RaftConfig, RaftGroup,
+    RaftMessage,
 };
 use crate::topology::{ClusterNode, Topology, TopologyChange};
 use aikv_sys::util::rng::Rng;
@@ -71,6 +72,9 @@ const PAUSE_THRESHOLD_US: u64 = 100_000;
 
 /// Interval of the periodic cluster checks.
 const CRON_INTERVAL_US: u64 = 250_000;
+
+/// Minimum interval between warnings about invalid messages.
+const INVALID_WARNING_INTERVAL_US: u64 = 10_000_000;
 
 /// A Raft member as loaded from disk.
 #[derive(Clone, Debug)]
@@ -138,6 +142,8 @@ pub struct MultiRaft {
     /// When this node proposed to replace its metadata member, if that is in progress.
     meta_replacement_us: Option<u64>,
     last_cron_us: u64,
+    /// When an invalid message may be logged again.
+    next_invalid_warning_us: u64,
     now_us: u64,
     status_times: StatusTimes,
     vitals: vitals::VitalsState,
@@ -191,6 +197,7 @@ impl MultiRaft {
             is_restored,
             meta_replacement_us: None,
             last_cron_us: 0,
+            next_invalid_warning_us: 0,
             now_us,
             status_times: StatusTimes::new(now_us),
             vitals: vitals::VitalsState::default(),
@@ -291,7 +298,9 @@ impl MultiRaft {
         match message {
             ClusterMessage::Raft { group_id, envelope } => {
                 self.routes.insert(envelope.from, from.clone());
-                self.handle_raft_message(group_id, envelope, ready);
+                if let Err(error) = self.handle_raft_message(group_id, envelope, ready) {
+                    self.warn_about_message(from, error, ready);
+                }
             }
             ClusterMessage::Propose(entry) => {
                 // If the proposal is dropped, its sender retries.
@@ -342,18 +351,38 @@ impl MultiRaft {
         }
     }
 
-    fn handle_raft_message(&mut self, group_id: GroupId, envelope: RaftMessage, ready: &mut MultiRaftReady) {
+    fn warn_about_message(&mut self, from: &NodeId, error: InvalidMessage, ready: &mut MultiRaftReady) {
+        if self.now_us >= self.next_invalid_warning_us {
+            self.next_invalid_warning_us = self.now_us + INVALID_WARNING_INTERVAL_US;
+            ready.log_warnings.push(format!(
+                "Ignoring a Raft message from node {from}: {error}. Check that node's version and server log"
+            ));
+        }
+    }
+
+    fn handle_raft_message(
+        &mut self,
+        group_id: GroupId,
+        envelope: RaftMessage,
+        ready: &mut MultiRaftReady,
+    ) -> Result<(), InvalidMessage> {
+        let topology = envelope.snapshot_data().filter(|_| group_id.is_meta());
+        if topology.is_some_and(|data| Topology::decode(&String::from_utf8_lossy(data)).is_none()) {
+            return Err(InvalidMessage::Snapshot);
+        }
         let member_id = envelope.to;
         let receiver = if group_id.is_meta() {
             self.meta_receiver(GroupMember { group_id, member_id })
         } else {
             self.groups.find_shard_member(member_id)
         };
-        let Some(group) = receiver else { return };
+        let Some(group) = receiver else { return Ok(()) };
         let kind = group.kind();
         let mut out = GroupReady::default();
         group.step(envelope, &mut out);
+        let result = out.invalid_message.map_or(Ok(()), Err);
         self.collect_output(group_id, member_id, kind, out, ready);
+        result
     }
 
     /// Returns the metadata member that receives a message, or `None` if the message must be ignored.

@@ -199,6 +199,19 @@ impl ApplyState {
         }
     }
 
+    /// `led_term` is the term in which the member is the leader now, if any.
+    pub(super) fn assert_consistent(&self, commit_index: LogIndex, led_term: Option<Term>) {
+        assert!(self.verified_index <= commit_index.min(self.applied_index), "{}", self.describe());
+        match self.phase {
+            ApplyPhase::Leading { term, .. } => assert_eq!(Some(term), led_term, "only a leader is primary"),
+            ApplyPhase::Stopping(term) => assert_eq!(Some(term), self.tail_term, "the tail will be verified"),
+            ApplyPhase::Following if self.kind != MemberKind::Witness && self.tail_term.is_none() => {
+                assert!(self.applied_index <= commit_index, "a replica applies only committed entries")
+            }
+            ApplyPhase::Following | ApplyPhase::Loading { .. } => {}
+        }
+    }
+
     pub(crate) fn describe(&self) -> String {
         format!("{:?} at {}, verified to {}", self.phase, self.applied_index, self.verified_index)
     }
@@ -294,6 +307,7 @@ impl ApplyState {
     }
 
     fn schedule_load(&mut self, wait_for_ready: Option<u64>) {
+        assert!(!self.is_primary(), "a primary steps down before it loads a snapshot");
         // If this interrupts `Stopping`, the `SteppedDown` result still arrives and is ignored.
         self.phase = ApplyPhase::Loading { wait_for_ready, task_sent: false };
         self.tail_term = None;

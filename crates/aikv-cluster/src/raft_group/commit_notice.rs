@@ -101,10 +101,12 @@ impl RaftGroup {
     }
 
     /// Advances the commit index to the entry named in the newest notice, once the log has that entry. As
-    /// with a heartbeat, only the leader of the current term is trusted.
+    /// with a heartbeat, only the leader of the current term is trusted. A candidate waits, because its
+    /// configuration must not change during an election.
     pub(super) fn commit_noticed_entries(&mut self) {
         let LogId { term, index } = self.notices.committed;
-        if term == self.term() && !self.is_leader() && self.recovery.is_none() {
+        if term == self.term() && self.raft.raft.state == raft::StateRole::Follower && self.recovery.is_none()
+        {
             self.raft.raft.raft_log.maybe_commit(index.0, term.0);
         }
     }

@@ -52,7 +52,7 @@ enum VoteResult {
 
 /// Returns true if a log that ends at `last_id` can be continued, without a gap, by a log that starts after
 /// `base`.
-fn reaches(last_id: LogId, base: LogId) -> bool {
+pub(super) fn reaches(last_id: LogId, base: LogId) -> bool {
     last_id.index >= base.index && last_id.term >= base.term
 }
 
@@ -190,6 +190,7 @@ impl RaftGroup {
     /// Ends recovery for a newly elected leader and returns the election event.
     pub(super) fn on_elected(&mut self) -> GroupEvent {
         let term = self.term();
+        assert!(self.raft.raft.promotable(), "only a voter wins an election");
         self.recovery = None;
         GroupEvent::Elected { term, may_have_lost_writes: self.tally.lossy_term == Some(term) }
     }

@@ -78,6 +78,7 @@ impl RaftGroup {
     /// Detects that leadership was won or lost. Must run after every `step` and `tick` of `raft`, so that no
     /// role change is missed.
     pub(super) fn check_role_change(&mut self, out: &mut GroupReady) {
+        self.assert_transition();
         let (is_leader, term) = (self.raft.raft.state == StateRole::Leader, self.term());
         if let Some(leader_state) = &self.leader_state
             && (!is_leader || leader_state.term != term)
@@ -114,6 +115,7 @@ impl RaftGroup {
 
     /// Becomes a follower in the current term.
     pub(super) fn step_down(&mut self, out: &mut GroupReady) {
+        assert!(self.is_leader(), "only a leader steps down");
         let term = self.raft.raft.term;
         self.raft.raft.become_follower(term, raft::INVALID_ID);
         self.check_role_change(out);
@@ -383,6 +385,7 @@ impl RaftGroup {
     /// Turns a data member into a witness, after its node has moved to another shard. The member keeps voting
     /// and storing the log until the group removes it.
     pub(crate) fn demote_to_witness(&mut self) {
+        assert_ne!(self.kind, MemberKind::Meta, "the metadata group has no witnesses");
         self.kind = MemberKind::Witness;
         self.raft.mut_store().kind = MemberKind::Witness;
         self.apply_state.demote_to_witness();
@@ -392,8 +395,13 @@ impl RaftGroup {
     /// Starts an election now. Does nothing if this member is not a voter, is stuck, or is a sole voter with
     /// an incomplete log.
     pub(crate) fn campaign(&mut self) {
-        // `raft` would let a member with an empty configuration win without any votes.
-        if self.is_voter() && !self.is_stuck() && !self.is_incomplete_sole_voter() {
+        // `raft` would let a member with an empty configuration win without any votes. A snapshot that has
+        // just arrived may have taken this member's vote.
+        if self.is_voter()
+            && self.raft.raft.promotable()
+            && !self.is_stuck()
+            && !self.is_incomplete_sole_voter()
+        {
             self.is_caretaker = false;
             // If `raft` rejects the campaign, there is nothing else to do.
             let _ignored = self.raft.campaign();

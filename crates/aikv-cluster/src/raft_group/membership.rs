@@ -141,6 +141,8 @@ impl Membership {
     }
 
     pub(crate) fn push_change(&mut self, index: LogIndex, conf_state: ConfState) {
+        assert!(index > self.last_change_index(), "membership changes are applied in order");
+        super::invariants::assert_safe_change(self.current(), &conf_state);
         self.history.push_back((index, conf_state));
     }
 

@@ -15,6 +15,7 @@
 //! - `membership`: configuration changes.
 //! - `backpressure`: slow or stalled disks and lagging replicas.
 //! - `disk_space`: early snapshots and the rejection of new data before a disk is full.
+//! - `validation`, `invariants`: errors for invalid messages, and assertions on the local state.
 //! - `safety_rules`: mechanisms that the simulator can disable one at a time.
 
 mod apply;
@@ -24,6 +25,7 @@ mod compaction;
 mod disk_space;
 mod election;
 mod fsync_barrier;
+mod invariants;
 mod leader;
 mod lease;
 mod logger;
@@ -33,6 +35,7 @@ mod recovery;
 mod report;
 pub mod safety_rules;
 pub mod storage;
+mod validation;
 
 use crate::ids::{LogIndex, MemberId, Term};
 use aikv_sys::util::rng::Rng;
@@ -59,6 +62,7 @@ use safety_rules::{SafetyRule, SafetyRules};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 pub use storage::{GroupSnapshot, LogId, MemberKind, MemberLog, WalBatch};
+pub(crate) use validation::InvalidMessage;
 
 /// Timing and size limits of a Raft group. All members must use the same timing, because the lease depends on
 /// it.
@@ -143,6 +147,8 @@ pub(crate) struct GroupReady {
     /// Tasks for the state machine.
     pub(crate) apply_tasks: Vec<ApplyTask>,
     pub(crate) events: Vec<GroupEvent>,
+    /// Set if a message was ignored because no correct member sends it.
+    pub(crate) invalid_message: Option<InvalidMessage>,
 }
 
 /// A change in a member's role or membership.
@@ -195,6 +201,7 @@ pub(crate) struct RaftGroup {
     known_non_voters: Option<BTreeSet<MemberId>>,
     notices: ReceivedNotices,
     tally: VoteTally,
+    checked: invariants::CheckedState,
     election_timeout: ElectionTimeout,
     /// The lowest snapshot index among the data members, as computed by the leader. A witness may compact its
     /// log up to this index.
@@ -283,6 +290,7 @@ impl RaftGroup {
             known_non_voters: None,
             notices: ReceivedNotices::default(),
             tally: VoteTally::default(),
+            checked: invariants::CheckedState::default(),
             election_timeout: ElectionTimeout {
                 term: Term::default(),
                 role: StateRole::Leader,
@@ -432,8 +440,12 @@ impl RaftGroup {
         self.randomize_election_timeout();
         self.vote_blackout_ticks = self.vote_blackout_ticks.saturating_sub(1);
         if self.ticks == 1 && self.membership.current().voters == [self.id.0] {
-            // A sole voter need not wait for an election timeout.
-            self.campaign();
+            // A sole voter need not wait for an election timeout. Take the recovered entries from `raft`
+            // first. Its campaign would copy all of them at once (raft-rs pull request 530).
+            self.handle_ready(now_us, out);
+            if self.membership.current().voters == [self.id.0] {
+                self.campaign();
+            }
         }
         self.suppress_campaign();
         self.raft.tick();
@@ -490,7 +502,9 @@ impl RaftGroup {
     /// `raft` fails. If the member has lost part of its log, its configuration may be outdated, and the group
     /// may have other voters.
     fn is_incomplete_sole_voter(&self) -> bool {
-        let (members, log) = (self.membership.current(), &self.raft.raft.raft_log);
+        // `raft` uses the membership of a snapshot as soon as the snapshot arrives.
+        let received = self.raft.snap().map(|snapshot| snapshot.get_metadata().get_conf_state());
+        let (members, log) = (received.unwrap_or(self.membership.current()), &self.raft.raft.raft_log);
         let is_sole_voter =
             members.voters == [self.id.0] && members.voters_outgoing.iter().all(|id| *id == self.id.0);
         is_sole_voter && (log.persisted < log.last_index() || self.may_have_old_configuration())
@@ -514,6 +528,10 @@ impl RaftGroup {
 
     /// Handles a message from another member.
     pub(crate) fn step(&mut self, envelope: RaftMessage, out: &mut GroupReady) {
+        if let Err(error) = self.validate(&envelope) {
+            out.invalid_message = Some(error);
+            return;
+        }
         let RaftMessage { from, status, body, .. } = envelope;
         match body {
             MessageBody::Raft(message) => self.handle_raft_message(*message, status, out),
@@ -535,12 +553,12 @@ impl RaftGroup {
     }
 
     fn handle_raft_message(&mut self, mut message: Message, status: SenderStatus, out: &mut GroupReady) {
-        use MessageType::{MsgPropose, MsgRequestPreVote, MsgRequestPreVoteResponse};
+        use MessageType::{MsgRequestPreVote, MsgRequestPreVoteResponse};
         use MessageType::{MsgRequestVote, MsgRequestVoteResponse};
         let msg_type = message.get_msg_type();
         let (from, term) = (MemberId(message.from), Term(message.term));
         let is_vote_request = matches!(msg_type, MsgRequestVote | MsgRequestPreVote);
-        if (is_vote_request && self.vote_blackout_ticks > 0) || msg_type == MsgPropose {
+        if (is_vote_request && self.vote_blackout_ticks > 0) || self.could_elect_too_early(&message) {
             return;
         }
         if is_vote_request && self.is_leader() && !self.membership.contains(from) {
@@ -550,6 +568,9 @@ impl RaftGroup {
             return self.on_stalled_response(&message);
         }
         if !self.should_accept(&mut message) || (msg_type == MessageType::MsgTimeoutNow && self.is_stuck()) {
+            return;
+        }
+        if self.handle_rejection_below_match(&message) {
             return;
         }
         if self.conflicts_with_committed(&message) {
@@ -661,6 +682,7 @@ impl RaftGroup {
 
     /// Collects all pending work into `out`. Call this after each batch of inputs.
     pub(crate) fn handle_ready(&mut self, now_us: u64, out: &mut GroupReady) {
+        self.check_role_change(out);
         self.commit_noticed_entries();
         self.commit_for_repair();
         if self.is_disk_stalled() {
@@ -675,6 +697,7 @@ impl RaftGroup {
         self.maybe_snapshot(out);
         self.send_commit_notices(out);
         self.send_apply_report(out);
+        self.assert_consistent();
         if self.is_leader() && !self.membership.contains(self.id) {
             self.step_down(out);
         }
@@ -692,6 +715,7 @@ impl RaftGroup {
         }
         if !ready.entries().is_empty() {
             batch.entries = ready.take_entries();
+            assert!(batch.entries[0].index > self.applied_index.0, "applied entries are never overwritten");
             self.raft.mut_store().log.append(&batch.entries);
         }
         if let Some(state) = ready.hs() {
@@ -784,6 +808,7 @@ impl RaftGroup {
     ) -> Arc<GroupSnapshot> {
         let metadata = received.get_metadata();
         let last_included = LogId { term: Term(metadata.term), index: LogIndex(metadata.index) };
+        assert!(last_included.index >= self.applied_index, "a snapshot undoes no applied entry");
         let conf_state = metadata.get_conf_state().clone();
         self.membership.reset(last_included.index, conf_state.clone());
         let snapshot = Arc::new(GroupSnapshot { last_included, conf_state, data: received.data.clone() });
@@ -797,6 +822,7 @@ impl RaftGroup {
     /// Applies a committed entry if it is a configuration change, and returns true in that case. Normal
     /// entries reach the state machine through `ApplyState`.
     fn apply_conf_change(&mut self, entry: &Entry) -> bool {
+        assert_eq!(LogIndex(entry.index), self.applied_index + 1, "entries are applied in order");
         let changed = match entry.get_entry_type() {
             EntryType::EntryNormal => None,
             EntryType::EntryConfChange => {

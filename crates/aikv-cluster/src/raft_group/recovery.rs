@@ -123,12 +123,17 @@ impl RaftGroup {
             return self.on_unknown_member(from);
         }
         let (last_index, term) = (self.last_index(), self.term());
-        let Some(progress) = self.raft.raft.mut_prs().get_mut(from.0) else { return };
+        self.forget_acknowledgments(from);
+        out.messages
+            .push(self.envelope_to(from, MessageBody::RecoveryResponse { request_id, term, last_index }));
+    }
+
+    pub(super) fn forget_acknowledgments(&mut self, id: MemberId) {
+        let last_index = self.last_index();
+        let Some(progress) = self.raft.raft.mut_prs().get_mut(id.0) else { return };
         progress.matched = 0;
         progress.become_probe();
         progress.next_idx = last_index.0 + 1;
-        out.messages
-            .push(self.envelope_to(from, MessageBody::RecoveryResponse { request_id, term, last_index }));
     }
 
     pub(super) fn on_recovery_response(
@@ -213,6 +218,7 @@ impl RaftGroup {
     /// persists the empty log. The witness keeps its term and vote. Discarding the log is safe, because the
     /// vote of a recovering member proves nothing about the log.
     pub(crate) fn discard_log(&mut self, incarnation: u64) -> WalBatch {
+        assert!(self.log().lost_tail, "only a recovering member may discard its log");
         let mut log = MemberLog::default();
         (log.hard_state.term, log.hard_state.vote) = (self.raft.raft.term, self.raft.raft.vote);
         log.lost_tail = true;

@@ -22,7 +22,7 @@ struct InstantGroup {
     delayed: Option<Vec<ApplyResult>>,
 }
 
-fn data_member(id: u64, log: MemberLog, config: RaftConfig) -> RaftGroup {
+pub(super) fn data_member(id: u64, log: MemberLog, config: RaftConfig) -> RaftGroup {
     let (id, kind, rules) = (MemberId(id), MemberKind::Data, SafetyRules::default());
     RaftGroup::new(GroupParams { id, kind, log, incarnation: 1, config, rules, seed: 1 })
 }

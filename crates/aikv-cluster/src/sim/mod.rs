@@ -16,6 +16,7 @@ mod cost_tests;
 mod disk;
 mod faults;
 mod files;
+mod peer_tests;
 mod repair_tests;
 mod rule_tests;
 mod state_machine;
@@ -451,6 +452,9 @@ impl Sim {
 
     fn dispatch_output(&mut self, idx: usize, out: GroupReady) -> Result<(), String> {
         let id = self.machines[idx].id;
+        if let Some(error) = out.invalid_message {
+            return Err(format!("machine {idx} ignored a message: {error}"));
+        }
         for event in out.events {
             self.log_trace(|| format!("{idx} {event:?}"));
             match event {

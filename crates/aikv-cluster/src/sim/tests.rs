@@ -54,7 +54,7 @@ fn run(seed: u64, faults: FaultProfile, disabled: Option<SafetyRule>) -> Result<
     outcome.unwrap_or_else(|panic| Err(text(panic))).map(|()| sim.stats)
 }
 
-fn env_or(name: &str, default: u64) -> u64 {
+pub(super) fn env_or(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
