@@ -13,6 +13,7 @@
 //! - `inbox`: the channel to the Raft thread.
 //! - `standby`: the Raft loop, and the thread that takes it over while the Raft thread is blocked in a WAL
 //!   write.
+//! - `wal_reader`: the thread that reads old entries for lagging members.
 //! - `wal_writer`: the threads that write and fsync the WAL.
 //! - `disk_gauge`: measures the free disk space.
 //! - `snapshot_transfer`, `meet` and `seeds`: blocking exchanges, each with its own thread and connection.
@@ -32,6 +33,7 @@ mod send_queue;
 mod snapshot_transfer;
 mod standby;
 mod transport;
+mod wal_reader;
 mod wal_writer;
 
 use crate::environment::RaftStartParams;
@@ -65,6 +67,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use wal_reader::{DelayedAppend, WalReader};
 use wal_writer::{DirectWrite, WalCompletion, WalJob, WalWriter};
 
 const LISTENER: Token = Token(usize::MAX - 1);
@@ -100,6 +103,8 @@ pub(super) enum RaftThreadMsg {
     SetRelay(RelayLink),
     /// From the WAL writer: these batches have been written.
     WalWritten(Vec<WalCompletion>),
+    /// From the WAL reader: the entries of this append are in memory.
+    AppendRead(Box<DelayedAppend>),
     /// An outgoing snapshot transfer between two members has finished.
     SnapshotSent { from: MemberId, to: MemberId, is_delivered: bool },
     /// A snapshot file turned out to be missing or corrupt. Holds the Raft snapshot data that refers to the
@@ -146,6 +151,7 @@ impl RaftThreadHandle {
             inbox,
             event_tx,
             main_waker,
+            reader: WalReader::start(thread_sender.clone())?,
             thread_sender,
             writer: Some(writer),
             multi_raft: params.multi_raft,
@@ -216,6 +222,7 @@ struct RaftThread {
     thread_sender: RaftThreadSender,
     /// `None` after shutdown.
     writer: Option<WalWriter>,
+    reader: WalReader,
     multi_raft: MultiRaft,
     my_id: NodeId,
     identity: NodeIdentity,
@@ -372,6 +379,7 @@ impl RaftThread {
             RaftThreadMsg::SnapshotSent { from, to, is_delivered } => {
                 self.multi_raft.report_snapshot(from, to, is_delivered, output)
             }
+            RaftThreadMsg::AppendRead(append) => self.on_append_read(*append),
             RaftThreadMsg::SnapshotCorrupt(data) => self.multi_raft.reject_snapshot(&data),
             // Dropping the connection closes it. The sender of the snapshot waits for that close.
             RaftThreadMsg::SnapshotReceived(conn, message) => {
@@ -385,7 +393,7 @@ impl RaftThread {
 
     fn dispatch(&mut self, output: MultiRaftReady) {
         for (node_id, message) in output.messages {
-            self.send(&node_id, message);
+            self.send_when_read(node_id, message);
         }
         for MemberBatch { group_id, member_id, kind, batch } in output.wal_batches {
             self.submit_wal_job(WalJob::Write { group_id, member_id, kind, batch: Box::new(batch) });

@@ -188,13 +188,36 @@ fn shard_of_three() -> Cluster {
     cluster
 }
 
-/// Returns the bytes that a node's Raft thread has written to files.
-fn raft_thread_written_bytes(node: &ServerProcess) -> usize {
+/// Reads one of the files in `/proc` that describe a node's thread.
+fn read_thread_file(node: &ServerProcess, name: &str, file: &str) -> String {
     let pid = node.connect().info("process_id");
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("list the threads").flatten();
     let read = |thread: &Path, file| std::fs::read_to_string(thread.join(file)).unwrap_or_default();
-    let thread = threads.map(|entry| entry.path()).find(|thread| read(thread, "comm") == "aikv-peers\n");
-    let io = read(&thread.expect("the node has a Raft thread"), "io");
+    let thread = threads.map(|entry| entry.path()).find(|thread| read(thread, "comm").trim() == name);
+    read(&thread.expect("the node has the thread"), file)
+}
+
+#[test]
+fn old_entries_for_a_lagging_replica_are_paged_in_by_the_reader_thread() {
+    let mut cluster = shard_of_three();
+    cluster.nodes[2].kill();
+    let (ports, value) = (cluster.ports(), vec![b'v'; 1 << 20]);
+    for key in 0..10 {
+        wait_until("the write", || call(&ports, &mut ports[0].clone(), &[b"SET", &[key], &value]).is_some());
+    }
+    let page_faults = |cluster: &Cluster| {
+        let stats = [0, 1].map(|index| read_thread_file(&cluster.nodes[index], "aikv-log-read", "stat"));
+        stats.map(|stat| stat.split(' ').nth(9).map(str::to_owned))
+    };
+    let before = page_faults(&cluster);
+    cluster.restart(2);
+    wait_until("the replica to catch up", || has_keys(&cluster, 2, 10));
+    assert_ne!(page_faults(&cluster), before);
+}
+
+/// Returns the bytes that a node's Raft thread has written to files.
+fn raft_thread_written_bytes(node: &ServerProcess) -> usize {
+    let io = read_thread_file(node, "aikv-peers", "io");
     io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok()).expect("the kernel counts writes")
 }
 

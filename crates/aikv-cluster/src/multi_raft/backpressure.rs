@@ -3,7 +3,7 @@
 
 use super::{ClusterEvent, MultiRaft, MultiRaftReady};
 use crate::ids::{MemberId, NodeId};
-use crate::message::ClusterMessage;
+use crate::message::{ClusterMessage, EntrySpan};
 use crate::raft_group::LogId;
 use bytes::Bytes;
 
@@ -16,6 +16,15 @@ impl MultiRaft {
     pub fn on_persisted(&mut self, member: MemberId, ready_number: Option<u64>, ready: &mut MultiRaftReady) {
         self.with_member(member, ready, |group, out| group.on_persisted(ready_number, out));
         self.groups.iter_mut().for_each(|(_, group)| group.reset_disk_stall_timer());
+        let unpersisted = self.groups.current().map(|(_, group)| group.unpersisted_bytes());
+        self.largest_write_bytes = self.largest_write_bytes.min(unpersisted.sum());
+    }
+
+    /// Returns true if reading the entries may block, because they are memory-mapped from the WAL.
+    pub fn is_offloaded(&self, span: EntrySpan) -> bool {
+        self.groups
+            .current()
+            .any(|(id, group)| id == span.group_id && group.log().is_offloaded(span.first_index))
     }
 
     /// Replaces a member's entry payloads on the heap with their memory-mapped copies in the WAL.

@@ -156,6 +156,8 @@ pub struct MultiRaft {
     writes_stalled: bool,
     /// When a write stall was last logged.
     last_stall_log_us: u64,
+    /// An upper bound for the size of the WAL write in progress, for which all groups wait.
+    largest_write_bytes: u64,
 }
 
 impl MultiRaft {
@@ -206,6 +208,7 @@ impl MultiRaft {
             last_replica_us: None,
             writes_stalled: false,
             last_stall_log_us: 0,
+            largest_write_bytes: 0,
         }
     }
 
@@ -258,6 +261,7 @@ impl MultiRaft {
             self.groups.data_mut().reset_staleness_probe();
         }
         self.now_us = now_us;
+        self.groups.iter_mut().for_each(|(_, group)| group.allow_for_write(self.largest_write_bytes));
         self.for_each_member(ready, |group, out| group.tick(now_us, out));
         let data_group = self.groups.data();
         if !data_group.is_leader() && (data_group.leader_id().is_some() || self.last_replica_us.is_some()) {
@@ -501,6 +505,9 @@ impl MultiRaft {
         for envelope in out.messages {
             self.route(group_id, envelope, ready);
         }
+        let entries = out.wal_batches.iter().flat_map(|batch| &batch.entries);
+        let write_bytes = entries.map(|entry| entry.data.len() as u64).sum();
+        self.largest_write_bytes = self.largest_write_bytes.max(write_bytes);
         let batches = out.wal_batches.into_iter();
         ready.wal_batches.extend(batches.map(|batch| MemberBatch { group_id, member_id, kind, batch }));
         if member_id == self.data_member_id() {

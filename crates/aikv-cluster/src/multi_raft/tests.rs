@@ -318,3 +318,16 @@ fn primary_of_a_restored_shard_passes_the_recorded_term() {
     (0..4).for_each(|_| drop(node.run()));
     assert!(node.raft.groups.data().is_serving() && node.raft.groups.data().term() > Term(9));
 }
+
+#[test]
+fn large_write_of_one_group_extends_the_stall_timeout_of_all() {
+    let mut node = TestNode::new();
+    node.disk_stalled = true;
+    node.run();
+    node.execute(vec![0; 30 << 20].into());
+    let mut stalled_groups_after = |seconds| {
+        (0..2 * seconds).for_each(|_| drop(node.run()));
+        node.raft.groups.current().filter(|(_, group)| group.is_disk_stalled()).count()
+    };
+    assert_eq!([stalled_groups_after(5), stalled_groups_after(3)], [0, 2]);
+}

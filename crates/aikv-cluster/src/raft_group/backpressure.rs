@@ -60,8 +60,18 @@ impl RaftGroup {
     /// Restarts the disk stall timer after a write was submitted or completed. The write may belong to
     /// another group on the same disk. The timeout grows with the amount of unpersisted data.
     pub(crate) fn reset_disk_stall_timer(&mut self) {
-        let unpersisted = self.log().bytes_after(self.persisted_index());
-        self.disk_stall_tick = self.ticks + self.stall_timeout_ticks() + unpersisted / DISK_BYTES_PER_TICK;
+        (self.disk_wait_tick, self.disk_stall_tick) = (self.ticks, 0);
+        self.allow_for_write(self.unpersisted_bytes());
+    }
+
+    /// Gives the disk enough time for a write of this size, which may belong to another group.
+    pub(crate) fn allow_for_write(&mut self, bytes: u64) {
+        let deadline_tick = self.disk_wait_tick + self.stall_timeout_ticks() + bytes / DISK_BYTES_PER_TICK;
+        self.disk_stall_tick = self.disk_stall_tick.max(deadline_tick);
+    }
+
+    pub(crate) fn unpersisted_bytes(&self) -> u64 {
+        self.log().bytes_after(self.persisted_index())
     }
 
     /// Returns true if a pending write has made no progress for so long that the disk is presumably full or
@@ -189,7 +199,7 @@ impl RaftGroup {
 
     /// Returns true if this follower has so many unpersisted bytes that it must drop further appends.
     pub(super) fn is_wal_backlog_full(&self) -> bool {
-        !self.is_leader() && self.log().bytes_after(self.persisted_index()) > self.config.max_pending_bytes
+        !self.is_leader() && self.unpersisted_bytes() > self.config.max_pending_bytes
     }
 
     /// Returns the size of the committed entries that this follower has not yet sent to its state machine.

@@ -74,6 +74,12 @@ impl RaftMessage {
             if matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgSnapshot))
     }
 
+    /// Returns the payloads of the entries in this message.
+    pub fn payloads(&self) -> impl Iterator<Item = &Bytes> {
+        let entries = if let MessageBody::Raft(message) = &self.body { message.get_entries() } else { &[] };
+        entries.iter().map(|entry| &entry.data)
+    }
+
     /// Returns the `data` field of the snapshot in this message, if it is a snapshot message.
     pub fn snapshot_data(&self) -> Option<&Bytes> {
         match &self.body {

@@ -213,6 +213,8 @@ pub(crate) struct RaftGroup {
     /// The deadline, as a tick, for the disk to complete its next write. A disk that misses the deadline
     /// counts as stalled.
     disk_stall_tick: u64,
+    /// The tick at which the disk stall timer was last restarted.
+    disk_wait_tick: u64,
     staleness: StalenessProbe,
     space: SpaceGuard,
     main_thread: MainThread,
@@ -300,6 +302,7 @@ impl RaftGroup {
             durable_snapshot_index: snapshot.last_included.index,
             pending_write: None,
             disk_stall_tick: 0,
+            disk_wait_tick: 0,
             staleness: StalenessProbe::default(),
             space: SpaceGuard::default(),
             main_thread: MainThread::Running,

@@ -154,6 +154,10 @@ impl MemberLog {
         }
     }
 
+    pub(crate) fn is_offloaded(&self, index: LogIndex) -> bool {
+        index <= self.mapped_index
+    }
+
     /// Returns the total size of the entries after `index`, including offloaded payloads.
     pub(crate) fn bytes_after(&self, index: LogIndex) -> u64 {
         let count = index.clamp(self.base.index, self.last_id().index).entries_since(self.base.index);
