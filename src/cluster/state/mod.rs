@@ -355,6 +355,9 @@ impl ClusterState {
     /// Returns true if the leader lease is valid at `now_us`, the time since boot. If the lease is valid, a
     /// read that completed before `now_us` is linearizable.
     pub(super) fn has_valid_lease(&self, now_us: u64) -> bool {
+        if !self.raft_status.is_lease_used.load(Ordering::Relaxed) {
+            self.raft_status.is_lease_used.store(true, Ordering::Relaxed);
+        }
         now_us < self.raft_status.lease_expiry_us.load(Ordering::Acquire)
     }
 

@@ -10,6 +10,7 @@
 //! - `discovery`: the address and the secret with which to dial a node.
 //! - `duplicates`: refuses a second process with the ID of a running node.
 //! - `relay_link`: the connections on which a follower relays clients to its leader.
+//! - `ticker`: when the Raft thread ticks and sleeps.
 //! - `inbox`: the channel to the Raft thread.
 //! - `standby`: the Raft loop, and the thread that takes it over while the Raft thread is blocked in a WAL
 //!   write.
@@ -32,6 +33,7 @@ mod seeds;
 mod send_queue;
 mod snapshot_transfer;
 mod standby;
+mod ticker;
 mod transport;
 mod wal_reader;
 mod wal_writer;
@@ -67,6 +69,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use ticker::Ticker;
 use wal_reader::{DelayedAppend, WalReader};
 use wal_writer::{DirectWrite, WalCompletion, WalJob, WalWriter};
 
@@ -168,7 +171,8 @@ impl RaftThreadHandle {
             discovery: Discovery::default(),
             duplicates: Duplicates::default(),
             relay: None,
-            last_tick_us: boot_time_us().saturating_sub(TICK_INTERVAL_US),
+            ticker: Ticker::new(boot_time_us()),
+            pending_batches: 0,
             last_conn_warning_us: 0,
             last_snapshot_warning_us: 0,
             last_conn_id: 0,
@@ -241,7 +245,9 @@ struct RaftThread {
     duplicates: Duplicates,
     /// `None` unless `cluster-mode` is `single`.
     relay: Option<RelayFeed>,
-    last_tick_us: u64,
+    ticker: Ticker,
+    /// The number of WAL batches that were submitted and are not completed yet.
+    pending_batches: usize,
     /// When the last warning about a failed connection was logged.
     last_conn_warning_us: u64,
     last_snapshot_warning_us: u64,
@@ -263,11 +269,10 @@ impl RaftThread {
         self.writer.is_some()
     }
 
-    /// Waits for socket events or messages, at most until the next tick.
+    /// Waits for socket events or messages, at most until the next tick that must be on time.
     fn poll(&mut self, events: &mut Events) {
-        let until_tick_us = (self.last_tick_us + TICK_INTERVAL_US)
-            .saturating_sub(boot_time_us())
-            .clamp(100, TICK_INTERVAL_US);
+        let until_tick_us =
+            self.ticker.plan_sleep(self.multi_raft.ticks_until_due(), boot_time_us()).max(100);
         let may_sleep = self.pending_conns.is_empty() && self.inbox.try_sleep();
         let wait = Duration::from_micros(if may_sleep { until_tick_us } else { 0 });
         if let Err(error) = self.poll.poll(events, Some(wait))
@@ -285,6 +290,11 @@ impl RaftThread {
         }
         self.inbox.mark_awake();
         let mut output = MultiRaftReady::default();
+        let (woken_us, mut is_tick) = (boot_time_us(), false);
+        while let Some(tick_us) = self.ticker.take_skipped(woken_us) {
+            self.multi_raft.tick(tick_us, &mut output);
+            is_tick = true;
+        }
         self.serve_connections(events, &mut output);
         while let Some(message) = self.inbox.messages().next() {
             if matches!(message, RaftThreadMsg::Shutdown) {
@@ -293,18 +303,19 @@ impl RaftThread {
             self.handle_message(message, &mut output);
         }
         let now_us = boot_time_us();
-        // After a stall, tick once instead of catching up on missed ticks.
-        let is_tick = now_us >= self.last_tick_us + TICK_INTERVAL_US;
+        if let Some(previous_us) = self.ticker.take_due(now_us) {
+            warn_if_stalled("The Raft thread", previous_us, now_us);
+            self.multi_raft.tick(now_us, &mut output);
+            is_tick = true;
+        }
         if is_tick {
-            warn_if_stalled("The Raft thread", self.last_tick_us, now_us);
-            self.last_tick_us = now_us;
             self.listener.maybe_retry(self.poll.registry(), LISTENER, now_us);
             self.time_out_handshakes(now_us);
             self.publish_connection_count();
             self.reconcile_addresses(now_us);
-            self.multi_raft.tick(now_us, &mut output);
         }
         self.multi_raft.handle_ready(&mut output);
+        self.complete_empty_batches(&mut output);
         self.multi_raft.publish_status(&self.raft_status, &mut output);
         self.dispatch(output);
         self.publish_relay_target(now_us);
@@ -314,6 +325,16 @@ impl RaftThread {
         // This thread frees buffers that the main thread allocated. If this thread did not publish its
         // allocation counter, `used_memory` would only grow.
         alloc::publish();
+    }
+
+    /// Completes the batches of heartbeats without waking the WAL thread. If a write is pending, such batches
+    /// must queue behind it, which is how an idle group detects a stalled disk.
+    fn complete_empty_batches(&mut self, output: &mut MultiRaftReady) {
+        if self.pending_batches == 0 && output.wal_batches.iter().all(|write| write.batch.is_empty()) {
+            for MemberBatch { member_id, batch, .. } in std::mem::take(&mut output.wal_batches) {
+                self.multi_raft.on_persisted(member_id, batch.ready_number, output);
+            }
+        }
     }
 
     fn serve_connections(&mut self, events: &Events, output: &mut MultiRaftReady) {
@@ -368,6 +389,7 @@ impl RaftThread {
             RaftThreadMsg::SetTls(tls) => self.set_tls(tls),
             RaftThreadMsg::SetRelay(link) => self.relay = Some(RelayFeed::new(link)),
             RaftThreadMsg::WalWritten(results) => {
+                self.pending_batches -= results.len();
                 for WalCompletion { member_id, number, messages, offloaded } in results {
                     self.multi_raft.offload(member_id, offloaded);
                     self.multi_raft.on_persisted(member_id, number, output);
@@ -395,6 +417,7 @@ impl RaftThread {
         for (node_id, message) in output.messages {
             self.send_when_read(node_id, message);
         }
+        self.pending_batches += output.wal_batches.len();
         for MemberBatch { group_id, member_id, kind, batch } in output.wal_batches {
             self.submit_wal_job(WalJob::Write { group_id, member_id, kind, batch: Box::new(batch) });
         }

@@ -236,6 +236,12 @@ impl Fsyncer {
         Ok(Fsyncer { files, submitted_us: boot_time_us() })
     }
 
+    /// Returns the time until the next submission, or until a retry if the fsync thread was busy.
+    fn time_until_due(&self) -> Duration {
+        let elapsed = Duration::from_micros(boot_time_us() - self.submitted_us);
+        FSYNC_INTERVAL.saturating_sub(elapsed).max(FSYNC_INTERVAL / 20)
+    }
+
     /// Submits the files with unsynced writes if the interval has passed and the fsync thread is idle.
     fn maybe_submit(&mut self, files: &mut HashMap<MemberId, Wal>) {
         let now_us = boot_time_us();
@@ -256,7 +262,7 @@ fn run_writer(runner: &Mutex<JobRunner>) -> bool {
         let progress = runner.lock().map_or(Progress::Failed, |mut runner| runner.run_queued_jobs());
         match progress {
             Progress::Ran => {}
-            Progress::Idle => std::thread::park_timeout(FSYNC_INTERVAL),
+            Progress::Idle { until_fsync } => std::thread::park_timeout(until_fsync),
             Progress::Closed => return true,
             Progress::Failed => return false,
         }
@@ -268,7 +274,7 @@ enum Progress {
     /// Jobs were completed, and more may be queued.
     Ran,
     /// The queue was empty.
-    Idle,
+    Idle { until_fsync: Duration },
     /// The queue is closed, and all files are fsynced.
     Closed,
     /// Shutdown was requested while the disk was failing.
@@ -294,6 +300,7 @@ impl JobRunner {
         if self.has_failed {
             return Progress::Failed;
         }
+        self.fsyncer.maybe_submit(&mut self.files);
         let progress = match self.jobs.try_recv() {
             Ok(first) => {
                 let Some(written) = self.run_batch(first) else {
@@ -304,13 +311,12 @@ impl JobRunner {
                 alloc::publish();
                 Progress::Ran
             }
-            Err(TryRecvError::Empty) => Progress::Idle,
+            Err(TryRecvError::Empty) => Progress::Idle { until_fsync: self.fsyncer.time_until_due() },
             Err(TryRecvError::Disconnected) => {
                 self.files.values_mut().for_each(Wal::sync);
                 return Progress::Closed;
             }
         };
-        self.fsyncer.maybe_submit(&mut self.files);
         self.gauge.maybe_measure();
         progress
     }
@@ -395,8 +401,7 @@ mod tests {
         WalJob::Write { group_id: GroupId(1), member_id: MemberId(1), kind: MemberKind::Witness, batch }
     }
 
-    /// Heartbeats produce a job every 50 ms, so the writer is never idle for a second. The periodic fsync
-    /// must run anyway.
+    /// Under load, the writer is never idle for a second. The periodic fsync must run anyway.
     #[test]
     fn continuous_writes_are_still_fsynced() {
         let (files, unsynced) = sync_channel(0);

@@ -191,6 +191,8 @@ pub struct MultiRaftReady {
 pub struct SharedRaftStatus {
     /// When the leader lease expires, on a clock that both threads read. 0 if there is no lease.
     pub lease_expiry_us: AtomicU64,
+    /// Set by the main thread when a request relies on the lease, and cleared by the Raft thread.
+    pub is_lease_used: AtomicBool,
     /// Size of the last snapshot of this node's data. Written by the main thread.
     pub snapshot_bytes: AtomicU64,
     /// Heap memory used by the Raft logs of all groups.

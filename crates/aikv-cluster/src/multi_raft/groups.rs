@@ -177,6 +177,10 @@ impl Groups {
         dropped.extend(self.others.extract_if(.., is_dissolved).map(|other| other.member()));
     }
 
+    pub(super) fn align_heartbeats(&mut self) {
+        self.data.group.align_heartbeats(&self.meta.group);
+    }
+
     // ---- iteration ----
 
     /// Returns the members of all shards, with the data member last.

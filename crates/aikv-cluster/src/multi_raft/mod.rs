@@ -261,6 +261,7 @@ impl MultiRaft {
             self.groups.data_mut().reset_staleness_probe();
         }
         self.now_us = now_us;
+        self.groups.align_heartbeats();
         self.groups.iter_mut().for_each(|(_, group)| group.allow_for_write(self.largest_write_bytes));
         self.for_each_member(ready, |group, out| group.tick(now_us, out));
         let data_group = self.groups.data();
@@ -287,6 +288,18 @@ impl MultiRaft {
             self.invite_faster_successors(ready);
             self.meta_leader_cron();
         }
+    }
+
+    /// Returns the number of ticks for which the caller may sleep, which is 1 unless all groups are idle. The
+    /// caller must make up for the skipped ticks before it passes in anything else.
+    pub fn ticks_until_due(&self) -> u64 {
+        let is_busy = self.pending_failover.is_some() || self.pending_takeover.is_some();
+        self.groups
+            .current()
+            .map(|(_, group)| group.ticks_until_due())
+            .min()
+            .filter(|_| !is_busy)
+            .unwrap_or(1)
     }
 
     /// Handles a message from the node `from`.

@@ -75,6 +75,9 @@ impl MultiRaft {
         let is_watched = status.watch_followers.load(Ordering::SeqCst);
         if is_watched || self.now_us >= self.status_times.refreshed_us + STATUS_INTERVAL_US {
             self.status_times.refreshed_us = self.now_us;
+            if status.is_lease_used.swap(false, Ordering::Relaxed) {
+                self.groups.data_mut().mark_active();
+            }
             // A stalled disk makes the topology stale even if the leader is reachable, because this node then
             // cannot apply topology changes.
             if self.groups.meta().group.has_leader() && !self.groups.meta().group.is_disk_stalled() {

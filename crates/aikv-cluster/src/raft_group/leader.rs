@@ -134,12 +134,12 @@ impl RaftGroup {
         if self.is_caretaker && !self.successors().iter().any(|other| self.can_store_entries(other.id)) {
             return self.step_down(out);
         }
-        let committed = self.commit_index();
+        let (committed, is_heartbeat_due) = (self.commit_index(), self.is_heartbeat_due());
         let Some(leader_state) = &mut self.leader_state else { return };
-        if leader_state.notices.start_tick(committed) {
+        if leader_state.notices.start_tick(committed) && !is_heartbeat_due {
             self.raft.ping();
         }
-        if self.ticks.is_multiple_of(self.config.heartbeat_ticks as u64) {
+        if is_heartbeat_due {
             leader_state.previous_heartbeat_commit = leader_state.latest_heartbeat_commit;
             leader_state.latest_heartbeat_commit =
                 (committed >= leader_state.first_index).then_some(committed);

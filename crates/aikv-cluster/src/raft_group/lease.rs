@@ -13,7 +13,12 @@ impl RaftGroup {
         leader_state.round_sent_us = now_us.max(leader_state.round_sent_us + 1);
         let mut context = leader_state.round_sent_us.to_le_bytes().to_vec();
         context.extend(leader_state.term.0.to_le_bytes());
+        let queued = self.raft.raft.msgs.len();
         self.raft.read_index(context);
+        // `raft` starts no round for a sole voter, or before the first commit of the term.
+        if self.raft.raft.msgs.len() == queued {
+            self.raft.ping();
+        }
     }
 
     /// Extends the lease after a quorum has acknowledged a heartbeat round. The members of that quorum will

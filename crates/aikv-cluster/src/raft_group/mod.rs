@@ -11,6 +11,7 @@
 //! - `compaction`: the snapshot interval and log retention.
 //! - `commit_notice`: sends the commit index to replicas promptly, and collects their reports for `WAIT`.
 //! - `leader`, `lease`: leader duties, leadership transfer and the read lease.
+//! - `heartbeat`: fewer heartbeats and wakeups in an idle group.
 //! - `election`, `recovery`: voting and catch-up when members may have lost acknowledged entries.
 //! - `membership`: configuration changes.
 //! - `backpressure`: slow or stalled disks and lagging replicas.
@@ -25,6 +26,7 @@ mod compaction;
 mod disk_space;
 mod election;
 mod fsync_barrier;
+mod heartbeat;
 mod invariants;
 mod leader;
 mod lease;
@@ -70,7 +72,7 @@ pub(crate) use validation::InvalidMessage;
 pub struct RaftConfig {
     /// Duration of one tick.
     pub tick_us: u64,
-    /// Heartbeat interval.
+    /// Heartbeat interval. An idle group doubles it.
     pub heartbeat_ticks: usize,
     /// Minimum election timeout.
     pub election_ticks: usize,
@@ -203,6 +205,7 @@ pub(crate) struct RaftGroup {
     tally: VoteTally,
     checked: invariants::CheckedState,
     election_timeout: ElectionTimeout,
+    pace: heartbeat::HeartbeatPace,
     /// The lowest snapshot index among the data members, as computed by the leader. A witness may compact its
     /// log up to this index.
     min_snapshot_index: LogIndex,
@@ -293,6 +296,7 @@ impl RaftGroup {
             notices: ReceivedNotices::default(),
             tally: VoteTally::default(),
             checked: invariants::CheckedState::default(),
+            pace: heartbeat::HeartbeatPace::default(),
             election_timeout: ElectionTimeout {
                 term: Term::default(),
                 role: StateRole::Leader,
@@ -451,7 +455,7 @@ impl RaftGroup {
             }
         }
         self.suppress_campaign();
-        self.raft.tick();
+        self.tick_raft();
         if self.raft.raft.state == StateRole::PreCandidate && self.raft.raft.election_elapsed == 0 {
             self.tally.pre_vote_rounds += 1;
         }
@@ -708,6 +712,7 @@ impl RaftGroup {
 
     fn process_one_ready(&mut self, now_us: u64, out: &mut GroupReady) {
         let mut ready = self.raft.ready();
+        self.track_activity(&ready);
         let ready_number = ready.number();
         let mut batch = WalBatch { ready_number: Some(ready_number), ..WalBatch::default() };
         for message in ready.take_messages() {

@@ -89,6 +89,19 @@ pub struct WalBatch {
     pub messages: Vec<RaftMessage>,
 }
 
+impl WalBatch {
+    /// Returns true if the batch stores nothing and holds up no message, as after a heartbeat.
+    pub fn is_empty(&self) -> bool {
+        self.hard_state.is_none()
+            && self.entries.is_empty()
+            && self.install_snapshot.is_none()
+            && self.snapshot.is_none()
+            && self.lost_tail.is_none()
+            && !self.must_sync
+            && self.messages.is_empty()
+    }
+}
+
 impl MemberLog {
     /// Creates the initial log of a new group with these voters: an empty snapshot at term 1, index 1.
     pub(crate) fn bootstrap(voters: &[MemberId]) -> MemberLog {

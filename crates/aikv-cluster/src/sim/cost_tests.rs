@@ -210,3 +210,27 @@ fn recovery_requests_back_off_without_a_leader() {
     let rounds = out.messages.iter().filter(is_request).count() / 2;
     assert!((25..35).contains(&rounds), "{rounds} rounds in ten seconds");
 }
+
+#[test]
+fn idle_leader_sends_ten_heartbeats_per_second_and_keeps_its_lease() {
+    let (mut group, mut now_us) = (InstantGroup::new(), 0);
+    let mut run_for_a_second = |has_readers: bool| {
+        let (mut messages, mut wakeups, mut leased_ticks) = (0, 0, 0);
+        for _ in 0..100 {
+            let (leader, mut out) = (&mut group.members[0], GroupReady::default());
+            if has_readers {
+                leader.mark_active();
+            }
+            now_us += 10_000;
+            wakeups += u32::from(leader.ticks_until_due() == 1);
+            leased_ticks += u32::from(leader.lease_expiry_us() > Some(now_us + 250_000));
+            leader.tick(now_us, &mut out);
+            leader.handle_ready(now_us, &mut out);
+            messages += out.messages.len();
+            group.dispatch(0, out);
+        }
+        (messages, wakeups, leased_ticks)
+    };
+    run_for_a_second(false);
+    assert_eq!([run_for_a_second(false), run_for_a_second(true)], [(10, 10, 100), (20, 100, 100)]);
+}
