@@ -34,7 +34,7 @@ impl World {
         let mut members = Vec::new();
         for (member, stored) in &mut node.disk.members {
             stored.written.lost_tail |= lost_power;
-            stored.written.recover(stored.kind);
+            stored.written.recover();
             // Like `Wal::open`, fsync the recovered log before sending anything.
             stored.synced = stored.written.clone();
             members.push(RecoveredMember {

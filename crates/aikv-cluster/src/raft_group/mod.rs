@@ -247,7 +247,7 @@ impl RaftGroup {
     /// Creates a member from its recovered log.
     pub(crate) fn new(params: GroupParams) -> RaftGroup {
         let GroupParams { id, kind, mut log, incarnation, config, rules, seed } = params;
-        log.recover(kind);
+        log.recover();
         let snapshot = Arc::clone(&log.snapshot);
         let lost_tail = log.lost_tail && rules.is_enabled(SafetyRule::RecoverLostTail);
         let spread = config.max_election_ticks - config.election_ticks;

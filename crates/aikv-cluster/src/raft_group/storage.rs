@@ -281,16 +281,17 @@ impl MemberLog {
     }
 
     /// Restores the log's invariants after a restart. Discards all entries if the log ends before the
-    /// snapshot's index. Also discards all entries if they conflict with the snapshot, unless the member is a
-    /// witness. Clamps the commit index to the log.
-    pub fn recover(&mut self, kind: MemberKind) {
+    /// snapshot's index or conflicts with the snapshot. Clamps the commit index to the log.
+    pub fn recover(&mut self) {
         let snapshot = Arc::clone(&self.snapshot);
         let matches_snapshot =
             self.term_of(snapshot.last_included.index).is_none_or(|term| term == snapshot.last_included.term);
-        if self.last_id().index < snapshot.last_included.index
-            || (kind != MemberKind::Witness && !matches_snapshot)
-        {
+        if self.last_id().index < snapshot.last_included.index || !matches_snapshot {
             self.install_snapshot(snapshot);
+        }
+        // The WAL stores a batch's term after its entries, and a crash can come between the two.
+        if self.hard_state.term < self.last_id().term.0 {
+            (self.hard_state.term, self.hard_state.vote) = (self.last_id().term.0, raft::INVALID_ID);
         }
         let min_commit = self.snapshot.last_included.index.max(self.base.index);
         self.hard_state.commit = LogIndex(self.hard_state.commit).max(min_commit).min(self.last_id().index).0;

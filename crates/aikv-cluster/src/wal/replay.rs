@@ -60,7 +60,14 @@ pub(super) fn replay_member(
     }
     let (mut torn_tail, mut has_predecessor) = (None, false);
     for (pos, segment) in segments.iter().enumerate() {
-        if !has_predecessor || segment.prev.index > log.last_id().index {
+        // A crash can leave any subset of the segments that a snapshot has made obsolete.
+        let is_covered = |segment: &Segment| segment.prev.index <= log.snapshot.last_included.index;
+        let replaces_log = is_covered(segment) && segment.prev != log.last_id();
+        if !has_predecessor || replaces_log || segment.prev.index > log.last_id().index {
+            if !is_covered(segment) && segments[pos..].iter().any(is_covered) {
+                has_predecessor = false;
+                continue;
+            }
             restart_log_at(segment, &mut log)?;
         }
         let mut data = SegmentData::load(files, &segment.path)?;
@@ -85,7 +92,7 @@ pub(super) fn replay_member(
             _ => return Err(corrupt(&segment.path, format!("the WAL record at offset {offset} is corrupt"))),
         }
     }
-    log.recover(state.kind);
+    log.recover();
     Ok(ReplayedLog { log, torn_tail })
 }
 
@@ -143,10 +150,12 @@ impl SegmentData {
                     format!("WAL entry {index} at offset {offset} follows entry {last}"),
                 ));
             }
-            log.hard_state.commit = log.hard_state.commit.max(record.header.commit.0);
             if record.header.record_type != RecordType::Commit {
                 self.append_entry(&record, log);
             }
+            // A record has the commit index of its whole batch, whose later records may be lost.
+            let commit = record.header.commit.min(log.last_id().index);
+            log.hard_state.commit = log.hard_state.commit.max(commit.0);
             offset += record.size;
         }
         Ok(offset)
