@@ -301,6 +301,8 @@ fn new_data_needs_a_majority_with_disk_space() {
             world(|world| world.nodes[1].free_bytes = DISK_BYTES);
             expect_write_within(1_000, &[0])?;
             world(World::heal);
+            // Let node 2 report its free space. A primary that shares the shortage waits longer.
+            sleep_ms(1_000);
             begin_outage(0, Outage::NearlyFullDisk);
             expect_write_within(3_000, &[1, 2])
         })
