@@ -95,7 +95,7 @@ _aikv() {
         --search-raw-docid-encoding) words='yes no' ;;
         --search-partial-indexed-docs) words='yes no' ;;
         --search-enable-unstable-features) words='yes no' ;;
-        *) words='--help --version --fix --truncate-to-timestamp
+        *) words='--help --version --fix --truncate-to-timestamp --rebalance --drain --dry-run
             --config
             --check-config
             --check-rdb

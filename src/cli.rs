@@ -2,7 +2,8 @@
 
 use crate::startup::{StartupError, config_failure, print, serve, write_ignoring_errors};
 use crate::tools::check_files::{check_aof, check_rdb};
-use crate::tools::{check_config, import, restore};
+use crate::tools::command_line::is_requested;
+use crate::tools::{check_config, import, rebalance, restore};
 use aikv_config::{CliAction, CommandLine, Config, LogLevel};
 use aikv_persistence::aof::check::CheckMode;
 use aikv_sys::crash::panic;
@@ -28,7 +29,10 @@ pub fn main() -> ExitCode {
 
 fn run() -> Result<u8, StartupError> {
     let args = args_for_binary_name(std::env::args_os());
-    if import::is_requested(&args) {
+    if is_requested("rebalance", &args) {
+        return rebalance::run(args).map(|()| 0);
+    }
+    if is_requested("import", &args) {
         return import::run(args).map(|()| 0);
     }
     let line = CommandLine::parse(args.into_iter()).map_err(|e| config_failure(&e))?;

@@ -239,6 +239,18 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'aikv_cluster_clock_skew_seconds{job="bad",instance="a"}', values: 7200x30}
+      - {series: 'aikv_cluster_clock_skew_seconds{job="good",instance="b"}', values: 0.01x30}
+    alert_rule_test:
+      - alertname: AiKvClockSkew
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bad}
+            exp_annotations:
+              summary: "The clocks of bad differ, so keys can expire early. The server log names the node."
+
+  - interval: 1m
+    input_series:
       - {series: 'aikv_raft_disk_stalled{job="aikv",instance="bad"}', values: 1x30}
       - {series: 'aikv_raft_disk_stalled{job="aikv",instance="good"}', values: 0x30}
     alert_rule_test:

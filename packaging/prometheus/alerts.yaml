@@ -106,6 +106,13 @@ groups:
         annotations:
           summary: "The loss of one zone or host would stop part of {{ $labels.job }}. CLUSTER RAFT names it."
 
+      - alert: AiKvClockSkew
+        expr: max without (instance, pod) (aikv_cluster_clock_skew_seconds) > 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clocks of {{ $labels.job }} differ, so keys can expire early. The server log names the node."
+
       - alert: AiKvFrequentElections
         expr: increase(aikv_raft_leader_changes_seen_total[15m]) > 4
         labels: {severity: warning}

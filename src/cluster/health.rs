@@ -13,6 +13,8 @@ use aikv_sys::log;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
+const FORGOTTEN: &str = "the cluster has forgotten this node";
+
 #[derive(Default)]
 pub(crate) struct RaftStats {
     /// Time from the submission of an entry to the report of its commit.
@@ -137,6 +139,9 @@ impl Cluster {
         if let Some(reason) = self.wait_reason() {
             return Some(format!("waiting for {reason}"));
         }
+        if node.is_forgotten() {
+            return Some(FORGOTTEN.to_owned());
+        }
         if let Some(outage) = node.outages().into_iter().next() {
             return Some(outage.reason);
         }
@@ -158,8 +163,8 @@ impl Cluster {
         if self.is_waiting_for_cluster() {
             return self.cluster_failure(config);
         }
-        let Some(shard_id) = node.shard_id() else {
-            return Some("the cluster has forgotten this node".to_owned());
+        let Some(shard_id) = node.shard_id().filter(|_| !node.is_forgotten()) else {
+            return Some(FORGOTTEN.to_owned());
         };
         if let Some(reason) = self.service_failure(config) {
             return Some(reason);
@@ -176,6 +181,9 @@ impl Cluster {
         node.raft_status.repl_offset.store(ctx.repl_stream.end_offset().0, Ordering::Relaxed);
         node.raft_status.is_loading.store(is_loading, Ordering::Relaxed);
         node.raft_status.vitals.set_disk_reserve(ctx.config.cluster_disk_reserve);
+        let boot_wall_ms =
+            ctx.time.clock.wall_ms().saturating_sub_unsigned(ctx.time.clock.boot_time_us() / 1000);
+        node.raft_status.boot_wall_ms.store(boot_wall_ms, Ordering::Relaxed);
         if let Some(address) = ctx.env.process.metrics_address {
             node.raft_status.metrics_address.get_or_init(|| address);
         }

@@ -1,63 +1,204 @@
-//! Decides whether and when a node may leave its cluster (`CLUSTER RESET`).
+//! Decides whether and when a node may leave its cluster (`CLUSTER FORGET` and `CLUSTER RESET`).
+//!
+//! A reset deletes the node's votes. The node therefore first removes itself from the topology, and waits
+//! until its Raft groups have removed it too. No series of such resets can destroy a quorum.
 
 use super::ClusterCtx;
 use super::data_files::standalone_data_files;
 use super::state::ClusterState;
 use crate::environment::NetOp;
-use aikv_cluster::ids::ProposalId;
+use aikv_cluster::health::{Departure, DepartureError, LeaveError};
+use aikv_cluster::ids::{NodeId, ProposalId, ShardId};
+use aikv_cluster::multi_raft::GroupMember;
+use aikv_cluster::node_file::FORGOTTEN_FILE;
 use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::wal::ResetMode;
 use aikv_config::Config;
 use aikv_db::keyspace::Keyspace;
 use aikv_sys::clock::MonoMs;
+use aikv_sys::{file, log};
 use std::sync::atomic::Ordering;
 
 /// In a two-node cluster, a node keeps running for at least this long after `CLUSTER RESET`. The other node
 /// may need this node's vote: this node may be about to become a voter, or may already be a voter without
 /// knowing it.
 const LEAVE_GRACE_MS: u64 = 1_000;
+/// A reset is refused only after this time, because the health reports lag behind a node that has returned.
+const CHECK_TIMEOUT_MS: u64 = 2_000;
 /// The maximum time for which `CLUSTER RESET` waits for the other nodes to take over this node's votes.
 const LEAVE_TIMEOUT_MS: u64 = 10_000;
 
+/// The arguments of `CLUSTER RESET`.
+#[derive(Clone, Copy)]
+pub(crate) struct ResetRequest {
+    pub mode: ResetMode,
+    /// `FORCE`: the node leaves at once, whether or not the other nodes need it.
+    pub is_forced: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ResetStage {
+    /// Waits for this no-op proposal, after which the topology shows any earlier `CLUSTER FORGET`.
+    Syncing(ProposalId),
+    /// Waits until the health reports allow the removal.
+    Checking,
+    /// This node has proposed its own removal.
+    Leaving,
+}
+
 /// A `CLUSTER RESET` that waits for the other nodes to take over this node's votes.
+#[derive(Clone, Copy)]
 pub(crate) struct PendingReset {
     pub mode: ResetMode,
     pub proposal_id: ProposalId,
-    earliest: MonoMs,
-    deadline: MonoMs,
+    stage: ResetStage,
+    since: MonoMs,
+}
+
+#[derive(Default)]
+pub(super) struct LeaveState {
+    reset: Option<PendingReset>,
+    /// The removal of this node by an operator has been logged and stored.
+    is_removal_recorded: bool,
 }
 
 impl ClusterState {
-    /// Starts `CLUSTER RESET` for the client that waits on `proposal_id`.
-    ///
-    /// If a node simply left a two-node cluster, the other node would lose its quorum. In a two-node cluster,
-    /// a node that serves no slots therefore first removes itself from the topology. In a larger cluster, the
-    /// remaining nodes can replace this node without its help. In a cluster of any size, a node that has been
-    /// removed from the topology keeps voting until its Raft groups have also removed it.
-    pub(crate) fn begin_reset(&mut self, ctx: &mut ClusterCtx<'_>, mode: ResetMode, proposal_id: ProposalId) {
-        let topology = self.topology();
-        let serves_slots = topology.is_primary(self.my_id())
-            && self.shard_id().is_some_and(|shard_id| !topology.is_idle(shard_id));
-        let is_listed = topology.nodes.contains_key(self.my_id());
-        let is_pair = topology.nodes.len() - usize::from(is_listed) == 1;
-        if (is_listed && !is_pair) || serves_slots || self.pending_reset.is_some() {
-            return ctx.env.request(NetOp::LeaveCluster { mode, proposal_id });
-        }
-        if is_listed {
-            self.propose(TopologyChange::ForgetNode(self.my_id().clone()));
-        }
-        let now = ctx.time.now.mono();
-        let earliest = if is_pair { now.plus_ms(LEAVE_GRACE_MS) } else { now };
-        let deadline = now.plus_ms(LEAVE_TIMEOUT_MS);
-        self.pending_reset = Some(PendingReset { mode, proposal_id, earliest, deadline });
+    /// Returns true if the cluster has removed this node. The node may never receive that topology change.
+    pub(super) fn is_forgotten(&self) -> bool {
+        self.raft_status.is_forgotten.load(Ordering::Relaxed)
+            || !self.topology().nodes.contains_key(self.my_id())
     }
 
-    /// Takes the pending reset once the other nodes no longer need this one, or the wait has timed out.
-    pub(crate) fn take_due_reset(&mut self, now: MonoMs) -> Option<PendingReset> {
-        let is_needed = self.raft_status.is_vote_in_use.load(Ordering::Relaxed);
-        let is_due =
-            |reset: &mut PendingReset| now >= if is_needed { reset.deadline } else { reset.earliest };
-        self.pending_reset.take_if(is_due)
+    /// Checks that `CLUSTER FORGET` would destroy neither a quorum nor the last available copy of a shard.
+    pub(crate) fn check_can_forget(&self, node_id: &NodeId) -> Result<(), LeaveError> {
+        let (health, topology) = (self.raft_status.health(), self.topology());
+        if topology.nodes.contains_key(node_id) {
+            health.check_quorums(topology, node_id, Departure::Removal)?;
+            health.check_copies(topology, node_id)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that another available node has this node's keys, if there are any.
+    pub(crate) fn check_other_copy(&self, keyspace: &Keyspace) -> Result<(), DepartureError> {
+        if keyspace.has_keys() {
+            self.raft_status.health().check_copies(self.topology(), self.my_id())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the data member if a reset must keep its files, because no other node may have its keys.
+    pub(crate) fn member_to_keep(&self, keyspace: &Keyspace) -> Option<GroupMember> {
+        let is_last_copy =
+            (self.has_primary_copy() && keyspace.has_keys()) || self.check_other_copy(keyspace).is_err();
+        is_last_copy.then(|| GroupMember {
+            group_id: ShardId::new(self.raft_status.shard_id.load(Ordering::Relaxed)).group_id(),
+            member_id: self.shard.member_id(),
+        })
+    }
+
+    /// Logs that an operator has removed this node, and keeps the node from rejoining through its seeds.
+    pub(crate) fn record_removal(&mut self, config: &Config) {
+        let is_leaving = self.leave.reset.is_some_and(|reset| reset.stage == ResetStage::Leaving);
+        let is_removed = self.is_forgotten() && !is_leaving;
+        if std::mem::replace(&mut self.leave.is_removal_recorded, is_removed) == is_removed {
+            return;
+        }
+        let path = self.dir().join(FORGOTTEN_FILE);
+        if !is_removed {
+            return file::remove_if_exists(&path);
+        }
+        log::warn!(
+            "This node was removed from its cluster with CLUSTER FORGET. Stop it, or run CLUSTER RESET HARD \
+             so that it can join again"
+        );
+        if !config.cluster_seeds.is_empty()
+            && let Err(error) = file::write_atomically(&path, b"")
+        {
+            log::warn!("Failed to write {}: {error}. This node may join again", path.display());
+        }
+    }
+
+    pub(crate) fn has_pending_reset(&self) -> bool {
+        self.leave.reset.is_some()
+    }
+
+    fn other_node_count(&self) -> usize {
+        self.topology().nodes.keys().filter(|node_id| *node_id != self.my_id()).count()
+    }
+
+    /// Starts `CLUSTER RESET` for the client that waits on `proposal_id`.
+    pub(crate) fn begin_reset(
+        &mut self,
+        ctx: &mut ClusterCtx<'_>,
+        request: ResetRequest,
+        proposal_id: ProposalId,
+    ) {
+        let ResetRequest { mode, is_forced } = request;
+        if is_forced || self.other_node_count() == 0 {
+            return ctx.env.request(NetOp::LeaveCluster { mode, proposal_id });
+        }
+        let stage = ResetStage::Syncing(self.propose_tracked(TopologyChange::Noop));
+        self.leave.reset = Some(PendingReset { mode, proposal_id, stage, since: ctx.time.now.mono() });
+    }
+
+    /// Continues a reset that waits for this proposal.
+    pub(crate) fn on_reset_barrier(&mut self, proposal_id: ProposalId) {
+        if let Some(reset) =
+            self.leave.reset.as_mut().filter(|reset| reset.stage == ResetStage::Syncing(proposal_id))
+        {
+            reset.stage = ResetStage::Checking;
+        }
+    }
+
+    /// Advances the pending reset, and takes it once it may complete or must fail.
+    pub(crate) fn take_due_reset(
+        &mut self,
+        keyspace: &Keyspace,
+        now: MonoMs,
+    ) -> Option<(PendingReset, Result<(), LeaveError>)> {
+        let reset = self.leave.reset?;
+        let waited_ms = now.ms_since(reset.since);
+        let check = |departure| {
+            self.raft_status.health().check_quorums(self.topology(), self.my_id(), departure)?;
+            Ok(self.check_other_copy(keyspace)?)
+        };
+        let is_overdue = waited_ms >= LEAVE_TIMEOUT_MS;
+        let result = if self.is_forgotten() {
+            if self.raft_status.is_vote_in_use.load(Ordering::Relaxed) {
+                is_overdue.then_some(Err(LeaveError::VoteInUse))
+            } else {
+                (self.other_node_count() > 1 || waited_ms >= LEAVE_GRACE_MS).then_some(Ok(()))
+            }
+        } else if is_overdue || !self.has_current_topology() {
+            // The metadata group cannot remove this node, but the shards may still be serving.
+            Some(check(Departure::Loss))
+        } else if reset.stage != ResetStage::Checking {
+            None
+        } else if let Err(error) = check(Departure::Removal) {
+            (waited_ms >= CHECK_TIMEOUT_MS).then_some(Err(error))
+        } else {
+            self.propose_own_removal(keyspace);
+            self.leave.reset = Some(PendingReset { stage: ResetStage::Leaving, since: now, ..reset });
+            None
+        }?;
+        self.leave.reset = None;
+        Some((reset, result))
+    }
+
+    /// Proposes removing this node. The last node of a shard without keys also releases the shard's slots.
+    fn propose_own_removal(&mut self, keyspace: &Keyspace) {
+        let topology = self.topology();
+        let shard = topology
+            .shard_of(self.my_id())
+            .filter(|(_, shard)| shard.members.len() == 1 && !keyspace.has_keys());
+        let release = shard.map(|(shard_id, _)| TopologyChange::DelSlots {
+            shard_id,
+            slots: topology.slot_ranges(shard_id),
+        });
+        let forget = TopologyChange::ForgetNode(self.my_id().clone());
+        self.propose(TopologyChange::Batch(release.into_iter().chain([forget]).collect()));
     }
 
     /// Checks that `CLUSTER RESET` would not delete the keys of a primary. As an exception, a hard reset is

@@ -53,6 +53,8 @@ const RAFT_METRICS: &[RaftMetric] = &[
     metric("raft_snapshots_loaded", "aikv_raft_snapshots_loaded_total", Counter,
         "Number of Raft snapshots that this node has loaded, from its disk or from a leader."),
     metric("raft_failed_nodes", "aikv_cluster_failed_nodes", Gauge, "Number of nodes that have failed."),
+    metric("raft_clock_skew_seconds", "aikv_cluster_clock_skew_seconds", Gauge,
+        "Largest difference between the clocks of this node and a reachable node."),
     metric("raft_critical_domains", "aikv_cluster_critical_domains", Gauge,
         "Number of zones and hosts whose loss would stop a shard or the metadata group."),
     metric("raft_nodes_without_zone", "aikv_cluster_nodes_without_zone", Gauge,
@@ -87,8 +89,8 @@ const GROUP_METRICS: &[RaftMetric] = &[
 ];
 
 /// Converts a number, a role or a state to a sample value.
-fn to_number(value: &str) -> u64 {
-    value.parse().unwrap_or_else(|_| u64::from(matches!(value, "leader" | "ok" | "serving" | "relaying")))
+fn to_number(value: &str) -> f64 {
+    value.parse().unwrap_or_else(|_| f64::from(matches!(value, "leader" | "ok" | "serving" | "relaying")))
 }
 
 /// Adds the metrics for one field of INFO raft.

@@ -41,6 +41,11 @@ impl Dataset {
 /// Returns the datasets in `backup`: at most one AOF, followed by at most one RDB file. An archive is
 /// extracted into the empty directory `scratch`.
 pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
+    if aikv_cluster::wal::is_kept_member(backup) {
+        let aof = scratch.join("raft-log.aof");
+        super::kept_member::write_aof(backup, &aof)?;
+        return Ok(vec![Dataset::SingleFile(aof)]);
+    }
     if backup.is_dir() {
         return search(backup, config);
     }

@@ -39,13 +39,13 @@ impl fmt::Display for Address {
     }
 }
 
-/// The credentials for one side of the import: either all source servers or all target servers.
+/// The credentials for a set of servers, such as all nodes of a cluster.
 #[derive(Clone)]
 pub(super) struct Access {
     /// The arguments of AUTH: none, a password, or a user name and a password.
     pub login: Vec<String>,
     pub tls: Option<TlsContext>,
-    /// The names of this side's command line options for the password and for TLS, for use in error messages.
+    /// The names of the command line options for the password and for TLS, for use in error messages.
     pub password_option: &'static str,
     pub tls_option: &'static str,
 }

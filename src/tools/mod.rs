@@ -4,10 +4,21 @@
 mod backup_source;
 pub(crate) mod check_config;
 pub(crate) mod check_files;
+pub(crate) mod command_line;
 mod connection;
 pub(crate) mod import;
+mod kept_member;
+mod layout;
+pub(crate) mod rebalance;
 pub(crate) mod restore;
+
+use std::io::{self, Write};
 
 /// The error is a message for the operator. The message names the server or file, the reason and the next
 /// step.
 type ToolResult<T> = Result<T, String>;
+
+/// Prints a line. A closed pipe must not end a migration, so errors are ignored.
+fn report(line: &str) {
+    let _ignored = writeln!(io::stdout(), "{line}");
+}

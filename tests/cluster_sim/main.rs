@@ -58,6 +58,7 @@ fn nodes_converge_after_power_loss_everywhere() {
     }
     println!("{count} seeds from {first}: {total:?}");
     assert!(count < 8 || total.replaced_members > 0);
+    assert!(count < 8 || total.kept_members > 0);
 }
 
 #[test]

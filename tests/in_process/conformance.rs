@@ -74,6 +74,9 @@ const REDISBLOOM_CORRECTIONS: &[(&str, &str, &str)] = &[
 const VALKEY_9_2: &[(&str, &str, &str)] =
     &[("EXEC", "arity", "-1"), ("MOVE", "arity", "-3"), ("SISMEMBER", "arity", "-3")];
 
+/// Values that differ because AiKv has additional options, as (command, column, value).
+const AIKV_OPTIONS: &[(&str, &str, &str)] = &[("CLUSTER FORGET", "arity", "-3")];
+
 /// Commands whose arity differs from what their usage line implies, with the reason.
 const OTHER_ARITY: &[(&str, &str)] = &[
     ("quit", "takes arguments and ignores them"),
@@ -133,7 +136,9 @@ fn fixtures() -> BTreeMap<String, BTreeMap<String, String>> {
             fields.map(|(column, value)| (column.to_string(), value.to_string())).collect();
         fixtures.insert(fields["name"].clone(), fields);
     }
-    for (name, column, value) in LEVEL_8_8.iter().chain(VALKEY_9_2).chain(REDISBLOOM_CORRECTIONS) {
+    for (name, column, value) in
+        LEVEL_8_8.iter().chain(VALKEY_9_2).chain(AIKV_OPTIONS).chain(REDISBLOOM_CORRECTIONS)
+    {
         let fixture = fixtures
             .get_mut(*name)
             .and_then(|fields| fields.get_mut(*column))

@@ -30,6 +30,9 @@ pub const RDB_LIST_FILE: &str = "rdb-files";
 /// File in which a node with `cluster-mode single` stores its latest copy of the replicated ACL users, one
 /// per line.
 pub const USERS_FILE: &str = "users";
+/// Marks a node that an operator has removed, so that the node does not join again through `cluster-seeds`.
+/// A hard reset deletes the file.
+pub const FORGOTTEN_FILE: &str = "forgotten";
 /// The disk space that a new node needs, with a wide margin.
 const NEW_NODE_BYTES: usize = 1 << 20;
 

@@ -12,12 +12,14 @@ use std::path::Path;
 use std::{fs, io};
 
 /// The newest protocol version that this release supports.
-pub const PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(2);
+pub const PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(3);
 /// The protocol version that added two features for search: the topology stores index definitions, and a node
 /// can send a request to all shards.
 pub const SEARCH_VERSION: ProtocolVersion = ProtocolVersion(2);
 /// The oldest protocol version that this release supports.
 const MIN_PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(1);
+/// The protocol version since which a node that joins through `cluster-seeds` can start a new shard.
+pub(crate) const GROWTH_VERSION: ProtocolVersion = ProtocolVersion(3);
 
 /// The format version of the node directory. This equals the protocol version, so that an older release
 /// refuses a directory on which this release has run. The older release could not use such a directory: the

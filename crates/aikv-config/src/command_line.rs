@@ -213,6 +213,7 @@ fn command() -> Command {
         .override_usage(
             "aikv [FILE | --config FILE | -] [--OPTION VALUE ...]\n       \
              aikv --import SOURCE... --to HOST:PORT [--follow] (see aikv --import --help)\n       \
+             aikv --rebalance HOST:PORT [--drain NODE] [--dry-run] (see aikv --rebalance --help)\n       \
              aikv --check-config FILE | --check-rdb FILE\n       \
              aikv [FILE] [--OPTION VALUE ...] --restore BACKUP\n       \
              aikv --check-aof [--fix | --truncate-to-timestamp SECONDS] FILE",

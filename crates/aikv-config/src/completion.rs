@@ -43,7 +43,9 @@ pub fn bash() -> String {
         let flags: Vec<String> = names(option).map(|name| format!("--{name}")).collect();
         out.push_str(&format!("        {}) words='{}' ;;\n", flags.join(" | "), choices(option).join(" ")));
     }
-    out.push_str("        *) words='--help --version --fix --truncate-to-timestamp");
+    out.push_str(
+        "        *) words='--help --version --fix --truncate-to-timestamp --rebalance --drain --dry-run",
+    );
     let all = switches.into_iter().chain(options().flat_map(names).map(|name| format!("--{name}")));
     all.for_each(|flag| out.push_str(&format!("\n            {flag}")));
     out.push_str(
@@ -70,6 +72,8 @@ pub fn zsh() -> String {
             out.push_str(&format!("  '--{name}[{about}]:value:{values}' \\\n"));
         }
     }
+    out.push_str("  '--rebalance[spread the slots of a cluster evenly]:address: ' \\\n");
+    out.push_str("  '*--drain[leave no slots on a primary]:node: ' \\\n  '--dry-run[print the moves]' \\\n");
     out.push_str("  '--fix[truncate at the last valid command]' \\\n  '--version[print the version]' \\\n");
     out.push_str("  '--help[print help]' \\\n  '1:configuration:_files'\n");
     out

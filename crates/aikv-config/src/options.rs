@@ -685,7 +685,7 @@ options_with_ignored! {
         /// With 0, the node only joins an existing cluster. Has no effect once the cluster exists.
         "cluster-initial-nodes" cluster_initial_nodes: usize = 0, int(0, 1000), IMMUTABLE | ALLOW_SAME_VALUE;
         /// Number of shards over which a new cluster distributes its initial nodes and the hash slots.
-        /// Has no effect once the cluster exists.
+        /// A node that joins a cluster with fewer shards starts a new one, for `aikv --rebalance` to fill.
         "cluster-shards" cluster_shards: usize = 1, int(1, 1000), IMMUTABLE | ALLOW_SAME_VALUE;
         /// File with the secret that a node needs in order to join the cluster.
         /// It replaces the passwords that CLUSTER MEET accepts otherwise. A relative path starts at the

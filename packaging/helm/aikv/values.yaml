@@ -12,7 +12,7 @@ image:
 mode: single
 # The number of nodes. All of them must run for the first start. Nodes that are added later join as replicas.
 replicas: 3
-# The number of shards that a sharded cluster starts with. Each shard needs at least two nodes.
+# The number of shards of a sharded cluster. Each needs at least two nodes. After raising it, run aikv --rebalance.
 shards: 1
 
 # Options of the server, by their names in docs/config.md.

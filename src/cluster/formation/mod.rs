@@ -115,6 +115,12 @@ impl Cluster {
         self.formation.waiting.as_ref().map(|waiting| &waiting.reason)
     }
 
+    /// Returns true if this node was removed from its cluster, even if it has since been emptied.
+    pub(super) fn is_forgotten(&self) -> bool {
+        self.wait_reason() == Some(&WaitReason::Forgotten)
+            || self.node().is_some_and(|node| node.is_forgotten())
+    }
+
     /// Starts a round if one is due, and logs what this node is waiting for.
     pub(crate) fn formation_cron(&mut self, ctx: &mut ClusterCtx<'_>) {
         let now = ctx.time.now.mono();
@@ -125,7 +131,7 @@ impl Cluster {
                 log::log!(level, "{line}");
             }
         }
-        if ctx.config.cluster_seeds.is_empty() || self.formation.is_probing {
+        if ctx.config.cluster_seeds.is_empty() || self.formation.is_probing || self.is_forgotten() {
             return;
         }
         if self

@@ -15,7 +15,6 @@ use aikv_db::command::CmdError;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_sys::process;
-use std::sync::atomic::Ordering;
 
 pub(super) fn formation_settings(config: &Config) -> Settings {
     let mode = configured_topology_mode(config);
@@ -63,10 +62,10 @@ impl Cluster {
         prober_host: &str,
     ) -> Result<ProbeResponse, MeetError> {
         let (profile, settings) = (self.node_profile(ctx), formation_settings(ctx.config));
+        let is_forgotten = self.is_forgotten();
         let Some(node) = &mut self.node else {
             return Err(MeetError::Rejected("that server is standalone; give it cluster-seeds".to_owned()));
         };
-        let is_forgotten = node.raft_status.is_forgotten.load(Ordering::Relaxed);
         let profile = profile.filter(|_| !is_forgotten).ok_or_else(|| {
             MeetError::Rejected("that node was removed from its cluster; run CLUSTER RESET on it".to_owned())
         })?;

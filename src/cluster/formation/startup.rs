@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, ClusterCtx};
 use aikv_cluster::formation::{EmptyNode, Plan, WaitReason, plan_file};
 use aikv_cluster::ids::MemberId;
 use aikv_cluster::multi_raft::RecoveredMember;
-use aikv_cluster::node_file::DiskIntegrity;
+use aikv_cluster::node_file::{DiskIntegrity, FORGOTTEN_FILE};
 use aikv_cluster::wal;
 use aikv_sys::log;
 use aikv_sys::util::rng::Rng;
@@ -31,9 +31,11 @@ impl Cluster {
         let rng = Rng::from_seed(bootstrap.seed);
         let state = ClusterState::new(identity, MemberId::default(), topology, bootstrap.dir.clone(), rng);
         self.node = Some(Box::new(state));
+        let is_forgotten = bootstrap.dir.join(FORGOTTEN_FILE).exists();
+        let reason = if is_forgotten { WaitReason::Forgotten } else { WaitReason::FirstRound };
         let node = EmptyNode::new(accepted, bootstrap.seed);
         self.formation.empty = Some(Box::new(EmptyState { node, bootstrap, has_data, first_round: None }));
-        self.set_wait_reason(ctx.time.now.mono(), Some(WaitReason::FirstRound));
+        self.set_wait_reason(ctx.time.now.mono(), Some(reason));
         Ok(())
     }
 

@@ -10,7 +10,7 @@ mod snapshot;
 pub(crate) mod transactions;
 
 use crate::cluster::fan_out::definitions::DefinitionState;
-use crate::cluster::reset::PendingReset;
+use crate::cluster::reset::LeaveState;
 use crate::cluster::slot_migration::state::SlotMigrationState;
 use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId, Term};
 use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
@@ -35,7 +35,7 @@ pub struct ClusterState {
     pub proposals: PendingProposals,
     pub(crate) transactions: Transactions,
     pub(super) definitions: DefinitionState,
-    pub(super) pending_reset: Option<PendingReset>,
+    pub(super) leave: LeaveState,
     pub snapshots: SnapshotState,
     pub replica_migration: ReplicaMigrationState,
     /// Atomic slot migrations to and from this shard.
@@ -77,7 +77,7 @@ impl ClusterState {
             proposals: PendingProposals::default(),
             transactions: Transactions::default(),
             definitions: DefinitionState::default(),
-            pending_reset: None,
+            leave: LeaveState::default(),
             snapshots: SnapshotState::default(),
             replica_migration: ReplicaMigrationState::default(),
             slot_migrations: SlotMigrationState::default(),

@@ -1,9 +1,9 @@
 //! Tracks the topology changes that a transaction makes, and holds its EXEC reply until the results of those
 //! changes are known.
 
+use crate::cluster::reset::ResetRequest;
 use aikv_cluster::ids::{ProposalId, Term};
 use aikv_cluster::topology::TopologyChange;
-use aikv_cluster::wal::ResetMode;
 use aikv_db::client_id::ClientId;
 use aikv_db::command::error::CmdError;
 use aikv_db::propagation::ReplOffset;
@@ -24,7 +24,7 @@ pub(crate) struct OpenTransaction {
     accesses_data: bool,
     pub changes: Vec<TopologyChange>,
     /// Set if the transaction has run `CLUSTER RESET`. Such a transaction may make no other topology change.
-    pub reset: Option<ResetMode>,
+    pub reset: Option<ResetRequest>,
     /// For each change, the offset in the EXEC reply at which the change's result must be inserted.
     pub result_offsets: Vec<usize>,
 }
@@ -78,12 +78,12 @@ impl Transactions {
     /// # Errors
     /// Fails if the transaction accesses data or changes the topology, because the node would leave the
     /// cluster before the transaction's other effects have committed.
-    pub(crate) fn record_reset(&mut self, mode: ResetMode, reply: &Reply) -> Result<(), CmdError> {
+    pub(crate) fn record_reset(&mut self, request: ResetRequest, reply: &Reply) -> Result<(), CmdError> {
         let open = self.open.as_mut().ok_or(CANNOT_WAIT)?;
         if open.accesses_data || !open.result_offsets.is_empty() {
             return Err(RESET_NOT_ALONE);
         }
-        open.reset = Some(mode);
+        open.reset = Some(request);
         open.result_offsets.push(reply.bytes_since(open.start));
         Ok(())
     }

@@ -418,6 +418,7 @@ impl RaftThread {
             self.send_when_read(node_id, message);
         }
         self.pending_batches += output.wal_batches.len();
+        output.kept_members.into_iter().for_each(|member| self.submit_wal_job(WalJob::KeepMember(member)));
         for MemberBatch { group_id, member_id, kind, batch } in output.wal_batches {
             self.submit_wal_job(WalJob::Write { group_id, member_id, kind, batch: Box::new(batch) });
         }

@@ -7,7 +7,7 @@ use super::disk_gauge::DiskGauge;
 use super::{RaftThreadMsg, RaftThreadSender};
 use crate::environment::RaftStartParams;
 use aikv_cluster::ids::{GroupId, MemberId};
-use aikv_cluster::multi_raft::RecoveredMember;
+use aikv_cluster::multi_raft::{GroupMember, RecoveredMember};
 use aikv_cluster::raft_group::{LogId, MemberKind, MemberLog, RaftMessage, WalBatch};
 use aikv_cluster::wal::{self, FsyncPolicy, Wal};
 use aikv_sys::clock::boot_time_us;
@@ -51,6 +51,8 @@ pub(crate) struct WalCompletion {
 pub(super) enum WalJob {
     /// Write a batch to a member's WAL.
     Write { group_id: GroupId, member_id: MemberId, kind: MemberKind, batch: Box<WalBatch> },
+    /// Keep a copy of a member's files.
+    KeepMember(GroupMember),
     /// Delete all files of a member.
     RemoveMember { group_id: GroupId, member_id: MemberId },
     /// Delete an obsolete snapshot file.
@@ -349,6 +351,10 @@ impl JobRunner {
                         messages,
                         offloaded: wal.take_offloaded(),
                     });
+                }
+                WalJob::KeepMember(member) => {
+                    let keep = || wal::keep_member(&disk.dir, member);
+                    disk.retry_forever("Failed to keep a copy of discarded data", keep)?;
                 }
                 WalJob::RemoveMember { group_id, member_id } => {
                     files.remove(&member_id);

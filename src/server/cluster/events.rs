@@ -82,6 +82,7 @@ impl Server {
         if let Some(term) = self.cluster.expect_node().on_promotion_result(proposal_id, result.is_ok()) {
             self.become_shard_primary(term);
         }
+        self.cluster.expect_node().on_reset_barrier(proposal_id);
         self.trim_migrated_slots(proposal_id, result.is_ok());
         self.on_migration_proposal_result(proposal_id, result);
         let finished =

@@ -100,9 +100,14 @@ impl Server {
     pub(crate) fn reset_cron(&mut self) {
         let now = self.time.now.mono();
         let Some(node) = self.cluster.node_mut() else { return };
-        let Some(PendingReset { mode, proposal_id, .. }) = node.take_due_reset(now) else {
+        node.record_removal(&self.config);
+        let Some((PendingReset { mode, proposal_id, .. }, result)) = node.take_due_reset(&self.keyspace, now)
+        else {
             return;
         };
+        if let Err(error) = result {
+            return self.fail_reset(proposal_id, &error.to_string());
+        }
         match node.check_can_reset(&self.config, &self.keyspace, mode) {
             Ok(()) => self.env.request(NetOp::LeaveCluster { mode, proposal_id }),
             Err(error) => self.fail_reset(proposal_id, error),
@@ -129,11 +134,12 @@ impl Server {
     /// functions. With `cluster-seeds`, the node instead restarts empty, with a new ID and without a cluster.
     /// The Raft thread must have exited.
     ///
-    /// The client that waits on `proposal_id` gets OK. All other clients that wait for a proposal get an
-    /// error.
+    /// The client that waits on `proposal_id` gets the result. All other clients that wait for a proposal get
+    /// an error. After a failure the process exits, because some files may have been deleted.
     pub(crate) fn reset_cluster_state(&mut self, mode: ResetMode, proposal_id: ProposalId) {
         let Some(node) = self.cluster.node() else { return };
         let was_primary = node.has_primary_copy() && !node.has_stranded_keys(&self.keyspace);
+        let last_copy = node.member_to_keep(&self.keyspace);
         self.step_down(None);
         self.resume_postponed_clients();
         let Some(mut node) = self.cluster.take_node() else { return };
@@ -141,17 +147,22 @@ impl Server {
         if !was_primary || !self.config.cluster_seeds.is_empty() {
             self.empty_for_full_resync();
         }
-        let removed = wal::reset_cluster_state(node.dir(), mode).map_err(|error| error.to_string());
-        if let Err(error) = removed.and_then(|()| self.restart_node(node.dir().to_owned())) {
-            self.exit_with_error(format!("CLUSTER RESET failed: {error}"));
-        }
+        let result = last_copy
+            .map_or(Ok(()), |member| wal::keep_member(node.dir(), member))
+            .and_then(|()| wal::reset_cluster_state(node.dir(), mode))
+            .map_err(|error| {
+                format!("{}: {}", self.config.dir.join(node.dir()).display(), io_error_text(&error))
+            })
+            .and_then(|()| self.restart_node(node.dir().to_owned()))
+            .inspect_err(|error| self.exit_with_error(format!("CLUSTER RESET failed: {error}")))
+            .map_err(|error| format!("ERR CLUSTER RESET failed, and the server is exiting: {error}"));
         self.end_moved_subscriptions();
         for meet in self.cluster.meets_mut().cancel_meets() {
             self.reply_to_proposer(meet.client, &meet.result);
         }
         for (pending_id, client_id) in node.proposals.blocked_clients() {
             if pending_id == proposal_id {
-                self.reply_to_reset(client_id, exec_reply.take(), &Ok(()));
+                self.reply_to_reset(client_id, exec_reply.take(), &result);
             } else {
                 self.reply_to_proposer(client_id, &Err("ERR The node has left its cluster".to_owned()));
             }

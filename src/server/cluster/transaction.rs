@@ -45,7 +45,7 @@ impl Server {
         let proposal_id = node.proposals.add(client.id);
         node.transactions.defer(proposal_id, reply);
         match transaction.reset {
-            Some(mode) => self.with_node(|node, ctx| node.begin_reset(ctx, mode, proposal_id)),
+            Some(request) => self.with_node(|node, ctx| node.begin_reset(ctx, request, proposal_id)),
             None => node.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change }),
         }
         self.blocked.block(client, BlockReason::Cluster);

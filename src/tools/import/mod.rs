@@ -6,13 +6,12 @@
 //! applies the source's replication stream. The main thread reports progress, watches the topology of the
 //! sources and verifies the key counts.
 //!
-//! - `options`: the command line. `layout`: nodes and their slots.
+//! - `options`: the command line.
 //! - `source`: the sources and their threads. `snapshot`: copies a source's RDB. `stream`: applies a source's
 //!   replication stream.
 //! - `target`: the pipelined writer. `monitor`: reports progress and lag, and decides when an import with
 //!   `--follow` may end.
 
-mod layout;
 mod monitor;
 mod options;
 mod snapshot;
@@ -20,23 +19,15 @@ mod source;
 mod stream;
 mod target;
 
-pub(crate) use options::is_requested;
-
-use super::ToolResult;
+use super::layout::KeyCounts;
+use super::{ToolResult, report};
 use aikv_sys::clock::Clock;
 use aikv_sys::signals::Signals;
-use layout::KeyCounts;
 use monitor::Monitor;
 use options::{ImportMode, ImportOptions};
 use source::{Source, SourceReport};
 use std::ffi::OsString;
-use std::io::{self, Write};
 use target::Target;
-
-/// Prints a line. A closed pipe must not end a migration, so errors are ignored.
-fn report(line: &str) {
-    let _ignored = writeln!(io::stdout(), "{line}");
-}
 
 /// Runs the import that the command line describes.
 pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {

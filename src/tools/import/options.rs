@@ -1,10 +1,9 @@
 //! The command line of `aikv --import`.
 
-use super::{ToolResult, report};
+use super::ToolResult;
+use crate::tools::command_line::{self, AccessOptions};
 use crate::tools::connection::{Access, Address};
-use aikv_tls::{ClientFiles, TlsContext};
-use clap::error::ErrorKind;
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, Command};
 use std::ffi::OsString;
 
 /// Determines whether the import overwrites existing keys on the target, and whether it applies the source's
@@ -28,18 +27,7 @@ pub(super) struct ImportOptions {
     pub mode: ImportMode,
 }
 
-/// The names of the options for one side of the import.
-struct Side {
-    heading: &'static str,
-    user: &'static str,
-    password: &'static str,
-    password_variable: &'static str,
-    cacert: &'static str,
-    cert: &'static str,
-    key: &'static str,
-}
-
-const SOURCE: Side = Side {
+const SOURCE: AccessOptions = AccessOptions {
     heading: "Source",
     user: "from-user",
     password: "from-password",
@@ -49,7 +37,7 @@ const SOURCE: Side = Side {
     key: "from-key",
 };
 
-const TARGET: Side = Side {
+const TARGET: AccessOptions = AccessOptions {
     heading: "Target",
     user: "to-user",
     password: "to-password",
@@ -59,19 +47,10 @@ const TARGET: Side = Side {
     key: "to-key",
 };
 
-/// Returns true if the command line selects an import instead of a server.
-pub(crate) fn is_requested(args: &[OsString]) -> bool {
-    args.iter().any(|arg| arg.to_string_lossy().split('=').next() == Some("--import"))
-}
-
 impl ImportOptions {
     /// Parses the command line. Returns `None` after printing the help.
     pub(super) fn parse(args: Vec<OsString>) -> ToolResult<Option<ImportOptions>> {
-        if args.iter().any(|arg| arg == "--help" || arg == "-h") {
-            report(&command().render_help().to_string());
-            return Ok(None);
-        }
-        let matches = command().try_get_matches_from(args).map_err(|error| usage_error(&error))?;
+        let Some(matches) = command_line::parse("import", command(), args)? else { return Ok(None) };
         let target = matches.get_one::<String>("to").map_or("", String::as_str);
         let mode = match (matches.get_flag("follow"), matches.get_flag("replace")) {
             (true, _) => ImportMode::Follow,
@@ -85,45 +64,6 @@ impl ImportOptions {
             target_access: TARGET.access(&matches)?,
             mode,
         }))
-    }
-}
-
-fn usage_error(error: &clap::Error) -> String {
-    let text = error.to_string();
-    let reason = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-    let reason = reason.split_whitespace().collect::<Vec<_>>().join(" ");
-    let hint =
-        if error.kind() == ErrorKind::UnknownArgument { " An import takes no server options." } else { "" };
-    format!("{reason}.{hint} See aikv --import --help")
-}
-
-impl Side {
-    fn args(&self) -> impl Iterator<Item = Arg> {
-        let arg = |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
-        let password_help = format!("Password [default: ${}]", self.password_variable);
-        let args = [
-            arg(self.user, "NAME").help("ACL user"),
-            arg(self.password, "SECRET").allow_hyphen_values(true).help(password_help),
-            arg(self.cacert, "FILE").help("Use TLS, and trust the certificates in this file"),
-            arg(self.cert, "FILE").requires(self.cacert).requires(self.key).help("Client certificate"),
-            arg(self.key, "FILE").requires(self.cert).help("Private key of the client certificate"),
-        ];
-        let heading = self.heading;
-        args.into_iter().map(move |arg| arg.help_heading(heading))
-    }
-
-    fn access(&self, matches: &ArgMatches) -> ToolResult<Access> {
-        let value = |name: &str| matches.get_one::<String>(name).cloned();
-        let password = value(self.password).or_else(|| std::env::var(self.password_variable).ok());
-        let login = match (value(self.user), password.filter(|password| !password.is_empty())) {
-            (Some(user), password) => vec![user, password.unwrap_or_default()],
-            (None, password) => password.into_iter().collect(),
-        };
-        let load = |cacert| {
-            TlsContext::for_client(&ClientFiles { cacert, cert: value(self.cert), key: value(self.key) })
-        };
-        let tls = value(self.cacert).map(load).transpose().map_err(|error| error.to_string())?;
-        Ok(Access { login, tls, password_option: self.password, tls_option: self.cacert })
     }
 }
 

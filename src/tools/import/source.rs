@@ -1,12 +1,12 @@
 //! Finds and checks the sources of an import, and implements the thread that imports each source.
 
-use super::layout::{Info, Layout, Primary};
 use super::options::{ImportMode, ImportOptions};
 use super::snapshot::{self, Item, SnapshotWriter};
 use super::stream::StreamApplier;
 use super::target::{Target, show};
 use super::{ToolResult, report};
 use crate::tools::connection::{Access, Address, Connection};
+use crate::tools::layout::{Info, Layout, Primary};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

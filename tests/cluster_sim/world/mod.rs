@@ -200,6 +200,7 @@ pub struct SimStats {
     pub failovers: u64,
     /// Members that were replaced because their committed log conflicted with the leader's.
     pub replaced_members: u64,
+    pub kept_members: u64,
 }
 
 impl SimStats {
@@ -212,6 +213,7 @@ impl SimStats {
         self.atomic_migrations += other.atomic_migrations;
         self.failovers += other.failovers;
         self.replaced_members += other.replaced_members;
+        self.kept_members += other.kept_members;
     }
 }
 

@@ -325,11 +325,12 @@ impl World {
 
     pub(super) fn deliver(&mut self, idx: usize, ready: MultiRaftReady) {
         ready.messages.into_iter().for_each(|(node_id, message)| self.send(idx, &node_id, message));
-        for line in &ready.log_lines {
+        for line in ready.log_lines.iter().chain(&ready.log_warnings) {
             self.log_trace(|| format!("node {idx}: {line}"));
             self.stats.elections += u64::from(line.starts_with("Elected"));
             self.stats.replaced_members += u64::from(line.ends_with("resynchronizing"));
         }
+        self.stats.kept_members += ready.kept_members.len() as u64;
         for write in ready.wal_batches {
             self.stats.snapshots += u64::from(write.batch.snapshot.is_some() && !write.group_id.is_meta());
             self.queue_for_disk(idx, DiskJob::Write(Box::new(write)));

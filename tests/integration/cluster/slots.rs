@@ -219,3 +219,18 @@ fn asking_ends_with_a_rejected_command() {
         assert_eq!(client.line("SET {alpha}1 misplaced"), cluster.redirection("MOVED", 0), "{rejected}");
     }
 }
+
+#[test]
+fn setslot_node_on_the_owner_ends_the_migration_of_an_empty_slot() {
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes"]);
+    cluster.meet();
+    cluster.assign_slots(1);
+    let [owner, target] = [0, 1].map(|index| text(cluster.run(index, "CLUSTER MYID")));
+    cluster.run_ok(0, "SET bar 1");
+    cluster.run_ok(0, &format!("CLUSTER SETSLOT 5061 MIGRATING {target}"));
+    for is_migrating in [true, false] {
+        cluster.run_ok(0, &format!("CLUSTER SETSLOT 5061 NODE {owner}"));
+        assert_eq!(text(cluster.run(0, "CLUSTER NODES")).contains("[5061->-"), is_migrating);
+        cluster.run(0, "DEL bar");
+    }
+}

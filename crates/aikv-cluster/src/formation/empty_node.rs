@@ -148,6 +148,7 @@ impl EmptyNode {
             protocol_version: view.settings.protocol_version,
             responders: view.round.peers.keys().cloned().collect(),
             waited_ms: 0,
+            shards: view.settings.shards,
         });
         Err(reason.unwrap_or(WaitReason::Admission(cluster_id)))
     }

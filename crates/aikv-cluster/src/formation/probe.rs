@@ -90,6 +90,9 @@ pub(crate) struct JoinRequest {
     pub(crate) responders: BTreeSet<NodeId>,
     /// Time since the sender's first round as an empty node, in milliseconds.
     pub(crate) waited_ms: u64,
+    /// The sender's `cluster-shards`. An older release sends none.
+    #[serde(default)]
+    pub(crate) shards: usize,
 }
 
 /// A seed's answer to a [`ProbeRequest`].

@@ -94,8 +94,14 @@ fn admit(topology: &mut Topology, id: &str, machine: &str, host: &str, silent: &
     let (sponsor, responders) = (NodeId::from("n0"), Default::default());
     let member =
         Membership { node_id: &sponsor.clone(), topology, has_leader: true, running_nodes: &running };
-    let join =
-        JoinRequest { sponsor, profile, protocol_version: PROTOCOL_VERSION, responders, waited_ms: 20_000 };
+    let join = JoinRequest {
+        sponsor,
+        profile,
+        protocol_version: PROTOCOL_VERSION,
+        responders,
+        waited_ms: 20_000,
+        shards: 1,
+    };
     let JoinDecision { state, proposal } = member.respond(&ProbeRequest { join: Some(join) });
     if let Some(change) = proposal {
         assert_eq!(TopologyChange::decode(&change.encode()).as_ref(), Some(&change));

@@ -5,13 +5,19 @@
 //! and show a leader which disks are full. No routing, election or failure detection depends on them.
 //!
 //! - `assess`: derives a group's state from the reports.
+//! - `clock_skew`: compares the wall clocks.
+//! - `departure`: checks whether a node may leave.
 //! - `monitor`: keeps the reports and logs the changes.
 
 mod assess;
+mod clock_skew;
+mod departure;
 mod monitor;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use clock_skew::ClockSkew;
+pub use departure::{Departure, DepartureError, LeaveError};
 pub(crate) use monitor::{HealthLog, HealthMonitor};
 
 use crate::ids::{GroupId, LogIndex, MemberId, NodeId, Term};
@@ -94,6 +100,9 @@ pub struct NodeReport {
     pub members: Vec<MemberReport>,
     /// The node's replication offset, in bytes.
     pub repl_offset: u64,
+    /// The node's Unix time when it sent the report. `None` from an older release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wall_ms: Option<i64>,
     /// The node is loading its dataset.
     pub is_loading: bool,
     /// The address on which the node serves its dashboard. `None` if its metrics port is not open.

@@ -10,7 +10,7 @@ use crate::topology::slot_migration::{ImportStatus, MigrationChunk};
 use crate::topology::{Topology, TopologyChange, TopologyError};
 use bytes::Bytes;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// The variant of `CLUSTER FAILOVER`.
@@ -170,6 +170,9 @@ pub struct MemberBatch {
 pub struct MultiRaftReady {
     /// Messages to send, with the destination node.
     pub messages: Vec<(NodeId, ClusterMessage)>,
+    /// Data members that may have the only copy of acknowledged writes. Pass each to
+    /// [`keep_member`](crate::wal::keep_member) before `wal_batches` are written.
+    pub kept_members: Vec<GroupMember>,
     /// Batches to persist. Report each completion to
     /// [`MultiRaft::on_persisted`](super::MultiRaft::on_persisted).
     pub wal_batches: Vec<MemberBatch>,
@@ -229,6 +232,10 @@ pub struct SharedRaftStatus {
     /// The ID of the shard whose data this node stores. After a restart, the topology may be outdated and
     /// name another shard.
     pub shard_id: AtomicU64,
+    /// The Unix time at which the Raft thread's clock was 0. Written by the main thread, and 0 until then.
+    pub boot_wall_ms: AtomicI64,
+    /// The largest difference between the wall clocks of this node and a reachable node.
+    pub clock_skew_ms: AtomicU64,
     /// Number of open connections to other nodes. Written by the transport.
     pub connections: AtomicU64,
     /// Written by the main thread and the WAL thread.

@@ -1,7 +1,7 @@
 //! Sends this node's report to the other nodes, and publishes the health of the cluster to the main thread.
 
 use super::{MultiRaft, MultiRaftReady, SharedRaftStatus};
-use crate::health::{HealthLog, HealthMonitor, MemberReport, NodeReport};
+use crate::health::{ClockSkew, HealthLog, HealthMonitor, MemberReport, NodeReport};
 use crate::ids::NodeId;
 use crate::message::ClusterMessage;
 use std::sync::atomic::Ordering;
@@ -25,6 +25,15 @@ pub(super) struct HealthState {
     /// The report that was last sent.
     sent: NodeReport,
     sent_us: u64,
+    clock_skew: ClockSkew,
+    /// See [`SharedRaftStatus::boot_wall_ms`].
+    boot_wall_ms: Option<i64>,
+}
+
+impl HealthState {
+    fn wall_ms(&self, now_us: u64) -> Option<i64> {
+        self.boot_wall_ms.map(|ms| ms.saturating_add_unsigned(now_us / 1000))
+    }
 }
 
 /// Returns true if the other nodes should learn of the change without waiting for the next report.
@@ -40,6 +49,9 @@ impl MultiRaft {
         let group_id = self.groups.shard_id().group_id();
         for member in report.members.iter().filter(|member| member.group_id == group_id) {
             self.groups.data_mut().set_member_full(member.member_id, member.is_disk_full);
+        }
+        if let Some((theirs, mine)) = report.wall_ms.zip(self.health.wall_ms(self.now_us)) {
+            self.health.clock_skew.record(from, theirs.saturating_sub(mine), self.now_us);
         }
         if self.health.monitor.record(from, report, self.now_us) && !self.is_forgotten {
             // The sender has just joined or returned, and has no report from this node yet.
@@ -66,7 +78,9 @@ impl MultiRaft {
         }
         state.assessed_us = now_us;
         state.assessed_version = Some(topology.version);
+        state.boot_wall_ms = Some(status.boot_wall_ms.load(Ordering::Relaxed)).filter(|ms| *ms != 0);
         let report = NodeReport {
+            wall_ms: state.wall_ms(now_us),
             members: self.groups.current().map(|(id, group)| group.report(id)).collect(),
             repl_offset: status.repl_offset.load(Ordering::Relaxed),
             is_loading: status.is_loading.load(Ordering::Relaxed),
@@ -88,6 +102,11 @@ impl MultiRaft {
         }
         let health = Arc::new(state.monitor.assess(&topology, &self.node_id, now_us, &mut log));
         *status.health.lock().unwrap_or_else(PoisonError::into_inner) = health;
+        status.clock_skew_ms.store(state.clock_skew.assess(&topology, now_us, &mut log), Ordering::Relaxed);
+        if self.is_forgotten {
+            // A forgotten node receives no reports, so all groups appear to be down.
+            return;
+        }
         ready.log_lines.append(&mut log.notices);
         ready.log_warnings.append(&mut log.warnings);
     }

@@ -125,6 +125,8 @@ pub struct MultiRaft {
     is_forgotten: bool,
     /// The data member, if its shard has removed it. That member keeps running until it is replaced.
     removed_data_member: Option<MemberId>,
+    /// False if the data member's shard had no keys in the last topology that listed the shard.
+    may_have_keys: bool,
     /// The node from which each member last sent a message. Used to reach members that are not in the
     /// topology.
     routes: BTreeMap<MemberId, NodeId>,
@@ -190,6 +192,7 @@ impl MultiRaft {
             topology_is_current: false,
             is_forgotten: false,
             removed_data_member: None,
+            may_have_keys: true,
             routes: BTreeMap::new(),
             unclaimed_files: Vec::new(),
             announced_term: Term::default(),
@@ -538,6 +541,9 @@ impl MultiRaft {
                 GroupEvent::Removed if group_id.is_meta() => self.is_forgotten = true,
                 GroupEvent::Removed => {
                     if member_id == self.data_member_id() {
+                        if self.groups.data().has_log_conflict() {
+                            self.keep_data_member(ready);
+                        }
                         self.removed_data_member = Some(member_id);
                     }
                     self.groups.remove_other(member_id);
@@ -554,10 +560,12 @@ impl MultiRaft {
             GroupEvent::Elected { term, may_have_lost_writes: false } => {
                 format!("Elected leader of {group_name} in term {term}")
             }
-            GroupEvent::Elected { term, may_have_lost_writes: true } => format!(
-                "Elected leader of {group_name} in term {term} after a majority lost power or was restored \
-                 from copies; the last acknowledged writes may be missing"
-            ),
+            GroupEvent::Elected { term, may_have_lost_writes: true } => {
+                return ready.log_warnings.push(format!(
+                    "Elected leader of {group_name} in term {term} after a majority lost power or was \
+                     restored from copies; the last acknowledged writes may be missing"
+                ));
+            }
             GroupEvent::SteppedDown { term } => {
                 format!("Stepped down as leader of {group_name} in term {term}")
             }

@@ -3,7 +3,7 @@
 
 use super::groups::ShardGroup;
 use super::proposals::PROPOSAL_TIMEOUT_US;
-use super::{ClusterEvent, MemberBatch, MultiRaft, MultiRaftReady};
+use super::{ClusterEvent, GroupMember, MemberBatch, MultiRaft, MultiRaftReady};
 use crate::formation::provisional_member_id;
 use crate::ids::{MemberId, NodeId, ShardId, Term};
 use crate::raft_group::{DesiredMembership, GroupReady, MemberKind, MemberLog, RaftGroup};
@@ -108,6 +108,9 @@ impl MultiRaft {
         {
             self.switch_shard(shard_id, member_id, ready);
         }
+        if topology.shards.contains_key(&self.groups.shard_id()) {
+            self.may_have_keys = topology.may_have_keys(self.groups.shard_id());
+        }
         if topology_is_current && data_member.is_some_and(|(_, id)| id == self.data_member_id()) {
             self.groups.demote_others();
         }
@@ -132,6 +135,13 @@ impl MultiRaft {
     /// Makes `member_id` this node's data member. The previous one stays as a witness until its group removes
     /// it.
     fn switch_shard(&mut self, shard_id: ShardId, member_id: MemberId, ready: &mut MultiRaftReady) {
+        // Only a takeover dissolves a shard that has keys, and only a log conflict replaces a member within
+        // its shard. In both cases, the new member's log may lack writes that the old member has.
+        let old_shard_id = self.groups.shard_id();
+        let is_taken_over = self.may_have_keys && !self.topology().shards.contains_key(&old_shard_id);
+        if (is_taken_over && !self.should_seed_shard(shard_id)) || old_shard_id == shard_id {
+            self.keep_data_member(ready);
+        }
         let mut group = match self.groups.take_other(member_id) {
             Some(group) => group,
             None if self.should_seed_shard(shard_id) => self.seed_shard(shard_id, member_id, ready),
@@ -140,6 +150,15 @@ impl MultiRaft {
         group.reload_state_machine();
         ready.dropped_members.extend(self.groups.replace_data(ShardGroup { shard_id, group }));
         self.announced_term = Term::default();
+    }
+
+    /// Requests a copy of the data member's files, unless the member has no data.
+    pub(super) fn keep_data_member(&self, ready: &mut MultiRaftReady) {
+        let log = self.groups.data().log();
+        if !log.snapshot.data.is_empty() || log.payloads().next().is_some() {
+            let group_id = self.groups.shard_id().group_id();
+            ready.kept_members.push(GroupMember { group_id, member_id: self.data_member_id() });
+        }
     }
 
     /// Records this node's new protocol version in the topology after an upgrade. A no-op proposal is enough,
@@ -182,7 +201,7 @@ impl MultiRaft {
     pub(super) fn replace_conflicting_meta_member(&mut self, ready: &mut MultiRaftReady) {
         let group = &self.groups.meta().group;
         if group.has_log_conflict() && !self.is_replacing_meta_member() {
-            ready.log_lines.push(
+            ready.log_warnings.push(
                 "The cluster was restored with an older topology than this node has; fetching that topology"
                     .to_owned(),
             );
@@ -211,7 +230,7 @@ impl MultiRaft {
                 && group.log().lost_tail
                 && topology.shards.get(shard_id).is_some_and(is_witness)
             {
-                ready.log_lines.push(resync_notice(*shard_id));
+                ready.log_warnings.push(resync_notice(*shard_id));
                 let batch = group.discard_log(self.incarnation);
                 ready.wal_batches.push(MemberBatch { group_id: shard_id.group_id(), member_id, kind, batch });
             }
@@ -229,7 +248,7 @@ impl MultiRaft {
                 .get(&shard_id)
                 .is_some_and(|shard| shard.node_of(old_member_id).is_some());
             if is_listed && !self.proposals.has_background_proposal() {
-                ready.log_lines.push(resync_notice(shard_id));
+                ready.log_warnings.push(resync_notice(shard_id));
                 let new_member_id = MemberId::random(&mut self.rng);
                 self.propose(None, &TopologyChange::ReplaceMember { shard_id, old_member_id, new_member_id });
             }

@@ -180,7 +180,7 @@ impl MultiRaft {
         {
             return Err(TopologyError::NoData);
         }
-        ready.log_lines.push(format!(
+        ready.log_warnings.push(format!(
             "Forced takeover of shard {old_shard_id:x}, which has no reachable quorum; acknowledged writes \
              that never reached this node are lost"
         ));
@@ -213,7 +213,7 @@ impl MultiRaft {
         log.snapshot =
             Arc::new(GroupSnapshot { data: topology.encode().into(), ..GroupSnapshot::clone(&log.snapshot) });
         let id = self.newest_position().group_id.next_meta(&mut self.rng);
-        ready.log_lines.push(format!(
+        ready.log_warnings.push(format!(
             "Forced takeover of the metadata group, which has no reachable quorum; continuing with topology \
              version {}, the newest that a reachable node has",
             topology.version

@@ -135,6 +135,39 @@ impl TestNode {
 }
 
 #[test]
+fn clock_skew_is_reported_but_a_delayed_report_is_not() {
+    use std::sync::atomic::Ordering::Relaxed;
+    let (mut node, status) = (TestNode::new(), SharedRaftStatus::default());
+    status.boot_wall_ms.store(1, Relaxed);
+    let mut receive = |differences_ms: &[i64]| {
+        let mut ready = MultiRaftReady::default();
+        for ahead_ms in differences_ms {
+            node.now_us += 1_000_000;
+            node.raft.tick(node.now_us, &mut ready);
+            let wall_ms = Some(1 + node.now_us as i64 / 1000 + ahead_ms);
+            let report = crate::health::NodeReport { wall_ms, ..Default::default() };
+            node.raft.handle_message(&"b".into(), ClusterMessage::NodeReport(report), &mut ready);
+            node.raft.publish_status(&status, &mut ready);
+        }
+        ready.log_warnings.retain(|line| line.starts_with("Clock skew"));
+        (status.clock_skew_ms.load(Relaxed), ready.log_warnings)
+    };
+    assert_eq!(receive(&[-5, -9000, -8000, -5, -7000, -5, -5]), (5, Vec::new()));
+    let (skew_ms, warnings) = receive(&[7_200_000; 9]);
+    assert_eq!((skew_ms, warnings.len()), (7_200_000, 1));
+    assert!(warnings[0].contains("node b is 7200.0 seconds ahead"), "{warnings:?}");
+    assert_eq!(receive(&[0; 3]), (0, Vec::new()));
+}
+
+#[test]
+fn election_after_a_power_loss_is_a_warning() {
+    let mut members = bootstrap_members(&"a".into(), &TestNode::topology());
+    members[1].log.lost_tail = true;
+    let mut node = TestNode::recover(members);
+    assert!((0..200).any(|_| node.tick().log_warnings.concat().contains("writes may be missing")));
+}
+
+#[test]
 fn unadopted_snapshot_file_is_deleted() {
     let mut node = TestNode::new();
     node.execute(Bytes::from_static(b"SET a 1, SET b 2"));

@@ -316,6 +316,8 @@ impl RaftGroup {
             return;
         }
         let is_new = |id: &&MemberId| !self.membership.is_voter(**id) && !self.membership.is_learner(**id);
+        let since = self.ticks.saturating_sub(self.config.election_ticks as u64);
+        let responds = |id: &&MemberId| **id == self.id || self.membership.last_seen_tick(**id) > since;
         let mut change = ConfChangeV2::default();
         let mut add = |kind: ConfChangeType, id: MemberId| {
             let mut single = ConfChangeSingle::default();
@@ -342,7 +344,8 @@ impl RaftGroup {
             // Remove members only after all new voters are ready. The leader never removes itself; it
             // transfers leadership first.
             let is_unwanted = |id: &MemberId| !desired_voters.contains(id) && *id != self.id;
-            let may_remove = all_ready && !self.membership.desired.witness_pending;
+            let keeps_quorum = desired_voters.iter().filter(responds).count() > desired_voters.len() / 2;
+            let may_remove = all_ready && keeps_quorum && !self.membership.desired.witness_pending;
             let members = member_ids(&current.voters).chain(member_ids(&current.learners));
             for id in members.filter(is_unwanted).filter(|_| may_remove) {
                 if !learners.contains(&id) {
@@ -360,8 +363,14 @@ impl RaftGroup {
             return;
         }
         if change.changes.is_empty() {
-            let successor =
-                self.membership.desired.data_voters.iter().find(|id| self.membership.is_voter(**id)).copied();
+            let successor = self
+                .membership
+                .desired
+                .data_voters
+                .iter()
+                .filter(responds)
+                .find(|id| self.membership.is_voter(**id))
+                .copied();
             return successor.into_iter().for_each(|to| self.transfer_leadership(to, out));
         }
         // A dropped proposal is retried on a later tick.

@@ -55,6 +55,8 @@ impl RaftGroup {
             Some(RecoveryState { request_id, leader_hint, target: None }) => (request_id, leader_hint),
             None if self.was_removed() => (0, None),
             _ if self.is_abandoned_witness() => (0, None),
+            // A learner never campaigns, so a node that was forgotten while it was down has to ask.
+            None if self.kind == MemberKind::Meta && !self.is_voter() && !self.has_leader() => (0, None),
             _ => return,
         };
         let backoff = &mut self.recovery_backoff;

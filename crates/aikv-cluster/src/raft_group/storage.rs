@@ -136,6 +136,13 @@ impl MemberLog {
         log
     }
 
+    /// Iterates over the commands of the entries after the snapshot, including the uncommitted entries.
+    pub fn payloads(&self) -> impl Iterator<Item = &Bytes> {
+        let later = self.entries.iter().filter(|entry| entry.index > self.snapshot.last_included.index.0);
+        let normal = later.filter(|entry| entry.get_entry_type() == EntryType::EntryNormal);
+        normal.map(|entry| &entry.data).filter(|data| !data.is_empty())
+    }
+
     /// Returns a batch that replaces a member's persistent state with this log.
     pub(crate) fn to_wal_batch(&self) -> WalBatch {
         WalBatch {

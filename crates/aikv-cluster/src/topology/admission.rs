@@ -31,7 +31,7 @@ pub(crate) struct NodeDetails {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admission {
     /// The new node, with a shard of its own. The node keeps that shard only if the cluster has unassigned
-    /// slots and `predecessor` is `None`. Otherwise the node becomes a replica in an existing shard.
+    /// slots or too few shards, and `predecessor` is `None`. Otherwise the node becomes a replica.
     pub(crate) node: JoiningNode,
     pub(crate) details: NodeDetails,
     /// The node's member ID if it becomes a replica in an existing shard.
@@ -41,6 +41,9 @@ pub struct Admission {
     /// The value of [`Topology::last_joined_version`] when `predecessor` was determined. The admission is
     /// rejected if that value has changed since.
     pub(crate) last_joined_version: u64,
+    /// The node's `cluster-shards`, if fewer shards than that own slots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) grow_to_shards: Option<usize>,
 }
 
 impl Topology {
@@ -76,7 +79,7 @@ impl Topology {
     }
 
     pub(super) fn admit_node(&mut self, version: u64, admission: &Admission) -> Result<(), TopologyError> {
-        let Admission { node, details, replica_member_id, predecessor, last_joined_version } = admission;
+        let Admission { node, details, replica_member_id, predecessor, last_joined_version, .. } = admission;
         let node_id = &node.node_id;
         let is_replaceable = |old: &NodeId| self.nodes.contains_key(old) && !self.has_only_copy(old);
         if self.nodes.contains_key(node_id)
@@ -87,7 +90,7 @@ impl Topology {
             return Err(TopologyError::OutdatedAdmission);
         }
         let cluster_id = self.cluster_id();
-        let neighbor = predecessor.clone().or_else(|| self.member_of_weakest_shard(node, details));
+        let neighbor = predecessor.clone().or_else(|| self.member_of_weakest_shard(admission));
         self.add_node(version, node)?;
         self.origin = Origin::Founded(cluster_id);
         self.describe_node(node_id, details.clone());
@@ -100,9 +103,11 @@ impl Topology {
     /// Returns a member of the shard that most needs another replica, which is the shard with the fewest
     /// healthy members. Ties go to the shard with the fewest members in the new node's zone. Remaining ties
     /// go to the shard with the fewest members on the new node's host. Returns `None` if a slot is
-    /// unassigned, because the operator then needs a primary for that slot.
-    fn member_of_weakest_shard(&self, node: &JoiningNode, details: &NodeDetails) -> Option<NodeId> {
-        if self.slot_owners.contains(&None) {
+    /// unassigned, because the operator then needs a primary for that slot. A growing cluster first gets its
+    /// missing shards, and then its shards without slots get replicas too.
+    fn member_of_weakest_shard(&self, admission: &Admission) -> Option<NodeId> {
+        let Admission { node, details, grow_to_shards, .. } = admission;
+        if self.slot_owners.contains(&None) || grow_to_shards.is_some_and(|count| self.shards.len() < count) {
             return None;
         }
         let strength = |shard: &&Shard| {
@@ -113,7 +118,7 @@ impl Topology {
             let in_zone = count(&|member| member.zone == details.zone);
             (count(&|_| true), in_zone, count(&|member| member.address.host == node.address.host))
         };
-        let with_slots = self.shards.iter().filter(|(id, _)| self.has_slots(**id)).map(|(_, shard)| shard);
-        with_slots.min_by_key(strength)?.members.values().next().cloned()
+        let in_use = self.shards.iter().filter(|(id, _)| grow_to_shards.is_some() || self.has_slots(**id));
+        in_use.map(|(_, shard)| shard).min_by_key(strength)?.members.values().next().cloned()
     }
 }

@@ -15,6 +15,7 @@
 //! - `file_system`: the file operations, which the simulator replaces.
 //! - `record`: the format of WAL records.
 //! - `member_files`: the formats of the state and snapshot files.
+//! - `kept`: keeps a copy of a member that is discarded.
 //! - `replay`: reads one member's files, and distinguishes a torn tail (an incomplete write at the end of the
 //!   log) from corruption.
 //! - `load`: reads all members at startup, and sets corrupt files aside if the other nodes of the shard can
@@ -22,6 +23,7 @@
 
 pub(crate) mod file_system;
 mod fsync_times;
+mod kept;
 mod load;
 mod member_files;
 mod record;
@@ -30,10 +32,11 @@ mod replay;
 mod tests;
 
 pub use fsync_times::take_fsync_times_us;
+pub use kept::{is_kept_member, keep_member, read_kept_member};
 
 use crate::ids::{GroupId, LogIndex, MemberId, Term};
 use crate::multi_raft::RecoveredMember;
-use crate::node_file::{LOCK_FILE, PLAN_FILE, PORT_FILE, RDB_LIST_FILE, mark_possible_loss};
+use crate::node_file::{FORGOTTEN_FILE, LOCK_FILE, PLAN_FILE, PORT_FILE, RDB_LIST_FILE, mark_possible_loss};
 use crate::raft_group::storage::LogId;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
 use crate::version::FORMAT_FILE;
@@ -171,7 +174,8 @@ pub fn reset_cluster_state(dir: &Path, mode: ResetMode) -> io::Result<()> {
             || path.ends_with(PORT_FILE)
             || path.ends_with(FORMAT_FILE)
             || path.ends_with(RDB_LIST_FILE)
-            || ((path.ends_with("node") || path.ends_with(PLAN_FILE)) && mode == ResetMode::Soft);
+            || (["node", PLAN_FILE, FORGOTTEN_FILE].iter().any(|name| path.ends_with(name))
+                && mode == ResetMode::Soft);
         if !keep {
             fs::remove_file(&path)?;
         }

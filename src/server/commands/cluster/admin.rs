@@ -3,6 +3,7 @@
 
 use super::info::parse_slot;
 use super::{DISABLED, cluster_state, topology_error};
+use crate::cluster::reset::ResetRequest;
 use crate::server::ServerCtx;
 use aikv_clients::client::BlockReason;
 use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
@@ -154,6 +155,14 @@ pub(super) fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
             ctx.client.reply.ok();
             return Ok(Outcome::Done);
         }
+        let keeps_slot = owner == shard_id && topology.nodes.contains_key(new) && other_shard.is_none();
+        if keeps_slot
+            && topology.migrating.contains_key(&slot)
+            && ctx.server.keyspace.db(0).slot_len(slot) == 0
+        {
+            // As in Redis, this ends the migration of a slot that has no keys here.
+            return propose(ctx, TopologyChange::SetSlot { slot, node_id: name, state: SlotState::Stable });
+        }
         if other_shard.is_some() && owner == shard_id && ctx.server.keyspace.db(0).slot_len(slot) > 0 {
             return Err(CmdError::text(format!(
                 "ERR Can't assign hashslot {slot} to a different node while I still hold keys for this hash \
@@ -198,7 +207,16 @@ pub(super) fn meet(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
+/// Returns true if the last argument is FORCE, and its index is at least `first`.
+fn ends_with_force(ctx: &ServerCtx<'_>, first: usize) -> bool {
+    ctx.args.len() > first && is_keyword(ctx.args.get(ctx.args.len() - 1), "force")
+}
+
 pub(super) fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let is_forced = ends_with_force(ctx, 3);
+    if ctx.args.len() - usize::from(is_forced) > 3 {
+        return Err(error::wrong_arity("cluster|forget"));
+    }
     let cluster = cluster_state(ctx)?;
     let name = node_id_arg(ctx, 2);
     if name == *cluster.my_id() {
@@ -209,6 +227,9 @@ pub(super) fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
             == Some(&name)
     {
         return Err(CmdError::new("ERR Can't forget my master!"));
+    }
+    if !is_forced {
+        cluster.check_can_forget(&name).map_err(|error| CmdError::text(error.to_string()))?;
     }
     propose(ctx, TopologyChange::ForgetNode(name))
 }
@@ -229,6 +250,10 @@ pub(super) fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if cluster.topology().is_primary(&my_id) && (has_data || cluster.topology().has_slots(my_shard(ctx)?)) {
         let text = "ERR To set a master the node must be empty and without assigned slots.";
         return Err(CmdError::new(text));
+    }
+    if cluster.topology().shard_of(&primary).map(|(id, _)| id) != cluster.shard_id() {
+        let refuse = |error| CmdError::text(format!("ERR {error}. Restart the shard's other nodes first"));
+        cluster.check_other_copy(&ctx.server.keyspace).map_err(refuse)?;
     }
     let member_id = ctx.server.cluster.node_mut().ok_or(DISABLED)?.random_member_id();
     propose(ctx, TopologyChange::AddReplica { node_id: my_id, primary_id: primary, member_id })
@@ -270,22 +295,33 @@ pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub(super) fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let node = cluster_state(ctx)?;
-    if ctx.args.len() > 3 {
+    let is_forced = ends_with_force(ctx, 2);
+    let arg_count = ctx.args.len() - usize::from(is_forced);
+    if arg_count > 3 {
         return Err(unknown_arguments(ctx));
     }
-    let mode = match ctx.args.try_get(2) {
+    let mode = match ctx.args.try_get(2).filter(|_| arg_count == 3) {
         None => ResetMode::Soft,
         Some(arg) if is_keyword(arg, "soft") => ResetMode::Soft,
         Some(arg) if is_keyword(arg, "hard") => ResetMode::Hard,
         Some(_) => return Err(error::SYNTAX),
     };
     node.check_can_reset(&ctx.server.config, &ctx.server.keyspace, mode).map_err(CmdError::new)?;
+    if node.has_pending_reset() && !is_forced {
+        return Err(CmdError::new("ERR A reset is already in progress on this node; wait for its result"));
+    }
+    let request = ResetRequest { mode, is_forced };
     if ctx.server.unit.deny_blocking {
-        ctx.server.cluster.node_mut().ok_or(DISABLED)?.transactions.record_reset(mode, &ctx.client.reply)?;
+        ctx.server
+            .cluster
+            .node_mut()
+            .ok_or(DISABLED)?
+            .transactions
+            .record_reset(request, &ctx.client.reply)?;
         return Ok(Outcome::Done);
     }
     let proposal_id = ctx.server.cluster.node_mut().ok_or(DISABLED)?.proposals.add(ctx.client.id);
-    ctx.server.if_node(|node, cluster_ctx| node.begin_reset(cluster_ctx, mode, proposal_id));
+    ctx.server.if_node(|node, cluster_ctx| node.begin_reset(cluster_ctx, request, proposal_id));
     ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
     Ok(Outcome::Done)
 }

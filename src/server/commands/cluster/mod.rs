@@ -211,9 +211,9 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "cluster|forget",
-            arity: 3,
+            arity: -3,
             flags: TOPOLOGY_WRITE,
-            usage: "node-id",
+            usage: "node-id [FORCE]",
             summary: "Removes a node from the cluster.",
             ..CLUSTER
         },
@@ -428,7 +428,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             name: "cluster|reset",
             arity: -2,
             flags: Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::STALE),
-            usage: "[HARD | SOFT]",
+            usage: "[HARD | SOFT] [FORCE]",
             summary: "Resets this node to an empty single-node cluster.",
             complexity: O_NODES,
             ..CLUSTER

@@ -122,6 +122,8 @@ pub(crate) fn info_fields(cluster: &ClusterState, add: &mut dyn FnMut(&str, &dyn
     add("raft_commit_latency_usec", &percentiles(&stats.commits));
     add("raft_wal_fsync_usec", &percentiles(&stats.wal_fsyncs));
     add("raft_failed_nodes", &cluster.failed_node_count());
+    let skew_ms = cluster.raft_status.clock_skew_ms.load(Ordering::Relaxed);
+    add("raft_clock_skew_seconds", &(skew_ms as f64 / 1000.0));
     add("raft_critical_domains", &cluster.topology().failure_risks().len());
     add("raft_nodes_without_zone", &cluster.topology().nodes_without_zone());
     for (index, (id, group)) in groups(&health).enumerate() {

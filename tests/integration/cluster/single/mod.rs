@@ -26,7 +26,7 @@ pub fn ok() -> Reply {
 }
 
 #[track_caller]
-fn assert_error(reply: Reply, part: &str) {
+pub fn assert_error(reply: Reply, part: &str) {
     assert!(matches!(&reply, Reply::Error(error) if error.contains(part)), "{reply:?} lacks {part:?}");
 }
 
@@ -98,7 +98,7 @@ impl ServiceCluster {
         wait_until("three voters in both groups", || (0..3).all(is_redundant));
     }
 
-    fn restart(&mut self, index: usize, extra_args: &[&str]) {
+    pub fn restart(&mut self, index: usize, extra_args: &[&str]) {
         self.cluster.nodes[index] = self.spawn(index, extra_args);
     }
 
@@ -118,7 +118,7 @@ impl ServiceCluster {
     }
 
     /// Waits until one of `candidates` serves clients, and returns it.
-    fn leader(&self, candidates: &[usize]) -> usize {
+    pub fn leader(&self, candidates: &[usize]) -> usize {
         let mut leader = None;
         wait_until("a leader", || {
             leader = candidates.iter().copied().find(|index| self.info(*index, "service_state") == "serving");

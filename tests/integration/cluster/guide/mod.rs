@@ -2,6 +2,8 @@
 //! runbook, the test causes the failure that the runbook repairs. Commands that a test cannot run are in `sh`
 //! blocks. Also runs the script behind `make cluster`.
 
+mod procedures;
+
 use super::harness::{call, text};
 use crate::AIKV;
 use aikv_testkit::{Reply, ServerProcess, serial_guard, signal, wait_until};
@@ -10,8 +12,9 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-const GUIDE: &str = include_str!("../../../docs/cluster.md");
-/// The guide uses the ports 7000 to 7009, and 9000 to 9009 for the dashboards.
+const GUIDE: &str = include_str!("../../../../docs/cluster.md");
+/// The guide uses the ports 7000 to 7009, and 9000 to 9009 for the dashboards. Single mode adds the service
+/// ports 6380 to 6389.
 const GUIDE_PORTS: u16 = 10;
 const KEYS: usize = 30;
 
@@ -21,14 +24,15 @@ struct Block {
     script: String,
 }
 
-fn blocks() -> Vec<Block> {
-    let (mut blocks, mut heading, mut lines) = (Vec::new(), "", GUIDE.lines());
+/// Returns the blocks whose opening fence ends with `tag`.
+fn blocks(guide: &'static str, tag: &str) -> Vec<Block> {
+    let (mut blocks, mut heading, mut lines) = (Vec::new(), "", guide.lines());
     while let Some(line) = lines.next() {
         if line.starts_with('#') {
             heading = line.trim_start_matches(['#', ' ']);
         } else if let Some(language) = line.trim().strip_prefix("```") {
             let body: Vec<&str> = lines.by_ref().take_while(|line| line.trim() != "```").collect();
-            blocks.extend((language == "bash").then(|| Block { heading, script: body.join("\n") }));
+            blocks.extend((language == tag).then(|| Block { heading, script: body.join("\n") }));
         }
     }
     blocks
@@ -54,8 +58,10 @@ impl Sandbox {
         let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
         let start = std::process::id() as u16 % 100;
         let mut candidates = (0..100).map(|index| 8000 + (start + index) % 100 * GUIDE_PORTS);
-        let first_port = candidates
-            .find(|first| (*first..first + GUIDE_PORTS).all(|port| is_free(port) && is_free(port + 2000)));
+        let first_port = candidates.find(|first| {
+            (*first..first + GUIDE_PORTS)
+                .all(|port| [port, port + 1000, port + 2000].into_iter().all(is_free))
+        });
         let (dir, first_port) = (tempfile::tempdir().unwrap(), first_port.expect("free ports"));
         let mut reaper = Command::new("bash");
         reaper.args(["-c", "read; kill -KILL 0"]).stdin(Stdio::piped()).process_group(0);
@@ -64,8 +70,15 @@ impl Sandbox {
 
     /// Starts a script, after replacing the guide's ports in it with those of the sandbox.
     fn spawn(&self, script: &str) -> Child {
-        let port_prefix = (self.first_port / GUIDE_PORTS).to_string();
-        let script = regex::Regex::new(r"700(\d)\b").unwrap().replace_all(script, format!("{port_prefix}$1"));
+        let move_port = |found: &regex::Captures<'_>| {
+            let offset = match &found[1] {
+                "700" => 0,
+                "638" => 1000,
+                _ => 2000,
+            };
+            format!("{}{}", (self.first_port + offset) / GUIDE_PORTS, &found[2])
+        };
+        let script = regex::Regex::new(r"(700|638|900)(\d\b|\$)").unwrap().replace_all(script, move_port);
         let bin_dir = Path::new(AIKV).parent().unwrap().display();
         let path = format!("{bin_dir}:{}", std::env::var("PATH").unwrap());
         let output = std::fs::File::create(self.dir.path().join("output")).unwrap();
@@ -214,7 +227,7 @@ impl Sandbox {
 #[test]
 #[ignore = "needs redis-cli"]
 fn quick_start_and_runbooks_work_as_written() {
-    let (_serial, sandbox, blocks) = (serial_guard(), Sandbox::new(), blocks());
+    let (_serial, sandbox, blocks) = (serial_guard(), Sandbox::new(), blocks(GUIDE, "bash"));
     let sections: Vec<&[Block]> = blocks.chunk_by(|a, b| a.heading == b.heading).collect();
     for section in &sections {
         let heading = section[0].heading;

@@ -57,7 +57,7 @@ impl Info {
 #[derive(Clone, Debug)]
 pub(super) struct Primary {
     /// The node ID. Empty for a standalone server.
-    id: String,
+    pub id: String,
     pub address: Address,
     slots: Vec<RangeInclusive<u16>>,
 }
@@ -65,6 +65,10 @@ pub(super) struct Primary {
 impl Primary {
     pub(super) fn slots(&self) -> impl Iterator<Item = u16> {
         self.slots.iter().cloned().flatten()
+    }
+
+    pub(super) fn has_slot(&self, slot: u16) -> bool {
+        self.slots.iter().any(|range| range.contains(&slot))
     }
 
     pub(super) fn has_slots(&self) -> bool {
@@ -79,6 +83,28 @@ pub(super) struct Layout {
     pub is_valkey: bool,
     /// Sorted by node ID.
     pub primaries: Vec<Primary>,
+    /// All nodes of a cluster, including the replicas.
+    pub nodes: Vec<Node>,
+}
+
+/// A line of CLUSTER NODES.
+#[derive(Clone, Debug)]
+pub(super) struct Node {
+    pub id: String,
+    /// The address that the node announces.
+    pub address: Address,
+    /// The ID of the shard's primary, which may be this node.
+    pub primary_id: String,
+}
+
+impl Node {
+    fn parse(line: &str) -> Option<Node> {
+        let [id, endpoint, _, primary_id, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let primary_id = if primary_id == "-" { id } else { primary_id }.to_owned();
+        Some(Node { id: id.to_owned(), address: Address::parse(endpoint.split('@').next()?)?, primary_id })
+    }
 }
 
 impl Layout {
@@ -92,19 +118,30 @@ impl Layout {
         let is_valkey = info.field("server_name") == "valkey";
         if info.field("cluster_enabled") != "1" {
             let server = Primary { id: String::new(), address, slots: vec![0..=SLOTS - 1] };
-            return Ok(Layout { is_cluster: false, is_valkey, primaries: vec![server] });
+            return Ok(Layout { is_cluster: false, is_valkey, primaries: vec![server], nodes: Vec::new() });
         }
         let nodes = connection.call(&[b"CLUSTER", b"NODES"])?.into_text();
         if let Some(open) = nodes.split_whitespace().find_map(|word| word.strip_prefix('[')) {
             let slot = open.split('-').next().unwrap_or_default();
             return Err(format!(
                 "The cluster of {address} is resharding (slot {slot}). Wait until that has ended, or run \
-                 redis-cli --cluster fix, and start the import again"
+                 redis-cli --cluster fix, and run this command again"
             ));
         }
         let mut primaries: Vec<_> = nodes.lines().filter_map(|line| parse_primary(line, &address)).collect();
         primaries.cold_sort_by(|a, b| a.id.cmp(&b.id));
-        Ok(Layout { is_cluster: true, is_valkey, primaries })
+        Ok(Layout {
+            is_cluster: true,
+            is_valkey,
+            primaries,
+            nodes: nodes.lines().filter_map(Node::parse).collect(),
+        })
+    }
+
+    /// Returns the primary of the shard to which a node belongs.
+    pub(super) fn primary_of(&self, node_id: &str) -> Option<&Primary> {
+        let node = self.nodes.iter().find(|node| node.id == node_id)?;
+        self.primaries.iter().find(|primary| primary.id == node.primary_id)
     }
 
     /// Returns true if every slot has the same primary in both layouts.

@@ -1,0 +1,118 @@
+//! `aikv --rebalance`: spreads the slots of a cluster evenly over its shards, with atomic slot migration.
+//!
+//! The tool keeps no state. The cluster completes a migration without it, and each run plans from the current
+//! owners of the slots. A run can therefore be interrupted and repeated at any time.
+
+mod cluster;
+mod plan;
+
+use super::command_line::{self, AccessOptions};
+use super::connection::Address;
+use super::layout::{Layout, Node, Primary};
+use super::{ToolResult, report};
+use aikv_sys::util::hash_slot::SLOTS;
+use clap::{Arg, ArgAction, Command};
+use cluster::{Cluster, MigrationEnd};
+use plan::{Move, Shard};
+use std::ffi::OsString;
+use std::net::ToSocketAddrs;
+
+const ACCESS: AccessOptions = AccessOptions {
+    heading: "Connection",
+    user: "user",
+    password: "password",
+    password_variable: "REDISCLI_AUTH",
+    cacert: "cacert",
+    cert: "cert",
+    key: "key",
+};
+
+fn command() -> Command {
+    let arg = |name: &'static str| Arg::new(name).long(name);
+    let drain = arg("drain").value_name("NODE").action(ArgAction::Append);
+    Command::new("aikv")
+        .about("Spreads the slots of a cluster evenly over its shards. Safe to interrupt and repeat")
+        .override_usage("aikv --rebalance HOST:PORT [--drain NODE]... [--dry-run] [OPTIONS]")
+        .disable_help_flag(true)
+        .arg(arg("rebalance").value_name("HOST:PORT").required(true).help("Any node of the cluster"))
+        .arg(drain.help("Leave no slots on this primary, given by its ID or as HOST:PORT"))
+        .arg(arg("dry-run").action(ArgAction::SetTrue).help("Print the moves, and change nothing"))
+        .args(ACCESS.args())
+}
+
+/// Runs the rebalancing that the command line describes.
+pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
+    let Some(matches) = command_line::parse("rebalance", command(), args)? else { return Ok(()) };
+    let seed = matches.get_one::<String>("rebalance").map_or("", String::as_str);
+    let address = Address::parse(seed).ok_or_else(|| format!("--rebalance {seed}: expected HOST:PORT"))?;
+    let mut cluster = Cluster::connect(&address, ACCESS.access(&matches)?)?;
+    cluster.wait_until_stable()?;
+    let layout = cluster.layout().clone();
+    let names = matches.get_many::<String>("drain").into_iter().flatten();
+    let drained = names.map(|name| find_node(&layout, name)).collect::<ToolResult<Vec<_>>>()?;
+    let moves = plan_moves(&layout, &drained)?;
+    let total: usize = moves.iter().map(|step| step.slots.len()).sum();
+    let (is_dry_run, mut done) = (matches.get_flag("dry-run"), 0);
+    for Move { source, target, slots } in &moves {
+        let (source, target) = (&layout.primaries[*source], &layout.primaries[*target]);
+        let subject = format!("{} slots from {} to {}", slots.len(), source.address, target.address);
+        if is_dry_run {
+            report(&format!("Would move {subject}"));
+            continue;
+        }
+        report(&format!("[{:3}%] Moving {subject}", 100 * done / total));
+        let incomplete =
+            |error| format!("{error}\nMoved {done} of {total} slots. Repeat the command to continue.");
+        if cluster.migrate(slots, &target.id).map_err(incomplete)? == MigrationEnd::Canceled {
+            return Err(incomplete(format!(
+                "The migration of {subject} was canceled. See the server logs of both nodes, and check the \
+                 target's maxmemory"
+            )));
+        }
+        done += slots.len();
+    }
+    if done > 0 {
+        cluster.wait_until_stable()?;
+    }
+    report(&match total {
+        0 => "No slots need to move.".to_owned(),
+        _ if is_dry_run => format!("Would move {total} slots in total. Nothing was changed."),
+        _ => format!("[100%] Moved {total} slots."),
+    });
+    Ok(())
+}
+
+fn find_node<'a>(layout: &'a Layout, name: &str) -> ToolResult<&'a Node> {
+    let resolved = name.to_socket_addrs().into_iter().flatten().map(|address| address.to_string());
+    let addresses: Vec<_> =
+        resolved.chain([name.to_owned()]).filter_map(|text| Address::parse(&text)).collect();
+    let node = layout.nodes.iter().find(|node| node.id == name || addresses.contains(&node.address));
+    node.ok_or_else(|| format!("--drain {name}: no such node. Use an ID or an address from CLUSTER NODES"))
+}
+
+fn plan_moves(layout: &Layout, drained: &[&Node]) -> ToolResult<Vec<Move>> {
+    if layout.primaries.iter().flat_map(Primary::slots).count() < usize::from(SLOTS) {
+        return Err("Some slots have no primary. Run redis-cli --cluster fix first".to_owned());
+    }
+    let shard = |primary: &Primary| Shard {
+        slots: primary.slots().collect(),
+        is_drained: drained.iter().any(|node| node.id == primary.id),
+    };
+    let moves = plan::plan(layout.primaries.iter().map(shard).collect());
+    let moves = moves.ok_or("No primary would be left to take the slots")?;
+    // A drained primary becomes a replica in another shard, which a repeated run must not drain as well.
+    if let Some(Node { address, primary_id, .. }) = drained.iter().find(|node| node.id != node.primary_id) {
+        let hint = format!("{address} is a replica and owns no slots. Its primary is {primary_id}");
+        if !moves.is_empty() {
+            return Err(format!("{hint}. Pass only primaries to --drain"));
+        }
+        report(&hint);
+    }
+    for (pos, Primary { id, address, .. }) in layout.primaries.iter().enumerate() {
+        let has_replica = layout.nodes.iter().any(|node| node.primary_id == *id && node.id != *id);
+        if !has_replica && moves.iter().any(|step| step.target == pos) {
+            report(&format!("Warning: {address} has no replica, so it will have the only copy of its keys"));
+        }
+    }
+    Ok(moves)
+}

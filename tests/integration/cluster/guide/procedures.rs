@@ -1,0 +1,167 @@
+//! Runs the procedures for clusters that were formed from seeds, while a client writes: the `bash` blocks of
+//! `docs/high-availability.md`, and the `bash seeds` blocks of `docs/cluster.md`.
+
+use super::{Block, GUIDE, Sandbox, blocks, call, text};
+use crate::cluster::single::ok;
+use aikv_sys::util::rng::test_size;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Reply, serial_guard, wait_until};
+use std::time::Duration;
+
+const SINGLE_GUIDE: &str = include_str!("../../../../docs/high-availability.md");
+const TLS_GUIDE: &str = include_str!("../../../../docs/tls.md");
+
+struct Operator {
+    sandbox: Sandbox,
+    blocks: Vec<Block>,
+    /// The ports to which the client connects.
+    ports: Vec<u16>,
+    acknowledged_keys: Vec<String>,
+}
+
+impl Operator {
+    /// Creates the cluster of the section `heading`. Clients use the ports of the nodes plus `port_offset`.
+    fn start(heading: &str, port_offset: u16) -> Operator {
+        let guides = [blocks(GUIDE, "bash seeds"), blocks(SINGLE_GUIDE, "bash"), blocks(TLS_GUIDE, "bash")];
+        let (sandbox, blocks) = (Sandbox::new(), guides.into_iter().flatten().collect());
+        let ports = (1..=3).map(|node| sandbox.port(node) + port_offset).collect();
+        let operator = Operator { sandbox, blocks, ports, acknowledged_keys: Vec::new() };
+        operator.run(&operator.section(heading).join("\n"));
+        operator
+    }
+
+    fn section(&self, heading: &str) -> Vec<String> {
+        println!("{heading}");
+        let blocks = self.blocks.iter().filter(|block| block.heading == heading);
+        let scripts: Vec<String> = blocks.map(|block| block.script.clone()).collect();
+        assert!(!scripts.is_empty(), "no commands under: {heading}");
+        scripts
+    }
+
+    /// Runs a script with the functions and variables of the earlier ones.
+    fn run(&self, script: &str) -> String {
+        let save = "(declare -f; declare -p nodes shards) > session";
+        self.sandbox.run(&format!("shards=; touch session; . ./session\n{script}\n{save}"))
+    }
+
+    fn call(&self, args: &[&[u8]]) -> Option<Reply> {
+        call(&self.ports, &mut self.ports[0].clone(), args)
+    }
+
+    fn run_under_load(&mut self, script: &str) {
+        let mut keys = std::mem::take(&mut self.acknowledged_keys);
+        std::thread::scope(|scope| {
+            let shell = scope.spawn(|| self.run(script));
+            while !shell.is_finished() {
+                let key = format!("key{}", keys.len());
+                if self.call(&[b"SET", key.as_bytes(), key.as_bytes()]) == Some(ok()) {
+                    keys.push(key);
+                }
+                std::thread::sleep(Duration::from_millis(100));
+            }
+        });
+        self.acknowledged_keys = keys;
+    }
+
+    fn follow(&mut self, heading: &str) {
+        self.run_under_load(&self.section(heading).join("\n"));
+    }
+
+    fn check_keys(&self) {
+        assert!(!self.acknowledged_keys.is_empty());
+        for key in &self.acknowledged_keys {
+            wait_until(key, || self.call(&[b"GET", key.as_bytes()]) == Some(Reply::Text(key.clone())));
+        }
+    }
+
+    /// Waits until `count` Raft groups tolerate a failure and match `part`.
+    fn wait_for_groups(&self, count: usize, part: &str) {
+        wait_until(part, || {
+            let groups = text(self.sandbox.command(1, "CLUSTER RAFT"));
+            groups.lines().filter(|line| line.contains(part) && !line.ends_with("tolerated=0")).count()
+                == count
+        });
+    }
+
+    /// Rotates everything on the nodes 1 to `size`. `acl_ports` receive the ACL commands.
+    fn rotate(&mut self, size: u16, acl_ports: &str) {
+        let [secret, password, certificates] = &self.section("Rotate secrets and certificates")[..] else {
+            panic!("expected three blocks");
+        };
+        self.run_under_load(secret);
+        // Only nodes that have the new secret admit the replacement.
+        self.follow("Replace a node");
+
+        let add_user = "for port in $ports; do redis-cli -p $port ACL SETUSER app on '>old-password'; done";
+        self.run_under_load(&format!("ports='{acl_ports}'; {add_user}\n{password}"));
+        let accepts = |node, password| self.sandbox.command(node, &format!("AUTH app {password}")) == ok();
+        wait_until("the new password", || {
+            (1..=size).all(|node| accepts(node, "new-password") && !accepts(node, "old-password"))
+        });
+
+        // RSA keys take long to generate.
+        let create = self.section("Create certificates")[0].replace("rsa:2048", "ed25519");
+        self.run(&format!("{create}\nmv tls new\n{create}"));
+        let files =
+            "tls-cert-file ../tls/server.crt tls-key-file ../tls/server.key tls-ca-cert-file ../tls/ca.crt";
+        let tls_ports: Vec<u16> = (0..size).map(|_| free_port()).collect();
+        for (node, port) in (1..).zip(&tls_ports) {
+            assert_eq!(self.sandbox.command(node, &format!("CONFIG SET {files} tls-port {port}")), ok());
+        }
+        self.run("for n in $nodes; do redis-cli -p 700$n CONFIG SET tls-cluster yes; done");
+        self.run_under_load(certificates);
+        // A restarted node has only the new files, and needs new connections to the others.
+        std::fs::write(self.sandbox.dir.path().join("tls-port"), tls_ports[1].to_string()).unwrap();
+        self.run_under_load(
+            "export AIKV_TLS_CLUSTER=yes AIKV_TLS_PORT=$(cat tls-port) AIKV_TLS_CA_CERT_FILE=../new/ca.crt \
+             AIKV_TLS_CERT_FILE=../new/server.crt AIKV_TLS_KEY_FILE=../new/server.key
+             stop_node 2; start_node 2; wait_ready 2",
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs redis-cli, curl, openssl"]
+fn sharded_cluster_grows_shrinks_and_rotates_as_written() {
+    let (_serial, mut operator) = (serial_guard(), Operator::start("Start from seeds", 0));
+    operator.follow("Add a shard");
+    operator.wait_for_groups(4, " slots=4096 ");
+    operator.follow("Remove a shard");
+    operator.wait_for_groups(3, " slots=546");
+    operator.run("start_node 7; until curl -s 127.0.0.1:9007/readyz | grep forgotten; do sleep 0.1; done");
+    if test_size(false, true) {
+        operator.rotate(6, "7001 7002 7003 7004 7005 7006");
+    }
+    assert!(operator.sandbox.reports(1, "CLUSTER INFO", "cluster_known_nodes:6"));
+    operator.check_keys();
+}
+
+#[test]
+#[ignore = "needs redis-cli, curl, openssl"]
+fn single_mode_grows_shrinks_recovers_and_rotates_as_written() {
+    let (_serial, mut operator) = (serial_guard(), Operator::start("Quick start", 1000));
+    for (script, voters) in operator.section("Add or remove nodes").iter().zip([" voters=5 ", " voters=3 "]) {
+        operator.run_under_load(script);
+        operator.wait_for_groups(2, voters);
+    }
+
+    wait_until("the survivor to have all writes", || {
+        operator.sandbox.reports(
+            1,
+            "INFO keyspace",
+            &format!("keys={},", operator.run("redis-cli -p 6381 DBSIZE").trim()),
+        )
+    });
+    [2, 3].into_iter().for_each(|node| operator.sandbox.kill(node));
+    operator.run("rm -r n2 n3");
+    wait_until("the outage", || operator.sandbox.reports(1, "INFO raft", "raft_has_leader:0"));
+    operator.follow("Recover from the loss of two nodes");
+
+    let scripts = operator.section("Back up and restore");
+    operator.run(&format!("echo REDIS0011 > backup.rdb\n{}", scripts[scripts.len() - 1]));
+    assert!(!operator.sandbox.dir.path().join("old").exists(), "a damaged backup replaced the cluster");
+    operator.run(&format!("{}\ntest -d old/n1", scripts.join("\n")));
+
+    operator.rotate(3, "6381");
+    operator.check_keys();
+}

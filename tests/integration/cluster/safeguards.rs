@@ -1,0 +1,105 @@
+//! The safeguards of CLUSTER FORGET, RESET and FAILOVER TAKEOVER.
+
+use super::harness::{Cluster, text};
+use super::single::{ServiceCluster, assert_error, ok};
+use crate::AIKV;
+use aikv_testkit::{Reply, ServerProcess, wait_until};
+use std::process::Command;
+
+fn wait_for_reply(cluster: &Cluster, index: usize, line: &str, part: &str) {
+    wait_until(part, || format!("{:?}", cluster.run(index, line)).contains(part));
+}
+
+/// Starts a standalone server with the copy that a node has announced in its log.
+fn rescue(node: &ServerProcess) -> ServerProcess {
+    let command = || Some(node.log().split_once("run: aikv ")?.1.split_once('\n')?.0.to_owned());
+    wait_until("the warning", || command().is_some());
+    let output =
+        Command::new(AIKV).args(command().unwrap().split(' ')).current_dir(node.dir()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    ServerProcess::aikv(&node.dir().join("rescued"), &[])
+}
+
+#[test]
+fn node_that_the_quorum_needs_leaves_only_by_force() {
+    let mut service = ServiceCluster::start(&[]);
+    service.cluster.nodes[2].kill();
+    let is_degraded =
+        |index| text(service.cluster.run(index, "CLUSTER RAFT")).matches("available=2").count() == 2;
+    wait_until("the failure to be noticed", || (0..2).all(is_degraded));
+    let (leader, cluster) = (service.leader(&[0, 1]), &service.cluster);
+    let forget = format!("CLUSTER FORGET {}", text(cluster.run(1 - leader, "CLUSTER MYID")));
+    assert_error(cluster.run(leader, &forget), "would have no quorum");
+    assert_error(cluster.run(1 - leader, "CLUSTER RESET HARD"), "would have no quorum");
+    cluster.run_ok(leader, &format!("{forget} FORCE"));
+    // The forgotten node keeps voting while it is needed.
+    wait_for_reply(cluster, 1 - leader, "CLUSTER INFO", "cluster_known_nodes:2");
+    assert_eq!(service.connect(leader).line("SET key value"), ok());
+    cluster.run_ok(1 - leader, "CLUSTER RESET HARD FORCE");
+}
+
+#[test]
+fn resets_in_quick_succession_leave_a_quorum() {
+    let cluster = Cluster::with_replicas(2);
+    cluster.run_ok(0, "CONFIG SET cluster-require-full-coverage no");
+    cluster.run_ok(0, "SET bar 1");
+    (1..4).for_each(|index| cluster.run_ok(index, "CLUSTER RESET HARD"));
+    assert_eq!(cluster.run(0, "INCR bar"), Reply::Int(2));
+    cluster.run_ok(0, "CLUSTER ADDSLOTSRANGE 8192 16383");
+}
+
+#[test]
+fn last_copy_is_reset_only_by_force_and_is_kept() {
+    let mut cluster = Cluster::with_replicas(1);
+    cluster.run_ok(0, "SET key value");
+    wait_for_reply(&cluster, 1, "DBSIZE", "Int(1)");
+    cluster.nodes[0].kill();
+    wait_for_reply(&cluster, 1, "CLUSTER INFO", "cluster_state:fail");
+    assert_error(cluster.run(1, "CLUSTER RESET"), "the only available copy");
+    cluster.run_ok(1, "CLUSTER RESET FORCE");
+    assert_eq!(text(rescue(&cluster.nodes[1]).connect().line("GET key")), "value");
+}
+
+#[test]
+fn failed_reset_is_an_error() {
+    let cluster = Cluster::start(1, &["--cluster-enabled", "yes"]);
+    std::fs::create_dir_all(cluster.dirs[0].path().join("cluster/obstacle/state")).unwrap();
+    assert_error(cluster.run(0, "CLUSTER RESET"), "CLUSTER RESET failed");
+}
+
+#[test]
+fn old_majority_keeps_its_writes_after_a_takeover() {
+    let mut service = ServiceCluster::start(&[]);
+    service.cluster.nodes[..2].iter_mut().for_each(ServerProcess::kill);
+    wait_for_reply(&service.cluster, 2, "INFO raft", "raft_has_leader:0");
+    service.cluster.run_ok(2, "CLUSTER FAILOVER TAKEOVER");
+    assert_eq!(service.connect(2).line("SET other value"), ok());
+    service.cluster.nodes[2].kill();
+    (0..2).for_each(|index| service.restart(index, &[]));
+    let mut client = service.connect(0);
+    for line in ["ACL SETUSER app", "SELECT 3", "SET order paid"] {
+        assert_eq!(client.line(line), ok());
+    }
+    service.restart(2, &[]);
+    for node in &service.cluster.nodes[..2] {
+        assert!(rescue(node).connect().info("db3").starts_with("keys=1,"));
+    }
+    assert!(!service.cluster.nodes[2].log().contains("kept-shard"));
+}
+
+/// Of four nodes, one is only a learner in the metadata group.
+#[test]
+fn node_that_was_forgotten_while_down_reports_its_removal() {
+    let mut cluster = Cluster::start(4, &["--cluster-enabled", "yes"]);
+    cluster.meet();
+    cluster.assign_slots(1);
+    let forget = format!("CLUSTER FORGET {}", text(cluster.run(3, "CLUSTER MYID")));
+    wait_for_reply(&cluster, 0, "INFO raft", "voters=3");
+    cluster.nodes[3].kill();
+    cluster.run_ok(0, &forget);
+    ["CLUSTER DELSLOTS 1", "CLUSTER ADDSLOTS 1"].iter().for_each(|line| cluster.run_ok(0, line));
+    let metrics_port = aikv_testkit::port::free_port();
+    cluster.restart_with(3, &["--metrics-port", &metrics_port.to_string()]);
+    wait_until("the warning", || cluster.nodes[3].log().contains("was removed from its cluster"));
+    wait_until("the health check", || aikv_testkit::http_get(metrics_port, "/health").contains("forgotten"));
+}
