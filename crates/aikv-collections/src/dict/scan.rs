@@ -73,6 +73,13 @@ impl<'a, E: DictElement> Iterator for DictIter<'a, E> {
     type Item = DictRef<'a, E>;
 
     fn next(&mut self) -> Option<DictRef<'a, E>> {
+        self.advance(|dict, at| dict.prefetch_ahead(at.index, at.bucket))
+    }
+}
+
+impl<'a, E: DictElement> DictIter<'a, E> {
+    #[inline]
+    fn advance(&mut self, on_next_bucket: impl Fn(&Dict<E>, BucketPosition)) -> Option<DictRef<'a, E>> {
         loop {
             let segment = self.dict.segment_at(self.at.index)?;
             let bucket = segment.bucket(self.at.bucket);
@@ -84,7 +91,7 @@ impl<'a, E: DictElement> Iterator for DictIter<'a, E> {
             }
             self.lane = 0;
             self.at = self.dict.next_position(self.at, segment);
-            self.dict.prefetch_ahead(self.at.index, self.at.bucket);
+            on_next_bucket(self.dict, self.at);
         }
     }
 }
@@ -193,6 +200,11 @@ impl<E: DictElement> Dict<E> {
     /// Returns a uniformly random element; heavy hash collisions can bias the choice. `random` must return 64
     /// random bits per call.
     pub fn random(&self, random: &mut dyn FnMut() -> u64) -> Option<DictRef<'_, E>> {
+        self.iter_from_random(random)?.next().or_else(|| self.iter().next())
+    }
+
+    /// Returns an iterator that starts at a uniformly random element, or `None` if the table is empty.
+    fn iter_from_random(&self, random: &mut dyn FnMut() -> u64) -> Option<DictIter<'_, E>> {
         if self.is_empty() {
             return None;
         }
@@ -210,38 +222,25 @@ impl<E: DictElement> Dict<E> {
                 continue;
             }
             let lane = bits as u32 % LANES;
-            let bucket = segment.bucket(bucket);
-            if bucket.occupied().contains(&lane) {
-                // SAFETY: the lane is occupied, and the guard borrows the table.
-                return Some(unsafe { DictRef::new(bucket.words[lane as usize]) });
+            if segment.bucket(bucket).occupied().contains(&lane) {
+                return Some(DictIter { dict: self, at: BucketPosition { index, bucket }, lane });
             }
         }
-        let mut found = None;
-        self.visit_from(self.random_position(random)?, &mut |element| {
-            found = Some(element);
-            false
-        });
-        found
+        Some(DictIter { dict: self, at: self.random_position(random)?, lane: 0 })
     }
 
-    /// Visits up to `count` adjacent elements from a random position. Causes fewer cache misses than `count`
-    /// calls to [`Dict::random`].
+    /// Visits up to `count` adjacent elements, starting at a random one, so that every element is equally
+    /// likely to be visited. Causes fewer cache misses than `count` calls to [`Dict::random`].
     pub fn sample<'a>(
         &'a self,
         random: &mut dyn FnMut() -> u64,
         count: usize,
         visit: &mut dyn FnMut(DictRef<'a, E>),
     ) {
-        let mut remaining = count.min(self.len);
-        let Some(start) = self.random_position(random) else { return };
-        if remaining == 0 {
-            return;
-        }
-        self.visit_from(start, &mut |element| {
-            visit(element);
-            remaining -= 1;
-            remaining > 0
-        });
+        let Some(mut start) = self.iter_from_random(random) else { return };
+        // A sample is too short to benefit from prefetching.
+        let to_end = std::iter::from_fn(|| start.advance(|_, _| {}));
+        to_end.chain(self).take(count.min(self.len)).for_each(visit);
     }
 
     /// Computes statistics by traversing the entire table.
@@ -296,28 +295,6 @@ impl<E: DictElement> Dict<E> {
         let segment = self.segment_at(index)?;
         let bucket = (((bits & 0xffff_ffff) * u64::from(segment.length)) >> 32) as u32;
         Some(BucketPosition { index, bucket })
-    }
-
-    /// Visits elements from `start` onward, wrapping around, until `each` returns false or all have been
-    /// visited.
-    fn visit_from<'a>(&'a self, start: BucketPosition, each: &mut dyn FnMut(DictRef<'a, E>) -> bool) {
-        let mut at = start;
-        let mut remaining = self.len;
-        while remaining > 0 {
-            let Some(segment) = self.segment_at(at.index) else {
-                at = BucketPosition::default();
-                continue;
-            };
-            let bucket = segment.bucket(at.bucket);
-            for lane in bucket.occupied() {
-                remaining = remaining.saturating_sub(1);
-                // SAFETY: the lane is occupied, and the guard borrows the table.
-                if !each(unsafe { DictRef::new(bucket.words[lane as usize]) }) {
-                    return;
-                }
-            }
-            at = self.next_position(at, segment);
-        }
     }
 }
 

@@ -368,6 +368,11 @@ fn random_elements_are_uniform() {
             // Each element is expected to be drawn 200 times, with a standard deviation of 14.
             assert!(hits.iter().all(|&hits| (100..=300).contains(&hits)), "{hits:?}");
         }
+        hits.fill(0);
+        for _ in 0..draws / count.min(5) {
+            dict.sample(&mut || random.next(), 5, &mut |item| hits[item.0.0 as usize] += 1);
+        }
+        assert!(cfg!(miri) || hits.iter().all(|&hits| (100..=300).contains(&hits)), "samples: {hits:?}");
         let mut sampled = HashSet::new();
         dict.sample(&mut || random.next(), 16, &mut |item| assert!(sampled.insert(item.0.0)));
         assert_eq!(sampled.len(), count.min(16) as usize);
