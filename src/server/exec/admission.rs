@@ -129,7 +129,10 @@ impl Server {
             if command.has_flag(Flags::MODULE) && !self.is_already_admitted() {
                 node.check_cluster_scope(&self.config, client, command).map_err(Rejection::Error)?;
             }
+            // A write on a replica gets READONLY below, as in Redis. Clients then refresh their slot map.
+            let is_replica_write = self.lifecycle.is_replica() && command.has_flag(Flags::WRITE) && !wrote;
             if !self.lifecycle.is_applying()
+                && !is_replica_write
                 && let Some(mut router) = self.router()
             {
                 router

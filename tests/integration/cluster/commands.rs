@@ -87,6 +87,10 @@ fn script_on_replica_requires_readonly() {
     );
     assert_eq!(client.line("READONLY"), Reply::Text("OK".into()));
     wait_until("the replica read", || client.try_call(&script) == Some(Reply::Text("value".into())));
+    for script in ["redis.call('SET',KEYS[1],1) 1 key", "return(redis.pcall('SET','key',1)) 0"] {
+        let rejected = client.line(&format!("EVAL {script}"));
+        assert!(matches!(&rejected, Reply::Error(error) if error.starts_with("READONLY")), "{rejected:?}");
+    }
 }
 
 #[test]
