@@ -294,3 +294,21 @@ fn configured_default_user_limits_unauthenticated_clients_from_the_start() {
     let config = Config { users: vec!["default on >password +@all".into()], ..Config::default() };
     assert!(TestServer::new(config).clients.limits.must_authenticate);
 }
+
+#[test]
+fn restore_and_move_cannot_revive_a_rule_with_a_forbidden_key() {
+    let mut fixture = Fixture::new();
+    let client = fixture.login("narrow");
+    let restore =
+        r#"EVAL "return redis.pcall('RESTORE', KEYS[1], 0, redis.call('GET', 'mine:dump'))" 1 mine:a"#;
+    for (rule, reply) in
+        [("SECRET mine:a", "-NOPERM"), ("mine:a SECRET", "-NOPERM"), ("mine:a mine:b", "+OK")]
+    {
+        fixture.admin("FLUSHALL\r\nTS.CREATE SECRET\r\nTS.CREATE mine:a\r\nTS.CREATE mine:b");
+        fixture.admin(&format!("TS.CREATERULE {rule} AGGREGATION last 10"));
+        fixture.admin(r#"EVAL "redis.call('SET', 'mine:dump', redis.call('DUMP', 'mine:a'))" 0"#);
+        assert_eq!(fixture.send(client, "MOVE mine:a 1").starts_with("-NOPERM"), reply != "+OK", "{rule}");
+        fixture.admin("DEL mine:a");
+        assert!(fixture.send(client, restore).starts_with(reply), "{rule}");
+    }
+}

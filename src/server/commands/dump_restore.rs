@@ -1,7 +1,8 @@
 //! DUMP and RESTORE, which serialize and deserialize a value in the RDB format.
 
 use crate::server::{Server, ServerCtx, ServerHandler};
-use aikv_clients::client::Client;
+use aikv_clients::acl::{DenialContext, DenialReason};
+use aikv_clients::client::{Client, ClientRole};
 use aikv_config::SanitizeDumpPayload;
 use aikv_db::budget::{Budget, Exceeded};
 use aikv_db::command::args::{self, ArgCursor};
@@ -10,7 +11,7 @@ use aikv_db::command::spec::{Acl, Flags, SPEC, Spec, access, key};
 use aikv_db::command::{Outcome, Propagate};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey};
-use aikv_db::resp::OwnedArgs;
+use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::value::module_type::module_value;
 use aikv_db::value::{EncodingLimits, Entry};
 use aikv_persistence::rdb::{Compression, dump};
@@ -145,6 +146,7 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
         ttl => Some(ttl.checked_add(now_ms).ok_or(BAD_TTL)?),
     };
     let mut entry = read_payload(server, ctx.client, payload, key.bytes, expiry)?;
+    check_links(server, ctx.client, &ctx.args, &entry)?;
     entry.set_clock(access_clock(server, &options));
     let old_kind = server.keyspace.type_before_overwrite(db, key);
     let replaced = options.replace && server.keyspace.remove(db, key, DeleteReason::Server);
@@ -166,6 +168,15 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)
+}
+
+/// Checks the ACL for the keys that the payload names in compaction rules.
+fn check_links(server: &mut Server, client: &Client, args: &Args<'_>, entry: &Entry) -> Result<(), CmdError> {
+    let Some(user) = client.user().filter(|user| !user.can_create_links_of(entry)) else { return Ok(()) };
+    let context =
+        if client.role == ClientRole::Script { DenialContext::Lua } else { DenialContext::Toplevel };
+    server.log_denial(client, args, DenialReason::Key, context, entry.key().to_vec(), user.name.clone());
+    Err(CmdError::new("NOPERM No permissions to access a key"))
 }
 
 fn read_payload(
@@ -214,7 +225,7 @@ fn access_clock(server: &Server, options: &RestoreOptions) -> u32 {
 }
 
 /// Rewrites the command with an absolute expire time, for propagation.
-fn with_absolute_ttl(args: &aikv_db::resp::Args<'_>, expiry: Option<i64>) -> OwnedArgs {
+fn with_absolute_ttl(args: &Args<'_>, expiry: Option<i64>) -> OwnedArgs {
     let at = expiry.unwrap_or(0).to_string();
     let mut rewritten: Vec<&[u8]> = args.iter().collect();
     rewritten[2] = at.as_bytes();

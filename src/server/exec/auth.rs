@@ -10,6 +10,7 @@ use aikv_clients::client::{Client, ClientRole, CloseMode};
 use aikv_db::command::error::{self, CmdError};
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::{Command, CommandTable};
+use aikv_db::keyspace::HashedKey;
 use aikv_db::resp::{Args, OwnedArgs};
 use std::sync::Arc;
 
@@ -124,7 +125,11 @@ impl Server {
             // An earlier command of the transaction may have swapped or flushed databases.
             self.search.sync(&mut self.keyspace);
         }
-        let denied = user.check(command.id, command.spec, args).err();
+        let denied = user.check(command.id, command.spec, args).err().or_else(|| {
+            let key = command.has_flag(Flags::CARRIES_LINKS).then(|| HashedKey::new(args.get(1)))?;
+            let entry = self.keyspace.peek(client.db, key)?;
+            (!user.can_create_links_of(&entry)).then_some(Denial { reason: DenialReason::Key, index: 1 })
+        });
         let denied = denied.or_else(|| find_index_denial(&self.search, user, client.db, command, args))?;
         let object = match denied.reason {
             DenialReason::Key | DenialReason::Channel => args.get(denied.index),
@@ -135,7 +140,7 @@ impl Server {
         Some(denied)
     }
 
-    fn log_denial(
+    pub(crate) fn log_denial(
         &mut self,
         client: &Client,
         args: &Args<'_>,

@@ -267,7 +267,7 @@ impl Selector {
         self.all_commands || self.allowed.get(id / 64).is_some_and(|word| word & (1 << (id % 64)) != 0)
     }
 
-    fn allows_key(&self, key: &[u8], flags: u32) -> bool {
+    pub(super) fn allows_key(&self, key: &[u8], flags: u32) -> bool {
         let writes = access::INSERT | access::DELETE | access::UPDATE;
         let mut needed = 0;
         if flags & access::ACCESS != 0 {

@@ -5,8 +5,9 @@ use super::catalog::{CommandCatalog, CommandId};
 use super::selector::{ChannelMatch, READ, Selector, WRITE};
 use super::{Denial, RuleError};
 use crate::pubsub::{SubscriptionKind, Subscriptions};
-use aikv_db::command::spec::Spec;
+use aikv_db::command::spec::{Spec, access};
 use aikv_db::resp::Args;
+use aikv_db::value::{Entry, timeseries};
 use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::quote::split_args;
 
@@ -136,6 +137,20 @@ impl User {
         let permissions = if may_delete { READ | WRITE } else { READ };
         let covers = |s: &Selector| prefixes.iter().all(|prefix| s.covers_prefix(prefix, permissions));
         self.selectors.iter().any(|s| covers(s) && s.check(id, spec, args).is_ok())
+    }
+
+    /// Returns false if `entry` is a time series with a compaction rule whose keys the user could not pass to
+    /// TS.CREATERULE. Inactive rules count too, because they can become active later.
+    pub fn can_create_links_of(&self, entry: &Entry) -> bool {
+        let Some(series) = timeseries::view(entry) else { return true };
+        let can_link = |source: &[u8], destination: &[u8]| {
+            self.selectors.iter().any(|s| {
+                s.allows_key(source, access::ACCESS | access::UPDATE)
+                    && s.allows_key(destination, access::UPDATE)
+            })
+        };
+        series.source().is_none_or(|source| can_link(source, entry.key()))
+            && series.rules().iter().all(|rule| can_link(entry.key(), rule.destination()))
     }
 
     /// Returns true if a selector allows every channel.

@@ -9,10 +9,9 @@ pub(crate) mod sort;
 use aikv_db::command::args::{ArgCursor, db_index, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, READS_FAST, SPEC, Spec, access, key, range};
-use aikv_db::command::{Ctx, DataFn, Outcome, Propagate};
+use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey};
-use aikv_db::resp::OwnedArgs;
 use aikv_db::value::entry_type;
 
 const RENAME_FROM: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "rename_from");
@@ -153,7 +152,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "move",
             arity: -3,
-            flags: Flags::WRITE.with(Flags::FAST),
+            flags: Flags::WRITE.with(Flags::FAST).with(Flags::CARRIES_LINKS),
             acl: Acl::KEYSPACE,
             keys: &[key(1, access::RW | access::ACCESS | access::UPDATE)],
             summary: "Moves a key to another database.",
@@ -307,15 +306,10 @@ fn move_to_db(ctx: &mut Ctx<'_>) -> CmdResult {
     let should_move = ctx.ks.write(db, key).is_some() && (replace || !dest_exists);
     if should_move && replace {
         // Propagate without REPLACE, which Redis and older Valkey versions do not support.
-        let (name, to) = (key.bytes, ctx.args.get(2));
-        ctx.propagate = Propagate::As(if !dest_exists {
-            vec![OwnedArgs::from_slices(&[b"MOVE", name, to])]
-        } else {
-            vec![
-                OwnedArgs::from_slices(&[b"COPY", name, name, b"DB", to, b"REPLACE"]),
-                OwnedArgs::from_slices(&[b"DEL", name]),
-            ]
-        });
+        if dest_exists {
+            ctx.ks.changes.record_removal(to_db, key.bytes, b"DEL");
+        }
+        ctx.propagate_as(&[b"MOVE", key.bytes, ctx.args.get(2)]);
     }
     if should_move {
         ctx.ks.move_key((db, key), (to_db, key));

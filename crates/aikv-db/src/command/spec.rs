@@ -247,6 +247,9 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     MOVES_KEYS = 46, "";
     /// Reads only a part of each key and charges for that part, so a repeated key is not charged in full.
     READS_PARTS = 61, "";
+    /// Takes the first key to a place where its compaction rules can become active again. The user needs
+    /// access to the keys at the other end of those rules.
+    CARRIES_LINKS = 62, "";
     /// The reply depends on the dataset, although the command has neither `READONLY` nor `WRITE`.
     REVEALS_DATA = 47, "";
     /// The first argument names a search index. The user must be allowed to read every key that the index

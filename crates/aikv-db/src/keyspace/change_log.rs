@@ -250,8 +250,9 @@ impl ChangeLog {
         }
     }
 
-    /// Queues `command` (DEL or UNLINK) for propagation after a key expired or was evicted.
-    pub(crate) fn record_removal(&mut self, db: usize, key: &[u8], command: &[u8]) {
+    /// Queues `command` (DEL or UNLINK) for propagation after a key expired or was evicted, or was replaced
+    /// in another database than that of the running command.
+    pub fn record_removal(&mut self, db: usize, key: &[u8], command: &[u8]) {
         if self.subscriptions.contains(Subscribers::PROPAGATION) {
             self.implicit_deletes.push((db, OwnedArgs::from_slices(&[command, key])));
         }
