@@ -2,13 +2,15 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --release -p aikv --locked && strip target/release/aikv
+RUN cargo build --release -p aikv --locked \
+    && objcopy --only-keep-debug target/release/aikv aikv.symbols && gzip aikv.symbols && strip target/release/aikv
 
 FROM debian:bookworm-slim
 # curl runs the health check, and redis-tools provides redis-cli for `docker exec`.
 RUN apt-get update && apt-get install -y --no-install-recommends curl redis-tools && rm -rf /var/lib/apt/lists/*
 RUN useradd --system --home-dir /data aikv && mkdir /data && chown aikv:aikv /data
 COPY --from=build /src/target/release/aikv /usr/local/bin/aikv
+COPY --from=build /src/aikv.symbols.gz /usr/local/share/
 USER aikv
 WORKDIR /data
 VOLUME /data

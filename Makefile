@@ -135,6 +135,7 @@ install: all
 deb:
 	command -v cargo-deb >/dev/null || $(CARGO) install cargo-deb --locked
 	$(CARGO) deb --locked --strip
+	objcopy --only-keep-debug $(TARGET)/release/aikv $(TARGET)/debian/aikv_$(VERSION).symbols
 
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
 ARCH := $(shell uname -m)
@@ -146,6 +147,7 @@ dist:
 	rm -rf $(TARGET)/dist/$(DIST)
 	mkdir -p $(TARGET)/dist/$(DIST)
 	cp -r $(TARGET)/$(STATIC)/release/aikv $(DIST_FILES) $(TARGET)/dist/$(DIST)
+	objcopy --only-keep-debug $(TARGET)/dist/$(DIST)/aikv $(TARGET)/dist/$(DIST).symbols
 	strip $(TARGET)/dist/$(DIST)/aikv
 	tar -C $(TARGET)/dist -czf $(TARGET)/dist/$(DIST).tar.gz $(DIST)
 	@ls -lh $(TARGET)/dist/$(DIST).tar.gz

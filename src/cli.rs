@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 /// Runs the binary and returns its exit status.
 pub fn main() -> ExitCode {
-    panic::install_panic_hook();
+    panic::install_panic_hook(env!("AIKV_GIT_SHA1"));
     match run() {
         Ok(status) => ExitCode::from(status),
         Err(failure) => {
@@ -68,7 +68,7 @@ fn run() -> Result<u8, StartupError> {
             let (config, _) = Config::load(&line, &cwd).map_err(|e| config_failure(&e))?;
             let quiet = Config { loglevel: LogLevel::Warning, ..Config::default() };
             logger::init(quiet.log_options()).map_err(|e| format!("log: {}", plain(&e)))?;
-            restore::restore(config, &cwd.join(backup)).map(|()| 0)
+            restore::restore(config, &line, &cwd.join(backup)).map(|()| 0)
         }
     }
 }

@@ -183,6 +183,8 @@ pub(super) const INFO_METRICS: &[InfoMetric] = &[
         "Data available for partial resyncs, in bytes."),
     gauge("repl_backlog_size", "replication_backlog_bytes",
         "Configured size of the replication backlog, in bytes."),
+    gauge("replica_skipped_writes", "replica_skipped_writes",
+        "Number of the primary's writes that this replica could not apply since its last full resync."),
     gauge("second_repl_offset", "second_repl_offset",
         "Offset in bytes up to which the previous replication ID is valid, or -1 if there is none."),
     gauge("slave_expires_tracked_keys", "slave_expires_tracked_keys",

@@ -27,6 +27,8 @@ pub(crate) struct MetricsSnapshot {
     pub cluster_failure: Option<String>,
     /// True if the server accepts writes as a primary.
     pub is_primary: bool,
+    /// Number of the primary's writes that this replica could not apply.
+    pub skipped_writes: u64,
     /// `None` on a standalone server.
     pub raft: Option<RaftDurations>,
     pub access: HttpAccess,
@@ -79,14 +81,22 @@ impl MetricsSnapshot {
     /// A cluster node without room for new data stays ready, because its whole shard would leave the load
     /// balancer otherwise.
     fn readiness_failure(&self, now_ns: u64) -> Option<String> {
-        if self.raft.is_some() { self.service_failure(now_ns) } else { self.health_failure(now_ns) }
+        if self.raft.is_some() { self.service_failure(now_ns) } else { self.request_failure(now_ns) }
     }
 
     /// Fails if this server rejects any requests, or if any part of the cluster is down.
-    fn health_failure(&self, now_ns: u64) -> Option<String> {
+    fn request_failure(&self, now_ns: u64) -> Option<String> {
         self.service_failure(now_ns)
             .or_else(|| self.cluster_failure.clone())
             .or_else(|| self.capacity_failure.map(str::to_owned))
+    }
+
+    /// Like [`MetricsSnapshot::request_failure`], but also fails if a replica lacks writes of its primary.
+    fn health_failure(&self, now_ns: u64) -> Option<String> {
+        let count = self.skipped_writes;
+        let divergence = (count > 0 && !self.is_primary)
+            .then(|| format!("this replica skipped {count} of the primary's writes; see the server log"));
+        self.request_failure(now_ns).or(divergence)
     }
 
     /// Fails unless the server is a primary that serves at least reads and deletions.

@@ -134,8 +134,20 @@ const BUCKETS: u32 = 21;
 /// is kept so that existing dashboards still work.
 const RETIRED_SNAPSHOT_METRIC: &str = "aikv_figures_seconds";
 
+/// Whether the page has the metrics that are labeled with the name of a search index.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IndexNames {
+    Shown,
+    Hidden,
+}
+
 /// Renders the body of the `/metrics` response.
-pub(crate) fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory, now_ns: u64) -> String {
+pub(crate) fn render(
+    snapshot: &MetricsSnapshot,
+    history: &MetricsHistory,
+    names: IndexNames,
+    now_ns: u64,
+) -> String {
     let mut text = MetricsWriter::default();
     let mut primary = PrimaryLabels::default();
     for InfoField { section, name, value } in info_fields(&snapshot.info) {
@@ -145,7 +157,7 @@ pub(crate) fn render(snapshot: &MetricsSnapshot, history: &MetricsHistory, now_n
             "Errorstats" => add_error_stats(&mut text, name, value),
             "Threads" => add_io_thread(&mut text, name, value),
             "Keyspace" => add_database(&mut text, name, value),
-            "Indexes" => add_index(&mut text, value),
+            "Indexes" if names == IndexNames::Shown => add_index(&mut text, value),
             "Cluster" | "Raft" => super::raft_metrics::add_raft_field(&mut text, name, value),
             "Server" => add_certificate_expiry(&mut text, name, value),
             _ => {}
@@ -573,6 +585,7 @@ mod tests {
             unready_reason: None,
             capacity_failure: None,
             cluster_failure: None,
+            skipped_writes: 0,
             is_primary: true,
             raft: Some(Default::default()),
             access: HttpAccess::default(),
@@ -591,7 +604,7 @@ mod tests {
             slowlog_len: 0,
             options: Config::default().get_all(EXPORTED_OPTIONS),
         };
-        render(&snapshot, &MetricsHistory::default(), 0)
+        render(&snapshot, &MetricsHistory::default(), IndexNames::Shown, 0)
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use super::dashboard;
 use super::history::MetricsHistory;
-use super::prometheus::render;
+use super::prometheus::{IndexNames, render};
 use super::{HttpAccess, MetricsSnapshot};
 use aikv_sys::clock::MonoMs;
 use base64ct::{Base64Unpadded, Encoding};
@@ -174,14 +174,24 @@ impl Router {
             "/livez" => return Response::probe("alive", snapshot.stall(now_ns, LIVENESS_THRESHOLD_NS)),
             _ => {}
         }
-        if let Some(rejection) = check_access(request, &snapshot.access, is_local, path) {
+        if let Some(rejection) = check_access(request, &snapshot.access, is_local) {
             return rejection;
         }
+        let is_untrusted = is_untrusted_host(request, &snapshot.access, is_local);
         match path {
             "/metrics" => {
+                // Prometheus may scrape by hostname, so only the names are withheld.
+                let names = if is_untrusted { IndexNames::Hidden } else { IndexNames::Shown };
                 let content_type = "text/plain; version=0.0.4; charset=utf-8";
-                Response { content_type, ..Response::new("200 OK", render(snapshot, &self.history, now_ns)) }
+                Response {
+                    content_type,
+                    ..Response::new("200 OK", render(snapshot, &self.history, names, now_ns))
+                }
             }
+            "/data" if is_untrusted => Response::new(
+                "403 Forbidden",
+                "Open the dashboard by IP address or localhost. Hostnames require metrics-password.\n",
+            ),
             "/data" => {
                 self.last_poll = Some(MonoMs::from_ms(now_ns / 1_000_000));
                 let since = query.split('&').find_map(|part| part.strip_prefix("since=")?.parse().ok());
@@ -212,7 +222,7 @@ fn health(snapshot: &MetricsSnapshot, query: &str, now_ns: u64) -> Response {
 }
 
 /// Returns the error response if the request is not authorized, or `None` if it may proceed.
-fn check_access(request: &Request<'_>, access: &HttpAccess, is_local: bool, path: &str) -> Option<Response> {
+fn check_access(request: &Request<'_>, access: &HttpAccess, is_local: bool) -> Option<Response> {
     let password = access.password.reveal();
     if password.is_empty() {
         if access.protected && !is_local {
@@ -220,12 +230,7 @@ fn check_access(request: &Request<'_>, access: &HttpAccess, is_local: bool, path
                         protected-mode no.\n";
             return Some(Response::new("403 Forbidden", text));
         }
-        // Prevent DNS rebinding: another website could point its own hostname at this server and read
-        // `/data`.
-        let is_untrusted_host =
-            (access.protected || is_local) && path == "/data" && !is_ip_or_localhost(request.host);
-        let text = "Open the dashboard by IP address or localhost. Hostnames require metrics-password.\n";
-        return is_untrusted_host.then(|| Response::new("403 Forbidden", text));
+        return None;
     }
     let is_correct = |given: Vec<u8>| bool::from(given.ct_eq(password.as_bytes()));
     if basic_auth_password(request.authorization).is_some_and(is_correct) {
@@ -236,6 +241,12 @@ fn check_access(request: &Request<'_>, access: &HttpAccess, is_local: bool, path
         extra_headers,
         ..Response::new("401 Unauthorized", "Log in with any username and the metrics-password.\n")
     })
+}
+
+/// Returns true if the request could result from DNS rebinding, in which another website points its own
+/// hostname at this server to read the response.
+fn is_untrusted_host(request: &Request<'_>, access: &HttpAccess, is_local: bool) -> bool {
+    access.password.is_empty() && (access.protected || is_local) && !is_ip_or_localhost(request.host)
 }
 
 /// Returns true if the `Host` header is an IP address or `localhost`, with an optional port.

@@ -40,6 +40,7 @@ const JOBS: &[CronJob] = &[
     (100, Server::search_cron),
     (1000, |server| server.time.clock.recalibrate()),
     (1000, |server| server.env.maybe_reload_certificates(&server.config, server.time.now)),
+    (1000, super::crash_report::refresh_info),
     (10_000, Server::log_long_operations),
     (1000, |server| server.env.migrate_conns.close_unused(server.time.now.mono())),
 ];

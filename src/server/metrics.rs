@@ -69,6 +69,7 @@ impl Server {
                 .cluster
                 .node()
                 .map_or(!self.lifecycle.is_replica(), |cluster| cluster.is_primary()),
+            skipped_writes: self.repl_stream.skipped_writes(),
             raft: self.cluster.node().map(|cluster| RaftDurations {
                 commits: cluster.stats.commits.clone(),
                 wal_fsyncs: cluster.stats.wal_fsyncs.clone(),

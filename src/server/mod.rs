@@ -5,6 +5,7 @@
 pub(crate) mod cluster;
 pub(crate) mod commands;
 pub(crate) mod connections;
+pub(crate) mod crash_report;
 pub(crate) mod cron;
 mod derived_state;
 pub(crate) mod exec;

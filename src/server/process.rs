@@ -1,5 +1,4 @@
-//! Applies process-level options: the OOM score, the crash handler, the watchdog and jemalloc's background
-//! thread.
+//! Applies process-level options: the OOM score, the watchdog and jemalloc's background thread.
 
 use crate::environment::ProcessInfo;
 use crate::lifecycle::Lifecycle;
@@ -81,15 +80,6 @@ impl ProcessInfo {
 /// (`cluster-mode single`), where the server always reports `standalone`.
 pub(crate) fn mode(config: &Config, is_service: bool) -> &'static str {
     if config.cluster_enabled && !is_service { "cluster" } else { "standalone" }
-}
-
-pub(super) fn apply_crash_log(config: &Config) {
-    if !config.crash_log_enabled {
-        return crash::remove_crash_handler();
-    }
-    if let Err(error) = crash::install_crash_handler(env!("AIKV_GIT_SHA1")) {
-        log::warn!("Failed to install the crash handler: {error}");
-    }
 }
 
 /// Restarts the watchdog timer. Every cron run calls this, so the timer fires only if the event loop is

@@ -5,10 +5,10 @@ pub(crate) mod data_dir;
 use crate::net::Reactor;
 use crate::server::Server;
 use crate::server::commands::config::reserved_files;
+use crate::server::crash_report::apply_crash_log;
 use aikv_config::{CommandLine, Config, ConfigError, ConfigWarning, Supervised};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
-use aikv_sys::crash::{self};
 use aikv_sys::log;
 use aikv_sys::signals::Signals;
 use aikv_sys::util::text::io_error_text as plain;
@@ -76,11 +76,7 @@ pub(crate) fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, StartupError> 
 
 /// Creates the server, runs the event loop until shutdown, and returns the exit status.
 fn run_server(mut config: Config, config_file: Option<PathBuf>) -> Result<u8, StartupError> {
-    if config.crash_log_enabled
-        && let Err(error) = crash::install_crash_handler(env!("AIKV_GIT_SHA1"))
-    {
-        log::warn!("Failed to install the crash handler: {error}");
-    }
+    apply_crash_log(&config);
     adjust_open_files_limit(&mut config);
     tune_process(&config);
     remove_interrupted_rewrites(&config);

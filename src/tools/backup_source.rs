@@ -27,13 +27,17 @@ pub(super) enum Dataset {
     Manifest(PathBuf),
     /// The base file of a multi-part AOF that has lost its manifest, and the recreated manifest.
     Unlisted(PathBuf, Manifest),
-    /// An RDB file, or an AOF in the format before Redis 7.
+    /// An AOF in the format before Redis 7, which may start with RDB data.
     SingleFile(PathBuf),
+    Rdb(PathBuf),
 }
 
 impl Dataset {
     pub(super) fn path(&self) -> &Path {
-        let (Dataset::Manifest(path) | Dataset::Unlisted(path, _) | Dataset::SingleFile(path)) = self;
+        let (Dataset::Manifest(path)
+        | Dataset::Unlisted(path, _)
+        | Dataset::SingleFile(path)
+        | Dataset::Rdb(path)) = self;
         path
     }
 }
@@ -59,7 +63,12 @@ pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
     }
     let head = read_head(backup)?;
     if has_rdb_signature(&head) || head.starts_with(b"*") || head.starts_with(b"#TS:") {
-        return Ok(vec![Dataset::SingleFile(backup.to_owned())]);
+        // The name decides whether commands may run, because the content of an RDB file is untrusted.
+        let name = backup.file_name().unwrap_or_default().to_string_lossy();
+        let is_named_aof = name.contains(".aof") || name == config.appendfilename;
+        let is_rdb = name.contains(".rdb") || (has_rdb_signature(&head) && !is_named_aof);
+        let kind = if is_rdb { Dataset::Rdb } else { Dataset::SingleFile };
+        return Ok(vec![kind(backup.to_owned())]);
     }
     if head.get(TAR_MAGIC_OFFSET..).is_some_and(|rest| rest.starts_with(TAR_MAGIC)) {
         extract(open(backup)?, scratch)?;
@@ -137,7 +146,7 @@ fn search(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     }
     let is_default = |path: &Path| path.ends_with(&config.dbfilename);
     let snapshots = matching(&|path| (has_suffix(path, ".rdb") || is_default(path)) && !is_aof_part(path));
-    let rdb = choose(snapshots, root, is_default)?.map(Dataset::SingleFile);
+    let rdb = choose(snapshots, root, is_default)?.map(Dataset::Rdb);
     let datasets: Vec<Dataset> = aof.into_iter().chain(rdb).collect();
     if datasets.is_empty() {
         return Err(io::Error::other("the backup contains no RDB file and no AOF"));

@@ -9,7 +9,7 @@ use crate::environment::NetOp;
 use crate::server::Server;
 use crate::startup::{data_dir, print};
 use aikv_cluster::node_file;
-use aikv_config::{Config, Engine};
+use aikv_config::{CommandLine, Config, Engine};
 use aikv_persistence::aof::manifest::{AofDir, Manifest};
 use aikv_persistence::persistence::aof_dir_in;
 use aikv_persistence::persistence::kept::{KeptDir, restore_command};
@@ -32,7 +32,10 @@ struct Verified {
 }
 
 /// Replaces the data in the configured directory with `backup`, which must be an absolute path.
-pub(crate) fn restore(mut config: Config, backup: &Path) -> ToolResult<()> {
+pub(crate) fn restore(mut config: Config, line: &CommandLine, backup: &Path) -> ToolResult<()> {
+    // The option is on by default, for the tail that a crash leaves. A backup can lack any amount of data, so
+    // the operator must ask for that.
+    config.aof_load_truncated &= line.options.lines().any(|option| option.starts_with("aof-load-truncated "));
     let failed = |reason: String| format!("Cannot restore {}: {reason}", backup.display());
     fs::metadata(backup).map_err(|error| failed(io_error_text(&error)))?;
     data_dir::enter(&config)?;
@@ -65,7 +68,7 @@ fn remove_stale_scratch_dirs() {
     }
 }
 
-/// Loads the AOF of the backup, or its RDB file if the AOF is missing or empty.
+/// Loads the AOF of the backup, or its RDB file if the AOF is missing or has no keys.
 fn verify(config: &Config, backup: &Path, scratch: &Path) -> Result<Verified, String> {
     let extracted = scratch.join("archive");
     let found = fs::create_dir_all(&extracted)
@@ -74,17 +77,21 @@ fn verify(config: &Config, backup: &Path, scratch: &Path) -> Result<Verified, St
     let name = |dataset: &Dataset| {
         dataset.path().strip_prefix(&extracted).unwrap_or(dataset.path()).display().to_string()
     };
-    for (index, dataset) in datasets.iter().enumerate() {
-        print(&format!("Verifying {}\n", name(dataset)));
-        let verified = load_and_save(config, dataset, &scratch.join(index.to_string()))?;
-        match datasets.get(index + 1) {
-            Some(_) if verified.is_empty => continue,
-            Some(rdb) => print(&format!("Not using {}, because the AOF takes precedence\n", name(rdb))),
-            None => {}
+    let load = |index: usize| {
+        print(&format!("Verifying {}\n", name(&datasets[index])));
+        load_and_save(config, &datasets[index], &scratch.join(index.to_string()))
+    };
+    let first = load(0)?;
+    let Some(rdb) = datasets.get(1) else { return Ok(first) };
+    if first.keys == 0 {
+        let second = load(1)?;
+        if second.keys > 0 || first.is_empty {
+            print(&format!("Not using {}, because the AOF has no keys\n", name(&datasets[0])));
+            return Ok(second);
         }
-        return Ok(verified);
     }
-    unreachable!("a backup has at least one dataset")
+    print(&format!("Not using {}, because the AOF takes precedence\n", name(rdb)));
+    Ok(first)
 }
 
 /// Loads a copy of `dataset` in the new directory `dir`, and saves it there as an RDB file.
@@ -105,6 +112,15 @@ fn load_and_save(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Verif
     let (aof_dir, rdb) = (aof_dir_in(dir.to_owned(), &config), dir.join(&config.dbfilename));
     let copied = copy_as_aof(dataset, &aof_dir).and_then(|()| process::chdir(dir));
     copied.map_err(|error| io_error_text(&error))?;
+    if let Dataset::Manifest(path) = dataset
+        && !config.aof_load_truncated
+        && let missing @ 1.. = Manifest::bytes_lost_since_seal(path, &aof_dir.path())
+    {
+        return Err(format!(
+            "the backup has lost {missing} bytes since it was sealed. To restore the rest, add \
+             --aof-load-truncated yes"
+        ));
+    }
     let mut server = Server::new(config, Clock::real(), process::os_random_u64(), Background::inline())?;
     server.start_with_data(|| {});
     loop {
@@ -124,8 +140,7 @@ fn load_and_save(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Verif
 }
 
 /// Copies `dataset` to `aof_dir`. The backup is not loaded in place, because loading can truncate an AOF. A
-/// backup that is a single file becomes the base file of the AOF. A base file may contain RDB data, commands,
-/// or both.
+/// backup that is a single file becomes the base file of the AOF.
 fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir) -> io::Result<()> {
     fs::create_dir_all(aof_dir.path())?;
     let copy = |from: &Path, to: &Path| {
@@ -141,12 +156,13 @@ fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir) -> io::Result<()> {
         manifest.store(&aof_dir.manifest_path())
     };
     match dataset {
-        Dataset::SingleFile(path) => {
-            copy(path, &aof_dir.file(&aof_dir.aof_name))?;
-            if fs::metadata(aof_dir.file(&aof_dir.aof_name))?.len() == 0 {
+        Dataset::SingleFile(path) | Dataset::Rdb(path) => {
+            let name = base_name(dataset);
+            copy(path, &aof_dir.file(name))?;
+            if fs::metadata(aof_dir.file(name))?.len() == 0 {
                 return Err(io::Error::other("the file is empty"));
             }
-            Manifest::for_legacy_file(&aof_dir.aof_name).store(&aof_dir.manifest_path())
+            Manifest::for_legacy_file(name).store(&aof_dir.manifest_path())
         }
         Dataset::Manifest(path) => {
             let invalid = |error| io::Error::other(format!("the AOF manifest is invalid: {error}"));
@@ -158,14 +174,19 @@ fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir) -> io::Result<()> {
     }
 }
 
+/// Returns the name for the copy of a single file. The loader runs no commands from a `.base.rdb` file.
+fn base_name(dataset: &Dataset) -> &'static str {
+    if matches!(dataset, Dataset::Rdb(_)) { "backup.base.rdb" } else { "backup.base.aof" }
+}
+
 /// Replaces the paths of the copies in a load error with the names of the original files.
 fn name_original(error: &str, dataset: &Dataset, aof_dir: &AofDir) -> String {
     // The server reports paths without symbolic links.
     let copies = fs::canonicalize(aof_dir.path()).unwrap_or_default();
     let error = error.replace(&format!("{}/", copies.display()), "");
     match dataset {
-        Dataset::SingleFile(path) => {
-            error.replace(&aof_dir.aof_name, &path.file_name().unwrap_or_default().to_string_lossy())
+        Dataset::SingleFile(path) | Dataset::Rdb(path) => {
+            error.replace(base_name(dataset), &path.file_name().unwrap_or_default().to_string_lossy())
         }
         Dataset::Manifest(_) | Dataset::Unlisted(..) => error,
     }

@@ -11,6 +11,7 @@ mod budget;
 mod cluster;
 mod config;
 mod crash;
+mod crash_report;
 mod data_files;
 mod debugger;
 mod defrag;

@@ -36,7 +36,7 @@ impl MetricsServer {
     }
 
     /// Sends raw bytes and returns the complete response.
-    fn send_raw(&self, bytes: &[u8]) -> String {
+    pub fn send_raw(&self, bytes: &[u8]) -> String {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).expect("the port is open");
         stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("set the read timeout");
         let _closed = stream.write_all(bytes);

@@ -48,6 +48,8 @@ fn metrics_name_indexes_only_while_they_show_keys() {
     let labels = r#"{db="db0",index="SECRET\\x2cdocs\\x3d9"}"#;
     let page = fixture.wait_for("/metrics", &format!("aikv_index_failures_total{labels} 1\n"));
     assert!(page.contains(&format!("aikv_index_documents{labels} 1\n")), "{page}");
+    let page = fixture.send_raw(b"GET /metrics HTTP/1.1\r\nHost: rebound.example\r\n\r\n");
+    assert!(page.contains("redis_search_number_of_indexes 1\n") && !page.contains("SECRET"), "{page}");
     client.line("CONFIG SET requirepass x");
     client.line("HSET other price 2");
     let page = fixture.wait_for("/metrics", "redis_search_total_num_docs_in_indexes 2\n");

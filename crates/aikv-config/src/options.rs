@@ -271,11 +271,11 @@ options_with_ignored! {
         "syslog-facility" syslog_facility: SyslogFacility = SyslogFacility::Local0, OneOf, IMMUTABLE;
         /// Path of the syslog daemon's datagram socket.
         "syslog-socket" syslog_socket: String = "/dev/log".to_owned(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE;
-        /// Log registers, a stack trace and server state when the process crashes.
+        /// Log a stack trace, the running command and INFO when the process crashes.
         "crash-log-enabled" crash_log_enabled: bool = true, YesNo, MODIFIABLE, apply: ApplyHook::CrashLog;
         /// Omit keys and values from the server log.
         "hide-user-data-from-log" hide_user_data_from_log: bool = false, YesNo, MODIFIABLE,
-            scope: Scope::Cluster;
+            apply: ApplyHook::CrashLog, scope: Scope::Cluster;
         /// Check internal invariants after every event loop iteration. For tests.
         "enable-debug-assert" enable_debug_assert: bool = false, YesNo, IMMUTABLE | HIDDEN;
         /// Exit instead of aborting on a panic. For tests.

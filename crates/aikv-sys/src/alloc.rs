@@ -6,6 +6,7 @@
 //! nanosecond. Other threads add their net change to a shared total when they call [`publish`] and when they
 //! exit. Reading used memory takes no lock, so it is also safe in a fork child.
 
+use crate::crash::note_allocation;
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -60,21 +61,22 @@ unsafe impl GlobalAlloc for Jemalloc {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if layout.align() <= QUANTUM {
             // SAFETY: malloc may be called with any size.
-            return unsafe { tikv_jemalloc_sys::malloc(layout.size()) }.cast();
+            return note_allocation(unsafe { tikv_jemalloc_sys::malloc(layout.size()) }, layout.size());
         }
         // SAFETY: `GlobalAlloc` guarantees a nonzero size, which mallocx requires.
-        unsafe { tikv_jemalloc_sys::mallocx(layout.size(), alignment_flags(layout)) }.cast()
+        let block = unsafe { tikv_jemalloc_sys::mallocx(layout.size(), alignment_flags(layout)) };
+        note_allocation(block, layout.size())
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         if layout.align() <= QUANTUM {
             // SAFETY: calloc may be called with any size.
-            return unsafe { tikv_jemalloc_sys::calloc(1, layout.size()) }.cast();
+            return note_allocation(unsafe { tikv_jemalloc_sys::calloc(1, layout.size()) }, layout.size());
         }
         let flags = alignment_flags(layout) | tikv_jemalloc_sys::MALLOCX_ZERO;
         // SAFETY: `GlobalAlloc` guarantees a nonzero size, which mallocx requires.
-        unsafe { tikv_jemalloc_sys::mallocx(layout.size(), flags) }.cast()
+        note_allocation(unsafe { tikv_jemalloc_sys::mallocx(layout.size(), flags) }, layout.size())
     }
 
     #[inline]
@@ -88,11 +90,12 @@ unsafe impl GlobalAlloc for Jemalloc {
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         if layout.align() <= QUANTUM {
             // SAFETY: the caller guarantees a live block from this allocator and a nonzero new size.
-            return unsafe { tikv_jemalloc_sys::realloc(block.cast(), new_size) }.cast();
+            return note_allocation(unsafe { tikv_jemalloc_sys::realloc(block.cast(), new_size) }, new_size);
         }
         // SAFETY: the caller guarantees a live block from this allocator and a nonzero new size. The flags
         // preserve the alignment.
-        unsafe { tikv_jemalloc_sys::rallocx(block.cast(), new_size, alignment_flags(layout)) }.cast()
+        let block = unsafe { tikv_jemalloc_sys::rallocx(block.cast(), new_size, alignment_flags(layout)) };
+        note_allocation(block, new_size)
     }
 }
 

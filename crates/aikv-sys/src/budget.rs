@@ -29,6 +29,8 @@ const COMPARISONS_PER_STEP: usize = 4;
 const OUTPUT_BYTES_PER_STEP: usize = 8;
 /// Output of up to this multiple of the used memory costs no steps, so that all data can be read at once.
 const FREE_OUTPUT_MULTIPLE: usize = 2;
+/// [`Budget::check_block`] accepts this size without a system call. It is the default limit of a string.
+const UNCHECKED_BLOCK_BYTES: usize = 512 << 20;
 
 /// The limit that a request has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +68,8 @@ pub struct Budget {
     /// Set while the server runs a command that came from the AOF or from a primary. Such a command must not
     /// fail.
     is_exempt: bool,
+    /// Number of failed calls to [`Budget::check_block`].
+    refused_blocks: Cell<u32>,
     steps_left: Cell<usize>,
     spent_steps: Cell<usize>,
     /// The bytes that [`Budget::allocate`] may still take.
@@ -110,6 +114,25 @@ impl Budget {
     pub fn reserve(&self, bytes: usize) -> Result<(), Exceeded> {
         let fits = self.allocated_bytes().saturating_add(bytes) <= self.limits.memory_bytes;
         if fits { Ok(()) } else { self.exceed(Exceeded::Memory) }
+    }
+
+    /// Checks the size of a value that is given by a number in the arguments. This is the only check that
+    /// also applies to an exempt command, because the allocation would end the process.
+    ///
+    /// # Errors
+    /// Fails if the machine has less memory than `bytes`.
+    pub fn check_block(&self, bytes: usize) -> Result<(), Exceeded> {
+        if bytes <= UNCHECKED_BLOCK_BYTES || bytes as u64 <= crate::process::total_system_memory() {
+            return Ok(());
+        }
+        self.refused_blocks.set(self.refused_blocks.get().wrapping_add(1));
+        Err(Exceeded::Memory)
+    }
+
+    /// Returns a number that changes whenever [`Budget::check_block`] fails.
+    #[inline]
+    pub fn refused_blocks(&self) -> u32 {
+        self.refused_blocks.get()
     }
 
     /// Returns how many more bytes the request may allocate.
@@ -207,6 +230,7 @@ impl Budget {
         Budget {
             limits,
             is_exempt: false,
+            refused_blocks: Cell::new(0),
             steps_left: Cell::new(limits.steps),
             spent_steps: Cell::new(0),
             quota_bytes: Cell::new(usize::MAX),

@@ -65,6 +65,7 @@ impl Server {
         let is_new = self.cluster.expect_node().shard.term() != Some(term);
         if is_new {
             self.lifecycle.set_replica(false);
+            self.repl_stream.set_skipped_writes(0);
             let old_id = self.repl_stream.repl_ids().replid.clone();
             let end = self.repl_stream.end_offset();
             self.close_replicas();

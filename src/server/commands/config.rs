@@ -3,7 +3,8 @@
 use crate::cluster::state::ClusterState;
 use crate::environment::{Environment, NetOp};
 use crate::server::cluster::settings::{check_scope, propagate_options, replicate_options};
-use crate::server::process::{apply_crash_log, apply_jemalloc_thread, apply_watchdog};
+use crate::server::crash_report::apply_crash_log;
+use crate::server::process::{apply_jemalloc_thread, apply_watchdog};
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_config::{
     ApplyHook, Config, ConfigCaller, ConfigSyntax, OptionSpec, PendingApply, RewriteScope, SetError, lookup,

@@ -4,6 +4,7 @@
 use super::blocking;
 use crate::server::Server;
 use crate::server::ServerCtx;
+use crate::server::crash_report::command_activity;
 use crate::server::metrics::record_slot_stats;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::Config;
@@ -14,6 +15,7 @@ use aikv_db::command::{CmdError, CmdResult, Ctx, KeyHashHint, Outcome, Propagate
 use aikv_db::resp::{Args, ReplyMark, request_len};
 use aikv_db::stats::slowlog::{SlowLogEntry, truncate_args, truncate_name};
 use aikv_sys::clock::Now;
+use aikv_sys::crash::with_activity;
 use aikv_sys::log;
 
 /// The result of a command inside a transaction or script.
@@ -55,7 +57,9 @@ impl Server {
         let dirty = self.keyspace.changes.dirty;
         self.unit.atomic |= !command.has_flag(Flags::TOUCHES_ARBITRARY_KEYS);
         let start_ns = self.time.now.mono_ns;
-        let (mut result, propagate) = self.run_handler(client, command, args, hash_hint);
+        let (mut result, propagate) = with_activity(&command_activity(client, command, &args), || {
+            self.run_handler(client, command, args, hash_hint)
+        });
         self.enforce_budget(client, command, mark, max_reply_bytes, &mut result);
         self.time.refresh();
         let outcome = self.finish_call(client, command, args, mark, start_ns, result);

@@ -6,6 +6,7 @@ use super::call::NestedOutcome;
 use super::state::{CallStart, ResolvedCommand};
 use crate::admission::{Rejection, reveals_data};
 use crate::server::Server;
+use crate::server::crash_report::{client_activity, command_activity};
 use crate::server::exec::held_replies::{has_written, read_dependency};
 use crate::server::notify::tracking::end_caching;
 use crate::server::scheduler::SLICE_NS;
@@ -20,6 +21,7 @@ use aikv_db::command::table::Command;
 use aikv_db::command::{CmdError, KeyHashHint, Outcome};
 use aikv_db::resp::request::RequestLimits;
 use aikv_db::resp::{Args, QueryBuffer, ReplyMark};
+use aikv_sys::crash::with_activity;
 
 /// The result of processing one batch of a client's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +46,7 @@ impl Server {
     pub fn process_input(&mut self, index: ClientIndex) -> BatchResult {
         let Some(mut client) = self.clients.check_out(index) else { return BatchResult::Done };
         if client.role == ClientRole::Primary {
-            return self.process_primary_input(client);
+            return with_activity(&client_activity(&client), || self.process_primary_input(client));
         }
         if client.close.is_some() || client.blocked.is_some() {
             self.clients.check_in(client);
@@ -58,7 +60,7 @@ impl Server {
         let mut batch = std::mem::take(&mut self.batch);
         batch.clear();
         let start = client.output_end();
-        self.run_batch(&mut client, &mut input, &mut batch);
+        with_activity(&client_activity(&client), || self.run_batch(&mut client, &mut input, &mut batch));
         if std::mem::take(&mut self.unit.batch_needs_lease) {
             self.if_node(|node, ctx| node.hold_reply_without_lease(ctx, &mut client, start));
         }
@@ -245,7 +247,13 @@ impl Server {
         } else {
             None
         };
-        self.leave_unit();
+        match args {
+            // The indexes process the command's writes at the end of the unit.
+            Some(args) if !self.search.is_empty() => {
+                with_activity(&command_activity(client, command, args), || self.leave_unit());
+            }
+            _ => self.leave_unit(),
+        }
         self.unit.client_id = call_start.outer_client_id;
         if has_written(&self.repl_stream, command, &call_start) {
             self.persistence.count_writer(&self.repl_stream, client.write_offset);

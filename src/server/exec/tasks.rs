@@ -5,6 +5,7 @@
 
 use crate::admission::Rejection;
 use crate::server::Server;
+use crate::server::crash_report::{client_activity, command_activity};
 use crate::server::scheduler::SLICE_NS;
 use crate::server::search::named_index;
 use aikv_clients::client::{BlockReason, BlockedTask, Client, ClientRole};
@@ -15,6 +16,7 @@ use aikv_db::command::table::Command;
 use aikv_db::command::task::{Progress, Task, TaskRun};
 use aikv_db::command::{CmdError, Ctx, Outcome, Propagate};
 use aikv_db::resp::Args;
+use aikv_sys::crash::with_activity;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
@@ -167,7 +169,9 @@ impl Server {
         let Some(id) = self.tasks.clients.pop_front() else { return };
         let Some(mut client) = self.clients.check_out_by_id(id) else { return };
         match client.blocked.take().map(|reason| *reason) {
-            Some(BlockReason::Task(blocked)) => self.resume_task(&mut client, blocked, deadline_ns),
+            Some(BlockReason::Task(blocked)) => with_activity(&client_activity(&client), || {
+                self.resume_task(&mut client, blocked, deadline_ns)
+            }),
             reason => client.blocked = reason.map(Box::new),
         }
         self.clients.check_in(client);
@@ -226,7 +230,9 @@ impl Server {
     ) -> Progress {
         let (mark, start_ns) = (client.reply.mark(), self.time.now.mono_ns);
         client.reply.set_limit(slice.max_reply_bytes.min(client.output_max(&self.clients.limits.output)));
-        let (progress, propagate) = self.run_steps(client, command, args, run, slice);
+        let (progress, propagate) = with_activity(&command_activity(client, command, &args), || {
+            self.run_steps(client, command, args, run, slice)
+        });
         if matches!(propagate, Propagate::As(_)) {
             self.propagate_change(client.db, command, args, propagate);
         }

@@ -10,7 +10,7 @@ use crate::environment::NetOp;
 use crate::lifecycle::LoadSource;
 use crate::server::Server;
 use crate::server::replication::primary::new_repl_id;
-use crate::server::replication::replica::apply::selects_missing_db;
+use crate::server::replication::replica::apply::{OVERSIZED_VALUE, selects_missing_db};
 use crate::server::replication::replica::full_resync::temp_sync_path;
 use aikv_clients::client::{BlockReason, Client, ClientRole, Clients};
 use aikv_db::client_id::ClientId;
@@ -312,6 +312,7 @@ impl Server {
                 // A replica copies the primary's stream into its AOF verbatim, including commands that the
                 // replica does not know. The file is therefore not corrupt.
                 self.report_unknown_command(ClientRole::Internal, &name);
+                self.repl_stream.record_skipped_write();
                 return Ok(());
             }
             log::error!("Unknown command '{name}' reading the append only file {path} at offset {at}");
@@ -335,7 +336,15 @@ impl Server {
             multi.queue.push(command, &args, KeyHashHint::default());
             return Ok(());
         }
+        let (errors, refused_blocks) = (self.stats.counters.error_replies, self.budget.refused_blocks());
         self.execute_aof_command(client, command, args);
+        if refused_blocks != self.budget.refused_blocks() {
+            let (path, at) = loader.command_location();
+            return Err(format!("Cannot load {path}: the command at offset {at} {OVERSIZED_VALUE}"));
+        }
+        if loader.forwarded && errors != self.stats.counters.error_replies {
+            self.repl_stream.record_skipped_write();
+        }
         Ok(())
     }
 

@@ -50,8 +50,13 @@ impl Server {
             log::info!("Not loading {}, because the AOF is newer", self.config.dir.join(&name).display());
             self.keep_rdb_if_only_copy(&name);
         } else if own_files.is_foreign(&name) {
-            if self.is_dataset_empty() {
+            if self.is_dataset_empty() || self.has_keys_only_in(&name) {
                 self.with_persistence(Persistence::discard_loaded_aof).map_err(|error| error.to_string())?;
+                // Drop the definitions of the AOF without a flush, which would save an empty RDB file.
+                self.scripting.scripts.functions.clear();
+                for id in self.search.iter().map(|entry| entry.id()).collect::<Vec<_>>() {
+                    self.search.remove(&mut self.keyspace, id);
+                }
                 return Ok(DatasetSource::Rdb);
             }
             self.report_foreign_file(&name)?;
@@ -62,16 +67,21 @@ impl Server {
         Ok(DatasetSource::Aof)
     }
 
+    /// Returns true if the RDB file has keys and the loaded AOF has none. Definitions do not count: functions
+    /// and dictionaries survive a flush, and applications create their indexes again.
+    fn has_keys_only_in(&self, rdb_name: &str) -> bool {
+        let (limits, now_ms) = (EncodingLimits::from_config(&self.config), self.time.now.wall_ms);
+        !self.keyspace.has_keys() && File::open(rdb_name).is_ok_and(|file| has_live_key(file, limits, now_ms))
+    }
+
     /// Moves the server's own RDB file aside if that file has keys and the newer AOF has none. After an
     /// accidental FLUSHDB, the operator may have restored the RDB file from a backup. If the file stayed in
     /// place, the next save would overwrite it.
     fn keep_rdb_if_only_copy(&self, name: &str) {
-        let (limits, now_ms) = (EncodingLimits::from_config(&self.config), self.time.now.wall_ms);
-        if !self.is_dataset_empty() || !File::open(name).is_ok_and(|file| has_live_key(file, limits, now_ms))
-        {
+        if !self.has_keys_only_in(name) {
             return;
         }
-        let mut kept = KeptDir::new(&self.config.dir, now_ms / 1000);
+        let mut kept = KeptDir::new(&self.config.dir, self.time.now.wall_ms / 1000);
         match kept.keep_file(Path::new(name)) {
             Ok(()) => log::warn!("The keys in {name} were deleted after it was saved. Moved the file aside."),
             Err(error) => log::warn!("Failed to move {name} aside: {}", io_error_text(&error)),
@@ -116,7 +126,7 @@ impl Server {
                 );
             }
         }
-        let is_empty = self.is_dataset_empty();
+        let is_empty = !self.keyspace.has_keys();
         if is_empty {
             for port in other_ports_with_data(config).into_iter().take(MAX_REPORTED_DIRS) {
                 let dir = config.dir_for_port(port).unwrap_or_default();

@@ -13,6 +13,7 @@ use super::Server;
 use super::exec::admission;
 use crate::admission::Rejection;
 use crate::scripting::{CallArg, ReplyWriter, ScriptError, ScriptStep, ScriptTarget};
+use crate::server::crash_report::client_activity;
 use crate::server::exec::state::CallStart;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, ClientRole, ReplyMode};
@@ -26,6 +27,7 @@ use aikv_db::command::table::{Command, Handler, ScriptSource};
 use aikv_db::command::{KeyHashHint, Outcome};
 use aikv_db::resp::{Args, OwnedArgs, Proto, Reply, ReplyMark};
 use aikv_db::stats::Stats;
+use aikv_sys::crash::with_activity;
 use aikv_sys::log;
 use aikv_sys::util::num;
 use state::{ScriptState, SuspendedCall};
@@ -442,13 +444,15 @@ impl Server {
         // Update the flag that exempts the script from the request budget. Other clients' commands may have
         // changed that flag since the last time slice.
         self.budget.set_exempt(self.is_applying_for(&client));
-        let vm = self.scripting.scripts.vm();
-        let step = match kill {
-            Some(reason) => vm.kill(reason),
-            None => vm.proceed(),
-        };
         let call_start = self.resume_command(&client);
-        let ended = if self.drive(step, true) { self.finish_calls(&mut client) } else { None };
+        let ended = with_activity(&client_activity(&client), || {
+            let vm = self.scripting.scripts.vm();
+            let step = match kill {
+                Some(reason) => vm.kill(reason),
+                None => vm.proceed(),
+            };
+            if self.drive(step, true) { self.finish_calls(&mut client) } else { None }
+        });
         // The first part of the reply was already sent or dropped according to the CLIENT REPLY mode at the
         // time of the first suspension. The rest of the reply must be treated the same way. A CLIENT REPLY
         // later in the same transaction therefore takes effect only after EXEC.

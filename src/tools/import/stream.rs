@@ -12,7 +12,7 @@ use crate::tools::connection::Value;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::key_specs::{KeyRef, find_keys};
 use aikv_db::command::spec::{Acl, FindKeys, Flags, Spec, access};
-use aikv_db::command::table::CommandTable;
+use aikv_db::command::table::{CommandTable, public_name};
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_sys::util::num;
@@ -131,8 +131,10 @@ impl<'a> StreamApplier<'a> {
         Ok(())
     }
 
-    fn classify(&mut self, args: Vec<Vec<u8>>) -> ToolResult<StreamCommand> {
-        let name = args.first().ok_or("The replication stream contains something other than a command")?;
+    fn classify(&mut self, mut args: Vec<Vec<u8>>) -> ToolResult<StreamCommand> {
+        let name =
+            args.first_mut().ok_or("The replication stream contains something other than a command")?;
+        *name = public_name(name).to_vec();
         let mut kind = KINDS.iter().find(|(known, _)| is_keyword(name, known)).map_or(Kind::Write, |k| k.1);
         let mut owned = OwnedArgs::default();
         args.iter().for_each(|arg| owned.push(arg));

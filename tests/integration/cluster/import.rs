@@ -207,6 +207,7 @@ fn follow_translates_cross_slot_commands_and_survives_lag() {
     for line in ["MULTI", "INCR b", "INCR c", "EXEC", "MULTI", "INCR {t}a", "INCR {t}b", "EXEC"] {
         client.line(line);
     }
+    run(&source, &["FT.DICTADD words a", "DEBUG REPLICATE _FT.DICTADD words a"]);
     // Suspend the import, so that it applies these commands after the original expire time of `kept` has
     // passed.
     import.process.signal(libc::SIGSTOP);

@@ -48,6 +48,21 @@ fn every_backup_format_is_restored_and_previous_data_is_kept() {
 }
 
 #[test]
+fn sealed_backup_that_was_cut_between_commands_needs_an_option() {
+    let dir = data_dir_with(AIDB, "base", 3);
+    let server = ServerProcess::aikv(dir.path(), AIDB);
+    let mut client = server.connect();
+    client.inline("BACKUP START");
+    wait_until("the base file", || format!("{:?}", client.line("BACKUP STATUS")).contains("incrementing"));
+    fill(&mut client, "incr", 2);
+    assert_eq!(client.inline("BACKUP SEAL"), "+OK");
+    shell(dir.path(), "cp -r backupdir cut; truncate -s 0 cut/*.incr.aof");
+    let args = ["--data-dir", "scratch", "--restore", "cut", "--aof-load-truncated", "yes"];
+    assert_contains(&failure_of(dir.path(), &args[..4]), "since it was sealed");
+    assert_contains(&run_aikv(dir.path(), &args).text, "Restored 3 keys");
+}
+
+#[test]
 fn invalid_backup_changes_nothing() {
     let (backups, dir) = (data_dir_with(AIDB, "backup", 200), data_dir_with(AIDB, "old", 3));
     shell(
@@ -59,7 +74,11 @@ fn invalid_backup_changes_nothing() {
          tar -cf all.tar dump.rdb appendonlydir
          head -c $((($(stat -c %s dump.rdb) + 1023) / 512 * 512)) all.tar > cut.tar
          cp -r appendonlydir other; tar -cf two.tar appendonlydir other
-         sed -i s/backup:7/backup:x/ other/*.incr.aof; tar -cf flipped.tar other",
+         sed -i s/backup:7/backup:x/ other/*.incr.aof; tar -cf flipped.tar other
+         cp -r appendonlydir torn; truncate -s -50 torn/*.incr.aof
+         mkdir fake; printf '*1\\r\\n$8\\r\\nFLUSHALL\\r\\n' > fake/dump.rdb
+         cat dump.rdb fake/dump.rdb > tail
+         cp -r appendonlydir base-tail; cp tail base-tail/*.base.rdb",
     );
     let list = || shell(dir.path(), "find . -type f | sort | xargs cksum; ls -a");
     let before = list();
@@ -72,6 +91,10 @@ fn invalid_backup_changes_nothing() {
         ("cut.tar", "the archive is truncated"),
         ("no-base.tar", "appendonly.aof.1.base.rdb: No such file"),
         ("no-manifest.tar", "manifest of the AOF file"),
+        ("torn", "Unexpected end of file"),
+        ("tail", "not named like an AOF"),
+        ("fake", "not named like an AOF"),
+        ("base-tail", "not named like an AOF"),
         ("two.tar", "several datasets"),
         ("flipped.tar", "Corrupted data file appendonly.aof.1.incr.aof"),
         ("appendonlydir/appendonly.aof.1.base.rdb", "only one part"),
@@ -152,6 +175,23 @@ fn latest_snapshot_is_kept_if_all_its_keys_were_deleted() {
     }
     assert_eq!(kept_keys(dir.path()), 3);
     shell(dir.path(), &printed_command(&server.log()));
+    assert_eq!(keys_at_start(dir.path(), AIDB), 3);
+}
+
+#[test]
+fn definitions_in_an_aof_without_keys_do_not_hide_the_snapshot() {
+    let dir = data_dir_with(AIDB, "key", 3);
+    let mut server = ServerProcess::aikv(dir.path(), AIDB);
+    let library = b"#!lua name=a\nredis.register_function('a', function() end)";
+    server.connect().call(&[b"FUNCTION", b"LOAD", library]);
+    for line in ["FT.DICTADD words a", "SAVE", "FLUSHDB", "FT.CREATE i SCHEMA t TEXT"] {
+        server.connect().inline(line);
+    }
+    server.shut_down(b"NOSAVE");
+    assert_eq!(keys_in_backup(dir.path()), 3);
+    ServerProcess::aikv(dir.path(), AIDB).shut_down(b"SAVE");
+    assert_eq!(kept_keys(dir.path()), 3);
+    shell(dir.path(), "cp kept-*/dump.rdb .");
     assert_eq!(keys_at_start(dir.path(), AIDB), 3);
 }
 

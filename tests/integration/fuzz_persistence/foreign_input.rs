@@ -5,7 +5,8 @@ use super::snapshot::{Value, call};
 use super::{rewrite_aof, run_ok, start};
 use crate::AIKV;
 use aikv_sys::util::checksum::Crc64;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, encode_request, http_get, wait_until};
 use std::net::TcpListener;
 
 const REPLID: &str = "0123456789012345678901234567890123456789";
@@ -28,6 +29,10 @@ fn restore(client: &mut Client, key: &str, value: &[u8]) -> Reply {
     let mut checksum = Crc64::new();
     checksum.update(&body);
     client.call(&[b"RESTORE", key.as_bytes(), b"0", &[&body[..], &checksum.value().to_le_bytes()].concat()])
+}
+
+fn encode_lines(lines: &[&str]) -> Vec<u8> {
+    lines.iter().flat_map(|line| encode_request(&line.split(' ').collect::<Vec<_>>())).collect()
 }
 
 fn text(text: &str) -> Reply {
@@ -64,8 +69,7 @@ impl ScriptedPrimary {
     }
 
     fn send(&mut self, lines: &[&str]) {
-        let encode = |line: &&str| encode_request(&line.split(' ').collect::<Vec<_>>());
-        self.link.send_raw(&lines.iter().flat_map(encode).collect::<Vec<u8>>());
+        self.link.send_raw(&encode_lines(lines));
     }
 
     /// Asserts that the replica disconnects, logs the reason and keeps running as a replica.
@@ -100,6 +104,9 @@ fn command_that_cannot_be_applied_breaks_link() {
         ("REPLICAOF NO ONE", "The primary sent 'replicaof'"),
         ("SYNC", "The primary sent 'sync'"),
         ("SUBSCRIBE a", "The primary sent 'subscribe'"),
+        ("SETRANGE k 9223372036854775807 x", "larger than the memory"),
+        ("SETBIT done 9223372036854775807 1", "larger than the memory"),
+        ("BITFIELD k SET u8 9000000000000000000 1", "larger than the memory"),
     ];
     for (command, reason) in cases {
         let mut primary = ScriptedPrimary::start("", &rdb(b""));
@@ -107,6 +114,66 @@ fn command_that_cannot_be_applied_breaks_link() {
         primary.send(&[command, "SET late 1"]);
         primary.assert_disconnects(reason);
     }
+}
+
+#[test]
+fn partly_applied_transaction_is_not_requested_again() {
+    let mut primary = ScriptedPrimary::start("", &rdb(b""));
+    let mut client = primary.replicate(&[]);
+    primary.send(&["MULTI", "INCR n", "SETBIT k 9223372036854775807 1", "EXEC"]);
+    primary.link.read_until_closed();
+    assert_ne!(client.info("master_replid"), REPLID);
+}
+
+#[test]
+fn internal_search_commands_of_redis_are_applied() {
+    let lines = [
+        "_FT._CREATEIFNX old SCHEMA t TEXT",
+        "_FT._CREATEIFNX new SCHEMA k TAG",
+        "_FT._ALTERIFNX new SCHEMA ADD t TEXT",
+        "_FT._ALIASADDIFNX spare old",
+        "_FT.ALIASUPDATE live new",
+        "_ft.synupdate new g car auto",
+        "_FT.DICTADD words aa",
+        "_FT._DROPINDEXIFX spare _FORCEKEEPDOCS",
+        "HSET doc t car",
+    ];
+    let dir = tempfile::tempdir().expect("create a directory");
+    std::fs::write(dir.path().join("appendonly.aof"), encode_lines(&lines)).expect("write the file");
+    let loaded = ServerProcess::aikv(dir.path(), &["--appendonly", "yes"]);
+    let mut primary = ScriptedPrimary::start("", &rdb(b""));
+    for mut client in [primary.replicate(&lines), loaded.connect()] {
+        assert_eq!(client.line("FT._LIST"), Reply::Array(vec![text("new")]));
+        assert_eq!(
+            client.line("FT.SEARCH live auto NOCONTENT"),
+            Reply::Array(vec![Reply::Int(1), text("doc")])
+        );
+        assert_eq!(client.line("FT.DICTDUMP words"), Reply::Array(vec![text("aa")]));
+        assert!(client.inline("_FT.DICTADD words bb").starts_with("-ERR unknown command"));
+    }
+}
+
+#[test]
+fn skipped_writes_are_reported_until_a_full_resync() {
+    let (primary, dir, web) = (start(""), tempfile::tempdir().expect("create a directory"), free_port());
+    let options = format!("--appendonly yes --metrics-port {web} --replicaof 127.0.0.1 {}", primary.port);
+    let start_replica = || ServerProcess::aikv(dir.path(), &options.split(' ').collect::<Vec<_>>());
+    let wait_for = |path: &str, part: &str| wait_until(part, || http_get(web, path).contains(part));
+    let (mut replica, mut client) = (start_replica(), primary.connect());
+    wait_for("/health", "200 OK");
+    run_ok(&mut client, "DEBUG REPLICATE UNKNOWN.SET k");
+    wait_until("the skipped write", || replica.connect().info("replica_skipped_writes") == "1");
+    // The base file must keep the first write, and the replay must count the second one again.
+    rewrite_aof(&mut replica.connect());
+    run_ok(&mut client, "DEBUG REPLICATE RENAME missing k");
+    wait_for("/metrics", "redis_replica_skipped_writes 2\n");
+    replica.shut_down(b"NOSAVE");
+    let _replica = start_replica();
+    wait_for("/health", "not ready: this replica skipped 2");
+    wait_for("/readyz", "200 OK");
+    run_ok(&mut client, "DEBUG CHANGE-REPL-ID");
+    run_ok(&mut client, "CLIENT KILL TYPE replica");
+    wait_for("/health", "200 OK");
 }
 
 #[test]

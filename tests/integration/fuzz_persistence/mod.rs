@@ -2,7 +2,8 @@
 //!
 //! Random commands from the whole command table run on a primary. The data, and everything that introspection
 //! reports about it, must then be equal on a replica, after a full resync, after an AOF replay, after both kinds
-//! of AOF rewrite and after an RDB reload. A command that returns an error must have changed nothing.
+//! of AOF rewrite, after an RDB reload and after a promotion. A command that returns an error must have
+//! changed nothing. `linked` does the same for state that spans keys or belongs to no key.
 //!
 //! The test fails if a write command never succeeds in changing something, so a new command must be added to
 //! `generator`, and a new data type also to `snapshot`. The seed is printed; set `AIKV_SEED` to repeat a run
@@ -10,6 +11,7 @@
 
 mod foreign_input;
 pub mod generator;
+mod linked;
 mod oracle;
 mod snapshot;
 
@@ -219,6 +221,18 @@ impl Run {
         }
     }
 
+    /// Swaps the roles of the two servers.
+    fn compare_promotion(&mut self) {
+        let expected = self.inspector.read_all(&mut self.client, Activity::Ignore);
+        self.wait_for_replica();
+        run_ok(&mut self.reader, "REPLICAOF NO ONE");
+        run_ok(&mut self.client, &format!("REPLICAOF 127.0.0.1 {}", self.replica.port));
+        std::mem::swap(&mut self.primary, &mut self.replica);
+        std::mem::swap(&mut self.client, &mut self.reader);
+        self.compare_primary("a promotion", &expected, Activity::Ignore);
+        self.compare_replica("a demotion");
+    }
+
     fn compare_full_resync(&mut self) {
         let diskless_sync = ["yes", "no"][self.generator.below(2)];
         let diskless_load = ["swapdb", "disabled"][self.generator.below(2)];
@@ -250,13 +264,15 @@ fn commands_with(flags: Flags) -> Vec<&'static Spec> {
     specs.into_iter().filter(|spec| spec.flags.any(flags) && !CLUSTER_ONLY.contains(&spec.name)).collect()
 }
 
+fn rounds(default: u64) -> u64 {
+    std::env::var("AIKV_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+}
+
 fn fuzz(default_rounds: u64) {
-    let rounds =
-        std::env::var("AIKV_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(default_rounds);
     let writes = commands_with(Flags::WRITE | Flags::MAY_REPLICATE);
     let all = commands_with(Flags::WRITE | Flags::MAY_REPLICATE | Flags::READONLY);
     let mut run = Run::new(test_seed(), &writes);
-    for _ in 0..rounds {
+    for _ in 0..rounds(default_rounds) {
         run.history.clear();
         for batch in 0..BATCHES_PER_ROUND {
             run.prepare_batch();
@@ -270,6 +286,7 @@ fn fuzz(default_rounds: u64) {
         }
         run.compare_reloads();
         run.compare_full_resync();
+        run.compare_promotion();
     }
     for _ in 0..MAX_EXTRA_BATCHES {
         let missing: Vec<_> =

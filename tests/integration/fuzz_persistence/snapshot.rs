@@ -2,14 +2,16 @@
 //! the time of reading.
 
 use super::generator::Request;
-use aikv_testkit::Client;
 use aikv_testkit::resp::Token;
+use aikv_testkit::{Client, wait_until};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::SystemTime;
 
 /// Number of databases that the test uses.
 pub const DATABASES: usize = 2;
+/// The spelling dictionaries that the test uses. No command lists them.
+const DICTIONARIES: [&str; 2] = ["a", "b"];
 
 /// A binary-safe RESP2 reply.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,7 +101,8 @@ fn format_request(args: &[impl AsRef<[u8]>]) -> String {
 /// The location of a value in a snapshot.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location {
-    /// The database index. `None` means the selected database, or no database for functions.
+    /// The database index. `None` means the selected database, or no database for functions and
+    /// dictionaries.
     db: Option<usize>,
     key: Vec<u8>,
 }
@@ -118,27 +121,57 @@ pub enum Activity {
 pub struct Inspector {
     /// Unix time in ms before which the test ends.
     horizon_ms: i64,
+    /// Whether to read the active compaction rules and the documents of each index. Both change when another
+    /// key or a field expires, so nothing may be about to expire.
+    pub reads_links: bool,
 }
 
 impl Inspector {
     pub fn new() -> Inspector {
         const HORIZON_MS: i64 = 10 * 3600 * 1000;
         let now = SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set");
-        Inspector { horizon_ms: now.as_millis() as i64 + HORIZON_MS }
+        Inspector { horizon_ms: now.as_millis() as i64 + HORIZON_MS, reads_links: false }
     }
 
-    /// Reads the function libraries and all keys. Changes the selected database.
+    /// Reads the function libraries, the search definitions and all keys. Changes the selected database.
     pub fn read_all(&self, client: &mut Client, activity: Activity) -> Snapshot {
         let libraries = call(client, &["FUNCTION", "LIST", "WITHCODE"]).sorted();
         let mut snapshot = Snapshot::from([(Location { db: None, key: b"function".to_vec() }, libraries)]);
+        for name in DICTIONARIES {
+            snapshot.insert(Location { db: None, key: name.into() }, call(client, &["FT.DICTDUMP", name]));
+        }
         for db in 0..DATABASES {
             call(client, &["SELECT", &db.to_string()]);
+            for name in call(client, &["FT._LIST"]).items() {
+                let location = Location { db: Some(db), key: name.bytes().to_vec() };
+                snapshot.insert(location, self.read_index(client, name.bytes()));
+            }
             for key in call(client, &["KEYS", "*"]).items() {
                 let location = Location { db: Some(db), key: key.bytes().to_vec() };
                 snapshot.extend(self.read_key(client, key.bytes(), activity).map(|value| (location, value)));
             }
         }
         snapshot
+    }
+
+    fn read_index(&self, client: &mut Client, name: &[u8]) -> Value {
+        const DEFINITION: [&[u8]; 4] =
+            [b"index_options", b"index_definition", b"attributes", b"stopwords_list"];
+        let info = call(client, &[b"FT.INFO", name]);
+        let definition = info.items().chunks(2).filter(|pair| DEFINITION.contains(&pair[0].bytes()));
+        let mut parts: Vec<Value> = definition.flatten().cloned().collect();
+        parts.push(call(client, &[b"FT.ALIASLIST", name]).sorted());
+        parts.push(call(client, &[b"FT.SYNDUMP", name]));
+        if self.reads_links {
+            wait_until("the index to finish its scan", || {
+                let is_idle = [Value::Bytes(b"indexing".to_vec()), Value::Int(0)];
+                call(client, &[b"FT.INFO", name]).items().chunks(2).any(|pair| pair == is_idle)
+            });
+            for query in [&b"*"[..], b"car", b"boat"] {
+                parts.push(call(client, &[b"FT.SEARCH", name, query, b"NOCONTENT"]).sorted());
+            }
+        }
+        Value::Array(parts)
     }
 
     /// Reads some keys of the selected database.
@@ -173,9 +206,12 @@ impl Inspector {
             b"vectorset" => read_vector_set(client, key),
             b"TSDB-TYPE" => {
                 let mut info = read("TS.INFO", "");
-                // Ignore compaction rules. A rule also depends on a second key, which may be about to expire.
-                info.remove_fields(&["memoryUsage", "chunkCount", "sourceKey", "rules"]);
-                Value::Array(vec![info, read("TS.RANGE", "- +"), read("DEBUG DIGEST-VALUE", "")])
+                info.remove_fields(&["memoryUsage", "chunkCount"]);
+                if !self.reads_links {
+                    info.remove_fields(&["sourceKey", "rules"]);
+                }
+                let samples = read("TS.RANGE", if self.reads_links { "- + LATEST" } else { "- +" });
+                Value::Array(vec![info, samples, read("DEBUG DIGEST-VALUE", "")])
             }
             // The digest covers every saved byte.
             b"MBbloom--" | b"MBbloomCF" | b"CMSk-TYPE" | b"TopK-TYPE" | b"TDIS-TYPE" => {

@@ -108,11 +108,12 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     ),
     (replicated(CREATE, "ft._createifnx"), |ctx| if has_index(ctx) { skip(ctx) } else { create(ctx) }),
     (replicated(ALTER, "ft._alterifnx"), alter_if_missing),
-    (
-        replicated(DROP_INDEX, "ft._dropindexifx"),
-        |ctx| if has_index(ctx) { drop_index(ctx) } else { skip(ctx) },
-    ),
-    (replicated(DROP, "ft._dropifx"), |ctx| if has_index(ctx) { legacy_drop(ctx) } else { skip(ctx) }),
+    (replicated(DROP_INDEX, "ft._dropindexifx"), |ctx| {
+        if has_index(ctx) || has_alias(ctx) { drop_index(ctx) } else { skip(ctx) }
+    }),
+    (replicated(DROP, "ft._dropifx"), |ctx| {
+        if has_index(ctx) || has_alias(ctx) { legacy_drop(ctx) } else { skip(ctx) }
+    }),
     (
         replicated(ALIAS_ADD, "ft._aliasaddifnx"),
         |ctx| if has_alias(ctx) { skip(ctx) } else { alias_add(ctx) },

@@ -73,7 +73,7 @@ impl<'a> RequestLimits<'a> {
 impl Limits for RequestLimits<'_> {
     fn can_allocate(&self, bytes: usize) -> bool {
         if self.budget.is_exempt() {
-            return true;
+            return self.budget.check_block(bytes).is_ok();
         }
         // If eviction is enabled, the server can evict other keys after the command. In that case, only this
         // request's own allocations must fit in `maxmemory`.

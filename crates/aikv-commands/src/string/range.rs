@@ -153,10 +153,12 @@ pub(crate) fn modify_padded<R>(
     if let Some(mut entry) = check_type(ks.write(db, key), ValueType::String)? {
         let length = if string::len(&entry) < len { LengthChange::Grown } else { LengthChange::Unchanged };
         if length == LengthChange::Grown {
+            budget.check_block(len)?;
             budget.reserve(len - string::len(&entry))?;
         }
         return Ok(string::change(&mut entry, len, |bytes| write(bytes, length)));
     }
+    budget.check_block(len)?;
     budget.reserve(len)?;
     let mut entry = ks.insert(db, key, ValueType::String, NewPayload::Inline(b""), None);
     Ok(string::change(&mut entry, len, |bytes| write(bytes, LengthChange::Grown)))

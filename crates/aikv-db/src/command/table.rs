@@ -182,9 +182,9 @@ impl CommandTable {
 
     /// Like [`CommandTable::resolve`], but ignores `rename-command`. An AOF or a replication stream can
     /// contain the original name of a renamed command, because a server uses original names for the commands
-    /// that it generates itself.
+    /// that it generates itself. Also accepts the internal names of Redis (see [`public_name`]).
     pub fn resolve_original(&self, args: &crate::resp::Args<'_>) -> Option<&'static Command> {
-        let command = *self.originals.get(lowercase(args.get(0)).as_str())?;
+        let command = *self.originals.get(lowercase(public_name(args.get(0))).as_str())?;
         let sub = args.try_get(1).and_then(|sub| subcommand(command, sub));
         Some(sub.unwrap_or(command))
     }
@@ -206,6 +206,16 @@ impl CommandTable {
         named.extend(self.slots.iter().flatten().map(|(folded, c)| (unfold(*folded), *c)));
         named.cold_sort_by(|a, b| a.0.cmp(&b.0));
         named
+    }
+}
+
+/// Returns the name under which clients run a propagated command. Redis 8 propagates the changes of search
+/// definitions with a leading underscore, as in `_FT.ALIASUPDATE`.
+pub fn public_name(name: &[u8]) -> &[u8] {
+    const INTERNAL_PREFIX: &[u8] = b"_ft.";
+    match name.get(..INTERNAL_PREFIX.len()) {
+        Some(start) if start.eq_ignore_ascii_case(INTERNAL_PREFIX) => &name[1..],
+        _ => name,
     }
 }
 

@@ -3,6 +3,7 @@
 use super::Keyspace;
 use super::lru_lfu::AccessClock;
 use crate::value::Entry;
+use aikv_sys::crash::with_key;
 use std::io;
 
 /// The key counts of one database.
@@ -46,7 +47,7 @@ impl Dataset for Keyspace {
     fn for_each_key(&self, visit: &mut dyn FnMut(DatasetKey<'_>) -> io::Result<()>) -> io::Result<()> {
         for (db, database) in self.dbs.iter().enumerate().filter(|(_, database)| !database.is_empty()) {
             for entry in database.iter() {
-                visit(DatasetKey { db, entry: &entry, access: self.access })?;
+                with_key(entry.key(), || visit(DatasetKey { db, entry: &entry, access: self.access }))?;
             }
         }
         Ok(())

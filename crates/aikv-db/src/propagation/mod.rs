@@ -153,6 +153,7 @@ pub struct ReplStream {
     generation: u64,
     /// True if another server may know the current replication ID.
     replid_shared: bool,
+    skipped_writes: u64,
     policies: PolicyHistory,
     unsynced_keys: UnsyncedKeys,
     /// The offset up to which writes are durable. A reply may be sent if it depends on no later offset.
@@ -317,6 +318,21 @@ impl ReplStream {
             Some((id, at)) if *at == end && !self.replid_shared => Some((id.clone(), end)),
             _ => Some((self.repl_ids.replid.clone(), end)),
         }
+    }
+
+    /// Returns the number of the primary's writes that this stream has passed, but the dataset lacks.
+    pub fn skipped_writes(&self) -> u64 {
+        self.skipped_writes
+    }
+
+    /// Counts a command or transaction of the primary that is unknown here or has failed.
+    pub fn record_skipped_write(&mut self) {
+        self.skipped_writes = self.skipped_writes.saturating_add(1);
+    }
+
+    /// Replaces the count after the dataset was replaced or has become that of a primary.
+    pub fn set_skipped_writes(&mut self, count: u64) {
+        self.skipped_writes = count;
     }
 
     /// Returns the offset after the last command.

@@ -21,6 +21,7 @@ use aikv_search::index::{Index, IndexSettings};
 use aikv_search::spelling::Dictionaries;
 use aikv_search::work::QUANTUM;
 use aikv_sys::clock::MonoMs;
+use aikv_sys::crash::with_activity;
 use aikv_sys::log;
 use foldhash::HashMap;
 use std::collections::{BTreeMap, BTreeSet};
@@ -549,12 +550,14 @@ impl Catalog {
         let next = self.busy.range(IndexId(self.last_served.0 + 1)..).next();
         self.last_served = *next.or(self.busy.first())?;
         let entry = self.entries.get_mut(&self.last_served)?;
-        // A rescan leaves garbage behind, so the two run side by side, each with a step of its own.
-        while !work.is_exhausted() && entry.reclaim(ks, &mut self.throttle, &work) {}
-        work.reset_steps(self.step_work);
-        if entry.build(ks, Goal::Complete, &mut self.throttle, &work) != Ok(Readiness::Building) {
-            let _ = self.throttle.measure(|| entry.index_mut().maintain(&work));
-        }
+        with_activity(&entry.activity(), || {
+            // A rescan leaves garbage behind, so the two run side by side, each with a step of its own.
+            while !work.is_exhausted() && entry.reclaim(ks, &mut self.throttle, &work) {}
+            work.reset_steps(self.step_work);
+            if entry.build(ks, Goal::Complete, &mut self.throttle, &work) != Ok(Readiness::Building) {
+                let _ = self.throttle.measure(|| entry.index_mut().maintain(&work));
+            }
+        });
         if !entry.has_background_work(&self.throttle) {
             self.busy.remove(&entry.id);
         }

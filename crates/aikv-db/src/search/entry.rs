@@ -17,6 +17,7 @@ use aikv_search::index::{Index, IndexSettings};
 use aikv_search::schema::{Field, FieldKind, IndexFlags, Schema};
 use aikv_search::work::within_document_limit;
 use aikv_sys::clock::MonoMs;
+use aikv_sys::crash::{Excerpt, Report, with_activity, with_key};
 use aikv_sys::util::num;
 
 /// An index with its name, its definition and its database.
@@ -85,6 +86,12 @@ impl CatalogEntry {
     /// Returns the name given to FT.CREATE.
     pub fn name(&self) -> &[u8] {
         &self.name
+    }
+
+    /// Returns an activity that names this index in a crash report.
+    pub(super) fn activity(&self) -> impl Fn(&Report) + Sync + use<> {
+        let (name, db) = (Excerpt::new(&self.name), self.db);
+        move |report| report.line(format_args!("Index: {name} db={db}"))
     }
 
     /// Returns the database whose keys are indexed.
@@ -182,6 +189,10 @@ impl CatalogEntry {
 
     /// Makes the index agree with the current value of `key`. Must run inside [`Throttle::measure`].
     fn refresh(&mut self, ks: &Keyspace, key: &[u8], work: &Budget) {
+        with_activity(&self.activity(), || with_key(key, || self.update_document(ks, key, work)))
+    }
+
+    fn update_document(&mut self, ks: &Keyspace, key: &[u8], work: &Budget) {
         let key_type = self.schema().key_type;
         let document = KeyDocuments { ks, db: self.db, key_type, paths: &self.paths }.get_stored(key);
         work.spend(KEY_WORK + key.len() / BYTES_PER_STEP);

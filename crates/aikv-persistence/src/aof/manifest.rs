@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 /// Line length limit, including the newline.
 const MAX_LINE_BYTES: usize = 1024;
+const SEALED_PREFIX: &str = "# sealed-bytes ";
 
 /// The role of a file in a multi-part AOF.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -225,6 +226,26 @@ impl Manifest {
     /// After an error, the file contains either the old or the new manifest.
     pub fn store(&self, path: &Path) -> io::Result<()> {
         file::write_atomically(path, &self.to_bytes())
+    }
+
+    /// Stores the manifest of a backup, with the total size of its files in a comment. Without the size, a
+    /// file that was cut between two commands would look complete.
+    pub(crate) fn store_sealed(&self, path: &Path) -> io::Result<()> {
+        let comment = format!("{SEALED_PREFIX}{}\n", self.bytes_in(file::directory_of(path)));
+        file::write_atomically(path, &[self.to_bytes(), comment.into_bytes()].concat())
+    }
+
+    /// Returns by how much the files in `dir` are shorter than the manifest at `path` records. Returns 0 if
+    /// that is not the manifest of a sealed backup.
+    pub fn bytes_lost_since_seal(path: &Path, dir: &Path) -> u64 {
+        let text = std::fs::read_to_string(path).unwrap_or_default();
+        let sealed = text.lines().find_map(|line| line.strip_prefix(SEALED_PREFIX)?.parse::<u64>().ok());
+        let found = Manifest::parse(text.as_bytes()).map_or(0, |manifest| manifest.bytes_in(dir));
+        sealed.unwrap_or(0).saturating_sub(found)
+    }
+
+    fn bytes_in(&self, dir: &Path) -> u64 {
+        self.files().flat_map(|entry| dir.join(&entry.name).metadata()).map(|file| file.len()).sum()
     }
 
     /// Returns true if the file at `path` contains this manifest. That can be the case even after

@@ -289,7 +289,7 @@ impl Persistence {
             self.backup.hard_link(&aof_dir.file(&entry.name), &dir)?;
         }
         let path = dir.join(Manifest::file_name(&aof_dir.aof_name));
-        manifest.store(&path)?;
+        manifest.store_sealed(&path)?;
         self.backup.files.push(path);
         Ok(())
     }

@@ -99,6 +99,7 @@ impl PersistCtx<'_> {
     pub fn clear_dataset(&mut self) {
         let flushed = self.keyspace.flush(None);
         self.keyspace.drop_databases(flushed);
+        self.repl_stream.set_skipped_writes(0);
         self.functions.clear();
         self.search.dictionaries = Default::default();
     }

@@ -12,6 +12,7 @@ use super::search_data::SearchData;
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::search::saved::codec::AuxField;
 use aikv_db::value::{EncodingLimits, Entry, NewKey, is_empty};
+use aikv_sys::crash::with_key;
 use std::io::Read;
 
 /// The reason why a visitor rejected an item. A rejection aborts the load.
@@ -275,14 +276,14 @@ impl<R: Read> RdbLoader<R> {
         if matches!(number, types::MODULE_PRE_GA | types::MODULE_2) {
             return self.read_module_value(visitor, number);
         }
-        self.partial =
-            Some(PartialValue::start(input, rdb_type, NewKey { key, expiry: self.expiry }, limits)?);
+        let new_key = NewKey { key, expiry: self.expiry };
+        self.partial = Some(with_key(key, || PartialValue::start(input, rdb_type, new_key, limits))?);
         self.resume_value(visitor, until)
     }
 
     fn resume_value(&mut self, visitor: &mut impl RdbVisitor, until: u64) -> RdbResult<()> {
         let Some(partial) = &mut self.partial else { return Ok(()) };
-        if !partial.step(&mut self.input, &self.limits, until)? {
+        if !with_key(&self.key, || partial.step(&mut self.input, &self.limits, until))? {
             return Ok(());
         }
         let (_, access) = self.take_attributes();
@@ -332,7 +333,8 @@ impl<R: Read> RdbLoader<R> {
         let id = input.length()?;
         if module_value::find(id).is_some() {
             let new_key = NewKey { key: &self.key, expiry: self.expiry };
-            self.partial = Some(PartialValue::complete(module_value::read(input, id, new_key)?, rdb_type));
+            let entry = with_key(&self.key, || module_value::read(input, id, new_key))?;
+            self.partial = Some(PartialValue::complete(entry, rdb_type));
             return self.resume_value(visitor, u64::MAX);
         }
         let name = module_name(id);

@@ -2,14 +2,19 @@
 //! (SIGALRM). The handlers run in signal context, so they never lock or allocate, and they log directly with
 //! write(2). Resolve the addresses in a stack trace with `addr2line -e aikv ADDRESS`.
 
+mod activity;
 pub mod panic;
+mod report;
+mod stack;
 
+pub use activity::{with_activity, with_key};
+pub use report::{Excerpt, Report, hide_user_data, set_info};
+
+use std::cell::Cell;
 use std::ffi::{c_int, c_void};
 use std::io;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::logging;
 use crate::process::check;
 
 const FATAL_SIGNALS: [c_int; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGABRT];
@@ -20,24 +25,46 @@ const STACK_BYTES: usize = 128 * 1024;
 /// Set by the first crash. A second crash during the report terminates the process without another report.
 static REPORTING: AtomicBool = AtomicBool::new(false);
 
-/// The Git commit that is printed in crash reports.
-static COMMIT: OnceLock<&str> = OnceLock::new();
+/// A report that hangs, for example on a log pipe that nobody reads, must not keep the process alive.
+const REPORT_TIMEOUT_S: u32 = 30;
+
+static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
+
+thread_local! {
+    /// The size in bytes of the last allocation that failed on this thread.
+    static FAILED_ALLOCATION: Cell<Option<usize>> = const { Cell::new(None) };
+}
+
+/// Returns the allocator's result, and records a failure for the report of the abort that normally follows.
+#[inline(always)]
+pub(crate) fn note_allocation(block: *mut c_void, bytes: usize) -> *mut u8 {
+    if block.is_null() {
+        FAILED_ALLOCATION.set(Some(bytes));
+    }
+    block.cast()
+}
+
+/// Returns true if fatal signals are reported.
+pub fn is_handler_installed() -> bool {
+    IS_INSTALLED.load(Ordering::Relaxed)
+}
 
 /// Installs handlers that log a crash report before a fatal signal terminates the process, and a handler that
 /// logs a stack trace on SIGALRM. Also sets up an alternate signal stack for the calling thread.
 ///
 /// # Errors
 /// Fails if the kernel rejects the signal stack or a handler.
-pub fn install_crash_handler(commit: &'static str) -> io::Result<()> {
-    COMMIT.get_or_init(|| commit);
+pub fn install_crash_handler() -> io::Result<()> {
+    if IS_INSTALLED.swap(true, Ordering::Relaxed) {
+        return Ok(());
+    }
     let stack = Box::leak(vec![0u8; STACK_BYTES].into_boxed_slice());
     let stack = libc::stack_t { ss_sp: stack.as_mut_ptr().cast(), ss_flags: 0, ss_size: stack.len() };
     // SAFETY: the stack is leaked, so it stays valid for the life of the process.
     check(unsafe { libc::sigaltstack(&stack, std::ptr::null_mut()) })?;
     // The first backtrace loads the unwinder, which allocates. The signal handler must not allocate, so take
     // the first backtrace now.
-    let mut frames = [std::ptr::null_mut(); 4];
-    capture_backtrace(&mut frames);
+    stack::for_each_frame(&mut drop);
     for signal in FATAL_SIGNALS {
         set_handler(signal, on_fatal)?;
     }
@@ -46,6 +73,7 @@ pub fn install_crash_handler(commit: &'static str) -> io::Result<()> {
 
 /// Restores the default action for fatal signals (`crash-log-enabled no`).
 pub fn remove_crash_handler() {
+    IS_INSTALLED.store(false, Ordering::Relaxed);
     for signal in FATAL_SIGNALS {
         // SAFETY: the default action is always valid.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
@@ -110,25 +138,32 @@ extern "C" fn on_fatal(signal: c_int, info: *mut libc::siginfo_t, _context: *mut
     }
 }
 
-fn report_fatal(signal: c_int, info: &libc::siginfo_t) {
-    write_parts(&[b"\n=== AIKV BUG REPORT START ===\naikv ", env!("CARGO_PKG_VERSION").as_bytes(), b" ("]);
-    write_parts(&[COMMIT.get().unwrap_or(&"unknown").as_bytes(), b") crashed by signal: "]);
-    write_number(signal.unsigned_abs().into(), 10);
-    write_parts(&[b", si_code: ", if info.si_code < 0 { b"-" } else { b"" }]);
-    write_number(info.si_code.unsigned_abs().into(), 10);
-    write_parts(&[b"\n"]);
-    if info.si_code <= 0 {
-        write_parts(&[b"Sent by process "]);
-        // SAFETY: `si_code <= 0` means that a process sent the signal, so `si_pid` is set.
-        write_number(unsafe { info.si_pid() }.unsigned_abs().into(), 10);
-    } else {
-        write_parts(&[b"Address: 0x"]);
-        // SAFETY: the kernel sets `si_addr` for fatal signals that are caused by a CPU fault.
-        write_number(unsafe { info.si_addr() }.addr() as u64, 16);
+/// Makes SIGALRM terminate the process after [`REPORT_TIMEOUT_S`]. This replaces the watchdog's timer.
+fn limit_report_time() {
+    // SAFETY: both calls are async-signal-safe, and the default action is always valid.
+    unsafe {
+        libc::alarm(REPORT_TIMEOUT_S);
+        libc::signal(libc::SIGALRM, libc::SIG_DFL);
     }
-    write_parts(&[b"\n"]);
-    write_stack_trace();
-    write_parts(&[b"=== AIKV BUG REPORT END ===\n"]);
+}
+
+fn report_fatal(signal: c_int, info: &libc::siginfo_t) {
+    limit_report_time();
+    let report = Report::RAW;
+    report.line("");
+    report.begin(format_args!("crashed by signal: {signal}, si_code: {}", info.si_code));
+    let is_own_abort = signal == libc::SIGABRT && info.si_code == libc::SI_TKILL;
+    if is_own_abort && let Some(bytes) = FAILED_ALLOCATION.get() {
+        report.line(format_args!("Out Of Memory allocating {bytes} bytes!"));
+    } else if info.si_code <= 0 {
+        // SAFETY: `si_code <= 0` means that a process sent the signal, so `si_pid` is set.
+        report.line(format_args!("Sent by process {}", unsafe { info.si_pid() }));
+    } else {
+        // SAFETY: the kernel sets `si_addr` for fatal signals that are caused by a CPU fault.
+        report.line(format_args!("Address: {:p}", unsafe { info.si_addr() }));
+    }
+    report.describe_thread();
+    report.finish();
 }
 
 extern "C" fn on_alarm(_signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
@@ -138,73 +173,17 @@ extern "C" fn on_alarm(_signal: c_int, info: *mut libc::siginfo_t, _context: *mu
     // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`. `si_pid` is 0 if no process sent the
     // signal.
     let from_timer = unsafe { (*info).si_pid() } == 0;
-    write_parts(&[if from_timer { b"\n--- WATCHDOG TIMER EXPIRED ---\n" } else { b"\nReceived SIGALRM\n" }]);
-    write_stack_trace();
+    Report::RAW.line(if from_timer { "\n--- WATCHDOG TIMER EXPIRED ---" } else { "\nReceived SIGALRM" });
+    Report::RAW.describe_thread();
     // SAFETY: the pointer to `errno` is valid for the life of this thread.
     unsafe { *libc::__errno_location() = errno };
-}
-
-fn write_stack_trace() {
-    write_parts(&[b"------ STACK TRACE ------\n"]);
-    let mut frames = [std::ptr::null_mut(); 64];
-    let count = capture_backtrace(&mut frames);
-    print_frames(&frames[..count]);
-    write_parts(&[b"------ STACK TRACE DONE ------\n"]);
-}
-
-#[cfg(target_env = "gnu")]
-fn capture_backtrace(frames: &mut [*mut c_void]) -> usize {
-    // SAFETY: `backtrace` writes at most `frames.len()` entries. It allocates only on its first call, which
-    // `install_crash_handler` makes.
-    let count = unsafe { libc::backtrace(frames.as_mut_ptr(), frames.len() as c_int) };
-    usize::try_from(count).unwrap_or(0)
-}
-
-#[cfg(target_env = "gnu")]
-fn print_frames(frames: &[*mut c_void]) {
-    // SAFETY: the addresses come from `backtrace`. The function writes directly to the descriptor without
-    // allocating.
-    unsafe { libc::backtrace_symbols_fd(frames.as_ptr(), frames.len() as c_int, report_fd()) };
-}
-
-#[cfg(not(target_env = "gnu"))]
-fn capture_backtrace(_frames: &mut [*mut c_void]) -> usize {
-    0
-}
-
-#[cfg(not(target_env = "gnu"))]
-fn print_frames(_frames: &[*mut c_void]) {}
-
-/// Returns the descriptor of the server log, or standard error if there is no log.
-fn report_fd() -> c_int {
-    if logging::raw_fd() >= 0 { logging::raw_fd() } else { libc::STDERR_FILENO }
-}
-
-fn write_parts(parts: &[&[u8]]) {
-    for part in parts {
-        // SAFETY: the call only reads `part`. A failure is ignored because there is nowhere to report it.
-        unsafe { libc::write(report_fd(), part.as_ptr().cast(), part.len()) };
-    }
-}
-
-fn write_number(mut number: u64, base: u64) {
-    let mut digits = [0u8; 20];
-    let mut at = digits.len();
-    loop {
-        at -= 1;
-        digits[at] = b"0123456789abcdef"[(number % base) as usize];
-        number /= base;
-        if number == 0 {
-            break;
-        }
-    }
-    write_parts(&[&digits[at..]]);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::fork::{ChildExit, fork, wait};
+    use crate::logging::report_fd;
     use std::io::Read;
     use std::os::fd::AsRawFd;
 
@@ -214,7 +193,7 @@ mod tests {
         let child = fork(|| {
             // SAFETY: both descriptors are open.
             unsafe { libc::dup2(writer.as_raw_fd(), report_fd()) };
-            install_crash_handler("00000000").unwrap();
+            install_crash_handler().unwrap();
             action();
             0
         });

@@ -4,11 +4,13 @@
 use std::backtrace::Backtrace;
 use std::panic::PanicHookInfo;
 
-use crate::{fork, logging};
+use super::report::{COMMIT, Report};
+use crate::fork;
 
 /// Installs a hook that reports a panic in any thread and then aborts with SIGABRT. In a fork child, only the
-/// child aborts.
-pub fn install_panic_hook() {
+/// child aborts. All crash reports name `commit`.
+pub fn install_panic_hook(commit: &'static str) {
+    COMMIT.get_or_init(|| commit);
     std::panic::set_hook(Box::new(|info| {
         report(info);
         crate::crash::abort_without_report();
@@ -19,19 +21,19 @@ fn report(info: &PanicHookInfo<'_>) {
     let message = info.payload_as_str().unwrap_or("(no panic message)");
     let location = info.location().map(|location| format!("{}:{}", location.file(), location.line()));
     let location = location.as_deref().unwrap_or("unknown location");
-    logging::log_without_lock("=== AIKV BUG REPORT START ===");
-    logging::log_without_lock(&format!("=== ASSERTION FAILED === {message} ({location})"));
-    // Capturing a backtrace takes locks, which is forbidden in a fork child.
+    super::limit_report_time();
+    let report = Report::FORMATTED;
+    report.begin("panicked");
+    report.line(format_args!("=== ASSERTION FAILED === {message} ({location})"));
+    report.describe_thread();
+    // Add the function names if the binary has them. This takes locks, which is forbidden in a fork child.
     if !fork::in_child() {
-        let thread = std::thread::current();
-        logging::log_without_lock(&format!("Thread: {}", thread.name().unwrap_or("(no name)")));
-        logging::log_without_lock("------ STACK TRACE ------");
-        for line in Backtrace::force_capture().to_string().lines() {
-            logging::log_without_lock(line);
+        let trace = Backtrace::force_capture().to_string();
+        if trace.contains(module_path!()) {
+            trace.lines().for_each(|line| report.line(line));
         }
-        logging::log_without_lock("------ STACK TRACE DONE ------");
     }
-    logging::log_without_lock("=== AIKV BUG REPORT END ===");
+    report.finish();
 }
 
 #[cfg(test)]
@@ -41,7 +43,7 @@ mod tests {
     #[test]
     fn panic_aborts_with_sigabrt() {
         let child = fork::fork(|| {
-            install_panic_hook();
+            install_panic_hook("00000000");
             panic!("deliberate test panic");
         });
         assert_eq!(fork::wait(child.unwrap()).unwrap(), fork::ChildExit::Killed(libc::SIGABRT));

@@ -177,12 +177,21 @@ pub(crate) fn write_raw(bytes: &[u8]) {
 
 /// Logs an error line without taking a lock, falling back to standard error if logging has no destination.
 /// The panic hook uses this because the panicking thread may hold the logger's lock.
-pub(crate) fn log_without_lock(message: &str) {
-    let args = format_args!("{message}");
+pub(crate) fn log_without_lock(args: std::fmt::Arguments<'_>) {
     let line =
         format_line(now_ms(), &Record::builder().level(Level::Error).target("aikv").args(args).build());
-    write_once(if raw_fd() >= 0 { raw_fd() } else { libc::STDERR_FILENO }, &line);
-    write_once(RAW_CONSOLE.load(Ordering::Relaxed), &line);
+    write_without_lock(&line);
+}
+
+/// Like [`log_without_lock`], for unformatted bytes. Async-signal-safe.
+pub(crate) fn write_without_lock(bytes: &[u8]) {
+    write_once(report_fd(), bytes);
+    write_once(RAW_CONSOLE.load(Ordering::Relaxed), bytes);
+}
+
+/// Returns the descriptor of the server log, or standard error if there is no log.
+pub(crate) fn report_fd() -> RawFd {
+    if raw_fd() >= 0 { raw_fd() } else { libc::STDERR_FILENO }
 }
 
 fn write_once(fd: RawFd, bytes: &[u8]) {

@@ -133,7 +133,7 @@ pub(crate) fn all_sections(server: &Server, with_keys: bool) -> String {
     render(server, &sections, false)
 }
 
-fn render(server: &Server, requested: &[String], is_service: bool) -> String {
+pub(crate) fn render(server: &Server, requested: &[String], is_service: bool) -> String {
     let is_requested = |section: &str| requested.iter().any(|a| a == section);
     let all = is_requested("all") || is_requested("everything");
     let default = requested.is_empty() || is_requested("default");
@@ -545,6 +545,9 @@ fn replication(s: &Server, f: &mut Fields) {
     let (stream, end) = (&s.repl_stream, s.repl_stream.end_offset());
     f.add("role", if s.lifecycle.is_replica() { "slave" } else { "master" });
     primary_link(s, f);
+    if s.lifecycle.is_replica() {
+        f.add("replica_skipped_writes", stream.skipped_writes());
+    }
     f.add("connected_slaves", s.replication.replicas.len() + s.cluster.shard_replicas(&s.config).len());
     if s.config.requires_replicas() {
         f.add("min_slaves_good_slaves", s.good_replicas());

@@ -20,6 +20,9 @@ use aikv_db::resp::request::RequestLimits;
 use aikv_db::resp::{Args, QueryBuffer};
 use aikv_sys::log;
 
+/// Describes a command that has failed `Budget::check_block`.
+pub(crate) const OVERSIZED_VALUE: &str = "creates a value that is larger than the memory of this machine";
+
 impl Server {
     /// Applies one batch of the primary's commands, forwards their bytes and replies to a pending `REPLCONF
     /// GETACK`.
@@ -95,6 +98,7 @@ impl Server {
         client.commands += 1;
         let Some(command) = command.filter(|command| command.is_runnable(&args)) else {
             self.report_unknown_command(ClientRole::Primary, &String::from_utf8_lossy(args.get(0)));
+            self.record_skipped_write();
             return true;
         };
         if self.replication.link.is_some() && !is_replicable(command, &args) {
@@ -114,6 +118,7 @@ impl Server {
             return db_exists;
         }
         let (call_start, errors) = (self.begin_command(client), self.stats.counters.error_replies);
+        let refused_blocks = self.budget.refused_blocks();
         // Replicated commands never block, so only the lazy-free outcome needs handling.
         match self.call(client, command, args, resolved.hash_hint) {
             Outcome::FreeThenReply(garbage) => self.background.drop_later(garbage.value, garbage.free_effort),
@@ -125,19 +130,48 @@ impl Server {
         if self.clients.has_monitors() {
             self.feed_monitors(client, command, args);
         }
-        let mut db_exists = true;
+        let (mut db_exists, mut has_failed) = (true, false);
         if errors != self.stats.counters.error_replies
             && let Some(error) = first_error(&client.reply.copy_since(call_start.mark))
         {
             self.report_divergence(ClientRole::Primary, &error, command.spec.name);
             db_exists = error.as_bytes() != DB_OUT_OF_RANGE.as_bytes();
+            has_failed = true;
         }
         client.reply.rewind(call_start.mark);
         self.finish_command(client, command, Some(&args), call_start);
+        let fits = refused_blocks == self.budget.refused_blocks();
         if !db_exists {
             self.replication.on_missing_db();
+        } else if !fits {
+            self.on_oversized_value(command);
         }
-        db_exists
+        let can_continue = db_exists && fits;
+        if has_failed && (can_continue || self.replication.link.is_none()) {
+            self.record_skipped_write();
+        } else if has_failed && command.has_flag(Flags::EXEC) {
+            // A partial resync would repeat the commands of the transaction that have succeeded.
+            self.change_repl_id();
+        }
+        can_continue
+    }
+
+    #[cold]
+    fn on_oversized_value(&mut self, command: &Command) {
+        let failure = format!("The primary sent '{}', which {OVERSIZED_VALUE}", command.spec.name);
+        if self.replication.link.is_none() && self.lifecycle.is_replica() {
+            // The Raft log has no link to break, and a follower without this write must not be elected.
+            return self.exit_with_error(failure);
+        }
+        log::error!("{failure}; disconnecting");
+        self.replication.delay_reconnect();
+    }
+
+    /// Does nothing on a primary that imports slots, which rejects the migration instead.
+    fn record_skipped_write(&mut self) {
+        if self.lifecycle.is_replica() {
+            self.repl_stream.record_skipped_write();
+        }
     }
 
     /// Reports an unknown command from the primary or the AOF as a divergence.

@@ -65,6 +65,7 @@ impl Server {
     /// Connects to the primary configured with `replicaof`, if any. Called at startup after loading.
     pub(crate) fn connect_to_configured_primary(&mut self) {
         if self.config.replicaof.is_none() {
+            self.repl_stream.set_skipped_writes(0);
             return self.with_persistence(Persistence::forget_primary_ids);
         }
         self.repl_stream.forward(&[], self.repl_stream.selected_db());
@@ -82,6 +83,7 @@ impl Server {
         self.with_persistence(Persistence::forget_primary_ids);
         self.config.replicaof = None;
         self.lifecycle.set_replica(false);
+        self.repl_stream.set_skipped_writes(0);
         let (old, end) = (self.repl_stream.repl_ids().replid.clone(), self.repl_stream.end_offset());
         let replid = new_repl_id();
         log::info!(

@@ -122,6 +122,9 @@ fn syndump(ctx: &mut Ctx<'_>) -> CmdResult {
     ctx.reply.map(words.len());
     for (word, groups) in words {
         ctx.reply.bulk(word);
+        // Files do not keep the order in which a word joined its groups.
+        let mut groups: Vec<_> = groups.iter().collect();
+        groups.cold_sort();
         ctx.reply.array(groups.len());
         groups.iter().for_each(|group| ctx.reply.bulk(group));
     }

@@ -6,6 +6,7 @@ use super::{SnapshotOptions, SnapshotWriter};
 use crate::keyspace::dataset::{Dataset, DatasetKey, DbSize};
 use crate::keyspace::lru_lfu::AccessClock;
 use aikv_sys::clock::Clock;
+use aikv_sys::crash::with_key;
 use aikv_sys::{alloc, fork};
 use std::collections::VecDeque;
 use std::io;
@@ -350,7 +351,9 @@ impl Dataset for SnapshotReader {
         let (mut written, mut access) = (vec![0; self.sizes.len()], self.access);
         while let Some((batch, lane)) = self.queue.next()? {
             access.set_now(self.queue.now_ms.load(Relaxed));
-            batch.for_each(|entry| visit(DatasetKey { db: batch.db, entry, access }))?;
+            batch.for_each(|entry| {
+                with_key(entry.key(), || visit(DatasetKey { db: batch.db, entry, access }))
+            })?;
             written[batch.db] += batch.len();
             self.queue.release(batch, lane);
         }

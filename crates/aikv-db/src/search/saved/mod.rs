@@ -228,7 +228,11 @@ impl SavedIndex {
         for (group, words) in &self.synonyms {
             let head = [b"FT.SYNUPDATE".to_vec(), self.name.clone(), group.clone()];
             let words: Vec<Vec<u8>> = words.iter().cloned().collect();
-            commands.extend(words.chunks(WORDS_PER_COMMAND).map(|words| [&head, words].concat()));
+            for words in words.chunks(WORDS_PER_COMMAND) {
+                // If the first word would be parsed as the option, send the word twice.
+                let option = &words[..usize::from(words[0].eq_ignore_ascii_case(b"SKIPINITIALSCAN"))];
+                commands.push([&head, option, words].concat());
+            }
         }
         let alias_command =
             |alias: &Vec<u8>| vec![b"FT.ALIASUPDATE".to_vec(), alias.clone(), self.name.clone()];

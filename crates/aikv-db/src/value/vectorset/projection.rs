@@ -27,6 +27,7 @@ impl Projection {
     /// # Errors
     /// Fails if the matrix does not fit in the budget. Each entry costs one step.
     pub fn new(input_dim: usize, output_dim: usize, budget: &Budget) -> Result<Projection, Exceeded> {
+        budget.check_block(Self::matrix_bytes(input_dim, output_dim))?;
         budget.reserve(Self::matrix_bytes(input_dim, output_dim))?;
         budget.charge(input_dim * output_dim)?;
         let scale = 1.0 / (input_dim as f32).sqrt();

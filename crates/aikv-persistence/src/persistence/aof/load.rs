@@ -250,6 +250,12 @@ impl Persistence {
         loop {
             let at = reader.position();
             match reader.read(&mut loader.args) {
+                Ok(AofItem::Command)
+                    if source.path.as_os_str().as_encoded_bytes().ends_with(b".base.rdb") =>
+                {
+                    let reason = format!("command at offset {at}, but the file is not named like an AOF");
+                    return Err(LoadError::Corrupt(source.path.clone(), reason));
+                }
                 Ok(AofItem::Command) => {
                     loader.command_offset = at;
                     return Ok(true);

@@ -197,6 +197,9 @@ impl RdbLoad {
         }
         inserted.map_err(|reason| RdbError { offset: self.position(), kind: reason.into() })?;
         self.done = progress == RdbLoadStatus::Done;
+        if self.done {
+            ctx.repl_stream.set_skipped_writes(self.stats.skipped_writes);
+        }
         Ok(progress)
     }
 
@@ -251,6 +254,8 @@ struct LoadStats {
     repl_position: StoredReplPosition,
     /// The `repl-stream-db` aux field.
     stream_db: usize,
+    /// The `aikv-skipped-writes` aux field.
+    skipped_writes: u64,
     /// The `aikv-acl-user` aux fields.
     replicated_users: Vec<String>,
     /// Keys skipped as expired. Collected only if the RDB has a replication ID.
@@ -329,6 +334,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
                 log::info!("RDB age {} seconds", age.max(0));
             }
             b"aikv-acl-user" => self.stats.replicated_users.push(text.into_owned()),
+            b"aikv-skipped-writes" => self.stats.skipped_writes = text.parse().unwrap_or_default(),
             b"repl-id" => self.stats.repl_position.replid = text.into_owned(),
             b"repl-stream-db" => self.stats.stream_db = text.parse().unwrap_or_default(),
             // Parse as `i64`, because offsets are signed in the protocol. That bound also leaves room for the

@@ -147,11 +147,15 @@ pub(crate) fn rdb_options(ctx: &PersistCtx<'_>, purpose: RdbPurpose) -> RdbWrite
 
 /// Returns the aux fields that record the replication ID, offset and selected database.
 pub(crate) fn repl_aux_fields(repl_stream: &ReplStream) -> Vec<(&'static str, String)> {
-    vec![
+    let mut fields = vec![
         ("repl-stream-db", repl_stream.selected_db().to_string()),
         ("repl-id", repl_stream.repl_ids().replid.clone()),
         ("repl-offset", repl_stream.end_offset().0.to_string()),
-    ]
+    ];
+    if repl_stream.skipped_writes() > 0 {
+        fields.push(("aikv-skipped-writes", repl_stream.skipped_writes().to_string()));
+    }
+    fields
 }
 
 /// Returns the replication aux fields if another server may know the replication ID. Otherwise returns an
