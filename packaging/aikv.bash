@@ -50,7 +50,7 @@ _aikv() {
         --ts-duplicate-policy) words='block last first min max sum' ;;
         --ts-encoding) words='compressed uncompressed' ;;
         --search-indexing) words='yes no' ;;
-        --search-on-timeout) words='return fail' ;;
+        --search-on-timeout) words='return fail return-strict' ;;
         --import-mode) words='yes no' ;;
         --replica-serve-stale-data) words='yes no' ;;
         --replica-read-only) words='yes no' ;;
@@ -95,7 +95,16 @@ _aikv() {
         --search-raw-docid-encoding) words='yes no' ;;
         --search-partial-indexed-docs) words='yes no' ;;
         --search-enable-unstable-features) words='yes no' ;;
-        *) words='--help --version --fix --truncate-to-timestamp --rebalance --drain --dry-run
+        --search-on-oom) words='return fail ignore' ;;
+        --search-monitor-expiration) words='yes no' ;;
+        --search-_fallback-to-main-thread-when-block-client-unavailable) words='yes no' ;;
+        --search-_free-resource-on-thread) words='yes no' ;;
+        --search-_info-on-zero-indexes) words='yes no' ;;
+        --search-_numeric-compress) words='yes no' ;;
+        --search-_print-profile-clock) words='yes no' ;;
+        --search-_prioritize-intersect-union-children) words='yes no' ;;
+        --search-_simulate-in-flex) words='yes no' ;;
+        *) words='--help --version --fix --truncate-to-timestamp
             --config
             --check-config
             --check-rdb
@@ -423,6 +432,24 @@ _aikv() {
             --search-partial-indexed-docs
             --search-enable-unstable-features
             --search-on-oom
+            --search-bg-index-sleep-duration-us
+            --search-connect-timeout
+            --search-disk-buffer-percentage
+            --search-monitor-expiration
+            --search-_bg-index-mem-pct-thr
+            --search-_bg-index-oom-pause-time
+            --search-_fallback-to-main-thread-when-block-client-unavailable
+            --search-_free-resource-on-thread
+            --search-_info-on-zero-indexes
+            --search-_min-trim-delay-ms
+            --search-_max-trim-delay-ms
+            --search-_trimming-state-check-delay-ms
+            --search-_numeric-compress
+            --search-_numeric-ranges-parents
+            --search-_print-profile-clock
+            --search-_prioritize-intersect-union-children
+            --search-_simulate-in-flex
+            --search-ext-load
             --search-friso-ini
             --tls-dh-params-file
             --tls-session-cache-size' ;;
