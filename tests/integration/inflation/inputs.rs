@@ -7,9 +7,9 @@ use aikv_db::command::usage::UsageArg;
 pub const DISRUPTIVE: &str = "shutdown debug replicaof slaveof failover sync psync replconf migrate \
     wait waitaof client|kill client|pause client|reply backup bgsave bgrewriteaof save pfselftest \
     cluster|meet cluster|reset";
-/// Commands that are sent but fail, because they need a cluster, a module file or a value from a reply.
-pub const NEVER_ACCEPTED: &str =
-    "cluster module ft.cursor|read ft.cursor|del evalsha evalsha_ro fcall fcall_ro";
+/// Commands that are sent but fail, because they need another configuration or an earlier request.
+pub const NEVER_ACCEPTED: &str = "cluster module ft.cursor|read ft.cursor|del evalsha evalsha_ro fcall \
+    fcall_ro object|freq config|unset exec himport|set hotkeys|start";
 /// The datasets of the module types, search and scripts, slowest first.
 pub const BENCHMARKED: &str =
     "index json samples array labels rules json-numbers vectors bf cf cms topk tdigest suggestions scripts";
@@ -50,6 +50,7 @@ const fn dataset(name: &'static str, commands: &'static str, fill: &'static str)
 
 pub const DATASETS: &[Dataset] = &[
     dataset("string", "string bitmap", "call('set', 't', big())"),
+    dataset("text", "lcs", "call('set', 't', string.rep('x', 5000))"),
     dataset("number", "incr incrby incrbyfloat increx decr decrby", "call('set', 't', 1)"),
     Dataset { name: "server", commands: "server connection pubsub transactions", fill: "", restore: "" },
     Dataset { name: "cluster", commands: "cluster", fill: "", restore: "" },
@@ -161,7 +162,7 @@ const VALUES: &str = r##"
     ft.get ft.mget ft.del : key : #
     cms.merge : destination : k
     timeseries : destination : other
-    * : newkey : new «n»
+    * : newkey : new «x»
     * : destination destkey dst : new
     * : key : k
     * : timeout : 0.001
@@ -179,6 +180,7 @@ const VALUES: &str = r##"
     * : count : 100000000 2 10000 -100000000
     * : script : return~ARGV local~a={}a[1]=a~a[2]=a~return~a local~s=redis.call('get','k')return{«s,»}
     pfdebug : subcommand : GETREG
+    acl|dryrun : username : default
     acl : username : new
     acl : rule : allkeys %R«x»
     config : parameter : hz *«?»
@@ -207,7 +209,7 @@ const VALUES: &str = r##"
     ft.alter ft._alterifnx : index : i;SKIPINITIALSCAN
     ft.alter ft._alterifnx ft.create ft._createifnx : field : f
     ft.alter ft._alterifnx ft.create ft._createifnx : definition : TAG;t;AS;f#;TAG
-    ft.synupdate : group : 1;SKIPINITIALSCAN «g»
+    ft.synupdate : group : 1;SKIPINITIALSCAN «x»
     ft.hybrid : field : @v
     ft.hybrid : vector : abcdefgh
     ft.tagvals : field : g

@@ -63,11 +63,18 @@ impl Target {
         let server = ServerProcess::start_in_temp_dir(program, &args, Readiness::Serving);
         let mut target = Target { control: server.connect(), server, dataset, scale, key_bytes: 0 };
         target.run_script(dataset.fill);
-        target.run_script(dataset.restore);
-        target.key_bytes = target.number("MEMORY USAGE k");
+        if !dataset.restore.is_empty() {
+            target.run_script(dataset.restore);
+            target.key_bytes = target.number("MEMORY USAGE k");
+        }
         // Make the server build propagated commands and a change log. The backlog outlives the replica.
         target.control.line("CONFIG SET repl-backlog-size 16kb notify-keyspace-events KA");
-        target.server.connect().send_raw(b"PSYNC ? -1\r\n");
+        if dataset.name == "cluster" {
+            // Switch to cluster mode now, because the switch allocates the buffers of a node.
+            target.control.line("CLUSTER ADDSLOTS 0");
+        } else {
+            target.server.connect().send_raw(b"PSYNC ? -1\r\n");
+        }
         target
     }
 

@@ -8,6 +8,9 @@ use std::fmt;
 
 /// The bytes that RESP adds to a short argument.
 const FRAME_BYTES: usize = 6;
+const LONG_STRING: &str = "«x»";
+/// A long string costs little time, so even the smallest requests can afford this size.
+const LONG_STRING_MIN_BYTES: usize = 24_000;
 
 #[derive(PartialEq)]
 pub struct Request {
@@ -34,6 +37,8 @@ enum Inflation {
     Same,
     /// The focus is repeated with different values, and the key has a long name.
     Distinct,
+    /// The focus is repeated with different values, and the other strings are long.
+    DistinctWithLongStrings,
 }
 
 #[derive(Clone, Copy)]
@@ -89,6 +94,11 @@ impl Plan<'_> {
             }
             ArgKind::Value(_) => match self.inflation {
                 Inflation::Value(position) if is_focus => self.expand(values(self.spec, arg)[position]),
+                Inflation::DistinctWithLongStrings
+                    if inner.replaces_number && values(self.spec, arg).contains(&LONG_STRING) =>
+                {
+                    Plan { bytes: self.bytes / 8, ..self }.expand(LONG_STRING)
+                }
                 _ => self.expand(values(self.spec, arg)[0]),
             },
         };
@@ -99,7 +109,7 @@ impl Plan<'_> {
             {
                 out.push(token.clone());
             }
-            if number > 0 && self.inflation == Inflation::Distinct {
+            if number > 0 && self.inflation != Inflation::Same {
                 digits = (number + 1).to_string();
             }
             once.iter().for_each(|word| out.push(substitute(word, &digits)));
@@ -110,6 +120,7 @@ impl Plan<'_> {
     /// Expands a value in the notation of [`values`], except for `#`.
     fn expand(self, value: &str) -> Vec<String> {
         let text = match value.split(['«', '»']).collect::<Vec<_>>()[..] {
+            _ if value == LONG_STRING => return vec!["x".repeat(self.bytes.max(LONG_STRING_MIN_BYTES))],
             ["LEN"] => self.list_len().to_string(),
             [before, part, after] => {
                 let count = self.bytes / part.replace('#', "12345").len();
@@ -124,17 +135,17 @@ impl Plan<'_> {
 
     fn request(mut self, args: &[UsageArg]) -> Request {
         if !matches!(self.inflation, Inflation::Value(_)) {
-            let number_bytes = if self.inflation == Inflation::Distinct { 12 } else { 0 };
+            let number_bytes = if self.inflation == Inflation::Same { 0 } else { 12 };
             let size = |repetitions| -> usize {
                 let words = Plan { repetitions, ..self }.render_all(args);
                 words.iter().map(|word| word.len() + FRAME_BYTES + number_bytes).sum()
             };
-            self.repetitions = self.bytes / (size(2) - size(1)).max(FRAME_BYTES);
+            self.repetitions = self.bytes / (size(3) - size(2)).max(FRAME_BYTES);
         }
         let name = self.spec.name.split('|').map(str::to_owned);
         let mut args: Vec<_> = name.chain(self.render_all(args)).collect();
         let mut long_key = None;
-        if self.inflation == Inflation::Distinct
+        if matches!(self.inflation, Inflation::Distinct | Inflation::DistinctWithLongStrings)
             && let [key] = &mut args.iter_mut().filter(|arg| *arg == "k").collect::<Vec<_>>()[..]
         {
             key.clone_from(long_key.insert("k".repeat(self.bytes / 3)));
@@ -161,7 +172,7 @@ pub fn inflate(spec: &Spec, bytes: usize) -> Vec<Request> {
         let choices = if matches!(focus.kind, ArgKind::Value(_)) { values(spec, focus).len() } else { 1 };
         let mut inflations: Vec<_> = (0..choices).map(Inflation::Value).collect();
         if focus.multiple {
-            inflations.extend([Inflation::Same, Inflation::Distinct]);
+            inflations.extend([Inflation::Same, Inflation::Distinct, Inflation::DistinctWithLongStrings]);
         } else if focus.optional && focus.token.is_some() && matches!(focus.type_name(), "block" | "string") {
             // Most commands accept an option several times, although their usage does not say so.
             inflations.push(Inflation::Distinct);
