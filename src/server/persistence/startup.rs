@@ -53,7 +53,7 @@ impl Server {
             if self.is_dataset_empty() || self.has_keys_only_in(&name) {
                 self.with_persistence(Persistence::discard_loaded_aof).map_err(|error| error.to_string())?;
                 // Drop the definitions of the AOF without a flush, which would save an empty RDB file.
-                self.scripting.scripts.functions.clear();
+                self.with_persistence(|_, ctx| ctx.functions.clear());
                 for id in self.search.iter().map(|entry| entry.id()).collect::<Vec<_>>() {
                     self.search.remove(&mut self.keyspace, id);
                 }
