@@ -72,13 +72,17 @@ impl Fixture {
 
 #[test]
 fn query_nested_as_deeply_as_redis_allows_is_answered() {
-    let mut fixture = Fixture::with_index();
-    for operands in [["|a", "|b"], ["|other", " word"]] {
-        let closings: String = (0..250).map(|level| format!("{})", operands[level % 2])).collect();
-        let query =
-            format!("FT.SEARCH i \"{}word{closings}\" INKEYS 1 d:7 NOCONTENT DIALECT 2", "(".repeat(250));
-        assert_eq!(fixture.call(&query), "*2 :1 d:7");
-    }
+    let test = || {
+        let mut fixture = Fixture::with_index();
+        for operands in [["|a", "|b"], ["|other", " word"]] {
+            let closings: String = (0..250).map(|level| format!("{})", operands[level % 2])).collect();
+            let query =
+                format!("FT.SEARCH i \"{}word{closings}\" INKEYS 1 d:7 NOCONTENT DIALECT 2", "(".repeat(250));
+            assert_eq!(fixture.call(&query), "*2 :1 d:7");
+        }
+    };
+    // Half the stack of the main thread, which runs the queries of a server.
+    std::thread::Builder::new().stack_size(4 << 20).spawn(test).unwrap().join().unwrap();
 }
 
 #[test]

@@ -306,7 +306,8 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
             MODIFIABLE, note: NO_SEARCH_TUNING;
         /// Run the queries of transactions and scripts on the main thread.
         "search-_fallback-to-main-thread-when-block-client-unavailable"
-            search_fallback_to_main_thread: bool = true, YesNo, MODIFIABLE, note: NO_SEARCH_THREADS;
+            search_fallback_to_main_thread_when_block_client_unavailable: bool = true, YesNo, MODIFIABLE,
+            note: NO_SEARCH_THREADS;
         /// Free a dropped index on another thread.
         "search-_free-resource-on-thread" search_free_resource_on_thread: bool = true, YesNo, MODIFIABLE,
             note: NO_SEARCH_THREADS;

@@ -334,7 +334,7 @@ mod tests {
                 let is_valid = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
                 assert!(name.bytes().all(is_valid), "{name}");
             }
-            let field = option.name.replace('-', "_");
+            let field = option.name.replace("-_", "-").replace('-', "_");
             assert!(config.contains(&format!(" {field}: ")), "{field} is not a field");
             assert!(!option.doc.is_empty() && option.doc.iter().all(|line| line.starts_with(' ')));
             assert!(option.doc.last().unwrap().ends_with('.'), "{}", option.name);

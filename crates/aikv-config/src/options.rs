@@ -527,7 +527,7 @@ options_with_ignored! {
         /// Whether a query that exceeds its time limit returns partial results or an error.
         "search-on-timeout" search_on_timeout: OnTimeout = OnTimeout::Return, OneOf, MODIFIABLE;
         /// Minimum number of characters in a prefix, suffix or infix query.
-        "search-min-prefix" search_min_prefix: usize = 2, int(1, UINT_MAX), MODIFIABLE;
+        "search-min-prefix" search_min_prefix: usize = 2, int(1, LONG_MAX), MODIFIABLE;
         /// Minimum number of characters in a word that is stemmed.
         "search-min-stem-len" search_min_stem_len: usize = 4, int(2, UINT_MAX), MODIFIABLE;
         /// Minimum number of characters in a word that is matched phonetically.

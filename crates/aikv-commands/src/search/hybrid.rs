@@ -109,7 +109,7 @@ impl HybridCall {
     /// Returns the task that runs any pending queries in `candidates`, fuses the two rankings and writes the
     /// reply.
     pub(super) fn start(self, ctx: &mut Ctx<'_>, candidates: Candidates) -> CmdResult {
-        self.request.record(ctx, self.id);
+        ctx.search.stats.queries += 1;
         let timeout_ms = self.request.timeout_ms(ctx.config);
         continue_with(HybridTask {
             call: self,

@@ -391,8 +391,9 @@ fn plan_columns<'a>(
         }
         Content::Fields(fields) => {
             let mut fields: Vec<_> = fields.iter().collect();
-            fields
-                .cold_sort_by_key(|field| (!distances.contains(&field.name), Some(&field.name) != sort_name));
+            fields.cold_sort_by_key(|field| {
+                (!distances.contains(&field.name)).then(|| Some(&field.name) != sort_name)
+            });
             fields.iter().filter_map(|field| resolve(&field.source, &field.name)).collect()
         }
     }

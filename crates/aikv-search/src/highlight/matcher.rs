@@ -111,6 +111,9 @@ impl FieldMatcher {
     /// Returns the matches in text order. They do not overlap or touch.
     pub(super) fn find(&self, index: &Index, text: &[u8], budget: &Budget) -> Result<Vec<Match>, Exceeded> {
         budget.charge(text.len().saturating_mul(WORK_PER_BYTE + self.compared_bytes / 4))?;
+        if text.is_empty() && self.forms.contains(&Form::Word(Vec::new())) {
+            return Ok(vec![Match { bytes: 0..0, position: 0 }]);
+        }
         let stop_words = index.stop_words();
         let tokens: Vec<_> = tokenize(text).filter(|token| !stop_words.contains(&token.text)).collect();
         let mut matches: Vec<Match> = Vec::new();

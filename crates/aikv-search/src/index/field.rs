@@ -260,5 +260,7 @@ fn make_sort_key(field: &Field, key_type: KeyType, text: &[u8]) -> Option<SmallB
     if keeps_case || key_type == KeyType::Json || field.flags.contains(FieldFlags::UNNORMALIZED) {
         return Some(SmallBytes::new(text));
     }
-    Some(SmallBytes::new(&fold_case(text)))
+    let folded = fold_case(text);
+    let spelled = str::from_utf8(&folded).ok().filter(|it| it.contains('ß')).map(|it| it.replace('ß', "ss"));
+    Some(SmallBytes::new(spelled.as_ref().map_or(&folded[..], String::as_bytes)))
 }

@@ -30,7 +30,7 @@ use std::ops::Bound;
 
 use self::documents::{Documents, Snapshot};
 use self::field::{FieldIndex, Store};
-use self::postings::{FieldMask, Posting};
+use self::postings::Posting;
 use self::text::TextIndex;
 use self::update::Garbage;
 use crate::analysis::{Language, StopWords, Synonyms};
@@ -251,20 +251,14 @@ impl Index {
         self.text.words(from)
     }
 
-    /// Counts the live documents that contain `word`. With `fields`, returns the highest count of any one of
-    /// those fields.
+    /// Returns the number of live documents that have the word in any field, or 0 if no document has the word
+    /// in one of `fields`.
     pub(crate) fn term_document_count(&self, word: &[u8], fields: Option<&[FieldId]>, work: &Budget) -> u64 {
         let Some(fields) = fields else { return self.live_postings(word, work).count() as u64 };
         work.spend(fields.len());
         let mask = fields.iter().fold(0, |mask, field| mask | self.field(*field).text_mask());
-        let mut counts = [0; FieldMask::BITS as usize];
-        for mut bits in self.live_postings(word, work).map(|posting| posting.fields & mask) {
-            while bits != 0 {
-                counts[bits.trailing_zeros() as usize] += 1;
-                bits &= bits - 1;
-            }
-        }
-        counts.into_iter().max().unwrap_or(0)
+        let is_in_fields = self.live_postings(word, work).any(|posting| posting.fields & mask != 0);
+        if is_in_fields { self.live_postings(word, work).count() as u64 } else { 0 }
     }
 
     /// Returns true if a live document has the word.

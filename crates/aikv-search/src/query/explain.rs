@@ -179,7 +179,7 @@ fn pattern_text(Pattern { kind, text }: &Pattern) -> String {
         PatternKind::Prefix => format!("PREFIX{{{text}*}}"),
         PatternKind::Suffix => format!("SUFFIX{{*{text}}}"),
         PatternKind::Infix => format!("INFIX{{*{text}*}}"),
-        PatternKind::Wildcard => format!("WILDCARD{{{text}}}"),
+        PatternKind::Wildcard => format!("WILDCARD{{{}}}", text.replace(r"\'", "'")),
     }
 }
 

@@ -141,13 +141,17 @@ fn vector_clauses_keep_their_options() {
 
 #[test]
 fn deep_nesting_is_rejected_without_exhausting_the_stack() {
-    for dialect in [Dialect::V1, Dialect::V2] {
-        for opening in ["(", "-", "~", "-(aa|"] {
-            assert_eq!(parse_in(dialect, opening.repeat(10_000)), Err(ParseError::TooDeep), "{opening}");
+    let test = || {
+        for dialect in [Dialect::V1, Dialect::V2] {
+            for opening in ["(", "-", "~", "-(aa|"] {
+                assert_eq!(parse_in(dialect, opening.repeat(10_000)), Err(ParseError::TooDeep), "{opening}");
+            }
+            assert!(parse_in(dialect, "-aa ".repeat(10_000)).is_ok());
         }
-        assert!(parse_in(dialect, "-aa ".repeat(10_000)).is_ok());
-    }
-    assert_eq!(parse_in(Dialect::V1, "@t:".repeat(10_000)), Err(ParseError::TooDeep));
+        assert_eq!(parse_in(Dialect::V1, "@t:".repeat(10_000)), Err(ParseError::TooDeep));
+    };
+    // Half the stack of the main thread, which runs the queries of a server.
+    std::thread::Builder::new().stack_size(4 << 20).spawn(test).unwrap().join().unwrap();
 }
 
 #[test]
