@@ -4,7 +4,7 @@
 //! linked list, so entering one costs a few stores, and nothing is formatted unless the thread crashes. The
 //! closures hold shared references, so the interrupted code cannot be changing the data that they read.
 
-use super::Report;
+use super::{Report, stack};
 use std::sync::atomic::{AtomicPtr, Ordering, compiler_fence};
 
 struct Activity<'a> {
@@ -42,11 +42,16 @@ fn innermost() -> *mut () {
 
 /// Runs `work`. If this thread crashes meanwhile, `describe` adds lines to the report. `describe` can run in
 /// a signal handler, so it must not allocate or lock.
+///
+/// Inside a coroutine, the activity is not recorded, because `work` could be suspended and end out of order.
 #[inline(always)]
 pub fn with_activity<T>(describe: &(dyn Fn(&Report) + Sync), work: impl FnOnce() -> T) -> T {
     let activity = Activity { describe, outer: innermost() };
-    let _leave = Leave(activity.outer);
-    set_innermost((&raw const activity).cast_mut().cast());
+    let pointer: *mut () = (&raw const activity).cast_mut().cast();
+    let _leave = stack::is_on_thread_stack(pointer.addr()).then(|| {
+        set_innermost(pointer);
+        Leave(activity.outer)
+    });
     work()
 }
 
@@ -60,11 +65,30 @@ pub fn with_key<T>(key: &[u8], work: impl FnOnce() -> T) -> T {
 pub(super) fn describe_all(report: &Report) {
     let mut next = innermost();
     compiler_fence(Ordering::SeqCst);
-    // SAFETY: an activity is in the list only while its `with_activity` call runs further up this thread's
-    // stack, which keeps the activity and its borrows alive. The calls end in reverse order: the only code
-    // that switches stacks is the Lua VM, which enters no activity on a script's stack.
+    // SAFETY: an activity is in the list only during its `with_activity` call, which keeps the activity and
+    // its borrows alive. All those calls are on the thread's own stack, so they end in reverse order.
     while let Some(activity) = unsafe { next.cast::<Activity<'_>>().as_ref() } {
         (activity.describe)(report);
         next = activity.outer;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use corosensei::Coroutine;
+
+    #[test]
+    fn suspended_coroutine_leaves_no_activity_behind() {
+        let mut coroutine =
+            Coroutine::<(), (), ()>::new(|yielder, ()| with_key(b"inner", || yielder.suspend(())));
+        for _ in 0..2 {
+            with_key(b"outer", || {
+                let outer = innermost();
+                coroutine.resume(());
+                assert_eq!(innermost(), outer);
+            });
+            assert!(innermost().is_null());
+        }
     }
 }

@@ -1,9 +1,14 @@
 //! Stack traces that need neither symbols nor the heap. The unwinder is called directly, because musl has no
 //! `backtrace` function.
 
+use std::cell::OnceCell;
 use std::ffi::{CStr, c_int, c_void};
 use std::fmt;
+use std::mem::MaybeUninit;
+use std::ops::Range;
 
+/// Without a stack limit, the range that libc reports for the main thread can include other mappings.
+const MAX_STACK_BYTES: usize = 8 << 20;
 const MAX_FRAMES: usize = 64;
 /// `_URC_NO_REASON` and `_URC_END_OF_STACK`.
 const CONTINUE: c_int = 0;
@@ -16,6 +21,32 @@ unsafe extern "C" {
         walk: *mut c_void,
     ) -> c_int;
     fn _Unwind_GetIPInfo(context: *mut c_void, was_interrupted: *mut c_int) -> usize;
+}
+
+thread_local! {
+    static THREAD_STACK: OnceCell<Range<usize>> = const { OnceCell::new() };
+}
+
+/// Returns false for an address on any other stack, such as that of a coroutine.
+#[inline(always)]
+pub(super) fn is_on_thread_stack(address: usize) -> bool {
+    THREAD_STACK.with(|stack| stack.get_or_init(thread_stack).contains(&address))
+}
+
+/// Returns the addresses of the calling thread's stack, or an empty range if they are unknown.
+#[cold]
+fn thread_stack() -> Range<usize> {
+    let (mut attributes, mut start, mut bytes) =
+        (MaybeUninit::uninit(), std::ptr::null_mut::<c_void>(), 0usize);
+    // SAFETY: the attributes are read and destroyed only after the first call has initialized them.
+    unsafe {
+        if !cfg!(miri) && libc::pthread_getattr_np(libc::pthread_self(), attributes.as_mut_ptr()) == 0 {
+            libc::pthread_attr_getstack(attributes.as_ptr(), &mut start, &mut bytes);
+            libc::pthread_attr_destroy(attributes.as_mut_ptr());
+        }
+    }
+    let end = start.addr() + bytes;
+    end - bytes.min(MAX_STACK_BYTES)..end
 }
 
 /// The code address of a stack frame. `Display` writes the file and the address within that file, which is
