@@ -113,7 +113,9 @@ impl Cluster {
             // Ask one node in this order, so that the layout shows the result of a migration that has ended.
             let connection = cluster.connection(&source.address)?;
             let is_busy = is_migrating(connection)?;
-            cluster.layout = Layout::fetch(connection)?;
+            if !is_busy {
+                cluster.layout = Layout::fetch(connection)?;
+            }
             let target = cluster.layout.primary_of(target_id).cloned();
             let target = target.ok_or_else(|| format!("The shard of node {target_id} has no primary"))?;
             if slots.iter().all(|slot| target.has_slot(*slot)) {

@@ -6,11 +6,12 @@ mod procedures;
 
 use super::harness::{call, text};
 use crate::AIKV;
-use aikv_testkit::{Reply, ServerProcess, serial_guard, signal, wait_until};
+use aikv_testkit::{Reply, ServerProcess, TEST_TIMEOUT, serial_guard, signal, wait_until};
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 const GUIDE: &str = include_str!("../../../../docs/cluster.md");
 /// The guide uses the ports 7000 to 7009, and 9000 to 9009 for the dashboards. Single mode adds the service
@@ -96,7 +97,12 @@ impl Sandbox {
     /// after an error reply.
     fn run(&self, script: &str) -> String {
         let mut child = self.spawn(script);
-        wait_until(script, || child.try_wait().unwrap().is_some());
+        let started = Instant::now();
+        while child.try_wait().unwrap().is_none() {
+            // A procedure consists of several waits.
+            assert!(started.elapsed() < 4 * TEST_TIMEOUT, "timed out: {script}\n{}", self.output());
+            std::thread::sleep(Duration::from_millis(10));
+        }
         let output = self.output();
         let errors = ["ERR", "[ERR]", "CLUSTERDOWN", "TRYAGAIN", "MOVED", "LOADING"];
         let has_error = output.lines().any(|line| errors.iter().any(|code| line.starts_with(code)));
