@@ -104,7 +104,7 @@ _aikv() {
         --search-_print-profile-clock) words='yes no' ;;
         --search-_prioritize-intersect-union-children) words='yes no' ;;
         --search-_simulate-in-flex) words='yes no' ;;
-        *) words='--help --version --fix --truncate-to-timestamp
+        *) words='--help --version --fix --truncate-to-timestamp --rebalance --drain --dry-run
             --config
             --check-config
             --check-rdb
