@@ -61,6 +61,12 @@ struct Workload {
 }
 
 impl Workload {
+    fn new() -> Workload {
+        let mut run = Run::new(test_seed(), &[]);
+        run.inspector.reads_links = true;
+        Workload { run, dumps: Vec::new() }
+    }
+
     fn expand(&mut self, word: &str) -> Vec<u8> {
         let choices: Vec<&str> = word.split('|').collect();
         let choice = choices[self.run.generator.below(choices.len())];
@@ -106,8 +112,7 @@ impl Workload {
 }
 
 fn fuzz(default_rounds: u64) {
-    let mut workload = Workload { run: Run::new(test_seed(), &[]), dumps: Vec::new() };
-    workload.run.inspector.reads_links = true;
+    let mut workload = Workload::new();
     for _ in 0..rounds(default_rounds) {
         // The reloaded primary then continues beside a replica that has loaded nothing, and the reverse.
         for compare in [Run::compare_reloads, Run::compare_full_resync, Run::compare_promotion] {
@@ -130,8 +135,7 @@ fn rules_and_definitions_survive_long() {
 
 #[test]
 fn replacing_move_and_ambiguous_synonyms_survive() {
-    let mut workload = Workload { run: Run::new(test_seed(), &[]), dumps: Vec::new() };
-    workload.run.inspector.reads_links = true;
+    let mut workload = Workload::new();
     workload.send(
         "SELECT 1; TS.CREATE t:0; SELECT 0; TS.CREATE t:0; TS.CREATE t:1; \
          TS.CREATERULE t:0 t:1 AGGREGATION sum 10; MOVE t:0 1 REPLACE; MOVE t:1 1; \
@@ -139,4 +143,11 @@ fn replacing_move_and_ambiguous_synonyms_survive() {
     );
     workload.run.compare_replica("replication");
     workload.run.compare_reloads();
+}
+
+#[test]
+fn key_that_expires_in_a_reload_is_deleted_in_all_copies() {
+    let mut workload = Workload::new();
+    workload.send("DEBUG SET-ACTIVE-EXPIRE 0; SET k old PX 1; DEBUG SLEEP 0.003; DEBUG RELOAD; SETNX k new");
+    workload.run.compare_replica("replication");
 }

@@ -371,7 +371,9 @@ impl RdbVisitor for KeyspaceInserter<'_> {
     }
 
     fn on_entry(&mut self, mut entry: Entry, age: AccessInfo) -> Result<(), RejectReason> {
-        if entry.expiry().is_some_and(|at| at <= self.keyspace.expiry_cutoff_ms()) {
+        if entry.expiry().is_some_and(|at| self.keyspace.should_expire_now(at)) {
+            // During DEBUG RELOAD, the AOF and the replicas still have the key.
+            self.keyspace.changes.record_removal(self.stats.db, entry.key(), b"DEL");
             self.stats.loaded.expired += 1;
             if !self.stats.repl_position.replid.is_empty() {
                 self.stats.expired_keys.push((self.stats.db, entry.key().into()));
