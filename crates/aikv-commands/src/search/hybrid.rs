@@ -109,7 +109,6 @@ impl HybridCall {
     /// Returns the task that runs any pending queries in `candidates`, fuses the two rankings and writes the
     /// reply.
     pub(super) fn start(self, ctx: &mut Ctx<'_>, candidates: Candidates) -> CmdResult {
-        ctx.search.stats.queries += 1;
         let timeout_ms = self.request.timeout_ms(ctx.config);
         continue_with(HybridTask {
             call: self,
@@ -179,6 +178,9 @@ impl HybridTask {
     /// is written even if the pipeline has not finished.
     fn finish(&mut self, ctx: &mut Ctx<'_>, warnings: &[String]) -> Result<Progress, CmdError> {
         let HybridCall { id, clauses, request, plan, .. } = &self.call;
+        if self.page.is_none() {
+            request.record(ctx, *id);
+        }
         // The fusion cannot be interrupted, so charge for it in advance. The fusion empties `candidates`, so
         // later calls charge nothing here.
         ctx.budget.charge(self.candidates.rows.len() * FUSION_STEPS)?;

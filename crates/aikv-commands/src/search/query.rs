@@ -392,7 +392,10 @@ fn plan_columns<'a>(
         Content::Fields(fields) => {
             let mut fields: Vec<_> = fields.iter().collect();
             fields.cold_sort_by_key(|field| {
-                (!distances.contains(&field.name)).then(|| Some(&field.name) != sort_name)
+                (
+                    distances.iter().take_while(|name| **name != field.name).count(),
+                    Some(&field.name) != sort_name,
+                )
             });
             fields.iter().filter_map(|field| resolve(&field.source, &field.name)).collect()
         }

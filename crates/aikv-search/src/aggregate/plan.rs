@@ -194,17 +194,18 @@ impl Plan {
 
     /// Returns the properties of a result, in the order of the reply.
     pub fn cells<'a>(&'a self, row: &'a [Option<Value>]) -> Vec<Cell<'a>> {
-        let mut cells = Vec::new();
+        let (mut cells, mut other_fields) = (Vec::new(), Vec::new());
         for (column, value) in self.columns.list.iter().zip(row) {
             match (column.role, value) {
                 (Role::Returned, Some(value)) => cells.push(Cell { name: column.name.as_bytes(), value }),
                 (Role::AllFields, Some(Value::Map(entries))) => {
                     let entries = entries.iter().filter(|entry| !self.is_returned(&entry.name, row));
-                    cells.extend(entries.map(|entry| Cell { name: &entry.name, value: &entry.value }));
+                    other_fields.extend(entries.map(|entry| Cell { name: &entry.name, value: &entry.value }));
                 }
                 _ => {}
             }
         }
+        cells.append(&mut other_fields);
         cells
     }
 
