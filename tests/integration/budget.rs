@@ -230,6 +230,7 @@ fn work_limit_applies_without_a_memory_limit() {
         "JSON.SET k $ [«0,»2000null] ; JSON.GET k INDENT «x»60000",
         "ARSET k 1 «x»60000 ; ARGREP k - + GLOB *«x»25y",
         "TOPK.RESERVE k 1000000",
+        "EVAL for~i=1,9000~do~redis.call('ts.add','k',i,1)~end 0 ; TS.NRANGE 2000« k»2000 - + FILTER_BY_TS 0",
         "PFADD k 1 ; PFDEBUG TODENSE k ; PFCOUNT« k»100",
         "EVAL for~i=1,9000~do~redis.call('ts.add','k',i,1)~end 0 ; TS.RANGE k - + AGGREGATION twa,twa 1",
     ] {

@@ -15,6 +15,9 @@ pub struct SampleFilter {
     pub values: Option<RangeInclusive<f64>>,
 }
 
+/// Looking at the summary of a block costs about as much as decoding this many samples.
+const SAMPLES_PER_VISIT: usize = 8;
+
 static NO_FILTER: SampleFilter = SampleFilter { timestamps: None, values: None };
 
 impl SampleFilter {
@@ -32,10 +35,10 @@ impl SampleFilter {
         self.values
             .as_ref()
             .is_none_or(|values| *values.start() <= summary.max && summary.min <= *values.end())
-            && self
-                .timestamps
-                .as_ref()
-                .is_none_or(|all| all.iter().any(|timestamp| span.contains(*timestamp)))
+            && self.timestamps.as_ref().is_none_or(|all| {
+                all.get(all.partition_point(|timestamp| *timestamp < span.from))
+                    .is_some_and(|next| *next <= span.to)
+            })
     }
 }
 
@@ -126,7 +129,7 @@ impl<'a> Reader<'a> {
                 Some(_) => {}
                 None => samples.extend(self.samples.tail().iter().copied().chain(self.extra)),
             }
-            self.samples_read += 1 + samples.len();
+            self.samples_read += SAMPLES_PER_VISIT + samples.len();
             if self.filter.is_active() {
                 samples.retain(|sample| self.filter.accepts(sample));
             }
@@ -191,7 +194,7 @@ impl<'a> Reader<'a> {
         let is_inside = |block: &Block| can_skip_samples && wanted.intersection(block.span()) == block.span();
         for segment in self.segments(span) {
             if blocks.get(segment).is_some_and(|block| is_inside(block) && accumulator.try_add_block(block)) {
-                self.samples_read += 1;
+                self.samples_read += SAMPLES_PER_VISIT;
             } else {
                 accumulator.add_all(self.read(segment, span));
             }
