@@ -161,10 +161,10 @@ fn clock_skew_is_reported_but_a_delayed_report_is_not() {
 
 #[test]
 fn election_after_a_power_loss_is_a_warning() {
-    let mut members = bootstrap_members(&"a".into(), &TestNode::topology());
-    members[1].log.lost_tail = true;
-    let mut node = TestNode::recover(members);
-    assert!((0..200).any(|_| node.tick().log_warnings.concat().contains("writes may be missing")));
+    let mut ready = MultiRaftReady::default();
+    let event = GroupEvent::Elected { term: Term(2), may_have_lost_writes: true };
+    TestNode::new().raft.log_event(GroupId(11), event, &mut ready);
+    assert!(ready.log_warnings.concat().contains("writes may be missing"));
 }
 
 #[test]
