@@ -171,6 +171,12 @@ fn healthy_majority_serves_while_the_rest_stays_broken() {
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
 }
 
+/// With this seed, the topology drops a shard's last witness while all other candidates are marked as failed.
+#[test]
+fn witness_keeps_its_vote_until_it_has_a_successor() {
+    run_seeds(1, 1, |_| run(106));
+}
+
 /// Runs a scenario with three nodes in one shard. Node 0 is the primary, and has the key `old`.
 fn run_in_trio(seed: u64, scenario: fn() -> Result<(), String>) -> Result<SimStats, String> {
     run_in_world(seed, &layout(1, 3, true), &|config, size| {

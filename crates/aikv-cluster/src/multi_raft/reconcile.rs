@@ -127,7 +127,12 @@ impl MultiRaft {
         }
         for ShardGroup { shard_id, group } in self.groups.shards_mut() {
             if let Some(shard) = topology.shards.get(shard_id) {
-                group.set_desired_membership(desired_shard_membership(&topology, shard));
+                let mut desired = desired_shard_membership(&topology, shard);
+                // A late proposal of a former metadata leader can remove a witness that has no successor. The
+                // group keeps that voter, even while all nodes that could replace it are down.
+                desired.witness_pending |=
+                    group.conf_state().voters.len() > 1 && topology.lacks_witness(shard);
+                group.set_desired_membership(desired);
             }
         }
     }

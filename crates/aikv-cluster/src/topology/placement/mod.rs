@@ -105,6 +105,13 @@ impl Topology {
         first_missing(&WitnessPlanner::new(self).plan(shard), shard)
     }
 
+    /// Returns true if the shard has an even number of voters, and some node can become its witness now or
+    /// after returning from a failure.
+    pub(crate) fn lacks_witness(&self, shard: &Shard) -> bool {
+        (self.data_voters(shard).len() + shard.witnesses.len()).is_multiple_of(2)
+            && self.nodes.len() > shard.members.len() + shard.witnesses.len()
+    }
+
     /// Returns true if a node is unknown or marked as failed.
     fn is_failed(&self, node_id: &NodeId) -> bool {
         self.nodes.get(node_id).is_none_or(|node| node.failed)
