@@ -169,6 +169,9 @@ fn ask_redirects_to_current_primary_of_target_shard() {
 #[test]
 fn busy_script_reply_is_held_without_lease() {
     let mut server = node_with(Clock::real());
+    // A real promotion sets this policy, which the fixture skips.
+    server.repl_stream.set_quorum_required(true);
+    server.refresh_derived_state();
     server.config.busy_reply_threshold = 1;
     let index = server.connect();
     server.send(index, "EVAL \"for i = 1, 1000000 do end return 1\" 0");
