@@ -609,7 +609,7 @@ const RULE_PROFILES: &[(SafetyRule, FaultProfile)] = &[
 ];
 
 #[test]
-#[ignore = "searches hundreds of seeds"]
+#[ignore = "takes ten seconds"]
 fn every_rule_is_needed() {
     super::rule_tests::directed_scenarios_fail_only_without_their_rule();
     let max_seeds = env_or("AIKV_SEEDS", 2000);
