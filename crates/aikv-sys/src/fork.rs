@@ -41,7 +41,7 @@ pub fn in_child() -> bool {
 /// # Errors
 /// Fails if the kernel cannot create the process, for example for lack of memory.
 pub fn fork(child: impl FnOnce() -> i32) -> io::Result<Pid> {
-    // SAFETY: jemalloc and glibc make their locks usable in the child through `pthread_atfork`. Any other lock
+    // SAFETY: jemalloc and glibc make their locks usable in the child through `pthread_atfork`. Another lock
     // that was held stays held, so the data that it guards is unreachable. The child never returns, so no
     // borrow by another thread ends. The io_uring queues, the only writable shared memory, are not inherited.
     match unsafe { libc::fork() } {
