@@ -79,7 +79,7 @@ impl Sandbox {
             };
             format!("{}{}", (self.first_port + offset) / GUIDE_PORTS, &found[2])
         };
-        let script = regex::Regex::new(r"(700|638|900)(\d\b|\$)").unwrap().replace_all(script, move_port);
+        let script = regex::Regex::new(r"(700|\b638|\b900)(\d\b|\$)").unwrap().replace_all(script, move_port);
         let bin_dir = Path::new(AIKV).parent().unwrap().display();
         let path = format!("{bin_dir}:{}", std::env::var("PATH").unwrap());
         let output = std::fs::File::create(self.dir.path().join("output")).unwrap();
