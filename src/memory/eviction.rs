@@ -11,6 +11,8 @@ use aikv_sys::clock::Clock;
 
 /// Evictions between clock reads.
 const EVICTIONS_PER_TIME_CHECK: usize = 16;
+/// Used memory may grow by this fraction while eviction waits for the search indexes to free memory.
+const GROWTH_DIVISOR: usize = 8;
 
 /// Returns the longest time that one round of eviction may delay a command. `tenacity` is the value of
 /// `maxmemory-eviction-tenacity`. As in Redis, the time grows linearly up to a tenacity of 10 and by 15% per
@@ -67,6 +69,8 @@ pub struct EvictionState {
     exceeded_since_ns: Option<u64>,
     /// Total duration of completed periods above the limit.
     exceeded_us: u64,
+    /// The lowest counted memory at the start of a round, in the current period above the limit.
+    lowest_bytes: Option<usize>,
 }
 
 impl EvictionState {
@@ -135,8 +139,17 @@ impl EvictionState {
         result != EvictionResult::NothingLeft
     }
 
+    /// Returns the excess up to which this round waits for the search indexes. A sweep can take seconds, in
+    /// which writes would otherwise add any amount of data.
+    fn update_tolerated_excess(&mut self, excess_bytes: usize, config: &Config) -> usize {
+        let max_bytes = config.maxmemory as usize;
+        let lowest_bytes = self.lowest_bytes.unwrap_or(usize::MAX).min(max_bytes + excess_bytes);
+        self.lowest_bytes = Some(lowest_bytes);
+        (lowest_bytes + lowest_bytes / GROWTH_DIVISOR).saturating_sub(max_bytes)
+    }
+
     fn evict_by(
-        &self,
+        &mut self,
         scope: EvictionScope,
         order: EvictionOrder,
         keyspace: &mut Keyspace,
@@ -147,10 +160,14 @@ impl EvictionState {
         let samples = config.maxmemory_samples as usize;
         let time_limit_ns = eviction_time_limit_ns(config.maxmemory_eviction_tenacity);
         let (to_free, mut freed, mut evictions) = (self.excess_bytes(keyspace, config), 0, 0);
+        let tolerated_bytes = self.update_tolerated_excess(to_free, config);
         loop {
             // The indexes free the memory of an evicted key later and in steps. Without waiting for that,
             // eviction would take far too many keys.
-            let has_reclaimed = !search.is_empty() && search.reclaim(keyspace);
+            let has_reclaimed = !search.is_empty() && {
+                search.sync(keyspace);
+                self.excess_bytes(keyspace, config) <= tolerated_bytes && search.reclaim(keyspace)
+            };
             if freed >= to_free || self.excess_bytes(keyspace, config) == 0 {
                 return EvictionResult::WithinLimit;
             }
@@ -182,6 +199,7 @@ impl EvictionState {
     #[inline]
     fn mark_within_limit(&mut self, clock: &Clock) {
         self.evicting = false;
+        self.lowest_bytes = None;
         if let Some(since_ns) = self.exceeded_since_ns.take() {
             self.exceeded_us += (clock.mono_ns() - since_ns) / 1000;
         }

@@ -48,6 +48,20 @@ fn eviction_keeps_a_share_of_the_indexed_keys() {
 }
 
 #[test]
+fn eviction_keeps_up_with_writes_during_a_sweep() {
+    let server = start("--maxmemory-policy volatile-random --maxmemory-eviction-tenacity 0");
+    let mut client = server.connect();
+    let words: Vec<_> = (0..50_000).map(|n| n.to_string()).collect();
+    run(&mut client, &format!("FT.CREATE i SCHEMA t TEXT NOSTEM ; HSET k t {}", words.join(",")));
+    let limit = used_bytes(&mut client) + (4 << 20);
+    client.line(&format!("CONFIG SET maxmemory {limit}"));
+    let writes = (0..60).map(|key| format!("SETRANGE {key} 1000000 x\r\nEXPIRE {key} 1000\r\n"));
+    client.send_raw(format!("DEL k\r\n{}DBSIZE\r\n", writes.collect::<Vec<_>>().concat()).as_bytes());
+    let replies: Vec<_> = (0..122).map(|_| client.read().unwrap()).collect();
+    assert!(matches!(replies.last(), Some(Reply::Int(1..30))), "{:?}", replies.last());
+}
+
+#[test]
 fn indexing_pauses_above_maxmemory_on_every_path_and_resumes() {
     let (dir, metrics_port) = (tempfile::tempdir().unwrap(), free_port());
     let start_primary =
