@@ -102,8 +102,17 @@ fn write_defers_indexing_beyond_its_share_and_queries_wait() {
     }
     session.call(&format!("HSET k t {}", "x".repeat(1 << 20)));
     session.expect("INFO search", "search_number_of_unavailable_indexes:2");
+    session.expect("INFO indexes", "indexed=0.990,available=0");
     assert_eq!(session.call(COUNT), "*1 :1");
     session.call("DEL k");
+    session.expect("INFO search", "search_number_of_unavailable_indexes:0");
+}
+
+#[test]
+fn large_transaction_indexes_its_own_writes() {
+    let mut session = Session::new(&[&format!("FT.CREATE i SCHEMA {}", sort_keys(80)), "MULTI"]);
+    (0..12).for_each(|key| _ = session.call(&format!("HSET {key} t {}", "x".repeat(100_000))));
+    session.call("EXEC");
     session.expect("INFO search", "search_number_of_unavailable_indexes:0");
 }
 

@@ -216,5 +216,8 @@ fn exec(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     ctx.client.reply.array(multi.queue.len());
     ctx.server.budget.begin_transaction(multi.queue.used_bytes());
+    if !ctx.server.is_loading() {
+        ctx.server.search.begin_transaction(multi.queue.used_bytes());
+    }
     Ok(ctx.server.exec_queue(ctx.client, multi.queue))
 }

@@ -132,7 +132,8 @@ impl Backlog {
 
     pub(super) fn scan_fraction(&self) -> f64 {
         let fraction = |scan: &KeyScan| (scan.visited_keys as f64 / scan.total_keys.max(1) as f64).min(0.99);
-        self.scan.as_ref().map_or(1.0, fraction)
+        // Clients poll for 1 to learn that all their writes are indexed.
+        self.scan.as_ref().map_or(if self.written.is_empty() { 1.0 } else { 0.99 }, fraction)
     }
 
     /// Returns the next key that may have been deleted.

@@ -31,6 +31,8 @@ use std::rc::Rc;
 /// changed key.
 const UNIT_WORK: usize = 20_000_000;
 const UNIT_WORK_PER_KEY: usize = 300;
+/// The indexing work for each byte of a large transaction. Ordinary text and vectors need about half of it.
+const UNIT_WORK_PER_QUEUED_BYTE: usize = 48;
 /// Beyond this size of all backlogs, an index that cannot apply a change scans all keys again.
 const MAX_BACKLOG_BYTES: usize = 32 << 20;
 /// Beyond this size of the deferred changes, all indexes do so. Even finding the indexes of each key could
@@ -381,6 +383,12 @@ impl Catalog {
     /// Gives the next execution unit its amount of indexing work.
     pub fn renew_unit_work(&mut self) {
         self.unit_work.reset_steps(UNIT_WORK);
+    }
+
+    /// Lets a large transaction index its own writes. A bulk load would otherwise fill the backlogs faster
+    /// than they drain, and queries would wait until the load has ended.
+    pub fn begin_transaction(&mut self, queued_bytes: usize) {
+        self.unit_work.reset_steps(UNIT_WORK.max(queued_bytes * UNIT_WORK_PER_QUEUED_BYTE));
     }
 
     /// Returns true if the current execution unit has used up its indexing work.
