@@ -55,10 +55,10 @@ fn eviction_keeps_up_with_writes_during_a_sweep() {
     run(&mut client, &format!("FT.CREATE i SCHEMA t TEXT NOSTEM ; HSET k t {}", words.join(",")));
     let limit = used_bytes(&mut client) + (4 << 20);
     client.line(&format!("CONFIG SET maxmemory {limit}"));
-    let writes = (0..60).map(|key| format!("SETRANGE {key} 1000000 x\r\nEXPIRE {key} 1000\r\n"));
-    client.send_raw(format!("DEL k\r\n{}DBSIZE\r\n", writes.collect::<Vec<_>>().concat()).as_bytes());
-    let replies: Vec<_> = (0..122).map(|_| client.read().unwrap()).collect();
-    assert!(matches!(replies.last(), Some(Reply::Int(1..30))), "{:?}", replies.last());
+    let writes = (0..40).map(|key| format!("SETRANGE {key} 1000000 x\r\nEXPIRE {key} 1000\r\nDBSIZE\r\n"));
+    client.send_raw(format!("DEL k\r\n{}", writes.collect::<Vec<_>>().concat()).as_bytes());
+    let replies: Vec<_> = (0..=3 * 40).map(|_| client.read().unwrap()).collect();
+    assert!(replies.iter().step_by(3).all(|keys| matches!(keys, Reply::Int(..20))), "{replies:?}");
 }
 
 #[test]
