@@ -178,6 +178,9 @@ impl Cluster {
     pub(crate) fn cluster_health_cron(&mut self, ctx: &mut ClusterCtx<'_>) {
         let (failure, is_loading) = (self.cluster_failure(ctx.config), ctx.lifecycle.is_loading());
         let Some(node) = &mut self.node else { return };
+        if node.has_applied_log() && !is_loading {
+            ctx.search.maybe_end_catch_up();
+        }
         node.raft_status.repl_offset.store(ctx.repl_stream.end_offset().0, Ordering::Relaxed);
         node.raft_status.is_loading.store(is_loading, Ordering::Relaxed);
         node.raft_status.vitals.set_disk_reserve(ctx.config.cluster_disk_reserve);

@@ -103,11 +103,19 @@ impl ClusterState {
         }
     }
 
+    /// Returns true on a primary, and on a follower that keeps up with its leader.
+    pub(super) fn has_applied_log(&self) -> bool {
+        // `has_caught_up` is true for a leader as soon as it is elected. However, a new leader may not have
+        // applied its whole log yet, so a leader counts as caught up only once it has become primary.
+        let is_follower = || self.raft_status.leader_id() != Some(self.shard.member_id());
+        self.is_primary() || (self.has_caught_up() && is_follower())
+    }
+
     /// Returns false on a replica whose data may be outdated or uncommitted. A primary holds its output
     /// instead.
     pub(crate) fn can_serve_sync(&self) -> bool {
         self.is_primary()
-            || (self.has_caught_up() && !self.is_stale() && !self.shard.has_uncommitted_writes())
+            || (self.has_applied_log() && !self.is_stale() && !self.shard.has_uncommitted_writes())
     }
 
     /// Publishes the size of the latest snapshot, from which the Raft thread derives the snapshot interval.

@@ -95,13 +95,7 @@ impl ClusterState {
 
     /// Returns true if this node has applied the changes that its cluster committed before the node started.
     pub(crate) fn has_applied_acl_changes(&self, lifecycle: &Lifecycle) -> bool {
-        if !self.is_in_data_shard() {
-            return false;
-        }
-        // `has_caught_up` is true for a leader as soon as it is elected. However, a new leader may not have
-        // applied its whole log yet, so a leader counts as caught up only once it has become primary.
-        let is_follower = || self.raft_status.leader_id() != Some(self.shard.member_id());
-        self.is_primary() || (self.has_caught_up() && is_follower() && !lifecycle.is_loading())
+        self.is_in_data_shard() && self.has_applied_log() && (self.is_primary() || !lifecycle.is_loading())
     }
 
     /// Returns true if this node is the primary of the shard that holds the data of a single-mode cluster.

@@ -184,6 +184,7 @@ impl Server {
 
     fn load_raft_snapshot(&mut self, snapshot: &GroupSnapshot) {
         self.empty_for_full_resync();
+        self.search.begin_catch_up();
         self.cluster.expect_node().shard.record_applied(snapshot.last_included.index);
         if snapshot.data.is_empty() {
             self.restore_replicated_users(ReplicatedUsers::default());

@@ -203,7 +203,7 @@ pub struct SharedRaftStatus {
     /// This node is a voter in its shard.
     pub is_voter: AtomicBool,
     /// Member ID of the shard's leader, or 0 if no leader is in contact.
-    pub(super) leader_id: AtomicU64,
+    pub leader_id: AtomicU64,
     /// This node has been out of contact with all other nodes for an election timeout, so the others may have
     /// elected a new primary.
     pub is_partitioned: AtomicBool,

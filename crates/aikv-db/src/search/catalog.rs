@@ -120,6 +120,8 @@ pub struct Catalog {
     deferred_bytes: usize,
     throttle: Throttle,
     logged_pause: Option<Pause>,
+    /// A scan for this reason or a later one keeps the server from being ready.
+    unready_from: ScanReason,
     /// Counters that the query commands update.
     pub stats: CatalogStats,
     /// The open cursors of all indexes.
@@ -145,6 +147,7 @@ impl Default for Catalog {
             deferred_bytes: 0,
             throttle: Throttle::UNLIMITED,
             logged_pause: None,
+            unready_from: ScanReason::Loaded,
             stats: CatalogStats::default(),
             cursors: Cursors::default(),
             dictionaries: Dictionaries::default(),
@@ -225,13 +228,28 @@ impl Catalog {
     /// operator must be able to reach the server.
     pub fn unready_reason(&self) -> Option<&'static str> {
         match self.pause() {
-            None if self.iter().any(|entry| entry.backlog.scan_reason() == Some(ScanReason::Loaded)) => {
-                Some("building the search indexes")
-            }
+            None if self.has_unready_scan() => Some("building the search indexes"),
             Some(Pause::OutOfMemory) if !self.iter().all(CatalogEntry::can_answer) => {
                 Some("a search index needs more memory than maxmemory allows")
             }
             _ => None,
+        }
+    }
+
+    fn has_unready_scan(&self) -> bool {
+        self.iter().any(|entry| entry.backlog.scan_reason() >= Some(self.unready_from))
+    }
+
+    /// Makes new indexes count as loaded in [`Catalog::unready_reason`]. A cluster node that catches up
+    /// creates existing indexes again, from its Raft log or the topology.
+    pub fn begin_catch_up(&mut self) {
+        self.unready_from = ScanReason::Incomplete;
+    }
+
+    /// Ends the effect of [`Catalog::begin_catch_up`], unless a scan is still running.
+    pub fn maybe_end_catch_up(&mut self) {
+        if self.unready_from != ScanReason::Loaded && !self.has_unready_scan() {
+            self.unready_from = ScanReason::Loaded;
         }
     }
 

@@ -347,6 +347,10 @@ fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cache = &mut ctx.server.scripting.scripts.cache;
+    if ctx.server.lifecycle.is_applying() {
+        // The primary has accepted the script. The next scripting command sets the limit again.
+        cache.set_limit(0);
+    }
     let id = cache.load(ctx.args.get(2))?;
     ctx.client.reply.bulk(&cache.get(id).sha);
     propagate_in_cluster(ctx);

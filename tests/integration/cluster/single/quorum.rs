@@ -6,7 +6,7 @@ use aikv::testing::server::cluster::NodeBootstrap;
 use aikv::testing::server::command_table;
 use aikv::testing::{TestServer, config_with};
 use aikv_clients::client::{CloseMode, ConnInfo};
-use aikv_cluster::ids::{ProtocolVersion, Term};
+use aikv_cluster::ids::{LogIndex, ProtocolVersion, Term};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::ApplyTask;
@@ -70,6 +70,21 @@ impl Leader {
     fn apply(&mut self, task: ApplyTask) {
         let member_id = self.server.cluster.node().expect("a node").shard.member_id();
         self.server.handle_cluster_event(ClusterEvent::ApplyTask { member_id, task });
+    }
+
+    /// Steps down, and rebuilds the data from a log with these commands, as after a restart.
+    fn replay(&mut self, lines: &[&str]) {
+        self.apply(ApplyTask::StepDown(TERM));
+        self.apply(ApplyTask::LoadSnapshot(Arc::default()));
+        self.apply_entries(lines);
+        self.server.cluster.node().expect("a node").raft_status.has_caught_up.store(true, Ordering::Relaxed);
+    }
+
+    fn apply_entries(&mut self, lines: &[&str]) {
+        let encode =
+            |line: &&str| encode_request(&line.split(' ').map(Vec::from).collect::<Request>()).into();
+        let payloads = lines.iter().map(encode).collect();
+        self.apply(ApplyTask::Apply { payloads, last_index: LogIndex::default() });
     }
 
     fn set_lease_expiry(&self, us: u64) {
@@ -296,6 +311,40 @@ fn loaded_scripts_and_all_script_writes_enter_the_log() {
             leader.commit();
         }
     }
+}
+
+#[test]
+fn follower_loads_scripts_beyond_its_lua_memory_limit() {
+    let mut node = Leader::new("single");
+    node.server.config.lua_memory_limit = 100_000;
+    node.replay(&[&format!("SCRIPT LOAD return'{}'", "x".repeat(200_000))]);
+    let client = node.server.connect();
+    assert!(node.server.request(client, "INFO memory").contains("number_of_cached_scripts:1"));
+    let reply = node.server.request(client, &format!("SCRIPT LOAD return({})", "1".repeat(50_000)));
+    assert!(reply.contains("memory"), "{reply}");
+}
+
+#[test]
+fn elected_leader_refuses_sync_until_it_has_applied_its_log() {
+    for mut leader in leaders() {
+        leader.replay(&["SET key outdated"]);
+        let node = leader.server.cluster.node().expect("a node");
+        node.raft_status.leader_id.store(node.shard.member_id().0, Ordering::Relaxed);
+        let backup = leader.server.connect();
+        assert!(leader.server.request(backup, "SYNC").starts_with("-NOMASTERLINK"));
+    }
+}
+
+#[test]
+fn replayed_index_makes_a_node_unready_but_a_new_index_does_not() {
+    let mut node = Leader::new("single");
+    node.replay(&["HSET key t word", "FT.CREATE replayed SCHEMA t TEXT"]);
+    assert!(node.server.search.unready_reason().is_some());
+    (0..20).for_each(|_| node.wait_ms(100));
+    node.server.run_cron();
+    node.apply_entries(&["FT.CREATE new SCHEMA t TEXT"]);
+    assert_eq!(node.server.search.iter().filter(|index| index.is_building()).count(), 1);
+    assert_eq!(node.server.search.unready_reason(), None);
 }
 
 #[test]
