@@ -20,7 +20,8 @@ pub const IS_INSTRUMENTED: bool = cfg!(any(miri, feature = "sanitizer"));
 
 /// The allocator for all other binaries, including tests.
 #[cfg_attr(not(any(miri, feature = "sanitizer")), global_allocator)]
-static _GLOBAL: Jemalloc = Jemalloc;
+#[cfg_attr(any(miri, feature = "sanitizer"), expect(dead_code))]
+static GLOBAL: Jemalloc = Jemalloc;
 
 /// jemalloc built with 8-byte size classes (`JEMALLOC_SYS_WITH_LG_QUANTUM=3` in `.cargo/config.toml`). The
 /// usual Rust wrapper for jemalloc assumes 16-byte classes and would return misaligned blocks. `Jemalloc`

@@ -39,7 +39,9 @@ mod tests {
     #[test]
     #[ignore = "has a planted bug, which make sanitize must detect"]
     fn use_after_free() {
-        let address = black_box(vec![1u8; 24]).as_mut_ptr().wrapping_add(1);
+        let block = black_box(vec![1u8; 24]);
+        let address = block.as_ptr();
+        drop(block);
         // SAFETY: none. The sanitizer ends the process before the read.
         black_box(unsafe { black_box(address).read() });
     }
