@@ -314,3 +314,16 @@ fn new_data_needs_a_majority_with_disk_space() {
         })
     });
 }
+
+#[test]
+fn primary_that_needs_a_stalled_disk_yields_to_a_healthy_majority() {
+    run_seeds(1, 100, |seed| {
+        run_in_world(seed, &layout(1, 5, true), &|config, size| {
+            start_cluster(seed, config, size)?;
+            begin_outage(1, Outage::FullDisk);
+            world(|world| world.network.cut_links.extend([(0, 3), (3, 0), (0, 4), (4, 0)]));
+            send_command(0, &["SET", "pending", "1"]);
+            expect_write_within(2 * LONG_MS, &[2, 3, 4])
+        })
+    });
+}
