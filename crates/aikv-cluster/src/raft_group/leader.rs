@@ -160,9 +160,13 @@ impl RaftGroup {
     }
 
     /// Returns true if a quorum responded within the election timeout (Raft dissertation, section 6.2).
-    /// Members with stalled disks count, so that reads continue.
+    /// Members with stalled disks count, so that reads continue, unless the remaining voters could elect
+    /// another leader.
     fn has_quorum(&self) -> bool {
-        self.is_quorum(|id| id == self.id || self.can_store_entries(id) || self.has_stalled_disk(id))
+        let is_working = |id| id == self.id || self.can_store_entries(id);
+        let is_replaceable = || self.is_quorum(|id| id != self.id && !self.has_stalled_disk(id));
+        self.is_quorum(is_working)
+            || (self.is_quorum(|id| is_working(id) || self.has_stalled_disk(id)) && !is_replaceable())
     }
 
     /// Returns true if the other reachable voters could elect a leader without this member's vote.
