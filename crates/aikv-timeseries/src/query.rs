@@ -15,6 +15,8 @@ pub const STEPS_PER_SAMPLE: usize = 3;
 /// The memory that one cell takes in the result and in the reply.
 const REPLY_BYTES_PER_CELL: usize = 24;
 const DECODED_SAMPLES_PER_STEP: usize = 4;
+/// The budget steps for finding a timestamp in a long series.
+const STEPS_PER_SEARCH: usize = 12;
 
 /// Which point of a bucket is used as the timestamp of the bucket's row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,6 +163,10 @@ impl RangeQuery {
         budget: &Budget,
     ) -> Result<(), Exceeded> {
         let (mut rows, is_forward) = (0, self.direction == Direction::Forward);
+        // Each further aggregator searches for the bucket again, and TWA also searches for both neighbors.
+        let averages = aggregation.aggregators.iter().filter(|it| **it == Aggregator::Twa).count();
+        let searches = self.width() - 1 + 2 * averages;
+        let row_steps = (1 + self.width()) * STEPS_PER_CELL + searches * STEPS_PER_SEARCH;
         while rows < self.max_rows && rest.from <= rest.to {
             let next = if aggregation.reports_empty {
                 Some(if is_forward { rest.from } else { rest.to })
@@ -168,7 +174,7 @@ impl RangeQuery {
                 reader.find(rest, self.direction, |_| true).map(|sample| sample.timestamp)
             };
             let Some(bucket) = next.map(|timestamp| aggregation.buckets.containing(timestamp)) else { break };
-            budget.charge((1 + self.width()) * STEPS_PER_CELL)?;
+            budget.charge(row_steps)?;
             rows += usize::from(self.push_bucket(aggregation, reader, bucket, out));
             match bucket.from.checked_sub(1) {
                 _ if is_forward => rest.from = bucket.to + 1,

@@ -17,8 +17,9 @@ use crate::world::outages::{DISK_BYTES, Outage};
 use crate::world::{SimEvent, SimStats, World, step_until, world};
 use crate::{env_or, run_seeds};
 use aikv_cluster::linearizability::{Op, Reply};
+use aikv_sys::clock::boot_time_us;
 use aikv_sys::util::rng::test_size;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The time in which every key must be written and read. Includes the timeouts of clients that try broken
 /// nodes.
@@ -157,9 +158,9 @@ fn start_cluster(seed: u64, config: &ScenarioConfig, size: usize) -> Result<(), 
 fn healthy_majority_serves_while_the_rest_stays_broken() {
     aikv_collections::hash::seed_hashes(7);
     let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, 14)));
-    let end = Instant::now() + Duration::from_secs(60 * env_or("AIKV_MINUTES", 0));
+    let end_us = boot_time_us() + 60_000_000 * env_or("AIKV_MINUTES", 0);
     let mut failed = Vec::new();
-    for seed in (first..).take_while(|seed| *seed < first + count || Instant::now() < end) {
+    for seed in (first..).take_while(|seed| *seed < first + count || boot_time_us() < end_us) {
         if let Err(error) = std::panic::catch_unwind(|| run(seed)).unwrap_or(Err("a panic".to_owned())) {
             println!("AIKV_SEED={seed}: {error}");
             failed.push(seed);

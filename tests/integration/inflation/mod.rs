@@ -16,7 +16,6 @@ use requests::{Request, inflate};
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 #[derive(Clone, Copy)]
@@ -198,19 +197,11 @@ fn longest_stalls() {
         patience: Duration::from_millis(setting("AIKV_PATIENCE_MS", "200").parse().unwrap()),
     };
     let (names, program) = (setting("AIKV_DATASETS", inputs::BENCHMARKED), setting("AIKV_PROGRAM", AIKV));
-    let queue = Mutex::new(names.split_whitespace());
-    let run_next = || {
-        let (name, started) = (queue.lock().unwrap().next()?, Instant::now());
-        let measurements =
-            run_dataset(&program, DATASETS.iter().find(|it| it.name == name).expect(name), scale);
-        println!("{name}: {:.1?}", started.elapsed());
-        Some(measurements)
-    };
-    // Two datasets run at a time.
-    let mut all: Vec<_> = std::thread::scope(|scope| {
-        let workers = [(); 2].map(|()| scope.spawn(|| std::iter::from_fn(run_next).collect::<Vec<_>>()));
-        workers.into_iter().flat_map(|worker| worker.join().unwrap()).flatten().collect()
-    });
+    let mut all = Vec::new();
+    for name in names.split_whitespace() {
+        println!("{name}");
+        all.extend(run_dataset(&program, DATASETS.iter().find(|it| it.name == name).expect(name), scale));
+    }
     let abandoned = all.iter().filter(|it| it.reply.is_none()).count();
     println!("{} requests, of which {abandoned} were abandoned. Longest stall of each command:", all.len());
     all.sort_by_key(|it| std::cmp::Reverse(it.stall));

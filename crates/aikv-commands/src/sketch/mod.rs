@@ -42,8 +42,10 @@ const fn fast(spec: Spec) -> Spec {
 /// bucket or counter. With ordinary sketch parameters, an item needs fewer probes than this, so a command is
 /// not charged for probes however many items it has.
 const FREE_PROBES: usize = 64;
-/// Number of bytes of an item that can be hashed in the time of one probe.
-const BYTES_PER_PROBE: usize = 64;
+/// In a large sketch, each probe misses the CPU cache.
+const STEPS_PER_PROBE: usize = 3;
+/// Number of bytes of an item that can be hashed in one step.
+const HASHED_BYTES_PER_STEP: usize = 64;
 /// Under `noeviction`, a request that allocates at least this much must fit in the memory that is still free
 /// below `maxmemory`. A smaller request may push used memory above `maxmemory`, as other commands can.
 const LARGE_REQUEST_BYTES: usize = 1 << 20;
@@ -53,7 +55,7 @@ const LARGE_REQUEST_BYTES: usize = 1 << 20;
 fn charge_item(budget: &Budget, item: &[u8], probes: usize) -> Result<(), Exceeded> {
     match probes.saturating_sub(FREE_PROBES) {
         0 => Ok(()),
-        excess => budget.charge(excess.saturating_mul(1 + item.len() / BYTES_PER_PROBE)),
+        excess => budget.charge(excess.saturating_mul(STEPS_PER_PROBE + item.len() / HASHED_BYTES_PER_STEP)),
     }
 }
 

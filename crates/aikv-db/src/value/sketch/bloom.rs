@@ -395,7 +395,9 @@ impl Filter for BloomFilter {
     /// Counts only about a quarter of the hashes of each sub-filter, because a lookup stops at the first
     /// clear bit.
     fn probes(&self) -> usize {
-        self.sub_filters.iter().map(|sub_filter| 1 + sub_filter.shape.hashes as usize / 4).sum()
+        // A lookup leaves most sub-filters early, but an insertion sets all bits in the last one.
+        let hashes = self.sub_filters.iter().map(|sub_filter| sub_filter.shape.hashes as usize);
+        hashes.clone().next_back().unwrap_or(0).max(hashes.map(|count| 1 + count / 4).sum())
     }
 
     fn header(&self) -> Vec<u8> {
