@@ -145,7 +145,8 @@ pub(super) fn vrandmember(ctx: &mut Ctx<'_>) -> CmdResult {
                 if ctx.reply.is_full() {
                     break;
                 }
-                ctx.budget.charge(PICK_STEPS)?;
+                // Reading the name of a random element misses the CPU cache several times.
+                ctx.budget.charge(3 * PICK_STEPS)?;
                 ctx.reply.bulk(set.name(pick(set)));
             }
         }
