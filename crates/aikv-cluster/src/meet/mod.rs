@@ -121,7 +121,7 @@ impl Introduction {
         if mine.shares_node_with(theirs) {
             // Both nodes come from the same cluster, and have different versions of its topology.
             let is_forgotten = |id: &&NodeId| mine.forgotten.contains(id) || theirs.forgotten.contains(id);
-            let is_merging = mine.merging_into.is_some() || theirs.merging_into.is_some();
+            let is_merging = self.is_joining(other) || other.is_joining(self);
             return match [&self.node_id, &other.node_id].into_iter().find(is_forgotten) {
                 Some(node_id) if !is_merging => {
                     Err(MeetError::rejected(&TopologyError::NodeForgotten(node_id.clone())))
@@ -136,6 +136,13 @@ impl Introduction {
         other.check_no_running_twin(self)?;
         mine.check_merge(theirs).map_err(|error| MeetError::rejected(&error))?;
         Ok(if mine.merge_rank() < theirs.merge_rank() { MeetStep::StartMerge } else { MeetStep::Wait })
+    }
+
+    /// Returns true during a merge, even if this introduction predates the merge and only `other` shows it.
+    fn is_joining(&self, other: &Introduction) -> bool {
+        let entry = other.topology.nodes.get(&self.node_id);
+        self.topology.merging_into.is_some()
+            || entry.is_some_and(|node| node.joined_version > self.topology.version)
     }
 
     /// Checks that this node's cluster can start a merge now.

@@ -195,6 +195,7 @@ impl Topology {
 mod tests {
     use super::*;
     use crate::ids::{ShardId, SlotRange};
+    use crate::meet::{Introduction, MeetStep};
     use crate::topology::{JoiningNode, TopologyChange};
 
     fn single(name: &str, n: u64, slots: &[SlotRange]) -> Topology {
@@ -268,5 +269,25 @@ mod tests {
         assert_eq!(target.shards.keys().copied().collect::<Vec<_>>(), [20, 50].map(ShardId::new));
         assert_eq!((target.owner_of(0), target.owner_of(9)), (None, Some(ShardId::new(50))));
         assert!(target.forgotten.is_empty());
+    }
+
+    #[test]
+    fn meet_ignores_a_removal_from_before_the_merge() {
+        let introduce = |name: &str, topology: &Topology| Introduction {
+            node_id: name.into(),
+            topology: topology.clone(),
+            has_quorum: true,
+            running_nodes: Vec::new(),
+            receiver_host: String::new(),
+        };
+        let (mut source, mut target) = (single("a", 1, &[]), single("b", 2, &[]));
+        source.forgotten.extend([NodeId::from("b")]);
+        let outdated = introduce("a", &source);
+        merge(7, &mut source, &mut target);
+        let merged = introduce("b", &target);
+        assert_eq!(
+            [outdated.next_step(&merged).ok(), merged.next_step(&outdated).ok()],
+            [Some(MeetStep::Wait); 2]
+        );
     }
 }
