@@ -153,6 +153,7 @@ fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.array(commands.len());
     for command in commands {
         match command {
+            _ if reply.is_full() => break,
             Some(command) => write_info(reply, command),
             None => reply.null(),
         }
@@ -255,6 +256,9 @@ fn docs(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let reply = &mut ctx.client.reply;
     reply.map(commands.len());
     for command in commands {
+        if reply.is_full() {
+            break;
+        }
         reply.bulk_str(command.spec.name);
         write_docs(reply, command);
     }
