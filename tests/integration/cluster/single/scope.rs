@@ -46,7 +46,14 @@ fn options_and_scripts_survive_a_failover_and_a_restart() {
     service.cluster.nodes[leader].kill();
     service.restart(leader, &["--requirepass", "configured"]);
     let node = &service.cluster.nodes[leader];
-    wait_until("the warning", || node.log().contains("user 'default' overrides"));
+    // The node may have been killed before it stored the change, which it then gets from the log.
+    wait_until("the replicated password", || node.connect().line("AUTH replicated") == ok());
+    wait_until("the warning", || {
+        node.log()
+            .rsplit("AiKv is starting")
+            .next()
+            .is_some_and(|log| log.contains("user 'default' overrides"))
+    });
     let mut operator = node.connect();
     assert_eq!(operator.line("AUTH replicated"), ok());
     let shown = option(&mut operator, "requirepass");
