@@ -27,7 +27,7 @@ struct Scale {
     /// `request-work-limit`.
     work_limit: usize,
     /// A request that is still running in time slices is abandoned after this time.
-    patience: Duration,
+    abandon_after: Duration,
 }
 
 struct Measurement {
@@ -107,7 +107,7 @@ impl Target {
         let mut is_last = false;
         while reply.is_none() && !is_last {
             let polled = Instant::now();
-            is_last = started.elapsed() > self.scale.patience;
+            is_last = started.elapsed() > self.scale.abandon_after;
             match stream.read(&mut start_of_reply) {
                 Ok(len) => reply = Some(start_of_reply[..len].escape_ascii().to_string()),
                 Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock, "{description}"),
@@ -162,7 +162,7 @@ fn no_command_allocates_much_more_than_its_budget() {
         data_bytes: size * 24_000,
         memory_limit: size * 400_000,
         work_limit: size * 100_000,
-        patience: TEST_TIMEOUT,
+        abandon_after: TEST_TIMEOUT,
     };
     let all: Vec<_> = DATASETS.iter().flat_map(|dataset| run_dataset(AIKV, dataset, scale)).collect();
     // A buffer exists twice while it grows, and a result is copied into the reply.
@@ -183,7 +183,7 @@ fn no_command_allocates_much_more_than_its_budget() {
 }
 
 /// `AIKV_PROGRAM` selects the server, and `AIKV_DATASETS` the datasets by name. `AIKV_PERCENT` scales all
-/// sizes and the work limit. `AIKV_PATIENCE_MS` sets how long a request may run in time slices.
+/// sizes and the work limit. `AIKV_ABANDON_MS` sets how long a request may run in time slices.
 #[test]
 #[ignore = "measures event-loop stalls; run with make bench-stalls"]
 fn longest_stalls() {
@@ -194,7 +194,7 @@ fn longest_stalls() {
         data_bytes: percent * 1_000_000,
         memory_limit: 0,
         work_limit: percent * aikv_config::Config::default().request_work_limit as usize / 100,
-        patience: Duration::from_millis(setting("AIKV_PATIENCE_MS", "200").parse().unwrap()),
+        abandon_after: Duration::from_millis(setting("AIKV_ABANDON_MS", "200").parse().unwrap()),
     };
     let (names, program) = (setting("AIKV_DATASETS", inputs::BENCHMARKED), setting("AIKV_PROGRAM", AIKV));
     let mut all = Vec::new();
