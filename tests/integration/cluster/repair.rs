@@ -268,7 +268,8 @@ fn stray_keys_are_reported() {
     test.cluster.restart_with(1, &["--metrics-port", &metrics_port.to_string()]);
     test.wait_for_agreement(3);
     test.break_slot(&[Importing(1), Migrating(1), to_1(4)]);
-    test.break_slot(&[Importing(1), to_1(3), Stable(1)]);
+    // The keys must become stray together, because the warning is not repeated for the same slots.
+    test.break_slot(&[Importing(1), Migrating(1), to_1(3), Stable(1)]);
     assert!(text(test.cluster.run(1, "CLUSTER INFO")).contains("cluster_stray_keys:3\r"));
     wait_until("the warning", || test.cluster.nodes[1].log().contains("has 3 keys in 1 slots"));
     wait_until("the metric", || {
