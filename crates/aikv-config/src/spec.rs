@@ -28,7 +28,7 @@ pub(crate) const VOLATILE: OptionFlags = 64;
 /// in AiKv have this flag, so that those tools work.
 pub(crate) const ALLOW_SAME_VALUE: OptionFlags = 128;
 
-/// What an option or an administrative command concerns. The scope decides how the service port of
+/// The reach of an option or an administrative command. The scope decides how the service port of
 /// `cluster-mode single` treats a request. A node's own port accepts every scope.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scope {

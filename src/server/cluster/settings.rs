@@ -1,4 +1,4 @@
-//! What happens to a server's settings at a failover: cluster-wide options and loaded scripts carry over, and
+//! A server's settings at a failover: cluster-wide options and loaded scripts carry over, and
 //! temporary modes end.
 
 use crate::cluster::data_files::{OPTIONS_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields};

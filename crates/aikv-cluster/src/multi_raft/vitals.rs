@@ -45,7 +45,7 @@ impl Vitals {
     }
 }
 
-/// What the Raft thread remembers between two checks.
+/// The state that the Raft thread keeps between two checks.
 #[derive(Default)]
 pub(super) struct VitalsState {
     checked_us: u64,

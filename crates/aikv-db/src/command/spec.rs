@@ -16,7 +16,7 @@ pub struct Spec {
     pub arity: i32,
     /// The properties by which the server decides how to admit and run the command.
     pub flags: Flags,
-    /// What the command concerns. The command table requires a scope for the category `@admin`.
+    /// The reach of the command. The command table requires a scope for the category `@admin`.
     pub scope: Option<Scope>,
     /// ACL categories in addition to those implied by the flags.
     pub acl: Acl,

@@ -1,4 +1,4 @@
-//! What a leader sends while it has no quorum, in both cluster modes. The tests take the place of the Raft
+//! The output of a leader without a quorum, in both cluster modes. The tests take the place of the Raft
 //! thread, so they decide when the lease ends and when writes commit.
 
 use crate::fuzz_persistence::generator::{Generator, Request, Timeouts};
