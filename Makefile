@@ -10,7 +10,7 @@
 # make check-packaging
 #                 Check the compose files, the Helm chart, the Grafana dashboard and the alert rules. Needs
 #                 python3, and uses docker-compose, helm and promtool if they are installed.
-# make docs       Regenerate docs/config.md, docs/commands.md and the shell completions in packaging/.
+# make docs       Regenerate docs/reference/config.md, docs/reference/commands.md and the shell completions in packaging/.
 # make fuzz       Run the fuzzers: a million requests, half a million corrupt RDB files, 40,000 scripts, and
 #                 half a million commands whose results must survive replication and restarts. Then kill
 #                 servers and replicas hundreds of times under load.
@@ -114,7 +114,7 @@ rustdoc:
 docs:
 	AIKV_UPDATE_DOCS=1 $(CARGO) test --test in_process -- docs:: conformance::
 
-# By default, all benchmarks run and docs/performance.md is updated. `make bench ROWS="--only GET"` runs a subset.
+# By default, all benchmarks run and docs/reference/performance.md is updated. `make bench ROWS="--only GET"` runs a subset.
 ROWS ?= --write
 bench: all
 	AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(TARGET))/release/aikv}" $(COMPARE) $(ROWS)

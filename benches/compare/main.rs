@@ -25,13 +25,13 @@
 //!   `--only` to avoid them.
 //! - `--rounds N` sets the number of rounds of the request benchmarks.
 //! - `--timeout SECONDS` limits each benchmark. One that fails or times out does not stop the others.
-//! - `--write` updates `docs/performance.md` and its charts after each benchmark. Rows that were not run are
+//! - `--write` updates `docs/reference/performance.md` and its charts after each benchmark. Rows that were not run are
 //!   kept as long as the baselines are the same.
 //! - `--search DIR` runs the search benchmarks instead, on the datasets in that directory. The default
 //!   baseline is `redis-8` with `redisearch.so` and `rejson.so`.
 //! - `--train` compares nothing and only runs a training workload for `make profile`.
 //!
-//! The exit code is 1 if a benchmark fails, exceeds its limit in `docs/performance.md` or newly misses its
+//! The exit code is 1 if a benchmark fails, exceeds its limit in `docs/reference/performance.md` or newly misses its
 //! goal. Two processes of the same binary can differ by 10%, so a request benchmark that appears worse is run
 //! three times, and the median is used.
 #![allow(clippy::disallowed_types)] // Benchmarks measure real time.
@@ -65,7 +65,8 @@ pub(crate) use table::{BenchResult, Goal};
 /// Default time limit of one benchmark. The snapshots of 22 million keys take longest.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1200);
 
-const NOT_COMPARABLE: &str = "docs/performance.md is for other baselines, another CPU or another build";
+const NOT_COMPARABLE: &str =
+    "docs/reference/performance.md is for other baselines, another CPU or another build";
 
 /// Command-line options.
 #[derive(Default)]
@@ -88,7 +89,7 @@ struct Run {
     options: BenchOptions,
     /// The servers besides AiKv, in column order.
     servers: Vec<ServerKind>,
-    /// The content of `docs/performance.md`, updated with the new results.
+    /// The content of `docs/reference/performance.md`, updated with the new results.
     recorded: Report,
     /// Only the new results.
     measured: Report,

@@ -1,4 +1,4 @@
-//! Reads and writes `docs/performance.md`: a summary, the charts, and one table for each configuration. A run
+//! Reads and writes `docs/reference/performance.md`: a summary, the charts, and one table for each configuration. A run
 //! replaces only the rows that it has measured.
 
 use crate::server::ServerKind;
@@ -141,7 +141,7 @@ To measure on your own machine, run:
     make bench ROWS='--only cluster'          # only benchmarks whose name contains the text
     make bench ROWS='--only cluster --write'  # also updates their rows
 
-The [performance notes](design/performance-notes.md) analyze the CPU time.
+The [performance notes](../design/performance-notes.md) analyze the CPU time.
 ";
 
 /// The heading of the last part of the page. `make bench-search` writes that part.
@@ -153,7 +153,7 @@ struct Table {
     rows: Vec<Row>,
 }
 
-/// The content of `docs/performance.md`.
+/// The content of `docs/reference/performance.md`.
 pub struct Report {
     /// Describes the build, the CPU and the baselines. `None` for the search tables, which have no limits.
     setup: Option<String>,
@@ -161,7 +161,7 @@ pub struct Report {
 }
 
 fn docs_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference")
 }
 
 fn read_page() -> String {
@@ -233,7 +233,7 @@ impl Report {
         self.tables.iter().filter(|table| !table.rows.is_empty()).map(format).collect()
     }
 
-    /// Writes `docs/performance.md` and its charts.
+    /// Writes `docs/reference/performance.md` and its charts.
     pub fn write(&self) {
         let mut page = read_page();
         if let Some(setup) = &self.setup {

@@ -1,4 +1,4 @@
-//! Benchmark results, their goals and regression limits, and their rows in `docs/performance.md`.
+//! Benchmark results, their goals and regression limits, and their rows in `docs/reference/performance.md`.
 
 use crate::server::ServerKind;
 
@@ -18,7 +18,7 @@ pub struct BenchResult {
 /// the ratio is neither met nor missed.
 #[derive(Clone, Copy)]
 pub enum Goal {
-    /// The ratio must stay within the limit in `docs/performance.md`, which the first run sets.
+    /// The ratio must stay within the limit in `docs/reference/performance.md`, which the first run sets.
     NoRegression,
     RatioAtMost(f64),
     RatioAtLeast(f64),

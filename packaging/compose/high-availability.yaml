@@ -5,7 +5,7 @@
 #   REDISCLI_AUTH=$(cat secrets/password) redis-cli -p 6381 PING
 #
 # Other containers connect to aikv:6379, a name that resolves to all running nodes. The host connects to any of
-# the ports 6381 to 6383, and finds the dashboards on 9121 to 9123. See docs/high-availability.md.
+# the ports 6381 to 6383, and finds the dashboards on 9121 to 9123. See docs/guides/high-availability.md.
 
 x-node: &node
   build: ../..

@@ -140,7 +140,7 @@ pub(super) fn unloadable_files_error(config: &Config, files: &[PathBuf]) -> Stri
     format!(
         "data_dir {dir} contains {files} with data, which a cluster node does not load. Start the node \
          in an empty directory, and copy the data into the cluster with aikv --import (see \
-         docs/migrating-from-redis.md). To serve these files, start without cluster-enabled"
+         docs/guides/migrating-from-redis.md). To serve these files, start without cluster-enabled"
     )
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn restore(mut config: Config, line: &CommandLine, backup: &Path) -> 
     if config.cluster_enabled || node_file::has_node_file(config.identifying_port()) {
         return Err(failed(
             "a cluster node keeps its data in the Raft log. See 'Back up and restore a cluster' in \
-             docs/backup.md"
+             docs/guides/backup.md"
                 .to_owned(),
         ));
     }

@@ -27,23 +27,23 @@ fn package_files_are_up_to_date() {
 
 #[test]
 fn performance_charts_are_up_to_date() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/performance.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/performance.md");
     let results = std::fs::read_to_string(path).expect("read the results");
     for chart in plot::CHARTS {
-        assert_up_to_date(&format!("docs/{}", chart.file), &chart.render(&results));
+        assert_up_to_date(&format!("docs/reference/{}", chart.file), &chart.render(&results));
     }
 }
 
 #[test]
 fn config_markdown_is_up_to_date() {
-    assert_up_to_date("docs/config.md", &docs::config_markdown());
+    assert_up_to_date("docs/reference/config.md", &docs::config_markdown());
 }
 
 #[test]
 fn commands_markdown_is_up_to_date() {
     let table = command_table();
     assert_up_to_date(
-        "docs/commands.md",
+        "docs/reference/commands.md",
         &commands_markdown(table.commands().iter().map(|command| command.spec)),
     );
 }

@@ -1,4 +1,4 @@
-//! Runs the scripts in `docs/backup.md` verbatim against a real server under write load, and tests `BACKUP`.
+//! Runs the scripts in `docs/guides/backup.md` verbatim against a real server under write load, and tests `BACKUP`.
 
 use aikv_testkit::{Reply, ServerProcess};
 use std::path::Path;
@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Extracts the shell script with this name from the guide.
 fn script(name: &str) -> String {
-    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/backup.md");
-    let text = std::fs::read_to_string(guide).expect("read docs/backup.md");
+    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guides/backup.md");
+    let text = std::fs::read_to_string(guide).expect("read docs/guides/backup.md");
     let rest = text.split(&format!("```sh {name}\n")).nth(1).expect("the guide must contain the script");
     rest.split("\n```").next().expect("the code block must be closed").to_owned()
 }

@@ -1,4 +1,4 @@
-//! Renders selected rows of `docs/performance.md` as SVG bar charts. Runs no benchmarks.
+//! Renders selected rows of `docs/reference/performance.md` as SVG bar charts. Runs no benchmarks.
 
 use std::fmt::Write;
 

@@ -1,4 +1,4 @@
-# See docs/high-availability.md in the AiKv repository.
+# See docs/guides/high-availability.md in the AiKv repository.
 
 image:
   # Required. No image is published yet: build the repository's Dockerfile and push it to your registry.
@@ -15,7 +15,7 @@ replicas: 3
 # The number of shards of a sharded cluster. Each needs at least two nodes. After raising it, run aikv --rebalance.
 shards: 1
 
-# Options of the server, by their names in docs/config.md.
+# Options of the server, by their names in docs/reference/config.md.
 config: {}
 #  maxmemory: 1gb
 #  appendfsync: always

@@ -1,4 +1,4 @@
-//! Generates `docs/commands.md` from the command specs. A test checks that the file is up to date.
+//! Generates `docs/reference/commands.md` from the command specs. A test checks that the file is up to date.
 
 use super::spec::{ACL_NAMES, Acl, FLAG_NAMES, Spec, origin};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,11 +11,11 @@ This page lists every command that AiKv supports, by group. Clients get the same
 
 *Since* is the version that introduced a command: a Redis version, unless another server is named. In a syntax
 line, uppercase words are literal, `[a]` is optional, `a | b` is a choice, `<...>` groups a required choice,
-and `a [a ...]` can be repeated. *Scope* decides how the [service port](high-availability.md#administration)
+and `a [a ...]` can be repeated. *Scope* decides how the [service port](../guides/high-availability.md#administration)
 treats an administrative command.
 ";
 
-/// Returns the contents of `docs/commands.md` for the given specs.
+/// Returns the contents of `docs/reference/commands.md` for the given specs.
 pub fn commands_markdown<'a>(specs: impl Iterator<Item = &'a Spec>) -> String {
     let mut groups: BTreeMap<&str, BTreeMap<&str, &Spec>> = BTreeMap::new();
     for spec in specs {

@@ -1,4 +1,4 @@
-//! Runs every `bash` block of `docs/cluster.md`, in order, against the cluster of its quick start. Before a
+//! Runs every `bash` block of `docs/guides/cluster.md`, in order, against the cluster of its quick start. Before a
 //! runbook, the test causes the failure that the runbook repairs. Commands that a test cannot run are in `sh`
 //! blocks. Also runs the script behind `make cluster`.
 
@@ -13,7 +13,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-const GUIDE: &str = include_str!("../../../../docs/cluster.md");
+const GUIDE: &str = include_str!("../../../../docs/guides/cluster.md");
 /// The guide uses the ports 7000 to 7009, and 9000 to 9009 for the dashboards. Single mode adds the service
 /// ports 6380 to 6389.
 const GUIDE_PORTS: u16 = 10;

@@ -1,5 +1,5 @@
 //! Runs the procedures for clusters that were formed from seeds, while a client writes: the `bash` blocks of
-//! `docs/high-availability.md`, and the `bash seeds` blocks of `docs/cluster.md`.
+//! `docs/guides/high-availability.md`, and the `bash seeds` blocks of `docs/guides/cluster.md`.
 
 use super::{Block, GUIDE, Sandbox, blocks, call, text};
 use crate::cluster::single::ok;
@@ -8,8 +8,8 @@ use aikv_testkit::port::free_port;
 use aikv_testkit::{Reply, serial_guard, wait_until};
 use std::time::Duration;
 
-const SINGLE_GUIDE: &str = include_str!("../../../../docs/high-availability.md");
-const TLS_GUIDE: &str = include_str!("../../../../docs/tls.md");
+const SINGLE_GUIDE: &str = include_str!("../../../../docs/guides/high-availability.md");
+const TLS_GUIDE: &str = include_str!("../../../../docs/guides/tls.md");
 
 struct Operator {
     sandbox: Sandbox,
