@@ -2,12 +2,12 @@
 //! addresses.
 
 use super::checks::{append_to_all, final_check};
-use super::operator::wait_for_reply;
+use super::operator::{NO_REPLY, wait_for_reply};
 use super::operator::{call, make_cluster, make_clusters, node_id_of, send_command, shard_primary_of};
 use super::{RECOVERY_TIMEOUT, ScenarioConfig, run_in_world};
 use crate::node::{PORT, host, set_host};
 use crate::run_seeds;
-use crate::world::{SimEvent, SimStats, World, step_until, world};
+use crate::world::{Direction, SimEvent, SimStats, World, step_until, world};
 use std::time::Duration;
 
 /// A `CLUSTER MEET` that `from` receives.
@@ -258,6 +258,38 @@ fn run_resets(seed: u64) -> Result<SimStats, String> {
     })
 }
 
+/// Removes a primary or a replica as `redis-cli --cluster del-node` does, while some nodes are briefly slow.
+fn run_node_removal(seed: u64) -> Result<SimStats, String> {
+    run_in_world(seed, &layout(2 + seed as usize % 3, 2), &|config, size| {
+        make_cluster(config, size)?;
+        pause_ms(2_000);
+        wait_for_redundancy(0)?;
+        let nodes = shuffled((0..size).collect());
+        let (removed, other) = (nodes[0], nodes[1]);
+        let forget = ["CLUSTER", "FORGET", &node_id_of(removed)];
+        let request = send_command(other, &forget);
+        for idx in [removed, random_below(size), removed, random_below(size)] {
+            let (kind, duration_us) = (random_below(4), random_below(400_000) as u64);
+            world(|world| match kind {
+                0 => world.nodes[idx].paused_until = world.now + duration_us,
+                1 => world.nodes[idx].slow_disk_until = world.now + duration_us,
+                2 => world.isolate(idx, Direction::Incoming),
+                _ => {}
+            });
+            pause_ms(random_below(250));
+            world(|world| world.network.cut_links.clear());
+        }
+        wait_for_reply(request, other, &forget)?;
+        pause_ms(4_000);
+        let groups = world(|world| world.describe());
+        match call(removed, &["CLUSTER", "RESET", "HARD"]) {
+            // The simulator restarts the process in order to reset it, so there is no reply.
+            Err(error) if !error.contains(NO_REPLY) => Err(format!("node {removed}: {error}\n{groups}")),
+            _ => Ok(()),
+        }
+    })
+}
+
 /// Any subset of the nodes restarts at new addresses or swaps addresses. MEETs are sent only if no node can
 /// find another by itself.
 fn run_address_changes(seed: u64) -> Result<SimStats, String> {
@@ -318,4 +350,9 @@ fn reset_node_rejoins_with_or_without_forget() {
 #[test]
 fn nodes_find_each_other_at_new_addresses() {
     run_seeds(2, u64::MAX, run_address_changes);
+}
+
+#[test]
+fn forgotten_node_hands_over_its_votes() {
+    run_seeds(8, u64::MAX, run_node_removal);
 }
