@@ -14,7 +14,7 @@ COPY --from=build /src/aikv.symbols.gz /usr/local/share/
 USER aikv
 WORKDIR /data
 VOLUME /data
-EXPOSE 6379 9121
+EXPOSE 6379 8379
 # These are defaults: a configuration file, AIKV_* variables and arguments all override them.
 # Protected mode is off so that other containers can connect. Set a password before you publish the port to
 # other machines: docker run -e AIKV_REQUIREPASS=SECRET ...
@@ -22,7 +22,7 @@ ENV AIKV_DEFAULT_ENGINE=aidb \
     AIKV_DEFAULT_DATA_DIR=/data \
     AIKV_DEFAULT_PROTECTED_MODE=no \
     AIKV_DEFAULT_METRICS_HOST=0.0.0.0 \
-    AIKV_DEFAULT_METRICS_PORT=9121
+    AIKV_DEFAULT_METRICS_PORT=8379
 # Loading a large dataset can take minutes. AIKV_METRICS_PORT is skipped if it is the address of a service.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=10m \
     CMD port=${AIKV_METRICS_PORT##*://*}; \

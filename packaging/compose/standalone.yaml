@@ -4,7 +4,7 @@
 #   docker compose -f standalone.yaml up -d
 #   REDISCLI_AUTH=$(cat secrets/password) redis-cli PING
 #
-# The dashboard is at http://127.0.0.1:9121/. Its password is in secrets/metrics-password.
+# The dashboard is at http://127.0.0.1:8379/. Its password is in secrets/metrics-password.
 
 services:
   aikv:
@@ -16,7 +16,7 @@ services:
       AIKV_REQUIREPASS_FILE: /run/secrets/password
       AIKV_METRICS_PASSWORD_FILE: /run/secrets/metrics-password
     secrets: [password, metrics-password]
-    ports: ["127.0.0.1:6379:6379", "127.0.0.1:9121:9121"]
+    ports: ["127.0.0.1:6379:6379", "127.0.0.1:8379:8379"]
     volumes: ["data:/data"]
 
 secrets:

@@ -67,7 +67,7 @@ fn shipped_configs_change_only_the_listed_defaults() {
     let changed = |text: &str| {
         let config = load(text).unwrap();
         assert_eq!(config.bind, ["127.0.0.1", "-::1"]);
-        assert_eq!((config.storage_engine, config.metrics_port), (Engine::Aidb, 9121));
+        assert_eq!((config.storage_engine, config.metrics_port), (Engine::Aidb, 8379));
         let options = config.get(b"*").into_iter().filter(|option| !defaults.contains(option));
         // Leave out `appendonly`, which the `storage-engine` setting implies.
         options.map(|(name, _)| name).filter(|name| *name != "appendonly").collect::<Vec<_>>()
@@ -110,8 +110,8 @@ fn pasted_duplicate_names_the_key_and_both_lines() {
     let (first, second) = (line_of("[logging]"), SHIPPED.lines().count() + 1);
     let expected = format!("config.toml:{second}: section [logging] is already defined on line {first}");
     assert!(error.contains(&expected), "{error}");
-    let error = load(&SHIPPED.replace("port = 9121\n", "port = 9121\nport = 1\n")).unwrap_err();
-    let first = line_of("port = 9121");
+    let error = load(&SHIPPED.replace("port = 8379\n", "port = 8379\nport = 1\n")).unwrap_err();
+    let first = line_of("port = 8379");
     let expected = format!("config.toml:{}: key 'port' is already defined on line {first}", first + 1);
     assert!(error.contains(&expected), "{error}");
 }

@@ -40,7 +40,7 @@ Values are written as in redis.conf, without quotes around the whole value.
 | Example | Effect |
 |---|---|
 | `AIKV_SAVE='900 1 60 1000'` | Sets `save`, overriding the file |
-| `AIKV_DEFAULT_METRICS_PORT=9121` | Sets `metrics-port` unless the file does, for container images |
+| `AIKV_DEFAULT_METRICS_PORT=8379` | Sets `metrics-port` unless the file does, for container images |
 | `AIKV_REQUIREPASS_FILE=/run/secrets/aikv` | Reads a secret from a file, without its final line break |
 
 - `CONFIG REWRITE` never saves a value that came from a variable or a secret file. It does save another

@@ -27,7 +27,7 @@ fn foreign_variables_are_ignored_and_typos_are_reported() {
     let variables = [
         ("AIKV_PORT", "tcp://10.0.0.1:6379"),
         ("AIKV_PORT_6379_TCP_PORT", "6379"),
-        ("AIKV_METRICS_PORT", "tcp://10.0.0.2:9121"),
+        ("AIKV_METRICS_PORT", "tcp://10.0.0.2:8379"),
         ("AIKV_SERVICE_HOST", "10.0.0.1"),
         ("AIKV_SERVICE_PORT", "6379"),
         ("AIKV_SEED", "7"),

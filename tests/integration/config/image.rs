@@ -18,7 +18,7 @@ fn instruction(name: &str) -> Option<String> {
 fn environment(volume: &Path, metrics_port: u16) -> Vec<(String, String)> {
     let adapt = |value: &str| match value {
         "/data" => volume.display().to_string(),
-        "9121" => metrics_port.to_string(),
+        "8379" => metrics_port.to_string(),
         _ => value.to_owned(),
     };
     let variables = instruction("ENV").unwrap();
@@ -30,7 +30,7 @@ fn run_image(volume: &Path, metrics_port: u16, args: &[&str]) -> ServerProcess {
     assert_eq!(instruction("ENTRYPOINT").unwrap(), r#"["aikv"]"#);
     assert_eq!(instruction("CMD"), None, "arguments would replace it");
     // Kubernetes sets this variable for a Service named aikv-metrics.
-    let mut command = aikv(args, &[("AIKV_METRICS_PORT", "tcp://10.0.0.1:9121")]);
+    let mut command = aikv(args, &[("AIKV_METRICS_PORT", "tcp://10.0.0.1:8379")]);
     command.envs(environment(volume, metrics_port));
     start(volume, command)
 }
@@ -80,7 +80,7 @@ fn image_health_check_follows_the_server() {
     let exit_code = || {
         let mut shell = Command::new("sh");
         shell.args(["-c", check.split_once(" CMD ").unwrap().1]).envs(environment(volume.path(), port));
-        shell.env("AIKV_METRICS_PORT", "tcp://10.0.0.1:9121").output().unwrap().status.code()
+        shell.env("AIKV_METRICS_PORT", "tcp://10.0.0.1:8379").output().unwrap().status.code()
     };
     let server = run_image(volume.path(), port, &["--requirepass", "a", "--metrics-password", "b"]);
     wait_until("the health check to pass", || exit_code() == Some(0));

@@ -11,7 +11,7 @@ const CONFIG: &str = include_str!("../../../config.toml");
 const GUIDE: &str = include_str!("../../../docs/TROUBLESHOOTING.zh-CN.md");
 
 /// The client ports and the dashboard port, as the guide and `config.toml` spell them.
-const PORTS: [&str; 4] = ["6379", "6380", "6381", "9121"];
+const PORTS: [&str; 4] = ["6379", "6380", "6381", "8379"];
 
 struct Checkout {
     dir: TempDir,

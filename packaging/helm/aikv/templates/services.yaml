@@ -28,4 +28,4 @@ spec:
   ports:
     - {name: node, port: {{ include "aikv.nodePort" . }}}
     - {name: cluster, port: 17000}
-    - {name: metrics, port: 9121}
+    - {name: metrics, port: 8379}

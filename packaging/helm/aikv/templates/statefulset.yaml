@@ -109,7 +109,7 @@ spec:
             - {name: node, containerPort: {{ include "aikv.nodePort" . }}}
             {{- end }}
             - {name: cluster, containerPort: 17000}
-            - {name: metrics, containerPort: 9121}
+            - {name: metrics, containerPort: 8379}
           # /livez succeeds while a node loads data or waits for other nodes. A restart would help with neither.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
