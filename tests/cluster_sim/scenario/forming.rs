@@ -7,7 +7,7 @@ use super::operator::{call, make_cluster, make_clusters, node_id_of, send_comman
 use super::{RECOVERY_TIMEOUT, ScenarioConfig, run_in_world};
 use crate::node::{PORT, host, set_host};
 use crate::run_seeds;
-use crate::world::{Direction, SimEvent, SimStats, World, step_until, world};
+use crate::world::{SimEvent, SimStats, World, step_until, world};
 use std::time::Duration;
 
 /// A `CLUSTER MEET` that `from` receives.
@@ -273,7 +273,7 @@ fn run_node_removal(seed: u64) -> Result<SimStats, String> {
             world(|world| match kind {
                 0 => world.nodes[idx].paused_until = world.now + duration_us,
                 1 => world.nodes[idx].slow_disk_until = world.now + duration_us,
-                2 => world.isolate(idx, Direction::Incoming),
+                2 => world.network.cut_links.extend((0..size).map(|from| (from, idx))),
                 _ => {}
             });
             pause_ms(random_below(250));
