@@ -1,12 +1,15 @@
-//! Checks that the generated files are up to date. With `AIKV_UPDATE_DOCS=1`, the tests regenerate them
-//! instead of failing.
+//! Checks the links in the documentation, and that the generated files are up to date. With
+//! `AIKV_UPDATE_DOCS=1`, the tests regenerate those files instead of failing.
 
+use crate::source_checks::{File, Violation, assert_passes, check_lines, read_files, reported};
 use aikv::testing::server::command_table;
 use aikv_config::{CommandLine, Config, Engine, completion, docs};
 use aikv_db::command::docs::commands_markdown;
 use aikv_testkit::plot;
+use regex::Regex;
 use std::ffi::OsString;
 use std::path::Path;
+use std::sync::LazyLock;
 
 /// Fails if the repository file `path` differs from `wanted`, or rewrites it if `AIKV_UPDATE_DOCS` is set.
 fn assert_up_to_date(path: &str, wanted: &str) {
@@ -114,4 +117,80 @@ fn pasted_duplicate_names_the_key_and_both_lines() {
     let first = line_of("port = 8379");
     let expected = format!("config.toml:{}: key 'port' is already defined on line {first}", first + 1);
     assert!(error.contains(&expected), "{error}");
+}
+
+/// Empties the lines of fenced code blocks, which contain neither links nor headings.
+fn without_code_blocks(page: &str) -> String {
+    let mut in_block = false;
+    let lines = page.lines().map(|line| {
+        in_block ^= line.trim_start().starts_with("```");
+        if in_block { "" } else { line }
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Returns the anchors that GitHub derives from the headings of `page`.
+fn anchors(page: &str) -> Vec<String> {
+    let anchor = |heading: &str| {
+        let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        title.replace(|c: char| !c.is_alphanumeric() && c != '-' && c != '_', "")
+    };
+    without_code_blocks(page).lines().filter(|line| line.starts_with('#')).map(anchor).collect()
+}
+
+/// Checks a link that is relative to the repository file `from`. External links are not fetched.
+fn link_error(from: &str, link: &str) -> Option<String> {
+    if link.contains(':') {
+        return None;
+    }
+    let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+    let from = Path::new(env!("CARGO_MANIFEST_DIR")).join(from);
+    let path = if file.is_empty() { from } else { from.with_file_name(file) };
+    if !path.exists() {
+        return Some(format!("{link}: no such file"));
+    }
+    let has_anchor = |page: String| anchors(&page).iter().any(|known| known == anchor);
+    let is_valid = anchor.is_empty() || std::fs::read_to_string(path).is_ok_and(has_anchor);
+    (!is_valid).then(|| format!("{link}: no such heading"))
+}
+
+fn check_links(page: &File) -> Vec<Violation> {
+    static LINK: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r#"(?:\]\(|^\[[^\]]+\]: |src="|href=")([^)" ]+)"#).unwrap());
+    check_lines(&without_code_blocks(&page.text), |line| {
+        LINK.captures_iter(line).find_map(|link| link_error(&page.path, &link[1]))
+    })
+}
+
+fn check_cited_pages(file: &File) -> Vec<Violation> {
+    static PAGE: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"docs/[\w./-]+\.md(#[\w-]+)?").unwrap());
+    check_lines(&file.text, |line| {
+        PAGE.find_iter(line).find_map(|page| link_error("README.md", page.as_str()))
+    })
+}
+
+#[test]
+fn links_in_markdown_files_resolve() {
+    let planted = "[a](../README.md#aikv)\n![b](absent.png)\n[c](#absent)\n```\n[d](absent.md)\n```";
+    assert_eq!(reported(check_links, "docs/README.md", planted), [2, 3]);
+    assert_eq!(anchors("## `a --b`, C\n```\n# d\n```"), ["a---b-c"]);
+    assert_passes(check_links, &read_files(&[""], &["md"]));
+}
+
+#[test]
+fn links_in_sources_and_packaging_resolve() {
+    assert_eq!(reported(check_cited_pages, "a.rs", concat!("docs/README.md\ndocs/", "absent.md")), [2]);
+    let extensions: Vec<_> =
+        "rs md toml yaml yml json tpl txt service 1 tcl js html py sh".split(' ').collect();
+    assert_passes(check_cited_pages, &read_files(&[""], &extensions));
+    let scripts = ["Makefile", "Dockerfile", "benches", "packaging", "scripts"];
+    assert_passes(check_cited_pages, &read_files(&scripts, &[""]));
+}
+
+#[test]
+fn links_in_the_index_cover_every_page() {
+    let index = read_files(&["docs/README.md"], &["md"]).remove(0);
+    let mut pages: Vec<_> = read_files(&["docs"], &["md"]).into_iter().map(|page| page.path).collect();
+    pages.retain(|path| *path != index.path && !index.text.contains(&path.replacen("docs/", "](", 1)));
+    assert!(pages.is_empty(), "add {pages:?} to docs/README.md");
 }

@@ -26,19 +26,22 @@ const MAX_DIRECTORY_FILES: usize = 20;
 /// The directories that contain the server's source code.
 const SOURCE_ROOTS: &[&str] = &["src", "crates"];
 
-struct File {
+/// The directories whose contents are not under version control.
+const SKIPPED: &[&str] = &[".git", "data", "packaging/compose/secrets", "target", "tests/fuzz/target"];
+
+pub(crate) struct File {
     /// The path relative to the repository root.
-    path: String,
-    text: String,
+    pub(crate) path: String,
+    pub(crate) text: String,
 }
 
-struct Violation {
+pub(crate) struct Violation {
     /// The line number, starting at 1.
     line: usize,
     message: String,
 }
 
-type Check = fn(&File) -> Vec<Violation>;
+pub(crate) type Check = fn(&File) -> Vec<Violation>;
 
 impl File {
     fn new(path: &str, text: &str) -> File {
@@ -152,7 +155,7 @@ fn oversized_directories(files: &[File]) -> Vec<&str> {
 // ---- text scanning ----
 
 /// Reports each line for which `check` returns a message.
-fn check_lines(text: &str, mut check: impl FnMut(&str) -> Option<String>) -> Vec<Violation> {
+pub(crate) fn check_lines(text: &str, mut check: impl FnMut(&str) -> Option<String>) -> Vec<Violation> {
     let lines = text.lines().zip(1..);
     lines.filter_map(|(text, line)| Some(Violation { line, message: check(text)? })).collect()
 }
@@ -234,15 +237,18 @@ fn comment_or_literal_len(text: &str) -> Option<usize> {
 
 const NO_LINES: [usize; 0] = [];
 
-/// Reads the files under `roots` that have one of `extensions`.
-fn read_files(roots: &[&str], extensions: &[&str]) -> Vec<File> {
+/// Reads the files under `roots` that have one of `extensions`. The extension `""` matches files without one.
+pub(crate) fn read_files(roots: &[&str], extensions: &[&str]) -> Vec<File> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut pending: Vec<_> = roots.iter().map(|root| repository.join(root)).collect();
     let mut files = vec![];
     while let Some(path) = pending.pop() {
+        if SKIPPED.iter().any(|skipped| path == repository.join(skipped)) {
+            continue;
+        }
         if path.is_dir() {
             pending.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
-        } else if extensions.iter().any(|extension| path.extension() == Some(extension.as_ref())) {
+        } else if extensions.iter().any(|extension| path.extension().unwrap_or_default() == *extension) {
             let relative = path.strip_prefix(repository).unwrap().to_string_lossy();
             files.push(File::new(&relative, &fs::read_to_string(&path).unwrap()));
         }
@@ -257,7 +263,7 @@ fn rust_sources() -> Vec<File> {
 }
 
 #[track_caller]
-fn assert_passes(check: Check, files: &[File]) {
+pub(crate) fn assert_passes(check: Check, files: &[File]) {
     let mut report = vec![];
     for file in files {
         for Violation { line, message } in check(file) {
@@ -268,7 +274,7 @@ fn assert_passes(check: Check, files: &[File]) {
 }
 
 /// Returns the numbers of the lines that `check` reports in a file with the given contents.
-fn reported(check: Check, path: &str, text: &str) -> Vec<usize> {
+pub(crate) fn reported(check: Check, path: &str, text: &str) -> Vec<usize> {
     check(&File::new(path, text)).iter().map(|violation| violation.line).collect()
 }
 
