@@ -259,15 +259,26 @@ fn run_resets(seed: u64) -> Result<SimStats, String> {
 }
 
 /// Removes a primary or a replica as `redis-cli --cluster del-node` does, while some nodes are briefly slow.
+/// With even seeds, the primary of a removed replica dissolves the shard, as it does after a drain.
 fn run_node_removal(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &layout(2 + seed as usize % 3, 2), &|config, size| {
         make_cluster(config, size)?;
         pause_ms(2_000);
         wait_for_redundancy(0)?;
         let nodes = shuffled((0..size).collect());
-        let (removed, other) = (nodes[0], nodes[1]);
+        let (removed, primary) = (nodes[0], shard_primary_of(nodes[0]).ok_or("no primary")?);
+        let other = (primary + 1) % config.shards;
+        let is_dissolved = seed.is_multiple_of(2) && removed != primary;
+        if is_dissolved {
+            let (first, end) = (16384 * primary / config.shards, 16384 * (primary + 1) / config.shards);
+            call(primary, &["CLUSTER", "DELSLOTSRANGE", &first.to_string(), &(end - 1).to_string()])?;
+        }
         let forget = ["CLUSTER", "FORGET", &node_id_of(removed)];
         let request = send_command(other, &forget);
+        if is_dissolved {
+            pause_ms(random_below(300));
+            call(primary, &["CLUSTER", "REPLICATE", &node_id_of(other)])?;
+        }
         for idx in [removed, random_below(size), removed, random_below(size)] {
             let (kind, duration_us) = (random_below(4), random_below(400_000) as u64);
             world(|world| match kind {
@@ -280,11 +291,11 @@ fn run_node_removal(seed: u64) -> Result<SimStats, String> {
             world(|world| world.network.cut_links.clear());
         }
         wait_for_reply(request, other, &forget)?;
-        pause_ms(4_000);
-        let groups = world(|world| world.describe());
         match call(removed, &["CLUSTER", "RESET", "HARD"]) {
             // The simulator restarts the process in order to reset it, so there is no reply.
-            Err(error) if !error.contains(NO_REPLY) => Err(format!("node {removed}: {error}\n{groups}")),
+            Err(error) if !error.contains(NO_REPLY) => {
+                Err(format!("node {removed}: {error}\n{}", world(|world| world.describe())))
+            }
             _ => Ok(()),
         }
     })
