@@ -2,7 +2,7 @@
 //! sparse slabs become empty and return to the OS. Data structures pass in their blocks and update their own
 //! pointers.
 //!
-//! jemalloc serves blocks of up to 14 KiB from slabs, which are runs of pages with blocks of one size class
+//! jemalloc serves blocks below four pages from slabs, which are runs of pages with blocks of one size class
 //! (a *bin*). A slab is released only when all its blocks are free. As in Redis, the utilization of a block's
 //! slab is compared with the average utilization of the non-full slabs in the same bin. The block is moved if
 //! its slab is at most one eighth fuller than that average. Blocks are never moved out of the *current* slab,
@@ -24,8 +24,6 @@ pub enum DefragSelection {
     All,
 }
 
-/// The largest block size served from a slab, in bytes.
-const SMALL_MAX: usize = 14 << 10;
 /// Size classes are multiples of this.
 const QUANTUM: usize = 8;
 
@@ -92,12 +90,14 @@ impl Defragger {
     pub fn new(selection: DefragSelection) -> Defragger {
         let count = alloc::read::<u32>(c"arenas.nbins").unwrap_or(0) as usize;
         let bins: Vec<Bin> = (0..count).map(Bin::new).collect();
+        // This is 14 KiB with 4 KiB pages, and 224 KiB with the 64 KiB pages of an arm64 build.
+        let largest = bins.last().map_or(0, |bin| bin.size);
         let bin_of = |quanta: usize| bins.partition_point(|bin| bin.size < quanta * QUANTUM) as u8;
         Defragger {
             selection,
             query: alloc::Mib::lookup(c"experimental.utilization.query"),
             batch_query: alloc::Mib::lookup(c"experimental.utilization.batch_query"),
-            bin_of: (0..=SMALL_MAX / QUANTUM).map(bin_of).collect(),
+            bin_of: (0..=largest / QUANTUM).map(bin_of).collect(),
             bins,
             slice: 0,
             hits: 0,
@@ -143,7 +143,7 @@ impl Defragger {
             return false;
         }
         let slice = self.slice;
-        let quanta = (found.bytes / found.blocks / QUANTUM).min(SMALL_MAX / QUANTUM);
+        let quanta = found.bytes / found.blocks / QUANTUM;
         let Some(bin) = self.bin_of.get(quanta).and_then(|bin| self.bins.get_mut(usize::from(*bin))) else {
             return false;
         };
@@ -302,7 +302,6 @@ mod tests {
                 dealloc(block, layout);
             }
         }
-        assert_eq!(defragger.bins.last().unwrap().size, SMALL_MAX);
     }
 
     #[test]
