@@ -310,6 +310,7 @@ fn cluster_message_encodings_are_stable() {
     let offer = ClusterMessage::TopologyOffer { position, topology: "{}".to_owned() };
     assert_message(offer, &[b"O", &u64s(&[2, 3, 4]), b"{}"]);
     assert_message(ClusterMessage::MetaLeaderAlive(GroupId(2)), &[b"L", &u64s(&[2])]);
+    assert_message(ClusterMessage::ShardDissolved(GroupId(2)), &[b"D", &u64s(&[2])]);
     assert_message(ClusterMessage::ObservedAddress("::1".to_owned()), &[b"w::1"]);
     let moved = vec![(node("a"), "10.0.0.1:9".parse().expect("an address"))];
     assert_message(ClusterMessage::MovedNodes(moved), &[br#"M[["a","10.0.0.1:9"]]"#]);

@@ -71,6 +71,8 @@ pub enum ClusterMessage {
     },
     /// A response to a takeover intent: the sender is in contact with the leader of this metadata group.
     MetaLeaderAlive(GroupId),
+    /// A response to a Raft message from a forgotten node: the group's shard no longer exists.
+    ShardDissolved(GroupId),
     /// The host at which the sender reached the receiver. Sent when that host differs from the receiver's
     /// host in the topology.
     ObservedAddress(String),
@@ -176,6 +178,7 @@ impl ClusterMessage {
             ClusterMessage::TakeoverIntent(_)
             | ClusterMessage::TopologyOffer { .. }
             | ClusterMessage::MetaLeaderAlive(_)
+            | ClusterMessage::ShardDissolved(_)
             | ClusterMessage::ObservedAddress(_)
             | ClusterMessage::NodeReport(_)
             | ClusterMessage::MovedNodes(_)
@@ -300,6 +303,10 @@ impl ClusterMessage {
                 bytes.push(b'L');
                 push_u64s(bytes, &[group_id.0]);
             }
+            ClusterMessage::ShardDissolved(group_id) => {
+                bytes.push(b'D');
+                push_u64s(bytes, &[group_id.0]);
+            }
             ClusterMessage::NodeReport(report) => push_json(bytes, b'R', report),
             ClusterMessage::ObservedAddress(host) => {
                 bytes.push(b'w');
@@ -363,6 +370,7 @@ impl ClusterMessage {
                 topology: to_utf8(reader.0)?,
             },
             b'L' => ClusterMessage::MetaLeaderAlive(GroupId(reader.read_u64()?)),
+            b'D' => ClusterMessage::ShardDissolved(GroupId(reader.read_u64()?)),
             b'R' => ClusterMessage::NodeReport(serde_json::from_slice(reader.0).ok()?),
             b'w' => ClusterMessage::ObservedAddress(to_utf8(reader.0)?),
             b'M' => ClusterMessage::MovedNodes(serde_json::from_slice(reader.0).ok()?),

@@ -23,6 +23,7 @@ mod api;
 mod backpressure;
 mod failover;
 mod failure_detector;
+mod forgotten;
 mod groups;
 mod health;
 mod merge;
@@ -58,7 +59,7 @@ use meta_group::MetaGroup;
 pub use meta_group::{bootstrap_members, recover_topology};
 use proposals::Proposals;
 use status::StatusTimes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use takeover::PendingTakeover;
 pub use vitals::Vitals;
@@ -123,6 +124,8 @@ pub struct MultiRaft {
     topology_is_current: bool,
     /// The cluster has removed this node.
     is_forgotten: bool,
+    /// The local groups whose shards were dissolved after the cluster had removed this node.
+    dissolved_groups: BTreeSet<GroupId>,
     /// The data member, if its shard has removed it. That member keeps running until it is replaced.
     removed_data_member: Option<MemberId>,
     /// False if the data member's shard had no keys in the last topology that listed the shard.
@@ -191,6 +194,7 @@ impl MultiRaft {
             detector: FailureDetector::new(node_timeout_us, now_us),
             topology_is_current: false,
             is_forgotten: false,
+            dissolved_groups: BTreeSet::new(),
             removed_data_member: None,
             may_have_keys: true,
             routes: BTreeMap::new(),
@@ -289,6 +293,7 @@ impl MultiRaft {
             self.observe_recorded_term(ready);
             self.announce_protocol_version();
             self.invite_faster_successors(ready);
+            self.hand_over_if_forgotten(ready);
             self.meta_leader_cron();
         }
     }
@@ -318,6 +323,7 @@ impl MultiRaft {
         match message {
             ClusterMessage::Raft { group_id, envelope } => {
                 self.routes.insert(envelope.from, from.clone());
+                self.report_dissolved_shard(from, group_id, ready);
                 if let Err(error) = self.handle_raft_message(group_id, envelope, ready) {
                     self.warn_about_message(from, error, ready);
                 }
@@ -347,6 +353,7 @@ impl MultiRaft {
                 self.on_topology_offer(position, &topology)
             }
             ClusterMessage::MetaLeaderAlive(group_id) => self.on_meta_leader_alive(group_id),
+            ClusterMessage::ShardDissolved(group_id) => self.on_shard_dissolved(group_id),
             ClusterMessage::NodeReport(report) => self.on_node_report(from, report, ready),
             ClusterMessage::MergeRequest(topology) => self.on_merge_request(from, topology, ready),
             ClusterMessage::MergeRejected(id) => self.on_merge_rejected(id, ready),

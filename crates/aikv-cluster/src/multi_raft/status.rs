@@ -49,18 +49,6 @@ impl MultiRaft {
         }
     }
 
-    /// Returns true if this node still votes in a group that has other members.
-    fn has_shared_vote(&self) -> bool {
-        self.groups.current().any(|(group_id, group)| {
-            let is_removed = if group_id.is_meta() {
-                self.is_forgotten
-            } else {
-                self.removed_data_member == Some(group.id())
-            };
-            !is_removed && group.votes_for_others()
-        })
-    }
-
     /// Refreshes the status that the main thread reads, and emits events for write stalls and follower
     /// progress.
     pub fn publish_status(&mut self, status: &SharedRaftStatus, ready: &mut MultiRaftReady) {

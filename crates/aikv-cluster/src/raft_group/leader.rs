@@ -208,7 +208,7 @@ impl RaftGroup {
     }
 
     /// Returns the most up-to-date member that could be elected if this leader stepped down now.
-    fn electable_successor(&self) -> Option<MemberId> {
+    pub(crate) fn electable_successor(&self) -> Option<MemberId> {
         let best = self.successors().into_iter().find(|successor| self.can_store_entries(successor.id))?;
         (best.match_index == self.last_index() || self.has_quorum_without_self()).then_some(best.id)
     }
