@@ -1,4 +1,4 @@
-//! Checks the table of missing commands in `docs/limitations.md`.
+//! Checks the table of missing commands in `docs/compatibility.md`.
 
 use super::{Session, all_module_options};
 use crate::AIKV;
@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 /// Returns the names in the first column of the table, in the form that `COMMAND LIST` uses.
 fn documented_names() -> BTreeSet<String> {
-    let page = include_str!("../../../docs/limitations.md");
-    let (_, section) = page.split_once("### Missing commands").expect("the section exists");
+    let page = include_str!("../../../docs/compatibility.md");
+    let (_, section) = page.split_once("## Missing commands").expect("the section exists");
     let rows = section.lines().take_while(|line| !line.starts_with('#')).filter(|line| line.starts_with('|'));
     let cells = rows.filter_map(|row| row.split('|').nth(1));
     let names = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
@@ -30,7 +30,7 @@ fn missing_commands_are_absent_but_accepted_in_acl_rules() {
     let (documented, present) = (documented_names(), command_names(&mut aikv));
     assert!(!documented.is_empty());
     for name in documented {
-        assert!(!present.contains(&name), "{name} exists; remove it from docs/limitations.md");
+        assert!(!present.contains(&name), "{name} exists; remove it from docs/compatibility.md");
         assert_eq!(aikv.client.inline(&format!("ACL SETUSER user -{name}")), "+OK", "{name}");
     }
 }
