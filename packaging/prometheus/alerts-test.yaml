@@ -284,3 +284,23 @@ tests:
           - exp_labels: {severity: warning, job: aikv, instance: bad}
             exp_annotations:
               summary: "bad cannot save Raft snapshots, so its log grows. Check its disk."
+
+  - interval: 1m
+    input_series:
+      - {series: 'aikv_last_backup_timestamp_seconds{job="aikv",instance="old"}', values: 60x1620}
+      - {series: 'aikv_last_backup_timestamp_seconds{job="aikv",instance="good"}', values: 60x1440 86400x180}
+      - {series: 'aikv_last_backup_timestamp_seconds{job="aikv",instance="never"}', values: 0x800 _x20 0x800}
+      - {series: 'aikv_last_backup_timestamp_seconds{job="aikv",instance="new"}', values: _x1000 0x620}
+    alert_rule_test:
+      - alertname: AiKvBackupOverdue
+        eval_time: 27h
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: old}
+            exp_annotations:
+              summary: "The last backup of old is over 26 hours old. Check the backup job."
+      - alertname: AiKvNeverBackedUp
+        eval_time: 27h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: never}
+            exp_annotations:
+              summary: "never has no recorded backup. Schedule aikv --backup."

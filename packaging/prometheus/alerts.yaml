@@ -51,6 +51,22 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write its RDB file or AOF. Check its disk and its log."
 
+      # The two thresholds suit a daily backup.
+      - alert: AiKvBackupOverdue
+        expr: time() - (aikv_last_backup_timestamp_seconds > 0) > 26 * 3600
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The last backup of {{ $labels.instance }} is over 26 hours old. Check the backup job."
+
+      # Remove this rule for a cache. Unlike `for: 26h`, the offset is not reset by a restart.
+      - alert: AiKvNeverBackedUp
+        expr: aikv_last_backup_timestamp_seconds == 0 and aikv_last_backup_timestamp_seconds offset 26h
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no recorded backup. Schedule aikv --backup."
+
       - alert: AiKvEventLoopBlocked
         expr: aikv_longest_turn_seconds > 1
         for: 5m

@@ -159,6 +159,11 @@ pub(crate) fn render(
             "Keyspace" => add_database(&mut text, name, value),
             "Indexes" if names == IndexNames::Shown => add_index(&mut text, value),
             "Cluster" | "Raft" => super::raft_metrics::add_raft_field(&mut text, name, value),
+            "Persistence" if name == "last_backup_time" => text.gauge(
+                "aikv_last_backup_timestamp_seconds",
+                "Unix time of the last successful backup in seconds, or 0 if none has been recorded.",
+                value,
+            ),
             "Server" => add_certificate_expiry(&mut text, name, value),
             _ => {}
         }

@@ -220,7 +220,8 @@ fn key_spec_text(spec: &KeySpec) -> String {
 }
 
 /// Commands that exist in neither Redis nor Valkey.
-const AIKV_ONLY: &[&str] = &["CLUSTER INVITE", "CLUSTER RAFT", "CLUSTER TRIMSLOTS", "CONFIG UNSET"];
+const AIKV_ONLY: &[&str] =
+    &["BACKUP RECORD", "CLUSTER INVITE", "CLUSTER RAFT", "CLUSTER TRIMSLOTS", "CONFIG UNSET"];
 
 #[test]
 fn specs_match_redis_reference_data() {

@@ -84,6 +84,9 @@ function indexRows(data) {
   });
 }
 
+/** Equals the threshold of the alert AiKvBackupOverdue. */
+const BACKUP_OVERDUE_SECONDS = 26 * 3600;
+
 function persistenceRows(data) {
   const failed = { text: "failed; see the server log", css: "is-bad" };
   const ago = uptime(Math.max(0, Math.round(data.timestamp_ms / 1000 - info.rdb_last_save_time)));
@@ -103,7 +106,11 @@ function persistenceRows(data) {
       : info.aof_last_bgrewrite_status === "err" ? failed : info.aof_rewrites + " since the start"],
   ];
   if (info.loading === "1") found.unshift(["Loading", percent(+info.loading_loaded_perc || 0) + " done"]);
-  return [...found, ["Last save (RDB)", save], ["Changes since", count(+info.rdb_changes_since_last_save)]];
+  const backupAge = +info.last_backup_age_seconds;
+  const backup = backupAge < 0 ? "none recorded"
+    : { text: uptime(backupAge) + " ago", css: backupAge > BACKUP_OVERDUE_SECONDS && "is-warning" };
+  return [...found, ["Last save (RDB)", save], ["Changes since", count(+info.rdb_changes_since_last_save)],
+    ["Last backup", backup]];
 }
 
 const FACTS = [["", "label"], ["", "text"]];

@@ -1,6 +1,7 @@
 //! The replication commands: `REPLICAOF`, `FAILOVER`, `ROLE`, `SYNC`, `PSYNC`, `REPLCONF` and `WAIT`. The
 //! handlers validate arguments and delegate to `server::replication`.
 
+use super::persistence::last_backup;
 use crate::cluster::options::OptionValues;
 use crate::cluster::shard_replicas::ShardReplica;
 use crate::lifecycle::PauseReason;
@@ -325,6 +326,10 @@ fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     if is_from_primary && let Some(values) = OptionValues::from_record(ctx.args) {
         adopt_options(ctx.server, values);
+        return Ok(Outcome::Done);
+    }
+    if let Some(time) = last_backup::parse_notice(ctx.args) {
+        last_backup::handle_notice(ctx, time);
         return Ok(Outcome::Done);
     }
     if ctx.args.len().is_multiple_of(2) {

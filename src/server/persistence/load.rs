@@ -21,6 +21,7 @@ use aikv_db::propagation::{ReplIds, ReplOffset};
 use aikv_db::resp::{Args, OwnedArgs, ReplyMark};
 use aikv_persistence::persistence::aof::load::{AofLoadStep, AofLoader, AofSource};
 use aikv_persistence::persistence::error::LoadError;
+use aikv_persistence::persistence::last_backup::LastBackup;
 use aikv_persistence::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
 use aikv_persistence::persistence::{Persistence, StartupAof, StoredReplPosition, child};
 use aikv_persistence::rdb::RdbLoadStatus;
@@ -43,6 +44,7 @@ impl Server {
     /// loading has finished.
     pub(crate) fn start_with_data(&mut self, on_ready: impl FnOnce() + Send + 'static) {
         self.with_persistence(Persistence::enable_saving);
+        self.persistence.last_backup = LastBackup::open(&self.config);
         file::remove_stale_temp_files(Path::new("."), temp_sync_path);
         let is_node = should_start_in_cluster_mode(&self.config, &self.env.process);
         log::info!(

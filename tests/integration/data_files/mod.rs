@@ -4,6 +4,7 @@
 mod directory;
 mod foreign;
 mod guide;
+mod last_backup;
 mod restore;
 mod resync;
 

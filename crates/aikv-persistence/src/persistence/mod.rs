@@ -13,6 +13,7 @@
 //! - `data_dir`: locks, and changes of the data directory.
 //! - `error`: the errors of these operations.
 //! - `kept`: moving files aside instead of overwriting them.
+//! - `last_backup`: the time of the last successful backup.
 //! - `resync_copy`: keeping the data of a former primary before a full resync.
 
 pub mod aof;
@@ -21,6 +22,7 @@ pub mod child;
 pub mod data_dir;
 pub mod error;
 pub mod kept;
+pub mod last_backup;
 pub mod rdb;
 mod resync_copy;
 mod snapshot_file;
@@ -47,6 +49,7 @@ pub use aof::{Aof, AofState};
 use backup::Backup;
 use child::Child;
 use data_dir::DataLocks;
+use last_backup::LastBackup;
 use resync_copy::PrimaryIds;
 use std::path::Path;
 
@@ -157,6 +160,8 @@ pub struct Persistence {
     pub rdb: RdbState,
     /// The progress of `BACKUP`.
     pub backup: Backup,
+    /// The time of the last successful backup.
+    pub last_backup: LastBackup,
     /// The running snapshot job. There is at most one.
     pub child: Option<Child>,
     /// If true, the child's work runs on the main thread. Simulations set this, because they run many servers

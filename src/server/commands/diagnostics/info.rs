@@ -328,6 +328,9 @@ fn persistence(s: &Server, f: &mut Fields) {
     f.add("rdb_last_cow_size", saved.last_cow_bytes);
     f.add("rdb_last_load_keys_expired", saved.loaded.expired);
     f.add("rdb_last_load_keys_loaded", saved.loaded.keys);
+    let backup_s = s.persistence.last_backup.time().map(|time| time.as_secs());
+    f.add("last_backup_time", backup_s.unwrap_or(0));
+    f.add("last_backup_age_seconds", backup_s.map_or(-1, |at| (s.time.now.unix().as_secs() - at).max(0)));
     aof(s, f);
     snapshot(s, f);
     loading(s, f);

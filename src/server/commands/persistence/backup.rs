@@ -76,6 +76,16 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
     (
         Spec {
+            name: "backup|record",
+            scope: Some(Scope::Cluster),
+            flags: BACKUP.flags.with(Flags::MAY_REPLICATE).with(Flags::NO_MULTI),
+            summary: "Records that a backup has just succeeded, for INFO and alerts.",
+            ..BACKUP
+        },
+        ServerHandler::Server(super::last_backup::record),
+    ),
+    (
+        Spec {
             name: "backup|help",
             flags: Flags::LOADING.with(Flags::STALE),
             summary: "Returns help text for the subcommands.",
@@ -134,6 +144,8 @@ fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
             "    Abort a backup that is not sealed yet.",
             "CLEANUP",
             "    Delete the files of a sealed or failed backup.",
+            "RECORD",
+            "    Record that a backup has just succeeded. INFO persistence shows its age.",
         ],
     );
     Ok(Outcome::Done)

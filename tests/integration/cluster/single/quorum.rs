@@ -239,6 +239,20 @@ fn read_waits_for_the_keys_that_it_looked_up() {
 }
 
 #[test]
+fn backup_record_waits_for_the_commit_and_needs_the_primary() {
+    for mut leader in leaders() {
+        let client = leader.send("BACKUP RECORD");
+        assert_eq!(leader.received(client), "");
+        leader.commit();
+        assert_eq!(leader.received(client), "+OK\r\n");
+        leader.replay(&["REPLCONF ACK aikv-backup unix-ms 7000"]);
+        let operator = leader.server.connect();
+        assert!(leader.server.request(operator, "BACKUP RECORD").starts_with("-READONLY"));
+        assert!(leader.server.request(operator, "INFO persistence").contains("last_backup_time:7\r"));
+    }
+}
+
+#[test]
 fn timeout_waits_for_the_commit_and_the_lease() {
     for mut leader in leaders() {
         let causes: [fn(&mut Leader); 3] = [

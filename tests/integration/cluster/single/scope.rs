@@ -15,7 +15,7 @@ fn options_and_scripts_survive_a_failover_and_a_restart() {
         ServiceCluster::start_with(|index| vec!["--maxmemory".into(), format!("{}g", index + 1)]);
     let leader = service.leader(&[0, 1, 2]);
     let mut client = service.connect(leader);
-    for line in ["CONFIG SET maxmemory 9g loglevel debug", "FT.CONFIG SET MINPREFIX 3"] {
+    for line in ["CONFIG SET maxmemory 9g loglevel debug", "FT.CONFIG SET MINPREFIX 3", "BACKUP RECORD"] {
         assert_eq!(client.line(line), ok());
     }
     for line in
@@ -30,6 +30,7 @@ fn options_and_scripts_survive_a_failover_and_a_restart() {
     assert_eq!(client.line(&format!("EVALSHA {sha} 0")), Reply::Int(7));
     assert_eq!(client.info("replicated_options"), "loglevel,maxmemory,search-min-prefix");
     assert_eq!(option(&mut client, "hz"), "10");
+    assert_ne!(client.info("last_backup_time"), "0");
     service.restart(leader, &[]);
     for node in &service.cluster.nodes {
         wait_until("the option", || option(&mut node.connect(), "maxmemory") == "9000000000");

@@ -3,6 +3,7 @@
 
 use crate::persistence::FunctionStore;
 use crate::persistence::error::LoadError;
+use crate::persistence::last_backup::{self, LastBackup};
 use crate::persistence::{PersistCtx, Persistence, StoredReplPosition, child};
 use crate::rdb::format::RdbFormat;
 use crate::rdb::read::{ChecksumMode, RejectReason};
@@ -12,6 +13,7 @@ use aikv_db::keyspace::lru_lfu::AccessPolicy;
 use aikv_db::keyspace::{DeleteReason, HashedKey, Keyspace};
 use aikv_db::search::saved::{SavedCatalog, redisearch};
 use aikv_db::value::{EncodingLimits, Entry};
+use aikv_sys::clock::UnixMs;
 use aikv_sys::log;
 use std::fs::File;
 use std::io;
@@ -256,6 +258,7 @@ struct LoadStats {
     stream_db: usize,
     /// The `aikv-skipped-writes` aux field.
     skipped_writes: u64,
+    last_backup: Option<UnixMs>,
     /// The `aikv-acl-user` aux fields.
     replicated_users: Vec<String>,
     /// Keys skipped as expired. Collected only if the RDB has a replication ID.
@@ -346,6 +349,9 @@ impl RdbVisitor for KeyspaceInserter<'_> {
                 self.stats.used_memory = text.parse().unwrap_or(0);
                 let megabytes = self.stats.used_memory as f64 / (1 << 20) as f64;
                 log::info!("RDB memory usage when created {megabytes:.2} Mb");
+            }
+            _ if name == last_backup::AUX_FIELD.as_bytes() => {
+                self.stats.last_backup = LastBackup::parse(value)
             }
             [b'%', ..] => {
                 log::info!("RDB '{}': {text}", String::from_utf8_lossy(name));
@@ -445,7 +451,7 @@ impl Persistence {
         log::info!("DB loaded from disk: {seconds:.3} seconds");
     }
 
-    /// Logs the key counts of an RDB load and stores them for `INFO`.
+    /// Logs the key counts of an RDB load and stores them for `INFO`, along with the last backup.
     pub(crate) fn record_load_stats(&mut self, load: &RdbLoad) {
         let LoadStats { loaded, empty_keys, .. } = load.stats;
         log::info!(
@@ -454,6 +460,7 @@ impl Persistence {
             loaded.expired
         );
         self.rdb.loaded = loaded;
+        self.last_backup.merge(load.stats.last_backup);
     }
 
     /// Loads the RDB file in one blocking call, for `DEBUG RELOAD`.

@@ -252,7 +252,7 @@ impl Persistence {
         self.rdb.child_dirty = ctx.keyspace.changes.dirty;
         self.rdb.child_file_name.clone_from(&ctx.config.dbfilename);
         let started = self.reenter_data_dir(ctx).and_then(|()| {
-            let (installer, contents) = (self.rdb_installer(ctx), rdb_file(ctx, snapshot_options(ctx)));
+            let (installer, contents) = (self.rdb_installer(ctx), rdb_file(ctx, self.transfer_options(ctx)));
             let work: ChildWork = Box::new(move |dataset, reporter| {
                 reporter.write_temp_file(&contents, dataset)?;
                 let fingerprint = Fingerprint::of(reporter.temp_file())?;
@@ -289,6 +289,13 @@ impl Persistence {
         write_rdb_file(ctx, &temp, &mut ()).and_then(|()| rename_durably(&temp, path))
     }
 
+    /// Returns the options for an RDB that may be sent to a replica.
+    fn transfer_options(&self, ctx: &PersistCtx<'_>) -> RdbWriteOptions {
+        let mut options = snapshot_options(ctx);
+        options.aux_fields.extend(self.last_backup.aux_field());
+        options
+    }
+
     /// Starts a child that writes the shard's Raft snapshot to `path`. `aux_fields` holds the replicated
     /// state that is not part of the dataset.
     ///
@@ -302,7 +309,7 @@ impl Persistence {
     ) -> io::Result<()> {
         // Keep the temporary file in the target directory, because a rename cannot cross file systems.
         let temp = path.with_extension("part.rdb");
-        let mut options = snapshot_options(ctx);
+        let mut options = self.transfer_options(ctx);
         options.aux_fields.extend(aux_fields);
         let (contents, path) = (rdb_file(ctx, options), std::path::absolute(path)?);
         let work: ChildWork = Box::new(move |dataset, reporter| {
@@ -362,7 +369,7 @@ impl Persistence {
     ) -> io::Result<PipeReader> {
         let (reader, mut writer) = fork::report_pipe()?;
         let version = VersionPolicy::Pinned(streaming_rdb_version(ctx));
-        let contents = rdb_file(ctx, RdbWriteOptions { content, version, ..snapshot_options(ctx) });
+        let contents = rdb_file(ctx, RdbWriteOptions { content, version, ..self.transfer_options(ctx) });
         let (fd, eof_mark) = (writer.as_raw_fd(), eof_mark.to_owned());
         let should_spool = ctx.config.snapshot_method == SnapshotMethod::Thread && !self.inline_child;
         let work: ChildWork = Box::new(move |dataset, reporter| {
