@@ -35,8 +35,8 @@ pub(crate) struct BigKey {
     pub kind: ValueType,
     /// Memory usage in bytes.
     pub bytes: usize,
-    /// Number of elements, or the length of a string in bytes.
-    pub len: usize,
+    /// Number of elements, or the length of a string in bytes. `None` if the type has no length.
+    pub len: Option<usize>,
 }
 
 /// The state of the big-key scan and the largest keys found so far.
@@ -93,7 +93,7 @@ impl BigKeys {
     fn check_entry(&mut self, db: usize, entry: &Entry, bytes: usize) {
         let threshold = self.largest.get(MAX_TRACKED - 1).map_or(MIN_BYTES, |smallest| smallest.bytes);
         if bytes > threshold && entry.key().len() <= MAX_KEY_LEN {
-            let (kind, len) = (value::entry_type(entry), value::len(entry));
+            let (kind, len) = (value::entry_type(entry), value::reported_len(entry));
             self.track(BigKey { db, key: entry.key().into(), kind, bytes, len });
         }
     }
@@ -124,9 +124,12 @@ impl BigKeys {
 /// a large tracked value, the result is therefore an estimate: the last known size, scaled by the change in
 /// length. The scan measures the value again when it next reaches the key.
 fn estimate_bytes<'a>(entry: &Entry, known: impl FnOnce() -> Option<&'a BigKey>) -> usize {
-    match value::free_effort_exceeds(entry, MAX_REMEASURED_ELEMENTS).then(known).flatten() {
-        Some(big) if big.len > 0 => (big.bytes as f64 * value::len(entry) as f64 / big.len as f64) as usize,
-        _ => value::memory_bytes(entry),
+    let Some(big) = value::free_effort_exceeds(entry, MAX_REMEASURED_ELEMENTS).then(known).flatten() else {
+        return value::memory_bytes(entry);
+    };
+    match (big.len, value::reported_len(entry)) {
+        (Some(old @ 1..), Some(new @ 1..)) => (big.bytes as f64 * new as f64 / old as f64) as usize,
+        _ => big.bytes,
     }
 }
 
@@ -135,7 +138,7 @@ fn remeasure(largest: &[BigKey], keyspace: &Keyspace) -> Vec<BigKey> {
     let measure = |big: &BigKey| {
         let entry = keyspace.peek(big.db, HashedKey::new(&big.key))?;
         let (kind, bytes, len) =
-            (value::entry_type(&entry), estimate_bytes(&entry, || Some(big)), value::len(&entry));
+            (value::entry_type(&entry), estimate_bytes(&entry, || Some(big)), value::reported_len(&entry));
         (bytes > MIN_BYTES).then(|| BigKey { kind, bytes, len, ..big.clone() })
     };
     largest.iter().filter_map(measure).collect()

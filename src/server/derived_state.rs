@@ -109,7 +109,7 @@ impl Server {
         let needs_all_commands = c.commandlog_request_larger_than >= 0
             || c.commandlog_reply_larger_than >= 0
             || (c.cluster_slot_stats_enabled.is_tracking() && self.cluster.is_enabled());
-        if self.stats.hot_keys.is_tracking() || needs_all_commands {
+        if self.stats.hot_keys.needs_all_commands() || needs_all_commands {
             return 0;
         }
         let slowlog_ns = match self.config.slowlog_log_slower_than {
@@ -167,10 +167,7 @@ impl Server {
         let checks = self.compute_active_checks() | (self.active_checks & AdmissionFlags::MONITORS);
         assert_eq!(self.active_checks, checks, "stale admission checks");
         assert_eq!(self.memory.eviction.eviction_paused, self.is_eviction_paused(), "stale eviction pause");
-        // Hot-key sampling lowers the threshold in some iterations.
-        if !self.stats.hot_keys.is_sampling() {
-            assert_eq!(self.slow_threshold_ns, self.compute_slow_threshold_ns(), "stale slow threshold");
-        }
+        assert_eq!(self.slow_threshold_ns, self.compute_slow_threshold_ns(), "stale slow threshold");
         // In import mode, an admission check sets the policy for each command.
         if !self.config.import_mode {
             assert_eq!(self.keyspace.expire_policy, self.compute_expire_policy(), "stale expire policy");

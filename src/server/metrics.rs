@@ -139,7 +139,7 @@ impl Server {
                 self.record_key_usage(client.db, command, args, ns, bytes);
             }
         }
-        if !self.stats.hot_keys.is_sampling() {
+        if !self.stats.hot_keys.needs_all_commands() {
             // The HOTKEYS session may have just expired.
             self.slow_threshold_ns = self.compute_slow_threshold_ns();
         }
@@ -161,14 +161,13 @@ impl Server {
         }
     }
 
-    /// While a dashboard is open, selects one of every [`SAMPLE_INTERVAL_ITERATIONS`] iterations for
-    /// sampling. In that iteration the slow threshold is 0, so every command reaches `record_slow_command`,
-    /// which records hot keys.
+    /// While a dashboard is open, selects some iterations for sampling. In such an iteration the slow
+    /// threshold is 0, so every command reaches `record_slow_command`, which records hot keys.
     #[inline]
     pub(super) fn update_hot_key_sampling(&mut self) {
         if self.stats.hot_keys.is_sampling() {
-            let is_sampled = self.stats.counters.loop_iterations.is_multiple_of(SAMPLE_INTERVAL_ITERATIONS);
-            self.slow_threshold_ns = if is_sampled { 0 } else { self.compute_slow_threshold_ns() };
+            self.stats.hot_keys.begin_iteration(self.stats.counters.loop_iterations);
+            self.slow_threshold_ns = self.compute_slow_threshold_ns();
         }
     }
 
@@ -187,9 +186,6 @@ fn keys_of<'a>(command: &Command, args: Args<'a>) -> Vec<&'a [u8]> {
     let keys = found.iter().filter(|(_, access)| is_valid && access & NOT_KEY == 0);
     keys.map(|(index, _)| args.get(*index)).collect()
 }
-
-/// One in this many event loop iterations is sampled for hot keys.
-const SAMPLE_INTERVAL_ITERATIONS: u64 = 32;
 
 /// Records a command for CLUSTER SLOT-STATS. A script counts as one command, and the commands of a
 /// transaction count individually.

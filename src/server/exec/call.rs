@@ -267,7 +267,7 @@ impl Server {
         mark: ReplyMark,
         ns: u64,
     ) {
-        if self.stats.hot_keys.is_tracking() || self.stats.hot_keys.is_sampling() {
+        if self.stats.hot_keys.needs_all_commands() {
             self.record_hot_keys(client, command, args, mark, ns);
         }
         if self.cluster.is_enabled() && self.config.cluster_slot_stats_enabled.is_tracking() {

@@ -4,6 +4,7 @@
 //! - `aof_expiry`: loading an AOF after the TTLs in it have passed.
 //! - `aof_faults`: crashes, leftover files and deleted directories.
 //! - `defrag`: active defragmentation must not change any reply.
+//! - `metrics`: hot keys, big keys and indexing failures.
 //! - `options`: the effects of `CONFIG SET`.
 //! - `primary` and `replica`: the two sides of replication.
 //! - `routing`: request routing in cluster mode.
@@ -12,6 +13,7 @@ mod aof;
 mod aof_expiry;
 mod aof_faults;
 mod defrag;
+mod metrics;
 mod options;
 mod primary;
 mod replica;

@@ -15,6 +15,8 @@ const COUNTERS_PER_KEY: usize = 8;
 const SAMPLE_COUNTERS: usize = 128;
 /// Number of keys reported to the dashboard.
 const SAMPLE_TOP_KEYS: usize = 10;
+/// On average, the dashboard samples one in this many event-loop iterations.
+const SAMPLE_INTERVAL_ITERATIONS: u64 = 32;
 /// Interval at which the dashboard's weights are halved.
 const DECAY_INTERVAL_MS: u64 = 15_000;
 
@@ -214,13 +216,15 @@ pub struct HotKeys {
     /// The keys sampled for the dashboard. `None` while sampling is off.
     samples: Option<TopK>,
     last_decay: MonoMs,
+    /// Whether the dashboard samples the current event-loop iteration. Slow commands are reported in every
+    /// iteration, so counting all reported commands would overstate their keys.
+    is_iteration_sampled: bool,
     /// Whether a session is running, and so needs every command.
     tracking: bool,
 }
 
 impl HotKeys {
-    /// Returns true while a HOTKEYS session needs every command. The server's slow-command threshold depends
-    /// on this value, so the threshold must be recomputed after a session is started or stopped.
+    /// Returns true while a HOTKEYS session needs every command.
     #[inline]
     pub fn is_tracking(&self) -> bool {
         self.tracking
@@ -263,10 +267,23 @@ impl HotKeys {
         self.samples.is_some()
     }
 
+    /// Decides whether to sample the next iteration. The choice is random, because a fixed interval would
+    /// always hit the same keys of a client that repeats a sequence of commands.
+    pub fn begin_iteration(&mut self, iteration: u64) {
+        self.is_iteration_sampled = Rng::from_seed(iteration).below(SAMPLE_INTERVAL_ITERATIONS) == 0;
+    }
+
+    /// Returns true during a HOTKEYS session, and in an iteration that the dashboard samples. The server's
+    /// slow-command threshold depends on this value, and must be recomputed when the value changes.
+    #[inline]
+    pub fn needs_all_commands(&self) -> bool {
+        self.tracking || self.is_iteration_sampled
+    }
+
     /// Turns sampling for the dashboard on or off. While it is on, also applies the periodic decay.
     pub fn set_sampling(&mut self, on: bool, now: MonoMs) {
         match (on, &mut self.samples) {
-            (false, samples) => *samples = None,
+            (false, samples) => (*samples, self.is_iteration_sampled) = (None, false),
             (true, None) => {
                 self.samples = Some(TopK::new(SAMPLE_COUNTERS));
                 self.last_decay = now;
@@ -282,7 +299,7 @@ impl HotKeys {
     /// Counts a command. Returns true if the caller must also pass its keys to `record_keys`.
     pub fn count(&mut self, ns: u64, bytes: u64, now: MonoMs) -> bool {
         let Some(session) = self.session.as_mut().filter(|_| self.tracking) else {
-            return self.is_sampling();
+            return self.is_iteration_sampled;
         };
         session.totals.all.add(ns, bytes);
         session.in_sample = session.options.sample == 1 || session.rng.below(session.options.sample) == 0;
@@ -290,12 +307,12 @@ impl HotKeys {
         // `is_active` does that later.
         let max_duration_ms = session.options.duration_s * 1000;
         self.tracking = max_duration_ms == 0 || session.duration_ms(now) < max_duration_ms;
-        session.in_sample || !session.options.slots.is_empty() || self.samples.is_some()
+        session.in_sample || !session.options.slots.is_empty() || self.is_iteration_sampled
     }
 
     /// Records the keys of the command that was just counted.
     pub fn record_keys(&mut self, usage: &CommandUsage<'_>) {
-        if let Some(samples) = &mut self.samples {
+        if let Some(samples) = self.samples.as_mut().filter(|_| self.is_iteration_sampled) {
             usage.keys.iter().for_each(|key| samples.add(usage.db, key, SAMPLE_WEIGHT));
         }
         if let Some(session) = self.session.as_mut().filter(|_| self.tracking) {

@@ -252,6 +252,22 @@ pub fn len(entry: &Entry) -> usize {
     }
 }
 
+/// Returns the length as a command such as STRLEN, XLEN or VCARD reports it. JSON documents and sketches have
+/// no length.
+pub fn reported_len(entry: &Entry) -> Option<usize> {
+    if let Payload::Object(object) = entry.payload()
+        && let Some(value) = object.as_module_value()
+    {
+        return value.element_count();
+    }
+    match entry_type(entry) {
+        ValueType::String => Some(string::len(entry)),
+        ValueType::Stream => Some(stream::view(entry).len() as usize),
+        ValueType::Json => None,
+        _ => Some(len(entry)),
+    }
+}
+
 /// Returns true if the value is an empty collection, which must not remain in a database.
 pub fn is_empty(entry: &Entry) -> bool {
     len(entry) == 0

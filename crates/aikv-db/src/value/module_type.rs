@@ -33,6 +33,11 @@ pub trait ModuleValue: Any + Send + Sync {
     /// this can be much more than its memory usage.
     fn saved_bytes(&self) -> usize;
 
+    /// Returns the number of elements, or `None` if the type is not a collection.
+    fn element_count(&self) -> Option<usize> {
+        None
+    }
+
     /// Emits commands that recreate the value under `key`, for AOF rewrites without an RDB preamble. If no
     /// command is emitted, the rewrite uses `RESTORE`.
     fn rewrite(&self, _key: &[u8], _emit: &mut dyn FnMut(&[&[u8]])) {}

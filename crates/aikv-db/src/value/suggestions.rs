@@ -193,6 +193,10 @@ impl ModuleValue for Suggestions {
         &TYPE
     }
 
+    fn element_count(&self) -> Option<usize> {
+        Some(self.len())
+    }
+
     fn duplicate(&self) -> Object {
         Object::Module(Box::new(self.clone()))
     }

@@ -514,9 +514,10 @@ fn hot_keys(s: &Server, f: &mut Fields) {
 fn big_keys(s: &Server, f: &mut Fields) {
     for (i, big) in s.memory.big_keys.top(&s.keyspace).iter().enumerate() {
         let (kind, key) = (big.kind.name(), quote_key(&big.key));
+        let len = big.len.map(|len| format!("len={len},")).unwrap_or_default();
         f.add(
             format_args!("bigkey{i}"),
-            format_args!("db={},bytes={},len={},type={kind},key={key}", big.db, big.bytes, big.len),
+            format_args!("db={},bytes={},{len}type={kind},key={key}", big.db, big.bytes),
         );
     }
 }

@@ -56,6 +56,10 @@ impl ModuleValue for Series {
         &TYPE
     }
 
+    fn element_count(&self) -> Option<usize> {
+        Some(self.sample_count())
+    }
+
     fn duplicate(&self) -> Object {
         Object::Module(Box::new(self.clone()))
     }

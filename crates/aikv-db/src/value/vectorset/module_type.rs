@@ -153,6 +153,10 @@ impl ModuleValue for VectorSet {
         &TYPE
     }
 
+    fn element_count(&self) -> Option<usize> {
+        Some(self.len())
+    }
+
     fn duplicate(&self) -> Object {
         Object::Module(Box::new(VectorSet { uid: next_uid(), ..self.clone() }))
     }

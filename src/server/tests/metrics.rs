@@ -1,0 +1,37 @@
+//! Tests of the dashboard's data about keys.
+
+use crate::testing::{TestServer, config_with};
+
+#[test]
+fn hot_keys_favor_neither_slow_commands_nor_a_position_in_a_cycle() {
+    let mut server = TestServer::new(config_with(&[]));
+    let client = server.connect();
+    server.metrics_snapshot(true);
+    for _ in 0..3000 {
+        for (key, slower_than_us) in [("slow", 0), ("fast", -1)] {
+            server.config.slowlog_log_slower_than = slower_than_us;
+            let now_ns = server.time.now.mono_ns;
+            server.end_iteration(now_ns);
+            server.request(client, &format!("GET {key}"));
+        }
+    }
+    let shares: Vec<f64> = server.stats.hot_keys.hottest().iter().map(|(_, percent)| *percent).collect();
+    assert!(shares.len() == 2 && shares[0] < 62.0, "{shares:?}");
+}
+
+#[test]
+fn big_keys_have_the_length_of_their_type() {
+    let mut server = TestServer::new(config_with(&[]));
+    let client = server.connect();
+    server.request(client, "BF.RESERVE filter 0.01 10000");
+    for i in 1..=300 {
+        server.request(client, "APPEND text 0123456789");
+        server.request(client, &format!("XADD events * n {i}"));
+        server.request(client, &format!("TS.ADD series {i} {}", f64::from(i).sqrt()));
+        server.request(client, &format!("VADD vectors VALUES 2 {i} 1 {i} EF 4"));
+    }
+    server.scan_big_keys(u64::MAX);
+    let info = server.request(client, "INFO bigkeys");
+    assert!(info.contains("len=3000,type=string") && info.contains("MBbloom--"), "{info}");
+    assert_eq!(["len=300,", "len="].map(|part| info.matches(part).count()), [3, 4], "{info}");
+}
