@@ -63,7 +63,9 @@ row! {
     used_memory_bytes: u64,
     /// Resident set size (RSS).
     rss_bytes: u64,
+    /// Includes the relayed clients, as do `input_bytes` and `output_bytes`.
     clients: u64,
+    relayed_clients: u64,
     blocked_clients: u64,
     keys: u64,
     /// Number of keys with a TTL.
@@ -86,6 +88,8 @@ row! {
     longest_iteration_us: u64,
     /// Longest delay between a key's expire time and its removal.
     expiry_lag_ms: u64,
+    /// True if the shard has elected a leader, or a standalone server has changed its role or its primary.
+    has_new_primary: bool,
 }
 
 /// Cumulative counters of one snapshot. The rates in a [`Row`] are computed from the difference between two
@@ -109,6 +113,8 @@ struct Totals {
     command_durations: Durations,
     fsync_durations: Durations,
     commit_durations: Durations,
+    /// A value that changes at each failover. `None` until a cluster node has seen its first leader.
+    primary: Option<String>,
 }
 
 /// The way in which the server has refused to serve a client.
@@ -176,6 +182,7 @@ impl MetricsHistory {
             };
             row.fsync_p99_us = p99_us(&totals.fsync_durations, &before.fsync_durations);
             row.commit_p99_us = p99_us(&totals.commit_durations, &before.commit_durations);
+            row.has_new_primary = before.primary.is_some() && totals.primary != before.primary;
             self.rows.push_back(row);
             if let Some(refusal) = totals.refusal_since(before) {
                 self.last_refusal = Some(ObservedRefusal { refusal, mono_ns: totals.mono_ns });
@@ -218,6 +225,7 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
         command_durations: snapshot.durations.clone(),
         fsync_durations: raft.map_or(&snapshot.fsync_durations, |raft| &raft.wal_fsyncs).clone(),
         commit_durations: raft.map(|raft| raft.commits.clone()).unwrap_or_default(),
+        primary: primary_identity(snapshot),
         ..Totals::default()
     };
     for InfoField { section, name, value } in info_fields(&snapshot.info) {
@@ -227,6 +235,7 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
             "used_memory" => row.used_memory_bytes = number(),
             "used_memory_rss" => row.rss_bytes = number(),
             "connected_clients" => row.clients = number(),
+            "relay_connections" => row.relayed_clients = number(),
             "blocked_clients" => row.blocked_clients = number(),
             "total_commands_processed" => totals.commands = number(),
             "total_error_replies" => totals.errors = number(),
@@ -236,8 +245,8 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
             "keyspace_misses" => totals.misses = number(),
             "evicted_keys" => totals.evicted_keys = number(),
             "expired_keys" => totals.expired_keys = number(),
-            "total_net_input_bytes" => totals.input_bytes = number(),
-            "total_net_output_bytes" => totals.output_bytes = number(),
+            "total_net_input_bytes" | "relay_input_bytes" => totals.input_bytes += number(),
+            "total_net_output_bytes" | "relay_output_bytes" => totals.output_bytes += number(),
             "used_cpu_sys" | "used_cpu_user" => {
                 totals.cpu_us += (value.parse::<f64>().unwrap_or_default() * 1e6) as u64;
             }
@@ -255,5 +264,15 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
         }
     }
     totals.errors = totals.errors.saturating_sub(totals.redirects);
+    row.clients += row.relayed_clients;
     (row, totals)
+}
+
+fn primary_identity(snapshot: &MetricsSnapshot) -> Option<String> {
+    let get =
+        |name: &str| info_fields(&snapshot.info).find(|field| field.name == name).map(|field| field.value);
+    if snapshot.raft.is_some() {
+        return get("raft_leader_changes").filter(|count| *count != "0").map(str::to_owned);
+    }
+    Some(["master_host", "master_port"].map(|name| get(name).unwrap_or_default()).join(":"))
 }

@@ -98,6 +98,7 @@ const REQUIRED_METRICS: &[&str] = &[
     "aikv_longest_turn_seconds",
     "aikv_fsync_seconds_bucket",
     "aikv_held_clients",
+    "aikv_last_backup_timestamp_seconds",
 ];
 
 #[test]
@@ -263,8 +264,14 @@ fn dashboard_renders_and_recovers_after_restart() {
     page.wait_for("document.getElementById('errors').innerText.includes('PLANTED')");
     page.wait_for("rows.some(row => row.errors > 0) && !document.querySelector('main img')");
     page.wait_for("document.getElementById('persistence').innerText.includes('Last save')");
-    client.line("FT.CREATE catalog PREFIX 1 item: SCHEMA title TEXT");
+    client.line("FT.CREATE catalog PREFIX 1 item: SCHEMA price NUMERIC");
     page.wait_for("document.getElementById('indexes').innerText.includes('catalog')");
+    for line in ["HSET item:ä price cheap", "BF.RESERVE filter 0.01 10000", "BACKUP RECORD"] {
+        client.line(line);
+    }
+    for pattern in ["last in item:ä: .*cheap", "Bloom filter", r"Last backup\d+ s ago"] {
+        page.wait_for(&format!("/{pattern}/.test(document.getElementById('tables').textContent)"));
+    }
     page.wait_for("/^\\d\\d:\\d\\d/.test(document.querySelector('.plot time').textContent)");
     page.assert_fits_phone();
     fixture.server.kill();

@@ -64,7 +64,6 @@ struct SlowCommand<'a> {
     id: u64,
     timestamp_s: i64,
     duration_us: u64,
-    /// The arguments. Invalid UTF-8 is replaced with U+FFFD.
     args: Vec<Cow<'a, str>>,
     client: &'a str,
 }
@@ -75,9 +74,17 @@ impl<'a> SlowCommand<'a> {
             id: entry.id,
             timestamp_s: entry.unix_seconds,
             duration_us: entry.value,
-            args: entry.args.iter().map(|arg| String::from_utf8_lossy(arg)).collect(),
+            args: entry.args.iter().map(|arg| printable(arg)).collect(),
             client: &entry.client_addr,
         }
+    }
+}
+
+/// Returns text unchanged, and binary data with escapes such as `\xff`.
+fn printable(bytes: &[u8]) -> Cow<'_, str> {
+    match str::from_utf8(bytes) {
+        Ok(text) if !text.contains(char::is_control) => Cow::Borrowed(text),
+        _ => Cow::Owned(bytes.escape_ascii().to_string()),
     }
 }
 
@@ -113,18 +120,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arbitrary_bytes_are_escaped() {
-        let entry = SlowLogEntry {
-            id: 0,
-            unix_seconds: 0,
-            value: 0,
-            args: vec![b"a\"\\\n\x00\xff\xc3\xa4</script>".to_vec()],
-            flags: aikv_db::command::spec::SPEC.flags,
-            argc: 1,
-            client_addr: String::new(),
-            client_name: Vec::new(),
-        };
-        let json = serde_json::to_string(&SlowCommand::new(&entry).args[0]).unwrap();
-        assert_eq!(json, "\"a\\\"\\\\\\n\\u0000\u{fffd}\u{e4}</script>\"");
+    fn binary_arguments_are_escaped_and_text_is_not() {
+        assert_eq!(printable(b"a\xff"), r"a\xff");
+        assert_eq!(printable(b"\0\0\0@"), r"\x00\x00\x00@");
+        assert_eq!(printable("\"Käse\"".as_bytes()), "\"Käse\"");
     }
 }

@@ -1,9 +1,10 @@
 // The plots.
 // `unit` formats a value, `headline` returns [value, caption] for a row, and each series is [column, label].
 // Optional: `log` selects a logarithmic axis, `limit` draws a line, and `minTop` is the lowest axis maximum.
+// `relayNote` replaces `note` on a node that relays its clients to the leader.
 const PLOTS = [
   { title: "Throughput", unit: count, headline: r => [count(r.commands), "ops/s"],
-    series: [["commands", "commands"]] },
+    relayNote: "without relayed commands", series: [["commands", "commands"]] },
   { title: "Latency", unit: duration, log: true, note: "execution time",
     headline: r => r.p99_us ? [duration(r.p99_us), "p99"] : ["–", "no commands"],
     series: [["p50_us", "p50"], ["p99_us", "p99"], ["p999_us", "p99.9"]] },
@@ -15,7 +16,7 @@ const PLOTS = [
   { title: "Keys", unit: count, headline: r => [count(r.keys), "keys"],
     series: [["keys", "total"], ["keys_with_ttl", "with TTL"]] },
   { title: "Clients", unit: count, headline: r => [count(r.clients), "connected"],
-    series: [["clients", "connected"], ["blocked_clients", "blocked"]] },
+    series: [["clients", "connected"], ["blocked_clients", "blocked"], ["relayed_clients", "relayed"]] },
   { title: "Hits and misses", unit: count, note: "per second",
     headline: r => r.hits + r.misses ? [percent(100 * r.hits / (r.hits + r.misses)), "hit rate"]
       : ["–", "no reads"],
@@ -24,7 +25,7 @@ const PLOTS = [
     headline: r => [count(r.expired_keys + r.evicted_keys), "keys/s"],
     series: [["expired_keys", "expired"], ["evicted_keys", "evicted"]] },
   { title: "Network", unit: bytes, headline: r => [bytes(r.input_bytes + r.output_bytes), "per second"],
-    series: [["input_bytes", "in"], ["output_bytes", "out"]] },
+    relayNote: "with relayed traffic", series: [["input_bytes", "in"], ["output_bytes", "out"]] },
   { title: "CPU", unit: percent, minTop: 10, headline: r => [percent(r.cpu_percent), "of one core"],
     series: [["cpu_percent", "all threads"]] },
   { title: "Durability", unit: duration, log: true, note: "p99",
@@ -129,10 +130,12 @@ function drawPlot(plot, shown, selected, time) {
   const { y, ticks, limit } = valueAxis(plot, shown.flatMap(r => fields.map(field => r[field])));
   const horizontal = (at, css = "") => `<line class="${css}" x1="0" x2="1000" y1="${at}" y2="${at}"/>`;
   const vertical = (at, css = "") => `<line class="${css}" x1="${at}" x2="${at}" y1="0" y2="104"/>`;
+  const failovers = shown.filter(r => r.has_new_primary).map(r => r.timestamp_ms);
   plot.svg.innerHTML = [
     ...ticks.map(v => horizontal(y(v))), horizontal(100), limit ? horizontal(y(limit), "limit") : "",
     ...time.ticks.map(ms => vertical(time.x(ms))),
     ...fields.map((_, i) => seriesMarkup(plot, i, shown, time.x, y)).reverse(),
+    ...failovers.map(ms => vertical(time.x(ms), "failover")),
     hover === null ? "" : vertical(time.x(selected.timestamp_ms), "cursor"),
   ].join("");
   plot.box.querySelectorAll("span, time").forEach(tick => tick.remove());
@@ -146,9 +149,12 @@ function drawPlot(plot, shown, selected, time) {
   addElement("small", plot.value, caption);
   plot.values.forEach((element, i) => {
     const value = selected[fields[i]];
+    element.parentNode.hidden = fields[i] === "relayed_clients" && !info.service_state;
     element.textContent = plot.log && !value ? "–" : plot.unit(value);
   });
-  plot.caption.textContent = hover === null ? plot.note || "" : timeOfDay(selected.timestamp_ms);
+  const note = plot === plots[0] && failovers.length ? "┆ new primary at " + timeOfDay(failovers.at(-1))
+    : info.service_state === "relaying" && plot.relayNote || plot.note || "";
+  plot.caption.textContent = hover === null ? note : timeOfDay(selected.timestamp_ms);
 }
 
 function drawPlots() {

@@ -2,6 +2,11 @@
 // string or {text, detail, share, css}, where `detail` is a second line and `share` is the width of a bar in
 // percent. A table without an `empty` text is hidden while it has no rows.
 
+/** Removes the quotes of an INFO subfield, and the escapes of everything but binary data. */
+const unquote = text => text.slice(1, -1).replace(/(\\x[2-9a-f].)+|\\./g, escaped => {
+  try { return decodeURIComponent(escaped.replaceAll("\\x", "%")); } catch { return escaped; }
+});
+
 /** Parses an INFO value such as `db=0,key="a"`. The quoted key comes last and may contain commas. */
 const subfields = text => {
   const found = {}, at = text.indexOf("key=");
@@ -9,7 +14,7 @@ const subfields = text => {
     const i = part.indexOf("=");
     if (i > 0) found[part.slice(0, i)] = part.slice(i + 1);
   }
-  if (at >= 0) found.key = text.slice(at + 5, -1);
+  if (at >= 0) found.key = unquote(text.slice(at + 4));
   return found;
 };
 const numbered = name => Object.keys(info)
@@ -75,8 +80,9 @@ function indexRows(data) {
   const indexes = numbered("index").sort((a, b) => b.bytes - a.bytes);
   return indexes.slice(0, 20).map(index => {
     const detail = [index.indexed < 1 && `${percent(100 * index.indexed)} scanned`,
-      +index.failures && plural(+index.failures, "indexing failure")];
-    const text = keyLabel({ db: index.db, key: index.name.slice(1, -1) });
+      +index.failures && plural(+index.failures, "indexing failure"),
+      index.failed && `last in ${unquote(index.failed)}: ${unquote(index.reason)}`];
+    const text = keyLabel({ db: index.db, key: unquote(index.name) });
     const counter = "index " + index.db + index.name;
     return [{ text, detail: detail.filter(Boolean).join(" · "), share: 100 * index.bytes / indexes[0].bytes },
       count(+index.docs), previousCounters.values.has(counter) ? rate(rateOf(counter)) : "–",
@@ -113,9 +119,20 @@ function persistenceRows(data) {
     ["Last backup", backup]];
 }
 
+/** Readable names for the replies of TYPE. */
+const TYPE_NAMES = { "zset": "sorted set", "ReJSON-RL": "JSON", "TSDB-TYPE": "time series",
+  "vectorset": "vector set", "MBbloom--": "Bloom filter", "MBbloomCF": "cuckoo filter", "TopK-TYPE": "top-k",
+  "CMSk-TYPE": "count-min sketch", "TDIS-TYPE": "t-digest", "trietype0": "suggestions" };
+
 const FACTS = [["", "label"], ["", "text"]];
 const TABLES = [
   { id: "persistence", title: "Persistence", columns: FACTS, rows: persistenceRows },
+  { id: "relay", title: "Relay", note: "the primary lists these clients and their commands", columns: FACTS,
+    rows: () => info.service_state !== "relaying" ? [] : [
+      ["Clients", `${info.relay_connections} now, ${count(+info.relay_connections_total)} since the start`],
+      ["Traffic", `${bytes(+info.relay_input_bytes)} in, ${bytes(+info.relay_output_bytes)} out`],
+      ["Refused", count(+info.relay_connections_refused)],
+    ] },
   { id: "errors", title: "Error replies", note: "by error code", empty: "No errors so far.",
     columns: [["Code", "key"], ["Per second", "number"], ["Total", "number"]], rows: errorRows },
   { id: "replicas", title: "Replicas", note: "replication lag",
@@ -143,13 +160,14 @@ const TABLES = [
     rows: () => {
       const keys = numbered("bigkey"), largest = Math.max(...keys.map(k => +k.bytes));
       return keys.map(k =>
-        [{ text: keyLabel(k), share: 100 * k.bytes / largest }, k.type, count(+k.len), bytes(+k.bytes)]);
+        [{ text: keyLabel(k), share: 100 * k.bytes / largest }, TYPE_NAMES[k.type] || k.type,
+          k.len ? count(+k.len) : "–", bytes(+k.bytes)]);
     } },
   { id: "indexes", title: "Search indexes", note: "largest first, up to 20", hiddenText: "index names",
     columns: [["Index", "key"], ["Documents", "number"], ["Calls/s", "number wide"], ["Memory", "number"]],
     rows: indexRows },
   { id: "clients", title: "Client list", note: "largest and most active, up to 20",
-    empty: data => data.clients ? "No clients are connected." : "Collecting…",
+    empty: data => data.clients ? "No clients are served by this server." : "Collecting…",
     hiddenText: "client names and addresses",
     columns: [["Client", "key"], ["Last command", "word wide"], ["Calls/s", "number"],
       ["Idle", "number wide"], ["Memory", "number"]],

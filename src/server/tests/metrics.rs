@@ -35,3 +35,15 @@ fn big_keys_have_the_length_of_their_type() {
     assert!(info.contains("len=3000,type=string") && info.contains("MBbloom--"), "{info}");
     assert_eq!(["len=300,", "len="].map(|part| info.matches(part).count()), [3, 4], "{info}");
 }
+
+#[test]
+fn indexing_failure_is_shown_while_its_key_exists() {
+    let mut server = TestServer::new(config_with(&[]));
+    let client = server.connect();
+    server.request(client, "FT.CREATE catalog SCHEMA price NUMERIC");
+    server.request(client, "HSET item price cheap");
+    let info = server.request(client, "INFO indexes");
+    assert!(info.contains("failed=\"item\",reason=") && info.contains("cheap"), "{info}");
+    server.request(client, "DEL item");
+    assert!(!server.request(client, "INFO indexes").contains("cheap"));
+}

@@ -1,6 +1,7 @@
 //! Tests of the dashboard's cluster view, with three nodes that share one host and one `metrics-port`.
 
 use super::harness::{Cluster, call, text};
+use super::single::ServiceCluster;
 use crate::metrics::wait_for_data;
 use aikv_testkit::browser::Browser;
 use aikv_testkit::port::free_port;
@@ -66,6 +67,24 @@ fn nodes_announce_their_dashboards_and_the_lag_of_a_stopped_replica() {
         let has_new_leader = data["cluster"]["shards"][0]["term"] != term;
         member["state"] == "unreachable" && (member["lag_entries"].as_u64() >= Some(5) || has_new_leader)
     });
+}
+
+#[test]
+fn history_of_a_follower_has_relayed_clients_and_the_failover() {
+    let mut service = ServiceCluster::start_with(|_| vec!["--metrics-port".into(), free_port().to_string()]);
+    let wait_for_row = |port: u16, column: &str, accepts: fn(&Value) -> bool| {
+        wait_for_data(port, column, |data| {
+            let index = data["columns"].as_array().into_iter().flatten().position(|name| name == column);
+            index.is_some_and(|i| data["rows"].as_array().unwrap().iter().any(|row| accepts(&row[i])))
+        });
+    };
+    let follower = (service.leader(&[0, 1, 2]) + 1) % 3;
+    let _client = service.connect(follower);
+    let port = metrics_port(&service.cluster, follower);
+    wait_for_row(port, "relayed_clients", |clients| clients.as_u64() > Some(0));
+    let leader = service.leader(&[0, 1, 2]);
+    service.cluster.nodes[leader].kill();
+    wait_for_row(port, "has_new_primary", |flag| flag.as_bool() == Some(true));
 }
 
 #[test]

@@ -12,6 +12,7 @@ use aikv_config::PrimaryAddress;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::CmdResult;
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::keyspace::HashedKey;
 use aikv_db::search::CatalogEntry;
 use aikv_db::stats::IoThreadStats;
 use aikv_db::value::MODULES;
@@ -713,7 +714,7 @@ fn indexes(s: &Server, f: &mut Fields) {
         f.add(
             format_args!("index{i}"),
             format_args!(
-                "db={},docs={},bytes={},failures={},uses={},indexed={:.3},available={},name={}",
+                "db={},docs={},bytes={},failures={},uses={},indexed={:.3},available={},{}name={}",
                 entry.db(),
                 index.len(),
                 index.memory_bytes(),
@@ -721,10 +722,21 @@ fn indexes(s: &Server, f: &mut Fields) {
                 entry.uses(),
                 entry.scan_fraction(),
                 u8::from(entry.can_answer()),
+                last_indexing_failure(s, entry).unwrap_or_default(),
                 quote_key(entry.name())
             ),
         );
     }
+}
+
+/// The reason can quote a value, so a failure is shown only while its key exists, as in FT.INFO.
+fn last_indexing_failure(s: &Server, entry: &CatalogEntry) -> Option<String> {
+    const MAX_BYTES: usize = 200;
+    let failures = entry.index().failures();
+    let (key, reason) = (failures.last_key.as_deref()?, failures.last_error.as_deref()?);
+    s.keyspace.peek(entry.db(), HashedKey::new(key))?;
+    let [key, reason] = [key, reason.as_bytes()].map(|text| quote_key(&text[..text.len().min(MAX_BYTES)]));
+    Some(format!("failed={key},reason={reason},"))
 }
 
 fn commandstats(s: &Server, f: &mut Fields) {
