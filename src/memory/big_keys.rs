@@ -84,8 +84,12 @@ impl BigKeys {
 
     /// Checks the size of a key that a command accessed.
     pub(crate) fn check_key(&mut self, keyspace: &Keyspace, db: usize, key: &[u8]) {
-        if let Some(entry) = keyspace.peek(db, HashedKey::new(key)) {
-            let known = || self.largest.iter().find(|big| big.db == db && *big.key == *key);
+        let rank = self.largest.iter().position(|big| big.db == db && *big.key == *key);
+        // `top` measures the reported keys anyway, and counting the samples of a time series is not cheap.
+        if rank.is_none_or(|rank| rank >= MAX_REPORTED)
+            && let Some(entry) = keyspace.peek(db, HashedKey::new(key))
+        {
+            let known = || self.largest.get(rank?);
             self.check_entry(db, &entry, estimate_bytes(&entry, known));
         }
     }
