@@ -33,8 +33,8 @@ const COMMANDS_PER_BATCH: usize = 100;
 /// Maximum number of extra batches, which run only the write commands that have not succeeded yet.
 const MAX_EXTRA_BATCHES: usize = 50;
 
-/// Write commands that a standalone server cannot run.
-const CLUSTER_ONLY: &[&str] = &["cluster|trimslots"];
+/// Write commands that a standalone server cannot run, or that do not concern the dataset.
+const EXCLUDED: &[&str] = &["cluster|trimslots", "backup|record"];
 
 const COMMON_OPTIONS: &str = "--enable-debug-command yes --appendonly yes \
     --appendfsync no --auto-aof-rewrite-percentage 0 --repl-diskless-sync-delay 0 --repl-ping-replica-period 9999 \
@@ -261,7 +261,7 @@ fn assert_no_replay_errors(server: &ServerProcess, client: &mut Client) {
 /// Returns the commands of a standalone server that have any of these flags.
 fn commands_with(flags: Flags) -> Vec<&'static Spec> {
     let specs = command_table().commands().iter().map(|command| command.spec).collect::<Vec<_>>();
-    specs.into_iter().filter(|spec| spec.flags.any(flags) && !CLUSTER_ONLY.contains(&spec.name)).collect()
+    specs.into_iter().filter(|spec| spec.flags.any(flags) && !EXCLUDED.contains(&spec.name)).collect()
 }
 
 fn rounds(default: u64) -> u64 {

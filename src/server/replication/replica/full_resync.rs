@@ -329,6 +329,7 @@ impl Server {
         let (stream_db, libraries) = match &mut load.input {
             LoadInput::Rdb(rdb_load) => (rdb_load.stream_db(), None),
             LoadInput::Diskless(DisklessLoadState { rdb_load, .. }) => {
+                self.persistence.record_load_stats(rdb_load);
                 (rdb_load.stream_db(), Some(rdb_load.take_libraries()))
             }
             LoadInput::Aof(..) => unreachable!("a full resync never loads an AOF"),

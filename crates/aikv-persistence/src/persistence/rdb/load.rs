@@ -452,7 +452,7 @@ impl Persistence {
     }
 
     /// Logs the key counts of an RDB load and stores them for `INFO`, along with the last backup.
-    pub(crate) fn record_load_stats(&mut self, load: &RdbLoad) {
+    pub fn record_load_stats(&mut self, load: &RdbLoad) {
         let LoadStats { loaded, empty_keys, .. } = load.stats;
         log::info!(
             "Done loading RDB, keys loaded: {}, keys expired: {}, empty keys skipped: {empty_keys}.",
