@@ -26,9 +26,13 @@
 # make profile    Record a profile for profile-guided optimization, which takes about 20 minutes. Later builds
 #                 use it until `make clean` and need 5 to 15% less CPU. Installs llvm-tools with rustup.
 # make install    Install the binary, without symbols, in $(PREFIX)/bin.
-# make deb        Build a Debian package in $(TARGET)/debian. Installs cargo-deb if it is missing.
-# make dist       Build a tarball with a static binary in $(TARGET)/dist. Needs Rust's musl target
-#                 (rustup target add) and musl-gcc (apt-get install musl-tools).
+# make deb, make dist [BINARY=FILE]
+#                 Build a Debian package or a tarball in $(TARGET)/dist, with checksums and debug symbols. Both hold
+#                 the binary of `make portable`, which runs on glibc 2.28 and needs micromamba to build, or FILE.
+# make test-packages
+#                 Install, upgrade and remove the package, and run the tarball on glibc 2.28. Needs Docker.
+# make test-readme
+#                 Build, start and test the last commit as the README says, in a clean container. Needs Docker.
 
 PREFIX ?= /usr/local
 CARGO ?= cargo
@@ -40,7 +44,7 @@ PROFILE := $(abspath $(TARGET))/profile
 # A function that has changed since the profile was recorded is built without it. Do not warn about each one.
 IGNORE_STALE := -Cllvm-args=-no-pgo-warn-mismatch
 ifneq ($(wildcard $(PROFILE)/counts.profdata),)
-all ha cluster check-packaging install deb: export RUSTFLAGS := $(RUSTFLAGS) -Cprofile-use=$(PROFILE)/counts.profdata $(IGNORE_STALE)
+all ha cluster check-packaging install: export RUSTFLAGS := $(RUSTFLAGS) -Cprofile-use=$(PROFILE)/counts.profdata $(IGNORE_STALE)
 bench: export AIKV_PROFILED := yes
 endif
 
@@ -132,25 +136,12 @@ bench-stalls: all
 install: all
 	install -D -s -m 755 $(TARGET)/release/aikv $(DESTDIR)$(PREFIX)/bin/aikv
 
-deb:
-	command -v cargo-deb >/dev/null || $(CARGO) install cargo-deb --locked
-	$(CARGO) deb --locked --strip
-	objcopy --only-keep-debug $(TARGET)/release/aikv $(TARGET)/debian/aikv_$(VERSION).symbols
+.PHONY: portable test-packages test-readme
+portable: toolchain
+	CARGO='$(CARGO)' scripts/build-portable $(TARGET)/portable
 
-VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
-ARCH := $(shell uname -m)
-STATIC := $(ARCH)-unknown-linux-musl
-DIST := aikv-$(VERSION)-linux-$(ARCH)
-DIST_FILES := config.toml README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md LICENSE docs packaging
-dist:
-	$(CARGO) build --release -p aikv --locked --target $(STATIC)
-	rm -rf $(TARGET)/dist/$(DIST)
-	mkdir -p $(TARGET)/dist/$(DIST)
-	cp -r $(TARGET)/$(STATIC)/release/aikv $(DIST_FILES) $(TARGET)/dist/$(DIST)
-	objcopy --only-keep-debug $(TARGET)/dist/$(DIST)/aikv $(TARGET)/dist/$(DIST).symbols
-	strip $(TARGET)/dist/$(DIST)/aikv
-	tar -C $(TARGET)/dist -czf $(TARGET)/dist/$(DIST).tar.gz $(DIST)
-	@ls -lh $(TARGET)/dist/$(DIST).tar.gz
+deb dist: $(or $(BINARY),portable)
+	CARGO='$(CARGO)' scripts/package $@ $(or $(BINARY),$(TARGET)/portable/release/aikv) $(TARGET)/dist
 
 fuzz:
 	$(CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture
