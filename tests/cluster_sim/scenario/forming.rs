@@ -366,4 +366,8 @@ fn nodes_find_each_other_at_new_addresses() {
 #[test]
 fn forgotten_node_hands_over_its_votes() {
     run_seeds(8, u64::MAX, run_node_removal);
+    // These seeds cover a dissolved shard, and a primary that misses its own removal.
+    for seed in [2, 10] {
+        run_node_removal(seed).unwrap();
+    }
 }
