@@ -1,5 +1,6 @@
 //! The entry point: parses the command line, runs the server or a tool, and reports its error.
 
+use crate::environment::git_commit;
 use crate::startup::{StartupError, config_failure, print, serve, write_ignoring_errors};
 use crate::tools::check_files::{check_aof, check_rdb};
 use crate::tools::command_line::is_requested;
@@ -17,7 +18,7 @@ use std::process::ExitCode;
 
 /// Runs the binary and returns its exit status.
 pub fn main() -> ExitCode {
-    panic::install_panic_hook(env!("AIKV_GIT_SHA1"));
+    panic::install_panic_hook(git_commit());
     match run() {
         Ok(status) => ExitCode::from(status),
         Err(failure) => {
@@ -89,6 +90,6 @@ fn args_for_binary_name(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
 
 /// Returns the output of `aikv --version`. Test harnesses of client libraries parse `v=X.Y.Z`.
 pub(crate) fn version_line() -> String {
-    let sha = env!("AIKV_GIT_SHA1");
+    let sha = git_commit();
     format!("AiKv {AIKV_VERSION} (commit {sha}), compatible with Redis server v={REDIS_VERSION}")
 }

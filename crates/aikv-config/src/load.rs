@@ -150,6 +150,10 @@ impl Loader {
         self.check_reachable()?;
         self.config.expand_dir();
         self.apply_single_mode_defaults();
+        // An explicit `appendonly no` overrides an engine that is only a default, as in the container image.
+        if self.is_set("appendonly") && !self.config.appendonly && !self.is_set("storage-engine") {
+            self.config.storage_engine = Engine::Memory;
+        }
         self.config.cluster_enabled |= !self.config.cluster_seeds.is_empty();
         let checked = self.check_consistent().and_then(|()| self.check_seeds());
         checked.and_then(|()| self.read_cluster_secret()).map_err(|Conflict { option, reason }| {

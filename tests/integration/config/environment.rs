@@ -22,6 +22,15 @@ fn variables_rank_between_file_and_command_line() {
 }
 
 #[test]
+fn appendonly_no_overrides_a_default_engine() {
+    for (text, expected) in [("", "yes"), ("appendonly no\n", "no")] {
+        let dir = dir_with(&[("a.conf", text)]);
+        let server = start(dir.path(), aikv(&["a.conf"], &[("AIKV_DEFAULT_ENGINE", "aidb")]));
+        assert_eq!(get(&mut server.connect(), "appendonly"), expected);
+    }
+}
+
+#[test]
 fn foreign_variables_are_ignored_and_typos_are_reported() {
     let dir = dir_with(&[("a.conf", "requirepass kept\n")]);
     let variables = [

@@ -1,10 +1,9 @@
 //! Tests of how a server is configured: files of other servers, environment variables, CONFIG REWRITE,
-//! `--check-config`, the log options and the Docker image.
+//! `--check-config` and the log options.
 
 mod check;
 mod effects;
 mod environment;
-mod image;
 mod logging;
 mod peers;
 mod rewrite;

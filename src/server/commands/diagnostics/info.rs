@@ -2,6 +2,7 @@
 //! meaningful value is omitted or reported as a constant.
 
 use crate::cluster::shard_replicas::ShardReplica;
+use crate::environment::git_commit;
 use crate::server::persistence::state::LoadingInfo;
 use crate::server::process::mode;
 use crate::server::{Server, ServerCtx, ServerHandler};
@@ -162,9 +163,9 @@ fn server(s: &Server, f: &mut Fields) {
     let up_s = s.time.now.mono().ms_since(s.env.process.started_mono) / 1000;
     f.add("redis_version", s.config.announced_version());
     f.add("aikv_version", AIKV_VERSION);
-    f.add("redis_git_sha1", env!("AIKV_GIT_SHA1"));
+    f.add("redis_git_sha1", git_commit());
     f.add("redis_git_dirty", 0);
-    f.add("redis_build_id", env!("AIKV_GIT_SHA1"));
+    f.add("redis_build_id", git_commit());
     f.add("redis_mode", mode(&s.config, f.is_service));
     f.add("os", process::uname());
     f.add("arch_bits", 64);
