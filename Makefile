@@ -130,7 +130,7 @@ rustdoc:
 docs:
 	AIKV_UPDATE_DOCS=1 $(CARGO) test --test in_process -- docs:: conformance::
 
-# By default, all benchmarks run and docs/reference/performance.md is updated. `make bench ROWS="--only GET"` runs a subset.
+# By default, all benchmarks run and update benches/results.md. `make bench ROWS="--only GET"` runs a subset.
 ROWS ?= --write
 bench: all
 	AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(TARGET))/release/aikv}" $(COMPARE) $(ROWS)

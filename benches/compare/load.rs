@@ -21,7 +21,7 @@ const WARMUP_TURNS: usize = 4;
 
 /// A benchmark of one kind of request.
 pub struct Benchmark {
-    /// Identifies the benchmark's row in `docs/reference/performance.md`.
+    /// Identifies the benchmark's row in `benches/results.md`.
     pub name: &'static str,
     /// Pipeline depth of each connection.
     pub pipeline: usize,

@@ -25,13 +25,13 @@
 //!   `--only` to avoid them.
 //! - `--rounds N` sets the number of rounds of the request benchmarks.
 //! - `--timeout SECONDS` limits each benchmark. One that fails or times out does not stop the others.
-//! - `--write` updates `docs/reference/performance.md` and its charts after each benchmark. Rows that were not run are
-//!   kept as long as the baselines are the same.
+//! - `--write` updates `benches/results.md` after each benchmark, along with the tables and charts of
+//!   `docs/reference/performance.md`. Rows that were not run are kept.
 //! - `--search DIR` runs the search benchmarks instead, on the datasets in that directory. The default
 //!   baseline is `redis-8` with `redisearch.so` and `rejson.so`.
 //! - `--train` compares nothing and only runs a training workload for `make profile`.
 //!
-//! The exit code is 1 if a benchmark fails, exceeds its limit in `docs/reference/performance.md` or newly misses its
+//! The exit code is 1 if a benchmark fails, exceeds its limit in `benches/results.md` or newly misses its
 //! goal. Two processes of the same binary can differ by 10%, so a request benchmark that appears worse is run
 //! three times, and the median is used.
 #![allow(clippy::disallowed_types)] // Benchmarks measure real time.
@@ -65,9 +65,6 @@ pub(crate) use table::{BenchResult, Goal};
 /// Default time limit of one benchmark. The snapshots of 22 million keys take longest.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1200);
 
-const NOT_COMPARABLE: &str =
-    "docs/reference/performance.md is for other baselines, another CPU or another build";
-
 /// Command-line options.
 #[derive(Default)]
 struct BenchOptions {
@@ -89,7 +86,7 @@ struct Run {
     options: BenchOptions,
     /// The servers besides AiKv, in column order.
     servers: Vec<ServerKind>,
-    /// The content of `docs/reference/performance.md`, updated with the new results.
+    /// The content of `benches/results.md`, updated with the new results.
     recorded: Report,
     /// Only the new results.
     measured: Report,
@@ -122,13 +119,7 @@ fn run_general(options: BenchOptions) -> Run {
     let json = [ServerKind::RedisJson].into_iter().filter(ServerKind::is_installed);
     let kevy = server::kevy();
     let with_kevy: Vec<ServerKind> = baselines.iter().copied().chain(kevy).collect();
-    let recorded = Report::read(&baselines).unwrap_or_else(|| {
-        if options.write && !options.only.is_empty() {
-            usage_error(&format!("{NOT_COMPARABLE}. Omit --only to replace it"));
-        }
-        println!("{NOT_COMPARABLE}; checking goals only");
-        Report::new(&baselines)
-    });
+    let recorded = Report::read(&baselines);
     let (rounds, servers) = (options.rounds, baselines.iter().copied().chain(json).chain(kevy).collect());
     let mut run = Run { options, servers, recorded, measured: Report::new(&baselines), failures: Vec::new() };
     for benchmark in load::BENCHMARKS {
@@ -155,8 +146,8 @@ fn run_search(options: BenchOptions, datasets: &Path) -> Run {
     if options.write && baselines != [ServerKind::RedisSearch] {
         usage_error("--write needs the references redis-8, redisearch.so and rejson.so as the baseline");
     }
-    let (servers, recorded) = (baselines.clone(), Report::read_search());
-    let mut run = Run { options, servers, measured: recorded.without_rows(), recorded, failures: Vec::new() };
+    let (servers, recorded) = (baselines.clone(), Report::read(&baselines));
+    let mut run = Run { options, servers, measured: Report::new(&baselines), recorded, failures: Vec::new() };
     for workload in search::WORKLOADS {
         run.measure(workload.name, workload.section, |_| workload.compare(&baselines, datasets));
     }
@@ -177,12 +168,15 @@ impl Run {
         let Some(results) = watchdog::run(name, self.options.timeout, || benchmark(&self.recorded)) else {
             return self.failures.push(name.to_owned());
         };
+        let run = self.recorded.register_run();
         for result in results {
             if self.recorded.is_regression(&result) || self.recorded.is_newly_missed(&result) {
                 self.failures.push(result.name.clone());
             }
-            let [row, copy] = [(); 2].map(|()| result.to_row(&self.servers, self.recorded.row(&result.name)));
-            println!("  {}: {}", row.name(), row.describe());
+            let previous = self.recorded.comparable_row(&result.name);
+            let [row, copy] = [(); 2].map(|()| result.to_row(&self.servers, previous, run));
+            let note = if previous.is_none() { "; no earlier result for this setup" } else { "" };
+            println!("  {}: {}{note}", row.name(), row.describe());
             self.recorded.insert(section, row);
             self.measured.insert(section, copy);
         }

@@ -88,17 +88,21 @@ fn memory_per_key(baselines: &[ServerKind]) -> Vec<BenchResult> {
         ("with a TTL, 1M keys", 1_000_000, &[b"EX", b"100000"]),
     ];
     for (name, keys, options) in sets {
-        let measure = |kind| {
+        let load = |kind| {
             let server = start(kind, &[]);
             let (mut client, mut generator) = (connect(server.port), LoadGenerator::connect(server.port, 10));
-            let mut memory = || [info(&mut client, "memory", "used_memory"), server.resident_bytes()];
+            let mut memory = move || [info(&mut client, "memory", "used_memory"), server.resident_bytes()];
             let before = memory();
             fill(&mut generator, keys, options);
-            std::thread::sleep(PURGE_DELAY);
-            let after = memory();
-            [0, 1].map(|index| (after[index] - before[index]) / keys as f64)
+            move || {
+                let after = memory();
+                drop(generator);
+                [0, 1].map(|index| (after[index] - before[index]) / keys as f64)
+            }
         };
-        let values: Vec<[f64; 2]> = all_servers(baselines).map(measure).collect();
+        let loaded: Vec<_> = all_servers(baselines).map(load).collect();
+        std::thread::sleep(PURGE_DELAY);
+        let values: Vec<[f64; 2]> = loaded.into_iter().map(|measure| measure()).collect();
         let [used, resident] = [0, 1].map(|index| values.iter().map(|value| value[index]).collect());
         results.push(bench_result(&format!("memory per key, {name}"), used, "bytes", Goal::NoRegression));
         results.push(bench_result(

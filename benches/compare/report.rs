@@ -1,10 +1,11 @@
-//! Reads and writes `docs/reference/performance.md`: a summary, the charts, and one table for each configuration. A run
-//! replaces only the rows that it has measured.
+//! Reads and writes `benches/results.md`, which has one table for each configuration. A run replaces only the
+//! rows that it has measured, so each row names its run.
 
 use crate::server::ServerKind;
 use crate::table::{BenchResult, Row, Status, format_table, parse_table};
 use aikv_testkit::plot;
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::Path;
 
 /// A table, and the configuration in which its rows are measured.
 pub struct Section {
@@ -75,77 +76,36 @@ The `fsync` rows use an AOF with that `appendfsync` policy and no automatic rewr
 AOF. A replica is the same kind of server as its primary, and shares its core. Full resyncs are diskless.",
 };
 
-/// The search tables are part of handwritten text, between the comments `<!-- title -->` and `<!-- end -->`.
-pub const VECTORS: Section = Section { title: "vectors", configuration: "" };
-pub const TEXT: Section = Section { title: "text", configuration: "" };
+pub const VECTORS: Section = Section {
+    title: "Vectors",
+    configuration:
+        "\
+The dataset has 50,000 WordNet definitions, embedded with `all-MiniLM-L6-v2` in 384 dimensions. Each of 500
+queries returns the 10 nearest vectors by cosine, with a pipeline of 50. The churn rows replace each of 8,000
+vectors five times and compare the graph with a new one. The goals came from a prototype with 14,000 vectors.",
+};
 
-impl Section {
-    /// Returns the position of a search table in the page.
-    fn marked_range(&self, page: &str) -> std::ops::Range<usize> {
-        let marker = format!("<!-- {} -->", self.title);
-        let start = page.find(&marker).expect("the table has a start marker") + marker.len();
-        start..start + page[start..].find("<!-- end -->").expect("the table has an end marker")
-    }
-}
+pub const TEXT: Section = Section {
+    title: "Text, tags and numbers",
+    configuration: "\
+The text dataset has 117,659 hashes from WordNet, with two TEXT fields, a tag and a number. A search returns
+the total and the 10 best documents by BM25STD. The JSON dataset has 50,000 small documents.",
+};
 
-const SECTIONS: [&Section; 8] =
-    [&SHIPPED, &SNAPSHOTS, &IO_THREADS, &CLUSTER, &MEMORY, &REQUESTS, &STALLS, &PERSISTENCE];
-
-/// The lines of the summary: a label, and the row that it quotes.
-const SUMMARY: [(&str, &str); 9] = [
-    ("Pipelined SET with an AOF", "SET pipeline 64, fsync everysec"),
-    ("Unpipelined SET with an AOF", "SET pipeline 1, fsync everysec"),
-    ("p99 latency of SET with an AOF", "SET p99 at 30,000 requests/s"),
-    ("Extra memory during BGSAVE", "extra memory under writes, share of dataset, thread"),
-    ("Main thread's time per GET with `io-threads 2`", "GET, main thread"),
-    ("Latency of a replicated SET", "replicated SET, 1 client"),
-    ("Cluster throughput without pipelining", "SET, 50 clients"),
-    ("Memory per key with a small value", "resident memory per key, 16 B + 16 B, 1M keys"),
-    ("Memory per key with a value of 513 to 4096 bytes", "resident memory per key, values of 513 to 4096 B"),
-];
+const SECTIONS: [&Section; 10] =
+    [&SHIPPED, &SNAPSHOTS, &IO_THREADS, &CLUSTER, &MEMORY, &REQUESTS, &STALLS, &PERSISTENCE, &VECTORS, &TEXT];
 
 const INTRODUCTION: &str = "\
-# Performance
+# Benchmark results and regression limits
 
-AiKv needs less CPU time than Redis and Valkey for most commands, and less memory for small keys and hashes.
-It has no such lead for large values. `make bench` generates this page. A later section explains
-[how to read the tables](#reading-the-tables). [Search](#search-and-vector-sets) has its own benchmark.
+`make bench` and `make bench-search` write this file. [Performance](../docs/reference/performance.md) presents
+the results for users.
+
+The ratio is AiKv's result divided by the better of Redis and Valkey. kevy, the closest alternative written in
+Rust, does not count. A limit is the first recorded ratio plus a margin for noise, 15% for time and 5% for
+memory. A limit applies only to the same kind of build, CPU and baselines. The status is `WORSE` beyond the
+limit, and `MISSED` for any other goal that is not met.
 ";
-
-const CHARTS: &str = "\
-With the shipped configuration and the other production workloads:
-
-![Results for production workloads](performance-production.svg)
-
-Without persistence:
-
-![CPU time per request and memory per key](performance.svg)
-";
-
-const LEGEND: &str = "\
-## Reading the tables
-
-Unless stated otherwise, the server is pinned to one core and the client to another. `µs CPU` is microseconds
-of server CPU time per request, as accounted by the kernel. On a shared machine, only the ratios are
-meaningful.
-
-- **Ratio to best** is AiKv's result divided by the better of Redis and Valkey. Lower is better, except for
-  requests/s. kevy, the closest alternative written in Rust, is shown but does not count.
-- A **limit** guards against regressions. It is the first recorded ratio plus a margin for noise, 15% for time
-  and 5% for memory, and later runs keep it. The status is `WORSE` beyond the limit, and `MISSED` for any
-  other goal that is not met.
-
-To measure on your own machine, run:
-
-    make bench                                # all benchmarks; rewrites this file
-    make bench ROWS='--only cluster'          # only benchmarks whose name contains the text
-    make bench ROWS='--only cluster --write'  # also updates their rows
-
-The [performance notes](../design/performance-notes.md) analyze the CPU time.
-";
-
-/// The heading of the last part of the page. `make bench-search` writes that part.
-const SEARCH_HEADING: &str = "\n## Search and vector sets\n";
 
 /// The rows of one section.
 struct Table {
@@ -153,60 +113,68 @@ struct Table {
     rows: Vec<Row>,
 }
 
-/// The content of `docs/reference/performance.md`.
+/// The content of `benches/results.md`.
 pub struct Report {
-    /// Describes the build, the CPU and the baselines. `None` for the search tables, which have no limits.
-    setup: Option<String>,
+    /// Describes the build, the CPU and the baselines of the current run.
+    setup: String,
+    /// The description of each run, by the letter in the `run` column.
+    runs: BTreeMap<char, String>,
     tables: Vec<Table>,
 }
 
-fn docs_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference")
-}
-
-fn read_page() -> String {
-    std::fs::read_to_string(docs_dir().join("performance.md")).unwrap_or_default()
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 impl Report {
     /// Creates a report without rows.
     pub fn new(baselines: &[ServerKind]) -> Report {
         let tables = SECTIONS.map(|section| Table { section, rows: Vec::new() });
-        Report { setup: Some(describe_setup(baselines)), tables: tables.into() }
+        Report { setup: describe_setup(baselines), runs: BTreeMap::new(), tables: tables.into() }
     }
 
-    /// Reads the recorded results. Returns `None` if they are for other baselines, another build or another
-    /// CPU, because the ratios are then not comparable.
-    pub fn read(baselines: &[ServerKind]) -> Option<Report> {
+    /// Reads the recorded results.
+    pub fn read(baselines: &[ServerKind]) -> Report {
         let mut report = Report::new(baselines);
-        let text = read_page();
+        let text = std::fs::read_to_string(repository().join(plot::RESULTS)).expect("read the results");
         for Table { section, rows } in &mut report.tables {
             let body = text.split("\n## ").find(|body| body.lines().next() == Some(section.title));
             *rows = parse_table(body.unwrap_or_default());
         }
-        text.contains(report.setup.as_ref()?).then_some(report)
+        let parse_run = |line: &str| {
+            let (letter, description) = line.strip_prefix(plot::RUN_PREFIX)?.split_once(": ")?;
+            Some((letter.parse().ok()?, description.to_owned()))
+        };
+        report.runs = text.lines().filter_map(parse_run).collect();
+        report
     }
 
-    /// Reads the recorded results of the search benchmark.
-    pub fn read_search() -> Report {
-        let page = read_page();
-        let read = |section| Table { section, rows: parse_table(&page[section.marked_range(&page)]) };
-        Report { setup: None, tables: [&VECTORS, &TEXT].map(read).into() }
+    /// Returns the letter of the current run. Runs of one version with the same setup share a letter.
+    pub fn register_run(&mut self) -> char {
+        let description = format!("AiKv {}{}", env!("CARGO_PKG_VERSION"), self.setup);
+        let known = self.runs.keys().copied().find(|letter| self.runs[letter] == description);
+        let unused = ('A'..='Z').find(|letter| !self.runs.contains_key(letter));
+        let letter = known.or(unused).expect("the results come from at most 26 runs");
+        self.runs.insert(letter, description);
+        letter
     }
 
-    /// Returns a report with the same sections and no rows.
-    pub fn without_rows(&self) -> Report {
-        let tables = self.tables.iter().map(|table| Table { section: table.section, rows: Vec::new() });
-        Report { setup: self.setup.clone(), tables: tables.collect() }
+    fn rows(&self) -> impl Iterator<Item = &Row> {
+        self.tables.iter().flat_map(|table| &table.rows)
     }
 
-    pub fn row(&self, name: &str) -> Option<&Row> {
-        self.tables.iter().flat_map(|table| &table.rows).find(|row| row.name() == name)
+    fn row(&self, name: &str) -> Option<&Row> {
+        self.rows().find(|row| row.name() == name)
+    }
+
+    /// Returns the recorded row, unless it is for other baselines, another kind of build or another CPU.
+    pub fn comparable_row(&self, name: &str) -> Option<&Row> {
+        self.row(name).filter(|row| self.runs.get(&row.run()).is_some_and(|run| run.ends_with(&self.setup)))
     }
 
     /// Returns true if the result exceeds its regression limit.
     pub fn is_regression(&self, result: &BenchResult) -> bool {
-        result.status(self.row(&result.name)) == Status::Worse
+        result.status(self.comparable_row(&result.name)) == Status::Worse
     }
 
     /// Returns true if the result misses its goal, unless the recorded row already misses it.
@@ -233,30 +201,15 @@ impl Report {
         self.tables.iter().filter(|table| !table.rows.is_empty()).map(format).collect()
     }
 
-    /// Writes `docs/reference/performance.md` and its charts.
+    /// Writes the results, and updates the page and the charts that quote them.
     pub fn write(&self) {
-        let mut page = read_page();
-        if let Some(setup) = &self.setup {
-            page.replace_range(..page.find(SEARCH_HEADING).unwrap_or(page.len()), &self.format_page(setup));
-        } else {
-            for Table { section, rows } in &self.tables {
-                page.replace_range(section.marked_range(&page), &format!("\n\n{}\n", format_table(rows)));
-            }
+        let runs = self.runs.iter().filter(|(letter, _)| self.rows().any(|row| row.run() == **letter));
+        let runs: Vec<_> = runs.map(|(letter, run)| format!("{}{letter}: {run}", plot::RUN_PREFIX)).collect();
+        let text = format!("{INTRODUCTION}\n{}\n\n{}\n", runs.join("\n"), self.format_sections().trim_end());
+        std::fs::write(repository().join(plot::RESULTS), text).expect("write the results");
+        for (path, content) in plot::render_documents(repository()) {
+            std::fs::write(repository().join(path), content).expect("write the documentation");
         }
-        for chart in plot::CHARTS {
-            std::fs::write(docs_dir().join(chart.file), chart.render(&page)).expect("write the chart");
-        }
-        std::fs::write(docs_dir().join("performance.md"), page).expect("write the results");
-    }
-
-    /// Formats everything before [`SEARCH_HEADING`].
-    fn format_page(&self, setup: &str) -> String {
-        let quote =
-            |(label, name): &(&str, &str)| Some(format!("- {label}: {}\n", self.row(name)?.describe()));
-        let summary: String = SUMMARY.iter().filter_map(quote).collect();
-        let (version, sections) = (env!("CARGO_PKG_VERSION"), self.format_sections());
-        let head = format!("{INTRODUCTION}\n{summary}\nMeasured with AiKv {version}{setup}\n\n{CHARTS}");
-        format!("{head}\n{sections}{LEGEND}")
     }
 }
 

@@ -1,4 +1,4 @@
-//! Benchmark results, their goals and regression limits, and their rows in `docs/reference/performance.md`.
+//! Benchmark results, their goals and regression limits, and their rows in `benches/results.md`.
 
 use crate::server::ServerKind;
 
@@ -18,7 +18,7 @@ pub struct BenchResult {
 /// the ratio is neither met nor missed.
 #[derive(Clone, Copy)]
 pub enum Goal {
-    /// The ratio must stay within the limit in `docs/reference/performance.md`, which the first run sets.
+    /// The ratio must stay within the limit in `benches/results.md`, which the first run sets.
     NoRegression,
     RatioAtMost(f64),
     RatioAtLeast(f64),
@@ -96,7 +96,7 @@ impl BenchResult {
     }
 
     /// Formats the result. `servers` names the baselines, followed by the reference server if there is one.
-    pub fn to_row(&self, servers: &[ServerKind], previous: Option<&Row>) -> Row {
+    pub fn to_row(&self, servers: &[ServerKind], previous: Option<&Row>, run: char) -> Row {
         let values = [(&ServerKind::Aikv, self.aikv)]
             .into_iter()
             .chain(servers.iter().zip(self.baselines.iter().copied()))
@@ -120,6 +120,7 @@ impl BenchResult {
             ratio: self.ratio().map(|ratio| format!("{ratio:.2}")).unwrap_or_default(),
             goal: goal.unwrap_or_default(),
             status: self.status(previous).label().to_owned(),
+            run,
         }
     }
 }
@@ -148,11 +149,17 @@ pub struct Row {
     ratio: String,
     goal: String,
     status: String,
+    run: char,
 }
 
 impl Row {
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns the letter of the run that measured this row.
+    pub fn run(&self) -> char {
+        self.run
     }
 
     pub fn is_missed(&self) -> bool {
@@ -174,13 +181,13 @@ pub fn parse_table(text: &str) -> Vec<Row> {
     let mut lines = text.lines().filter(|line| line.starts_with("| ")).map(aikv_testkit::plot::cells);
     let head = lines.next().unwrap_or_default();
     let parse = |cells: Vec<&str>| {
-        let [name, unit, values @ .., ratio, goal, status] = &cells[..] else { return None };
+        let [name, unit, values @ .., ratio, goal, status, run] = &cells[..] else { return None };
         let values = head.iter().skip(2).zip(values).filter(|(_, value)| !value.is_empty());
         let values = values
             .map(|(server, value)| Measurement { server: server.to_string(), value: value.to_string() });
         let [name, unit, ratio, goal, status] =
             [name, unit, ratio, goal, status].map(|cell| cell.to_string());
-        Some(Row { name, unit, values: values.collect(), ratio, goal, status })
+        Some(Row { name, unit, values: values.collect(), ratio, goal, status, run: run.parse().ok()? })
     };
     lines.filter_map(parse).collect()
 }
@@ -194,13 +201,14 @@ pub fn format_table(rows: &[Row]) -> String {
         }
     }
     let line = |cells: &[&[&str]]| format!("| {} |\n", cells.concat().join(" | "));
-    let mut out = line(&[&["benchmark", "unit"], &servers, &["ratio to best", "goal", "status"]]);
-    out += &format!("|{}\n", "---|".repeat(servers.len() + 5));
+    let mut out = line(&[&["benchmark", "unit"], &servers, &["ratio to best", "goal", "status", "run"]]);
+    out += &format!("|{}\n", "---|".repeat(servers.len() + 6));
     for row in rows {
         let value_of = |server: &&str| row.values.iter().find(|cell| cell.server == *server);
         let values: Vec<&str> =
             servers.iter().map(|server| value_of(server).map_or("", |cell| &cell.value)).collect();
-        out += &line(&[&[&row.name, &row.unit], &values, &[&row.ratio, &row.goal, &row.status]]);
+        let run = row.run.to_string();
+        out += &line(&[&[&row.name, &row.unit], &values, &[&row.ratio, &row.goal, &row.status, &run]]);
     }
     out
 }

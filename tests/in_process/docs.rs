@@ -29,11 +29,9 @@ fn package_files_are_up_to_date() {
 }
 
 #[test]
-fn performance_charts_are_up_to_date() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/performance.md");
-    let results = std::fs::read_to_string(path).expect("read the results");
-    for chart in plot::CHARTS {
-        assert_up_to_date(&format!("docs/reference/{}", chart.file), &chart.render(&results));
+fn performance_page_and_charts_are_up_to_date() {
+    for (path, content) in plot::render_documents(Path::new(env!("CARGO_MANIFEST_DIR"))) {
+        assert_up_to_date(&path, &content);
     }
 }
 

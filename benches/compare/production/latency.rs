@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 const REQUESTS_PER_SECOND: u32 = 30_000;
 /// How long one server is driven in one round. The turn is long enough to contain an fsync.
 const TURN: Duration = Duration::from_millis(1100);
-const ROUNDS: usize = 4;
+/// With few rounds, one pause of a shared machine decides the p99.
+const ROUNDS: usize = 8;
 
 /// Measures the median, p99 and p99.9 over all turns.
 pub fn percentiles(baselines: &[ServerKind]) -> Vec<BenchResult> {

@@ -1,17 +1,25 @@
-//! Renders selected rows of `docs/reference/performance.md` as SVG bar charts. Runs no benchmarks.
+//! Renders selected benchmark results as the tables and SVG bar charts of the performance page. Runs no
+//! benchmarks.
 
 use std::fmt::Write;
+use std::path::Path;
 
-/// A bar chart in `docs/`.
-pub struct Chart {
+/// The file with all results, relative to the repository.
+pub const RESULTS: &str = "benches/results.md";
+/// Starts each line that describes a run, in the results and on the page.
+pub const RUN_PREFIX: &str = "- Run ";
+const PAGE: &str = "docs/reference/performance.md";
+
+/// A bar chart in `docs/reference/`.
+struct Chart {
     /// The file name, without a directory.
-    pub file: &'static str,
+    file: &'static str,
     /// The plotted rows: name in the table, label in the chart, and unit. Rows without a result are left out.
     rows: &'static [(&'static str, &'static str, &'static str)],
 }
 
 /// The charts that `make bench` and `make docs` write.
-pub const CHARTS: [Chart; 3] = [
+const CHARTS: [Chart; 3] = [
     Chart { file: "performance.svg", rows: WITHOUT_PERSISTENCE },
     Chart { file: "performance-production.svg", rows: PRODUCTION },
     Chart { file: "performance-recall.svg", rows: RECALL },
@@ -46,7 +54,6 @@ const WITHOUT_PERSISTENCE: &[(&str, &str, &str)] = &[
     ("ZADD pipeline 64", "ZADD", "µs CPU"),
     ("HGETALL_50 pipeline 16", "HGETALL, 50 fields", "µs CPU"),
     ("EVALSHA pipeline 16", "EVALSHA", "µs CPU"),
-    ("BullMQ, add and process a job", "BullMQ job", "µs CPU"),
     ("resident memory per key, 16 B + 16 B, 1M keys", "RSS, small keys", "bytes per key"),
     ("user hash", "memory, user hash", "bytes per key"),
 ];
@@ -68,25 +75,58 @@ pub fn cells(line: &str) -> Vec<&str> {
     line.trim().trim_matches('|').split('|').map(str::trim).collect()
 }
 
-/// Returns the servers that have a value in the named row, with those values.
-fn row_values<'a>(document: &'a str, name: &str) -> Vec<(&'a str, f64)> {
+/// Returns the column name and the content of each cell in the named row.
+fn row_cells<'a>(results: &'a str, name: &str) -> Vec<(&'a str, &'a str)> {
     let mut head = Vec::new();
-    for cells in document.lines().filter(|line| line.starts_with("| ")).map(cells) {
+    for cells in results.lines().filter(|line| line.starts_with("| ")).map(cells) {
         if cells[0] == "benchmark" {
             head = cells;
         } else if cells[0] == name {
-            // The last three columns are the ratio, the goal and the status.
-            return (2..head.len() - 3).filter_map(|i| Some((head[i], cells[i].parse().ok()?))).collect();
+            return head.into_iter().zip(cells).collect();
         }
     }
     Vec::new()
 }
 
-impl Chart {
-    /// Returns the SVG for the Markdown tables in `document`.
-    pub fn render(&self, document: &str) -> String {
-        plot(document, self.rows)
+/// Returns the servers that have a value in the named row, with those values.
+fn row_values<'a>(results: &'a str, name: &str) -> Vec<(&'a str, f64)> {
+    let cells = row_cells(results, name).into_iter().take_while(|(column, _)| !column.starts_with("ratio"));
+    cells.filter_map(|(server, value)| Some((server, value.parse().ok()?))).collect()
+}
+
+/// Returns the relative path and the up-to-date content of the page and of each chart.
+///
+/// # Panics
+/// Panics if a file cannot be read, or if the page quotes a row that is not in the results.
+pub fn render_documents(repository: &Path) -> Vec<(String, String)> {
+    let [results, page] =
+        [RESULTS, PAGE].map(|path| std::fs::read_to_string(repository.join(path)).expect(path));
+    let charts = CHARTS.map(|chart| (format!("docs/reference/{}", chart.file), plot(&results, chart.rows)));
+    let paragraphs: Vec<_> = page.split("\n\n").map(|text| refresh_paragraph(text, &results)).collect();
+    charts.into_iter().chain([(PAGE.to_owned(), paragraphs.join("\n\n"))]).collect()
+}
+
+/// Updates the list of runs, or a table whose first column is `Benchmark`. The page selects the rows and the
+/// columns by name. All other paragraphs are handwritten.
+fn refresh_paragraph(text: &str, results: &str) -> String {
+    if text.starts_with(RUN_PREFIX) {
+        return results.lines().filter(|line| line.starts_with(RUN_PREFIX)).collect::<Vec<_>>().join("\n");
     }
+    if !text.starts_with("| Benchmark |") {
+        return text.to_owned();
+    }
+    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    let head = lines[0].to_lowercase();
+    for line in &mut lines[2..] {
+        let row = row_cells(results, cells(line)[0]);
+        assert!(!row.is_empty(), "{PAGE} quotes a row that is not in {RESULTS}: {line}");
+        let cell = |wanted: &str| {
+            let found = row.iter().find(|(column, _)| column.to_lowercase().starts_with(wanted));
+            found.map_or("", |(_, content)| *content)
+        };
+        *line = format!("| {} |", cells(&head).into_iter().map(cell).collect::<Vec<_>>().join(" | "));
+    }
+    lines.join("\n")
 }
 
 fn plot(document: &str, rows: &[(&str, &str, &str)]) -> String {
