@@ -5,7 +5,7 @@
 #   REDISCLI_AUTH=$(cat secrets/password) redis-cli -p 6381 PING
 #
 # Other containers connect to aikv:6379, a name that resolves to all running nodes. The host connects to any of
-# the ports 6381 to 6383, and finds the dashboards on 8381 to 8383. See docs/guides/high-availability.md.
+# the ports 6381 to 6383, and finds the dashboards on 8381 to 8383. See docs/guides/containers.md.
 
 x-node: &node
   build: ../..
@@ -32,17 +32,17 @@ services:
   aikv-1:
     <<: *node
     hostname: aikv-1
-    ports: ["127.0.0.1:6381:6379", "127.0.0.1:8381:8379"]
+    ports: ["${PUBLISH_ON:-127.0.0.1}:6381:6379", "${PUBLISH_ON:-127.0.0.1}:8381:8379"]
     volumes: ["data-1:/data"]
   aikv-2:
     <<: *node
     hostname: aikv-2
-    ports: ["127.0.0.1:6382:6379", "127.0.0.1:8382:8379"]
+    ports: ["${PUBLISH_ON:-127.0.0.1}:6382:6379", "${PUBLISH_ON:-127.0.0.1}:8382:8379"]
     volumes: ["data-2:/data"]
   aikv-3:
     <<: *node
     hostname: aikv-3
-    ports: ["127.0.0.1:6383:6379", "127.0.0.1:8383:8379"]
+    ports: ["${PUBLISH_ON:-127.0.0.1}:6383:6379", "${PUBLISH_ON:-127.0.0.1}:8383:8379"]
     volumes: ["data-3:/data"]
 
 secrets:

@@ -16,7 +16,7 @@ services:
       AIKV_REQUIREPASS_FILE: /run/secrets/password
       AIKV_METRICS_PASSWORD_FILE: /run/secrets/metrics-password
     secrets: [password, metrics-password]
-    ports: ["127.0.0.1:6379:6379", "127.0.0.1:8379:8379"]
+    ports: ["${PUBLISH_ON:-127.0.0.1}:6379:6379", "${PUBLISH_ON:-127.0.0.1}:8379:8379"]
     volumes: ["data:/data"]
 
 secrets:

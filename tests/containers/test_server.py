@@ -1,0 +1,85 @@
+"""One container: its commands, users, limits and shutdown, and packaging/compose/standalone.yaml."""
+
+import http.client
+from contextlib import closing
+
+from harness import HOST, IMAGE, ROOT, Client, ComposeTest, Container, ErrorReply, docker, wait_until
+
+
+def http_status(path):
+    with closing(http.client.HTTPConnection(HOST, 8379, timeout=10)) as connection:
+        connection.request("GET", path)
+        return connection.getresponse().status
+
+
+class Server(ComposeTest):
+    def test_image_is_under_120_mb(self):
+        self.assertLess(int(docker("image", "inspect", "--format={{.Size}}", IMAGE)), 120_000_000)
+
+    def test_version_names_a_commit(self):
+        if not (ROOT / ".git").exists():
+            self.skipTest("a source archive has no commit")
+        self.assertRegex(docker("run", "--rm", IMAGE, "--version"), r"commit (?!0{8})[0-9a-f]{8}")
+
+    def test_standalone_file_survives_stop_and_kill(self):
+        self.use_shipped_file("standalone.yaml", ["aikv"])
+        for count, stop in enumerate([Container.stop_cleanly, Container.kill, None], 1):
+            self.up()
+            with Client(6379) as client:
+                self.assertRaisesRegex(ErrorReply, "NOAUTH", client, "PING")
+                client(f"AUTH {self.password}")
+                self.assertEqual(client("INCR starts"), str(count))
+                client("WAITAOF 1 0 0")
+            if stop:
+                stop(self.container("aikv"))
+        self.assertEqual((http_status("/health"), http_status("/metrics")), (200, 401))
+
+    def test_server_without_password_is_reachable_and_warns(self):
+        server = self.start()
+        client = ["run", "--rm", f"--network={self.project}_default", IMAGE, "redis-cli", "-h", "server"]
+        self.assertEqual(docker(*client, "ping"), "PONG")
+        self.assertRegex(server.log(), "WARN.*requirepass")
+
+    def test_stop_saves_a_snapshot_without_an_aof(self):
+        for count in "12":
+            server = self.start(command="--appendonly no")
+            self.assertEqual((server.cli("INCR starts"), server.info()["aof_enabled"]), (count, "0"))
+            server.stop_cleanly()
+
+    def test_health_check_fails_while_writes_are_rejected(self):
+        server = self.start(environment={"AIKV_METRICS_PORT": "9000"})
+        server.cli("CONFIG SET min-replicas-to-write 1")
+        wait_until("a failed check", lambda: server.inspect()["State"]["Health"]["Status"] == "unhealthy")
+
+    def test_root_owned_bind_mount_is_taken_over_except_for_unrelated_files(self):
+        server = self.start(command="sh -c 'touch notes; exec aikv'", volumes=["./data:/data"])
+        self.assertEqual((server.server_uid(), server.cli("INCR starts")), (0, "1"))
+        server = self.start(volumes=["./data:/data"])
+        self.assertEqual((server.server_uid(), server.cli("INCR starts")), (999, "2"))
+        self.assertEqual(server.execute("find", "-user", "root"), "./notes")
+
+    def test_any_user_with_a_read_only_root_and_no_capabilities(self):
+        for uid in 12345, 0:
+            server = self.start(user=str(uid), read_only=True, cap_drop=["ALL"], volumes=["data:/data"])
+            self.assertEqual((server.server_uid(), server.cli("SET a b"), server.cli("SAVE")), (uid, "OK", "OK"))
+            server.stop_cleanly()
+            self.compose("down", "--volumes")
+
+    def test_cache_saves_under_write_load_in_256_mb(self):
+        options = "--maxmemory 192mb --maxmemory-policy allkeys-lru"
+        server = self.start(command=options, mem_limit="256m", memswap_limit="256m")
+        # The load runs in a container of its own, so that its memory is not counted.
+        benchmark = "redis-benchmark -h server -q -t set -d 1000 -r 400000 -P 16 -n 50000000"
+        self.services["load"] = {"image": IMAGE, "command": benchmark}
+        self.compose("up", "-d", "load")
+        wait_until("evictions", lambda: int(server.info()["evicted_keys"]) > 50_000)
+        for _ in range(3):
+            before = server.info()
+            wait_until("a snapshot to start", lambda: "Background saving" in server.cli("BGSAVE SCHEDULE"))
+            wait_until("the snapshot", lambda: server.info()["rdb_last_save_time"] > before["rdb_last_save_time"])
+            self.assertGreater(int(server.info()["evicted_keys"]), int(before["evicted_keys"]))
+        self.container("load").kill()
+        server.stop_cleanly()
+        self.assertFalse(server.inspect()["State"]["OOMKilled"])
+        self.up("server")
+        self.assertGreater(int(server.cli("DBSIZE")), 100_000)
