@@ -33,9 +33,9 @@
 # make deb, make dist [BINARY=FILE]
 #                 Build a Debian package or a tarball in $(TARGET)/dist, with checksums and debug symbols. Both hold
 #                 the binary of `make portable`, which runs on glibc 2.28 and needs micromamba to build, or FILE.
-# make test-packages
+# make test-packages [BASES=local]
 #                 Install, upgrade and remove the package, and run the tarball on glibc 2.28. Needs Docker.
-# make test-readme
+# make test-readme [BASES=local]
 #                 Build, start and test the last commit as the README says, in a clean container. Needs Docker.
 
 PREFIX ?= /usr/local
@@ -152,8 +152,16 @@ install: all
 portable: toolchain
 	CARGO='$(CARGO)' scripts/build-portable $(TARGET)/portable
 
+PACKAGED := $(abspath $(or $(BINARY),$(TARGET)/portable/release/aikv))
+DIST := $(abspath $(TARGET))/dist
 deb dist: $(or $(BINARY),portable)
-	CARGO='$(CARGO)' scripts/package $@ $(or $(BINARY),$(TARGET)/portable/release/aikv) $(TARGET)/dist
+	CARGO='$(CARGO)' scripts/package $@ $(PACKAGED) $(DIST)
+
+test-packages: deb dist
+	cd tests/containers && BINARY=$(PACKAGED) DIST=$(DIST) python3 -B -m unittest -v $(TESTS) test_packages
+
+test-readme:
+	cd tests/containers && python3 -B -m unittest -v test_readme
 
 fuzz:
 	$(CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture

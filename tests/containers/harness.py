@@ -39,6 +39,18 @@ def compose_command():
     return ["docker", "compose"] if has_plugin else ["docker-compose"]
 
 
+@functools.cache
+def debian_with(name, packages):
+    """Builds an image of minimal Debian with the given packages, and returns its name."""
+    base, image = "debian:bookworm-slim", f"aikv-test/{name}"
+    if os.environ.get("BASES") == "local":
+        run(ROOT / "scripts/create-base-images")
+        base = "aikv-base/debian"
+    install = f"apt-get update && apt-get install -y --no-install-recommends {packages} && rm -r /var/lib/apt/lists/*"
+    docker("build", "-t", image, "-", input=f"FROM {base}\nRUN {install}")
+    return image
+
+
 def wait_until(description, condition):
     """Returns the first true result of `condition`, which may fail in the meantime."""
     deadline, result = time.monotonic() + TIMEOUT_SECONDS, None
