@@ -153,7 +153,7 @@ fn atomic_migration_is_canceled_if_target_has_keys_in_slot() {
     };
     move_it("cancelled");
     assert_eq!([0, 1].map(|index| cluster.run(index, "CLUSTER COUNTKEYSINSLOT 865")), [1, 1].map(Reply::Int));
-    // The recovery procedure from docs/guides/cluster.md.
+    // The recovery procedure from docs/guides/cluster-recovery.md.
     cluster.run_ok(1, &format!("CLUSTER SETSLOT 865 IMPORTING {}", names[0]));
     cluster.run_ok(1, &format!("MIGRATE 127.0.0.1 {} {{alpha}}1 0 5000", cluster.nodes[0].port));
     cluster.run_ok(1, "CLUSTER SETSLOT 865 STABLE");

@@ -49,7 +49,7 @@ fn corrupt_wal_of_the_only_copy_stops_the_node() {
     let report =
         log.split_once(&format!("{name}: the WAL record at offset ")).filter(|_| !output.status.success());
     let offset = report.and_then(|(_, rest)| rest.split(' ').next()?.parse().ok()).expect(&log);
-    // The procedure in docs/TROUBLESHOOTING.md that keeps the writes before the damage.
+    // The procedure in docs/guides/cluster-recovery.md that keeps the writes before the damage.
     std::fs::File::options()
         .write(true)
         .open(&segment)

@@ -19,12 +19,12 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 /// Advice for the operator if corruption has made the node's identity unusable.
-const REPLACE_NODE: &str = "Restore the node from a backup, or replace it with a new node; see \"Corrupt \
-                            files on a cluster node\" in docs/TROUBLESHOOTING.md";
+const REPLACE_NODE: &str = "Restore the node from a backup, or replace it with a new node; see \"Repair \
+                            corrupt files\" in docs/guides/cluster-recovery.md";
 /// Advice for the operator if the only copy of a shard's data is corrupt.
 const RESTORE_DATA: &str = "No other node has this shard's data. Restore the node from a backup, or keep the \
-                            writes before the damage; see \"Corrupt files on a cluster node\" in \
-                            docs/TROUBLESHOOTING.md";
+                            writes before the damage; see \"Repair corrupt files\" in \
+                            docs/guides/cluster-recovery.md";
 
 /// A member whose snapshot or WAL is corrupt.
 struct CorruptMember {

@@ -1,6 +1,6 @@
-//! Runs every `bash` block of `docs/guides/cluster.md`, in order, against the cluster of its quick start. Before a
-//! runbook, the test causes the failure that the runbook repairs. Commands that a test cannot run are in `sh`
-//! blocks. Also runs the script behind `make cluster`.
+//! Runs every `bash` block of `docs/guides/cluster.md` and `docs/guides/cluster-recovery.md` against the
+//! cluster of the quick start. Before a runbook, the test causes the failure that the runbook repairs.
+//! Commands that a test cannot run are in `sh` blocks. Also runs the script behind `make cluster`.
 
 mod procedures;
 
@@ -13,7 +13,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-const GUIDE: &str = include_str!("../../../../docs/guides/cluster.md");
+const GUIDE: &str = concat!(
+    include_str!("../../../../docs/guides/cluster.md"),
+    include_str!("../../../../docs/guides/cluster-recovery.md")
+);
 /// The guide uses the ports 7000 to 7009, and 9000 to 9009 for the dashboards. Single mode adds the service
 /// ports 6380 to 6389.
 const GUIDE_PORTS: u16 = 10;
@@ -186,12 +189,12 @@ impl Sandbox {
                 self.restore_roles();
                 (0..3).for_each(|node| self.kill(node));
             }
-            "Replace a node permanently" => {
+            "Replace a node" => {
                 (0..3).for_each(|node| self.start(node, ""));
                 self.restore_roles();
                 self.kill(5);
             }
-            "Keys left on a node that does not own their slot" => {
+            "Recover stray keys" => {
                 // Slot 5061 has `bar`. Node 0 keeps that key while node 1 takes the slot.
                 assert_eq!(self.call(&["SET", "bar", "stray"]), Some(Reply::Text("OK".into())));
                 self.run("redis-cli -p 7000 CLUSTER DELSLOTS 5061; redis-cli -p 7001 CLUSTER ADDSLOTS 5061");
@@ -210,7 +213,7 @@ impl Sandbox {
                     assert_eq!(self.call(&["SET", &key, &key]), Some(Reply::Text("OK".into())));
                 }
             }
-            "Replace a node permanently" => {
+            "Replace a node" => {
                 assert!(!self.reports(0, "CLUSTER NODES", &format!(":{}@", self.port(5))));
                 wait_until("the new replica to get keys", || self.command(6, "DBSIZE") != Reply::Int(0));
             }
@@ -218,7 +221,7 @@ impl Sandbox {
                 let moved = || self.reports(1, "CLUSTER NODES", " 0-1999 ");
                 wait_until("both migrations", moved);
             }
-            "Keys left on a node that does not own their slot" => {
+            "Recover stray keys" => {
                 assert_eq!(self.call(&["GET", "bar"]), Some(Reply::Text("stray".into())));
             }
             "Merge two clusters" => {
@@ -233,31 +236,30 @@ impl Sandbox {
 #[test]
 #[ignore = "needs redis-cli"]
 fn quick_start_and_runbooks_work_as_written() {
-    let (_serial, sandbox, blocks) = (serial_guard(), Sandbox::new(), blocks(GUIDE, "bash"));
-    let sections: Vec<&[Block]> = blocks.chunk_by(|a, b| a.heading == b.heading).collect();
-    for section in &sections {
-        let heading = section[0].heading;
-        println!("{heading}");
-        sandbox.prepare(heading);
-        section.iter().for_each(|block| drop(sandbox.run(&block.script)));
-        sandbox.verify(heading);
-    }
-    // Check that these headings still exist. `prepare` and `verify` match on headings, so they would silently
-    // skip a renamed section.
+    let (_serial, sandbox, mut blocks) = (serial_guard(), Sandbox::new(), blocks(GUIDE, "bash"));
+    // Each section starts from the cluster that the previous one leaves.
     for heading in [
         "Create a cluster",
+        "Turn a standalone server into a node",
         "Restart a node",
         "Change node addresses",
         "Diagnose an outage",
         "Recover from a disk rollback",
         "Recover from the loss of a majority",
-        "Replace a node permanently",
+        "Replace a node",
         "Moving slots",
-        "Keys left on a node that does not own their slot",
+        "Recover stray keys",
         "Merge two clusters",
     ] {
-        assert!(sections.iter().any(|section| section[0].heading == heading), "no commands under: {heading}");
+        println!("{heading}");
+        let section: Vec<Block>;
+        (section, blocks) = blocks.into_iter().partition(|block| block.heading == heading);
+        assert!(!section.is_empty(), "no commands under: {heading}");
+        sandbox.prepare(heading);
+        section.iter().for_each(|block| drop(sandbox.run(&block.script)));
+        sandbox.verify(heading);
     }
+    assert_eq!(blocks.first().map(|block| block.heading), None, "a section was not run");
 }
 
 #[test]

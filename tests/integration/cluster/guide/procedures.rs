@@ -1,5 +1,5 @@
 //! Runs the procedures for clusters that were formed from seeds, while a client writes: the `bash` blocks of
-//! `docs/guides/high-availability.md`, and the `bash seeds` blocks of `docs/guides/cluster.md`.
+//! `docs/guides/high-availability.md`, and the `bash seeds` blocks of the two cluster guides.
 
 use super::{Block, GUIDE, Sandbox, blocks, call, text};
 use crate::cluster::single::ok;
@@ -155,12 +155,12 @@ fn single_mode_grows_shrinks_recovers_and_rotates_as_written() {
     [2, 3].into_iter().for_each(|node| operator.sandbox.kill(node));
     operator.run("rm -r n2 n3");
     wait_until("the outage", || operator.sandbox.reports(1, "INFO raft", "raft_has_leader:0"));
-    operator.follow("Recover from the loss of two nodes");
+    operator.follow("Recover from the loss of a majority");
 
-    let scripts = operator.section("Back up and restore");
-    operator.run(&format!("echo REDIS0011 > backup.rdb\n{}", scripts[scripts.len() - 1]));
+    let restore = operator.section("Start a single-mode cluster from an RDB file").join("\n");
+    operator.run(&format!("echo REDIS0011 > backup.rdb\n{restore}"));
     assert!(!operator.sandbox.dir.path().join("old").exists(), "a damaged backup replaced the cluster");
-    operator.run(&format!("{}\ntest -d old/n1", scripts.join("\n")));
+    operator.run(&format!("redis-cli -p 6381 --rdb backup.rdb\n{restore}\ntest -d old/n1"));
 
     operator.rotate(3, "6381");
     operator.check_keys();
