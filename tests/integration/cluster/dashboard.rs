@@ -72,19 +72,23 @@ fn nodes_announce_their_dashboards_and_the_lag_of_a_stopped_replica() {
 #[test]
 fn history_of_a_follower_has_relayed_clients_and_the_failover() {
     let mut service = ServiceCluster::start_with(|_| vec!["--metrics-port".into(), free_port().to_string()]);
-    let wait_for_row = |port: u16, column: &str, accepts: fn(&Value) -> bool| {
-        wait_for_data(port, column, |data| {
-            let index = data["columns"].as_array().into_iter().flatten().position(|name| name == column);
-            index.is_some_and(|i| data["rows"].as_array().unwrap().iter().any(|row| accepts(&row[i])))
-        });
+    let has_row = |port: u16, column: &str, accepts: fn(&Value) -> bool| {
+        let data = wait_for_data(port, "the history", |data| data["rows"].is_array());
+        let index = data["columns"].as_array().unwrap().iter().position(|name| name == column).unwrap();
+        data["rows"].as_array().unwrap().iter().any(|row| accepts(&row[index]))
     };
-    let follower = (service.leader(&[0, 1, 2]) + 1) % 3;
-    let _client = service.connect(follower);
-    let port = metrics_port(&service.cluster, follower);
-    wait_for_row(port, "relayed_clients", |clients| clients.as_u64() > Some(0));
+    let ports = [0, 1, 2].map(|node| metrics_port(&service.cluster, node));
+    let mut clients = Vec::new();
+    wait_until("relayed clients on two nodes", || {
+        // Connect again each time, because an unplanned election disconnects the clients.
+        clients.splice(.., [0, 1, 2].map(|node| service.connect(node)));
+        ports.iter().filter(|port| has_row(**port, "relayed_clients", |n| n.as_u64() > Some(0))).count() >= 2
+    });
     let leader = service.leader(&[0, 1, 2]);
     service.cluster.nodes[leader].kill();
-    wait_for_row(port, "has_new_primary", |flag| flag.as_bool() == Some(true));
+    wait_until("the mark", || {
+        has_row(ports[(leader + 1) % 3], "has_new_primary", |flag| *flag == Value::Bool(true))
+    });
 }
 
 #[test]

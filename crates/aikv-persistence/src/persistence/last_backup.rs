@@ -37,7 +37,7 @@ impl LastBackup {
         self.time
     }
 
-    /// Replaces the time even with an earlier one, so that the next backup corrects a time from a wrong clock.
+    /// Accepts an earlier time too, so that the next backup corrects a time from a wrong clock.
     pub fn set(&mut self, time: UnixMs) {
         self.time = Some(time);
         if let Some(path) = &self.path
