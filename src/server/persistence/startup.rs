@@ -50,7 +50,9 @@ impl Server {
             log::info!("Not loading {}, because the AOF is newer", self.config.dir.join(&name).display());
             self.keep_rdb_if_only_copy(&name);
         } else if own_files.is_foreign(&name) {
-            if self.is_dataset_empty() || self.has_keys_only_in(&name) {
+            if self.is_superseded_by_foreign_aof(Path::new(&name)) {
+                self.keep_superseded_rdb(Path::new(&name))?;
+            } else if self.is_dataset_empty() || self.has_keys_only_in(&name) {
                 self.with_persistence(Persistence::discard_loaded_aof).map_err(|error| error.to_string())?;
                 // Drop the definitions of the AOF without a flush, which would save an empty RDB file.
                 self.with_persistence(|_, ctx| ctx.functions.clear());
@@ -58,8 +60,9 @@ impl Server {
                     self.search.remove(&mut self.keyspace, id);
                 }
                 return Ok(DatasetSource::Rdb);
+            } else {
+                self.report_foreign_file(&name)?;
             }
-            self.report_foreign_file(&name)?;
         }
         if Path::new(&self.config.appendfilename).is_file() {
             self.report_foreign_file(&self.config.appendfilename)?;
@@ -88,9 +91,29 @@ impl Server {
         }
     }
 
+    /// Moves another server's RDB file aside. At the next start, the AOF is this server's own, and the RDB file
+    /// would look like a restored backup.
+    fn keep_superseded_rdb(&self, name: &Path) -> Result<(), LoadFailure> {
+        let mut kept = KeptDir::new(&self.config.dir, self.time.now.wall_ms / 1000);
+        let path = self.config.dir.join(name);
+        kept.keep_file(name).map_err(|error| {
+            format!(
+                "Failed to move {} aside: {}. The AOF supersedes that file, so move it away and start again",
+                path.display(),
+                io_error_text(&error)
+            )
+        })?;
+        log::warn!(
+            "Loaded the AOF of another server, which supersedes {}. Moved that file to {}, which you can delete \
+             or pass to aikv --restore.",
+            path.display(),
+            kept.path().unwrap_or(name).display()
+        );
+        Ok(())
+    }
+
     /// Reports a data file that competes with the loaded AOF. With storage engine `aidb`, this is an error.
-    /// With `memory`, the server only logs a warning and uses the AOF, as Redis does. This lets the server
-    /// start in the directory of a Redis server.
+    /// With `memory`, the server only logs a warning and uses the AOF, as Redis does.
     fn report_foreign_file(&self, name: &str) -> Result<(), LoadFailure> {
         let (path, aof) = (self.config.dir.join(name), self.persistence.aof.files().dir().manifest_path());
         let (file, aof, keys) = (path.display(), aof.display(), self.keyspace.total_keys());

@@ -1,6 +1,7 @@
 //! Data files that the server did not write are loaded, reported or kept, but never overwritten.
 
 use super::*;
+use aikv_testkit::reference;
 
 fn copy_rdb(from: &TempDir, to: &TempDir) {
     fs::copy(from.path().join("dump.rdb"), to.path().join("dump.rdb")).unwrap();
@@ -181,4 +182,41 @@ fn cluster_node_replaces_its_own_rdb_after_a_restart() {
         wait_until("the reset", || node.connect().inline("CLUSTER RESET") == "+OK");
     }
     assert!(kept_dirs(dir.path()).is_empty());
+}
+
+/// Starts AiKv in directories in which `program` has left both an AOF and an RDB file.
+fn take_over_directory_of(program: &str) {
+    let run_other = |dir: &Path, args: &[&str], commands: &[&str]| {
+        let mut server = ServerProcess::program(program, dir, args);
+        commands.iter().for_each(|command| assert!(!server.connect().inline(command).starts_with('-')));
+        server.kill();
+        // The other program may be AiKv, and only this file would reveal that.
+        shell(dir, "rm -f appendonlydir/*.rdb-files");
+    };
+    let with_aof = ["--appendonly", "yes", "--appendfsync", "always"];
+    for (last_command, older, keys) in [("SAVE", "appendonlydir/*", 2), ("FLUSHDB", "dump.rdb", 0)] {
+        let dir = TempDir::new().unwrap();
+        run_other(dir.path(), &with_aof, &["MSET a 1 b 2", "SAVE", last_command]);
+        shell(dir.path(), &format!("touch -t 202001010000 {older}"));
+        assert_eq!([keys_at_start(dir.path(), AIDB), keys_at_start(dir.path(), AIDB)], [keys; 2]);
+        assert_eq!(kept_keys(dir.path()), 2);
+    }
+    for change in ["INCR a", "DEL a"] {
+        let dir = TempDir::new().unwrap();
+        run_other(dir.path(), &with_aof, &["MSET a 1 b 2", "SAVE"]);
+        shell(dir.path(), "touch -t 202001010000 appendonlydir/*");
+        run_other(dir.path(), &[], &[change, "SAVE"]);
+        assert_contains(&failure_of(dir.path(), AIDB), "two datasets");
+    }
+}
+
+#[test]
+fn aof_of_another_server_is_loaded_unless_its_rdb_has_newer_data() {
+    take_over_directory_of(AIKV);
+}
+
+#[test]
+#[ignore = "needs redis-7, redis-8, valkey"]
+fn aof_of_redis_or_valkey_is_loaded_unless_its_rdb_has_newer_data() {
+    ["redis-7", "redis-8", "valkey"].iter().for_each(|name| take_over_directory_of(&reference(name)));
 }

@@ -396,7 +396,7 @@ impl AofDir {
     }
 
     /// Returns the path of the list of RDB files that this AOF supersedes. Only AiKv writes this file.
-    pub(crate) fn rdb_list_path(&self) -> PathBuf {
+    pub fn rdb_list_path(&self) -> PathBuf {
         self.file(&format!("{}.rdb-files", self.aof_name))
     }
 

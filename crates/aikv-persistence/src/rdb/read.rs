@@ -166,7 +166,7 @@ impl<R: Read> RdbLoader<R> {
     }
 
     /// Returns the number of bytes consumed so far.
-    pub(crate) fn position(&self) -> u64 {
+    pub fn position(&self) -> u64 {
         self.input.position()
     }
 
