@@ -257,12 +257,31 @@ fn command() -> Command {
 const AFTER_HELP: &str = "\
 Any option in docs/reference/config.md can be passed as --OPTION VALUE or set in the environment as AIKV_OPTION.
 Arguments override the environment, which overrides the file. Common options:
-  --host ADDRESS         Address to listen on [default: all; config.toml sets 127.0.0.1 and ::1]
-  --port PORT            TCP port, 1-65535; 0 disables TCP [default: 6379]
-  --engine ENGINE        Storage engine: memory or aidb
-  --data-dir DIR         Directory for RDB and AOF files
-  --loglevel LEVEL       error, warn, info, debug or trace
-  --requirepass SECRET   Password for the default user
+  --host ADDRESS              Address to listen on [default: all; config.toml sets 127.0.0.1 and ::1]
+  --port PORT                 TCP port, 1-65535; 0 disables TCP [default: 6379]
+  --engine ENGINE             Storage engine: memory or aidb
+  --data-dir DIR              Directory for RDB and AOF files
+  --loglevel LEVEL            error, warn, info, debug or trace
+  --requirepass SECRET        Password for the default user
+  --maxmemory SIZE            Memory limit, such as 512mb or 2gb
+  --maxmemory-policy POLICY   At the limit, noeviction rejects writes and allkeys-lru evicts keys
+  --metrics-port PORT         HTTP port of the dashboard, Prometheus metrics and health checks
+  --replicaof HOST:PORT       Replicate this AiKv, Redis or Valkey server
+
+Cluster:
+  --cluster-enabled yes       Start as a node of a sharded cluster
+  --cluster-mode single       Start as one of several nodes that clients use like one server
+  --service-port PORT         In single mode, the port that always leads to the leader
+  --cluster-seeds ADDRESSES   HOST:PORT of the nodes, which then form the cluster by themselves
+  --cluster-initial-nodes N   Number of nodes that form the cluster
+  --cluster-secret-file FILE  Secret that all nodes share
+
+TLS:
+  --tls-port PORT             Port for TLS connections
+  --tls-cert-file FILE        Certificate of the server
+  --tls-key-file FILE         Private key of that certificate
+  --tls-ca-cert-file FILE     CA certificate that verifies clients and other servers
+  --tls-auth-clients no       Accept clients without a certificate
 
 Examples:
   aikv
@@ -311,6 +330,16 @@ mod tests {
         assert!(!parse(&["--proc-title-template", "-", "--port", "1"]).unwrap().stdin);
         let text = parse(&["--config"]).unwrap_err().to_string();
         assert!(text.starts_with("Invalid configuration: command line: a value is required"), "{text}");
+    }
+
+    #[test]
+    fn help_names_only_existing_options() {
+        let names: Vec<_> =
+            AFTER_HELP.lines().filter_map(|line| line.strip_prefix("  --")?.split(' ').next()).collect();
+        assert!(names.contains(&"maxmemory"));
+        for name in names {
+            assert!(by_flag(name).is_some() || lookup(name.as_bytes()).is_some(), "{name}");
+        }
     }
 
     #[test]

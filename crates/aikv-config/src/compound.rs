@@ -705,6 +705,13 @@ impl Setting<Option<PrimaryAddress>> for ReplicaOf {
         let (name, port) = match args {
             [b""] => return Ok(None),
             [name, port] => (name, port),
+            [address] => {
+                let Some(Seed { host, port: Some(port) }) = Seed::parse(utf8(address)?) else {
+                    let startup_text = Some("must be HOST PORT or HOST:PORT".to_owned());
+                    return Err(ValueError { startup_text, ..ValueError::wrong_arg_count() });
+                };
+                return Ok(Some(PrimaryAddress { host, port }));
+            }
             _ => return Err(ValueError::wrong_arg_count()),
         };
         if name.eq_ignore_ascii_case(b"no") && port.eq_ignore_ascii_case(b"one") {

@@ -18,6 +18,9 @@ use std::path::Path;
 /// The file that is loaded if no configuration file is given. A missing default file is not an error.
 const DEFAULT_FILE: &str = "config.toml";
 
+/// A `maxmemory` below this size probably lacks its unit, and causes a warning.
+const MIN_PLAUSIBLE_MAXMEMORY: u64 = 1 << 20;
+
 /// A cluster secret shorter than this causes a warning.
 const MIN_SECRET_BYTES: usize = 16;
 /// A `cluster-secret-file` of this size or more is rejected, because it is probably the wrong file.
@@ -165,6 +168,9 @@ impl Loader {
                 let location = self.location_of("databases");
                 self.warn(&location, "databases", "cluster mode supports only one database; using 1");
             }
+        }
+        if let Some(text) = self.config.maxmemory_warning() {
+            self.warn(&self.location_of("maxmemory"), "maxmemory", text);
         }
         self.external_options.iter().for_each(|option| self.config.mark_external(option.name));
         let default = Config::default();
@@ -337,6 +343,14 @@ impl Config {
         variables.read(&mut loader, Precedence::AboveFile)?;
         redis_conf::read(&mut loader, line.options.as_bytes(), &Location::default())?;
         loader.finish()
+    }
+
+    /// Returns a warning if `maxmemory` is too small to be intended.
+    pub fn maxmemory_warning(&self) -> Option<String> {
+        let bytes = self.maxmemory;
+        (1..MIN_PLAUSIBLE_MAXMEMORY).contains(&bytes).then(|| {
+            format!("a limit of {bytes} bytes leaves no room for keys. Use a unit, as in 512mb or 2gb")
+        })
     }
 
     /// Returns the port on which other nodes contact this node as one of their `cluster-seeds`, or 0 if that
@@ -531,6 +545,15 @@ mod tests {
             ("[server]\n\nprot = 1", "3: unknown option 'prot', did you mean 'port'?"),
             ("[storage]\nengine = 'rocksdb'", "2: engine = rocksdb: must be memory or aidb"),
             ("[memory]\nport = 1", "2: option 'port' belongs in section [server]"),
+            (
+                "[security]\npassword = 'x'",
+                "2: unknown option 'password'. To protect the data, set 'requirepass'",
+            ),
+            (
+                "[memory]\nmaxmemory = '1.5gb'",
+                "2: maxmemory = 1.5gb: must be a whole number with a unit, such",
+            ),
+            ("[replication]\nreplicaof = 'db'", "2: replicaof = db: must be HOST PORT or HOST:PORT"),
             ("port = 1", "1: option 'port' belongs in section [server]"),
             ("[sever]\n", "1: unknown section 'sever', did you mean 'server'?"),
             ("[server]\nport = 1\nport = 2", "3: key 'port' is already defined on line 2"),
@@ -612,6 +635,20 @@ mod tests {
         let note = "AiKv prefetches the keys of pipelined commands automatically";
         assert_eq!(texts[2], format!("a.conf:1: lookahead: accepted but ignored: {note}"));
         assert_eq!(start(&[], &["--cluster-enabled", "yes"]).1.unwrap().1, []);
+    }
+
+    #[test]
+    fn maxmemory_without_unit_produces_warning() {
+        let warnings = |size| start(&[], &["--maxmemory", size]).1.unwrap().1;
+        assert!(warnings("512")[0].to_string().starts_with("maxmemory: a limit of 512 bytes"));
+        assert_eq!(warnings("512Mi"), []);
+    }
+
+    #[test]
+    fn replicaof_accepts_host_and_port_in_one_argument() {
+        for (address, shown) in [("db:6380", "db 6380"), ("[::1]:6380", "::1 6380")] {
+            assert_eq!(show(&loaded(&[], &["--replicaof", address]), "replicaof"), shown);
+        }
     }
 
     #[test]

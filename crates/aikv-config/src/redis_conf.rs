@@ -151,6 +151,8 @@ fn run_directive(
         _ => {
             let startup_text = if ["include", "rename-command", "user", "loadmodule"].contains(&name) {
                 format!("{name}: wrong number of arguments")
+            } else if name == "password" {
+                "unknown option 'password', did you mean 'requirepass'?".to_owned()
             } else {
                 unknown_name_message("option", name, option_names())
             };

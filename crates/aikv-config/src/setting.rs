@@ -349,8 +349,10 @@ pub(super) const SIGNED_MAX: u64 = i64::MAX as u64;
 
 impl<T: Copy + TryFrom<i128> + TryInto<i128>> Setting<T> for Memory {
     fn parse(&self, args: &[&[u8]], _old: &T, _occurrence: Occurrence) -> Result<T, ValueError> {
-        let bytes =
-            parse_memory(single(args)?).ok_or_else(|| ValueError::new("argument must be a memory value"))?;
+        let bytes = parse_memory(single(args)?).ok_or_else(|| ValueError {
+            redis_text: "argument must be a memory value".to_owned(),
+            startup_text: Some("must be a whole number with a unit, such as 1536mb, 2gb or 512Mi".to_owned()),
+        })?;
         if !(self.min..=self.max).contains(&bytes) {
             return Err(ValueError::range(self.min, self.max));
         }

@@ -147,6 +147,11 @@ fn read_section(
 fn unknown_key_message(key: &str, section: Option<Section>) -> String {
     let owner = OPTIONS.iter().find(|option| is_key_of(key, option));
     match (owner, section) {
+        _ if is_key(key, "password") => {
+            "unknown option 'password'. To protect the data, set 'requirepass' in \
+                                         section [security]"
+                .to_owned()
+        }
         (Some(option), _) if Some(option.section) != section => {
             format!("option '{key}' belongs in section [{}]", option.section.name())
         }

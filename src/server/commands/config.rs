@@ -351,6 +351,9 @@ impl Server {
             ApplyHook::ProcTitle => self.env.process.set_process_title(&self.config),
             ApplyHook::Slowlog => self.stats.trim_logs(&self.config),
             ApplyHook::Maxmemory => {
+                if let Some(warning) = self.config.maxmemory_warning() {
+                    log::warn!("maxmemory: {warning}");
+                }
                 self.keyspace.clear_eviction_pool();
                 self.memory.eviction.schedule_eviction();
             }

@@ -16,14 +16,19 @@ const UNITS: [(&[u8], u64); 12] = [
     (b"pb", 1 << 50),
 ];
 
-/// Parses a size with an optional case-insensitive unit (`100`, `1k`, `1kb`, `2MB`) and returns bytes.
+/// Parses a size with an optional case-insensitive unit (`100`, `1k`, `1kb`, `2MB`, `2Mi`) and returns bytes.
 /// Returns `None` for a sign, whitespace, an unknown unit or an overflow.
 pub fn parse_memory(text: impl AsRef<[u8]>) -> Option<u64> {
     let text = text.as_ref();
     let split = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let (digits, unit) = text.split_at(split);
     let number: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
-    let (_, factor) = UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
+    let unit = match unit.to_ascii_lowercase()[..] {
+        // Kubernetes and Docker write the powers of 1024 as `Mi` and `MiB`.
+        [prefix, b'i'] | [prefix, b'i', b'b'] => vec![prefix, b'b'],
+        ref other => other.to_vec(),
+    };
+    let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit.as_slice())?;
     number.checked_mul(*factor)
 }
 
@@ -54,6 +59,9 @@ mod tests {
             ("2mb", Some(2 << 20)),
             ("1g", Some(1_000_000_000)),
             ("1Gb", Some(1 << 30)),
+            ("512Mi", Some(512 << 20)),
+            ("2GiB", Some(2 << 30)),
+            ("1ib", None),
             ("", None),
             ("kb", None),
             ("-1", None),
