@@ -104,7 +104,7 @@ impl ClusterState {
     }
 
     /// Returns true on a primary, and on a follower that keeps up with its leader.
-    pub(super) fn has_applied_log(&self) -> bool {
+    pub(crate) fn has_applied_log(&self) -> bool {
         // `has_caught_up` is true for a leader as soon as it is elected. However, a new leader may not have
         // applied its whole log yet, so a leader counts as caught up only once it has become primary.
         let is_follower = || self.raft_status.leader_id() != Some(self.shard.member_id());

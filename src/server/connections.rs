@@ -3,7 +3,7 @@
 use super::Server;
 use aikv_clients::acl::Acl;
 use aikv_clients::client::{Client, ClientRole, CloseMode, ConnInfo};
-use aikv_config::Config;
+use aikv_config::{Config, TlsAuthClients};
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::log;
 
@@ -109,6 +109,28 @@ impl Server {
         }
         self.clients.remove(client);
         self.refresh_change_observers();
+    }
+
+    /// Logs a warning when the server becomes usable from the network without credentials. This is a periodic
+    /// job, because options, ACL commands and the Raft log can all cause that state.
+    pub(super) fn warn_if_exposed(&mut self) {
+        // A node gets the cluster's password from the Raft log.
+        if self.cluster.node().is_some_and(|node| !node.has_applied_log()) {
+            return;
+        }
+        let (config, process) = (&self.config, &self.env.process);
+        let is_open = !config.protected_mode && !self.acl.must_authenticate();
+        let needs_certificate =
+            config.tls_auth_clients == TlsAuthClients::Yes && process.port == 0 && config.service_port == 0;
+        let remote = process.addresses.iter().find(|address| !address.ip().is_loopback());
+        let exposed = remote.filter(|_| is_open && !needs_certificate);
+        let was_exposed = std::mem::replace(&mut self.cron.is_exposed, exposed.is_some());
+        if let Some(address) = exposed.filter(|_| !was_exposed) {
+            log::warn!(
+                "No password is set and protected mode is off, so anyone who can reach {address} can read and \
+                 delete all data. Set a password with requirepass or AIKV_REQUIREPASS."
+            );
+        }
     }
 }
 

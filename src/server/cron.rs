@@ -19,6 +19,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.stats.sample_rates(server.time.now)),
     (100, |server| server.stats.memory.sample()),
     (100, Server::clients_cron),
+    (100, Server::warn_if_exposed),
     (100, |server| server.with_persistence(Persistence::check_child)),
     (100, |server| server.scripting.reap_debug_sessions()),
     (100, |server| server.with_persistence(Persistence::maybe_start_bgsave)),
@@ -52,6 +53,8 @@ pub(crate) struct CronState {
     last_run: Vec<MonoMs>,
     /// Number of cron runs, for INFO and tests.
     pub runs: u64,
+    /// The last result of [`Server::warn_if_exposed`].
+    pub(super) is_exposed: bool,
     pub(super) snapshot_pacing: ScanPacing,
     pub(super) scheduler: Scheduler,
 }

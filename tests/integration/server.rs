@@ -274,6 +274,24 @@ fn protected_mode_rejects_remote_clients() {
     assert!(Client::connect(at).request_line(b"PING\r\n").starts_with("-NOAUTH "));
 }
 
+#[test]
+fn server_warns_once_if_it_is_open_to_the_network_without_a_password() {
+    let server = start(&["--bind", "0.0.0.0", "--protected-mode", "no"]);
+    let warnings = || server.log().matches("No password is set").count();
+    let mut client = server.connect();
+    wait_until("the warning", || warnings() == 1);
+    // The periodic check runs again before this command times out.
+    client.line("BLPOP missing 0.2");
+    assert_eq!(warnings(), 1);
+    for protection in [["--bind", "127.0.0.1"], ["--protected-mode", "yes"], ["--requirepass", "secret"]] {
+        let server = start(&[&["--bind", "0.0.0.0", "--protected-mode", "no"], &protection[..]].concat());
+        let mut client = server.connect();
+        client.line("AUTH secret");
+        client.line("BLPOP missing 0.2");
+        assert!(!server.log().contains("No password is set"), "{protection:?}");
+    }
+}
+
 // ---- Limits ----
 
 #[test]
