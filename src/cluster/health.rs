@@ -69,7 +69,7 @@ impl ClusterState {
     }
 
     /// Returns why a shard serves no requests, or `None` if it is up.
-    fn shard_outage(&self, health: &ClusterHealth, id: ShardId) -> Option<String> {
+    pub(super) fn shard_outage(&self, health: &ClusterHealth, id: ShardId) -> Option<String> {
         let name = || group_name(id.group_id());
         let primary = self.topology().primary_of(id).and_then(|node_id| self.topology().nodes.get(node_id));
         match health.groups.get(&id.group_id()) {

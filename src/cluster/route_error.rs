@@ -22,6 +22,8 @@ pub enum RouteError<'a> {
     /// A slot migration is in progress, and the request needs keys from both the source and the target shard.
     TryAgain,
     ClusterDown,
+    /// Like `ClusterDown`, with the reason.
+    DownBecause(&'a str),
     /// The slot is unassigned, or its shard has no known primary.
     SlotNotServed,
     /// This node's shard is electing a primary.
@@ -54,6 +56,9 @@ impl From<RouteError<'_>> for CmdError {
             RouteError::CrossSlot => "CROSSSLOT Keys in request don't hash to the same slot",
             RouteError::TryAgain => "TRYAGAIN Multiple keys request during rehashing of slot",
             RouteError::ClusterDown => "CLUSTERDOWN The cluster is down",
+            RouteError::DownBecause(reason) => {
+                return CmdError::text(format!("CLUSTERDOWN The cluster is down: {reason}"));
+            }
             RouteError::SlotNotServed => "CLUSTERDOWN Hash slot not served",
             RouteError::NoPrimary => "CLUSTERDOWN The shard is electing a new primary, try again shortly",
             RouteError::CrossSlotInScript => {

@@ -279,6 +279,10 @@ impl Router<'_> {
         match result {
             Ok(()) => Ok(()),
             Err(RouteError::NoPrimary) => Err(self.wait_for_primary()),
+            // Other nodes keep the exact text of Redis.
+            Err(RouteError::ClusterDown) if self.node.implicit_mode_hint().is_some() => {
+                Err(self.reject_with_reason(RouteError::ClusterDown))
+            }
             Err(error) => Err(reject(error)),
         }
     }
@@ -311,7 +315,21 @@ impl Router<'_> {
             self.node.routing.record_postponed_client();
             return Rejection::Postpone;
         }
-        reject(RouteError::NoPrimary)
+        self.reject_with_reason(RouteError::NoPrimary)
+    }
+
+    /// Returns a CLUSTERDOWN error that says why this node's shard is down, or `fallback` if that is unknown.
+    #[cold]
+    fn reject_with_reason(&self, fallback: RouteError<'_>) -> Rejection {
+        let health = self.node.raft_status.health();
+        let outage = self.node.shard_id().and_then(|id| self.node.shard_outage(&health, id));
+        let details: Vec<&str> =
+            outage.as_deref().into_iter().chain(self.node.implicit_mode_hint()).collect();
+        if details.is_empty() {
+            reject(fallback)
+        } else {
+            reject(RouteError::DownBecause(&details.join(". ")))
+        }
     }
 
     /// Returns CLUSTERDOWN if the cluster is down and no option allows this kind of access in that state.

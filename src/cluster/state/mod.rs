@@ -31,6 +31,8 @@ use transactions::Transactions;
 /// Cluster state owned by the main thread. Exists only in cluster mode.
 pub struct ClusterState {
     pub routing: RoutingCache,
+    /// True if the server started as a node only because it found a node directory, without `cluster-enabled`.
+    is_resumed_implicitly: bool,
     pub shard: ShardState,
     pub proposals: PendingProposals,
     pub(crate) transactions: Transactions,
@@ -62,6 +64,18 @@ pub struct ClusterState {
 }
 
 impl ClusterState {
+    pub(crate) fn mark_resumed_implicitly(&mut self) {
+        self.is_resumed_implicitly = true;
+    }
+
+    /// Returns an explanation for an operator who may have expected a standalone server.
+    pub(crate) fn implicit_mode_hint(&self) -> Option<&'static str> {
+        self.is_resumed_implicitly.then_some(
+            "This server is a cluster node because of an earlier CLUSTER command. Start the other nodes, or use \
+             another --data-dir for a standalone server",
+        )
+    }
+
     /// Creates the state of a node that starts as a replica. `member_id` is the node's ID in its shard's Raft
     /// group.
     pub fn new(
@@ -73,6 +87,7 @@ impl ClusterState {
     ) -> ClusterState {
         ClusterState {
             routing: RoutingCache::new(),
+            is_resumed_implicitly: false,
             shard: ShardState::new(member_id),
             proposals: PendingProposals::default(),
             transactions: Transactions::default(),

@@ -37,7 +37,11 @@ impl Server {
         check_files_of_standalone_server(&self.config)?;
         let source =
             if self.config.cluster_enabled { ClusterModeSource::Config } else { ClusterModeSource::Command };
-        self.prepare_node_bootstrap(source).map(|bootstrap| self.enable_cluster_mode(bootstrap))
+        self.prepare_node_bootstrap(source).map(|bootstrap| self.enable_cluster_mode(bootstrap))?;
+        if source == ClusterModeSource::Command {
+            self.if_node(|node, _| node.mark_resumed_implicitly());
+        }
+        Ok(())
     }
 
     /// Claims the cluster directory and recovers its contents.

@@ -48,6 +48,15 @@ fn concurrent_meets_of_standalone_servers_form_one_cluster() {
 }
 
 #[test]
+fn server_restarted_alone_after_meet_explains_clusterdown() {
+    let mut cluster = Cluster::start(2, &[]);
+    cluster.run_ok(0, &meet_line(cluster.nodes[1].port));
+    cluster.nodes.iter_mut().for_each(ServerProcess::kill);
+    let server = ServerProcess::aikv(cluster.dirs[0].path(), &["--port", &cluster.nodes[0].port.to_string()]);
+    wait_until("the explanation", || server.connect().inline("GET key").contains("another --data-dir"));
+}
+
+#[test]
 fn invalid_invites_are_logged_and_limited_in_size() {
     let cluster = Cluster::start(1, &[]);
     let mut client = cluster.nodes[0].connect();
