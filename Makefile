@@ -66,7 +66,7 @@ toolchain:
 	@$(CC) --version >/dev/null 2>&1 || { \
 		echo "AiKv needs a C compiler ($(CC) was not found). On Debian: apt-get install build-essential" >&2; exit 1; }
 
-HA_PORT ?= 7001
+HA_PORT ?= 7011
 HA_SERVICE_PORT ?= 6381
 ha: all
 	scripts/local-cluster ./aikv data/local-ha $(HA_PORT) $(HA_SERVICE_PORT)

@@ -282,3 +282,19 @@ fn local_cluster_stops_on_signal_and_restarts_with_its_data() {
         assert!((0..6).all(|node| ServerProcess::try_connect(sandbox.port(node)).is_none()));
     }
 }
+
+#[test]
+#[ignore = "needs redis-cli"]
+fn local_cluster_in_single_mode_restarts_a_killed_node() {
+    let (_serial, sandbox) = (serial_guard(), Sandbox::new());
+    let script =
+        format!("exec '{}/scripts/local-cluster' '{AIKV}' nodes 7001 6381", env!("CARGO_MANIFEST_DIR"));
+    let mut child = sandbox.spawn(&script);
+    wait_until("the cluster", || sandbox.output().contains("Press Ctrl-C"));
+    let pid = ServerProcess::try_connect(sandbox.port(1)).unwrap().info("process_id");
+    signal(pid.parse().unwrap(), libc::SIGKILL);
+    wait_until("the message", || sandbox.output().contains("Restarting"));
+    wait_until("the restart", || ServerProcess::try_connect(sandbox.port(1)).is_some());
+    drop(sandbox);
+    child.wait().unwrap();
+}
