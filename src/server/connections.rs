@@ -127,8 +127,8 @@ impl Server {
         let was_exposed = std::mem::replace(&mut self.cron.is_exposed, exposed.is_some());
         if let Some(address) = exposed.filter(|_| !was_exposed) {
             log::warn!(
-                "No password is set and protected mode is off, so anyone who can reach {address} can read and \
-                 delete all data. Set a password with requirepass or AIKV_REQUIREPASS."
+                "No password is set and protected mode is off, so anyone who can reach {address} can read \
+                 and delete all data. Set a password with requirepass or AIKV_REQUIREPASS."
             );
         }
     }

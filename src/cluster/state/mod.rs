@@ -31,7 +31,7 @@ use transactions::Transactions;
 /// Cluster state owned by the main thread. Exists only in cluster mode.
 pub struct ClusterState {
     pub routing: RoutingCache,
-    /// True if the server started as a node only because it found a node directory, without `cluster-enabled`.
+    /// True if the server started as a node because it found a node directory, without `cluster-enabled`.
     is_resumed_implicitly: bool,
     pub shard: ShardState,
     pub proposals: PendingProposals,
@@ -71,8 +71,8 @@ impl ClusterState {
     /// Returns an explanation for an operator who may have expected a standalone server.
     pub(crate) fn implicit_mode_hint(&self) -> Option<&'static str> {
         self.is_resumed_implicitly.then_some(
-            "This server is a cluster node because of an earlier CLUSTER command. Start the other nodes, or use \
-             another --data-dir for a standalone server",
+            "This server is a cluster node because of an earlier CLUSTER command. Start the other nodes, \
+             or use another --data-dir for a standalone server",
         )
     }
 

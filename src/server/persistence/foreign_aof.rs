@@ -1,6 +1,6 @@
 //! Recognizes the data directory of a Redis or Valkey server that ran with `appendonly yes`. Such a directory
-//! normally has an RDB file too, which is either older than the AOF or was saved at shutdown. A newer RDB file
-//! with other data is a restored backup, or comes from a later run without the AOF.
+//! normally has an RDB file too, which is either older than the AOF or was saved at shutdown. A newer RDB
+//! file with other data is a restored backup, or comes from a later run without the AOF.
 
 use crate::server::Server;
 use aikv_db::keyspace::{HashedKey, Keyspace};

@@ -91,8 +91,8 @@ impl Server {
         }
     }
 
-    /// Moves another server's RDB file aside. At the next start, the AOF is this server's own, and the RDB file
-    /// would look like a restored backup.
+    /// Moves another server's RDB file aside. At the next start, the AOF is this server's own, and the RDB
+    /// file would look like a restored backup.
     fn keep_superseded_rdb(&self, name: &Path) -> Result<(), LoadFailure> {
         let mut kept = KeptDir::new(&self.config.dir, self.time.now.wall_ms / 1000);
         let path = self.config.dir.join(name);
@@ -104,8 +104,8 @@ impl Server {
             )
         })?;
         log::warn!(
-            "Loaded the AOF of another server, which supersedes {}. Moved that file to {}, which you can delete \
-             or pass to aikv --restore.",
+            "Loaded the AOF of another server, which supersedes {}. Moved that file to {}, which you can \
+             delete or pass to aikv --restore.",
             path.display(),
             kept.path().unwrap_or(name).display()
         );
