@@ -255,8 +255,8 @@ fn command() -> Command {
 }
 
 const AFTER_HELP: &str = "\
-Any option in docs/reference/config.md can be passed as --OPTION VALUE or set in the environment as AIKV_OPTION.
-Arguments override the environment, which overrides the file. Common options:
+Any option in docs/reference/config.md can be passed as --OPTION VALUE or set in the environment as
+AIKV_OPTION. Arguments override the environment, which overrides the file. Common options:
   --host ADDRESS              Address to listen on [default: all; config.toml sets 127.0.0.1 and ::1]
   --port PORT                 TCP port, 1-65535; 0 disables TCP [default: 6379]
   --engine ENGINE             Storage engine: memory or aidb

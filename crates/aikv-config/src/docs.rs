@@ -1,4 +1,4 @@
-//! Generates `docs/reference/config.md` from the option table. A test checks that the committed file is up to date.
+//! Generates `docs/reference/config.md` from the option table. A test checks that the file is up to date.
 
 use super::environment::variable_name;
 use super::rewrite::value;
@@ -18,7 +18,8 @@ You can set an option in five ways:
 - At runtime, unless the option is marked *Startup only*: `CONFIG SET maxmemory 1gb`. `CONFIG REWRITE` saves
   such changes to the configuration file.
 
-An option's [scope](../guides/high-availability.md#administration) decides what `CONFIG SET` does on the service port.
+An option's [scope](../guides/high-availability.md#administration) decides what `CONFIG SET` does on the \
+service port.
 
 If no file is given, AiKv reads `./config.toml` if it exists.
 

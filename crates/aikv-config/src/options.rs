@@ -6,8 +6,8 @@
 //!
 //! Each section declares the [`Scope`] of its options. An entry that differs has the attribute `scope`.
 //!
-//! The doc comment of an entry is the user-facing description in `docs/reference/config.md`. Its first line is also the
-//! help text in zsh completion, so that line should be a complete sentence.
+//! The doc comment of an entry is the user-facing description in `docs/reference/config.md`. Its first line
+//! is also the help text in zsh completion, so that line should be a complete sentence.
 //!
 //! Names, defaults, bounds and flags match Redis 7.4, except as listed in
 //! `tests/fixtures/config-defaults.tsv`.

@@ -149,7 +149,8 @@ impl ClusterState {
             if let Some(slot) = new_slots.iter().find(|slot| keyspace.db(0).slot_len(**slot) > 0) {
                 log::error!(
                     "Cannot import slot {slot}: this node has keys in it that may exist nowhere else. Move \
-                    them to the slot's owner first (see Recover stray keys in docs/guides/cluster-recovery.md)"
+                    them to the slot's owner first (see Recover stray keys in \
+                    docs/guides/cluster-recovery.md)"
                 );
                 return self.send_import_ack(from, &chunk, ImportStatus::Rejected);
             }

@@ -1,5 +1,5 @@
-//! Releases a forgotten node from its shards. Such a node receives no newer topology, and may even have missed
-//! its own removal, so its topology cannot tell it what has become of those shards.
+//! Releases a forgotten node from its shards. Such a node receives no newer topology, and may even have
+//! missed its own removal, so its topology cannot tell it what has become of those shards.
 
 use super::{MultiRaft, MultiRaftReady};
 use crate::ids::{GroupId, NodeId};

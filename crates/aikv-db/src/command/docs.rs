@@ -11,7 +11,8 @@ This page lists every command that AiKv supports, by group. Clients get the same
 
 *Since* is the version that introduced a command: a Redis version, unless another server is named. In a syntax
 line, uppercase words are literal, `[a]` is optional, `a | b` is a choice, `<...>` groups a required choice,
-and `a [a ...]` can be repeated. *Scope* decides how the [service port](../guides/high-availability.md#administration)
+and `a [a ...]` can be repeated. *Scope* decides how the \
+[service port](../guides/high-availability.md#administration)
 treats an administrative command.
 ";
 

@@ -1,8 +1,8 @@
 //! Command metadata. Each command declares one constant [`Spec`] next to its handler.
 //!
-//! COMMAND, COMMAND DOCS, ACL checks, cluster routing and `docs/reference/commands.md` all derive from the spec, so no
-//! code needs to compare command names. Flags, ACL categories and key specs have the same names and meanings
-//! as in the COMMAND INFO reply of Redis.
+//! COMMAND, COMMAND DOCS, ACL checks, cluster routing and `docs/reference/commands.md` all derive from the
+//! spec, so no code needs to compare command names. Flags, ACL categories and key specs have the same names
+//! and meanings as in the COMMAND INFO reply of Redis.
 
 use super::cluster_scope::ClusterScope;
 pub use aikv_config::Scope;
