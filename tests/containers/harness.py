@@ -3,6 +3,7 @@
 import functools
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -122,7 +123,12 @@ class Container:
         return int(self.execute("grep", "^Uid:", "/proc/1/status").split()[1])
 
     def wait_healthy(self):
-        wait_until("the health check", lambda: self.inspect()["State"]["Health"]["Status"] == "healthy")
+        wait_until("the health check", lambda: self.health() in ("healthy", "exited"))
+        assert self.health() != "exited", self.log()
+
+    def health(self):
+        state = self.inspect()["State"]
+        return state["Health"]["Status"] if state["Running"] else state["Status"]
 
     def kill(self):
         docker("kill", self.id)
@@ -151,7 +157,7 @@ class ComposeTest(unittest.TestCase):
 
     def remove_project(self):
         if self.services:
-            self.logs = self.compose("logs", "--no-color", "--tail", "40")
+            self.logs = re.sub(".*Slow command.*\n", "", self.compose("logs", "--no-color"))
             self.compose("down", "--volumes", "--timeout", "0")
         # The user who runs the tests may not be allowed to delete the server's files.
         if (self.directory / "data").exists():

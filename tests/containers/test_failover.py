@@ -97,7 +97,7 @@ class Failover(ComposeTest):
         server, address = self.container(leader), self.address(leader)
         docker("network", "disconnect", self.network, server.id)
         self.wait_for_writes(without=leader)
-        self.assertNotEqual(server.cli("SET isolated write"), "OK")
+        self.assertRaises(AssertionError, server.cli, "-e SET isolated write")
         self.occupy_addresses(1)
         docker("network", "connect", "--alias", leader, "--alias", "aikv", self.network, server.id)
         self.assertNotEqual(self.address(leader), address)

@@ -23,7 +23,11 @@ class Migration(ComposeTest):
         return server
 
     def test_default_command_with_a_volume(self):
-        self.migrate(volumes=["data:/data"])
+        self.migrate((REDIS_IMAGE, IMAGE, REDIS_IMAGE), volumes=["data:/data"])
+        # Redis has ignored AiKv's AOF, which is now outdated. The guide describes the way out.
+        self.assertRaisesRegex(AssertionError, "two datasets", self.start, volumes=["data:/data"])
+        self.compose("run", "--rm", "-T", "server", "--restore", "dump.rdb")
+        self.assertEqual(self.start(volumes=["data:/data"]).cli("LLEN steps"), "3")
 
     def test_aof_in_a_volume(self):
         self.migrate(command="redis-server --appendonly yes", volumes=["data:/data"])
@@ -68,4 +72,4 @@ class Migration(ComposeTest):
         ]:
             server = self.start(command=command, environment=environment, hostname="secret")
             self.assertIn("NOAUTH", server.execute("redis-cli", "PING"), environment)
-            self.assertNotRegex(server.log(), "WARN.*requirepass")
+            self.assertNotRegex(server.log(), "WARN.*No password is set")

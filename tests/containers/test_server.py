@@ -38,7 +38,7 @@ class Server(ComposeTest):
         server = self.start()
         client = ["run", "--rm", f"--network={self.project}_default", IMAGE, "redis-cli", "-h", "server"]
         self.assertEqual(docker(*client, "ping"), "PONG")
-        self.assertRegex(server.log(), "WARN.*requirepass")
+        self.assertRegex(server.log(), "WARN.*No password is set")
 
     def test_stop_saves_a_snapshot_without_an_aof(self):
         for count in "12":
@@ -49,7 +49,7 @@ class Server(ComposeTest):
     def test_health_check_fails_while_writes_are_rejected(self):
         server = self.start(environment={"AIKV_METRICS_PORT": "9000"})
         server.cli("CONFIG SET min-replicas-to-write 1")
-        wait_until("a failed check", lambda: server.inspect()["State"]["Health"]["Status"] == "unhealthy")
+        wait_until("a failed check", lambda: server.health() == "unhealthy")
 
     def test_root_owned_bind_mount_is_taken_over_except_for_unrelated_files(self):
         server = self.start(command="sh -c 'touch notes; exec aikv'", volumes=["./data:/data"])
