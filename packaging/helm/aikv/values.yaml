@@ -1,4 +1,4 @@
-# See docs/guides/high-availability.md in the AiKv repository.
+# See docs/guides/kubernetes.md in the AiKv repository.
 
 image:
   # Required. No image is published yet: build the repository's Dockerfile and push it to your registry.
@@ -8,10 +8,14 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# "single" serves standalone clients. "sharded" serves Redis Cluster clients. Cannot change after installation.
+# Cannot change after installation.
+#   standalone  One node without failover.
+#   single      Three or more nodes that clients use like one server.
+#   sharded     A cluster for Redis Cluster clients.
 mode: single
-# The number of nodes. All of them must run for the first start. Nodes that are added later join as replicas.
-replicas: 3
+# The number of nodes: by default 3, or 1 in standalone mode. All of them must run for the first start. Nodes
+# that are added later join as replicas.
+replicas: null
 # The number of shards of a sharded cluster. Each needs at least two nodes. After raising it, run aikv --rebalance.
 shards: 1
 
@@ -30,6 +34,49 @@ persistence:
   size: 10Gi
   # Empty selects the default class.
   storageClass: ""
+
+backup:
+  # s3://BUCKET/PREFIX, or a directory below /backup. Setting this creates the backup and restore CronJobs.
+  to: ""
+  # For a directory: the PersistentVolumeClaim to mount at /backup.
+  existingClaim: ""
+  # For S3: a Secret whose keys become variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  existingSecret: ""
+  schedule: "0 3 * * *"
+  suspend: false
+  keep: 14
+  # More arguments for aikv --backup, for example for TLS.
+  extraArgs: []
+  # Also applies to a restore.
+  resources:
+    requests:
+      cpu: 100m
+      memory: 128Mi
+
+# A restore runs only on request: kubectl create job restore --from=cronjob/NAME-restore
+restore:
+  # The location of one backup. The default is the newest backup in backup.to.
+  from: ""
+  # More arguments for aikv --import, for example --replace.
+  extraArgs: []
+
+# Limits incoming connections. The nodes and jobs of this release can always connect.
+networkPolicy:
+  enabled: false
+  # The peers that may use port 6379. The default is every pod in the namespace. An empty list admits none.
+  clients:
+    - podSelector: {}
+  # The peers that may use the metrics port, such as Prometheus.
+  metrics: []
+
+# The image runs with any IDs. Set all three to null if the platform assigns them, as OpenShift does.
+podSecurityContext:
+  runAsUser: 999
+  runAsGroup: 999
+  fsGroup: 999
+  fsGroupChangePolicy: OnRootMismatch
+  runAsNonRoot: true
+  seccompProfile: {type: RuntimeDefault}
 
 # Set maxmemory to at most half of a memory limit.
 resources:
@@ -52,7 +99,7 @@ tolerations: []
 podAnnotations: {}
 priorityClassName: ""
 clusterDomain: cluster.local
-# Additions to the pod, for example for TLS certificates or an ACL file.
+# Additions to the pods of nodes and jobs, for example for TLS certificates or an ACL file.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

@@ -1,3 +1,4 @@
+{{- if ne .Values.mode "standalone" -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -7,3 +8,4 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{- include "aikv.selector" . | nindent 6 }}
+{{- end }}

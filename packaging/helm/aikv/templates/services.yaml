@@ -27,5 +27,7 @@ spec:
   selector: {{- include "aikv.selector" . | nindent 4 }}
   ports:
     - {name: node, port: {{ include "aikv.nodePort" . }}}
+    {{- if ne .Values.mode "standalone" }}
     - {name: cluster, port: 17000}
+    {{- end }}
     - {name: metrics, port: 8379}

@@ -1,6 +1,6 @@
 {{- include "aikv.validate" . -}}
 {{- $name := include "aikv.name" . -}}
-{{- $repository := required "set image.repository to your build of the Dockerfile" .Values.image.repository -}}
+{{- $isCluster := ne .Values.mode "standalone" -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -8,7 +8,7 @@ metadata:
   labels: {{- include "aikv.labels" . | nindent 4 }}
 spec:
   serviceName: {{ $name }}-nodes
-  replicas: {{ .Values.replicas }}
+  replicas: {{ include "aikv.replicas" . }}
   # No pod is ready without a quorum, so pods must not wait for each other to start.
   podManagementPolicy: Parallel
   minReadySeconds: 10
@@ -21,29 +21,8 @@ spec:
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      automountServiceAccountToken: false
-      # The variables for a Service named aikv would start with AIKV_, like those of the server's options.
-      enableServiceLinks: false
+      {{- include "aikv.podSettings" . | nindent 6 }}
       terminationGracePeriodSeconds: 60
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 999
-        runAsGroup: 999
-        fsGroup: 999
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
       affinity:
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
@@ -67,11 +46,11 @@ spec:
             matchLabels: {{- include "aikv.selector" . | nindent 14 }}
       containers:
         - name: aikv
-          image: {{ printf "%s:%v" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "aikv.containerSettings" . | nindent 10 }}
           args:
             - --port
             - {{ include "aikv.nodePort" . | quote }}
+            {{- if $isCluster }}
             - --cluster-port
             - "17000"
             - --cluster-mode
@@ -86,18 +65,21 @@ spec:
             - failover
             {{- end }}
             - --cluster-initial-nodes
-            - {{ .Values.replicas | quote }}
+            - {{ include "aikv.replicas" . | quote }}
             - --cluster-seeds
             - {{ $name }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+            {{- end }}
             {{- range $option, $value := .Values.config }}
             - --{{ $option }}
             - {{ include "aikv.optionValue" $value | quote }}
             {{- end }}
           env:
+            {{- if $isCluster }}
             - name: AIKV_CLUSTER_ZONE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['{{ .Values.zones.label }}']"}
             - {name: AIKV_CLUSTER_SECRET_FILE, value: /etc/aikv/secrets/cluster-secret}
+            {{- end }}
             - {name: AIKV_REQUIREPASS_FILE, value: /etc/aikv/secrets/password}
             - {name: AIKV_METRICS_PASSWORD_FILE, value: /etc/aikv/secrets/metrics-password}
             {{- with .Values.extraEnv }}
@@ -108,7 +90,9 @@ spec:
             {{- if eq .Values.mode "single" }}
             - {name: node, containerPort: {{ include "aikv.nodePort" . }}}
             {{- end }}
+            {{- if $isCluster }}
             - {name: cluster, containerPort: 17000}
+            {{- end }}
             - {name: metrics, containerPort: 8379}
           # /livez succeeds while a node loads data or waits for other nodes. A restart would help with neither.
           startupProbe:
@@ -131,10 +115,6 @@ spec:
             # Keep serving until the Service has stopped sending new connections to this pod.
             preStop:
               exec: {command: [sleep, "5"]}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /data}

@@ -1,0 +1,71 @@
+{{- $backup := .Values.backup -}}
+{{- $name := include "aikv.name" . -}}
+{{- $server := printf "%s.%s.svc.%s:6379" $name .Release.Namespace .Values.clusterDomain -}}
+{{- range $job, $location := dict "backup" $backup.to "restore" (.Values.restore.from | default $backup.to) }}
+{{- if $location }}
+{{- $isBackup := eq $job "backup" }}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  {{- /* The name of a CronJob has at most 52 characters. */}}
+  name: {{ $name | trunc 44 | trimSuffix "-" }}-{{ $job }}
+  labels: {{- include "aikv.labels" $ | nindent 4 }}
+spec:
+  {{- if $isBackup }}
+  schedule: {{ $backup.schedule | quote }}
+  suspend: {{ $backup.suspend }}
+  {{- else }}
+  # Only a template for `kubectl create job --from`. February 31 never comes, even if this is resumed.
+  schedule: "0 0 31 2 *"
+  suspend: true
+  {{- end }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      # A repeated restore would fail on the keys of the first attempt, and hide the original error.
+      backoffLimit: {{ ternary 3 0 $isBackup }}
+      template:
+        metadata:
+          labels: {{- include "aikv.jobLabels" $ | nindent 12 }}
+        spec:
+          {{- include "aikv.podSettings" $ | nindent 10 }}
+          restartPolicy: Never
+          containers:
+            - name: {{ $job }}
+              {{- include "aikv.containerSettings" $ | nindent 14 }}
+              command: [aikv]
+              {{- $args := list "--import" $location "--to" $server }}
+              {{- if $isBackup }}
+              {{- $args = list "--backup" $server "--to" $location "--keep" $backup.keep }}
+              {{- end }}
+              args: {{ concat $args (get $.Values $job).extraArgs | toStrings | toJson }}
+              env:
+                - name: {{ ternary "IMPORT_FROM_PASSWORD" "IMPORT_TO_PASSWORD" $isBackup }}
+                  valueFrom:
+                    secretKeyRef: {name: {{ include "aikv.secretName" $ }}, key: password}
+                {{- with $.Values.extraEnv }}
+                {{- toYaml . | nindent 16 }}
+                {{- end }}
+              {{- with $backup.existingSecret }}
+              envFrom:
+                - secretRef: {name: {{ . | quote }}}
+              {{- end }}
+              resources: {{- toYaml $backup.resources | nindent 16 }}
+              volumeMounts:
+                {{- if hasPrefix "/" $location }}
+                - {name: backup, mountPath: /backup, readOnly: {{ not $isBackup }}}
+                {{- end }}
+                {{- with $.Values.extraVolumeMounts }}
+                {{- toYaml . | nindent 16 }}
+                {{- end }}
+          volumes:
+            {{- if hasPrefix "/" $location }}
+            - name: backup
+              persistentVolumeClaim: {claimName: {{ $backup.existingClaim | quote }}}
+            {{- end }}
+            {{- with $.Values.extraVolumes }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+{{- end }}
+{{- end }}
