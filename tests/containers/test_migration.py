@@ -50,7 +50,7 @@ class Migration(ComposeTest):
             command=["sh", "-c", 'exec redis-server --requirepass "$$PASSWORD"'],
             environment={"PASSWORD": "secret"},
             working_dir="/srv",
-            volumes=["data:/srv"],
+            volumes=["./data:/srv"],
         )
 
     def test_valkey_names(self):
