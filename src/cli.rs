@@ -4,7 +4,7 @@ use crate::environment::git_commit;
 use crate::startup::{StartupError, config_failure, print, serve, write_ignoring_errors};
 use crate::tools::check_files::{check_aof, check_rdb};
 use crate::tools::command_line::is_requested;
-use crate::tools::{check_config, import, rebalance, restore};
+use crate::tools::{backup, check_config, import, rebalance, restore};
 use aikv_config::{CliAction, CommandLine, Config, LogLevel};
 use aikv_persistence::aof::check::CheckMode;
 use aikv_sys::crash::panic;
@@ -32,6 +32,12 @@ fn run() -> Result<u8, StartupError> {
     let args = args_for_binary_name(std::env::args_os());
     if is_requested("rebalance", &args) {
         return rebalance::run(args).map(|()| 0);
+    }
+    if is_requested("backup", &args) {
+        return backup::run(args).map(|()| 0);
+    }
+    if is_requested("list-backups", &args) {
+        return backup::list(args).map(|()| 0);
     }
     if is_requested("import", &args) {
         return import::run(args).map(|()| 0);
@@ -69,7 +75,7 @@ fn run() -> Result<u8, StartupError> {
             let (config, _) = Config::load(&line, &cwd).map_err(|e| config_failure(&e))?;
             let quiet = Config { loglevel: LogLevel::Warning, ..Config::default() };
             logger::init(quiet.log_options()).map_err(|e| format!("log: {}", plain(&e)))?;
-            restore::restore(config, &line, &cwd.join(backup)).map(|()| 0)
+            restore::restore(config, &line, backup).map(|()| 0)
         }
     }
 }

@@ -171,7 +171,7 @@ pub(crate) fn require_own_port(client: &Client, name: &str) -> Result<(), CmdErr
     }
     Err(CmdError::text(format!(
         "ERR '{name}' concerns one node and is not allowed on the service port. Connect to that node's own \
-         port (the option 'port') instead. For backups, use redis-cli --rdb"
+         port (the option 'port') instead. For backups, use aikv --backup"
     )))
 }
 

@@ -1,6 +1,8 @@
-//! Finds the dataset in the argument of `--restore`: a single file, a tar archive or a directory. Nothing
-//! here modifies the backup.
+//! Finds the dataset in the argument of `--restore`: a file, a tar archive, a directory or an S3 location.
+//! Nothing here modifies the backup.
 
+use super::backup::catalog::Backup;
+use super::report;
 use aikv_config::{Config, KEPT_DIR_PREFIX};
 use aikv_persistence::aof::manifest::Manifest;
 use aikv_persistence::persistence::data_dir::has_data_files;
@@ -9,10 +11,11 @@ use aikv_sys::file;
 use aikv_sys::util::sort::ColdSort;
 use flate2::read::MultiGzDecoder;
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, BufWriter, Read};
 use std::path::{Path, PathBuf};
 use tar::{Archive, EntryType};
 
+const STANDARD_INPUT: &str = "-";
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const TAR_MAGIC: &[u8] = b"ustar";
 const TAR_MAGIC_OFFSET: usize = 257;
@@ -30,6 +33,11 @@ pub(super) enum Dataset {
     /// An AOF in the format before Redis 7, which may start with RDB data.
     SingleFile(PathBuf),
     Rdb(PathBuf),
+    /// The verified copies of the RDB files of a backup from `aikv --backup`.
+    Shards {
+        first: PathBuf,
+        others: Vec<PathBuf>,
+    },
 }
 
 impl Dataset {
@@ -37,9 +45,14 @@ impl Dataset {
         let (Dataset::Manifest(path)
         | Dataset::Unlisted(path, _)
         | Dataset::SingleFile(path)
-        | Dataset::Rdb(path)) = self;
+        | Dataset::Rdb(path)
+        | Dataset::Shards { first: path, .. }) = self;
         path
     }
+}
+
+pub(super) fn is_local(backup: &Path) -> bool {
+    backup != STANDARD_INPUT && !super::backup::is_remote(&backup.to_string_lossy())
 }
 
 /// Returns the datasets in `backup`: at most one AOF, followed by at most one RDB file. An archive is
@@ -50,8 +63,12 @@ pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
         super::kept_member::write_aof(backup, &aof)?;
         return Ok(vec![Dataset::SingleFile(aof)]);
     }
-    if backup.is_dir() {
-        return search(backup, config);
+    if backup == STANDARD_INPUT {
+        extract(io::stdin().lock(), scratch)?;
+        return search(scratch, scratch, config);
+    }
+    if backup.is_dir() || !is_local(backup) {
+        return search(backup, scratch, config);
     }
     if has_suffix(backup, ".manifest") {
         return Ok(vec![Dataset::Manifest(backup.to_owned())]);
@@ -72,7 +89,7 @@ pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
     }
     if head.get(TAR_MAGIC_OFFSET..).is_some_and(|rest| rest.starts_with(TAR_MAGIC)) {
         extract(open(backup)?, scratch)?;
-        return search(scratch, config);
+        return search(scratch, scratch, config);
     }
     Err(io::Error::other("the file is not an RDB file, an AOF or a tar archive"))
 }
@@ -115,7 +132,28 @@ fn with_causes(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {}", with_causes(cause)))
 }
 
-fn search(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
+fn fetch(backup: &Backup, scratch: &Path) -> io::Result<Dataset> {
+    report(&format!("Reading {}", backup.location.trim_start_matches(&format!("{}/", scratch.display()))));
+    let dir = scratch.join("verified");
+    fs::create_dir(&dir)?;
+    let mut others = Vec::new();
+    for (index, shard) in backup.shards.iter().enumerate() {
+        let path = dir.join(format!("shard-{index}.rdb"));
+        shard
+            .copy_to(&mut BufWriter::with_capacity(1 << 20, File::create(&path)?))
+            .map_err(io::Error::other)?;
+        others.push(path);
+    }
+    if backup.users.is_some() {
+        report("ACL users and options are left out. To restore them, use aikv --import with --parts.");
+    }
+    Ok(Dataset::Shards { first: others.remove(0), others })
+}
+
+fn search(root: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
+    if let Some(backup) = Backup::find(root).map_err(io::Error::other)? {
+        return Ok(vec![fetch(&backup, scratch)?]);
+    }
     let mut files = Vec::new();
     if has_data_files(root, config) {
         // `root` is a data directory, so take only its own files and its AOF. A subdirectory, such as

@@ -42,6 +42,17 @@ pub(super) struct AccessOptions {
     pub key: &'static str,
 }
 
+/// The options for the server from which a tool reads.
+pub(super) const SOURCE_ACCESS: AccessOptions = AccessOptions {
+    heading: "Source",
+    user: "from-user",
+    password: "from-password",
+    password_variable: "IMPORT_FROM_PASSWORD",
+    cacert: "from-cacert",
+    cert: "from-cert",
+    key: "from-key",
+};
+
 impl AccessOptions {
     pub(super) fn args(&self) -> impl Iterator<Item = Arg> {
         let arg = |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);

@@ -59,12 +59,18 @@ pub(super) struct Primary {
     /// The node ID. Empty for a standalone server.
     pub id: String,
     pub address: Address,
+    /// The configuration epoch. 0 for a standalone server.
+    pub epoch: u64,
     slots: Vec<RangeInclusive<u16>>,
 }
 
 impl Primary {
     pub(super) fn slots(&self) -> impl Iterator<Item = u16> {
         self.slots.iter().cloned().flatten()
+    }
+
+    pub(super) fn slot_ranges(&self) -> &[RangeInclusive<u16>] {
+        &self.slots
     }
 
     pub(super) fn has_slot(&self, slot: u16) -> bool {
@@ -117,7 +123,7 @@ impl Layout {
         let info = Info::fetch(connection)?;
         let is_valkey = info.field("server_name") == "valkey";
         if info.field("cluster_enabled") != "1" {
-            let server = Primary { id: String::new(), address, slots: vec![0..=SLOTS - 1] };
+            let server = Primary { id: String::new(), address, epoch: 0, slots: vec![0..=SLOTS - 1] };
             return Ok(Layout { is_cluster: false, is_valkey, primaries: vec![server], nodes: Vec::new() });
         }
         let nodes = connection.call(&[b"CLUSTER", b"NODES"])?.into_text();
@@ -158,6 +164,7 @@ impl Layout {
 /// Parses a line of CLUSTER NODES. `seed` is the address of the node that sent the reply. Returns `None` for
 /// a replica, and for a primary that has no slots and cannot be reached.
 fn parse_primary(line: &str, seed: &Address) -> Option<Primary> {
+    const EPOCH_FIELD: usize = 6;
     /// Index of the first slot range in the line.
     const SLOTS_FIELD: usize = 8;
     let fields: Vec<&str> = line.split_whitespace().collect();
@@ -176,5 +183,5 @@ fn parse_primary(line: &str, seed: &Address) -> Option<Primary> {
     // not know its own address.
     let address =
         if has_flag("myself") { seed.clone() } else { Address::parse(endpoint.split('@').next()?)? };
-    Some(Primary { id: id.to_owned(), address, slots })
+    Some(Primary { id: id.to_owned(), address, epoch: fields.get(EPOCH_FIELD)?.parse().ok()?, slots })
 }

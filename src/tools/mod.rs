@@ -1,11 +1,13 @@
 //! The command-line tools, which run instead of the server. A tool that talks to a server uses
 //! [`connection::Connection`].
 
+pub(crate) mod backup;
 mod backup_source;
 pub(crate) mod check_config;
 pub(crate) mod check_files;
 pub(crate) mod command_line;
 mod connection;
+mod full_resync;
 pub(crate) mod import;
 mod kept_member;
 mod layout;

@@ -19,7 +19,7 @@ use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, fork, process};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 const SCRATCH_PREFIX: &str = "temp-restore-";
@@ -31,18 +31,22 @@ struct Verified {
     is_empty: bool,
 }
 
-/// Replaces the data in the configured directory with `backup`, which must be an absolute path.
+/// Replaces the data in the configured directory with `backup`.
 pub(crate) fn restore(mut config: Config, line: &CommandLine, backup: &Path) -> ToolResult<()> {
     // The option is on by default, for the tail that a crash leaves. A backup can lack any amount of data, so
     // the operator must ask for that.
     config.aof_load_truncated &= line.options.lines().any(|option| option.starts_with("aof-load-truncated "));
     let failed = |reason: String| format!("Cannot restore {}: {reason}", backup.display());
-    fs::metadata(backup).map_err(|error| failed(io_error_text(&error)))?;
+    let mut backup = backup.to_owned();
+    if backup_source::is_local(&backup) {
+        let absolute = fs::metadata(&backup).and_then(|_| std::path::absolute(&backup));
+        backup = absolute.map_err(|error| failed(io_error_text(&error)))?;
+    }
     data_dir::enter(&config)?;
     let _locks = data_dir::lock_for_restore(&mut config)?;
     if config.cluster_enabled || node_file::has_node_file(config.identifying_port()) {
         return Err(failed(
-            "a cluster node keeps its data in the Raft log. See 'Back up and restore a cluster' in \
+            "a cluster node keeps its data in the Raft log. Use aikv --import, as described in \
              docs/guides/backup.md"
                 .to_owned(),
         ));
@@ -50,7 +54,7 @@ pub(crate) fn restore(mut config: Config, line: &CommandLine, backup: &Path) -> 
     remove_stale_scratch_dirs();
     // The scratch directory is in the data directory, so that the result can be renamed into place.
     let scratch = config.dir.join(format!("{SCRATCH_PREFIX}{}", process::pid()));
-    let restored = verify(&config, backup, &scratch)
+    let restored = verify(&config, &backup, &scratch)
         .map_err(|reason| failed(format!("{reason}. The data directory is unchanged.")))
         .and_then(|verified| install(&config, &verified).map_err(|error| failed(io_error_text(&error))));
     // Ignore an error here, because the next restore removes whatever remains.
@@ -71,7 +75,10 @@ fn remove_stale_scratch_dirs() {
 /// Loads the AOF of the backup, or its RDB file if the AOF is missing or has no keys.
 fn verify(config: &Config, backup: &Path, scratch: &Path) -> Result<Verified, String> {
     let extracted = scratch.join("archive");
-    let found = fs::create_dir_all(&extracted)
+    let found = fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&extracted)
         .and_then(|()| backup_source::find_datasets(backup, &extracted, config));
     let datasets = found.map_err(|error| io_error_text(&error))?;
     let name = |dataset: &Dataset| {
@@ -135,6 +142,12 @@ fn load_and_save(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Verif
         server.begin_iteration();
         server.before_sleep();
     }
+    if let Dataset::Shards { others, .. } = dataset {
+        for shard in others {
+            fs::rename(shard, &rdb).map_err(|error| io_error_text(&error))?;
+            server.merge_rdb().map_err(|error| format!("{}: {error}", shard.display()))?;
+        }
+    }
     server.save_rdb().map_err(|error| format!("saving the data: {}", io_error_text(&error)))?;
     Ok(Verified { rdb, keys: server.keyspace.total_keys(), is_empty: server.is_dataset_empty() })
 }
@@ -156,7 +169,7 @@ fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir) -> io::Result<()> {
         manifest.store(&aof_dir.manifest_path())
     };
     match dataset {
-        Dataset::SingleFile(path) | Dataset::Rdb(path) => {
+        Dataset::SingleFile(path) | Dataset::Rdb(path) | Dataset::Shards { first: path, .. } => {
             let name = base_name(dataset);
             copy(path, &aof_dir.file(name))?;
             if fs::metadata(aof_dir.file(name))?.len() == 0 {
@@ -176,7 +189,11 @@ fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir) -> io::Result<()> {
 
 /// Returns the name for the copy of a single file. The loader runs no commands from a `.base.rdb` file.
 fn base_name(dataset: &Dataset) -> &'static str {
-    if matches!(dataset, Dataset::Rdb(_)) { "backup.base.rdb" } else { "backup.base.aof" }
+    if matches!(dataset, Dataset::Rdb(_) | Dataset::Shards { .. }) {
+        "backup.base.rdb"
+    } else {
+        "backup.base.aof"
+    }
 }
 
 /// Replaces the paths of the copies in a load error with the names of the original files.
@@ -185,7 +202,7 @@ fn name_original(error: &str, dataset: &Dataset, aof_dir: &AofDir) -> String {
     let copies = fs::canonicalize(aof_dir.path()).unwrap_or_default();
     let error = error.replace(&format!("{}/", copies.display()), "");
     match dataset {
-        Dataset::SingleFile(path) | Dataset::Rdb(path) => {
+        Dataset::SingleFile(path) | Dataset::Rdb(path) | Dataset::Shards { first: path, .. } => {
             error.replace(base_name(dataset), &path.file_name().unwrap_or_default().to_string_lossy())
         }
         Dataset::Manifest(_) | Dataset::Unlisted(..) => error,

@@ -212,6 +212,8 @@ fn command() -> Command {
         .about("AiKv: a Redis-compatible key-value server")
         .override_usage(
             "aikv [FILE | --config FILE | -] [--OPTION VALUE ...]\n       \
+             aikv --backup HOST:PORT --to LOCATION [--keep N] (see aikv --backup --help)\n       \
+             aikv --list-backups LOCATION\n       \
              aikv --import SOURCE... --to HOST:PORT [--follow] (see aikv --import --help)\n       \
              aikv --rebalance HOST:PORT [--drain NODE] [--dry-run] (see aikv --rebalance --help)\n       \
              aikv --check-config FILE | --check-rdb FILE\n       \
@@ -237,7 +239,7 @@ fn command() -> Command {
             path("restore")
                 .value_name("BACKUP")
                 .conflicts_with_all(["check-config", "check-rdb", "check-aof"])
-                .help("Verify an RDB file, tar archive or directory, make it the server's data, and exit"),
+                .help("Verify a backup (file, directory, s3:// or -), make it the server's data, and exit"),
         )
         .arg(flag("fix").requires("check-aof").help("With --check-aof: truncate at the last valid command"))
         .arg(

@@ -46,6 +46,7 @@ pub fn bash() -> String {
     out.push_str(
         "        *) words='--help --version --fix --truncate-to-timestamp --rebalance --drain --dry-run",
     );
+    out.push_str("\n            --backup --list-backups --import --to --keep --parts");
     let all = switches.into_iter().chain(options().flat_map(names).map(|name| format!("--{name}")));
     all.for_each(|flag| out.push_str(&format!("\n            {flag}")));
     out.push_str(
@@ -72,6 +73,9 @@ pub fn zsh() -> String {
             out.push_str(&format!("  '--{name}[{about}]:value:{values}' \\\n"));
         }
     }
+    out.push_str("  '--backup[back up a server or cluster]:address: ' \\\n");
+    out.push_str("  '--list-backups[list the backups in a location]:location:_files' \\\n");
+    out.push_str("  '--to[the destination]:location:_files' \\\n  '--keep[backups to keep]:count: ' \\\n");
     out.push_str("  '--rebalance[spread the slots of a cluster evenly]:address: ' \\\n");
     out.push_str("  '*--drain[leave no slots on a primary]:node: ' \\\n  '--dry-run[print the moves]' \\\n");
     out.push_str("  '--fix[truncate at the last valid command]' \\\n  '--version[print the version]' \\\n");

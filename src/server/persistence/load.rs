@@ -40,6 +40,14 @@ const REPLCONF: &[u8] = b"replconf";
 pub(super) type LoadFailure = String;
 
 impl Server {
+    /// Adds the contents of the RDB file to the dataset. The shards of a cluster repeat their functions and
+    /// indexes, so duplicates are replaced.
+    pub(crate) fn merge_rdb(&mut self) -> Result<(), LoadError> {
+        self.with_persistence(|persistence, ctx| {
+            persistence.load_rdb_blocking(ctx, DuplicateKeyPolicy::Replace)
+        })
+    }
+
     /// Enables automatic saves and starts loading the AOF or RDB file, if there is one. Calls `on_ready` when
     /// loading has finished.
     pub(crate) fn start_with_data(&mut self, on_ready: impl FnOnce() + Send + 'static) {

@@ -19,12 +19,14 @@ mod source;
 mod stream;
 mod target;
 
+use super::backup::catalog::Backup;
+use super::backup::settings::Settings;
 use super::layout::KeyCounts;
 use super::{ToolResult, report};
 use aikv_sys::clock::Clock;
 use aikv_sys::signals::Signals;
 use monitor::Monitor;
-use options::{ImportMode, ImportOptions};
+use options::{ImportMode, ImportOptions, Part};
 use source::{Source, SourceReport};
 use std::ffi::OsString;
 use target::Target;
@@ -33,16 +35,37 @@ use target::Target;
 pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
     let Some(options) = ImportOptions::parse(args)? else { return Ok(()) };
     let mut target = Target::discover(&options.target, &options.target_access)?;
-    let sources = source::discover(&options)?;
-    for source in &sources {
-        source.check(&mut target)?;
+    let mut backups = Vec::new();
+    let sources = source::discover(&options, &mut backups)?;
+    let settings = load_settings(&options.parts, &backups)?;
+    if options.parts.contains(&Part::Data) {
+        sources.iter().try_for_each(|source| source.check(&mut target, options.mode))?;
+        let before = target.key_counts()?;
+        if options.mode == ImportMode::Follow {
+            follow(sources, &mut target, before)?;
+        } else {
+            copy(sources, &mut target, before, options.mode)?;
+        }
     }
-    let before = target.key_counts()?;
-    if options.mode == ImportMode::Follow {
-        follow(sources, &mut target, before)
-    } else {
-        copy(sources, &mut target, before, options.mode)
+    settings.map_or(Ok(()), |settings| settings.apply(&options.target, &options.target_access))
+}
+
+/// Returns `None` if only the data is selected.
+fn load_settings(parts: &[Part], backups: &[Backup]) -> ToolResult<Option<Settings>> {
+    let mut settings: Option<Settings> = None;
+    for part in parts {
+        match (part, backups) {
+            (Part::Data, _) => {}
+            (Part::Users, [Backup { users: Some(file), .. }]) => {
+                settings.get_or_insert_default().load_users(file)?
+            }
+            (Part::Options, [Backup { options: Some(file), .. }]) => {
+                settings.get_or_insert_default().load_options(file)?
+            }
+            _ => return Err("--parts users and options need exactly one backup of an AiKv server".to_owned()),
+        }
     }
+    Ok(settings)
 }
 
 /// Copies one snapshot of each source.

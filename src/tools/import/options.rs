@@ -1,7 +1,7 @@
 //! The command line of `aikv --import`.
 
 use super::ToolResult;
-use crate::tools::command_line::{self, AccessOptions};
+use crate::tools::command_line::{self, AccessOptions, SOURCE_ACCESS};
 use crate::tools::connection::{Access, Address};
 use clap::{Arg, ArgAction, Command};
 use std::ffi::OsString;
@@ -18,6 +18,25 @@ pub(super) enum ImportMode {
     Follow,
 }
 
+/// A part of a backup that `--parts` selects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Part {
+    Data,
+    Users,
+    Options,
+}
+
+impl Part {
+    fn parse(name: &str) -> Result<Part, &'static str> {
+        match name {
+            "data" => Ok(Part::Data),
+            "users" => Ok(Part::Users),
+            "options" => Ok(Part::Options),
+            _ => Err("expected data, users or options"),
+        }
+    }
+}
+
 pub(super) struct ImportOptions {
     /// File names and addresses.
     pub sources: Vec<OsString>,
@@ -25,17 +44,8 @@ pub(super) struct ImportOptions {
     pub target: Address,
     pub target_access: Access,
     pub mode: ImportMode,
+    pub parts: Vec<Part>,
 }
-
-const SOURCE: AccessOptions = AccessOptions {
-    heading: "Source",
-    user: "from-user",
-    password: "from-password",
-    password_variable: "IMPORT_FROM_PASSWORD",
-    cacert: "from-cacert",
-    cert: "from-cert",
-    key: "from-key",
-};
 
 const TARGET: AccessOptions = AccessOptions {
     heading: "Target",
@@ -59,10 +69,11 @@ impl ImportOptions {
         };
         Ok(Some(ImportOptions {
             sources: matches.get_many::<OsString>("import").into_iter().flatten().cloned().collect(),
-            source_access: SOURCE.access(&matches)?,
+            source_access: SOURCE_ACCESS.access(&matches)?,
             target: Address::parse(target).ok_or_else(|| format!("--to {target}: expected HOST:PORT"))?,
             target_access: TARGET.access(&matches)?,
             mode,
+            parts: matches.get_many("parts").into_iter().flatten().copied().collect(),
         }))
     }
 }
@@ -71,6 +82,8 @@ fn command() -> Command {
     let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
     let sources = Arg::new("import").long("import").value_name("SOURCE").num_args(1..).required(true);
     let target = Arg::new("to").long("to").value_name("HOST:PORT").required(true);
+    let parts =
+        Arg::new("parts").long("parts").value_name("LIST").value_delimiter(',').value_parser(Part::parse);
     Command::new("aikv")
         .about("Copies keys and functions to a server or cluster")
         .override_usage("aikv --import SOURCE... --to HOST:PORT [--follow | --replace] [OPTIONS]")
@@ -79,11 +92,12 @@ fn command() -> Command {
             sources
                 .action(ArgAction::Append)
                 .value_parser(clap::value_parser!(OsString))
-                .help("An RDB file, or HOST:PORT of a server or of any node of a cluster"),
+                .help("A backup, an RDB file, or HOST:PORT of a server or of any node of a cluster"),
         )
         .arg(target.help("The target server, or any node of the target cluster"))
         .arg(flag("follow").help("Keep applying the source's writes until Ctrl-C or SIGTERM"))
         .arg(flag("replace").conflicts_with("follow").help("Overwrite existing keys and function libraries"))
-        .args(SOURCE.args())
+        .arg(parts.default_value("data").help("The parts of a backup to restore: data,users,options"))
+        .args(SOURCE_ACCESS.args())
         .args(TARGET.args())
 }

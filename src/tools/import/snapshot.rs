@@ -4,7 +4,7 @@ use super::options::ImportMode;
 use super::source::{Progress, SourceReport};
 use super::target::{Target, show};
 use super::{ToolResult, report};
-use crate::tools::connection::{Connection, Value};
+use crate::tools::connection::Value;
 use aikv_config::Config;
 use aikv_db::search::dictionary_rdb;
 use aikv_db::search::saved::{SavedCatalog, SavedIndex};
@@ -14,16 +14,10 @@ use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
 use aikv_persistence::rdb::{
     AccessInfo, Compression, RdbErrorKind, RdbLoadStatus, RdbLoader, RdbVisitor, dump,
 };
-use aikv_persistence::replication::handshake::VALKEY_VERSION;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_sys::util::text::io_error_text;
-use std::fs::File;
-use std::io::{self, ErrorKind, Read};
-use std::path::Path;
-
-/// Length of the random mark that ends an RDB of unknown size.
-const EOF_MARK_BYTES: usize = 40;
+use std::io::Read;
 
 /// The parts of an RDB that are imported.
 pub(super) enum Item<'a> {
@@ -37,7 +31,7 @@ pub(super) enum Item<'a> {
     ModuleData(&'a str),
 }
 
-type Consumer<'a> = &'a mut dyn FnMut(Item<'_>) -> ToolResult<()>;
+pub(super) type Consumer<'a> = &'a mut dyn FnMut(Item<'_>) -> ToolResult<()>;
 
 struct Visitor<'a> {
     db: u64,
@@ -76,8 +70,8 @@ impl RdbVisitor for Visitor<'_> {
     }
 }
 
-/// Reads one RDB and returns a reader for the bytes that follow it.
-fn read_rdb<R: Read>(input: R, consume: Consumer<'_>) -> ToolResult<impl Read + use<R>> {
+/// Reads `input` to its end, which must also be the end of the RDB.
+pub(super) fn read_rdb(input: &mut dyn Read, consume: Consumer<'_>) -> ToolResult<()> {
     let limits = EncodingLimits::from_config(&Config::default());
     let mut loader = RdbLoader::new(input, limits, ChecksumMode::Verify);
     let mut visitor = Visitor { db: 0, consume };
@@ -92,66 +86,12 @@ fn read_rdb<R: Read>(input: R, consume: Consumer<'_>) -> ToolResult<impl Read + 
         }
     }
     let (input, buffered) = loader.into_source();
-    Ok(io::Cursor::new(buffered).chain(input))
-}
-
-pub(super) fn read_file(path: &Path, consume: Consumer<'_>) -> ToolResult<()> {
-    let file = File::open(path).map_err(|error| io_error_text(&error))?;
-    match read_rdb(file, consume)?.read(&mut [0]).map_err(|error| io_error_text(&error))? {
+    match buffered.chain(input).read(&mut [0]).map_err(|error| io_error_text(&error))? {
         0 => Ok(()),
         _ => Err("The file has more data after the RDB, so it may be an AOF. Start a server on it, and \
                   import from that server"
             .to_owned()),
     }
-}
-
-/// Makes the RDB loader accept short reads. Calls to `read` alternate between reading from `input` and
-/// returning `WouldBlock`. On `WouldBlock`, the loader parses the bytes that it has received so far.
-/// Otherwise the loader would keep reading until its buffer is full, and would hang at the end of the RDB.
-struct ShortReads<R> {
-    input: R,
-    has_read: bool,
-}
-
-impl<R: Read> Read for ShortReads<R> {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        self.has_read = !self.has_read;
-        if self.has_read { self.input.read(buf) } else { Err(ErrorKind::WouldBlock.into()) }
-    }
-}
-
-/// Requests a full resync, as a replica does, and reads the RDB. Returns the replication offset of the
-/// snapshot. The replication stream follows on `link`.
-pub(super) fn read_full_resync(link: &mut Connection, consume: Consumer<'_>) -> ToolResult<u64> {
-    let advise =
-        |error| format!("{error}. The import needs REPLCONF and PSYNC. Without them, import RDB files");
-    link.call(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]).map_err(advise)?;
-    let _only_valkey_accepts = link.try_call(&[b"REPLCONF", b"version", VALKEY_VERSION])?;
-    let reply = link.call(&[b"PSYNC", b"?", b"-1"]).map_err(advise)?.into_text();
-    let offset = reply.strip_prefix("FULLRESYNC ").and_then(|rest| rest.split(' ').nth(1)?.parse().ok());
-    let offset = offset.ok_or_else(|| format!("Unexpected reply to PSYNC: {reply}"))?;
-    let header = String::from_utf8_lossy(&link.read_line()?).into_owned();
-    if let Some(mark) = header.strip_prefix("$EOF:") {
-        // The primary sends nothing after the mark until the first REPLCONF ACK, so the loader's buffer
-        // cannot contain a part of the stream.
-        let mut rest = read_rdb(ShortReads { input: link, has_read: false }, consume)?;
-        let (mut found, mut filled) = ([0; EOF_MARK_BYTES], 0);
-        while filled < EOF_MARK_BYTES {
-            match rest.read(&mut found[filled..]) {
-                Ok(count @ 1..) => filled += count,
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                _ => break,
-            }
-        }
-        return (found == mark.as_bytes())
-            .then_some(offset)
-            .ok_or_else(|| "The RDB is incomplete".to_owned());
-    }
-    let length = header.strip_prefix('$').and_then(|length| length.parse().ok());
-    let length = length.ok_or_else(|| format!("The server did not send an RDB: {header}"))?;
-    let mut rest = read_rdb(link.take(length), consume)?;
-    io::copy(&mut rest, &mut io::sink()).map_err(|error| io_error_text(&error))?;
-    Ok(offset)
 }
 
 /// Writes the items of one snapshot to the target.

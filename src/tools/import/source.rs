@@ -5,11 +5,15 @@ use super::snapshot::{self, Item, SnapshotWriter};
 use super::stream::StreamApplier;
 use super::target::{Target, show};
 use super::{ToolResult, report};
+use crate::tools::backup::catalog::{Backup, StoredFile};
 use crate::tools::connection::{Access, Address, Connection};
+use crate::tools::full_resync;
 use crate::tools::layout::{Info, Layout, Primary};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
+use aikv_sys::util::text::io_error_text;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -101,8 +105,47 @@ impl Progress {
 }
 
 #[derive(Clone)]
+pub(super) enum RdbFile {
+    Local(PathBuf),
+    OfBackup(StoredFile),
+}
+
+impl RdbFile {
+    fn read(&self, consume: snapshot::Consumer<'_>) -> ToolResult<()> {
+        let read = match self {
+            RdbFile::Local(path) => File::open(path).map(|mut input| snapshot::read_rdb(&mut input, consume)),
+            RdbFile::OfBackup(file) => file.open().map(|mut input| snapshot::read_rdb(&mut input, consume)),
+        };
+        read.map_err(|error| io_error_text(&error))?
+    }
+
+    /// Reads the whole file, because its checksum is at the end. A restore must not stop halfway, so the keys of a
+    /// backup are also checked for conflicts.
+    fn check(&self, target: &mut Target, mode: ImportMode) -> ToolResult<()> {
+        let may_conflict =
+            matches!(self, RdbFile::OfBackup(_)) && mode == ImportMode::Copy && target.key_counts()?.keys > 0;
+        self.read(&mut |item| match item {
+            Item::Key { db, entry } if may_conflict => {
+                target.select(db)?;
+                target.push(key_slot(entry.key()), &[b"EXISTS", entry.key()])
+            }
+            Item::Key { db, .. } => target.select(db),
+            Item::Search(catalog) => {
+                catalog.indexes.iter().try_for_each(|index| target.select(index.db as u64))
+            }
+            _ => Ok(()),
+        })?;
+        target.sync()?;
+        match target.integer_reply_sum() {
+            0 => Ok(()),
+            count => Err(format!("The target has {count} of these keys. To overwrite them, use --replace")),
+        }
+    }
+}
+
+#[derive(Clone)]
 pub(super) enum Source {
-    File(PathBuf),
+    File(RdbFile),
     Server(Arc<ServerSource>),
 }
 
@@ -121,26 +164,33 @@ pub(super) struct ServerSource {
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Source::File(path) => path.display().fmt(f),
+            Source::File(RdbFile::Local(path)) => path.display().fmt(f),
+            Source::File(RdbFile::OfBackup(file)) => file.fmt(f),
             Source::Server(server) => server.address.fmt(f),
         }
     }
 }
 
 /// Resolves the sources on the command line. The address of one cluster node expands to one source for each
-/// shard of that cluster.
-pub(super) fn discover(options: &ImportOptions) -> ToolResult<Vec<Source>> {
+/// shard of that cluster, and so does a backup. The backups are also added to `backups`.
+pub(super) fn discover(options: &ImportOptions, backups: &mut Vec<Backup>) -> ToolResult<Vec<Source>> {
     let (mut sources, mut run_ids, mut deployments) = (Vec::new(), BTreeSet::new(), 0);
     for name in &options.sources {
         let path = Path::new(name);
-        if path.is_file() && options.mode == ImportMode::Follow {
+        let backup = Backup::find(path)?;
+        if (path.is_file() || backup.is_some()) && options.mode == ImportMode::Follow {
             return Err(format!("--follow needs a running server, but {} is a file", path.display()));
+        } else if let Some(backup) = backup {
+            sources.extend(backup.shards.iter().cloned().map(RdbFile::OfBackup).map(Source::File));
+            backups.push(backup);
+            continue;
         } else if path.is_file() {
-            sources.push(Source::File(path.to_owned()));
+            sources.push(Source::File(RdbFile::Local(path.to_owned())));
             continue;
         }
-        let address = Address::parse(&name.to_string_lossy())
-            .ok_or_else(|| format!("The source {} is neither an RDB file nor HOST:PORT", path.display()))?;
+        let address = Address::parse(&name.to_string_lossy()).ok_or_else(|| {
+            format!("The source {} is not a backup, an RDB file or HOST:PORT", path.display())
+        })?;
         let layout = Layout::fetch(&mut Connection::open(&address, &options.source_access)?)?;
         let known = sources.len();
         for primary in layout.primaries.iter().filter(|primary| primary.has_slots()) {
@@ -166,19 +216,12 @@ pub(super) fn discover(options: &ImportOptions) -> ToolResult<Vec<Source>> {
 }
 
 impl Source {
-    /// Checks for problems that would make the import fail, before anything is written. A file is read
-    /// completely, because its checksum is at the end.
-    pub(super) fn check(&self, target: &mut Target) -> ToolResult<()> {
+    /// Checks for problems that would make the import fail, before anything is written.
+    pub(super) fn check(&self, target: &mut Target, mode: ImportMode) -> ToolResult<()> {
         let result = match self {
-            Source::File(path) => {
+            Source::File(file) => {
                 report(&format!("Checking {self}"));
-                snapshot::read_file(path, &mut |item| match item {
-                    Item::Key { db, .. } => target.select(db),
-                    Item::Search(catalog) => {
-                        catalog.indexes.iter().try_for_each(|index| target.select(index.db as u64))
-                    }
-                    _ => Ok(()),
-                })
+                file.check(target, mode)
             }
             Source::Server(server) => {
                 let run_id = server.info.field("run_id");
@@ -199,9 +242,9 @@ impl Source {
         mode: ImportMode,
     ) -> ToolResult<SourceReport> {
         let result = match self {
-            Source::File(path) => {
+            Source::File(file) => {
                 let mut writer = SnapshotWriter::new(&mut target, progress, mode);
-                snapshot::read_file(path, &mut |item| writer.write(item)).and_then(|()| writer.finish())
+                file.read(&mut |item| writer.write(item)).and_then(|()| writer.finish())
             }
             Source::Server(server) => server.run(target, progress, mode),
         };
@@ -266,7 +309,8 @@ impl ServerSource {
         }
         let mut link = self.connect()?;
         let mut writer = SnapshotWriter::new(&mut target, progress, mode);
-        let offset = snapshot::read_full_resync(&mut link, &mut |item| match item {
+        let full_resync::FullResync { offset, mut rdb } = full_resync::request(&mut link)?;
+        snapshot::read_rdb(&mut rdb, &mut |item| match item {
             Item::Key { entry, .. } if !self.slots[usize::from(key_slot(entry.key()))] => Err(format!(
                 "The node has the key '{}' but does not own its slot. If the cluster is not resharding, run \
                  redis-cli --cluster fix --cluster-search-multiple-owners",
@@ -274,6 +318,7 @@ impl ServerSource {
             )),
             item => writer.write(item),
         })?;
+        drop(rdb);
         let mut report = writer.finish()?;
         if mode == ImportMode::Follow {
             let applier = StreamApplier::new(target, &self.slots, self.layout.is_cluster);

@@ -62,3 +62,17 @@ pub(super) fn read_element<R: Read>(
     };
     if is_new { Ok(()) } else { Err(input.corrupt("Duplicate array index detected")) }
 }
+
+/// Skips the cursor and `count` elements.
+pub(super) fn skip_elements<R: Read>(input: &mut RdbInput<R>, count: u64) -> RdbResult<()> {
+    if input.length()? != 0 {
+        read_index(input)?;
+    }
+    (0..count).try_for_each(|_| {
+        read_index(input)?;
+        match input.length()? {
+            tag::INTEGER | tag::DOUBLE => input.fixed64().map(drop),
+            _ => input.skip_string(),
+        }
+    })
+}

@@ -57,7 +57,7 @@ const ZSET_DUPLICATE_ERROR: &str = "Duplicate zset fields detected";
 
 /// The layout of the elements that follow a value's element count.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ElementLayout {
+pub(super) enum ElementLayout {
     /// The value has no separately encoded elements.
     None,
     /// List elements, each a string.
@@ -95,7 +95,7 @@ impl ElementLayout {
     }
 
     /// Returns true if each element has a value string in addition to its name.
-    fn has_values(self) -> bool {
+    pub(super) fn has_values(self) -> bool {
         matches!(
             self,
             ElementLayout::Fields
@@ -401,7 +401,7 @@ impl PartialValue {
 }
 
 /// Returns the value type and element layout of an RDB type, or `None` if the type is unknown.
-fn layout_of(rdb_type: RdbType) -> Option<(ValueType, ElementLayout)> {
+pub(super) fn layout_of(rdb_type: RdbType) -> Option<(ValueType, ElementLayout)> {
     if rdb_type.flavor == RdbFlavor::Valkey && rdb_type.number >= types::VALKEY_FIRST_DIVERGENT {
         let known = rdb_type.number == types::VALKEY_HASH_2;
         return known.then_some((ValueType::Hash, ElementLayout::ValkeyExpiringFields));
@@ -508,7 +508,7 @@ fn read_packed<R: Read>(
     loaded.ok_or_else(|| input.corrupt(integrity_error_text(rdb_type)))
 }
 
-fn read_text_score<R: Read>(input: &mut RdbInput<R>) -> RdbResult<f64> {
+pub(super) fn read_text_score<R: Read>(input: &mut RdbInput<R>) -> RdbResult<f64> {
     match input.byte()? {
         score::NAN => Ok(f64::NAN),
         score::INFINITY => Ok(f64::INFINITY),

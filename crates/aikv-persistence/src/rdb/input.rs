@@ -227,7 +227,19 @@ impl<R: Read> RdbInput<R> {
     }
 
     pub(crate) fn skip_string(&mut self) -> RdbResult<()> {
-        self.string_or_blob().map(drop)
+        let mut remaining = match self.length_or_special()? {
+            Length::Plain(len) => len,
+            Length::Special(special::LZF) => {
+                let compressed_len = self.length()?;
+                self.length()?;
+                compressed_len
+            }
+            Length::Special(encoding) => return self.special_string(encoding).map(drop),
+        };
+        while remaining > 0 {
+            remaining -= self.take(remaining.min(CHUNK_BYTES as u64) as usize)?.len() as u64;
+        }
+        Ok(())
     }
 
     fn special_string(&mut self, encoding: u8) -> RdbResult<RdbString<'_>> {

@@ -22,6 +22,7 @@ mod module_value;
 mod output;
 pub mod read;
 mod search_data;
+pub mod skim;
 mod stream;
 pub mod streaming_loader;
 #[cfg(test)]

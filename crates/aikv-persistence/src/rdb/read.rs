@@ -56,6 +56,9 @@ pub struct AccessInfo {
 
 /// Receives the contents of an RDB in file order. Callbacks for metadata do nothing by default.
 pub trait RdbVisitor {
+    /// If false, values are skipped, and only `on_key_start` is called for a key.
+    const NEEDS_VALUES: bool = true;
+
     /// Called after the header is read.
     fn on_header(&mut self, _format: RdbFormat) {}
 
@@ -216,8 +219,8 @@ impl<R: Read> RdbLoader<R> {
     }
 
     /// Reads one opcode or key. A large value is suspended at offset `until` and resumed by the next call.
-    fn read_record(&mut self, visitor: &mut impl RdbVisitor, until: u64) -> RdbResult<RdbLoadStatus> {
-        if self.partial.is_some() {
+    fn read_record<V: RdbVisitor>(&mut self, visitor: &mut V, until: u64) -> RdbResult<RdbLoadStatus> {
+        if V::NEEDS_VALUES && self.partial.is_some() {
             self.resume_value(visitor, until)?;
             return Ok(RdbLoadStatus::More);
         }
@@ -268,11 +271,14 @@ impl<R: Read> RdbLoader<R> {
         Ok(RdbLoadStatus::More)
     }
 
-    fn start_key(&mut self, visitor: &mut impl RdbVisitor, number: u8, until: u64) -> RdbResult<()> {
+    fn start_key<V: RdbVisitor>(&mut self, visitor: &mut V, number: u8, until: u64) -> RdbResult<()> {
         let rdb_type = RdbType { number, flavor: self.flavor() };
         let RdbLoader { input, key, limits, .. } = self;
         input.string_into(key)?;
         visitor.on_key_start(rdb_type, key);
+        if !V::NEEDS_VALUES {
+            return super::skim::skip_value(input, rdb_type);
+        }
         if matches!(number, types::MODULE_PRE_GA | types::MODULE_2) {
             return self.read_module_value(visitor, number);
         }
@@ -344,15 +350,19 @@ impl<R: Read> RdbLoader<R> {
         Ok(())
     }
 
+    pub(super) fn expect_end(&mut self) -> RdbResult<()> {
+        if self.input.is_at_end()? {
+            Ok(())
+        } else {
+            Err(self.input.corrupt("Trailing bytes after the end of the RDB"))
+        }
+    }
+
     fn read_footer(&mut self) -> RdbResult<()> {
         if self.format.is_some_and(|format| format.version < VERSION_CHECKSUM) {
             // Versions before `VERSION_CHECKSUM` have no checksum, so the input must end here. Without this
             // check, a corrupted version number in a newer file would disable checksum verification.
-            return if self.input.is_at_end()? {
-                Ok(())
-            } else {
-                Err(self.input.corrupt("Trailing bytes after the end of the RDB"))
-            };
+            return self.expect_end();
         }
         let computed = self.input.checksum();
         let stored = self.input.fixed64()?;

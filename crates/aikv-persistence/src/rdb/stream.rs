@@ -165,6 +165,18 @@ pub(super) fn read_metadata<R: Read>(
     stream: &mut Stream,
     rdb_type: u8,
 ) -> RdbResult<()> {
+    let loaded = stream.load_meta(read_meta(input, rdb_type)?);
+    loaded.map_err(|_| input.corrupt("Stream length or last ID inconsistent with its entries"))?;
+    read_groups_and_idmp(input, stream, rdb_type)
+}
+
+/// Like [`read_metadata`], for a stream whose nodes were skipped.
+pub(super) fn skip_metadata<R: Read>(input: &mut RdbInput<R>, rdb_type: u8) -> RdbResult<()> {
+    read_meta(input, rdb_type)?;
+    read_groups_and_idmp(input, &mut Stream::default(), rdb_type)
+}
+
+fn read_meta<R: Read>(input: &mut RdbInput<R>, rdb_type: u8) -> RdbResult<StreamMeta> {
     let (len, last_id) = (input.length()?, read_id(input)?);
     let mut meta = StreamMeta { len, last_id, ..StreamMeta::default() };
     if rdb_type != types::STREAM_LISTPACKS {
@@ -172,8 +184,14 @@ pub(super) fn read_metadata<R: Read>(
         meta.max_deleted_id = read_id(input)?;
         meta.entries_added = input.length()?;
     }
-    let loaded = stream.load_meta(meta);
-    loaded.map_err(|_| input.corrupt("Stream length or last ID inconsistent with its entries"))?;
+    Ok(meta)
+}
+
+fn read_groups_and_idmp<R: Read>(
+    input: &mut RdbInput<R>,
+    stream: &mut Stream,
+    rdb_type: u8,
+) -> RdbResult<()> {
     for _ in 0..input.length()? {
         read_group(input, stream, rdb_type)?;
     }

@@ -289,12 +289,16 @@ fn truncation_or_bit_flip_at_any_offset_is_detected() {
         read(bytes, small_limits(), verify, &mut KeyspaceVisitor::new(&mut keyspace()))
     };
     load(&file, ChecksumMode::Verify).unwrap();
+    let skim = |mut bytes: &[u8]| super::skim::skim(&mut bytes, &mut |_| {}).map(|summary| summary.keys);
+    assert!(skim(&file).unwrap() > 0);
     for at in 0..file.len() {
+        assert!(skim(&file[..at]).is_err(), "truncated at {at}");
         assert!(load(&file[..at], ChecksumMode::Verify).is_err(), "truncated at {at}");
         let mut flipped = file.clone();
         for bits in [1 << (at % 8), 0xff] {
             flipped[at] = file[at] ^ bits;
             assert!(load(&flipped, ChecksumMode::Verify).is_err(), "byte {at} with {bits:x} flipped");
+            assert!(skim(&flipped).is_err(), "byte {at} with {bits:x} flipped");
             // Without the checksum the load may succeed, but it must not panic.
             let _ = load(&flipped, ChecksumMode::Skip);
         }

@@ -335,7 +335,8 @@ impl Log for Logger {
         }
         match &*FILTER.read().unwrap_or_else(PoisonError::into_inner) {
             Some(filter) => filter.enabled(metadata),
-            None => metadata.level() <= log::max_level(),
+            // Any peer can make rustls warn, and the server logs failed handshakes itself.
+            None => metadata.level() <= log::max_level() && !metadata.target().starts_with("rustls"),
         }
     }
 

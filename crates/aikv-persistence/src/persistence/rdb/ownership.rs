@@ -219,7 +219,7 @@ impl Persistence {
         match moved {
             Ok(target) => log::warn!(
                 "Moved {name} to {}, because a node does not keep that file current. For backups, use \
-                 redis-cli --rdb",
+                 aikv --backup",
                 target.display()
             ),
             Err(error) => log::warn!(

@@ -1,0 +1,259 @@
+//! Creates one backup. The shards are fetched one after another, so the memory use does not depend on their
+//! number. Each snapshot is parsed and checksummed on its way to the sink.
+
+use super::manifest::{self, BackupName, MANIFEST_FILE, Manifest, OPTIONS_FILE, Shard, USERS_FILE};
+use super::store::{FileWriter, Sink, write_file};
+use super::{catalog, settings};
+use crate::tools::connection::{Access, Address, Connection};
+use crate::tools::layout::{Info, Layout, Primary};
+use crate::tools::{ToolResult, full_resync};
+use aikv_persistence::rdb::skim::{RdbSummary, skim};
+use aikv_sys::util::hash_slot::{SLOTS, key_slot};
+use aikv_sys::util::memsize::human_bytes;
+use aikv_sys::version::AIKV_VERSION;
+use jiff::Timestamp;
+use std::fmt;
+use std::io::{self, Read};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// How often a backup starts again after slots have moved or a shard has failed over.
+const MAX_RETRIES: u32 = 2;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The counters of the current attempt. `Display` gives the progress bar.
+#[derive(Default)]
+pub(super) struct Progress {
+    expected_keys: AtomicU64,
+    keys: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl fmt::Display for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let keys = self.keys.load(Relaxed);
+        let percent = (100 * keys / self.expected_keys.load(Relaxed).max(1)).min(100);
+        let bar = "#".repeat(percent as usize / 4);
+        write!(f, "[{bar:25}] {percent:3}%  {keys} keys, {}", human_bytes(self.bytes.load(Relaxed)))
+    }
+}
+
+/// The reason why an attempt has failed.
+enum Failure {
+    /// Another attempt may succeed.
+    LayoutChanged(String),
+    Other(String),
+}
+
+impl From<String> for Failure {
+    fn from(reason: String) -> Failure {
+        Failure::Other(reason)
+    }
+}
+
+/// A backup that has just been completed.
+pub(super) struct Created {
+    pub name: String,
+    pub manifest: Manifest,
+}
+
+pub(super) struct Job {
+    address: Address,
+    access: Access,
+    source: String,
+    progress: Arc<Progress>,
+}
+
+impl Job {
+    pub(super) fn new(address: Address, access: Access, progress: Arc<Progress>) -> Job {
+        // Several machines may back up their own 127.0.0.1:6379 to one location.
+        let is_local = address.host == "localhost"
+            || address.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified());
+        let source = if is_local {
+            format!("{address} on {}", aikv_sys::process::hostname())
+        } else {
+            address.to_string()
+        };
+        Job { address, access, source, progress }
+    }
+
+    /// Returns the name by which the retention groups backups. Unlike a server's IDs, it survives restarts.
+    pub(super) fn source(&self) -> &str {
+        &self.source
+    }
+
+    fn connect(&self, address: &Address) -> ToolResult<Connection> {
+        Connection::open(address, &self.access)
+    }
+
+    pub(super) fn run(&self, sink: &dyn Sink) -> ToolResult<Created> {
+        let mut retries = 0;
+        loop {
+            let started = Timestamp::now();
+            let name = BackupName::generate(started, &self.source);
+            let failure = match self.attempt(sink, &name, started) {
+                Ok(manifest) => return Ok(Created { name, manifest }),
+                Err(failure) => failure,
+            };
+            let _later_run_retries = sink.as_store().map(|store| catalog::delete(store, &name));
+            match failure {
+                Failure::LayoutChanged(_) if retries < MAX_RETRIES => retries += 1,
+                Failure::LayoutChanged(reason) | Failure::Other(reason) => return Err(reason),
+            }
+            std::thread::sleep(RETRY_DELAY);
+        }
+    }
+
+    fn attempt(&self, sink: &dyn Sink, name: &str, started: Timestamp) -> Result<Manifest, Failure> {
+        let mut seed = self.connect(&self.address)?;
+        let info = Info::fetch(&mut seed)?;
+        let primaries = self.plan(&mut seed)?;
+        let (mut users, mut options, mut shards) = (None, None, Vec::new());
+        if is_aikv(&info) {
+            let (acl, json) = (settings::fetch_users(&mut seed)?, settings::fetch_options(&mut seed, &info)?);
+            users = Some(write_file(sink, name, USERS_FILE, &acl)?);
+            options = Some(write_file(sink, name, OPTIONS_FILE, &json)?);
+        }
+        for (index, primary) in primaries.iter().enumerate() {
+            shards.push(
+                self.save_shard(primary, FileWriter::create(sink, name, &manifest::shard_file(index))?)?,
+            );
+        }
+        let (time, source, tool_version) =
+            (format!("{started:.3}"), self.source.clone(), AIKV_VERSION.to_owned());
+        let manifest =
+            Manifest { format: manifest::FORMAT, time, source, tool_version, shards, users, options };
+        sink.as_store().map(|store| catalog::check_files(store, name, &manifest)).transpose()?;
+        let json = serde_json::to_vec_pretty(&manifest).expect("the manifest is serializable");
+        write_file(sink, name, MANIFEST_FILE, &json)?;
+        Ok(manifest)
+    }
+
+    /// Returns the servers to read from, and resets the progress.
+    fn plan(&self, seed: &mut Connection) -> Result<Vec<Primary>, Failure> {
+        let mut primaries = Layout::fetch(seed).map_err(Failure::LayoutChanged)?.primaries;
+        primaries.retain(Primary::has_slots);
+        if !manifest::covers_each_slot_once(primaries.iter().flat_map(Primary::slots)) {
+            return Err(Failure::LayoutChanged(format!(
+                "Not every slot of the cluster of {} has a primary. Run redis-cli --cluster check",
+                self.address
+            )));
+        }
+        let keys =
+            |primary: &Primary| Ok(Info::fetch(&mut self.connect(&primary.address)?)?.key_counts().keys);
+        self.progress.expected_keys.store(primaries.iter().map(keys).sum::<ToolResult<u64>>()?, Relaxed);
+        self.progress.keys.store(0, Relaxed);
+        self.progress.bytes.store(0, Relaxed);
+        Ok(primaries)
+    }
+
+    /// Checks that a server has current data for exactly the planned slots. The epoch reveals a slot that has
+    /// moved away and back.
+    fn check_shard(server: &mut Connection, planned: &Primary) -> Result<Info, Failure> {
+        let (info, address) = (Info::fetch(server)?, &planned.address);
+        let layout = Layout::fetch(server).map_err(Failure::LayoutChanged)?;
+        let is_unchanged = |now: &Primary| {
+            now.id == planned.id && now.epoch == planned.epoch && now.slots().eq(planned.slots())
+        };
+        if !layout.primaries.iter().any(is_unchanged) {
+            return Err(Failure::LayoutChanged(format!(
+                "{address} has resharded or failed over during the backup. Repeat it when the cluster is stable"
+            )));
+        }
+        if info.field("role") != "master" && info.field("master_link_status") != "up" {
+            return Err(Failure::Other(format!(
+                "{address} is a replica without a link to its primary, so its data may be outdated. Repair \
+                 the link, or back up the primary"
+            )));
+        }
+        Ok(info)
+    }
+
+    fn save_shard(&self, primary: &Primary, mut writer: FileWriter<'_>) -> Result<Shard, Failure> {
+        let mut link = self.connect(&primary.address)?;
+        let info = Job::check_shard(&mut link, primary)?;
+        let summary = self.transfer(link, primary, &mut writer)?;
+        Job::check_shard(&mut self.connect(&primary.address)?, primary)?;
+        let version_of = |server| {
+            let version = info.field(&format!("{server}_version"));
+            (!version.is_empty()).then(|| format!("{server} {version}"))
+        };
+        Ok(Shard {
+            address: primary.address.to_string(),
+            server_version: ["aikv", "valkey", "redis"].into_iter().find_map(version_of).unwrap_or_default(),
+            rdb_version: summary.version,
+            slots: primary.slot_ranges().to_vec(),
+            keys: summary.keys,
+            file: writer.finish()?,
+        })
+    }
+
+    fn transfer(
+        &self,
+        mut link: Connection,
+        primary: &Primary,
+        writer: &mut FileWriter<'_>,
+    ) -> Result<RdbSummary, Failure> {
+        let address = &primary.address;
+        // Without this option, the server would buffer its writes for this connection.
+        let _unknown_before_redis_6_2 = link.try_call(&[b"REPLCONF", b"rdb-only", b"1"])?;
+        let input = full_resync::request(&mut link)?.rdb;
+        let mut tee = Tee { input, writer, progress: &self.progress, written: Ok(()) };
+        let is_owned: Vec<bool> = (0..SLOTS).map(|slot| primary.has_slot(slot)).collect();
+        let (has_all_slots, mut foreign_slot) = (!is_owned.contains(&false), None);
+        let summary = skim(&mut tee, &mut |key| {
+            self.progress.keys.fetch_add(1, Relaxed);
+            if !has_all_slots && !is_owned[usize::from(key_slot(key))] {
+                foreign_slot = Some(key_slot(key));
+            }
+        });
+        tee.written?;
+        if let Some(slot) = foreign_slot {
+            return Err(Failure::LayoutChanged(format!(
+                "{address} has keys in slot {slot}, which it does not own. If no slots are moving, see \
+                 'Recover stray keys' in docs/guides/cluster-recovery.md"
+            )));
+        }
+        Ok(summary
+            .map_err(|error| format!("Cannot read the snapshot of {address}: {error}. See its server log"))?)
+    }
+
+    /// Records a successful backup on each shard of an AiKv source.
+    pub(super) fn record(&self) -> ToolResult<()> {
+        let mut seed = self.connect(&self.address)?;
+        if is_aikv(&Info::fetch(&mut seed)?) {
+            for primary in Layout::fetch(&mut seed)?.primaries {
+                self.connect(&primary.address)?.call(&[b"BACKUP", b"RECORD"])?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_aikv(info: &Info) -> bool {
+    !info.field("aikv_version").is_empty()
+}
+
+/// Writes everything that the parser reads.
+struct Tee<'a, 'b> {
+    input: Box<dyn Read + 'a>,
+    writer: &'a mut FileWriter<'b>,
+    progress: &'a Progress,
+    /// Keeps an error of the sink from being reported as one of the source.
+    written: ToolResult<()>,
+}
+
+impl Read for Tee<'_, '_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let count = self.input.read(out)?;
+        self.progress.bytes.fetch_add(count as u64, Relaxed);
+        if let Err(error) = self.writer.write(&out[..count]) {
+            self.written = Err(error);
+            return Err(io::ErrorKind::Other.into());
+        }
+        Ok(count)
+    }
+}

@@ -1,0 +1,116 @@
+//! Stores backups in a local directory.
+
+use super::archive::part_name;
+use super::store::{Sink, Store, Upload, join};
+use aikv_sys::file::{self, SequentialFile, WritebackMode};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::PathBuf;
+
+/// Small enough to stay in the CPU's cache.
+const PART_BYTES: usize = 256 << 10;
+
+pub(super) struct Directory {
+    root: PathBuf,
+}
+
+impl Directory {
+    pub(super) fn new(root: PathBuf) -> Directory {
+        Directory { root }
+    }
+}
+
+impl Sink for Directory {
+    fn describe(&self, path: &str) -> String {
+        join(&self.root.to_string_lossy(), path)
+    }
+
+    fn create(&self, path: &str) -> io::Result<Box<dyn Upload + '_>> {
+        let (temporary, path) = (self.root.join(format!("{path}.part")), self.root.join(path));
+        DirBuilder::new().recursive(true).mode(0o700).create(file::directory_of(&path))?;
+        file::fsync_dir(&self.root)?;
+        File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+        let file = SequentialFile::create(&temporary, WritebackMode::Incremental)?;
+        Ok(Box::new(NewFile { file, temporary, path }))
+    }
+
+    fn as_store(&self) -> Option<&dyn Store> {
+        Some(self)
+    }
+}
+
+impl Store for Directory {
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        let entries = fs::read_dir(self.root.join(dir))?;
+        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    }
+
+    fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>> {
+        let (path, first) = (path.to_owned(), self.root.join(part_name(path, 0)));
+        if !first.exists() {
+            return Ok(Box::new(File::open(self.root.join(path))?));
+        }
+        let rest = (1..).map(move |index| self.root.join(part_name(&path, index)));
+        Ok(Box::new(Parts { current: File::open(first)?, rest: rest.take_while(|path| path.exists()) }))
+    }
+
+    fn delete(&self, path: &str) -> io::Result<()> {
+        let path = self.root.join(path);
+        file::remove(&path)?;
+        file::fsync_dir(file::directory_of(&path))?;
+        let _fails_unless_empty = fs::remove_dir(file::directory_of(&path));
+        Ok(())
+    }
+
+    fn lock(&self, source_tag: &str) -> io::Result<Option<File>> {
+        file::create_dirs_durably(&self.root)?;
+        let path = self.root.join(format!(".lock-{source_tag}"));
+        // Another user who could open the file could block all backups.
+        File::options().append(true).create(true).mode(0o600).open(&path)?;
+        let busy = || io::Error::other("another backup of this source is still running");
+        file::try_lock(&path)?.ok_or_else(busy).map(Some)
+    }
+}
+
+struct NewFile {
+    file: SequentialFile,
+    temporary: PathBuf,
+    path: PathBuf,
+}
+
+impl Upload for NewFile {
+    fn part_bytes(&self) -> usize {
+        PART_BYTES
+    }
+
+    fn write_part(&mut self, part: &[u8]) -> io::Result<()> {
+        self.file.write_all(part)
+    }
+
+    fn finish(&mut self, last_part: &[u8]) -> io::Result<()> {
+        self.write_part(last_part)?;
+        self.file.sync()?;
+        file::rename_durably(&self.temporary, &self.path)
+    }
+}
+
+/// Concatenates the parts of a file from an extracted archive.
+struct Parts<I> {
+    current: File,
+    rest: I,
+}
+
+impl<I: Iterator<Item = PathBuf>> Read for Parts<I> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let mut count = self.current.read(out)?;
+        while count == 0
+            && !out.is_empty()
+            && let Some(path) = self.rest.next()
+        {
+            self.current = File::open(path)?;
+            count = self.current.read(out)?;
+        }
+        Ok(count)
+    }
+}

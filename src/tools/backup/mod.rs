@@ -1,0 +1,162 @@
+//! `aikv --backup` and `aikv --list-backups`, and access to backups for `--restore` and `--import`.
+//!
+//! A backup is a directory with a unique name. It is complete if and only if it has a manifest, which is
+//! written last and deleted first. A run can therefore be killed at any moment.
+//!
+//! - `create`: fetches and checks the snapshots. `settings`: the ACL users and cluster-wide options.
+//! - `manifest`: the names and the manifest. `catalog`: finds, verifies and expires stored backups.
+//! - `store`: the interface to the storage, which `directory`, `s3` and `archive` implement.
+
+mod archive;
+pub(super) mod catalog;
+mod create;
+mod directory;
+mod manifest;
+mod s3;
+pub(super) mod settings;
+mod store;
+
+use super::command_line::{self, SOURCE_ACCESS};
+use super::connection::Address;
+use super::{ToolResult, report};
+use crate::startup::write_ignoring_errors;
+use aikv_sys::util::memsize::human_bytes;
+use clap::{Arg, Command, value_parser};
+use create::{Job, Progress};
+use jiff::{SignedDuration, Timestamp};
+use std::ffi::OsString;
+use std::io::{self, IsTerminal};
+use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
+
+pub(super) use store::is_remote;
+
+const DRAWS_PER_SECOND: u32 = 5;
+/// Without a lock, an incomplete backup counts as abandoned this long after its timeout.
+const ABANDONED_AFTER: SignedDuration = SignedDuration::from_hours(24);
+
+const S3_HELP: &str = "S3 uses AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_REGION,\n\
+    AWS_ENDPOINT_URL and AWS_CA_BUNDLE. See docs/guides/backup.md.";
+
+fn command() -> Command {
+    let arg = |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
+    let number = |name, value| arg(name, value).value_parser(value_parser!(u32).range(1..));
+    Command::new("aikv")
+        .about("Backs up an AiKv, Redis or Valkey server or cluster")
+        .override_usage("aikv --backup HOST:PORT --to LOCATION [--keep N] [OPTIONS]")
+        .disable_help_flag(true)
+        .arg(arg("backup", "HOST:PORT").required(true).help("The server, or any node of the cluster"))
+        .arg(
+            arg("to", "LOCATION")
+                .required(true)
+                .help("A directory, s3://BUCKET/PREFIX, or - for a tar archive"),
+        )
+        .arg(number("keep", "N").help("Afterward, delete all but the newest N backups of this source"))
+        .arg(number("timeout", "SECONDS").default_value("3600").help("Fail after this time"))
+        .args(SOURCE_ACCESS.args())
+        .after_help(S3_HELP)
+}
+
+/// Runs `aikv --backup`.
+pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
+    let Some(matches) = command_line::parse("backup", command(), args)? else { return Ok(()) };
+    let [source, location] =
+        ["backup", "to"].map(|name| matches.get_one::<String>(name).cloned().unwrap_or_default());
+    let address = Address::parse(&source).ok_or_else(|| format!("--backup {source}: expected HOST:PORT"))?;
+    let keep = matches.get_one::<u32>("keep").map(|count| *count as usize);
+    let timeout_s = *matches.get_one::<u32>("timeout").expect("the option has a default");
+    let progress = Arc::<Progress>::default();
+    let job = Job::new(address, SOURCE_ACCESS.access(&matches)?, Arc::clone(&progress));
+    if location != "-" {
+        report(&supervise(timeout_s, &progress, move || back_up_to_store(&job, &location, keep, timeout_s))?);
+    } else if keep.is_some() || io::stdout().is_terminal() {
+        return Err("--to - writes one archive. Redirect the output, and do not use --keep".to_owned());
+    } else {
+        let summary = supervise(timeout_s, &progress, move || {
+            let backup = job.run(&archive::Archive)?;
+            archive::finish().map_err(|error| format!("Cannot write to standard output: {error}"))?;
+            Ok(backup.manifest.summary("standard output"))
+        })?;
+        write_ignoring_errors(&mut io::stderr(), &format!("{summary}\n"));
+    }
+    Ok(())
+}
+
+/// Creates a backup, records it on the server, and applies the retention. Returns the summary line.
+fn back_up_to_store(job: &Job, location: &str, keep: Option<usize>, timeout_s: u32) -> ToolResult<String> {
+    let store = store::open(location)?;
+    let lock =
+        store.lock(&manifest::source_tag(job.source())).map_err(|error| store.error("use", "", &error))?;
+    let margin = ABANDONED_AFTER + SignedDuration::from_secs(timeout_s.into());
+    let abandoned_before = if lock.is_some() { Timestamp::MAX } else { Timestamp::now() - margin };
+    catalog::delete_abandoned(&*store, job.source(), abandoned_before)?;
+    let backup = job.run(&*store)?;
+    let summary = backup.manifest.summary(&store.describe(&backup.name));
+    let recorded = job.record();
+    let deleted = keep.map_or(Ok(0), |keep| catalog::expire(&*store, &backup, keep));
+    match recorded.and(deleted) {
+        Ok(0) => Ok(summary),
+        Ok(count) => Ok(format!("{summary}. Old backups deleted: {count}")),
+        Err(error) => Err(format!("{error}. The new backup is complete. {summary}")),
+    }
+}
+
+/// Runs `work` on a thread, so that the timeout also ends a blocked system call, and draws the progress.
+fn supervise(
+    timeout_s: u32,
+    progress: &Progress,
+    work: impl FnOnce() -> ToolResult<String> + Send + 'static,
+) -> ToolResult<String> {
+    let (sender, receiver) = channel();
+    let thread = std::thread::Builder::new().name("aikv-backup".to_owned());
+    thread
+        .spawn(move || drop(sender.send(work())))
+        .map_err(|error| format!("Cannot start a thread: {error}"))?;
+    let draw = |line: &str| {
+        if io::stderr().is_terminal() {
+            write_ignoring_errors(&mut io::stderr(), &format!("\r{line}\x1b[K"));
+        }
+    };
+    let result = (0..timeout_s.saturating_mul(DRAWS_PER_SECOND)).find_map(|_| {
+        draw(&progress.to_string());
+        match receiver.recv_timeout(Duration::from_secs(1) / DRAWS_PER_SECOND) {
+            Err(RecvTimeoutError::Timeout) => None,
+            received => Some(received.unwrap_or_else(|_| Err("The backup thread has crashed".to_owned()))),
+        }
+    });
+    draw("");
+    result.ok_or_else(|| {
+        format!(
+            "The backup timed out after {timeout_s} s. Check the server and the store, or raise --timeout"
+        )
+    })?
+}
+
+/// Runs `aikv --list-backups`.
+pub(crate) fn list(args: Vec<OsString>) -> ToolResult<()> {
+    let location = Arg::new("location").long("list-backups").value_name("LOCATION").required(true);
+    let command = Command::new("aikv")
+        .about("Lists backups, oldest first")
+        .disable_help_flag(true)
+        .arg(location.help("A directory or s3://BUCKET/PREFIX"))
+        .after_help(S3_HELP);
+    let Some(matches) = command_line::parse("list-backups", command, args)? else { return Ok(()) };
+    let store = store::open(matches.get_one::<String>("location").map_or("", String::as_str))?;
+    let names = catalog::complete_names(&*store, None)?;
+    if names.is_empty() {
+        return Err(format!("{} has no complete backup", store.describe("")));
+    }
+    for name in names {
+        report(&match catalog::read_manifest(&*store, &name) {
+            Ok(found) => format!(
+                "{name}  {:>10} keys  {:>8}  {}",
+                found.keys(),
+                human_bytes(found.bytes()),
+                found.source
+            ),
+            Err(error) => format!("{name}  {error}"),
+        });
+    }
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! Fetches a snapshot from a server, as a replica does.
+
+use super::ToolResult;
+use super::connection::Connection;
+use aikv_persistence::replication::handshake::VALKEY_VERSION;
+use std::io::{self, ErrorKind, Read};
+use std::ops::Range;
+
+const BUFFER_BYTES: usize = 512 << 10;
+/// Length of the random mark that ends an RDB of unknown size.
+const EOF_MARK_BYTES: usize = 40;
+
+pub(super) struct FullResync<'a> {
+    /// The replication offset of the snapshot.
+    pub offset: u64,
+    /// Yields exactly the RDB. The replication stream then follows on the connection.
+    pub rdb: Box<dyn Read + 'a>,
+}
+
+pub(super) fn request(link: &mut Connection) -> ToolResult<FullResync<'_>> {
+    let advise = |error| format!("{error}. Fetching a snapshot needs REPLCONF and PSYNC");
+    link.call(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]).map_err(advise)?;
+    let _only_valkey_accepts = link.try_call(&[b"REPLCONF", b"version", VALKEY_VERSION])?;
+    let reply = link.call(&[b"PSYNC", b"?", b"-1"]).map_err(advise)?.into_text();
+    let offset = reply.strip_prefix("FULLRESYNC ").and_then(|rest| rest.split(' ').nth(1)?.parse().ok());
+    let offset = offset.ok_or_else(|| format!("Unexpected reply to PSYNC: {reply}"))?;
+    let header = String::from_utf8_lossy(&link.read_line()?).into_owned();
+    if let Some(mark) = header.strip_prefix("$EOF:").and_then(|mark| mark.as_bytes().try_into().ok()) {
+        let rdb = UntilMark { input: link, mark, buffer: vec![0; BUFFER_BYTES], unread: 0..0 };
+        return Ok(FullResync { offset, rdb: Box::new(rdb) });
+    }
+    let length = header.strip_prefix('$').and_then(|length| length.parse().ok());
+    let length = length.ok_or_else(|| format!("The server did not send an RDB: {header}"))?;
+    Ok(FullResync { offset, rdb: Box::new(link.take(length)) })
+}
+
+/// Holds back the last bytes received, until they are the mark. The server sends nothing after the mark
+/// before the first `REPLCONF ACK`.
+struct UntilMark<R> {
+    input: R,
+    mark: [u8; EOF_MARK_BYTES],
+    buffer: Vec<u8>,
+    unread: Range<usize>,
+}
+
+impl<R: Read> Read for UntilMark<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        while self.unread.len() <= EOF_MARK_BYTES {
+            if self.buffer[self.unread.clone()] == self.mark {
+                return Ok(0);
+            }
+            self.buffer.copy_within(self.unread.clone(), 0);
+            self.unread = 0..self.unread.len();
+            match self.input.read(&mut self.buffer[self.unread.end..])? {
+                0 => {
+                    return Err(io::Error::new(ErrorKind::UnexpectedEof, "the server closed the connection"));
+                }
+                count => self.unread.end += count,
+            }
+        }
+        let count = (&self.buffer[self.unread.start..self.unread.end - EOF_MARK_BYTES]).read(out)?;
+        self.unread.start += count;
+        Ok(count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mark_ends_the_rdb_wherever_the_input_is_split() {
+        let (rdb, mark) = ([1; 70], [2; EOF_MARK_BYTES]);
+        let read = |input: &mut dyn Read| {
+            io::read_to_string(UntilMark { input, mark, buffer: vec![0; 200], unread: 0..0 })
+        };
+        let stream = [&rdb[..], &mark].concat();
+        for (mut head, tail) in (0..stream.len()).map(|at| stream.split_at(at)) {
+            assert_eq!(read(&mut head.chain(tail)).unwrap().as_bytes(), rdb);
+            assert!(read(&mut head).is_err());
+        }
+    }
+}
