@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-full, sim, fuzz, fuzz-guided, sanitize]
+        target: [test-full, test-containers, sim, fuzz, fuzz-guided, sanitize]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:

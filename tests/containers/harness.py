@@ -27,7 +27,9 @@ class ErrorReply(Exception):
 def run(*command, **options):
     """Returns the standard output of a command, which must succeed."""
     result = subprocess.run(command, capture_output=True, text=True, timeout=5 * TIMEOUT_SECONDS, **options)
-    assert result.returncode == 0, f"{command} exited with {result.returncode}: {result.stdout}{result.stderr}"
+    assert result.returncode == 0, (
+        f"{command} exited with {result.returncode}: {result.stdout}{result.stderr}"
+    )
     return result.stdout.strip()
 
 
@@ -165,7 +167,9 @@ class ComposeTest(unittest.TestCase):
         shutil.rmtree(self.root)
 
     def compose(self, *arguments):
-        (self.directory / "test.json").write_text(json.dumps({"services": self.services, "volumes": {"data": {}}}))
+        (self.directory / "test.json").write_text(
+            json.dumps({"services": self.services, "volumes": {"data": {}}})
+        )
         command = [*compose_command(), "-p", self.project, *(f"--file={name}" for name in self.files)]
         return run(*command, *arguments, cwd=self.directory, env={**os.environ, "PUBLISH_ON": HOST})
 

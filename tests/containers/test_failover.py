@@ -71,7 +71,9 @@ class Failover(ComposeTest):
             writer.stop()
         for node in PORTS:
             server = self.container(node)
-            wait_until(f"{node} to lead", lambda: server.cli("-p 7000 CLUSTER FAILOVER") and self.leader() == node)
+            wait_until(
+                f"{node} to lead", lambda: server.cli("-p 7000 CLUSTER FAILOVER") and self.leader() == node
+            )
             wait_until("three members", lambda: len(server.cli("-p 7000 CLUSTER NODES").splitlines()) == 3)
             for writer in self.writers:
                 stored = wait_until("a read", lambda: server.cli(f"-e SMEMBERS {writer.node}")).split()

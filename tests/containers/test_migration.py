@@ -7,7 +7,9 @@ import os
 
 from harness import IMAGE, ComposeTest
 
-REDIS_IMAGE = os.environ.get("REDIS_IMAGE", "aikv-base/redis" if os.environ.get("BASES") == "local" else "redis:8.2")
+REDIS_IMAGE = os.environ.get(
+    "REDIS_IMAGE", "aikv-base/redis" if os.environ.get("BASES") == "local" else "redis:8.2"
+)
 PING = {"test": ["CMD", "redis-cli", "ping"], "interval": "1s", "retries": 100}
 
 
@@ -38,10 +40,18 @@ class Migration(ComposeTest):
 
     def test_mounted_configuration_file(self):
         self.password, path = "secret", "/usr/local/etc/redis/redis.conf"
-        lines = ["requirepass secret", "appendonly yes", "dir ./", "maxmemory 64m", "pidfile /var/run/redis.pid"]
+        lines = [
+            "requirepass secret",
+            "appendonly yes",
+            "dir ./",
+            "maxmemory 64m",
+            "pidfile /var/run/redis.pid",
+        ]
         (self.directory / "redis.conf").write_text("\n".join(lines))
         (self.directory / "redis.conf").chmod(0o644)
-        server = self.migrate(command=f"redis-server {path}", volumes=[f"./redis.conf:{path}:ro", "./data:/data"])
+        server = self.migrate(
+            command=f"redis-server {path}", volumes=[f"./redis.conf:{path}:ro", "./data:/data"]
+        )
         self.assertEqual(server.info()["maxmemory"], "64000000")
 
     def test_shell_command_and_other_working_directory(self):

@@ -61,7 +61,9 @@ class Server(ComposeTest):
     def test_any_user_with_a_read_only_root_and_no_capabilities(self):
         for uid in 12345, 0:
             server = self.start(user=str(uid), read_only=True, cap_drop=["ALL"], volumes=["data:/data"])
-            self.assertEqual((server.server_uid(), server.cli("SET a b"), server.cli("SAVE")), (uid, "OK", "OK"))
+            self.assertEqual(
+                (server.server_uid(), server.cli("SET a b"), server.cli("SAVE")), (uid, "OK", "OK")
+            )
             server.stop_cleanly()
             self.compose("down", "--volumes")
 
@@ -76,7 +78,9 @@ class Server(ComposeTest):
         for _ in range(3):
             before = server.info()
             wait_until("a snapshot to start", lambda: "Background saving" in server.cli("BGSAVE SCHEDULE"))
-            wait_until("the snapshot", lambda: server.info()["rdb_last_save_time"] > before["rdb_last_save_time"])
+            wait_until(
+                "the snapshot", lambda: server.info()["rdb_last_save_time"] > before["rdb_last_save_time"]
+            )
             self.assertGreater(int(server.info()["evicted_keys"]), int(before["evicted_keys"]))
         self.container("load").kill()
         server.stop_cleanly()
