@@ -65,7 +65,7 @@ fn options_and_scripts_survive_a_failover_and_a_restart() {
 
 #[test]
 #[ignore = "needs redis-cli"]
-fn documented_backup_is_current_and_leaves_no_rdb_file() {
+fn fetched_backup_is_current_and_leaves_no_rdb_file() {
     let service = ServiceCluster::start(&["--repl-diskless-sync", "no"]);
     let leader = service.leader(&[0, 1, 2]);
     let follower = (leader + 1) % 3;
@@ -73,10 +73,13 @@ fn documented_backup_is_current_and_leaves_no_rdb_file() {
     service.cluster.run_ok(follower, "SAVE");
     assert_eq!(service.connect(follower).line("SET tuesday 1"), ok());
     let backup = file(follower, "backup.rdb");
-    let run =
-        |name, index: usize| crate::backup::output(name, service.service_ports[index], &backup, 60).status;
+    let run = |name, index: usize| {
+        crate::backup::scripts::output(name, service.service_ports[index], &backup, 60).status
+    };
     assert!(!run("backup-snapshot", leader).success());
-    assert!(run("backup-cluster", follower).success());
+    let mut cli = std::process::Command::new("redis-cli");
+    cli.args(["-p", &service.service_ports[follower].to_string(), "--rdb"]).arg(&backup);
+    assert!(cli.output().expect("redis-cli runs").status.success());
     assert!(String::from_utf8_lossy(&std::fs::read(&backup).expect("the backup")).contains("tuesday"));
     wait_until("the file of the transfer to be moved", || file(leader, "dump.rdb.outdated").exists());
     assert!(!file(leader, "dump.rdb").exists() && file(follower, "dump.rdb").exists());

@@ -1,4 +1,4 @@
-//! Runs the scripts in `docs/guides/backup.md` verbatim against a real server under write load, and tests `BACKUP`.
+//! Runs the scripts in `docs/guides/backup.md` verbatim under write load, and tests `BACKUP`.
 
 use aikv_testkit::{Reply, ServerProcess};
 use std::path::Path;

@@ -1,0 +1,177 @@
+//! Backs up and restores each kind of source.
+
+use super::{AIKV, OPTIONS, Shell, backup_line, digest, send, start};
+use crate::cluster::harness::{Cluster, call, text};
+use crate::cluster::single::ServiceCluster;
+use aikv_testkit::{Reply, ServerProcess, reference, serial_guard, wait_until};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+const LIBRARY: &[u8] = b"#!lua name=lib\nredis.register_function('one', function() return 1 end)";
+
+fn route(ports: &[u16], line: &str) -> Reply {
+    let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    let reply = call(ports, &mut ports[0].clone(), &args);
+    assert!(!matches!(reply, None | Some(Reply::Error(_))), "{line}: {reply:?}");
+    reply.unwrap()
+}
+
+/// Creates the classic types, each in its compact and its general encoding.
+fn fill(ports: &[u16]) {
+    for value in ["1".to_owned(), "long".repeat(3000)] {
+        for line in [
+            "SET string# $ EXAT 9000000000",
+            "RPUSH list# $ $",
+            "SADD set# $",
+            "ZADD zset# 2 $",
+            "HSET hash# f $",
+            "HSET volatile# f $",
+            "HEXPIREAT volatile# 9000000000 FIELDS 1 f",
+            "XADD stream# 1-1 f $",
+            "XGROUP CREATE stream# group 0",
+            "XREADGROUP GROUP group consumer STREAMS stream# >",
+        ] {
+            route(ports, &line.replace('#', &value.len().to_string()).replace('$', &value));
+        }
+    }
+}
+
+/// Backs up `port` while a client sets pairs of counters through `ports`. The restored counters of a pair must
+/// be equal, and not older than the start of the backup. Deletes the counters afterward.
+fn assert_consistent_under_load(port: u16, ports: &[u16]) {
+    // The tags are in different thirds of the slots.
+    let (shell, is_done) = (Shell::new(), AtomicBool::new(false));
+    let for_tags =
+        |ports: &[u16], line: &str| ["{a}", "{b}", "{c}"].map(|tag| route(ports, &line.replace('#', tag)));
+    for_tags(ports, "MSET #x 0 #y 0");
+    wait_until("the counters", || route(&[&[port], ports].concat(), "EXISTS {c}y") == Reply::Int(1));
+    let output = std::thread::scope(|scope| {
+        let rounds = (1_u64..).take_while(|_| !is_done.load(Ordering::Relaxed));
+        scope.spawn(|| rounds.for_each(|n| drop(for_tags(ports, &format!("MSET #x {n} #y {n}")))));
+        let output = shell.command(&backup_line(port, "backups")).output();
+        is_done.store(true, Ordering::Relaxed);
+        output.unwrap()
+    });
+    assert!(output.status.success(), "{output:?}");
+    let restored = shell.restore("backups");
+    let [x, y] = ["GET #x", "GET #y"].map(|line| for_tags(&[restored.port], line));
+    assert!(x == y && !x.contains(&Reply::Nil), "{x:?} {y:?}");
+    for_tags(ports, "DEL #x #y");
+}
+
+fn round_trip(shell: &Shell, port: u16) -> ServerProcess {
+    assert_eq!(shell.run(&backup_line(port, &port.to_string())).lines().count(), 1);
+    shell.restore(&port.to_string())
+}
+
+#[test]
+fn primary_and_connected_replica_are_backed_up() {
+    let (shell, mut primary) = (Shell::new(), start(AIKV, &["--repl-diskless-sync", "no"]));
+    fill(&[primary.port]);
+    for line in ["JSON.SET json $ [1]", "BF.ADD bloom a", "TS.ADD ts 1 1", "ARINSERT array a", "MOVE set1 5"]
+    {
+        send(&primary, line);
+    }
+    let replica = start(AIKV, &["--replicaof", &format!("127.0.0.1:{}", primary.port)]);
+    wait_until("the link", || replica.connect().info("master_link_status") == "up");
+    for server in [&replica, &primary] {
+        assert_eq!(digest(&round_trip(&shell, server.port)), digest(&primary));
+        wait_until("the record", || primary.connect().info("last_backup_time") != "0");
+        assert_consistent_under_load(server.port, &[primary.port]);
+    }
+    primary.kill();
+    wait_until("the loss of the link", || replica.connect().info("master_link_status") == "down");
+    shell.fails(&backup_line(replica.port, "backups"), "replica without a link");
+}
+
+#[test]
+#[ignore = "needs redis-8, valkey"]
+fn redis_and_valkey_are_backed_up_and_load_the_files() {
+    let aikv = start(AIKV, &[]);
+    fill(&[aikv.port]);
+    for name in ["redis-8", "valkey"] {
+        let (shell, peer) = (Shell::new(), start(&reference(name), &[]));
+        fill(&[peer.port]);
+        assert_consistent_under_load(peer.port, &[peer.port]);
+        assert_eq!(digest(&round_trip(&shell, peer.port)), digest(&aikv), "{name}");
+        // Valkey cannot load Redis' encoding of field TTLs.
+        shell.run(&backup_line(if name == "valkey" { peer.port } else { aikv.port }, "files"));
+        shell.run("cp files/*/shard-0.rdb dump.rdb");
+        assert_eq!(
+            digest(&ServerProcess::program(&reference(name), shell.dir.path(), OPTIONS)),
+            digest(&peer)
+        );
+    }
+}
+
+#[test]
+fn service_port_is_backed_up_by_the_documented_user_and_settings_are_restored_on_request() {
+    let (shell, service) = (Shell::new(), ServiceCluster::start(&OPTIONS[2..]));
+    let follower = (service.leader(&[0, 1, 2]) + 1) % 3;
+    let port = service.service_ports[follower];
+    let guide = include_str!("../../../docs/guides/backup.md");
+    route(&[port], guide.lines().find(|line| line.starts_with("ACL SETUSER backup")).unwrap());
+    route(&[port], "ACL SETUSER app on >app +get ~a* (+set ~b*)");
+    route(&[port], "CONFIG SET maxmemory-policy allkeys-lfu");
+    fill(&[port]);
+    assert_consistent_under_load(port, &[port]);
+    let leader = &service.cluster.nodes[service.leader(&[0, 1, 2])];
+    for (port, dir) in [(port, "service"), (leader.port, "node")] {
+        shell.run(&format!("IMPORT_FROM_PASSWORD=SECRET {} --from-user backup", backup_line(port, dir)));
+        assert_eq!(digest(&shell.restore(dir)), digest(leader));
+    }
+    let target = start(AIKV, &[]);
+    let import = format!("aikv --import service --to 127.0.0.1:{}", target.port);
+    let are_equal = || {
+        ["ACL GETUSER app", "CONFIG GET maxmemory-policy"]
+            .map(|line| send(&target, line) == route(&[port], line))
+    };
+    shell.run(&import);
+    assert_eq!(are_equal(), [false, false]);
+    shell.run(&format!("{import} --parts users"));
+    assert_eq!(are_equal(), [true, false]);
+    shell.run(&format!("{import} --parts options"));
+    assert_eq!(are_equal(), [true, true]);
+    send(&target, "DEL list1");
+    shell.fails(&import, "--replace");
+    assert_eq!(send(&target, "EXISTS list1"), Reply::Int(0));
+}
+
+fn start_shards(count: usize) -> Cluster {
+    let cluster = Cluster::start(count, &[&OPTIONS[2..], &["--cluster-enabled", "yes"]].concat());
+    cluster.meet();
+    cluster.assign_slots(count);
+    cluster
+}
+
+#[test]
+fn three_shards_are_restored_into_one_server_and_into_four_shards() {
+    let _serial = serial_guard();
+    let (shell, three, expected) = (Shell::new(), start_shards(3), start(AIKV, &[]));
+    let port = three.nodes[0].port;
+    fill(&three.ports());
+    fill(&[expected.port]);
+    three.run_ok(0, "FT.CREATE index SCHEMA f TAG");
+    for node in &three.nodes {
+        node.connect().call(&[b"FUNCTION", b"LOAD", LIBRARY]);
+    }
+    assert_consistent_under_load(port, &three.ports());
+    assert!(three.nodes.iter().all(|node| node.connect().info("last_backup_time") != "0"));
+    let check = |restored: ServerProcess| {
+        assert_eq!(digest(&restored), digest(&expected));
+        assert_eq!(send(&restored, "FCALL one 0"), Reply::Int(1));
+        wait_until("the index", || {
+            restored.connect().line("FT.SEARCH index * LIMIT 0 0") == Reply::Array(vec![Reply::Int(4)])
+        });
+    };
+    check(round_trip(&shell, port));
+
+    three.run_ok(2, &format!("CLUSTER SETSLOT 6000 IMPORTING {}", text(three.run(1, "CLUSTER MYID"))));
+    three.run_ok(1, &format!("CLUSTER SETSLOT 6000 MIGRATING {}", text(three.run(2, "CLUSTER MYID"))));
+    shell.fails(&backup_line(port, "moving"), "resharding");
+    assert!(shell.subdirectories("moving").is_empty());
+    drop(three);
+
+    let four = start_shards(4);
+    shell.run(&format!("aikv --import {port} --to 127.0.0.1:{}", four.nodes[0].port));
+    check(round_trip(&shell, four.nodes[0].port));
+}
