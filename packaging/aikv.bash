@@ -105,6 +105,7 @@ _aikv() {
         --search-_prioritize-intersect-union-children) words='yes no' ;;
         --search-_simulate-in-flex) words='yes no' ;;
         *) words='--help --version --fix --truncate-to-timestamp --rebalance --drain --dry-run
+            --backup --list-backups --import --to --keep --parts
             --config
             --check-config
             --check-rdb

@@ -103,8 +103,8 @@ pub(in crate::tools) struct Backup {
 }
 
 impl Backup {
-    /// Returns the backup that `location` names, or the newest one in it. Returns `None` for a local path that
-    /// `aikv --backup` has not written to.
+    /// Returns the backup that `location` names, or the newest one in it. Returns `None` for a local path
+    /// that `aikv --backup` has not written to.
     pub(in crate::tools) fn find(location: &Path) -> ToolResult<Option<Backup>> {
         let text = location.to_string_lossy();
         if !is_remote(&text) && !Path::new(&*text).is_dir() {

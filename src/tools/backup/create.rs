@@ -160,7 +160,7 @@ impl Job {
         };
         if !layout.primaries.iter().any(is_unchanged) {
             return Err(Failure::LayoutChanged(format!(
-                "{address} has resharded or failed over during the backup. Repeat it when the cluster is stable"
+                "{address} has resharded or failed over during the backup. Repeat the backup later"
             )));
         }
         if info.field("role") != "master" && info.field("master_link_status") != "up" {

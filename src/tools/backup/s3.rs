@@ -58,6 +58,8 @@ fn create_agent() -> ToolResult<Agent> {
     if let Some(path) = bundle.filter(|_| roots.certs.is_empty()) {
         return Err(format!("AWS_CA_BUNDLE: {path} is not a readable file with PEM certificates"));
     }
+    // As in `aikv-tls`: the other providers need a C++ compiler.
+    #[allow(deprecated)]
     let tls = TlsConfig::builder()
         .root_certs(roots.certs.iter().map(|der| Certificate::from_der(der).to_owned()).into())
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));

@@ -119,8 +119,8 @@ impl RdbFile {
         read.map_err(|error| io_error_text(&error))?
     }
 
-    /// Reads the whole file, because its checksum is at the end. A restore must not stop halfway, so the keys of a
-    /// backup are also checked for conflicts.
+    /// Reads the whole file, because its checksum is at the end. A restore must not stop halfway, so the keys
+    /// of a backup are also checked for conflicts.
     fn check(&self, target: &mut Target, mode: ImportMode) -> ToolResult<()> {
         let may_conflict =
             matches!(self, RdbFile::OfBackup(_)) && mode == ImportMode::Copy && target.key_counts()?.keys > 0;
