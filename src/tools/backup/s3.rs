@@ -4,7 +4,7 @@ use super::store::{Sink, Store, Upload, join};
 use crate::tools::ToolResult;
 use base64ct::{Base64, Encoding};
 use md5::{Digest, Md5};
-use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
+use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, Method, S3Action, UrlStyle};
 use std::fs::File;
 use std::io::{self, Read};
@@ -68,11 +68,16 @@ fn create_agent() -> ToolResult<Agent> {
     Ok(config.timeout_connect(timeout).timeout_per_read(timeout).timeout_per_write(timeout).build().into())
 }
 
+/// Returns the text after an opening XML tag, or an empty string.
+fn element<'a>(xml: &'a str, tag: &str) -> &'a str {
+    xml.split_once(tag).and_then(|(_, rest)| rest.split('<').next()).unwrap_or_default()
+}
+
 /// Interprets an error response. `rusty-s3` has no parser for those.
 fn rejection(status: StatusCode, body: &str) -> Failure {
-    let element = |tag| body.split_once(tag).and_then(|(_, rest)| rest.split('<').next()).unwrap_or_default();
-    let code = element("<Code>");
-    let text = format!("HTTP {} {code}: {}", status.as_u16(), element("<Message>").trim_end_matches('.'));
+    let code = element(body, "<Code>");
+    let text =
+        format!("HTTP {} {code}: {}", status.as_u16(), element(body, "<Message>").trim_end_matches('.'));
     match (status.as_u16(), code) {
         (200 | 408 | 429 | 500.., _) | (_, "RequestTimeout" | "BadDigest") => Failure::Transient(text),
         (404, _) => Failure::Permanent(text),
@@ -235,9 +240,9 @@ impl Upload for NewObject<'_> {
             Some(id) => id,
             unset => {
                 let response = s3.call(s3.bucket.create_multipart_upload(credentials, &self.key), &[])?;
-                let created =
-                    CreateMultipartUpload::parse_response(response.body()).map_err(io::Error::other)?;
-                unset.insert(created.upload_id().to_owned())
+                // `rusty-s3` rejects the response of rclone, whose root element has another name.
+                let id = Some(element(response.body(), "<UploadId>")).filter(|id| !id.is_empty());
+                unset.insert(id.ok_or_else(|| io::Error::other("the response has no upload ID"))?.to_owned())
             }
         };
         let response =

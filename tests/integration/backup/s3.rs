@@ -13,7 +13,11 @@ const LOCATION: &str = "s3://bucket/my/backups";
 type Fault = Arc<Mutex<Option<Box<dyn FnOnce() + Send>>>>;
 
 fn forward(mut from: TcpStream, mut to: TcpStream, fault: &Fault) {
-    while io::copy(&mut (&mut from).take(1 << 20), &mut to).is_ok_and(|bytes| bytes == 1 << 20) {
+    to.set_nodelay(true).unwrap();
+    // `dyn` keeps `copy` from using splice, which delays short messages.
+    while io::copy(&mut (&mut from as &mut dyn Read).take(1 << 20), &mut to)
+        .is_ok_and(|bytes| bytes == 1 << 20)
+    {
         if let Some(action) = fault.lock().unwrap().take() {
             action();
             break;
