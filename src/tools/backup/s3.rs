@@ -119,7 +119,7 @@ impl S3 {
                 Err(Failure::Transient(_)) if count < self.attempts => std::thread::sleep(delay),
                 Err(Failure::Transient(reason)) => {
                     let url = self.bucket.base_url();
-                    return Err(io::Error::other(format!("{reason} ({count} attempts at {url})")));
+                    return Err(io::Error::other(format!("{count} attempts at {url} failed: {reason}")));
                 }
                 Err(Failure::Permanent(reason)) => return Err(io::Error::other(reason)),
             }

@@ -108,7 +108,8 @@ impl Shell {
             ("sed -i 's/: 16383/: 16000/' manifest.json", "every slot"),
             ("rm manifest.json", "no complete backup"),
         ] {
-            self.run(&format!("cp intact/* {dir}/2*; cd {dir}/2*; {damage}"));
+            // The S3 server caches directories for 20 ms.
+            self.run(&format!("cp intact/* {dir}/2*; cd {dir}/2*; {damage}; sleep 0.05"));
             self.fails(&format!("aikv --dir data --restore {location}"), reason);
             self.fails(&format!("aikv --import {location} --to 127.0.0.1:{}", target.port), reason);
         }

@@ -29,7 +29,7 @@ fn forward(mut from: TcpStream, mut to: TcpStream, fault: &Fault) {
 /// Starts a server that keeps its objects as files in `store`, and makes the shell use it.
 fn start_store(shell: &mut Shell, fault: &Fault) -> ServerProcess {
     let (port, proxy, fault) = (free_port(), TcpListener::bind("127.0.0.1:0").unwrap(), Arc::clone(fault));
-    let options = format!("--config '' --auth-key test,secret --dir-cache-time 0 --addr 127.0.0.1:{port}");
+    let options = format!("--config '' --auth-key test,secret --dir-cache-time 20ms --addr 127.0.0.1:{port}");
     let line = format!("mkdir -p store/bucket; exec '{}' serve s3 store {options}", reference("rclone"));
     let store = ServerProcess::spawn(&mut shell.command(&line), shell.dir.path(), port);
     wait_until("the S3 server", || TcpStream::connect(("127.0.0.1", port)).is_ok());
