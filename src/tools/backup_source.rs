@@ -64,7 +64,12 @@ pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
         return Ok(vec![Dataset::SingleFile(aof)]);
     }
     if backup == STANDARD_INPUT {
-        extract(io::stdin().lock(), scratch)?;
+        let mut input = decompress(io::stdin().lock())?;
+        let head = read_head(&mut input)?;
+        if !is_tar(&head) {
+            return Err(io::Error::other("the input is not a tar archive. Decrypt it, or pass a file name"));
+        }
+        extract(head.chain(input), scratch)?;
         return search(scratch, scratch, config);
     }
     if backup.is_dir() || !is_local(backup) {
@@ -78,7 +83,7 @@ pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
             .ok_or_else(|| io::Error::other("the file is only one part of an AOF; pass its directory"))?;
         return Ok(vec![Dataset::Unlisted(backup.to_owned(), manifest)]);
     }
-    let head = read_head(backup)?;
+    let head = open(backup).and_then(read_head)?;
     if has_rdb_signature(&head) || head.starts_with(b"*") || head.starts_with(b"#TS:") {
         // The name decides whether commands may run, because the content of an RDB file is untrusted.
         let name = backup.file_name().unwrap_or_default().to_string_lossy();
@@ -87,7 +92,7 @@ pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
         let kind = if is_rdb { Dataset::Rdb } else { Dataset::SingleFile };
         return Ok(vec![kind(backup.to_owned())]);
     }
-    if head.get(TAR_MAGIC_OFFSET..).is_some_and(|rest| rest.starts_with(TAR_MAGIC)) {
+    if is_tar(&head) {
         extract(open(backup)?, scratch)?;
         return search(scratch, scratch, config);
     }
@@ -96,15 +101,23 @@ pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
 
 /// Opens a file, and decompresses it if it is in gzip format.
 pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
+    decompress(File::open(path)?)
+}
+
+fn decompress(mut input: impl Read + 'static) -> io::Result<Box<dyn Read>> {
     let mut magic = Vec::new();
-    File::open(path)?.take(GZIP_MAGIC.len() as u64).read_to_end(&mut magic)?;
-    let file = BufReader::new(File::open(path)?);
+    input.by_ref().take(GZIP_MAGIC.len() as u64).read_to_end(&mut magic)?;
+    let file = BufReader::new(io::Cursor::new(magic.clone()).chain(input));
     Ok(if magic == GZIP_MAGIC { Box::new(MultiGzDecoder::new(file)) } else { Box::new(file) })
 }
 
-fn read_head(path: &Path) -> io::Result<Vec<u8>> {
+fn is_tar(head: &[u8]) -> bool {
+    head.get(TAR_MAGIC_OFFSET..).is_some_and(|rest| rest.starts_with(TAR_MAGIC))
+}
+
+fn read_head(input: impl Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
-    open(path)?.take((TAR_MAGIC_OFFSET + TAR_MAGIC.len()) as u64).read_to_end(&mut head)?;
+    input.take((TAR_MAGIC_OFFSET + TAR_MAGIC.len()) as u64).read_to_end(&mut head)?;
     Ok(head)
 }
 

@@ -21,7 +21,7 @@ fn list(store: &dyn Store, dir: &str) -> ToolResult<Vec<String>> {
     Ok(names)
 }
 
-fn is_complete(store: &dyn Store, name: &str) -> ToolResult<bool> {
+pub(super) fn is_complete(store: &dyn Store, name: &str) -> ToolResult<bool> {
     Ok(list(store, name)?.iter().any(|file| file == MANIFEST_FILE))
 }
 

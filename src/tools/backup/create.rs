@@ -175,8 +175,13 @@ impl Job {
     fn save_shard(&self, primary: &Primary, mut writer: FileWriter<'_>) -> Result<Shard, Failure> {
         let mut link = self.connect(&primary.address)?;
         let info = Job::check_shard(&mut link, primary)?;
-        let summary = self.transfer(link, primary, &mut writer)?;
-        Job::check_shard(&mut self.connect(&primary.address)?, primary)?;
+        let summary = self.transfer(link, primary, &mut writer);
+        let reconnected = self.connect(&primary.address).map_err(Failure::from);
+        let summary = match reconnected.and_then(|mut server| Job::check_shard(&mut server, primary)) {
+            // A failover also breaks the transfer.
+            Err(changed @ Failure::LayoutChanged(_)) => return Err(changed),
+            checked => summary.and_then(|summary| checked.map(|_| summary))?,
+        };
         let version_of = |server| {
             let version = info.field(&format!("{server}_version"));
             (!version.is_empty()).then(|| format!("{server} {version}"))

@@ -143,7 +143,9 @@ pub(crate) fn list(args: Vec<OsString>) -> ToolResult<()> {
         .after_help(S3_HELP);
     let Some(matches) = command_line::parse("list-backups", command, args)? else { return Ok(()) };
     let store = store::open(matches.get_one::<String>("location").map_or("", String::as_str))?;
-    let names = catalog::complete_names(&*store, None)?;
+    let mut names = catalog::complete_names(&*store, None)?;
+    // The location may be one backup.
+    names.extend(catalog::is_complete(&*store, "")?.then(String::new));
     if names.is_empty() {
         return Err(format!("{} has no complete backup", store.describe("")));
     }

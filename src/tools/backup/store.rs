@@ -7,6 +7,7 @@ use crate::tools::ToolResult;
 use aikv_sys::util::text::io_error_text;
 use std::fs::File;
 use std::io::{self, Read};
+use std::path::Path;
 use std::sync::Arc;
 
 /// A place to which backups are written.
@@ -53,9 +54,14 @@ pub(in crate::tools) fn is_remote(location: &str) -> bool {
 }
 
 pub(super) fn open(location: &str) -> ToolResult<Arc<dyn Store>> {
+    // `HOST:PORT` or `HOST:/PATH` must not become a local directory that passes for a remote copy.
+    let names_host = location.split('/').next().is_some_and(|first| first.contains(':'));
     match location.strip_prefix("s3://") {
         Some(path) => Ok(Arc::new(S3::from_environment(path)?)),
-        None if location.is_empty() || is_remote(location) || location.starts_with("s3:") => {
+        None if location.is_empty()
+            || is_remote(location)
+            || (names_host && !Path::new(location).is_dir()) =>
+        {
             Err(format!("'{location}' is neither a directory nor s3://BUCKET/PREFIX"))
         }
         None => Ok(Arc::new(Directory::new(location.into()))),

@@ -74,6 +74,8 @@ fn archive_is_restored_from_standard_input_and_extracted_by_tar() {
     shell.run(&backup_line(server.port, "- > archive"));
     shell.fails("head -c -2048 archive | aikv --dir data --restore -", "unchanged");
     assert_eq!(send(&shell.restore("- < archive"), "GETRANGE large -3 -1"), Reply::Text("end".into()));
+    shell.fails("echo encrypted | aikv --dir data --restore -", "not a tar archive");
+    shell.fails(&backup_line(server.port, "host:/backups"), "neither a directory");
     shell.run("tar xf archive; cat 2*/shard-0.rdb.00000{0,1} > dump.rdb; aikv --check-rdb dump.rdb");
     shell.fails(&backup_line(server.port, "- > /dev/full"), "No space left");
 }
