@@ -281,10 +281,7 @@ impl ClusterMessage {
                 push_u64s(bytes, &[group_id.0]);
                 encode_envelope(envelope, &mut encoded);
             }
-            ClusterMessage::Propose(text) => {
-                bytes.push(b'a');
-                bytes.extend_from_slice(text.as_bytes());
-            }
+            ClusterMessage::Propose(text) => bytes.extend(b"a".iter().chain(text.as_bytes())),
             ClusterMessage::LeaderProbe { node_id, proposal } => {
                 bytes.push(b'h');
                 push_bytes(bytes, node_id.as_bytes());
@@ -308,10 +305,7 @@ impl ClusterMessage {
                 push_u64s(bytes, &[group_id.0]);
             }
             ClusterMessage::NodeReport(report) => push_json(bytes, b'R', report),
-            ClusterMessage::ObservedAddress(host) => {
-                bytes.push(b'w');
-                bytes.extend_from_slice(host.as_bytes());
-            }
+            ClusterMessage::ObservedAddress(host) => bytes.extend(b"w".iter().chain(host.as_bytes())),
             ClusterMessage::MovedNodes(addresses) => push_json(bytes, b'M', addresses),
             ClusterMessage::MergeRequest(topology) => push_json(bytes, b'J', topology),
             ClusterMessage::MergeRejected(id) => push_json(bytes, b'N', id),
