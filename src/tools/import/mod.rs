@@ -39,7 +39,8 @@ pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
     let sources = source::discover(&options, &mut backups)?;
     let settings = load_settings(&options.parts, &backups)?;
     if options.parts.contains(&Part::Data) {
-        sources.iter().try_for_each(|source| source.check(&mut target, options.mode))?;
+        let mut libraries = source::Libraries::default();
+        sources.iter().try_for_each(|source| source.check(&mut target, options.mode, &mut libraries))?;
         let before = target.key_counts()?;
         if options.mode == ImportMode::Follow {
             follow(sources, &mut target, before)?;

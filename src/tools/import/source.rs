@@ -104,6 +104,33 @@ impl Progress {
     }
 }
 
+/// The code of the function libraries that the target has or is going to get.
+#[derive(Default)]
+pub(super) struct Libraries(BTreeSet<Vec<u8>>);
+
+impl Libraries {
+    fn add(&mut self, code: &[u8], target: &mut Target) -> ToolResult<()> {
+        fn name(code: &[u8]) -> Option<&[u8]> {
+            code.strip_prefix(b"#!")?
+                .split(u8::is_ascii_whitespace)
+                .find_map(|word| word.strip_prefix(b"name="))
+        }
+        if self.0.is_empty() {
+            for node in target.connections()? {
+                self.0.extend(node.call(&[b"FUNCTION", b"LIST", b"WITHCODE"])?.into_strings());
+            }
+        }
+        self.0.insert(code.to_vec());
+        match name(code).filter(|own| self.0.iter().any(|other| other != code && name(other) == Some(own))) {
+            Some(name) => Err(format!(
+                "The target or another shard has a different function library '{}'. Use --replace",
+                show(name)
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
 #[derive(Clone)]
 pub(super) enum RdbFile {
     Local(PathBuf),
@@ -120,16 +147,17 @@ impl RdbFile {
     }
 
     /// Reads the whole file, because its checksum is at the end. A restore must not stop halfway, so the keys
-    /// of a backup are also checked for conflicts.
-    fn check(&self, target: &mut Target, mode: ImportMode) -> ToolResult<()> {
-        let may_conflict =
-            matches!(self, RdbFile::OfBackup(_)) && mode == ImportMode::Copy && target.key_counts()?.keys > 0;
+    /// and libraries of a backup are also checked for conflicts.
+    fn check(&self, target: &mut Target, mode: ImportMode, libraries: &mut Libraries) -> ToolResult<()> {
+        let is_strict = matches!(self, RdbFile::OfBackup(_)) && mode == ImportMode::Copy;
+        let may_conflict = is_strict && target.key_counts()?.keys > 0;
         self.read(&mut |item| match item {
             Item::Key { db, entry } if may_conflict => {
                 target.select(db)?;
                 target.push(key_slot(entry.key()), &[b"EXISTS", entry.key()])
             }
             Item::Key { db, .. } => target.select(db),
+            Item::Library(code) if is_strict => libraries.add(code, target),
             Item::Search(catalog) => {
                 catalog.indexes.iter().try_for_each(|index| target.select(index.db as u64))
             }
@@ -217,11 +245,16 @@ pub(super) fn discover(options: &ImportOptions, backups: &mut Vec<Backup>) -> To
 
 impl Source {
     /// Checks for problems that would make the import fail, before anything is written.
-    pub(super) fn check(&self, target: &mut Target, mode: ImportMode) -> ToolResult<()> {
+    pub(super) fn check(
+        &self,
+        target: &mut Target,
+        mode: ImportMode,
+        libraries: &mut Libraries,
+    ) -> ToolResult<()> {
         let result = match self {
             Source::File(file) => {
                 report(&format!("Checking {self}"));
-                file.check(target, mode)
+                file.check(target, mode, libraries)
             }
             Source::Server(server) => {
                 let run_id = server.info.field("run_id");

@@ -165,6 +165,12 @@ fn three_shards_are_restored_into_one_server_and_into_four_shards() {
     };
     check(round_trip(&shell, port));
 
+    three.nodes[2].connect().call(&[b"FUNCTION", b"LOAD", b"REPLACE", &[LIBRARY, b" "].concat()]);
+    shell.run(&backup_line(port, "mixed"));
+    let empty = start(AIKV, &[]);
+    shell.fails(&format!("aikv --import mixed --to 127.0.0.1:{}", empty.port), "different function library");
+    assert_eq!(send(&empty, "DBSIZE"), Reply::Int(0));
+
     three.run_ok(2, &format!("CLUSTER SETSLOT 6000 IMPORTING {}", text(three.run(1, "CLUSTER MYID"))));
     three.run_ok(1, &format!("CLUSTER SETSLOT 6000 MIGRATING {}", text(three.run(2, "CLUSTER MYID"))));
     shell.fails(&backup_line(port, "moving"), "resharding");
