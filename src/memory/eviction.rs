@@ -34,6 +34,8 @@ fn scope_and_order(policy: MaxmemoryPolicy) -> Option<(EvictionScope, EvictionOr
         P::VolatileLru | P::VolatileLrm | P::VolatileLfu => {
             (EvictionScope::Volatile, EvictionOrder::Idleness)
         }
+        P::AllkeysHits => (EvictionScope::AllKeys, EvictionOrder::Hits),
+        P::VolatileHits => (EvictionScope::Volatile, EvictionOrder::Hits),
         P::AllkeysRandom => (EvictionScope::AllKeys, EvictionOrder::Random),
         P::VolatileRandom => (EvictionScope::Volatile, EvictionOrder::Random),
         P::VolatileTtl => (EvictionScope::Volatile, EvictionOrder::Ttl),

@@ -46,6 +46,8 @@ choices! {
         VolatileLrm = "volatile-lrm",
         /// Approximated LFU among keys with a TTL.
         VolatileLfu = "volatile-lfu",
+        /// The key with the fewest expected hits per byte among keys with a TTL.
+        VolatileHits = "volatile-hits",
         /// A random key with a TTL.
         VolatileRandom = "volatile-random",
         /// The key with the nearest expire time.
@@ -56,6 +58,8 @@ choices! {
         AllkeysLrm = "allkeys-lrm",
         /// Approximated LFU among all keys.
         AllkeysLfu = "allkeys-lfu",
+        /// The key with the fewest expected hits per byte among all keys.
+        AllkeysHits = "allkeys-hits",
         /// A random key.
         AllkeysRandom = "allkeys-random",
         /// No eviction: commands that need more memory are rejected.

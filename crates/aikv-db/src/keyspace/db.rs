@@ -138,6 +138,12 @@ impl Db {
         self.tables.table_mut(key.hash).0.get_mut(key.hash, key.bytes)
     }
 
+    /// Like [`Db::get_mut`], but without the write barrier. The caller may change how the value is stored,
+    /// but not what a client would read.
+    pub(super) fn get_unchanged(&mut self, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
+        self.tables.table_mut(key.hash).0.get_mut(key.hash, key.bytes)
+    }
+
     /// Lets a running snapshot capture the key before it changes.
     #[inline(always)]
     pub(super) fn before_change(&mut self, key: HashedKey<'_>, barrier: Barrier) {

@@ -4,8 +4,8 @@
 use super::change_log::{ChangeKind, event};
 use super::keys::{MAX_RANDOM_TRIES, is_hash_in_slots};
 use super::lru_lfu::AccessClock;
-use super::{Db, Keyspace, free_entry, removal_command};
-use crate::value::Entry;
+use super::{Db, HashedKey, Keyspace, free_entry, removal_command};
+use crate::value::{self, Entry};
 use aikv_collections::hash::hash_key;
 use aikv_sys::alloc::used_memory;
 use aikv_sys::util::hash_slot::SLOTS;
@@ -23,6 +23,10 @@ const STALE_FACTOR: usize = 4;
 const MAX_LAZY_FREE_BACKLOG: usize = 64 << 20;
 /// Volatile keys count as rare if there are more than this many entries per volatile key.
 const RARE_VOLATILE_RATIO: usize = 16;
+/// Limits the weight of a key's size, so that a large collection in constant use is not evicted first.
+const MAX_RANKED_BYTES: usize = 64 << 10;
+/// A value with more allocations than this is not measured, and counts as `MAX_RANKED_BYTES`.
+const MAX_MEASURED_EFFORT: usize = 512;
 
 /// The keys that a `maxmemory-policy` may evict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +42,8 @@ pub enum EvictionScope {
 pub enum EvictionOrder {
     /// Least recently or least frequently used first, depending on `AccessClock::policy`.
     Idleness,
+    /// Highest `(idle seconds + 1) * bytes / hits` first.
+    Hits,
     /// Nearest expire time first.
     Ttl,
     /// Without regard to use or expire time (`*-random`).
@@ -88,7 +94,7 @@ impl Keyspace {
         }
         let found = match order {
             EvictionOrder::Random => self.random_victim(scope),
-            EvictionOrder::Idleness | EvictionOrder::Ttl => self.best_victim(scope, order, samples),
+            _ => self.best_victim(scope, order, samples),
         };
         let (db, hash) = found?;
         let mut freed = FreedBytes::default();
@@ -137,7 +143,11 @@ impl Keyspace {
     fn sample_into_pool(&mut self, db: usize, scope: EvictionScope, order: EvictionOrder, samples: usize) {
         let (access, rng, pool) = (self.access, &mut self.rng, &mut self.pool.victims);
         let (database, invisible_slots) = (&self.dbs[db], &self.invisible_slots);
+        let mut clamped = Vec::new();
         let mut consider = |hash: u64, entry: &Entry| {
+            if let Some(clock) = access.clamped(entry.clock()) {
+                clamped.push((entry.key().to_vec(), clock));
+            }
             if is_evictable(invisible_slots, scope, hash, entry) {
                 insert_victim(pool, Victim { score: score(&access, order, entry), db, hash });
             }
@@ -146,6 +156,9 @@ impl Keyspace {
             database.sample(rng, samples, &mut |e| consider(hash_key(e.key()), e));
         } else {
             sample_volatile(database, rng, samples, &mut consider);
+        }
+        for (key, clock) in clamped {
+            self.dbs[db].get_unchanged(HashedKey::new(&key)).expect("the key was sampled").set_clock(clock);
         }
     }
 
@@ -247,7 +260,15 @@ fn score(access: &AccessClock, order: EvictionOrder, entry: &Entry) -> u64 {
     match order {
         EvictionOrder::Ttl => u64::MAX - entry.expiry().unwrap_or(i64::MAX).max(0) as u64,
         EvictionOrder::Idleness | EvictionOrder::Random => access.idleness(entry.clock()),
+        EvictionOrder::Hits => access.idleness(entry.clock()) * ranked_bytes(entry) as u64,
     }
+}
+
+fn ranked_bytes(entry: &Entry) -> usize {
+    if value::free_effort_exceeds(entry, MAX_MEASURED_EFFORT) {
+        return MAX_RANKED_BYTES;
+    }
+    value::memory_bytes(entry).min(MAX_RANKED_BYTES)
 }
 
 /// Inserts a candidate into the sorted pool. If the pool is full, the candidate must beat the worst one.

@@ -1,7 +1,7 @@
 //! The 24-bit LRU or LFU field of an entry. Under LRU, it holds the time of the last access, in seconds.
 //! Under LRM (least recently modified), it holds the time of the last modification. Under LFU, it holds a
 //! time in minutes and a logarithmic counter. The semantics, including `lfu-log-factor` and `lfu-decay-time`,
-//! are those of Redis.
+//! are those of Redis. Under the `*-hits` policies, it holds a count and the time of the last access.
 
 use aikv_config::{Config, MaxmemoryPolicy};
 use aikv_sys::util::rng::Rng;
@@ -10,6 +10,14 @@ use aikv_sys::util::rng::Rng;
 const LRU_CLOCK_MAX: u32 = (1 << 24) - 1;
 /// Initial LFU counter, so that a new key is not evicted first (`LFU_INIT_VAL` in Redis).
 const LFU_INIT: u32 = 5;
+/// The `*-hits` policies keep the low bits of the LRU clock, so idle times survive a switch from LRU.
+const HITS_CLOCK_BITS: u32 = 20;
+const HITS_CLOCK_MAX: u32 = (1 << HITS_CLOCK_BITS) - 1;
+const HITS_COUNT_MAX: u32 = LRU_CLOCK_MAX >> HITS_CLOCK_BITS;
+/// About 6 days. Longer idle times are reset to this one before their clock wraps around.
+const HITS_IDLE_SECONDS_MAX: u32 = HITS_CLOCK_MAX / 2;
+/// The fixed-point scale of the idle time per hit.
+const HITS_SCALE: u64 = 256;
 
 /// The meaning of an entry's LRU or LFU field. Derived from `maxmemory-policy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,6 +26,8 @@ pub enum AccessPolicy {
     Lru,
     /// Time of the last modification, in seconds.
     Lrm,
+    /// Time of the last access, and the number of different seconds in which the key was accessed.
+    Hits,
     /// Access frequency with decay.
     Lfu {
         /// `lfu-log-factor`. A higher value makes the counter grow more slowly.
@@ -35,6 +45,7 @@ impl AccessPolicy {
                 AccessPolicy::Lfu { log_factor: config.lfu_log_factor, decay_minutes: config.lfu_decay_time }
             }
             MaxmemoryPolicy::AllkeysLrm | MaxmemoryPolicy::VolatileLrm => AccessPolicy::Lrm,
+            MaxmemoryPolicy::AllkeysHits | MaxmemoryPolicy::VolatileHits => AccessPolicy::Hits,
             _ => AccessPolicy::Lru,
         }
     }
@@ -76,6 +87,7 @@ impl AccessClock {
     pub fn initial(&self) -> u32 {
         match self.policy {
             AccessPolicy::Lru | AccessPolicy::Lrm => self.lru(),
+            AccessPolicy::Hits => self.encode_hits(1, 0),
             AccessPolicy::Lfu { .. } => self.minutes() << 8 | LFU_INIT,
         }
     }
@@ -85,6 +97,7 @@ impl AccessClock {
     pub(crate) fn after_write(&self, old: u32, rng: &mut Rng) -> u32 {
         match self.policy {
             AccessPolicy::Lru | AccessPolicy::Lrm => self.lru(),
+            AccessPolicy::Hits => self.hits_after_access(old),
             AccessPolicy::Lfu { log_factor, .. } => self.lfu_after_access(old, log_factor, rng),
         }
     }
@@ -95,6 +108,7 @@ impl AccessClock {
         match self.policy {
             AccessPolicy::Lru => self.lru(),
             AccessPolicy::Lrm => old,
+            AccessPolicy::Hits => self.hits_after_access(old),
             AccessPolicy::Lfu { log_factor, .. } => self.lfu_after_access(old, log_factor, rng),
         }
     }
@@ -104,9 +118,29 @@ impl AccessClock {
         self.minutes() << 8 | increment(self.frequency(old), log_factor, rng)
     }
 
+    /// A burst of accesses within one second says little about the future, so it counts once.
+    #[inline]
+    fn hits_after_access(&self, old: u32) -> u32 {
+        let is_new_second = (old ^ self.seconds) & HITS_CLOCK_MAX != 0;
+        if is_new_second { self.encode_hits((hit_count(old) + 1).min(HITS_COUNT_MAX), 0) } else { old }
+    }
+
+    #[inline]
+    fn encode_hits(&self, count: u32, idle_seconds: u32) -> u32 {
+        let accessed = self.seconds.wrapping_sub(idle_seconds.min(HITS_IDLE_SECONDS_MAX));
+        count << HITS_CLOCK_BITS | accessed & HITS_CLOCK_MAX
+    }
+
+    /// Returns a replacement for a field value whose time will wrap around, or `None` if none is needed.
+    pub(super) fn clamped(&self, clock: u32) -> Option<u32> {
+        (self.policy == AccessPolicy::Hits && self.idle_seconds(clock) > HITS_IDLE_SECONDS_MAX)
+            .then(|| self.encode_hits(hit_count(clock), HITS_IDLE_SECONDS_MAX))
+    }
+
     /// Returns the idle time of an entry (OBJECT IDLETIME).
     pub fn idle_seconds(&self, clock: u32) -> u32 {
-        self.lru().wrapping_sub(clock) & LRU_CLOCK_MAX
+        let max = if self.policy == AccessPolicy::Hits { HITS_CLOCK_MAX } else { LRU_CLOCK_MAX };
+        self.lru().wrapping_sub(clock) & max
     }
 
     /// Returns the LFU counter of an entry after decay (OBJECT FREQ).
@@ -122,19 +156,32 @@ impl AccessClock {
     pub(crate) fn idleness(&self, clock: u32) -> u64 {
         match self.policy {
             AccessPolicy::Lru | AccessPolicy::Lrm => u64::from(self.idle_seconds(clock)),
+            AccessPolicy::Hits => {
+                let idle_seconds = self.idle_seconds(clock).min(HITS_IDLE_SECONDS_MAX);
+                u64::from(idle_seconds + 1) * HITS_SCALE / u64::from(hit_count(clock))
+            }
             AccessPolicy::Lfu { .. } => u64::from(255 - self.frequency(clock)),
         }
     }
 
     /// Returns the field value for an entry restored with an idle time.
     pub fn encode_idle_seconds(&self, seconds: u32) -> u32 {
-        self.lru().wrapping_sub(seconds) & LRU_CLOCK_MAX
+        match self.policy {
+            AccessPolicy::Hits => self.encode_hits(1, seconds),
+            _ => self.lru().wrapping_sub(seconds) & LRU_CLOCK_MAX,
+        }
     }
 
     /// Returns the field value for an entry restored with an LFU counter.
     pub fn encode_frequency(&self, counter: u8) -> u32 {
         self.minutes() << 8 | u32::from(counter)
     }
+}
+
+/// A field that another policy wrote can have a count of 0.
+#[inline]
+fn hit_count(clock: u32) -> u32 {
+    (clock >> HITS_CLOCK_BITS).max(1)
 }
 
 /// Increments the counter with a probability that decreases as it grows (`LFULogIncr` in Redis).

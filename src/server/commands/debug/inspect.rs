@@ -8,6 +8,7 @@ use aikv_collections::quicklist::QuicklistNode;
 use aikv_config::Config;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::{Outcome, args};
+use aikv_db::keyspace::lru_lfu::AccessPolicy;
 use aikv_db::keyspace::{HashedKey, Keyspace, TtlUpdate};
 use aikv_db::resp::{Proto, Reply};
 use aikv_db::value::digest::{self, Digest, DigestBuilder};
@@ -32,7 +33,7 @@ pub(crate) fn object(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let entry = find(ctx, 2).ok_or(error::NO_SUCH_KEY)?;
     let access = &ctx.server.keyspace.access;
     // An LFU counter holds no access time, so report an idle time of 0.
-    let idle = if access.policy == aikv_db::keyspace::lru_lfu::AccessPolicy::Lru {
+    let idle = if matches!(access.policy, AccessPolicy::Lru | AccessPolicy::Hits) {
         access.idle_seconds(entry.clock())
     } else {
         0

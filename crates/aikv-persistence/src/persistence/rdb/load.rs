@@ -388,7 +388,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
         }
         let access = &self.keyspace.access;
         let clock = match (access.policy, age) {
-            (AccessPolicy::Lru, AccessInfo { idle_seconds: Some(seconds), .. }) => {
+            (AccessPolicy::Lru | AccessPolicy::Hits, AccessInfo { idle_seconds: Some(seconds), .. }) => {
                 access.encode_idle_seconds(seconds.try_into().unwrap_or(u32::MAX))
             }
             (AccessPolicy::Lfu { .. }, AccessInfo { frequency: Some(frequency), .. }) => {

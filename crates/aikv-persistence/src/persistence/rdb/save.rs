@@ -122,6 +122,8 @@ pub(crate) fn rdb_options(ctx: &PersistCtx<'_>, purpose: RdbPurpose) -> RdbWrite
     let access_info = match policy {
         MaxmemoryPolicy::AllkeysLru
         | MaxmemoryPolicy::VolatileLru
+        | MaxmemoryPolicy::AllkeysHits
+        | MaxmemoryPolicy::VolatileHits
         | MaxmemoryPolicy::AllkeysLrm
         | MaxmemoryPolicy::VolatileLrm => AccessInfoKind::Idle,
         MaxmemoryPolicy::AllkeysLfu | MaxmemoryPolicy::VolatileLfu => AccessInfoKind::Frequency,
