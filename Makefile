@@ -6,7 +6,7 @@
 # make test-compat [REDIS_SRC=DIR]
 #                 Run the tests that compare AiKv with Redis and Valkey (see scripts/install-references), and
 #                 the Tcl suite of the Redis source tree DIR.
-# make test-full  Like `make test`, with more seeds, and repeated with I/O threads and with fork snapshots.
+# make test-full  Like `make test`, with more seeds, and repeated with I/O threads, fork snapshots and cold values.
 # make check-packaging
 #                 Check the compose files, the Helm chart, the Grafana dashboard and the alert rules. Needs
 #                 python3, and uses docker-compose, helm and promtool if they are installed.

@@ -15,6 +15,8 @@ pub(crate) enum Rejection {
     Postpone,
     /// Like `Postpone`, but the request is retried when the snapshot's writer has made progress.
     WaitForSnapshot,
+    /// Like `Postpone`, but the request is retried when enough values have become cold.
+    WaitForMemory,
 }
 
 /// Returns the queued commands if `command` is an EXEC inside a transaction.

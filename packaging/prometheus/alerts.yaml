@@ -30,6 +30,10 @@ groups:
         expr: |
           redis_memory_used_bytes / (redis_memory_max_bytes > 0) > 0.9
           unless on (job, instance) increase(redis_evicted_keys_total[1h]) > 0
+          # With cold values, memory stays at 90% as long as there is room.
+          unless on (job, instance)
+            (redis_memory_used_bytes - redis_mem_not_counted_for_eviction_bytes < 0.95 * redis_memory_max_bytes
+              and redis_cold_keys > 0)
           and on (job, instance) aikv_ready
         for: 5m
         labels: {severity: warning}

@@ -452,7 +452,7 @@ impl Router<'_> {
         let is_missing = |key: &&&[u8]| !exists(key) && !is_declared(key);
         let has_missing_peer = |key: &&[u8]| {
             let entry = self.keyspace.peek(0, HashedKey::new(key));
-            let series = entry.as_deref().and_then(timeseries::view);
+            let series = entry.as_ref().and_then(|entry| timeseries::view(entry.hot()?));
             series.is_some_and(|series| series.linked_keys().any(|peer| is_missing(&&peer)))
         };
         // RESTORE-ASKING is exempt from the check for linked keys. MIGRATE moves keys with this command, so

@@ -5,9 +5,11 @@
 use aikv_config::Config;
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::value::Entry;
+use aikv_db::value::cold::{StoredEntry, StoredRef};
 use aikv_db::value::{self, ValueType};
 use aikv_sys::clock::Clock;
 use aikv_sys::util::sort::ColdSort;
+use std::ops::Deref;
 
 /// Number of keys tracked.
 const MAX_TRACKED: usize = 20;
@@ -35,7 +37,8 @@ pub(crate) struct BigKey {
     pub kind: ValueType,
     /// Memory usage in bytes.
     pub bytes: usize,
-    /// Number of elements, or the length of a string in bytes. `None` if the type has no length.
+    /// Number of elements, or the length of a string in bytes. `None` if the type has no length, or if the
+    /// value is cold.
     pub len: Option<usize>,
 }
 
@@ -68,7 +71,7 @@ impl BigKeys {
         loop {
             let db = self.db;
             self.cursor = keyspace.scan(db, self.cursor, KEYS_PER_STEP, &mut |entry| {
-                self.check_entry(db, entry, value::memory_bytes(entry));
+                self.check_entry(db, &entry, entry.memory_bytes());
             });
             if self.cursor == 0 {
                 self.db += 1;
@@ -94,10 +97,10 @@ impl BigKeys {
         }
     }
 
-    fn check_entry(&mut self, db: usize, entry: &Entry, bytes: usize) {
+    fn check_entry(&mut self, db: usize, entry: &StoredEntry<impl Deref<Target = Entry>>, bytes: usize) {
         let threshold = self.largest.get(MAX_TRACKED - 1).map_or(MIN_BYTES, |smallest| smallest.bytes);
         if bytes > threshold && entry.key().len() <= MAX_KEY_LEN {
-            let (kind, len) = (value::entry_type(entry), value::reported_len(entry));
+            let (kind, len) = (entry.value_type(), entry.hot().and_then(value::reported_len));
             self.track(BigKey { db, key: entry.key().into(), kind, bytes, len });
         }
     }
@@ -127,7 +130,8 @@ impl BigKeys {
 /// Returns the memory usage of an entry. Measuring a list takes time proportional to its number of nodes. For
 /// a large tracked value, the result is therefore an estimate: the last known size, scaled by the change in
 /// length. The scan measures the value again when it next reaches the key.
-fn estimate_bytes<'a>(entry: &Entry, known: impl FnOnce() -> Option<&'a BigKey>) -> usize {
+fn estimate_bytes<'a>(stored: &StoredRef<'_>, known: impl FnOnce() -> Option<&'a BigKey>) -> usize {
+    let Some(entry) = stored.hot() else { return stored.memory_bytes() };
     let Some(big) = value::free_effort_exceeds(entry, MAX_REMEASURED_ELEMENTS).then(known).flatten() else {
         return value::memory_bytes(entry);
     };
@@ -141,8 +145,11 @@ fn estimate_bytes<'a>(entry: &Entry, known: impl FnOnce() -> Option<&'a BigKey>)
 fn remeasure(largest: &[BigKey], keyspace: &Keyspace) -> Vec<BigKey> {
     let measure = |big: &BigKey| {
         let entry = keyspace.peek(big.db, HashedKey::new(&big.key))?;
-        let (kind, bytes, len) =
-            (value::entry_type(&entry), estimate_bytes(&entry, || Some(big)), value::reported_len(&entry));
+        let (kind, bytes, len) = (
+            entry.value_type(),
+            estimate_bytes(&entry, || Some(big)),
+            entry.hot().and_then(value::reported_len),
+        );
         (bytes > MIN_BYTES).then(|| BigKey { kind, bytes, len, ..big.clone() })
     };
     largest.iter().filter_map(measure).collect()

@@ -191,8 +191,20 @@ pub struct DefragConditions {
     pub is_loading_aof: bool,
 }
 
+/// Values that become cold leave holes between the hot ones. Without defragmentation, RSS would grow.
+pub(crate) fn is_enabled(config: &Config) -> bool {
+    config.activedefrag || config.has_cold_values()
+}
+
 impl DefragSettings {
+    /// Used for cold values, unless `activedefrag` selects the `active-defrag-*` options.
+    const FOR_COLD_VALUES: DefragSettings =
+        DefragSettings { ignore_bytes: 2 << 20, threshold: (8, 30), cycle: (2, 25) };
+
     fn from_config(config: &Config) -> DefragSettings {
+        if !config.activedefrag {
+            return DefragSettings::FOR_COLD_VALUES;
+        }
         DefragSettings {
             ignore_bytes: config.active_defrag_ignore_bytes,
             threshold: (config.active_defrag_threshold_lower, config.active_defrag_threshold_upper),
@@ -205,7 +217,7 @@ impl DefragState {
     /// Runs a time slice if one is due and returns its duration in ms.
     pub fn run(&mut self, ctx: &mut DefragCtx<'_>, conditions: DefragConditions) -> Option<u64> {
         let now_ns = ctx.clock.mono_ns();
-        if !ctx.config.activedefrag {
+        if !is_enabled(ctx.config) {
             self.set_cpu_percent(0, now_ns);
             self.pass = None;
             self.last_check_ns = 0;

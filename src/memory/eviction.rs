@@ -93,7 +93,7 @@ impl EvictionState {
     /// commands, so it can be stale on an idle server. This function also checks the current memory usage.
     pub(crate) fn is_out_of_memory(&self, keyspace: &Keyspace, config: &Config) -> bool {
         let cannot_evict = self.out_of_memory || scope_and_order(config.maxmemory_policy).is_none();
-        cannot_evict && self.excess_bytes(keyspace, config) > 0
+        cannot_evict && self.excess_bytes(keyspace, config) > 0 && !keyspace.can_make_room()
     }
 
     /// Schedules eviction for the end of this event loop iteration, for example after `maxmemory` changed.
@@ -199,7 +199,7 @@ impl EvictionState {
     }
 
     #[inline]
-    fn mark_within_limit(&mut self, clock: &Clock) {
+    pub(crate) fn mark_within_limit(&mut self, clock: &Clock) {
         self.evicting = false;
         self.lowest_bytes = None;
         if let Some(since_ns) = self.exceeded_since_ns.take() {

@@ -63,6 +63,15 @@ row! {
     used_memory_bytes: u64,
     /// Resident set size (RSS).
     rss_bytes: u64,
+    cold_keys: u64,
+    cold_saved_bytes: u64,
+    cold_memory_bytes: u64,
+    tier_disk_bytes: u64,
+    /// Cold values made hot per second.
+    thaws: u64,
+    /// Values read from the disk tier per second.
+    tier_reads: u64,
+    tier_blocking_reads: u64,
     /// Includes the relayed clients, as do `input_bytes` and `output_bytes`.
     clients: u64,
     relayed_clients: u64,
@@ -109,6 +118,9 @@ struct Totals {
     expired_keys: u64,
     input_bytes: u64,
     output_bytes: u64,
+    thaws: u64,
+    tier_reads: u64,
+    tier_blocking_reads: u64,
     cpu_us: u64,
     command_durations: Durations,
     fsync_durations: Durations,
@@ -171,6 +183,9 @@ impl MetricsHistory {
             row.expired_keys = rate(totals.expired_keys, before.expired_keys);
             row.input_bytes = rate(totals.input_bytes, before.input_bytes);
             row.output_bytes = rate(totals.output_bytes, before.output_bytes);
+            row.thaws = rate(totals.thaws, before.thaws);
+            row.tier_reads = rate(totals.tier_reads, before.tier_reads);
+            row.tier_blocking_reads = rate(totals.tier_blocking_reads, before.tier_blocking_reads);
             row.cpu_percent = rate(totals.cpu_us, before.cpu_us) as f64 / 1e4;
             let recent = totals.command_durations.counts.since(&before.command_durations.counts);
             let us = |percent| recent.percentile(percent) as f64 / 1000.0;
@@ -234,6 +249,13 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
         match name {
             "used_memory" => row.used_memory_bytes = number(),
             "used_memory_rss" => row.rss_bytes = number(),
+            "cold_keys" => row.cold_keys = number(),
+            "cold_saved_bytes" => row.cold_saved_bytes = number(),
+            "cold_memory_bytes" => row.cold_memory_bytes = number(),
+            "tier_disk_bytes" => row.tier_disk_bytes = number(),
+            "cold_thaws" => totals.thaws = number(),
+            "tier_reads" => totals.tier_reads = number(),
+            "tier_blocking_reads" => totals.tier_blocking_reads = number(),
             "connected_clients" => row.clients = number(),
             "relay_connections" => row.relayed_clients = number(),
             "blocked_clients" => row.blocked_clients = number(),

@@ -34,7 +34,8 @@ fn batch_read_socket<'a>(connection: &'a Connection, client: &Client) -> Option<
 /// Returns true if a blocked client that has sent EOF must still be served.
 fn must_stay_open(connection: &Connection, client: &Client) -> bool {
     client.blocked.as_deref().is_some_and(|reason| {
-        matches!(reason, BlockReason::Snapshot) || (reason.survives_half_close() && !connection.has_failed())
+        matches!(reason, BlockReason::Snapshot | BlockReason::ColdValues)
+            || (reason.survives_half_close() && !connection.has_failed())
     })
 }
 

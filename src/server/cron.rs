@@ -16,7 +16,7 @@ type CronJob = (u64, fn(&mut Server));
 
 /// Each job runs once its period has elapsed since its last run.
 const JOBS: &[CronJob] = &[
-    (100, |server| server.stats.sample_rates(server.time.now)),
+    (100, |server| server.stats.sample_rates(server.time.now, server.keyspace.cold_stats())),
     (100, |server| server.stats.memory.sample()),
     (100, Server::clients_cron),
     (100, Server::warn_if_exposed),
@@ -38,6 +38,7 @@ const JOBS: &[CronJob] = &[
     (1000, Server::service_cron),
     (200, |server| server.memory.big_keys.schedule(&server.config, server.time.now.mono_ms())),
     (100, Server::compact_tables),
+    (100, |server| server.keyspace.cold_cron(server.time.now.mono())),
     (100, Server::search_cron),
     (1000, |server| server.time.clock.recalibrate()),
     (1000, |server| server.env.maybe_reload_certificates(&server.config, server.time.now)),

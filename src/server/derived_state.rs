@@ -133,7 +133,8 @@ impl Server {
         let mut mask = Subscribers::empty();
         let mut observe =
             |on: bool, flags: Subscribers| mask |= if on { flags } else { Subscribers::empty() };
-        observe(!self.blocked.has_no_watchers(), Subscribers::WATCH);
+        // The test mode for cold values needs the same changes as WATCH.
+        observe(!self.blocked.has_no_watchers() || self.config.debug_cold_values, Subscribers::WATCH);
         observe(!self.blocked.has_no_blocked_keys(), Subscribers::BLOCKED_CLIENTS);
         // A replica forwards the primary's stream unchanged and does not propagate local writes.
         let propagates = !self.lifecycle.is_loading() && !self.lifecycle.is_replica();

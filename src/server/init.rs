@@ -52,6 +52,7 @@ impl Server {
             budget,
             blocked: BlockedClients::default(),
             tasks: Default::default(),
+            cold: Default::default(),
             lifecycle: Lifecycle::default(),
             acl,
             pubsub: Pubsub::default(),

@@ -6,14 +6,35 @@ use crate::memory::defrag::{DefragConditions, DefragCtx, DefragState};
 use aikv_db::budget::TemporaryMemory;
 use std::sync::atomic::Ordering;
 
+/// Whether commands can get more memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum MemoryStatus {
+    Available,
+    /// Memory may be over the limit, but values can still become cold.
+    Freezing,
+    /// Memory is over the limit, and nothing more can be evicted.
+    Exhausted,
+}
+
 impl Server {
-    /// Evicts keys while used memory exceeds `maxmemory`, like `performEvictions` in Redis. Returns false if
-    /// memory is still over the limit and nothing more can be evicted.
-    pub(super) fn perform_evictions(&mut self) -> bool {
-        self.memory.eviction.uncounted_bytes = self.uncounted_bytes()
-            + self.cluster.node().map_or(0, |node| node.slot_migrations.import_headroom_bytes());
+    /// Evicts keys while used memory exceeds `maxmemory`, like `performEvictions` in Redis.
+    #[inline]
+    pub(super) fn perform_evictions(&mut self) -> MemoryStatus {
+        if aikv_sys::alloc::used_memory() as u64 <= self.config.maxmemory {
+            self.memory.eviction.mark_within_limit(&self.time.clock);
+            return MemoryStatus::Available;
+        }
+        self.evict_excess()
+    }
+
+    #[inline(never)]
+    fn evict_excess(&mut self) -> MemoryStatus {
+        self.refresh_uncounted_bytes();
+        if self.keyspace.can_make_room() && !self.is_loading() {
+            return MemoryStatus::Freezing;
+        }
         if !self.memory.eviction.start_round(&self.keyspace, &self.config, &self.time.clock) {
-            return true;
+            return MemoryStatus::Available;
         }
         let evicted = self.keyspace.stats.evicted;
         self.enter_unit();
@@ -31,14 +52,28 @@ impl Server {
         }
         let ms = self.memory.eviction.finish_round(&self.keyspace, &self.config, &self.time.clock);
         self.record_latency("eviction-cycle", ms);
-        enough
+        if enough { MemoryStatus::Available } else { MemoryStatus::Exhausted }
+    }
+
+    /// Passes [`Server::uncounted_bytes`] to eviction and to the keyspace.
+    pub(super) fn refresh_uncounted_bytes(&mut self) {
+        let buffer_bytes = self.buffer_bytes();
+        self.keyspace.set_uncounted_bytes(buffer_bytes);
+        self.memory.eviction.uncounted_bytes = buffer_bytes
+            + self.keyspace.cold_allowance_bytes()
+            + self.cluster.node().map_or(0, |node| node.slot_migrations.import_headroom_bytes());
     }
 
     /// Returns the memory that does not count toward `maxmemory`: replica output, the replication buffer
     /// beyond the backlog, unwritten AOF data and the Raft logs. If these buffers counted, they could trigger
     /// evictions. Each eviction is propagated as a deletion, so the buffers would grow further.
-    /// The temporary memory of tasks and cursors does not count either, so that a read evicts nothing.
+    /// The temporary memory of tasks, cursors and cold values does not count either, so that a read evicts
+    /// nothing.
     pub(crate) fn uncounted_bytes(&self) -> usize {
+        self.buffer_bytes() + self.keyspace.cold_allowance_bytes()
+    }
+
+    fn buffer_bytes(&self) -> usize {
         let clients = self.replication.replicas.iter().filter_map(|(_, r)| self.clients.get(r.client_index));
         let output: usize = clients.map(|client| client.reply.memory_bytes()).sum();
         let raft_logs =

@@ -106,6 +106,7 @@ pub struct Server {
     pub blocked: BlockedClients,
     /// The clients whose commands run in time slices.
     tasks: exec::tasks::TaskQueue,
+    cold: exec::cold::ColdQueue,
     /// Loading, pause, replica and shutdown state.
     pub lifecycle: Lifecycle,
     /// The ACL users.

@@ -92,7 +92,7 @@ const JOBS: &[Job] = &[
         match s.memory.defrag.next_slice_in_ms(s.time.now.mono_ns, s.config.hz) {
             _ if s.config.debug.pause_cron || s.lifecycle.is_exiting() => Due::Never,
             Some(ms) => Due::WithinMs(ms),
-            None if s.config.activedefrag => Due::POLLED,
+            None if crate::memory::defrag::is_enabled(&s.config) => Due::POLLED,
             None => Due::Never,
         }
     }),
@@ -118,9 +118,12 @@ const JOBS: &[Job] = &[
     Job::new(Run::Sliced(Server::run_index_slice), |s| {
         Due::now_if(s.search.has_background_work() && !s.is_loading(), Due::Never)
     }),
+    Job::new(Run::Sliced(Server::advance_cold_values), |s| {
+        if s.keyspace.uses_cold_values() { s.cold_values_due() } else { Due::Never }
+    }),
     // Limited by `maxmemory-eviction-tenacity`.
     Job::new(Run::Whole(|s| _ = s.perform_evictions()), |s| {
-        Due::now_if(s.memory.eviction.is_evicting(), Due::Never)
+        Due::now_if(s.memory.eviction.is_evicting() && !s.keyspace.can_make_room(), Due::Never)
     }),
     // Limited by a number of keys.
     Job::new(Run::Whole(|s| s.cron.scheduler.has_expired_keys = s.active_expire_cycle()), |s| {

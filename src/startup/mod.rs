@@ -6,6 +6,7 @@ use crate::net::Reactor;
 use crate::server::Server;
 use crate::server::commands::config::reserved_files;
 use crate::server::crash_report::apply_crash_log;
+use crate::server::exec::cold::check_tier_dir;
 use aikv_config::{CommandLine, Config, ConfigError, ConfigWarning, Supervised};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
@@ -81,6 +82,7 @@ fn run_server(mut config: Config, config_file: Option<PathBuf>) -> Result<u8, St
     tune_process(&config);
     remove_interrupted_rewrites(&config);
     let locks = data_dir::lock_for_server(&mut config)?;
+    check_tier_dir(&config)?;
     let signals = Signals::install().map_err(|e| format!("signals: {e}"))?;
     let background = Background::start().map_err(|e| format!("background threads: {e}"))?;
     let pidfile = config.pidfile.clone();

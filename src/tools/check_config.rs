@@ -4,6 +4,7 @@
 
 use super::ToolResult;
 use crate::server::Server;
+use crate::server::exec::cold::check_tier_dir;
 use crate::startup::{error_with_hint, print};
 use aikv_config::{Config, LOCK_FILE};
 use aikv_sys::background::Background;
@@ -37,6 +38,9 @@ pub(crate) fn check(mut config: Config) -> ToolResult<()> {
     let rdb_file = dir.join(&config.dbfilename);
     if rdb_file.exists() {
         problems.push(check_path("RDB file", &rdb_file, check_access(&rdb_file, Access::Read)));
+    }
+    if config.tier_max_size > 0 && !config.tier_dir.is_empty() {
+        problems.push(check_tier_dir(&Config { dir: dir.clone(), ..config.clone() }).err());
     }
     problems.push(check_server_files(&dir, &config));
     // Creating a server validates the ACL users and the renamed commands, and touches no data.

@@ -7,6 +7,7 @@ use super::ToolResult;
 use super::backup_source::{self, Dataset};
 use crate::environment::NetOp;
 use crate::server::Server;
+use crate::server::exec::cold::check_tier_dir;
 use crate::startup::{data_dir, print};
 use aikv_cluster::node_file;
 use aikv_config::{CommandLine, Config, Engine};
@@ -114,6 +115,11 @@ fn load_and_save(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Verif
         rdb_version: config.rdb_version,
         rdbcompression: config.rdbcompression,
         lua_memory_limit: config.lua_memory_limit,
+        // The data may not fit in memory otherwise. Nothing is evicted, because the policy is the default.
+        maxmemory: if config.has_cold_values() { config.maxmemory } else { 0 },
+        value_compression: config.value_compression,
+        tier_max_size: config.tier_max_size,
+        tier_dir: config.tier_path().to_string_lossy().into_owned(),
         ..Config::default()
     };
     let (aof_dir, rdb) = (aof_dir_in(dir.to_owned(), &config), dir.join(&config.dbfilename));
@@ -128,6 +134,7 @@ fn load_and_save(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Verif
              --aof-load-truncated yes"
         ));
     }
+    check_tier_dir(&config)?;
     let mut server = Server::new(config, Clock::real(), process::os_random_u64(), Background::inline())?;
     server.start_with_data(|| {});
     loop {

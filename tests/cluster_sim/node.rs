@@ -103,6 +103,8 @@ impl SimServer {
         // With `thread`, the scan of a Raft snapshot spans many iterations, so that faults and writes hit it.
         let method = std::env::var("AIKV_SNAPSHOT_METHOD").unwrap_or_else(|_| "thread".to_owned());
         config.set(&[(&b"snapshot-method"[..], method.as_bytes())]).expect("a snapshot method");
+        config.debug_cold_values = std::env::var("AIKV_DEBUG_COLD_VALUES").is_ok_and(|value| value == "yes");
+        config.tier_dir = std::env::temp_dir().display().to_string();
         config.port = PORT;
         config.cluster_stuck_timeout = STUCK_TIMEOUT_MS;
         config.cluster_mode = mode;

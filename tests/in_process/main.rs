@@ -6,6 +6,7 @@
 
 mod acl;
 mod acl_paths;
+mod cold_values;
 mod conformance;
 mod docs;
 mod search;

@@ -49,8 +49,18 @@ const MAX_ITERATIONS: usize = 10_000;
 
 #[test]
 fn transcripts() {
+    run_all(&Config::default());
+}
+
+#[test]
+fn transcripts_with_cold_values() {
+    let tier_dir = std::env::temp_dir().display().to_string();
+    run_all(&Config { debug_cold_values: true, tier_dir, ..Config::default() });
+}
+
+fn run_all(config: &Config) {
     let only = std::env::var("AIKV_CASES").unwrap_or_default();
-    let update = std::env::var_os("AIKV_UPDATE_CASES").is_some();
+    let update = std::env::var_os("AIKV_UPDATE_CASES").is_some() && !config.debug_cold_values;
     let mut failures = Vec::new();
     for path in files() {
         let name = path.file_name().expect("a file has a name").to_string_lossy().into_owned();
@@ -58,7 +68,7 @@ fn transcripts() {
             continue;
         }
         let text = std::fs::read_to_string(&path).expect("a transcript is UTF-8");
-        match catch_unwind(AssertUnwindSafe(|| run(&name, &text))) {
+        match catch_unwind(AssertUnwindSafe(|| run(&name, &text, config))) {
             Ok(TranscriptResult { failed, updated }) if update && failed.iter().all(|f| f.can_update) => {
                 if updated != text {
                     std::fs::write(&path, updated).expect("a transcript can be written");
@@ -185,9 +195,9 @@ struct TranscriptResult {
     updated: String,
 }
 
-fn run(name: &str, text: &str) -> TranscriptResult {
+fn run(name: &str, text: &str, config: &Config) -> TranscriptResult {
     let (mut updated, steps) = parse_transcript(name, text);
-    let mut test = Fixture::new();
+    let mut test = Fixture::new(config);
     let checks_propagation = steps.iter().any(|step| step.expected.contains_key(&PROPAGATION));
     let sink = checks_propagation.then(|| test.server.add_sink(SinkKind::Replica));
     let mut failed = Vec::new();
@@ -265,8 +275,8 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new() -> Fixture {
-        let server = TestServer::new(Config::default());
+    fn new(config: &Config) -> Fixture {
+        let server = TestServer::new(config.clone());
         Fixture { server, client_indexes: BTreeMap::new(), closed: Vec::new() }
     }
 
@@ -469,7 +479,7 @@ fn replies_are_rendered_and_compared() {
 
 #[test]
 fn pipeline_longer_than_one_batch_runs_completely() {
-    let mut test = Fixture::new();
+    let mut test = Fixture::new(&Config::default());
     let big = encode_request(&[b"ECHO".to_vec(), vec![b'x'; 40_000]]);
     let bytes = [b"PING\r\n".repeat(200), big.clone(), big, b"PING\r\n".repeat(130)].concat();
     test.act(&Action::Send(1, bytes));

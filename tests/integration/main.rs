@@ -9,6 +9,7 @@ mod backup;
 mod batched_io;
 mod budget;
 mod cluster;
+mod cold_values;
 mod config;
 mod crash;
 mod crash_report;

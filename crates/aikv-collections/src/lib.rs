@@ -40,7 +40,7 @@ pub const fn size_class(bytes: usize) -> usize {
 /// Compares two keys for equality. Keys of 8 to 32 bytes are compared as two possibly overlapping words,
 /// which avoids a call to `memcmp`.
 #[inline(always)]
-pub(crate) fn keys_equal(a: &[u8], b: &[u8]) -> bool {
+pub fn keys_equal(a: &[u8], b: &[u8]) -> bool {
     if a.len() != b.len() {
         return false;
     }

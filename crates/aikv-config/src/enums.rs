@@ -66,6 +66,16 @@ choices! {
         Noeviction = "noeviction",
     }
 
+    /// How idle values are compressed in memory (`value-compression`).
+    ValueCompression {
+        /// No further values are compressed.
+        No = "no",
+        /// With a dictionary that is trained on the values of all keys.
+        Yes = "yes",
+        /// Each value by itself, so that its size reveals nothing about other values.
+        Isolated = "isolated",
+    }
+
     /// How a background save gets a consistent view of the dataset (`snapshot-method`).
     SnapshotMethod {
         /// A thread writes the keys while the server keeps modifying them. Needs little extra memory.

@@ -157,6 +157,28 @@ impl Config {
         Ok(())
     }
 
+    fn check_tier(&self) -> Result<(), data_files::Conflict> {
+        const MIN_TIER_BYTES: u64 = 16 << 20;
+        let reason = match self.tier_max_size {
+            1..MIN_TIER_BYTES => "the disk tier needs at least 16mb. Raise tier-max-size, or set it to 0",
+            1.. if self.maxmemory == 0 => {
+                "the disk tier requires a memory limit. Set maxmemory, or set tier-max-size to 0"
+            }
+            _ => return Ok(()),
+        };
+        Err(data_files::Conflict { option: "tier-max-size", reason: reason.to_owned() })
+    }
+
+    /// Returns the directory of the disk tier.
+    pub fn tier_path(&self) -> std::path::PathBuf {
+        self.dir.join(&self.tier_dir)
+    }
+
+    /// Returns true if values are compressed or moved to disk.
+    pub fn has_cold_values(&self) -> bool {
+        self.value_compression != ValueCompression::No || self.tier_max_size > 0
+    }
+
     /// Returns the Redis version reported to clients in INFO and HELLO.
     pub fn announced_version(&self) -> &str {
         match &*self.announce_redis_version {
@@ -248,9 +270,11 @@ impl Config {
             }
         }
         next.expand_dir();
-        next.check_distinct_files().map_err(|conflict| SetError::Failed {
-            option: pairs.first().map_or_else(|| conflict.option.to_owned(), |(name, _)| lossy(name)),
-            reason: conflict.reason,
+        next.check_distinct_files().and_then(|()| next.check_tier()).map_err(|conflict| {
+            SetError::Failed {
+                option: pairs.first().map_or_else(|| conflict.option.to_owned(), |(name, _)| lossy(name)),
+                reason: conflict.reason,
+            }
         })?;
         *self = next;
         Ok(pending)

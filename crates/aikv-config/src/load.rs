@@ -205,6 +205,7 @@ impl Loader {
             );
         }
         config.check_service_ports()?;
+        config.check_tier()?;
         if config.cluster_enabled && config.replicaof.is_some() {
             return reject("replicaof", "replicaof directive not allowed in cluster mode");
         }

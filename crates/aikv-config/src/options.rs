@@ -364,6 +364,22 @@ options_with_ignored! {
         /// How long eviction may delay commands.
         /// 0 minimizes latency, and 100 evicts until memory usage is below `maxmemory`.
         "maxmemory-eviction-tenacity" maxmemory_eviction_tenacity: u32 = 10, int(0, 100), MODIFIABLE;
+        /// Compress idle values in memory.
+        /// `yes` uses a dictionary that all keys share. `isolated` saves less, but suits users who distrust
+        /// each other. Both enable active defragmentation.
+        "value-compression" value_compression: ValueCompression = ValueCompression::No, OneOf, MODIFIABLE;
+        /// Minimum idle time before a value is compressed.
+        /// It can take twice as long. Above 90% of `maxmemory`, values are compressed earlier.
+        "cold-after-seconds" cold_after_seconds: u32 = 60, int(0, INT_MAX), MODIFIABLE;
+        /// Disk space for values that do not fit in `maxmemory`. 0 disables the disk tier.
+        /// Requires `maxmemory` and at least 16mb. Enables active defragmentation.
+        "tier-max-size" tier_max_size: u64 = 0, Memory { min: 0, max: 32 << 40 }, MODIFIABLE,
+            apply: ApplyHook::Tier;
+        /// Existing directory for the disk tier, absolute or relative to `dir`. Empty selects `dir`.
+        /// The tier is rebuilt at each start, so this may be an ephemeral disk.
+        "tier-dir" tier_dir: String = String::new(), TEXT, IMMUTABLE, scope: Scope::Node;
+        /// For tests: compress each value or move it to disk after every command.
+        "debug-cold-values" debug_cold_values: bool = false, YesNo, IMMUTABLE | HIDDEN, scope: Scope::Node;
         /// Logarithmic factor of the LFU counter. Higher values make it saturate more slowly.
         "lfu-log-factor" lfu_log_factor: u32 = 10, int(0, INT_MAX), MODIFIABLE;
         /// Idle time in minutes after which a key's LFU counter is decremented. 0 disables decay.

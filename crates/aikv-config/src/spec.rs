@@ -92,6 +92,8 @@ pub enum ApplyHook {
     Maxmemory,
     /// `notify-keyspace-events` has changed.
     Notify,
+    /// Checks that the directory of the disk tier is usable.
+    Tier,
     /// Updates the OOM score of the process.
     OomScoreAdj,
     /// Listens on the new port.

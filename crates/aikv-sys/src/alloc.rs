@@ -441,7 +441,7 @@ pub fn purge() -> bool {
 }
 
 /// Flushes the calling thread's cache to the arena. Returns true on success.
-pub(crate) fn flush_thread_cache() -> bool {
+pub fn flush_thread_cache() -> bool {
     trigger_ctl(c"thread.tcache.flush")
 }
 
@@ -461,6 +461,16 @@ pub fn set_background_thread(on: bool) -> bool {
         write_ctl(c"background_thread", on)
     };
     std::thread::Builder::new().spawn(set).is_ok_and(|thread| thread.join().unwrap_or(false))
+}
+
+/// Makes the C library return large blocks to the OS when they are freed. By default, glibc keeps megabytes
+/// for each thread that has used such blocks.
+pub fn release_large_libc_blocks() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the call takes no pointers. Setting the threshold, even to its default, stops its growth.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 128 << 10);
+    }
 }
 
 /// Returns the `mem_allocator` field of INFO, such as `jemalloc-5.3.1`.

@@ -7,6 +7,10 @@
 //! itself, which slows the caller down. If the fsync queue is full, the caller blocks until there is space. A
 //! fork child must not use this module.
 
+mod pool;
+
+pub use pool::{PoolHost, WorkerPool};
+
 use std::any::Any;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};

@@ -1,6 +1,8 @@
 //! Crash-safe file operations: atomic replacement, fsync of files and directories, and locking. Tests can
 //! inject disk faults into them through [`DiskFault`].
 
+pub mod direct;
+
 use crate::log;
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, IoSlice, Seek, SeekFrom, Write};

@@ -398,6 +398,12 @@ pub(super) fn check(result: libc::c_int) -> io::Result<()> {
     if result == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
+/// Ends the process with status 1 from any thread or from a fork child, without running exit handlers.
+pub fn exit_after_fault() -> ! {
+    // SAFETY: `_exit` takes no pointers.
+    unsafe { libc::_exit(1) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,6 +11,7 @@ use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
 use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::topology::slot_migration::{Cutover, ImportStatus, SlotMigration};
 use aikv_db::command::key_specs::{KeyRef, find_keys};
+use aikv_db::keyspace::cold::Fetch;
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::{QueryBuffer, RequestLimits};
 use aikv_db::value::timeseries;
@@ -28,13 +29,18 @@ const BYTES_PER_ITERATION: usize = 128 * 1024;
 const LAG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Upper bound on the size of a RESTORE command without its key and payload.
 const RESTORE_OVERHEAD_BYTES: usize = 4096;
+const READ_AHEAD_KEYS: usize = 63;
 
 /// Returns the time series that compaction rules link to `key`. A write to `key` can change these series,
 /// although the command does not name them. The result also includes series that were changed through a rule
 /// earlier in this event loop iteration, even if that rule has since been deleted.
 fn linked_series(keyspace: &Keyspace, key: &[u8]) -> Vec<Vec<u8>> {
     let entry = keyspace.peek(0, HashedKey::new(key));
-    let linked = entry.as_deref().and_then(timeseries::view).into_iter().flat_map(Series::linked_keys);
+    let linked = entry
+        .as_ref()
+        .and_then(|entry| timeseries::view(entry.hot()?))
+        .into_iter()
+        .flat_map(Series::linked_keys);
     let linked = linked.chain(keyspace.logged_linked_writes(key));
     linked.filter(|other| key_slot(other) == key_slot(key)).map(Vec::from).collect()
 }
@@ -61,6 +67,7 @@ impl ClusterState {
             && !export.state.has_failed()
             && let Some(key) = export.cursor.next_key(|slot| ctx.keyspace.db(0).slot_keys(slot, usize::MAX))
         {
+            read_ahead(ctx.keyspace, &key, export.cursor.upcoming_keys());
             export_key(ctx.keyspace, &mut export, &key);
         }
         if export.cursor.has_sent_all_keys() && export.window.has_space() {
@@ -235,6 +242,18 @@ impl ClusterState {
             }
             ImportStatus::Received(offset) => export.window.ack(offset, now),
         }
+    }
+}
+
+/// If the value of `key` is on disk, reads it together with those of the next keys.
+fn read_ahead(keyspace: &mut Keyspace, key: &[u8], upcoming: &[Box<[u8]>]) {
+    let mut fetch = Fetch::default();
+    fetch.add(keyspace, 0, HashedKey::new(key));
+    if fetch.needs_disk() {
+        fetch.start_reading_ahead();
+        upcoming.iter().take(READ_AHEAD_KEYS).for_each(|key| fetch.add(keyspace, 0, HashedKey::new(key)));
+        keyspace.make_room();
+        keyspace.fetch_now(fetch);
     }
 }
 

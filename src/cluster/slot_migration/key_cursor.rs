@@ -41,10 +41,15 @@ impl KeyCursor {
         Some(self.keys[self.sent_keys - 1].clone())
     }
 
+    /// Returns the keys of the current slot that have not been sent.
+    pub(super) fn upcoming_keys(&self) -> &[Box<[u8]>] {
+        &self.keys[self.sent_keys..]
+    }
+
     /// Returns true if `key` has yet to be sent. A write to such a key need not be forwarded, because the
     /// key's value is read when the key is sent.
     fn is_unsent(&self, key: &[u8]) -> bool {
-        let (slot, left) = (key_slot(key), &self.keys[self.sent_keys..]);
+        let (slot, left) = (key_slot(key), self.upcoming_keys());
         let is_listed = || left.binary_search_by(|other| (**other).cmp(key)).is_ok();
         self.pending_slots.contains(&slot) || (self.current_slot == Some(slot) && is_listed())
     }

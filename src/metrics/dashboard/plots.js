@@ -2,6 +2,7 @@
 // `unit` formats a value, `headline` returns [value, caption] for a row, and each series is [column, label].
 // Optional: `log` selects a logarithmic axis, `limit` draws a line, and `minTop` is the lowest axis maximum.
 // `relayNote` replaces `note` on a node that relays its clients to the leader.
+// A plot with `needs` is hidden while that column is 0.
 const PLOTS = [
   { title: "Throughput", unit: count, headline: r => [count(r.commands), "ops/s"],
     relayNote: "without relayed commands", series: [["commands", "commands"]] },
@@ -35,6 +36,12 @@ const PLOTS = [
   { title: "Event loop", unit: duration, log: true, note: "all clients wait for it",
     headline: r => [duration(r.longest_iteration_us), "at most"],
     series: [["longest_iteration_us", "longest iteration"]] },
+  { title: "Cold values", unit: bytes, needs: "cold_keys",
+    headline: r => [bytes(r.cold_saved_bytes), `saved on ${count(r.cold_keys)} keys`],
+    series: [["cold_saved_bytes", "saved"], ["cold_memory_bytes", "in RAM"], ["tier_disk_bytes", "disk"]] },
+  { title: "Cold reads", unit: count, needs: "cold_keys", note: "per second",
+    headline: r => [count(r.tier_reads), "from disk"],
+    series: [["tier_reads", "disk"], ["thaws", "thaws"], ["tier_blocking_reads", "blocking"]] },
 ];
 const COLORS = ["var(--series-1)", "var(--series-2)", "var(--series-3)"];
 const HISTORY_MS = 600e3;
@@ -47,6 +54,8 @@ const maxmemory = () => Number(info.maxmemory) || 0;
 
 const plots = PLOTS.map(plot => {
   const card = addElement("section", document.getElementById("plots"));
+  plot.card = card;
+  card.hidden = Boolean(plot.needs);
   const head = addElement("div", card, undefined, "head");
   addElement("h2", head, plot.title);
   plot.caption = addElement("small", head, plot.note || "");
@@ -165,7 +174,10 @@ function drawPlots() {
   const distance = r => Math.abs(r.timestamp_ms - selectedMs);
   const selected = shown.reduce((best, r) => distance(r) < distance(best) ? r : best);
   const time = timeAxis(beginMs, endMs);
-  for (const plot of plots) drawPlot(plot, shown, selected, time);
+  for (const plot of plots) {
+    plot.card.hidden = Boolean(plot.needs) && !rows.some(r => r[plot.needs]);
+    drawPlot(plot, shown, selected, time);
+  }
 }
 
 const rangeButtons = document.querySelectorAll("nav button");

@@ -35,6 +35,7 @@ fn persistence_failure(info: &str) -> Option<String> {
             "rdb_last_bgsave_status" => Some("save"),
             "aof_last_bgrewrite_status" => Some("AOF rewrite"),
             "aof_last_write_status" => Some("AOF write"),
+            "tier_last_write_status" => Some("write to the disk tier"),
             _ => None,
         })?;
     Some(format!("the last {operation} failed; see the server log"))

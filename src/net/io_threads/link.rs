@@ -359,9 +359,9 @@ impl Reactor {
         let Some(client) = self.server.clients.get(index) else { return };
         let is_finished = link.peer == PeerState::Finished && !client.query_buf.has_more();
         match client.blocked.as_deref() {
-            // Keep the client, because its next request is only waiting for the snapshot thread and must
+            // Keep the client, because its next request is only waiting for another thread and must
             // still run. This function is called again after that request has run.
-            Some(BlockReason::Snapshot) => {}
+            Some(BlockReason::Snapshot | BlockReason::ColdValues) => {}
             _ if link.peer == PeerState::Broken => self.server.close_client(index, CloseMode::Now),
             _ if client.close.is_some() => {}
             None if is_finished => self.server.close_client(index, CloseMode::AfterReply),

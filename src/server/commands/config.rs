@@ -4,6 +4,7 @@ use crate::cluster::state::ClusterState;
 use crate::environment::{Environment, NetOp};
 use crate::server::cluster::settings::{check_scope, propagate_options, replicate_options};
 use crate::server::crash_report::apply_crash_log;
+use crate::server::exec::cold::check_tier_dir;
 use crate::server::process::{apply_jemalloc_thread, apply_watchdog};
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_config::{
@@ -241,6 +242,7 @@ fn config_resetstat(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.server.clients.limit_stats = Default::default();
     ctx.server.memory.reset_stats(ctx.server.time.now.mono_ns);
     ctx.server.keyspace.stats = Default::default();
+    ctx.server.keyspace.cold_stats().reset();
     ctx.server.background.reset_freed_objects();
     ctx.client.reply.ok();
     Ok(Outcome::Done)
@@ -298,6 +300,7 @@ impl Server {
     /// SET.
     pub(crate) fn apply_all(&mut self) {
         self.keyspace.access.policy = AccessPolicy::from_config(&self.config);
+        self.keyspace.configure_cold_values(&self.config);
         self.keyspace.lazy_free = LazyFreeOptions::from_config(&self.config);
         self.refresh_derived_state();
         self.evict_clients();
@@ -322,6 +325,7 @@ impl Server {
                 self.env.load_tls(&self.config).map_err(tls_error)?;
                 self.env.apply_listeners(&self.config, "Unable to listen on this port. Check server logs.")
             }
+            ApplyHook::Tier => check_tier_dir(&self.config),
             ApplyHook::Maxclients => apply_maxclients(&self.config),
             ApplyHook::SocketGroup if self.config.unixsocket.is_empty() => Ok(()),
             ApplyHook::SocketGroup => {
@@ -378,7 +382,8 @@ fn tls_error(reason: String) -> String {
 /// Returns the number of file descriptors reserved for data files, listeners and other internal use. Each
 /// additional I/O thread needs three descriptors: a poll instance, a waker and an io_uring instance.
 pub(crate) fn reserved_files(config: &Config) -> u64 {
-    32 + 3 * u64::from(config.io_threads - 1)
+    let tier_files = if config.tier_max_size > 0 { aikv_db::keyspace::cold::SEGMENTS as u64 } else { 0 };
+    32 + 3 * u64::from(config.io_threads - 1) + tier_files
 }
 
 impl Environment {

@@ -70,7 +70,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "watch",
             arity: -2,
-            flags: TRANSACTION.with(Flags::FAST),
+            flags: TRANSACTION.with(Flags::FAST).with(Flags::IGNORES_VALUES),
             acl: Acl::TRANSACTION,
             keys: &[range(1, -1, 1, access::RO)],
             group: "transactions",

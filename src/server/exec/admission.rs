@@ -5,6 +5,7 @@
 use super::auth;
 use crate::admission::{Rejection, queued_commands};
 use crate::server::Server;
+use crate::server::memory::MemoryStatus;
 use crate::server::persistence::snapshot::check_snapshot;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::Config;
@@ -291,17 +292,20 @@ fn check_memory(
         // The dataset must not change while a busy script is suspended.
         return Ok(());
     }
-    let enough = server.perform_evictions();
-    server.memory.eviction.out_of_memory = !enough;
-    if enough {
-        return Ok(());
+    let status = server.perform_evictions();
+    server.memory.eviction.out_of_memory = status == MemoryStatus::Exhausted;
+    let has_any = |flags| {
+        command.spec.flags.any(flags) || any_queued(client, command, |queued| queued.spec.flags.any(flags))
+    };
+    match status {
+        MemoryStatus::Exhausted if has_any(Flags::DENYOOM) => Err(Rejection::Error(error::OOM)),
+        MemoryStatus::Freezing
+            if has_any(Flags::DENYOOM | Flags::SCRIPT_RUNNER) && server.must_wait_for_memory(client) =>
+        {
+            Err(Rejection::WaitForMemory)
+        }
+        _ => Ok(()),
     }
-    if command.has_flag(Flags::DENYOOM)
-        || any_queued(client, command, |queued| queued.has_flag(Flags::DENYOOM))
-    {
-        return Err(Rejection::Error(error::OOM));
-    }
-    Ok(())
 }
 
 /// Never rejects. Enforces `tracking-table-max-keys`.

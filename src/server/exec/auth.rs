@@ -128,7 +128,8 @@ impl Server {
         let denied = user.check(command.id, command.spec, args).err().or_else(|| {
             let key = command.has_flag(Flags::CARRIES_LINKS).then(|| HashedKey::new(args.get(1)))?;
             let entry = self.keyspace.peek(client.db, key)?;
-            (!user.can_create_links_of(&entry)).then_some(Denial { reason: DenialReason::Key, index: 1 })
+            (!user.can_create_links_of(entry.hot()?))
+                .then_some(Denial { reason: DenialReason::Key, index: 1 })
         });
         let denied = denied.or_else(|| find_index_denial(&self.search, user, client.db, command, args))?;
         let object = match denied.reason {

@@ -16,7 +16,6 @@ use aikv_db::command::{BlockOn, Garbage, KeyHashHint, Outcome};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::propagation::{Durability, DurabilityPolicy, ReplOffset};
 use aikv_db::resp::OwnedArgs;
-use aikv_db::value::entry_type;
 use aikv_persistence::persistence::AofState;
 use aikv_sys::clock::MonoMs;
 
@@ -158,7 +157,7 @@ impl Server {
     fn serve_key(&mut self, key: &DbKey) {
         let (last, mut from) = (self.blocked.last_seq(), BlockSeq::default());
         loop {
-            let found = self.keyspace.peek(key.0, HashedKey::new(&key.1)).map(|entry| entry_type(&entry));
+            let found = self.keyspace.peek(key.0, HashedKey::new(&key.1)).map(|entry| entry.value_type());
             match self.blocked.next_waiter(key, found, from) {
                 Some((seq, id)) if seq <= last => {
                     from = seq.next();

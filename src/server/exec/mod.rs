@@ -14,6 +14,7 @@ pub(crate) mod admission;
 pub(crate) mod auth;
 pub(crate) mod blocking;
 pub(crate) mod call;
+pub(crate) mod cold;
 pub(crate) mod held_replies;
 mod limits;
 pub(crate) mod prefetch;

@@ -5,6 +5,7 @@ use super::state::ResolvedCommand;
 use crate::server::Server;
 use aikv_collections::dict::{DictRef, PREFETCH_BATCH_SIZE};
 use aikv_collections::hash::{hash_bytes, hash_key};
+use aikv_collections::keys_equal;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::KeyHashHint;
 use aikv_db::resp::QueryBuffer;
@@ -49,17 +50,22 @@ impl Server {
     #[inline(never)]
     fn resolve_batch(&self, db: usize, input: &QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
         let ready = &input.parsed_requests()[..input.parsed_requests().len().min(PREFETCH_BATCH_SIZE)];
-        let batch_start = batch.len();
+        let (batch_start, may_be_cold) = (batch.len(), self.keyspace.uses_cold_values());
         let (mut hashes, mut keys, mut with_members) = ([0; PREFETCH_BATCH_SIZE], 0, false);
+        let mut names = [&[][..]; PREFETCH_BATCH_SIZE];
         for request in ready {
             let args = input.args(*request);
-            let mut resolved =
-                ResolvedCommand { command: self.table.resolve(&args), hash_hint: KeyHashHint::default() };
+            let mut resolved = ResolvedCommand {
+                command: self.table.resolve(&args),
+                hash_hint: KeyHashHint::default(),
+                may_be_cold,
+            };
             if let Some(command) = resolved.command.filter(|command| ready.len() > 1 && command.first_key > 0)
                 && let Some(key) = args.try_get(command.first_key)
             {
                 resolved.hash_hint = KeyHashHint { index: command.first_key as u32, hash: hash_key(key) };
                 hashes[keys] = resolved.hash_hint.hash;
+                names[keys] = key;
                 keys += 1;
                 with_members |= command.spec.member > 0;
             }
@@ -67,10 +73,24 @@ impl Server {
         }
         if keys > 0 {
             let entries = self.keyspace.prefetch(hashes[..keys].iter().map(|hash| (db, *hash)));
+            // In the test mode, a value that is hot now is cold after the next command.
+            if may_be_cold && !self.config.debug_cold_values {
+                exempt_hot_keys(&mut batch[batch_start..], &names, &entries);
+            }
             if with_members {
                 prefetch_members(input, &batch[batch_start..], &entries);
             }
         }
+    }
+}
+
+/// Spares the requests whose only key is hot a second lookup. `names` and `entries` have one element for each
+/// request that has a key.
+fn exempt_hot_keys(next: &mut [ResolvedCommand], names: &[&[u8]], entries: &[Option<DictRef<'_, Entry>>]) {
+    let with_key = next.iter_mut().filter(|resolved| resolved.hash_hint.index > 0);
+    for (resolved, (name, entry)) in with_key.zip(names.iter().zip(entries)) {
+        let is_hot = entry.is_some_and(|entry| !entry.is_cold() && keys_equal(entry.key(), name));
+        resolved.may_be_cold = !(is_hot && resolved.command.is_some_and(|command| command.has_one_key));
     }
 }
 
@@ -83,6 +103,7 @@ fn prefetch_members(input: &QueryBuffer, next: &[ResolvedCommand], entries: &[Op
         next.iter().zip(input.parsed_requests()).filter(|(resolved, _)| resolved.hash_hint.index > 0);
     for ((resolved, request), entry) in with_key.zip(entries) {
         if let (Some(entry), Some(index @ 1..)) = (entry, resolved.command.map(|command| command.spec.member))
+            && !entry.is_cold()
             && let Some(table) = value::member_table(value::entry_type(entry), entry.into_payload())
             && let Some(member) = input.args(*request).try_get(index)
         {

@@ -93,7 +93,7 @@ impl Server {
                     .routing
                     .set_first_key(resolved.hash_hint.index, slot_of_hash(resolved.hash_hint.hash) as u16);
             }
-            if self.process_command(client, resolved, args) == RequestResult::Postponed {
+            if self.process_command(client, resolved, args, input) == RequestResult::Postponed {
                 input.unget();
                 break;
             }
@@ -119,6 +119,7 @@ impl Server {
         client: &mut Client,
         resolved: ResolvedCommand,
         args: Args<'_>,
+        pipeline: &QueryBuffer,
     ) -> RequestResult {
         client.last_command = resolved.command;
         let command = match resolved.command {
@@ -145,6 +146,12 @@ impl Server {
             }
             Err(Rejection::Postpone) => return self.postpone(client, BlockReason::Postponed),
             Err(Rejection::WaitForSnapshot) => return self.postpone(client, BlockReason::Snapshot),
+            Err(Rejection::WaitForMemory) => return self.wait_for_memory(client),
+        }
+        if resolved.may_be_cold
+            && let Some(result) = self.wait_for_values(client, command, args, pipeline)
+        {
+            return result;
         }
         client.commands += 1;
         if client.multi.is_some() && !command.has_flag(Flags::IMMEDIATE_IN_MULTI) {
@@ -182,7 +189,7 @@ impl Server {
         RequestResult::Consumed
     }
 
-    fn postpone(&mut self, client: &mut Client, reason: BlockReason) -> RequestResult {
+    pub(super) fn postpone(&mut self, client: &mut Client, reason: BlockReason) -> RequestResult {
         self.blocked.block(client, reason);
         RequestResult::Postponed
     }

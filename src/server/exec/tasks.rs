@@ -183,7 +183,7 @@ impl Server {
         let rejection = match admit_slice(self, client, &blocked) {
             Ok(()) => None,
             Err(Rejection::Error(error)) => Some(error),
-            Err(Rejection::Postpone | Rejection::WaitForSnapshot) => {
+            Err(Rejection::Postpone | Rejection::WaitForSnapshot | Rejection::WaitForMemory) => {
                 client.blocked = Some(Box::new(BlockReason::Task(blocked)));
                 return self.tasks.postponed.push(client.id);
             }

@@ -38,6 +38,9 @@ impl Server {
         {
             self.end_of_unit();
         }
+        if self.config.debug_cold_values {
+            self.keyspace.freeze_forced_keys();
+        }
         #[cfg(debug_assertions)]
         self.check_invariants();
     }
@@ -107,6 +110,9 @@ impl Server {
                 self.if_node(|node, _| node.on_flush_restart_migrations());
             }
             self.blocked.on_change(&change, &self.keyspace);
+            if let KeyspaceChange::Key { db, key, .. } = &change {
+                self.keyspace.note_forced_key(*db, key);
+            }
             if let KeyspaceChange::Key { db, key, kind: ChangeKind::Modified, .. } = &change
                 && self.keyspace.changes.subscriptions.contains(Subscribers::WRITABLE_REPLICA)
                 && !self.lifecycle.is_applying()

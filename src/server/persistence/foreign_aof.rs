@@ -69,7 +69,10 @@ impl RdbVisitor for Comparison<'_> {
         let is_same =
             |loaded: &Entry| module_value(&entry).is_some() || value_digest(loaded) == value_digest(&entry);
         require(
-            self.keyspace.db(self.db).get(HashedKey::new(entry.key())).is_some_and(|loaded| is_same(&loaded)),
+            self.keyspace
+                .db(self.db)
+                .find(HashedKey::new(entry.key()))
+                .is_some_and(|loaded| is_same(&loaded)),
         )
     }
 

@@ -340,6 +340,9 @@ impl Server {
             // them again.
             return Ok(());
         }
+        if self.keyspace.uses_cold_values() {
+            self.prepare_aof_command(client.db, command, &args, loader.upcoming_bytes());
+        }
         if let Some(multi) = &mut client.multi
             && !command.has_flag(Flags::IMMEDIATE_IN_MULTI)
         {

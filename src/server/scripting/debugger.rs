@@ -27,6 +27,7 @@ use aikv_sys::fork::{self, Pid};
 use aikv_sys::log;
 use aikv_sys::{logging as logger, process};
 use std::mem;
+use std::os::fd::RawFd;
 use std::sync::Arc;
 
 /// Maximum number of concurrent forked sessions. A separate limit is needed because the connection of a
@@ -71,8 +72,8 @@ impl Server {
     }
 
     /// Detaches the forked child from all server resources except the client's connection and the server log.
-    fn init_debug_child(&mut self, client: &Client) {
-        fork::close_inherited(&[client.conn.fd, logger::raw_fd()]);
+    fn init_debug_child(&mut self, client: &Client, tier_fds: &[RawFd]) {
+        fork::close_inherited(&[&[client.conn.fd, logger::raw_fd()], tier_fds].concat());
         process::set_title("aikv-script-debug");
         child::set_oom_score(&self.config, self.env.process.oom_base);
         // Leak these values instead of dropping them: their threads exist only in the parent, and their
@@ -132,7 +133,8 @@ fn fork_session(
         return Err(TOO_MANY_SESSIONS);
     }
     let start_ns = ctx.server.time.clock.mono_ns();
-    let forked = fork::fork(|| run_forked_session(&mut *ctx, open_conn, run));
+    let tier_fds = ctx.server.keyspace.tier_descriptors();
+    let forked = fork::fork(|| run_forked_session(&mut *ctx, &tier_fds, open_conn, run));
     let pid: Pid = forked.map_err(|error| {
         CmdError::text(format!("ERR Fork() failed: can't run EVAL in debugging mode: {error}"))
     })?;
@@ -146,10 +148,11 @@ fn fork_session(
 /// Runs the session in the child and returns the child's exit status.
 fn run_forked_session(
     ctx: &mut ServerCtx<'_>,
+    tier_fds: &[RawFd],
     open_conn: OpenBlockingSocket,
     run: impl FnOnce(&mut ServerCtx<'_>) -> CmdResult,
 ) -> i32 {
-    ctx.server.init_debug_child(ctx.client);
+    ctx.server.init_debug_child(ctx.client, tier_fds);
     log::info!("Forked Lua debugging session started");
     let result = run_session(ctx, open_conn, run);
     let client = &mut *ctx.client;

@@ -234,3 +234,18 @@ fn setslot_node_on_the_owner_ends_the_migration_of_an_empty_slot() {
         cluster.run(0, "DEL bar");
     }
 }
+
+#[test]
+fn slot_larger_than_maxmemory_migrates_between_disk_tiers() {
+    use crate::cold_values::{KEYS, TIER, verify, words, write};
+    // The tables of the slots take a part of the memory.
+    let cluster = Cluster::start(2, &words(&format!("--cluster-enabled yes {TIER} --maxmemory 12mb")));
+    cluster.meet();
+    cluster.assign_slots(2);
+    write(&mut cluster.nodes[0].connect(), 0..KEYS);
+    let (slot, target) = (aikv_sys::util::hash_slot::key_slot(b"k"), text(cluster.run(1, "CLUSTER MYID")));
+    cluster.run_ok(0, &format!("CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {target}"));
+    wait_until("the cutover", || cluster.run(1, "EXISTS {k}0") == Reply::Int(1));
+    verify(&mut cluster.nodes[1].connect(), 0..KEYS);
+    wait_until("the source to free its disk", || cluster.nodes[0].connect().info("tier_disk_bytes") == "0");
+}

@@ -87,6 +87,8 @@ pub struct Client {
     pub last_command: Option<&'static Command>,
     /// Number of commands admitted.
     pub commands: u64,
+    /// The last wait for cold values.
+    pub cold_wait: Option<ColdWait>,
     /// Total bytes received.
     pub bytes_in: u64,
     /// Total bytes sent.
@@ -102,7 +104,7 @@ pub struct Client {
 
 // Every connection costs at least this much memory. Test builds add a counter to the query buffer.
 #[cfg(not(test))]
-const _: () = assert!(size_of::<Client>() <= 664);
+const _: () = assert!(size_of::<Client>() <= 680);
 
 /// The names and times that describe a client in CLIENT LIST.
 #[derive(Default)]
@@ -156,6 +158,24 @@ pub struct MultiState {
     pub aborted: bool,
 }
 
+/// What a request can wait for while [`BlockReason::ColdValues`] applies, in the order of the waits.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+pub enum ColdStage {
+    /// Other values must become cold.
+    Memory,
+    /// The request's values must be read.
+    Disk,
+}
+
+/// A request waits at most once in each stage, so other clients cannot starve it.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+pub struct ColdWait {
+    /// Identifies the request by the value of [`Client::commands`] before it runs.
+    pub request: u64,
+    /// The last stage in which the request has waited.
+    pub stage: ColdStage,
+}
+
 /// The reason why a client is blocked, like `btype` in Redis.
 pub enum BlockReason {
     /// A command such as BLPOP is waiting for keys and will be retried.
@@ -166,6 +186,9 @@ pub enum BlockReason {
     /// client disconnects in the meantime, because without the snapshot it would have run before the
     /// disconnect.
     Snapshot,
+    /// The next request is waiting for values on disk, or for other values to become cold. As with
+    /// `Snapshot`, the request still runs if the client disconnects.
+    ColdValues,
     /// The values that the command deleted are being freed in the background. The reply will be OK.
     LazyFree,
     /// The client's own script has exceeded `busy-reply-threshold` and is suspended.
@@ -217,7 +240,7 @@ impl BlockReason {
     /// still expect all replies.
     pub fn survives_half_close(&self) -> bool {
         use BlockReason::*;
-        matches!(self, Snapshot | LazyFree | Loading | AofRewrite | Cluster | Task(_))
+        matches!(self, Snapshot | ColdValues | LazyFree | Loading | AofRewrite | Cluster | Task(_))
     }
 
     /// Returns true if the client counts toward `blocked_clients` in INFO: its command blocks by design, not
@@ -406,6 +429,7 @@ impl Client {
             debug: DebugMode::Off,
             last_command: None,
             commands: 0,
+            cold_wait: None,
             bytes_in: 0,
             bytes_out: 0,
             held: VecDeque::new(),

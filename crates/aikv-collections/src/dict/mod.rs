@@ -114,6 +114,18 @@ impl<E: DictElement> Dict<E> {
         }
     }
 
+    /// Creates an empty table that accepts the scan cursors of the table from which `seed` was taken.
+    pub fn with_seed(seed: u64) -> Self {
+        let mut table = Dict::new();
+        table.seed = seed;
+        table
+    }
+
+    /// Returns the number that determines the scan order.
+    pub fn seed(&self) -> u64 {
+        self.seed
+    }
+
     /// Returns the number of elements.
     #[inline]
     pub fn len(&self) -> usize {

@@ -5,7 +5,7 @@
 //! other thread gets a second entry that points to the same loan. The original entry, called the *owner*,
 //! takes the object back before modifying it.
 
-use super::{CLASS, EPOCH, Entry, IS_LENT, OBJECT, RawPayload, Word};
+use super::{CLASS, EPOCH, Entry, IS_LENT, Mark, OBJECT, RawPayload, Word};
 use crate::dict::Dict;
 use std::fmt;
 use std::marker::PhantomData;
@@ -128,6 +128,12 @@ impl<'a, V> PinnedEntry<'a, V> {
     /// Stamps the entry with `epoch`, without reallocating it.
     pub fn set_epoch(&mut self, epoch: Epoch) {
         self.0.set_epoch(epoch);
+    }
+
+    /// See [`Entry::set_mark`].
+    #[inline]
+    pub fn set_mark(&mut self, mark: Mark) {
+        self.0.set_mark(mark);
     }
 
     /// Returns a second entry that shares this entry's object and has the same key, kind and expire time. `V`

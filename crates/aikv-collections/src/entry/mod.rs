@@ -9,11 +9,13 @@
 //! `header | expire time? | payload word? | key length? | key bytes | inline value bytes`
 //!
 //! Starting at its lowest bit, the header has these fields, each listed with its width in bits: kind 4, class
-//! 2, has-expiry 1, long-key 1, flag 1, epoch 2, is-lent 1, clock 24, inline length 12, key length 16. A key
-//! of 65,536 bytes or more stores its length in a separate word.
+//! 3, has-expiry 1, long-key 1, flag 1, epoch 2, is-lent 1, mark 2, clock 24, inline length 12, key length
+//! 13. A key of 8,192 bytes or more stores its length in a separate word.
 
+mod cold;
 mod loan;
 
+pub use cold::{ColdOwner, ColdPayload, Mark, SharedOwner};
 pub use loan::{Borrower, Epoch, Loan, PinnedEntry};
 
 use crate::blob::Blob;
@@ -33,25 +35,28 @@ pub const MAX_INLINE: usize = 4095;
 
 const WORD: usize = 8;
 const ALIGN: usize = 8;
-const LONG_KEY: usize = 1 << 16;
+const LONG_KEY: usize = 1 << KEY_LEN.bits;
 
 const KIND: BitField = BitField { shift: 0, bits: 4 };
-const CLASS: BitField = BitField { shift: 4, bits: 2 };
-const HAS_EXPIRY: BitField = BitField { shift: 6, bits: 1 };
-const HAS_LONG_KEY: BitField = BitField { shift: 7, bits: 1 };
-const FLAGS: BitField = BitField { shift: 8, bits: 1 };
-const EPOCH: BitField = BitField { shift: 9, bits: 2 };
+const CLASS: BitField = BitField { shift: 4, bits: 3 };
+const HAS_EXPIRY: BitField = BitField { shift: 7, bits: 1 };
+const HAS_LONG_KEY: BitField = BitField { shift: 8, bits: 1 };
+const FLAGS: BitField = BitField { shift: 9, bits: 1 };
+const EPOCH: BitField = BitField { shift: 10, bits: 2 };
 /// Set if the payload word of an object points to a [`Loan`] instead of a box.
-const IS_LENT: BitField = BitField { shift: 11, bits: 1 };
-const CLOCK: BitField = BitField { shift: 12, bits: 24 };
-const INLINE_LEN: BitField = BitField { shift: 36, bits: 12 };
-const KEY_LEN: BitField = BitField { shift: 48, bits: 16 };
+const IS_LENT: BitField = BitField { shift: 12, bits: 1 };
+const MARK: BitField = BitField { shift: 13, bits: 2 };
+const CLOCK: BitField = BitField { shift: 15, bits: 24 };
+const INLINE_LEN: BitField = BitField { shift: 39, bits: 12 };
+const KEY_LEN: BitField = BitField { shift: 51, bits: 13 };
 
 /// Payload classes. All except `INLINE` have a payload word.
 const INLINE: u64 = 0;
 const INT: u64 = 1;
 const BLOB: u64 = 2;
 const OBJECT: u64 = 3;
+/// The only class with this bit. See the `cold` module.
+const COLD: u64 = 4;
 
 /// A caller-defined flag bit of an entry. Flags survive changes of payload, expire time and key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -296,7 +301,17 @@ impl<V> Entry<V> {
         self.header().get(KIND) as u8
     }
 
+    /// Returns the value if it is a boxed object.
+    #[inline(always)]
+    pub fn object(&self) -> Option<&V> {
+        // SAFETY: the word of this class points to an object that lives as long as `self` is borrowed.
+        (self.header().get(CLASS) == OBJECT).then(|| unsafe { self.word().object.cast().as_ref() })
+    }
+
     /// Borrows the value in its stored form.
+    ///
+    /// # Panics
+    /// Panics if the value is cold, as do all other views of the value.
     #[inline(always)]
     pub fn payload(&self) -> Payload<'_, V> {
         // SAFETY: the block is alive and unchanged as long as `self` is borrowed.
@@ -317,18 +332,19 @@ impl<V> Entry<V> {
         self.put(kind, RawPayload::new(payload));
     }
 
-    /// Stores a new value and returns the old one.
+    /// Stores a new value and returns the old one. A cold value is dropped, and returned as the integer 0.
     pub fn replace_payload(&mut self, kind: u8, payload: NewPayload<'_, V>) -> OwnedPayload<V> {
-        let old = match self.payload() {
+        let old = self.take_word().unwrap_or_else(|| match self.payload() {
             Payload::Inline(bytes) => OwnedPayload::Inline(bytes.to_vec()),
-            _ => self.take_word().expect("non-inline payload must have a word"),
-        };
+            _ => unreachable!("non-inline payload must have a word"),
+        });
         self.put(kind, RawPayload::new(payload));
         old
     }
 
     /// Removes and returns the value, leaving an empty inline value of the same kind.
     pub fn take_payload(&mut self) -> OwnedPayload<V> {
+        assert!(!self.is_cold(), "a cold value cannot be taken");
         self.end_loan();
         self.replace_payload(self.kind(), NewPayload::Inline(b""))
     }
@@ -401,6 +417,9 @@ impl<V> Entry<V> {
 
     /// Returns the entry with its key replaced.
     pub fn renamed(mut self, key: &[u8]) -> Self {
+        if let Some(cold) = self.cold() {
+            return self.build_cold(key, cold.owner, &[cold.bytes]);
+        }
         let header = self.header();
         let raw = match self.payload() {
             // SAFETY: the bytes stay in the old block, which lives to the end of this function.
@@ -424,7 +443,9 @@ impl<V> Entry<V> {
         if let Some(block) = unsafe { defragger.maybe_move(self.block, self.layout()) } {
             self.block = block;
         }
-        if let PayloadMut::Blob(blob) = self.payload_mut() {
+        if !self.is_cold()
+            && let PayloadMut::Blob(blob) = self.payload_mut()
+        {
             return blob.defrag(defragger);
         }
         if self.header().get(CLASS) == OBJECT && size_of::<V>() > 0 {
@@ -567,8 +588,12 @@ impl<V> Entry<V> {
         if !self.header().has_word() {
             return None;
         }
-        if self.is_lent() {
-            return Some(OwnedPayload::Lent(self.take_loan()));
+        if self.is_lent() || self.is_cold() {
+            return Some(if self.is_lent() {
+                OwnedPayload::Lent(self.take_loan())
+            } else {
+                self.drop_cold()
+            });
         }
         let word = self.word();
         let class = self.header().get(CLASS);
@@ -614,7 +639,8 @@ impl<V> Entry<V> {
                 }
                 INT => Payload::Int(word.cast().read()),
                 BLOB => Payload::Blob(word.cast().as_ref()),
-                _ => Payload::Object(word.cast::<NonNull<V>>().read().as_ref()),
+                OBJECT => Payload::Object(word.cast::<NonNull<V>>().read().as_ref()),
+                _ => cold::viewed(),
             }
         }
     }
@@ -639,7 +665,8 @@ impl<V> Entry<V> {
                 }
                 INT => PayloadMut::Int(word.cast().as_mut()),
                 BLOB => PayloadMut::Blob(word.cast().as_mut()),
-                _ => PayloadMut::Object(word.cast::<NonNull<V>>().read().as_mut()),
+                OBJECT => PayloadMut::Object(word.cast::<NonNull<V>>().read().as_mut()),
+                _ => cold::viewed(),
             }
         }
     }
@@ -669,7 +696,8 @@ impl<V> Entry<V> {
     #[inline(always)]
     fn layout(&self) -> Layout {
         let header = self.header();
-        layout_of(header.key_offset() + self.key_len(header) + header.get(INLINE_LEN) as usize)
+        let tail = if self.is_cold() { self.cold_tail().len() } else { header.get(INLINE_LEN) as usize };
+        layout_of(header.key_offset() + self.key_len(header) + tail)
     }
 }
 

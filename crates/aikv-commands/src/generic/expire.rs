@@ -18,7 +18,7 @@ const NO_KEY: i64 = -2;
 
 const SET_TTL: Spec = Spec {
     arity: -3,
-    flags: Flags::WRITE.with(Flags::FAST),
+    flags: Flags::WRITE.with(Flags::FAST).with(Flags::IGNORES_VALUES),
     acl: Acl::KEYSPACE,
     keys: &[key(1, access::RW | access::UPDATE)],
     history: &[("7.0.0", "Added options: `NX`, `XX`, `GT` and `LT`.")],
@@ -26,7 +26,7 @@ const SET_TTL: Spec = Spec {
 };
 const GET_EXPIRE_TIME: Spec = Spec {
     arity: 2,
-    flags: Flags::READONLY.with(Flags::FAST),
+    flags: Flags::READONLY.with(Flags::FAST).with(Flags::IGNORES_VALUES),
     acl: Acl::KEYSPACE,
     keys: READS_KEY,
     usage: "key",
@@ -82,7 +82,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "persist",
             arity: 2,
-            flags: Flags::WRITE.with(Flags::FAST),
+            flags: Flags::WRITE.with(Flags::FAST).with(Flags::IGNORES_VALUES),
             acl: Acl::KEYSPACE,
             keys: &[key(1, access::RW | access::UPDATE)],
             since: "2.2.0",
@@ -188,7 +188,7 @@ fn expire(ctx: &mut Ctx<'_>, unit: Unit, base: Base) -> CmdResult {
     let base_ms = if base == Base::Now { ctx.now_ms() } else { 0 };
     let at = ms.and_then(|ms| ms.checked_add(base_ms)).ok_or_else(|| invalid_expire(ctx.name))?;
     let (db, key) = (ctx.db, ctx.key(1));
-    let Some(entry) = ctx.ks.write(db, key) else {
+    let Some(entry) = ctx.ks.touch(db, key) else {
         ctx.reply.int(0);
         return Ok(Outcome::Done);
     };
@@ -218,7 +218,7 @@ fn expire(ctx: &mut Ctx<'_>, unit: Unit, base: Base) -> CmdResult {
 
 fn persist(ctx: &mut Ctx<'_>) -> CmdResult {
     let (db, key) = (ctx.db, ctx.key(1));
-    let volatile = ctx.ks.write(db, key).is_some_and(|entry| entry.expiry().is_some());
+    let volatile = ctx.ks.touch(db, key).is_some_and(|entry| entry.expiry().is_some());
     if volatile {
         ctx.ks.set_expiry(db, key, None);
         ctx.ks.record_write(db, key.bytes, PERSIST);

@@ -12,7 +12,6 @@ use aikv_db::command::spec::{Acl, Flags, READS_FAST, SPEC, Spec, access, key, ra
 use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey};
-use aikv_db::value::entry_type;
 
 const RENAME_FROM: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "rename_from");
 const RENAME_TO: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "rename_to");
@@ -28,7 +27,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "del",
             arity: -2,
-            flags: Flags::WRITE,
+            flags: Flags::WRITE.with(Flags::IGNORES_VALUES),
             acl: Acl::KEYSPACE,
             keys: &[range(1, -1, 1, access::RM | access::DELETE)],
             summary: "Deletes one or more keys.",
@@ -43,7 +42,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "unlink",
             arity: -2,
-            flags: Flags::WRITE.with(Flags::FAST),
+            flags: Flags::WRITE.with(Flags::FAST).with(Flags::IGNORES_VALUES),
             acl: Acl::KEYSPACE,
             keys: &[range(1, -1, 1, access::RM | access::DELETE)],
             since: "4.0.0",
@@ -59,7 +58,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "exists",
             arity: -2,
-            flags: READS_FAST,
+            flags: READS_FAST.with(Flags::IGNORES_VALUES),
             acl: Acl::KEYSPACE,
             keys: &[range(1, -1, 1, access::RO)],
             summary: "Counts how many of the keys exist.",
@@ -91,7 +90,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "type",
             arity: 2,
-            flags: READS_FAST,
+            flags: READS_FAST.with(Flags::IGNORES_VALUES),
             acl: Acl::KEYSPACE,
             keys: &[key(1, access::RO)],
             summary: "Returns the type of the value at a key.",
@@ -104,7 +103,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "rename",
             arity: 3,
-            flags: Flags::WRITE,
+            flags: Flags::WRITE.with(Flags::IGNORES_VALUES),
             acl: Acl::KEYSPACE,
             keys: &[
                 key(1, access::RW | access::ACCESS | access::DELETE),
@@ -120,7 +119,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "renamenx",
             arity: 3,
-            flags: Flags::WRITE.with(Flags::FAST),
+            flags: Flags::WRITE.with(Flags::FAST).with(Flags::IGNORES_VALUES),
             acl: Acl::KEYSPACE,
             keys: &[
                 key(1, access::RW | access::ACCESS | access::DELETE),
@@ -152,7 +151,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "move",
             arity: -3,
-            flags: Flags::WRITE.with(Flags::FAST).with(Flags::CARRIES_LINKS),
+            flags: Flags::WRITE.with(Flags::FAST).with(Flags::CARRIES_LINKS).with(Flags::IGNORES_VALUES),
             acl: Acl::KEYSPACE,
             keys: &[key(1, access::RW | access::ACCESS | access::UPDATE)],
             summary: "Moves a key to another database.",
@@ -210,7 +209,7 @@ fn touch(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn type_of(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
-    let name = ctx.ks.read_untouched(ctx.db, key).map_or("none", |entry| entry_type(&entry).name());
+    let name = ctx.ks.read_untouched(ctx.db, key).map_or("none", |entry| entry.value_type().name());
     ctx.reply.simple(name);
     Ok(Outcome::Done)
 }
@@ -236,7 +235,7 @@ fn renamenx(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn rename_key(ctx: &mut Ctx<'_>, if_exists: IfExists) -> Result<bool, CmdError> {
     let (db, from, to) = (ctx.db, ctx.key(1), ctx.key(2));
-    if ctx.ks.write(db, from).is_none() {
+    if ctx.ks.touch(db, from).is_none() {
         return Err(error::NO_SUCH_KEY);
     }
     if from.bytes == to.bytes || (if_exists == IfExists::Skip && ctx.ks.exists(db, to)) {
@@ -303,7 +302,7 @@ fn move_to_db(ctx: &mut Ctx<'_>) -> CmdResult {
         return Err(error::SAME_OBJECT);
     }
     let dest_exists = ctx.ks.exists(to_db, key);
-    let should_move = ctx.ks.write(db, key).is_some() && (replace || !dest_exists);
+    let should_move = ctx.ks.touch(db, key).is_some() && (replace || !dest_exists);
     if should_move && replace {
         // Propagate without REPLACE, which Redis and older Valkey versions do not support.
         if dest_exists {

@@ -7,11 +7,12 @@ use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::keyspace::lru_lfu::AccessPolicy;
+use aikv_db::value::cold::StoredRef;
 use aikv_db::value::{Entry, encoding};
 
 const INSPECT: Spec = Spec {
     arity: 3,
-    flags: Flags::READONLY,
+    flags: Flags::READONLY.with(Flags::IGNORES_VALUES),
     acl: Acl::KEYSPACE,
     keys: &[key(2, access::RO)],
     since: "2.2.3",
@@ -34,7 +35,12 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         aikv_db::command::container,
     ),
     (
-        Spec { name: "object|encoding", summary: "Returns the name of a value's encoding.", ..INSPECT },
+        Spec {
+            name: "object|encoding",
+            flags: Flags::READONLY,
+            summary: "Returns the name of a value's encoding.",
+            ..INSPECT
+        },
         object_encoding,
     ),
     (
@@ -78,7 +84,7 @@ const NO_FREQUENCY: CmdError = CmdError::new(
 );
 
 /// Applies the closure to the entry at argument 2. For a missing key, replies with null and returns `None`.
-fn inspect<T>(ctx: &mut Ctx<'_>, inspect: impl FnOnce(&Entry) -> T) -> Option<T> {
+fn inspect<T>(ctx: &mut Ctx<'_>, inspect: impl FnOnce(&StoredRef<'_>) -> T) -> Option<T> {
     let key = ctx.key(2);
     let found = ctx.ks.inspect(ctx.db, key).map(|entry| inspect(&entry));
     if found.is_none() {
@@ -88,7 +94,7 @@ fn inspect<T>(ctx: &mut Ctx<'_>, inspect: impl FnOnce(&Entry) -> T) -> Option<T>
 }
 
 fn object_encoding(ctx: &mut Ctx<'_>) -> CmdResult {
-    if let Some(name) = inspect(ctx, encoding) {
+    if let Some(name) = inspect(ctx, |entry| encoding(entry)) {
         ctx.reply.bulk_str(name);
     }
     Ok(Outcome::Done)
@@ -108,14 +114,16 @@ fn object_refcount(ctx: &mut Ctx<'_>) -> CmdResult {
     let is_lru_or_lfu =
         matches!(ctx.config.maxmemory_policy, AllkeysLfu | AllkeysLru | VolatileLfu | VolatileLru);
     let shared = ctx.config.maxmemory == 0 || !is_lru_or_lfu;
-    if let Some(count) = inspect(ctx, |entry| if shared && is_small(entry) { SHARED_REFCOUNT } else { 1 }) {
+    if let Some(count) =
+        inspect(ctx, |entry| if shared && entry.hot().is_some_and(is_small) { SHARED_REFCOUNT } else { 1 })
+    {
         ctx.reply.int(count);
     }
     Ok(Outcome::Done)
 }
 
 fn object_idletime(ctx: &mut Ctx<'_>) -> CmdResult {
-    if let Some(clock) = inspect(ctx, Entry::clock) {
+    if let Some(clock) = inspect(ctx, |entry| entry.clock()) {
         if matches!(ctx.ks.access.policy, AccessPolicy::Lfu { .. }) {
             return Err(NO_IDLE_TIME);
         }
@@ -125,7 +133,7 @@ fn object_idletime(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn object_freq(ctx: &mut Ctx<'_>) -> CmdResult {
-    if let Some(clock) = inspect(ctx, Entry::clock) {
+    if let Some(clock) = inspect(ctx, |entry| entry.clock()) {
         if !matches!(ctx.ks.access.policy, AccessPolicy::Lfu { .. }) {
             return Err(NO_FREQUENCY);
         }

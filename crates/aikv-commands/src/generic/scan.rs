@@ -7,7 +7,7 @@ use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::resp::Reply;
-use aikv_db::value::{ValueType, entry_type};
+use aikv_db::value::ValueType;
 use aikv_sys::util::num;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
@@ -164,7 +164,7 @@ fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
     reply_scan(ctx.reply, |reply| {
         let mut found = 0;
         let next = ks.scan(db, cursor, options.count, &mut |entry| {
-            let type_matches = options.kind.is_none_or(|wanted| wanted == Some(entry_type(entry)));
+            let type_matches = options.kind.is_none_or(|wanted| wanted == Some(entry.value_type()));
             if type_matches && options.is_match(entry.key()) {
                 reply.bulk(entry.key());
                 found += 1;

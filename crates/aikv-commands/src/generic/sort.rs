@@ -3,7 +3,7 @@
 //! The options are parsed into a `Plan`. The elements are copied into one buffer, so that BY and GET can look
 //! up other keys without borrowing the source. The result is written to the reply or stored as a list.
 
-use aikv_db::budget::{BYTES_PER_STEP, COPIES_OF_A_WRITE, Exceeded};
+use aikv_db::budget::{BYTES_PER_STEP, Budget, COPIES_OF_A_WRITE, Exceeded};
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
@@ -320,6 +320,7 @@ impl Elements {
 /// the key.
 fn look_up(
     ks: &mut Keyspace,
+    budget: &Budget,
     db: usize,
     pattern: Pattern<'_>,
     element: &[u8],
@@ -331,6 +332,10 @@ fn look_up(
         Pattern::Nothing => return visit(None),
         Pattern::Key { prefix, suffix, field } => (prefix, suffix, field),
     };
+    // Each lookup may thaw a value.
+    if ks.uses_cold_values() && budget.reserve(0).is_err() {
+        return visit(None);
+    }
     name.clear();
     [prefix, element, suffix].iter().for_each(|part| name.extend_from_slice(part));
     let cutoff_ms = ks.expiry_cutoff_ms();
@@ -376,7 +381,7 @@ fn compute_sort_keys(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements
     for i in 0..elements.items.len() {
         let element = elements.items[i].element.clone();
         let (mut exists, mut weight) = (false, Ok(0.0));
-        look_up(ctx.ks, ctx.db, by, elements.of(&element), &mut name, &mut |value| {
+        look_up(ctx.ks, ctx.budget, ctx.db, by, elements.of(&element), &mut name, &mut |value| {
             let Some(value) = value else { return };
             exists = true;
             match value {
@@ -390,6 +395,7 @@ fn compute_sort_keys(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements
                 weight = score(&found);
             }
         });
+        ctx.budget.status()?;
         if plan.by.is_some() && exists {
             // Charge for the size of the BY value, because many elements can refer to the same large value.
             ctx.budget.charge((found.len() / BYTES_PER_STEP).saturating_sub(FREE_STEPS_PER_ELEMENT))?;
@@ -523,7 +529,7 @@ fn reply_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements) -> Resu
             ctx.reply.bulk(element);
         }
         for pattern in &plan.get {
-            look_up(ctx.ks, ctx.db, *pattern, element, &mut name, &mut |value| match value {
+            look_up(ctx.ks, ctx.budget, ctx.db, *pattern, element, &mut name, &mut |value| match value {
                 Some(value) => reply(value, ctx.reply),
                 None => ctx.reply.null(),
             });
@@ -532,7 +538,7 @@ fn reply_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements) -> Resu
     // Return the error for an oversized reply here. Otherwise the server would detect the oversized reply
     // after the command returns. The server would then disconnect the client, because SORT counts as a write
     // command even without STORE.
-    if ctx.reply.is_full() { Err(Exceeded::Memory.into()) } else { Ok(()) }
+    if ctx.reply.is_full() { Err(Exceeded::Memory.into()) } else { Ok(ctx.budget.status()?) }
 }
 
 fn store_result(
@@ -557,7 +563,7 @@ fn store_result(
             add(element);
         }
         for pattern in &plan.get {
-            look_up(ctx.ks, ctx.db, *pattern, element, &mut name, &mut |value| match value {
+            look_up(ctx.ks, ctx.budget, ctx.db, *pattern, element, &mut name, &mut |value| match value {
                 Some(value) => add(value.bytes(&mut DigitBuffer::default())),
                 None => add(b""),
             });

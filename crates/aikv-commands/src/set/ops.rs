@@ -4,7 +4,6 @@
 //! others, whichever is estimated to be cheaper.
 
 use super::SET;
-use aikv_collections::dict::DictRef;
 use aikv_db::command::args::{self, ArgCursor};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Flags, KeySpec, Spec, access, key, keynum, range};
@@ -12,6 +11,7 @@ use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey, Keyspace, TtlUpdate};
 use aikv_db::resp::Args;
+use aikv_db::value::cold::StoredRef;
 use aikv_db::value::hyperloglog;
 use aikv_db::value::set::{self, Probe, SetView};
 use aikv_db::value::{self, DigitBuffer, EncodingLimits, Entry, ListpackValue, ValueType, empty_entry};
@@ -160,11 +160,11 @@ fn entries<'k>(
     db: usize,
     args: &Args<'_>,
     keys: std::ops::Range<usize>,
-) -> Vec<Option<DictRef<'k, Entry>>> {
+) -> Vec<Option<StoredRef<'k>>> {
     keys.map(|i| ks.peek(db, HashedKey::new(args.get(i)))).collect()
 }
 
-fn views<'e>(entries: &'e [Option<DictRef<'_, Entry>>]) -> Vec<Option<SetView<'e>>> {
+fn views<'e>(entries: &'e [Option<StoredRef<'_>>]) -> Vec<Option<SetView<'e>>> {
     entries.iter().map(|entry| entry.as_ref().map(|entry| set::view(entry))).collect()
 }
 

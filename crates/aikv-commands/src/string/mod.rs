@@ -364,7 +364,7 @@ fn set_with_options(ctx: &mut Ctx<'_>) -> CmdResult {
             entry.map_or(Ok(compare.allows_missing()), |entry| compare.is_met(&entry))?
         }
         condition => {
-            let found = *found.get_or_insert_with(|| ctx.ks.write(ctx.db, key).is_some());
+            let found = *found.get_or_insert_with(|| ctx.ks.touch(ctx.db, key).is_some());
             found == (condition == SetCondition::IfPresent)
         }
     };
@@ -400,7 +400,7 @@ fn set_with_options(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn setnx(ctx: &mut Ctx<'_>) -> CmdResult {
     let key = ctx.key(1);
-    let found = ctx.ks.write(ctx.db, key).is_some();
+    let found = ctx.ks.touch(ctx.db, key).is_some();
     if !found {
         store_new(ctx, key, 2, TtlUpdate::Clear);
     }
@@ -431,7 +431,7 @@ fn msetnx(ctx: &mut Ctx<'_>) -> CmdResult {
     check_pairs(ctx)?;
     let mut found = false;
     ctx.for_each_key(1, 2, |ctx, _, key| {
-        found = found || ctx.ks.write(ctx.db, key).is_some();
+        found = found || ctx.ks.touch(ctx.db, key).is_some();
         Ok(())
     })?;
     if !found {
@@ -467,7 +467,7 @@ fn msetex(ctx: &mut Ctx<'_>) -> CmdResult {
     if options.condition != SetCondition::Always {
         let must_exist = options.condition == SetCondition::IfPresent;
         ctx.for_each_key_in(2..end, 2, |ctx, _, key| {
-            condition_met = condition_met && ctx.ks.write(ctx.db, key).is_some() == must_exist;
+            condition_met = condition_met && ctx.ks.touch(ctx.db, key).is_some() == must_exist;
             Ok(())
         })?;
     }

@@ -177,14 +177,14 @@ pub(super) fn deleterule(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn has_links(ctx: &Ctx<'_>, db: usize, key: HashedKey<'_>) -> bool {
     ctx.ks.peek(db, key).is_some_and(|entry| {
-        timeseries::view(&entry).is_some_and(|series| series.linked_keys().next().is_some())
+        entry.hot().and_then(timeseries::view).is_some_and(|series| series.linked_keys().next().is_some())
     })
 }
 
 /// Called before a key is renamed. Each linked series will store a copy of the new name.
 pub(crate) fn charge_rename(ctx: &Ctx<'_>, from: HashedKey<'_>, to: &[u8]) -> Result<(), Exceeded> {
     let entry = ctx.ks.peek(ctx.db, from);
-    let Some(series) = entry.as_deref().and_then(timeseries::view) else { return Ok(()) };
+    let Some(series) = entry.as_ref().and_then(|entry| timeseries::view(entry.hot()?)) else { return Ok(()) };
     let mut estimate = Estimate::new(ctx.budget);
     series.linked_keys().try_for_each(|peer| estimate.add(link_steps(from.bytes, peer), to.len()))
 }

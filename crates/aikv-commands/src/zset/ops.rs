@@ -2,7 +2,6 @@
 //! are accepted as inputs, and their members have the score 1.
 
 use super::{Scores, ZSET, limits, propagate_stored, store};
-use aikv_collections::dict::DictRef;
 use aikv_db::command::args::{ArgCursor, int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Flags, KeySpec, Spec, WRITE_DENYOOM, access, key, keynum};
@@ -10,8 +9,9 @@ use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::Args;
+use aikv_db::value::cold::StoredRef;
 use aikv_db::value::set::{self, Probe};
-use aikv_db::value::{Entry, ListpackValue, ValueType, empty_entry, entry_type, zset};
+use aikv_db::value::{ListpackValue, ValueType, empty_entry, entry_type, zset};
 use aikv_sys::util::num;
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -233,14 +233,14 @@ impl Plan {
     }
 
     /// Looks up the input keys without side effects.
-    fn entries<'a>(&self, ks: &'a Keyspace, db: usize, args: Args<'_>) -> Vec<Option<DictRef<'a, Entry>>> {
+    fn entries<'a>(&self, ks: &'a Keyspace, db: usize, args: Args<'_>) -> Vec<Option<StoredRef<'a>>> {
         self.keys.clone().map(|i| ks.peek(db, HashedKey::new(args.get(i)))).collect()
     }
 
     /// Returns the inputs sorted by size, smallest first. For ZDIFF and ZDIFFSTORE, the inputs stay in
     /// argument order.
-    fn sources<'a>(&self, entries: &'a [Option<DictRef<'a, Entry>>], op: SetOp) -> Vec<Input<'a>> {
-        let source = |(entry, weight): (&'a Option<DictRef<'a, Entry>>, &f64)| Input {
+    fn sources<'a>(&self, entries: &'a [Option<StoredRef<'a>>], op: SetOp) -> Vec<Input<'a>> {
+        let source = |(entry, weight): (&'a Option<StoredRef<'a>>, &f64)| Input {
             members: entry.as_ref().map_or(Members::Missing, |entry| match entry_type(entry) {
                 ValueType::Zset => Members::Zset(zset::view(entry)),
                 _ => Members::Set(set::view(entry)),

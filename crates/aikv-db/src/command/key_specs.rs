@@ -1,7 +1,9 @@
 //! Finds the keys in a command's arguments from its key specs. Used by COMMAND GETKEYS, ACL checks, client
 //! tracking and cluster routing.
 
-use super::spec::{BeginSearch, FindKeys, KeySpec, Spec};
+use super::spec::{BeginSearch, FindKeys, Flags, KeySpec, Spec, access};
+use crate::keyspace::cold::Fetch;
+use crate::keyspace::{HashedKey, Keyspace};
 use crate::resp::Args;
 use aikv_sys::util::num;
 
@@ -15,6 +17,15 @@ pub fn find_keys(spec: &Spec, args: &Args<'_>, out: &mut Vec<KeyRef>) -> bool {
         return get_keys(args, out);
     }
     spec.keys.iter().all(|key_spec| find_by_spec(key_spec, args, out))
+}
+
+/// Adds the cold values that a command needs to `fetch`. A value that is only overwritten is not needed.
+pub fn find_cold_values(spec: &Spec, args: &Args<'_>, keyspace: &Keyspace, db: usize, fetch: &mut Fetch) {
+    let mut keys = Vec::new();
+    if !spec.flags.has(Flags::IGNORES_VALUES) && find_keys(spec, args, &mut keys) {
+        keys.retain(|(_, flags)| flags & (access::OW | access::NOT_KEY) == 0);
+        keys.iter().for_each(|(index, _)| fetch.add(keyspace, db, HashedKey::new(args.get(*index))));
+    }
 }
 
 /// Returns the index of the key argument if the command always has exactly one key.
@@ -50,7 +61,7 @@ pub struct LegacyRange {
 
 /// Computes the legacy range by merging adjacent key specs, like `populateCommandLegacyRangeSpec` in Redis.
 pub fn legacy_range(spec: &Spec) -> LegacyRange {
-    let incomplete = |key_spec: &KeySpec| key_spec.access & super::spec::access::INCOMPLETE != 0;
+    let incomplete = |key_spec: &KeySpec| key_spec.access & access::INCOMPLETE != 0;
     if let [only] = spec.keys
         && let KeySpec { begin: BeginSearch::Index(first), find: FindKeys::Range { last, step, .. }, .. } =
             *only

@@ -1,12 +1,12 @@
 //! The charges that apply to every data command without any code in its handler: repeated keys and the size
 //! of the reply. Both derive from the command's spec, so they cover a new command too.
 
-use super::key_specs::find_keys;
+use super::key_specs::{find_cold_values, find_keys};
 use super::spec::{FindKeys, Flags, KeySpec, Spec, access};
 use super::table::Command;
 use super::{CmdError, CmdResult, Ctx, DataFn};
 use crate::budget::Exceeded;
-use crate::value;
+use crate::keyspace::cold::Fetch;
 use std::collections::HashSet;
 
 /// A request with at most this many keys or other arguments cannot repeat enough of them to be expensive.
@@ -43,6 +43,11 @@ impl Ctx<'_> {
     #[inline(never)]
     fn run_metered(&mut self, command: &Command, handler: DataFn) -> CmdResult {
         self.budget.measure_command(0);
+        if self.ks.uses_cold_values() && !command.has_one_key {
+            let mut fetch = Fetch::default();
+            find_cold_values(command.spec, &self.args, self.ks, self.db, &mut fetch);
+            self.budget.reserve(fetch.hot_bytes())?;
+        }
         let mut keys = Vec::new();
         if command.rereads_keys && find_keys(command.spec, &self.args, &mut keys) {
             keys.retain(|(_, flags)| is_only_read(*flags));
@@ -81,7 +86,7 @@ impl Ctx<'_> {
         }
         let (mut seen, mut total_bytes) = (HashSet::with_capacity(keys.len()), 0);
         for at in keys.filter(|at| !seen.insert(self.args.get(*at))) {
-            let bytes = self.ks.peek(self.db, self.key(at)).map_or(0, |entry| value::memory_bytes(&entry));
+            let bytes = self.ks.peek(self.db, self.key(at)).map_or(0, |entry| entry.memory_bytes());
             self.budget.charge(bytes / COLLECTION_BYTES_PER_STEP)?;
             total_bytes += bytes;
         }

@@ -252,6 +252,8 @@ bits! { Flags, FLAG_NAMES, "The flags and their names in COMMAND INFO. Internal 
     CARRIES_LINKS = 62, "";
     /// The reply depends on the dataset, although the command has neither `READONLY` nor `WRITE`.
     REVEALS_DATA = 47, "";
+    /// Needs only the metadata of its keys, so it does not wait for values that are on disk.
+    IGNORES_VALUES = 48, "";
     /// The first argument names a search index. The user must be allowed to read every key that the index
     /// could contain.
     NAMES_INDEX = 50, "";

@@ -5,6 +5,7 @@
 //! the handler function. For a server command, the table stores only an index, which the server maps to the
 //! handler.
 
+use super::spec::{FindKeys, KeySpec};
 use crate::command::DataFn;
 use crate::command::key_specs::fixed_first_key;
 use crate::command::script_flags::ScriptFlags;
@@ -53,6 +54,8 @@ pub struct Command {
     pub first_key: usize,
     /// True if the command processes a whole value again each time that its key is repeated.
     pub(super) rereads_keys: bool,
+    /// True if the command has no key other than `first_key`.
+    pub has_one_key: bool,
     /// The subcommands, with their lowercase short names.
     pub subcommands: Vec<(&'static str, &'static Command)>,
     /// For a scripting command, one copy of this entry for each combination of script flags. Empty for other
@@ -271,6 +274,8 @@ fn leak(
             acl,
             first_key,
             rereads_keys,
+            has_one_key: first_key > 0
+                && matches!(spec.keys, [KeySpec { find: FindKeys::Range { last: 0, .. }, .. }]),
             subcommands,
             variants,
         }))

@@ -10,6 +10,7 @@ use super::series::{index_entry, unindex_entry};
 use super::slot_tables::{DbTables, KeyCounts, SlotCounters, SlotTable};
 use super::snapshot::{Barrier, DbScan};
 use super::{ExpirePolicy, HashedKey};
+use crate::value::cold::{StoredEntry, StoredRef};
 use crate::value::{Entry, timeseries};
 use aikv_collections::dict::{Dict, DictLookup, DictMut, DictRef, DictStats, PREFETCH_BATCH_SIZE};
 use aikv_collections::hash::{hash_key, hashes_embed_slots, slot_of_hash};
@@ -127,7 +128,13 @@ impl Db {
 
     /// Returns the entry for a key, even if it has expired.
     #[inline]
-    pub fn get(&self, key: HashedKey<'_>) -> Option<DictRef<'_, Entry>> {
+    pub fn find(&self, key: HashedKey<'_>) -> Option<StoredRef<'_>> {
+        self.get(key).map(StoredEntry::new)
+    }
+
+    /// Like [`Db::find`], but the entry may be cold. Such entries must not leave the `keyspace` module.
+    #[inline]
+    pub(super) fn get(&self, key: HashedKey<'_>) -> Option<DictRef<'_, Entry>> {
         self.tables.table(key.hash).get(key.hash, key.bytes)
     }
 
@@ -267,14 +274,14 @@ impl Db {
     // ---- iteration and sampling ----
 
     /// Iterates over all stored entries, including expired ones, in no defined order.
-    pub fn iter(&self) -> impl Iterator<Item = DictRef<'_, Entry>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = DictRef<'_, Entry>> {
         self.tables.iter()
     }
 
     /// Visits about `count` entries from `cursor` onward and returns the next cursor; 0 is both the start and
     /// the end.
-    pub(crate) fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&Entry)) -> u64 {
-        self.tables.scan(cursor, count, visit)
+    pub(crate) fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(StoredEntry<&Entry>)) -> u64 {
+        self.tables.scan(cursor, count, &mut |entry| visit(StoredEntry::new(entry)))
     }
 
     /// Returns a uniformly random entry.

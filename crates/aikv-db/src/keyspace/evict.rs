@@ -5,6 +5,7 @@ use super::change_log::{ChangeKind, event};
 use super::keys::{MAX_RANDOM_TRIES, is_hash_in_slots};
 use super::lru_lfu::AccessClock;
 use super::{Db, HashedKey, Keyspace, free_entry, removal_command};
+use crate::value::cold::ColdValue;
 use crate::value::{self, Entry};
 use aikv_collections::hash::hash_key;
 use aikv_sys::alloc::used_memory;
@@ -268,7 +269,8 @@ fn ranked_bytes(entry: &Entry) -> usize {
     if value::free_effort_exceeds(entry, MAX_MEASURED_EFFORT) {
         return MAX_RANKED_BYTES;
     }
-    value::memory_bytes(entry).min(MAX_RANKED_BYTES)
+    let disk_bytes = ColdValue::of(entry).map_or(0, |value| value.disk_bytes());
+    (value::memory_bytes(entry) + disk_bytes).min(MAX_RANKED_BYTES)
 }
 
 /// Inserts a candidate into the sorted pool. If the pool is full, the candidate must beat the worst one.

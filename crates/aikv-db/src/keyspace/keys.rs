@@ -3,8 +3,8 @@
 use super::change_log::KeyspaceChange;
 use super::evict::sample_volatile;
 use super::{Db, DeleteReason, ExpirePolicy, HashedKey, Keyspace};
+use crate::value::cold::{StoredEntry, StoredRef};
 use crate::value::{Entry, duplicate};
-use aikv_collections::dict::DictRef;
 use aikv_collections::hash::slot_of_hash;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 
@@ -66,7 +66,13 @@ impl Keyspace {
     /// Visits about `count` entries from `cursor` onward and returns the next cursor; 0 is both the start and
     /// the end. Skips the keys of invisible slots. Also skips expired keys, and deletes them if the expire
     /// policy allows it.
-    pub fn scan(&mut self, db: usize, cursor: u64, count: usize, visit: &mut dyn FnMut(&Entry)) -> u64 {
+    pub fn scan(
+        &mut self,
+        db: usize,
+        cursor: u64,
+        count: usize,
+        visit: &mut dyn FnMut(StoredEntry<&Entry>),
+    ) -> u64 {
         let cutoff_ms = self.expiry_cutoff_ms();
         let mut expired: Vec<Vec<u8>> = Vec::new();
         let invisible = &self.invisible_slots;
@@ -87,11 +93,15 @@ impl Keyspace {
     }
 
     /// Iterates over all visible, unexpired entries.
-    pub fn entries(&self, db: usize) -> impl Iterator<Item = DictRef<'_, Entry>> {
+    pub fn entries(&self, db: usize) -> impl Iterator<Item = StoredRef<'_>> {
         let cutoff_ms = self.expiry_cutoff_ms();
         let invisible = &self.invisible_slots;
-        let is_live = move |e: &DictRef<'_, Entry>| e.expiry().is_none_or(|t| t > cutoff_ms);
-        self.dbs[db].iter().filter(is_live).filter(move |e| !is_key_in_slots(invisible, e.key()))
+        let is_live = move |e: &StoredRef<'_>| e.expiry().is_none_or(|t| t > cutoff_ms);
+        self.dbs[db]
+            .iter()
+            .map(StoredEntry::new)
+            .filter(is_live)
+            .filter(move |e| !is_key_in_slots(invisible, e.key()))
     }
 
     /// Makes the keys of `slots` invisible and all others visible.
@@ -147,6 +157,9 @@ impl Keyspace {
         let flushed: Vec<Db> =
             self.dbs[range].iter_mut().filter(|db| !db.is_empty()).map(Db::take_all).collect();
         self.changes.record_db_change(KeyspaceChange::Flush(db));
+        if !self.has_keys() {
+            self.cold.on_data_replaced(None);
+        }
         flushed.into_iter().filter_map(|db| self.release_db(db)).collect()
     }
 
@@ -163,6 +176,7 @@ impl Keyspace {
     pub fn replace_data(&mut self, mut other: Keyspace) -> Vec<Db> {
         std::mem::swap(&mut self.dbs, &mut other.dbs);
         self.clear_eviction_pool();
+        self.cold.on_data_replaced(Some(&mut other.cold));
         self.changes.record_db_change(KeyspaceChange::Flush(None));
         other.dbs.drain(..).filter_map(|db| self.release_db(db)).collect()
     }

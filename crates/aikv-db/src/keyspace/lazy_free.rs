@@ -1,6 +1,6 @@
 //! The keyspace's access to the thread that frees large values.
 
-use aikv_sys::background::Background;
+use aikv_sys::background::{Background, PoolHost};
 use std::any::Any;
 use std::sync::Arc;
 
@@ -28,6 +28,10 @@ impl LazyFreeHandle {
     /// Drops one object in the background and counts its estimated size in [`Self::pending_bytes`].
     pub(super) fn drop_measured(&self, value: Box<dyn Any + Send>, bytes: usize) {
         self.0.drop_measured(value, bytes);
+    }
+
+    pub(super) fn pool_host(&self) -> PoolHost {
+        self.0.pool_host()
     }
 
     /// Returns the number of objects waiting to be freed.

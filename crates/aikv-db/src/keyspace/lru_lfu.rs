@@ -143,6 +143,11 @@ impl AccessClock {
         self.lru().wrapping_sub(clock) & max
     }
 
+    /// Returns true if the field proves that its entry was not accessed in the last `seconds` or so.
+    pub(super) fn is_unread_for(&self, clock: u32, seconds: u32) -> bool {
+        matches!(self.policy, AccessPolicy::Lru | AccessPolicy::Hits) && self.idle_seconds(clock) >= seconds
+    }
+
     /// Returns the LFU counter of an entry after decay (OBJECT FREQ).
     pub fn frequency(&self, clock: u32) -> u32 {
         let counter = clock & 0xff;
@@ -193,4 +198,27 @@ fn increment(counter: u32, log_factor: u32, rng: &mut Rng) -> u32 {
     let p = 1.0 / (base * f64::from(log_factor) + 1.0);
     let r = (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
     counter + u32::from(r < p)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hits_count_once_per_second_and_old_times_do_not_wrap() {
+        let (mut access, mut rng) = (AccessClock::new(AccessPolicy::Hits, 0), Rng::from_seed(1));
+        let mut clock = access.initial();
+        for second in 0..20 {
+            access.set_now(second * 1000);
+            clock = access.after_write(access.after_read(clock, &mut rng), &mut rng);
+            assert_eq!(i64::from(hit_count(clock)), (second + 1).min(15));
+        }
+        assert_eq!(access.idleness(clock), HITS_SCALE / 15);
+        for day in 7..40 {
+            access.set_now(day * 86_400_000);
+            clock = access.clamped(clock).unwrap();
+            assert_eq!((access.idle_seconds(clock), hit_count(clock)), (HITS_IDLE_SECONDS_MAX, 15));
+        }
+        assert_eq!(access.idle_seconds(access.encode_idle_seconds(77)), 77);
+    }
 }

@@ -2,6 +2,7 @@
 //! clock; each execution unit passes its time to [`Keyspace::begin`].
 
 pub mod change_log;
+pub mod cold;
 pub mod dataset;
 mod db;
 pub mod defrag;
@@ -18,10 +19,11 @@ mod series;
 mod slot_tables;
 pub mod snapshot;
 
+use crate::value::cold::{StoredEntry, StoredRef};
 use crate::value::{Entry, Object, ValueType};
 use crate::value::{entry_type, free_effort_exceeds, memory_bytes, next_field_expiry};
 use aikv_collections::dict::{DictMut, DictRef, PREFETCH_BATCH_SIZE};
-use aikv_collections::entry::NewPayload;
+use aikv_collections::entry::{Mark, NewPayload};
 use aikv_collections::hash::hash_key;
 use aikv_config::Config;
 use aikv_sys::util::rng::Rng;
@@ -156,6 +158,8 @@ pub struct Keyspace {
     free_thread: LazyFreeHandle,
     pool: evict::EvictionPool,
     snapshots: Snapshots,
+    cold: Box<cold::ColdState>,
+    uses_cold_values: bool,
     now_ms: i64,
 }
 
@@ -182,6 +186,8 @@ impl Keyspace {
             list_plain_threshold: 0,
             invisible_slots: None,
             linked_writes: None,
+            cold: cold::ColdState::new(free_thread.pool_host()),
+            uses_cold_values: false,
             free_thread,
             pool: evict::EvictionPool::default(),
             snapshots: Snapshots::default(),
@@ -197,6 +203,7 @@ impl Keyspace {
         let seed = aikv_sys::process::os_random_u64();
         let mut temp_keyspace = Keyspace::new(self.databases(), access, seed, free_thread);
         temp_keyspace.expire_policy = ExpirePolicy::Ignore;
+        temp_keyspace.cold = self.cold.for_temp_keyspace();
         temp_keyspace.begin(wall_ms);
         Box::new(temp_keyspace)
     }
@@ -254,7 +261,7 @@ impl Keyspace {
 
     /// Prefetches up to [`PREFETCH_BATCH_SIZE`] keys, each given as a database index and a hash. Returns the
     /// entry that probably matches each hash. The key bytes have not been compared, so use these entries only
-    /// for further prefetching.
+    /// for further prefetching. They may be cold.
     #[inline(always)]
     pub fn prefetch(
         &self,
@@ -279,7 +286,7 @@ impl Keyspace {
     }
 
     /// Looks up a key for reading, like `lookupKeyRead` in Redis. Counts a hit or miss, updates the LRU or
-    /// LFU field, and records a `keymiss` event on a miss.
+    /// LFU field, thaws a cold value, and records a `keymiss` event on a miss.
     #[inline]
     pub fn read(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictRef<'_, Entry>> {
         self.read_as(db, key, LookupMode::Full).map(DictMut::into_ref)
@@ -291,14 +298,14 @@ impl Keyspace {
         self.read_as(db, key, LookupMode::Full)
     }
 
-    /// Like [`Keyspace::read`], but leaves the LRU or LFU field unchanged (TTL, TYPE, EXISTS).
-    pub fn read_untouched(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictRef<'_, Entry>> {
-        self.read_as(db, key, LookupMode::NoTouch).map(DictMut::into_ref)
+    /// Like [`Keyspace::read`], but leaves the entry unchanged (TTL, TYPE, EXISTS).
+    pub fn read_untouched(&mut self, db: usize, key: HashedKey<'_>) -> Option<StoredRef<'_>> {
+        self.read_as(db, key, LookupMode::NoTouch).map(|entry| StoredEntry::new(entry.into_ref()))
     }
 
     /// Like [`Keyspace::read_untouched`], but also records no `keymiss` event (OBJECT).
-    pub fn inspect(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictRef<'_, Entry>> {
-        self.read_as(db, key, LookupMode::Quiet).map(DictMut::into_ref)
+    pub fn inspect(&mut self, db: usize, key: HashedKey<'_>) -> Option<StoredRef<'_>> {
+        self.read_as(db, key, LookupMode::Quiet).map(|entry| StoredEntry::new(entry.into_ref()))
     }
 
     #[inline]
@@ -308,6 +315,9 @@ impl Keyspace {
         match self.dbs.for_key_mut(db, key).lookup_for_read(key, cutoff_ms, self.expire_policy) {
             db::EntryLookup::Found(mut entry) => {
                 self.stats.hits += 1;
+                if mode == LookupMode::Full {
+                    self.cold.on_access(db, &mut entry);
+                }
                 if touch_on_access {
                     let old = entry.clock();
                     set_clock(&mut entry, old, self.access.after_read(old, &mut self.rng));
@@ -330,9 +340,25 @@ impl Keyspace {
     /// Looks up a key for writing, like `lookupKeyWrite` in Redis. Does not count a hit or miss.
     #[inline]
     pub fn write(&mut self, db: usize, key: HashedKey<'_>) -> Option<DictMut<'_, Entry>> {
+        self.write_with(db, key, |cold, entry| cold.on_access(db, entry))
+    }
+
+    /// Like [`Keyspace::write`], for a command that does not need the value. A cold value stays cold.
+    pub fn touch(&mut self, db: usize, key: HashedKey<'_>) -> Option<StoredRef<'_>> {
+        self.write_with(db, key, |_, _| {}).map(|entry| StoredEntry::new(entry.into_ref()))
+    }
+
+    #[inline(always)]
+    fn write_with(
+        &mut self,
+        db: usize,
+        key: HashedKey<'_>,
+        prepare: impl FnOnce(&mut cold::ColdState, &mut Entry),
+    ) -> Option<DictMut<'_, Entry>> {
         let (touch_on_access, cutoff_ms) = (self.touch_on_access, self.expiry_cutoff_ms());
         match self.dbs.for_key_mut(db, key).lookup(key, cutoff_ms, self.expire_policy) {
             db::EntryLookup::Found(mut entry) => {
+                prepare(&mut self.cold, &mut entry);
                 if touch_on_access {
                     let old = entry.clock();
                     set_clock(&mut entry, old, self.access.after_write(old, &mut self.rng));
@@ -349,9 +375,9 @@ impl Keyspace {
     }
 
     /// Looks up a key without any side effects. Returns `None` if it has expired.
-    pub fn peek(&self, db: usize, key: HashedKey<'_>) -> Option<DictRef<'_, Entry>> {
+    pub fn peek(&self, db: usize, key: HashedKey<'_>) -> Option<StoredRef<'_>> {
         let cutoff_ms = self.expiry_cutoff_ms();
-        self.dbs.for_key(db, key).get(key).filter(|e| e.expiry().is_none_or(|t| t > cutoff_ms))
+        self.dbs.for_key(db, key).find(key).filter(|e| e.expiry().is_none_or(|t| t > cutoff_ms))
     }
 
     /// Returns true if the key is still stored but has expired. WATCH needs this distinction.
@@ -363,7 +389,7 @@ impl Keyspace {
     /// Returns true if the key exists. May delete an expired key, but does not count a hit or miss.
     pub fn exists(&mut self, db: usize, key: HashedKey<'_>) -> bool {
         let touch_on_access = std::mem::replace(&mut self.touch_on_access, false);
-        let found = self.write(db, key).is_some();
+        let found = self.touch(db, key).is_some();
         self.touch_on_access = touch_on_access;
         found
     }
@@ -410,6 +436,7 @@ impl Keyspace {
             db::EntryLookup::Found(mut entry) => {
                 let clock = self.access.after_write(entry.clock(), &mut self.rng);
                 entry.set_clock(clock);
+                entry.set_mark(Mark::Accessed);
                 let old_kind = entry_type(&entry);
                 if new_kind == ValueType::String && old_kind == ValueType::String {
                     crate::value::string::set(&mut entry, take_payload());
@@ -575,7 +602,7 @@ impl Keyspace {
     /// Returns the type of a key that is about to be replaced, for [`Keyspace::record_overwrite`]. Returns
     /// `None` without a lookup if the `overwritten` and `type_changed` events have no subscriber.
     pub fn type_before_overwrite(&self, db: usize, key: HashedKey<'_>) -> Option<ValueType> {
-        self.has_overwrite_subscribers().then(|| self.peek(db, key)).flatten().map(|entry| entry_type(&entry))
+        self.has_overwrite_subscribers().then(|| self.peek(db, key)).flatten().map(|entry| entry.value_type())
     }
 
     /// Records the `overwritten` event for a key whose value was replaced, and also `type_changed` if the new
@@ -678,7 +705,7 @@ pub enum DeleteReason {
 /// The side effects of a read in addition to counting a hit or miss.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LookupMode {
-    /// Updates the LRU or LFU field on a hit and records a `keymiss` event on a miss.
+    /// Updates the LRU or LFU field and thaws the value on a hit, and records a `keymiss` event on a miss.
     Full,
     /// Only records a `keymiss` event on a miss.
     NoTouch,

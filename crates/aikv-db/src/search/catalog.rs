@@ -494,6 +494,11 @@ impl Catalog {
         self.start_scan(id, ScanReason::Redefined);
     }
 
+    /// Returns true if the key has a prefix of an index in its database.
+    pub fn covers(&self, db: usize, key: &[u8]) -> bool {
+        self.prefixes.matches(key).any(|id| self.get(id).is_some_and(|entry| entry.db == db))
+    }
+
     pub(super) fn start_scan(&mut self, id: IndexId, reason: ScanReason) {
         if let Some(entry) = self.entries.get_mut(&id) {
             entry.backlog.start_scan(reason);

@@ -4,10 +4,10 @@
 use super::path_budget::{BASE_STEPS, extended_steps};
 use crate::budget::{BYTES_PER_STEP, Budget, Exceeded};
 use crate::keyspace::{HashedKey, Keyspace};
+use crate::value::cold::StoredRef;
 use crate::value::hash::{self, HashView};
 use crate::value::json::{self, JsonPath, JsonView, Node, PrintOptions};
-use crate::value::{Entry, Object, ValueType, has_type};
-use aikv_collections::dict::DictRef;
+use crate::value::{Object, ValueType};
 use aikv_collections::entry::Payload;
 use aikv_collections::listpack::ListpackValue;
 use aikv_search::document::{Attribute, Document, DocumentSource, Value};
@@ -81,7 +81,7 @@ enum Content<'a> {
 
 /// The current value of a key whose type (hash or JSON) matches that of an index.
 pub struct KeyDocument<'a> {
-    entry: DictRef<'a, Entry>,
+    entry: StoredRef<'a>,
     /// Hash fields that expire at or before this time are hidden.
     cutoff_ms: i64,
     paths: &'a SchemaPaths,
@@ -102,7 +102,8 @@ impl<'a> KeyDocument<'a> {
 
     /// Returns true for a hash in which all fields have expired.
     fn is_empty(&self) -> bool {
-        let Content::Hash(view) = self.content() else { return false };
+        // A cold hash has no field TTLs.
+        let Some(Content::Hash(view)) = self.entry.hot().map(|_| self.content()) else { return false };
         view.has_expired_fields() && view.iter().next().is_none()
     }
 
@@ -299,7 +300,7 @@ pub struct KeyDocuments<'a> {
 impl<'a> KeyDocuments<'a> {
     /// Returns the document even if the key has expired. The index compares expire times itself.
     pub(super) fn get_stored(&self, key: &[u8]) -> Option<KeyDocument<'a>> {
-        let entry = self.ks.db(self.db).get(HashedKey::new(key))?;
+        let entry = self.ks.db(self.db).find(HashedKey::new(key))?;
         let value_type = match self.key_type {
             KeyType::Hash => ValueType::Hash,
             KeyType::Json => ValueType::Json,
@@ -312,7 +313,7 @@ impl<'a> KeyDocuments<'a> {
             path_budget: Budget::with_quota(BASE_STEPS, 2 * MAX_DOCUMENT_BYTES),
             is_extended: Cell::new(false),
         };
-        (has_type(&entry, value_type) && !document.is_empty()).then_some(document)
+        (document.entry.value_type() == value_type && !document.is_empty()).then_some(document)
     }
 
     /// Returns `None` if the key is missing, has expired or has another type.

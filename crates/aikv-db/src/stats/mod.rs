@@ -21,6 +21,7 @@ pub use rates::Rates;
 pub use slots::SlotStats;
 pub use slowlog::SlowLog;
 
+use crate::value::cold::ColdStats;
 use aikv_config::Config;
 use aikv_sys::clock::Now;
 use aikv_sys::log;
@@ -191,11 +192,12 @@ impl Stats {
     }
 
     /// Samples the counters for the `instantaneous_*` fields of INFO.
-    pub fn sample_rates(&mut self, now: Now) {
+    pub fn sample_rates(&mut self, now: Now, cold: &ColdStats) {
         let (ns, c) = (now.mono_ns, &self.counters);
         self.rates.commands.sample(ns, c.commands);
         self.rates.input_bytes.sample(ns, c.net_input_bytes);
         self.rates.output_bytes.sample(ns, c.net_output_bytes);
+        self.rates.tier_reads.sample(ns, cold.tier_reads.get() as u64);
         self.rates.iterations.sample(ns, c.loop_iterations);
         self.rates.iteration_us.sample(ns, c.loop_us);
     }

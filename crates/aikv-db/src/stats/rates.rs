@@ -48,6 +48,8 @@ pub struct Rates {
     pub input_bytes: Rate,
     /// Bytes sent per second.
     pub output_bytes: Rate,
+    /// Values read from the disk tier per second.
+    pub tier_reads: Rate,
     /// Event-loop iterations.
     pub iterations: Rate,
     /// Microseconds spent in iterations. Divide by `iterations` for the mean duration.

@@ -35,6 +35,9 @@ pub(crate) enum ValueDefragCursor {
 /// Defragments the entry and the top-level allocation of its value, but not the elements of a collection.
 pub(crate) fn defrag_entry(entry: &mut Entry, defragger: &mut Defragger) {
     entry.defrag(defragger);
+    if entry.is_cold() {
+        return;
+    }
     match entry.payload_mut() {
         PayloadMut::Object(Object::Hash(hash::HashObject::ListpackEx(bytes))) => {
             defrag_slice(bytes, defragger)
@@ -52,6 +55,7 @@ pub(crate) fn defrag_step(
     at: ValueDefragCursor,
     defragger: &mut Defragger,
 ) -> Option<ValueDefragCursor> {
+    entry.object()?;
     let PayloadMut::Object(object) = entry.payload_mut() else { return None };
     let bucket = |next| if next == 0 { None } else { Some(ValueDefragCursor::Bucket(next)) };
     match (object, at) {

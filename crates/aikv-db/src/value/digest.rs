@@ -135,20 +135,18 @@ fn mix_parts(parts: &[&[u8]]) -> DigestBuilder {
     mix
 }
 
-/// Adds a database to the dataset digest (`DEBUG DIGEST`). The caller must add databases in order and skip
+/// Starts a database in the dataset digest (`DEBUG DIGEST`). The caller must add databases in order and skip
 /// empty ones.
-pub fn add_database<E: std::ops::Deref<Target = Entry>>(
-    all: &mut DigestBuilder,
-    db: usize,
-    entries: impl Iterator<Item = E>,
-) {
+pub fn add_database(all: &mut DigestBuilder, db: usize) {
     all.add_ordered(&(db as u32).to_be_bytes());
-    for entry in entries {
-        let mut mix = DigestBuilder::default();
-        mix.add_ordered(entry.key());
-        mix_value(&mut mix, &entry);
-        all.add_unordered(&mix.digest());
-    }
+}
+
+/// Adds a key of the current database. The order of the keys does not matter.
+pub fn add_key(all: &mut DigestBuilder, entry: &Entry) {
+    let mut mix = DigestBuilder::default();
+    mix.add_ordered(entry.key());
+    mix_value(&mut mix, entry);
+    all.add_unordered(&mix.digest());
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! `EncodingLimits`. These functions convert the value when it outgrows its encoding.
 
 pub mod array;
+pub mod cold;
 pub(crate) mod defrag;
 pub mod digest;
 pub mod hash;
@@ -222,6 +223,9 @@ pub(crate) fn has_type(entry: &Entry, kind: ValueType) -> bool {
 
 #[inline(never)]
 fn module_entry_type(entry: &Entry) -> ValueType {
+    if entry.is_cold() {
+        return ValueType::Json;
+    }
     module_type::module_value(entry).expect("the tag denotes a module type").module_type().kind
 }
 
@@ -277,8 +281,8 @@ pub fn is_empty(entry: &Entry) -> bool {
 /// TTLs.
 #[inline]
 pub fn next_field_expiry(entry: &Entry) -> Option<i64> {
-    match entry.payload() {
-        Payload::Object(Object::Hash(_)) => hash::view(entry, i64::MIN).next_expiry(),
+    match entry.object() {
+        Some(Object::Hash(_)) => hash::view(entry, i64::MIN).next_expiry(),
         _ => None,
     }
 }
@@ -426,6 +430,9 @@ pub fn empty_entry(kind: ValueType) -> Entry {
 /// Returns the memory used by a key and its value, in bytes. For large collections, the element sizes are
 /// extrapolated from `samples` elements. If `samples` is 0, every element is measured.
 pub(crate) fn memory_bytes_sampled(entry: &Entry, samples: usize) -> usize {
+    if entry.is_cold() {
+        return entry.allocated_bytes();
+    }
     let external = match entry.payload() {
         Payload::Inline(_) | Payload::Int(_) => 0,
         Payload::Blob(blob) => blob.allocated_bytes(),
@@ -468,17 +475,17 @@ fn object_bytes(object: &Object, samples: usize) -> usize {
 /// Returns true if the value has more than `threshold` separate allocations. The number of allocations
 /// determines the cost of freeing or defragmenting the value. Redis: `lazyfreeGetFreeEffort`.
 pub fn free_effort_exceeds(entry: &Entry, threshold: usize) -> bool {
-    let effort = match entry.payload() {
-        Payload::Object(Object::List(list)) => list.node_count(),
-        Payload::Object(Object::Set(table)) => table.len(),
-        Payload::Object(Object::Zset(set)) => set.len(),
-        Payload::Object(Object::Hash(hash::HashObject::Table(table))) => table.fields().len(),
-        Payload::Object(Object::Stream(stream)) => stream.free_effort(),
-        Payload::Object(Object::Array(array)) => array.free_effort(),
-        Payload::Object(object) => {
+    let effort = match entry.object() {
+        Some(Object::List(list)) => list.node_count(),
+        Some(Object::Set(table)) => table.len(),
+        Some(Object::Zset(set)) => set.len(),
+        Some(Object::Hash(hash::HashObject::Table(table))) => table.fields().len(),
+        Some(Object::Stream(stream)) => stream.free_effort(),
+        Some(Object::Array(array)) => array.free_effort(),
+        Some(object) => {
             return object.as_module_value().is_some_and(|value| value.free_effort_exceeds(threshold));
         }
-        _ => 1,
+        None => 1,
     };
     effort > threshold
 }

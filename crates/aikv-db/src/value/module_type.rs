@@ -142,7 +142,7 @@ pub fn module_value(entry: &Entry) -> Option<&dyn ModuleValue> {
 /// Returns the value of an entry if it is a `T`.
 #[inline]
 pub fn view<T: ModuleValue>(entry: &Entry) -> Option<&T> {
-    let Payload::Object(Object::Module(value)) = entry.payload() else { return None };
+    let Some(Object::Module(value)) = entry.object() else { return None };
     (&**value as &dyn Any).downcast_ref()
 }
 

@@ -369,6 +369,11 @@ impl<R: Read> AofReader<R> {
         Ok((self.buffer.len() - self.next).min(wanted))
     }
 
+    /// Returns some of the bytes that follow the last item.
+    pub(crate) fn buffered(&self) -> &[u8] {
+        &self.buffer[self.next..]
+    }
+
     fn update_crc(&mut self) {
         if let Some(sum) = &mut self.crc
             && self.crc_pos < self.next

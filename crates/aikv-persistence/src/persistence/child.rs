@@ -292,6 +292,7 @@ impl Persistence {
                 Runner::Finished(ChildExit::Exited(i32::from(result.is_err())))
             }
             SnapshotMethod::Fork => {
+                let keep_fds = &[keep_fds, &ctx.keyspace.tier_descriptors()].concat();
                 pid = fork::fork(|| run_child(ctx, kind, new_reporter(Arc::default()), keep_fds, work))?;
                 self.record_fork(ctx, start_ns);
                 Runner::Process

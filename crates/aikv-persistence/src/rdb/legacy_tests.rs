@@ -272,7 +272,7 @@ fn load(file: &[u8]) -> Result<Vec<(String, Option<i64>)>, String> {
     let read = read(file, limits(), ChecksumMode::Verify, &mut KeyspaceVisitor::new(&mut ks));
     read.map_err(|error| error.to_string())?;
     let mut keys: Vec<_> = (0..ks.databases())
-        .flat_map(|db| ks.db(db).iter().map(|e| (String::from_utf8_lossy(e.key()).into(), e.expiry())))
+        .flat_map(|db| ks.entries(db).map(|e| (String::from_utf8_lossy(e.key()).into(), e.expiry())))
         .collect();
     keys.sort();
     Ok(keys)

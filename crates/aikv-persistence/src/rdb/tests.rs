@@ -203,7 +203,7 @@ impl RdbVisitor for KeyspaceVisitor<'_> {
 /// Returns all keys with their value digests, expire times and access clocks, sorted.
 pub(super) fn contents(ks: &Keyspace) -> Vec<impl Ord + std::fmt::Debug> {
     let of_db =
-        |db| ks.db(db).iter().map(move |e| (db, e.key().to_vec(), value_digest(&e), e.expiry(), e.clock()));
+        |db| ks.entries(db).map(move |e| (db, e.key().to_vec(), value_digest(&e), e.expiry(), e.clock()));
     let mut all: Vec<_> = (0..ks.databases()).flat_map(of_db).collect();
     all.sort();
     all

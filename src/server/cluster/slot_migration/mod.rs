@@ -111,7 +111,9 @@ impl Server {
     fn check_import_memory(&self, id: MigrationId, more_bytes: usize) -> bool {
         let maxmemory = self.config.maxmemory as usize;
         let needed = (alloc::used_memory() + more_bytes).saturating_sub(self.uncounted_bytes());
-        let fits = maxmemory == 0 || needed <= maxmemory / 100 * IMPORT_MEMORY_PERCENT;
+        let fits = maxmemory == 0
+            || needed <= maxmemory / 100 * IMPORT_MEMORY_PERCENT
+            || self.keyspace.can_make_room();
         if !fits {
             log::error!(
                 "Rejecting slot migration {id:040x}: the keys would fill more than {IMPORT_MEMORY_PERCENT}% \

@@ -2,7 +2,7 @@
 //! statistics, and it sees expired keys that have not been deleted yet.
 
 use crate::server::ServerCtx;
-use aikv_collections::dict::{DictRef, DictStats};
+use aikv_collections::dict::DictStats;
 use aikv_collections::entry::Payload;
 use aikv_collections::quicklist::QuicklistNode;
 use aikv_config::Config;
@@ -11,6 +11,7 @@ use aikv_db::command::{Outcome, args};
 use aikv_db::keyspace::lru_lfu::AccessPolicy;
 use aikv_db::keyspace::{HashedKey, Keyspace, TtlUpdate};
 use aikv_db::resp::{Proto, Reply};
+use aikv_db::value::cold::StoredRef;
 use aikv_db::value::digest::{self, Digest, DigestBuilder};
 use aikv_db::value::{
     DigitBuffer, Entry, ListpackValue, Object, ValueType, array, encoding, entry_type, hash, list,
@@ -24,9 +25,9 @@ use aikv_sys::util::sort::ColdSort;
 use std::ffi::CString;
 
 /// Looks up the key in argument `i`, even if it has expired.
-fn find<'a>(ctx: &'a ServerCtx<'_>, i: usize) -> Option<DictRef<'a, Entry>> {
+fn find<'a>(ctx: &'a ServerCtx<'_>, i: usize) -> Option<StoredRef<'a>> {
     let key = HashedKey::new(ctx.args.get(i));
-    ctx.server.keyspace.db(ctx.client.db).get(key)
+    ctx.server.keyspace.db(ctx.client.db).find(key)
 }
 
 pub(crate) fn object(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -158,7 +159,12 @@ pub(crate) fn digest(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let ks = &ctx.server.keyspace;
     let mut all = DigestBuilder::default();
     for db in (0..ks.databases()).filter(|db| !ks.db(*db).is_empty()) {
-        digest::add_database(&mut all, db, ks.db(db).iter());
+        digest::add_database(&mut all, db);
+        let visited = ks.for_each_key_in(db, &mut |key| {
+            digest::add_key(&mut all, key.entry);
+            Ok(())
+        });
+        visited.expect("the visitor does not fail");
     }
     ctx.client.reply.simple(&hex(&all.digest()));
     Ok(Outcome::Done)

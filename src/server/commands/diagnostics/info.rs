@@ -284,6 +284,22 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("active_defrag_running", s.memory.defrag.cpu_percent);
     f.add("lazyfree_pending_objects", s.background.pending_objects());
     f.add("lazyfreed_objects", s.background.freed_objects());
+    let cold = s.keyspace.cold_stats();
+    f.add("cold_keys", cold.keys.get());
+    f.add("cold_original_bytes", cold.original_bytes.get());
+    f.add("cold_memory_bytes", cold.memory_bytes.get());
+    f.add("cold_saved_bytes", cold.saved_bytes());
+    f.add("cold_thaws", cold.thaws.get());
+    f.add("cold_dictionaries", s.keyspace.dictionary_count());
+    f.add("tier_keys", cold.tier_keys.get());
+    f.add("tier_live_bytes", cold.tier_live_bytes.get());
+    f.add("tier_disk_bytes", cold.tier_disk_bytes.get());
+    f.add("tier_reads", cold.tier_reads.get());
+    f.add("tier_reads_per_sec", s.stats.rates.tier_reads.per_second());
+    f.add("tier_max_size", s.config.tier_max_size);
+    f.add("tier_blocking_reads", cold.tier_blocking_reads.get());
+    f.add("tier_write_errors", cold.tier_write_errors.get());
+    f.add("tier_last_write_status", if s.keyspace.is_tier_failing() { "err" } else { "ok" });
 }
 
 /// Returns the size of the replication backlog.

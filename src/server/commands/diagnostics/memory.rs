@@ -25,7 +25,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
     (
         Spec {
-            flags: Flags::READONLY,
+            flags: Flags::READONLY.with(Flags::IGNORES_VALUES),
             keys: &[key(2, access::RO)],
             usage: "key [SAMPLES count]",
             complexity: "O(N) where N is the number of samples.",
@@ -86,7 +86,7 @@ fn usage(ctx: &mut ServerCtx<'_>) -> CmdResult {
         }
     }
     let found = ctx.server.keyspace.peek(ctx.client.db, HashedKey::new(ctx.args.get(2)));
-    match found.map(|entry| aikv_db::value::memory_bytes(&entry) + TABLE_BYTES_PER_KEY) {
+    match found.map(|entry| entry.memory_bytes() + TABLE_BYTES_PER_KEY) {
         Some(bytes) => ctx.client.reply.len_int(bytes),
         None => ctx.client.reply.null(),
     }

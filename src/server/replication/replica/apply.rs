@@ -58,6 +58,9 @@ impl Server {
         let mut batch = std::mem::take(&mut self.batch);
         batch.clear();
         self.set_applying(true);
+        if self.keyspace.uses_cold_values() {
+            self.prepare_replicated_batch(client.db, input);
+        }
         if self.active_checks.contains(AdmissionFlags::MEMORY) {
             self.perform_evictions();
         }

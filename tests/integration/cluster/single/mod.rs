@@ -1,6 +1,7 @@
 //! Tests of `cluster-mode single`, with standalone clients on the service ports of three real nodes.
 
 mod acl;
+mod cold_values;
 mod failover;
 mod mode;
 mod quorum;

@@ -1,6 +1,7 @@
 //! Captured entries on their way to the snapshot writer. Capturing an entry does not serialize it. Short
 //! values are copied, and blobs and objects are shared with the writer.
 
+use crate::value::cold::ColdCopy;
 use crate::value::{self, Entry, Object};
 use aikv_collections::entry::{MAX_INLINE, NewPayload, Payload};
 use std::io;
@@ -34,7 +35,7 @@ pub(super) enum SizeClass {
 impl SizeClass {
     #[inline]
     pub(super) fn of(entry: &Entry) -> SizeClass {
-        if Batch::can_copy(entry) { SizeClass::Small } else { Weight::of(entry).class }
+        if entry.is_cold() || Batch::can_copy(entry) { SizeClass::Small } else { Weight::of(entry).class }
     }
 }
 
@@ -100,6 +101,7 @@ pub(super) struct Batch {
     /// allocate for each key.
     text: Vec<u8>,
     entries: Vec<Entry>,
+    cold: Vec<ColdCopy>,
     /// Estimated memory that this batch keeps alive.
     bytes: usize,
 }
@@ -107,11 +109,11 @@ pub(super) struct Batch {
 impl Batch {
     /// Creates an empty batch without allocating.
     pub(super) fn new(db: usize) -> Batch {
-        Batch { db, records: Vec::new(), text: Vec::new(), entries: Vec::new(), bytes: 0 }
+        Batch { db, records: Vec::new(), text: Vec::new(), entries: Vec::new(), cold: Vec::new(), bytes: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.records.len() + self.entries.len()
+        self.records.len() + self.entries.len() + self.cold.len()
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -162,6 +164,16 @@ impl Batch {
     pub(super) fn push(&mut self, entry: Entry, bytes: usize) {
         self.entries.push(entry);
         self.bytes += bytes;
+    }
+
+    pub(super) fn push_cold(&mut self, copy: ColdCopy) {
+        self.bytes += copy.memory_bytes();
+        self.cold.push(copy);
+    }
+
+    /// Removes the cold entries, which [`Batch::for_each`] does not visit.
+    pub(super) fn take_cold(&mut self) -> impl Iterator<Item = ColdCopy> {
+        self.cold.drain(..)
     }
 
     /// Returns the address of the first blob or object.

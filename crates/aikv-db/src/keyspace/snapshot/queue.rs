@@ -3,10 +3,9 @@
 
 use super::batch::{Batch, SizeClass, ValueAddress};
 use super::{SnapshotOptions, SnapshotWriter};
-use crate::keyspace::dataset::{Dataset, DatasetKey, DbSize};
+use crate::keyspace::dataset::{Dataset, DatasetKey, DbSize, KeyVisitor};
 use crate::keyspace::lru_lfu::AccessClock;
 use aikv_sys::clock::Clock;
-use aikv_sys::crash::with_key;
 use aikv_sys::{alloc, fork};
 use std::collections::VecDeque;
 use std::io;
@@ -348,15 +347,15 @@ impl Dataset for SnapshotReader {
     }
 
     fn for_each_key(&self, visit: &mut dyn FnMut(DatasetKey<'_>) -> io::Result<()>) -> io::Result<()> {
-        let (mut written, mut access) = (vec![0; self.sizes.len()], self.access);
-        while let Some((batch, lane)) = self.queue.next()? {
-            access.set_now(self.queue.now_ms.load(Relaxed));
-            batch.for_each(|entry| {
-                with_key(entry.key(), || visit(DatasetKey { db: batch.db, entry, access }))
-            })?;
+        let (mut written, mut visitor) = (vec![0; self.sizes.len()], KeyVisitor::new(self.access, visit));
+        while let Some((mut batch, lane)) = self.queue.next()? {
+            visitor.access.set_now(self.queue.now_ms.load(Relaxed));
             written[batch.db] += batch.len();
+            batch.for_each(|entry| visitor.visit_hot(batch.db, entry))?;
+            batch.take_cold().try_for_each(|copy| visitor.visit_cold(copy))?;
             self.queue.release(batch, lane);
         }
+        visitor.flush()?;
         self.queue.close();
         match (0..written.len()).find(|db| written[*db] != self.sizes[*db].keys) {
             None => Ok(()),

@@ -4,6 +4,7 @@
 use super::Barrier;
 use super::batch::{Batch, SizeClass, Weight};
 use super::queue::{Lane, SnapshotQueue};
+use crate::value::cold::ColdCopy;
 use crate::value::{self, Entry, Object};
 use aikv_collections::entry::{Borrower, Epoch, Payload, PinnedEntry};
 use std::sync::Arc;
@@ -128,6 +129,11 @@ impl Capture {
 
     #[inline]
     fn add(&mut self, entry: PinnedEntry<'_, Object>) {
+        if let Some(copy) = ColdCopy::of(self.batch.db, &entry) {
+            self.queue.add_held_bytes(copy.memory_bytes());
+            self.batch.push_cold(copy);
+            return self.submit_if_full();
+        }
         if !Batch::can_copy(&entry) {
             return self.share(entry);
         }
@@ -157,6 +163,10 @@ impl Capture {
             return self.queue.submit(batch, Lane::Large);
         }
         self.batch.push(shared, bytes);
+        self.submit_if_full();
+    }
+
+    fn submit_if_full(&mut self) {
         if self.batch.bytes() >= 2 * self.batch_bytes {
             self.submit();
         }

@@ -17,6 +17,11 @@ pub struct FieldTable {
 }
 
 impl FieldTable {
+    /// See [`Dict::with_seed`].
+    pub(crate) fn with_seed(seed: u64) -> FieldTable {
+        FieldTable { fields: Dict::with_seed(seed), expire_index: BTreeSet::new() }
+    }
+
     /// Returns all stored fields, including expired ones.
     #[inline]
     pub fn fields(&self) -> &Dict<HashField> {

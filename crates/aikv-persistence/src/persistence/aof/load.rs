@@ -144,6 +144,14 @@ impl AofLoader {
         self.args.as_args()
     }
 
+    /// Returns some of the bytes that follow the last command. They have not been validated.
+    pub fn upcoming_bytes(&self) -> &[u8] {
+        match self.current.as_ref().map(|current| &current.content) {
+            Some(Section::Commands(reader)) => reader.buffered(),
+            _ => &[],
+        }
+    }
+
     /// Returns the file path and file offset of the last command read.
     pub fn command_location(&self) -> (String, u64) {
         let path = self.current.as_ref().map(|current| current.source.path.display().to_string());

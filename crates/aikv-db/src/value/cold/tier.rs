@@ -1,0 +1,343 @@
+//! The disk tier: a log of records in unlinked files, called *segments*. A record is a checksum and a frame.
+//! Records never change, so readers need no lock. Nothing is fsynced, and nothing survives the process.
+
+use super::{ColdStats, Count};
+use aikv_sys::file::direct::{self, BLOCK_BYTES, Blocks, MAX_READS};
+use aikv_sys::util::sort::ColdSort;
+use aikv_sys::{file, log, process};
+use std::borrow::Cow;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, RawFd};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// The number of segments in a full tier. Each needs a file descriptor.
+pub const SEGMENTS: usize = 64;
+/// This fraction of the tier is reserved for the records that compaction moves.
+const RESERVE_DIVISOR: usize = 16;
+/// A segment is compacted if less than this percentage of it is live.
+const MIN_LIVE_PERCENT: usize = 50;
+/// Replaces `MIN_LIVE_PERCENT` once the free space is less than twice the reserve.
+const MIN_LIVE_PERCENT_WHEN_FULL: usize = 80;
+const CHECKSUM_BYTES: usize = 8;
+/// The reads of one system call stop growing at this size.
+const MAX_READ_BYTES: usize = 512 << 10;
+/// Reading this much unneeded data costs less than another request.
+const MAX_GAP_BYTES: u64 = 8 << 10;
+
+/// The position of a record in its segment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Extent {
+    pub(super) offset: u64,
+    pub(super) len: usize,
+}
+
+/// One file of the tier.
+pub(crate) struct Segment {
+    id: u64,
+    file: File,
+    dir: PathBuf,
+    len: Count,
+    live_bytes: Count,
+    is_compacting: AtomicBool,
+    stats: Arc<ColdStats>,
+}
+
+impl Segment {
+    fn create(dir: &Path, stats: Arc<ColdStats>) -> io::Result<Segment> {
+        // Servers in different containers may share both the directory and the process ID.
+        let id = process::os_random_u64();
+        let file = file::create_unlinked(&dir.join(format!("temp-tier-{id:016x}")))?;
+        direct::bypass_page_cache(&file);
+        let (len, live_bytes, is_compacting) = Default::default();
+        Ok(Segment { id, file, dir: dir.to_owned(), len, live_bytes, is_compacting, stats })
+    }
+
+    /// Returns the size of the records to which entries refer.
+    pub(super) fn live_bytes(&self) -> &Count {
+        &self.live_bytes
+    }
+
+    pub(super) fn is_compacting(&self) -> bool {
+        self.is_compacting.load(Relaxed)
+    }
+
+    fn live_percent(&self) -> usize {
+        self.live_bytes.get() * 100 / self.len.get().max(1)
+    }
+
+    /// Includes the position, so that an intact record from another place is not accepted.
+    fn checksum(&self, offset: u64, frame: &[u8]) -> [u8; CHECKSUM_BYTES] {
+        xxh3_64_with_seed(frame, self.id ^ offset).to_le_bytes()
+    }
+
+    fn append(&self, frames: &[Cow<'_, [u8]>], mut blocks: Blocks) -> io::Result<Vec<Extent>> {
+        let (start, mut at) = (self.len.get() as u64, 0);
+        let mut extents = Vec::with_capacity(frames.len());
+        for frame in frames {
+            let extent = Extent { offset: start + at as u64, len: CHECKSUM_BYTES + frame.len() };
+            let (checksum, body) = blocks[at..][..extent.len].split_at_mut(CHECKSUM_BYTES);
+            checksum.copy_from_slice(&self.checksum(extent.offset, frame));
+            body.copy_from_slice(frame);
+            at += extent.len;
+            extents.push(extent);
+        }
+        file::write_at(&self.file, start, &blocks)?;
+        self.len.add(blocks.len());
+        self.stats.tier_disk_bytes.add(blocks.len());
+        Ok(extents)
+    }
+}
+
+/// Writes a block to a temporary segment in `dir`. Returns the free space there in bytes, if it is known.
+///
+/// # Errors
+/// Fails if the directory cannot hold a tier.
+pub fn probe_dir(dir: &Path) -> io::Result<Option<u64>> {
+    let segment = Segment::create(dir, Arc::default())?;
+    segment.append(&[], Blocks::new(BLOCK_BYTES))?;
+    let space = file::disk_space(&segment.file).ok().filter(|space| space.total_bytes > 0);
+    Ok(space.map(|space| space.available_bytes))
+}
+
+/// The segments of a server, shared by the main thread and the threads that write.
+#[derive(Default)]
+pub(crate) struct Tier {
+    stats: Arc<ColdStats>,
+    max_bytes: AtomicUsize,
+    /// Never held during I/O, because the main thread needs this lock too.
+    files: Mutex<Files>,
+    /// Held for the whole of an append.
+    writer: Mutex<()>,
+    /// Number of failed writes since the last successful one.
+    failures: AtomicU64,
+    is_suspended: AtomicBool,
+}
+
+#[derive(Default)]
+struct Files {
+    dir: PathBuf,
+    /// The last segment receives the writes.
+    segments: Vec<Arc<Segment>>,
+}
+
+impl Tier {
+    fn files(&self) -> MutexGuard<'_, Files> {
+        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn configure(&self, dir: PathBuf, max_bytes: usize) {
+        self.max_bytes.store(max_bytes, Relaxed);
+        self.files().dir = dir;
+    }
+
+    pub(crate) fn stats(&self) -> &Arc<ColdStats> {
+        &self.stats
+    }
+
+    pub(crate) fn descriptors(&self) -> Vec<RawFd> {
+        self.files().segments.iter().map(|segment| segment.file.as_raw_fd()).collect()
+    }
+
+    fn free_bytes(&self) -> usize {
+        self.max_bytes.load(Relaxed).saturating_sub(self.stats.tier_disk_bytes.get())
+    }
+
+    fn reserved_bytes(&self) -> usize {
+        self.max_bytes.load(Relaxed) / RESERVE_DIVISOR
+    }
+
+    /// Returns true if the tier accepts more values after `queued_bytes` have been written.
+    pub(crate) fn has_room(&self, queued_bytes: usize) -> bool {
+        self.free_bytes() > self.reserved_bytes() + queued_bytes && !self.is_suspended()
+    }
+
+    /// Returns true from a failed write until the next successful one.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.failures.load(Relaxed) > 0 && self.max_bytes.load(Relaxed) > 0
+    }
+
+    /// Returns true from a failed write until [`Tier::resume`].
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.is_suspended.load(Relaxed)
+    }
+
+    pub(crate) fn resume(&self) {
+        self.is_suspended.store(false, Relaxed);
+    }
+
+    /// Writes one record per frame. Returns `None` if they do not fit or the write fails.
+    pub(super) fn append(&self, frames: &[Cow<'_, [u8]>]) -> Option<(Arc<Segment>, Vec<Extent>)> {
+        let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let blocks = Blocks::new(frames.iter().map(|frame| CHECKSUM_BYTES + frame.len()).sum());
+        if frames.is_empty() || blocks.len() > self.free_bytes() {
+            return None;
+        }
+        let dir = self.files().dir.clone();
+        let written = self
+            .open_segment(&dir)
+            .and_then(|segment| Ok((Arc::clone(&segment), segment.append(frames, blocks)?)));
+        match &written {
+            Ok(_) if self.failures.swap(0, Relaxed) > 0 => log::info!("Writing to the disk tier works again"),
+            Ok(_) => {}
+            Err(error) => self.record_failure(&dir, error),
+        }
+        written.ok()
+    }
+
+    fn record_failure(&self, dir: &Path, error: &io::Error) {
+        self.stats.tier_write_errors.add(1);
+        self.is_suspended.store(true, Relaxed);
+        if self.failures.fetch_add(1, Relaxed) == 0 {
+            log::warn!(
+                "Failed to write to the disk tier in {}: {error}. Values stay in memory, and maxmemory-policy \
+                 applies. Free up space on this disk or repair it; the server keeps trying.",
+                dir.display()
+            );
+        }
+    }
+
+    fn open_segment(&self, dir: &Path) -> io::Result<Arc<Segment>> {
+        let last = self.files().segments.last().cloned();
+        if let Some(segment) = last.filter(|segment| self.is_open(segment)) {
+            return Ok(segment);
+        }
+        let segment = Arc::new(Segment::create(dir, Arc::clone(&self.stats))?);
+        self.files().segments.push(Arc::clone(&segment));
+        Ok(segment)
+    }
+
+    fn is_open(&self, segment: &Segment) -> bool {
+        segment.len.get() < self.max_bytes.load(Relaxed) / SEGMENTS && !segment.is_compacting()
+    }
+
+    /// Removes the segments to which nothing refers. Dropping them can take long, because the file system
+    /// then frees their blocks.
+    pub(crate) fn take_unused(&self) -> Vec<Arc<Segment>> {
+        let is_unused = |segment: &mut Arc<Segment>| Arc::strong_count(segment) == 1;
+        let unused: Vec<_> = self.files().segments.extract_if(.., is_unused).collect();
+        unused.iter().for_each(|segment| self.stats.tier_disk_bytes.subtract(segment.len.get()));
+        unused
+    }
+
+    /// Selects the emptiest segments whose live records fit in the free space. Returns true if there are
+    /// any. The last `unsettled_bytes` of the log may hold records that are not installed yet, and thus not
+    /// counted as live.
+    pub(crate) fn plan_compaction(&self, unsettled_bytes: usize) -> bool {
+        let (free, reserved) = (self.free_bytes(), self.reserved_bytes());
+        let min_percent = if free < 2 * reserved { MIN_LIVE_PERCENT_WHEN_FULL } else { MIN_LIVE_PERCENT };
+        let (mut segments, mut skipped_bytes) = (self.files().segments.clone(), 0);
+        while skipped_bytes <= unsettled_bytes
+            && let Some(newest) = segments.pop()
+        {
+            skipped_bytes += newest.len.get();
+        }
+        // Other threads change the counts, and sorting needs a consistent order.
+        let mut ranked: Vec<_> = segments.iter().map(|segment| (segment.live_percent(), segment)).collect();
+        ranked.cold_sort_by_key(|(percent, _)| *percent);
+        let mut budget = if self.is_suspended() { 0 } else { free.min(reserved.max(free / 2)) };
+        let mut has_work = false;
+        for (percent, segment) in ranked {
+            let live_bytes = segment.live_bytes.get();
+            let is_selected = percent < min_percent && (1..budget).contains(&live_bytes);
+            segment.is_compacting.store(is_selected, Relaxed);
+            budget -= if is_selected { live_bytes } else { 0 };
+            has_work |= is_selected;
+        }
+        has_work
+    }
+}
+
+/// A record to read.
+#[derive(Clone, Copy)]
+pub(super) struct Record<'a> {
+    pub(super) segment: &'a Segment,
+    pub(super) extent: Extent,
+}
+
+/// Consecutive blocks that contain some of the wanted records.
+struct Span<'a> {
+    segment: &'a Segment,
+    start: u64,
+    end: u64,
+    records: usize,
+}
+
+impl Span<'_> {
+    fn len(&self) -> usize {
+        (self.end - self.start) as usize
+    }
+}
+
+/// Calls `visit` with the number and the verified frame of each record. If a record is unreadable twice, ends
+/// the process: no reply would be correct, and the next start rebuilds the tier.
+pub(super) fn read_records(records: &mut [(Record<'_>, usize)], visit: &mut dyn FnMut(usize, &[u8])) {
+    records.sort_unstable_by_key(|(record, _)| (record.segment.id, record.extent.offset));
+    let mut rest = &*records;
+    while let Some((first, _)) = rest.first() {
+        let spans = leading_spans(rest);
+        let mut blocks = Blocks::new(spans.iter().map(Span::len).sum());
+        let mut read = || read_spans(&spans, rest, &mut blocks);
+        let frames = read().or_else(|_| read()).unwrap_or_else(|error| {
+            log::error!(
+                "Cannot read a value from the disk tier in {}: {error}. Exiting. Check this disk or change \
+                 tier-dir, then start the server again to rebuild the tier from the data files.",
+                first.segment.dir.display()
+            );
+            process::exit_after_fault()
+        });
+        first.segment.stats.tier_reads.add(frames.len());
+        let done = rest.split_off(..frames.len()).expect("one frame per record");
+        done.iter().zip(frames).for_each(|((_, number), frame)| visit(*number, &blocks[frame]));
+    }
+}
+
+/// Covers as many of the sorted records as one system call should read.
+fn leading_spans<'a>(records: &[(Record<'a>, usize)]) -> Vec<Span<'a>> {
+    const BLOCK: u64 = BLOCK_BYTES as u64;
+    let (mut spans, mut total_bytes) = (Vec::<Span<'a>>::new(), 0);
+    for (Record { segment, extent }, _) in records {
+        let (start, end) =
+            (extent.offset / BLOCK * BLOCK, (extent.offset + extent.len as u64).next_multiple_of(BLOCK));
+        let is_near =
+            |span: &mut Span<'_>| span.segment.id == segment.id && start <= span.end + MAX_GAP_BYTES;
+        let span = spans.pop_if(is_near).unwrap_or(Span { segment, start, end: start, records: 0 });
+        total_bytes += (end - span.end) as usize;
+        spans.push(Span { end, records: span.records + 1, ..span });
+        if spans.len() == MAX_READS || total_bytes >= MAX_READ_BYTES {
+            break;
+        }
+    }
+    spans
+}
+
+/// Fills `blocks` with the spans, and returns where the frames of their records are.
+fn read_spans(
+    spans: &[Span<'_>],
+    records: &[(Record<'_>, usize)],
+    blocks: &mut [u8],
+) -> io::Result<Vec<std::ops::Range<usize>>> {
+    let (mut reads, mut unassigned) = (Vec::with_capacity(spans.len()), &mut *blocks);
+    for span in spans {
+        let buffer = unassigned.split_off_mut(..span.len()).expect("the blocks cover all spans");
+        reads.push(direct::Read { file: &span.segment.file, offset: span.start, buffer });
+    }
+    direct::read_all(&mut reads)?;
+    let (mut frames, mut span_at) = (Vec::new(), 0);
+    for span in spans {
+        for (Record { segment, extent }, _) in &records[frames.len()..][..span.records] {
+            let at = span_at + (extent.offset - span.start) as usize;
+            let frame = at + CHECKSUM_BYTES..at + extent.len;
+            if blocks[at..frame.start] != segment.checksum(extent.offset, &blocks[frame.clone()]) {
+                return Err(io::Error::other("wrong checksum"));
+            }
+            frames.push(frame);
+        }
+        span_at += span.len();
+    }
+    Ok(frames)
+}

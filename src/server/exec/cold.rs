@@ -1,0 +1,220 @@
+//! Connects cold values (`aikv_db::keyspace::cold`) to the request path and the event loop. A request waits
+//! for its values on disk, and for memory, while other clients continue. Its retry repeats all admission
+//! checks, because the server's role or slots may have changed.
+
+use super::request::RequestResult;
+use crate::admission::queued_commands;
+use crate::server::Server;
+use crate::server::scheduler::Due;
+use aikv_clients::client::{BlockReason, Client, ColdStage, ColdWait};
+use aikv_config::Config;
+use aikv_db::budget::Exceeded;
+use aikv_db::client_id::ClientId;
+use aikv_db::command::key_specs::find_cold_values;
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::keyspace::HashedKey;
+use aikv_db::keyspace::cold::{ColdWork, Fetch, probe_dir};
+use aikv_db::resp::request::RequestLimits;
+use aikv_db::resp::{Args, QueryBuffer};
+use aikv_sys::log;
+use aikv_sys::util::text::io_error_text;
+
+/// The length and the interval of the slices while memory is not short.
+const BACKGROUND_SLICE_NS: u64 = 200_000;
+const BACKGROUND_INTERVAL_MS: u64 = 1;
+/// The part of an AOF that is searched for keys to read ahead.
+const AOF_READ_AHEAD_BYTES: usize = 8 << 10;
+
+/// The clients that wait for memory, and the pace of background work.
+#[derive(Default)]
+pub(in crate::server) struct ColdQueue {
+    waiting: Vec<ClientId>,
+    next_slice_ns: u64,
+}
+
+fn has_waited(client: &Client, stage: ColdStage) -> bool {
+    client.cold_wait >= Some(ColdWait { request: client.commands, stage })
+}
+
+/// Checks that the disk tier can be used if it is enabled.
+///
+/// # Errors
+/// Returns a message for the operator.
+pub(crate) fn check_tier_dir(config: &Config) -> Result<(), String> {
+    if config.tier_max_size == 0 {
+        return Ok(());
+    }
+    let dir = config.tier_path();
+    let available = probe_dir(&dir).map_err(|error| {
+        let (dir, reason) = (dir.display(), io_error_text(&error));
+        format!("tier-dir {dir}: {reason}. Choose an existing directory that has free space and that the server's user can write to.")
+    })?;
+    if let Some(bytes) = available.filter(|bytes| *bytes < config.tier_max_size) {
+        log::warn!(
+            "The disk tier can fill {}, which has only {bytes} bytes free. Lower tier-max-size.",
+            dir.display()
+        );
+    }
+    Ok(())
+}
+
+impl Server {
+    pub(super) fn must_wait_for_memory(&self, client: &Client) -> bool {
+        !has_waited(client, ColdStage::Memory) && self.keyspace.is_making_room()
+    }
+
+    #[cold]
+    pub(super) fn wait_for_memory(&mut self, client: &mut Client) -> RequestResult {
+        self.cold.waiting.push(client.id);
+        self.wait(client, ColdStage::Memory)
+    }
+
+    fn wait(&mut self, client: &mut Client, stage: ColdStage) -> RequestResult {
+        client.cold_wait = Some(ColdWait { request: client.commands, stage });
+        self.postpone(client, BlockReason::ColdValues)
+    }
+
+    /// Postpones an admitted request until its cold values can be thawed without delaying other clients.
+    /// Returns `None` if the request should run now. `pipeline` holds the client's next requests.
+    #[inline(never)]
+    pub(super) fn wait_for_values(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        pipeline: &QueryBuffer,
+    ) -> Option<RequestResult> {
+        if self.has_one_hot_key(client.db, command, &args) {
+            return None;
+        }
+        let mut fetch = Fetch::default();
+        let mut add = |command: &Command, args| {
+            find_cold_values(command.spec, &args, &self.keyspace, client.db, &mut fetch)
+        };
+        match queued_commands(client, command) {
+            Some(queue) => queue.iter().for_each(|(queued, args)| add(queued, args)),
+            None if client.multi.is_none() => add(command, args),
+            None => {}
+        }
+        if fetch.hot_bytes() == 0 || has_waited(client, ColdStage::Disk) {
+            return None;
+        }
+        if fetch.hot_bytes() > self.budget.memory_limit() && !command.has_one_key {
+            // A script need not read all of its keys, and the budget stops it if it does.
+            let is_certain = !command.has_flag(Flags::SCRIPT_RUNNER) && !self.is_applying_for(client);
+            return is_certain
+                .then(|| self.reject_command(client, Some(command), args, &Exceeded::Memory.into()));
+        }
+        if self.must_wait_for_memory(client) || (fetch.needs_disk() && !self.keyspace.can_fetch()) {
+            return Some(self.wait_for_memory(client));
+        }
+        if !fetch.needs_disk() {
+            return None;
+        }
+        self.add_pipeline(&mut fetch, client.db, pipeline);
+        self.keyspace.start_fetch(client.id, fetch);
+        Some(self.wait(client, ColdStage::Disk))
+    }
+
+    /// A missing key counts as hot. This check does not allocate.
+    #[inline]
+    fn has_one_hot_key(&self, db: usize, command: &Command, args: &Args<'_>) -> bool {
+        let key = args.try_get(command.first_key).filter(|_| command.has_one_key);
+        key.is_some_and(|key| {
+            self.keyspace.db(db).find(HashedKey::new(key)).is_none_or(|entry| entry.hot().is_some())
+        })
+    }
+
+    /// Adds the values of parsed requests. A SELECT among them only makes the guess useless.
+    fn add_pipeline(&self, fetch: &mut Fetch, db: usize, pipeline: &QueryBuffer) {
+        fetch.start_reading_ahead();
+        for request in pipeline.parsed_requests() {
+            let args = pipeline.args(*request);
+            if let Some(command) = self.table.resolve(&args).filter(|command| command.is_runnable(&args)) {
+                find_cold_values(command.spec, &args, &self.keyspace, db, fetch);
+            }
+        }
+    }
+
+    /// Makes room for a batch of replicated commands and reads their values, because they cannot wait.
+    #[cold]
+    pub(in crate::server) fn prepare_replicated_batch(&mut self, db: usize, input: &QueryBuffer) {
+        self.refresh_uncounted_bytes();
+        self.keyspace.make_room();
+        if self.keyspace.cold_stats().tier_keys.get() > 0 {
+            let mut fetch = Fetch::default();
+            self.add_pipeline(&mut fetch, db, input);
+            self.keyspace.fetch_now(fetch);
+        }
+    }
+
+    /// Does the same for a command from the AOF. `upcoming` are the bytes that follow the command.
+    #[cold]
+    pub(in crate::server) fn prepare_aof_command(
+        &mut self,
+        db: usize,
+        command: &Command,
+        args: &Args<'_>,
+        upcoming: &[u8],
+    ) {
+        self.keyspace.make_room_for_load();
+        let mut fetch = Fetch::default();
+        find_cold_values(command.spec, args, &self.keyspace, db, &mut fetch);
+        if fetch.needs_disk() {
+            let mut input = QueryBuffer::new();
+            input.feed(&upcoming[..upcoming.len().min(AOF_READ_AHEAD_BYTES)]);
+            input
+                .parse(RequestLimits { bulk_bytes_max: AOF_READ_AHEAD_BYTES as u64, unauthenticated: false });
+            self.add_pipeline(&mut fetch, db, &input);
+            self.keyspace.fetch_now(fetch);
+        }
+    }
+
+    fn can_resume_waiting_clients(&self) -> bool {
+        !self.cold.waiting.is_empty() && !self.keyspace.is_making_room() && self.keyspace.can_fetch()
+    }
+
+    /// Returns when [`Server::advance_cold_values`] must run.
+    pub(in crate::server) fn cold_values_due(&self) -> Due {
+        match self.keyspace.cold_work() {
+            _ if self.can_resume_waiting_clients() || self.keyspace.has_cold_handoffs() => Due::Now,
+            ColdWork::Urgent => Due::Now,
+            ColdWork::Background => Due::WithinMs(BACKGROUND_INTERVAL_MS),
+            ColdWork::Waiting => Due::POLLED,
+        }
+    }
+
+    /// Runs a slice of freezing, and resumes the clients whose wait is over.
+    pub(in crate::server) fn advance_cold_values(&mut self, deadline_ns: u64) {
+        self.refresh_uncounted_bytes();
+        // Take all results, because the threads do not signal them again.
+        while self.keyspace.install_frozen() {}
+        match self.keyspace.cold_work() {
+            ColdWork::Urgent => self.freeze_until(deadline_ns),
+            ColdWork::Background if self.time.now.mono_ns >= self.cold.next_slice_ns => {
+                let now_ns = self.time.clock.mono_ns();
+                self.cold.next_slice_ns = now_ns + BACKGROUND_INTERVAL_MS * 1_000_000;
+                self.freeze_until(now_ns + BACKGROUND_SLICE_NS);
+            }
+            _ => {}
+        }
+        // This comes last, so that nothing freezes the fetched values before their commands have run.
+        let mut resumed = self.keyspace.exchange_fetches();
+        if self.can_resume_waiting_clients() {
+            resumed.append(&mut self.cold.waiting);
+        }
+        for id in resumed {
+            let Some(mut client) = self.clients.check_out_by_id(id) else { continue };
+            if matches!(client.blocked.as_deref(), Some(BlockReason::ColdValues)) {
+                self.blocked.unblock(&mut client);
+            }
+            self.clients.check_in(client);
+        }
+    }
+
+    fn freeze_until(&mut self, deadline_ns: u64) {
+        let is_indexed = |db, key: &[u8]| self.search.covers(db, key);
+        while self.keyspace.freeze_step(&is_indexed) && self.time.clock.mono_ns() < deadline_ns {}
+    }
+}
