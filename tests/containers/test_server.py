@@ -1,5 +1,6 @@
 """One container: its commands, users, limits and shutdown, and packaging/compose/standalone.yaml."""
 
+import hashlib
 import http.client
 from contextlib import closing
 
@@ -10,6 +11,31 @@ def http_status(path):
     with closing(http.client.HTTPConnection(HOST, 8379, timeout=10)) as connection:
         connection.request("GET", path)
         return connection.getresponse().status
+
+
+def random_bulk_string(number):
+    """Returns 4,000 incompressible bytes in RESP encoding, which depend only on `number`."""
+    return b"$4000\r\n%b\r\n" % hashlib.shake_128(b"%d" % number).digest(4000)
+
+
+def write_random_values(numbers):
+    request = b"*3\r\n$3\r\nSET\r\n$11\r\nkey:%07d\r\n%b"
+    with Client(6379, timeout=60) as client:
+        for start in range(0, len(numbers), 100):
+            batch = numbers[start : start + 100]
+            client.stream.write(b"".join(request % (number, random_bulk_string(number)) for number in batch))
+            client.stream.flush()
+            assert all(client.read_reply() == "OK" for _ in batch)
+
+
+def check_random_values(numbers):
+    with Client(6379, timeout=60) as client:
+        for number in numbers:
+            client.stream.write(b"GET key:%07d\r\n" % number)
+            client.stream.flush()
+            expected, header = random_bulk_string(number), client.stream.readline()
+            assert expected.startswith(header), f"key {number}: {header}"
+            assert header + client.stream.read(len(expected) - len(header)) == expected, f"key {number}"
 
 
 class Server(ComposeTest):
@@ -87,3 +113,32 @@ class Server(ComposeTest):
         self.assertFalse(server.inspect()["State"]["OOMKilled"])
         self.up("server")
         self.assertGreater(int(server.cli("DBSIZE")), 100_000)
+
+    def test_tier_keeps_1_gb_through_a_snapshot_and_a_restart_in_256_mb(self):
+        options = "--maxmemory 128mb --tier-max-size 4gb --save ''"
+        limits = {"mem_limit": "256m", "memswap_limit": "256m"}
+        server = self.start(command=options, ports=[f"{HOST}:6379:6379"], volumes=["data:/data"], **limits)
+        keys = range(250_000)
+
+        def check_and_stop():
+            info = server.info()
+            self.assertEqual((info["aof_enabled"], info["tier_write_errors"]), ("1", "0"))
+            self.assertGreater(int(info["tier_live_bytes"]), 800_000_000)
+            self.assertEqual(server.cli("DBSIZE"), str(len(keys)))
+            check_random_values(keys[::50])
+            digest = server.cli("DEBUG DIGEST")
+            self.assertRegex(digest, "^[0-9a-f]{40}$")
+            server.stop_cleanly()
+            self.assertFalse(server.inspect()["State"]["OOMKilled"])
+            return digest
+
+        write_random_values(keys)
+        # BGSAVE is rejected while an automatic AOF rewrite runs.
+        wait_until("a snapshot to start", lambda: server.cli("BGSAVE") == "Background saving started")
+        check_random_values(keys[1::50])
+        wait_until("the snapshot", lambda: server.info()["rdb_bgsave_in_progress"] == "0")
+        self.assertEqual(server.info()["rdb_last_bgsave_status"], "ok")
+        digest = check_and_stop()
+        self.up()
+        wait_until("the data to be loaded", lambda: server.cli("PING") == "PONG")
+        self.assertEqual(check_and_stop(), digest)
