@@ -170,7 +170,8 @@ impl EvictionState {
                 search.sync(keyspace);
                 self.excess_bytes(keyspace, config) <= tolerated_bytes && search.reclaim(keyspace)
             };
-            if freed >= to_free || self.excess_bytes(keyspace, config) == 0 {
+            // Evicting a value on disk frees little memory, but lets another value take its place.
+            if freed >= to_free || self.excess_bytes(keyspace, config) == 0 || keyspace.can_make_room() {
                 return EvictionResult::WithinLimit;
             }
             let evicted_bytes =

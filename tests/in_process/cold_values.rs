@@ -186,10 +186,11 @@ fn busy_and_indexed_keys_stay_hot_under_every_policy() {
 }
 
 #[test]
-fn hash_cursor_survives_freezing() {
+fn hash_order_and_cursor_survive_freezing() {
     let mut test = Fixture::compressing();
     (0..200).for_each(|number| drop(test.run(&format!("HSET h field{number} {}", "v".repeat(70)))));
     let (mut cursor, mut fields) = ("0".to_owned(), std::collections::BTreeSet::new());
+    let names = test.run("HKEYS h");
     while fields.is_empty() || cursor != "0" {
         let reply = test.run(&format!("HSCAN h {cursor} COUNT 30 NOVALUES"));
         cursor = reply.lines().nth(2).unwrap().to_owned();
@@ -197,7 +198,7 @@ fn hash_cursor_survives_freezing() {
         test.wait_seconds(130);
         assert_eq!(test.stats().keys.get(), 1);
     }
-    assert_eq!(fields.len(), 200);
+    assert_eq!((fields.len(), test.run("HKEYS h")), (200, names));
 }
 
 #[test]

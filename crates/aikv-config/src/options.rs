@@ -372,7 +372,7 @@ options_with_ignored! {
         /// It can take twice as long. Above 90% of `maxmemory`, values are compressed earlier.
         "cold-after-seconds" cold_after_seconds: u32 = 60, int(0, INT_MAX), MODIFIABLE;
         /// Disk space for values that do not fit in `maxmemory`. 0 disables the disk tier.
-        /// Requires `maxmemory` and at least 16mb. Enables active defragmentation.
+        /// Values fill up to three quarters of it. Requires `maxmemory` and at least 16mb.
         "tier-max-size" tier_max_size: u64 = 0, Memory { min: 0, max: 32 << 40 }, MODIFIABLE,
             apply: ApplyHook::Tier;
         /// Existing directory for the disk tier, absolute or relative to `dir`. Empty selects `dir`.

@@ -48,7 +48,10 @@ pub(crate) fn check_tier_dir(config: &Config) -> Result<(), String> {
     let dir = config.tier_path();
     let available = probe_dir(&dir).map_err(|error| {
         let (dir, reason) = (dir.display(), io_error_text(&error));
-        format!("tier-dir {dir}: {reason}. Choose an existing directory that has free space and that the server's user can write to.")
+        format!(
+            "tier-dir {dir}: {reason}. Choose an existing directory that has free space and that the \
+             server's user can write to."
+        )
     })?;
     if let Some(bytes) = available.filter(|bytes| *bytes < config.tier_max_size) {
         log::warn!(

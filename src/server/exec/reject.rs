@@ -53,6 +53,7 @@ impl Server {
         error: &CmdError,
     ) -> RequestResult {
         let mark = client.reply.mark();
+        client.cold_wait = None;
         if let Some(command) = command {
             self.stats.commands.record_rejection(command.id);
         }

@@ -238,8 +238,8 @@ fn setslot_node_on_the_owner_ends_the_migration_of_an_empty_slot() {
 #[test]
 fn slot_larger_than_maxmemory_migrates_between_disk_tiers() {
     use crate::cold_values::{KEYS, TIER, verify, words, write};
-    // The tables of the slots take a part of the memory.
-    let cluster = Cluster::start(2, &words(&format!("--cluster-enabled yes {TIER} --maxmemory 12mb")));
+    // The tables of the slots and the buffers of the migration take half of the memory.
+    let cluster = Cluster::start(2, &words(&format!("--cluster-enabled yes {TIER} --maxmemory 20mb")));
     cluster.meet();
     cluster.assign_slots(2);
     write(&mut cluster.nodes[0].connect(), 0..KEYS);

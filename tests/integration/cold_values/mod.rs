@@ -31,7 +31,7 @@ pub fn number(client: &mut Client, field: &str) -> usize {
 fn value(key: usize) -> String {
     static TEXT: LazyLock<String> =
         LazyLock::new(|| aikv_sys::util::rng::random_hex(&mut Rng::from_seed(1), 1 << 20));
-    format!("{key:08}{}", &TEXT[key * 7919 % 1_000_000..][..VALUE_BYTES / 5 - 8]).repeat(5)
+    format!("{key:08}{}", &TEXT[key * 7919 % 300_000..][..VALUE_BYTES / 5 - 8]).repeat(5)
 }
 
 /// Sends pipelines of one request per key, and returns the replies.
@@ -110,7 +110,7 @@ fn cache_evicts_only_once_the_tier_is_full() {
     (0..3).for_each(|_| verify(client, 0..KEYS / 2));
     assert_eq!(number(client, "evicted_keys"), 0);
     write(client, KEYS / 2..2 * KEYS);
-    assert!(number(client, "evicted_keys") > 0 && number(client, "tier_keys") > KEYS / 4);
+    assert!(number(client, "evicted_keys") > 0 && number(client, "tier_live_bytes") > 16 << 20);
     assert!(number(client, "tier_disk_bytes") <= 24 << 20);
     assert_stayed_small(client);
 }
@@ -123,13 +123,28 @@ fn compaction_keeps_up_with_overwrites_in_a_tier_that_is_two_thirds_full() {
     write(client, (0..2 * KEYS).map(|_| rng.below(2500) as usize));
     assert!(number(client, "tier_reads") > 0, "compaction has moved records");
     verify(client, 0..2500);
+    client.line("CONFIG SET tier-max-size 16mb");
+    for_keys(client, 1000..2500, |key| encode_request(&["DEL", &format!("{{k}}{key}")]));
+    wait_until("the tier to shrink", || number(client, "tier_disk_bytes") < 16 << 20);
+}
+
+#[test]
+fn reader_of_all_hot_keys_does_not_starve_a_writer() {
+    let server = start(TIER);
+    let (mut reader, mut writer) = (server.connect(), server.connect());
+    let touch = (0..700).fold("TOUCH".to_owned(), |line, key| format!("{line} {{k}}{key}"));
+    let writing = std::thread::spawn(move || write(&mut writer, 0..750));
+    while !writing.is_finished() {
+        reader.line(&touch);
+    }
+    writing.join().unwrap();
 }
 
 #[test]
 fn snapshot_keeps_its_segments_and_dictionaries_until_it_ends() {
     let server = start(&format!("{TIER} --value-compression yes --snapshot-method thread"));
     let client = &mut server.connect();
-    let mut written = (0..10 * KEYS).step_by(500).map(|first| first..first + 500);
+    let mut written = (0..4 * KEYS).step_by(500).map(|first| first..first + 500);
     while number(client, "tier_keys") == 0 || number(client, "cold_dictionaries") == 0 {
         write(client, written.next().expect("a dictionary and a segment"));
     }

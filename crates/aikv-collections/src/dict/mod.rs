@@ -18,6 +18,7 @@
 
 mod defrag;
 mod handle;
+mod layout;
 mod prefetch;
 mod scan;
 mod segment;
@@ -112,18 +113,6 @@ impl<E: DictElement> Dict<E> {
             borrowed_word: 0,
             elements: PhantomData,
         }
-    }
-
-    /// Creates an empty table that accepts the scan cursors of the table from which `seed` was taken.
-    pub fn with_seed(seed: u64) -> Self {
-        let mut table = Dict::new();
-        table.seed = seed;
-        table
-    }
-
-    /// Returns the number that determines the scan order.
-    pub fn seed(&self) -> u64 {
-        self.seed
     }
 
     /// Returns the number of elements.

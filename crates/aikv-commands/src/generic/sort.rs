@@ -9,6 +9,7 @@ use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
+use aikv_db::keyspace::cold::Fetch;
 use aikv_db::keyspace::{DeleteReason, HashedKey, Keyspace, TtlUpdate};
 use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::value::list::{self, ListEnd};
@@ -332,12 +333,11 @@ fn look_up(
         Pattern::Nothing => return visit(None),
         Pattern::Key { prefix, suffix, field } => (prefix, suffix, field),
     };
-    // Each lookup may thaw a value.
-    if ks.uses_cold_values() && budget.reserve(0).is_err() {
-        return visit(None);
-    }
     name.clear();
     [prefix, element, suffix].iter().for_each(|part| name.extend_from_slice(part));
+    if ks.uses_cold_values() && charge_thaw(ks, budget, db, name).is_err() {
+        return visit(None);
+    }
     let cutoff_ms = ks.expiry_cutoff_ms();
     let entry = ks.read(db, HashedKey::new(name));
     match (entry.as_deref(), field) {
@@ -349,6 +349,16 @@ fn look_up(
         }
         _ => visit(None),
     }
+}
+
+/// A key that is not among the arguments is read from disk while all clients wait.
+fn charge_thaw(ks: &Keyspace, budget: &Budget, db: usize, key: &[u8]) -> Result<(), Exceeded> {
+    const DISK_READ_STEPS: usize = 3000;
+    budget.status()?;
+    let mut fetch = Fetch::default();
+    fetch.add(ks, db, HashedKey::new(key));
+    budget.reserve(fetch.hot_bytes())?;
+    budget.charge(if fetch.needs_disk() { DISK_READ_STEPS } else { 0 })
 }
 
 // ---- sorting ----

@@ -27,7 +27,7 @@ pub(super) enum Source {
 impl Source {
     fn is_in(&self, entry: &Entry) -> bool {
         match self {
-            Source::Hot(plain) => entry.mark() != Mark::Accessed && plain.is_in(entry),
+            Source::Hot(plain) => plain.is_in(entry),
             Source::Cold(value) => value.is_in(entry),
         }
     }
@@ -65,6 +65,8 @@ pub(super) struct Batch {
     bytes: usize,
     /// False if a later attempt may compress better, because the first dictionary is still to come.
     is_final: bool,
+    /// True if even values that were accessed in the meantime must become cold.
+    pub(super) is_mandatory: bool,
 }
 
 /// The result of a job.
@@ -195,9 +197,13 @@ impl Keyspace {
 
     fn install_batch(&mut self, batch: Batch) {
         let mut freed_bytes = 0;
+        let is_wanted =
+            |entry: &Entry| batch.is_mandatory || entry.is_cold() || entry.mark() != Mark::Accessed;
         for (item, result) in batch.items.into_iter().zip(batch.results) {
             let entry = self.dbs.get_mut(item.db).and_then(|db| db.get_unchanged(HashedKey::new(&item.key)));
-            let Some(mut entry) = entry.filter(|entry| item.source.is_in(entry)) else { continue };
+            let Some(mut entry) = entry.filter(|entry| is_wanted(entry) && item.source.is_in(entry)) else {
+                continue;
+            };
             match result {
                 Some(value) => {
                     freed_bytes += item.source.memory_bytes().saturating_sub(value.memory_bytes());
@@ -216,17 +222,14 @@ impl Keyspace {
     /// Freezes one value on this thread, for `debug-cold-values`.
     pub(super) fn force_cold(&mut self, db: usize, key: HashedKey<'_>) {
         let entry = self.dbs.get_mut(db).and_then(|db| db.get_unchanged(key));
-        let Some(plain) = entry.filter(|entry| !entry.is_cold()).and_then(|mut entry| {
-            entry.set_mark(Mark::Idle);
-            Plain::of(&entry)
-        }) else {
+        let Some(plain) = entry.filter(|entry| !entry.is_cold()).and_then(|entry| Plain::of(&entry)) else {
             return;
         };
         let goes_to_disk = (hash_bytes(plain.bytes()) ^ key.hash) >> 63 == 0 && self.cold.tier.has_room(0);
         let action = if goes_to_disk { Action::CompressAndWrite } else { Action::Compress };
         self.cold.add_sample(&plain);
         let item = Item { db, key: key.bytes.into(), source: Source::Hot(plain), action };
-        let mut batch = Batch { items: vec![item], ..Batch::default() };
+        let mut batch = Batch { items: vec![item], is_mandatory: true, ..Batch::default() };
         batch.run(self.cold.dictionaries.active().as_deref(), &self.cold.tier, |_| true);
         self.install_batch(batch);
     }

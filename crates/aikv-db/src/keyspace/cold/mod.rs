@@ -112,6 +112,8 @@ pub(super) struct ColdState {
     in_flight_bytes: usize,
     /// The server's memory that does not count toward `maxmemory`.
     uncounted_bytes: usize,
+    /// The counted memory after the last [`Keyspace::make_room`].
+    tolerated_bytes: usize,
     /// The time of the last [`Keyspace::cold_cron`].
     now: MonoMs,
     tier_retried_at: MonoMs,
@@ -135,6 +137,7 @@ impl ColdState {
             batch: Batch::default(),
             in_flight_bytes: 0,
             uncounted_bytes: 0,
+            tolerated_bytes: usize::MAX,
             now: MonoMs::default(),
             tier_retried_at: MonoMs::default(),
             is_compacting: false,
@@ -163,6 +166,11 @@ impl ColdState {
         self.scan.restart();
     }
 
+    /// Returns true if the tier has no room now, but will have once compaction is done.
+    fn awaits_compaction(&self) -> bool {
+        self.is_compacting && !self.tier.has_room(0) && !self.tier.is_full()
+    }
+
     /// Returns the memory that is needed only until the work in progress is done.
     fn buffer_bytes(&self) -> usize {
         self.in_flight_bytes + self.dictionaries.sample_bytes() + self.thaws.buffer_bytes()
@@ -186,12 +194,13 @@ impl Keyspace {
             bytes => bytes as usize,
         };
         let cold = &mut self.cold;
-        cold.tier.configure(config.tier_path(), tier_bytes);
+        cold.tier.configure(config.tier_path(), tier_bytes, settings.slack_bytes());
         if settings.compression != ValueCompression::Yes {
             cold.dictionaries.reset();
         }
         if std::mem::replace(&mut cold.settings, settings) != settings {
             cold.scan.restart();
+            cold.tolerated_bytes = usize::MAX;
         }
         self.uses_cold_values |= settings.is_enabled || is_forced;
     }
@@ -253,12 +262,14 @@ impl Keyspace {
         self.cold.settings.is_enabled && self.pressure() == Pressure::Critical && self.can_make_room()
     }
 
-    /// Blocks while [`Keyspace::is_making_room`]. For replicated commands, which cannot be postponed.
+    /// Blocks while [`Keyspace::is_making_room`]. For replicated commands, which cannot be postponed. Waits
+    /// only for the growth since the last call, because freeing a large excess can take minutes.
     pub fn make_room(&mut self) {
         self.undo_transient_thaws();
-        while self.is_making_room() {
+        while self.counted_bytes() > self.cold.tolerated_bytes && self.is_making_room() {
             self.freeze_and_wait();
         }
+        self.cold.tolerated_bytes = self.counted_bytes();
     }
 
     /// Blocks until freezing has caught up with a load, whose data may not fit in memory while it is hot.
@@ -327,9 +338,12 @@ impl Keyspace {
     }
 
     fn maintain_tier(&mut self) {
+        let was_blocked = self.cold.awaits_compaction();
         let unused = self.cold.tier.take_unused();
         if !unused.is_empty() {
-            self.cold.scan.record_progress();
+            if was_blocked {
+                self.cold.scan.record_progress();
+            }
             self.drop_later(Box::new(unused), 0);
         }
         self.cold.is_compacting = self.cold.tier.plan_compaction(self.cold.in_flight_bytes);

@@ -1,6 +1,6 @@
-//! Finds the values to freeze with the CLOCK algorithm. A cursor, the *hand*, makes *passes* over all keys. It
-//! marks each value as idle, and takes those that still have the mark from the previous pass. Unlike the LRU
-//! or LFU field, the marks work under every `maxmemory-policy` and at any time scale.
+//! Finds the values to freeze with the CLOCK algorithm. A cursor, the *hand*, makes *passes* over all keys.
+//! It marks each value as idle, and takes those that still have the mark from the previous pass. Unlike the
+//! LRU or LFU field, the marks work under every `maxmemory-policy` and at any time scale.
 //!
 //! The hand moves while memory is short, once per `cold-after-seconds`, and while the tier needs compaction.
 //! After a pass that left little to gain, the hand *rests* until the hot data has grown again. Only then does
@@ -28,7 +28,7 @@ const MAX_FUTILE_PASSES: u32 = 3;
 /// A cache evicts instead of waiting once the hand has passed this many keys, in about 30 ms, without taking
 /// a value.
 const MAX_FRUITLESS_KEYS: usize = 1 << 20;
-/// A full cache keeps up to this fraction of `maxmemory` hot. It would otherwise freeze even the busiest keys.
+/// A full cache keeps up to this fraction of `maxmemory` hot. It would otherwise freeze its busiest keys.
 const HOT_CACHE_DIVISOR: usize = 8;
 /// While commands wait, a value that has been idle for this long is taken without a mark.
 const CRITICAL_IDLE_SECONDS: u32 = 2;
@@ -71,10 +71,12 @@ struct Pass {
     freed_bytes: usize,
 }
 
-/// The state of the tier when the hand began to rest. An improvement ends the rest.
+/// The conditions under which the hand began to rest. A change can end the rest.
 struct Rest {
     had_room: bool,
     was_compacting: bool,
+    /// True if many values stayed hot only because they are in use.
+    has_spared_values: bool,
 }
 
 impl Scan {
@@ -115,14 +117,16 @@ impl Keyspace {
     }
 
     pub(super) fn track_lowest_usage(&mut self) {
-        self.cold.scan.lowest_usage = self.cold.scan.lowest_usage.min(self.hot_usage());
+        // The values in flight are not counted, but may turn out to stay hot.
+        let usage = self.hot_usage() + self.cold.in_flight_bytes;
+        self.cold.scan.lowest_usage = self.cold.scan.lowest_usage.min(usage);
     }
 
     /// Returns false while the hand rests, and if values have nowhere to go.
     pub(super) fn can_free_memory(&self) -> bool {
-        let ColdState { settings, scan, is_compacting, .. } = &*self.cold;
-        let has_room = self.cold.tier.has_room(0);
-        if !(settings.compresses() || has_room || *is_compacting) {
+        let ColdState { settings, scan, .. } = &*self.cold;
+        let (has_room, awaits_compaction) = (self.cold.tier.has_room(0), self.cold.awaits_compaction());
+        if !(settings.compresses() || has_room || awaits_compaction) {
             return false;
         }
         let Some(rest) = &scan.rest else { return true };
@@ -130,7 +134,8 @@ impl Keyspace {
         let excess = self.counted_bytes().saturating_sub(settings.max_bytes.unwrap_or(UNLIMITED_LOAD_BYTES));
         self.hot_usage() > scan.lowest_usage + settings.slack_bytes().max(excess / 16)
             || (has_room && !rest.had_room)
-            || (*is_compacting && !rest.was_compacting && !has_room)
+            || (awaits_compaction && !rest.was_compacting)
+            || (rest.has_spared_values && self.pressure() == Pressure::Critical)
     }
 
     /// Returns true if freezing is expected to free memory soon, so that `maxmemory-policy` must not apply.
@@ -163,7 +168,7 @@ impl Keyspace {
             return false;
         }
         if pressure != Pressure::None && self.cold.scan.rest.take().is_some() {
-            self.cold.scan.futile_passes = 0;
+            (self.cold.scan.futile_passes, self.cold.scan.fruitless_keys) = (0, 0);
         }
         let mut pass = self.cold.scan.pass.take().unwrap_or_else(|| self.start_pass());
         self.track_lowest_usage();
@@ -218,23 +223,24 @@ impl Keyspace {
 
     fn finish_pass(&mut self, pass: &Pass, pressure: Pressure) {
         let slack = self.cold.settings.slack_bytes();
-        if pass.freed_bytes >= slack {
+        if pass.freed_bytes >= slack || pressure == Pressure::None {
             self.cold.scan.record_progress();
-        } else if pressure != Pressure::None {
+        } else {
             self.cold.scan.futile_passes += 1;
         }
         self.maintain_tier();
-        let ColdState { settings, scan, thaws, tier, is_compacting, now, .. } = &mut *self.cold;
+        let was_compacting = self.cold.awaits_compaction();
+        let ColdState { settings, scan, thaws, tier, now, .. } = &mut *self.cold;
         let thawed_bytes = thaws.settle(pass.hot_bytes);
         let hot_cache_bytes =
             settings.max_bytes.filter(|_| settings.can_evict).unwrap_or(0) / HOT_CACHE_DIVISOR;
         let kept_bytes = if thawed_bytes < 2 * slack { hot_cache_bytes.max(2 * slack) } else { 2 * slack };
-        let has_more = pass.movable_bytes.saturating_sub(pass.freed_bytes) >= kept_bytes
-            || (*is_compacting && !tier.has_room(0));
+        let has_more = pass.movable_bytes.saturating_sub(pass.freed_bytes) >= kept_bytes || was_compacting;
         let should_rest = !has_more || scan.futile_passes >= MAX_FUTILE_PASSES;
         // A tier that has only just gained room has not been offered any values yet.
         let had_room = tier.has_room(0) && !pass.has_lacked_room;
-        scan.rest = should_rest.then_some(Rest { had_room, was_compacting: *is_compacting });
+        let has_spared_values = has_more && pressure != Pressure::Critical;
+        scan.rest = should_rest.then_some(Rest { had_room, was_compacting, has_spared_values });
         (scan.hot_bytes, scan.ended_at) = (pass.hot_bytes, *now);
         if pass.is_aging {
             scan.aged_at = *now;
@@ -259,7 +265,7 @@ struct Visitor<'a> {
 
 impl Visitor<'_> {
     fn visit(&mut self, entry: PinnedEntry<'_, Object>) {
-        self.cold.scan.fruitless_keys += 1;
+        self.cold.scan.fruitless_keys += usize::from(self.pressure == Pressure::Critical);
         if is_on_disk(&entry) && !self.checks_disk_values {
             return;
         }
@@ -286,10 +292,12 @@ impl Visitor<'_> {
         if !self.is_aging || self.should_be_hot(&entry) {
             return;
         }
+        // Readers must not be able to keep writers waiting.
+        let is_mandatory = self.pressure == Pressure::Critical && self.cold.scan.futile_passes > 1;
         if entry.mark() == Mark::Accessed {
             entry.set_mark(Mark::Idle);
             let is_stale = || self.access.is_unread_for(entry.clock(), CRITICAL_IDLE_SECONDS);
-            if !(self.pressure == Pressure::Critical && is_stale()) {
+            if !(is_mandatory || (self.pressure == Pressure::Critical && is_stale())) {
                 return;
             }
         }
@@ -300,6 +308,7 @@ impl Visitor<'_> {
             (false, false) => return,
         };
         if let Some(plain) = Plain::of(&entry) {
+            self.cold.batch.is_mandatory |= is_mandatory;
             self.take(&entry, Source::Hot(plain), action);
         }
     }

@@ -91,7 +91,7 @@ pub(super) fn decompress(frame: &[u8], dictionary: Option<&Dictionary>, len: usi
     thread_local! {
         static CONTEXT: RefCell<DCtx<'static>> = {
             let mut context = DCtx::create();
-            context.set_parameter(DParameter::Format(FrameFormat::Magicless)).expect("the parameter is valid");
+            context.set_parameter(DParameter::Format(FrameFormat::Magicless)).expect("a valid parameter");
             RefCell::new(context)
         };
     }

@@ -303,7 +303,7 @@ pub(crate) fn load_all(values: &[&ColdValue<'_>]) -> Vec<Plain> {
 }
 
 /// Writes values to the end of the tier, wherever they are now, and returns their new forms in the same
-/// order. Returns `None` if the tier is full or the write fails.
+/// order. Returns `None` if the write fails.
 pub(crate) fn write_all(values: &[&ColdValue<'_>], tier: &tier::Tier) -> Option<Vec<ColdValue<'static>>> {
     let mut frames: Vec<Cow<'_, [u8]>> = values.iter().map(|value| Cow::Borrowed(&*value.frame)).collect();
     read_frames(values, &mut |index, frame| {

@@ -1,5 +1,5 @@
 //! The values that can become cold, and their conversion to and from bytes. The bytes never leave the
-//! process, so they may contain the shape ID of a hash or the seed of a table.
+//! process, so they may contain the shape ID of a hash or the layout of a table.
 
 use crate::value::hash::{FieldTable, HashObject};
 use crate::value::json::{parse::parse_stored, print::to_json_text};
@@ -20,7 +20,7 @@ const MAX_OBJECT_ELEMENTS: usize = 4096;
 pub(super) enum Format {
     Inline,
     Blob,
-    /// The seed, then each name and value of a hash table after its 16-bit length.
+    /// The layout of a hash table, then its names and values. Each part follows its 16-bit length.
     Fields,
     Json,
 }
@@ -115,32 +115,32 @@ impl Plain {
     }
 }
 
-/// Keeps the seed, so that HSCAN cursors stay valid. Sorts the fields, so that similar hashes look alike.
+/// Keeps the layout, so that HSCAN cursors stay valid, and HVALS lines up with an earlier HKEYS.
 fn encode_fields(table: &FieldTable) -> Option<Blob> {
-    let mut fields: Vec<_> = table.fields().iter().collect();
+    let mut layout = Vec::new();
+    let fields = table.fields().save_layout(&mut layout)?;
     // The estimate of `eligible_bytes` may have missed a large field.
     let len = fields.iter().map(|field| 4 + field.name().len() + field.value().len()).sum::<usize>();
     if len > MAX_OBJECT_BYTES {
         return None;
     }
-    fields.sort_unstable_by(|one, other| one.name().cmp(other.name()));
-    let mut bytes = Blob::with_capacity(size_of::<u64>() + len);
-    bytes.extend_from_slice(&table.fields().seed().to_le_bytes());
-    for part in fields.iter().flat_map(|field| [field.name(), field.value()]) {
+    let mut bytes = Blob::with_capacity(2 + layout.len() + len);
+    for part in
+        std::iter::once(&layout[..]).chain(fields.iter().flat_map(|field| [field.name(), field.value()]))
+    {
         bytes.extend_from_slice(&u16::try_from(part.len()).ok()?.to_le_bytes());
         bytes.extend_from_slice(part);
     }
     Some(bytes)
 }
 
-fn decode_fields(bytes: &[u8]) -> FieldTable {
-    let (seed, mut rest) = bytes.split_first_chunk().expect("the seed comes first");
-    let mut table = FieldTable::with_seed(u64::from_le_bytes(*seed));
+fn decode_fields(mut rest: &[u8]) -> FieldTable {
     let mut next_part = || {
         let (len, tail) = rest.split_first_chunk()?;
         rest = tail;
         rest.split_off(..usize::from(u16::from_le_bytes(*len)))
     };
+    let mut table = FieldTable::with_layout(next_part().expect("the layout comes first"));
     while let Some((name, value)) = next_part().zip(next_part()) {
         table.insert_new(hash_bytes(name), name, value, None);
     }

@@ -22,7 +22,10 @@ const RESERVE_DIVISOR: usize = 16;
 /// A segment is compacted if less than this percentage of it is live.
 const MIN_LIVE_PERCENT: usize = 50;
 /// Replaces `MIN_LIVE_PERCENT` once the free space is less than twice the reserve.
-const MIN_LIVE_PERCENT_WHEN_FULL: usize = 80;
+const MIN_LIVE_PERCENT_WHEN_FULL: usize = 88;
+/// Values fill at most this percentage of the tier. Even reads leave garbage behind, and this limit ensures
+/// that some segment is worth compacting whenever the space runs out.
+const CAPACITY_PERCENT: usize = 75;
 const CHECKSUM_BYTES: usize = 8;
 /// The reads of one system call stop growing at this size.
 const MAX_READ_BYTES: usize = 512 << 10;
@@ -109,6 +112,9 @@ pub fn probe_dir(dir: &Path) -> io::Result<Option<u64>> {
 pub(crate) struct Tier {
     stats: Arc<ColdStats>,
     max_bytes: AtomicUsize,
+    /// A full tier stays full until it has this much room, so that filling the room is worth a scan.
+    hysteresis_bytes: AtomicUsize,
+    was_full: AtomicBool,
     /// Never held during I/O, because the main thread needs this lock too.
     files: Mutex<Files>,
     /// Held for the whole of an append.
@@ -130,7 +136,8 @@ impl Tier {
         self.files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn configure(&self, dir: PathBuf, max_bytes: usize) {
+    pub(crate) fn configure(&self, dir: PathBuf, max_bytes: usize, hysteresis_bytes: usize) {
+        self.hysteresis_bytes.store(hysteresis_bytes.min(max_bytes / RESERVE_DIVISOR), Relaxed);
         self.max_bytes.store(max_bytes, Relaxed);
         self.files().dir = dir;
     }
@@ -151,9 +158,18 @@ impl Tier {
         self.max_bytes.load(Relaxed) / RESERVE_DIVISOR
     }
 
+    /// Returns true if only deletions can make room, and compaction cannot.
+    pub(crate) fn is_full(&self) -> bool {
+        let margin = if self.was_full.load(Relaxed) { self.hysteresis_bytes.load(Relaxed) } else { 0 };
+        let is_full = self.stats.tier_live_bytes.get() + margin
+            >= self.max_bytes.load(Relaxed) / 100 * CAPACITY_PERCENT;
+        self.was_full.store(is_full, Relaxed);
+        is_full
+    }
+
     /// Returns true if the tier accepts more values after `queued_bytes` have been written.
     pub(crate) fn has_room(&self, queued_bytes: usize) -> bool {
-        self.free_bytes() > self.reserved_bytes() + queued_bytes && !self.is_suspended()
+        self.free_bytes() > self.reserved_bytes() + queued_bytes && !self.is_suspended() && !self.is_full()
     }
 
     /// Returns true from a failed write until the next successful one.
@@ -170,13 +186,11 @@ impl Tier {
         self.is_suspended.store(false, Relaxed);
     }
 
-    /// Writes one record per frame. Returns `None` if they do not fit or the write fails.
+    /// Writes one record per frame. The caller enforces the size limit. Returns `None` if the write fails.
     pub(super) fn append(&self, frames: &[Cow<'_, [u8]>]) -> Option<(Arc<Segment>, Vec<Extent>)> {
+        frames.first()?;
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let blocks = Blocks::new(frames.iter().map(|frame| CHECKSUM_BYTES + frame.len()).sum());
-        if frames.is_empty() || blocks.len() > self.free_bytes() {
-            return None;
-        }
         let dir = self.files().dir.clone();
         let written = self
             .open_segment(&dir)
@@ -194,8 +208,8 @@ impl Tier {
         self.is_suspended.store(true, Relaxed);
         if self.failures.fetch_add(1, Relaxed) == 0 {
             log::warn!(
-                "Failed to write to the disk tier in {}: {error}. Values stay in memory, and maxmemory-policy \
-                 applies. Free up space on this disk or repair it; the server keeps trying.",
+                "Failed to write to the disk tier in {}: {error}. Values stay in memory, and \
+                 maxmemory-policy applies. Free up space on this disk or repair it; the server keeps trying.",
                 dir.display()
             );
         }
@@ -239,11 +253,14 @@ impl Tier {
         // Other threads change the counts, and sorting needs a consistent order.
         let mut ranked: Vec<_> = segments.iter().map(|segment| (segment.live_percent(), segment)).collect();
         ranked.cold_sort_by_key(|(percent, _)| *percent);
-        let mut budget = if self.is_suspended() { 0 } else { free.min(reserved.max(free / 2)) };
+        // After the limit was lowered, there may be no free space. Compact one segment at a time then.
+        let emptiest_bytes = ranked.first().map_or(0, |(_, segment)| segment.live_bytes.get());
+        let mut budget =
+            if self.is_suspended() { 0 } else { free.min(reserved.max(free / 2)).max(emptiest_bytes) };
         let mut has_work = false;
         for (percent, segment) in ranked {
             let live_bytes = segment.live_bytes.get();
-            let is_selected = percent < min_percent && (1..budget).contains(&live_bytes);
+            let is_selected = percent < min_percent && (1..=budget).contains(&live_bytes);
             segment.is_compacting.store(is_selected, Relaxed);
             budget -= if is_selected { live_bytes } else { 0 };
             has_work |= is_selected;

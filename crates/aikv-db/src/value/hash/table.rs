@@ -17,9 +17,9 @@ pub struct FieldTable {
 }
 
 impl FieldTable {
-    /// See [`Dict::with_seed`].
-    pub(crate) fn with_seed(seed: u64) -> FieldTable {
-        FieldTable { fields: Dict::with_seed(seed), expire_index: BTreeSet::new() }
+    /// See [`Dict::with_layout`].
+    pub(crate) fn with_layout(layout: &[u8]) -> FieldTable {
+        FieldTable { fields: Dict::with_layout(layout), expire_index: BTreeSet::new() }
     }
 
     /// Returns all stored fields, including expired ones.

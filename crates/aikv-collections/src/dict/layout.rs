@@ -1,0 +1,77 @@
+//! Rebuilds a table so that it has the same iteration order as before, and accepts the same scan cursors.
+
+use super::Dict;
+use super::handle::{DictElement, DictRef};
+use super::segment::{MAX_DEPTH, MAX_REGULAR_LENGTH};
+
+impl<E: DictElement> Dict<E> {
+    /// Appends the seed, and the depth and length of each segment, to `layout`. Returns the elements in the
+    /// order in which they must be inserted. Returns `None` if crafted keys have deformed the table.
+    pub fn save_layout(&self, layout: &mut Vec<u8>) -> Option<Vec<DictRef<'_, E>>> {
+        let (mut elements, mut index, mut first) = (Vec::from_iter(self), 0, 0);
+        layout.extend(self.seed.to_le_bytes());
+        while let Some(segment) = self.segment_at(index) {
+            if segment.is_salted() || segment.length > MAX_REGULAR_LENGTH {
+                return None;
+            }
+            layout.extend([segment.depth as u8, segment.length as u8]);
+            // The last buckets overflow into the first ones. Start after a bucket that has not overflowed.
+            let open = (0..segment.length).find(|bucket| !segment.bucket(*bucket).is_full()).unwrap_or(0);
+            let skipped = (0..=open).map(|bucket| segment.bucket(bucket).occupied().len()).sum();
+            let count = segment.header().count as usize;
+            elements[first..][..count].rotate_left(skipped);
+            first += count;
+            index += 1 << (self.depth() - segment.depth);
+        }
+        Some(elements)
+    }
+
+    /// Creates an empty table with the result of [`Dict::save_layout`].
+    ///
+    /// # Panics
+    /// Panics if the segments do not tile the directory.
+    pub fn with_layout(layout: &[u8]) -> Self {
+        let (seed, segments) = layout.split_first_chunk().expect("the seed comes first");
+        let segments = segments.as_chunks::<2>().0.iter().map(|pair| pair.map(u32::from));
+        let mut table = Dict::new();
+        table.seed = u64::from_le_bytes(*seed);
+        let Some(max_depth) = segments.clone().map(|[depth, _]| depth).max() else { return table };
+        assert!(max_depth <= MAX_DEPTH);
+        let mut directory = Vec::with_capacity(1 << max_depth);
+        for [depth, length] in segments {
+            let words = 1 << (max_depth - depth);
+            assert!((1..=MAX_REGULAR_LENGTH).contains(&length) && directory.len().is_multiple_of(words));
+            directory.resize(directory.len() + words, table.new_segment(length, depth).pack());
+            table.full_depth_segments += usize::from(depth == max_depth);
+        }
+        assert_eq!(directory.len(), 1 << max_depth);
+        (table.directory, table.shift) = (directory, 63 - max_depth);
+        table
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::element::HashField;
+    use crate::hash::hash_bytes;
+
+    #[test]
+    fn rebuilt_table_has_the_same_order() {
+        let insert = |table: &mut Dict<HashField>, name: &[u8]| {
+            table.insert_new(hash_bytes(name), HashField::new(name, b"", None));
+        };
+        let mut table = Dict::new();
+        for number in 0..2000u32 {
+            insert(&mut table, &number.to_le_bytes());
+            let removed = (number / 3).to_le_bytes();
+            table.remove(hash_bytes(&removed), &removed);
+            let mut layout = Vec::new();
+            let Some(fields) = table.save_layout(&mut layout) else { continue };
+            let mut rebuilt = Dict::with_layout(&layout);
+            fields.iter().for_each(|field| insert(&mut rebuilt, field.name()));
+            assert!(rebuilt.iter().zip(&table).all(|(new, old)| new.name() == old.name()), "{number}");
+            assert_eq!(rebuilt.len(), table.len());
+        }
+    }
+}
