@@ -36,7 +36,8 @@ _aikv() {
         --acl-pubsub-default) words='allchannels resetchannels' ;;
         --enable-protected-configs) words='no yes local' ;;
         --enable-debug-command) words='no yes local' ;;
-        --maxmemory-policy) words='volatile-lru volatile-lrm volatile-lfu volatile-random volatile-ttl allkeys-lru allkeys-lrm allkeys-lfu allkeys-random noeviction' ;;
+        --maxmemory-policy) words='volatile-lru volatile-lrm volatile-lfu volatile-hits volatile-random volatile-ttl allkeys-lru allkeys-lrm allkeys-lfu allkeys-hits allkeys-random noeviction' ;;
+        --value-compression) words='no yes isolated' ;;
         --lazyfree-lazy-eviction) words='yes no' ;;
         --lazyfree-lazy-expire) words='yes no' ;;
         --lazyfree-lazy-server-del) words='yes no' ;;
@@ -215,6 +216,10 @@ _aikv() {
             --maxmemory-policy
             --maxmemory-samples
             --maxmemory-eviction-tenacity
+            --value-compression
+            --cold-after-seconds
+            --tier-max-size
+            --tier-dir
             --lfu-log-factor
             --lfu-decay-time
             --lazyfree-lazy-eviction

@@ -2,7 +2,7 @@
 //! fragmentation justifies a pass over the data. It also sets the *effort*, which is the share of CPU time
 //! that the pass may use. A pass moves keys and values, channel names and script bodies in time slices
 //! between event loop iterations. `Defragger` decides which allocations to move, and `Keyspace::defrag_step`
-//! traverses the data. No state is allocated while `activedefrag` is off.
+//! traverses the data. No state is allocated while defragmentation is off.
 //!
 //! Slices run between commands, when no entry is borrowed. They do not run while a script is suspended. They
 //! also do not run while a fork child exists, because the moves would trigger copy-on-write of all pages.
@@ -192,12 +192,12 @@ pub struct DefragConditions {
 }
 
 /// Values that become cold leave holes between the hot ones. Without defragmentation, RSS would grow.
-pub(crate) fn is_enabled(config: &Config) -> bool {
+fn is_enabled(config: &Config) -> bool {
     config.activedefrag || config.has_cold_values()
 }
 
 impl DefragSettings {
-    /// Used for cold values, unless `activedefrag` selects the `active-defrag-*` options.
+    /// With `activedefrag`, the `active-defrag-*` options apply instead, but cannot ignore more bytes.
     const FOR_COLD_VALUES: DefragSettings =
         DefragSettings { ignore_bytes: 2 << 20, threshold: (8, 30), cycle: (2, 25) };
 
@@ -205,8 +205,10 @@ impl DefragSettings {
         if !config.activedefrag {
             return DefragSettings::FOR_COLD_VALUES;
         }
+        let max_ignored_bytes =
+            if config.has_cold_values() { DefragSettings::FOR_COLD_VALUES.ignore_bytes } else { u64::MAX };
         DefragSettings {
-            ignore_bytes: config.active_defrag_ignore_bytes,
+            ignore_bytes: config.active_defrag_ignore_bytes.min(max_ignored_bytes),
             threshold: (config.active_defrag_threshold_lower, config.active_defrag_threshold_upper),
             cycle: (config.active_defrag_cycle_min, config.active_defrag_cycle_max),
         }

@@ -38,7 +38,7 @@ const JOBS: &[CronJob] = &[
     (1000, Server::service_cron),
     (200, |server| server.memory.big_keys.schedule(&server.config, server.time.now.mono_ms())),
     (100, Server::compact_tables),
-    (100, |server| server.keyspace.cold_cron(server.time.now.mono())),
+    (100, Server::cold_values_cron),
     (100, Server::search_cron),
     (1000, |server| server.time.clock.recalibrate()),
     (1000, |server| server.env.maybe_reload_certificates(&server.config, server.time.now)),

@@ -92,7 +92,7 @@ const JOBS: &[Job] = &[
         match s.memory.defrag.next_slice_in_ms(s.time.now.mono_ns, s.config.hz) {
             _ if s.config.debug.pause_cron || s.lifecycle.is_exiting() => Due::Never,
             Some(ms) => Due::WithinMs(ms),
-            None if crate::memory::defrag::is_enabled(&s.config) => Due::POLLED,
+            None if s.config.activedefrag => Due::POLLED,
             None => Due::Never,
         }
     }),

@@ -9,6 +9,7 @@ use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
 use aikv_db::command::{Outcome, Propagate};
 use aikv_db::keyspace::change_log::event;
+use aikv_db::keyspace::cold::Fetch;
 use aikv_db::keyspace::{DeleteReason, HashedKey};
 use aikv_db::resp::{Args, OwnedArgs, push_request};
 use aikv_persistence::rdb::{Compression, dump};
@@ -129,6 +130,9 @@ fn migrate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     };
     let (server, local_db, argv) = (&mut *ctx.server, ctx.client.db, ctx.args);
     let keys: Vec<HashedKey<'_>> = options.keys.clone().map(|i| HashedKey::new(argv.get(i))).collect();
+    let mut cold_values = Fetch::default();
+    keys.iter().for_each(|key| cold_values.add(&server.keyspace, local_db, *key));
+    server.budget.reserve(cold_values.hot_bytes())?;
     let keys: Vec<_> = keys.into_iter().filter(|k| server.keyspace.read(local_db, *k).is_some()).collect();
     if keys.is_empty() {
         ctx.client.reply.simple("NOKEY");

@@ -63,6 +63,13 @@ pub(crate) fn check_tier_dir(config: &Config) -> Result<(), String> {
 }
 
 impl Server {
+    /// Returns false if every value can be thawed at once: none is on disk, and memory is available.
+    #[inline]
+    pub(super) fn may_wait_for_values(&self) -> bool {
+        self.keyspace.uses_cold_values()
+            && (self.keyspace.cold_stats().tier_keys.get() > 0 || self.keyspace.is_making_room())
+    }
+
     pub(super) fn must_wait_for_memory(&self, client: &Client) -> bool {
         !has_waited(client, ColdStage::Memory) && self.keyspace.is_making_room()
     }
@@ -184,7 +191,19 @@ impl Server {
             _ if self.can_resume_waiting_clients() || self.keyspace.has_cold_handoffs() => Due::Now,
             ColdWork::Urgent => Due::Now,
             ColdWork::Background => Due::WithinMs(BACKGROUND_INTERVAL_MS),
-            ColdWork::Waiting => Due::POLLED,
+            ColdWork::Waiting if self.keyspace.has_cold_jobs() || !self.cold.waiting.is_empty() => {
+                Due::POLLED
+            }
+            ColdWork::Waiting => Due::Never,
+        }
+    }
+
+    pub(in crate::server) fn cold_values_cron(&mut self) {
+        if self.keyspace.uses_cold_values() {
+            self.refresh_uncounted_bytes();
+            self.keyspace.cold_cron(self.time.now.mono());
+            // This starts a pass if one is needed. The scheduler then runs its slices.
+            self.defragment();
         }
     }
 

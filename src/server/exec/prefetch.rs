@@ -50,9 +50,8 @@ impl Server {
     #[inline(never)]
     fn resolve_batch(&self, db: usize, input: &QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
         let ready = &input.parsed_requests()[..input.parsed_requests().len().min(PREFETCH_BATCH_SIZE)];
-        let (batch_start, may_be_cold) = (batch.len(), self.keyspace.uses_cold_values());
+        let (batch_start, may_be_cold) = (batch.len(), self.may_wait_for_values());
         let (mut hashes, mut keys, mut with_members) = ([0; PREFETCH_BATCH_SIZE], 0, false);
-        let mut names = [&[][..]; PREFETCH_BATCH_SIZE];
         for request in ready {
             let args = input.args(*request);
             let mut resolved = ResolvedCommand {
@@ -65,7 +64,6 @@ impl Server {
             {
                 resolved.hash_hint = KeyHashHint { index: command.first_key as u32, hash: hash_key(key) };
                 hashes[keys] = resolved.hash_hint.hash;
-                names[keys] = key;
                 keys += 1;
                 with_members |= command.spec.member > 0;
             }
@@ -73,9 +71,8 @@ impl Server {
         }
         if keys > 0 {
             let entries = self.keyspace.prefetch(hashes[..keys].iter().map(|hash| (db, *hash)));
-            // In the test mode, a value that is hot now is cold after the next command.
-            if may_be_cold && !self.config.debug_cold_values {
-                exempt_hot_keys(&mut batch[batch_start..], &names, &entries);
+            if may_be_cold {
+                exempt_hot_keys(input, &mut batch[batch_start..], &entries);
             }
             if with_members {
                 prefetch_members(input, &batch[batch_start..], &entries);
@@ -84,11 +81,18 @@ impl Server {
     }
 }
 
-/// Spares the requests whose only key is hot a second lookup. `names` and `entries` have one element for each
-/// request that has a key.
-fn exempt_hot_keys(next: &mut [ResolvedCommand], names: &[&[u8]], entries: &[Option<DictRef<'_, Entry>>]) {
-    let with_key = next.iter_mut().filter(|resolved| resolved.hash_hint.index > 0);
-    for (resolved, (name, entry)) in with_key.zip(names.iter().zip(entries)) {
+/// Spares the requests whose only key is hot a second lookup. `entries` has one element for each request
+/// that has a key.
+#[inline(never)]
+fn exempt_hot_keys(
+    input: &QueryBuffer,
+    next: &mut [ResolvedCommand],
+    entries: &[Option<DictRef<'_, Entry>>],
+) {
+    let with_key =
+        next.iter_mut().zip(input.parsed_requests()).filter(|(resolved, _)| resolved.hash_hint.index > 0);
+    for ((resolved, request), entry) in with_key.zip(entries) {
+        let name = input.args(*request).get(resolved.hash_hint.index as usize);
         let is_hot = entry.is_some_and(|entry| !entry.is_cold() && keys_equal(entry.key(), name));
         resolved.may_be_cold = !(is_hot && resolved.command.is_some_and(|command| command.has_one_key));
     }

@@ -69,6 +69,6 @@ pub(crate) struct ResolvedCommand {
     pub(crate) command: Option<&'static Command>,
     /// The precomputed hash of the first key.
     pub(crate) hash_hint: KeyHashHint,
-    /// False if the request is known to need no cold value.
+    /// False if the request need not wait for cold values.
     pub(crate) may_be_cold: bool,
 }

@@ -189,7 +189,8 @@ fn field_ttls_are_exchanged_in_the_way_of_valkey() {
 
 #[test]
 fn import_fails_verification_if_target_evicts() {
-    let (source, target) = ([start(AIKV, &[])], [start(AIKV, &["--maxmemory-policy", "allkeys-random"])]);
+    let options = ["--maxmemory-policy", "allkeys-random", "--debug-cold-values", "no"];
+    let (source, target) = ([start(AIKV, &[])], [start(AIKV, &options)]);
     run(&source, &["DEBUG POPULATE 400 key 20000"]);
     let used: u64 = target[0].connect().info("used_memory").parse().unwrap();
     run(&target, &[&format!("CONFIG SET maxmemory {}", used + (4 << 20))]);

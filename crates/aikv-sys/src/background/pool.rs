@@ -2,11 +2,30 @@
 
 use super::{Background, Shared, spawn_thread};
 use crate::{alloc, log, signals};
+use std::collections::VecDeque;
 use std::os::fd::AsRawFd;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 type Job<T> = Box<dyn FnOnce() -> T + Send>;
+
+/// The jobs that no thread has taken yet. `None` ends one thread. A channel behind a mutex would wake two
+/// threads for each job.
+struct Queue<T> {
+    jobs: Mutex<VecDeque<Option<Job<T>>>>,
+    added: Condvar,
+}
+
+impl<T> Queue<T> {
+    fn push(&self, job: Option<Job<T>>) {
+        self.jobs.lock().unwrap_or_else(PoisonError::into_inner).push_back(job);
+        self.added.notify_one();
+    }
+
+    fn pop(&self) -> Option<Job<T>> {
+        self.added.wait_while(self.jobs.lock().ok()?, |jobs| jobs.is_empty()).ok()?.pop_front()?
+    }
+}
 
 /// The event loop that a pool wakes. The pools of [`Background::inline`] have no threads either.
 #[derive(Clone)]
@@ -28,8 +47,7 @@ pub struct WorkerPool<T> {
     max_threads: usize,
     /// Jobs whose results have not been taken.
     pending: usize,
-    job_sender: Sender<Job<T>>,
-    jobs: Arc<Mutex<Receiver<Job<T>>>>,
+    queue: Arc<Queue<T>>,
     result_sender: Sender<T>,
     results: Receiver<T>,
 }
@@ -37,19 +55,9 @@ pub struct WorkerPool<T> {
 impl<T: Send + 'static> WorkerPool<T> {
     /// Creates a pool without starting a thread.
     pub fn new(name: &'static str, max_threads: usize, host: PoolHost) -> Self {
-        let ((job_sender, jobs), (result_sender, results)) = (channel(), channel());
-        let jobs = Arc::new(Mutex::new(jobs));
-        WorkerPool {
-            name,
-            host,
-            threads: 0,
-            max_threads,
-            pending: 0,
-            job_sender,
-            jobs,
-            result_sender,
-            results,
-        }
+        let (result_sender, results) = channel();
+        let queue = Arc::new(Queue { jobs: Mutex::default(), added: Condvar::new() });
+        WorkerPool { name, host, threads: 0, max_threads, pending: 0, queue, result_sender, results }
     }
 
     /// Queues a job. Without threads, runs it before returning.
@@ -58,19 +66,17 @@ impl<T: Send + 'static> WorkerPool<T> {
         if self.threads < self.pending.min(self.max_threads) {
             self.add_thread();
         }
-        let is_sent = match self.threads {
-            0 => self.result_sender.send(job()).is_ok(),
-            _ => self.job_sender.send(Box::new(job)).is_ok(),
-        };
-        assert!(is_sent, "the pool holds both receivers");
+        match self.threads {
+            0 => self.result_sender.send(job()).expect("the pool holds the receiver"),
+            _ => self.queue.push(Some(Box::new(job))),
+        }
     }
 
     fn add_thread(&mut self) {
         let Some(shared) = self.host.0.clone() else { return };
-        let (jobs, results) = (Arc::clone(&self.jobs), self.result_sender.clone());
-        let next_job = move || jobs.lock().ok()?.recv().ok();
+        let (queue, results) = (Arc::clone(&self.queue), self.result_sender.clone());
         let started = spawn_thread(self.name, move || {
-            while let Some(job) = next_job() {
+            while let Some(job) = queue.pop() {
                 let result = job();
                 alloc::publish();
                 let _pool_may_be_gone = results.send(result);
@@ -106,5 +112,11 @@ impl<T: Send + 'static> WorkerPool<T> {
     pub fn take(&mut self) -> Option<T> {
         self.pending = self.pending.checked_sub(1)?;
         self.results.recv().ok()
+    }
+}
+
+impl<T> Drop for WorkerPool<T> {
+    fn drop(&mut self) {
+        (0..self.threads).for_each(|_| self.queue.push(None));
     }
 }

@@ -248,10 +248,12 @@ impl Keyspace {
     }
 
     fn pressure(&self) -> Pressure {
-        let (settings, used) = (&self.cold.settings, self.counted_bytes());
+        let settings = &self.cold.settings;
+        // The first comparison is cheaper, and usually decides.
+        let exceeds = |limit| alloc::used_memory() > limit && self.counted_bytes() > limit;
         match settings.max_bytes.zip(settings.target_bytes()) {
-            Some((max, _)) if used > max => Pressure::Critical,
-            Some((_, target)) if used > target => Pressure::High,
+            Some((max, _)) if exceeds(max) => Pressure::Critical,
+            Some((_, target)) if exceeds(target) => Pressure::High,
             _ => Pressure::None,
         }
     }
@@ -301,6 +303,11 @@ impl Keyspace {
         self.cold.workers.has_inline_result() || self.cold.thaws.has_work()
     }
 
+    /// Returns true if a thread has a job whose result has not been taken.
+    pub fn has_cold_jobs(&self) -> bool {
+        !self.cold.workers.is_idle() || self.cold.thaws.buffer_bytes() > 0
+    }
+
     /// Returns when the next [`Keyspace::freeze_step`] is due.
     pub fn cold_work(&self) -> ColdWork {
         match self.scan_pressure() {
@@ -325,9 +332,6 @@ impl Keyspace {
 
     /// Advances the timers and maintains the tier. Call this about ten times per second.
     pub fn cold_cron(&mut self, now: MonoMs) {
-        if !self.uses_cold_values {
-            return;
-        }
         self.cold.now = now;
         if !self.cold.tier.is_suspended() || now.ms_since(self.cold.tier_retried_at) >= TIER_RETRY_MS {
             self.cold.tier_retried_at = now;

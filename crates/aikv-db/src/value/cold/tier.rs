@@ -21,6 +21,8 @@ pub const SEGMENTS: usize = 64;
 const RESERVE_DIVISOR: usize = 16;
 /// A segment is compacted if less than this percentage of it is live.
 const MIN_LIVE_PERCENT: usize = 50;
+/// Replaces `MIN_LIVE_PERCENT` while half of the tier is free. Waiting for more garbage saves most moves.
+const MIN_LIVE_PERCENT_WHEN_EMPTY: usize = 25;
 /// Replaces `MIN_LIVE_PERCENT` once the free space is less than twice the reserve.
 const MIN_LIVE_PERCENT_WHEN_FULL: usize = 88;
 /// Values fill at most this percentage of the tier. Even reads leave garbage behind, and this limit ensures
@@ -243,7 +245,13 @@ impl Tier {
     /// counted as live.
     pub(crate) fn plan_compaction(&self, unsettled_bytes: usize) -> bool {
         let (free, reserved) = (self.free_bytes(), self.reserved_bytes());
-        let min_percent = if free < 2 * reserved { MIN_LIVE_PERCENT_WHEN_FULL } else { MIN_LIVE_PERCENT };
+        let min_percent = if free < 2 * reserved {
+            MIN_LIVE_PERCENT_WHEN_FULL
+        } else if free > self.stats.tier_disk_bytes.get() {
+            MIN_LIVE_PERCENT_WHEN_EMPTY
+        } else {
+            MIN_LIVE_PERCENT
+        };
         let (mut segments, mut skipped_bytes) = (self.files().segments.clone(), 0);
         while skipped_bytes <= unsettled_bytes
             && let Some(newest) = segments.pop()
