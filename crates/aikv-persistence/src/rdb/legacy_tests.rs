@@ -4,7 +4,7 @@
 use super::format::{container, kind as types, module, opcode};
 use super::output::{Compression, RdbOutput};
 use super::read::{ChecksumMode, read};
-use super::tests::{KeyspaceVisitor, keyspace};
+use super::tests::{KeyspaceVisitor, keyspace, sorted_keys};
 use super::*;
 use aikv_collections::listpack;
 use aikv_db::value::{
@@ -271,11 +271,7 @@ fn load(file: &[u8]) -> Result<Vec<(String, Option<i64>)>, String> {
     let mut ks = keyspace();
     let read = read(file, limits(), ChecksumMode::Verify, &mut KeyspaceVisitor::new(&mut ks));
     read.map_err(|error| error.to_string())?;
-    let mut keys: Vec<_> = (0..ks.databases())
-        .flat_map(|db| ks.entries(db).map(|e| (String::from_utf8_lossy(e.key()).into(), e.expiry())))
-        .collect();
-    keys.sort();
-    Ok(keys)
+    Ok(sorted_keys(&ks, |_, e| (String::from_utf8_lossy(e.key()).into(), e.expiry())))
 }
 
 fn key(out: &mut Bytes, name: &str) {

@@ -4,6 +4,7 @@ use super::format::{VERSION_DEFAULT, VERSION_FIELD_EXPIRY};
 use super::read::{ChecksumMode, RejectReason, read};
 use super::*;
 use aikv_collections::entry::NewPayload;
+use aikv_db::keyspace::dataset::Dataset;
 use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
 use aikv_db::keyspace::{Keyspace, LazyFreeHandle};
 use aikv_db::value::digest::value_digest;
@@ -202,9 +203,17 @@ impl RdbVisitor for KeyspaceVisitor<'_> {
 
 /// Returns all keys with their value digests, expire times and access clocks, sorted.
 pub(super) fn contents(ks: &Keyspace) -> Vec<impl Ord + std::fmt::Debug> {
-    let of_db =
-        |db| ks.entries(db).map(move |e| (db, e.key().to_vec(), value_digest(&e), e.expiry(), e.clock()));
-    let mut all: Vec<_> = (0..ks.databases()).flat_map(of_db).collect();
+    sorted_keys(ks, |db, e| (db, e.key().to_vec(), value_digest(e), e.expiry(), e.clock()))
+}
+
+/// Describes every stored key, including expired ones.
+pub(super) fn sorted_keys<T: Ord>(ks: &Keyspace, describe: impl Fn(usize, &Entry) -> T) -> Vec<T> {
+    let mut all = Vec::new();
+    ks.for_each_key(&mut |key| {
+        all.push(describe(key.db, key.entry));
+        Ok(())
+    })
+    .unwrap();
     all.sort();
     all
 }
