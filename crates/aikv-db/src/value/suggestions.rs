@@ -7,6 +7,7 @@ use super::module_type::{FieldReader, ModuleField, ModuleType, ModuleValue, read
 use super::{Object, ValueType};
 use aikv_sys::defrag::Defragger;
 use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::text::lowercase_chars;
 use std::collections::BTreeMap;
 
 /// The suggestion module type.
@@ -72,10 +73,8 @@ pub struct Suggestion<'a> {
     pub payload: &'a [u8],
 }
 
-/// Converts text to lowercase one character at a time, ignoring context. This ensures that if one string is a
-/// prefix of another, the same is true of their lowercase forms.
 fn lowercase(text: &[u8]) -> String {
-    String::from_utf8_lossy(text).chars().flat_map(char::to_lowercase).collect()
+    lowercase_chars(&String::from_utf8_lossy(text))
 }
 
 impl Suggestions {

@@ -11,6 +11,7 @@ pub(crate) use tokenizer::{CjkRuns, fold_case, is_cjk, is_cjk_phrase};
 pub use tokenizer::{Token, tokenize};
 pub(crate) use tokenizer::{cjk_pair, split_query_word, whole_words};
 
+use aikv_sys::util::text::lowercase_chars;
 use std::collections::{BTreeMap, HashSet};
 
 /// The stop words of an index that does not specify any, as in Redis.
@@ -79,7 +80,7 @@ impl Synonyms {
             let bytes = group.len() + word.len() + 6 * size_of::<Vec<u8>>();
             self.memory_bytes += bytes;
             if is_cjk_phrase(word) {
-                let phrase = String::from_utf8_lossy(word).to_lowercase();
+                let phrase = lowercase_chars(&String::from_utf8_lossy(word));
                 self.phrases_by_group.entry(group.to_vec()).or_default().push(phrase);
                 self.memory_bytes += bytes;
             }

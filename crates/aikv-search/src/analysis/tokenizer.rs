@@ -5,6 +5,7 @@
 //! Chinese, Japanese or Korean (CJK) character is a token, because those scripts do not mark the boundaries
 //! of words.
 
+use aikv_sys::util::text::lowercase_chars;
 use std::borrow::Cow;
 use std::ops::Range;
 
@@ -126,7 +127,7 @@ fn normalize(word: &[u8]) -> Cow<'_, [u8]> {
     let unescaped: Vec<u8> =
         std::iter::from_fn(|| bytes.next().and_then(|it| if it == b'\\' { bytes.next() } else { Some(it) }))
             .collect();
-    Cow::Owned(String::from_utf8_lossy(&unescaped).to_lowercase().into_bytes())
+    Cow::Owned(lowercase_chars(&String::from_utf8_lossy(&unescaped)).into_bytes())
 }
 
 /// Converts text to lowercase. If the text is not UTF-8, only ASCII letters are converted.
@@ -135,7 +136,7 @@ pub(crate) fn fold_case(text: &[u8]) -> Cow<'_, [u8]> {
         return Cow::Borrowed(text);
     }
     Cow::Owned(match str::from_utf8(text) {
-        Ok(text) => text.to_lowercase().into_bytes(),
+        Ok(text) => lowercase_chars(text).into_bytes(),
         Err(_) => text.to_ascii_lowercase(),
     })
 }

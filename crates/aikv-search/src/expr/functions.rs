@@ -6,6 +6,7 @@ use super::time::{self, DateTime};
 use crate::aggregate::Value;
 use crate::query::lossy;
 use aikv_sys::util::num::parse_f64;
+use aikv_sys::util::text::lowercase_chars;
 use std::ops::RangeInclusive;
 
 /// Redis ignores the pieces of `split` beyond this number.
@@ -82,7 +83,7 @@ impl Function {
             Function::Log => math(f64::ln),
             Function::Log2 => math(f64::log2),
             Function::Sqrt => math(f64::sqrt),
-            Function::Lower => change_case(first, str::to_lowercase, <[u8]>::to_ascii_lowercase),
+            Function::Lower => change_case(first, lowercase_chars, <[u8]>::to_ascii_lowercase),
             Function::Upper => change_case(first, str::to_uppercase, <[u8]>::to_ascii_uppercase),
             Function::Contains => {
                 Value::Number(count_occurrences(args.string(0)?, args.string(1)?, evaluation)? as f64)

@@ -12,6 +12,7 @@ use super::{
     Attributes, Dialect, Node, NodeKind, ParseError, ParseOptions, Pattern, PatternKind, Query, lossy,
 };
 use crate::analysis;
+use aikv_sys::util::text::lowercase_chars;
 
 /// The upper bound of [`ParseOptions::max_depth`]. This bound prevents a stack overflow, because all code
 /// that walks a query is recursive. The parser stack of Redis has the same size.
@@ -245,7 +246,7 @@ impl<'a> Parser<'a> {
             TokenKind::Field if !self.is_in_fields => self.field_clause(),
             TokenKind::Quoted => self.phrase(),
             TokenKind::Pattern(kind) | TokenKind::ParameterPattern(kind) => {
-                let text = self.pattern(kind)?.text.to_lowercase();
+                let text = lowercase_chars(&self.pattern(kind)?.text);
                 Ok(Some(Node::new(NodeKind::Pattern(Pattern { kind, text }))))
             }
             TokenKind::Parameter => Ok(Some(Node::new(NodeKind::Term(normalize(self.take_text()?))))),
@@ -318,7 +319,7 @@ impl<'a> Parser<'a> {
 }
 
 fn normalize(word: &[u8]) -> String {
-    String::from_utf8_lossy(&lexer::unescape(word)).to_lowercase()
+    lowercase_chars(&String::from_utf8_lossy(&lexer::unescape(word)))
 }
 
 #[derive(Clone, Copy)]

@@ -108,6 +108,12 @@ pub fn io_error_text(error: &std::io::Error) -> String {
     text.split(" (os error").next().unwrap_or(&text).to_owned()
 }
 
+/// Converts text to lowercase one character at a time, as RediSearch does. Unlike [`str::to_lowercase`], this
+/// ignores the position of a Greek sigma, so the result for a prefix is a prefix of the result for its word.
+pub fn lowercase_chars(text: &str) -> String {
+    text.chars().flat_map(char::to_lowercase).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
