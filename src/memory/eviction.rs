@@ -6,7 +6,6 @@ use aikv_config::{Config, MaxmemoryPolicy};
 use aikv_db::keyspace::Keyspace;
 use aikv_db::keyspace::evict::{EvictionOrder, EvictionScope};
 use aikv_db::search::Catalog;
-use aikv_sys::alloc;
 use aikv_sys::clock::Clock;
 
 /// Evictions between clock reads.
@@ -60,9 +59,8 @@ pub struct EvictionState {
     pub out_of_memory: bool,
     /// True while eviction is not allowed, for example during loading or a client pause.
     pub eviction_paused: bool,
-    /// Used memory that does not count toward the limit, such as data buffered for replicas or the AOF
-    /// (`mem_not_counted_for_evict` in INFO).
-    pub uncounted_bytes: usize,
+    /// By how much a slot import may exceed the limit, because an import never evicts keys.
+    pub import_bytes: usize,
     /// Whether eviction continues in the next event loop iteration.
     evicting: bool,
     /// Monotonic time at which the current round started.
@@ -76,24 +74,15 @@ pub struct EvictionState {
 }
 
 impl EvictionState {
-    /// Returns the bytes above `maxmemory`. Memory that awaits lazy free or is held by a snapshot does not
-    /// count.
-    fn excess_bytes(&self, keyspace: &Keyspace, config: &Config) -> usize {
-        if config.maxmemory == 0 {
-            return 0;
-        }
-        let max = (config.maxmemory as usize).saturating_add(self.uncounted_bytes);
-        match alloc::used_memory().saturating_sub(max) {
-            0 => 0,
-            over => over.saturating_sub(keyspace.free_thread().pending_bytes() + keyspace.snapshot_bytes()),
-        }
+    fn excess_bytes(&self, keyspace: &Keyspace) -> usize {
+        keyspace.excess_bytes(0).saturating_sub(self.import_bytes)
     }
 
     /// Returns true if a write would be rejected with OOM. The field `out_of_memory` is updated only by
     /// commands, so it can be stale on an idle server. This function also checks the current memory usage.
     pub(crate) fn is_out_of_memory(&self, keyspace: &Keyspace, config: &Config) -> bool {
         let cannot_evict = self.out_of_memory || scope_and_order(config.maxmemory_policy).is_none();
-        cannot_evict && self.excess_bytes(keyspace, config) > 0 && !keyspace.can_make_room()
+        cannot_evict && self.excess_bytes(keyspace) > 0 && !keyspace.can_make_room()
     }
 
     /// Schedules eviction for the end of this event loop iteration, for example after `maxmemory` changed.
@@ -110,8 +99,8 @@ impl EvictionState {
     /// Starts a round if keys must be evicted. If this returns true, call
     /// [`EvictionState::perform_evictions`] in an execution unit and then [`EvictionState::finish_round`].
     #[inline]
-    pub(crate) fn start_round(&mut self, keyspace: &Keyspace, config: &Config, clock: &Clock) -> bool {
-        if self.excess_bytes(keyspace, config) == 0 {
+    pub(crate) fn start_round(&mut self, keyspace: &mut Keyspace, clock: &Clock) -> bool {
+        if self.excess_bytes(keyspace) == 0 {
             self.mark_within_limit(clock);
             return false;
         }
@@ -120,7 +109,10 @@ impl EvictionState {
             return false;
         }
         self.round_started_ns = clock.mono_ns();
-        self.exceeded_since_ns.get_or_insert(self.round_started_ns);
+        if self.exceeded_since_ns.is_none() {
+            self.exceeded_since_ns = Some(self.round_started_ns);
+            keyspace.begin_evictions();
+        }
         true
     }
 
@@ -161,17 +153,17 @@ impl EvictionState {
     ) -> EvictionResult {
         let samples = config.maxmemory_samples as usize;
         let time_limit_ns = eviction_time_limit_ns(config.maxmemory_eviction_tenacity);
-        let (to_free, mut freed, mut evictions) = (self.excess_bytes(keyspace, config), 0, 0);
+        let (to_free, mut freed, mut evictions) = (self.excess_bytes(keyspace), 0, 0);
         let tolerated_bytes = self.update_tolerated_excess(to_free, config);
         loop {
             // The indexes free the memory of an evicted key later and in steps. Without waiting for that,
             // eviction would take far too many keys.
             let has_reclaimed = !search.is_empty() && {
                 search.sync(keyspace);
-                self.excess_bytes(keyspace, config) <= tolerated_bytes && search.reclaim(keyspace)
+                self.excess_bytes(keyspace) <= tolerated_bytes && search.reclaim(keyspace)
             };
-            // Evicting a value on disk frees little memory, but lets another value take its place.
-            if freed >= to_free || self.excess_bytes(keyspace, config) == 0 || keyspace.can_make_room() {
+            // Evicting a value from a full tier frees little memory, but lets another value take its place.
+            if freed >= to_free || self.excess_bytes(keyspace) == 0 || keyspace.can_make_room() {
                 return EvictionResult::WithinLimit;
             }
             let evicted_bytes =
@@ -192,8 +184,8 @@ impl EvictionState {
     }
 
     /// Finishes a round and returns its duration in ms.
-    pub(crate) fn finish_round(&mut self, keyspace: &Keyspace, config: &Config, clock: &Clock) -> u64 {
-        if self.excess_bytes(keyspace, config) == 0 {
+    pub(crate) fn finish_round(&mut self, keyspace: &Keyspace, clock: &Clock) -> u64 {
+        if self.excess_bytes(keyspace) == 0 {
             self.mark_within_limit(clock);
         }
         (clock.mono_ns() - self.round_started_ns) / 1_000_000

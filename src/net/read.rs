@@ -33,10 +33,8 @@ fn batch_read_socket<'a>(connection: &'a Connection, client: &Client) -> Option<
 
 /// Returns true if a blocked client that has sent EOF must still be served.
 fn must_stay_open(connection: &Connection, client: &Client) -> bool {
-    client.blocked.as_deref().is_some_and(|reason| {
-        matches!(reason, BlockReason::Snapshot | BlockReason::ColdValues)
-            || (reason.survives_half_close() && !connection.has_failed())
-    })
+    let survives_half_close = client.blocked.as_deref().is_some_and(BlockReason::survives_half_close);
+    client.outlives_connection() || (survives_half_close && !connection.has_failed())
 }
 
 impl Reactor {
@@ -169,9 +167,8 @@ impl Reactor {
             }
             return false;
         }
-        // Do not read while earlier requests are waiting to run, so that a client cannot fill memory by
-        // sending faster than it is served. A blocked client is still read, to detect a disconnect.
-        if connection.is_readable() && !client.query_buf.has_more() {
+        // A blocked client is still read, to detect a disconnect.
+        if connection.is_readable() && client.wants_input() {
             let budget = if client.role == ClientRole::Primary { PRIMARY_READ_BUDGET } else { READ_BUDGET };
             client.query_buf.borrow_shared(&mut self.shared_query_buffer);
             let result = connection.read(&mut client.query_buf, budget);
@@ -185,6 +182,8 @@ impl Reactor {
             match result {
                 ReadResult::Bytes(n) => self.account_read(index, n),
                 ReadResult::WouldBlock => {}
+                // The EOF is read again after the delayed requests have run.
+                ReadResult::Closed if client.is_paused() => self.server.clients.end_backpressure(index),
                 ReadResult::Closed => {
                     client.query_buf.return_shared(&mut self.shared_query_buffer);
                     if must_stay_open(connection, client) {
@@ -233,7 +232,7 @@ impl Reactor {
     fn should_read_again(&self, index: ClientIndex) -> bool {
         let Some(connection) = self.connections.get(index).filter(|c| c.is_readable()) else { return false };
         let is_blocked = |c: &Client| c.blocked.as_deref().is_some_and(BlockReason::is_indefinite);
-        let can_read = |c: &Client| !c.query_buf.has_more() || (connection.is_read_closed() && is_blocked(c));
+        let can_read = |c: &Client| c.wants_input() || (connection.is_read_closed() && is_blocked(c));
         self.server.clients.get(index).is_some_and(|c| c.close.is_none() && can_read(c))
     }
 }

@@ -61,6 +61,14 @@ impl Reactor {
         }
         let sendable = client.sendable_bytes(self.server.repl_stream.durable_offset());
         let result = connection.write(&mut client.reply, sendable, already_sent);
+        let has_input = || client.query_buf.has_more() || connection.is_readable();
+        if result.is_err() && client.has_delayed_requests() && has_input() {
+            // The connection is closed when reading fails too, after the remaining requests have run.
+            client.discard_output();
+            self.server.clients.end_backpressure(index);
+            return self.enqueue_next(index);
+        }
+        let may_resume = client.is_paused() && matches!(result, Ok(1..));
         let mut drained_over_soft_limit = false;
         if let Ok(n) = result {
             client.bytes_out += n as u64;
@@ -87,6 +95,9 @@ impl Reactor {
         }
         if has_more {
             self.server.clients.schedule_write(index);
+        }
+        if may_resume {
+            self.enqueue_next(index);
         }
         if should_close {
             self.server.close_client(index, CloseMode::Now);

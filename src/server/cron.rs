@@ -17,7 +17,7 @@ type CronJob = (u64, fn(&mut Server));
 /// Each job runs once its period has elapsed since its last run.
 const JOBS: &[CronJob] = &[
     (100, |server| server.stats.sample_rates(server.time.now, server.keyspace.cold_stats())),
-    (100, |server| server.stats.memory.sample()),
+    (100, Server::memory_cron),
     (100, Server::clients_cron),
     (100, Server::warn_if_exposed),
     (100, |server| server.with_persistence(Persistence::check_child)),
@@ -154,8 +154,10 @@ impl Server {
         self.evict_clients();
     }
 
-    /// Closes the largest clients until the total client memory is within `maxmemory-clients`.
+    /// Closes the largest clients until the total client memory is within the headroom and
+    /// `maxmemory-clients`.
     pub(super) fn evict_clients(&mut self) {
+        self.limit_unsent_output();
         if self.clients.limits.memory_max == 0 {
             return;
         }

@@ -4,6 +4,7 @@
 
 use super::Server;
 use aikv_clients::client::AdmissionFlags;
+use aikv_clients::client::backpressure::BackpressureLimits;
 use aikv_clients::client::limits::{ClientLimits, client_memory_max};
 use aikv_config::Appendfsync;
 use aikv_db::budget::request_limits;
@@ -61,6 +62,7 @@ impl Server {
             output: self.config.client_output_buffer_limit,
             must_authenticate: self.acl.must_authenticate(),
             memory_max: client_memory_max(&self.config),
+            backpressure: BackpressureLimits::from_config(&self.config),
             peak_reset_ms: self.config.debug.reply_peak_reset_ms,
             keep_reply_buffers: self.config.debug.keep_reply_buffers,
             idle_timeout_s: self.config.timeout,

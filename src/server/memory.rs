@@ -3,8 +3,13 @@
 
 use super::Server;
 use crate::memory::defrag::{DefragConditions, DefragCtx, DefragState};
+use aikv_clients::client::CloseMode;
 use aikv_db::budget::TemporaryMemory;
+use aikv_sys::alloc::{headroom, output};
 use std::sync::atomic::Ordering;
+
+/// The Lua heaps count toward `maxmemory` up to this size. Beyond it, they hold the garbage of scripts.
+const COUNTED_LUA_BYTES: usize = 1 << 20;
 
 /// Whether commands can get more memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,7 +38,7 @@ impl Server {
         if self.keyspace.can_make_room() && !self.is_loading() {
             return MemoryStatus::Freezing;
         }
-        if !self.memory.eviction.start_round(&self.keyspace, &self.config, &self.time.clock) {
+        if !self.memory.eviction.start_round(&mut self.keyspace, &self.time.clock) {
             return MemoryStatus::Available;
         }
         let evicted = self.keyspace.stats.evicted;
@@ -50,38 +55,59 @@ impl Server {
             // AOF mirrors the primary's stream, so it still contains the evicted keys.
             self.replication.has_local_writes = true;
         }
-        let ms = self.memory.eviction.finish_round(&self.keyspace, &self.config, &self.time.clock);
+        let ms = self.memory.eviction.finish_round(&self.keyspace, &self.time.clock);
         self.record_latency("eviction-cycle", ms);
         if enough { MemoryStatus::Available } else { MemoryStatus::Exhausted }
     }
 
-    /// Passes [`Server::uncounted_bytes`] to eviction and to the keyspace.
+    /// Reports the server's buffers to the keyspace, which measures the memory against `maxmemory`.
     pub(super) fn refresh_uncounted_bytes(&mut self) {
-        let buffer_bytes = self.buffer_bytes();
-        self.keyspace.set_uncounted_bytes(buffer_bytes);
-        self.memory.eviction.uncounted_bytes = buffer_bytes
-            + self.keyspace.cold_allowance_bytes()
-            + self.cluster.node().map_or(0, |node| node.slot_migrations.import_headroom_bytes());
+        self.keyspace.other_memory.uncounted_bytes = self.buffer_bytes();
+        self.memory.eviction.import_bytes =
+            self.cluster.node().map_or(0, |node| node.slot_migrations.import_headroom_bytes());
+    }
+
+    pub(super) fn memory_cron(&mut self) {
+        self.stats.memory.sample();
+        headroom::expire();
+        self.refresh_uncounted_bytes();
+        self.keyspace.other_memory.index_bytes =
+            self.search.iter().map(|entry| entry.index().memory_bytes()).sum();
+    }
+
+    /// Disconnects the clients with the most unsent output if it would exhaust the memory of the process.
+    #[inline]
+    pub(super) fn limit_unsent_output(&mut self) {
+        if self.clients.is_output_excessive() {
+            for index in self.clients.release_largest_outputs() {
+                self.close_client(index, CloseMode::Now);
+            }
+        }
     }
 
     /// Returns the memory that does not count toward `maxmemory`: replica output, the replication buffer
     /// beyond the backlog, unwritten AOF data and the Raft logs. If these buffers counted, they could trigger
     /// evictions. Each eviction is propagated as a deletion, so the buffers would grow further.
-    /// The temporary memory of tasks, cursors and cold values does not count either, so that a read evicts
-    /// nothing.
+    /// Unsent output and the temporary memory of scripts, tasks, cursors and cold values do not count either,
+    /// so that a read evicts nothing.
     pub(crate) fn uncounted_bytes(&self) -> usize {
-        self.buffer_bytes() + self.keyspace.cold_allowance_bytes()
+        self.buffer_bytes() + output::total_bytes() + self.keyspace.cold_allowance_bytes()
     }
 
     fn buffer_bytes(&self) -> usize {
         let clients = self.replication.replicas.iter().filter_map(|(_, r)| self.clients.get(r.client_index));
-        let output: usize = clients.map(|client| client.reply.memory_bytes()).sum();
+        let output: usize = clients.map(|client| client.reply.shared_bytes()).sum();
         let raft_logs =
             self.cluster.node().map_or(0, |cluster| cluster.raft_status.log_bytes.load(Ordering::Relaxed));
         let stream_bytes =
             self.repl_stream.memory_bytes().saturating_sub(self.repl_stream.backlog_size() as usize);
         let buffers = stream_bytes + self.persistence.aof.unwritten_bytes() + output + raft_logs as usize;
-        buffers + TemporaryMemory::total_bytes()
+        let queue_bytes = match self.repl_stream.queued_bytes() {
+            0 => 0,
+            bytes => bytes + self.repl_stream.spare_queue_bytes(),
+        };
+        let lua_bytes = self.scripting.scripts.used_bytes().saturating_sub(COUNTED_LUA_BYTES);
+        buffers + queue_bytes + lua_bytes + TemporaryMemory::total_bytes()
     }
 
     /// Runs a slice of active defrag if one is due.

@@ -5,11 +5,12 @@
 use super::Server;
 use aikv_clients::acl::{Denial, DenialReason, User};
 use aikv_commands::drop_commands;
-use aikv_db::budget::{TemporaryMemory, request_limits};
+use aikv_db::budget::TemporaryMemory;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::resp::Args;
 use aikv_db::search::{Catalog, IndexId, definition};
+use aikv_sys::alloc::used_memory;
 
 impl Server {
     /// Runs the background work of the indexes: scanning keys, inserting vectors into the vector graph and
@@ -33,8 +34,11 @@ impl Server {
     }
 
     pub(super) fn refresh_index_limits(&mut self) {
-        let transient_bytes = self.keyspace.free_thread().pending_bytes() + self.keyspace.snapshot_bytes();
-        self.search.set_limits(&self.config, self.uncounted_bytes() + transient_bytes);
+        self.refresh_uncounted_bytes();
+        let uncounted_bytes = used_memory().saturating_sub(self.keyspace.counted_bytes());
+        // Indexing need not pause for memory that freezing is about to free.
+        let freezable_bytes = if self.keyspace.can_make_room() { self.keyspace.excess_bytes(0) } else { 0 };
+        self.search.set_limits(&self.config, uncounted_bytes + freezable_bytes);
     }
 
     pub(super) fn search_cron(&mut self) {
@@ -42,7 +46,7 @@ impl Server {
             return;
         }
         self.search.cursors.expire(self.keyspace.now_ms());
-        if TemporaryMemory::total_bytes() > request_limits(&self.config).memory_bytes {
+        if TemporaryMemory::total_bytes() > self.budget.client_memory_limit() {
             self.search.release_retired_documents();
         }
         self.refresh_index_limits();

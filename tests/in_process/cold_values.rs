@@ -218,7 +218,7 @@ fn dictionaries_follow_the_data_and_can_be_retired() {
 }
 
 #[test]
-fn thawed_values_count_toward_the_request_budget() {
+fn thawed_values_do_not_count_toward_the_request_budget() {
     let mut test = Fixture::compressing();
     let keys: Vec<String> = (0..20).map(|number| format!("k{number}")).collect();
     keys.iter().for_each(|key| drop(test.run(&format!("SETRANGE {key} 200000 x\r\nRPUSH names {key}"))));
@@ -226,7 +226,7 @@ fn thawed_values_count_toward_the_request_budget() {
     let (touch, script) = (format!("TOUCH {}", keys.join(" ")), "return redis.call(unpack(ARGV))");
     for command in [&touch, &format!("EVAL '{script}' 0 {touch}"), "SORT names BY nosort GET *->field"] {
         test.wait_seconds(200);
-        assert!(test.run(command).contains("request-memory-limit"), "{command}");
-        assert!(test.stats().keys.get() >= 10, "{command}");
+        assert!(test.stats().keys.get() >= 20, "{command}");
+        assert!(test.run(command).contains("20\r\n"), "{command}");
     }
 }

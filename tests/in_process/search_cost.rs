@@ -168,7 +168,7 @@ fn step_that_cannot_pause_fails_beyond_its_limit() {
 }
 
 #[test]
-fn queries_pause_within_a_row_or_a_word_list_and_a_transaction_pays_the_real_cost() {
+fn queries_pause_within_a_row_or_a_word_list_and_have_the_same_limit_in_a_transaction() {
     let words = list(5_000, " ", |n| format!("w{n}"));
     let value = format!("HSET k x {}", "x".repeat(1 << 20));
     let mut session = Session::new(&["FT.CREATE i SCHEMA t TEXT", &value, &format!("FT.DICTADD d {words}")]);
@@ -182,7 +182,7 @@ fn queries_pause_within_a_row_or_a_word_list_and_a_transaction_pays_the_real_cos
     for request in ["CONFIG SET request-work-limit 1000000", "MULTI", &filters] {
         session.call(request);
     }
-    session.expect("EXEC", "request-work-limit");
+    session.expect("EXEC", "count $1 1");
 }
 
 #[test]

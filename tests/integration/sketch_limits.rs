@@ -17,14 +17,6 @@ fn assert_fails(client: &mut Client, line: &str, text: &str) {
     assert!(matches!(&reply, Reply::Error(error) if error.contains(text)), "{reply:?}");
 }
 
-/// Checks that an insertion adds its first item and refuses its last one.
-#[track_caller]
-fn assert_partly_refused(client: &mut Client, line: &str) {
-    let Reply::Array(results) = client.line(line) else { panic!("the reply must be an array") };
-    assert_eq!(results[0], Reply::Int(1));
-    assert!(matches!(results.last(), Some(Reply::Int(-1) | Reply::Error(_))), "{:?}", results.last());
-}
-
 #[test]
 fn sketches_larger_than_maxmemory_are_not_created() {
     let server = start("--maxmemory 50mb");
@@ -35,7 +27,7 @@ fn sketches_larger_than_maxmemory_are_not_created() {
         assert_fails(&mut client, "CF.INSERT k CAPACITY 100000000 ITEMS a", "Insufficient memory");
         assert_fails(&mut client, "CMS.INITBYDIM k 5000000 5", "Insufficient memory");
         assert_fails(&mut client, "TOPK.RESERVE k 5000000", "Insufficient memory");
-        assert_fails(&mut client, "TDIGEST.CREATE k COMPRESSION 1000000", "allocation failed");
+        assert_fails(&mut client, "TDIGEST.CREATE k COMPRESSION 1000000", "Insufficient memory");
     }
     // Only eviction can make room for a second sketch of 32 MB.
     client.line("CONFIG SET maxmemory-policy noeviction");
@@ -45,16 +37,14 @@ fn sketches_larger_than_maxmemory_are_not_created() {
 }
 
 #[test]
-fn repeated_growth_in_one_command_respects_maxmemory() {
-    for policy in ["noeviction", "volatile-lru"] {
-        let server = start(&format!("--maxmemory 20mb --maxmemory-policy {policy}"));
-        let mut client = server.connect();
-        // Each sub-filter takes 512 KiB, and holds two copies of an item.
-        client.line("CF.RESERVE k 524288 BUCKETSIZE 1");
-        assert_partly_refused(&mut client, &format!("CF.INSERT k ITEMS{}", " x".repeat(200)));
-        let Reply::Int(copies) = client.line("CF.COUNT k x") else { panic!("the count must be an integer") };
-        assert!(copies < 90, "{policy}: {copies}");
-    }
+fn maxmemory_does_not_stop_a_filter_from_growing_within_a_command() {
+    let server = start("--maxmemory 20mb");
+    let mut client = server.connect();
+    // Each sub-filter takes 1 MiB, and holds two copies of an item.
+    client.line("CF.RESERVE k 1048576 BUCKETSIZE 1");
+    let reply = client.line(&format!("CF.INSERT k ITEMS{}", " x".repeat(50)));
+    assert_eq!(reply, Reply::Array(vec![Reply::Int(1); 50]));
+    assert_fails(&mut client, "CF.ADD k y", "OOM");
 }
 
 #[test]
@@ -84,23 +74,24 @@ fn aof_rewrite_splits_large_filters_into_chunks() {
 
 #[test]
 fn refused_items_do_not_reach_a_replica() {
-    let primary = start("--maxmemory 50mb --request-work-limit 1000 --repl-diskless-sync-delay 0");
+    let primary = start("--request-memory-limit 50mb --request-work-limit 1000 --repl-diskless-sync-delay 0");
     let replica = start(&format!("--replicaof 127.0.0.1 {} --cf-max-expansions 1", primary.port));
     let (mut client, mut reader) = (primary.connect(), replica.connect());
     wait_until("the full resync", || reader.info("master_link_status") == "up");
 
     // Both filters would next grow to 64 MB or more.
     client.line("CF.RESERVE cuckoo 2048 EXPANSION 32768");
-    assert_partly_refused(&mut client, "CF.INSERT cuckoo ITEMS a a a a a");
-    assert_fails(&mut client, "CF.ADD cuckoo a", "Insufficient memory");
+    assert_fails(&mut client, "CF.INSERT cuckoo ITEMS a a a a a", "request-memory-limit");
     let items: String = (0..1100).map(|number| format!(" {number}")).collect();
     let line = format!("BF.INSERT bloom CAPACITY 1000 ERROR 0.001 EXPANSION 32768 ITEMS{items}");
-    assert_partly_refused(&mut client, &line);
+    assert_fails(&mut client, &line, "request-memory-limit");
     // Each new sub-filter makes the remaining items more expensive.
-    assert_partly_refused(&mut client, &format!("CF.INSERT chain CAPACITY 4 ITEMS{}", " a".repeat(1000)));
-    assert_fails(&mut client, "CF.COMPACT chain", "request-work-limit");
-    client.line("CMS.INITBYDIM deep 1 2000");
-    assert_fails(&mut client, "CMS.INCRBY deep a 1", "request-work-limit");
+    let line = format!("CF.INSERT chain CAPACITY 4 ITEMS{}", " a".repeat(1000));
+    assert_fails(&mut client, &line, "request-work-limit");
+    // A filter that cannot grow refuses single items, as in Redis.
+    let line = format!("BF.INSERT fixed CAPACITY 10 NONSCALING ITEMS{items}");
+    let Reply::Array(results) = client.line(&line) else { panic!("the reply must be an array") };
+    assert!(matches!(results[..], [Reply::Int(1), .., Reply::Error(_)]), "{results:?}");
 
     assert_eq!(client.line("WAIT 1 0"), Reply::Int(1));
     assert_eq!(reader.line("DEBUG DIGEST"), client.line("DEBUG DIGEST"));

@@ -5,6 +5,7 @@
 //! is exact unless the buffer has grown by appending.
 
 use crate::{prefetch, size_class};
+use aikv_sys::alloc::output;
 use aikv_sys::defrag::Defragger;
 use std::alloc::{Layout, alloc, alloc_zeroed, dealloc, handle_alloc_error, realloc};
 use std::fmt;
@@ -19,8 +20,12 @@ const ALIGN: usize = 8;
 const MAX_PREALLOC: usize = 1 << 20;
 /// The header stores lengths in 48 bits.
 const MAX_LEN: usize = (1 << 48) - 1;
-/// A reference count above this limit indicates a leak.
-const MAX_REFS: u32 = u32::MAX / 2;
+/// The reference count has two fields: its low bits count each [`Blob`], and its high bits each
+/// [`OutputRef`].
+const OUTPUT_REF: u32 = 1 << 20;
+/// A field counts as full at half of its range, so that concurrent increments cannot overflow it.
+const MAX_OWNERS: u32 = OUTPUT_REF / 2;
+const MAX_OUTPUT_REFS: u32 = u32::MAX / OUTPUT_REF / 2;
 
 /// Zero-fills uninitialized memory, for readers that require a `&mut [u8]`.
 pub fn zeroed(spare: &mut [MaybeUninit<u8>]) -> &mut [u8] {
@@ -288,9 +293,30 @@ impl Blob {
         header.len_low = len as u32;
     }
 
-    /// Converts the blob to `Bytes` without copying, for replies that outlive the borrow of the value.
-    pub fn into_bytes(self) -> bytes::Bytes {
-        bytes::Bytes::from_owner(self)
+    /// Shares the bytes with a reply that outlives the borrow of the value. Once only replies refer to the
+    /// bytes, they count as unsent output. Returns `None` if there are too many references, so that the
+    /// caller makes the copy and can limit it.
+    pub fn to_output(&self) -> Option<bytes::Bytes> {
+        if self.is_static() {
+            return None;
+        }
+        let refs = self.header().refs.load(Ordering::Relaxed);
+        if refs / OUTPUT_REF >= MAX_OUTPUT_REFS {
+            return (refs % OUTPUT_REF < MAX_OWNERS).then(|| bytes::Bytes::from_owner(self.clone()));
+        }
+        self.header().refs.fetch_add(OUTPUT_REF, Ordering::Relaxed);
+        Some(bytes::Bytes::from_owner(OutputRef(ManuallyDrop::new(Blob { header: self.header }))))
+    }
+
+    /// Frees the block.
+    ///
+    /// # Safety
+    /// The caller must have given up the last reference, and must not use the blob again.
+    unsafe fn free(&self) {
+        // Orders all accesses by other owners before the deallocation.
+        fence(Ordering::Acquire);
+        // SAFETY: no other reference exists, and the block was allocated with this layout.
+        unsafe { dealloc(self.header.as_ptr().cast(), layout_of(self.capacity())) }
     }
 
     /// Returns the raw pointer without decrementing the reference count. `from_ptr` reverses this.
@@ -392,8 +418,10 @@ fn layout_of(capacity: usize) -> Layout {
 impl Clone for Blob {
     fn clone(&self) -> Self {
         if !self.is_static() {
-            let refs = self.header().refs.fetch_add(1, Ordering::Relaxed);
-            assert!(refs < MAX_REFS, "blob reference count overflow");
+            if self.header().refs.load(Ordering::Relaxed) % OUTPUT_REF >= MAX_OWNERS {
+                return Blob::from_slice(self.as_slice());
+            }
+            self.header().refs.fetch_add(1, Ordering::Relaxed);
         }
         Blob { header: self.header }
     }
@@ -401,17 +429,40 @@ impl Clone for Blob {
 
 impl Drop for Blob {
     fn drop(&mut self) {
-        // Read the reference count before decrementing it, so that a unique owner can skip the atomic write.
-        if self.is_static()
-            || (self.header().refs.load(Ordering::Acquire) != 1
-                && self.header().refs.fetch_sub(1, Ordering::Release) != 1)
-        {
+        if self.is_static() {
             return;
         }
-        // Orders all accesses by other owners before the deallocation.
-        fence(Ordering::Acquire);
-        // SAFETY: this was the last reference, and the block was allocated with this layout.
-        unsafe { dealloc(self.header.as_ptr().cast(), layout_of(self.capacity())) }
+        // Read the reference count before decrementing it, so that a unique owner can skip the atomic write.
+        if self.header().refs.load(Ordering::Acquire) != 1 {
+            // Another thread can free the block right after the decrement.
+            let capacity = self.capacity();
+            match self.header().refs.fetch_sub(1, Ordering::Release) {
+                1 => {}
+                refs if refs % OUTPUT_REF == 1 => return output::adjust(capacity as isize),
+                _ => return,
+            }
+        }
+        // SAFETY: this was the last reference.
+        unsafe { self.free() }
+    }
+}
+
+/// A reply's reference to the bytes of a blob. The inner blob is never cloned, changed or dropped.
+struct OutputRef(ManuallyDrop<Blob>);
+
+impl AsRef<[u8]> for OutputRef {
+    fn as_ref(&self) -> &[u8] {
+        self.0.as_slice()
+    }
+}
+
+impl Drop for OutputRef {
+    fn drop(&mut self) {
+        if self.0.header().refs.fetch_sub(OUTPUT_REF, Ordering::Release) == OUTPUT_REF {
+            output::adjust(-(self.0.capacity() as isize));
+            // SAFETY: this was the last reference of either kind.
+            unsafe { self.0.free() }
+        }
     }
 }
 
@@ -499,7 +550,7 @@ mod tests {
         big.extend_from_slice(b"x");
         assert_eq!(big.capacity(), 2 * MAX_PREALLOC + 1);
         // A reply keeps the old bytes when the value is modified.
-        let reply = blob.clone().into_bytes();
+        let reply = blob.to_output().unwrap();
         blob.make_mut()[0] = 7;
         assert_eq!((reply[0], blob.as_slice()[0], blob.is_shared()), (1, 7, false));
     }

@@ -124,13 +124,14 @@ options_with_ignored! {
         "proto-max-bulk-len" proto_max_bulk_len: usize = 512 << 20, Memory { min: 1 << 20, max: SIGNED_MAX },
             MODIFIABLE;
         /// Maximum memory that one command, transaction or script may allocate, including its reply.
-        /// 0 selects three times `maxmemory`, but at least 256mb and at most half of the machine's memory.
-        /// Without `maxmemory`, 0 selects half of the machine's memory.
-        /// In a container, 0 selects at most half of what the cgroup's limit leaves beyond `maxmemory`, or a
-        /// quarter of that limit without `maxmemory`. All running queries and cursors share one such limit.
+        /// 0 refuses only what would exhaust the memory of the machine or container: a command may take half
+        /// of what is free. With another value, a transaction or script can be stopped halfway.
+        /// All running queries and cursors share one such limit.
         "request-memory-limit" request_memory_limit: u64 = 0, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE;
-        /// Maximum work that one command or transaction may spend on JSON paths, glob patterns, repeated
-        /// keys and similar arguments, in steps of about 10 nanoseconds. 0 means no limit.
+        /// Maximum work that one command may spend on JSON paths, glob patterns, repeated keys and similar
+        /// arguments, in steps of about 10 nanoseconds. 0 means no limit.
+        /// One pass over the request and its values is free. Each command of a transaction or script has its
+        /// own limit.
         "request-work-limit" request_work_limit: u64 = 30_000_000, int(0, LONG_MAX), MODIFIABLE;
         /// Maximum number of plaintext connections accepted per event loop iteration.
         "max-new-connections-per-cycle" max_new_connections_per_cycle: u32 = 10, int(1, 1000), MODIFIABLE;
@@ -594,7 +595,7 @@ options_with_ignored! {
             aliases: &["lua-time-limit"];
         /// Memory limit for Lua. A script that exceeds it fails. 0 means no limit.
         /// The limit applies separately to EVAL scripts and to functions. `request-memory-limit` applies too.
-        "lua-memory-limit" lua_memory_limit: u64 = 1 << 30, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE,
+        "lua-memory-limit" lua_memory_limit: u64 = 0, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE,
             apply: ApplyHook::Scripts;
     }
     Replication(Scope::Node) {

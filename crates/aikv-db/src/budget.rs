@@ -1,9 +1,10 @@
-//! The request budget, which limits the memory and the work of one command, transaction or script.
+//! The request budget, which limits the work of each command, and keeps a command, transaction or script
+//! from exhausting the memory.
 //!
 //! Most handlers need no budget code, because their cost is proportional to the size of their arguments plus
 //! the size of the data that they read. For some handlers, the cost can be the product of those two sizes.
-//! The shared path charges for repeated keys and for the reply (`command::metering`). For any other product,
-//! a handler must use [`Budget`] before it changes anything:
+//! The shared path charges for repeated keys and for the reply, and makes linear work free
+//! (`command::metering`). For any other product, a handler must use [`Budget`] before it changes anything:
 //!
 //! - [`Budget::charge`] counts work, in steps of about 10 ns.
 //! - [`Budget::reserve`] checks that an allocation fits, before it is made.
@@ -24,64 +25,29 @@ use std::sync::LazyLock;
 
 pub use aikv_sys::budget::{Budget, BudgetLimits, Exceeded};
 
-/// The automatic memory limit is this multiple of `maxmemory`. The multiple is above 1 because a reply is
-/// larger than the compact encoding of its data. While a request's buffers grow, they can temporarily occupy
-/// five times as much address space as the limit.
-const MAXMEMORY_MULTIPLE: u64 = 3;
-/// Lower bound of the automatic memory limit.
-const AUTOMATIC_MIN_BYTES: u64 = 256 << 20;
 /// Bytes that can be allocated and filled in one step.
 pub const BYTES_PER_STEP: usize = 16;
 /// Number of copies of written data that can exist at once: in the command, in the stored value, in the
 /// propagated command and in the replication stream.
 pub const COPIES_OF_A_WRITE: usize = 4;
 
-/// The memory that the process can use.
-#[derive(Clone, Copy)]
-pub struct HostMemory {
-    /// The memory of the machine.
-    pub physical_bytes: u64,
-    /// The limit of the container, if there is one.
-    pub cgroup_bytes: Option<u64>,
-}
-
-impl HostMemory {
-    /// Returns the values that were read at the first call.
-    pub fn current() -> HostMemory {
-        static HOST: LazyLock<HostMemory> = LazyLock::new(|| HostMemory {
-            physical_bytes: total_system_memory(),
-            cgroup_bytes: cgroup::memory_limit(|path| std::fs::read_to_string(path).ok()),
-        });
-        *HOST
-    }
-
-    /// Returns the lower of the two limits.
-    pub fn usable_bytes(self) -> u64 {
-        self.physical_bytes.min(self.cgroup_bytes.unwrap_or(u64::MAX))
-    }
-
-    /// Returns the default of `request-memory-limit`.
-    pub fn request_bytes(self, maxmemory: u64) -> u64 {
-        let wanted = if maxmemory == 0 { u64::MAX } else { maxmemory.saturating_mul(MAXMEMORY_MULTIPLE) };
-        let wanted = wanted.min(self.usable_bytes() / 2).max(AUTOMATIC_MIN_BYTES);
-        let Some(limit) = self.cgroup_bytes else { return wanted };
-        let spare = if maxmemory == 0 { limit / 2 } else { limit.saturating_sub(maxmemory).max(limit / 8) };
-        // A buffer exists twice while it grows.
-        wanted.min(spare / 2)
-    }
+/// Returns the memory of the machine or the limit of the container, whichever is lower. Reads them once.
+pub fn host_memory_bytes() -> u64 {
+    static BYTES: LazyLock<u64> = LazyLock::new(|| {
+        let limit = cgroup::memory_limit(|path| std::fs::read_to_string(path).ok());
+        total_system_memory().min(limit.unwrap_or(u64::MAX))
+    });
+    *BYTES
 }
 
 /// Reads `request-memory-limit`, where 0 means automatic, and `request-work-limit`, where 0 means no limit.
 pub fn request_limits(config: &Config) -> BudgetLimits {
-    let memory_bytes = match config.request_memory_limit {
-        0 => HostMemory::current().request_bytes(config.maxmemory),
-        bytes => bytes,
-    };
+    let memory_bytes = Some(config.request_memory_limit as usize).filter(|bytes| *bytes > 0);
     let steps = match config.request_work_limit {
         0 => usize::MAX,
         steps => steps as usize,
     };
-    BudgetLimits { memory_bytes: memory_bytes as usize, steps }
+    BudgetLimits { memory_bytes, steps }
 }
 
 thread_local! {

@@ -56,6 +56,8 @@ pub(super) struct VmContext {
     /// Whether `limit` is enforced. False while the server calls into Lua outside a script, because those
     /// calls must not fail.
     pub(crate) enforce_limit: bool,
+    /// Set when `limit` refuses an allocation.
+    pub(crate) has_reached_limit: bool,
     /// Suspends the fiber and returns control to the caller of `Vm::resume`.
     pub(crate) yielder: *const Yielder<ResumeInput, ScriptStep>,
     /// The error message, once the script has been killed.
@@ -97,6 +99,7 @@ impl VmContext {
             used: 0,
             limit,
             enforce_limit: false,
+            has_reached_limit: false,
             yielder: std::ptr::null(),
             killed: None,
             resp: 2,
@@ -168,6 +171,7 @@ pub(super) unsafe fn check_buffer(l: LuaState, more: usize) {
         && (needed <= buffer.capacity()
             || buffer.try_reserve_exact((2 * buffer.capacity()).clamp(needed, max) - buffer.len()).is_ok());
     if !fits {
+        (*ctx).has_reached_limit = true;
         trim_buffer(ctx);
         error(l, c"not enough memory");
     }
@@ -230,6 +234,7 @@ pub(super) unsafe extern "C" fn allocate(
     let old_size = if block.is_null() { 0 } else { old_size };
     let used = ((*ctx).used - old_size).saturating_add(new_size);
     if used > (*ctx).limit && new_size > old_size && (*ctx).enforce_limit && (*ctx).limit > 0 {
+        (*ctx).has_reached_limit = true;
         return std::ptr::null_mut();
     }
     let moved =

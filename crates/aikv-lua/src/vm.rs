@@ -198,6 +198,12 @@ impl Vm {
         unsafe { (*self.context).limit = bytes }
     }
 
+    /// Returns true if the memory limit has refused an allocation since the last call.
+    pub fn take_limit_reached(&mut self) -> bool {
+        // SAFETY: The context lives as long as `self`, and the fiber is suspended.
+        unsafe { std::mem::take(&mut (*self.context).has_reached_limit) }
+    }
+
     /// Returns true if a script has started and not yet ended.
     pub(crate) fn is_running(&self) -> bool {
         *self.phase == Phase::Running

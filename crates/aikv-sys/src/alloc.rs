@@ -11,6 +11,8 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+pub mod headroom;
+pub mod output;
 #[cfg(any(miri, feature = "sanitizer"))]
 mod system;
 

@@ -322,8 +322,13 @@ impl Background {
 
     /// Blocks until all jobs submitted so far have finished. Used at shutdown and before a file is reused.
     pub fn wait_idle(&self) {
-        self.wait_for(|workers| &workers.free);
+        self.wait_freed();
         self.wait_synced();
+    }
+
+    /// Blocks until the lazy-free thread has finished all jobs submitted so far.
+    pub fn wait_freed(&self) {
+        self.wait_for(|workers| &workers.free);
     }
 
     /// Blocks until the fsync thread has finished all jobs submitted so far.

@@ -2,23 +2,21 @@
 //!
 //! | Limited thing | Created with | Counted with | At the limit |
 //! |---|---|---|---|
-//! | A request | [`Budget::new`] | `charge`, `reserve` | An error |
+//! | A command | [`Budget::new`] | `charge`, `reserve` | An error |
 //! | A query, or one document | [`Budget::with_quota`] | `charge`, `allocate` | An error |
 //! | A time slice of a task | [`Budget::with_steps`] | `spend`, `is_exhausted` | The task pauses |
 //!
-//! The memory of a request is read from the allocator. That is impossible for work that spans time slices,
+//! The memory of a command is read from the allocator. That is impossible for work that spans time slices,
 //! because other requests allocate in between. Such work counts its own bytes against a quota.
 
+use crate::alloc::headroom::{self, GUARANTEED_BYTES};
 use crate::alloc::{thread_net_allocated, used_memory};
 use crate::util::glob::{self, Case};
 use std::cell::Cell;
 
-/// Each command of a transaction adds this many steps to the budget, so that a transaction can have any
-/// number of cheap commands.
-const STEPS_PER_COMMAND: usize = 5_000;
-/// A transaction gets this many bytes of extra memory for each byte that it has queued. The extra memory pays
-/// for storing and propagating its writes.
-const FREE_BYTES_PER_QUEUED_BYTE: usize = 16;
+/// The free steps for each byte of linear work. The most expensive single pass is a write to every node of a
+/// JSON document, which costs about a hundred steps for each node of 8 bytes.
+const STEPS_PER_LINEAR_BYTE: usize = 16;
 /// [`Budget::charge`] checks the memory limit each time this many steps have been charged.
 const MEMORY_CHECK_STEPS: usize = 4096;
 /// For each byte of the text, a glob match may make this many comparisons without charging the budget.
@@ -39,6 +37,8 @@ pub enum Exceeded {
     Memory,
     /// `request-work-limit`.
     Work,
+    /// `maxmemory`, for a value whose size is given by the arguments.
+    Maxmemory,
 }
 
 impl Exceeded {
@@ -47,6 +47,9 @@ impl Exceeded {
         match self {
             Exceeded::Memory => "ERR the request needs more memory than request-memory-limit allows",
             Exceeded::Work => "ERR the request needs more work than request-work-limit allows",
+            Exceeded::Maxmemory => {
+                "OOM Insufficient memory: maxmemory leaves no room for a value of this size"
+            }
         }
     }
 }
@@ -54,10 +57,26 @@ impl Exceeded {
 /// The limits of one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BudgetLimits {
-    /// By how much the request may increase the used memory.
-    pub memory_bytes: usize,
-    /// The work, in steps of about 10 ns. `usize::MAX` sets no limit.
+    /// By how much a command, transaction or script may increase the used memory. `None` allows what the
+    /// [`headroom`] does.
+    pub memory_bytes: Option<usize>,
+    /// The work of each command, in steps of about 10 ns. `usize::MAX` sets no limit.
     pub steps: usize,
+}
+
+/// Returns how much of the headroom one command may take. A buffer exists twice while it grows, and a result
+/// is copied into the reply.
+#[inline]
+pub fn command_share(headroom_bytes: usize) -> usize {
+    headroom_bytes / 2
+}
+
+/// The memory that one command may allocate.
+#[derive(Clone, Copy, Debug)]
+struct Allowance {
+    /// The used memory before the command.
+    baseline_bytes: usize,
+    bytes: usize,
 }
 
 /// The memory and work that a request or a task may still use. The methods for handlers take `&self`, so that
@@ -72,15 +91,18 @@ pub struct Budget {
     refused_blocks: Cell<u32>,
     steps_left: Cell<usize>,
     spent_steps: Cell<usize>,
+    /// The steps that [`Budget::allow_pass`] has added.
+    free_steps: Cell<usize>,
     /// The bytes that [`Budget::allocate`] may still take.
     quota_bytes: Cell<usize>,
-    /// The used memory at the request's first memory check. Stays `None` for an ordinary command, which makes
-    /// no such check.
-    baseline_bytes: Cell<Option<usize>>,
+    /// The configured memory limit, or the last one that was derived from the headroom.
+    memory_limit: Cell<usize>,
+    /// Set at the command's first memory check. Stays `None` for an ordinary command, which makes none.
+    allowance: Cell<Option<Allowance>>,
+    /// The net allocations of all calls to [`Budget::without_counting_memory`]. Wraps around.
+    exempt_bytes: Cell<usize>,
     /// The value of the thread's allocation counter at which [`Budget::command_bytes`] is zero.
     command_origin: Cell<i64>,
-    /// Whether the request can still use [`Budget::free_pass`].
-    has_free_pass: Cell<bool>,
     /// The limit that the running command has reached.
     exceeded: Cell<Option<Exceeded>>,
 }
@@ -90,7 +112,7 @@ impl Budget {
     /// Counts work that is about to be done, or a small amount that was just done.
     ///
     /// # Errors
-    /// Fails if the request has too few steps left, or has allocated too much.
+    /// Fails if the command has too few steps left, or has allocated too much.
     #[inline]
     pub fn charge(&self, steps: usize) -> Result<(), Exceeded> {
         let before = self.steps_left.get();
@@ -107,12 +129,12 @@ impl Budget {
         }
     }
 
-    /// Checks that the request may allocate `bytes` more.
+    /// Checks that the command may allocate `bytes` more.
     ///
     /// # Errors
-    /// Fails if these bytes and the request's allocations so far exceed the limit.
+    /// Fails if these bytes and the command's allocations so far exceed the limit.
     pub fn reserve(&self, bytes: usize) -> Result<(), Exceeded> {
-        let fits = self.allocated_bytes().saturating_add(bytes) <= self.limits.memory_bytes;
+        let fits = self.allocated_bytes().saturating_add(bytes) <= self.allowance().bytes;
         if fits { Ok(()) } else { self.exceed(Exceeded::Memory) }
     }
 
@@ -135,18 +157,22 @@ impl Budget {
         self.refused_blocks.get()
     }
 
-    /// Returns how many more bytes the request may allocate.
+    /// Returns how many more bytes the command may allocate.
     #[inline]
     pub fn bytes_left(&self) -> usize {
-        self.memory_limit().saturating_sub(self.allocated_bytes())
+        if self.is_exempt {
+            usize::MAX
+        } else {
+            self.allowance().bytes.saturating_sub(self.allocated_bytes())
+        }
     }
 
     /// Returns the size of the largest output that the work limit allows. Only a command that repeats or
     /// expands stored data can reach this size.
     pub fn max_output_bytes(&self) -> usize {
         let stored_bytes = used_memory().saturating_sub(self.allocated_bytes());
-        let paid_bytes = self.work_limit().saturating_mul(OUTPUT_BYTES_PER_STEP);
-        paid_bytes.saturating_add(FREE_OUTPUT_MULTIPLE * stored_bytes)
+        let steps = self.work_limit().saturating_add(self.free_steps.get());
+        steps.saturating_mul(OUTPUT_BYTES_PER_STEP).saturating_add(FREE_OUTPUT_MULTIPLE * stored_bytes)
     }
 
     /// Checks the total size of output that is built outside the reply buffer.
@@ -172,25 +198,20 @@ impl Budget {
         self.exceeded.get().map_or(Ok(()), Err)
     }
 
-    /// Runs one pass over a stored value. The first such pass in a request is not charged any steps, so that
-    /// a value of any size can be read. The memory that the pass allocates is still counted.
-    pub fn free_pass<T>(&self, pass: impl FnOnce() -> T) -> T {
-        if !self.has_free_pass.replace(false) {
-            return pass();
-        }
-        let steps_left = self.steps_left.replace(usize::MAX);
-        let result = pass();
-        self.steps_left.set(steps_left);
-        result
+    /// Adds the steps for one pass over `bytes` of stored data or arguments, because linear work is free.
+    pub fn allow_pass(&self, bytes: usize) {
+        let steps = bytes.saturating_mul(STEPS_PER_LINEAR_BYTE);
+        self.steps_left.set(self.steps_left.get().saturating_add(steps));
+        self.free_steps.set(self.free_steps.get().saturating_add(steps));
     }
 
-    /// Runs work whose allocations belong to the dataset and not to the request, such as building an index.
+    /// Runs work whose allocations belong to the dataset and not to the request, such as building an index or
+    /// thawing a value.
     pub fn without_counting_memory<T>(&self, work: impl FnOnce() -> T) -> T {
         let (before, thread_before) = (used_memory(), thread_net_allocated());
         let result = work();
         self.command_origin.set(self.command_origin.get() + thread_net_allocated() - thread_before);
-        let baseline = self.baseline_bytes.get();
-        self.baseline_bytes.set(baseline.map(|bytes| (bytes + used_memory()).saturating_sub(before)));
+        self.exempt_bytes.set(self.exempt_bytes.get().wrapping_add(used_memory().wrapping_sub(before)));
         result
     }
 
@@ -212,8 +233,12 @@ impl Budget {
         self.charge(steps).is_ok() && is_match
     }
 
+    /// Records that the running command has reached a limit.
+    ///
+    /// # Errors
+    /// Fails unless the command is exempt.
     #[cold]
-    fn exceed(&self, limit: Exceeded) -> Result<(), Exceeded> {
+    pub fn exceed(&self, limit: Exceeded) -> Result<(), Exceeded> {
         if self.is_exempt {
             return Ok(());
         }
@@ -234,9 +259,11 @@ impl Budget {
             steps_left: Cell::new(limits.steps),
             spent_steps: Cell::new(0),
             quota_bytes: Cell::new(usize::MAX),
-            baseline_bytes: Cell::new(None),
+            free_steps: Cell::new(0),
+            memory_limit: Cell::new(limits.memory_bytes.unwrap_or(GUARANTEED_BYTES)),
+            allowance: Cell::new(None),
+            exempt_bytes: Cell::new(0),
             command_origin: Cell::new(0),
-            has_free_pass: Cell::new(true),
             exceeded: Cell::new(None),
         }
     }
@@ -244,38 +271,42 @@ impl Budget {
     /// Replaces the limits after CONFIG SET. The remaining steps of the running request do not change.
     pub fn set_limits(&mut self, limits: BudgetLimits) {
         self.limits = limits;
+        self.refresh_memory_limit();
+    }
+
+    /// Returns `request-memory-limit`, or `None` if the limit follows the headroom.
+    #[inline]
+    pub fn configured_memory_limit(&self) -> Option<usize> {
+        self.limits.memory_bytes
+    }
+
+    /// Adapts [`Budget::memory_limit`] to the current headroom.
+    #[inline]
+    pub fn refresh_memory_limit(&self) {
+        let automatic = || command_share(headroom::available_bytes()).max(GUARANTEED_BYTES);
+        self.memory_limit.set(self.limits.memory_bytes.unwrap_or_else(automatic));
     }
 
     /// Restores the full limits at the start of an execution unit.
     #[inline]
     pub fn begin_request(&mut self) {
         self.renew_work();
-        self.baseline_bytes.set(None);
+        self.allowance.set(None);
     }
 
-    /// Resets the remaining steps to the full limit. Called for each request and for each command of a
-    /// script. The budget does not limit the total running time of a script, because `busy-reply-threshold`
-    /// handles long scripts.
+    /// Starts a command of a transaction or script, which may allocate `bytes`. Its work limit is the one
+    /// that it would have alone.
     #[inline]
-    pub fn renew_work(&mut self) {
+    pub fn begin_nested_command(&mut self, bytes: usize) {
+        self.renew_work();
+        self.allowance.set(Some(Allowance { baseline_bytes: self.counted_bytes(), bytes }));
+    }
+
+    /// Restores the full work limit, for a command or for a step of a task.
+    #[inline]
+    pub fn renew_work(&self) {
         self.steps_left.set(self.limits.steps);
-        self.spent_steps.set(0);
-        self.has_free_pass.set(true);
-    }
-
-    /// Starts a transaction whose queued commands have a total size of `queued_bytes`. The transaction gets
-    /// extra memory in proportion to that size, so that a large transaction of ordinary writes can run to its
-    /// end.
-    pub fn begin_transaction(&mut self, queued_bytes: usize) {
-        self.baseline_bytes.set(Some(used_memory() + queued_bytes * FREE_BYTES_PER_QUEUED_BYTE));
-    }
-
-    /// Gives a transaction `STEPS_PER_COMMAND` more steps for one of its commands. The remaining steps never
-    /// exceed the work limit.
-    #[inline]
-    pub fn add_command_steps(&mut self) {
-        let steps = self.steps_left.get().saturating_add(STEPS_PER_COMMAND);
-        self.steps_left.set(steps.min(self.limits.steps));
+        self.free_steps.set(0);
     }
 
     /// Suspends or restores the limits. Commands from the AOF or from a primary are exempt.
@@ -290,10 +321,15 @@ impl Budget {
         self.is_exempt
     }
 
-    /// Returns the memory limit in bytes, or `usize::MAX` for an exempt command.
+    /// Returns the memory limit of a command that runs alone, or `usize::MAX` for an exempt command.
     #[inline]
     pub fn memory_limit(&self) -> usize {
-        if self.is_exempt { usize::MAX } else { self.limits.memory_bytes }
+        if self.is_exempt { usize::MAX } else { self.memory_limit.get() }
+    }
+
+    /// Like [`Budget::memory_limit`], even if the last command was exempt.
+    pub fn client_memory_limit(&self) -> usize {
+        self.memory_limit.get()
     }
 
     /// Returns the work limit in steps, or `usize::MAX` for an exempt command.
@@ -310,28 +346,42 @@ impl Budget {
     }
 
     /// Returns the memory that the measured command holds. Unlike [`Budget::allocated_bytes`], the result
-    /// depends neither on other threads nor on the earlier commands of a transaction.
+    /// does not depend on other threads, and includes the earlier slices of a task.
     pub fn command_bytes(&self) -> usize {
         usize::try_from(thread_net_allocated() - self.command_origin.get()).unwrap_or(0)
     }
 
-    /// Returns by how much the request has increased the used memory.
+    /// Returns by how much the command has increased the used memory since its first memory check.
     #[inline]
     pub fn allocated_bytes(&self) -> usize {
-        self.allocated_bytes_with(0)
+        self.growth_since(self.allowance().baseline_bytes).max(0) as usize
     }
 
-    /// Like [`Budget::allocated_bytes`], but includes allocations that the request will make later.
+    /// Returns a reading of the used memory for [`Budget::growth_since`].
     #[inline]
-    pub fn allocated_bytes_with(&self, later_bytes: usize) -> usize {
-        let used = used_memory();
-        let baseline = self.baseline_bytes.get().unwrap_or(used);
-        self.baseline_bytes.set(Some(baseline));
-        (used + later_bytes).saturating_sub(baseline)
+    pub fn counted_bytes(&self) -> usize {
+        used_memory().wrapping_sub(self.exempt_bytes.get())
+    }
+
+    /// Returns the change of the used memory, apart from [`Budget::without_counting_memory`].
+    #[inline]
+    pub fn growth_since(&self, counted_bytes: usize) -> isize {
+        self.counted_bytes().wrapping_sub(counted_bytes) as isize
+    }
+
+    #[inline]
+    fn allowance(&self) -> Allowance {
+        self.allowance.get().unwrap_or_else(|| {
+            self.refresh_memory_limit();
+            let allowance =
+                Allowance { baseline_bytes: self.counted_bytes(), bytes: self.memory_limit.get() };
+            self.allowance.set(Some(allowance));
+            allowance
+        })
     }
 
     /// Returns the limit that the last command reached, and clears it for the next command.
-    pub fn take_exceeded(&mut self) -> Option<Exceeded> {
+    pub fn take_exceeded(&self) -> Option<Exceeded> {
         self.exceeded.take()
     }
 }
@@ -341,7 +391,7 @@ impl Budget {
     /// Creates a budget of `steps`, with a quota of `bytes` for [`Budget::allocate`].
     #[inline]
     pub fn with_quota(steps: usize, bytes: usize) -> Budget {
-        let limits = BudgetLimits { memory_bytes: usize::MAX, steps };
+        let limits = BudgetLimits { memory_bytes: Some(usize::MAX), steps };
         Budget { quota_bytes: Cell::new(bytes), ..Budget::new(limits) }
     }
 
@@ -369,15 +419,6 @@ impl Budget {
     #[inline]
     pub fn spent_steps(&self) -> usize {
         self.spent_steps.get()
-    }
-
-    /// Call this before work whose cost is known only afterward. The steps that each command adds to a
-    /// transaction do not pay for such work.
-    ///
-    /// # Errors
-    /// Fails if [`Budget::spent_steps`] exceeds the work limit.
-    pub fn check_spent(&self) -> Result<(), Exceeded> {
-        if self.spent_steps() > self.limits.steps { self.exceed(Exceeded::Work) } else { Ok(()) }
     }
 
     /// Returns true if no step is left, so that a task must pause.

@@ -40,7 +40,7 @@ pub fn total_system_memory() -> u64 {
 }
 
 /// Returns the value of a `Name:  123 kB` line in a `/proc` file, in bytes.
-fn kib_field(text: &str, name: &str) -> u64 {
+pub(crate) fn kib_field(text: &str, name: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name));
     let kib = line.and_then(|rest| rest.split_whitespace().next()).and_then(|field| field.parse().ok());
     kib.unwrap_or(0u64) * 1024

@@ -9,9 +9,6 @@ use aikv_sys::defrag::Defragger;
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
 
-/// Updating one destination costs about as much as decoding this many samples.
-const WORK_PER_RULE: usize = 20;
-
 /// The ENCODING option of a series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
@@ -286,14 +283,8 @@ impl Series {
     }
 
     /// Applies a change from the rule of another series. The duplicate policy does not apply to such a
-    /// change. Returns the work in addition to that of [`Series::rule_work`].
-    pub fn apply(&mut self, change: Change) -> usize {
-        let blocks = match change {
-            Change::Put(Sample { timestamp, .. }) => {
-                self.samples.overlapping(Span { from: timestamp, ..Span::ALL })
-            }
-            Change::Delete(span) => self.samples.overlapping(span),
-        };
+    /// change.
+    pub fn apply(&mut self, change: Change) {
         match change {
             Change::Put(sample) if self.last().is_none_or(|last| last.timestamp < sample.timestamp) => {
                 self.append(sample);
@@ -307,8 +298,6 @@ impl Series {
                 self.samples.delete(span, self.settings.encoding);
             }
         }
-        // A block is decoded and encoded again.
-        if blocks.is_empty() { 0 } else { 2 * MAX_BLOCK_SAMPLES }
     }
 
     // ---- Rules ----
@@ -328,13 +317,9 @@ impl Series {
         self.rules().iter().find(|rule| rule.destination() == destination)
     }
 
-    /// Estimates the work of the rules for a change at `timestamp`, as a number of samples to decode.
-    #[inline]
-    pub fn rule_work(&self, timestamp: u64) -> usize {
-        let is_append = self.last().is_none_or(|last| last.timestamp < timestamp);
-        let blocks = |rule: &Rule| self.samples.overlapping(rule.buckets().containing(timestamp)).len();
-        let work = |rule| WORK_PER_RULE + if is_append { 0 } else { blocks(rule) * MAX_BLOCK_SAMPLES };
-        self.rules().iter().map(work).sum()
+    /// Returns an upper bound of the size of the samples without compression.
+    pub fn decoded_bytes(&self) -> usize {
+        (self.samples.blocks().len() + 1) * MAX_BLOCK_SAMPLES * size_of::<Sample>()
     }
 
     /// Returns the source and all destinations.

@@ -189,7 +189,7 @@ fn writes_and_retention_match_the_model_and_a_reloaded_copy() {
 #[test]
 fn retention_frees_old_blocks() {
     let mut series = Series::new(Settings { retention_ms: 500, ..SETTINGS }, Labels::default());
-    (0..10_000).for_each(|timestamp| _ = series.apply(Change::Put(Sample { timestamp, value: 1.0 })));
+    (0..10_000).for_each(|timestamp| series.apply(Change::Put(Sample { timestamp, value: 1.0 })));
     assert_eq!(series.sample_count(), 501);
     assert!(series.block_count() <= 5);
 }
@@ -351,7 +351,7 @@ fn destination_and_open_bucket_equal_the_aggregated_source() {
             } else {
                 let _ = source.add(Sample { timestamp, value }, DuplicatePolicy::Max, &mut compaction);
             }
-            compaction.updates.iter().for_each(|update| _ = destination.apply(update.change));
+            compaction.updates.iter().for_each(|update| destination.apply(update.change));
             source = reload(&source);
             let found = [contents(&destination), source.rules()[0].latest().into_iter().collect()].concat();
             if kind == 0 || rng.below(20) == 0 {
@@ -373,7 +373,7 @@ fn reopening_a_bucket_keeps_the_later_samples_of_the_destination() {
     source.add_rule(Rule::new(b"to", Aggregator::Sum, Buckets { duration_ms: 1000, alignment: 0 }));
     source.add(sample(5000), DuplicatePolicy::Block, &mut compaction).unwrap();
     source.delete(Span { from: 5000, to: 5000 }, &mut compaction);
-    compaction.updates.iter().for_each(|update| _ = destination.apply(update.change));
+    compaction.updates.iter().for_each(|update| destination.apply(update.change));
     assert_eq!(contents(&destination), [1000, 2000].map(sample));
     assert_eq!(source.rules()[0].latest(), Some(sample(0)));
 }

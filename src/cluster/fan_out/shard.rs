@@ -372,11 +372,11 @@ pub(super) fn step_job(
     let Some(run) = run else {
         let Outcome::Continue(task) = handler(ctx)? else { return Ok(Progress::Done) };
         let run = run.insert(TaskRun::new(*task, now));
-        return run.task.step(ctx);
+        return run.step(ctx);
     };
     ctx.budget.reserve(run.held_bytes())?;
     if run.take_timeout(now) {
         return run.task.on_timeout(ctx);
     }
-    run.task.step(ctx)
+    run.step(ctx)
 }

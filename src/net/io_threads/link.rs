@@ -12,7 +12,7 @@ use super::message::{
 use crate::net::connection::{Connection, Stream};
 use crate::net::{Reactor, token_index};
 use crate::server::exec::prefetch::PREFETCH_CLIENTS;
-use aikv_clients::client::{BlockReason, Client, ClientRole, CloseMode, DebugMode};
+use aikv_clients::client::{Client, ClientRole, CloseMode, DebugMode};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::resp::reply::OutputPart;
 use aikv_sys::log;
@@ -77,13 +77,12 @@ impl Link {
     fn advance_window(&mut self, client: &Client) -> Option<InputWindow> {
         let (input, received) = (&client.query_buf, client.bytes_in);
         let missing = input.big_arg_remaining().unwrap_or(0) as u64;
-        // Requests that are waiting to run occupy the window, so that a client cannot fill memory by sending
-        // faster than it is served. An incomplete request does not occupy the window. Otherwise a request
-        // larger than the window could never be read completely.
-        let start = if input.has_more() {
-            received.saturating_sub(input.pending_bytes() as u64)
-        } else {
+        // Requests that are waiting for their turn occupy the window. An incomplete request does not.
+        // Otherwise a request larger than the window could never be read completely.
+        let start = if client.wants_input() {
             received + missing.min(BIG_ARG_WINDOW_BYTES)
+        } else {
+            received.saturating_sub(input.pending_bytes() as u64)
         };
         let end = start + INPUT_WINDOW_BYTES;
         (end >= self.window_end + INPUT_WINDOW_BYTES / 2).then(|| {
@@ -260,6 +259,9 @@ impl Reactor {
         client.info.last_active_at = self.server.time.now.mono();
         let has_more = client.output_end() > link.handed_over;
         let should_close = client.close == Some(CloseMode::AfterReply) && client.reply.is_empty();
+        if client.is_paused() {
+            self.io_threads.enqueue(index);
+        }
         if client.buffer_stats.is_over_soft_limit() {
             self.server.clients.on_output_written(index);
         }
@@ -346,7 +348,14 @@ impl Reactor {
                 outgoing.push(ToWorker::Credit { token: link.token, window });
             }
         }
-        if has_more {
+        if link.peer == PeerState::Broken && client.has_delayed_requests() {
+            client.discard_output();
+            (link.written, link.handed_over) = (client.bytes_out, client.bytes_out);
+        }
+        if link.peer != PeerState::Open && client.is_paused() {
+            self.server.clients.end_backpressure(index);
+            self.io_threads.enqueue(index);
+        } else if has_more {
             self.io_threads.enqueue(index);
         } else if link.peer != PeerState::Open {
             self.handle_disconnect(index);
@@ -361,7 +370,7 @@ impl Reactor {
         match client.blocked.as_deref() {
             // Keep the client, because its next request is only waiting for another thread and must
             // still run. This function is called again after that request has run.
-            Some(BlockReason::Snapshot | BlockReason::ColdValues) => {}
+            _ if client.outlives_connection() => {}
             _ if link.peer == PeerState::Broken => self.server.close_client(index, CloseMode::Now),
             _ if client.close.is_some() => {}
             None if is_finished => self.server.close_client(index, CloseMode::AfterReply),
@@ -413,10 +422,10 @@ impl Reactor {
         if end > link.handed_over {
             link.copy_output(client, end, outgoing);
         }
-        // Ask the worker to acknowledge the write at once only if more output or a close is waiting for that
-        // acknowledgment. Otherwise the acknowledgment arrives with the next input, which saves a wake-up per
-        // request.
-        let awaits_ack = sendable > window || client.close.is_some();
+        // Ask the worker to acknowledge the write at once only if more output, a close or a pause waits for
+        // that acknowledgment. Otherwise the acknowledgment arrives with the next input, which saves a
+        // wake-up per request.
+        let awaits_ack = sendable > window || client.close.is_some() || client.is_paused();
         if awaits_ack && link.ack_requested < link.handed_over {
             link.ack_requested = link.handed_over;
             outgoing.push(ToWorker::RequestAck);

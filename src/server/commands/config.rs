@@ -299,7 +299,7 @@ impl Server {
     /// Refreshes the settings that subsystems cache from the configuration. Runs at startup and after CONFIG
     /// SET.
     pub(crate) fn apply_all(&mut self) {
-        self.keyspace.access.policy = AccessPolicy::from_config(&self.config);
+        self.keyspace.access.set_policy(AccessPolicy::from_config(&self.config));
         self.keyspace.configure_cold_values(&self.config);
         self.keyspace.lazy_free = LazyFreeOptions::from_config(&self.config);
         self.refresh_derived_state();

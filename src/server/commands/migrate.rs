@@ -4,8 +4,10 @@
 
 use crate::environment::migrate_conn::{MigrateConn, MigrateDestination};
 use crate::server::{Server, ServerCtx, ServerHandler};
+use aikv_db::budget::Exceeded;
 use aikv_db::command::args::{self, ArgCursor};
 use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::metering::can_thaw;
 use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
 use aikv_db::command::{Outcome, Propagate};
 use aikv_db::keyspace::change_log::event;
@@ -132,7 +134,9 @@ fn migrate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let keys: Vec<HashedKey<'_>> = options.keys.clone().map(|i| HashedKey::new(argv.get(i))).collect();
     let mut cold_values = Fetch::default();
     keys.iter().for_each(|key| cold_values.add(&server.keyspace, local_db, *key));
-    server.budget.reserve(cold_values.hot_bytes())?;
+    if !can_thaw(cold_values.hot_bytes()) {
+        return Err(Exceeded::Memory.into());
+    }
     let keys: Vec<_> = keys.into_iter().filter(|k| server.keyspace.read(local_db, *k).is_some()).collect();
     if keys.is_empty() {
         ctx.client.reply.simple("NOKEY");

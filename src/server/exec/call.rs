@@ -2,6 +2,7 @@
 //! transaction, a script, the AOF or a primary.
 
 use super::blocking;
+use super::limits::UnitUsage;
 use crate::server::Server;
 use crate::server::ServerCtx;
 use crate::server::crash_report::command_activity;
@@ -160,12 +161,13 @@ impl Server {
                 ctx.reads_all_keys = reads_all_keys;
                 ctx.in_script = client.role == ClientRole::Script;
                 ctx.is_applying = self.budget.is_exempt();
+                ctx.follows_write = self.unit.usage.as_ref().is_some_and(UnitUsage::has_written);
                 let result = ctx.run(command, run);
                 (result, ctx.propagate)
             }
             Handler::Server(function) | Handler::Script(function, _) => {
                 if command.acl.has(Acl::SCRIPTING) {
-                    self.scripting.limit_lua_memory(&self.config, &self.budget);
+                    self.limit_lua_memory();
                 }
                 let run = self.handlers[usize::from(function)];
                 let mut ctx =
@@ -212,7 +214,7 @@ impl Server {
         args: Args<'_>,
         hash_hint: KeyHashHint,
     ) -> NestedOutcome {
-        let max_reply_bytes = match self.begin_nested_command(client, command) {
+        let max_reply_bytes = match self.begin_nested_command(client, command, &args) {
             Ok(bytes) => bytes,
             Err(limit) => {
                 self.stats.commands.record_rejection(command.id);

@@ -8,9 +8,9 @@ use crate::server::Server;
 use crate::server::scheduler::Due;
 use aikv_clients::client::{BlockReason, Client, ColdStage, ColdWait};
 use aikv_config::Config;
-use aikv_db::budget::Exceeded;
 use aikv_db::client_id::ClientId;
 use aikv_db::command::key_specs::find_cold_values;
+use aikv_db::command::metering::can_thaw;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::keyspace::HashedKey;
@@ -98,7 +98,8 @@ impl Server {
         if self.has_one_hot_key(client.db, command, &args) {
             return None;
         }
-        let mut fetch = Fetch::default();
+        let is_sequence = command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER);
+        let mut fetch = if is_sequence { Fetch::for_sequence(&self.keyspace) } else { Fetch::default() };
         let mut add = |command: &Command, args| {
             find_cold_values(command.spec, &args, &self.keyspace, client.db, &mut fetch)
         };
@@ -107,14 +108,9 @@ impl Server {
             None if client.multi.is_none() => add(command, args),
             None => {}
         }
-        if fetch.hot_bytes() == 0 || has_waited(client, ColdStage::Disk) {
+        // A command whose values do not fit is refused when it runs.
+        if fetch.hot_bytes() == 0 || has_waited(client, ColdStage::Disk) || !can_thaw(fetch.hot_bytes()) {
             return None;
-        }
-        if fetch.hot_bytes() > self.budget.memory_limit() && !command.has_one_key {
-            // A script need not read all of its keys, and the budget stops it if it does.
-            let is_certain = !command.has_flag(Flags::SCRIPT_RUNNER) && !self.is_applying_for(client);
-            return is_certain
-                .then(|| self.reject_command(client, Some(command), args, &Exceeded::Memory.into()));
         }
         if self.must_wait_for_memory(client) || (fetch.needs_disk() && !self.keyspace.can_fetch()) {
             return Some(self.wait_for_memory(client));
@@ -122,6 +118,7 @@ impl Server {
         if !fetch.needs_disk() {
             return None;
         }
+        fetch.start_reading_ahead(&self.keyspace);
         self.add_pipeline(&mut fetch, client.db, pipeline);
         self.keyspace.start_fetch(client.id, fetch);
         Some(self.wait(client, ColdStage::Disk))
@@ -138,7 +135,6 @@ impl Server {
 
     /// Adds the values of parsed requests. A SELECT among them only makes the guess useless.
     fn add_pipeline(&self, fetch: &mut Fetch, db: usize, pipeline: &QueryBuffer) {
-        fetch.start_reading_ahead();
         for request in pipeline.parsed_requests() {
             let args = pipeline.args(*request);
             if let Some(command) = self.table.resolve(&args).filter(|command| command.is_runnable(&args)) {
@@ -153,7 +149,7 @@ impl Server {
         self.refresh_uncounted_bytes();
         self.keyspace.make_room();
         if self.keyspace.cold_stats().tier_keys.get() > 0 {
-            let mut fetch = Fetch::default();
+            let mut fetch = Fetch::for_sequence(&self.keyspace);
             self.add_pipeline(&mut fetch, db, input);
             self.keyspace.fetch_now(fetch);
         }
@@ -176,6 +172,7 @@ impl Server {
             input.feed(&upcoming[..upcoming.len().min(AOF_READ_AHEAD_BYTES)]);
             input
                 .parse(RequestLimits { bulk_bytes_max: AOF_READ_AHEAD_BYTES as u64, unauthenticated: false });
+            fetch.start_reading_ahead(&self.keyspace);
             self.add_pipeline(&mut fetch, db, &input);
             self.keyspace.fetch_now(fetch);
         }
@@ -200,7 +197,6 @@ impl Server {
 
     pub(in crate::server) fn cold_values_cron(&mut self) {
         if self.keyspace.uses_cold_values() {
-            self.refresh_uncounted_bytes();
             self.keyspace.cold_cron(self.time.now.mono());
             // This starts a pass if one is needed. The scheduler then runs its slices.
             self.defragment();

@@ -1,20 +1,53 @@
-//! Applies the request budget (`aikv_db::budget`) to every command: limits its reply, stops a transaction or
-//! script that holds too much memory, and turns an exceeded limit into an error.
+//! Applies the request budget (`aikv_db::budget`) to every command: limits its reply, and turns an exceeded
+//! limit into an error. A transaction or script as a whole is stopped only if it would exhaust the headroom
+//! of the process, or if it exceeds a configured `request-memory-limit`.
 
 use crate::server::Server;
-use crate::server::scripting::state::ScriptState;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole, Clients, ReplyMode};
-use aikv_config::Config;
-use aikv_db::budget::{Budget, Exceeded};
+use aikv_db::budget::Exceeded;
+use aikv_db::command::metering::source_bytes;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::command::{CmdError, CmdResult};
-use aikv_db::resp::ReplyMark;
+use aikv_db::resp::{Args, ReplyMark};
+use aikv_sys::alloc::headroom::{self, GUARANTEED_BYTES};
+use aikv_sys::budget::command_share;
+use aikv_sys::log;
+
+/// Under `request-memory-limit`, a transaction gets this many extra bytes for each byte that it has queued.
+/// They pay for storing and propagating its writes.
+const FREE_BYTES_PER_QUEUED_BYTE: usize = 16;
+/// The copies of a unit's queued writes that are made when it ends: in the replication stream and the AOF
+/// buffer. A cluster also copies them into the Raft log and into the messages to the followers.
+const LATER_COPIES: usize = 2;
+const LATER_COPIES_IN_CLUSTER: usize = 4;
 
 /// The error that a script gets if the reply to one of its writes is too large. In the same situation, a
 /// normal client is disconnected.
 const REPLY_DROPPED: CmdError =
     CmdError::new("ERR the command was executed, but its reply is larger than request-memory-limit allows");
+
+/// The state of a transaction or script, and that of the server when it started.
+#[derive(Clone, Copy)]
+pub(super) struct UnitUsage {
+    counted_bytes: usize,
+    cold_offset_bytes: isize,
+    dirty: u64,
+    /// See [`FREE_BYTES_PER_QUEUED_BYTE`].
+    free_bytes: usize,
+    /// Updated before each command.
+    has_written: bool,
+    /// Set once the unit is out of memory. All further commands fail, so that its writes have no gaps.
+    is_stopped: bool,
+    is_reported: bool,
+}
+
+impl UnitUsage {
+    #[inline]
+    pub(super) fn has_written(&self) -> bool {
+        self.has_written
+    }
+}
 
 impl Server {
     /// Returns true if the client's commands come from the AOF, a primary or an import source. Such commands
@@ -39,42 +72,138 @@ impl Server {
         self.limit_reply(client, command, self.budget.memory_limit())
     }
 
+    /// Returns the state of the running transaction or script. The first call in a unit starts it.
+    #[inline]
+    fn usage(&mut self) -> &mut UnitUsage {
+        self.unit.usage.get_or_insert_with(|| UnitUsage {
+            counted_bytes: self.budget.counted_bytes(),
+            cold_offset_bytes: self.keyspace.cold_offset_bytes(),
+            dirty: self.keyspace.changes.dirty,
+            free_bytes: 0,
+            has_written: false,
+            is_stopped: false,
+            is_reported: false,
+        })
+    }
+
+    /// Starts a transaction whose queued commands have a total size of `queued_bytes`.
+    pub(crate) fn begin_transaction_budget(&mut self, queued_bytes: usize) {
+        self.usage().free_bytes = queued_bytes * FREE_BYTES_PER_QUEUED_BYTE;
+    }
+
+    /// Returns by how much the transaction or script has increased the used memory.
+    #[inline]
+    fn unit_growth(&mut self) -> isize {
+        let counted_bytes = self.usage().counted_bytes;
+        self.budget.growth_since(counted_bytes)
+    }
+
     /// Prepares the budget for a command of a transaction or script. Returns the result of
     /// [`Server::limit_reply`].
     ///
     /// # Errors
-    /// Fails if the earlier commands of the transaction or script have used up its memory budget.
+    /// Fails if the transaction or script has run out of memory.
     #[inline(always)]
     pub(super) fn begin_nested_command(
         &mut self,
         client: &mut Client,
         command: &Command,
+        args: &Args<'_>,
     ) -> Result<usize, Exceeded> {
-        match client.role {
-            ClientRole::Script => self.budget.renew_work(),
-            _ => self.budget.add_command_steps(),
-        }
         self.budget.set_exempt(self.is_applying_for(client));
-        match self.memory_left_for(client) {
-            0 => Err(Exceeded::Memory),
-            left => Ok(self.limit_reply(client, command, self.nested_reply_bytes(client, left))),
+        self.keyspace.release_thawed_values();
+        let mut left = self.memory_left_for(client);
+        if left == 0 || self.unit_growth() > GUARANTEED_BYTES as isize {
+            left = self.make_room_in_unit(client, command, args);
         }
+        let dirty = self.keyspace.changes.dirty;
+        let usage = self.usage();
+        usage.has_written = dirty != usage.dirty;
+        usage.is_stopped |= left == 0;
+        if usage.is_stopped {
+            self.report_lack_of_memory();
+            return Err(Exceeded::Memory);
+        }
+        self.budget.begin_nested_command(left);
+        if client.role == ClientRole::Script && self.config.lua_memory_limit > 0 && !self.budget.is_exempt() {
+            // The reply must fit into the Lua heap.
+            left = left.min(self.config.lua_memory_limit as usize);
+        }
+        Ok(self.limit_reply(client, command, left))
     }
 
-    /// Returns the bytes that the request may still use. Spare capacity of the output buffer does not count
-    /// as used.
+    /// Frees memory for the next command of a unit that has grown large. Returns the bytes that the command
+    /// may allocate, or 0 if the unit must stop.
+    #[inline(never)]
+    fn make_room_in_unit(&mut self, client: &Client, command: &Command, args: &Args<'_>) -> usize {
+        if self.keyspace.uses_cold_values() {
+            self.refresh_uncounted_bytes();
+            self.keyspace.freeze_growth();
+        }
+        if self.budget.configured_memory_limit().is_some() || self.budget.is_exempt() {
+            return self.memory_left_for(client);
+        }
+        // A command such as COPY does not check the budget. In a loop, its copies add up.
+        let copied_bytes = source_bytes(&self.keyspace, client.db, command.spec, args);
+        let needed_bytes = copied_bytes.min(self.unit_growth().max(0) as usize);
+        if self.memory_left_for(client) <= needed_bytes.max(GUARANTEED_BYTES) {
+            self.limit_unsent_output();
+            if self.background.pending_objects() > 0 && !aikv_sys::fork::in_child() {
+                self.background.wait_freed();
+            }
+        }
+        Some(self.memory_left_for(client)).filter(|left| *left > needed_bytes).unwrap_or(0)
+    }
+
+    /// Returns the bytes that the next command of a transaction or script may allocate.
     #[inline]
-    fn memory_left_for(&self, client: &Client) -> usize {
-        // Count the queued writes twice. They will be copied into the replication stream, and from there into
-        // the AOF buffer.
-        let later_bytes = 2 * self.repl_stream.queued_bytes();
-        let in_use = self.budget.allocated_bytes_with(later_bytes).saturating_sub(client.reply.spare_bytes());
-        self.budget.memory_limit().saturating_sub(in_use)
+    pub(crate) fn memory_left_for(&mut self, client: &Client) -> usize {
+        if self.budget.is_exempt() {
+            return usize::MAX;
+        }
+        let copies = if self.cluster.is_enabled() { LATER_COPIES_IN_CLUSTER } else { LATER_COPIES };
+        let (queued_bytes, growth) = (self.repl_stream.queued_bytes(), self.unit_growth());
+        // The spare capacity of the buffers is allocated already, but not in use.
+        let spare_bytes = client.reply.spare_bytes() + self.repl_stream.spare_queue_bytes();
+        let used_bytes =
+            |growth: isize| (copies * queued_bytes).saturating_add_signed(growth).saturating_sub(spare_bytes);
+        let Some(limit) = self.budget.configured_memory_limit() else {
+            // The output buffer is copied when it grows.
+            let later_bytes = copies * queued_bytes + client.reply.buffered_bytes();
+            let free_bytes = (headroom::available_bytes() + spare_bytes).saturating_sub(later_bytes);
+            return command_share(free_bytes).max(GUARANTEED_BYTES.saturating_sub(used_bytes(growth)));
+        };
+        // Thawing and freezing do not count, so that the outcome is the same for hot and cold values.
+        let UnitUsage { cold_offset_bytes, free_bytes, .. } = *self.usage();
+        let growth = growth + self.keyspace.cold_offset_bytes() - cold_offset_bytes;
+        limit.saturating_sub(used_bytes(growth).saturating_sub(free_bytes))
     }
 
-    /// Limits the reply of a command that is about to run. Returns the size in bytes that the budget allows
-    /// for the client's unsent output. Unsent replies to earlier commands count toward that size, so that a
-    /// pipeline cannot get the full limit once per command.
+    /// Called when a command or script has failed for lack of memory. Logs and counts the failure if it
+    /// leaves a transaction or script applied in part.
+    #[cold]
+    pub(crate) fn report_lack_of_memory(&mut self) {
+        let dirty = self.keyspace.changes.dirty;
+        let Some(usage) = self.unit.usage.as_mut().filter(|usage| usage.dirty != dirty) else { return };
+        if std::mem::replace(&mut usage.is_reported, true) {
+            return;
+        }
+        self.stats.counters.interrupted_transactions += 1;
+        let cause = match self.budget.configured_memory_limit() {
+            _ if self.config.lua_memory_limit > 0 => {
+                "it reached a memory limit. Raise the option in its error"
+            }
+            Some(_) => "it reached request-memory-limit. Raise the limit",
+            None => "it would have exhausted the memory of this machine or container. Add memory",
+        };
+        log::warn!(
+            "A transaction or script of client id={} was applied only in part, because {cause}, or split the \
+             request.",
+            self.unit.client_id
+        );
+    }
+
+    /// Limits the reply of a command that is about to run to `max_bytes`, and returns the limit that applies.
     #[inline(always)]
     fn limit_reply(&self, client: &mut Client, command: &Command, mut max_bytes: usize) -> usize {
         if command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER) {
@@ -82,38 +211,20 @@ impl Server {
             return usize::MAX;
         }
         if command.has_flag(Flags::WRITE) {
-            // Raise the reply limit for a write command, in case earlier replies have used up the limit. The
-            // write cannot be undone if its reply does not fit.
-            max_bytes = max_bytes.saturating_add(self.budget.memory_limit() / 2);
+            // Allow more than a configured limit, because the write cannot be undone if its reply does not
+            // fit.
+            max_bytes = max_bytes.saturating_add(self.config.request_memory_limit as usize / 2);
         }
         client.reply.set_limit(max_bytes.min(client.output_max(&self.clients.limits.output)));
         max_bytes
     }
 
-    /// Like [`Server::limit_reply`], for the return value of a script.
+    /// Like [`Server::limit_reply`], for the next chunk of the return value of a script.
     pub(crate) fn limit_script_reply(&mut self, client: &mut Client) -> usize {
         self.budget.set_exempt(self.is_applying_for(client));
-        let max_bytes = self.nested_reply_bytes(client, self.memory_left_for(client));
+        let max_bytes = self.memory_left_for(client);
         client.reply.set_limit(max_bytes.min(client.output_max(&self.clients.limits.output)));
         max_bytes
-    }
-
-    /// Returns the maximum size of the client's unsent output inside a transaction or script, where a reply
-    /// shares the budget with the earlier commands. `left` is the result of [`Server::memory_left_for`].
-    #[inline(always)]
-    fn nested_reply_bytes(&self, client: &Client, left: usize) -> usize {
-        match client.role {
-            _ if self.budget.is_exempt() => usize::MAX,
-            // The reply must fit into the Lua heap.
-            ClientRole::Script if self.config.lua_memory_limit > 0 => {
-                left.min(self.config.lua_memory_limit as usize)
-            }
-            ClientRole::Script => left,
-            // Once a reply was dropped, allow no more output. Otherwise each further command could build and
-            // discard another huge reply.
-            _ if self.unit.has_dropped_reply => 0,
-            _ => left.saturating_add(client.reply.buffered_bytes()).min(self.budget.memory_limit()),
-        }
     }
 
     /// Removes the limit that [`Server::limit_reply`] set, and replaces `result` with an error if the command
@@ -144,9 +255,6 @@ impl Server {
         result: &mut CmdResult,
     ) {
         let exceeded = self.budget.take_exceeded();
-        if result.is_err() {
-            return;
-        }
         let has_effects = command.spec.flags.any(Flags::WRITE | Flags::PUSH_REPLY);
         // A shared string is a value that the reply refers to instead of copying it. For a script, all shared
         // strings count toward the limit, because they are copied into the Lua heap. For other clients, the
@@ -155,9 +263,13 @@ impl Server {
             ClientRole::Script => client.reply.shared_bytes(),
             _ => client.reply.repeated_shared_bytes(mark),
         };
-        if let Some(limit) = exceeded.filter(|_| !has_effects) {
+        if let Some(limit) = exceeded.filter(|_| !has_effects || result.is_err()) {
+            // Unlike the error of the handler, this one names the option.
             *result = Err(limit.into());
-        } else if client.reply.is_full() || shared_bytes > max_bytes {
+            if limit == Exceeded::Memory {
+                self.report_lack_of_memory();
+            }
+        } else if result.is_ok() && (client.reply.is_full() || shared_bytes > max_bytes) {
             let error = self.drop_reply(client, max_bytes);
             *result = Err(if has_effects { REPLY_DROPPED } else { error });
             if has_effects {
@@ -171,31 +283,35 @@ impl Server {
     /// that limit was `client-output-buffer-limit`.
     #[cold]
     pub(crate) fn drop_reply(&mut self, client: &mut Client, max_bytes: usize) -> CmdError {
-        self.unit.has_dropped_reply |= client.role != ClientRole::Script;
         if client.output_max(&self.clients.limits.output) < max_bytes {
             close_for_output(&mut self.clients, client);
+        } else {
+            self.report_lack_of_memory();
         }
         Exceeded::Memory.into()
     }
-}
 
-impl ScriptState {
     /// Sets the limit of the Lua heap before a scripting command runs. The limit is `lua-memory-limit` or a
     /// value derived from the request budget, whichever is lower.
-    pub(super) fn limit_lua_memory(&mut self, config: &Config, budget: &Budget) {
-        let scripts = &mut self.scripts;
-        if scripts.is_running() {
+    pub(super) fn limit_lua_memory(&mut self) {
+        if self.scripting.scripts.is_running() {
             return;
         }
-        let (left, used) = (budget.bytes_left(), scripts.used_bytes());
+        // The heap counts toward the unit from its start.
+        self.usage();
+        let (left, used) = (self.budget.bytes_left(), self.scripting.scripts.used_bytes());
         // `used` includes cached scripts and garbage. If the limit were `used` plus the whole budget, the
         // garbage of each request would raise the limit for the next request. The limit is therefore the
         // larger of two values: the remaining budget (`left`), or `used` plus half of `left`. The VM collects
         // garbage when the heap reaches half of its limit.
         let budget = left.max(used + left / 2);
-        let configured = config.lua_memory_limit as usize;
-        self.is_limited_by_budget = configured == 0 || budget < configured;
-        scripts.set_limit(if self.is_limited_by_budget { budget } else { configured });
+        let configured = self.config.lua_memory_limit as usize;
+        self.scripting.is_limited_by_budget = configured == 0 || budget < configured;
+        self.scripting.scripts.set_limit(if self.scripting.is_limited_by_budget {
+            budget
+        } else {
+            configured
+        });
     }
 }
 

@@ -2,6 +2,7 @@
 //! and `Server::finish_command` surround every client command, including one that resumes after blocking or
 //! after a busy script. All per-command cleanup belongs in `finish_command`.
 
+use super::admission::any_queued;
 use super::call::NestedOutcome;
 use super::state::{CallStart, ResolvedCommand};
 use crate::admission::{Rejection, reveals_data};
@@ -11,6 +12,7 @@ use crate::server::exec::held_replies::{has_written, read_dependency};
 use crate::server::notify::tracking::end_caching;
 use crate::server::scheduler::SLICE_NS;
 use aikv_clients::acl::Acl;
+use aikv_clients::client::backpressure::BACKLOG_BYTES;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, ClientRole, DebugMode, ReplyMode};
 use aikv_collections::hash::slot_of_hash;
@@ -69,12 +71,19 @@ impl Server {
         if is_active && let Some(error) = input.take_error() {
             self.protocol_error(&mut client, &error);
         }
-        let more = is_active && input.has_more();
+        let more = is_active && input.has_more() && !client.is_paused();
         client.query_buf = input;
+        self.clients.end_batch(&mut client);
+        let is_paused = client.is_paused();
         match client.blocked.as_deref() {
             Some(BlockReason::Script) => self.scripting.store_suspended_client(client),
             _ => self.clients.check_in(client),
         }
+        if is_paused {
+            // Only a report of written output ends the pause, and an I/O thread must be asked for one.
+            self.clients.schedule_write(index);
+        }
+        self.limit_unsent_output();
         if more { BatchResult::More } else { BatchResult::Done }
     }
 
@@ -85,8 +94,16 @@ impl Server {
         // Once the slice is used up, the batch ends after the next command that has `Flags::YIELDS`. While a
         // search index exists, the batch ends after the next command even without that flag.
         let slice_end_ns = self.time.now.mono_ns + SLICE_NS;
+        let is_slow_reader = self.clients.begin_batch(client, input, self.repl_stream.durable_offset());
+        let max_output_bytes = client.reply.pending_bytes() + BACKLOG_BYTES;
+        self.budget.refresh_memory_limit();
         for at in 0.. {
             let Some((resolved, request)) = self.next_resolved(client.db, input, batch, at) else { break };
+            if is_slow_reader && resolved.command.is_some_and(|command| only_reads(client, command)) {
+                self.clients.pause(client);
+                input.unget();
+                break;
+            }
             let args = input.args(request);
             if let Some(cluster) = self.cluster.node_mut() {
                 cluster
@@ -106,7 +123,11 @@ impl Server {
             let is_slice_over = self.time.now.mono_ns >= slice_end_ns
                 && (!self.search.is_empty()
                     || resolved.command.is_some_and(|command| command.has_flag(Flags::YIELDS)));
-            if must_yield || is_slice_over || self.clients.is_over_output_limit(client) {
+            if self.clients.has_enough_output(client, max_output_bytes) {
+                client.delay_requests();
+                break;
+            }
+            if must_yield || is_slice_over {
                 break;
             }
         }
@@ -333,6 +354,17 @@ impl Server {
         }
         self.scripting.spare_queue = queue.recycle();
         Outcome::Done
+    }
+}
+
+/// Returns true if running `command` now reads data and changes none.
+#[cold]
+fn only_reads(client: &Client, command: &Command) -> bool {
+    let may_write =
+        |queued: &Command| queued.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER);
+    match client.multi {
+        Some(_) => command.has_flag(Flags::EXEC) && !any_queued(client, command, may_write),
+        None => command.has_flag(Flags::READONLY),
     }
 }
 

@@ -1,5 +1,6 @@
 //! State of the current execution unit, command and event-loop iteration.
 
+use super::limits::UnitUsage;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::KeyHashHint;
 use aikv_db::command::table::Command;
@@ -30,8 +31,8 @@ pub struct ExecutionUnit {
     pub(crate) client_id: ClientId,
     /// Number of change log entries for which invalidations and keyspace events have already been sent.
     pub(crate) notified_changes: usize,
-    /// Whether a reply of this unit was dropped because it exceeded the request budget.
-    pub(crate) has_dropped_reply: bool,
+    /// `None` unless the unit is a transaction or script.
+    pub(super) usage: Option<UnitUsage>,
     /// Whether a reply in the running batch of requests depends on data, and so on the leader lease.
     pub(super) batch_needs_lease: bool,
     /// Whether FLUSHALL ran in this unit.

@@ -55,7 +55,7 @@ impl TaskQueue {
 /// The limits of one time slice.
 #[derive(Clone, Copy)]
 struct Slice {
-    /// `None` inside a transaction or script, where the request budget limits the work instead.
+    /// `None` inside a transaction or script, where the task runs to its end.
     deadline_ns: Option<u64>,
     max_reply_bytes: usize,
 }
@@ -99,24 +99,6 @@ fn admit_slice(server: &mut Server, client: &mut Client, blocked: &BlockedTask) 
         return Err(Rejection::Error(CmdError::new("NOPERM No permissions to access a key")));
     }
     Ok(())
-}
-
-/// Runs one step. A step overruns its share of work if it meets a large value. A read that cannot pause pays
-/// for that, even if the step is its last.
-fn step_task(
-    run: &mut TaskRun,
-    command: &Command,
-    slice: Slice,
-    ctx: &mut Ctx<'_>,
-) -> Result<Progress, CmdError> {
-    if slice.deadline_ns.is_some() || command.has_flag(Flags::WRITE) {
-        return run.task.step(ctx);
-    }
-    ctx.budget.check_spent()?;
-    let share_end = ctx.search.spent_steps().saturating_add(ctx.search.step_work());
-    let progress = run.task.step(ctx);
-    ctx.budget.spend(ctx.search.spent_steps().saturating_sub(share_end));
-    progress
 }
 
 impl Server {
@@ -263,9 +245,9 @@ impl Server {
         ctx.readable_keys = readable_keys.as_ref();
         ctx.in_script = client.role == ClientRole::Script;
         ctx.is_applying = self.budget.is_exempt();
-        let run_until_pause = |ctx: &mut Ctx<'_>| loop {
+        let mut run_until_pause = |ctx: &mut Ctx<'_>| loop {
             self.budget.reserve(run.held_bytes())?;
-            if step_task(run, command, slice, ctx)? == Progress::Done {
+            if run.step(ctx)? == Progress::Done {
                 return Ok(Progress::Done);
             }
             self.time.refresh();
@@ -277,12 +259,9 @@ impl Server {
                 // The allocations of a write belong to the dataset.
                 Some(_) if command.has_flag(Flags::WRITE) => return Ok(Progress::Pending),
                 Some(_) => return run.pause(&self.budget).map(|()| Progress::Pending),
-                // Do not charge a write to the budget. The write has already taken effect, so exceeding the
-                // budget must not turn its reply into an error.
-                None if command.has_flag(Flags::WRITE) => {}
-                None => self.budget.charge(ctx.search.step_work())?,
+                None => {}
             }
         };
-        (ctx.limit_output(command, run_until_pause), ctx.propagate)
+        (run_until_pause(&mut ctx), ctx.propagate)
     }
 }

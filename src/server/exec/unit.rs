@@ -17,7 +17,7 @@ impl Server {
     pub(crate) fn enter_unit(&mut self) {
         if self.unit.depth == 0 {
             self.unit.atomic = false;
-            self.unit.has_dropped_reply = false;
+            self.unit.usage = None;
             self.budget.begin_request();
             self.unit.time_ns = self.time.now.mono_ns;
             self.keyspace.begin(self.time.now.wall_ms);

@@ -18,7 +18,7 @@ use crate::server::exec::state::CallStart;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, ClientRole, ReplyMode};
 use aikv_config::Config;
-use aikv_db::budget::{Budget, COPIES_OF_A_WRITE, Exceeded};
+use aikv_db::budget::{COPIES_OF_A_WRITE, Exceeded};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::script_flags::{ScriptFlags, parse_script_shebang};
@@ -43,6 +43,8 @@ const SHUT_DOWN: &str = "Script killed by server shutdown";
 const REPLY_TOO_LONG: &str = "ERR Script reply exceeds lua-memory-limit";
 /// One pass over the Lua heap is free. A result costs more only if it contains a table or string many times.
 const HEAP_BYTES_PER_FREE_STEP: usize = 4;
+/// Arguments of up to this total size are copied without a check of the memory.
+const UNCHECKED_ARG_BYTES: usize = 16 * 1024;
 
 const UNKNOWN: CmdError = CmdError::new("ERR Unknown Redis command called from script");
 const WRONG_ARITY: CmdError = CmdError::new("ERR Wrong number of args calling Redis command from script");
@@ -247,7 +249,7 @@ impl Server {
         self.time.refresh();
         let mut client = self.scripting.client.take().expect("one command of a script runs at a time");
         let mut args = std::mem::take(&mut self.scripting.args);
-        match self.scripting.copy_call_args(&self.budget, &mut args) {
+        match self.copy_call_args(&client, &mut args) {
             Ok(()) => self.run_for_script(&mut client, args.as_args()),
             Err(limit) => self.reply_error(&mut client, &limit.into()),
         }
@@ -266,6 +268,27 @@ impl Server {
         client.reply.clear();
         self.scripting.client = Some(client);
         step
+    }
+
+    /// Copies the arguments of a `redis.call` into `args`. The total size is checked first, because a script
+    /// can pass one large string thousands of times.
+    fn copy_call_args(&mut self, client: &Client, args: &mut OwnedArgs) -> Result<(), Exceeded> {
+        args.clear();
+        let len = |arg| if let CallArg::Bytes(bytes) = arg { bytes.len() } else { 0 };
+        let bytes = self.scripting.scripts.vm().args().map(len).sum::<usize>();
+        if bytes > UNCHECKED_ARG_BYTES
+            && bytes.saturating_mul(COPIES_OF_A_WRITE) > self.memory_left_for(client)
+        {
+            self.report_lack_of_memory();
+            return Err(Exceeded::Memory);
+        }
+        for arg in self.scripting.scripts.vm().args() {
+            match arg {
+                CallArg::Bytes(bytes) => args.push(bytes),
+                CallArg::Number(number) => args.push_with(|text| push_number(text, number)),
+            }
+        }
+        Ok(())
     }
 
     /// Runs a command entered in the debugger as if the script had called it.
@@ -365,7 +388,7 @@ impl Server {
     fn handle_acl_check(&mut self) -> ScriptStep {
         let client = self.scripting.client.take().expect("no script command is running");
         let mut args = std::mem::take(&mut self.scripting.args);
-        let fits = self.scripting.copy_call_args(&self.budget, &mut args).is_ok();
+        let fits = self.copy_call_args(&client, &mut args).is_ok();
         let view = args.as_args();
         let command = if fits { self.table.resolve(&view) } else { None };
         let command = command.filter(|command| command.is_runnable(&view));
@@ -385,6 +408,7 @@ impl Server {
     ) -> CmdResult {
         let too_long =
             if self.scripting.is_limited_by_budget { Exceeded::Memory.message() } else { REPLY_TOO_LONG };
+        let has_reached_limit = self.scripting.scripts.vm().take_limit_reached();
         let result = loop {
             let max_bytes = self.limit_script_reply(client);
             let ScriptState { scripts, reply_has_error, .. } = &mut self.scripting;
@@ -395,9 +419,8 @@ impl Server {
             let is_too_slow =
                 result.is_none() && writer.steps.saturating_sub(free_steps()) > self.budget.work_limit();
             // The reply is written in chunks. Each chunk may fit the limit even though the whole reply does
-            // not, so also compare the total size with the limit.
-            let is_full =
-                client.reply.is_full() || (result.is_none() && client.reply.buffered_bytes() > max_bytes);
+            // not, so also stop once the earlier chunks have used up the memory.
+            let is_full = client.reply.is_full() || (result.is_none() && max_bytes == 0);
             client.reply.remove_limit();
             if (is_full || is_too_slow) && result.is_none() {
                 scripts.clear_run();
@@ -406,6 +429,9 @@ impl Server {
                 _ if is_full => break Err(self.drop_reply(client, max_bytes)),
                 _ if is_too_slow => break Err(Exceeded::Work.into()),
                 Some(Ok(())) => break Ok(Outcome::Done),
+                Some(Err(failure)) if has_reached_limit && !failure.counted => {
+                    break Err(self.heap_limit_error(failure));
+                }
                 Some(Err(failure)) if failure.counted => break Err(CmdError::counted(failure.text)),
                 Some(Err(failure)) => break Err(CmdError::text(failure.text)),
                 None if can_suspend && self.poll_should_yield() => return Ok(Outcome::Suspend),
@@ -417,6 +443,15 @@ impl Server {
             self.stats.commands.record_failure(command.id);
         }
         result
+    }
+
+    /// Adds the name of the option to Lua's own error.
+    #[cold]
+    fn heap_limit_error(&mut self, failure: ScriptError) -> CmdError {
+        self.report_lack_of_memory();
+        let option =
+            if self.scripting.is_limited_by_budget { "request-memory-limit" } else { "lua-memory-limit" };
+        CmdError::text([&failure.text, format!(" The Lua heap has reached {option}.").as_bytes()].concat())
     }
 
     // ---- Busy scripts ----
@@ -565,24 +600,6 @@ impl ScriptState {
         }
         log::info!("Lua script killed by user with SCRIPT KILL.");
         run.kill_reason = Some(KILLED);
-        Ok(())
-    }
-
-    /// Copies the arguments of a `redis.call` into `args`. The total size is checked first, because a script
-    /// can pass one large string thousands of times.
-    fn copy_call_args(&mut self, budget: &Budget, args: &mut OwnedArgs) -> Result<(), Exceeded> {
-        args.clear();
-        let vm = self.scripts.vm();
-        let len = |arg| if let CallArg::Bytes(bytes) = arg { bytes.len() } else { 0 };
-        if vm.args().map(len).sum::<usize>().saturating_mul(COPIES_OF_A_WRITE) > budget.bytes_left() {
-            return Err(Exceeded::Memory);
-        }
-        for arg in vm.args() {
-            match arg {
-                CallArg::Bytes(bytes) => args.push(bytes),
-                CallArg::Number(number) => args.push_with(|text| push_number(text, number)),
-            }
-        }
         Ok(())
     }
 

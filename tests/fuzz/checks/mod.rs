@@ -111,7 +111,7 @@ pub fn jsonpath(input: &[u8]) {
     };
     let Ok(path) = JsonPath::parse(&json::path::from_any_syntax(path)) else { return };
     let Ok(root) = json::parse(document) else { return };
-    let budget = Budget::new(BudgetLimits { memory_bytes: 64 << 20, steps: 100_000 });
+    let budget = Budget::new(BudgetLimits { memory_bytes: Some(64 << 20), steps: 100_000 });
     let Ok(selected) = path.select(&root, &budget) else { return };
     for (location, _) in path.locate(&root, &budget, |_| true).unwrap_or_default() {
         let node = location.resolve(&root).expect("a located node exists");

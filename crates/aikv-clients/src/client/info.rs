@@ -177,7 +177,7 @@ impl OutputStats {
 }
 
 /// All characters of the `flags` field, except `N`, which means that no flag is set.
-pub const FLAG_CHARS: &str = "OSMPxtRBbdcAUreT";
+pub const FLAG_CHARS: &str = "OSMPxtRBbdcAUreTw";
 
 /// Returns the `flags` field of CLIENT LIST.
 pub fn flags(client: &Client, tracker: Option<&Tracker>, watching: Option<&WatchedKeys>) -> String {
@@ -198,6 +198,7 @@ pub fn flags(client: &Client, tracker: Option<&Tracker>, watching: Option<&Watch
         ('r', client.flags.readonly),
         ('e', client.flags.no_evict),
         ('T', client.flags.no_touch),
+        ('w', client.is_paused()),
     ];
     debug_assert!(all_flags.iter().map(|(flag, _)| *flag).eq(FLAG_CHARS.chars()));
     let set: String = all_flags.iter().filter(|(_, on)| *on).map(|(flag, _)| *flag).collect();

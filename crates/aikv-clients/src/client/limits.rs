@@ -1,10 +1,12 @@
 //! Client limits (output buffer, query buffer, idle timeout and `maxmemory-clients`) and buffer resizing.
 
+use super::backpressure::{Backpressure, BackpressureLimits};
 use super::{BlockedClients, Client, ClientRole, Clients, CloseMode};
 use crate::tracking::Tracking;
 use aikv_config::{BufferLimits, Config, MemoryOrPercent};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::resp::QueryBuffer;
+use aikv_sys::alloc::output::OutputMemory;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::util::sort::ColdSort;
@@ -45,6 +47,10 @@ pub struct BufferStats {
     soft_limit_since: Option<MonoMs>,
     /// The memory currently counted for this client in the total of all clients.
     accounted_bytes: usize,
+    /// An upper bound of the unsent invalidations, which do not cause back pressure.
+    pub(super) invalidation_bytes: usize,
+    /// The query buffer, as far as it has grown during back pressure.
+    pub(super) delayed_input: OutputMemory,
 }
 
 impl BufferStats {
@@ -126,6 +132,8 @@ pub struct ClientLimits {
     pub must_authenticate: bool,
     /// `maxmemory-clients` in bytes. 0 means no limit.
     pub memory_max: u64,
+    /// `None` if slow readers are not paused.
+    pub backpressure: Option<BackpressureLimits>,
     /// Interval at which a client's output peak is reset. `None` never resets it.
     pub peak_reset_ms: Option<u64>,
     /// Disables the resizing of output buffers (DEBUG REPLYBUFFER).
@@ -143,7 +151,7 @@ pub struct ClientLimitStats {
     pub query_limit_disconnects: u64,
     /// Clients closed for exceeding `client-output-buffer-limit`.
     pub output_limit_disconnects: u64,
-    /// Clients evicted because of `maxmemory-clients`.
+    /// Clients evicted because of `maxmemory-clients`, or to save the process.
     pub evicted: u64,
     /// Number of times an output buffer was shrunk.
     pub buffer_shrinks: u64,
@@ -236,17 +244,17 @@ impl Clients {
         }
     }
 
-    /// Returns true if the client's output has reached the hard limit, so that it will be closed.
+    /// Returns true if the client's output has reached `max_bytes`, or the hard limit at which it is closed.
     #[inline]
-    pub fn is_over_output_limit(&self, client: &Client) -> bool {
+    pub fn has_enough_output(&self, client: &Client, max_bytes: usize) -> bool {
         let pending = client.reply.pending_bytes();
-        pending > UNLIMITED_OUTPUT_BYTES && pending >= client.output_max(&self.limits.output)
+        pending > UNLIMITED_OUTPUT_BYTES && pending >= client.output_max(&self.limits.output).min(max_bytes)
     }
 
     /// Discards the output of a client that has reached the hard limit. Called between the commands of a
     /// transaction. The remaining commands must still run, so the client cannot be closed yet.
     pub fn drop_excess_output(&mut self, client: &mut Client) {
-        if self.is_over_output_limit(client) {
+        if self.has_enough_output(client, usize::MAX) {
             self.check_output(client);
             client.reply.clear();
         }
@@ -266,7 +274,10 @@ impl Clients {
     /// Closes a client whose query buffer exceeds `max` bytes. Called after each read.
     pub fn check_query_buffer(&mut self, index: ClientIndex, max: usize) {
         self.mark_memory_dirty(index);
-        let Some(client) = self.get(index) else { return };
+        let Some(client) = self.get_mut(index) else { return };
+        if client.has_delayed_requests() {
+            client.count_delayed_input();
+        }
         let (pending, is_primary) = (client.query_buf.pending_bytes(), client.role == ClientRole::Primary);
         // Commands queued by MULTI count toward the limit.
         let queued = client.multi.as_ref().map_or(0, |multi| multi.queue.used_bytes());
@@ -297,7 +308,11 @@ impl Clients {
             let idle_max_ms = u64::from(self.limits.idle_timeout_s) * 1000;
             let is_waiting = client.blocked.is_some() || !client.held.is_empty();
             let may_idle = is_waiting || client.subscriptions.is_some() || client.role != ClientRole::Normal;
-            if idle_max_ms > 0 && idle_ms > idle_max_ms && !may_idle {
+            let is_timed_out = idle_max_ms > 0 && idle_ms > idle_max_ms && !may_idle;
+            if is_timed_out && client.is_paused() {
+                self.set_backpressure(&mut client, Backpressure::Ended);
+                client.wake();
+            } else if is_timed_out {
                 log::debug!("Closing idle client {}", client.conn.addr);
                 client.close_now();
             }
@@ -318,6 +333,7 @@ impl Clients {
             client.buffer_stats.query_capacity = client.buffer_stats.query_capacity_peak;
         }
         client.buffer_stats.query_capacity_peak = 0;
+        client.count_delayed_input();
         self.resize_reply_buffer(client);
     }
 

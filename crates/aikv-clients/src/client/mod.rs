@@ -5,6 +5,7 @@
 //! [`Client`]. No separate flag is needed: for example, a client is in a transaction if that field is `Some`.
 
 mod admission_flags;
+pub mod backpressure;
 pub mod blocked;
 pub mod fieldsets;
 pub mod info;
@@ -18,6 +19,7 @@ pub use admission_flags::AdmissionFlags;
 pub use blocked::BlockedClients;
 pub use registry::Clients;
 
+use self::backpressure::Backpressure;
 use self::blocked::BlockSeq;
 use self::fieldsets::Fieldsets;
 use self::limits::{BufferStats, UNLIMITED_OUTPUT_BYTES};
@@ -77,6 +79,7 @@ pub struct Client {
     pub blocked: Option<Box<BlockReason>>,
     /// Set by [`Client::wake`] and cleared when the client is checked back in to the `Clients` registry.
     woken: bool,
+    backpressure: Backpressure,
     /// How the connection will be closed. `None` if it stays open.
     pub close: Option<CloseMode>,
     /// CLIENT REPLY.
@@ -104,7 +107,7 @@ pub struct Client {
 
 // Every connection costs at least this much memory. Test builds add a counter to the query buffer.
 #[cfg(not(test))]
-const _: () = assert!(size_of::<Client>() <= 680);
+const _: () = assert!(size_of::<Client>() <= 712);
 
 /// The names and times that describe a client in CLIENT LIST.
 #[derive(Default)]
@@ -424,6 +427,7 @@ impl Client {
             fieldsets: None,
             blocked: None,
             woken: false,
+            backpressure: Backpressure::Off,
             close: None,
             reply_mode: ReplyMode::On,
             debug: DebugMode::Off,

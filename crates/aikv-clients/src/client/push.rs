@@ -120,7 +120,7 @@ impl<'a> EncodedPush<'a> {
         cached.get_or_insert_with(|| {
             let mut reply = Reply::new(proto);
             self.push.write(&mut reply);
-            Bytes::from(reply.take())
+            reply.take_shared()
         })
     }
 
@@ -128,7 +128,8 @@ impl<'a> EncodedPush<'a> {
     pub(super) fn write_to(&mut self, client: &mut Client) {
         if can_receive(client, self.push.needs_subscription()) {
             let proto = client.reply.proto;
-            client.reply.encoded(self.bytes(proto));
+            let is_invalidation = self.push.needs_subscription();
+            append(client, self.bytes(proto), is_invalidation);
         }
     }
 
@@ -161,9 +162,18 @@ impl PendingPush {
     pub fn write_to(&self, client: &mut Client) {
         if client.close.is_none() && can_receive(client, self.needs_subscription) {
             let is_resp2 = client.reply.proto == Proto::Resp2;
-            client.reply.encoded(if is_resp2 { &self.resp2 } else { &self.resp3 });
+            append(client, if is_resp2 { &self.resp2 } else { &self.resp3 }, self.needs_subscription);
         }
     }
+}
+
+#[inline]
+fn append(client: &mut Client, push: &Bytes, is_invalidation: bool) {
+    if is_invalidation {
+        let bytes = &mut client.buffer_stats.invalidation_bytes;
+        *bytes = client.reply.pending_bytes().min(*bytes) + push.len();
+    }
+    client.reply.encoded(push);
 }
 
 /// Returns true if the client can receive the push. If `needs_subscription` is set, the client must use RESP3

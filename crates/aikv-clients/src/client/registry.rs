@@ -66,6 +66,8 @@ pub struct Clients {
     pub memory: ClientMemory,
     /// Index at which the next `cron` call continues.
     pub(super) cron_cursor: usize,
+    /// Number of clients that back pressure has paused.
+    pub(super) paused: usize,
     pub(super) sample: super::sample::ClientSample,
 }
 
@@ -221,6 +223,7 @@ impl Clients {
         let entry = self.slab.remove(client.index.get());
         assert!(entry.client.is_none(), "the client is checked out");
         self.by_id.remove(&client.id);
+        self.paused -= usize::from(client.is_paused());
         self.key_restrictions.remove(&client.id);
         self.monitors.remove(&client.index);
         if !client.held.is_empty() {
@@ -324,6 +327,7 @@ impl Clients {
     pub fn send(&mut self, index: ClientIndex, bytes: &[u8]) {
         if let Some(mut client) = self.check_out(index) {
             if client.close.is_none() {
+                client.reply.seal();
                 client.reply.raw(bytes);
             }
             self.check_in(client);

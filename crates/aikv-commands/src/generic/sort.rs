@@ -9,7 +9,6 @@ use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
-use aikv_db::keyspace::cold::Fetch;
 use aikv_db::keyspace::{DeleteReason, HashedKey, Keyspace, TtlUpdate};
 use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::value::list::{self, ListEnd};
@@ -335,11 +334,14 @@ fn look_up(
     };
     name.clear();
     [prefix, element, suffix].iter().for_each(|part| name.extend_from_slice(part));
-    if ks.uses_cold_values() && charge_thaw(ks, budget, db, name).is_err() {
+    if budget.status().is_err() {
         return visit(None);
     }
     let cutoff_ms = ks.expiry_cutoff_ms();
-    let entry = ks.read(db, HashedKey::new(name));
+    let entry = budget.without_counting_memory(move || {
+        ks.release_thawed_values();
+        ks.read(db, HashedKey::new(name))
+    });
     match (entry.as_deref(), field) {
         (Some(entry), Some(field)) if entry_type(entry) == ValueType::Hash => {
             visit(hash::view(entry, cutoff_ms).get(field))
@@ -349,16 +351,6 @@ fn look_up(
         }
         _ => visit(None),
     }
-}
-
-/// A key that is not among the arguments is read from disk while all clients wait.
-fn charge_thaw(ks: &Keyspace, budget: &Budget, db: usize, key: &[u8]) -> Result<(), Exceeded> {
-    const DISK_READ_STEPS: usize = 3000;
-    budget.status()?;
-    let mut fetch = Fetch::default();
-    fetch.add(ks, db, HashedKey::new(key));
-    budget.reserve(fetch.hot_bytes())?;
-    budget.charge(if fetch.needs_disk() { DISK_READ_STEPS } else { 0 })
 }
 
 // ---- sorting ----
@@ -472,6 +464,10 @@ fn sort_ro(ctx: &mut Ctx<'_>) -> CmdResult {
 fn run(ctx: &mut Ctx<'_>, store: Store) -> CmdResult {
     let mut plan = parse(ctx, store)?;
     let mut elements = Elements::default();
+    if plan.by.iter().chain(&plan.get).any(|pattern| matches!(pattern, Pattern::Key { .. })) {
+        // The pattern can name every key.
+        ctx.budget.allow_pass(ctx.ks.data_bytes());
+    }
     if let Some(range) = load_elements(ctx, &mut plan, &mut elements)? {
         charge_lookups(ctx, plan.by.as_slice(), &elements)?;
         compute_sort_keys(ctx, &plan, &mut elements)?;
@@ -543,6 +539,9 @@ fn reply_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements) -> Resu
                 Some(value) => reply(value, ctx.reply),
                 None => ctx.reply.null(),
             });
+        }
+        if ctx.reply.is_full() {
+            break;
         }
     }
     // Return the error for an oversized reply here. Otherwise the server would detect the oversized reply

@@ -3,14 +3,14 @@
 //! Relative times are propagated as absolute times, and only for the fields that changed. An expire time in
 //! the past deletes the field and is propagated as HDEL.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{HASH, HDEL, HSET, UPDATES, WRITE_DENYOOM_FAST, modify_existing, modify_or_create};
 use aikv_db::command::args::{ArgCursor, int, is_keyword};
 use aikv_db::command::error::{CmdError, CmdResult, invalid_expire, wrong_arity};
 use aikv_db::command::spec::{Flags, KeySpec, READS_FAST, READS_KEY, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
-use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
+use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, REPEATED_KEY_BYTES_MAX, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey};
 use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::value::hash::{self, FieldTtl};
@@ -342,8 +342,7 @@ impl ExpireUpdate {
             return;
         }
         if self.is_past {
-            let removals = fields.iter().map(|field| OwnedArgs::from_slices(&[b"HDEL", key, field]));
-            ctx.propagate = Propagate::As(removals.collect());
+            propagate_removal(ctx, key, fields);
         } else {
             let (at, count) = (self.at.to_string(), fields.len().to_string());
             let mut argv: Vec<&[u8]> = vec![b"HPEXPIREAT", key, at.as_bytes()];
@@ -352,6 +351,15 @@ impl ExpireUpdate {
             argv.extend(fields);
             ctx.propagate_as(&argv);
         }
+    }
+}
+
+/// Propagates the deletion of fields in the same form as their expiry.
+fn propagate_removal(ctx: &mut Ctx<'_>, key: &[u8], fields: &[&[u8]]) {
+    let fields_per_command = if key.len() > REPEATED_KEY_BYTES_MAX { usize::MAX } else { 1 };
+    let removal = |fields: &[&[u8]]| OwnedArgs::from_slices(&[&[&b"HDEL"[..], key], fields].concat());
+    if ctx.is_propagating() {
+        ctx.propagate = Propagate::As(fields.chunks(fields_per_command).map(removal).collect());
     }
 }
 
@@ -640,7 +648,13 @@ fn hsetex(ctx: &mut Ctx<'_>) -> CmdResult {
         Some(FieldCondition::All) => fields.iter().all(exists),
     };
     let has_expired = hash.is_some_and(|hash| hash.has_expired_fields());
+    let expiry = |field: &&[u8]| hash.filter(|_| set.keep_ttl)?.item(field)?.expiry;
+    let kept_expiries: BTreeSet<i64> = fields.iter().filter_map(expiry).collect();
     drop(entry);
+    if kept_expiries.len() > 1 {
+        // Each expire time is propagated in its own command, which repeats the key.
+        ctx.budget.reserve(kept_expiries.len() * ctx.propagation_bytes(key.bytes.len()))?;
+    }
     if has_expired {
         ctx.ks.expire_fields(ctx.db, key, fields.iter().copied());
     }
@@ -690,9 +704,7 @@ fn report_set(
         ctx.ks.record_field_event(ctx.db, key.bytes, event, fields.iter().copied());
         if update.is_past {
             ctx.ks.stats.expired_fields += fields.len() as u64;
-            let removals = fields.iter().map(|field| OwnedArgs::from_slices(&[b"HDEL", key.bytes, field]));
-            ctx.propagate = Propagate::As(removals.collect());
-            return;
+            return propagate_removal(ctx, key.bytes, fields);
         }
     }
     if !ctx.is_propagating() {

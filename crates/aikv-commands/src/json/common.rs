@@ -183,7 +183,7 @@ pub(super) fn modify_each<T>(
                 return Ok(None);
             }
             if let Some(cost) = update.cost {
-                budget.free_pass(|| cost(&mut Estimate::new(budget), node, 0))?;
+                cost(&mut Estimate::new(budget), node, 0)?;
             }
             modify(node).map(Some)
         };

@@ -47,22 +47,35 @@ fn last_result<T>(results: Vec<Option<T>>, error: impl FnOnce() -> CmdError) -> 
 /// An arithmetic operation, with its implementations for integers and for doubles.
 pub(super) struct Operation {
     event: &'static str,
-    integers: fn(i64, i64) -> Option<i64>,
+    integers: fn(i128, i128) -> Option<i128>,
     /// Replaces `integers` for commands from the AOF or a primary. Such a command may come from Redis Stack,
     /// where an integer overflow wraps around instead of failing.
     wrapping: fn(i64, i64) -> i64,
     doubles: fn(f64, f64) -> f64,
 }
 
+impl Operation {
+    /// Returns `None` unless both operands and the result are signed or unsigned 64-bit integers.
+    fn apply_exactly(&self, a: &Node, b: &Node) -> Option<Node> {
+        let integer = |node: &Node| match node.view() {
+            JsonView::Int(n) => Some(i128::from(n)),
+            JsonView::UInt(n) => Some(i128::from(n)),
+            _ => None,
+        };
+        let result = (self.integers)(integer(a)?, integer(b)?)?;
+        result.try_into().map(Node::int).or_else(|_| result.try_into().map(Node::uint)).ok()
+    }
+}
+
 pub(super) const ADD: Operation = Operation {
     event: "json.numincrby",
-    integers: i64::checked_add,
+    integers: i128::checked_add,
     wrapping: i64::wrapping_add,
     doubles: |a, b| a + b,
 };
 pub(super) const MULTIPLY: Operation = Operation {
     event: "json.nummultby",
-    integers: i64::checked_mul,
+    integers: i128::checked_mul,
     wrapping: i64::wrapping_mul,
     doubles: |a, b| a * b,
 };
@@ -85,7 +98,11 @@ pub(super) fn number(ctx: &mut Ctx<'_>, operation: &Operation) -> CmdResult {
         let operand = operand.as_ref().map_err(CmdError::clone)?;
         let result = match (node.view(), operand.view()) {
             (JsonView::Int(a), JsonView::Int(b)) if is_applying => Node::int((operation.wrapping)(a, b)),
-            (JsonView::Int(a), JsonView::Int(b)) => Node::int((operation.integers)(a, b).ok_or(OVERFLOW)?),
+            (JsonView::Int(a), JsonView::Int(b)) => {
+                let result = (operation.integers)(a.into(), b.into());
+                Node::int(result.and_then(|result| result.try_into().ok()).ok_or(OVERFLOW)?)
+            }
+            _ if let Some(exact) = operation.apply_exactly(node, operand) => exact,
             _ => {
                 let b = operand.as_f64().ok_or(CmdError::new("bad input number"))?;
                 let result = (operation.doubles)(node.as_f64().unwrap_or_default(), b);

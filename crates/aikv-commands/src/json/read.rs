@@ -42,13 +42,6 @@ fn first<'d>(path_arg: &PathArg<'_>, document: &'d Node, budget: &Budget) -> Res
     select(path_arg, document, budget)?.first().copied().ok_or_else(|| path_arg.missing())
 }
 
-/// Calls `pass` to process the matches of a path. If there are several matches, they can overlap, so `pass`
-/// may read the same part of the document repeatedly. A single match is read only once. In that case, `pass`
-/// runs through `Budget::free_pass`, which can exempt the work from the budget.
-fn read_matches<T>(found: &[&Node], budget: &Budget, pass: impl FnOnce() -> T) -> T {
-    if found.len() == 1 { budget.free_pass(pass) } else { pass() }
-}
-
 /// Charges for writing one value or object key whose length is `bytes`. Returns false once the budget is
 /// exceeded.
 fn admit(budget: Option<&Budget>, bytes: usize) -> bool {
@@ -114,7 +107,7 @@ pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
                 let found = JsonPath::parse(&path_arg.path)
                     .map_or(Ok(vec![]), |path| path.select(document, budget))?;
                 reply.array(found.len());
-                read_matches(&found, budget, || expand_all(&found, format, &layout, reply));
+                expand_all(&found, format, &layout, reply);
             }
             return Ok(());
         }
@@ -124,7 +117,7 @@ pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
             if path_arg.legacy && found.is_empty() {
                 return Err(path_arg.missing());
             }
-            read_matches(&found, budget, || print_found(&found, path_arg.legacy, &layout, 0, &mut out));
+            print_found(&found, path_arg.legacy, &layout, 0, &mut out);
         } else {
             print_paths(&paths, document, budget, &layout, &mut out)?;
         }
@@ -217,7 +210,7 @@ pub(super) fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
         match found {
             Some(found) if !(path_arg.legacy && found.is_empty()) => {
                 let mut out = Vec::with_capacity(64);
-                read_matches(&found, budget, || print_found(&found, path_arg.legacy, &layout, 0, &mut out));
+                print_found(&found, path_arg.legacy, &layout, 0, &mut out);
                 budget.status()?;
                 ctx.reply.bulk(&out);
             }
@@ -352,9 +345,9 @@ pub(super) fn objkeys(ctx: &mut Ctx<'_>) -> CmdResult {
             let JsonView::JsonObjectView(object) = node.view() else { return false };
             reply.array(object.len());
             let keys = object.keys().iter().map(|key| key.bytes());
-            budget.free_pass(|| {
-                keys.take_while(|key| admit(Some(budget), key.len())).for_each(|key| reply.bulk(key))
-            });
+            for key in keys.take_while(|key| admit(Some(budget), key.len())) {
+                reply.bulk(key);
+            }
             true
         };
         match document {
@@ -390,11 +383,7 @@ fn index_of(node: &Node, value: &Node, start: i64, end: i64, budget: &Budget) ->
         end => end.min(len),
     };
     let mut range = (from.max(0)..to).take_while(|_| budget.status().is_ok());
-    let mut find = || range.find(|at| is_strictly_equal(&elements[*at as usize], value, budget));
-    // If `value` is a scalar, `Budget::free_pass` can exempt the search from the budget. If `value` is an
-    // array or an object, the search is always charged. Objects share their key lists in memory, so comparing
-    // objects can take far more work than their memory usage suggests.
-    Some(if value.is_container() { find() } else { budget.free_pass(find) }.unwrap_or(-1))
+    Some(range.find(|at| is_strictly_equal(&elements[*at as usize], value, budget)).unwrap_or(-1))
 }
 
 /// Compares two values strictly, so that the integer 1 differs from the float 1.0. Returns false if the
@@ -488,14 +477,12 @@ pub(super) fn resp(ctx: &mut Ctx<'_>) -> CmdResult {
             None => reply.null(),
             Some(document) if path_arg.legacy => {
                 let node = first(&path_arg, document, budget)?;
-                budget.free_pass(|| as_resp(node, reply, budget))?;
+                as_resp(node, reply, budget)?;
             }
             Some(document) => {
                 let found = select(&path_arg, document, budget)?;
                 reply.array(found.len());
-                read_matches(&found, budget, || {
-                    found.iter().try_for_each(|node| as_resp(node, reply, budget))
-                })?;
+                found.iter().try_for_each(|node| as_resp(node, reply, budget))?;
             }
         }
         Ok(())
@@ -520,11 +507,8 @@ pub(super) fn debug(ctx: &mut Ctx<'_>) -> CmdResult {
     let path_arg = PathArg::or_root(ctx.args.try_get(3))?;
     let key = ctx.key(2);
     with_document(ctx, key, |document, reply, budget| {
-        let bytes = |node: &Node| {
-            budget
-                .free_pass(|| charge_traversal(node, budget))
-                .map(|()| size_of::<Node>() + node.memory_bytes())
-        };
+        let bytes =
+            |node: &Node| charge_traversal(node, budget).map(|()| size_of::<Node>() + node.memory_bytes());
         match document {
             None if path_arg.legacy => reply.int(0),
             None => reply.array(0),

@@ -5,7 +5,7 @@
 //! the client can repeat the command.
 
 use super::manage::{Documents, del_commands, drop_now};
-use super::{build_index, complete_index, index_entry};
+use super::{build_index, index_entry};
 use aikv_db::command::task::{Progress, Task};
 use aikv_db::command::{CmdError, Ctx};
 use aikv_db::search::{Goal, IndexId, Readiness, delete_keys};
@@ -53,12 +53,7 @@ impl Task for Deletion {
         if !accepts_writes(ctx) {
             return Err(INTERRUPTED);
         }
-        // The request budget must not end the command after the first deletion.
-        let readiness = match self.remaining {
-            None => complete_index(ctx, self.id)?,
-            Some(_) => build_index(ctx, self.id, Goal::Complete)?,
-        };
-        if readiness == Readiness::Building {
+        if build_index(ctx, self.id, Goal::Complete)? == Readiness::Building {
             return Ok(Progress::Pending);
         }
         let entry = index_entry(ctx, self.id)?;

@@ -4,7 +4,7 @@
 //! is nothing to do, for example because the index already exists.
 
 use super::deletion::Deletion;
-use super::{READS, READS_INDEX, WRITES, WRITES_INDEX, complete_index, find_index, index_entry};
+use super::{READS, READS_INDEX, WRITES, WRITES_INDEX, build_index, find_index, index_entry};
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::wrong_arity;
@@ -12,7 +12,7 @@ use aikv_db::command::spec::{Acl, Deprecated, Flags, Scope, Spec};
 use aikv_db::command::task::{Progress, Task, continue_with};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome, Propagate};
 use aikv_db::resp::{Args, OwnedArgs};
-use aikv_db::search::{Definition, IndexId, Readiness, definition, delete_keys};
+use aikv_db::search::{Definition, Goal, IndexId, Readiness, definition, delete_keys};
 use aikv_search::args::{Arguments, Code, quoted};
 use aikv_search::schema::{Field, FieldKind, IndexFlags, KeyType};
 
@@ -207,10 +207,7 @@ struct AwaitScan(IndexId);
 
 impl Task for AwaitScan {
     fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
-        // The command has taken effect, so it must not exceed the budget. Stop after half of it.
-        if ctx.budget.spent_steps() < ctx.budget.steps_left()
-            && complete_index(ctx, self.0) == Ok(Readiness::Building)
-        {
+        if build_index(ctx, self.0, Goal::Complete) == Ok(Readiness::Building) {
             return Ok(Progress::Pending);
         }
         ctx.reply.ok();
@@ -322,7 +319,7 @@ fn legacy_drop(ctx: &mut Ctx<'_>) -> CmdResult {
 /// Completes an index whose documents a client wants to delete.
 fn finish_scan(ctx: &mut Ctx<'_>, id: IndexId) -> Result<(), CmdError> {
     while !ctx.is_applying && index_entry(ctx, id)?.is_building() {
-        complete_index(ctx, id)?;
+        build_index(ctx, id, Goal::Complete)?;
     }
     Ok(())
 }

@@ -81,16 +81,6 @@ fn build_index(ctx: &mut Ctx<'_>, id: IndexId, goal: Goal) -> Result<Readiness, 
     ctx.budget.without_counting_memory(|| ctx.search.prepare(ctx.ks, id, goal))?.ok_or(INDEX_DROPPED)
 }
 
-/// Does one step toward [`Goal::Complete`] at the expense of the request. For write commands, whose steps
-/// the server does not charge.
-fn complete_index(ctx: &mut Ctx<'_>, id: IndexId) -> Result<Readiness, CmdError> {
-    ctx.budget.check_spent()?;
-    let spent_before = ctx.search.spent_steps();
-    let readiness = build_index(ctx, id, Goal::Complete);
-    ctx.budget.spend(ctx.search.spent_steps() - spent_before);
-    readiness
-}
-
 /// # Errors
 /// Fails if the index has been dropped.
 pub(crate) fn index_entry<'c>(ctx: &'c Ctx<'_>, id: IndexId) -> Result<&'c CatalogEntry, CmdError> {

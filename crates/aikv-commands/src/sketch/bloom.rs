@@ -4,11 +4,13 @@ use super::filter::{
     self, AddResult, BAD_CAPACITY, Insertion, MAX_CAPACITY, MAX_EXPANSION, NO_MEMORY, NOT_FOUND,
     UNKNOWN_ARGUMENT,
 };
-use super::{after_keyword, check_arity, fast, parse_within, read, write};
+use super::{RequestLimits, after_keyword, charge_item, check_arity, fast, parse_within, read, write};
 use aikv_config::Config;
+use aikv_db::budget::Budget;
 use aikv_db::command::args::{ArgCursor, is_keyword};
 use aikv_db::command::spec::{Acl, Spec};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome, check_type, error};
+use aikv_db::resp::Args;
 use aikv_db::resp::{Proto, Reply};
 use aikv_db::value::ValueType;
 use aikv_db::value::module_type::{self, ModuleValue};
@@ -173,8 +175,22 @@ impl Insertion for BloomInsertion {
         if self.can_create { create(self.options, limits) } else { Err(NOT_FOUND) }
     }
 
-    fn add(&self, filter: &mut BloomFilter, item: &[u8], limits: &dyn Limits) -> AddResult {
-        filter.add(item, limits)
+    fn add_items(
+        &self,
+        filter: &mut BloomFilter,
+        items: Args<'_>,
+        budget: &Budget,
+    ) -> Result<Vec<AddResult>, CmdError> {
+        // Set bits cannot be cleared again, so the budget decides before the first item.
+        let probes = filter.probes();
+        (1..items.len()).try_for_each(|_| charge_item(budget, b"", probes))?;
+        let bytes = match filter.growth_bytes(items.len()) {
+            0 => 0,
+            _ => filter.growth_bytes(items.iter().filter(|item| !filter.contains(item)).count()),
+        };
+        budget.check_block(bytes).and_then(|()| budget.reserve(bytes))?;
+        let unlimited = Budget::unlimited();
+        Ok(items.iter().map(|item| filter.add(item, &RequestLimits::for_growth(&unlimited))).collect())
     }
 }
 

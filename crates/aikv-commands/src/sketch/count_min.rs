@@ -109,7 +109,7 @@ fn create(ctx: &mut Ctx<'_>, parse: fn(Args<'_>) -> Result<Grid, CmdError>) -> C
         return Err(CmdError::new("CMS: key already exists"));
     }
     let grid = parse(ctx.args)?;
-    let sketch = CountMinSketch::new(grid, &RequestLimits::of(ctx))
+    let sketch = CountMinSketch::new(grid, &RequestLimits::for_creation(ctx))
         .map_err(|_| CmdError::new("CMS: Insufficient memory to create the key"))?;
     // Propagate the computed dimensions, because the math library of a replica might round a logarithm
     // differently.

@@ -4,7 +4,10 @@ use super::filter::{
     self, AddResult, BAD_CAPACITY, Insertion, MAX_CAPACITY, MAX_EXPANSION, NO_MEMORY, NOT_FOUND,
     UNKNOWN_ARGUMENT,
 };
-use super::{after_keyword, check_arity, fast, parse_within, read, reply_map, write};
+use super::{
+    RequestLimits, after_keyword, charge_item, check_arity, fast, parse_within, read, reply_map, write,
+};
+use aikv_db::budget::Budget;
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::spec::{Acl, Flags, Spec};
 use aikv_db::command::{CmdError, CmdResult, Ctx, DataFn, Outcome, error};
@@ -222,18 +225,34 @@ impl Insertion for CuckooInsertion {
         if self.can_create { create(self.options, limits) } else { Err(NOT_FOUND) }
     }
 
-    fn check(&self, filter: &CuckooFilter) -> Result<(), CmdError> {
+    /// Growth and displacements depend on the earlier items, so they cannot be charged in advance. If the
+    /// budget runs out, the additions are undone instead.
+    fn add_items(
+        &self,
+        filter: &mut CuckooFilter,
+        items: Args<'_>,
+        budget: &Budget,
+    ) -> Result<Vec<AddResult>, CmdError> {
         if filter.sub_filter_count() >= self.max_sub_filters {
             return Err(CmdError::new("Maximum expansions reached"));
         }
-        Ok(())
-    }
-
-    fn add(&self, filter: &mut CuckooFilter, item: &[u8], limits: &dyn Limits) -> AddResult {
-        if self.duplicates == Duplicates::Skip && filter.contains(item) {
-            return Ok(false);
+        let (limits, mut additions) = (RequestLimits::for_growth(budget), Vec::new());
+        let mut results = Vec::with_capacity(items.len());
+        for item in items.iter() {
+            let is_skipped = self.duplicates == Duplicates::Skip && filter.contains(item);
+            let added = (!is_skipped).then(|| filter.add(item, &limits)).transpose();
+            results.push(added.map(|addition| addition.is_some()));
+            if let Err(limit) = budget.status().and_then(|()| charge_item(budget, b"", filter.probes())) {
+                for addition in additions.into_iter().chain(added.unwrap_or(None)).rev() {
+                    filter.undo(addition);
+                }
+                return Err(limit.into());
+            }
+            if results.len() < items.len() {
+                additions.extend(added.unwrap_or(None));
+            }
         }
-        filter.add(item, limits).map(|()| true)
+        Ok(results)
     }
 }
 

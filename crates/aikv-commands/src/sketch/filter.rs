@@ -5,7 +5,8 @@
 //! filter is therefore propagated as a LOADCHUNK command with the filter's header, and an insertion is
 //! propagated without the items that were refused.
 
-use super::{Call, RequestLimits, charge_item, check_unused, store, store_and_reply};
+use super::{Call, RequestLimits, check_unused, store, store_and_reply};
+use aikv_db::budget::Budget;
 use aikv_db::command::{CmdError, CmdResult, Ctx, Outcome, Propagate, error};
 use aikv_db::keyspace::change_log::event;
 use aikv_db::resp::{Args, OwnedArgs, Reply};
@@ -31,11 +32,13 @@ pub(super) trait Insertion {
 
     /// Creates a new filter. Called if the key does not exist.
     fn create(&self, limits: &dyn Limits) -> Result<Self::Filter, CmdError>;
-    /// Runs before any item is added. An error rejects the whole command.
-    fn check(&self, _filter: &Self::Filter) -> Result<(), CmdError> {
-        Ok(())
-    }
-    fn add(&self, filter: &mut Self::Filter, item: &[u8], limits: &dyn Limits) -> AddResult;
+    /// Adds the items to the filter, and returns one result per item. An error changes nothing.
+    fn add_items(
+        &self,
+        filter: &mut Self::Filter,
+        items: Args<'_>,
+        budget: &Budget,
+    ) -> Result<Vec<AddResult>, CmdError>;
 }
 
 /// Adds the arguments from index `first_item` onward to the filter, and returns one result per item. Writes
@@ -45,9 +48,9 @@ pub(super) fn insert<I: Insertion>(
     insertion: &I,
     first_item: usize,
 ) -> Result<Vec<AddResult>, CmdError> {
-    let (key, items, limits) = (ctx.key(1), ctx.args.skip(first_item), RequestLimits::of(ctx));
+    let (key, items, budget) = (ctx.key(1), ctx.args.skip(first_item), ctx.budget);
     let existing = ctx.ks.write(ctx.db, key).map(|mut entry| {
-        add_items(insertion, module_type::view_mut(&mut entry).ok_or(error::WRONG_TYPE)?, items, &limits)
+        insertion.add_items(module_type::view_mut(&mut entry).ok_or(error::WRONG_TYPE)?, items, budget)
     });
     let mut creation = None;
     let results = if let Some(results) = existing.transpose()? {
@@ -56,9 +59,9 @@ pub(super) fn insert<I: Insertion>(
         }
         results
     } else {
-        let mut filter = insertion.create(&limits)?;
+        let mut filter = insertion.create(&RequestLimits::for_creation(ctx))?;
         creation = ctx.is_propagating().then(|| creation_command(key.bytes, &filter));
-        let results = add_items(insertion, &mut filter, items, &limits)?;
+        let results = insertion.add_items(&mut filter, items, budget)?;
         store(ctx, filter);
         results
     };
@@ -67,25 +70,6 @@ pub(super) fn insert<I: Insertion>(
         ctx.propagate = Propagate::As(creation.into_iter().chain([command]).collect());
     }
     Ok(results)
-}
-
-/// Adds the items to the filter, and returns one result per item. The budget check is skipped for the first
-/// item, so that the request budget cannot reject all items and leave a new filter empty.
-fn add_items<I: Insertion>(
-    insertion: &I,
-    filter: &mut I::Filter,
-    items: Args<'_>,
-    limits: &RequestLimits<'_>,
-) -> Result<Vec<AddResult>, CmdError> {
-    insertion.check(filter)?;
-    let budget = limits.budget;
-    let results = items.iter().enumerate().map(|(index, item)| {
-        if index > 0 && (budget.status().is_err() || charge_item(budget, b"", filter.probes()).is_err()) {
-            return Err(Failure::OverLimit);
-        }
-        insertion.add(filter, item, limits)
-    });
-    Ok(results.collect())
 }
 
 /// Copies the command, omitting the items whose result is an error. The items must be the last arguments, and
@@ -109,7 +93,7 @@ pub(super) fn reserve<F: Filter>(
     create: impl FnOnce(&dyn Limits) -> Result<F, CmdError>,
 ) -> CmdResult {
     check_unused::<F>(ctx, ITEM_EXISTS)?;
-    let filter = create(&RequestLimits::of(ctx))?;
+    let filter = create(&RequestLimits::for_creation(ctx))?;
     if ctx.is_propagating() {
         ctx.propagate = Propagate::As(vec![creation_command(ctx.args.get(1), &filter)]);
     }

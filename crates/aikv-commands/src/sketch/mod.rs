@@ -8,7 +8,6 @@ mod filter;
 pub(crate) mod t_digest;
 pub(crate) mod top_k;
 
-use aikv_config::{Config, MaxmemoryPolicy};
 use aikv_db::budget::{Budget, Exceeded};
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::spec::{Acl, Flags, KeySpec, READS_KEY, SPEC, Spec, access, key, keynum};
@@ -17,7 +16,6 @@ use aikv_db::keyspace::change_log::event;
 use aikv_db::resp::{Args, Reply};
 use aikv_db::value::module_type;
 use aikv_db::value::sketch::{Limits, Sketch};
-use aikv_sys::alloc::used_memory;
 use aikv_sys::util::num::parse_i64;
 use std::ops::RangeInclusive;
 
@@ -46,10 +44,6 @@ const FREE_PROBES: usize = 64;
 const STEPS_PER_PROBE: usize = 3;
 /// Number of bytes of an item that can be hashed in one step.
 const HASHED_BYTES_PER_STEP: usize = 64;
-/// Under `noeviction`, a request that allocates at least this much must fit in the memory that is still free
-/// below `maxmemory`. A smaller request may push used memory above `maxmemory`, as other commands can.
-const LARGE_REQUEST_BYTES: usize = 1 << 20;
-
 /// Charges the budget for the work on one item.
 #[inline]
 fn charge_item(budget: &Budget, item: &[u8], probes: usize) -> Result<(), Exceeded> {
@@ -59,35 +53,28 @@ fn charge_item(budget: &Budget, item: &[u8], probes: usize) -> Result<(), Exceed
     }
 }
 
-/// Limits a client's command by `maxmemory` and the request budget. Commands from the AOF or a primary are
-/// not limited.
+/// Limits a client's command by the request budget. Commands from the AOF or a primary are not limited.
 struct RequestLimits<'a> {
-    config: &'a Config,
     budget: &'a Budget,
+    /// Set while a sketch is created, because only then is its size given by the arguments.
+    creation: Option<&'a Ctx<'a>>,
 }
 
 impl<'a> RequestLimits<'a> {
-    fn of(ctx: &Ctx<'a>) -> RequestLimits<'a> {
-        RequestLimits { config: ctx.config, budget: ctx.budget }
+    fn for_creation(ctx: &'a Ctx<'a>) -> RequestLimits<'a> {
+        RequestLimits { budget: ctx.budget, creation: Some(ctx) }
+    }
+
+    fn for_growth(budget: &'a Budget) -> RequestLimits<'a> {
+        RequestLimits { budget, creation: None }
     }
 }
 
 impl Limits for RequestLimits<'_> {
     fn can_allocate(&self, bytes: usize) -> bool {
-        if self.budget.is_exempt() {
-            return self.budget.check_block(bytes).is_ok();
-        }
-        // If eviction is enabled, the server can evict other keys after the command. In that case, only this
-        // request's own allocations must fit in `maxmemory`.
-        let request_bytes = self.budget.allocated_bytes().saturating_add(bytes);
-        let can_evict = self.config.maxmemory_policy != MaxmemoryPolicy::Noeviction;
-        let needed_bytes = if can_evict || request_bytes < LARGE_REQUEST_BYTES {
-            request_bytes
-        } else {
-            used_memory().saturating_add(bytes)
-        };
-        let fits = self.config.maxmemory == 0 || needed_bytes as u64 <= self.config.maxmemory;
-        fits && bytes <= self.budget.bytes_left()
+        let reserve =
+            || self.creation.map_or_else(|| self.budget.reserve(bytes), |ctx| ctx.reserve_value(bytes));
+        self.budget.check_block(bytes).and_then(|()| reserve()).is_ok()
     }
 
     fn record_probes(&self, probes: usize) {

@@ -186,7 +186,7 @@ fn create(ctx: &mut Ctx<'_>) -> CmdResult {
         after_keyword(ctx.args.skip(2), "COMPRESSION").ok_or(WRONG_KEYWORD)?;
         compression = parse_compression(text)?;
     }
-    let digest = TDigest::new(compression, &RequestLimits::of(ctx))
+    let digest = TDigest::new(compression, &RequestLimits::for_creation(ctx))
         .map_err(|_| CmdError::new("ERR T-Digest: allocation failed"))?;
     store_and_reply(ctx, digest)
 }
@@ -260,7 +260,7 @@ fn merge(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     let kept_compression = old_compression.filter(|_| !request.is_override);
     let compression = request.compression.or(kept_compression).unwrap_or(highest);
-    let mut result = TDigest::new(compression, &RequestLimits::of(ctx))
+    let mut result = TDigest::new(compression, &RequestLimits::for_creation(ctx))
         .map_err(|_| CmdError::new("ERR T-Digest: allocation of destination digest failed"))?;
     for index in kept_compression.map(|_| 1).into_iter().chain(request.sources) {
         let entry = ctx.ks.peek(ctx.db, ctx.key(index));

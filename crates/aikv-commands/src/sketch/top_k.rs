@@ -126,7 +126,7 @@ fn reserve(ctx: &mut Ctx<'_>) -> CmdResult {
     let grid = Grid::new(width.into(), depth.into()).ok_or(NO_MEMORY)?;
     // Unlike the cells, which start as zeroed pages, each entry of the heap must be written.
     ctx.budget.charge(2 * k as usize)?;
-    let sketch = TopK::new(k, grid, decay, &RequestLimits::of(ctx)).map_err(|_| NO_MEMORY)?;
+    let sketch = TopK::new(k, grid, decay, &RequestLimits::for_creation(ctx)).map_err(|_| NO_MEMORY)?;
     store_and_reply(ctx, sketch)
 }
 

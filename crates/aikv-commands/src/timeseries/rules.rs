@@ -66,14 +66,27 @@ pub(super) fn latest_sample(ctx: &Ctx<'_>, key: &[u8], series: &Series) -> Optio
     read_peer(ctx, key, series.source()?, |source| source.rule_to(key)?.latest())
 }
 
+/// Checks the budget for adding one sample to each of the series at the argument indexes `keys`. Every rule
+/// can store a sample and record a change, so the rules multiply the size of the request.
+pub(super) fn reserve_updates(ctx: &Ctx<'_>, keys: impl Iterator<Item = usize>) -> Result<(), Exceeded> {
+    let (mut previous, mut bytes_each, mut bytes) = (None, 0, 0);
+    for at in keys {
+        let key = ctx.args.get(at);
+        if previous.replace(key) != Some(key) {
+            let entry = ctx.ks.peek(ctx.db, ctx.key(at));
+            let rules = entry.as_ref().and_then(|entry| timeseries::view(entry.hot()?)).map(Series::rules);
+            let update_bytes = |rule: &Rule| size_of::<Update>() + key.len() + rule.destination().len();
+            bytes_each = rules.unwrap_or_default().iter().map(update_bytes).sum();
+        }
+        bytes += bytes_each;
+    }
+    Estimate::new(ctx.budget).add(0, bytes)
+}
+
 /// Updates the destination of a rule after a write to `source`. Does nothing if the rule is inactive.
 #[inline(never)]
 pub(super) fn update_destination(ctx: &mut Ctx<'_>, source: &[u8], Update { destination, change }: &Update) {
-    // The source has changed already, so this update cannot fail. The next sample of the request can.
-    let budget = ctx.budget;
-    budget.spend(link_steps(source, destination));
-    let apply =
-        |series: &mut Series| (series.source() == Some(source)).then(|| budget.spend(series.apply(*change)));
+    let apply = |series: &mut Series| (series.source() == Some(source)).then(|| series.apply(*change));
     if !can_link(ctx.config, source, destination)
         || change_series(ctx, destination, apply).flatten().is_none()
     {

@@ -60,10 +60,6 @@ fn add_sample(
     let written = {
         let Some(mut entry) = ctx.ks.write(ctx.db, key) else { return Ok(None) };
         let series: &mut Series = module_type::view_mut(&mut entry).ok_or(NOT_A_SERIES)?;
-        if !series.rules().is_empty() {
-            ctx.budget.charge(series.rule_work(sample.timestamp))?;
-            ctx.budget.reserve(0)?;
-        }
         let chosen = policy.or(series.settings().duplicate_policy);
         let policy = chosen.unwrap_or(ctx.config.ts_duplicate_policy);
         let added = series.add(sample, policy, &mut compaction).map_err(|error| match error {
@@ -144,6 +140,7 @@ pub(super) fn madd(ctx: &mut Ctx<'_>) -> CmdResult {
     if ctx.args.len() % 3 != 1 {
         return Err(Words::new(ctx, 0).wrong_arity());
     }
+    rules::reserve_updates(ctx, (1..ctx.args.len()).step_by(3))?;
     ctx.reply.array(ctx.args.len() / 3);
     let (mut stored, mut is_verbatim) = (Vec::new(), true);
     ctx.for_each_key(1, 3, |ctx, at, key| {
@@ -226,8 +223,6 @@ pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
         if starts.any(|start| !series.retained().contains(start)) {
             return Err(DELETES_BEYOND_RETENTION);
         }
-        let newest = series.last().unwrap_or_default().timestamp;
-        ctx.budget.charge([span.from, span.to].map(|end| series.rule_work(end.min(newest))).iter().sum())?;
     }
     let mut compaction = Compaction::default();
     let deleted = series_of_mut(ctx.ks.write(ctx.db, key).as_deref_mut())?.delete(span, &mut compaction);

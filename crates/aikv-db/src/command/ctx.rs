@@ -5,8 +5,9 @@
 
 use super::cluster_scope::KeyFilter;
 use super::error::CmdError;
-use crate::budget::{Budget, COPIES_OF_A_WRITE};
+use crate::budget::{Budget, COPIES_OF_A_WRITE, Exceeded};
 use crate::keyspace::change_log::Subscribers;
+use crate::keyspace::room::Eviction;
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::resp::{Args, OwnedArgs, Reply};
 use crate::search::Catalog;
@@ -18,6 +19,8 @@ use std::ops::Range;
 
 /// Approximate size of the keywords, numbers and framing of a propagated command.
 const PROPAGATED_COMMAND_BYTES: usize = 160;
+/// A smaller value may push the used memory above `maxmemory`, as any write can.
+const LARGE_VALUE_BYTES: usize = 1 << 20;
 
 /// How a command is propagated to the AOF and to replicas.
 #[derive(Default)]
@@ -66,6 +69,8 @@ pub struct Ctx<'a> {
     pub propagate: Propagate,
     /// True if a script called the command. Unordered results must then be made deterministic.
     pub in_script: bool,
+    /// True if the transaction or script of this command has already written.
+    pub follows_write: bool,
     /// True if the ACL user may read every key. The BY and GET options of SORT require this.
     pub reads_all_keys: bool,
     /// True if the command comes from the AOF, the primary or an import source. Such a command was already
@@ -116,6 +121,7 @@ impl<'a> Ctx<'a> {
             name,
             propagate,
             in_script: false,
+            follows_write: false,
             reads_all_keys: true,
             is_applying: false,
             budget,
@@ -171,6 +177,19 @@ impl<'a> Ctx<'a> {
     /// because they passed the check when they first ran.
     pub fn max_value_bytes(&self) -> usize {
         if self.is_applying { usize::MAX } else { self.config.proto_max_bulk_len }
+    }
+
+    /// Like [`Budget::reserve`], for a new value whose size is a parameter, such as the capacity of a filter.
+    /// A mistyped size must not evict every key or block all writes. As in Redis, `maxmemory` never stops a
+    /// transaction or script that has written.
+    ///
+    /// # Errors
+    /// Fails if the budget or `maxmemory` leaves no room.
+    pub fn reserve_value(&self, bytes: usize) -> Result<(), Exceeded> {
+        if bytes >= LARGE_VALUE_BYTES && !self.follows_write && !self.ks.has_room(bytes, Eviction::Allowed) {
+            self.budget.exceed(Exceeded::Maxmemory)?;
+        }
+        self.budget.reserve(bytes)
     }
 
     /// Returns the Unix time in ms. The time stays constant for a whole command, transaction or script.

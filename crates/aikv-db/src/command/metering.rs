@@ -1,5 +1,6 @@
 //! The charges that apply to every data command without any code in its handler: repeated keys and the size
-//! of the reply. Both derive from the command's spec, so they cover a new command too.
+//! of the reply. Also the rule that linear work is free. All derive from the command's spec, so they cover a
+//! new command too.
 
 use super::key_specs::{find_cold_values, find_keys};
 use super::spec::{FindKeys, Flags, KeySpec, Spec, access};
@@ -7,6 +8,13 @@ use super::table::Command;
 use super::{CmdError, CmdResult, Ctx, DataFn};
 use crate::budget::Exceeded;
 use crate::keyspace::cold::Fetch;
+use crate::keyspace::{HashedKey, Keyspace};
+use crate::resp::Args;
+use crate::value::cold::StoredRef;
+use crate::value::module_type::module_value;
+use crate::value::{Entry, timeseries};
+use aikv_sys::alloc::headroom::{self, GUARANTEED_BYTES};
+use aikv_sys::budget::command_share;
 use std::collections::HashSet;
 
 /// A request with at most this many keys or other arguments cannot repeat enough of them to be expensive.
@@ -26,6 +34,47 @@ pub(super) fn rereads_keys(spec: &Spec) -> bool {
         && spec.keys.iter().any(|keys| is_list(keys) && is_only_read(keys.access))
 }
 
+/// Returns the sum of `size` over the distinct values that a request names with a matching access.
+fn sum_named_values(
+    ks: &Keyspace,
+    db: usize,
+    spec: &Spec,
+    args: &Args<'_>,
+    has_access: fn(u32) -> bool,
+    size: fn(&StoredRef<'_>) -> usize,
+) -> usize {
+    let mut keys = Vec::new();
+    find_keys(spec, args, &mut keys);
+    let names = keys.iter().filter(|(_, flags)| has_access(*flags)).map(|(index, _)| args.get(*index));
+    let names: HashSet<&[u8]> = names.collect();
+    names.into_iter().filter_map(|name| ks.peek(db, HashedKey::new(name))).map(|entry| size(&entry)).sum()
+}
+
+/// Returns the size of the values that a write may copy, as COPY and SUNIONSTORE do.
+pub fn source_bytes(ks: &Keyspace, db: usize, spec: &Spec, args: &Args<'_>) -> usize {
+    let adds_data = spec.flags.has(Flags::WRITE.with(Flags::DENYOOM));
+    if adds_data {
+        sum_named_values(ks, db, spec, args, is_only_read, |entry| entry.memory_bytes())
+    } else {
+        0
+    }
+}
+
+/// Returns true if the headroom allows one command to thaw `hot_bytes` of cold values.
+pub fn can_thaw(hot_bytes: usize) -> bool {
+    hot_bytes <= GUARANTEED_BYTES || hot_bytes <= command_share(headroom::available_bytes())
+}
+
+/// Returns the bytes that one pass over a value visits. A document can share its keys, and a series
+/// compresses its samples.
+fn pass_bytes(entry: &Entry) -> usize {
+    let decoded_bytes = match timeseries::view(entry) {
+        Some(series) => series.decoded_bytes(),
+        None => module_value(entry).map_or(0, |value| value.saved_bytes()),
+    };
+    decoded_bytes.max(crate::value::memory_bytes(entry))
+}
+
 impl Ctx<'_> {
     /// Runs the handler of a data command. Short requests for the core types skip the charges. The module
     /// types do not, because one path or query can repeat stored data.
@@ -40,36 +89,60 @@ impl Ctx<'_> {
         self.run_metered(command, handler)
     }
 
+    /// Measuring the values would slow down every command. A command therefore gets the steps for its linear
+    /// work only after it has run out. It has changed nothing at that point, and starts again.
     #[inline(never)]
     fn run_metered(&mut self, command: &Command, handler: DataFn) -> CmdResult {
         self.budget.measure_command(0);
         if self.ks.uses_cold_values() && !command.has_one_key {
-            let mut fetch = Fetch::default();
-            find_cold_values(command.spec, &self.args, self.ks, self.db, &mut fetch);
-            self.budget.reserve(fetch.hot_bytes())?;
+            self.check_cold_values(command)?;
         }
+        let (mark, dirty) = (self.reply.mark(), self.ks.changes.dirty);
+        let lookups = (self.ks.stats.hits, self.ks.stats.misses);
+        let result = self.run_charged(command, handler);
+        if self.budget.status() != Err(Exceeded::Work) || self.ks.changes.dirty != dirty {
+            return result;
+        }
+        drop(result);
+        (self.ks.stats.hits, self.ks.stats.misses) = lookups;
+        self.reply.discard_since(mark);
+        self.budget.take_exceeded();
+        self.budget.renew_work();
+        let size = |entry: &StoredRef<'_>| pass_bytes(entry);
+        let value_bytes = sum_named_values(self.ks, self.db, command.spec, &self.args, |_| true, size);
+        self.budget.allow_pass(self.args.bytes() + value_bytes);
+        self.run_charged(command, handler)
+    }
+
+    /// Checks that the process can hold the command's cold values at once. They are not an allocation of the
+    /// request, so `request-memory-limit` does not apply.
+    fn check_cold_values(&self, command: &Command) -> Result<(), Exceeded> {
+        let mut fetch = Fetch::default();
+        find_cold_values(command.spec, &self.args, self.ks, self.db, &mut fetch);
+        if can_thaw(fetch.hot_bytes()) { Ok(()) } else { self.budget.exceed(Exceeded::Memory) }
+    }
+
+    /// Runs a handler with a reply that the work limit bounds. The reply to a write is exempt, because a
+    /// write cannot be undone.
+    fn run_charged(&mut self, command: &Command, handler: DataFn) -> CmdResult {
         let mut keys = Vec::new();
         if command.rereads_keys && find_keys(command.spec, &self.args, &mut keys) {
             keys.retain(|(_, flags)| is_only_read(*flags));
             self.charge_repeated_keys(keys.into_iter().map(|(index, _)| index))?;
         }
-        self.limit_output(command, handler)
-    }
-
-    /// Runs a handler or a slice of a task, with a reply that the work limit bounds. A write is exempt,
-    /// because it cannot be undone.
-    ///
-    /// # Errors
-    /// Returns the error of `run`, or fails if the reply is too large.
-    pub fn limit_output<T>(
-        &mut self,
-        command: &Command,
-        run: impl FnOnce(&mut Self) -> Result<T, CmdError>,
-    ) -> Result<T, CmdError> {
-        let is_limited =
-            !command.has_flag(Flags::WRITE) && self.reply.lower_limit(self.budget.max_output_bytes());
-        let result = run(self);
-        if is_limited && self.reply.is_full() { Err(Exceeded::Work.into()) } else { result }
+        if command.has_flag(Flags::WRITE) {
+            return handler(self);
+        }
+        let outer_limit = self.reply.lower_limit(self.budget.max_output_bytes());
+        let result = handler(self);
+        if let Some(limit) = outer_limit {
+            let is_full = self.reply.is_full();
+            self.reply.restore_limit(limit);
+            if is_full {
+                self.budget.exceed(Exceeded::Work)?;
+            }
+        }
+        result
     }
 
     /// Charges the request budget for keys that appear more than once among the argument indexes `keys`.

@@ -9,7 +9,7 @@ pub mod ctx;
 pub mod docs;
 pub mod error;
 pub mod key_specs;
-mod metering;
+pub mod metering;
 pub mod redact;
 pub mod script_flags;
 pub mod spec;

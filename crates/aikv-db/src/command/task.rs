@@ -86,6 +86,16 @@ impl TaskRun {
         TaskRun { task, deadline, busy_ns: 0, memory: TemporaryMemory::default() }
     }
 
+    /// Runs the next step. Each step has the full work limit, so the outcome of a task depends neither on the
+    /// length of its slices nor on whether it runs in a transaction.
+    ///
+    /// # Errors
+    /// Returns the error of the task, or the limit that the step has exceeded.
+    pub fn step(&mut self, ctx: &mut Ctx<'_>) -> Result<Progress, CmdError> {
+        ctx.budget.renew_work();
+        self.task.step(ctx)
+    }
+
     /// Returns the memory that the earlier slices have left allocated.
     pub fn held_bytes(&self) -> usize {
         self.memory.bytes()

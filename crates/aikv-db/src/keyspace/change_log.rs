@@ -10,7 +10,7 @@ use aikv_config::NotifyFlags;
 /// If the name of a hash key has at most this many bytes, each expired field is propagated as its own HDEL,
 /// as in Redis. With a longer name, the expired fields share one HDEL, because repeating the name for each
 /// field could exhaust memory.
-const REPEATED_KEY_BYTES_MAX: usize = 64;
+pub const REPEATED_KEY_BYTES_MAX: usize = 64;
 
 bitflags::bitflags! {
     /// Keyspace event classes, one per flag character of `notify-keyspace-events`.

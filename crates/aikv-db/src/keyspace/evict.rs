@@ -5,7 +5,7 @@ use super::change_log::{ChangeKind, event};
 use super::keys::{MAX_RANDOM_TRIES, is_hash_in_slots};
 use super::lru_lfu::AccessClock;
 use super::{Db, HashedKey, Keyspace, free_entry, removal_command};
-use crate::value::cold::ColdValue;
+use crate::value::cold::{ColdValue, is_on_disk};
 use crate::value::{self, Entry};
 use aikv_collections::hash::hash_key;
 use aikv_sys::alloc::used_memory;
@@ -28,6 +28,8 @@ const RARE_VOLATILE_RATIO: usize = 16;
 const MAX_RANKED_BYTES: usize = 64 << 10;
 /// A value with more allocations than this is not measured, and counts as `MAX_RANKED_BYTES`.
 const MAX_MEASURED_EFFORT: usize = 512;
+/// The keys that one call visits while it looks for a value in memory.
+const KEYS_PER_SEARCH_STEP: usize = 256;
 
 /// The keys that a `maxmemory-policy` may evict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,25 +81,43 @@ impl FreedBytes {
 pub(crate) struct EvictionPool {
     victims: Vec<Victim>,
     next_db: usize,
+    search: MemorySearch,
+}
+
+/// A scan for candidates whose values are in memory. They can be too rare for sampling to find them.
+#[derive(Default)]
+struct MemorySearch {
+    db: usize,
+    cursor: u64,
+    /// The keys and the candidates since the last result.
+    visited_keys: usize,
+    candidates: usize,
+    /// True after a whole pass without a candidate. The scan continues, but no command waits for it.
+    is_exhausted: bool,
+}
+
+/// The outcome of one step of a [`MemorySearch`].
+enum SearchStep {
+    Found(Victim),
+    Pending,
+    Exhausted,
 }
 
 impl Keyspace {
-    /// Evicts one key and returns the bytes freed immediately, or `None` if no key is eligible.
+    /// Evicts one key and returns the bytes freed immediately, or `None` if no key is eligible. If most
+    /// values are on disk, finding a key can take several calls, each of which returns 0.
     ///
     /// An eviction also allocates memory, for propagation and for the invalidation messages of client
     /// tracking. That memory is not subtracted from the result, because each eviction would then cause more
     /// evictions.
     pub fn evict_one(&mut self, scope: EvictionScope, order: EvictionOrder, samples: usize) -> Option<usize> {
-        if scope == EvictionScope::Volatile {
-            for database in self.dbs.iter_mut() {
-                database.refill_if_volatile_rare(self.now_ms);
-            }
-        }
-        let found = match order {
-            EvictionOrder::Random => self.random_victim(scope),
-            _ => self.best_victim(scope, order, samples),
+        let step = self.spares_disk_keys().then(|| self.search_memory(scope, order, samples));
+        let (db, hash) = match step {
+            Some(SearchStep::Found(victim)) => (victim.db, victim.hash),
+            Some(SearchStep::Pending) => return Some(0),
+            Some(SearchStep::Exhausted) if !self.may_resort_to_disk_keys() => return None,
+            Some(SearchStep::Exhausted) | None => self.any_victim(scope, order, samples)?,
         };
-        let (db, hash) = found?;
         let mut freed = FreedBytes::default();
         let database = &mut self.dbs[db];
         let entry =
@@ -106,13 +126,98 @@ impl Keyspace {
         self.changes.record_removal(db, entry.key(), removal_command(self.lazy_free.eviction));
         self.changes.record(db, entry.key(), event::EVICTED, ChangeKind::Modified);
         let lazy = self.lazy_free.eviction && self.free_thread.pending_bytes() <= MAX_LAZY_FREE_BACKLOG;
+        let disk_bytes = ColdValue::of(&entry).map_or(0, |value| value.disk_bytes());
         freed.measure(|| free_entry(&self.free_thread, entry, lazy));
+        if self.uses_cold_values {
+            self.on_evicted(db, disk_bytes, freed.bytes);
+        }
         Some(freed.bytes)
+    }
+
+    /// Called when memory starts to exceed the limit. The writes since the last time may have added
+    /// candidates.
+    pub fn begin_evictions(&mut self) {
+        self.pool.search.is_exhausted = false;
+    }
+
+    fn any_victim(
+        &mut self,
+        scope: EvictionScope,
+        order: EvictionOrder,
+        samples: usize,
+    ) -> Option<(usize, u64)> {
+        if scope == EvictionScope::Volatile {
+            for database in self.dbs.iter_mut() {
+                database.refill_if_volatile_rare(self.now_ms);
+            }
+        }
+        match order {
+            EvictionOrder::Random => self.random_victim(scope),
+            _ => self.best_victim(scope, order, samples),
+        }
+    }
+
+    /// Chooses among the next `samples` candidates whose values are in memory.
+    fn search_memory(&mut self, scope: EvictionScope, order: EvictionOrder, samples: usize) -> SearchStep {
+        let total_keys: usize = self.dbs.iter().map(Db::len).sum();
+        let step_end = self.pool.search.visited_keys + KEYS_PER_SEARCH_STEP;
+        while self.pool.search.candidates < samples && self.pool.search.visited_keys < total_keys {
+            let search = &self.pool.search;
+            match (search.visited_keys < step_end, search.is_exhausted) {
+                (true, _) => self.scan_into_pool(scope, order, samples),
+                (false, true) => return SearchStep::Exhausted,
+                (false, false) => return SearchStep::Pending,
+            }
+        }
+        let victim = self.take_from_pool(scope, order, |entry| !is_on_disk(entry));
+        let search = &mut self.pool.search;
+        (search.visited_keys, search.is_exhausted) = (0, std::mem::take(&mut search.candidates) == 0);
+        match victim {
+            Some(victim) => SearchStep::Found(victim),
+            None if search.is_exhausted => SearchStep::Exhausted,
+            None => SearchStep::Pending,
+        }
+    }
+
+    fn scan_into_pool(&mut self, scope: EvictionScope, order: EvictionOrder, count: usize) {
+        let (EvictionPool { victims, search, .. }, access) = (&mut self.pool, &self.access);
+        let (db, cursor) = (search.db % self.dbs.len(), search.cursor);
+        let mut visit = |entry: &Entry| {
+            search.visited_keys += 1;
+            let hash = Some(entry).filter(|entry| !is_on_disk(entry)).map(|entry| hash_key(entry.key()));
+            if let Some(hash) = hash.filter(|hash| is_evictable(&self.invisible_slots, scope, *hash, entry)) {
+                (search.candidates, search.is_exhausted) = (search.candidates + 1, false);
+                insert_victim(victims, Victim { score: score(access, order, entry), db, hash });
+            }
+        };
+        search.cursor =
+            self.dbs[db].step_with(cursor, |table, at| table.scan(at, count, &mut |entry| visit(&entry)));
+        search.db = db + usize::from(search.cursor == 0);
+    }
+
+    /// Removes and returns the best candidate that is still eligible.
+    fn take_from_pool(
+        &mut self,
+        scope: EvictionScope,
+        order: EvictionOrder,
+        is_wanted: fn(&Entry) -> bool,
+    ) -> Option<Victim> {
+        while let Some(victim) = self.pool.victims.pop() {
+            let Some(database) = self.dbs.get(victim.db) else { continue };
+            let entry = database
+                .get_by_hash(victim.hash, |e| is_evictable(&self.invisible_slots, scope, victim.hash, e));
+            // Skip a candidate that was accessed or had its TTL extended after it was sampled.
+            if entry.is_some_and(|e| is_wanted(&e) && score(&self.access, order, &e) >= victim.score) {
+                return Some(victim);
+            }
+        }
+        None
     }
 
     /// Discards all candidates, for example after the policy changed.
     pub fn clear_eviction_pool(&mut self) {
         self.pool.victims.clear();
+        self.pool.search = MemorySearch::default();
     }
 
     fn best_victim(
@@ -127,14 +232,8 @@ impl Keyspace {
             let first = self.rng.below(dbs.len().max(1) as u64) as usize;
             dbs.rotate_left(first);
             dbs.into_iter().for_each(|db| self.sample_into_pool(db, scope, order, samples));
-            while let Some(victim) = self.pool.victims.pop() {
-                let Some(database) = self.dbs.get(victim.db) else { continue };
-                let entry = database
-                    .get_by_hash(victim.hash, |e| is_evictable(&self.invisible_slots, scope, victim.hash, e));
-                // Skip a candidate that was accessed or had its TTL extended after it was sampled.
-                if entry.is_some_and(|e| score(&self.access, order, &e) >= victim.score) {
-                    return Some((victim.db, victim.hash));
-                }
+            if let Some(victim) = self.take_from_pool(scope, order, |_| true) {
+                return Some((victim.db, victim.hash));
             }
         }
         // Sampling can miss the few eligible keys of a sparse database. Fall back to any eligible key.
@@ -260,7 +359,8 @@ pub(super) fn sample_volatile(
 fn score(access: &AccessClock, order: EvictionOrder, entry: &Entry) -> u64 {
     match order {
         EvictionOrder::Ttl => u64::MAX - entry.expiry().unwrap_or(i64::MAX).max(0) as u64,
-        EvictionOrder::Idleness | EvictionOrder::Random => access.idleness(entry.clock()),
+        EvictionOrder::Idleness => access.idleness(entry.clock()),
+        EvictionOrder::Random => 0,
         EvictionOrder::Hits => access.idleness(entry.clock()) * ranked_bytes(entry) as u64,
     }
 }

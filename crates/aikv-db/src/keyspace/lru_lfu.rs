@@ -54,17 +54,28 @@ impl AccessPolicy {
 /// Computes and interprets the LRU or LFU field of entries for the current time and policy.
 #[derive(Clone, Copy, Debug)]
 pub struct AccessClock {
-    /// Determines the meaning of the entries' field.
+    /// Determines the meaning of the entries' field. Change it with [`AccessClock::set_policy`].
     pub policy: AccessPolicy,
     seconds: u32,
+    /// The Unix time in minutes of the switch from another policy to LFU, or 0.
+    lfu_since_minutes: u32,
 }
 
 impl AccessClock {
     /// Creates a clock set to `now_ms` (Unix time in ms).
     pub fn new(policy: AccessPolicy, now_ms: i64) -> Self {
-        let mut clock = AccessClock { policy, seconds: 0 };
+        let mut clock = AccessClock { policy, seconds: 0, lfu_since_minutes: 0 };
         clock.set_now(now_ms);
         clock
+    }
+
+    /// Switches to `policy`. The fields of the entries stay as they are.
+    pub fn set_policy(&mut self, policy: AccessPolicy) {
+        let is_lfu = |policy| matches!(policy, AccessPolicy::Lfu { .. });
+        if is_lfu(policy) && !is_lfu(self.policy) {
+            self.lfu_since_minutes = self.seconds / 60;
+        }
+        self.policy = policy;
     }
 
     /// Sets the current time (Unix time in ms).
@@ -150,9 +161,13 @@ impl AccessClock {
 
     /// Returns the LFU counter of an entry after decay (OBJECT FREQ).
     pub fn frequency(&self, clock: u32) -> u32 {
-        let counter = clock & 0xff;
+        let mut counter = clock & 0xff;
         let AccessPolicy::Lfu { decay_minutes, .. } = self.policy else { return counter };
-        let elapsed = self.minutes().wrapping_sub(clock >> 8) & 0xffff;
+        let mut elapsed = self.minutes().wrapping_sub(clock >> 8) & 0xffff;
+        if elapsed > (self.seconds / 60).saturating_sub(self.lfu_since_minutes) {
+            // The field predates the switch, so it holds the time of an access. Treat that as the first one.
+            (counter, elapsed) = (LFU_INIT, (self.seconds.wrapping_sub(clock) & HITS_CLOCK_MAX) / 60);
+        }
         let periods = elapsed.checked_div(decay_minutes).unwrap_or(0);
         counter.saturating_sub(periods)
     }
@@ -203,6 +218,22 @@ fn increment(counter: u32, log_factor: u32, rng: &mut Rng) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn after_switch_to_lfu_old_keys_rank_by_their_last_access() {
+        for (from, start_s) in [(AccessPolicy::Lru, 1_767_225_600), (AccessPolicy::Hits, 1_800_000_001)] {
+            let mut access = AccessClock::new(from, start_s * 1000);
+            let idle = access.initial();
+            access.set_now((start_s + 180) * 1000);
+            let busy = access.initial();
+            access.set_policy(AccessPolicy::Lfu { log_factor: 10, decay_minutes: 1 });
+            let used = access.after_read(busy, &mut Rng::from_seed(1));
+            assert_eq!(
+                [idle, busy, access.initial(), used].map(|clock| access.frequency(clock)),
+                [2, 5, 5, 6]
+            );
+        }
+    }
 
     #[test]
     fn hits_count_once_per_second_and_old_times_do_not_wrap() {

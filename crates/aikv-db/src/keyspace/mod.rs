@@ -15,6 +15,7 @@ mod lazy_free;
 mod load;
 pub mod lru_lfu;
 pub mod reads;
+pub mod room;
 mod series;
 mod slot_tables;
 pub mod snapshot;
@@ -150,6 +151,8 @@ pub struct Keyspace {
     /// List elements of at least this many bytes get a plain node (for tests). If the value is 0, only
     /// elements above the node size limit get a plain node.
     pub list_plain_threshold: usize,
+    /// Updated by the server before it frees memory, and periodically.
+    pub other_memory: room::OtherMemory,
     /// Hash slots whose keys are stored but invisible to clients. Such a slot is being imported or already
     /// belongs to another shard. Its keys are neither actively expired nor evicted.
     invisible_slots: Option<Box<[bool]>>,
@@ -184,6 +187,7 @@ impl Keyspace {
             has_fork_child: false,
             lazy_free: LazyFreeOptions::default(),
             list_plain_threshold: 0,
+            other_memory: room::OtherMemory::default(),
             invisible_slots: None,
             linked_writes: None,
             cold: cold::ColdState::new(free_thread.pool_host()),

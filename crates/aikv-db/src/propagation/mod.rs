@@ -194,6 +194,12 @@ impl ReplStream {
         self.pending.bytes()
     }
 
+    /// Returns the unused capacity of the buffer for [`ReplStream::queued_bytes`].
+    #[inline]
+    pub fn spare_queue_bytes(&self) -> usize {
+        self.pending.spare_bytes()
+    }
+
     /// Returns true if the running execution unit has queued no commands.
     #[inline]
     pub fn is_pending_empty(&self) -> bool {

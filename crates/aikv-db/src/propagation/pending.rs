@@ -91,6 +91,11 @@ impl PendingCommands {
         self.buffer.len()
     }
 
+    #[inline]
+    pub(super) fn spare_bytes(&self) -> usize {
+        self.buffer.capacity() - self.buffer.len()
+    }
+
     /// Queues any remaining keyspace deletions. Then, if any commands are queued, calls `emit` and empties
     /// the buffer. `emit` receives the encoded commands and the database of the last command.
     pub(super) fn flush(

@@ -2,6 +2,7 @@
 //! not copied: they are kept in a separate list, each with the buffer offset at which it is to be sent.
 
 use super::encode::{push_arg, push_line};
+use aikv_sys::alloc::output::{self, OutputMemory};
 use aikv_sys::prefetch::{LINE, prefetch};
 use aikv_sys::util::num;
 use bytes::Bytes;
@@ -22,6 +23,12 @@ const FRAME_BYTES_MAX: usize = 32;
 
 /// A buffer of at least this capacity is shrunk when a reply is discarded.
 const SHRINK_MIN_BYTES: usize = 1 << 20;
+
+/// This much of a buffer counts as the fixed cost of a client, as in Redis. The rest is unsent output.
+const FIXED_BYTES: usize = 16 * 1024;
+
+/// Unsent bytes from which [`Reply::seal`] starts a new buffer.
+const SEAL_MIN_BYTES: usize = 1 << 20;
 
 /// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -49,6 +56,9 @@ pub struct ReplyMark {
     len: usize,
     shared: usize,
 }
+
+/// A limit that [`Reply::lower_limit`] has replaced.
+pub(crate) struct ReplyLimit(u32);
 
 /// A contiguous part of a [`Reply`].
 pub enum OutputPart<'a> {
@@ -82,6 +92,7 @@ pub struct Reply {
     /// Shared values as `(offset, value)`. Each is sent immediately before `buf[offset]`.
     shared: VecDeque<(usize, Bytes)>,
     shared_bytes: usize,
+    memory: OutputMemory,
     /// The RESP version in which further values are encoded.
     pub proto: Proto,
     /// The maximum size of `buf` in KiB. When a write is dropped because it would exceed this limit, the
@@ -104,6 +115,7 @@ impl Reply {
             sent: 0,
             shared: VecDeque::new(),
             shared_bytes: 0,
+            memory: OutputMemory::default(),
             proto,
             limit_kib: u32::MAX,
         }
@@ -313,6 +325,64 @@ impl Reply {
         assert!(self.is_empty(), "only an empty buffer is replaced");
         self.clear();
         self.buf = Vec::with_capacity(capacity);
+        self.shared.shrink_to(FIXED_BYTES / size_of::<(usize, Bytes)>());
+        self.count_memory();
+    }
+
+    /// Discards all pending output and frees its memory.
+    pub fn release(&mut self) {
+        self.clear();
+        self.resize_buffer(0);
+    }
+
+    /// Turns a large inline buffer into shared values, without copying it. Further output goes to a new
+    /// buffer. A backlog is thus never copied to grow, and is freed as it is sent. Invalidates all marks.
+    #[inline]
+    pub fn seal(&mut self) {
+        if self.buffered_bytes() >= SEAL_MIN_BYTES {
+            self.seal_buffer();
+        }
+    }
+
+    #[cold]
+    fn seal_buffer(&mut self) {
+        let (capacity, end) = (self.buf.capacity(), (self.buf.len(), Bytes::new()));
+        let sealed = output::share(std::mem::take(&mut self.buf), capacity);
+        let mut start = std::mem::take(&mut self.sent);
+        self.shared_bytes += sealed.len() - start;
+        // The values at offset 0 precede the whole buffer. They include those that were sealed before.
+        let later = self.shared.split_off(self.shared.partition_point(|(position, _)| *position == 0));
+        for (position, value) in later.into_iter().chain([end]) {
+            let parts = [sealed.slice(start..position), value];
+            self.shared.extend(parts.into_iter().filter(|part| !part.is_empty()).map(|part| (0, part)));
+            start = position;
+        }
+        self.count_memory();
+    }
+
+    /// Must follow each change of a capacity.
+    fn count_memory(&mut self) {
+        let capacities = [self.buf.capacity(), self.shared.capacity() * size_of::<(usize, Bytes)>()];
+        self.memory.set(capacities.into_iter().filter(|bytes| *bytes > FIXED_BYTES).sum());
+    }
+
+    fn push_shared(&mut self, bytes: Bytes) {
+        let must_grow = self.shared.len() == self.shared.capacity();
+        self.shared_bytes += bytes.len();
+        self.shared.push_back((self.buf.len(), bytes));
+        if must_grow {
+            self.count_memory();
+        }
+    }
+
+    /// Removes the pending output, and returns it for [`Reply::encoded`] of other replies.
+    pub fn take_shared(&mut self) -> Bytes {
+        let bytes = self.take();
+        match bytes.capacity() {
+            // The receivers copy such a message at once.
+            ..PUSH_SHARED_BYTES_MIN => bytes.into(),
+            capacity => output::share(bytes, capacity),
+        }
     }
 
     // ---- limits ----
@@ -329,22 +399,27 @@ impl Reply {
         self.buf.capacity() - self.buf.len()
     }
 
-    /// Limits the unsent bytes in the inline buffer. A write is dropped if it would grow the buffer beyond
+    /// Allows about `bytes` more in the inline buffer. A write is dropped if it would grow the buffer beyond
     /// the limit. The caller must check [`Reply::is_full`] afterward, and discard the reply if that returns
     /// true.
     #[inline]
     pub fn set_limit(&mut self, bytes: usize) {
-        let end = self.sent.saturating_add(bytes).max(self.buf.len() + ALWAYS_ALLOWED_BYTES);
+        let end = self.buf.len().saturating_add(bytes.max(ALWAYS_ALLOWED_BYTES));
         self.limit_kib = u32::try_from(end / 1024 + 2).unwrap_or(u32::MAX);
     }
 
-    /// Allows at most about `bytes` more in the inline buffer. Returns false, and changes nothing, if the
-    /// current limit is lower.
-    pub(crate) fn lower_limit(&mut self, bytes: usize) -> bool {
+    /// Allows at most about `bytes` more in the inline buffer, and returns the previous limit. Returns
+    /// `None`, and changes nothing, if the current limit is lower.
+    pub(crate) fn lower_limit(&mut self, bytes: usize) -> Option<ReplyLimit> {
         let old_kib = self.limit_kib;
-        self.set_limit(self.buffered_bytes().saturating_add(bytes));
+        self.set_limit(bytes);
         self.limit_kib = self.limit_kib.min(old_kib);
-        self.limit_kib < old_kib
+        (self.limit_kib < old_kib).then_some(ReplyLimit(old_kib))
+    }
+
+    /// Undoes [`Reply::lower_limit`], even if the reply is full.
+    pub(crate) fn restore_limit(&mut self, limit: ReplyLimit) {
+        self.limit_kib = limit.0;
     }
 
     /// Lets the output grow to any size.
@@ -374,6 +449,7 @@ impl Reply {
         self.rewind(mark);
         if self.buf.capacity() >= SHRINK_MIN_BYTES && self.buf.len() < self.buf.capacity() / 2 {
             self.buf.shrink_to_fit();
+            self.count_memory();
         }
     }
 
@@ -393,6 +469,7 @@ impl Reply {
         }
         let capacity = (2 * self.buf.capacity()).clamp(needed, limit);
         self.buf.reserve_exact(capacity - self.buf.len());
+        self.count_memory();
         true
     }
 
@@ -421,8 +498,7 @@ impl Reply {
             }
             return self.raw(bytes);
         }
-        self.shared_bytes += bytes.len();
-        self.shared.push_back((self.buf.len(), bytes.clone()));
+        self.push_shared(bytes.clone());
     }
 
     /// Appends `+OK`.
@@ -488,8 +564,7 @@ impl Reply {
             return self.bulk(&bytes);
         }
         self.header(b'$', bytes.len() as i64);
-        self.shared_bytes += bytes.len();
-        self.shared.push_back((self.buf.len(), bytes));
+        self.push_shared(bytes);
         self.raw(b"\r\n");
     }
 

@@ -112,7 +112,7 @@ pub struct Catalog {
     last_id: IndexId,
     flush_policy: FlushPolicy,
     step_work: usize,
-    /// The budget of the current step. All steps share it, so that it knows their real cost.
+    /// The budget of the current step.
     step: Rc<Budget>,
     /// The indexing work that the current execution unit may still do.
     unit_work: Budget,
@@ -205,12 +205,6 @@ impl Catalog {
     pub fn work(&self) -> Rc<Budget> {
         self.step.reset_steps(self.step_work);
         Rc::clone(&self.step)
-    }
-
-    /// Returns the total cost of all steps so far. A step can cost more than [`Catalog::work`] grants,
-    /// because it pauses only between two documents or values.
-    pub fn spent_steps(&self) -> usize {
-        self.step.spent_steps()
     }
 
     /// Reads `search-indexing` and `maxmemory`, toward which `uncounted_bytes` of used memory do not count.
@@ -545,23 +539,16 @@ impl Catalog {
     }
 
     /// Returns true if an index has a document for `key`, even an expired one. If the index may not have
-    /// read the key yet, the key is indexed first, and the cost is spent on `budget`.
+    /// read the key yet, the key is indexed first.
     ///
     /// # Errors
     /// Fails if the key cannot be indexed, because indexing is paused.
-    pub fn has_indexed(
-        &mut self,
-        ks: &Keyspace,
-        id: IndexId,
-        key: &[u8],
-        budget: &Budget,
-    ) -> Result<bool, SearchError> {
-        let (work, spent_before) = (self.work(), self.spent_steps());
+    pub fn has_indexed(&mut self, ks: &Keyspace, id: IndexId, key: &[u8]) -> Result<bool, SearchError> {
+        let work = self.work();
         let entry = self.entries.get_mut(&id).ok_or(SearchError::UnknownIndex)?;
         if entry.backlog.may_contain(key) && self.prefixes.matches(key).any(|other| other == id) {
             self.throttle.pause().map_or(Ok(()), Err)?;
             entry.try_refresh(ks, key, &mut self.throttle, &work);
-            budget.spend(work.spent_steps() - spent_before);
         }
         Ok(entry.index().doc_id(key).is_some())
     }

@@ -72,6 +72,8 @@ pub struct Counters {
     pub unexpected_error_replies: u64,
     /// EVAL scripts evicted from the script cache.
     pub evicted_scripts: u64,
+    /// Transactions and scripts that ran out of memory after they had written.
+    pub interrupted_transactions: u64,
     /// Event-loop iterations.
     pub loop_iterations: u64,
     /// Time spent in iterations, excluding the wait for events.

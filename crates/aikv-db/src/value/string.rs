@@ -39,7 +39,7 @@ pub fn reply(entry: &Entry, reply: &mut Reply) {
     match entry.payload() {
         Payload::Inline(bytes) => reply.bulk(bytes),
         Payload::Int(n) => reply.bulk_int(n),
-        Payload::Blob(blob) if blob.len() >= SHARED_BYTES_MIN => reply.bulk_shared(blob.clone().into_bytes()),
+        Payload::Blob(blob) if blob.len() >= SHARED_BYTES_MIN => reply_shared(blob, 0..blob.len(), reply),
         Payload::Blob(blob) => reply.bulk(blob.as_slice()),
         Payload::Object(_) => unreachable!("a string is never stored as an object"),
     }
@@ -128,10 +128,15 @@ pub fn set_int(entry: &mut Entry, n: i64) {
 /// Writes a byte range as a bulk reply. A long range is shared with the reply instead of copied.
 pub fn reply_range(entry: &Entry, range: std::ops::Range<usize>, reply: &mut Reply) {
     match entry.payload() {
-        Payload::Blob(blob) if range.len() >= SHARED_BYTES_MIN => {
-            reply.bulk_shared(blob.clone().into_bytes().slice(range));
-        }
+        Payload::Blob(blob) if range.len() >= SHARED_BYTES_MIN => reply_shared(blob, range, reply),
         _ => reply.bulk(&bytes(entry, &mut Digits::default())[range]),
+    }
+}
+
+fn reply_shared(blob: &Blob, range: std::ops::Range<usize>, reply: &mut Reply) {
+    match blob.to_output() {
+        Some(shared) => reply.bulk_shared(shared.slice(range)),
+        None => reply.bulk(&blob.as_slice()[range]),
     }
 }
 

@@ -15,7 +15,7 @@ pub(super) type Step = Result<Progress, ExecError>;
 impl From<Exceeded> for ExecError {
     fn from(limit: Exceeded) -> ExecError {
         match limit {
-            Exceeded::Memory => ExecError::OutOfMemory,
+            Exceeded::Memory | Exceeded::Maxmemory => ExecError::OutOfMemory,
             Exceeded::Work => ExecError::TooMuchWork,
         }
     }

@@ -91,7 +91,7 @@ impl From<Exceeded> for IndexingError {
     fn from(limit: Exceeded) -> IndexingError {
         match limit {
             Exceeded::Work => IndexingError::TooMuchWork,
-            Exceeded::Memory => IndexingError::TooMuchMemory,
+            Exceeded::Memory | Exceeded::Maxmemory => IndexingError::TooMuchMemory,
         }
     }
 }

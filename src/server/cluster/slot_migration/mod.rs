@@ -10,6 +10,7 @@ use crate::server::Server;
 use aikv_cluster::ids::{MigrationId, NodeId, ProposalId};
 use aikv_cluster::topology::TopologyError;
 use aikv_cluster::topology::slot_migration::{ImportStatus, MigrationChunk};
+use aikv_db::keyspace::room::Eviction;
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::{alloc, log};
 
@@ -108,12 +109,11 @@ impl Server {
 
     /// Returns true if `more_bytes` of an import fit within `maxmemory`, and logs the reason if not.
     /// An import never evicts keys, and leaves some memory for the writes to this node's own slots.
-    fn check_import_memory(&self, id: MigrationId, more_bytes: usize) -> bool {
+    fn check_import_memory(&mut self, id: MigrationId, more_bytes: usize) -> bool {
         let maxmemory = self.config.maxmemory as usize;
-        let needed = (alloc::used_memory() + more_bytes).saturating_sub(self.uncounted_bytes());
-        let fits = maxmemory == 0
-            || needed <= maxmemory / 100 * IMPORT_MEMORY_PERCENT
-            || self.keyspace.can_make_room();
+        self.refresh_uncounted_bytes();
+        let spare_bytes = maxmemory / 100 * (100 - IMPORT_MEMORY_PERCENT);
+        let fits = self.keyspace.has_room(more_bytes + spare_bytes, Eviction::Forbidden);
         if !fits {
             log::error!(
                 "Rejecting slot migration {id:040x}: the keys would fill more than {IMPORT_MEMORY_PERCENT}% \

@@ -227,6 +227,7 @@ fn clients(s: &Server, f: &mut Fields) {
     f.add("total_watched_keys", blocked.watched_keys);
     f.add("total_blocking_keys", blocked.keys);
     f.add("total_blocking_keys_on_nokey", blocked.any_write_keys);
+    f.add("paused_slow_readers", s.clients.paused_count());
 }
 
 fn memory(s: &Server, f: &mut Fields) {
@@ -455,6 +456,7 @@ fn stats(s: &Server, f: &mut Fields) {
     f.add("evicted_keys", k.evicted);
     f.add("evicted_clients", s.clients.limit_stats.evicted);
     f.add("evicted_scripts", c.evicted_scripts);
+    f.add("interrupted_transactions", c.interrupted_transactions);
     let now_ns = s.time.now.mono_ns;
     f.add("total_eviction_exceeded_time", s.memory.eviction.total_exceeded_us(now_ns) / 1000);
     f.add("current_eviction_exceeded_time", s.memory.eviction.current_exceeded_us(now_ns) / 1000);

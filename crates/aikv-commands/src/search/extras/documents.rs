@@ -83,9 +83,7 @@ fn load_fields(ctx: &Ctx<'_>, id: IndexId, key: &[u8]) -> Option<Vec<ReturnedFie
 }
 
 fn reply_document(ctx: &mut Ctx<'_>, id: IndexId, key: &[u8]) -> Result<(), CmdError> {
-    ctx.budget.check_spent()?;
-    let is_indexed =
-        ctx.budget.without_counting_memory(|| ctx.search.has_indexed(ctx.ks, id, key, ctx.budget))?;
+    let is_indexed = ctx.budget.without_counting_memory(|| ctx.search.has_indexed(ctx.ks, id, key))?;
     let Some(fields) = is_indexed.then(|| load_fields(ctx, id, key)).flatten() else {
         ctx.reply.null();
         return Ok(());

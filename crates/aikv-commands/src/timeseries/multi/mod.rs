@@ -103,6 +103,7 @@ impl Scan {
                 let latest =
                     request.includes_latest.then(|| rules::latest_sample(ctx, key, series)).flatten();
                 let start = out.len();
+                ctx.budget.allow_pass(series.decoded_bytes());
                 let samples_read = ranges.query.run(series, latest, out, ctx.budget)?;
                 Ok(filter_work + samples_read + (out.len() - start) / BYTES_PER_STEP)
             }

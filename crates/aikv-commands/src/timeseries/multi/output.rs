@@ -5,7 +5,7 @@ use super::request::{Grouping, Output, Ranges, Request, ShownLabels};
 use crate::timeseries::reply::{self, list_entry, nested_map};
 use aikv_db::command::{CmdError, Ctx};
 use aikv_db::resp::{Proto, Reply};
-use aikv_timeseries::{Label, RangeQuery, STEPS_PER_SAMPLE, reduce, rows};
+use aikv_timeseries::{Label, RangeQuery, reduce, rows};
 use std::collections::{BTreeMap, BTreeSet};
 
 const NOT_READABLE: CmdError = CmdError::new(
@@ -30,7 +30,10 @@ pub(super) fn write(
             return Err(NOT_READABLE);
         }
     }
-    records.iter().try_for_each(|record| ctx.budget.charge(reply_steps(request, record)))?;
+    for record in &records {
+        ctx.budget.allow_pass(record.key.len() + record.labels.as_bytes().len());
+        ctx.budget.charge(label_steps(request, record))?;
+    }
     let (reply, labels) = (&mut *ctx.reply, records.iter().flat_map(|record| record.labels.iter()));
     match &request.output {
         Output::Keys => write_set(reply, records.iter().map(|record| record.key)),
@@ -47,13 +50,12 @@ pub(super) fn write(
     Ok(())
 }
 
-/// Returns the work of writing the selected labels and the samples of one series.
-fn reply_steps(request: &Request, record: &Record<'_>) -> usize {
-    let label_steps = match &request.labels {
+/// Returns the work of writing the selected labels of one series.
+fn label_steps(request: &Request, record: &Record<'_>) -> usize {
+    match &request.labels {
         ShownLabels::Selected(names) => names.len() * (2 + record.labels.iter().count() / 2),
         _ => 0,
-    };
-    label_steps + rows(record.rows, 1).len() * STEPS_PER_SAMPLE
+    }
 }
 
 fn write_set<'a>(reply: &mut Reply, members: impl ExactSizeIterator<Item = &'a [u8]>) {

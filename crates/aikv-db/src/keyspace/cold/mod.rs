@@ -4,10 +4,12 @@
 //! - `scan`: finds idle values, and decides whether freezing can still free memory.
 //! - `batch`: the work of the `aikv-cold` threads, and the installation of its results.
 //! - `dictionaries`: training and retirement.
+//! - `eviction`: when a key on disk may be evicted.
 //! - `thaw`: thawing, and reading ahead of commands.
 
 mod batch;
 mod dictionaries;
+mod eviction;
 mod scan;
 mod thaw;
 
@@ -24,6 +26,7 @@ use aikv_sys::clock::MonoMs;
 use aikv_sys::{alloc, fork};
 use batch::{Batch, Finished};
 use dictionaries::Dictionaries;
+use eviction::DiskKeys;
 use scan::Scan;
 use std::os::fd::RawFd;
 use std::sync::Arc;
@@ -110,8 +113,7 @@ pub(super) struct ColdState {
     batch: Batch,
     /// The size of the batches that have been submitted but not installed.
     in_flight_bytes: usize,
-    /// The server's memory that does not count toward `maxmemory`.
-    uncounted_bytes: usize,
+    disk_keys: DiskKeys,
     /// The counted memory after the last [`Keyspace::make_room`].
     tolerated_bytes: usize,
     /// The time of the last [`Keyspace::cold_cron`].
@@ -136,7 +138,7 @@ impl ColdState {
             host,
             batch: Batch::default(),
             in_flight_bytes: 0,
-            uncounted_bytes: 0,
+            disk_keys: DiskKeys::default(),
             tolerated_bytes: usize::MAX,
             now: MonoMs::default(),
             tier_retried_at: MonoMs::default(),
@@ -172,8 +174,18 @@ impl ColdState {
     }
 
     /// Returns the memory that is needed only until the work in progress is done.
-    fn buffer_bytes(&self) -> usize {
+    pub(super) fn buffer_bytes(&self) -> usize {
         self.in_flight_bytes + self.dictionaries.sample_bytes() + self.thaws.buffer_bytes()
+    }
+
+    /// Returns `maxmemory`, if it is set.
+    pub(super) fn max_bytes(&self) -> Option<usize> {
+        self.settings.max_bytes
+    }
+
+    /// Returns false under `noeviction`.
+    pub(super) fn can_evict(&self) -> bool {
+        self.settings.can_evict
     }
 }
 
@@ -231,20 +243,9 @@ impl Keyspace {
         self.cold.tier.descriptors()
     }
 
-    /// Sets the memory outside the keyspace that does not count toward `maxmemory`.
-    #[inline]
-    pub fn set_uncounted_bytes(&mut self, bytes: usize) {
-        self.cold.uncounted_bytes = bytes;
-    }
-
     /// Returns the memory by which cold values may exceed `maxmemory`, so that reading them evicts nothing.
     pub fn cold_allowance_bytes(&self) -> usize {
         self.cold.buffer_bytes() + self.cold.thawed_allowance_bytes()
-    }
-
-    fn counted_bytes(&self) -> usize {
-        let temporary = self.free_thread.pending_bytes() + self.snapshot_bytes() + self.cold.buffer_bytes();
-        alloc::used_memory().saturating_sub(self.cold.uncounted_bytes + temporary)
     }
 
     fn pressure(&self) -> Pressure {
@@ -268,7 +269,13 @@ impl Keyspace {
     /// only for the growth since the last call, because freeing a large excess can take minutes.
     pub fn make_room(&mut self) {
         self.undo_transient_thaws();
-        while self.counted_bytes() > self.cold.tolerated_bytes && self.is_making_room() {
+        self.freeze_growth();
+    }
+
+    /// Like [`Keyspace::make_room`], between the commands of a transaction or script. The values that the
+    /// commands have just read stay hot.
+    pub fn freeze_growth(&mut self) {
+        while self.counted_bytes() > self.cold.tolerated_bytes && self.is_making_room() && !fork::in_child() {
             self.freeze_and_wait();
         }
         self.cold.tolerated_bytes = self.counted_bytes();
@@ -332,6 +339,7 @@ impl Keyspace {
 
     /// Advances the timers and maintains the tier. Call this about ten times per second.
     pub fn cold_cron(&mut self, now: MonoMs) {
+        self.sample_disk_keys();
         self.cold.now = now;
         if !self.cold.tier.is_suspended() || now.ms_since(self.cold.tier_retried_at) >= TIER_RETRY_MS {
             self.cold.tier_retried_at = now;
@@ -349,6 +357,9 @@ impl Keyspace {
                 self.cold.scan.record_progress();
             }
             self.drop_later(Box::new(unused), 0);
+        }
+        if !self.cold.tier.is_full() {
+            self.cold.disk_keys.on_tier_has_room();
         }
         self.cold.is_compacting = self.cold.tier.plan_compaction(self.cold.in_flight_bytes);
     }

@@ -25,10 +25,10 @@ const MAX_BATCHES_IN_FLIGHT: usize = (4 << 20) / MAX_BATCH_BYTES;
 const MIN_PAUSE_MS: u64 = 100;
 /// A value needs up to three passes to be marked, compressed and moved to disk.
 const MAX_FUTILE_PASSES: u32 = 3;
-/// A cache evicts instead of waiting once the hand has passed this many keys, in about 30 ms, without taking
-/// a value.
+/// A cache without room in a tier evicts instead of waiting once the hand has passed this many keys, in about
+/// 30 ms, without taking a value.
 const MAX_FRUITLESS_KEYS: usize = 1 << 20;
-/// A full cache keeps up to this fraction of `maxmemory` hot. It would otherwise freeze its busiest keys.
+/// Such a cache keeps up to this fraction of `maxmemory` hot. It would otherwise freeze its busiest keys.
 const HOT_CACHE_DIVISOR: usize = 8;
 /// While commands wait, a value that has been idle for this long is taken without a mark.
 const CRITICAL_IDLE_SECONDS: u32 = 2;
@@ -72,11 +72,24 @@ struct Pass {
 }
 
 /// The conditions under which the hand began to rest. A change can end the rest.
+#[derive(Default)]
 struct Rest {
     had_room: bool,
     was_compacting: bool,
     /// True if many values stayed hot only because they are in use.
     has_spared_values: bool,
+    /// The memory that eviction has freed while the tier had room.
+    evicted_bytes: usize,
+    /// True if eviction has come across a value that could move to the tier.
+    has_seen_movable: bool,
+}
+
+/// Returns true for a value in memory that is worth moving to disk.
+pub(super) fn is_movable(entry: &Entry) -> bool {
+    match ColdValue::of(entry) {
+        Some(value) => !value.is_on_disk() && value.memory_bytes() >= MIN_COLD_BYTES / 2,
+        None => eligible_bytes(entry) >= Some(MIN_COLD_BYTES),
+    }
 }
 
 impl Scan {
@@ -88,6 +101,17 @@ impl Scan {
     pub(super) fn record_freed(&mut self, bytes: usize) {
         if let Some(pass) = &mut self.pass {
             pass.freed_bytes += bytes;
+        }
+    }
+
+    pub(super) fn is_resting(&self) -> bool {
+        self.rest.is_some()
+    }
+
+    pub(super) fn record_eviction(&mut self, bytes: usize, has_seen_movable: bool) {
+        if let Some(rest) = &mut self.rest {
+            rest.evicted_bytes += bytes;
+            rest.has_seen_movable |= has_seen_movable;
         }
     }
 
@@ -134,14 +158,20 @@ impl Keyspace {
         let excess = self.counted_bytes().saturating_sub(settings.max_bytes.unwrap_or(UNLIMITED_LOAD_BYTES));
         self.hot_usage() > scan.lowest_usage + settings.slack_bytes().max(excess / 16)
             || (has_room && !rest.had_room)
+            || (has_room && rest.has_seen_movable && rest.evicted_bytes > settings.slack_bytes())
             || (awaits_compaction && !rest.was_compacting)
             || (rest.has_spared_values && self.pressure() == Pressure::Critical)
     }
 
     /// Returns true if freezing is expected to free memory soon, so that `maxmemory-policy` must not apply.
     pub fn can_make_room(&self) -> bool {
-        let is_slow = self.cold.settings.can_evict && self.cold.scan.fruitless_keys > MAX_FRUITLESS_KEYS;
-        self.cold.settings.is_enabled && !is_slow && self.can_free_memory()
+        let is_slow = || self.cold.scan.fruitless_keys > MAX_FRUITLESS_KEYS && self.may_evict_early();
+        self.cold.settings.is_enabled && !is_slow() && self.can_free_memory()
+    }
+
+    /// Returns true if evicting is preferred to freezing the last few values.
+    fn may_evict_early(&self) -> bool {
+        self.cold.settings.can_evict && !self.must_move_before_evicting()
     }
 
     /// Freezing leaves holes that only defragmentation closes, and that pauses during a snapshot.
@@ -229,18 +259,18 @@ impl Keyspace {
             self.cold.scan.futile_passes += 1;
         }
         self.maintain_tier();
-        let was_compacting = self.cold.awaits_compaction();
+        let (was_compacting, may_evict) = (self.cold.awaits_compaction(), self.may_evict_early());
         let ColdState { settings, scan, thaws, tier, now, .. } = &mut *self.cold;
         let thawed_bytes = thaws.settle(pass.hot_bytes);
-        let hot_cache_bytes =
-            settings.max_bytes.filter(|_| settings.can_evict).unwrap_or(0) / HOT_CACHE_DIVISOR;
+        let hot_cache_bytes = settings.max_bytes.filter(|_| may_evict).unwrap_or(0) / HOT_CACHE_DIVISOR;
         let kept_bytes = if thawed_bytes < 2 * slack { hot_cache_bytes.max(2 * slack) } else { 2 * slack };
         let has_more = pass.movable_bytes.saturating_sub(pass.freed_bytes) >= kept_bytes || was_compacting;
         let should_rest = !has_more || scan.futile_passes >= MAX_FUTILE_PASSES;
         // A tier that has only just gained room has not been offered any values yet.
         let had_room = tier.has_room(0) && !pass.has_lacked_room;
         let has_spared_values = has_more && pressure != Pressure::Critical;
-        scan.rest = should_rest.then_some(Rest { had_room, was_compacting, has_spared_values });
+        scan.rest =
+            should_rest.then_some(Rest { had_room, was_compacting, has_spared_values, ..Rest::default() });
         (scan.hot_bytes, scan.ended_at) = (pass.hot_bytes, *now);
         if pass.is_aging {
             scan.aged_at = *now;
@@ -334,7 +364,7 @@ impl Visitor<'_> {
     /// Moves the idler half of the compressed values to disk, once they take more memory than is left to
     /// gain from hot values.
     fn should_write(&mut self, entry: &Entry, value: &ColdValue<'_>) -> bool {
-        if !self.has_room || value.memory_bytes() < MIN_COLD_BYTES / 2 {
+        if !self.has_room || !is_movable(entry) {
             return false;
         }
         self.pass.movable_bytes += value.memory_bytes();

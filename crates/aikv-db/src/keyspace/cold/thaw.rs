@@ -2,7 +2,7 @@
 //! reads the values of a command before the command runs, so that other clients need not wait. Fetching is
 //! only an optimization.
 
-use super::{ColdState, Pressure};
+use super::{ColdState, Pressure, UNLIMITED_LOAD_BYTES};
 use crate::client_id::ClientId;
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::value::Entry;
@@ -21,6 +21,8 @@ const MAX_FETCHING_BYTES: usize = 8 << 20;
 /// Thawed values may exceed `maxmemory` by this many times the slack of the scan, which is about 5%. The
 /// scan tolerates two times the slack at the end of a pass, and starts the next pass after one more.
 const ALLOWED_SLACKS: usize = 3;
+/// At most this fraction of `maxmemory` is read in advance for a transaction, a script or a replicated batch.
+const SEQUENCE_DIVISOR: usize = 8;
 
 /// The cold values that some commands are about to need.
 #[derive(Default)]
@@ -30,18 +32,25 @@ pub struct Fetch {
     /// The addresses of the entries that have been added.
     seen: HashSet<usize, foldhash::fast::FixedState>,
     hot_bytes: usize,
-    is_reading_ahead: bool,
+    /// Further keys are ignored once `hot_bytes` has reached this limit.
+    max_bytes: Option<usize>,
 }
 
 impl Fetch {
-    /// Declares that further keys are only likely to be needed. They are ignored beyond a size limit.
-    pub fn start_reading_ahead(&mut self) {
-        self.is_reading_ahead = true;
+    /// Creates a fetch for commands that run one after another, and so need not have all values at once.
+    pub fn for_sequence(keyspace: &Keyspace) -> Fetch {
+        let max_bytes = keyspace.cold.max_bytes().map_or(UNLIMITED_LOAD_BYTES, |max| max / SEQUENCE_DIVISOR);
+        Fetch { max_bytes: Some(max_bytes), ..Fetch::default() }
+    }
+
+    /// Declares that further keys are only likely to be needed. They are ignored beyond a small size.
+    pub fn start_reading_ahead(&mut self, keyspace: &Keyspace) {
+        self.max_bytes = Some(keyspace.cold.batch_bytes());
     }
 
     /// Adds the value of a key if it is cold.
     pub fn add(&mut self, keyspace: &Keyspace, db: usize, key: HashedKey<'_>) {
-        if !(self.is_reading_ahead && self.hot_bytes >= keyspace.cold.batch_bytes())
+        if self.max_bytes.is_none_or(|max| self.hot_bytes < max)
             && let Some(entry) = keyspace.dbs.for_key(db, key).get(key)
             && let Some(value) = ColdValue::of(&entry)
             && self.seen.insert(entry.key().as_ptr().addr())
@@ -80,8 +89,9 @@ impl FetchGroup {
     }
 }
 
-/// A value that was thawed although it could not be frozen again, for example because the tier is full. It
-/// returns to its old cold form unless the command changes it. Reads would otherwise fill the memory.
+/// A value that was thawed although it could not be frozen again in time, because the tier is full or a long
+/// request is running. It returns to its old cold form, without a write, unless the command changes it. Reads
+/// would otherwise fill the memory.
 struct TransientThaw {
     cold: ColdCopy,
     plain: Plain,
@@ -94,6 +104,8 @@ pub(super) struct ThawState {
     fetching_bytes: usize,
     transient: Vec<TransientThaw>,
     transient_bytes: usize,
+    /// True from [`Keyspace::release_thawed_values`] until the event loop continues.
+    is_in_long_request: bool,
     /// The memory that thawing has taken and freezing has not freed again.
     thawed_bytes: usize,
     /// The memory that thawing has taken since the last pass ended.
@@ -110,6 +122,7 @@ impl ThawState {
             fetching_bytes: 0,
             transient,
             transient_bytes: 0,
+            is_in_long_request: false,
             thawed_bytes: 0,
             recent_bytes: 0,
         }
@@ -120,7 +133,10 @@ impl ThawState {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        !self.group.clients.is_empty() || !self.transient.is_empty() || self.readers.has_inline_result()
+        !self.group.clients.is_empty()
+            || !self.transient.is_empty()
+            || self.is_in_long_request
+            || self.readers.has_inline_result()
     }
 
     pub(super) fn record_freed(&mut self, bytes: usize) {
@@ -158,7 +174,7 @@ impl ColdState {
         ALLOWED_SLACKS * self.settings.slack_bytes()
     }
 
-    pub(super) fn thawed_allowance_bytes(&self) -> usize {
+    pub(in crate::keyspace) fn thawed_allowance_bytes(&self) -> usize {
         self.thaws.thawed_bytes.min(self.max_thawed_bytes())
     }
 
@@ -166,7 +182,9 @@ impl ColdState {
         let value = ColdValue::of(entry).expect("the entry is cold");
         let added_bytes = value.hot_bytes().saturating_sub(value.memory_bytes());
         let can_return = if value.is_on_disk() { self.tier.has_room(0) } else { self.settings.compresses() };
-        if can_return || self.thaws.thawed_bytes + added_bytes <= self.max_thawed_bytes() {
+        if (can_return && !self.thaws.is_in_long_request)
+            || self.thaws.thawed_bytes + added_bytes <= self.max_thawed_bytes()
+        {
             self.thaws.thawed_bytes += added_bytes;
             self.thaws.recent_bytes += added_bytes;
         } else if let Some(cold) = ColdCopy::of(db, entry) {
@@ -243,11 +261,30 @@ impl Keyspace {
         }
     }
 
+    /// Keeps the values that a long request has only read from filling the memory. Call this between two
+    /// lookups.
+    #[inline]
+    pub fn release_thawed_values(&mut self) {
+        if self.uses_cold_values {
+            let max_bytes =
+                self.cold.max_bytes().map_or(UNLIMITED_LOAD_BYTES, |_| self.cold.max_thawed_bytes());
+            if self.cold.thaws.transient_bytes > max_bytes {
+                self.undo_transient_thaws();
+            }
+            self.cold.thaws.is_in_long_request = true;
+        }
+    }
+
     pub(super) fn undo_transient_thaws(&mut self) {
-        if std::mem::take(&mut self.cold.thaws.transient_bytes) == 0 {
+        self.cold.thaws.is_in_long_request = false;
+        let bytes = std::mem::take(&mut self.cold.thaws.transient_bytes);
+        if bytes == 0 {
             return;
         }
-        let is_memory_short = self.pressure() != Pressure::None;
+        let is_memory_short = match self.cold.max_bytes() {
+            Some(_) => self.pressure() != Pressure::None,
+            None => bytes > UNLIMITED_LOAD_BYTES,
+        };
         for TransientThaw { cold, plain } in std::mem::take(&mut self.cold.thaws.transient) {
             let entry =
                 self.dbs.get_mut(cold.db).and_then(|db| db.get_unchanged(HashedKey::new(cold.shell.key())));

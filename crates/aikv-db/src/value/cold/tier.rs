@@ -163,15 +163,26 @@ impl Tier {
     /// Returns true if only deletions can make room, and compaction cannot.
     pub(crate) fn is_full(&self) -> bool {
         let margin = if self.was_full.load(Relaxed) { self.hysteresis_bytes.load(Relaxed) } else { 0 };
-        let is_full = self.stats.tier_live_bytes.get() + margin
-            >= self.max_bytes.load(Relaxed) / 100 * CAPACITY_PERCENT;
+        let is_full = !self.can_hold(margin);
         self.was_full.store(is_full, Relaxed);
         is_full
     }
 
+    fn can_hold(&self, more_bytes: usize) -> bool {
+        self.stats.tier_live_bytes.get() + more_bytes < self.max_bytes.load(Relaxed) / 100 * CAPACITY_PERCENT
+    }
+
+    /// Returns true if the tier is full, and would accept values again after deletions.
+    pub(crate) fn needs_deletions(&self) -> bool {
+        self.max_bytes.load(Relaxed) > 0 && self.is_full() && !self.is_failing()
+    }
+
     /// Returns true if the tier accepts more values after `queued_bytes` have been written.
     pub(crate) fn has_room(&self, queued_bytes: usize) -> bool {
-        self.free_bytes() > self.reserved_bytes() + queued_bytes && !self.is_suspended() && !self.is_full()
+        self.free_bytes() > self.reserved_bytes() + queued_bytes
+            && !self.is_suspended()
+            && !self.is_full()
+            && self.can_hold(queued_bytes)
     }
 
     /// Returns true from a failed write until the next successful one.
@@ -228,7 +239,9 @@ impl Tier {
     }
 
     fn is_open(&self, segment: &Segment) -> bool {
-        segment.len.get() < self.max_bytes.load(Relaxed) / SEGMENTS && !segment.is_compacting()
+        // Compaction continues after the limit was lowered, even to 0.
+        let tier_bytes = self.max_bytes.load(Relaxed).max(self.stats.tier_disk_bytes.get());
+        segment.len.get() < tier_bytes / SEGMENTS && !segment.is_compacting()
     }
 
     /// Removes the segments to which nothing refers. Dropping them can take long, because the file system

@@ -140,7 +140,7 @@ fn random_step(rng: &mut Rng) -> (String, Find) {
 
 /// Returns a budget with the default work limit.
 fn budget() -> Budget {
-    Budget::new(BudgetLimits { memory_bytes: usize::MAX, steps: 30_000_000 })
+    Budget::new(BudgetLimits { memory_bytes: Some(usize::MAX), steps: 30_000_000 })
 }
 
 #[test]

@@ -270,20 +270,37 @@ impl BloomFilter {
             return Ok(false);
         }
         let previous = newest.shape;
-        let mut next = self.next_sub_filter(&previous, limits)?;
+        let mut next = SubFilter::allocate(self.next_shape(&previous, self.sub_filters.len())?, 0, limits)?;
         next.insert(hash);
         self.sub_filters.reserve_exact(1);
         self.sub_filters.push(next);
         Ok(true)
     }
 
+    /// Returns the shape of the sub-filter at `index`, which follows `previous`.
     #[cold]
-    fn next_sub_filter(&self, previous: &Shape, limits: &dyn Limits) -> Result<SubFilter, Failure> {
+    fn next_shape(&self, previous: &Shape, index: usize) -> Result<Shape, Failure> {
         let capacity = previous.capacity.saturating_mul(self.expansion().ok_or(Failure::Full)?.into());
-        if self.sub_filters.len() >= MAX_HALVINGS {
+        if index >= MAX_HALVINGS {
             return Err(Failure::OverLimit);
         }
-        SubFilter::allocate(Shape::new(capacity, previous.error_rate / 2.0, self.options)?, 0, limits)
+        Shape::new(capacity, previous.error_rate / 2.0, self.options)
+    }
+
+    /// Returns the bytes that adding `items` allocates if all of them are new.
+    pub fn growth_bytes(&self, items: usize) -> usize {
+        let newest = self.sub_filters.last().expect("there is a sub-filter");
+        let (mut shape, mut index, mut bytes) = (newest.shape, self.sub_filters.len(), 0);
+        let mut room = shape.capacity.saturating_sub(newest.items);
+        while room < items as u64
+            && let Ok(next) = self.next_shape(&shape, index)
+            && next.bytes() <= super::MAX_ARRAY_BYTES
+        {
+            (shape, index) = (next, index + 1);
+            room += next.capacity;
+            bytes += next.bytes() as usize;
+        }
+        bytes
     }
 
     /// Returns true if the fields that precede the sub-filters are valid.

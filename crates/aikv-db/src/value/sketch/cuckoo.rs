@@ -124,8 +124,11 @@ impl SubFilter {
         slot.map(|slot| self.slots[slot] = new).is_some()
     }
 
-    fn place(&mut self, placement: Placement) -> bool {
-        self.replace(placement, FREE, placement.fingerprint)
+    /// Stores the fingerprint in a free slot of either bucket, and returns that slot.
+    fn place(&mut self, placement: Placement) -> Option<usize> {
+        let slot = self.matches(placement, FREE).next()?;
+        self.slots[slot] = placement.fingerprint;
+        Some(slot)
     }
 
     /// Swaps the fingerprint in `placement` with one that is stored in the placement's bucket. `iteration`
@@ -135,22 +138,27 @@ impl SubFilter {
         swap(&mut self.slots[slot], &mut placement.fingerprint);
     }
 
-    /// Makes room by moving fingerprints to their other buckets. Returns the number of moves. If no free slot
-    /// is reached, undoes the moves and returns `None`.
-    fn displace(&mut self, mut placement: Placement, max_iterations: usize) -> Option<usize> {
+    /// Makes room by moving fingerprints to their other buckets. Returns the slot that was free, and the
+    /// number of moves. If no free slot is reached, undoes the moves and returns `None`.
+    fn displace(&mut self, mut placement: Placement, max_iterations: usize) -> Option<(usize, usize)> {
         for iteration in 0..max_iterations {
             self.exchange(&mut placement, iteration);
             placement = placement.alternate();
             if let Some(slot) = self.bucket(placement).find(|slot| self.slots[*slot] == FREE) {
                 self.slots[slot] = placement.fingerprint;
-                return Some(iteration + 1);
+                return Some((slot, iteration + 1));
             }
         }
-        for iteration in (0..max_iterations).rev() {
+        self.undo_moves(placement, max_iterations);
+        None
+    }
+
+    /// `placement` is the fingerprint that the last move displaced, with the bucket to which it was sent.
+    fn undo_moves(&mut self, mut placement: Placement, moves: usize) {
+        for iteration in (0..moves).rev() {
             placement = placement.alternate();
             self.exchange(&mut placement, iteration);
         }
-        None
     }
 
     /// Moves as many fingerprints as possible to `older`. Returns true if none remains. The original hashes
@@ -160,7 +168,7 @@ impl SubFilter {
         let mut is_empty = true;
         for (index, slot) in self.slots.iter_mut().enumerate().filter(|(_, slot)| **slot != FREE) {
             let placement = Placement { fingerprint: *slot, bucket: (index / self.bucket_size) as u64 };
-            if older.iter_mut().any(|sub_filter| sub_filter.place(placement)) {
+            if older.iter_mut().any(|sub_filter| sub_filter.place(placement).is_some()) {
                 *slot = FREE;
             } else {
                 is_empty = false;
@@ -208,6 +216,17 @@ impl CuckooOptions {
     pub fn has_two_buckets(&self) -> bool {
         self.capacity >= 2 * u64::from(self.bucket_size)
     }
+}
+
+/// What [`CuckooFilter::add`] has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Addition {
+    sub_filter: usize,
+    /// The slot that was free.
+    slot: usize,
+    /// Number of fingerprints that were displaced.
+    moves: usize,
+    has_grown: bool,
 }
 
 impl CuckooFilter {
@@ -259,30 +278,53 @@ impl CuckooFilter {
     ///
     /// # Errors
     /// Fails if the filter is full and cannot grow, or if a limit would be exceeded.
-    pub fn add(&mut self, item: &[u8], limits: &dyn Limits) -> Result<(), Failure> {
+    pub fn add(&mut self, item: &[u8], limits: &dyn Limits) -> Result<Addition, Failure> {
         let placement = Placement::of(item);
-        if !self.sub_filters.iter_mut().rev().any(|sub_filter| sub_filter.place(placement)) {
-            self.add_to_full_buckets(placement, limits)?;
-        }
+        let placed = self.sub_filters.iter_mut().enumerate().rev().find_map(|(index, sub_filter)| {
+            Some(Addition {
+                sub_filter: index,
+                slot: sub_filter.place(placement)?,
+                moves: 0,
+                has_grown: false,
+            })
+        });
+        let addition = placed.map_or_else(|| self.add_to_full_buckets(placement, limits), Ok)?;
         self.items = self.items.saturating_add(1);
-        Ok(())
+        Ok(addition)
     }
 
-    fn add_to_full_buckets(&mut self, placement: Placement, limits: &dyn Limits) -> Result<(), Failure> {
+    fn add_to_full_buckets(
+        &mut self,
+        placement: Placement,
+        limits: &dyn Limits,
+    ) -> Result<Addition, Failure> {
         let (count, max_iterations) = (self.sub_filters.len(), self.shape.max_iterations.into());
-        let moves = self.sub_filters[count - 1].displace(placement, max_iterations);
-        limits.record_probes(moves.unwrap_or(2 * max_iterations) * self.shape.probes_per_bucket());
-        match moves {
-            Some(_) => Ok(()),
+        let displaced = self.sub_filters[count - 1].displace(placement, max_iterations);
+        let moves = displaced.map_or(2 * max_iterations, |(_, moves)| moves);
+        limits.record_probes(moves * self.shape.probes_per_bucket());
+        match displaced {
+            Some((slot, moves)) => Ok(Addition { sub_filter: count - 1, slot, moves, has_grown: false }),
             None if self.shape.expansion == 0 => Err(Failure::Full),
             None if count == MAX_SUB_FILTERS => Err(Failure::OverLimit),
             None => {
                 let mut next = SubFilter::allocate(&self.shape, count, limits)?;
-                next.place(placement);
+                let slot = next.place(placement).expect("a new sub-filter is empty");
                 self.sub_filters.push(next);
-                Ok(())
+                Ok(Addition { sub_filter: count, slot, moves: 0, has_grown: true })
             }
         }
+    }
+
+    /// Restores the exact state before the last addition that has not been undone.
+    pub fn undo(&mut self, addition: Addition) {
+        self.items -= 1;
+        if addition.has_grown {
+            return self.sub_filters.truncate(addition.sub_filter);
+        }
+        let sub_filter = &mut self.sub_filters[addition.sub_filter];
+        let fingerprint = std::mem::replace(&mut sub_filter.slots[addition.slot], FREE);
+        let bucket = (addition.slot / sub_filter.bucket_size) as u64;
+        sub_filter.undo_moves(Placement { fingerprint, bucket }, addition.moves);
     }
 
     fn is_compaction_due(&self) -> bool {

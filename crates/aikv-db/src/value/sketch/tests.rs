@@ -188,9 +188,23 @@ fn cuckoo_filter_never_loses_an_item_and_shrinks_when_emptied() {
 }
 
 #[test]
+fn undone_additions_leave_a_cuckoo_filter_exactly_as_it_was() {
+    let (mut filter, mut rng) = (cuckoo(32, 1), Rng::from_seed(test_seed()));
+    for count in 1..40 {
+        let before = encode(&filter);
+        let mut add =
+            |filter: &mut CuckooFilter| filter.add(&rng.below(1000).to_le_bytes(), UNLIMITED).unwrap();
+        let additions: Vec<_> = (0..count).map(|_| add(&mut filter)).collect();
+        additions.into_iter().rev().for_each(|addition| filter.undo(addition));
+        assert_eq!(encode(&filter), before);
+        add(&mut filter);
+    }
+}
+
+#[test]
 fn deletion_does_not_compact_a_large_cuckoo_filter() {
     let mut filter = cuckoo(1 << 20, 1);
-    (0..30).for_each(|_| filter.add(b"item", UNLIMITED).unwrap());
+    assert!((0..30).all(|_| filter.add(b"item", UNLIMITED).is_ok()));
     let sub_filters = filter.sub_filter_count();
     assert!((0..30).all(|_| filter.remove(b"item")));
     assert_eq!((filter.sub_filter_count(), filter.deletions()), (sub_filters, 30));

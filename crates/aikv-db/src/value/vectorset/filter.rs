@@ -400,7 +400,7 @@ mod tests {
     use aikv_sys::util::rng::{Rng, test_seed};
 
     fn budget(steps: usize) -> Budget {
-        Budget::new(BudgetLimits { memory_bytes: usize::MAX, steps })
+        Budget::new(BudgetLimits { memory_bytes: None, steps })
     }
 
     #[test]

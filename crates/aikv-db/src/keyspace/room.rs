@@ -1,0 +1,55 @@
+//! The one measure of memory against `maxmemory`. Eviction, freezing, imports and commands all ask here.
+
+use super::Keyspace;
+use aikv_sys::alloc::{output, used_memory};
+
+/// Whether keys may be evicted to make room.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Eviction {
+    /// As far as `maxmemory-policy` allows.
+    Allowed,
+    /// Only freezing may make room.
+    Forbidden,
+}
+
+/// The memory outside the keyspace that the server reports.
+#[derive(Clone, Copy, Default)]
+pub struct OtherMemory {
+    /// Buffers that do not count toward `maxmemory`, apart from unsent output.
+    pub uncounted_bytes: usize,
+    /// The search indexes, which shrink when keys are evicted.
+    pub index_bytes: usize,
+}
+
+impl Keyspace {
+    /// Returns the memory that counts toward `maxmemory`. Unsent output does not count, and neither does
+    /// memory that only a lazy free, a snapshot or a cold value in transit still holds.
+    pub fn counted_bytes(&self) -> usize {
+        let temporary = self.free_thread.pending_bytes() + self.snapshot_bytes() + self.cold.buffer_bytes();
+        used_memory().saturating_sub(self.other_memory.uncounted_bytes + output::total_bytes() + temporary)
+    }
+
+    /// Returns by how much the counted memory would exceed `maxmemory` after an allocation of `more_bytes`.
+    /// Values that were just thawed are tolerated, so that reading them evicts nothing.
+    pub fn excess_bytes(&self, more_bytes: usize) -> usize {
+        let Some(max_bytes) = self.cold.max_bytes() else { return 0 };
+        let tolerated_bytes = max_bytes.saturating_add(self.cold.thawed_allowance_bytes());
+        self.counted_bytes().saturating_add(more_bytes).saturating_sub(tolerated_bytes)
+    }
+
+    /// Returns true if `bytes` fit within `maxmemory`, now or after other values have been frozen or evicted.
+    pub fn has_room(&self, bytes: usize, eviction: Eviction) -> bool {
+        let can_free = || (eviction == Eviction::Allowed && self.cold.can_evict()) || self.can_make_room();
+        self.excess_bytes(bytes) == 0 || (Some(bytes) <= self.cold.max_bytes() && can_free())
+    }
+
+    /// Returns what must be added to the used memory to get its size as if no value were cold.
+    pub fn cold_offset_bytes(&self) -> isize {
+        self.cold_stats().saved_bytes() as isize - self.cold.buffer_bytes() as isize
+    }
+
+    /// Returns an upper bound of the size of all values, wherever they are stored.
+    pub fn data_bytes(&self) -> usize {
+        used_memory().saturating_add_signed(self.cold_offset_bytes())
+    }
+}
