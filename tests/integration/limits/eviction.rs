@@ -1,0 +1,120 @@
+//! Eviction is proportional: after an excess of N bytes, at most about 2N bytes of data are gone. `AIKV_SEED`
+//! repeats a run.
+
+use super::{number, start};
+use aikv_sys::util::rng::{Rng, random_hex, test_seed, test_size};
+use aikv_testkit::{Client, Reply, ServerProcess, encode_request};
+
+const POLICIES: &str = "allkeys-lru allkeys-lfu allkeys-random allkeys-lrm allkeys-hits volatile-lru \
+    volatile-lfu volatile-random volatile-lrm volatile-hits volatile-ttl";
+const EXCESS_BYTES: usize = 1 << 20;
+/// A full tier makes room by whole files, and the buffers of clients vary.
+const TOLERANCE_BYTES: usize = 1 << 20;
+
+struct Cache {
+    server: ServerProcess,
+    client: Client,
+    rng: Rng,
+    text: String,
+    /// The number and the size of each value that existed at the last count, or was written since.
+    values: Vec<(usize, usize)>,
+    next_key: usize,
+}
+
+impl Cache {
+    fn new(options: &str, bytes: usize) -> Cache {
+        let server = start(&format!("--maxmemory 8mb --maxmemory-policy allkeys-lru {options}"));
+        let mut rng = Rng::from_seed(test_seed());
+        let (client, text) = (server.connect(), random_hex(&mut rng, 200_000));
+        let mut cache = Cache { server, client, rng, text, values: Vec::new(), next_key: 0 };
+        cache.write(bytes);
+        cache.count_lost_bytes();
+        cache
+    }
+
+    /// Writes at least `bytes` in values of 100 bytes to 100 KB. Returns their exact size.
+    fn write(&mut self, bytes: usize) -> usize {
+        let mut written = 0;
+        while written < bytes {
+            let max_len = 100 << self.rng.below(11);
+            let len = 100 + self.rng.below(max_len) as usize;
+            let (key, ttl) = (self.next_key.to_string(), (100_000 + self.rng.below(100_000)).to_string());
+            let value = &self.text[self.rng.below(90_000) as usize..][..len];
+            self.client.assert_reply(&encode_request(&["SET", &key, value, "EX", &ttl]), "+OK\r\n");
+            self.values.push((self.next_key, len));
+            (self.next_key, written) = (self.next_key + 1, written + len);
+        }
+        written
+    }
+
+    /// Returns a client that has asked for several times `maxmemory`, and reads nothing.
+    fn start_slow_reader(&mut self) -> Client {
+        self.client.line(&format!("SET read {}", &self.text[..10_000]));
+        let mut reader = self.server.connect();
+        reader.send_raw("GET read\r\n".repeat(4000).as_bytes());
+        reader
+    }
+
+    fn count_lost_bytes(&mut self) -> usize {
+        let Reply::Array(keys) = self.client.line("KEYS *") else { panic!("KEYS returns an array") };
+        let keys: std::collections::HashSet<usize> =
+            keys.iter().filter_map(|key| key.text().parse().ok()).collect();
+        self.values.extract_if(.., |(key, _)| !keys.contains(key)).map(|(_, len)| len).sum()
+    }
+
+    /// Exceeds `maxmemory` under each policy. Returns the bytes that were lost altogether.
+    fn check_policies(&mut self) -> usize {
+        let policies: Vec<&str> = POLICIES.split_whitespace().collect();
+        let (first, rounds) = (self.rng.below(policies.len() as u64), test_size(1, 10));
+        let mut total_bytes = 0;
+        for policy in policies.iter().cycle().skip(first as usize).take(rounds * policies.len()) {
+            assert_eq!(self.client.inline(&format!("CONFIG SET maxmemory-policy {policy}")), "+OK");
+            let reader = (self.rng.below(2) == 0).then(|| self.start_slow_reader());
+            let (written, lost) = (self.write(EXCESS_BYTES), self.count_lost_bytes());
+            let has_reader = reader.is_some();
+            assert!(
+                lost <= 2 * written + TOLERANCE_BYTES,
+                "{policy}, slow reader {has_reader}: {lost} bytes"
+            );
+            total_bytes += lost;
+        }
+        total_bytes
+    }
+}
+
+#[test]
+fn eviction_is_proportional_without_a_tier() {
+    assert!(Cache::new("", 8 << 20).check_policies() > 0);
+}
+
+#[test]
+fn nothing_is_evicted_while_the_tier_has_room() {
+    let mut cache = Cache::new("--tier-max-size 1gb", 16 << 20);
+    assert_eq!((cache.check_policies(), number(&mut cache.client, "evicted_keys")), (0, 0));
+}
+
+#[test]
+fn eviction_is_proportional_with_a_full_tier() {
+    assert!(Cache::new("--tier-max-size 16mb", 32 << 20).check_policies() > 0);
+}
+
+#[test]
+fn eviction_is_proportional_with_a_failing_tier() {
+    let mut cache = Cache::new("--tier-max-size 1gb", 24 << 20);
+    let on_disk = number(&mut cache.client, "tier_keys");
+    assert_eq!(cache.client.inline("DEBUG DISK-FAULT write ENOSPC 100000"), "+OK");
+    assert!(cache.check_policies() > 0);
+    assert!(number(&mut cache.client, "tier_keys") >= on_disk);
+}
+
+#[test]
+fn few_long_names_do_not_pass_for_keys_that_fill_the_memory() {
+    let server = start("--maxmemory 8mb --maxmemory-policy allkeys-lru --tier-max-size 1gb");
+    let client = &mut server.connect();
+    super::fill(client, 8000, 1000);
+    let long = (0..200).map(|key| (format!("{key:2000}"), 60_000));
+    for (key, bytes) in long.chain((0..6).map(|key| (format!("huge{key}"), 2 << 20))) {
+        client.assert_reply(&encode_request(&["SET", &key, &"x".repeat(bytes)]), "+OK\r\n");
+    }
+    assert!(number(client, "evicted_keys") < 500);
+}
