@@ -69,7 +69,7 @@ impl Server {
 
     pub(super) fn memory_cron(&mut self) {
         self.stats.memory.sample();
-        headroom::expire();
+        headroom::expire(self.time.now.mono());
         self.refresh_uncounted_bytes();
         self.keyspace.other_memory.index_bytes =
             self.search.iter().map(|entry| entry.index().memory_bytes()).sum();

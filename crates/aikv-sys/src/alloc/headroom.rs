@@ -6,11 +6,11 @@
 //! after [`expire`], because of other processes.
 
 use super::{purge, read_ctl, refresh_stats, used_memory};
+use crate::clock::MonoMs;
 use crate::process::kib_field;
 use crate::util::cgroup;
 use std::cell::Cell;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 /// A request may always allocate this much, so that a server with no headroom still serves ordinary requests.
 pub const GUARANTEED_BYTES: usize = 8 << 20;
@@ -22,7 +22,7 @@ const ADDRESS_SPACE_MULTIPLE: u64 = 3;
 /// Bounds of the change between two measurements.
 const MIN_STEP_BYTES: usize = 1 << 20;
 const MAX_STEP_BYTES: usize = 64 << 20;
-const MAX_AGE: Duration = Duration::from_secs(1);
+const MAX_AGE_MS: u64 = 1000;
 
 thread_local! {
     /// The used memory at which the headroom is 0.
@@ -30,7 +30,7 @@ thread_local! {
     /// The used memory at the last measurement, and the change that calls for the next one.
     static MEASURED_BYTES: Cell<usize> = const { Cell::new(0) };
     static STEP_BYTES: Cell<usize> = const { Cell::new(0) };
-    static MEASURED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
+    static EXPIRED_AT: Cell<Option<MonoMs>> = const { Cell::new(None) };
 }
 
 /// Returns the headroom in bytes.
@@ -44,8 +44,9 @@ pub fn available_bytes() -> usize {
 }
 
 /// Discards a measurement that is too old. Call this periodically.
-pub fn expire() {
-    if MEASURED_AT.get().is_some_and(|at| at.elapsed() >= MAX_AGE) {
+pub fn expire(now: MonoMs) {
+    if EXPIRED_AT.get().is_none_or(|at| now.ms_since(at) >= MAX_AGE_MS) {
+        EXPIRED_AT.set(Some(now));
         STEP_BYTES.set(0);
     }
 }
@@ -66,7 +67,6 @@ fn measure(used: usize) {
     CEILING_BYTES.set(used.saturating_add(headroom));
     MEASURED_BYTES.set(used);
     STEP_BYTES.set((headroom / 4).clamp(MIN_STEP_BYTES, MAX_STEP_BYTES));
-    MEASURED_AT.set(Some(Instant::now()));
 }
 
 /// Computes the headroom. `retained` is the address space that the allocator keeps for large blocks, and

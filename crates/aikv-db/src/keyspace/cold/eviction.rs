@@ -49,7 +49,7 @@ impl Keyspace {
             return;
         }
         let total_keys = self.total_keys().max(1);
-        for db in self.dbs.iter().filter(|db| db.len() > 0) {
+        for db in self.dbs.iter().filter(|db| !db.is_empty()) {
             db.sample(&mut self.rng, (NAME_SAMPLES * db.len()).div_ceil(total_keys), &mut |entry| {
                 if ColdValue::of(entry).is_some_and(|value| value.is_on_disk()) {
                     self.cold.disk_keys.record_name(entry.key());
