@@ -72,6 +72,12 @@ pub struct Clients {
 }
 
 impl Clients {
+    /// Continues the IDs in a range that `random` selects. Behind a shared address, an ID from the previous
+    /// leader must not name another client in CLIENT KILL, UNBLOCK or REDIRECT. IDs stay exact as doubles.
+    pub fn randomize_ids(&mut self, random: u64) {
+        self.last_id = self.last_id.max(ClientId::new(random >> 12));
+    }
+
     /// Adds a client and returns its index.
     pub fn add(&mut self, conn: ConnInfo, now: MonoMs) -> ClientIndex {
         self.last_id = ClientId::new(self.last_id.get() + 1);

@@ -16,6 +16,7 @@
 //!
 //! Read `segment` first: it defines the bit layouts and the terms lane, slot word, window and home bucket.
 
+mod cursor;
 mod defrag;
 mod handle;
 mod layout;
@@ -25,6 +26,7 @@ mod segment;
 #[cfg(test)]
 mod tests;
 
+pub use cursor::CLIENT_CURSOR_BITS;
 pub use handle::{DictElement, DictLookup, DictMut, DictRef};
 pub use prefetch::PREFETCH_BATCH_SIZE;
 pub use scan::{DictIter, DictStats};

@@ -17,7 +17,7 @@ mod tests;
 
 pub use member::ScoredMember;
 
-use crate::dict::{Dict, DictRef};
+use crate::dict::{CLIENT_CURSOR_BITS, Dict, DictRef};
 use crate::hash::hash_bytes;
 use crate::prefetch;
 use btree::BTree;
@@ -207,9 +207,11 @@ impl SortedSet {
         removed
     }
 
-    /// Visits members incrementally in hash table order; see [`Dict::scan`].
+    /// Visits members incrementally in hash table order; see [`Dict::scan_checked`].
     pub fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&[u8], f64)) -> u64 {
-        self.members.scan(cursor, count, &mut |member| visit(member.bytes(), member.score()))
+        self.members.scan_checked(cursor, CLIENT_CURSOR_BITS, count, &mut |member| {
+            visit(member.bytes(), member.score())
+        })
     }
 
     /// Returns a random member. `random` must return 64 random bits per call.

@@ -3,7 +3,7 @@
 //! identifies its table (see `slot_of_hash`). Only `Db` uses these tables, and it adds expiry on top.
 
 use crate::value::{Entry, next_field_expiry};
-use aikv_collections::dict::{Dict, DictRef, DictStats};
+use aikv_collections::dict::{CLIENT_CURSOR_BITS, Dict, DictRef, DictStats};
 use aikv_collections::hash::slot_of_hash;
 use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::rng::Rng;
@@ -12,6 +12,8 @@ const SLOT_COUNT: usize = SLOTS as usize;
 /// Number of consecutive slots in a group. Each group has a total key count, so that a scan can skip empty
 /// groups quickly.
 const SLOTS_PER_GROUP: usize = 128;
+/// Marks a cursor that contains a slot, unlike one from a standalone server or from Redis.
+const HAS_SLOT: u64 = 1 << CLIENT_CURSOR_BITS;
 
 /// Key counts of a database or a hash slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -181,17 +183,21 @@ impl DbTables {
         self.all().iter().filter(|table| !table.is_empty()).flat_map(|table| table.iter())
     }
 
-    /// Like [`Dict::scan`]. With per-slot tables, the low 14 bits of the cursor hold the slot.
+    /// Like [`Dict::scan_checked`]. With per-slot tables, the low 14 bits of the cursor hold the slot. All
+    /// nodes visit the slots in the same order, so a cursor from another node repeats only its slot.
     pub(super) fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&Entry)) -> u64 {
         let slots = match self {
-            DbTables::Single(table) => return table.scan(cursor, count, &mut |entry| visit(&entry)),
+            DbTables::Single(table) => {
+                return table.scan_checked(cursor, CLIENT_CURSOR_BITS, count, &mut |entry| visit(&entry));
+            }
             DbTables::BySlot(slots) => slots,
         };
-        let (mut at, mut slot) = split_cursor(cursor);
+        let (mut at, mut slot) = split_cursor(if cursor / HAS_SLOT == 1 { cursor - HAS_SLOT } else { 0 });
+        let width = CLIENT_CURSOR_BITS - SLOT_COUNT.ilog2();
         let mut visited = 0;
         loop {
             let remaining = count.max(1) - visited;
-            at = slots.tables[slot].scan(at, remaining, &mut |entry| {
+            at = slots.tables[slot].scan_checked(at, width, remaining, &mut |entry| {
                 visited += 1;
                 visit(&entry);
             });
@@ -200,7 +206,7 @@ impl DbTables {
                 slot = next;
             }
             if at != 0 || visited >= count {
-                return join_cursor(at, slot);
+                return HAS_SLOT + join_cursor(at, slot);
             }
         }
     }
@@ -238,7 +244,7 @@ impl DbTables {
         }
     }
 
-    /// Runs a step function such as [`Dict::defrag_step`], with cursors as in [`DbTables::scan`].
+    /// Runs a step function such as [`Dict::defrag_step`], whose cursors are those of [`Dict::scan`].
     pub(crate) fn step_with(&mut self, cursor: u64, step: impl FnOnce(&mut Dict<Entry>, u64) -> u64) -> u64 {
         let slots = match self {
             DbTables::Single(table) => return step(table, cursor),

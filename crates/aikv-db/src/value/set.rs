@@ -4,6 +4,7 @@
 
 use super::packed::{self, DuplicateChecker, PackedBuffer};
 use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
+use aikv_collections::dict::CLIENT_CURSOR_BITS;
 use aikv_collections::dict::Dict;
 use aikv_collections::element::SetMember;
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
@@ -190,13 +191,13 @@ impl<'a> SetView<'a> {
         }
     }
 
-    /// Calls `each` for some members from `cursor` and returns the next cursor; see `Dict::scan`. For an
-    /// intset or a listpack, one call visits all members.
+    /// Calls `each` for some members from `cursor` and returns the next cursor; see `Dict::scan_checked`. For
+    /// an intset or a listpack, one call visits all members.
     pub fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(ListpackValue<'_>)) -> u64 {
         match self {
-            SetView::Table(table) => {
-                table.scan(cursor, count, &mut |member| each(ListpackValue::Str(member.bytes())))
-            }
+            SetView::Table(table) => table.scan_checked(cursor, CLIENT_CURSOR_BITS, count, &mut |member| {
+                each(ListpackValue::Str(member.bytes()))
+            }),
             _ => {
                 self.iter().for_each(each);
                 0

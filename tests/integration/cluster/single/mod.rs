@@ -2,6 +2,7 @@
 
 mod acl;
 mod cold_values;
+mod cursors;
 mod failover;
 mod mode;
 mod quorum;

@@ -24,6 +24,7 @@ use super::packed::{self, DuplicateChecker, PackedBuffer};
 use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
 use crate::resp::Args;
 use aikv_collections::dict;
+use aikv_collections::dict::CLIENT_CURSOR_BITS;
 use aikv_collections::element::HashField;
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_collections::hash::hash_bytes;
@@ -278,14 +279,14 @@ impl<'a> HashView<'a> {
         }
     }
 
-    /// Calls `each` for some fields from `cursor` and returns the next cursor; see `Dict::scan`. Unless the
-    /// hash is a hash table, one call visits all fields.
+    /// Calls `each` for some fields from `cursor` and returns the next cursor; see `Dict::scan_checked`.
+    /// Unless the hash is a hash table, one call visits all fields.
     pub fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(FieldEntry<'_>)) -> u64 {
         let HashRepr::Table(table) = self.repr else {
             self.iter().for_each(each);
             return 0;
         };
-        table.fields().scan(cursor, count, &mut |field| {
+        table.fields().scan_checked(cursor, CLIENT_CURSOR_BITS, count, &mut |field| {
             let (name, value) = (ListpackValue::Str(field.name()), ListpackValue::Str(field.value()));
             let item = FieldEntry { field: name, value, expiry: field.expiry() };
             if !self.is_expired(&item) {
