@@ -112,6 +112,8 @@ struct Totals {
     /// The number of replies with each of the [`REFUSAL_CODES`].
     refusals: [u64; REFUSAL_CODES.len()],
     rejected_connections: u64,
+    /// The clients that the relay has turned away, each with an error reply.
+    relay_refusals: u64,
     hits: u64,
     misses: u64,
     evicted_keys: u64,
@@ -135,6 +137,7 @@ pub(crate) enum Refusal {
     /// An error reply with this code.
     Request(&'static str),
     Connection,
+    Relay,
 }
 
 struct ObservedRefusal {
@@ -144,14 +147,15 @@ struct ObservedRefusal {
 
 impl Totals {
     fn refusal_count(&self) -> u64 {
-        self.refusals.iter().sum::<u64>() + self.rejected_connections
+        self.refusals.iter().sum::<u64>() + self.rejected_connections + self.relay_refusals
     }
 
     fn refusal_since(&self, before: &Totals) -> Option<Refusal> {
         let index = self.refusals.iter().zip(&before.refusals).position(|(now, then)| now > then);
         let connection =
             (self.rejected_connections > before.rejected_connections).then_some(Refusal::Connection);
-        index.map(|index| Refusal::Request(REFUSAL_CODES[index])).or(connection)
+        let relay = (self.relay_refusals > before.relay_refusals).then_some(Refusal::Relay);
+        index.map(|index| Refusal::Request(REFUSAL_CODES[index])).or(connection).or(relay)
     }
 }
 
@@ -263,6 +267,7 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
             "total_error_replies" => totals.errors = number(),
             "errorstat_MOVED" | "errorstat_ASK" => totals.redirects += count("count"),
             "rejected_connections" => totals.rejected_connections = number(),
+            "relay_connections_refused" => totals.relay_refusals = number(),
             "keyspace_hits" => totals.hits = number(),
             "keyspace_misses" => totals.misses = number(),
             "evicted_keys" => totals.evicted_keys = number(),
@@ -285,7 +290,7 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
             _ => {}
         }
     }
-    totals.errors = totals.errors.saturating_sub(totals.redirects);
+    totals.errors = totals.errors.saturating_sub(totals.redirects) + totals.relay_refusals;
     row.clients += row.relayed_clients;
     (row, totals)
 }

@@ -48,7 +48,8 @@ function memberCells(member) {
 
 function drawNodeName(cell, member, myHost) {
   const url = member.is_myself ? null : dashboardUrl(member, myHost);
-  const name = addElement(url ? "a" : "span", cell, member.address);
+  const name = addElement(url ? "a" : "span", cell, member.hostname || member.address);
+  if (member.hostname) addElement("small", cell, member.address);
   name.title = "Node " + member.node_id;
   if (url) name.href = url;
   if (member.zone) addElement("small", cell, member.zone, "narrow");
@@ -109,6 +110,8 @@ function drawCluster(cluster) {
 function clusterWarning(cluster) {
   const members = [...cluster?.shards || [], cluster?.metadata].flatMap(group => group?.members || []);
   const impaired = members.find(member => member.state !== "online");
-  return impaired && `${impaired.address} is ${impaired.state}`;
+  if (!impaired) return undefined;
+  const { hostname, address, state } = impaired;
+  return `${hostname ? hostname + " at " : ""}${address} is ${state}`;
 }
 

@@ -47,6 +47,8 @@ struct MemberView<'a> {
     /// The client address.
     address: String,
     host: &'a str,
+    /// The name that the node announces or that its machine has. May be empty.
+    hostname: &'a str,
     zone: &'a str,
     is_myself: bool,
     role: &'static str,
@@ -111,6 +113,9 @@ impl<'a> MemberView<'a> {
             node_id,
             address: node_name(&snapshot.topology, node_id),
             host: node.map_or("", |node| &node.address.host),
+            hostname: node.map_or("", |node| {
+                if node.address.hostname.is_empty() { &node.machine } else { &node.address.hostname }
+            }),
             zone: node.map_or("", |node| &node.zone),
             is_myself: *node_id == snapshot.my_id,
             role: role_name(group, member),

@@ -53,6 +53,7 @@ struct DashboardData<'a> {
     clients: Option<&'a [ClientRow]>,
     appendfsync: &'static str,
     slowlog: Vec<SlowCommand<'a>>,
+    hostname: String,
     /// The INFO fields, as an object that keeps their order.
     #[serde(serialize_with = "serialize_info")]
     info: &'a str,
@@ -102,6 +103,7 @@ pub(super) fn render_data(
     let cluster = snapshot.dashboard.cluster.as_ref().map(ClusterView::new);
     let data = DashboardData {
         timestamp_ms: snapshot.timestamp.as_ms(),
+        hostname: aikv_sys::process::hostname(),
         columns: Row::NAMES,
         rows: history.rows_since(since_ms).collect(),
         show_keys: snapshot.access.show_keys,

@@ -38,10 +38,13 @@ const PLOTS = [
     series: [["longest_iteration_us", "longest iteration"]] },
   { title: "Cold values", unit: bytes, needs: "cold_keys",
     headline: r => [bytes(r.cold_saved_bytes), `saved on ${count(r.cold_keys)} keys`],
-    series: [["cold_saved_bytes", "saved"], ["cold_memory_bytes", "in RAM"], ["tier_disk_bytes", "disk"]] },
+    series: [["cold_saved_bytes", "saved"], ["cold_memory_bytes", "in RAM"]] },
+  { title: "Disk tier", unit: bytes, needs: "tier_disk_bytes", limit: () => +info.tier_max_size,
+    headline: r => [bytes(r.tier_disk_bytes), "of " + bytes(+info.tier_max_size)],
+    series: [["tier_disk_bytes", "files"]] },
   { title: "Cold reads", unit: count, needs: "cold_keys", note: "per second",
     headline: r => [count(r.tier_reads), "from disk"],
-    series: [["tier_reads", "disk"], ["thaws", "thaws"], ["tier_blocking_reads", "blocking"]] },
+    series: [["tier_reads", "disk"], ["thaws", "all"], ["tier_blocking_reads", "blocking"]] },
 ];
 const COLORS = ["var(--series-1)", "var(--series-2)", "var(--series-3)"];
 const HISTORY_MS = 600e3;

@@ -9,10 +9,10 @@ function setState(css, text) {
 
 function drawHeader(data) {
   const isPrimary = data.cluster ? info.raft_role === "leader" : info.role !== "slave";
-  const parts = ["port " + info.tcp_port, isPrimary ? "primary" : "replica",
+  const parts = [data.hostname, "port " + info.tcp_port, isPrimary ? "primary" : "replica",
     +info.service_port && `service port ${info.service_port} ${info.service_state}`,
     "version " + info.aikv_version, "up " + uptime(+info.uptime_in_seconds)];
-  document.title = "AiKv :" + info.tcp_port;
+  document.title = `${data.hostname}:${info.tcp_port} · AiKv`;
   document.getElementById("about").textContent = parts.filter(Boolean).join(" · ");
   const warning = clusterWarning(data.cluster);
   if (data.unhealthy_reason) setState("bad", data.unhealthy_reason);

@@ -23,6 +23,7 @@ pub(super) fn failure(
 fn describe_refusal(refusal: Refusal) -> String {
     match refusal {
         Refusal::Request(code) => format!("requests failed with {code} in the last few seconds"),
+        Refusal::Relay => "the service port refused clients in the last few seconds".to_owned(),
         Refusal::Connection => {
             "connections were refused in the last few seconds, by maxclients or protected mode".to_owned()
         }

@@ -46,7 +46,9 @@ function rateOf(name) {
 }
 
 function commandRows() {
-  const commands = prefixed("cmdstat_").map(c => ({ ...c, recentUs: rateOf("usec " + c.name) }));
+  // Nodes send CLUSTER INVITE to each other.
+  const commands = prefixed("cmdstat_").filter(c => c.name !== "cluster|invite")
+    .map(c => ({ ...c, recentUs: rateOf("usec " + c.name) }));
   const totalUs = commands.reduce((sum, c) => sum + c.recentUs, 0);
   commands.sort((a, b) => b.recentUs - a.recentUs || b.usec - a.usec);
   return commands.slice(0, 10).map(c => {

@@ -263,6 +263,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             arity: -3,
             flags: TOPOLOGY_WRITE
                 .with(Flags::SENSITIVE)
+                .with(Flags::SKIP_SLOWLOG)
                 .with(Flags::NO_AUTH)
                 .with(Flags::NOSCRIPT)
                 .with(Flags::NO_MULTI),
