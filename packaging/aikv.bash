@@ -16,6 +16,7 @@ _aikv() {
         --rdb-del-sync-files) words='yes no' ;;
         --sanitize-dump-payload) words='no yes clients' ;;
         --appendonly) words='yes no' ;;
+        --aof-autodetect) words='yes no' ;;
         --appendfsync) words='everysec always no' ;;
         --no-appendfsync-on-rewrite) words='yes no' ;;
         --aof-load-truncated) words='yes no' ;;
@@ -165,6 +166,7 @@ _aikv() {
             --rdb-del-sync-files
             --sanitize-dump-payload
             --appendonly
+            --aof-autodetect
             --appendfilename
             --appenddirname
             --backupdirname

@@ -4,13 +4,11 @@ use super::Server;
 use super::commands::diagnostics::info;
 use aikv_clients::client::Client;
 use aikv_config::Config;
-use aikv_db::command::spec::Flags;
+use aikv_db::command::redact::loggable_argument;
 use aikv_db::command::table::Command;
 use aikv_db::resp::Args;
 use aikv_sys::crash::{self, Excerpt, Report};
 use aikv_sys::log;
-
-const MAX_REPORTED_ARGS: usize = 32;
 
 pub(crate) fn apply_crash_log(config: &Config) {
     crash::hide_user_data(config.hide_user_data_from_log);
@@ -55,11 +53,8 @@ pub(super) fn command_activity<'a>(
     move |report| {
         let (name, argc) = (command.spec.name, args.len());
         report.line(format_args!("Command: {name} argc={argc} db={db} client={id} ({role:?})"));
-        if command.spec.flags.any(Flags::SENSITIVE | Flags::SENSITIVE_OPTIONS) {
-            return report.line("argv: (redacted)");
-        }
-        for (index, arg) in args.iter().enumerate().take(MAX_REPORTED_ARGS).skip(1) {
-            report.user_data(format_args!("argv[{index}]"), arg);
+        if let Some(key) = loggable_argument(command.spec, args) {
+            report.user_data("First key", key);
         }
     }
 }

@@ -1,11 +1,12 @@
 //! Makes the data directory the working directory and locks the data files. Used at server startup and by
 //! `--restore`.
 
-use super::{StartupError, error_with_hint};
+use super::{StartupError, detect_aof};
 use crate::net::probe_listeners;
 use aikv_config::{Config, Engine, LOCK_FILE};
 use aikv_persistence::persistence::aof_dir_in;
 use aikv_persistence::persistence::data_dir::{DataLocks, check_writable};
+use aikv_sys::util::text::error_with_hint;
 use aikv_sys::{file, log, process};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -35,13 +36,16 @@ fn dir_error(config: &Config, error: &io::Error) -> StartupError {
 /// `dbfilename`; see [`lock_rdb`].
 pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupError> {
     config.appendonly |= config.storage_engine == Engine::Aidb;
-    let mut locks = DataLocks::default();
+    let (mut locks, must_choose) = (DataLocks::default(), detect_aof::applies(config));
     let locked = lock_dir(&mut locks, config, config.storage_engine)
-        .and_then(|()| if config.appendonly { lock_aof(&mut locks, config) } else { Ok(()) })
+        .and_then(|()| if config.appendonly || must_choose { lock_aof(&mut locks, config) } else { Ok(()) })
         .and_then(|()| lock_rdb(&mut locks, config));
     // If locking failed and the port is also in use, report the port error instead of the lock error. The
     // same server was probably started twice, and operators know the port error better than the lock error.
     locked.map_err(|error| check_port(config).err().unwrap_or(error))?;
+    if must_choose {
+        detect_aof::choose_dataset(config)?;
+    }
     if (config.appendonly || !config.save.is_empty())
         && let Err(error) = check_writable(Path::new("."))
     {

@@ -1,38 +1,27 @@
 //! Starts the server: loads the configuration, prepares the process and runs the event loop.
 
 pub(crate) mod data_dir;
+mod detect_aof;
 
 use crate::net::Reactor;
 use crate::server::Server;
 use crate::server::commands::config::reserved_files;
 use crate::server::crash_report::apply_crash_log;
 use crate::server::exec::cold::check_tier_dir;
-use aikv_config::{CommandLine, Config, ConfigError, ConfigWarning, Supervised};
+use aikv_config::{Choice, CommandLine, Config, ConfigError, ConfigWarning, Supervised};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::log;
 use aikv_sys::signals::Signals;
-use aikv_sys::util::text::io_error_text as plain;
+use aikv_sys::util::memsize::human_bytes;
+use aikv_sys::util::text::error_with_hint;
 use aikv_sys::version::AIKV_VERSION;
 use aikv_sys::{logging as logger, process};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// An error message for the operator that explains why startup failed.
 pub(crate) type StartupError = String;
-
-/// Formats an I/O error and appends a suggested fix, if there is one.
-pub(crate) fn error_with_hint(error: &io::Error) -> String {
-    let hint = match error.kind() {
-        ErrorKind::NotFound => ". Create it or choose another path.",
-        ErrorKind::PermissionDenied => ". Make the server's user its owner (chown) or choose another path.",
-        ErrorKind::ReadOnlyFilesystem => ". Under systemd, add the path to ReadWritePaths= in the unit.",
-        ErrorKind::AddrInUse => ". Stop the process using it (see lsof -i) or set another port.",
-        ErrorKind::StorageFull => ". Free up space on this disk.",
-        _ => "",
-    };
-    format!("{}{hint}", plain(error))
-}
 
 /// Writes `text` and ignores errors, so that a closed pipe (`aikv --help | head`) is not a failure.
 pub(crate) fn write_ignoring_errors(out: &mut dyn Write, text: &str) {
@@ -89,6 +78,9 @@ fn run_server(mut config: Config, config_file: Option<PathBuf>) -> Result<u8, St
     let supervised = config.supervised;
     let mut server = Server::new(config, Clock::real(), process::os_random_u64(), background)?;
     server.persistence.locks = locks;
+    if server.config.is_single_mode() {
+        server.clients.randomize_ids(process::os_random_u64());
+    }
     server.env.process.tune_process(&server.config, &server.lifecycle);
     server.env.process.executable = process::executable();
     server.env.process.argv0 = process::argv0();
@@ -129,6 +121,17 @@ fn log_startup_banner(config: &Config, warnings: &[ConfigWarning]) {
     for warning in warnings {
         log::warn!("{warning}");
     }
+    if let Some(source) = &config.sources.password {
+        log::info!("The password of the default user comes from {source}");
+    }
+    let tier = match config.tier_max_size {
+        0 => "off".to_owned(),
+        bytes => format!("up to {} in {}", human_bytes(bytes), config.tier_path().display()),
+    };
+    let compression = config.value_compression.name();
+    log::info!(
+        "Cold values: value-compression is {compression}, and the disk tier (tier-max-size) is {tier}"
+    );
 }
 
 /// Deletes the temporary files that remain if the server was killed during CONFIG REWRITE or ACL SAVE. These

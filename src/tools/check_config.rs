@@ -5,11 +5,12 @@
 use super::ToolResult;
 use crate::server::Server;
 use crate::server::exec::cold::check_tier_dir;
-use crate::startup::{error_with_hint, print};
+use crate::startup::print;
 use aikv_config::{Config, LOCK_FILE};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::file::{Access, check_access, directory_of};
+use aikv_sys::util::text::error_with_hint;
 use aikv_tls::TlsContext;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};

@@ -1,11 +1,17 @@
 //! The command line of the tools that connect to servers.
 
-use super::connection::Access;
+use super::connection::{Access, Address};
 use super::{ToolResult, report};
 use aikv_tls::{ClientFiles, TlsContext};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Command};
+use percent_encoding::percent_decode_str;
 use std::ffi::OsString;
+use url::Url;
+
+const DEFAULT_PORT: u16 = 6379;
+/// The help text for an argument that names a server.
+pub(super) const SERVER_HELP: &str = "A server is HOST[:PORT], or redis[s]://[[USER]:PASSWORD@]HOST[:PORT].";
 
 /// Returns true if the command line has the switch `--<tool>`.
 pub(crate) fn is_requested(tool: &str, args: &[OsString]) -> bool {
@@ -29,6 +35,64 @@ fn usage_error(tool: &str, error: &clap::Error) -> String {
     let hint =
         if error.kind() == ErrorKind::UnknownArgument { " This tool takes no server options." } else { "" };
     format!("{reason}.{hint} See aikv --{tool} --help")
+}
+
+/// A server on the command line, with the means to reach it.
+pub(super) struct Endpoint {
+    pub address: Address,
+    pub access: Access,
+}
+
+/// The parts of `HOST[:PORT]` or of a URL.
+#[derive(Debug, PartialEq, Eq)]
+struct ServerName {
+    address: Address,
+    user: Option<String>,
+    password: Option<String>,
+    uses_tls: bool,
+}
+
+pub(super) fn is_server_url(text: &str) -> bool {
+    let is_known =
+        |scheme: &str| ["redis", "rediss", "valkey", "valkeys"].contains(&&*scheme.to_ascii_lowercase());
+    text.split_once("://").is_some_and(|(scheme, _)| is_known(scheme))
+}
+
+/// Removes the parts of a mistyped URL that may hold a password.
+pub(super) fn without_secrets(text: &str) -> String {
+    let shown = text.rsplit('@').next().unwrap_or_default();
+    let start = if shown.len() < text.len() { "...@" } else { "" };
+    format!("{start}{}", shown.split('?').next().unwrap_or_default())
+}
+
+impl ServerName {
+    fn parse(text: &str) -> Option<ServerName> {
+        if !is_server_url(text) {
+            let has_no_port =
+                text.parse::<std::net::Ipv6Addr>().is_ok() || text.ends_with(']') || !text.contains(':');
+            let text = if has_no_port { format!("{text}:{DEFAULT_PORT}") } else { text.to_owned() };
+            let address = Address::parse(&text).filter(|address| !address.host.is_empty())?;
+            return Some(ServerName { address, user: None, password: None, uses_tls: false });
+        }
+        // The tools work on all databases, and must not seem to honor a choice.
+        let url = Url::parse(text).ok().filter(|url| ["", "/", "/0"].contains(&url.path()))?;
+        let decode = |part: &str| percent_decode_str(part).decode_utf8_lossy().into_owned();
+        let (first, second) = (Some(decode(url.username())).filter(|user| !user.is_empty()), url.password());
+        // As in redis-cli, a single word before `@` is the password.
+        let (user, password) = if second.is_some() { (first, second.map(decode)) } else { (None, first) };
+        let host = url.host_str()?.trim_matches(['[', ']']).to_owned();
+        let address = Address { host, port: url.port().unwrap_or(DEFAULT_PORT) };
+        Some(ServerName { address, user, password, uses_tls: ["rediss", "valkeys"].contains(&url.scheme()) })
+    }
+}
+
+/// Returns the options of redis-cli, which apply to every server that has no credentials of its own.
+pub(super) fn login_args() -> [Arg; 2] {
+    let password = Arg::new("pass").short('a').long("pass").value_name("SECRET").allow_hyphen_values(true);
+    [
+        Arg::new("user").long("user").value_name("NAME").help("ACL user"),
+        password.help("Password [default: $REDISCLI_AUTH]"),
+    ]
 }
 
 /// The names of the options that make up an [`Access`].
@@ -61,24 +125,60 @@ impl AccessOptions {
             arg(self.user, "NAME").help("ACL user"),
             arg(self.password, "SECRET").allow_hyphen_values(true).help(password_help),
             arg(self.cacert, "FILE").help("Use TLS, and trust the certificates in this file"),
-            arg(self.cert, "FILE").requires(self.cacert).requires(self.key).help("Client certificate"),
+            arg(self.cert, "FILE").requires(self.key).help("Client certificate"),
             arg(self.key, "FILE").requires(self.cert).help("Private key of the client certificate"),
         ];
         let heading = self.heading;
         args.into_iter().map(move |arg| arg.help_heading(heading))
     }
 
-    pub(super) fn access(&self, matches: &ArgMatches) -> ToolResult<Access> {
-        let value = |name: &str| matches.get_one::<String>(name).cloned();
-        let password = value(self.password).or_else(|| std::env::var(self.password_variable).ok());
-        let login = match (value(self.user), password.filter(|password| !password.is_empty())) {
+    /// Combines the argument `server` with these options.
+    pub(super) fn endpoint(&self, server: &str, matches: &ArgMatches) -> ToolResult<Endpoint> {
+        let name = ServerName::parse(server).ok_or_else(|| {
+            let shown = without_secrets(server);
+            format!("'{shown}' does not name a server. {SERVER_HELP} A URL cannot select a database")
+        })?;
+        let value = |name: &str| matches.try_get_one::<String>(name).ok().flatten().cloned();
+        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let password = value(self.password).or(name.password).or_else(|| value("pass"));
+        let password =
+            password.or_else(|| variable(self.password_variable)).or_else(|| variable("REDISCLI_AUTH"));
+        let user = value(self.user).or(name.user).or_else(|| value("user"));
+        let login = match (user, password.filter(|password| !password.is_empty())) {
             (Some(user), password) => vec![user, password.unwrap_or_default()],
             (None, password) => password.into_iter().collect(),
         };
-        let load = |cacert| {
-            TlsContext::for_client(&ClientFiles { cacert, cert: value(self.cert), key: value(self.key) })
-        };
-        let tls = value(self.cacert).map(load).transpose().map_err(|error| error.to_string())?;
-        Ok(Access { login, tls, password_option: self.password, tls_option: self.cacert })
+        let files = ClientFiles { cacert: value(self.cacert), cert: value(self.cert), key: value(self.key) };
+        let uses_tls = name.uses_tls || files.cacert.is_some() || files.cert.is_some();
+        let load = || TlsContext::for_client(&files, || rustls_native_certs::load_native_certs().certs);
+        let tls = uses_tls.then(load).transpose().map_err(|error| error.to_string())?;
+        let access = Access { login, tls, password_option: self.password, tls_option: self.cacert };
+        Ok(Endpoint { address: name.address, access })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn servers_are_named_as_in_redis_cli() {
+        for (text, expected) in [
+            ("db", "db:6379 None None false"),
+            ("db:1", "db:1 None None false"),
+            ("::1", "::1:6379 None None false"),
+            ("[::1]:1", "::1:1 None None false"),
+            ("redis://db/0", "db:6379 None None false"),
+            ("redis://secret@db", r#"db:6379 None Some("secret") false"#),
+            ("rediss://:a%40b@[::1]:1", r#"::1:1 None Some("a@b") true"#),
+            ("redis://app:secret@db", r#"db:6379 Some("app") Some("secret") false"#),
+        ] {
+            let ServerName { address, user, password, uses_tls } = ServerName::parse(text).unwrap();
+            assert_eq!(format!("{address} {user:?} {password:?} {uses_tls}"), expected);
+        }
+        assert_eq!(
+            ["", "db:x", "redis://db/3", "redis://", "s3://db"].map(ServerName::parse),
+            [const { None }; 5]
+        );
     }
 }

@@ -166,13 +166,19 @@ impl Connection {
         greeting.extend(access.login.iter().map(String::as_bytes));
         let Access { password_option, tls_option, .. } = access;
         match connection.try_call(&greeting) {
+            // As in redis-cli: REDISCLI_AUTH or `-a` may be meant for another server.
+            Ok(Value::Error(error)) if error.contains("without any password configured") => Ok(connection),
             Ok(Value::Error(error)) if access.login.is_empty() && !error.starts_with("NOAUTH") => {
                 Err(format!("{address} is not ready: {error}"))
             }
             Ok(Value::Error(error)) => Err(format!("{address}: {error} Check --{password_option}")),
             Ok(_) => Ok(connection),
-            Err(error) if access.tls.is_none() => Err(format!("{error}. For TLS, use --{tls_option}")),
-            Err(error) => Err(format!("{error}. The server may require a client certificate")),
+            Err(error) if access.tls.is_none() => {
+                Err(format!("{error}. For TLS, use --{tls_option} or rediss://"))
+            }
+            Err(error) => Err(format!(
+                "{error}. Check --{tls_option}, and whether the server requires a client certificate"
+            )),
         }
     }
 

@@ -17,7 +17,18 @@ pub(super) struct FullResync<'a> {
     pub rdb: Box<dyn Read + 'a>,
 }
 
-pub(super) fn request(link: &mut Connection) -> ToolResult<FullResync<'_>> {
+/// Whether the replication stream is to follow the RDB.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stream {
+    Wanted,
+    /// The server then buffers no writes for the connection, and AiKv starts without a delay.
+    Unwanted,
+}
+
+pub(super) fn request(link: &mut Connection, stream: Stream) -> ToolResult<FullResync<'_>> {
+    if stream == Stream::Unwanted {
+        let _unknown_before_redis_6_2 = link.try_call(&[b"REPLCONF", b"rdb-only", b"1"])?;
+    }
     let advise = |error| format!("{error}. Fetching a snapshot needs REPLCONF and PSYNC");
     link.call(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"]).map_err(advise)?;
     let _only_valkey_accepts = link.try_call(&[b"REPLCONF", b"version", VALKEY_VERSION])?;

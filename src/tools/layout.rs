@@ -15,6 +15,10 @@ pub(super) struct KeyCounts {
     pub keys: u64,
     /// Number of keys that have a TTL, plus the number of hashes that have a field with a TTL.
     pub volatile: u64,
+    /// Number of keys that were evicted so far.
+    pub evicted: u64,
+    /// Number of keys and hash fields that have expired so far.
+    pub expired: u64,
 }
 
 impl Info {
@@ -27,8 +31,13 @@ impl Info {
         self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap_or_default()
     }
 
+    /// Returns the value of a field, or 0 if it is missing.
+    pub(super) fn number(&self, name: &str) -> u64 {
+        self.field(name).parse().unwrap_or(0)
+    }
+
     pub(super) fn repl_offset(&self) -> u64 {
-        self.field("master_repl_offset").parse().unwrap_or(0)
+        self.number("master_repl_offset")
     }
 
     /// Returns the databases that have keys.
@@ -37,7 +46,9 @@ impl Info {
     }
 
     pub(super) fn key_counts(&self) -> KeyCounts {
-        let mut counts = KeyCounts::default();
+        let expired =
+            ["expired_keys", "expired_subkeys", "expired_fields"].map(|name| self.number(name)).iter().sum();
+        let mut counts = KeyCounts { evicted: self.number("evicted_keys"), expired, ..KeyCounts::default() };
         for db in self.databases() {
             for (name, value) in self.field(&format!("db{db}")).split(',').filter_map(|s| s.split_once('=')) {
                 match name {

@@ -24,3 +24,8 @@ type ToolResult<T> = Result<T, String>;
 fn report(line: &str) {
     let _ignored = writeln!(io::stdout(), "{line}");
 }
+
+/// Prints a warning on standard error, which cron sends to the operator.
+fn warn(line: &str) {
+    let _ignored = writeln!(io::stderr(), "Warning: {line}");
+}

@@ -13,6 +13,7 @@ use aikv_cluster::node_file;
 use aikv_config::{CommandLine, Config, Engine};
 use aikv_persistence::aof::manifest::{AofDir, Manifest};
 use aikv_persistence::persistence::aof_dir_in;
+use aikv_persistence::persistence::data_dir::has_data_files;
 use aikv_persistence::persistence::kept::{KeptDir, restore_command};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
@@ -43,6 +44,7 @@ pub(crate) fn restore(mut config: Config, line: &CommandLine, backup: &Path) -> 
         let absolute = fs::metadata(&backup).and_then(|_| std::path::absolute(&backup));
         backup = absolute.map_err(|error| failed(io_error_text(&error)))?;
     }
+    check_destination(&config).map_err(failed)?;
     data_dir::enter(&config)?;
     let _locks = data_dir::lock_for_restore(&mut config)?;
     if config.cluster_enabled || node_file::has_node_file(config.identifying_port()) {
@@ -61,6 +63,21 @@ pub(crate) fn restore(mut config: Config, line: &CommandLine, backup: &Path) -> 
     // Ignore an error here, because the next restore removes whatever remains.
     let _ = fs::remove_dir_all(&scratch);
     restored
+}
+
+/// Fails if the data directory is merely derived from where the operator happens to be.
+fn check_destination(config: &Config) -> ToolResult<()> {
+    let is_at_config_file = config.config_file.as_deref().and_then(Path::parent)
+        == config.start_dir.canonicalize().ok().as_deref();
+    if config.sources.is_dir_explicit || is_at_config_file || has_data_files(&config.dir, config) {
+        return Ok(());
+    }
+    Err(format!(
+        "{0} has no data files of this configuration, so the server may look elsewhere. Pass the server's \
+         options or file, as in aikv /etc/aikv/config.toml --restore, or confirm the directory with \
+         --data-dir {0}",
+        config.dir.display()
+    ))
 }
 
 /// Deletes the copies that interrupted restores left in the working directory.

@@ -24,10 +24,16 @@ fn report_has_version_addresses_command_client_and_info() {
         assert!(!server.wait_for_exit().success());
         let log = server.log();
         let report = log.split_once("BUG REPORT START").unwrap().1;
-        let argument = format!("argv[1]: \"{subcommand}\"");
         let version = concat!("aikv ", env!("CARGO_PKG_VERSION"));
-        let parts =
-            [version, cause, &argument, "Command: exec", "name=\"culprit\"", "used_memory:", "REPORT END"];
+        let parts = [
+            version,
+            cause,
+            "Command: debug",
+            "Command: exec",
+            "name=\"culprit\"",
+            "used_memory:",
+            "REPORT END",
+        ];
         parts.iter().for_each(|part| assert!(report.contains(part), "no {part} in {report}"));
         assert!(report.matches("aikv+0x").count() > 5 && !report.contains("SECRET"), "{report}");
     }
@@ -53,10 +59,28 @@ fn report_names_index_and_key_but_no_secrets() {
     client.line("FT.CREATE books SCHEMA t TEXT");
     let text: String = (0..300).map(|word| format!("w{word},")).collect();
     let indexing = "Key: \"book\"\nIndex: \"books\" db=0\nCommand: hset";
-    interrupt(&server, &mut client, &format!("HSET book t {text}"), indexing);
+    interrupt(&server, &mut client, &format!("HSET book t SECRET,{text}"), indexing);
     let set_user = format!("ACL SETUSER user{}", " >SECRET".repeat(300));
     interrupt(&server, &mut client, &set_user, "Command: acl|setuser");
     client.line("CONFIG SET hide-user-data-from-log yes");
     interrupt(&server, &mut client, &format!("HSET SECRET t {text}"), "Key: (redacted)");
+    assert!(!server.log().contains("SECRET"));
+}
+
+#[test]
+fn slow_commands_are_logged_without_values() {
+    let (server, mut client) = start();
+    client.line("DEBUG POPULATE 200000");
+    let fields: Vec<String> = (0..100_000).map(|field| format!("SECRET{field}")).collect();
+    let request =
+        aikv_testkit::encode_request(&[&["SADD".to_owned(), "set".to_owned()], &fields[..]].concat());
+    wait_until("slow commands", || {
+        client.line("DEL set");
+        client.request_line(&request);
+        client.line("KEYS *");
+        ["Slow command: SADD set took", "Slow command: KEYS * took"]
+            .iter()
+            .all(|line| server.log().contains(line))
+    });
     assert!(!server.log().contains("SECRET"));
 }

@@ -212,9 +212,9 @@ fn command() -> Command {
         .about("AiKv: a Redis-compatible key-value server")
         .override_usage(
             "aikv [FILE | --config FILE | -] [--OPTION VALUE ...]\n       \
-             aikv --backup HOST:PORT --to LOCATION [--keep N] (see aikv --backup --help)\n       \
+             aikv --backup SERVER --to LOCATION [--keep N] (see aikv --backup --help)\n       \
              aikv --list-backups LOCATION\n       \
-             aikv --import SOURCE... --to HOST:PORT [--follow] (see aikv --import --help)\n       \
+             aikv --import SOURCE... --to SERVER [--follow] (see aikv --import --help)\n       \
              aikv --rebalance HOST:PORT [--drain NODE] [--dry-run] (see aikv --rebalance --help)\n       \
              aikv --check-config FILE | --check-rdb FILE\n       \
              aikv [FILE] [--OPTION VALUE ...] --restore BACKUP\n       \
@@ -267,6 +267,8 @@ AIKV_OPTION. Arguments override the environment, which overrides the file. Commo
   --requirepass SECRET        Password for the default user
   --maxmemory SIZE            Memory limit, such as 512mb or 2gb
   --maxmemory-policy POLICY   At the limit, noeviction rejects writes and allkeys-lru evicts keys
+  --value-compression yes     Compress idle values
+  --tier-max-size SIZE        Move the values that do not fit in maxmemory to disk, up to this size
   --metrics-port PORT         HTTP port of the dashboard, Prometheus metrics and health checks
   --replicaof HOST:PORT       Replicate this AiKv, Redis or Valkey server
 

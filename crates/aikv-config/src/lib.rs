@@ -38,7 +38,7 @@ pub use debug::REPLY_PEAK_RESET_MS;
 pub use enums::*;
 pub(crate) use environment::ExternalValue;
 pub use error::{ConfigError, ConfigWarning};
-pub use load::ConfigSyntax;
+pub use load::{ConfigSyntax, OptionSources};
 pub use options::Config;
 pub use options::OPTIONS;
 pub use process::OomClass;

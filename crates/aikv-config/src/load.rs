@@ -66,6 +66,15 @@ pub(super) struct Loader {
     declared_users: Vec<(Vec<u8>, Location)>,
 }
 
+/// Where some options were set at startup.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OptionSources {
+    /// The file, the variable or the command line that has set `requirepass`.
+    pub password: Option<String>,
+    /// True if `dir` is an absolute path, or comes from the command line or the environment.
+    pub is_dir_explicit: bool,
+}
+
 impl Loader {
     /// Starts from the defaults. Relative paths are resolved against `cwd`.
     pub(super) fn new(cwd: &Path) -> Loader {
@@ -93,6 +102,11 @@ impl Loader {
         let text = String::from_utf8_lossy(&args.join(&b' ')).into_owned();
         if option.name == "dir" {
             self.config.dir = self.config.base_dir().to_owned();
+            let is_in_file = location.file.is_some() && location.line.is_some();
+            self.config.sources.is_dir_explicit = !is_in_file || text.starts_with('/');
+        } else if option.name == "requirepass" {
+            let source = location.file.as_deref().unwrap_or(Path::new("the command line"));
+            self.config.sources.password = (!text.is_empty()).then(|| source.display().to_string());
         }
         let set = (option.set)(&mut self.config, args, occurrence);
         set.map_err(|error| ConfigError::about(key, Some(redact_value(option, &text)), &error, location))?;
@@ -157,6 +171,9 @@ impl Loader {
         if self.is_set("appendonly") && !self.config.appendonly && !self.is_set("storage-engine") {
             self.config.storage_engine = Engine::Memory;
         }
+        let is_given =
+            self.is_set("appendonly") || self.external_options.iter().any(|set| set.name == "appendonly");
+        self.config.aof_autodetect &= !is_given;
         self.config.cluster_enabled |= !self.config.cluster_seeds.is_empty();
         let checked = self.check_consistent().and_then(|()| self.check_seeds());
         checked.and_then(|()| self.read_cluster_secret()).map_err(|Conflict { option, reason }| {
@@ -503,6 +520,7 @@ mod tests {
         other.config_file = None;
         one.start_dir = Default::default();
         other.start_dir = Default::default();
+        other.sources = one.sources.clone();
         assert_eq!(one, other);
     }
 

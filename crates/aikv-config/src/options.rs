@@ -191,6 +191,9 @@ options_with_ignored! {
             MODIFIABLE, scope: Scope::Cluster;
         /// Log every write to the append-only file (AOF).
         "appendonly" appendonly: bool = false, YesNo, MODIFIABLE | DENY_LOADING, apply: ApplyHook::Appendonly;
+        /// If `appendonly` is not set, continue an AOF that AiKv has written. If the RDB file is from another
+        /// server or a backup, load that instead, and move the AOF aside. The container image sets this.
+        "aof-autodetect" aof_autodetect: bool = false, YesNo, IMMUTABLE;
         /// Base name of the AOF files.
         "appendfilename" appendfilename: String = "appendonly.aof".to_owned(),
             checked("a file name", aof_file_name), IMMUTABLE;
@@ -274,7 +277,7 @@ options_with_ignored! {
         "syslog-socket" syslog_socket: String = "/dev/log".to_owned(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Log a stack trace, the running command and INFO when the process crashes.
         "crash-log-enabled" crash_log_enabled: bool = true, YesNo, MODIFIABLE, apply: ApplyHook::CrashLog;
-        /// Omit keys and values from the server log.
+        /// Omit key names and patterns from the server log. Values are never logged.
         "hide-user-data-from-log" hide_user_data_from_log: bool = false, YesNo, MODIFIABLE,
             apply: ApplyHook::CrashLog, scope: Scope::Cluster;
         /// Check internal invariants after every event loop iteration. For tests.

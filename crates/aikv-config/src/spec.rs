@@ -296,6 +296,8 @@ macro_rules! options {
             pub start_dir: PathBuf,
             /// The value of `dir` before `{port}` was expanded. `None` if it had no placeholder.
             pub dir_template: Option<PathBuf>,
+            /// Where some options were set at startup.
+            pub sources: super::OptionSources,
             /// A digest of the contents of `cluster-secret-file`. Empty if that option is not set.
             pub cluster_secret: super::Secret,
             /// Settings changed by DEBUG.
@@ -313,6 +315,7 @@ macro_rules! options {
                     config_file: None,
                     start_dir: PathBuf::from("."),
                     dir_template: None,
+                    sources: super::OptionSources::default(),
                     cluster_secret: super::Secret::from(""),
                     debug: super::DebugSettings::default(),
                 }

@@ -3,14 +3,15 @@
 use super::pem::PemFile;
 use super::verify::{ServerVerifier, TrustStore};
 use super::{TlsContext, TlsError, ciphers};
+use rustls::pki_types::CertificateDer;
 use rustls::server::ResolvesServerCertUsingSni;
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::sync::Arc;
 
 /// The paths of the PEM files of a TLS client.
 pub struct ClientFiles {
-    /// The CA certificates against which the server is verified.
-    pub cacert: String,
+    /// The CA certificates against which the server is verified. `None` selects the public ones.
+    pub cacert: Option<String>,
     /// The client's certificate chain. Used only together with `key`.
     pub cert: Option<String>,
     /// The unencrypted private key of `cert`.
@@ -19,20 +20,30 @@ pub struct ClientFiles {
 
 impl TlsContext {
     /// Loads a context for outgoing connections. The context has no server certificate, so any incoming
-    /// handshake fails.
+    /// handshake fails. Anyone can get a certificate from one of the `public_roots`, so with those the
+    /// server's name is verified too.
     ///
     /// # Errors
     /// Returns a one-line message for the operator that names the file at fault.
-    pub fn for_client(files: &ClientFiles) -> Result<TlsContext, TlsError> {
+    pub fn for_client(
+        files: &ClientFiles,
+        public_roots: impl FnOnce() -> Vec<CertificateDer<'static>>,
+    ) -> Result<TlsContext, TlsError> {
         let provider = Arc::new(ciphers::provider("", "")?);
-        let ca_file = PemFile { option: "CA certificate", path: &files.cacert };
-        let trust = TrustStore::new(ca_file.certificates()?, provider.signature_verification_algorithms)
-            .map_err(|(_, error)| {
-                ca_file.error(&format!("invalid certificate ({error})"), "regenerate it")
-            })?;
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
         let builder = builder.with_safe_default_protocol_versions().map_err(TlsError::NoCiphers)?;
-        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(ServerVerifier(trust)));
+        let builder = if let Some(path) = &files.cacert {
+            let ca_file = PemFile { option: "CA certificate", path };
+            let trust = TrustStore::new(ca_file.certificates()?, provider.signature_verification_algorithms)
+                .map_err(|(_, error)| {
+                    ca_file.error(&format!("invalid certificate ({error})"), "regenerate it")
+                })?;
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(ServerVerifier(trust)))
+        } else {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(public_roots());
+            builder.with_root_certificates(roots)
+        };
         let client = match (&files.cert, &files.key) {
             (Some(cert), Some(key)) => {
                 let chain = PemFile { option: "client certificate", path: cert }.certificates()?;

@@ -32,8 +32,9 @@ impl Server {
             (self.replication.failover.is_some(), "ERR FAILOVER in progress."),
             (
                 has_keys,
-                "ERR Cannot switch to cluster mode: this server has keys. Start an empty server with \
-                'cluster-enabled yes' and move the keys with 'aikv --import'",
+                "ERR Cannot switch to cluster mode: this server has keys. If you do not need them, run \
+                FLUSHALL and repeat the command. Otherwise start an empty server with 'cluster-enabled yes' \
+                and move the keys with 'aikv --import'",
             ),
             (
                 !self.config.is_single_mode() && self.search.has_definitions(),

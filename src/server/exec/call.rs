@@ -9,7 +9,7 @@ use crate::server::crash_report::command_activity;
 use crate::server::metrics::record_slot_stats;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::Config;
-use aikv_db::command::redact::redact;
+use aikv_db::command::redact::{loggable_argument, redact};
 use aikv_db::command::spec::{Acl, Flags};
 use aikv_db::command::table::{Command, Handler};
 use aikv_db::command::{CmdError, CmdResult, Ctx, KeyHashHint, Outcome, Propagate};
@@ -289,9 +289,13 @@ impl Server {
         self.check_slow_command_keys(client.db, command, args);
         let entry = command_log_entry(&self.config, self.time.now, client, command, args, us);
         if us >= SLOW_LOG_LINE_US {
-            let count = if self.config.hide_user_data_from_log { 1 } else { entry.args.len() };
-            let shown_args: Vec<_> = entry.args[..count].iter().map(|a| String::from_utf8_lossy(a)).collect();
-            log::warn!("Slow command: {} took {}ms", shown_args.join(" "), ms);
+            let mut text = command.spec.name.replace('|', " ").to_ascii_uppercase();
+            let argument =
+                loggable_argument(command.spec, &args).filter(|_| !self.config.hide_user_data_from_log);
+            if let Some(bytes) = argument {
+                text += &format!(" {}", bytes[..bytes.len().min(LOGGED_KEY_BYTES)].escape_ascii());
+            }
+            log::warn!("Slow command: {text} took {ms}ms");
         }
         self.stats.slowlog.add(entry, self.config.slowlog_max_len);
     }
@@ -314,6 +318,7 @@ impl Server {
 
 /// Slow log entries of at least this duration are also written to the server log.
 const SLOW_LOG_LINE_US: u64 = 10_000;
+const LOGGED_KEY_BYTES: usize = 128;
 
 /// Builds a command log entry. `value` is a duration in µs or a size in bytes.
 fn command_log_entry(

@@ -18,7 +18,7 @@ use aikv_db::keyspace::cold::{ColdWork, Fetch, probe_dir};
 use aikv_db::resp::request::RequestLimits;
 use aikv_db::resp::{Args, QueryBuffer};
 use aikv_sys::log;
-use aikv_sys::util::text::io_error_text;
+use aikv_sys::util::text::error_with_hint;
 
 /// The length and the interval of the slices while memory is not short.
 const BACKGROUND_SLICE_NS: u64 = 200_000;
@@ -46,13 +46,8 @@ pub(crate) fn check_tier_dir(config: &Config) -> Result<(), String> {
         return Ok(());
     }
     let dir = config.tier_path();
-    let available = probe_dir(&dir).map_err(|error| {
-        let (dir, reason) = (dir.display(), io_error_text(&error));
-        format!(
-            "tier-dir {dir}: {reason}. Choose an existing directory that has free space and that the \
-             server's user can write to."
-        )
-    })?;
+    let available = probe_dir(&dir)
+        .map_err(|error| format!("tier-dir {}: {}", dir.display(), error_with_hint(&error)))?;
     if let Some(bytes) = available.filter(|bytes| *bytes < config.tier_max_size) {
         log::warn!(
             "The disk tier can fill {}, which has only {bytes} bytes free. Lower tier-max-size.",

@@ -1,11 +1,12 @@
 //! Finds, verifies and expires the backups in a store.
 
+use super::archive::part_name;
 use super::create::Created;
 use super::manifest::{
-    BackupName, FileHasher, FileInfo, MANIFEST_FILE, Manifest, is_backup_file, source_tag,
+    BackupName, FileHasher, FileInfo, INCOMPLETE_FILE, MANIFEST_FILE, Manifest, is_backup_file, source_tag,
 };
-use super::store::{self, Store, is_remote, join};
-use crate::tools::ToolResult;
+use super::store::{self, Listed, Store, is_remote, join, write_file};
+use crate::tools::{ToolResult, warn};
 use aikv_sys::util::sort::ColdSort;
 use jiff::Timestamp;
 use std::fmt;
@@ -15,37 +16,84 @@ use std::sync::Arc;
 
 const MAX_MANIFEST_BYTES: u64 = 16 << 20;
 
+fn list_with_sizes(store: &dyn Store, dir: &str) -> ToolResult<Vec<Listed>> {
+    store.list(dir).map_err(|error| store.error("list", dir, &error))
+}
+
 fn list(store: &dyn Store, dir: &str) -> ToolResult<Vec<String>> {
-    let mut names = store.list(dir).map_err(|error| store.error("list", dir, &error))?;
+    let mut names: Vec<String> = list_with_sizes(store, dir)?.into_iter().map(|file| file.name).collect();
     names.cold_sort();
     Ok(names)
 }
 
-pub(super) fn is_complete(store: &dyn Store, name: &str) -> ToolResult<bool> {
-    Ok(list(store, name)?.iter().any(|file| file == MANIFEST_FILE))
+/// What a directory with the name of a backup holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Complete,
+    /// This tool has not finished writing or deleting it.
+    Incomplete,
+    /// Someone else has removed or renamed the manifest.
+    Altered,
+    /// No file of a backup is left.
+    Deleted,
 }
 
-/// Returns the names of the complete backups of one source or of all sources, oldest first.
-pub(super) fn complete_names(store: &dyn Store, source: Option<&str>) -> ToolResult<Vec<String>> {
-    let is_wanted = |name: BackupName<'_>| source.is_none_or(|source| source_tag(source) == name.source_tag);
+fn state_of(store: &dyn Store, name: &str) -> ToolResult<State> {
+    let files = list(store, name)?;
+    let has_file = |start: &str| files.iter().any(|file| file.starts_with(start));
+    Ok(if files.iter().any(|file| file == MANIFEST_FILE) {
+        State::Complete
+    } else if files.iter().any(|file| is_backup_file(file) && file.starts_with(INCOMPLETE_FILE)) {
+        State::Incomplete
+    } else if has_file(MANIFEST_FILE) || has_file(&super::manifest::shard_file(0)) {
+        State::Altered
+    } else {
+        State::Deleted
+    })
+}
+
+pub(super) fn is_complete(store: &dyn Store, name: &str) -> ToolResult<bool> {
+    Ok(state_of(store, name)? == State::Complete)
+}
+
+/// Returns the names of the directories that are named like backups, oldest first.
+fn backup_names(store: &dyn Store) -> ToolResult<Vec<String>> {
+    let dirs = list_with_sizes(store, "")?.into_iter().filter(|entry| entry.bytes.is_none());
+    let mut names: Vec<String> =
+        dirs.map(|dir| dir.name).filter(|name| BackupName::parse(name).is_some()).collect();
+    names.cold_sort();
+    Ok(names)
+}
+
+/// Returns the names of the complete backups, oldest first.
+pub(super) fn complete_names(store: &dyn Store) -> ToolResult<Vec<String>> {
     let mut names = Vec::new();
-    for name in list(store, "")? {
-        if BackupName::parse(&name).is_some_and(is_wanted) && is_complete(store, &name)? {
+    for name in backup_names(store)? {
+        if is_complete(store, &name)? {
             names.push(name);
         }
     }
     Ok(names)
 }
 
-/// Checks that the store has all files of a backup. Their contents are verified when they are read.
+/// Checks that the store has all files of a backup, with the right sizes. Their contents are verified when
+/// they are read.
 pub(super) fn check_files(store: &dyn Store, name: &str, manifest: &Manifest) -> ToolResult<()> {
-    let stored = list(store, name)?;
-    match manifest.files().find(|file| !stored.iter().any(|part| part.starts_with(&file.name))) {
-        Some(file) => Err(format!("{} is missing", store.describe(&join(name, &file.name)))),
-        None => Ok(()),
+    let stored = list_with_sizes(store, name)?;
+    let size_of = |name: &str| stored.iter().find(|file| file.name == name).and_then(|file| file.bytes);
+    for file in manifest.files() {
+        let parts = (0..).map_while(|index| size_of(&part_name(&file.name, index)));
+        let problem = match parts.reduce(u64::saturating_add).or(size_of(&file.name)) {
+            None => "is missing",
+            Some(bytes) if bytes != file.bytes => "has a size that differs from the manifest",
+            Some(_) => continue,
+        };
+        return Err(format!("{} {problem}", store.describe(&join(name, &file.name))));
     }
+    Ok(())
 }
 
+/// Returns the manifest of an intact backup.
 pub(super) fn read_manifest(store: &dyn Store, name: &str) -> ToolResult<Manifest> {
     let path = join(name, MANIFEST_FILE);
     let read =
@@ -54,42 +102,80 @@ pub(super) fn read_manifest(store: &dyn Store, name: &str) -> ToolResult<Manifes
     check_files(store, name, &manifest).map(|()| manifest)
 }
 
-/// Deletes a backup, starting with its manifest. Files that someone else has added stay.
-pub(super) fn delete(store: &dyn Store, name: &str) -> ToolResult<()> {
-    let mut files = list(store, name)?;
-    files.cold_sort_by_key(|file| file != MANIFEST_FILE);
-    let mut paths = files.iter().filter(|file| is_backup_file(file)).map(|file| join(name, file));
-    paths.try_for_each(|path| store.delete(&path).map_err(|error| store.error("delete", &path, &error)))
+/// Declares that the files in the directory `name` may be deleted unless there is a manifest.
+pub(super) fn mark_incomplete(store: &dyn Store, name: &str) -> ToolResult<()> {
+    write_file(store, name, INCOMPLETE_FILE, b"").map(drop)
 }
 
-/// Deletes what killed runs have left, so that it cannot fill the disk. Fails only if the store is unusable.
-pub(super) fn delete_abandoned(store: &dyn Store, source: &str, before: Timestamp) -> ToolResult<()> {
-    let is_old = |name: BackupName<'_>| name.source_tag == source_tag(source) && name.started < before;
-    for name in list(store, "")? {
-        if BackupName::parse(&name).is_some_and(is_old) && is_complete(store, &name) == Ok(false) {
-            let _credentials_may_forbid_it = delete(store, &name);
+/// Deletes the files for which `is_own` holds, the manifest first and the mark last. Other files stay.
+pub(super) fn delete(store: &dyn Store, name: &str, is_own: impl Fn(&str) -> bool) -> ToolResult<()> {
+    let mut files = list(store, name)?;
+    files.cold_sort_by_key(|file| (file != MANIFEST_FILE, file == INCOMPLETE_FILE));
+    for file in files {
+        let path = join(name, &file);
+        if is_own(&file) {
+            store.delete(&path).map_err(|error| store.error("delete", &path, &error))?;
+        } else {
+            warn(&format!("Keeping {}, which aikv --backup has not written", store.describe(&path)));
         }
     }
     Ok(())
 }
 
-/// Keeps `keep` backups of the source, counting back from `newest`, and also the latest one that has keys.
-/// Later backups, from an overlapping run or a wrong clock, and unreadable ones are neither counted nor
-/// deleted. Returns the number of deleted backups.
+/// Deletes what killed runs have left, so that it cannot fill the disk. Fails only if the store is unusable.
+pub(super) fn delete_abandoned(store: &dyn Store, source: &str, before: Timestamp) -> ToolResult<()> {
+    let is_old = |name: BackupName<'_>| name.source_tag == source_tag(source) && name.started < before;
+    for name in backup_names(store)? {
+        if BackupName::parse(&name).is_some_and(is_old) && state_of(store, &name) == Ok(State::Incomplete) {
+            let _credentials_may_forbid_it = delete(store, &name, is_backup_file);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the manifest of a backup of `source` that is still as this tool wrote it. Warns about other
+/// states.
+fn own_manifest(store: &dyn Store, name: &str, source: &str) -> Option<Manifest> {
+    let check = || match state_of(store, name)? {
+        State::Incomplete | State::Deleted => Ok(None),
+        State::Altered => Err("it has no manifest".to_owned()),
+        State::Complete => {
+            let (manifest, stored) = (read_manifest(store, name)?, list(store, name)?);
+            if manifest.files().any(|file| !stored.contains(&file.name)) {
+                return Err("it was extracted from an archive".to_owned());
+            }
+            Ok(Some(manifest).filter(|manifest| manifest.source == source))
+        }
+    };
+    let checked = if BackupName::parse(name).is_some() { check() } else { Err("it was renamed".to_owned()) };
+    checked.unwrap_or_else(|reason| {
+        warn(&format!("--keep neither counts nor deletes {}: {reason}", store.describe(name)));
+        None
+    })
+}
+
+/// Keeps `keep` intact backups of the source, counting back from `newest`, and also the latest one that has
+/// keys. Later backups, from an overlapping run or a wrong clock, are neither counted nor deleted. Returns
+/// the number of deleted backups.
 pub(super) fn expire(store: &dyn Store, newest: &Created, keep: usize) -> ToolResult<usize> {
     let source = &newest.manifest.source;
+    let (tag, names) = (format!("-{}-", source_tag(source)), list(store, "")?);
     let (mut kept, mut deleted, mut has_keys) = (1, 0, newest.manifest.keys() > 0);
-    for name in complete_names(store, Some(source))?.iter().rev().filter(|name| **name < newest.name) {
-        let Some(manifest) = read_manifest(store, name).ok().filter(|found| found.source == *source) else {
-            continue;
-        };
+    for name in names.iter().rev().filter(|name| name.contains(&tag) && **name < newest.name) {
+        let Some(manifest) = own_manifest(store, name, source) else { continue };
         if kept < keep || (!has_keys && manifest.keys() > 0) {
             kept += 1;
             has_keys |= manifest.keys() > 0;
-        } else {
-            delete(store, name)?;
-            deleted += 1;
+            continue;
         }
+        let is_own = |file: &str| {
+            file == MANIFEST_FILE
+                || (file.starts_with(INCOMPLETE_FILE) && is_backup_file(file))
+                || manifest.files().any(|listed| listed.name == file)
+        };
+        let _fails_if_left_over = mark_incomplete(store, name);
+        delete(store, name, is_own)?;
+        deleted += 1;
     }
     Ok(deleted)
 }
@@ -132,14 +218,32 @@ impl Backup {
     }
 }
 
+/// Returns the newest backup, unless the operator may have meant another one.
 fn newest_name(store: &dyn Store) -> ToolResult<String> {
-    let (names, location) = (complete_names(store, None)?, store.describe(""));
+    let (names, location) = (complete_names(store)?, store.describe(""));
     let newest = names.last().ok_or_else(|| format!("{location} has no complete backup"))?;
-    let tag = |name| BackupName::parse(name).map(|name| name.source_tag);
+    let (tag, path) = (|name| BackupName::parse(name).map(|name| name.source_tag), store.describe(newest));
     if names.iter().any(|name| tag(name) != tag(newest)) {
         return Err(format!(
-            "{location} has backups of several sources. Name one from aikv --list-backups, such as {}",
-            store.describe(newest)
+            "{location} has backups of several sources. Name one from aikv --list-backups, such as {path}"
+        ));
+    }
+    let later = backup_names(store)?.into_iter().filter(|name| name > newest);
+    if let Some(altered) = later.rev().find(|name| state_of(store, name) == Ok(State::Altered)) {
+        return Err(format!(
+            "The newest backup, {}, has no {MANIFEST_FILE}. Decompress or decrypt its files, or name the \
+             earlier backup {path}",
+            store.describe(&altered)
+        ));
+    }
+    let has_keys = |name: &&String| read_manifest(store, name).is_ok_and(|manifest| manifest.keys() > 0);
+    if read_manifest(store, newest)?.keys() == 0
+        && let Some(earlier) = names.iter().rev().find(has_keys)
+    {
+        return Err(format!(
+            "The newest backup has no keys. To restore the last one that has keys, name {}. To restore the \
+             empty one, name {path}",
+            store.describe(earlier)
         ));
     }
     Ok(newest.clone())

@@ -1,10 +1,14 @@
 //! Creates one backup. The shards are fetched one after another, so the memory use does not depend on their
 //! number. Each snapshot is parsed and checksummed on its way to the sink.
 
-use super::manifest::{self, BackupName, MANIFEST_FILE, Manifest, OPTIONS_FILE, Shard, USERS_FILE};
-use super::store::{FileWriter, Sink, write_file};
+use super::manifest::{
+    self, BackupName, INCOMPLETE_FILE, MANIFEST_FILE, Manifest, OPTIONS_FILE, Shard, USERS_FILE,
+};
+use super::store::{FileWriter, Sink, join, write_file};
 use super::{catalog, settings};
+use crate::tools::command_line::Endpoint;
 use crate::tools::connection::{Access, Address, Connection};
+use crate::tools::full_resync::Stream;
 use crate::tools::layout::{Info, Layout, Primary};
 use crate::tools::{ToolResult, full_resync};
 use aikv_persistence::rdb::skim::{RdbSummary, skim};
@@ -68,19 +72,30 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub(super) fn new(address: Address, access: Access, progress: Arc<Progress>) -> Job {
-        // Several machines may back up their own 127.0.0.1:6379 to one location.
-        let is_local = address.host == "localhost"
-            || address.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified());
-        let source = if is_local {
-            format!("{address} on {}", aikv_sys::process::hostname())
-        } else {
-            address.to_string()
+    /// Identifies the source by `name`, or else by its own ID. Fails if neither exists and `needs_identity`
+    /// is set, because an address can lead to different servers.
+    pub(super) fn new(
+        Endpoint { address, access }: Endpoint,
+        name: Option<String>,
+        needs_identity: bool,
+        progress: Arc<Progress>,
+    ) -> ToolResult<Job> {
+        let info = Info::fetch(&mut Connection::open(&address, &access)?)?;
+        let id = Some(info.field("backup_source_id")).filter(|id| !id.is_empty());
+        let source = match name.or(id.map(str::to_owned)) {
+            Some(source) => source,
+            None if needs_identity => {
+                return Err(format!(
+                    "{address} has no lasting ID by which --keep could recognize its backups. Add --name \
+                     with a name that no other server uses"
+                ));
+            }
+            None => describe_address(&address),
         };
-        Job { address, access, source, progress }
+        Ok(Job { address, access, source, progress })
     }
 
-    /// Returns the name by which the retention groups backups. Unlike a server's IDs, it survives restarts.
+    /// Returns the name by which the retention groups backups.
     pub(super) fn source(&self) -> &str {
         &self.source
     }
@@ -95,10 +110,15 @@ impl Job {
             let started = Timestamp::now();
             let name = BackupName::generate(started, &self.source);
             let failure = match self.attempt(sink, &name, started) {
-                Ok(manifest) => return Ok(Created { name, manifest }),
+                Ok(manifest) => {
+                    let _manifest_overrides_it =
+                        sink.as_store().map(|store| store.delete(&join(&name, INCOMPLETE_FILE)));
+                    return Ok(Created { name, manifest });
+                }
                 Err(failure) => failure,
             };
-            let _later_run_retries = sink.as_store().map(|store| catalog::delete(store, &name));
+            let _later_run_retries =
+                sink.as_store().map(|store| catalog::delete(store, &name, manifest::is_backup_file));
             match failure {
                 Failure::LayoutChanged(_) if retries < MAX_RETRIES => retries += 1,
                 Failure::LayoutChanged(reason) | Failure::Other(reason) => return Err(reason),
@@ -111,6 +131,7 @@ impl Job {
         let mut seed = self.connect(&self.address)?;
         let info = Info::fetch(&mut seed)?;
         let primaries = self.plan(&mut seed)?;
+        sink.as_store().map(|store| catalog::mark_incomplete(store, name)).transpose()?;
         let (mut users, mut options, mut shards) = (None, None, Vec::new());
         if is_aikv(&info) {
             let (acl, json) = (settings::fetch_users(&mut seed)?, settings::fetch_options(&mut seed, &info)?);
@@ -203,9 +224,7 @@ impl Job {
         writer: &mut FileWriter<'_>,
     ) -> Result<RdbSummary, Failure> {
         let address = &primary.address;
-        // Without this option, the server would buffer its writes for this connection.
-        let _unknown_before_redis_6_2 = link.try_call(&[b"REPLCONF", b"rdb-only", b"1"])?;
-        let input = full_resync::request(&mut link)?.rdb;
+        let input = full_resync::request(&mut link, Stream::Unwanted)?.rdb;
         let mut tee = Tee { input, writer, progress: &self.progress, written: Ok(()) };
         let is_owned: Vec<bool> = (0..SLOTS).map(|slot| primary.has_slot(slot)).collect();
         let (has_all_slots, mut foreign_slot) = (!is_owned.contains(&false), None);
@@ -236,6 +255,13 @@ impl Job {
         }
         Ok(())
     }
+}
+
+/// Several machines may back up their own 127.0.0.1:6379 to one location.
+fn describe_address(address: &Address) -> String {
+    let is_local = address.host == "localhost"
+        || address.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified());
+    if is_local { format!("{address} on {}", aikv_sys::process::hostname()) } else { address.to_string() }
 }
 
 fn is_aikv(info: &Info) -> bool {

@@ -1,7 +1,8 @@
 //! Stores backups in a local directory.
 
 use super::archive::part_name;
-use super::store::{Sink, Store, Upload, join};
+use super::manifest::TEMPORARY_SUFFIX;
+use super::store::{Listed, Sink, Store, Upload, join};
 use aikv_sys::file::{self, SequentialFile, WritebackMode};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
@@ -27,7 +28,7 @@ impl Sink for Directory {
     }
 
     fn create(&self, path: &str) -> io::Result<Box<dyn Upload + '_>> {
-        let (temporary, path) = (self.root.join(format!("{path}.part")), self.root.join(path));
+        let (temporary, path) = (self.root.join(format!("{path}{TEMPORARY_SUFFIX}")), self.root.join(path));
         DirBuilder::new().recursive(true).mode(0o700).create(file::directory_of(&path))?;
         file::fsync_dir(&self.root)?;
         File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
@@ -41,9 +42,12 @@ impl Sink for Directory {
 }
 
 impl Store for Directory {
-    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
-        let entries = fs::read_dir(self.root.join(dir))?;
-        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    fn list(&self, dir: &str) -> io::Result<Vec<Listed>> {
+        let describe = |entry: fs::DirEntry| Listed {
+            name: entry.file_name().to_string_lossy().into_owned(),
+            bytes: fs::metadata(entry.path()).ok().filter(fs::Metadata::is_file).map(|file| file.len()),
+        };
+        fs::read_dir(self.root.join(dir))?.map(|entry| entry.map(describe)).collect()
     }
 
     fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>> {

@@ -12,16 +12,23 @@ pub(super) const FORMAT: u32 = 1;
 pub(super) const MANIFEST_FILE: &str = "manifest.json";
 pub(super) const USERS_FILE: &str = "users.acl";
 pub(super) const OPTIONS_FILE: &str = "options.json";
+/// Exists while a backup is written or deleted. Only this file proves that a directory without a manifest is
+/// a remnant, and not a backup that someone has compressed or encrypted in place.
+pub(super) const INCOMPLETE_FILE: &str = "incomplete";
+/// The suffix of a file that is being written to a directory.
+pub(super) const TEMPORARY_SUFFIX: &str = ".part";
 const SHARD_PREFIX: &str = "shard-";
 
 pub(super) fn shard_file(index: usize) -> String {
     format!("{SHARD_PREFIX}{index}.rdb")
 }
 
-/// Returns true for the files of a backup, including their parts and temporary files.
+/// Returns true for the name of a file that this tool writes.
 pub(super) fn is_backup_file(name: &str) -> bool {
-    let prefixes = [MANIFEST_FILE, USERS_FILE, OPTIONS_FILE, SHARD_PREFIX];
-    !name.contains('/') && prefixes.iter().any(|prefix| name.starts_with(prefix))
+    let name = name.strip_suffix(TEMPORARY_SUFFIX).unwrap_or(name);
+    let index = name.strip_prefix(SHARD_PREFIX).and_then(|rest| rest.strip_suffix(".rdb")?.parse().ok());
+    [MANIFEST_FILE, USERS_FILE, OPTIONS_FILE, INCOMPLETE_FILE].contains(&name)
+        || index.is_some_and(|index| shard_file(index) == name)
 }
 
 pub(super) fn source_tag(source: &str) -> String {
@@ -56,6 +63,7 @@ pub(super) struct Manifest {
     pub format: u32,
     /// The start of the backup, in RFC 3339 format.
     pub time: String,
+    /// The name by which the retention groups backups.
     pub source: String,
     pub tool_version: String,
     pub shards: Vec<Shard>,
@@ -137,12 +145,21 @@ impl Manifest {
         self.files().map(|file| file.bytes).fold(0, u64::saturating_add)
     }
 
+    pub(super) fn describe_source(&self) -> String {
+        match self.shards.first() {
+            Some(shard) if !self.source.starts_with(&shard.address) => {
+                format!("{} at {}", self.source, shard.address)
+            }
+            _ => self.source.clone(),
+        }
+    }
+
     pub(super) fn summary(&self, location: &str) -> String {
         format!(
             "Backed up {} keys ({}) from {} to {location}",
             self.keys(),
             human_bytes(self.bytes()),
-            self.source
+            self.describe_source()
         )
     }
 }

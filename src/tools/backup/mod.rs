@@ -1,7 +1,8 @@
 //! `aikv --backup` and `aikv --list-backups`, and access to backups for `--restore` and `--import`.
 //!
 //! A backup is a directory with a unique name. It is complete if and only if it has a manifest, which is
-//! written last and deleted first. A run can therefore be killed at any moment.
+//! written last and deleted first. A run can therefore be killed at any moment. The tool deletes only an
+//! intact backup, or a directory that it has marked as incomplete.
 //!
 //! - `create`: fetches and checks the snapshots. `settings`: the ACL users and cluster-wide options.
 //! - `manifest`: the names and the manifest. `catalog`: finds, verifies and expires stored backups.
@@ -16,8 +17,7 @@ mod s3;
 pub(super) mod settings;
 mod store;
 
-use super::command_line::{self, SOURCE_ACCESS};
-use super::connection::Address;
+use super::command_line::{self, SERVER_HELP, SOURCE_ACCESS};
 use super::{ToolResult, report};
 use crate::startup::write_ignoring_errors;
 use aikv_sys::util::memsize::human_bytes;
@@ -37,25 +37,31 @@ const DRAWS_PER_SECOND: u32 = 5;
 const ABANDONED_AFTER: SignedDuration = SignedDuration::from_hours(24);
 
 const S3_HELP: &str = "S3 uses AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_REGION,\n\
-    AWS_ENDPOINT_URL and AWS_CA_BUNDLE. See docs/guides/backup.md.";
+    AWS_ENDPOINT_URL, AWS_S3_ADDRESSING_STYLE and AWS_CA_BUNDLE. See docs/guides/backup.md.";
 
 fn command() -> Command {
     let arg = |name: &'static str, value: &'static str| Arg::new(name).long(name).value_name(value);
     let number = |name, value| arg(name, value).value_parser(value_parser!(u32).range(1..));
     Command::new("aikv")
         .about("Backs up an AiKv, Redis or Valkey server or cluster")
-        .override_usage("aikv --backup HOST:PORT --to LOCATION [--keep N] [OPTIONS]")
+        .override_usage("aikv --backup SERVER --to LOCATION [--keep N] [OPTIONS]")
         .disable_help_flag(true)
-        .arg(arg("backup", "HOST:PORT").required(true).help("The server, or any node of the cluster"))
+        .arg(arg("backup", "SERVER").required(true).help("The server, or any node of the cluster"))
         .arg(
             arg("to", "LOCATION")
                 .required(true)
                 .help("A directory, s3://BUCKET/PREFIX, or - for a tar archive"),
         )
         .arg(number("keep", "N").help("Afterward, delete all but the newest N backups of this source"))
+        .arg(
+            arg("name", "NAME")
+                .value_parser(clap::builder::NonEmptyStringValueParser::new())
+                .help("Identifies the source for --keep and --restore [default: the ID that AiKv keeps]"),
+        )
         .arg(number("timeout", "SECONDS").default_value("3600").help("Fail after this time"))
+        .args(command_line::login_args())
         .args(SOURCE_ACCESS.args())
-        .after_help(S3_HELP)
+        .after_help(format!("{SERVER_HELP}\n{S3_HELP}"))
 }
 
 /// Runs `aikv --backup`.
@@ -63,18 +69,21 @@ pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
     let Some(matches) = command_line::parse("backup", command(), args)? else { return Ok(()) };
     let [source, location] =
         ["backup", "to"].map(|name| matches.get_one::<String>(name).cloned().unwrap_or_default());
-    let address = Address::parse(&source).ok_or_else(|| format!("--backup {source}: expected HOST:PORT"))?;
+    let (endpoint, name) = (SOURCE_ACCESS.endpoint(&source, &matches)?, matches.get_one("name").cloned());
     let keep = matches.get_one::<u32>("keep").map(|count| *count as usize);
     let timeout_s = *matches.get_one::<u32>("timeout").expect("the option has a default");
     let progress = Arc::<Progress>::default();
-    let job = Job::new(address, SOURCE_ACCESS.access(&matches)?, Arc::clone(&progress));
+    let counters = Arc::clone(&progress);
+    let connect = move || Job::new(endpoint, name, keep.is_some(), counters);
     if location != "-" {
-        report(&supervise(timeout_s, &progress, move || back_up_to_store(&job, &location, keep, timeout_s))?);
+        report(&supervise(timeout_s, &progress, move || {
+            back_up_to_store(&connect()?, &location, keep, timeout_s)
+        })?);
     } else if keep.is_some() || io::stdout().is_terminal() {
         return Err("--to - writes one archive. Redirect the output, and do not use --keep".to_owned());
     } else {
         let summary = supervise(timeout_s, &progress, move || {
-            let backup = job.run(&archive::Archive)?;
+            let backup = connect()?.run(&archive::Archive)?;
             archive::finish().map_err(|error| format!("Cannot write to standard output: {error}"))?;
             Ok(backup.manifest.summary("standard output"))
         })?;
@@ -143,7 +152,7 @@ pub(crate) fn list(args: Vec<OsString>) -> ToolResult<()> {
         .after_help(S3_HELP);
     let Some(matches) = command_line::parse("list-backups", command, args)? else { return Ok(()) };
     let store = store::open(matches.get_one::<String>("location").map_or("", String::as_str))?;
-    let mut names = catalog::complete_names(&*store, None)?;
+    let mut names = catalog::complete_names(&*store)?;
     // The location may be one backup.
     names.extend(catalog::is_complete(&*store, "")?.then(String::new));
     if names.is_empty() {
@@ -155,7 +164,7 @@ pub(crate) fn list(args: Vec<OsString>) -> ToolResult<()> {
                 "{name}  {:>10} keys  {:>8}  {}",
                 found.keys(),
                 human_bytes(found.bytes()),
-                found.source
+                found.describe_source()
             ),
             Err(error) => format!("{name}  {error}"),
         });

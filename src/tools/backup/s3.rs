@@ -1,6 +1,6 @@
 //! Stores backups in S3 or a compatible store. `rusty-s3` signs the requests, and `ureq` sends them.
 
-use super::store::{Sink, Store, Upload, join};
+use super::store::{Listed, Sink, Store, Upload, join};
 use crate::tools::ToolResult;
 use base64ct::{Base64, Encoding};
 use md5::{Digest, Md5};
@@ -50,6 +50,19 @@ fn variable(names: &[&str]) -> Option<String> {
     names.iter().filter_map(|name| std::env::var(name).ok()).find(|value| !value.is_empty())
 }
 
+/// Returns the addressing style that the variables of other S3 tools select.
+fn requested_style() -> ToolResult<Option<UrlStyle>> {
+    let value = variable(&["AWS_S3_ADDRESSING_STYLE", "AWS_S3_FORCE_PATH_STYLE"]);
+    match value.map(|value| value.to_ascii_lowercase()).as_deref() {
+        None | Some("auto") => Ok(None),
+        Some("path" | "true") => Ok(Some(UrlStyle::Path)),
+        Some("virtual" | "false") => Ok(Some(UrlStyle::VirtualHost)),
+        Some(_) => Err("AWS_S3_ADDRESSING_STYLE must be path, virtual or auto, and AWS_S3_FORCE_PATH_STYLE \
+                        must be true or false"
+            .to_owned()),
+    }
+}
+
 fn create_agent() -> ToolResult<Agent> {
     let bundle = variable(&["AWS_CA_BUNDLE"]);
     let roots = bundle.as_ref().map_or_else(rustls_native_certs::load_native_certs, |path| {
@@ -97,8 +110,9 @@ impl S3 {
             variable(&["AWS_REGION", "AWS_DEFAULT_REGION"]).unwrap_or_else(|| "us-east-1".to_owned());
         let custom = variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]);
         // A wildcard certificate does not cover a bucket name with dots.
-        let style =
+        let usual =
             if custom.is_some() || name.contains('.') { UrlStyle::Path } else { UrlStyle::VirtualHost };
+        let style = requested_style()?.unwrap_or(usual);
         let endpoint = custom.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
         let bucket =
             endpoint.parse().ok().and_then(|url| Bucket::new(url, style, name.to_owned(), region).ok());
@@ -183,7 +197,7 @@ impl Sink for S3 {
 }
 
 impl Store for S3 {
-    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+    fn list(&self, dir: &str) -> io::Result<Vec<Listed>> {
         let mut prefix = join(&self.prefix, dir);
         prefix.extend((!prefix.is_empty()).then_some('/'));
         let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
@@ -193,9 +207,14 @@ impl Store for S3 {
         loop {
             let page = ListObjectsV2::parse_response(self.call(action.clone(), &[])?.body())
                 .map_err(io::Error::other)?;
-            let dirs = page.common_prefixes.iter().map(|dir| dir.prefix.trim_end_matches('/'));
-            let paths = dirs.chain(page.contents.iter().map(|object| object.key.as_str()));
-            names.extend(paths.filter_map(|path| path.rsplit('/').next()).map(str::to_owned));
+            let listed = |path: &str, bytes| Listed {
+                name: path.rsplit('/').next().unwrap_or(path).to_owned(),
+                bytes,
+            };
+            names.extend(
+                page.common_prefixes.iter().map(|dir| listed(dir.prefix.trim_end_matches('/'), None)),
+            );
+            names.extend(page.contents.iter().map(|object| listed(&object.key, object.size)));
             let Some(token) = page.next_continuation_token else { return Ok(names) };
             action.query_mut().remove("continuation-token");
             action.with_continuation_token(token);

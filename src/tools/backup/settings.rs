@@ -1,10 +1,11 @@
 //! Saves and restores the ACL users and the cluster-wide options, which are not in an RDB file.
 
 use super::catalog::StoredFile;
-use crate::tools::connection::{Access, Address, Connection};
+use crate::tools::command_line::Endpoint;
+use crate::tools::connection::{Access, Connection};
 use crate::tools::layout::{Info, Layout};
 use crate::tools::{ToolResult, report};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the users in the format of an `aclfile`.
 pub(super) fn fetch_users(server: &mut Connection) -> ToolResult<Vec<u8>> {
@@ -20,6 +21,31 @@ pub(super) fn fetch_options(server: &mut Connection, info: &Info) -> ToolResult<
         options.extend(value.map(|value| (name, String::from_utf8_lossy(&value).into_owned())));
     }
     Ok(serde_json::to_vec_pretty(&options).expect("strings are serializable"))
+}
+
+/// What happens to a user who has another password on the target than in the backup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::tools) enum Passwords {
+    Refuse,
+    Keep,
+    Restore,
+}
+
+/// A line of `ACL LIST`.
+struct User<'a> {
+    name: &'a [u8],
+    passwords: BTreeSet<&'a [u8]>,
+    rules: Vec<&'a [u8]>,
+}
+
+fn parse_users(lines: &[u8]) -> impl Iterator<Item = User<'_>> {
+    lines.split(|byte| *byte == b'\n').filter_map(|line| {
+        let mut words = line.split(|byte| *byte == b' ').skip(1);
+        let name = words.next()?;
+        let (passwords, rules): (Vec<_>, _) =
+            words.partition(|word| word.starts_with(b"#") || *word == b"nopass");
+        Some(User { name, passwords: passwords.into_iter().collect(), rules })
+    })
 }
 
 /// The verified settings that the operator has chosen to restore.
@@ -41,24 +67,56 @@ impl Settings {
         Ok(())
     }
 
-    /// Returns an `ACL SETUSER` for each user. The tool's own user is last, because it may lose permissions.
-    fn user_commands(&self, access: &Access) -> Vec<Vec<&[u8]>> {
+    /// Returns an `ACL SETUSER` for each user, given the users of the target. The tool's own user is last,
+    /// because it may lose permissions.
+    fn user_commands<'a>(
+        &'a self,
+        existing: &'a [u8],
+        passwords: Passwords,
+        access: &Access,
+    ) -> ToolResult<Vec<Vec<&'a [u8]>>> {
         let own_name = if let [name, _] = &access.login[..] { name.as_bytes() } else { b"default" };
+        let mut existing: BTreeMap<_, _> =
+            parse_users(existing).map(|user| (user.name, user.passwords)).collect();
         let mut commands = Vec::new();
-        for line in self.users.split(|byte| *byte == b'\n') {
-            let mut words = line.split(|byte| *byte == b' ').skip(1);
-            let Some(name) = words.next() else { continue };
-            let command = [b"ACL", &b"SETUSER"[..], name, b"reset"].into_iter().chain(words).collect();
-            commands.insert(if name == own_name { commands.len() } else { 0 }, command);
+        for mut user in parse_users(&self.users) {
+            match (existing.remove(user.name).filter(|current| *current != user.passwords), passwords) {
+                (None, _) | (_, Passwords::Restore) => {}
+                (Some(current), Passwords::Keep) => user.passwords = current,
+                (Some(_), Passwords::Refuse) => {
+                    return Err(format!(
+                        "The user '{}' has another password on the target than in the backup. Add \
+                         --passwords keep to keep the target's passwords, or --passwords restore to \
+                         replace them",
+                        user.name.escape_ascii()
+                    ));
+                }
+            }
+            let head = [b"ACL", &b"SETUSER"[..], user.name, b"reset"];
+            let command = head.into_iter().chain(user.passwords).chain(user.rules).collect();
+            commands.insert(if user.name == own_name { commands.len() } else { 0 }, command);
         }
-        commands
+        Ok(commands)
     }
 
-    pub(in crate::tools) fn apply(&self, target: &Address, access: &Access) -> ToolResult<()> {
-        let users = self.user_commands(access);
+    /// Returns the users of the target, if they are needed.
+    fn existing_users(&self, node: &mut Connection) -> ToolResult<Vec<u8>> {
+        if self.users.is_empty() { Ok(Vec::new()) } else { fetch_users(node) }
+    }
+
+    /// Fails if [`Settings::apply`] would refuse a password.
+    pub(in crate::tools) fn check(&self, target: &Endpoint, passwords: Passwords) -> ToolResult<()> {
+        connect_to_owners(target)?.iter_mut().try_for_each(|node| {
+            self.user_commands(&self.existing_users(node)?, passwords, &target.access).map(drop)
+        })
+    }
+
+    pub(in crate::tools) fn apply(&self, target: &Endpoint, passwords: Passwords) -> ToolResult<()> {
         let pairs = self.options.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
         let config_set: Vec<&[u8]> = [&b"CONFIG"[..], b"SET"].into_iter().chain(pairs).collect();
-        for mut node in connect_to_owners(target, access)? {
+        for mut node in connect_to_owners(target)? {
+            let existing = self.existing_users(&mut node)?;
+            let users = self.user_commands(&existing, passwords, &target.access)?;
             for command in (!self.options.is_empty()).then_some(&config_set).into_iter().chain(&users) {
                 node.call(command)
                     .map_err(|error| format!("{error}. The settings are only partly restored"))?;
@@ -67,7 +125,7 @@ impl Settings {
         report(&format!(
             "Restored {} ACL users and {} options. Except in single mode, save them on each server with \
              CONFIG REWRITE, and with ACL SAVE if it has an aclfile.",
-            users.len(),
+            parse_users(&self.users).count(),
             self.options.len()
         ));
         Ok(())
@@ -75,7 +133,7 @@ impl Settings {
 }
 
 /// Connects to each server that has its own settings. In single mode, the leader replicates them.
-fn connect_to_owners(target: &Address, access: &Access) -> ToolResult<Vec<Connection>> {
+fn connect_to_owners(Endpoint { address: target, access }: &Endpoint) -> ToolResult<Vec<Connection>> {
     let mut seed = Connection::open(target, access)?;
     let layout = Layout::fetch(&mut seed)?;
     let is_single_mode = !Info::fetch(&mut seed)?.field("service_state").is_empty();

@@ -4,6 +4,7 @@ use super::directory::Directory;
 use super::manifest::{FileHasher, FileInfo};
 use super::s3::S3;
 use crate::tools::ToolResult;
+use crate::tools::command_line::without_secrets;
 use aikv_sys::util::text::io_error_text;
 use std::fs::File;
 use std::io::{self, Read};
@@ -36,9 +37,16 @@ pub(super) trait Upload {
     fn finish(&mut self, last_part: &[u8]) -> io::Result<()>;
 }
 
+/// A file or a directory in a store.
+pub(super) struct Listed {
+    pub name: String,
+    /// `None` for anything but a regular file.
+    pub bytes: Option<u64>,
+}
+
 pub(super) trait Store: Sink + Send + Sync {
-    /// Returns the names of the files and directories directly in `dir`.
-    fn list(&self, dir: &str) -> io::Result<Vec<String>>;
+    /// Returns the files and directories directly in `dir`.
+    fn list(&self, dir: &str) -> io::Result<Vec<Listed>>;
 
     fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>>;
 
@@ -62,7 +70,7 @@ pub(super) fn open(location: &str) -> ToolResult<Arc<dyn Store>> {
             || is_remote(location)
             || (names_host && !Path::new(location).is_dir()) =>
         {
-            Err(format!("'{location}' is neither a directory nor s3://BUCKET/PREFIX"))
+            Err(format!("'{}' is neither a directory nor s3://BUCKET/PREFIX", without_secrets(location)))
         }
         None => Ok(Arc::new(Directory::new(location.into()))),
     }

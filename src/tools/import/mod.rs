@@ -34,21 +34,25 @@ use target::Target;
 /// Runs the import that the command line describes.
 pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
     let Some(options) = ImportOptions::parse(args)? else { return Ok(()) };
-    let mut target = Target::discover(&options.target, &options.target_access)?;
+    let mut target = Target::discover(&options.target.address, &options.target.access)?;
     let mut backups = Vec::new();
     let sources = source::discover(&options, &mut backups)?;
     let settings = load_settings(&options.parts, &backups)?;
+    settings.iter().try_for_each(|settings| settings.check(&options.target, options.passwords))?;
     if options.parts.contains(&Part::Data) {
-        let mut libraries = source::Libraries::default();
-        sources.iter().try_for_each(|source| source.check(&mut target, options.mode, &mut libraries))?;
+        let mut definitions = source::Definitions::default();
+        sources.iter().try_for_each(|source| source.check(&mut target, options.mode, &mut definitions))?;
+        definitions.check_existing_indexes(&mut target, options.mode)?;
         let before = target.key_counts()?;
         if options.mode == ImportMode::Follow {
             follow(sources, &mut target, before)?;
         } else {
             copy(sources, &mut target, before, options.mode)?;
         }
+        definitions.verify_indexes(&mut target)?;
+        target.wait_for_indexing()?;
     }
-    settings.map_or(Ok(()), |settings| settings.apply(&options.target, &options.target_access))
+    settings.map_or(Ok(()), |settings| settings.apply(&options.target, options.passwords))
 }
 
 /// Returns `None` if only the data is selected.
@@ -80,14 +84,22 @@ fn copy(sources: Vec<Source>, target: &mut Target, before: KeyCounts, mode: Impo
         reports.iter().map(|report| report.libraries).max().unwrap_or(0),
         sum(|report| report.expired)
     ));
-    let (expected, found) = (before.keys + copied - replaced, target.key_counts()?.keys);
+    let after = target.key_counts()?;
+    let (expected, found) = (before.keys + copied - replaced, after.keys);
+    if let evicted @ 1.. = after.evicted.saturating_sub(before.evicted) {
+        return Err(format!(
+            "Verification failed: the target evicts keys, and has lost {evicted} during the import. Raise \
+             its maxmemory, and import again with --replace"
+        ));
+    }
+    // A key that is due when it arrives is not created, and so not counted as expired.
     let now_ms = Clock::real().wall_ms();
-    let may_have_expired =
-        before.volatile + reports.iter().map(|report| report.keys_due_by(now_ms)).sum::<u64>();
+    let may_have_expired = after.expired.saturating_sub(before.expired).min(before.volatile)
+        + reports.iter().map(|report| report.keys_due_by(now_ms)).sum::<u64>();
     if found + may_have_expired < expected {
         return Err(format!(
-            "Verification failed: the target has {found} keys, but should have {expected}. Check whether it \
-             evicts keys (evicted_keys in INFO stats) or whether another client deletes them"
+            "Verification failed: the target has {found} keys, but should have {expected}. Check whether \
+             another client deletes them"
         ));
     }
     report(&match expected.abs_diff(found) {

@@ -1,10 +1,11 @@
 //! The command line of `aikv --import`.
 
 use super::ToolResult;
-use crate::tools::command_line::{self, AccessOptions, SOURCE_ACCESS};
-use crate::tools::connection::{Access, Address};
-use clap::{Arg, ArgAction, Command};
+use crate::tools::backup::settings::Passwords;
+use crate::tools::command_line::{self, AccessOptions, Endpoint, SERVER_HELP, SOURCE_ACCESS};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 
 /// Determines whether the import overwrites existing keys on the target, and whether it applies the source's
 /// replication stream after the snapshot.
@@ -37,12 +38,28 @@ impl Part {
     }
 }
 
+/// A source on the command line.
+pub(super) enum SourceName {
+    /// An RDB file, or the location of backups.
+    Stored(PathBuf),
+    Server(Endpoint),
+}
+
+impl SourceName {
+    fn parse(name: &OsString, matches: &ArgMatches) -> ToolResult<SourceName> {
+        let text = name.to_string_lossy();
+        let is_stored = Path::new(name).exists() || text.contains('/') || text.ends_with(".rdb");
+        if is_stored && !command_line::is_server_url(&text) {
+            return Ok(SourceName::Stored(name.into()));
+        }
+        SOURCE_ACCESS.endpoint(&text, matches).map(SourceName::Server)
+    }
+}
+
 pub(super) struct ImportOptions {
-    /// File names and addresses.
-    pub sources: Vec<OsString>,
-    pub source_access: Access,
-    pub target: Address,
-    pub target_access: Access,
+    pub sources: Vec<SourceName>,
+    pub target: Endpoint,
+    pub passwords: Passwords,
     pub mode: ImportMode,
     pub parts: Vec<Part>,
 }
@@ -67,11 +84,16 @@ impl ImportOptions {
             (false, true) => ImportMode::Replace,
             (false, false) => ImportMode::Copy,
         };
+        let passwords = match matches.get_one::<String>("passwords").map(String::as_str) {
+            None => Passwords::Refuse,
+            Some("keep") => Passwords::Keep,
+            Some(_) => Passwords::Restore,
+        };
+        let sources = matches.get_many::<OsString>("import").into_iter().flatten();
         Ok(Some(ImportOptions {
-            sources: matches.get_many::<OsString>("import").into_iter().flatten().cloned().collect(),
-            source_access: SOURCE_ACCESS.access(&matches)?,
-            target: Address::parse(target).ok_or_else(|| format!("--to {target}: expected HOST:PORT"))?,
-            target_access: TARGET.access(&matches)?,
+            sources: sources.map(|name| SourceName::parse(name, &matches)).collect::<ToolResult<_>>()?,
+            target: TARGET.endpoint(target, &matches)?,
+            passwords,
             mode,
             parts: matches.get_many("parts").into_iter().flatten().copied().collect(),
         }))
@@ -81,23 +103,31 @@ impl ImportOptions {
 fn command() -> Command {
     let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
     let sources = Arg::new("import").long("import").value_name("SOURCE").num_args(1..).required(true);
-    let target = Arg::new("to").long("to").value_name("HOST:PORT").required(true);
+    let target = Arg::new("to").long("to").value_name("SERVER").required(true);
     let parts =
         Arg::new("parts").long("parts").value_name("LIST").value_delimiter(',').value_parser(Part::parse);
+    let passwords =
+        Arg::new("passwords").long("passwords").value_name("CHOICE").value_parser(["keep", "restore"]);
     Command::new("aikv")
         .about("Copies keys and functions to a server or cluster")
-        .override_usage("aikv --import SOURCE... --to HOST:PORT [--follow | --replace] [OPTIONS]")
+        .override_usage("aikv --import SOURCE... --to SERVER [--follow | --replace] [OPTIONS]")
         .disable_help_flag(true)
         .arg(
             sources
                 .action(ArgAction::Append)
                 .value_parser(clap::value_parser!(OsString))
-                .help("A backup, an RDB file, or HOST:PORT of a server or of any node of a cluster"),
+                .help("A backup, an RDB file, a server, or any node of a cluster"),
         )
         .arg(target.help("The target server, or any node of the target cluster"))
         .arg(flag("follow").help("Keep applying the source's writes until Ctrl-C or SIGTERM"))
-        .arg(flag("replace").conflicts_with("follow").help("Overwrite existing keys and function libraries"))
+        .arg(flag("replace").conflicts_with("follow").help("Overwrite existing keys, functions and indexes"))
         .arg(parts.default_value("data").help("The parts of a backup to restore: data,users,options"))
+        .arg(
+            passwords
+                .help("With --parts users: keep the passwords of existing users, or restore the old ones"),
+        )
+        .args(command_line::login_args())
         .args(SOURCE_ACCESS.args())
         .args(TARGET.args())
+        .after_help(SERVER_HELP)
 }

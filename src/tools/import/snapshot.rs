@@ -202,7 +202,9 @@ impl<'a> SnapshotWriter<'a> {
     /// error: every shard of a source has the same indexes, so another shard's thread may have created it.
     fn write_index(&mut self, index: &SavedIndex) -> ToolResult<()> {
         self.target.select(index.db as u64)?;
-        let created = self.write_definition(&index.create_command());
+        let command = index.create_command_with_scan();
+        let created =
+            self.target.create_index(&index.name, &command.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let name = show(&index.name);
         if let Err(error) = created {
             let names = self.target.call(b"", &[b"FT._LIST"]).map(Value::into_strings);

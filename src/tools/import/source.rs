@@ -1,13 +1,14 @@
 //! Finds and checks the sources of an import, and implements the thread that imports each source.
 
-use super::options::{ImportMode, ImportOptions};
+use super::options::{ImportMode, ImportOptions, SourceName};
 use super::snapshot::{self, Item, SnapshotWriter};
 use super::stream::StreamApplier;
 use super::target::{Target, show};
 use super::{ToolResult, report};
 use crate::tools::backup::catalog::{Backup, StoredFile};
+use crate::tools::command_line::{Endpoint, without_secrets};
 use crate::tools::connection::{Access, Address, Connection};
-use crate::tools::full_resync;
+use crate::tools::full_resync::{self, Stream};
 use crate::tools::layout::{Info, Layout, Primary};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use aikv_sys::util::text::io_error_text;
@@ -104,24 +105,69 @@ impl Progress {
     }
 }
 
-/// The code of the function libraries that the target has or is going to get.
+/// What the sources define besides keys. Every shard of a source repeats these definitions.
 #[derive(Default)]
-pub(super) struct Libraries(BTreeSet<Vec<u8>>);
+pub(super) struct Definitions {
+    /// The code of the function libraries that the target has or is going to get.
+    libraries: BTreeSet<Vec<u8>>,
+    /// The names of the search indexes, by database.
+    indexes: BTreeMap<u64, BTreeSet<Vec<u8>>>,
+}
 
-impl Libraries {
-    fn add(&mut self, code: &[u8], target: &mut Target) -> ToolResult<()> {
+impl Definitions {
+    /// Returns the names of the target's indexes in `db`. A server without search has none.
+    fn indexes_of(target: &mut Target, db: u64) -> ToolResult<BTreeSet<Vec<u8>>> {
+        target.select(db)?;
+        Ok(target
+            .call(b"", &[b"FT._LIST"])
+            .map(|names| BTreeSet::from_iter(names.into_strings()))
+            .unwrap_or_default())
+    }
+
+    /// Makes sure that each index gets its saved schema, by replacing the target's version or by failing.
+    pub(super) fn check_existing_indexes(&self, target: &mut Target, mode: ImportMode) -> ToolResult<()> {
+        for (db, names) in &self.indexes {
+            for name in names.intersection(&Definitions::indexes_of(target, *db)?) {
+                if mode != ImportMode::Replace {
+                    let name = show(name);
+                    return Err(format!(
+                        "The target has the search index '{name}'. To replace it, use --replace"
+                    ));
+                }
+                target.outdated_indexes().insert((*db, name.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the target has accepted each index.
+    pub(super) fn verify_indexes(&self, target: &mut Target) -> ToolResult<()> {
+        for (db, names) in &self.indexes {
+            if let Some(name) = names.difference(&Definitions::indexes_of(target, *db)?).next() {
+                return Err(format!(
+                    "All keys are copied, but the target lacks the search index '{}'",
+                    show(name)
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn add_library(&mut self, code: &[u8], target: &mut Target) -> ToolResult<()> {
         fn name(code: &[u8]) -> Option<&[u8]> {
             code.strip_prefix(b"#!")?
                 .split(u8::is_ascii_whitespace)
                 .find_map(|word| word.strip_prefix(b"name="))
         }
-        if self.0.is_empty() {
+        if self.libraries.is_empty() {
             for node in target.connections()? {
-                self.0.extend(node.call(&[b"FUNCTION", b"LIST", b"WITHCODE"])?.into_strings());
+                self.libraries.extend(node.call(&[b"FUNCTION", b"LIST", b"WITHCODE"])?.into_strings());
             }
         }
-        self.0.insert(code.to_vec());
-        match name(code).filter(|own| self.0.iter().any(|other| other != code && name(other) == Some(own))) {
+        self.libraries.insert(code.to_vec());
+        match name(code)
+            .filter(|own| self.libraries.iter().any(|other| other != code && name(other) == Some(own)))
+        {
             Some(name) => Err(format!(
                 "The target or another shard has a different function library '{}'. Use --replace",
                 show(name)
@@ -148,7 +194,7 @@ impl RdbFile {
 
     /// Reads the whole file, because its checksum is at the end. A restore must not stop halfway, so the keys
     /// and libraries of a backup are also checked for conflicts.
-    fn check(&self, target: &mut Target, mode: ImportMode, libraries: &mut Libraries) -> ToolResult<()> {
+    fn check(&self, target: &mut Target, mode: ImportMode, definitions: &mut Definitions) -> ToolResult<()> {
         let is_strict = matches!(self, RdbFile::OfBackup(_)) && mode == ImportMode::Copy;
         let may_conflict = is_strict && target.key_counts()?.keys > 0;
         self.read(&mut |item| match item {
@@ -157,10 +203,11 @@ impl RdbFile {
                 target.push(key_slot(entry.key()), &[b"EXISTS", entry.key()])
             }
             Item::Key { db, .. } => target.select(db),
-            Item::Library(code) if is_strict => libraries.add(code, target),
-            Item::Search(catalog) => {
-                catalog.indexes.iter().try_for_each(|index| target.select(index.db as u64))
-            }
+            Item::Library(code) if is_strict => definitions.add_library(code, target),
+            Item::Search(catalog) => catalog.indexes.iter().try_for_each(|index| {
+                definitions.indexes.entry(index.db as u64).or_default().insert(index.name.clone());
+                target.select(index.db as u64)
+            }),
             _ => Ok(()),
         })?;
         target.sync()?;
@@ -199,30 +246,41 @@ impl fmt::Display for Source {
     }
 }
 
+fn find_files(path: &Path, mode: ImportMode, backups: &mut Vec<Backup>) -> ToolResult<Vec<RdbFile>> {
+    let files = match Backup::find(path)? {
+        Some(backup) => {
+            let shards = backup.shards.iter().cloned().map(RdbFile::OfBackup).collect();
+            backups.push(backup);
+            shards
+        }
+        None if path.is_file() => vec![RdbFile::Local(path.to_owned())],
+        None => {
+            let shown = without_secrets(&path.to_string_lossy());
+            return Err(format!("The source {shown} is not a backup, an RDB file or HOST:PORT"));
+        }
+    };
+    if mode == ImportMode::Follow {
+        return Err(format!("--follow needs a running server, but {} is a file", path.display()));
+    }
+    Ok(files)
+}
+
 /// Resolves the sources on the command line. The address of one cluster node expands to one source for each
 /// shard of that cluster, and so does a backup. The backups are also added to `backups`.
 pub(super) fn discover(options: &ImportOptions, backups: &mut Vec<Backup>) -> ToolResult<Vec<Source>> {
     let (mut sources, mut run_ids, mut deployments) = (Vec::new(), BTreeSet::new(), 0);
     for name in &options.sources {
-        let path = Path::new(name);
-        let backup = Backup::find(path)?;
-        if (path.is_file() || backup.is_some()) && options.mode == ImportMode::Follow {
-            return Err(format!("--follow needs a running server, but {} is a file", path.display()));
-        } else if let Some(backup) = backup {
-            sources.extend(backup.shards.iter().cloned().map(RdbFile::OfBackup).map(Source::File));
-            backups.push(backup);
-            continue;
-        } else if path.is_file() {
-            sources.push(Source::File(RdbFile::Local(path.to_owned())));
-            continue;
-        }
-        let address = Address::parse(&name.to_string_lossy()).ok_or_else(|| {
-            format!("The source {} is not a backup, an RDB file or HOST:PORT", path.display())
-        })?;
-        let layout = Layout::fetch(&mut Connection::open(&address, &options.source_access)?)?;
+        let Endpoint { address, access } = match name {
+            SourceName::Server(endpoint) => endpoint,
+            SourceName::Stored(path) => {
+                sources.extend(find_files(path, options.mode, backups)?.into_iter().map(Source::File));
+                continue;
+            }
+        };
+        let layout = Layout::fetch(&mut Connection::open(address, access)?)?;
         let known = sources.len();
         for primary in layout.primaries.iter().filter(|primary| primary.has_slots()) {
-            let server = ServerSource::new(primary, &layout, &options.source_access)?;
+            let server = ServerSource::new(primary, &layout, access)?;
             // Skip duplicates, which occur if the command line lists several nodes of one cluster.
             if run_ids.insert(server.identity()) {
                 sources.push(Source::Server(Arc::new(server)));
@@ -249,17 +307,20 @@ impl Source {
         &self,
         target: &mut Target,
         mode: ImportMode,
-        libraries: &mut Libraries,
+        definitions: &mut Definitions,
     ) -> ToolResult<()> {
         let result = match self {
             Source::File(file) => {
                 report(&format!("Checking {self}"));
-                file.check(target, mode, libraries)
+                file.check(target, mode, definitions)
             }
             Source::Server(server) => {
                 let run_id = server.info.field("run_id");
                 if target.infos()?.iter().any(|info| !run_id.is_empty() && info.field("run_id") == run_id) {
                     return Err(format!("{self} is both a source and the target"));
+                }
+                if mode != ImportMode::Follow {
+                    server.list_indexes(definitions)?;
                 }
                 server.info.databases().try_for_each(|db| target.select(db))
             }
@@ -309,6 +370,19 @@ impl ServerSource {
         Connection::open(&self.address, &self.access)
     }
 
+    /// Adds the server's indexes to `definitions`. A server without search, or a user who may not list them,
+    /// adds none.
+    fn list_indexes(&self, definitions: &mut Definitions) -> ToolResult<()> {
+        let mut connection = self.connect()?;
+        for db in self.info.databases().chain([0]) {
+            let _cluster_has_only_db_0 = connection.try_call(&[b"SELECT", db.to_string().as_bytes()])?;
+            let names = connection.try_call(&[b"FT._LIST"])?.into_strings();
+            definitions.indexes.entry(db).or_default().extend(names);
+        }
+        definitions.indexes.retain(|_, names| !names.is_empty());
+        Ok(())
+    }
+
     /// Returns the number of keys that the server had when the import started.
     pub(super) fn initial_keys(&self) -> u64 {
         self.info.key_counts().keys
@@ -342,7 +416,8 @@ impl ServerSource {
         }
         let mut link = self.connect()?;
         let mut writer = SnapshotWriter::new(&mut target, progress, mode);
-        let full_resync::FullResync { offset, mut rdb } = full_resync::request(&mut link)?;
+        let stream = if mode == ImportMode::Follow { Stream::Wanted } else { Stream::Unwanted };
+        let full_resync::FullResync { offset, mut rdb } = full_resync::request(&mut link, stream)?;
         snapshot::read_rdb(&mut rdb, &mut |item| match item {
             Item::Key { entry, .. } if !self.slots[usize::from(key_slot(entry.key()))] => Err(format!(
                 "The node has the key '{}' but does not own its slot. If the cluster is not resharding, run \

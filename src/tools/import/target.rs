@@ -8,11 +8,15 @@ use crate::tools::connection::{Access, Address, Connection, Value};
 use crate::tools::layout::{Info, KeyCounts, Layout};
 use aikv_db::resp::push_request;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 /// The queued commands are sent when their size, summed over all nodes, reaches this many bytes.
 const BATCH_BYTES: usize = 256 << 10;
 /// Number of bytes of a key that an error message shows.
 const SHOWN_KEY_BYTES: usize = 100;
+const INDEXING_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Encoded commands for one node.
 #[derive(Default)]
@@ -81,7 +85,12 @@ pub(super) struct Target {
     db: u64,
     queued_bytes: usize,
     integer_reply_sum: u64,
+    /// Shared among all duplicates.
+    outdated_indexes: Arc<Mutex<IndexNames>>,
 }
+
+/// The databases and names of search indexes.
+type IndexNames = BTreeSet<(u64, Vec<u8>)>;
 
 impl Target {
     /// Connects to the server at `address` or, if that is a cluster node, to all primaries of its cluster.
@@ -103,7 +112,25 @@ impl Target {
 
     /// Opens another set of connections, for the thread of a source.
     pub(super) fn duplicate(&self) -> ToolResult<Target> {
-        Target::connect(self.layout.clone(), self.access.clone())
+        let outdated_indexes = Arc::clone(&self.outdated_indexes);
+        Ok(Target { outdated_indexes, ..Target::connect(self.layout.clone(), self.access.clone())? })
+    }
+
+    /// Returns the indexes that `--replace` has yet to drop. They stay until their keys are copied, so that a
+    /// failed import does not leave the target without them.
+    pub(super) fn outdated_indexes(&self) -> MutexGuard<'_, IndexNames> {
+        self.outdated_indexes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs the command `create` for an index of the selected database, after dropping an outdated version.
+    pub(super) fn create_index(&mut self, name: &[u8], create: &[&[u8]]) -> ToolResult<()> {
+        // The lock keeps the thread of another shard from finding the index in between.
+        let shared = Arc::clone(&self.outdated_indexes);
+        let mut outdated = shared.lock().unwrap_or_else(PoisonError::into_inner);
+        if outdated.remove(&(self.db, name.to_vec())) {
+            self.call(b"", &[b"FT.DROPINDEX", name])?;
+        }
+        self.call(b"", create).map(drop)
     }
 
     fn connect(layout: Layout, access: Access) -> ToolResult<Target> {
@@ -114,7 +141,16 @@ impl Target {
             let (queued, in_flight) = (Batch::default(), Batch::default());
             nodes.push(TargetNode { connection, queued, in_flight, must_leave_import_mode: false });
         }
-        Ok(Target { layout, access, nodes, owners, db: 0, queued_bytes: 0, integer_reply_sum: 0 })
+        Ok(Target {
+            layout,
+            access,
+            nodes,
+            owners,
+            db: 0,
+            queued_bytes: 0,
+            integer_reply_sum: 0,
+            outdated_indexes: Arc::default(),
+        })
     }
 
     pub(super) fn is_cluster(&self) -> bool {
@@ -200,8 +236,22 @@ impl Target {
         let add = |a: KeyCounts, b: KeyCounts| KeyCounts {
             keys: a.keys + b.keys,
             volatile: a.volatile + b.volatile,
+            evicted: a.evicted + b.evicted,
+            expired: a.expired + b.expired,
         };
         Ok(self.infos()?.iter().map(Info::key_counts).fold(KeyCounts::default(), add))
+    }
+
+    /// Waits until queries find all keys. Indexing that is paused for lack of memory would never finish.
+    pub(super) fn wait_for_indexing(&mut self) -> ToolResult<()> {
+        let is_indexing = |info: &Info| {
+            info.number("search_number_of_active_indexes_indexing") > 0
+                && info.number("search_indexing_paused") == 0
+        };
+        while self.infos()?.iter().any(is_indexing) {
+            std::thread::sleep(INDEXING_POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Stops the target from expiring keys. Otherwise a key could be lost. Suppose that a client extends a

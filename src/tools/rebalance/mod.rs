@@ -38,14 +38,16 @@ fn command() -> Command {
         .arg(drain.help("Leave no slots on this primary, given by its ID or as HOST:PORT"))
         .arg(arg("dry-run").action(ArgAction::SetTrue).help("Print the moves, and change nothing"))
         .args(ACCESS.args())
+        .mut_arg(ACCESS.password, |password| password.short('a').alias("pass"))
+        .after_help(command_line::SERVER_HELP)
 }
 
 /// Runs the rebalancing that the command line describes.
 pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
     let Some(matches) = command_line::parse("rebalance", command(), args)? else { return Ok(()) };
     let seed = matches.get_one::<String>("rebalance").map_or("", String::as_str);
-    let address = Address::parse(seed).ok_or_else(|| format!("--rebalance {seed}: expected HOST:PORT"))?;
-    let mut cluster = Cluster::connect(&address, ACCESS.access(&matches)?)?;
+    let seed = ACCESS.endpoint(seed, &matches)?;
+    let mut cluster = Cluster::connect(&seed.address, seed.access)?;
     cluster.wait_until_stable()?;
     let layout = cluster.layout().clone();
     let names = matches.get_many::<String>("drain").into_iter().flatten();

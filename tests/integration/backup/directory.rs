@@ -1,7 +1,7 @@
 //! Backups to a directory and to standard output: retention, interrupted runs and damaged files.
 
-use super::{AIKV, Shell, backup_line, send, start, start_with_large_key};
-use aikv_testkit::{Reply, wait_until};
+use super::{AIKV, OPTIONS, Shell, backup_line, send, start, start_with_large_key};
+use aikv_testkit::{Reply, ServerProcess, wait_until};
 
 #[test]
 fn retention_spares_other_sources_foreign_files_and_the_last_keys() {
@@ -25,6 +25,60 @@ fn retention_spares_other_sources_foreign_files_and_the_last_keys() {
     let refilled = back_up();
     assert_eq!(shell.list("backups"), [foreign, newest, refilled]);
     assert_eq!(shell.run(&format!("test -e backups/dump.rdb; ls backups/{first}")), "notes\n");
+}
+
+#[test]
+fn only_intact_backups_are_counted_or_deleted() {
+    let (shell, server) = (Shell::new(), start(AIKV, &[]));
+    send(&server, "SET key value");
+    let changes = ["gzip *", "gzip manifest.json", "gzip shard-0.rdb", "truncate -s -1 shard-0.rdb", "true"];
+    for change in changes {
+        shell.run(&backup_line(server.port, "backups"));
+        shell.run(&format!("cd $(ls -d backups/2* | tail -n 1); {change}"));
+        if change == "gzip *" {
+            shell.fails("aikv --dir data --restore backups", "no complete backup");
+        }
+    }
+    let files = shell.run("find backups -type f");
+    let output = shell.run(&backup_line(server.port, "backups --keep 2 2>&1"));
+    assert_eq!(output.matches("neither counts nor deletes").count(), 4, "{output}");
+    shell.run(&format!("ls {}", files.replace('\n', " ")));
+    shell.run("gzip $(ls -d backups/2* | tail -n 1)/*");
+    shell.fails("aikv --dir data --restore backups", "Decompress or decrypt");
+}
+
+#[test]
+fn source_keeps_its_identity_over_a_restart_but_does_not_pass_it_to_a_copy() {
+    let (shell, mut first) = (Shell::new(), start(AIKV, &[]));
+    let back_up = |port, options| {
+        shell.run(&backup_line(port, &format!("backups --keep 1 {options}")));
+        shell.list("backups").len()
+    };
+    assert_eq!(back_up(first.port, ""), 1);
+    first.kill();
+    let mut restarted = ServerProcess::aikv(first.dir(), OPTIONS);
+    assert_eq!(back_up(restarted.port, ""), 1);
+    restarted.kill();
+    let (port, dir) = (restarted.port, shell.dir.path());
+    let line =
+        format!("cp -a {}/.dump.rdb.last-backup .; exec aikv --port {port} --save ''", first.dir().display());
+    let successor = ServerProcess::spawn(&mut shell.command(&line), dir, port);
+    wait_until("the server", || successor.log().contains("Ready to accept"));
+    assert_eq!([back_up(port, ""), back_up(port, "--name a"), back_up(port, "--name a")], [2, 3, 3]);
+}
+
+#[test]
+fn restore_stops_before_an_empty_backup_or_an_unused_directory() {
+    let (shell, server) = (Shell::new(), start(AIKV, &[]));
+    for command in ["SET key value", "FLUSHALL"] {
+        send(&server, command);
+        shell.run(&backup_line(server.port, "backups"));
+    }
+    let full = format!("backups/{}", shell.list("backups")[0]);
+    shell.fails("aikv --dir data --restore backups", &full);
+    shell.fails(&format!("aikv --import backups --to 127.0.0.1:{}", server.port), &full);
+    shell.fails(&format!("aikv --restore {full}"), "confirm the directory with --data-dir");
+    shell.run(&format!("test ! -e dump.rdb; aikv --data-dir . --restore {full}; aikv --restore {full}"));
 }
 
 #[test]

@@ -1,7 +1,8 @@
-//! Backups: `aikv --backup` with each kind of source (`sources`) and of store (`directory`, `s3`), and the
-//! classic shell scripts (`scripts`).
+//! Backups: `aikv --backup` with each kind of source (`sources`) and of store (`directory`, `s3`), restores
+//! into a running server (`import`), and the classic shell scripts (`scripts`).
 
 mod directory;
+mod import;
 mod s3;
 pub mod scripts;
 mod sources;

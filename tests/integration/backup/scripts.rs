@@ -29,7 +29,13 @@ fn run(name: &str, port: u16, backup: &Path) {
 
 fn restore(data: &Path, backup: &Path) {
     let mut command = Command::new(crate::AIKV);
-    let output = command.current_dir(data).args(OPTIONS).arg("--restore").arg(backup).output().unwrap();
+    let output = command
+        .current_dir(data)
+        .args(OPTIONS)
+        .args(["--dir", ".", "--restore"])
+        .arg(backup)
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 

@@ -79,7 +79,7 @@ fn invalid_options_are_refused_with_the_next_step() {
     let cases = [
         ("--tier-max-size 1gb", "Set maxmemory"),
         ("--maxmemory 1gb --tier-max-size 100", "Raise tier-max-size"),
-        ("--maxmemory 1gb --tier-max-size 1gb", "Choose an existing directory"),
+        ("--maxmemory 1gb --tier-max-size 1gb", "Create it or choose another path"),
     ];
     for (options, advice) in cases {
         for tool in ["", "--check-config"] {

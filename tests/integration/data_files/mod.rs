@@ -1,6 +1,7 @@
 //! Tests that no ordinary action loses data on disk: the data directory, files that the server did not write,
 //! `--restore`, and the commands of the troubleshooting guide.
 
+mod detect_aof;
 mod directory;
 mod foreign;
 mod guide;
@@ -101,7 +102,7 @@ fn kept_dirs(dir: &Path) -> Vec<PathBuf> {
 #[track_caller]
 fn keys_in_backup(backup: &Path) -> i64 {
     let dir = TempDir::new().unwrap();
-    let exit = run_aikv(dir.path(), &["--restore", backup.to_str().unwrap()]);
+    let exit = run_aikv(dir.path(), &["--dir", ".", "--restore", backup.to_str().unwrap()]);
     assert!(exit.is_success, "{}", exit.text);
     keys_at_start(dir.path(), MEMORY)
 }

@@ -126,7 +126,10 @@ fn aof_that_lost_its_manifest_is_restored_from_its_base_file() {
     let base = dir.path().join(shell(dir.path(), "ls appendonlydir/lost-*.base.rdb").trim());
     assert_eq!(keys_in_backup(&base), 3);
     shell(dir.path(), "rm appendonlydir/lost-*.incr.aof");
-    assert_contains(&failure_of(dir.path(), &["--restore", base.to_str().unwrap()]), "only one part");
+    assert_contains(
+        &failure_of(dir.path(), &["--dir", ".", "--restore", base.to_str().unwrap()]),
+        "only one part",
+    );
 }
 
 #[test]

@@ -1,10 +1,23 @@
-//! Removes secrets from command arguments before they appear in the slow log or in MONITOR.
+//! Removes secrets from command arguments before they appear in the slow log or in MONITOR, and values
+//! before they appear in the server log.
 
-use super::spec::Flags;
+use super::spec::{BeginSearch, FindKeys, Flags, KeySpec, Spec};
 use super::table::Command;
 use crate::resp::Args;
 
 const REDACTED: &[u8] = b"(redacted)";
+
+/// Returns the argument that the server log may show: the pattern of KEYS, or a key at a fixed position. Any
+/// other argument can be a stored value. Does not allocate, so that a crash report can call it.
+pub fn loggable_argument<'a>(spec: &Spec, args: &Args<'a>) -> Option<&'a [u8]> {
+    match spec.keys.first() {
+        _ if spec.usage == "pattern" => args.try_get(1),
+        Some(KeySpec { begin: BeginSearch::Index(index), find: FindKeys::Range { .. }, .. }) => {
+            args.try_get(*index as usize)
+        }
+        _ => None,
+    }
+}
 
 /// Returns a copy of the arguments with secrets replaced by `(redacted)`.
 ///

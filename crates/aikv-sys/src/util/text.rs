@@ -108,6 +108,20 @@ pub fn io_error_text(error: &std::io::Error) -> String {
     text.split(" (os error").next().unwrap_or(&text).to_owned()
 }
 
+/// Formats an I/O error and appends a suggested fix, if there is one.
+pub fn error_with_hint(error: &std::io::Error) -> String {
+    use std::io::ErrorKind;
+    let hint = match error.kind() {
+        ErrorKind::NotFound => ". Create it or choose another path.",
+        ErrorKind::PermissionDenied => ". Make the server's user its owner (chown) or choose another path.",
+        ErrorKind::ReadOnlyFilesystem => ". Under systemd, add the path to ReadWritePaths= in the unit.",
+        ErrorKind::AddrInUse => ". Stop the process using it (see lsof -i) or set another port.",
+        ErrorKind::StorageFull => ". Free up space on this disk.",
+        _ => "",
+    };
+    format!("{}{hint}", io_error_text(error))
+}
+
 /// Converts text to lowercase one character at a time, as RediSearch does. Unlike [`str::to_lowercase`], this
 /// ignores the position of a Greek sigma, so the result for a prefix is a prefix of the result for its word.
 pub fn lowercase_chars(text: &str) -> String {

@@ -348,6 +348,11 @@ fn persistence(s: &Server, f: &mut Fields) {
     f.add("rdb_last_load_keys_expired", saved.loaded.expired);
     f.add("rdb_last_load_keys_loaded", saved.loaded.keys);
     let backup_s = s.persistence.last_backup.time().map(|time| time.as_secs());
+    let cluster_id = s.cluster.node().map(|node| node.topology().cluster_id().0);
+    f.add(
+        "backup_source_id",
+        format_args!("{:016x}", cluster_id.unwrap_or(s.persistence.last_backup.source_id())),
+    );
     f.add("last_backup_time", backup_s.unwrap_or(0));
     f.add("last_backup_age_seconds", backup_s.map_or(-1, |at| (s.time.now.unix().as_secs() - at).max(0)));
     aof(s, f);

@@ -98,7 +98,9 @@ impl Server {
         let config = &self.config;
         let diskless = diskless && (config.repl_diskless_sync || !filter.is_unfiltered());
         let max_replicas = config.repl_diskless_sync_max_replicas;
+        // The delay lets several replicas share a snapshot. A backup has nobody to wait for.
         let due = !diskless
+            || !filter.stream
             || (max_replicas > 0 && ids.len() >= max_replicas as usize)
             || waited_ms >= u64::from(config.repl_diskless_sync_delay) * 1000;
         if due {

@@ -39,6 +39,6 @@ fn tiered_data_survives_a_failover_a_replaced_node_a_backup_and_a_restore() {
     assert_eq!(service.connect(new).line("FLUSHALL"), ok());
     run_tool(&format!("--import backups --to {address}"));
     wait_for_digest(&service, &digest);
-    run_tool(&format!("--restore backups {TIER}"));
+    run_tool(&format!("--restore backups --dir . {TIER}"));
     assert_eq!(ServerProcess::aikv(dir.path(), &words(TIER)).connect().line("DEBUG DIGEST"), digest);
 }

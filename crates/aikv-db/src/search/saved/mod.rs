@@ -14,7 +14,7 @@ use super::{Catalog, CatalogEntry, Definition, IndexId, SearchError, definition,
 use crate::keyspace::Keyspace;
 use aikv_config::Config;
 use aikv_search::index::SavedGraph;
-use aikv_search::schema::FieldId;
+use aikv_search::schema::{FieldId, IndexFlags};
 use aikv_search::spelling::Dictionaries;
 use aikv_sys::log;
 use std::collections::{BTreeMap, BTreeSet};
@@ -220,6 +220,22 @@ impl SavedIndex {
     /// Returns the FT.CREATE command, which includes the fields that FT.ALTER has added.
     pub fn create_command(&self) -> CommandLine {
         [&[b"FT.CREATE".to_vec(), self.name.clone()], self.definition.as_slice()].concat()
+    }
+
+    /// Like [`SavedIndex::create_command`], for a server that already has the keys. SKIPINITIALSCAN would
+    /// leave them out, so it is removed. The same word can also be a prefix or a field.
+    pub fn create_command_with_scan(&self) -> CommandLine {
+        let is_word = |at: &usize| self.definition[*at].eq_ignore_ascii_case(b"SKIPINITIALSCAN");
+        let skips = |words: &[Vec<u8>]| {
+            definition::parse(words).is_ok_and(|schema| schema.flags.contains(IndexFlags::SKIP_INITIAL_SCAN))
+        };
+        let without = |at: usize| [&self.definition[..at], &self.definition[at + 1..]].concat();
+        let mut candidates =
+            (0..self.definition.len()).filter(|at| is_word(at) && skips(&self.definition)).map(without);
+        match candidates.find(|words| definition::parse(words).is_ok() && !skips(words)) {
+            Some(words) => [vec![b"FT.CREATE".to_vec(), self.name.clone()], words].concat(),
+            None => self.create_command(),
+        }
     }
 
     /// Returns the commands that add the synonyms and aliases. Repeating them has no further effect.
