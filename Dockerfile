@@ -1,4 +1,4 @@
-# Usage: docker build -t aikv . && docker run -p 127.0.0.1:6379:6379 -v aikv:/data aikv
+# Usage: docker build -t aikv . && docker run -p 127.0.0.1:6379:6379 -v aikv:/data aikv aikv
 # See docs/guides/containers.md. This file works with BuildKit and with the classic builder.
 ARG DEBIAN_IMAGE=debian:bookworm-slim
 ARG RUST_IMAGE=rust:1.95-bookworm
@@ -36,7 +36,8 @@ USER $RUN_AS
 # Loading a large dataset can take minutes.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=10m CMD ["aikv-health"]
 ENTRYPOINT ["docker-entrypoint.sh"]
-CMD ["aikv"]
+# The defaults of Redis, as in the official images. The command `aikv` adds the AOF and the HTTP port.
+CMD ["redis-server"]
 
 # The manifests with empty targets, so that the dependencies stay cached when the source changes.
 FROM $RUST_IMAGE AS skeleton

@@ -9,6 +9,7 @@
 
 x-node: &node
   build: ../..
+  command: aikv
   restart: unless-stopped
   # A leader hands over its role before it exits.
   stop_grace_period: 1m

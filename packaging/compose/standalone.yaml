@@ -9,6 +9,7 @@
 services:
   aikv:
     build: ../..
+    command: aikv
     restart: unless-stopped
     # The server may save a snapshot before it exits.
     stop_grace_period: 1m

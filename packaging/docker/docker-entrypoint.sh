@@ -4,22 +4,69 @@
 set -eu
 
 case ${1:-} in
-    '' | -* | *.toml) set -- aikv "$@" ;;
-    *.conf) set -- redis-server "$@" ;;
+    '' | -* | *.conf) set -- redis-server "$@" ;;
+    *.toml) set -- aikv "$@" ;;
 esac
 case ${1##*/} in
     aikv) set -- aikv-server "${@:2}" ;;
-    redis-server | valkey-server) ;;
+esac
+
+# As in the official images, files are private unless the container has chosen another mask.
+if [ "$(umask)" = 0022 ]; then
+    umask 0077
+fi
+
+is_restore=
+for argument; do
+    case ${1##*/}:${argument%%=*} in
+        # These tools leave the data directory alone, and reject the server's options in REDIS_ARGS.
+        *-server:--backup | *-server:--list-backups | *-server:--import | *-server:--rebalance | \
+            *-server:--check-aof | *-server:--check-rdb | *-server:--help | *-server:--version)
+            exec aikv "${@:2}" ;;
+        *-server:--restore) is_restore=yes ;;
+    esac
+done
+
+has_data() { [ -e "$1/dump.rdb" ] || [ -e "$1/appendonlydir" ] || [ -e "$1/cluster" ]; }
+
+# Other images keep their data elsewhere. In /data, it would be lost with the container.
+for mount in /bitnami/{redis,valkey}{/data,} /bitnami /var/lib/{redis,valkey}{/data,}; do
+    if [ "$PWD" != /data ] || ! grep -qE "^([^ ]+ ){4}$mount " /proc/self/mountinfo; then
+        continue
+    fi
+    case $mount in
+        /bitnami) directory=$(compgen -G '/bitnami/valkey/data' || echo /bitnami/redis/data) ;;
+        /bitnami/*) directory=${mount%/data}/data ;;
+        *) directory=$mount ;;
+    esac
+    if has_data /data && has_data "$directory"; then
+        echo "Error: both /data and $directory have data files. Mount only one of the two volumes." >&2
+        exit 1
+    elif has_data /data; then
+        echo "Warning: the data is in /data, and not in the volume at $mount. Mount the volume at /data." >&2
+        break
+    fi
+    echo "Keeping the data in $directory, because $mount is mounted" >&2
+    (umask 0022 && mkdir -p "$directory")
+    cd "$directory"
+    if [[ $mount == /bitnami* ]]; then
+        export AIKV_DEFAULT_APPENDONLY=${AIKV_DEFAULT_APPENDONLY:-yes}
+    fi
+done
+
+case ${1##*/} in
+    aikv-server | redis-server | valkey-server) ;;
     *) exec "$@" ;;
 esac
 
-# These tools leave the data directory alone, and reject the server's options in REDIS_ARGS.
-for argument; do
-    case ${argument%%=*} in
-        --backup | --list-backups | --import | --rebalance | --check-aof | --check-rdb | --help | --version)
-            exec aikv "${@:2}" ;;
-    esac
-done
+# A restore runs as the same user as a backup, whose files are private. The next start takes over the result.
+if [ "$is_restore" ]; then
+    # The server confirms any other directory by its data files, which the service may have named differently.
+    if [ -z "$(find . -type f ! -name '.*' -print -quit)" ]; then
+        export AIKV_DEFAULT_DIR=${AIKV_DEFAULT_DIR:-$PWD}
+    fi
+    exec "$@"
+fi
 
 # A container without the capability to switch users stays root.
 as_server=(setpriv --reuid 999 --regid 999 --clear-groups --no-new-privs)

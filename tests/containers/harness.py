@@ -162,8 +162,8 @@ class ComposeTest(unittest.TestCase):
             self.logs = re.sub(".*Slow command.*\n", "", self.compose("logs", "--no-color"))
             self.compose("down", "--volumes", "--timeout", "0")
         # The user who runs the tests may not be allowed to delete the server's files.
-        if (self.directory / "data").exists():
-            docker("run", "--rm", "-v", f"{self.directory}:/mnt", IMAGE, "rm", "-r", "/mnt/data")
+        for name in {"data", "backups"} & set(os.listdir(self.directory)):
+            docker("run", "--rm", "-v", f"{self.directory}:/mnt", IMAGE, "rm", "-r", f"/mnt/{name}")
         shutil.rmtree(self.root)
 
     def compose(self, *arguments):

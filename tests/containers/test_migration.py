@@ -5,7 +5,7 @@ REDIS_IMAGE selects another image to migrate from, such as Valkey's.
 
 import os
 
-from harness import IMAGE, ComposeTest
+from harness import IMAGE, ComposeTest, docker
 
 REDIS_IMAGE = os.environ.get(
     "REDIS_IMAGE", "aikv-base/redis" if os.environ.get("BASES") == "local" else "redis:8.2"
@@ -25,11 +25,42 @@ class Migration(ComposeTest):
         return server
 
     def test_default_command_with_a_volume(self):
-        self.migrate((REDIS_IMAGE, IMAGE, REDIS_IMAGE), volumes=["data:/data"])
-        # Redis has ignored AiKv's AOF, which is now outdated. The guide describes the way out.
-        self.assertRaisesRegex(AssertionError, "two datasets", self.start, volumes=["data:/data"])
-        self.compose("run", "--rm", "-T", "server", "--restore", "dump.rdb")
-        self.assertEqual(self.start(volumes=["data:/data"]).cli("LLEN steps"), "3")
+        server = self.migrate(volumes=["data:/data"])
+        self.assertEqual((server.info()["aof_enabled"], server.cli("CONFIG GET metrics-port")), ("0", "metrics-port\n0"))
+        self.assertEqual(server.execute("stat", "-c", "%a", "dump.rdb"), "600")
+
+    def test_aof_of_aikv_is_continued_until_redis_saves_newer_data(self):
+        service = {"volumes": ["data:/data"], "healthcheck": PING}
+        for step, command in enumerate(["aikv", "redis-server"], 1):
+            server = self.start(command=command, **service)
+            self.assertEqual((server.cli("RPUSH steps next"), server.info()["aof_enabled"]), (str(step), "1"))
+            server.cli("SAVE" if step == 2 else "WAITAOF 1 0 0")
+            server.kill()
+        self.assertEqual(self.start(image=REDIS_IMAGE, **service).cli("RPUSH steps next"), "3")
+        server = self.start(**service)
+        self.assertEqual((server.cli("LLEN steps"), server.info()["aof_enabled"]), ("3", "0"))
+        self.assertIn("Moved the AOF to /data/kept-", server.log())
+
+    def test_snapshot_that_is_copied_into_a_stopped_container_is_loaded(self):
+        server, copy = self.start(volumes=["data:/data"]), self.root / "dump.rdb"
+        self.assertEqual((server.cli("SET a good"), server.cli("SAVE")), ("OK", "OK"))
+        docker("cp", f"{server.id}:/data/dump.rdb", copy)
+        server.cli("SET a bad")
+        server.stop_cleanly()
+        docker("cp", copy, f"{server.id}:/data/dump.rdb")
+        self.assertEqual(self.start(volumes=["data:/data"]).cli("GET a"), "good")
+
+    def test_volume_paths_of_other_images_keep_the_data(self):
+        for path, has_aof in [("/bitnami/redis/data", "1"), ("/bitnami", "1"), ("/var/lib/redis", "0")]:
+            for count in "12":
+                server = self.start(volumes=[f"data:{path}"])
+                self.assertEqual((server.cli("INCR starts"), server.info()["aof_enabled"]), (count, has_aof))
+                self.compose("down")
+            self.compose("down", "--volumes")
+
+    def test_role_that_is_meant_for_another_image_is_refused(self):
+        environment = {"REDIS_REPLICATION_MODE": "slave"}
+        self.assertRaisesRegex(AssertionError, "use --replicaof", self.start, environment=environment)
 
     def test_aof_in_a_volume(self):
         self.migrate(command="redis-server --appendonly yes", volumes=["data:/data"])
@@ -76,6 +107,7 @@ class Migration(ComposeTest):
         self.password = "secret"
         for command, environment in [
             ("aikv", {"REDIS_PASSWORD": "secret"}),
+            ("valkey-server", {"VALKEY_PASSWORD": "secret"}),
             ("redis-server", {"REDIS_ARGS": '--save "" --requirepass secret'}),
             ("redis-server --requirepass secret", {"REDIS_PASSWORD": "overridden"}),
             ("redis-server", {"REDIS_PASSWORD_FILE": "/etc/hostname"}),
@@ -83,3 +115,4 @@ class Migration(ComposeTest):
             server = self.start(command=command, environment=environment, hostname="secret")
             self.assertIn("NOAUTH", server.execute("redis-cli", "PING"), environment)
             self.assertNotRegex(server.log(), "WARN.*No password is set")
+            self.assertIn("The password of the default user comes from", server.log())

@@ -68,9 +68,22 @@ class Server(ComposeTest):
 
     def test_stop_saves_a_snapshot_without_an_aof(self):
         for count in "12":
-            server = self.start(command="--appendonly no")
+            server = self.start(command="aikv --appendonly no")
             self.assertEqual((server.cli("INCR starts"), server.info()["aof_enabled"]), (count, "0"))
             server.stop_cleanly()
+
+    def test_backup_is_restored_by_the_commands_of_the_guide(self):
+        service = {"command": "aikv", "volumes": ["data:/data", "./backups:/backups"]}
+        for value in "old", "new":
+            # Each container has another host name.
+            server = self.start(hostname=value, **service)
+            server.cli(f"SET a {value}")
+            server.execute("aikv", "--backup", "localhost", "--to", "/backups", "--keep", "1")
+        self.assertEqual(len(server.execute("aikv", "--list-backups", "/backups").splitlines()), 1)
+        self.compose("down", "--volumes")
+        self.compose("run", "--rm", "-T", "server", "aikv", "--restore", "/backups")
+        server = self.start(**service)
+        self.assertEqual((server.server_uid(), server.cli("GET a"), server.cli("SAVE")), (999, "new", "OK"))
 
     def test_health_check_fails_while_writes_are_rejected(self):
         server = self.start(environment={"AIKV_METRICS_PORT": "9000"})
@@ -94,7 +107,7 @@ class Server(ComposeTest):
             self.compose("down", "--volumes")
 
     def test_cache_saves_under_write_load_in_256_mb(self):
-        options = "--maxmemory 192mb --maxmemory-policy allkeys-lru"
+        options = "aikv --maxmemory 192mb --maxmemory-policy allkeys-lru"
         server = self.start(command=options, mem_limit="256m", memswap_limit="256m")
         # The load runs in a container of its own, so that its memory is not counted.
         benchmark = "redis-benchmark -h server -q -t set -d 1000 -r 400000 -P 16 -n 50000000"
@@ -115,7 +128,7 @@ class Server(ComposeTest):
         self.assertGreater(int(server.cli("DBSIZE")), 100_000)
 
     def test_tier_keeps_1_gb_through_a_snapshot_and_a_restart_in_256_mb(self):
-        options = "--maxmemory 128mb --tier-max-size 4gb --save ''"
+        options = "aikv --maxmemory 128mb --tier-max-size 4gb --save ''"
         limits = {"mem_limit": "256m", "memswap_limit": "256m"}
         server = self.start(command=options, ports=[f"{HOST}:6379:6379"], volumes=["data:/data"], **limits)
         keys = range(250_000)

@@ -48,6 +48,7 @@ spec:
         - name: aikv
           {{- include "aikv.containerSettings" . | nindent 10 }}
           args:
+            - aikv
             - --port
             - {{ include "aikv.nodePort" . | quote }}
             {{- if $isCluster }}
