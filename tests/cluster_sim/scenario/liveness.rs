@@ -46,12 +46,12 @@ const LAYOUTS: [Layout; 7] = [
     Layout { shards: 3, members: 2, tolerated: 2 },
 ];
 
-fn sleep_ms(ms: u64) {
+pub fn sleep_ms(ms: u64) {
     step_until(Duration::from_millis(ms), || false);
 }
 
 /// Polls `is_done` for at most `bound_ms` of simulated time.
-fn expect_within(bound_ms: u64, goal: &str, mut is_done: impl FnMut() -> bool) -> Result<(), String> {
+pub fn expect_within(bound_ms: u64, goal: &str, mut is_done: impl FnMut() -> bool) -> Result<(), String> {
     let deadline = world(|world| world.now) + bound_ms * 1000;
     while world(|world| world.now <= deadline && world.failure.is_none()) {
         if is_done() {
@@ -148,7 +148,7 @@ fn run(seed: u64) -> Result<SimStats, String> {
 }
 
 /// A cluster of one shard uses single mode if the seed is odd.
-fn start_cluster(seed: u64, config: &ScenarioConfig, size: usize) -> Result<(), String> {
+pub fn start_cluster(seed: u64, config: &ScenarioConfig, size: usize) -> Result<(), String> {
     world(|world| world.is_single_mode = config.shards == 1 && seed % 2 == 1);
     make_cluster(config, size)?;
     wait_for_placement()
@@ -156,8 +156,13 @@ fn start_cluster(seed: u64, config: &ScenarioConfig, size: usize) -> Result<(), 
 
 #[test]
 fn healthy_majority_serves_while_the_rest_stays_broken() {
+    run_for_minutes(14, run);
+}
+
+/// Runs a scenario like [`run_seeds`], and then with further seeds until `AIKV_MINUTES` have passed.
+pub fn run_for_minutes(default_seeds: u64, run: fn(u64) -> Result<SimStats, String>) {
     aikv_collections::hash::seed_hashes(7);
-    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, 14)));
+    let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, default_seeds)));
     let end_us = boot_time_us() + 60_000_000 * env_or("AIKV_MINUTES", 0);
     let mut failed = Vec::new();
     for seed in (first..).take_while(|seed| *seed < first + count || boot_time_us() < end_us) {
@@ -179,7 +184,7 @@ fn witness_keeps_its_vote_until_it_has_a_successor() {
 }
 
 /// Runs a scenario with three nodes in one shard. Node 0 is the primary, and has the key `old`.
-fn run_in_trio(seed: u64, scenario: fn() -> Result<(), String>) -> Result<SimStats, String> {
+pub fn run_in_trio(seed: u64, scenario: fn() -> Result<(), String>) -> Result<SimStats, String> {
     run_in_world(seed, &layout(1, 3, true), &|config, size| {
         start_cluster(seed, config, size)?;
         call(0, &["SET", "old", "value"])?;
@@ -187,7 +192,7 @@ fn run_in_trio(seed: u64, scenario: fn() -> Result<(), String>) -> Result<SimSta
     })
 }
 
-fn begin_outage(idx: usize, outage: Outage) {
+pub fn begin_outage(idx: usize, outage: Outage) {
     world(|world| world.begin_outage(idx, outage));
 }
 

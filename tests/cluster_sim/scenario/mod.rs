@@ -8,6 +8,7 @@ mod liveness;
 mod operator;
 mod promises;
 mod repair;
+mod slowness;
 
 use crate::world::{self, SimStats, World, world};
 use std::time::Duration;

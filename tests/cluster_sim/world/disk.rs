@@ -34,11 +34,32 @@ impl World {
         if self.nodes[idx].slow_disk_until > self.now {
             latency += self.rng.below(100_000);
         }
+        latency += self.nodes[idx].fsync_us * self.count_fsyncs(idx, &job);
         let (now, node) = (self.now, &mut self.nodes[idx]);
         node.disk.free_at = node.disk.free_at.max(now) + latency;
         node.disk.queue.push_back(job);
         let (after, incarnation) = (node.disk.free_at - now, node.incarnation);
         self.schedule(after, SimEvent::DiskDone(idx, incarnation));
+    }
+
+    /// Returns the number of fsyncs that a new job adds to the WAL thread's work. Replacing a file takes two.
+    /// Appends share an fsync that has not started yet.
+    fn count_fsyncs(&mut self, idx: usize, job: &DiskJob) -> u64 {
+        let DiskJob::Write(write) = job else { return 0 };
+        let (batch, disk) = (&write.batch, &mut self.nodes[idx].disk);
+        let vote = batch.hard_state.as_ref().map(|state| (state.term, state.vote));
+        let is_new_vote = vote.is_some_and(|vote| disk.votes.insert(write.member_id, vote) != Some(vote));
+        let replaced_files =
+            u64::from(is_new_vote || batch.lost_tail.is_some()) + u64::from(batch.install_snapshot.is_some());
+        if replaced_files > 0 {
+            disk.shared_fsync_at = None;
+        }
+        let needs_fsync = batch.must_sync || (!self.everysec && !batch.entries.is_empty());
+        let starts_fsync = needs_fsync && disk.shared_fsync_at.is_none_or(|at| at < self.now);
+        if starts_fsync {
+            disk.shared_fsync_at = Some(disk.free_at.max(self.now));
+        }
+        2 * replaced_files + u64::from(starts_fsync)
     }
 
     /// Fsyncs all logs of a node.

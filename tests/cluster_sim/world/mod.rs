@@ -129,6 +129,10 @@ struct Disk {
     members: BTreeMap<MemberId, MemberDisk>,
     queue: VecDeque<DiskJob>,
     free_at: u64,
+    /// When the fsync for the last queued job starts. `None` if later jobs cannot share it.
+    shared_fsync_at: Option<u64>,
+    /// The term and the vote of each member, as of its last queued batch.
+    votes: BTreeMap<MemberId, (u64, u64)>,
 }
 
 /// A written WAL batch, and the messages that waited for it.
@@ -171,6 +175,8 @@ pub struct SimNode {
     /// The main thread runs a slow command until this time.
     pub busy_until: u64,
     pub slow_disk_until: u64,
+    /// The duration of each fsync. [`World::heal`] does not change it.
+    pub fsync_us: u64,
     pub free_bytes: u64,
     /// The machine does not boot.
     is_absent: bool,
@@ -231,6 +237,8 @@ pub struct World {
     file_count: u64,
     pub nodes: Vec<SimNode>,
     pub network: Network,
+    /// The one-way delay of all messages between nodes. [`World::heal`] does not change it.
+    pub distance_us: u64,
     pub connections: BTreeMap<u64, Connection>,
     last_connection: u64,
     /// Arrival time of the last request bytes between each pair of nodes, which keeps them in order.
@@ -319,6 +327,7 @@ impl World {
             file_count: 0,
             nodes: Vec::new(),
             network: Network::default(),
+            distance_us: 0,
             connections: BTreeMap::new(),
             last_connection: 0,
             last_request_at: BTreeMap::new(),
@@ -497,6 +506,7 @@ impl SimNode {
             paused_until: 0,
             busy_until: 0,
             slow_disk_until: 0,
+            fsync_us: 0,
             free_bytes: outages::DISK_BYTES,
             is_absent: false,
             lost_power: false,

@@ -16,7 +16,7 @@ impl World {
     pub(super) fn send(&mut self, idx: usize, node_id: &NodeId, mut message: ClusterMessage) {
         let to = self.link_to(idx, node_id).filter(|to| !self.network.cut_links.contains(&(idx, *to)));
         let to = to.filter(|_| self.rng.below(1000) >= self.network.loss_rate);
-        let mut after = 80 + self.rng.below(150);
+        let mut after = self.distance_us + 80 + self.rng.below(150);
         if let ClusterMessage::Raft { group_id, envelope } = &mut message
             && let Some(data) = envelope.snapshot_data()
         {

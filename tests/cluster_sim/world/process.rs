@@ -90,6 +90,7 @@ impl World {
         }
         let node = &mut self.nodes[idx];
         node.disk.queue.clear();
+        node.disk.shared_fsync_at = None;
         node.up = false;
         node.server = None;
         node.raft = None;
