@@ -248,6 +248,27 @@ fn slow_disk_is_recorded_as_latency_event() {
 }
 
 #[test]
+fn everysec_holds_replies_while_the_fsync_is_two_seconds_behind() {
+    let mut env = TestEnv::new(&[("appendfsync", "everysec")]);
+    let (client, (release, gate)) = (env.client(), std::sync::mpsc::channel::<()>());
+    env.drain_background();
+    env.server.background.submit_io(Box::new(move || gate.recv().map_err(std::io::Error::other)), 0);
+    let mut replies = String::new();
+    for _ in 0..8 {
+        env.send(client, &["INCR n"]);
+        replies += &text(env.take_output(client));
+        env.server.time.clock.advance(510_000_000);
+        env.server.begin_iteration();
+        env.server.before_sleep();
+    }
+    assert_eq!(replies, ":1\r\n:2\r\n:3\r\n:4\r\n");
+    release.send(()).unwrap();
+    env.drain_background();
+    assert_eq!(text(env.take_output(client)), ":5\r\n:6\r\n:7\r\n:8\r\n");
+    assert!(!env.server.repl_stream.is_holding_replies());
+}
+
+#[test]
 fn relaxing_appendfsync_does_not_release_held_replies() {
     for policy in ["no", "everysec"] {
         let mut env = TestEnv::new(&[("appendfsync", "always")]);

@@ -9,6 +9,7 @@ use crate::persistence::{AofFailure, AofState, PersistCtx, Persistence};
 use aikv_config::Appendfsync;
 use aikv_db::propagation::{ReplOffset, ReplStream, SinkAck};
 use aikv_sys::background::Completion;
+use aikv_sys::log;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -89,6 +90,25 @@ impl Persistence {
             aof.fsync.on_fsync_scheduled(now);
             self.submit_fsync(ctx);
         }
+    }
+
+    /// Holds replies while the periodic fsync is too far behind. Redis keeps acknowledging writes instead, so
+    /// its loss on a power failure has no bound.
+    pub(super) fn limit_unsynced_time(&mut self, ctx: &mut PersistCtx<'_>) {
+        let is_periodic = ctx.config.appendfsync == Appendfsync::Everysec && !self.is_fsync_suspended(ctx);
+        let end = ctx.repl_stream.end_offset();
+        let start =
+            self.aof.sink.filter(|_| is_periodic).map_or(end, |sink| ctx.repl_stream.fsynced_offset(sink));
+        if !self.aof.fsync.track_unsynced(start..end, ctx.now.mono()) {
+            return;
+        }
+        if self.aof.fsync.is_behind() {
+            self.aof.stats.delayed_fsyncs += 1;
+            log::info!(
+                "Asynchronous AOF fsync is taking too long (disk is busy?). Replies to writes wait for it."
+            );
+        }
+        self.update_durability(ctx);
     }
 
     /// Submits an fsync of everything written so far.

@@ -68,8 +68,8 @@ pub enum AofState {
 /// AOF counters for `INFO` and the metrics.
 #[derive(Default)]
 pub struct AofStats {
-    /// Number of times that the AOF was written during a slow fsync, because the write could not be postponed
-    /// any longer (`aof_delayed_fsync` in `INFO`).
+    /// Number of times that an fsync was so slow that writes could not be postponed any longer, or that
+    /// replies had to wait (`aof_delayed_fsync` in `INFO`).
     pub delayed_fsyncs: u64,
     /// Total main-thread time spent flushing the AOF.
     pub flush_us: u64,
@@ -250,6 +250,7 @@ impl Persistence {
         match ctx.config.appendfsync {
             _ if self.aof.state != AofState::On || self.aof.failure.is_some() => Durability::Memory,
             Appendfsync::Always if !self.is_fsync_suspended(ctx) => Durability::Fsynced,
+            Appendfsync::Everysec if self.aof.fsync.is_behind() => Durability::Fsynced,
             _ => Durability::Written,
         }
     }
@@ -261,6 +262,7 @@ impl Persistence {
             return;
         }
         self.fill_aof_buffer(ctx);
+        self.limit_unsynced_time(ctx);
         if self.aof.has_work(ctx.repl_stream) && self.aof.failure.is_none() {
             self.flush_aof_buffer(ctx);
         }
