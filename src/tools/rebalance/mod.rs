@@ -35,7 +35,7 @@ fn command() -> Command {
         .override_usage("aikv --rebalance HOST:PORT [--drain NODE]... [--dry-run] [OPTIONS]")
         .disable_help_flag(true)
         .arg(arg("rebalance").value_name("HOST:PORT").required(true).help("Any node of the cluster"))
-        .arg(drain.help("Leave no slots on this primary, given by its ID or as HOST:PORT"))
+        .arg(drain.help("Leave no slots on this node's shard. NODE is an ID or HOST:PORT"))
         .arg(arg("dry-run").action(ArgAction::SetTrue).help("Print the moves, and change nothing"))
         .args(ACCESS.args())
 }
@@ -49,7 +49,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
     cluster.wait_until_stable()?;
     let layout = cluster.layout().clone();
     let names = matches.get_many::<String>("drain").into_iter().flatten();
-    let drained = names.map(|name| find_node(&layout, name)).collect::<ToolResult<Vec<_>>>()?;
+    let drained = names.map(|name| find_shard(&mut cluster, name)).collect::<ToolResult<Vec<_>>>()?;
     let moves = plan_moves(&layout, &drained)?;
     let total: usize = moves.iter().map(|step| step.slots.len()).sum();
     let (is_dry_run, mut done) = (matches.get_flag("dry-run"), 0);
@@ -73,6 +73,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
     }
     if done > 0 {
         cluster.wait_until_stable()?;
+        check_result(&layout, cluster.layout(), &moves, &drained)?;
     }
     report(&match total {
         0 => "No slots need to move.".to_owned(),
@@ -80,6 +81,37 @@ pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
         _ => format!("[100%] Moved {total} slots."),
     });
     Ok(())
+}
+
+/// Checks that no other client has moved slots back, or onto a drained shard.
+fn check_result(before: &Layout, after: &Layout, moves: &[Move], drained: &[String]) -> ToolResult<()> {
+    let is_done = |step: &Move| {
+        let target = after.primary_of(&before.primaries[step.target].id);
+        target.is_some_and(|target| step.slots.iter().all(|slot| target.has_slot(*slot)))
+    };
+    let was_drained =
+        |primary: &&Primary| before.primary_of(&primary.id).is_some_and(|old| drained.contains(&old.id));
+    if moves.iter().all(is_done) && !after.primaries.iter().filter(was_drained).any(Primary::has_slots) {
+        return Ok(());
+    }
+    Err("Another client has moved slots meanwhile. Repeat the command".to_owned())
+}
+
+/// Returns the ID of the primary of the shard that `--drain name` refers to.
+fn find_shard(cluster: &mut Cluster, name: &str) -> ToolResult<String> {
+    let Node { id, primary_id, .. } = find_node(cluster.layout(), name)?.clone();
+    // A repeated run must not go on to drain the shard that the node has joined.
+    if id != primary_id
+        && let Some(primary) = cluster.layout().primary_of(&id).cloned()
+        && cluster.has_absorbed_shard(&primary)?
+    {
+        return Err(format!(
+            "--drain {name}: this replica may come from a shard that is already drained. If so, omit the \
+             option. To drain its present shard, name the primary {}",
+            primary.address
+        ));
+    }
+    Ok(primary_id)
 }
 
 fn find_node<'a>(layout: &'a Layout, name: &str) -> ToolResult<&'a Node> {
@@ -90,24 +122,16 @@ fn find_node<'a>(layout: &'a Layout, name: &str) -> ToolResult<&'a Node> {
     node.ok_or_else(|| format!("--drain {name}: no such node. Use an ID or an address from CLUSTER NODES"))
 }
 
-fn plan_moves(layout: &Layout, drained: &[&Node]) -> ToolResult<Vec<Move>> {
+fn plan_moves(layout: &Layout, drained: &[String]) -> ToolResult<Vec<Move>> {
     if layout.primaries.iter().flat_map(Primary::slots).count() < usize::from(SLOTS) {
         return Err("Some slots have no primary. Run redis-cli --cluster fix first".to_owned());
     }
     let shard = |primary: &Primary| Shard {
         slots: primary.slots().collect(),
-        is_drained: drained.iter().any(|node| node.id == primary.id),
+        is_drained: drained.contains(&primary.id),
     };
     let moves = plan::plan(layout.primaries.iter().map(shard).collect());
     let moves = moves.ok_or("No primary would be left to take the slots")?;
-    // A drained primary becomes a replica in another shard, which a repeated run must not drain as well.
-    if let Some(Node { address, primary_id, .. }) = drained.iter().find(|node| node.id != node.primary_id) {
-        let hint = format!("{address} is a replica and owns no slots. Its primary is {primary_id}");
-        if !moves.is_empty() {
-            return Err(format!("{hint}. Pass only primaries to --drain"));
-        }
-        report(&hint);
-    }
     for (pos, Primary { id, address, .. }) in layout.primaries.iter().enumerate() {
         let has_replica = layout.nodes.iter().any(|node| node.primary_id == *id && node.id != *id);
         if !has_replica && moves.iter().any(|step| step.target == pos) {

@@ -3,6 +3,7 @@
 use super::harness::{Cluster, text};
 use crate::AIKV;
 use aikv_testkit::{Reply, wait_until};
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 fn command(cluster: &Cluster, args: &str) -> Command {
@@ -48,11 +49,25 @@ fn rebalancing_can_be_interrupted_and_repeated() {
     wait_until("the drained node to become a replica", || {
         text(cluster.run(0, "CLUSTER NODES")).contains("slave")
     });
-    assert_prints(&cluster, &drain(2), "No slots need to move");
+    assert_prints(&cluster, &drain(2), "Error: --drain localhost");
     let sizes = [0, 1].map(|index| cluster.run(index, "DBSIZE"));
     assert!(matches!(sizes, [Reply::Int(a), Reply::Int(b)] if a + b == 200), "{sizes:?}");
 
     (0..3).for_each(|index| cluster.run_ok(index, "CONFIG SET requirepass secret"));
     assert_prints(&cluster, "", "Check --password");
     assert_prints(&cluster, "--password secret", "No slots need to move");
+}
+
+#[test]
+fn drain_names_a_shard_through_a_replica_and_survives_a_failover() {
+    let cluster = Cluster::with_replicas(3);
+    let drain = format!("--drain 127.0.0.1:{}", cluster.nodes[4].port);
+    assert_prints(&cluster, &format!("{drain} --dry-run"), "Would move 546");
+    let mut running = command(&cluster, &drain).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(running.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains("Moving")));
+    // The drain may have ended by now, so the failover can fail.
+    cluster.run(4, "CLUSTER FAILOVER");
+    assert!(lines.any(|line| line.contains("Moved 546")) && running.wait().unwrap().success());
+    assert!(text(cluster.run(0, "CLUSTER INFO")).contains("cluster_size:2"));
 }
