@@ -329,6 +329,7 @@ _aikv() {
             --cluster-shards
             --cluster-secret-file
             --cluster-node-timeout
+            --cluster-election-timeout
             --cluster-stuck-timeout
             --cluster-disk-reserve
             --cluster-port

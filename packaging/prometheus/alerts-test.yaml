@@ -212,10 +212,10 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="bad",le="0.25"}', values: 0+1x30}
-      - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="bad",le="2"}', values: 0+100x30}
+      - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="bad",le="0.06"}', values: 0+1x30}
+      - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="bad",le="0.25"}', values: 0+100x30}
       - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="bad",le="+Inf"}', values: 0+100x30}
-      - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="good",le="0.25"}', values: 0+100x30}
+      - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="good",le="0.06"}', values: 0+100x30}
       - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="good",le="+Inf"}', values: 0+100x30}
     alert_rule_test:
       - alertname: AiKvSlowDisk
@@ -223,7 +223,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: aikv, instance: bad}
             exp_annotations:
-              summary: "Fsyncs of the Raft log on bad take over 500 ms."
+              summary: "Fsyncs of the Raft log on bad take over 100 ms, which delays failovers."
 
   - interval: 1m
     input_series:

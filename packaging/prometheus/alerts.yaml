@@ -147,11 +147,11 @@ groups:
           summary: "Writes on {{ $labels.instance }} wait over 100 ms for a majority."
 
       - alert: AiKvSlowDisk
-        expr: histogram_quantile(0.99, rate(aikv_raft_wal_fsync_duration_seconds_bucket[5m])) > 0.5
+        expr: histogram_quantile(0.99, rate(aikv_raft_wal_fsync_duration_seconds_bucket[5m])) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Fsyncs of the Raft log on {{ $labels.instance }} take over 500 ms."
+          summary: "Fsyncs of the Raft log on {{ $labels.instance }} take over 100 ms, which delays failovers."
 
       - alert: AiKvNodeLagging
         expr: aikv_raft_commit_lag_entries > 1000 or aikv_raft_apply_lag_entries > 1000

@@ -12,6 +12,7 @@ use aikv_cluster::multi_raft::{
 use aikv_cluster::node_file::{self, DiskIntegrity, NodeIdentity};
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::raft_group::{self, RaftConfig};
+use aikv_cluster::timing::Timing;
 use aikv_cluster::topology::merge::NodeSecret;
 use aikv_cluster::topology::{JoiningNode, Topology};
 use aikv_cluster::version::PROTOCOL_VERSION;
@@ -103,7 +104,7 @@ pub(crate) fn load_node_dir(
         recovered.clear();
     }
     wal::remove_orphan_snapshots(&dir, &recovered)?;
-    if integrity != DiskIntegrity::Intact && recovered.iter().any(|member| member.log.lost_tail) {
+    if integrity.may_have_lost_writes() && recovered.iter().any(|member| member.log.lost_tail) {
         log::warn!(
             "Detected a power loss or a copied data directory. This node will recover committed entries \
             from other nodes before it votes again"
@@ -117,11 +118,17 @@ fn node_timeout_us(config: &Config) -> u64 {
     config.cluster_node_timeout.max(1000).saturating_mul(1000)
 }
 
+/// Returns this node's `cluster-election-timeout`. A member of a cluster may use a larger one.
+pub(super) fn own_timing(config: &Config) -> Timing {
+    Timing::from_ms(config.cluster_election_timeout)
+}
+
 impl ClusterState {
     /// Applies changed cluster options.
     pub(crate) fn apply_cluster_options(&mut self, ctx: &mut ClusterCtx<'_>) {
         let timeout_us = node_timeout_us(ctx.config);
         self.send(ClusterRequest::SetNodeTimeout(timeout_us));
+        self.send(ClusterRequest::SetTiming(own_timing(ctx.config)));
         self.announce(ctx);
         self.update_quorum_durability(ctx);
     }
@@ -166,6 +173,7 @@ impl Cluster {
             members: recovered.clone(),
             config: raft_config,
             node_timeout_us: node_timeout_us(ctx.config),
+            timing: own_timing(ctx.config),
             rules,
             seed: rng.next_u64(),
             now_us: ctx.time.clock.boot_time_us(),

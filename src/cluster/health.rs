@@ -4,16 +4,18 @@
 use super::state::ClusterState;
 use super::{Cluster, ClusterCtx};
 use crate::lifecycle::Lifecycle;
-use aikv_cluster::health::{ClusterHealth, MemberHealth, MemberState, group_name};
+use aikv_cluster::health::{ClusterHealth, MemberHealth, MemberState, SLOW_FSYNC_MS, group_name};
 use aikv_cluster::ids::ShardId;
 use aikv_config::Config;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::stats::histogram::Durations;
+use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 const FORGOTTEN: &str = "the cluster has forgotten this node";
+const FSYNC_WARNING_INTERVAL_MS: u64 = 60_000;
 
 #[derive(Default)]
 pub(crate) struct RaftStats {
@@ -26,6 +28,7 @@ pub(crate) struct RaftStats {
     uncommitted: VecDeque<SubmittedEntry>,
     /// Whether the cluster state that was last logged is `ok`. `None` before the first check.
     was_ok: Option<bool>,
+    next_fsync_warning: MonoMs,
 }
 
 struct SubmittedEntry {
@@ -47,6 +50,16 @@ impl RaftStats {
             longest_ns = longest_ns.max(latency_ns);
         }
         longest_ns
+    }
+
+    fn warn_if_fsync_is_slow(&mut self, ms: u64, now: MonoMs) {
+        if ms >= SLOW_FSYNC_MS && now >= self.next_fsync_warning {
+            self.next_fsync_warning = now.plus_ms(FSYNC_WARNING_INTERVAL_MS);
+            log::warn!(
+                "An fsync of the Raft log took {ms} ms. Slow fsyncs delay failovers, and above 1000 ms also \
+                 writes. Check the disk's load and its IOPS limit"
+            );
+        }
     }
 
     pub(crate) fn on_step_down(&mut self) {
@@ -199,6 +212,7 @@ impl Cluster {
         }
         if let Some(longest_us) = fsync_times_us.into_iter().max() {
             ctx.stats.latency.record("raft-wal-fsync", ctx.config, ctx.time.now, longest_us / 1000);
+            node.stats.warn_if_fsync_is_slow(longest_us / 1000, ctx.time.now.mono());
         }
     }
 }

@@ -159,17 +159,17 @@ impl ClusterState {
         now: MonoMs,
     ) -> Option<(PendingReset, Result<(), LeaveError>)> {
         let reset = self.leave.reset?;
-        let waited_ms = now.ms_since(reset.since);
+        let has_waited = |ms| now.ms_since(reset.since) >= self.raft_status.timing().scale(ms);
         let check = |departure| {
             self.raft_status.health().check_quorums(self.topology(), self.my_id(), departure)?;
             Ok(self.check_other_copy(keyspace)?)
         };
-        let is_overdue = waited_ms >= LEAVE_TIMEOUT_MS;
+        let is_overdue = has_waited(LEAVE_TIMEOUT_MS);
         let result = if self.is_forgotten() {
             if self.raft_status.is_vote_in_use.load(Ordering::Relaxed) {
                 is_overdue.then_some(Err(LeaveError::VoteInUse))
             } else {
-                (self.other_node_count() > 1 || waited_ms >= LEAVE_GRACE_MS).then_some(Ok(()))
+                (self.other_node_count() > 1 || has_waited(LEAVE_GRACE_MS)).then_some(Ok(()))
             }
         } else if is_overdue || !self.has_current_topology() {
             // The metadata group cannot remove this node, but the shards may still be serving.
@@ -177,7 +177,7 @@ impl ClusterState {
         } else if reset.stage != ResetStage::Checking {
             None
         } else if let Err(error) = check(Departure::Removal) {
-            (waited_ms >= CHECK_TIMEOUT_MS).then_some(Err(error))
+            has_waited(CHECK_TIMEOUT_MS).then_some(Err(error))
         } else {
             self.propose_own_removal(keyspace);
             self.leave.reset = Some(PendingReset { stage: ResetStage::Leaving, since: now, ..reset });

@@ -55,7 +55,13 @@ impl Cluster {
             let port = address.port_for(config.tls_replication);
             let offset = follower.acked_offset.map_or(node.shard.term_start_offset(), ReplOffset);
             let (idle_ms, is_online) = (follower.idle_us / 1000, follower.is_online);
-            (idle_ms < REPLICA_TIMEOUT_MS).then_some(ShardReplica { host, port, offset, idle_ms, is_online })
+            (idle_ms < node.raft_status.timing().scale(REPLICA_TIMEOUT_MS)).then_some(ShardReplica {
+                host,
+                port,
+                offset,
+                idle_ms,
+                is_online,
+            })
         };
         followers.iter().filter_map(replica).collect()
     }

@@ -83,6 +83,7 @@ pub struct SeedRound {
     pub(crate) seeds: Vec<Seed>,
     /// The port to use for a seed that is listed without one.
     pub default_port: u16,
+    pub timing: aikv_cluster::timing::Timing,
     pub tls: bool,
     pub credentials: Vec<Credential>,
     pub request: ProbeRequest,

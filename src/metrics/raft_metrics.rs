@@ -55,6 +55,8 @@ const RAFT_METRICS: &[RaftMetric] = &[
     metric("raft_failed_nodes", "aikv_cluster_failed_nodes", Gauge, "Number of nodes that have failed."),
     metric("raft_clock_skew_seconds", "aikv_cluster_clock_skew_seconds", Gauge,
         "Largest difference between the clocks of this node and a reachable node."),
+    metric("raft_election_timeout_seconds", "aikv_raft_election_timeout_seconds", Gauge,
+        "Election timeout in effect, which is the largest cluster-election-timeout of any node."),
     metric("raft_critical_domains", "aikv_cluster_critical_domains", Gauge,
         "Number of zones and hosts whose loss would stop a shard or the metadata group."),
     metric("raft_nodes_without_zone", "aikv_cluster_nodes_without_zone", Gauge,

@@ -1,7 +1,7 @@
 //! Runs one event loop iteration of a simulated server, in place of the `net` module, and simulates its
 //! outgoing connections for MIGRATE.
 
-use crate::world::{self, ConnOwner, world};
+use crate::world::{self, ConnOwner, SimNode, world};
 use aikv::testing::server::Server;
 use aikv::testing::server::cluster::{MeetId, NodeBootstrap};
 use aikv::testing::server::environment::NetOp;
@@ -87,7 +87,7 @@ impl SimServer {
     /// Starts a server in cluster mode.
     pub fn start(
         idx: usize,
-        zone: &str,
+        node: &SimNode,
         mode: ClusterMode,
         clock: Clock,
         bootstrap: NodeBootstrap,
@@ -98,7 +98,7 @@ impl SimServer {
         config.set(&options).expect("known options");
         // Shorten the failover timeout. A failover blocks the operator, who would otherwise have little time
         // for other actions during the faults.
-        let options = [("cluster-zone", zone), ("cluster-manual-failover-timeout", "2000")];
+        let options = [("cluster-zone", &node.zone[..]), ("cluster-manual-failover-timeout", "2000")];
         config.set(&options.map(|(name, value)| (name.as_bytes(), value.as_bytes()))).expect("known options");
         // With `thread`, the scan of a Raft snapshot spans many iterations, so that faults and writes hit it.
         let method = std::env::var("AIKV_SNAPSHOT_METHOD").unwrap_or_else(|_| "thread".to_owned());
@@ -107,6 +107,7 @@ impl SimServer {
         config.tier_dir = std::env::temp_dir().display().to_string();
         config.port = PORT;
         config.cluster_stuck_timeout = STUCK_TIMEOUT_MS;
+        config.cluster_election_timeout = node.election_timeout_ms;
         config.cluster_mode = mode;
         // The debug assertions would scan all keys after every iteration.
         config.enable_debug_assert = false;

@@ -18,6 +18,7 @@
 //! - `fan_out`: requests that cover the keys of all shards.
 //! - `message`: the node-to-node wire format. `byte_string`: binary data in JSON.
 //! - `wal`, `node_file`: the persistent state.
+//! - `timing`: the option from which the timeouts derive.
 //! - `version`: the protocol and format versions.
 //! - `sim`: a deterministic simulator for `raft_group`, built only for tests.
 #![forbid(unsafe_code)]
@@ -39,6 +40,7 @@ pub mod node_file;
 pub mod raft_group;
 #[cfg(test)]
 mod sim;
+pub mod timing;
 pub mod topology;
 pub mod version;
 pub mod wal;

@@ -179,12 +179,22 @@ pub struct NodeIdentity {
 /// Describes how much of the node's acknowledged state is certain to be in the node directory at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskIntegrity {
-    /// Everything: the node shut down cleanly, or the page cache survived because the host did not reboot.
+    /// Everything: the node shut down cleanly.
     Intact,
+    /// Everything: the process ended abruptly, perhaps within a write, but no fsync failed and the page cache
+    /// survived because the host did not reboot.
+    Crashed,
     /// Only fsynced data: the host rebooted without a clean shutdown, or an fsync failed.
     PowerLoss,
     /// No guarantee: the directory is a copy or a restored backup of unknown age.
     Copied,
+}
+
+impl DiskIntegrity {
+    /// Returns true if completed writes may be missing.
+    pub fn may_have_lost_writes(self) -> bool {
+        matches!(self, DiskIntegrity::PowerLoss | DiskIntegrity::Copied)
+    }
 }
 
 impl NodeIdentity {
@@ -233,7 +243,7 @@ impl NodeIdentity {
             }
             COPIED_MARKER => DiskIntegrity::Copied,
             "" => DiskIntegrity::Intact,
-            old if old == boot_id => DiskIntegrity::Intact,
+            old if old == boot_id => DiskIntegrity::Crashed,
             _ => DiskIntegrity::PowerLoss,
         };
         // A restored backup has an old incarnation. Using the wall clock as a minimum keeps the new
@@ -248,7 +258,7 @@ impl NodeIdentity {
         // Keep the marker on disk until every member has persisted its lost-tail flag. `NodeIdentity::write`
         // then replaces it with the boot ID.
         let marker = match integrity {
-            DiskIntegrity::Intact => identity.boot_id.clone(),
+            DiskIntegrity::Intact | DiskIntegrity::Crashed => last_boot_id.to_owned(),
             DiskIntegrity::PowerLoss => LOST_MARKER.to_owned(),
             DiskIntegrity::Copied => COPIED_MARKER.to_owned(),
         };
@@ -297,10 +307,12 @@ pub(crate) fn mark_possible_loss(dir: &Path) -> io::Result<()> {
     let path = dir.join("node");
     let text = fs::read_to_string(&path)?;
     let fields: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
-    let [node_id, cluster_secret, incarnation, ..] = fields[..] else {
+    let [node_id, cluster_secret, incarnation, boot_id, ..] = fields[..] else {
         return Err(corruption_error(&path, "invalid node file"));
     };
-    write_node_file(dir, [node_id, cluster_secret, incarnation, LOST_MARKER])
+    // At startup, the file may still have the stronger marker of a copy.
+    let marker = if boot_id == COPIED_MARKER { COPIED_MARKER } else { LOST_MARKER };
+    write_node_file(dir, [node_id, cluster_secret, incarnation, marker])
 }
 
 /// Atomically writes the node file. `fields` are the node ID, cluster secret, incarnation and boot ID. The
@@ -325,7 +337,10 @@ mod tests {
         let open =
             || NodeIdentity::open(dir.path(), 0, || ("name".into(), "key".into())).expect("open node file");
         let (mut identity, integrity) = open();
-        assert_eq!((integrity, open().1), (DiskIntegrity::Intact, DiskIntegrity::Intact));
+        assert_eq!((integrity, open().1), (DiskIntegrity::Intact, DiskIntegrity::Crashed));
+        identity.mark_clean_shutdown();
+        identity.write(dir.path()).expect("write");
+        assert_eq!((open().1, open().1), (DiskIntegrity::Intact, DiskIntegrity::Intact));
         identity.boot_id = "earlier".into();
         identity.write(dir.path()).expect("write");
         assert_eq!(open().1, DiskIntegrity::PowerLoss);
@@ -333,7 +348,7 @@ mod tests {
         let (identity, integrity) = open();
         assert_eq!(integrity, DiskIntegrity::PowerLoss);
         identity.write(dir.path()).expect("write");
-        assert_eq!(open().1, DiskIntegrity::Intact);
+        assert_eq!(open().1, DiskIntegrity::Crashed);
         // Simulate a failed fsync.
         mark_possible_loss(dir.path()).expect("mark node file");
         assert_eq!(open().1, DiskIntegrity::PowerLoss);
@@ -351,7 +366,10 @@ mod tests {
         let node = dir.path().join("node");
         assert_eq!(open(1000), (1, DiskIntegrity::Intact));
         let backup = fs::read(&node).expect("read file");
-        assert_eq!((open(2000), open(2000)), ((2000, DiskIntegrity::Intact), (2001, DiskIntegrity::Intact)));
+        assert_eq!(
+            (open(2000), open(2000)),
+            ((2000, DiskIntegrity::Crashed), (2001, DiskIntegrity::Crashed))
+        );
         fs::write(&node, &backup).expect("restore backup");
         // The incarnation must still increase, because other nodes have seen the earlier ones.
         assert_eq!((open(3000), open(0)), ((3000, DiskIntegrity::Copied), (3001, DiskIntegrity::Copied)));
@@ -359,6 +377,6 @@ mod tests {
         let text = String::from_utf8(backup).expect("text");
         let old = text.trim_end().rsplit_once(' ').expect("last field").0;
         fs::write(&node, format!("{old}\n")).expect("write");
-        assert_eq!(open(0), (2, DiskIntegrity::Intact));
+        assert_eq!(open(0), (2, DiskIntegrity::Crashed));
     }
 }

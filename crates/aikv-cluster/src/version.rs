@@ -12,7 +12,7 @@ use std::path::Path;
 use std::{fs, io};
 
 /// The newest protocol version that this release supports.
-pub const PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(3);
+pub const PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(4);
 /// The protocol version that added two features for search: the topology stores index definitions, and a node
 /// can send a request to all shards.
 pub const SEARCH_VERSION: ProtocolVersion = ProtocolVersion(2);

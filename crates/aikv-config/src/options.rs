@@ -711,6 +711,11 @@ options_with_ignored! {
         /// Time in milliseconds after which an unreachable node is considered to be failing.
         "cluster-node-timeout" cluster_node_timeout: u64 = 15000, int(0, LONG_MAX), MODIFIABLE,
             apply: ApplyHook::Cluster, scope: Scope::Cluster;
+        /// Time in milliseconds without a leader after which a node starts an election. The heartbeat
+        /// interval, the read lease and the other timeouts between nodes grow in proportion. All nodes use
+        /// the largest value that any node has. Choose at least three times the longest round trip.
+        "cluster-election-timeout" cluster_election_timeout: u64 = 400, int(400, 30_000), MODIFIABLE,
+            apply: ApplyHook::Cluster, scope: Scope::Cluster;
         /// Time in milliseconds that one command or script may block a primary before a replica takes over.
         /// A replica that is blocked for this long does not become primary. 0 disables the timeout.
         "cluster-stuck-timeout" cluster_stuck_timeout: u64 = 15000, int(0, INT_MAX), MODIFIABLE,
@@ -760,7 +765,8 @@ options_with_ignored! {
         /// Prevent this replica from failing over automatically.
         "cluster-replica-no-failover" cluster_replica_no_failover: bool = false, YesNo, MODIFIABLE,
             aliases: &["cluster-slave-no-failover"], apply: ApplyHook::Cluster;
-        /// Time in milliseconds after which CLUSTER FAILOVER gives up and returns an error.
+        /// Time in milliseconds after which CLUSTER FAILOVER gives up and returns an error. The time grows
+        /// in proportion to `cluster-election-timeout`.
         "cluster-manual-failover-timeout" cluster_manual_failover_timeout: u32 = 5000, int(1, INT_MAX),
             MODIFIABLE;
         /// Name of the zone or rack that can fail together with this node.

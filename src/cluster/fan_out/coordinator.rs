@@ -114,10 +114,17 @@ impl Cluster {
         continuation: Continuation,
     ) {
         let (id, max_bytes) = (GatherId(self.expect_node().random_id()), ctx.budget.memory_limit());
+        let timing = self.expect_node().raft_status.timing();
         let gather = if let Continuation::Reply(_) = continuation {
-            Gather::new(id, Audience::Nodes, Bytes::new(), max_bytes)
+            Gather::new(id, Audience::Nodes, Bytes::new(), max_bytes, timing)
         } else {
-            Gather::new(id, Audience::Shards, encode_list(call.args.as_args().iter()).into(), max_bytes)
+            Gather::new(
+                id,
+                Audience::Shards,
+                encode_list(call.args.as_args().iter()).into(),
+                max_bytes,
+                timing,
+            )
         };
         let memory = TemporaryMemory::default();
         self.fan_out.coordinations.insert(id, Coordination { call, gather, continuation, memory });

@@ -171,6 +171,7 @@ impl Cluster {
         let round = SeedRound {
             seeds: ctx.config.cluster_seeds.clone(),
             default_port: ctx.config.seed_port(),
+            timing: super::bootstrap::own_timing(ctx.config),
             tls: ctx.config.tls_cluster,
             credentials: meet_credentials(ctx),
             request,

@@ -60,7 +60,8 @@ impl RaftThread {
         let rivals = || self.connections.iter().filter(|(_, other)| is_rival(other));
         let now_us = boot_time_us();
         let newest = rivals().map(|(_, rival)| rival).max_by_key(|rival| rival.last_contact_us());
-        let Some(rival) = newest.filter(|rival| now_us < rival.last_contact_us() + SILENCE_TIMEOUT_US) else {
+        let timeout_us = self.multi_raft.timing().scale(SILENCE_TIMEOUT_US);
+        let Some(rival) = newest.filter(|rival| now_us < rival.last_contact_us() + timeout_us) else {
             self.duplicates.refused_us.remove(&conn.process_id);
             let silent: Vec<usize> = rivals().map(|(id, _)| *id).collect();
             silent.into_iter().for_each(|id| self.close(id, None));

@@ -15,7 +15,7 @@
 //! - `standby`: the Raft loop, and the thread that takes it over while the Raft thread is blocked in a WAL
 //!   write.
 //! - `wal_reader`: the thread that reads old entries for lagging members.
-//! - `wal_writer`: the threads that write and fsync the WAL.
+//! - `wal_writer`, `wal_sync`: the threads that write and fsync the WAL.
 //! - `disk_gauge`: measures the free disk space.
 //! - `snapshot_transfer`, `meet` and `seeds`: blocking exchanges, each with its own thread and connection.
 //! - `blocking`: the connection type that those exchanges and the address probes use.
@@ -36,17 +36,19 @@ mod standby;
 mod ticker;
 mod transport;
 mod wal_reader;
+mod wal_sync;
 mod wal_writer;
 
 use crate::environment::RaftStartParams;
 use crate::net::relay::RelayLink;
 use aikv_cluster::address_book::{AddressChange, ProbeResult};
-use aikv_cluster::ids::{MemberId, NodeId};
+use aikv_cluster::ids::{LogIndex, MemberId, NodeId};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::{
     ClusterEvent, ClusterRequest, GroupMember, MemberBatch, MultiRaft, MultiRaftReady, SharedRaftStatus,
 };
 use aikv_cluster::node_file::{self, NodeIdentity};
+use aikv_cluster::timing::Timing;
 use aikv_cluster::topology::merge::NodeContact;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::{alloc, log};
@@ -106,6 +108,8 @@ pub(super) enum RaftThreadMsg {
     SetRelay(RelayLink),
     /// From the WAL writer: these batches have been written.
     WalWritten(Vec<WalCompletion>),
+    /// A member's own snapshot at this index is durable.
+    SnapshotDurable(MemberId, LogIndex),
     /// From the WAL reader: the entries of this append are in memory.
     AppendRead(Box<DelayedAppend>),
     /// An outgoing snapshot transfer between two members has finished.
@@ -256,10 +260,10 @@ struct RaftThread {
 }
 
 /// Logs a pause that is too long for the election timeout, so that an operator can explain a failover.
-fn warn_if_stalled(subject: &str, start_us: u64, end_us: u64) {
+fn warn_if_stalled(subject: &str, start_us: u64, end_us: u64, timing: Timing) {
     const MAX_PAUSE_MS: u64 = 250;
     let ms = end_us.saturating_sub(start_us) / 1000;
-    if ms > MAX_PAUSE_MS {
+    if ms > timing.scale(MAX_PAUSE_MS) {
         log::warn!("{subject} stalled for {ms} ms, which can cause an election. Check the CPU and disk load");
     }
 }
@@ -304,19 +308,24 @@ impl RaftThread {
         }
         let now_us = boot_time_us();
         if let Some(previous_us) = self.ticker.take_due(now_us) {
-            warn_if_stalled("The Raft thread", previous_us, now_us);
+            warn_if_stalled("The Raft thread", previous_us, now_us, self.multi_raft.timing());
             self.multi_raft.tick(now_us, &mut output);
             is_tick = true;
         }
         if is_tick {
             self.listener.maybe_retry(self.poll.registry(), LISTENER, now_us);
             self.time_out_handshakes(now_us);
+            self.raft_status.vitals.report_fsync_time(aikv_cluster::wal::latest_fsync_time_us());
             self.publish_connection_count();
             self.reconcile_addresses(now_us);
         }
         self.multi_raft.handle_ready(&mut output);
         self.complete_empty_batches(&mut output);
+        let timing = self.multi_raft.timing();
         self.multi_raft.publish_status(&self.raft_status, &mut output);
+        if self.multi_raft.timing() != timing {
+            self.connections.values().for_each(|conn| self.set_tcp_timeout(conn));
+        }
         self.dispatch(output);
         self.publish_relay_target(now_us);
         if is_tick {
@@ -400,6 +409,9 @@ impl RaftThread {
             }
             RaftThreadMsg::SnapshotSent { from, to, is_delivered } => {
                 self.multi_raft.report_snapshot(from, to, is_delivered, output)
+            }
+            RaftThreadMsg::SnapshotDurable(member, index) => {
+                self.multi_raft.on_snapshot_durable(member, index)
             }
             RaftThreadMsg::AppendRead(append) => self.on_append_read(*append),
             RaftThreadMsg::SnapshotCorrupt(data) => self.multi_raft.reject_snapshot(&data),

@@ -3,16 +3,21 @@
 //! From then on, the connection carries unframed bytes and belongs to `net::relay`.
 
 use super::connection::{ConnState, LINE_MAX, NodeConn};
+use super::transport::UNAUTHENTICATED_MAX;
 use super::{ClusterTls, FRAME_RELAY, RaftThread};
 use crate::net::connection::Stream;
 use crate::net::relay::{ClientOrigin, RelayLink, ServiceConn};
 use aikv_cluster::ids::{NodeId, Term};
 use aikv_cluster::message::EncodedMessage;
+use aikv_cluster::timing::Timing;
 use std::io;
 use std::net::SocketAddr;
 
 /// Interval at which the leader's address and the TLS settings are published again.
 const REFRESH_INTERVAL_US: u64 = 500_000;
+/// The number of clients for which all followers together dial the leader at the same time. The leader drops
+/// connections if too many are unauthenticated, and the nodes' own connections need some of that room.
+const DIALS_MAX: usize = UNAUTHENTICATED_MAX - 32;
 
 /// The leader to which this node relays its clients, and everything needed to connect to it.
 pub(crate) struct RelayTarget {
@@ -22,6 +27,8 @@ pub(crate) struct RelayTarget {
     secret: String,
     my_id: NodeId,
     tls: ClusterTls,
+    timing: Timing,
+    dials_max: usize,
 }
 
 impl RelayTarget {
@@ -33,6 +40,15 @@ impl RelayTarget {
 
     pub(crate) fn is_tls(&self) -> bool {
         self.tls.outgoing().is_some()
+    }
+
+    pub(crate) fn timing(&self) -> Timing {
+        self.timing
+    }
+
+    /// Returns this node's share of [`DIALS_MAX`]. Each dial takes two round trips, or more with TLS.
+    pub(crate) fn dials_max(&self) -> usize {
+        self.dials_max
     }
 
     pub(crate) fn node_id(&self) -> &NodeId {
@@ -120,7 +136,10 @@ impl RaftThread {
 
     fn relay_target(&mut self, term: Term, node_id: NodeId) -> Option<RelayTarget> {
         let (address, secret) = (self.address_of(&node_id)?, self.secret_of(&node_id)?);
-        Some(RelayTarget { term, node_id, address, secret, my_id: self.my_id.clone(), tls: self.tls.clone() })
+        let followers = self.multi_raft.topology().nodes.len().saturating_sub(1).max(1);
+        let (timing, dials_max) = (self.multi_raft.timing(), DIALS_MAX.div_ceil(followers));
+        let (my_id, tls) = (self.my_id.clone(), self.tls.clone());
+        Some(RelayTarget { term, node_id, address, secret, my_id, tls, timing, dials_max })
     }
 
     /// Passes a connection to the main thread after its relay preamble has arrived.

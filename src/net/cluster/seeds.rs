@@ -103,7 +103,10 @@ impl Probe {
         let (host, port) = (address.ip().to_canonical().to_string(), address.port());
         let request = MeetRequest::Probe(Box::new(self.round.request.clone()));
         let initiator = Initiator::new(self.round.credentials.clone(), random_token(), request);
-        let result = match run_exchange(&host, port, TIMEOUTS, self.tls.as_ref(), initiator) {
+        let [connect, step] =
+            [TIMEOUTS.connect, TIMEOUTS.step].map(|time| self.round.timing.scale_duration(time));
+        let result = match run_exchange(&host, port, Timeouts { connect, step }, self.tls.as_ref(), initiator)
+        {
             Ok(MeetResponse::Probed(response)) => Ok(*response),
             Ok(_) => Err(MeetError::Rejected("unexpected response to a probe".to_owned())),
             Err(error) => Err(error),

@@ -23,7 +23,7 @@ const HANDSHAKE_TIMEOUT_US: u64 = 2_000_000;
 /// How long messages queue on a new bulk connection before they fall back to the control connection.
 const BULK_CONNECT_GRACE_US: u64 = 300_000;
 /// Maximum number of incoming connections that have not authenticated yet.
-const UNAUTHENTICATED_MAX: usize = 256;
+pub(super) const UNAUTHENTICATED_MAX: usize = 256;
 /// How long sent data may remain unacknowledged before the kernel closes the connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Send queue size in bytes above which messages are dropped. Raft retransmits what it needs.
@@ -35,9 +35,9 @@ impl RaftThread {
     /// Closes connections whose handshake has timed out. In a network partition, TCP alone would wait for
     /// minutes.
     pub(super) fn time_out_handshakes(&mut self, now_us: u64) {
-        let has_timed_out = |conn: &NodeConn| {
-            conn.state != ConnState::Open && now_us > conn.created_us + HANDSHAKE_TIMEOUT_US
-        };
+        let timeout_us = self.multi_raft.timing().scale(HANDSHAKE_TIMEOUT_US);
+        let has_timed_out =
+            |conn: &NodeConn| conn.state != ConnState::Open && now_us > conn.created_us + timeout_us;
         let timed_out: Vec<usize> =
             self.connections.iter().filter(|(_, conn)| has_timed_out(conn)).map(|(id, _)| *id).collect();
         timed_out.into_iter().for_each(|id| self.close(id, None));
@@ -91,13 +91,20 @@ impl RaftThread {
         }
     }
 
+    /// Without a timeout, TCP's exponential backoff would delay recovery after a partition.
+    pub(super) fn set_tcp_timeout(&self, conn: &NodeConn) {
+        if let Some(tcp) = conn.stream.tcp() {
+            let timeout = self.multi_raft.timing().scale_duration(TCP_USER_TIMEOUT);
+            let _gone = socket2::SockRef::from(tcp).set_tcp_user_timeout(Some(timeout));
+        }
+    }
+
     fn register(&mut self, mut conn: NodeConn) -> Option<usize> {
         // Errors are ignored here. The first read detects a closed connection.
         if let Some(tcp) = conn.stream.tcp() {
             let _gone = tcp.set_nodelay(true);
-            // Without this, TCP's exponential backoff would delay recovery after a partition.
-            let _gone = socket2::SockRef::from(tcp).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
         }
+        self.set_tcp_timeout(&conn);
         self.last_conn_id += 1;
         let both = Interest::READABLE | Interest::WRITABLE;
         self.poll.registry().register(conn.stream.source(), Token(self.last_conn_id), both).ok()?;
@@ -133,7 +140,8 @@ impl RaftThread {
     /// the control connection.
     fn connection_for(&mut self, node_id: &NodeId, message: &ClusterMessage) -> Option<usize> {
         let bulk = if message.is_bulk() { self.connection_to(node_id, BULK) } else { None };
-        let grace_cutoff_us = boot_time_us().saturating_sub(BULK_CONNECT_GRACE_US);
+        let grace_cutoff_us =
+            boot_time_us().saturating_sub(self.multi_raft.timing().scale(BULK_CONNECT_GRACE_US));
         let is_unreachable = self.pools[BULK].unreachable.contains(node_id);
         let is_usable = |conn: &NodeConn| {
             conn.state == ConnState::Open || (conn.created_us > grace_cutoff_us && !is_unreachable)

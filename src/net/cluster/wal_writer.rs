@@ -1,32 +1,27 @@
-//! The WAL writer thread, and a second thread that fsyncs the WAL once per second.
+//! The WAL writer thread.
 //!
 //! All jobs pass through one queue, and the thread that holds the lock on [`JobRunner`] runs them in order.
 //! The lock holder is normally the WAL thread. During a [`DirectWrite`], it is the Raft thread.
 
 use super::disk_gauge::DiskGauge;
+use super::wal_sync::{Fsyncer, Retrier, SnapshotStorer, Wals};
 use super::{RaftThreadMsg, RaftThreadSender};
 use crate::environment::RaftStartParams;
 use aikv_cluster::ids::{GroupId, MemberId};
-use aikv_cluster::multi_raft::{GroupMember, RecoveredMember};
+use aikv_cluster::multi_raft::{GroupMember, RecoveredMember, SharedRaftStatus};
 use aikv_cluster::raft_group::{LogId, MemberKind, MemberLog, RaftMessage, WalBatch};
 use aikv_cluster::wal::{self, FsyncPolicy, Wal};
 use aikv_sys::clock::boot_time_us;
-use aikv_sys::log;
-use aikv_sys::mmap::AppendOnlyFile;
-use aikv_sys::{alloc, background};
+use aikv_sys::{alloc, log};
 use bytes::Bytes;
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, Sender, SyncSender, TryRecvError, channel, sync_channel};
+use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, Thread};
 use std::time::Duration;
-
-/// Interval between background fsyncs, and between retries after a disk error.
-const FSYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The batch window: the time limit for collecting jobs that share one fsync and one completion message. The
 /// limit matters because the Raft thread treats a long time without completions as a disk stall.
@@ -85,6 +80,7 @@ impl WalJob {
             snapshot: None,
             compact_index: _,
             lost_tail: None,
+            promise: None,
             must_sync: false,
             messages,
         } = &**batch
@@ -107,7 +103,7 @@ pub(super) struct WalWriter {
     runner: Arc<Mutex<JobRunner>>,
     thread: JoinHandle<bool>,
     fsync_always: Arc<AtomicBool>,
-    shutting_down: Arc<AtomicBool>,
+    retrier: Retrier,
 }
 
 impl WalWriter {
@@ -147,7 +143,7 @@ impl WalWriter {
     /// Stops the thread and returns true if everything was written and fsynced. A failing disk is not retried
     /// further.
     pub(super) fn shutdown(self) -> bool {
-        self.shutting_down.store(true, Ordering::Relaxed);
+        self.retrier.stop();
         drop(self.jobs);
         self.thread.thread().unpark();
         self.thread.join().unwrap_or(false)
@@ -174,19 +170,22 @@ impl DirectWrite {
 /// Opens the WAL of every recovered member and starts the writer thread. The recovered state is on disk when
 /// this returns.
 pub(super) fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -> io::Result<WalWriter> {
-    let mut files = HashMap::new();
+    let mut files = Wals::new();
     for RecoveredMember { group_id, member_id, kind, log } in &params.recovered {
         files.insert(*member_id, Wal::open(&params.dir, *group_id, *member_id, *kind, log)?);
     }
     let (sender, jobs) = channel();
     let fsync_always = Arc::clone(&params.fsync_always);
-    let shutting_down = Arc::new(AtomicBool::new(false));
+    let retrier = Retrier::default();
     let runner = Arc::new(Mutex::new(JobRunner {
-        disk: WalDisk { dir: params.dir.clone(), shutting_down: Arc::clone(&shutting_down) },
+        dir: params.dir.clone(),
+        retrier: retrier.clone(),
+        status: Arc::clone(&params.raft_status),
         files,
         jobs,
         fsync_always: Arc::clone(&fsync_always),
-        fsyncer: Fsyncer::start(&params.dir)?,
+        fsyncer: Fsyncer::start(retrier.clone())?,
+        snapshots: SnapshotStorer::start(retrier.clone(), thread_sender.clone())?,
         gauge: DiskGauge::open(&params.dir, Arc::clone(&params.raft_status))?,
         thread_sender,
         has_failed: false,
@@ -194,68 +193,7 @@ pub(super) fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -
     let shared = Arc::clone(&runner);
     let thread =
         std::thread::Builder::new().name("aikv-log".to_owned()).spawn(move || run_writer(&shared))?;
-    Ok(WalWriter { jobs: sender, scheduling: Scheduling::Done, runner, thread, fsync_always, shutting_down })
-}
-
-/// The WAL directory, and the flag that stops retries at shutdown.
-struct WalDisk {
-    dir: PathBuf,
-    shutting_down: Arc<AtomicBool>,
-}
-
-impl WalDisk {
-    /// Retries `work` until it succeeds. Returns `None` if shutdown is requested first.
-    fn retry_forever<T>(&self, context: &str, mut work: impl FnMut() -> io::Result<T>) -> Option<T> {
-        loop {
-            match work() {
-                Ok(done) => return Some(done),
-                Err(error) => {
-                    log::error!("{context}: {error}. Retrying; writes are not acknowledged");
-                }
-            }
-            if self.shutting_down.load(Ordering::Relaxed) {
-                return None;
-            }
-            std::thread::sleep(FSYNC_INTERVAL);
-        }
-    }
-}
-
-/// Handle to the thread that fsyncs once per second, so that writes continue during an fsync.
-struct Fsyncer {
-    /// A rendezvous channel: sending succeeds only when the previous fsyncs have finished.
-    files: SyncSender<Vec<Arc<AppendOnlyFile>>>,
-    /// When files were last submitted.
-    submitted_us: u64,
-}
-
-impl Fsyncer {
-    fn start(dir: &Path) -> io::Result<Fsyncer> {
-        let dir = dir.to_owned();
-        let (files, unsynced) = sync_channel::<Vec<Arc<AppendOnlyFile>>>(0);
-        let work = move || unsynced.iter().flatten().for_each(|file| wal::sync_or_exit(&file, &dir));
-        background::spawn_thread("aikv-log-sync", work)?;
-        Ok(Fsyncer { files, submitted_us: boot_time_us() })
-    }
-
-    /// Returns the time until the next submission, or until a retry if the fsync thread was busy.
-    fn time_until_due(&self) -> Duration {
-        let elapsed = Duration::from_micros(boot_time_us() - self.submitted_us);
-        FSYNC_INTERVAL.saturating_sub(elapsed).max(FSYNC_INTERVAL / 20)
-    }
-
-    /// Submits the files with unsynced writes if the interval has passed and the fsync thread is idle.
-    fn maybe_submit(&mut self, files: &mut HashMap<MemberId, Wal>) {
-        let now_us = boot_time_us();
-        if now_us < self.submitted_us + FSYNC_INTERVAL.as_micros() as u64 {
-            return;
-        }
-        let unsynced: Vec<_> = files.values().filter_map(Wal::file_to_sync).collect();
-        if unsynced.is_empty() || self.files.try_send(unsynced).is_ok() {
-            self.submitted_us = now_us;
-            files.values_mut().for_each(Wal::mark_sync_submitted);
-        }
-    }
+    Ok(WalWriter { jobs: sender, scheduling: Scheduling::Done, runner, thread, fsync_always, retrier })
 }
 
 /// Runs jobs until the channel closes. Returns false if shutdown was requested while the disk was failing.
@@ -285,11 +223,14 @@ enum Progress {
 
 /// The open WALs and the job queue.
 struct JobRunner {
-    disk: WalDisk,
-    files: HashMap<MemberId, Wal>,
+    dir: PathBuf,
+    retrier: Retrier,
+    status: Arc<SharedRaftStatus>,
+    files: Wals,
     jobs: Receiver<WalJob>,
     fsync_always: Arc<AtomicBool>,
     fsyncer: Fsyncer,
+    snapshots: SnapshotStorer,
     gauge: DiskGauge,
     thread_sender: RaftThreadSender,
     /// A job was abandoned, so the later ones must not be written.
@@ -302,7 +243,7 @@ impl JobRunner {
         if self.has_failed {
             return Progress::Failed;
         }
-        self.fsyncer.maybe_submit(&mut self.files);
+        self.fsyncer.poll(&mut self.files, boot_time_us());
         let progress = match self.jobs.try_recv() {
             Ok(first) => {
                 let Some(written) = self.run_batch(first) else {
@@ -313,10 +254,11 @@ impl JobRunner {
                 alloc::publish();
                 Progress::Ran
             }
-            Err(TryRecvError::Empty) => Progress::Idle { until_fsync: self.fsyncer.time_until_due() },
+            Err(TryRecvError::Empty) => {
+                Progress::Idle { until_fsync: self.fsyncer.time_until_due(boot_time_us()) }
+            }
             Err(TryRecvError::Disconnected) => {
-                self.files.values_mut().for_each(Wal::sync);
-                return Progress::Closed;
+                return self.make_all_durable().map_or(Progress::Failed, |()| Progress::Closed);
             }
         };
         self.gauge.maybe_measure();
@@ -326,52 +268,74 @@ impl JobRunner {
     /// Runs `first` and the jobs after it. Returns `None` if shutdown was requested while the disk was
     /// failing.
     fn run_batch(&mut self, first: WalJob) -> Option<Vec<WalCompletion>> {
-        let JobRunner { disk, files, jobs, gauge, .. } = self;
-        let mut written = Vec::new();
-        let start_us = boot_time_us();
-        let until_us = start_us + BATCH_WINDOW_US;
-        let next = || if boot_time_us() < until_us { jobs.try_recv().ok() } else { None };
-        for job in std::iter::once(first).chain(std::iter::from_fn(next)) {
-            match job {
-                WalJob::Write { group_id, member_id, kind, batch } => {
-                    let wal = match files.entry(member_id) {
-                        Entry::Occupied(wal) => wal.into_mut(),
-                        Entry::Vacant(vacant) => {
-                            let make =
-                                || Wal::open(&disk.dir, group_id, member_id, kind, &MemberLog::default());
-                            vacant.insert(disk.retry_forever("Failed to create WAL files", make)?)
-                        }
-                    };
-                    disk.retry_forever("Failed to write the WAL", || wal.write(&batch))?;
-                    gauge.record_write(&batch);
-                    let messages = batch.messages.into_iter().map(|message| (group_id, message)).collect();
-                    written.push(WalCompletion {
-                        member_id,
-                        number: batch.ready_number,
-                        messages,
-                        offloaded: wal.take_offloaded(),
-                    });
-                }
-                WalJob::KeepMember(member) => {
-                    let keep = || wal::keep_member(&disk.dir, member);
-                    disk.retry_forever("Failed to keep a copy of discarded data", keep)?;
-                }
-                WalJob::RemoveMember { group_id, member_id } => {
-                    files.remove(&member_id);
-                    if let Err(error) = wal::remove_member_files(&disk.dir, group_id, member_id) {
-                        log::warn!("Failed to remove WAL files: {error}");
-                    }
-                }
-                WalJob::RemoveSnapshot(path) => wal::remove_rdb_file(&wal::snapshot_data_path(&path)),
-            }
+        let (mut written, start_us, mut next) = (Vec::new(), boot_time_us(), Some(first));
+        while let Some(job) = next {
+            self.run_job(job, &mut written)?;
+            next = (boot_time_us() < start_us + BATCH_WINDOW_US).then(|| self.jobs.try_recv().ok()).flatten();
         }
         let always = self.fsync_always.load(Ordering::Relaxed);
         let policy = if always { FsyncPolicy::Always } else { FsyncPolicy::EverySecond };
-        for wal in files.values_mut() {
-            disk.retry_forever("Failed to write the WAL", || wal.prepare_acks(policy))?;
+        for wal in self.files.values_mut() {
+            self.retrier.run("Failed to write the WAL", || wal.prepare_acks(policy))?;
         }
-        super::warn_if_stalled("A WAL write", start_us, boot_time_us());
+        self.fsyncer.wait_if_behind(&mut self.files, boot_time_us)?;
+        super::warn_if_stalled("A WAL write", start_us, boot_time_us(), self.status.timing());
         Some(written)
+    }
+
+    fn run_job(&mut self, job: WalJob, written: &mut Vec<WalCompletion>) -> Option<()> {
+        match job {
+            WalJob::Write { group_id, member_id, kind, batch } => {
+                written.push(self.write(GroupMember { group_id, member_id }, kind, *batch)?);
+            }
+            WalJob::KeepMember(member) => {
+                self.make_all_durable()?;
+                self.retrier
+                    .run("Failed to keep a copy of discarded data", || wal::keep_member(&self.dir, member))?;
+            }
+            WalJob::RemoveMember { group_id, member_id } => {
+                // The member that replaces this one must be durable first.
+                self.make_all_durable()?;
+                self.files.remove(&member_id);
+                if let Err(error) = wal::remove_member_files(&self.dir, group_id, member_id) {
+                    log::warn!("Failed to remove WAL files: {error}");
+                }
+            }
+            WalJob::RemoveSnapshot(path) => wal::remove_rdb_file(&wal::snapshot_data_path(&path)),
+        }
+        Some(())
+    }
+
+    fn write(&mut self, member: GroupMember, kind: MemberKind, batch: WalBatch) -> Option<WalCompletion> {
+        let GroupMember { group_id, member_id } = member;
+        if batch.install_snapshot.is_some() {
+            self.snapshots.wait_until_idle()?;
+        }
+        let wal = match self.files.entry(member_id) {
+            Entry::Occupied(wal) => wal.into_mut(),
+            Entry::Vacant(vacant) => {
+                let open = || Wal::open(&self.dir, group_id, member_id, kind, &MemberLog::default());
+                vacant.insert(self.retrier.run("Failed to create WAL files", open)?)
+            }
+        };
+        if let Some(job) = self.retrier.run("Failed to write the WAL", || wal.write(&batch))? {
+            self.snapshots.submit(member_id, job)?;
+        }
+        self.gauge.record_write(&batch);
+        let messages = batch.messages.into_iter().map(|message| (group_id, message)).collect();
+        Some(WalCompletion {
+            member_id,
+            number: batch.ready_number,
+            messages,
+            offloaded: wal.take_offloaded(),
+        })
+    }
+
+    /// Afterward, no other thread uses the files.
+    fn make_all_durable(&mut self) -> Option<()> {
+        self.fsyncer.wait_until_idle(&mut self.files)?;
+        self.snapshots.wait_until_idle()?;
+        self.files.values_mut().try_for_each(|wal| self.retrier.run("Failed to fsync the WAL", || wal.sync()))
     }
 }
 
@@ -383,22 +347,26 @@ mod tests {
     use mio::{Poll, Token, Waker};
     use raft::eraftpb;
 
-    /// Runs the writer until the job channel closes and returns the messages that it sent.
-    fn write_all(jobs: Receiver<WalJob>, files: SyncSender<Vec<Arc<AppendOnlyFile>>>) -> Vec<RaftThreadMsg> {
+    /// Runs the writer until the job channel closes and returns the messages that it sent. Returns `None` if
+    /// the writer waits for an fsync thread that has ended.
+    fn write_all(jobs: Receiver<WalJob>, fsyncer: Fsyncer) -> Option<Vec<RaftThreadMsg>> {
         let dir = tempfile::tempdir().expect("create a temporary directory");
         let poll = Poll::new().expect("epoll");
         let (thread_sender, inbox) = Inbox::new(Waker::new(poll.registry(), Token(0)).expect("an eventfd"));
-        assert!(run_writer(&Mutex::new(JobRunner {
-            disk: WalDisk { dir: dir.path().to_owned(), shutting_down: Arc::default() },
-            files: HashMap::new(),
+        let is_done = run_writer(&Mutex::new(JobRunner {
+            dir: dir.path().to_owned(),
+            retrier: Retrier::default(),
+            status: Arc::default(),
+            files: Wals::new(),
             jobs,
             fsync_always: Arc::default(),
             gauge: DiskGauge::open(dir.path(), Arc::default()).expect("open the directory"),
-            fsyncer: Fsyncer { files, submitted_us: boot_time_us() },
+            fsyncer,
+            snapshots: SnapshotStorer::start(Retrier::default(), thread_sender.clone()).expect("a thread"),
             thread_sender,
             has_failed: false,
-        })));
-        inbox.messages().collect()
+        }));
+        is_done.then(|| inbox.messages().collect())
     }
 
     fn entry(index: u64) -> WalJob {
@@ -407,22 +375,20 @@ mod tests {
         WalJob::Write { group_id: GroupId(1), member_id: MemberId(1), kind: MemberKind::Witness, batch }
     }
 
-    /// Under load, the writer is never idle for a second. The periodic fsync must run anyway.
+    /// Under load, the writer is never idle for a second. The periodic fsync must start anyway, and the
+    /// writer must wait for it in the end.
     #[test]
-    fn continuous_writes_are_still_fsynced() {
-        let (files, unsynced) = sync_channel(0);
+    fn continuous_writes_are_fsynced_and_stop_if_the_fsync_hangs() {
+        let (fsyncer, rounds, _) = Fsyncer::new(boot_time_us());
         let (jobs, job_rx) = channel();
         let writer = std::thread::current();
-        let written = std::thread::spawn(move || {
-            let is_submitted = || unsynced.recv_timeout(Duration::from_millis(20)).is_ok();
-            (1..1000).find(|index| {
-                jobs.send(entry(*index)).expect("the writer is running");
+        std::thread::spawn(move || {
+            for _ in (1..1000).map_while(|index| jobs.send(entry(index)).ok()) {
                 writer.unpark();
-                is_submitted()
-            })
+                std::thread::sleep(Duration::from_millis(20));
+            }
         });
-        write_all(job_rx, files);
-        assert!(written.join().expect("no panic").is_some(), "nothing was synced in 20 s");
+        assert!(write_all(job_rx, fsyncer).is_none() && rounds.try_recv().is_ok());
     }
 
     #[test]
@@ -430,6 +396,9 @@ mod tests {
         let (jobs, job_rx) = channel();
         (1..30_000).for_each(|index| jobs.send(entry(index)).expect("the receiver is alive"));
         drop(jobs);
-        assert!(write_all(job_rx, sync_channel(0).0).len() > 1);
+        assert!(
+            write_all(job_rx, Fsyncer::start(Retrier::default()).expect("a thread"))
+                .is_some_and(|sent| sent.len() > 1)
+        );
     }
 }

@@ -10,6 +10,7 @@ use crate::net::connection::{self, Stream, set_keepalive};
 use crate::net::listener::Listeners;
 use crate::net::{EVENTS_MAX, FIRST_LISTENER_TOKEN, TLS_IS_OFF, WAKER};
 use crate::server::connections::MAXCLIENTS_REACHED;
+use aikv_cluster::timing::Timing;
 use aikv_sys::clock::{MonoMs, boot_time_us};
 use aikv_sys::{alloc, log};
 use aikv_tls::{TlsContext, describe_error};
@@ -32,9 +33,6 @@ const TLS_HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
 const DIAL_TIMEOUT_MS: u64 = 2_000;
 /// Pause after a failed dial. A new leader refuses clients until it has applied its log.
 const REDIAL_INTERVAL_MS: u64 = 10;
-/// Maximum number of sessions that dial the leader at the same time. The leader's Raft thread performs the
-/// node handshakes, and drops connections if too many of them are still unauthenticated.
-const DIALS_MAX: usize = 32;
 /// How long a former leader's last replies are still forwarded. After a handover, the former leader closes
 /// the connections before this time is up.
 const LEADER_CHANGE_DRAIN_MS: u64 = 250;
@@ -67,6 +65,8 @@ pub(super) struct RelayThread {
     status: Arc<RelayStatus>,
     tls: Option<TlsContext>,
     target: Option<RelayTarget>,
+    /// The timing of the last target.
+    timing: Timing,
     /// After a failed dial, the earliest time to retry and the error message. `None` if the last dial
     /// succeeded.
     dial_failure: Option<(MonoMs, String)>,
@@ -110,6 +110,7 @@ impl RelayThread {
             status,
             tls,
             target: None,
+            timing: Timing::default(),
             dial_failure: None,
             sessions: Slab::new(),
             direct_clients: Vec::new(),
@@ -200,6 +201,7 @@ impl RelayThread {
     fn set_target(&mut self, target: Option<RelayTarget>) {
         let is_same = target.as_ref().zip(self.target.as_ref()).is_some_and(|(new, old)| new.continues(old));
         self.status.has_leader.store(target.is_some(), Relaxed);
+        self.timing = target.as_ref().map_or(self.timing, RelayTarget::timing);
         self.target = target;
         if is_same {
             return;
@@ -208,7 +210,9 @@ impl RelayThread {
         for key in self.keys() {
             match self.sessions[key].stage {
                 Stage::Dialing(..) | Stage::Confirming(_) => self.disconnect_leader(key),
-                Stage::Relaying(_) => self.drain(key, Pipe::discard_requests, LEADER_CHANGE_DRAIN_MS),
+                Stage::Relaying(_) => {
+                    self.drain(key, Pipe::discard_requests, self.timing.scale(LEADER_CHANGE_DRAIN_MS))
+                }
                 Stage::Handshaking | Stage::Waiting | Stage::Draining(_) => {}
             }
         }
@@ -219,7 +223,9 @@ impl RelayThread {
         self.listeners = None;
         for key in self.keys() {
             match self.sessions[key].stage {
-                Stage::Relaying(_) => self.drain(key, Pipe::end_requests, SHUTDOWN_DRAIN_MS),
+                Stage::Relaying(_) => {
+                    self.drain(key, Pipe::end_requests, self.timing.scale(SHUTDOWN_DRAIN_MS))
+                }
                 Stage::Draining(_) => {}
                 _ => self.close(key),
             }
@@ -279,8 +285,11 @@ impl RelayThread {
         if let Err(error) = self.register(&mut stream, token(self.sessions.vacant_key(), Side::Client)) {
             return self.warn(&format!("Failed to register a connection to the service port: {error}"));
         }
-        let limit_ms =
-            if matches!(stage, Stage::Handshaking) { TLS_HANDSHAKE_TIMEOUT_MS } else { LEADER_WAIT_MS };
+        let limit_ms = if matches!(stage, Stage::Handshaking) {
+            TLS_HANDSHAKE_TIMEOUT_MS
+        } else {
+            self.timing.scale(LEADER_WAIT_MS)
+        };
         let (client, deadline) = (Socket::new(stream), now().plus_ms(limit_ms));
         let key = self.sessions.insert(Session { client, origin, stage, deadline, is_queued: false });
         self.status.connections.store(self.sessions.len(), Relaxed);
@@ -326,7 +335,7 @@ impl RelayThread {
             Ok(true) => {
                 session.origin.record_certificate(&session.client.stream);
                 session.stage = Stage::Waiting;
-                session.deadline = now().plus_ms(LEADER_WAIT_MS);
+                session.deadline = now().plus_ms(self.timing.scale(LEADER_WAIT_MS));
                 self.settle_soon();
             }
             // A peer that closes without sending anything was only checking that the port is open.
@@ -373,10 +382,12 @@ impl RelayThread {
         let keys: Vec<usize> = self.unsettled.iter().copied().collect();
         let mut dials =
             keys.iter().filter(|key| matches!(self.sessions[**key].stage, Stage::Dialing(..))).count();
+        // Without a target, a dial fails at once.
+        let dials_max = self.target.as_ref().map_or(usize::MAX, RelayTarget::dials_max);
         for key in keys {
             let is_late = now >= self.sessions[key].deadline;
             // A session that is past its deadline is refused only if no leader is reachable. A session that
-            // is merely held back by `DIALS_MAX` keeps waiting.
+            // is merely held back by `dials_max` keeps waiting.
             let has_no_leader = self.target.is_none() || self.dial_failure.is_some();
             let can_dial = self.dial_failure.as_ref().is_none_or(|(retry_at, _)| now >= *retry_at);
             match self.sessions[key].stage {
@@ -385,7 +396,7 @@ impl RelayThread {
                     self.pass_to_main_thread(client.stream, origin);
                 }
                 Stage::Waiting if is_late && has_no_leader => self.refuse(key),
-                Stage::Waiting if can_dial && dials < DIALS_MAX => {
+                Stage::Waiting if can_dial && dials < dials_max => {
                     dials += 1;
                     self.dial(key, now).unwrap_or_else(|error| self.on_dial_failed(key, &error));
                 }
@@ -406,7 +417,7 @@ impl RelayThread {
         }
         let mut dial = RelayDial::start(target, origin)?;
         self.register(dial.stream_mut(), token(key, Side::Leader))?;
-        self.sessions[key].stage = Stage::Dialing(dial, now.plus_ms(DIAL_TIMEOUT_MS));
+        self.sessions[key].stage = Stage::Dialing(dial, now.plus_ms(self.timing.scale(DIAL_TIMEOUT_MS)));
         Ok(())
     }
 

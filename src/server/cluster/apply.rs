@@ -16,12 +16,10 @@ use aikv_config::WriteAcks;
 use aikv_db::propagation::{ReplIds, ReplOffset, SinkAck, SinkKind};
 use aikv_db::resp::QueryBuffer;
 use aikv_persistence::persistence::rdb::load::RdbLoad;
+use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use bytes::Bytes;
 use std::path::PathBuf;
-
-/// Maximum time for which clients are paused during a leadership transfer.
-const LEADER_TRANSFER_PAUSE_MS: u64 = 2_000;
 
 impl Server {
     /// Runs the queued apply tasks. Stops while data is loading or a busy script is suspended.
@@ -44,8 +42,8 @@ impl Server {
                 }
                 ApplyTask::Pause(term) => {
                     self.cluster.expect_node().shard.begin_transfer(term);
-                    let until = self.time.now.mono().plus_ms(LEADER_TRANSFER_PAUSE_MS);
-                    self.begin_pause(PauseReason::Failover, Pause { all: true, until });
+                    // The Raft thread limits the transfer, and ends it with `StepDown` or `BecomePrimary`.
+                    self.begin_pause(PauseReason::Failover, Pause { all: true, until: MonoMs::MAX });
                     self.submit_executed_writes();
                     self.with_node(|node, ctx| node.maybe_report_pause(ctx));
                 }

@@ -24,7 +24,9 @@ impl Server {
             log::warn!("No replica can take over, so the shutdown continues without a failover.");
             return false;
         }
-        let wait_ms = if flags.contains(ShutdownFlags::NOW) { 0 } else { wait_ms }.max(MIN_HANDOVER_MS);
+        let timing = self.cluster.node().map(|node| node.raft_status.timing()).unwrap_or_default();
+        let wait_ms = if flags.contains(ShutdownFlags::NOW) { 0 } else { wait_ms };
+        let wait_ms = wait_ms.max(timing.scale(MIN_HANDOVER_MS));
         if !self.cluster.is_enabled() {
             // This fails only if a FAILOVER is already in progress, which serves the same purpose.
             let _ = self.start_failover(None, 0, false);

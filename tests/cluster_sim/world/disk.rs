@@ -3,7 +3,7 @@
 use super::{DiskJob, MemberDisk, SimEvent, World, WrittenBatch};
 use aikv_cluster::ids::MemberId;
 use aikv_cluster::multi_raft::MemberBatch;
-use aikv_cluster::raft_group::MemberLog;
+use aikv_cluster::raft_group::{MemberLog, WalBatch};
 use std::collections::BTreeMap;
 
 /// A copy of a node's directory. It refers to the original snapshot files, which are never deleted.
@@ -34,9 +34,12 @@ impl World {
         if self.nodes[idx].slow_disk_until > self.now {
             latency += self.rng.below(100_000);
         }
-        latency += self.nodes[idx].fsync_us * self.count_fsyncs(idx, &job);
+        let fsyncs_us = self.nodes[idx].fsync_us * self.count_fsyncs(idx, &job);
         let (now, node) = (self.now, &mut self.nodes[idx]);
-        node.disk.free_at = node.disk.free_at.max(now) + latency;
+        node.disk.free_at = node.disk.free_at.max(now) + latency + fsyncs_us;
+        if fsyncs_us > 0 {
+            node.disk.measured_at.get_or_insert(node.disk.free_at);
+        }
         node.disk.queue.push_back(job);
         let (after, incarnation) = (node.disk.free_at - now, node.incarnation);
         self.schedule(after, SimEvent::DiskDone(idx, incarnation));
@@ -49,8 +52,8 @@ impl World {
         let (batch, disk) = (&write.batch, &mut self.nodes[idx].disk);
         let vote = batch.hard_state.as_ref().map(|state| (state.term, state.vote));
         let is_new_vote = vote.is_some_and(|vote| disk.votes.insert(write.member_id, vote) != Some(vote));
-        let replaced_files =
-            u64::from(is_new_vote || batch.lost_tail.is_some()) + u64::from(batch.install_snapshot.is_some());
+        let replaced_files = u64::from(is_new_vote || batch.lost_tail.is_some() || batch.promise.is_some())
+            + u64::from(batch.install_snapshot.is_some());
         if replaced_files > 0 {
             disk.shared_fsync_at = None;
         }
@@ -89,13 +92,21 @@ impl World {
                 if !everysec || must_sync || batch.lost_tail == Some(false) {
                     stored.synced = stored.written.clone();
                 } else {
+                    stored.synced.apply_batch(&WalBatch { promise: batch.promise, ..WalBatch::default() });
                     let state = &stored.written.hard_state;
                     stored.synced.hard_state.term = state.term;
                     stored.synced.hard_state.vote = state.vote;
                     stored.synced.lost_tail = stored.written.lost_tail;
                 }
                 let (ready_number, messages) = (batch.ready_number, batch.messages);
-                node.written.push(WrittenBatch { group_id, member_id, ready_number, messages });
+                let snapshot_index = batch.snapshot.map(|snapshot| snapshot.last_included.index);
+                node.written.push(WrittenBatch {
+                    group_id,
+                    member_id,
+                    ready_number,
+                    messages,
+                    snapshot_index,
+                });
             }
         }
     }

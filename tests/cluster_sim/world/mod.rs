@@ -14,7 +14,7 @@ mod process;
 use crate::client::{WORKERS, Worker};
 use crate::node::{LoopInput, SimServer};
 use aikv::testing::server::cluster::MeetId;
-use aikv_cluster::ids::{GroupId, MemberId, NodeId};
+use aikv_cluster::ids::{GroupId, LogIndex, MemberId, NodeId};
 use aikv_cluster::linearizability::Op;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::{ClusterRequest, MemberBatch, MultiRaft, SharedRaftStatus};
@@ -133,6 +133,8 @@ struct Disk {
     shared_fsync_at: Option<u64>,
     /// The term and the vote of each member, as of its last queued batch.
     votes: BTreeMap<MemberId, (u64, u64)>,
+    /// When the first slow fsync ends, so that the node knows how long it takes.
+    measured_at: Option<u64>,
 }
 
 /// A written WAL batch, and the messages that waited for it.
@@ -141,6 +143,7 @@ struct WrittenBatch {
     member_id: MemberId,
     ready_number: Option<u64>,
     messages: Vec<RaftMessage>,
+    snapshot_index: Option<LogIndex>,
 }
 
 /// A simulated machine with one server process.
@@ -177,6 +180,8 @@ pub struct SimNode {
     pub slow_disk_until: u64,
     /// The duration of each fsync. [`World::heal`] does not change it.
     pub fsync_us: u64,
+    /// The `cluster-election-timeout` that the node uses at its next start.
+    pub election_timeout_ms: u64,
     pub free_bytes: u64,
     /// The machine does not boot.
     is_absent: bool,
@@ -507,6 +512,7 @@ impl SimNode {
             busy_until: 0,
             slow_disk_until: 0,
             fsync_us: 0,
+            election_timeout_ms: 400,
             free_bytes: outages::DISK_BYTES,
             is_absent: false,
             lost_power: false,

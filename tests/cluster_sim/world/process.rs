@@ -72,7 +72,7 @@ impl World {
         };
         let clock = node.clock.clone();
         let mode = if self.is_single_mode { ClusterMode::Single } else { ClusterMode::Sharded };
-        node.server = Some(Box::new(SimServer::start(idx, &node.zone, mode, clock, bootstrap)));
+        node.server = Some(Box::new(SimServer::start(idx, node, mode, clock, bootstrap)));
         self.log_trace(|| format!("node {idx} starts"));
         self.wake_main_thread(idx, 0);
     }
@@ -302,8 +302,11 @@ impl World {
         for (from, message) in std::mem::take(&mut node.inbox) {
             raft.handle_message(&from, message, &mut ready);
         }
-        for WrittenBatch { group_id, member_id, ready_number, messages } in std::mem::take(&mut node.written)
-        {
+        for written in std::mem::take(&mut node.written) {
+            let WrittenBatch { group_id, member_id, ready_number, messages, snapshot_index } = written;
+            if let Some(index) = snapshot_index {
+                raft.on_snapshot_durable(member_id, index);
+            }
             raft.on_persisted(member_id, ready_number, &mut ready);
             messages.into_iter().for_each(|envelope| raft.route(group_id, envelope, &mut ready));
         }
@@ -316,6 +319,8 @@ impl World {
         if std::mem::take(&mut node.tick_due) {
             let space = DiskSpace { available_bytes: node.free_bytes, total_bytes: DISK_BYTES };
             node.status.vitals.report_disk_space(space);
+            let is_measured = node.disk.measured_at.is_some_and(|at| at <= self.now);
+            node.status.vitals.report_fsync_time(if is_measured { node.fsync_us } else { 0 });
             raft.tick(now_us, &mut ready);
         }
         raft.handle_ready(&mut ready);

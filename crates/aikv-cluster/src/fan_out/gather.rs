@@ -3,6 +3,7 @@
 
 use super::{Body, FanOutMessage, OpenSlot, Pacing, Refusal, Request, RequestId, Scope};
 use crate::ids::{GatherId, NodeId, Revision, ShardId, SlotRange};
+use crate::timing::Timing;
 use crate::topology::Topology;
 use aikv_sys::clock::MonoMs;
 use bytes::Bytes;
@@ -80,6 +81,7 @@ pub struct Gather {
     payload: Bytes,
     max_bytes: usize,
     pacing: Pacing,
+    timing: Timing,
     state: State,
     last_seq: u64,
     pending: BTreeMap<u64, Pending>,
@@ -93,13 +95,14 @@ pub struct Gather {
 impl Gather {
     /// Creates a request. `max_bytes` limits the total size of its parts. The first call to [`Gather::poll`]
     /// starts the request.
-    pub fn new(id: GatherId, audience: Audience, payload: Bytes, max_bytes: usize) -> Gather {
+    pub fn new(id: GatherId, audience: Audience, payload: Bytes, max_bytes: usize, timing: Timing) -> Gather {
         Gather {
             id,
             audience,
             payload,
             max_bytes,
             pacing: Pacing::Sliced,
+            timing,
             state: State::Waiting(MonoMs::default()),
             last_seq: 0,
             pending: BTreeMap::new(),
@@ -123,7 +126,7 @@ impl Gather {
             State::Failed(_) => MonoMs::default(),
             State::Running(_) => {
                 let oldest = self.pending.values().map(|pending| pending.last_message).min();
-                oldest.map_or(MonoMs::default(), |at| at.plus_ms(SILENCE_TIMEOUT_MS))
+                oldest.map_or(MonoMs::default(), |at| at.plus_ms(self.timing.scale(SILENCE_TIMEOUT_MS)))
             }
         }
     }
@@ -229,7 +232,7 @@ impl Gather {
             return Some(GatherError::DefinitionsChanged);
         }
         let is_lost = |pending: &&Pending| {
-            now >= pending.last_message.plus_ms(SILENCE_TIMEOUT_MS)
+            now >= pending.last_message.plus_ms(self.timing.scale(SILENCE_TIMEOUT_MS))
                 || (needs_primaries && !topology.is_primary(&pending.node_id))
         };
         self.pending.values().find(is_lost).map(|pending| GatherError::Unreachable(pending.node_id.clone()))
@@ -238,7 +241,8 @@ impl Gather {
     fn retry(&mut self, error: GatherError, now: MonoMs) {
         self.pending.clear();
         self.parts.clear();
-        let is_late = now >= self.first_failure.get_or_insert(now).plus_ms(RETRY_PERIOD_MS);
+        let is_late =
+            now >= self.first_failure.get_or_insert(now).plus_ms(self.timing.scale(RETRY_PERIOD_MS));
         // If a primary is unreachable, a retry can reach its successor. A request to all nodes needs the
         // unreachable node itself, so a retry would not help.
         let is_futile = self.audience == Audience::Nodes && matches!(error, GatherError::Unreachable(_));

@@ -26,7 +26,7 @@ fn two_shards() -> Topology {
 }
 
 fn gather() -> Gather {
-    Gather::new(GatherId(1), Audience::Shards, Bytes::new(), 100)
+    Gather::new(GatherId(1), Audience::Shards, Bytes::new(), 100, Default::default())
 }
 
 fn response(id: RequestId, body: Body, payload: &[u8]) -> FanOutMessage {

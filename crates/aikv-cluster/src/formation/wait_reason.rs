@@ -125,8 +125,9 @@ pub enum WaitReason {
     Admission(ClusterId),
     /// The cluster lacks the majority that an admission needs.
     #[error(
-        "a majority of cluster {0:016x}, which must admit this node. Start the missing nodes. If their disks \
-         are lost, run CLUSTER FAILOVER TAKEOVER on a node that has data"
+        "a majority of cluster {0:016x} to elect a leader, which must admit this node. CLUSTER RAFT on a \
+         member shows the cause. Start any missing nodes. Only if a majority has lost its disks, run CLUSTER \
+         FAILOVER TAKEOVER on a node that has data"
     )]
     NoQuorum(ClusterId),
     /// The node that this node will replace has not timed out yet.

@@ -1,6 +1,8 @@
 //! Derives the state of a Raft group from the topology and the reports of its members.
 
-use super::{GroupHealth, MemberHealth, MemberReport, MemberState, NodeReport, RaftRole, node_name};
+use super::{
+    GroupHealth, MemberHealth, MemberReport, MemberState, NodeReport, RaftRole, SLOW_FSYNC_MS, node_name,
+};
 use crate::ids::{GroupId, MemberId, NodeId};
 use crate::topology::Topology;
 use std::collections::BTreeMap;
@@ -26,6 +28,7 @@ struct Member<'a> {
     /// When the report was received. `None` if there is none or it has timed out.
     received_us: Option<u64>,
     is_loading: bool,
+    fsync_ms: u64,
 }
 
 impl<'a> Member<'a> {
@@ -46,7 +49,7 @@ impl<'a> GroupView<'a> {
         topology: &'a Topology,
         group_id: GroupId,
         reports: &'a BTreeMap<NodeId, ReceivedReport>,
-        now_us: u64,
+        is_recent: impl Fn(u64) -> bool,
     ) -> GroupView<'a> {
         let shard = group_id.shard_id().and_then(|id| topology.shards.get(&id));
         let member = |(id, node_id): (&MemberId, &'a NodeId)| {
@@ -54,7 +57,7 @@ impl<'a> GroupView<'a> {
             let is_this = |report: &&MemberReport| report.group_id == group_id && report.member_id == *id;
             let report = received.and_then(|received| received.report.members.iter().find(is_this));
             let received_us = report.and(received).map(|received| received.received_us);
-            let received_us = received_us.filter(|at_us| now_us < at_us + REPORT_TIMEOUT_US);
+            let received_us = received_us.filter(|at_us| is_recent(*at_us));
             let has_data = shard.is_some_and(|shard| shard.members.contains_key(id));
             let is_loading = has_data && received.is_some_and(|received| received.report.is_loading);
             Member {
@@ -65,6 +68,7 @@ impl<'a> GroupView<'a> {
                 report,
                 received_us,
                 is_loading,
+                fsync_ms: received_us.and(received).map_or(0, |received| received.report.fsync_ms),
             }
         };
         let mut members: Vec<Member<'a>> = match shard {
@@ -177,6 +181,10 @@ impl<'a> GroupView<'a> {
             }
             None => "an election".to_owned(),
         };
+        // The text omits the duration, because each change of the text is logged.
+        let is_slow = self.members.iter().any(|member| member.fsync_ms >= SLOW_FSYNC_MS);
+        let cause =
+            if is_slow && available >= health.quorum() { cause + ", with slow fsyncs" } else { cause };
         if impaired.is_empty() { cause } else { format!("{cause} ({impaired})") }
     }
 }

@@ -1,8 +1,8 @@
 //! The health of all Raft groups, as one node sees it.
 //!
 //! A node is a member of only a few groups, and the topology cannot record an outage of the metadata group.
-//! Every node therefore sends a [`NodeReport`] to all others, outside of Raft. The reports serve monitoring
-//! and show a leader which disks are full. No routing, election or failure detection depends on them.
+//! Every node therefore sends a [`NodeReport`] to all others, outside of Raft. The reports serve monitoring,
+//! show a leader which disks are full, and carry `cluster-election-timeout`. Safety never depends on them.
 //!
 //! - `assess`: derives a group's state from the reports.
 //! - `clock_skew`: compares the wall clocks.
@@ -25,6 +25,9 @@ use crate::topology::Topology;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+
+/// An fsync that takes this long delays elections noticeably, and is reported.
+pub const SLOW_FSYNC_MS: u64 = 100;
 
 /// The role of a member in its Raft group (Raft paper, section 5.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,6 +111,12 @@ pub struct NodeReport {
     /// The address on which the node serves its dashboard. `None` if its metrics port is not open.
     #[serde(default)]
     pub metrics_address: Option<SocketAddr>,
+    /// The node's own `cluster-election-timeout`. 0 from an older release.
+    #[serde(default)]
+    pub election_timeout_ms: u64,
+    /// The duration of the node's latest fsync. 0 from an older release.
+    #[serde(default)]
+    pub fsync_ms: u64,
 }
 
 /// One member of a group.
@@ -199,6 +208,11 @@ impl GroupHealth {
     /// Returns the number of voters that form a majority.
     pub fn quorum(&self) -> usize {
         self.voters().count() / 2 + 1
+    }
+
+    /// Returns true if a majority of the voters is in contact, whether or not those voters are working.
+    pub(crate) fn has_reachable_majority(&self) -> bool {
+        self.voters().filter(|member| member.state != MemberState::Unreachable).count() >= self.quorum()
     }
 
     /// Returns how many more nodes may fail, in the worst case, without stopping the group. The group needs a

@@ -3,6 +3,7 @@
 use super::assess::{GroupView, REPORT_TIMEOUT_US, ReceivedReport};
 use super::{ClusterHealth, GroupHealth, NodeReport, group_name, node_name};
 use crate::ids::{GroupId, NodeId, Term};
+use crate::timing::Timing;
 use crate::topology::Topology;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,6 +38,7 @@ struct Outage {
 
 #[derive(Default)]
 pub(crate) struct HealthMonitor {
+    timing: Timing,
     reports: BTreeMap<NodeId, ReceivedReport>,
     groups: BTreeMap<GroupId, GroupHistory>,
     /// The topology at the last call to `log_topology`, which logs the changes since then.
@@ -46,11 +48,15 @@ pub(crate) struct HealthMonitor {
 }
 
 impl HealthMonitor {
+    pub(crate) fn set_timing(&mut self, timing: Timing) {
+        self.timing = timing;
+    }
+
     /// Stores a node's report. Returns true if there was no recent report from that node, because the node is
     /// new or was down.
     pub(crate) fn record(&mut self, node_id: &NodeId, report: NodeReport, now_us: u64) -> bool {
         let old = self.reports.insert(node_id.clone(), ReceivedReport { report, received_us: now_us });
-        old.is_none_or(|old| now_us >= old.received_us + REPORT_TIMEOUT_US)
+        old.is_none_or(|old| now_us >= old.received_us + self.timing.scale(REPORT_TIMEOUT_US))
     }
 
     /// Compensates for a pause of this thread, so that the pause does not make the reports of other nodes
@@ -69,6 +75,8 @@ impl HealthMonitor {
         now_us: u64,
         log: &mut HealthLog,
     ) -> ClusterHealth {
+        let timeout_us = self.timing.scale(REPORT_TIMEOUT_US);
+        let is_recent = |at_us: u64| now_us < at_us + timeout_us;
         let local = self.reports.get(my_id).map_or(&[][..], |received| &received.report.members);
         let meta_id = local.first().map_or(GroupId::INITIAL_META, |meta| meta.group_id);
         let my_shard = topology.nodes.get(my_id).map(|node| node.shard_id.group_id());
@@ -76,9 +84,9 @@ impl HealthMonitor {
         for id in std::iter::once(meta_id).chain(topology.shards.keys().map(|shard| shard.group_id())) {
             let new = || GroupHistory { last_up_us: now_us, ..GroupHistory::default() };
             let mut history = self.groups.remove(&id).unwrap_or_else(new);
-            let view = GroupView::new(topology, id, &self.reports, now_us);
+            let view = GroupView::new(topology, id, &self.reports, is_recent);
             history.last_served_us = history.last_served_us.max(view.last_served_us());
-            let is_up = history.last_served_us.is_some_and(|at_us| now_us < at_us + REPORT_TIMEOUT_US);
+            let is_up = history.last_served_us.is_some_and(is_recent);
             is_meta_up &= is_up || !id.is_meta();
             let health = view.health(is_up, is_meta_up);
             if let Some(leader) = health.leader.as_ref().filter(|_| health.term > history.leader_term) {
@@ -100,8 +108,8 @@ impl HealthMonitor {
         self.groups = histories;
         // Keep a recent report even if the topology does not list its sender. The sender may be about to
         // join.
-        let is_recent = |received: &ReceivedReport| now_us < received.received_us + REPORT_TIMEOUT_US;
-        self.reports.retain(|id, received| topology.nodes.contains_key(id) || is_recent(received));
+        self.reports
+            .retain(|id, received| topology.nodes.contains_key(id) || is_recent(received.received_us));
         ClusterHealth {
             groups,
             nodes: self.reports.iter().map(|(id, received)| (id.clone(), received.report.clone())).collect(),

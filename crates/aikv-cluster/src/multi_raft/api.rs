@@ -6,6 +6,7 @@ use crate::health::ClusterHealth;
 use crate::ids::{GroupId, MemberId, MigrationId, NodeId, ProposalId};
 use crate::message::ClusterMessage;
 use crate::raft_group::{ApplyResult, ApplyTask, Follower, MemberKind, WalBatch};
+use crate::timing::Timing;
 use crate::topology::slot_migration::{ImportStatus, MigrationChunk};
 use crate::topology::{Topology, TopologyChange, TopologyError};
 use bytes::Bytes;
@@ -52,6 +53,8 @@ pub enum ClusterRequest {
     },
     /// A new `cluster-node-timeout`, in microseconds.
     SetNodeTimeout(u64),
+    /// A new `cluster-election-timeout` of this node.
+    SetTiming(Timing),
     /// A client waits until replicas have applied the writes that were submitted before this request.
     AwaitReplicas,
     /// Makes this node the primary of its shard (`CLUSTER FAILOVER`).
@@ -240,6 +243,7 @@ pub struct SharedRaftStatus {
     pub connections: AtomicU64,
     /// Written by the main thread and the WAL thread.
     pub vitals: super::Vitals,
+    pub(super) election_timeout_ms: AtomicU64,
     pub(super) health: Mutex<Arc<ClusterHealth>>,
 }
 
@@ -247,6 +251,11 @@ impl SharedRaftStatus {
     /// Returns the latest assessment of the cluster, which is refreshed several times per second.
     pub fn health(&self) -> Arc<ClusterHealth> {
         self.health.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+    }
+
+    /// See [`MultiRaft::timing`](super::MultiRaft::timing).
+    pub fn timing(&self) -> Timing {
+        Timing::from_ms(self.election_timeout_ms.load(Ordering::Relaxed))
     }
 
     /// Returns the shard's leader, or `None` if no leader is in contact.

@@ -2,7 +2,7 @@
 //! Without this reaction, unpersisted entries would fill the memory.
 
 use super::{ClusterEvent, MultiRaft, MultiRaftReady};
-use crate::ids::{MemberId, NodeId};
+use crate::ids::{LogIndex, MemberId, NodeId};
 use crate::message::{ClusterMessage, EntrySpan};
 use crate::raft_group::LogId;
 use bytes::Bytes;
@@ -18,6 +18,13 @@ impl MultiRaft {
         self.groups.iter_mut().for_each(|(_, group)| group.reset_disk_stall_timer());
         let unpersisted = self.groups.current().map(|(_, group)| group.unpersisted_bytes());
         self.largest_write_bytes = self.largest_write_bytes.min(unpersisted.sum());
+    }
+
+    /// Reports that a member's own snapshot at `index` is durable.
+    pub fn on_snapshot_durable(&mut self, member: MemberId, index: LogIndex) {
+        if let Some((_, group)) = self.groups.find_mut(member) {
+            group.on_snapshot_durable(index);
+        }
     }
 
     /// Returns true if reading the entries may block, because they are memory-mapped from the WAL.

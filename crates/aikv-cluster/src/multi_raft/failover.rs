@@ -5,7 +5,8 @@
 //! times out.
 
 use super::{ClusterEvent, FailoverMode, FailoverWait, MultiRaft, MultiRaftReady};
-use crate::ids::{MemberId, ProposalId};
+use crate::health::group_name;
+use crate::ids::{GroupId, MemberId, ProposalId};
 use crate::message::ClusterMessage;
 use crate::topology::TopologyError;
 
@@ -31,7 +32,7 @@ pub(super) struct PendingFailover {
 
 impl MultiRaft {
     pub(super) fn start_failover(&mut self, mode: FailoverMode, ready: &mut MultiRaftReady) {
-        let failover = self.pending_failover.get_or_insert_default();
+        let (timing, failover) = (self.timing, self.pending_failover.get_or_insert_default());
         let timeout_us = match mode {
             FailoverMode::Elect(FailoverWait { proposal_id, timeout_us }) => {
                 failover.proposal_ids.push(proposal_id);
@@ -39,7 +40,7 @@ impl MultiRaft {
             }
             FailoverMode::Takeover(_) => {
                 failover.is_takeover = true;
-                TAKEOVER_ATTEMPT_US
+                timing.scale(TAKEOVER_ATTEMPT_US)
             }
         };
         failover.deadline_us = failover.deadline_us.max(self.now_us + timeout_us);
@@ -56,8 +57,11 @@ impl MultiRaft {
         let (group, obstacle) = (self.groups.data(), self.failover_obstacle(&failover));
         let leader = group.live_leader_id();
         if group.is_serving() || self.now_us >= failover.deadline_us {
-            let timeout =
-                if leader.is_some() { TopologyError::PrimaryReachable } else { TopologyError::NoShardQuorum };
+            let timeout = if leader.is_some() && !group.is_leader() {
+                TopologyError::PrimaryReachable
+            } else {
+                self.explain_outage(self.groups.shard_id().group_id(), TopologyError::NoShardQuorum)
+            };
             let result = if group.is_serving() { Ok(()) } else { Err(obstacle.unwrap_or(timeout)) };
             if let Err(error) = result.as_ref().map_err(ToString::to_string)
                 && !failover.is_takeover
@@ -81,7 +85,7 @@ impl MultiRaft {
     fn failover_obstacle(&self, failover: &PendingFailover) -> Option<TopologyError> {
         let group = self.groups.data();
         if !failover.is_takeover && !self.groups.meta().group.has_leader() {
-            return Some(TopologyError::NoMetaQuorum);
+            return Some(self.explain_outage(self.groups.meta().id, TopologyError::NoMetaQuorum));
         }
         // If the shard has no leader, do not check whether this member is up to date. The election decides
         // that.
@@ -89,10 +93,24 @@ impl MultiRaft {
         (!is_ready).then_some(TopologyError::ReplicaNotReady)
     }
 
+    /// Returns the error for a group that does not serve. `no_quorum` suggests a takeover, which can lose
+    /// writes, so that error is used only if a majority of the voters is unreachable.
+    fn explain_outage(&self, group_id: GroupId, no_quorum: TopologyError) -> TopologyError {
+        let health = self.health.latest.groups.get(&group_id);
+        let Some(health) = health.filter(|health| health.has_reachable_majority()) else { return no_quorum };
+        let cause = health.waiting_for.as_deref().unwrap_or("an election");
+        TopologyError::NotServingYet(format!("{} is waiting for {cause}", group_name(group_id)))
+    }
+
     fn attempt_failover(&mut self, leader: Option<MemberId>, ready: &mut MultiRaftReady) {
         // Campaign only if there is no leader. Otherwise, ask the leader to transfer leadership. Doing both
         // would not work, because a candidate ignores a leadership transfer.
-        let Some(leader) = leader else { return self.groups.data_mut().campaign() };
+        let Some(leader) = leader else {
+            if !self.groups.data().is_election_running() {
+                self.groups.data_mut().campaign();
+            }
+            return;
+        };
         let (shard_id, member_id) = (self.groups.shard_id(), self.data_member_id());
         let node_id = self.topology().shards.get(&shard_id).and_then(|shard| shard.node_of(leader));
         let request = ClusterMessage::TransferLeadership { shard_id, member_id };

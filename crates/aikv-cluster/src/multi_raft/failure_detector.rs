@@ -13,6 +13,7 @@ use super::{MultiRaft, MultiRaftReady};
 use crate::ids::{MemberId, NodeId};
 use crate::message::ClusterMessage;
 use crate::raft_group::GroupReady;
+use crate::timing::Timing;
 use crate::topology::{Topology, TopologyChange};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +21,16 @@ use std::sync::Arc;
 /// Interval between leader probes. Must be shorter than any node timeout.
 const PROBE_INTERVAL_US: u64 = 500_000;
 
+/// A link counts as broken after this time without a message. Also the minimum node timeout.
+const SILENCE_TIMEOUT_US: u64 = 2 * PROBE_INTERVAL_US;
+
 /// Records when each node was last known to be alive.
 #[derive(Debug)]
 pub(crate) struct FailureDetector {
     /// Time without contact after which a node is marked as failed (`cluster-node-timeout`).
     node_timeout_us: u64,
+    /// [`SILENCE_TIMEOUT_US`] for the timing in effect.
+    silence_timeout_us: u64,
     /// When this node last received a message from each node.
     last_seen_us: BTreeMap<NodeId, u64>,
     /// When this node, as metadata leader, last received a relayed probe from each node.
@@ -44,6 +50,7 @@ impl FailureDetector {
     pub(crate) fn new(node_timeout_us: u64, now_us: u64) -> FailureDetector {
         FailureDetector {
             node_timeout_us,
+            silence_timeout_us: SILENCE_TIMEOUT_US,
             last_seen_us: BTreeMap::new(),
             last_relayed_us: BTreeMap::new(),
             last_probe_us: now_us,
@@ -54,6 +61,10 @@ impl FailureDetector {
 
     pub(crate) fn set_node_timeout(&mut self, node_timeout_us: u64) {
         self.node_timeout_us = node_timeout_us;
+    }
+
+    pub(crate) fn set_timing(&mut self, timing: Timing) {
+        self.silence_timeout_us = timing.scale(SILENCE_TIMEOUT_US);
     }
 
     /// Records a direct message from a node.
@@ -98,13 +109,13 @@ impl FailureDetector {
     fn has_timed_out(&self, node_id: &NodeId, is_failed: bool, now_us: u64) -> bool {
         // A failed node stays failed until it is actually seen, even if the leader has changed.
         let since_us = if is_failed { 0 } else { self.leader_since_us };
-        self.silence_us(node_id, since_us, now_us) > self.node_timeout_us
+        self.silence_us(node_id, since_us, now_us) > self.node_timeout_us.max(self.silence_timeout_us)
     }
 
     /// Returns true if a node is alive according to relayed probes, but has no direct contact with this node.
     fn has_broken_link(&self, node_id: &NodeId, now_us: u64) -> bool {
-        let is_alive = self.silence_us(node_id, self.leader_since_us, now_us) < 2 * PROBE_INTERVAL_US;
-        is_alive && self.direct_silence_us(node_id, self.leader_since_us, now_us) > 2 * PROBE_INTERVAL_US
+        let is_alive = self.silence_us(node_id, self.leader_since_us, now_us) < self.silence_timeout_us;
+        is_alive && self.direct_silence_us(node_id, self.leader_since_us, now_us) > self.silence_timeout_us
     }
 
     /// Returns true if this leader should now transfer leadership because of a broken link to one of the
@@ -210,7 +221,8 @@ impl MultiRaft {
         let voters = &self.groups.meta().group.conf_state().voters;
         let is_reachable = |(node_id, _): &(&NodeId, MemberId)| {
             **node_id != self.node_id
-                && self.detector.direct_silence_us(node_id, 0, self.now_us) < PROBE_INTERVAL_US
+                && self.detector.direct_silence_us(node_id, 0, self.now_us)
+                    < self.detector.silence_timeout_us / 2
         };
         let nodes = topology.nodes.iter().map(|(node_id, node)| (node_id, node.meta_member_id));
         let candidates: Vec<MemberId> = nodes

@@ -1,9 +1,10 @@
 //! Sends this node's report to the other nodes, and publishes the health of the cluster to the main thread.
 
 use super::{MultiRaft, MultiRaftReady, SharedRaftStatus};
-use crate::health::{ClockSkew, HealthLog, HealthMonitor, MemberReport, NodeReport};
+use crate::health::{ClockSkew, ClusterHealth, HealthLog, HealthMonitor, MemberReport, NodeReport};
 use crate::ids::NodeId;
 use crate::message::ClusterMessage;
+use crate::timing::Timing;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
@@ -19,6 +20,8 @@ const REPORT_INTERVAL_US: u64 = 500_000;
 #[derive(Default)]
 pub(super) struct HealthState {
     pub(crate) monitor: HealthMonitor,
+    /// The result of the last assessment.
+    pub(crate) latest: Arc<ClusterHealth>,
     assessed_us: u64,
     /// The topology version at the last assessment. `None` if a node has appeared since.
     assessed_version: Option<u64>,
@@ -42,6 +45,7 @@ fn has_role_changed(old: &NodeReport, new: &NodeReport) -> bool {
         (member.member_id, member.term, member.leader, member.is_serving, member.is_disk_full)
     };
     !old.members.iter().map(role).eq(new.members.iter().map(role))
+        || old.election_timeout_ms != new.election_timeout_ms
 }
 
 impl MultiRaft {
@@ -81,6 +85,8 @@ impl MultiRaft {
         state.boot_wall_ms = Some(status.boot_wall_ms.load(Ordering::Relaxed)).filter(|ms| *ms != 0);
         let report = NodeReport {
             wall_ms: state.wall_ms(now_us),
+            election_timeout_ms: self.own_timing.as_ms(),
+            fsync_ms: status.vitals.fsync_us() / 1000,
             members: self.groups.current().map(|(id, group)| group.report(id)).collect(),
             repl_offset: status.repl_offset.load(Ordering::Relaxed),
             is_loading: status.is_loading.load(Ordering::Relaxed),
@@ -100,14 +106,28 @@ impl MultiRaft {
         if self.topology_is_current {
             state.monitor.log_topology(&topology, &mut log);
         }
-        let health = Arc::new(state.monitor.assess(&topology, &self.node_id, now_us, &mut log));
-        *status.health.lock().unwrap_or_else(PoisonError::into_inner) = health;
+        state.latest = Arc::new(state.monitor.assess(&topology, &self.node_id, now_us, &mut log));
+        *status.health.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&state.latest);
         status.clock_skew_ms.store(state.clock_skew.assess(&topology, now_us, &mut log), Ordering::Relaxed);
+        self.adopt_largest_timing(status, ready);
         if self.is_forgotten {
             // A forgotten node receives no reports, so all groups appear to be down.
             return;
         }
         ready.log_lines.append(&mut log.notices);
         ready.log_warnings.append(&mut log.warnings);
+    }
+
+    /// The last report of a node that is down still counts, because a failover may need that node's value.
+    fn adopt_largest_timing(&mut self, status: &SharedRaftStatus, ready: &mut MultiRaftReady) {
+        let reported_ms = self.health.latest.nodes.values().map(|report| report.election_timeout_ms);
+        let timing = reported_ms.map(Timing::from_ms).fold(self.own_timing, Timing::max);
+        if std::mem::replace(&mut self.timing, timing) != timing {
+            let ms = timing.as_ms();
+            ready.log_lines.push(format!("The largest cluster-election-timeout of any node is now {ms} ms"));
+        }
+        self.detector.set_timing(timing);
+        self.health.monitor.set_timing(timing);
+        status.election_timeout_ms.store(timing.as_ms(), Ordering::Relaxed);
     }
 }

@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn entry_encoding_is_stable() {
-        let entry = r#"{"node_id":"a","seq":5,"supports":3,"requires":1,"change":"noop"}"#;
+        let entry = r#"{"node_id":"a","seq":5,"supports":4,"requires":1,"change":"noop"}"#;
         assert_eq!(encode_entry(&"a".into(), 5, &TopologyChange::Noop), entry);
     }
 

@@ -45,6 +45,7 @@ use crate::raft_group::{
     GroupEvent, GroupParams, GroupReady, InvalidMessage, MemberKind, MemberLog, RaftConfig, RaftGroup,
     RaftMessage,
 };
+use crate::timing::Timing;
 use crate::topology::{ClusterNode, Topology, TopologyChange};
 use aikv_sys::util::rng::Rng;
 pub use api::{
@@ -70,6 +71,9 @@ const LEADERLESS_TIMEOUT_US: u64 = 3_000_000;
 /// If the gap between two ticks is longer than this threshold, the Raft thread was paused. Such a gap does
 /// not count toward the timeouts of other nodes.
 const PAUSE_THRESHOLD_US: u64 = 100_000;
+
+/// The longest sleep of the Raft thread. Health reports and the periodic checks do not depend on the timing.
+const MAX_SLEEP_TICKS: u64 = 15;
 
 /// Interval of the periodic cluster checks.
 const CRON_INTERVAL_US: u64 = 250_000;
@@ -102,6 +106,8 @@ pub struct MultiRaftParams {
     pub config: RaftConfig,
     /// Time without contact after which a node is marked as failed (`cluster-node-timeout`).
     pub node_timeout_us: u64,
+    /// This node's `cluster-election-timeout`.
+    pub timing: Timing,
     /// The safety rules in force. Only tests can disable a rule.
     pub rules: SafetyRules,
     /// Random seed, which makes the behavior reproducible.
@@ -115,6 +121,10 @@ pub struct MultiRaft {
     node_id: NodeId,
     incarnation: u64,
     config: RaftConfig,
+    /// This node's `cluster-election-timeout`.
+    own_timing: Timing,
+    /// See [`MultiRaft::timing`].
+    timing: Timing,
     rules: SafetyRules,
     rng: Rng,
     groups: Groups,
@@ -171,9 +181,8 @@ impl MultiRaft {
     /// # Panics
     /// Panics unless the members include a metadata member and a data member.
     pub fn new(params: MultiRaftParams) -> MultiRaft {
-        let MultiRaftParams { node_id, incarnation, members, config, node_timeout_us, rules, seed, now_us } =
-            params;
-        let mut rng = Rng::from_seed(seed);
+        let MultiRaftParams { node_id, incarnation, members, config, timing, rules, now_us, .. } = params;
+        let mut rng = Rng::from_seed(params.seed);
         let start = |recovered: RecoveredMember| {
             let RecoveredMember { member_id: id, kind, log, .. } = recovered;
             RaftGroup::new(GroupParams { id, kind, log, incarnation, config, rules, seed: rng.next_u64() })
@@ -187,11 +196,13 @@ impl MultiRaft {
             node_id,
             incarnation,
             config,
+            own_timing: timing,
+            timing,
             rules,
             rng,
             groups,
             proposals: Proposals::new(incarnation),
-            detector: FailureDetector::new(node_timeout_us, now_us),
+            detector: FailureDetector::new(params.node_timeout_us, now_us),
             topology_is_current: false,
             is_forgotten: false,
             dissolved_groups: BTreeSet::new(),
@@ -222,6 +233,17 @@ impl MultiRaft {
     /// Returns the topology as applied on this node.
     pub fn topology(&self) -> &Arc<Topology> {
         self.groups.meta().topology()
+    }
+
+    /// Returns the timing in effect, which is the largest `cluster-election-timeout` of any node. The value
+    /// travels in the health reports and not in the topology, so that it can be raised without a leader.
+    pub fn timing(&self) -> Timing {
+        self.timing
+    }
+
+    /// Converts a timeout for something that needs round trips and fsyncs, such as a topology change.
+    fn extend_timeout_us(&self, default_us: u64) -> u64 {
+        self.timing.scale(default_us) + self.groups.data().disk_allowance_ticks() * self.config.tick_us
     }
 
     /// Returns the ID of the member that holds this node's data.
@@ -264,12 +286,15 @@ impl MultiRaft {
             self.detector.skip_pause(gap_us);
             self.health.monitor.skip_pause(gap_us, now_us);
         }
-        if gap_us > LEADERLESS_TIMEOUT_US {
+        if gap_us > self.timing.scale(LEADERLESS_TIMEOUT_US) {
             self.groups.data_mut().reset_staleness_probe();
         }
         self.now_us = now_us;
         self.groups.align_heartbeats();
-        self.groups.iter_mut().for_each(|(_, group)| group.allow_for_write(self.largest_write_bytes));
+        for (_, group) in self.groups.iter_mut() {
+            group.set_timing(self.timing);
+            group.allow_for_write(self.largest_write_bytes);
+        }
         self.for_each_member(ready, |group, out| group.tick(now_us, out));
         let data_group = self.groups.data();
         if !data_group.is_leader() && (data_group.leader_id().is_some() || self.last_replica_us.is_some()) {
@@ -277,7 +302,8 @@ impl MultiRaft {
         }
         self.proposals.send(self.groups.meta_mut(), self.now_us, ready);
         let applied_seq = self.topology().nodes.get(&self.node_id).map_or(0, |node| node.last_proposal_seq);
-        self.proposals.expire(applied_seq, now_us, ready);
+        let cutoff_us = now_us.saturating_sub(self.extend_timeout_us(proposals::PROPOSAL_TIMEOUT_US));
+        self.proposals.expire(applied_seq, cutoff_us, ready);
         self.send_merge_request(ready);
         self.advance_failover(ready);
         self.advance_takeover(ready);
@@ -304,7 +330,7 @@ impl MultiRaft {
         let is_busy = self.pending_failover.is_some() || self.pending_takeover.is_some();
         self.groups
             .current()
-            .map(|(_, group)| group.ticks_until_due())
+            .map(|(_, group)| group.ticks_until_due().min(MAX_SLEEP_TICKS))
             .min()
             .filter(|_| !is_busy)
             .unwrap_or(1)
@@ -453,6 +479,7 @@ impl MultiRaft {
             }
             ClusterRequest::Send { to, message } => ready.messages.push((to, message)),
             ClusterRequest::SetNodeTimeout(us) => self.detector.set_node_timeout(us),
+            ClusterRequest::SetTiming(timing) => self.own_timing = timing,
             ClusterRequest::AwaitReplicas => self.groups.data_mut().request_apply_reports(),
             ClusterRequest::Failover(mode) => self.start_failover(mode, ready),
             ClusterRequest::HandOver => self.invite(self.groups.data().caught_up_successors(), ready),
@@ -632,10 +659,9 @@ impl MultiRaft {
     pub fn handle_ready(&mut self, ready: &mut MultiRaftReady) {
         self.announce_primary();
         self.proposals.send(self.groups.meta_mut(), self.now_us, ready);
-        let now_us = self.now_us;
-        self.for_each_member(ready, |group, out| group.handle_ready(now_us, out));
+        self.for_each_member(ready, RaftGroup::handle_ready);
         // Run a second pass, because applied topology changes may have created work for any group.
-        self.for_each_member(ready, |group, out| group.handle_ready(now_us, out));
+        self.for_each_member(ready, RaftGroup::handle_ready);
         self.collect_obsolete_files(ready);
     }
 }

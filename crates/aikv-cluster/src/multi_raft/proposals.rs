@@ -141,11 +141,11 @@ impl Proposals {
         self.expire(0, u64::MAX, ready);
     }
 
-    /// Removes the proposals that have timed out and reports that their outcome is unknown. Also removes the
+    /// Removes the proposals from before `cutoff_us` and reports their outcome as unknown. Also removes the
     /// proposals up to `applied_seq`, and reports their outcome as unknown too. Their effects reached this
     /// node inside a snapshot, so this node never saw their results.
-    pub(super) fn expire(&mut self, applied_seq: u64, now_us: u64, ready: &mut MultiRaftReady) {
-        let is_overdue = |proposal: &InFlightProposal| now_us > proposal.created_us + PROPOSAL_TIMEOUT_US;
+    pub(super) fn expire(&mut self, applied_seq: u64, cutoff_us: u64, ready: &mut MultiRaftReady) {
+        let is_overdue = |proposal: &InFlightProposal| proposal.created_us < cutoff_us;
         for proposal in
             self.in_flight.extract_if(.., |proposal| proposal.seq <= applied_seq || is_overdue(proposal))
         {

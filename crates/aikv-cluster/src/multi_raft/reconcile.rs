@@ -220,7 +220,8 @@ impl MultiRaft {
     }
 
     fn is_replacing_meta_member(&self) -> bool {
-        self.meta_replacement_us.is_some_and(|since_us| self.now_us < since_us + PROPOSAL_TIMEOUT_US)
+        self.meta_replacement_us
+            .is_some_and(|since_us| self.now_us < since_us + self.extend_timeout_us(PROPOSAL_TIMEOUT_US))
     }
 
     /// Discards the log of each recovering witness whose committed entries conflict with its leader's.

@@ -63,6 +63,8 @@ impl MultiRaft {
         let is_watched = status.watch_followers.load(Ordering::SeqCst);
         if is_watched || self.now_us >= self.status_times.refreshed_us + STATUS_INTERVAL_US {
             self.status_times.refreshed_us = self.now_us;
+            let (now_us, timing) = (self.now_us, self.timing);
+            let has_passed = |since_us: u64, timeout_us: u64| now_us > since_us + timing.scale(timeout_us);
             if status.is_lease_used.swap(false, Ordering::Relaxed) {
                 self.groups.data_mut().mark_active();
             }
@@ -71,14 +73,12 @@ impl MultiRaft {
             if self.groups.meta().group.has_leader() && !self.groups.meta().group.is_disk_stalled() {
                 self.status_times.meta_leader_seen_us = self.now_us;
             }
-            status.is_topology_stale.store(
-                self.now_us > self.status_times.meta_leader_seen_us + LEADERLESS_TIMEOUT_US,
-                Ordering::Relaxed,
-            );
+            let is_topology_stale = has_passed(self.status_times.meta_leader_seen_us, LEADERLESS_TIMEOUT_US);
+            status.is_topology_stale.store(is_topology_stale, Ordering::Relaxed);
             if self.groups.data().has_leader() {
                 self.status_times.shard_leader_seen_us = self.now_us;
             }
-            let is_stale = self.now_us > self.status_times.shard_leader_seen_us + LEADERLESS_TIMEOUT_US;
+            let is_stale = has_passed(self.status_times.shard_leader_seen_us, LEADERLESS_TIMEOUT_US);
             status.is_stale.store(is_stale, Ordering::Relaxed);
             if is_stale {
                 self.groups.data_mut().reset_staleness_probe();
@@ -87,10 +87,9 @@ impl MultiRaft {
             let nodes = &self.groups.meta().topology().nodes;
             let is_other = |node_id: &NodeId| *node_id != self.node_id && nodes.contains_key(node_id);
             let seen_us = self.detector.last_contact_us(is_other);
-            let is_partitioned = seen_us.is_some_and(|seen_us| self.now_us > seen_us + PARTITION_TIMEOUT_US);
+            let is_partitioned = seen_us.is_some_and(|seen_us| has_passed(seen_us, PARTITION_TIMEOUT_US));
             status.is_partitioned.store(is_partitioned, Ordering::Relaxed);
-            let is_in_contact =
-                seen_us.is_some_and(|seen_us| self.now_us <= seen_us + UNUSED_VOTE_TIMEOUT_US);
+            let is_in_contact = seen_us.is_some_and(|seen_us| !has_passed(seen_us, UNUSED_VOTE_TIMEOUT_US));
             status.is_vote_in_use.store(is_in_contact && self.has_shared_vote(), Ordering::Relaxed);
             status.is_voter.store(self.groups.data().is_voter(), Ordering::Relaxed);
             status.is_forgotten.store(self.is_forgotten, Ordering::Relaxed);

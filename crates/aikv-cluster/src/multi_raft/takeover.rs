@@ -62,7 +62,7 @@ impl MultiRaft {
         } else {
             self.pending_takeover = Some(PendingTakeover {
                 proposal_id: Some(proposal_id),
-                due_us: self.now_us + TAKEOVER_GRACE_US,
+                due_us: self.now_us + self.extend_timeout_us(TAKEOVER_GRACE_US),
                 offer: None,
                 leader_reported_us: None,
             });
@@ -82,8 +82,9 @@ impl MultiRaft {
         position: MetaPosition,
         ready: &mut MultiRaftReady,
     ) {
+        let due_us = self.now_us + self.extend_timeout_us(TAKEOVER_GRACE_US);
         if let Some(takeover) = self.pending_takeover.as_mut().filter(|_| *from < self.node_id) {
-            takeover.due_us = self.now_us + TAKEOVER_GRACE_US;
+            takeover.due_us = due_us;
         }
         let meta = self.groups.meta();
         if meta.group.has_leader() {
@@ -150,7 +151,8 @@ impl MultiRaft {
         }
         // Keep the metadata group if another node can reach its leader. Such a group still commits changes,
         // and replacing it would discard those changes.
-        let works_elsewhere = leader_reported_us.is_some_and(|us| self.now_us < us + LEADER_REPORT_US);
+        let works_elsewhere =
+            leader_reported_us.is_some_and(|us| self.now_us < us + self.timing.scale(LEADER_REPORT_US));
         let result =
             if has_meta_leader || works_elsewhere { Ok(()) } else { self.force_new_meta_group(ready) };
         self.pending_takeover = None;

@@ -50,6 +50,7 @@ impl TestNode {
                 ..RaftConfig::default()
             },
             node_timeout_us: 1_000_000,
+            timing: Default::default(),
             rules: SafetyRules::default(),
             seed: 1,
             now_us: 0,

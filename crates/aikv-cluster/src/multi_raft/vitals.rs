@@ -24,6 +24,7 @@ pub struct Vitals {
     /// The timeout of the latest report of progress, or 0 once the Raft thread has taken that report.
     progress_timeout_us: AtomicU64,
     reserve_bytes: AtomicU64,
+    fsync_us: AtomicU64,
     disk_space: Mutex<Option<DiskSpace>>,
 }
 
@@ -37,6 +38,15 @@ impl Vitals {
     /// Passes on the value of `cluster-disk-reserve`.
     pub fn set_disk_reserve(&self, bytes: u64) {
         self.reserve_bytes.store(bytes, Relaxed);
+    }
+
+    /// Reports the duration of the latest fsync in the node directory.
+    pub fn report_fsync_time(&self, duration_us: u64) {
+        self.fsync_us.store(duration_us, Relaxed);
+    }
+
+    pub(super) fn fsync_us(&self) -> u64 {
+        self.fsync_us.load(Relaxed)
     }
 
     /// Reports the capacity of the file system that holds the node directory.
@@ -71,6 +81,9 @@ impl MultiRaft {
             self.vitals.blocked_us += elapsed_us.min(MAX_CHECK_GAP_US);
             self.check_main_thread(vitals, ready);
             self.check_disk_space(vitals, ready);
+            for (_, group) in self.groups.iter_mut() {
+                group.set_fsync_time(vitals.fsync_us());
+            }
         }
     }
 

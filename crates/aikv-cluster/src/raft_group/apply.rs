@@ -12,6 +12,7 @@
 //!    +---- tail conflicts ------+   +------------ SteppedDown ----------- Stopping
 //! ```
 
+use super::compaction::LogSize;
 use super::safety_rules::SafetyRule;
 use super::storage::{GroupSnapshot, LogId, MAX_ENTRY_BYTES, MemberLog};
 use super::{GroupReady, MemberKind, RaftGroup};
@@ -467,7 +468,15 @@ impl RaftGroup {
     pub(crate) fn propose(&mut self, payload: &[u8]) -> bool {
         self.kind == MemberKind::Meta
             && self.is_leader()
-            && self.raft.propose(Vec::new(), payload.to_vec()).is_ok()
+            && (self.is_unapplied(payload) || self.raft.propose(Vec::new(), payload.to_vec()).is_ok())
+    }
+
+    /// Returns true if the log already has this proposal. Its sender repeats it until it is applied, and on a
+    /// slow disk the fsyncs of the copies would delay everything else.
+    fn is_unapplied(&self, payload: &[u8]) -> bool {
+        let log = &self.raft.raft.raft_log;
+        let entries = log.entries(self.applied_index.0 + 1, None, raft::GetEntriesContext::empty(false));
+        entries.is_ok_and(|entries| entries.iter().any(|entry| entry.data == payload))
     }
 
     /// Appends a log entry for writes that the primary has already executed. If that is impossible, marks the
@@ -589,11 +598,9 @@ impl RaftGroup {
     /// section 7).
     pub(super) fn maybe_snapshot(&mut self, out: &mut GroupReady) {
         self.maybe_adopt_snapshot(out);
-        let interval = self.snapshot_interval();
         let entries = self.apply_state.verified_index.entries_since(self.log().snapshot.last_included.index);
         let needed = self.raft.store().snapshot_needed.get()
-            || self.apply_state.bytes_since_snapshot >= interval.bytes
-            || entries >= interval.entries
+            || self.is_snapshot_due(LogSize { bytes: self.apply_state.bytes_since_snapshot, entries })
             || self.needs_snapshot_for_space();
         // Do not start another snapshot while the previous one waits for its last entry to be committed. If
         // the group has no quorum, the new snapshot would have to wait too.

@@ -21,6 +21,10 @@ use std::mem::take;
 /// Minimum throughput expected of a disk, even a slow one. Used to extend the stall timeout for large writes.
 const DISK_BYTES_PER_TICK: u64 = 100 << 10;
 
+/// The number of consecutive fsyncs that a write or an election may have to wait for. A vote takes two, and
+/// the other groups of the node write to the same disk.
+const FSYNCS_IN_A_ROW: u64 = 6;
+
 /// A reachable replica that is allowed to become primary. The primary stalls writes if even the most advanced
 /// candidate lags too far.
 #[derive(Clone, Copy)]
@@ -51,8 +55,18 @@ pub(crate) struct StalenessProbe {
 impl RaftGroup {
     /// Returns the stall timeout. A disk counts as stalled if it makes no progress for this long. A replica
     /// counts as stale if its data lags by more than this time.
-    fn stall_timeout_ticks(&self) -> u64 {
-        10 * self.config.election_ticks as u64
+    pub(super) fn stall_timeout_ticks(&self) -> u64 {
+        10 * self.election_ticks()
+    }
+
+    /// Records the duration of the latest fsync on this node.
+    pub(crate) fn set_fsync_time(&mut self, duration_us: u64) {
+        self.fsync_ticks = duration_us / self.config.tick_us;
+    }
+
+    /// Returns the time to add to a timeout that covers fsyncs, so that a slow disk does not count as broken.
+    pub(crate) fn disk_allowance_ticks(&self) -> u64 {
+        FSYNCS_IN_A_ROW * self.fsync_ticks
     }
 
     // ---- disk stalls ----
@@ -77,23 +91,30 @@ impl RaftGroup {
     /// Returns true if a pending write has made no progress for so long that the disk is presumably full or
     /// broken.
     pub(crate) fn is_disk_stalled(&self) -> bool {
-        self.pending_write.is_some() && self.ticks >= self.disk_stall_tick
+        self.is_disk_stalled_for(0)
+    }
+
+    fn is_disk_stalled_for(&self, ticks: u64) -> bool {
+        self.pending_write.is_some()
+            && self.ticks >= self.disk_stall_tick + self.disk_allowance_ticks() + ticks
     }
 
     /// Drains outgoing messages without creating a `Ready`, so that no batches pile up for a stalled disk. A
     /// leader's messages need no persistence and are sent. A follower's messages are dropped, because they
     /// would be obsolete by the time they could be sent. The exception is a heartbeat response in a shard.
-    pub(super) fn drain_without_disk(&mut self, now_us: u64, out: &mut GroupReady) {
+    pub(super) fn drain_without_disk(&mut self, out: &mut GroupReady) {
         let messages = take(&mut self.raft.raft.msgs);
         if self.raft.raft.state == StateRole::Leader {
             out.messages.extend(messages.into_iter().map(|message| self.envelope(message)));
             for state in take(&mut self.raft.raft.read_states) {
-                self.on_heartbeat_quorum(&state.request_ctx, now_us);
+                self.on_heartbeat_quorum(&state.request_ctx);
             }
         } else if self.kind != MemberKind::Meta {
             let is_response = |message: &Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
-            let responses = messages.into_iter().filter(is_response);
-            out.messages.extend(responses.map(|message| self.envelope(Message { reject: true, ..message })));
+            for mut response in messages.into_iter().filter(is_response) {
+                self.make_promise(&mut response);
+                out.messages.push(self.envelope(Message { reject: true, ..response }));
+            }
         }
     }
 
@@ -123,9 +144,8 @@ impl RaftGroup {
         // Act on a stall only after two more election timeouts. Another voter may share the stalled disk. The
         // delay ensures that such a voter has stopped responding, so that `has_quorum_without_self` does not
         // count it.
-        let stall_confirmed = self.ticks >= self.disk_stall_tick + 2 * self.config.election_ticks as u64;
-        let lags =
-            disk_lag > self.config.max_pending_bytes / 4 || (self.is_disk_stalled() && stall_confirmed);
+        let lags = disk_lag > self.config.max_pending_bytes / 4
+            || self.is_disk_stalled_for(2 * self.election_ticks());
         if !(lags || self.should_yield_for_space()) || !self.is_serving() || !self.has_quorum_without_self() {
             return Vec::new();
         }
@@ -172,7 +192,7 @@ impl RaftGroup {
         let Some(leader_state) = &self.leader_state else { return };
         let (now, stall_timeout_ticks, followers) =
             (self.ticks, self.stall_timeout_ticks(), self.followers());
-        let timeout_us = self.config.election_ticks as u64 * self.config.tick_us;
+        let timeout_us = self.election_ticks() * self.config.tick_us;
         let candidate = |Successor { match_index, id }| {
             let is_reachable = |follower: &&Follower| follower.id == id && follower.idle_us <= timeout_us;
             let follower = followers.iter().find(is_reachable)?;

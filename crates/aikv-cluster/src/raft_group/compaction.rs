@@ -12,6 +12,9 @@ use std::sync::Arc;
 /// log. If every write enlarges the dataset, snapshots write 1.5 bytes for each byte of log.
 const LOG_TO_SNAPSHOT_RATIO: u64 = 2;
 
+/// A snapshot comes up to this many percent early.
+const MAX_LEAD_PERCENT: u64 = 30;
+
 /// The size of a run of log entries.
 #[derive(Clone, Copy)]
 pub(super) struct LogSize {
@@ -34,6 +37,19 @@ impl RaftGroup {
         }
     }
 
+    /// The members have the same log, so they would all take each snapshot at the same moment. No quorum
+    /// would then be free of that load.
+    pub(super) fn stagger_next_snapshot(&mut self) {
+        self.snapshot_lead_percent = self.draw_offset(MAX_LEAD_PERCENT);
+    }
+
+    /// Returns true if a log of this size after the last snapshot calls for the next one.
+    pub(super) fn is_snapshot_due(&self, log: LogSize) -> bool {
+        let (interval, early) =
+            (self.snapshot_interval(), |size| size - size / 100 * self.snapshot_lead_percent);
+        log.bytes >= early(interval.bytes) || log.entries >= early(interval.entries)
+    }
+
     /// Stops sending the snapshot with this `data`, because its file is missing or corrupt. The next follower
     /// that needs a snapshot triggers a new one.
     pub(crate) fn reject_snapshot(&mut self, data: &[u8]) {
@@ -51,6 +67,7 @@ impl RaftGroup {
         log.snapshot = Arc::clone(&snapshot);
         log.compact(compact_index);
         self.membership.compact(snapshot.last_included.index);
+        self.stagger_next_snapshot();
         out.wal_batches.push(WalBatch { snapshot: Some(snapshot), compact_index, ..WalBatch::default() });
     }
 
@@ -66,7 +83,7 @@ impl RaftGroup {
         let baseline = index.saturating_sub(retained) + 1;
         let baseline =
             baseline.max(self.log().first_index_within(index, self.config.snapshot_threshold_bytes / 2));
-        let since = self.ticks.saturating_sub(self.config.election_ticks as u64);
+        let since = self.ticks.saturating_sub(self.election_ticks());
         let next_needed = |(id, progress): (&u64, &Progress)| {
             let id = MemberId(*id);
             let is_reachable = id != self.id && self.membership.last_seen_tick(id) >= since;

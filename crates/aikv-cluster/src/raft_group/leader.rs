@@ -3,6 +3,7 @@
 use super::backpressure::FailoverCandidate;
 use super::commit_notice::SentNotices;
 use super::fsync_barrier::Barriers;
+use super::lease::ReceivedPromise;
 use super::safety_rules::SafetyRule;
 use super::{GroupEvent, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
@@ -23,7 +24,12 @@ pub(crate) struct LeaderState {
     /// The tick at which this member was elected.
     elected_tick: u64,
     /// Send time of the newest heartbeat round that a quorum acknowledged.
-    pub(crate) lease_start_us: Option<u64>,
+    pub(crate) confirmed_round_us: Option<u64>,
+    pub(crate) promises: BTreeMap<MemberId, ReceivedPromise>,
+    /// This leader has asked another member to campaign, so no lease is valid in this term.
+    pub(crate) has_sent_timeout_now: bool,
+    /// The tick at which `raft` last checked for a quorum.
+    quorum_check_tick: u64,
     /// Send time of the newest heartbeat round.
     pub(crate) round_sent_us: u64,
     pub(crate) notices: SentNotices,
@@ -35,7 +41,9 @@ pub(crate) struct LeaderState {
     /// The value of `latest_heartbeat_commit` one heartbeat earlier.
     pub(crate) previous_heartbeat_commit: Option<LogIndex>,
     /// The leadership transfer in progress.
-    pub(crate) transfer: Option<LeaderTransfer>,
+    transfer: Option<LeaderTransfer>,
+    /// After a failed transfer, clients are not paused for another one before this tick.
+    next_pause_tick: u64,
     /// Number of automatic transfers attempted, used to rotate through the candidates.
     transfer_attempts: usize,
     /// The replicas whose lag can stall writes.
@@ -49,12 +57,20 @@ pub(crate) struct LeaderState {
 
 /// A leadership transfer in progress (Raft dissertation, section 3.10).
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LeaderTransfer {
-    pub(crate) to: MemberId,
-    /// The tick at which the transfer times out.
-    pub(crate) deadline_tick: u64,
+struct LeaderTransfer {
+    to: MemberId,
+    started_tick: u64,
+    stage: TransferStage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TransferStage {
+    /// The state machine has not reported its pause yet.
+    Pausing,
     /// The state machine is paused, and all of its writes are in the log.
-    pub(crate) paused: bool,
+    Paused,
+    /// This leader serves no clients, so there is nothing to pause.
+    WithoutPause,
 }
 
 /// Whether the thread that runs a data member's state machine makes progress.
@@ -95,13 +111,17 @@ impl RaftGroup {
                 term,
                 first_index: self.last_index(),
                 elected_tick: self.ticks,
-                lease_start_us: None,
+                confirmed_round_us: None,
+                promises: BTreeMap::new(),
+                has_sent_timeout_now: false,
+                quorum_check_tick: self.ticks,
                 round_sent_us: 0,
                 notices: SentNotices::default(),
                 unknown_members: BTreeMap::new(),
                 latest_heartbeat_commit: None,
                 previous_heartbeat_commit: None,
                 transfer: None,
+                next_pause_tick: 0,
                 transfer_attempts: 0,
                 failover_candidates: Vec::new(),
                 stalled_ticks: BTreeMap::new(),
@@ -143,6 +163,7 @@ impl RaftGroup {
             leader_state.previous_heartbeat_commit = leader_state.latest_heartbeat_commit;
             leader_state.latest_heartbeat_commit =
                 (committed >= leader_state.first_index).then_some(committed);
+            leader_state.promises.retain(|id, _| self.membership.contains(*id));
             self.start_lease_round(now_us);
             self.min_snapshot_index = self
                 .min_snapshot_index
@@ -150,13 +171,20 @@ impl RaftGroup {
             self.update_failover_candidates();
         }
         self.notify_removed_members(out);
+        self.check_transfer_timeout(out);
         if self.cannot_serve() && self.rules.is_enabled(SafetyRule::WitnessTransfers) {
             return self.transfer_to_data_member();
         }
-        self.check_transfer_timeout(out);
         if self.ticks.is_multiple_of(MEMBERSHIP_CHECK_TICKS) {
             self.reconcile_membership(out);
         }
+    }
+
+    /// Returns true once per election timeout.
+    pub(super) fn is_quorum_check_due(&mut self) -> bool {
+        let (now, interval) = (self.ticks, self.election_ticks());
+        let due = self.leader_state.as_mut().filter(|state| now >= state.quorum_check_tick + interval);
+        due.map(|state| state.quorum_check_tick = now).is_some()
     }
 
     /// Returns true if a quorum responded within the election timeout (Raft dissertation, section 6.2).
@@ -175,7 +203,7 @@ impl RaftGroup {
     }
 
     fn is_within_election_timeout(&self, tick: u64) -> bool {
-        tick + self.config.election_ticks as u64 >= self.ticks
+        tick + self.election_ticks() >= self.ticks
     }
 
     /// Returns true if a member is in contact with this leader and has a working disk.
@@ -273,66 +301,57 @@ impl RaftGroup {
         if self.is_disk_stalled() && !self.has_quorum_without_self() {
             return;
         }
-        let deadline_tick = self.ticks + self.config.election_ticks as u64;
-        let (id, is_voter) = (self.id, self.membership.is_voter(to));
-        if let Some(leader_state) = &mut self.leader_state
-            && leader_state.transfer.is_none()
-            && is_voter
-            && to != id
-        {
-            if self.kind == MemberKind::Meta {
-                return self.raft.transfer_leader(to.0);
-            }
-            if !self.apply_state.is_primary() {
-                return self.transfer_without_pause(to);
-            }
-            if self.apply_state.pause(out) {
-                leader_state.transfer = Some(LeaderTransfer { to, deadline_tick, paused: false });
-            }
-        }
-    }
-
-    /// Transfers leadership without pausing the state machine, because this leader is not serving.
-    fn transfer_without_pause(&mut self, to: MemberId) {
-        let deadline_tick = self.ticks + self.config.election_ticks as u64;
-        if let Some(leader_state) = self.leader_state.as_mut().filter(|_| self.kind == MemberKind::Data) {
-            // This leader may start serving before the transfer completes, and must not use a lease then.
-            self.no_lease_term = Some(leader_state.term);
-            leader_state.transfer = Some(LeaderTransfer { to, deadline_tick, paused: true });
-        }
-        self.raft.transfer_leader(to.0);
-    }
-
-    /// Starts the Raft leadership transfer, now that the state machine is paused and all its writes are in
-    /// the log.
-    pub(super) fn on_paused(&mut self, term: Term) {
-        let Some(leader_state) = self.leader_state.as_mut().filter(|leader_state| leader_state.term == term)
-        else {
+        let Some(state) = self.leader_state.as_ref().filter(|state| state.transfer.is_none()) else { return };
+        if to == self.id || !self.membership.is_voter(to) {
             return;
-        };
-        if let Some(transfer) = &mut leader_state.transfer {
-            transfer.paused = true;
-            if self.rules.is_enabled(SafetyRule::NoLeaseAfterTransfer) {
-                self.no_lease_term = Some(term);
-            }
-            self.raft.transfer_leader(transfer.to.0);
+        }
+        if !self.apply_state.is_primary() {
+            self.set_transfer(to, TransferStage::WithoutPause);
+        } else if self.ticks >= state.next_pause_tick && self.apply_state.pause(out) {
+            self.set_transfer(to, TransferStage::Pausing);
         }
     }
 
+    /// Starts a transfer or advances it to `stage`. From then on, `raft` sends `MsgTimeoutNow` as soon as the
+    /// target has the whole log, unless the stage is [`TransferStage::Pausing`].
+    fn set_transfer(&mut self, to: MemberId, stage: TransferStage) {
+        let Some(state) = &mut self.leader_state else { return };
+        let started_tick = state.transfer.map_or(self.ticks, |transfer| transfer.started_tick);
+        state.transfer = Some(LeaderTransfer { to, started_tick, stage });
+        if stage != TransferStage::Pausing {
+            self.raft.transfer_leader(to.0);
+        }
+    }
+
+    fn transfer(&self) -> Option<LeaderTransfer> {
+        self.leader_state.as_ref()?.transfer
+    }
+
+    pub(super) fn on_paused(&mut self, term: Term) {
+        if let Some(LeaderTransfer { to, stage: TransferStage::Pausing, .. }) = self.transfer()
+            && term == self.term()
+        {
+            self.set_transfer(to, TransferStage::Paused);
+        }
+    }
+
+    /// Abandons a transfer that takes too long, and resumes serving. The target must persist its vote first,
+    /// and its disk is presumably as slow as this node's.
     fn check_transfer_timeout(&mut self, out: &mut GroupReady) {
-        let transfer = self.leader_state.as_ref().and_then(|leader_state| leader_state.transfer);
-        if let Some(transfer) = transfer.filter(|transfer| self.ticks >= transfer.deadline_tick) {
-            // A delayed `MsgTimeoutNow` could still start an election at any time, so no lease is safe in
-            // this term. Step down to get a new term.
-            if self.rules.is_enabled(SafetyRule::NoLeaseAfterTransfer) {
-                // Normally, `raft` sends `MsgTimeoutNow` once the state machine has paused. If the state
-                // machine is stuck and never paused, the target has not received that message, so send it
-                // now.
-                self.step_down_for((!transfer.paused).then_some(transfer.to), out)
-            } else {
-                self.leader_state.as_mut().expect("this member is the leader").transfer = None;
-                self.apply_state.resume(out);
-            }
+        let timeout_ticks =
+            self.election_ticks() + self.disk_allowance_ticks().min(self.stall_timeout_ticks());
+        let is_overdue = |transfer: &LeaderTransfer| self.ticks >= transfer.started_tick + timeout_ticks;
+        let Some(LeaderTransfer { to, stage, .. }) = self.transfer().filter(is_overdue) else { return };
+        if stage == TransferStage::Pausing && self.match_index(to) == Some(self.last_index()) {
+            // The pause waits for no commit, so the state machine is blocked and could not serve.
+            return self.step_down_for(Some(to), out);
+        }
+        self.raft.raft.abort_leader_transfer();
+        let state = self.leader_state.as_mut().expect("this member is the leader");
+        state.transfer = None;
+        if stage != TransferStage::WithoutPause {
+            state.next_pause_tick = self.ticks + timeout_ticks;
+            self.apply_state.resume(out);
         }
     }
 
@@ -340,10 +359,11 @@ impl RaftGroup {
     /// first, then the others in turn. If this leader is a witness whose log starts too late for every data
     /// member, it transfers leadership to a witness with older entries instead.
     fn transfer_to_data_member(&mut self) {
-        let is_new = self.leader_state.as_ref().is_some_and(|leader_state| {
-            self.ticks < leader_state.elected_tick + self.config.election_ticks as u64
-        });
-        if self.raft.raft.lead_transferee.is_some() || (self.kind != MemberKind::Witness && is_new) {
+        let is_new = self
+            .leader_state
+            .as_ref()
+            .is_some_and(|leader_state| self.ticks < leader_state.elected_tick + self.election_ticks());
+        if self.transfer().is_some() || (self.kind != MemberKind::Witness && is_new) {
             // Wait for the current transfer. Also wait for one election timeout if this is a new leader that
             // is still loading its data. The other members may be loading too, and would then transfer
             // leadership right back.
@@ -356,14 +376,14 @@ impl RaftGroup {
             && !is_new
             && candidates.first().is_some_and(|best| best.match_index < self.log().base.index);
         if is_stuck && let Some(witness) = self.witness_with_older_entries() {
-            return self.transfer_without_pause(witness);
+            return self.set_transfer(witness, TransferStage::WithoutPause);
         }
         if let Some(leader_state) = &mut self.leader_state
             && !candidates.is_empty()
         {
             let to = candidates[leader_state.transfer_attempts % candidates.len()].id;
             leader_state.transfer_attempts += 1;
-            self.transfer_without_pause(to);
+            self.set_transfer(to, TransferStage::WithoutPause);
         }
     }
 
@@ -396,14 +416,15 @@ impl RaftGroup {
         self.main_thread = MainThread::Running;
     }
 
-    /// Starts an election now. Does nothing if this member is not a voter, is stuck, or is a sole voter with
-    /// an incomplete log.
+    /// Starts an election now. Does nothing if this member is not a voter, is stuck, has promised a leader
+    /// not to vote, or is a sole voter with an incomplete log.
     pub(crate) fn campaign(&mut self) {
         // `raft` would let a member with an empty configuration win without any votes. A snapshot that has
         // just arrived may have taken this member's vote.
         if self.is_voter()
             && self.raft.raft.promotable()
             && !self.is_stuck()
+            && (!self.is_bound_by_promise() || self.is_quorum(|id| id == self.id))
             && !self.is_incomplete_sole_voter()
         {
             self.is_caretaker = false;

@@ -316,7 +316,7 @@ impl RaftGroup {
             return;
         }
         let is_new = |id: &&MemberId| !self.membership.is_voter(**id) && !self.membership.is_learner(**id);
-        let since = self.ticks.saturating_sub(self.config.election_ticks as u64);
+        let since = self.ticks.saturating_sub(self.election_ticks());
         let responds = |id: &&MemberId| **id == self.id || self.membership.last_seen_tick(**id) > since;
         let mut change = ConfChangeV2::default();
         let mut add = |kind: ConfChangeType, id: MemberId| {
@@ -419,7 +419,7 @@ impl RaftGroup {
             return;
         }
         let Some(leader_state) = &mut self.leader_state else { return };
-        let acknowledged_round_us = leader_state.lease_start_us;
+        let acknowledged_round_us = leader_state.confirmed_round_us;
         let is_confirmed = |_: &MemberId, round_us: &mut u64| acknowledged_round_us > Some(*round_us);
         let confirmed: Vec<_> = leader_state.unknown_members.extract_if(.., is_confirmed).collect();
         for (id, _) in confirmed {

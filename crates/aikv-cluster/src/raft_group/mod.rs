@@ -11,7 +11,7 @@
 //! - `compaction`: the snapshot interval and log retention.
 //! - `commit_notice`: sends the commit index to replicas promptly, and collects their reports for `WAIT`.
 //! - `leader`, `lease`: leader duties, leadership transfer and the read lease.
-//! - `heartbeat`: fewer heartbeats and wakeups in an idle group.
+//! - `timers`: the election timer, and the pace of heartbeats.
 //! - `election`, `recovery`: voting and catch-up when members may have lost acknowledged entries.
 //! - `membership`: configuration changes.
 //! - `backpressure`: slow or stalled disks and lagging replicas.
@@ -26,7 +26,6 @@ mod compaction;
 mod disk_space;
 mod election;
 mod fsync_barrier;
-mod heartbeat;
 mod invariants;
 mod leader;
 mod lease;
@@ -37,9 +36,11 @@ mod recovery;
 mod report;
 pub mod safety_rules;
 pub mod storage;
+mod timers;
 mod validation;
 
 use crate::ids::{LogIndex, MemberId, Term};
+use crate::timing::Timing;
 use aikv_sys::util::rng::Rng;
 use apply::ApplyState;
 pub use apply::{ApplyResult, ApplyTask, SnapshotSource};
@@ -58,7 +59,7 @@ use membership::Membership;
 pub use message::RaftMessage;
 pub(crate) use message::{MessageBody, SenderStatus};
 use raft::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType, Message, MessageType};
-use raft::{Config, RawNode, StateRole};
+use raft::{Config, RawNode};
 use recovery::{RecoveryState, RequestBackoff};
 use safety_rules::{SafetyRule, SafetyRules};
 use std::collections::BTreeSet;
@@ -66,8 +67,8 @@ use std::sync::Arc;
 pub use storage::{GroupSnapshot, LogId, MemberKind, MemberLog, WalBatch};
 pub(crate) use validation::InvalidMessage;
 
-/// Timing and size limits of a Raft group. All members must use the same timing, because the lease depends on
-/// it.
+/// Timing and size limits of a Raft group. The timeouts are those for the default [`Timing`]. All members
+/// must use the same values, because the lease depends on them.
 #[derive(Clone, Copy, Debug)]
 pub struct RaftConfig {
     /// Duration of one tick.
@@ -181,16 +182,14 @@ pub(crate) struct RaftGroup {
     config: RaftConfig,
     rules: SafetyRules,
     rng: Rng,
+    timing: Timing,
     membership: Membership,
     apply_state: ApplyState,
     /// Index of the last committed entry taken from `raft`. The state machine may lag; see [`ApplyState`].
     applied_index: LogIndex,
     /// `Some` while this member is the leader.
     leader_state: Option<LeaderState>,
-    /// The last term in which a leadership transfer was attempted. No lease is valid in that term.
-    no_lease_term: Option<Term>,
-    /// Remaining ticks during which vote requests are ignored, to honor a lease granted before a restart.
-    vote_blackout_ticks: usize,
+    promise: lease::OwnPromise,
     /// `Some` while this member may be missing entries that it acknowledged.
     recovery: Option<RecoveryState>,
     /// The leader's log conflicts with an entry committed here. Possible only after a majority lost power.
@@ -204,15 +203,19 @@ pub(crate) struct RaftGroup {
     notices: ReceivedNotices,
     tally: VoteTally,
     checked: invariants::CheckedState,
-    election_timeout: ElectionTimeout,
-    pace: heartbeat::HeartbeatPace,
+    timer: timers::ElectionTimer,
+    pace: timers::HeartbeatPace,
     /// The lowest snapshot index among the data members, as computed by the leader. A witness may compact its
     /// log up to this index.
     min_snapshot_index: LogIndex,
     /// Index of the newest snapshot that is known to be durable.
     durable_snapshot_index: LogIndex,
-    /// The WAL batch being waited for. While this is `Some`, the disk stall timer runs.
-    pending_write: Option<PendingWrite>,
+    /// The ready number of the WAL batch being waited for. While this is `Some`, the disk stall timer runs.
+    pending_write: Option<u64>,
+    /// The ready number of the batch that stores the leader's snapshot, and the snapshot's index.
+    pending_install: Option<(u64, LogIndex)>,
+    /// The duration of the latest fsync on this node.
+    fsync_ticks: u64,
     /// The deadline, as a tick, for the disk to complete its next write. A disk that misses the deadline
     /// counts as stalled.
     disk_stall_tick: u64,
@@ -225,22 +228,9 @@ pub(crate) struct RaftGroup {
     is_caretaker: bool,
     /// Size of the newest snapshot's data, or 0 if unknown.
     snapshot_bytes: u64,
+    /// The percentage by which the next snapshot comes early, so that the members take turns.
+    snapshot_lead_percent: u64,
     ticks: u64,
-}
-
-/// A randomized election timeout, with the term and role for which it was drawn.
-struct ElectionTimeout {
-    term: Term,
-    role: StateRole,
-    /// Excludes the extra delay for a member that cannot serve.
-    ticks: usize,
-}
-
-/// A WAL batch that is being waited for. Once the batch `ready_number` is persisted, the snapshot at
-/// `snapshot_index` is durable too, because the WAL writes batches in order.
-struct PendingWrite {
-    ready_number: u64,
-    snapshot_index: LogIndex,
 }
 
 impl RaftGroup {
@@ -250,13 +240,11 @@ impl RaftGroup {
         log.recover();
         let snapshot = Arc::clone(&log.snapshot);
         let lost_tail = log.lost_tail && rules.is_enabled(SafetyRule::RecoverLostTail);
-        let spread = config.max_election_ticks - config.election_ticks;
+        let promise = lease::OwnPromise::new(log.promise);
         let raft_config = Config {
             id: id.0,
             election_tick: config.election_ticks,
             heartbeat_tick: config.heartbeat_ticks,
-            min_election_tick: config.election_ticks,
-            max_election_tick: config.max_election_ticks + spread,
             applied: snapshot.last_included.index.0,
             max_size_per_msg: config.max_message_bytes,
             max_inflight_msgs: config.max_inflight_messages,
@@ -274,20 +262,19 @@ impl RaftGroup {
             .expect("the Raft configuration is valid");
         // Start above the request IDs of earlier incarnations, so that a delayed response cannot match.
         let recovery_request_id = request_id_base(incarnation);
-        let blackout = incarnation > 1 && rules.is_enabled(SafetyRule::VoteBlackout);
-        RaftGroup {
+        let mut group = RaftGroup {
             id,
             kind,
             raft,
             config,
             rules,
             rng: Rng::from_seed(seed),
+            timing: Timing::default(),
             membership: Membership::new(snapshot.last_included.index, snapshot.conf_state.clone()),
             apply_state: ApplyState::new(kind, snapshot.last_included.index),
             applied_index: snapshot.last_included.index,
             leader_state: None,
-            no_lease_term: None,
-            vote_blackout_ticks: if blackout { config.election_ticks + 1 } else { 0 },
+            promise,
             log_conflict: false,
             recovery: lost_tail.then(|| RecoveryState::new(recovery_request_id)),
             recovery_request_id,
@@ -296,15 +283,13 @@ impl RaftGroup {
             notices: ReceivedNotices::default(),
             tally: VoteTally::default(),
             checked: invariants::CheckedState::default(),
-            pace: heartbeat::HeartbeatPace::default(),
-            election_timeout: ElectionTimeout {
-                term: Term::default(),
-                role: StateRole::Leader,
-                ticks: config.election_ticks,
-            },
+            pace: timers::HeartbeatPace::default(),
+            timer: timers::ElectionTimer::default(),
             min_snapshot_index: LogIndex::ZERO,
             durable_snapshot_index: snapshot.last_included.index,
             pending_write: None,
+            pending_install: None,
+            fsync_ticks: 0,
             disk_stall_tick: 0,
             disk_wait_tick: 0,
             staleness: StalenessProbe::default(),
@@ -312,8 +297,14 @@ impl RaftGroup {
             main_thread: MainThread::Running,
             is_caretaker: false,
             snapshot_bytes: 0,
+            snapshot_lead_percent: 0,
             ticks: 0,
+        };
+        if incarnation > 1 && rules.is_enabled(SafetyRule::VoteBlackout) {
+            group.keep_forgotten_promise();
         }
+        group.stagger_next_snapshot();
+        group
     }
 
     // ---- status ----
@@ -338,10 +329,9 @@ impl RaftGroup {
     /// Returns true if this member is the leader or has had contact with one within the election timeout. The
     /// leader ID alone is not enough: a learner never campaigns, so it keeps the ID of a leader that is gone.
     pub(crate) fn has_leader(&self) -> bool {
-        let raft = &self.raft.raft;
-        let in_contact =
-            self.leader_id().is_some() && raft.election_elapsed <= self.config.max_election_ticks;
-        self.is_leader() || in_contact
+        let timeout_ticks = self.timing.scale(self.config.max_election_ticks as u64);
+        let is_recent = self.raft.raft.election_elapsed as u64 <= timeout_ticks;
+        self.is_leader() || (self.leader_id().is_some() && is_recent)
     }
 
     /// Returns the leader's member ID if the leader is in contact.
@@ -444,63 +434,19 @@ impl RaftGroup {
     pub(crate) fn tick(&mut self, now_us: u64, out: &mut GroupReady) {
         self.ticks += 1;
         self.send_recovery_requests(out);
-        self.randomize_election_timeout();
-        self.vote_blackout_ticks = self.vote_blackout_ticks.saturating_sub(1);
         if self.ticks == 1 && self.membership.current().voters == [self.id.0] {
             // A sole voter need not wait for an election timeout. Take the recovered entries from `raft`
             // first. Its campaign would copy all of them at once (raft-rs pull request 530).
-            self.handle_ready(now_us, out);
+            self.handle_ready(out);
             if self.membership.current().voters == [self.id.0] {
                 self.campaign();
             }
         }
-        self.suppress_campaign();
-        self.tick_raft();
-        if self.raft.raft.state == StateRole::PreCandidate && self.raft.raft.election_elapsed == 0 {
-            self.tally.pre_vote_rounds += 1;
-        }
+        self.check_role_change(out);
+        self.tick_timers();
         self.check_role_change(out);
         if self.is_leader() {
             self.tick_leader(now_us, out);
-        }
-    }
-
-    /// Draws a new election timeout when the term or role has changed (Raft paper, section 5.2).
-    ///
-    /// To avoid split votes, the timeout range is divided into three equal parts, numbered 0 to 2. The voters
-    /// are ranked by member ID, and each voter draws its timeout from part `rank % 3`. Members that cannot
-    /// serve, such as witnesses, time out after all others.
-    fn randomize_election_timeout(&mut self) {
-        let (term, role) = (self.term(), self.raft.raft.state);
-        if (self.election_timeout.term, self.election_timeout.role) != (term, role) {
-            let spread = self.config.max_election_ticks - self.config.election_ticks;
-            let third = (spread / 3).max(1);
-            let rank = self.membership.current().voters.iter().filter(|id| **id < self.id.0).count() % 3;
-            let offset = rank * third + self.rng.below(third as u64) as usize;
-            let ticks = self.config.election_ticks + offset.min(spread - 1);
-            self.election_timeout = ElectionTimeout { term, role, ticks };
-        }
-        self.raft.raft.set_randomized_election_timeout(self.election_timeout_ticks());
-    }
-
-    fn election_timeout_ticks(&self) -> usize {
-        let spread = self.config.max_election_ticks - self.config.election_ticks;
-        self.election_timeout.ticks + if self.cannot_serve() { spread } else { 0 }
-    }
-
-    /// Keeps a follower's election timer from firing if the member must not campaign. Four kinds of member
-    /// must not campaign: a member with `no_failover`, a stuck member, a sole voter with an incomplete log,
-    /// and a member whose stalled disk cannot persist a vote. The leader ID is still cleared at the timeout,
-    /// so that the member can vote for others.
-    fn suppress_campaign(&mut self) {
-        let suppress = self.membership.is_no_failover(self.id)
-            || self.is_stuck()
-            || self.is_incomplete_sole_voter()
-            || self.is_disk_stalled();
-        let (last_tick, raft) = (self.election_timeout_ticks().saturating_sub(1), &mut self.raft.raft);
-        if suppress && raft.state == StateRole::Follower && raft.election_elapsed >= last_tick {
-            raft.election_elapsed = last_tick.saturating_sub(1);
-            raft.leader_id = 0;
         }
     }
 
@@ -565,11 +511,17 @@ impl RaftGroup {
         let msg_type = message.get_msg_type();
         let (from, term) = (MemberId(message.from), Term(message.term));
         let is_vote_request = matches!(msg_type, MsgRequestVote | MsgRequestPreVote);
-        if (is_vote_request && self.vote_blackout_ticks > 0) || self.could_elect_too_early(&message) {
+        if self.would_break_promise(&message)
+            || self.would_abort_election(&message)
+            || self.could_elect_too_early(&message)
+        {
             return;
         }
         if is_vote_request && self.is_leader() && !self.membership.contains(from) {
             return self.on_unknown_member(from);
+        }
+        if msg_type == MessageType::MsgHeartbeatResponse {
+            self.record_promise(&message);
         }
         if message::is_stalled_response(&message) {
             return self.on_stalled_response(&message);
@@ -655,16 +607,24 @@ impl RaftGroup {
         if let Some(ready_number) = ready_number {
             self.raft.on_persist_ready(ready_number);
             self.membership.on_persisted(ready_number);
-            if let Some(pending_write) =
-                self.pending_write.take_if(|pending_write| pending_write.ready_number <= ready_number)
-            {
-                self.durable_snapshot_index = pending_write.snapshot_index;
+            self.timer.on_persisted(ready_number);
+            self.on_promise_persisted(ready_number);
+            self.pending_write.take_if(|awaited| *awaited <= ready_number);
+            if let Some((_, index)) = self.pending_install.take_if(|(awaited, _)| *awaited <= ready_number) {
+                self.on_snapshot_durable(index);
             }
             self.advance_applied();
             self.check_role_change(out);
             self.apply_state.on_persisted(ready_number);
         }
         self.reset_disk_stall_timer();
+    }
+
+    /// Reports that the snapshot at `index` is durable. See [`WalBatch::snapshot`].
+    pub(crate) fn on_snapshot_durable(&mut self, index: LogIndex) {
+        // A witness may have discarded its log meanwhile.
+        let index = index.min(self.log().snapshot.last_included.index);
+        self.durable_snapshot_index = self.durable_snapshot_index.max(index);
     }
 
     /// Replaces entry payloads on the heap with their memory-mapped copies in the WAL.
@@ -688,15 +648,16 @@ impl RaftGroup {
     // ---- outputs ----
 
     /// Collects all pending work into `out`. Call this after each batch of inputs.
-    pub(crate) fn handle_ready(&mut self, now_us: u64, out: &mut GroupReady) {
+    pub(crate) fn handle_ready(&mut self, out: &mut GroupReady) {
         self.check_role_change(out);
+        self.check_for_timeout_now();
         self.commit_noticed_entries();
         self.commit_for_repair();
         if self.is_disk_stalled() {
-            self.drain_without_disk(now_us, out);
+            self.drain_without_disk(out);
         }
         while self.raft.has_ready() {
-            self.process_one_ready(now_us, out);
+            self.process_one_ready(out);
         }
         self.compact_witness_log(out);
         self.maybe_finish_leader_recovery(out);
@@ -710,7 +671,7 @@ impl RaftGroup {
         }
     }
 
-    fn process_one_ready(&mut self, now_us: u64, out: &mut GroupReady) {
+    fn process_one_ready(&mut self, out: &mut GroupReady) {
         let mut ready = self.raft.ready();
         self.track_activity(&ready);
         let ready_number = ready.number();
@@ -731,7 +692,7 @@ impl RaftGroup {
             self.raft.mut_store().log.hard_state = state.clone();
         }
         for state in ready.take_read_states() {
-            self.on_heartbeat_quorum(&state.request_ctx, now_us);
+            self.on_heartbeat_quorum(&state.request_ctx);
         }
         for entry in ready.take_committed_entries() {
             if self.apply_conf_change(&entry) {
@@ -752,15 +713,13 @@ impl RaftGroup {
         batch.must_sync |= batch.entries.iter().any(fsync_barrier::is_barrier);
         let messages = ready.take_persisted_messages();
         self.maybe_finish_recovery(&messages, &mut batch);
+        self.maybe_store_promise(&mut batch);
+        self.timer.on_queued(&messages, ready_number);
         for message in messages {
-            // A heartbeat response proves liveness, not persistence, so it does not wait for the disk.
-            let is_heartbeat_response = message.get_msg_type() == MessageType::MsgHeartbeatResponse;
-            let queue = if is_heartbeat_response { &mut out.messages } else { &mut batch.messages };
-            queue.push(self.envelope(message));
+            self.send_or_hold(message, &mut batch, out);
         }
         if self.pending_write.is_none() {
-            self.pending_write =
-                Some(PendingWrite { ready_number, snapshot_index: self.log().snapshot.last_included.index });
+            self.pending_write = Some(ready_number);
             self.reset_disk_stall_timer();
         }
         let installs_snapshot = batch.install_snapshot.is_some();
@@ -771,6 +730,22 @@ impl RaftGroup {
         }
         out.wal_batches.push(batch);
         self.advance_applied();
+    }
+
+    /// Sends a message of a member that does not lead, or holds the message until `batch` is written.
+    fn send_or_hold(&mut self, mut message: Message, batch: &mut WalBatch, out: &mut GroupReady) {
+        let queue = match message.msg_type {
+            // A heartbeat response proves liveness, not persistence.
+            MessageType::MsgHeartbeatResponse => {
+                self.make_promise(&mut message);
+                &mut out.messages
+            }
+            // PreVote binds no member. If it waited for other groups' writes, the requests of all members
+            // would leave together and split the vote.
+            MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse => &mut out.messages,
+            _ => &mut batch.messages,
+        };
+        queue.push(self.envelope(message));
     }
 
     /// Advances the applied index of `raft`, which must not exceed the committed or the persisted index.
@@ -823,6 +798,7 @@ impl RaftGroup {
         self.raft.mut_store().log.install_snapshot(Arc::clone(&snapshot));
         self.raft.mut_store().is_snapshot_corrupt = false;
         self.applied_index = last_included.index;
+        self.pending_install = Some((ready_number, last_included.index));
         self.apply_state.install_snapshot(last_included.index, ready_number);
         snapshot
     }

@@ -59,11 +59,11 @@ impl RaftGroup {
             None if self.kind == MemberKind::Meta && !self.is_voter() && !self.has_leader() => (0, None),
             _ => return,
         };
-        let backoff = &mut self.recovery_backoff;
+        let (max_ticks, backoff) = (self.election_ticks(), &mut self.recovery_backoff);
         if self.ticks < backoff.next_tick {
             return;
         }
-        backoff.interval_ticks = (2 * backoff.interval_ticks).clamp(2, self.config.election_ticks as u64);
+        backoff.interval_ticks = (2 * backoff.interval_ticks).clamp(2, max_ticks);
         backoff.next_tick = self.ticks + backoff.interval_ticks;
         let mut others = self.membership.all_ids();
         others.extend(leader_hint);
@@ -223,13 +223,14 @@ impl RaftGroup {
         assert!(self.log().lost_tail, "only a recovering member may discard its log");
         let mut log = MemberLog::default();
         (log.hard_state.term, log.hard_state.vote) = (self.raft.raft.term, self.raft.raft.vote);
-        log.lost_tail = true;
+        (log.lost_tail, log.promise) = (true, self.log().promise);
         let batch = log.to_wal_batch();
         let (id, kind, config, rules) = (self.id, self.kind, self.config, self.rules);
         let seed = self.rng.next_u64();
         let empty = RaftGroup::new(GroupParams { id, kind, log, incarnation, config, rules, seed });
         let old = std::mem::replace(self, empty);
-        self.membership = old.membership;
+        (self.membership, self.timing) = (old.membership, old.timing);
+        self.keep_forgotten_promise();
         self.membership.reset(LogIndex::ZERO, ConfState::default());
         // A response to an earlier request must not match.
         self.recovery_request_id = old.recovery_request_id;
@@ -252,9 +253,8 @@ impl RaftGroup {
         };
         if messages.iter().any(acks_target) {
             self.finish_recovery(batch);
-            // Ignore vote requests for one election timeout, as after a restart. The member may have granted
-            // a lease before it lost power.
-            self.vote_blackout_ticks = self.config.election_ticks + 1;
+            // A restored directory does not show what the member has promised since the copy was made.
+            self.keep_forgotten_promise();
         }
     }
 

@@ -12,7 +12,7 @@ const CONTACT_TIMEOUT_US: u64 = 2_000_000;
 impl RaftGroup {
     pub(crate) fn report(&self, group_id: GroupId) -> MemberReport {
         let current = self.membership.current();
-        let since = self.ticks.saturating_sub(CONTACT_TIMEOUT_US / self.config.tick_us);
+        let since = self.ticks.saturating_sub(self.timing.scale(CONTACT_TIMEOUT_US) / self.config.tick_us);
         let is_silent = |id: &MemberId| {
             self.is_leader() && *id != self.id && self.membership.last_seen_tick(*id) <= since
         };

@@ -15,10 +15,9 @@ pub(crate) enum SafetyRule {
     Lease,
     /// The lease starts when the heartbeat was sent, not when the responses arrived.
     LeaseFromSendTime,
-    /// A restarted member ignores vote requests for one election timeout, because it may have granted a
-    /// lease.
+    /// A restarted member ignores vote requests for as long as it may have promised to a leader.
     VoteBlackout,
-    /// No lease is used in a term in which a leadership transfer was attempted.
+    /// No lease is used in a term in which the leader has sent `MsgTimeoutNow`.
     NoLeaseAfterTransfer,
     /// Writes that were executed but not committed are undone by reloading the state machine.
     UndoUncommitted,

@@ -3,6 +3,7 @@
 
 use super::message::RaftMessage;
 use crate::ids::{LogIndex, MemberId, Term};
+use crate::timing::Timing;
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot as RaftSnapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
@@ -61,6 +62,8 @@ pub struct MemberLog {
     pub lost_tail: bool,
     /// The whole log was discarded as corrupt and has not been refetched completely. Implies `lost_tail`.
     pub(crate) was_discarded: bool,
+    /// No promise to a leader that is still running is longer than this election timeout.
+    pub(crate) promise: Timing,
 }
 
 /// One update of a member's persistent state. Batches must be written in the order in which they are
@@ -76,13 +79,16 @@ pub struct WalBatch {
     pub entries: Vec<Entry>,
     /// A snapshot from the leader that replaces the whole log.
     pub install_snapshot: Option<Arc<GroupSnapshot>>,
-    /// A new local snapshot. Must be durable before the log is compacted.
+    /// A new local snapshot. The batch does not wait for it, but it must be durable before entries are
+    /// deleted. Report that to `on_snapshot_durable`.
     pub snapshot: Option<Arc<GroupSnapshot>>,
     /// Entries up to this index may be deleted.
     pub compact_index: LogIndex,
     /// A new value for the lost-tail flag, persisted immediately. The log must be fsynced before the flag is
     /// cleared.
     pub lost_tail: Option<bool>,
+    /// A new limit for the promises on which leases rest, persisted immediately.
+    pub promise: Option<Timing>,
     /// The log and the commit index must be fsynced before the batch counts as written.
     pub must_sync: bool,
     /// Messages to send after the batch is written.
@@ -97,6 +103,7 @@ impl WalBatch {
             && self.install_snapshot.is_none()
             && self.snapshot.is_none()
             && self.lost_tail.is_none()
+            && self.promise.is_none()
             && !self.must_sync
             && self.messages.is_empty()
     }
@@ -150,6 +157,7 @@ impl MemberLog {
             entries: self.entries.iter().cloned().collect(),
             install_snapshot: Some(Arc::clone(&self.snapshot)),
             lost_tail: self.lost_tail.then_some(true),
+            promise: Some(self.promise),
             must_sync: true,
             ..WalBatch::default()
         }
@@ -276,6 +284,7 @@ impl MemberLog {
         self.append(&batch.entries);
         self.lost_tail = batch.lost_tail.unwrap_or(self.lost_tail);
         self.was_discarded &= self.lost_tail;
+        self.promise = batch.promise.unwrap_or(self.promise);
         if let Some(hard_state) = &batch.hard_state {
             self.hard_state = hard_state.clone();
         }

@@ -50,7 +50,7 @@ impl InstantGroup {
     fn run(&mut self, idx: usize, action: impl FnOnce(&mut RaftGroup, &mut GroupReady)) {
         let mut out = GroupReady::default();
         action(&mut self.members[idx], &mut out);
-        self.members[idx].handle_ready(0, &mut out);
+        self.members[idx].handle_ready(&mut out);
         self.dispatch(idx, out);
     }
 
@@ -161,7 +161,7 @@ fn stuck_state_machine_has_a_bounded_queue_and_log() {
         ..RaftConfig::default()
     };
     let mut group = data_member(3, MemberLog::bootstrap(&[MemberId(1), MemberId(3)]), config);
-    group.handle_ready(0, &mut GroupReady::default());
+    group.handle_ready(&mut GroupReady::default());
     group.on_apply_result(ApplyResult::SnapshotLoaded, &mut GroupReady::default());
     let offer = |group: &mut RaftGroup| {
         let last = group.log().last_id();
@@ -225,7 +225,7 @@ fn idle_leader_sends_ten_heartbeats_per_second_and_keeps_its_lease() {
             wakeups += u32::from(leader.ticks_until_due() == 1);
             leased_ticks += u32::from(leader.lease_expiry_us() > Some(now_us + 250_000));
             leader.tick(now_us, &mut out);
-            leader.handle_ready(now_us, &mut out);
+            leader.handle_ready(&mut out);
             messages += out.messages.len();
             group.dispatch(0, out);
         }

@@ -6,7 +6,7 @@ use crate::ids::LogIndex;
 use crate::node_file::DiskIntegrity;
 use crate::raft_group::{LogId, MemberKind, MemberLog, WalBatch};
 use crate::wal::file_system::FileSystem;
-use crate::wal::{FsyncPolicy, Wal, load_member, snapshot_data_path};
+use crate::wal::{FsyncPolicy, SnapshotJob, Wal, load_member, snapshot_data_path};
 use aikv_sys::util::rng::Rng;
 use std::collections::VecDeque;
 use std::path::Path;
@@ -22,6 +22,10 @@ pub(super) struct Disk {
     /// `None` while the process is down.
     wal: Option<Wal<Rc<SimFiles>>>,
     rdb_count: u64,
+    /// The snapshots that the background thread has yet to store.
+    snapshot_jobs: VecDeque<SnapshotJob<Rc<SimFiles>>>,
+    /// The index of the last snapshot that the background thread has stored, until the member learns of it.
+    pub(super) stored_snapshot: Option<LogIndex>,
     /// The batch during which the process has crashed.
     interrupted: WalBatch,
     /// The log that the completed batches describe.
@@ -65,11 +69,34 @@ impl Disk {
     }
 
     fn try_write(&mut self, batch: &WalBatch, policy: FsyncPolicy, fault: Option<WriteFault>) -> bool {
-        let wal = self.wal.as_mut().expect("the process is running");
         self.files.fault.set(fault);
-        let result = wal.write(batch).and_then(|()| wal.prepare_acks(policy));
+        let result = self.write(batch, policy);
         self.files.fault.set(None);
         result.is_ok()
+    }
+
+    fn write(&mut self, batch: &WalBatch, policy: FsyncPolicy) -> std::io::Result<()> {
+        if batch.install_snapshot.is_some() {
+            self.run_snapshot_jobs()?;
+        }
+        let wal = self.wal.as_mut().expect("the process is running");
+        self.snapshot_jobs.extend(wal.write(batch)?);
+        wal.prepare_acks(policy)
+    }
+
+    fn run_snapshot_jobs(&mut self) -> std::io::Result<()> {
+        while let Some(job) = self.snapshot_jobs.front() {
+            self.stored_snapshot = Some(job.run()?);
+            self.snapshot_jobs.pop_front();
+        }
+        Ok(())
+    }
+
+    /// Lets the background thread store snapshots, until `fault` stops it.
+    pub(super) fn store_queued_snapshots(&mut self, fault: Option<WriteFault>) {
+        self.files.fault.set(fault);
+        assert!(self.run_snapshot_jobs().is_ok() || fault.is_some());
+        self.files.fault.set(None);
     }
 
     /// Writes a batch. If `fault` makes the first attempt fail, retries as the WAL thread does.
@@ -77,7 +104,7 @@ impl Disk {
         let stored = self.store_snapshots(batch);
         assert!(self.try_write(&stored, policy, fault) || self.try_write(&stored, policy, None));
         self.written.apply_batch(batch);
-        if policy == FsyncPolicy::Always || batch.must_sync || batch.snapshot.is_some() {
+        if policy == FsyncPolicy::Always || batch.must_sync {
             self.synced_commit = LogIndex(self.written.hard_state.commit);
         }
     }
@@ -91,11 +118,7 @@ impl Disk {
 
     /// Runs the background fsync.
     pub(super) fn sync(&mut self) {
-        let wal = self.wal.as_mut().expect("the process is running");
-        if let Some(file) = wal.file_to_sync() {
-            wal.mark_sync_submitted();
-            self.files.fsync(&file).expect("no fault is set");
-        }
+        self.wal.as_mut().expect("the process is running").sync().expect("no fault is set");
         self.synced_commit = LogIndex(self.written.hard_state.commit);
     }
 
@@ -121,11 +144,20 @@ impl Disk {
         self.written = log;
         self.interrupted = WalBatch::default();
         self.queue.clear();
+        self.snapshot_jobs.clear();
+        self.stored_snapshot = None;
     }
 
     fn check_acknowledged(&self, log: &MemberLog, integrity: DiskIntegrity) {
         let (old, new) = (&self.written.hard_state, &log.hard_state);
         assert!(new.term > old.term || (new.term == old.term && [0, new.vote].contains(&old.vote)));
+        assert!(log.promise == self.written.promise || Some(log.promise) == self.interrupted.promise);
+        assert!(
+            integrity != DiskIntegrity::Crashed
+                || !log.lost_tail
+                || self.written.lost_tail
+                || self.interrupted.lost_tail.is_some()
+        );
         let may_lose_tail = log.lost_tail && integrity == DiskIntegrity::PowerLoss;
         let is_overwritten = |id: LogId| {
             let WalBatch { install_snapshot, entries, .. } = &self.interrupted;
@@ -184,11 +216,42 @@ mod tests {
         }
     }
 
+    /// Two local snapshots start two segments. The power fails at each step of storing them.
+    #[test]
+    fn unsynced_tail_that_spans_segments_survives_a_power_loss_at_each_step() {
+        let mut spanning_tails = 0;
+        for seed in 0..1200 {
+            println!("seed {seed}");
+            let (mut rng, policy) = (Rng::from_seed(seed), FsyncPolicy::EverySecond);
+            let mut disk = disk_with_tail([MemberKind::Data, MemberKind::Witness][rng.below(2) as usize]);
+            for first in [30, 40] {
+                disk.persist(&entries(2, first..first + 10, first + 5), policy, None);
+                let last_included = LogId { term: Term(2), index: LogIndex(first + 5) };
+                let snapshot =
+                    GroupSnapshot { last_included, data: "data".into(), ..GroupSnapshot::default() };
+                let (snapshot, compact_index) = (Some(Arc::new(snapshot)), last_included.index);
+                disk.persist(&WalBatch { snapshot, compact_index, ..WalBatch::default() }, policy, None);
+            }
+            disk.persist(&entries(2, 50..60, 55), policy, None);
+            disk.store_queued_snapshots(Some(WriteFault { after_changes: seed % 20, written_percent: 0 }));
+            let stored = disk.stored_snapshot.unwrap_or_default();
+            disk.cut_power(Some(&mut rng));
+            let last = disk.written.last_id();
+            assert!(last.index >= LogIndex(29) && disk.written.snapshot.last_included.index >= stored);
+            spanning_tails += u64::from(last.index < LogIndex(39));
+            disk.open();
+            disk.persist(&entries(3, last.index.0 + 1..70, 0), POLICY, None);
+            disk.cut_power(Some(&mut rng));
+            assert_eq!(disk.written.last_id().index, LogIndex(69));
+        }
+        assert!(spanning_tails > 0);
+    }
+
     #[test]
     fn torn_batch_raises_the_term_and_commits_only_its_surviving_entries() {
         let mut disk = disk_with_tail(MemberKind::Data);
         disk.interrupt(entries(3, 30..40, 39), POLICY, WriteFault { after_changes: 0, written_percent: 55 });
-        disk.replay(DiskIntegrity::Intact);
+        disk.replay(DiskIntegrity::Crashed);
         let term = disk.written.hard_state.term;
         disk.open();
         disk.persist(&entries(4, 35..40, 34), POLICY, None);

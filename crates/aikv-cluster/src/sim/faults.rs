@@ -2,6 +2,7 @@
 
 use super::{Disk, MemberKind, MemberLog, Network, Sim, SimEvent, WriteFault};
 use crate::ids::MemberId;
+use crate::timing::Timing;
 use raft::eraftpb::HardState;
 use std::collections::BTreeSet;
 
@@ -321,6 +322,13 @@ impl Sim {
         self.power_loss(&victims);
     }
 
+    /// Gives the members different election timeouts, as during a change of the option or an upgrade.
+    fn change_timings(&mut self) {
+        for machine in &mut self.machines {
+            machine.timing = Timing::from_ms([400, 400, 800, 1600][self.rng.below(4) as usize]);
+        }
+    }
+
     /// Runs the next step of a four-step cycle: disturb one follower or start a slow transfer, isolate the
     /// leader, add pauses and delays, then heal. Returns the maximum random delay until the next step.
     fn split_brain_fault(&mut self) -> u64 {
@@ -330,6 +338,7 @@ impl Sim {
         let other = self.pick(&others);
         match self.split_brain_step % 4 {
             1 => {
+                self.change_timings();
                 match self.rng.below(4) {
                     0 => drop(self.network.cut_links.insert((leader, other))),
                     // Cut the link, and also keep writes from reaching the leader. The partitioned follower

@@ -1,6 +1,7 @@
 //! An in-memory file system that guarantees only what POSIX does. A power loss can cut off or zero any data
 //! that was not fsynced, and can undo each change to a directory since the directory's last fsync.
 
+use crate::wal::SyncTarget;
 use crate::wal::file_system::FileSystem;
 use aikv_sys::util::rng::Rng;
 use bytes::Bytes;
@@ -133,12 +134,14 @@ impl FileSystem for Rc<SimFiles> {
         Ok(())
     }
 
-    fn fsync(&self, file: &SimFile) -> io::Result<()> {
-        self.begin_change().map(|()| self.sync_or_exit(file, Path::new("")))
-    }
-
-    fn sync_or_exit(&self, file: &SimFile, _node_dir: &Path) {
-        let Inode { bytes, synced_size } = &mut *file.borrow_mut();
-        *synced_size = bytes.len();
+    fn sync_or_exit(&self, targets: &[SyncTarget<SimFile>]) -> io::Result<()> {
+        // The real fsyncs run in parallel, so the later targets may finish first.
+        targets.iter().rev().try_for_each(|target| match target {
+            SyncTarget::Directory(dir) => self.fsync_dir(dir),
+            SyncTarget::Segment(file, _) => self.begin_change().map(|()| {
+                let Inode { bytes, synced_size } = &mut *file.borrow_mut();
+                *synced_size = bytes.len();
+            }),
+        })
     }
 }

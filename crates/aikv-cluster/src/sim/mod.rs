@@ -9,7 +9,7 @@
 //! - `disk`, `files`: the real WAL on simulated files.
 //! - `faults`: fault injection.
 //! - `linearizability`, `check`: the final checks.
-//! - `tests`, `cost_tests`, `repair_tests`, `rule_tests`, `peer_tests`: the scenarios.
+//! - `tests`, `cost_tests`, `repair_tests`, `rule_tests`, `peer_tests`, `timing_tests`: the scenarios.
 
 mod check;
 mod cost_tests;
@@ -21,6 +21,7 @@ mod repair_tests;
 mod rule_tests;
 mod state_machine;
 mod tests;
+mod timing_tests;
 
 use crate::ids::{LogIndex, MemberId, Term};
 use crate::linearizability::{Op, Reply};
@@ -31,6 +32,7 @@ use crate::raft_group::{
     ApplyTask, DesiredMembership, GroupEvent, GroupParams, GroupReady, MemberKind, MemberLog, MessageBody,
     RaftConfig, RaftGroup, RaftMessage,
 };
+use crate::timing::Timing;
 use crate::wal::FsyncPolicy;
 use aikv_sys::util::rng::Rng;
 use disk::Disk;
@@ -149,6 +151,8 @@ struct Machine {
     paused_until: u64,
     /// The main thread runs a slow command until this time.
     busy_until: u64,
+    /// The machine's `cluster-election-timeout`. A restart resets it.
+    timing: Timing,
     /// Clock speed in thousandths of real time.
     clock_rate: u64,
 }
@@ -335,9 +339,7 @@ impl Sim {
         group.set_desired_membership(self.desired.clone());
         machine.reset(group, rules);
         self.schedule(1000, SimEvent::Tick { idx, incarnation });
-        if config.everysec {
-            self.schedule(50_000, SimEvent::Fsync { idx, incarnation });
-        }
+        self.schedule(50_000, SimEvent::Fsync { idx, incarnation });
     }
 
     fn fsync_policy(&self) -> FsyncPolicy {
@@ -353,6 +355,8 @@ impl Sim {
         let mut queue = std::mem::take(&mut machine.disk.queue);
         let written_count = self.rng.below(queue.len() as u64 + 1) as usize;
         queue.drain(..written_count).for_each(|batch| machine.disk.persist(&batch, policy, None));
+        let fault = self.random_write_fault();
+        self.machines[idx].disk.store_queued_snapshots(Some(fault));
         if let Some(batch) = queue.pop_front() {
             let fault = WriteFault { written_percent: 100, ..self.random_write_fault() };
             self.machines[idx].disk.interrupt(batch, policy, fault);
@@ -362,7 +366,7 @@ impl Sim {
 
     fn kill(&mut self, idx: usize) {
         if self.end_process(idx) {
-            self.machines[idx].disk.replay(DiskIntegrity::Intact);
+            self.machines[idx].disk.replay(DiskIntegrity::Crashed);
         }
     }
 
@@ -404,6 +408,10 @@ impl Sim {
         machine.raft_scheduled = false;
         let Some(mut group) = machine.group.take() else { return Ok(()) };
         let mut out = GroupReady::default();
+        group.set_timing(machine.timing);
+        if let Some(index) = machine.disk.stored_snapshot.take() {
+            group.on_snapshot_durable(index);
+        }
         for message in std::mem::take(&mut machine.inbox) {
             group.step(message, &mut out);
         }
@@ -419,7 +427,7 @@ impl Sim {
         if std::mem::take(&mut machine.tick_due) {
             group.tick(now_us, &mut out);
         }
-        group.handle_ready(now_us, &mut out);
+        group.handle_ready(&mut out);
         machine.lease_expiry_us = group.lease_expiry_us();
         machine.writes_stalled = group.should_stall_writes(machine.writes_stalled);
         let has_log_conflict = group.has_log_conflict();
@@ -705,6 +713,7 @@ impl Sim {
             }
             SimEvent::Fsync { idx, incarnation } if is_running(self, idx, incarnation) => {
                 self.machines[idx].disk.sync();
+                self.machines[idx].disk.store_queued_snapshots(None);
                 self.schedule(400_000, SimEvent::Fsync { idx, incarnation });
             }
             SimEvent::SnapshotFinished { idx, incarnation, seq, data }
@@ -809,6 +818,7 @@ impl Machine {
             main_scheduled: false,
             paused_until: 0,
             busy_until: 0,
+            timing: Timing::default(),
             clock_rate,
         }
     }

@@ -113,7 +113,7 @@ fn random_messages_cause_no_panic() {
                 1 => (0..30).for_each(|_| group.tick(0, out)),
                 2 => group.on_apply_result(ApplyResult::SnapshotLoaded, out),
                 3..6 => persist_all(&mut group),
-                6..12 => group.handle_ready(0, out),
+                6..12 => group.handle_ready(out),
                 _ => group.step(random_message(rng, &group), out),
             }
         }
@@ -151,7 +151,7 @@ fn leader_probes_below_the_match_index_only_if_the_entries_are_lost() {
         let (status, mut out) = (SenderStatus { last_id, ..SenderStatus::default() }, GroupReady::default());
         let body = MessageBody::Raft(Box::new(message));
         group.step(RaftMessage { from: MemberId(1), to: MemberId(3), status, body }, &mut out);
-        group.handle_ready(0, &mut out);
+        group.handle_ready(&mut out);
         let MessageBody::Raft(sent) = out.messages.pop()?.body else { return None };
         Some(sent.index)
     };

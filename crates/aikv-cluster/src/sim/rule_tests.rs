@@ -26,8 +26,8 @@ pub(super) fn directed_scenarios_fail_only_without_their_rule() {
     }
 }
 
-/// Starts a group that takes no periodic snapshots, because a snapshot fsyncs the log. Machine 0 leads.
-fn start(data_members: usize, disabled: Option<SafetyRule>) -> Sim {
+/// Starts a group that takes no periodic snapshots, because storing one fsyncs the log. Machine 0 leads.
+pub(super) fn start(data_members: usize, disabled: Option<SafetyRule>) -> Sim {
     let config = SimConfig {
         data_members,
         everysec: true,

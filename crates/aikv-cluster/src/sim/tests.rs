@@ -247,7 +247,7 @@ pub(super) fn deliver(group: &mut RaftGroup, message: Message) -> GroupReady {
     let (mut out, to) = (GroupReady::default(), message.to);
     let (status, body) = (SenderStatus::default(), MessageBody::Raft(Box::new(message)));
     group.step(RaftMessage { from: MemberId(1), to: MemberId(to), status, body }, &mut out);
-    group.handle_ready(0, &mut out);
+    group.handle_ready(&mut out);
     out
 }
 
@@ -337,7 +337,7 @@ fn lagging_replica_is_not_caught_up() {
             };
             let (mut out, body) = (GroupReady::default(), MessageBody::Raft(Box::new(message)));
             group.step(RaftMessage { from: MemberId(1), to: MemberId(3), status, body }, &mut out);
-            group.handle_ready(0, &mut out);
+            group.handle_ready(&mut out);
             if out.apply_tasks.iter().any(|order| matches!(order, ApplyTask::LoadSnapshot(_))) {
                 group.on_apply_result(ApplyResult::SnapshotLoaded, &mut out);
             }

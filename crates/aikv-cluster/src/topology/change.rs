@@ -346,6 +346,12 @@ pub enum TopologyError {
          CLUSTER FAILOVER TAKEOVER if they are lost"
     )]
     NoMetaQuorum,
+    /// A failover has timed out although a majority is reachable. The text says what a group is waiting for.
+    #[error(
+        "ERR Failover not finished: a majority is reachable, but {0}. Watch CLUSTER RAFT, and raise \
+         cluster-election-timeout if the network is slow"
+    )]
+    NotServingYet(String),
     /// The replica has not caught up with its shard.
     #[error("ERR Failover failed: this replica has not caught up with its shard; try again when it has")]
     ReplicaNotReady,

@@ -1,6 +1,7 @@
 //! The file operations with which a member's WAL is written and replayed. The simulator implements them in
 //! memory, so that it can tear and lose the writes of the real WAL code.
 
+use super::{SyncTarget, fsync_times};
 use aikv_sys::file;
 use aikv_sys::mmap::AppendOnlyFile;
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 
 /// The methods behave like their namesakes in `aikv_sys::file` and `std::fs`.
-pub trait FileSystem {
+pub trait FileSystem: Clone {
     type File;
 
     fn exists(&self, path: &Path) -> bool;
@@ -27,11 +28,11 @@ pub trait FileSystem {
     fn open_append(&self, path: &Path) -> io::Result<Self::File>;
     fn append(&self, file: &Self::File, size: u64, slices: &mut [IoSlice<'_>]) -> (usize, io::Result<()>);
     fn truncate(&self, file: &Self::File, size: u64) -> io::Result<()>;
-    fn fsync(&self, file: &Self::File) -> io::Result<()>;
-    fn sync_or_exit(&self, file: &Self::File, node_dir: &Path);
+    fn sync_or_exit(&self, targets: &[SyncTarget<Self::File>]) -> io::Result<()>;
 }
 
 /// The file system of the operating system.
+#[derive(Clone)]
 pub struct OsFiles;
 
 impl FileSystem for OsFiles {
@@ -73,7 +74,7 @@ impl FileSystem for OsFiles {
     }
 
     fn write_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        file::write_atomically(path, bytes)
+        fsync_times::measure(2, || file::write_atomically(path, bytes))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -97,11 +98,7 @@ impl FileSystem for OsFiles {
         file.truncate(size)
     }
 
-    fn fsync(&self, file: &AppendOnlyFile) -> io::Result<()> {
-        file.sync()
-    }
-
-    fn sync_or_exit(&self, file: &AppendOnlyFile, node_dir: &Path) {
-        super::sync_or_exit(file, node_dir);
+    fn sync_or_exit(&self, targets: &[SyncTarget<AppendOnlyFile>]) -> io::Result<()> {
+        super::sync_or_exit(targets)
     }
 }

@@ -104,9 +104,13 @@ fn with_advice(error: &io::Error, advice: &str) -> io::Error {
 /// The state file, whose `lost_tail` flag records that entries may be missing, is written first. Otherwise a
 /// crash right after the truncation would leave no evidence that entries were lost.
 fn remove_torn_tail(files: &impl FileSystem, tail: &TornTail, state: MemberState) -> io::Result<()> {
-    let TornTail { path, offset } = tail;
+    let TornTail { path, offset, later_segments } = tail;
     log::warn!("Removing an incomplete write at offset {offset} of the Raft WAL segment {}", path.display());
     state.store(files, file::directory_of(path))?;
+    if !later_segments.is_empty() {
+        later_segments.iter().rev().try_for_each(|segment| files.remove(segment))?;
+        files.fsync_dir(file::directory_of(path))?;
+    }
     files.truncate(&files.open_append(path)?, *offset)
 }
 

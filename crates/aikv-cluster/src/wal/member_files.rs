@@ -4,6 +4,7 @@
 use super::file_system::FileSystem;
 use crate::ids::{MemberId, Term};
 use crate::raft_group::{GroupSnapshot, LogId, MemberKind, MemberLog, WalBatch};
+use crate::timing::Timing;
 use aikv_sys::util::checksum::{Crc64, crc64};
 use raft::eraftpb::ConfState;
 use std::fmt::Display;
@@ -38,6 +39,8 @@ pub(super) struct MemberState {
     pub(crate) was_discarded: bool,
     /// `Always` only if every entry acknowledged so far has been fsynced.
     pub(crate) policy: FsyncPolicy,
+    /// See [`MemberLog::promise`].
+    pub(crate) promise: Timing,
 }
 
 impl MemberState {
@@ -50,6 +53,7 @@ impl MemberState {
             lost_tail: log.lost_tail,
             was_discarded: log.was_discarded,
             policy: FsyncPolicy::Always,
+            promise: log.promise,
         }
     }
 
@@ -61,6 +65,7 @@ impl MemberState {
         }
         self.lost_tail = batch.lost_tail.unwrap_or(self.lost_tail);
         self.was_discarded &= self.lost_tail;
+        self.promise = batch.promise.unwrap_or(self.promise);
         self
     }
 
@@ -71,6 +76,7 @@ impl MemberState {
         log.hard_state.vote = MemberId::to_raw(self.vote);
         log.lost_tail = self.lost_tail;
         log.was_discarded = self.was_discarded;
+        log.promise = self.promise;
         log
     }
 
@@ -79,7 +85,9 @@ impl MemberState {
         let (kind, term, vote) = (kind_name(self.kind), self.term, MemberId::to_raw(self.vote));
         let [lost_tail, was_discarded, always] =
             [self.lost_tail, self.was_discarded, self.policy == FsyncPolicy::Always].map(u8::from);
-        let line = add_checksum(format!("{kind} {term} {vote} {lost_tail} {was_discarded} {always}"));
+        let promise = self.promise.as_ms();
+        let line =
+            add_checksum(format!("{kind} {term} {vote} {lost_tail} {was_discarded} {always} {promise}"));
         files.write_atomically(&member_dir.join("state"), line.as_bytes())
     }
 
@@ -90,7 +98,10 @@ impl MemberState {
 
     fn decode(line: &[u8]) -> Option<MemberState> {
         let fields: Vec<&str> = strip_checksum(line)?.split(' ').collect();
-        let [name, term, vote, lost_tail, was_discarded, always] = fields[..] else { return None };
+        // Formats 1 to 3 have no promise.
+        let [name, term, vote, lost_tail, was_discarded, always, ref promise @ ..] = fields[..] else {
+            return None;
+        };
         let kinds = [MemberKind::Data, MemberKind::Meta, MemberKind::Witness];
         Some(MemberState {
             kind: kinds.into_iter().find(|kind| kind_name(*kind) == name)?,
@@ -99,6 +110,7 @@ impl MemberState {
             lost_tail: lost_tail == "1",
             was_discarded: was_discarded == "1",
             policy: if always == "1" { FsyncPolicy::Always } else { FsyncPolicy::EverySecond },
+            promise: Timing::from_ms(promise.first().map_or(Some(0), |ms| ms.parse().ok())?),
         })
     }
 }

@@ -7,11 +7,14 @@
 //!                         /log.<n>.<index>.<term>  WAL segment n, which follows that log ID
 //! ```
 //!
+//! The name of a segment ends with `.early` if the segment was started before the previous ones were durable.
+//!
 //! Segments are append-only. When a leader overwrites entries, the new entries are appended, and the later
 //! record for an index wins on replay. A segment is deleted once a snapshot covers all of its entries. Each
 //! record has a header line that starts with `#`, and the payload of a shard entry is a sequence of RESP
 //! commands, so AOF tools can read a shard's segments.
 //!
+//! - `durability`: fsyncs and local snapshots, which can run on other threads.
 //! - `file_system`: the file operations, which the simulator replaces.
 //! - `record`: the format of WAL records.
 //! - `member_files`: the formats of the state and snapshot files.
@@ -21,6 +24,7 @@
 //! - `load`: reads all members at startup, and sets corrupt files aside if the other nodes of the shard can
 //!   replace their contents.
 
+mod durability;
 pub(crate) mod file_system;
 mod fsync_times;
 mod kept;
@@ -31,18 +35,18 @@ mod replay;
 #[cfg(test)]
 mod tests;
 
-pub use fsync_times::take_fsync_times_us;
+pub use durability::{SnapshotJob, SyncTarget, WalPosition, sync_or_exit};
+pub use fsync_times::{latest_fsync_time_us, take_fsync_times_us};
 pub use kept::{is_kept_member, keep_member, read_kept_member};
 
 use crate::ids::{GroupId, LogIndex, MemberId, Term};
 use crate::multi_raft::RecoveredMember;
-use crate::node_file::{FORGOTTEN_FILE, LOCK_FILE, PLAN_FILE, PORT_FILE, RDB_LIST_FILE, mark_possible_loss};
+use crate::node_file::{FORGOTTEN_FILE, LOCK_FILE, PLAN_FILE, PORT_FILE, RDB_LIST_FILE};
 use crate::raft_group::storage::LogId;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
 use crate::version::FORMAT_FILE;
 use aikv_sys::file;
 use aikv_sys::log;
-use aikv_sys::mmap::AppendOnlyFile;
 use aikv_sys::util::sort::ColdSort;
 use bytes::Bytes;
 use file_system::{FileSystem, OsFiles};
@@ -50,7 +54,7 @@ use file_system::{FileSystem, OsFiles};
 pub(crate) use load::load_member;
 pub use load::load_members;
 pub use member_files::{FsyncPolicy, read_rdb_file};
-use member_files::{MemberState, encode_snapshot, read_snapshot};
+use member_files::{MemberState, read_snapshot};
 use record::RecordHeader;
 use std::ffi::OsStr;
 use std::fs;
@@ -67,11 +71,20 @@ const SEGMENT_BYTES: u64 = 64 << 20;
 /// batch, because the kernel limits the number of mappings per process.
 const OFFLOAD_BATCH_BYTES: u64 = 8 << 20;
 
+const EARLY_SUFFIX: &str = ".early";
+
 /// One WAL file. `prev` is the last log ID at the time the segment was created.
 struct Segment {
     seq: u64,
     prev: LogId,
     path: PathBuf,
+}
+
+impl Segment {
+    /// Returns true if a power loss can have left this segment and removed the end of the previous ones.
+    fn is_early(&self) -> bool {
+        self.path.as_os_str().as_bytes().ends_with(EARLY_SUFFIX.as_bytes())
+    }
 }
 
 /// The position of an entry's payload in the active segment.
@@ -99,10 +112,12 @@ pub struct Wal<F: FileSystem = OsFiles> {
     file: Arc<F::File>,
     /// Valid bytes in the active segment.
     size: u64,
-    /// Bytes of the active segment that are known to be fsynced.
-    synced_size: u64,
-    /// `size` at the time of the last submission for a background fsync.
-    submitted_size: u64,
+    /// The records and the segments up to this position are known to be durable.
+    synced: WalPosition,
+    /// The earlier segments that still need an fsync, each with its end.
+    unsynced_segments: Vec<(WalPosition, Arc<F::File>)>,
+    /// A batch with `must_sync` was written. Consecutive batches share one fsync.
+    is_sync_due: bool,
     /// A failed write left bytes beyond `size`.
     has_torn_write: bool,
     last: LogId,
@@ -112,9 +127,6 @@ pub struct Wal<F: FileSystem = OsFiles> {
     state: MemberState,
     /// The state file exists. A member directory without one is ignored at startup.
     has_state_file: bool,
-    unsynced: bool,
-    /// Data was written since the segment was last submitted for a background fsync.
-    needs_background_sync: bool,
     /// Written entries whose payloads are still on the heap.
     pending_offload: Vec<PayloadLocation>,
     /// Payloads that are backed by a mapping of the segment and can replace their heap copies.
@@ -297,7 +309,11 @@ impl<F: FileSystem> Wal<F> {
         }
         let segments = list_segments(&files, &member_dir)?;
         for segment in &segments {
-            files.fsync(&files.open_append(&segment.path)?)?;
+            let file = Arc::new(files.open_append(&segment.path)?);
+            files.sync_or_exit(&[SyncTarget::Segment(file, member_dir.clone())])?;
+        }
+        if segments.iter().any(Segment::is_early) {
+            files.fsync_dir(&member_dir)?;
         }
         let last = log.last_id();
         let state = MemberState::of(kind, log);
@@ -307,22 +323,21 @@ impl<F: FileSystem> Wal<F> {
             // record of the loss.
             state.store(&files, &member_dir)?;
         }
-        let (file, segment) = create_segment(&files, &member_dir, &segments, last)?;
+        let (file, segment) = create_segment(&files, &member_dir, &segments, last, "")?;
         let mut wal = Wal {
             files,
             member_dir,
             segments,
             file: Arc::new(file),
             size: 0,
-            synced_size: 0,
-            submitted_size: 0,
+            synced: WalPosition { segment_seq: segment.seq, offset: 0 },
+            unsynced_segments: Vec::new(),
+            is_sync_due: false,
             last,
             commit: LogIndex(log.hard_state.commit),
             written_commit: LogIndex::ZERO,
             state,
             has_state_file,
-            unsynced: false,
-            needs_background_sync: false,
             pending_offload: Vec::new(),
             offloaded: Vec::new(),
             has_torn_write: false,
@@ -341,42 +356,36 @@ impl<F: FileSystem> Wal<F> {
         Ok(wal)
     }
 
-    /// Writes a batch. Term, vote and snapshots are durable on return. Entries are durable on return if the
-    /// batch sets `must_sync`, and otherwise after the next [`Wal::sync`].
+    /// Writes a batch. Term, vote and a snapshot from the leader are durable on return. For the entries, see
+    /// [`Wal::prepare_acks`]. Returns a job if the batch has a local snapshot.
     ///
     /// # Errors
     /// Returns the first I/O error. Part of the batch may have been written.
-    pub fn write(&mut self, batch: &WalBatch) -> io::Result<()> {
+    pub fn write(&mut self, batch: &WalBatch) -> io::Result<Option<SnapshotJob<F>>> {
         if let Some(snapshot) = &batch.install_snapshot {
             self.write_snapshot(snapshot)?;
-            self.start_segment(snapshot.last_included)?;
+            self.start_segment(snapshot.last_included, "")?;
+            self.files.fsync_dir(&self.member_dir)?;
+            self.on_synced(self.position());
             self.remove_old_segments()?;
         } else if self.size >= SEGMENT_BYTES {
-            self.sync();
-            self.start_segment(self.last)?;
+            self.roll_segment()?;
         }
         if let Some(state) = &batch.hard_state {
             self.commit = LogIndex(state.commit);
         }
         self.append(batch)?;
-        if batch.must_sync {
-            self.sync();
-        }
+        self.is_sync_due |= batch.must_sync;
         let state = self.state.after(batch);
         if (self.state.lost_tail && !state.lost_tail) || !self.has_state_file {
-            self.sync();
+            self.sync()?;
         }
         self.store_state(state)?;
-        if let Some(snapshot) = &batch.snapshot {
-            self.sync();
-            self.write_snapshot(snapshot)?;
-            self.start_segment(self.last)?;
-            self.remove_compacted_segments(batch.compact_index)?;
-        }
-        Ok(())
+        batch.snapshot.as_ref().map(|snapshot| self.begin_snapshot(snapshot, batch.compact_index)).transpose()
     }
 
-    /// Makes the written batches as durable as `policy` demands. Call this before acknowledging them.
+    /// Makes the written batches as durable as `policy` and their `must_sync` demand. Call this before
+    /// acknowledging them.
     ///
     /// The state file records the policy, so that the next start knows whether a power loss can have removed
     /// acknowledged entries. The recorded policy changes to [`FsyncPolicy::Always`] only after an fsync. The
@@ -385,8 +394,8 @@ impl<F: FileSystem> Wal<F> {
     /// # Errors
     /// Fails if the state file cannot be written.
     pub fn prepare_acks(&mut self, policy: FsyncPolicy) -> io::Result<()> {
-        if policy == FsyncPolicy::Always {
-            self.sync();
+        if policy == FsyncPolicy::Always || self.is_sync_due {
+            self.sync()?;
         }
         if self.has_state_file { self.store_state(MemberState { policy, ..self.state }) } else { Ok(()) }
     }
@@ -401,7 +410,8 @@ impl<F: FileSystem> Wal<F> {
     }
 
     fn append(&mut self, batch: &WalBatch) -> io::Result<()> {
-        let (commit, synced_size) = (self.commit, self.synced_size);
+        let is_active_synced = self.synced.segment_seq == self.position().segment_seq;
+        let (commit, synced_size) = (self.commit, if is_active_synced { self.synced.offset } else { 0 });
         let record = |entry| RecordHeader::new(entry, commit, synced_size).encode();
         let mut lines: Vec<(String, &[u8])> =
             batch.entries.iter().map(|entry| (record(Some(entry)), &entry.data[..])).collect();
@@ -432,8 +442,6 @@ impl<F: FileSystem> Wal<F> {
         }
         self.size += written as u64;
         self.written_commit = commit;
-        self.unsynced = true;
-        self.needs_background_sync = true;
         if let Some(entry) = batch.entries.last() {
             self.last = LogId::of(entry);
         }
@@ -472,30 +480,6 @@ impl<F: FileSystem> Wal<F> {
         }
     }
 
-    /// Fsyncs the active segment if it has unsynced data. Exits the process on failure; see [`sync_or_exit`].
-    pub fn sync(&mut self) {
-        if self.unsynced {
-            self.files.sync_or_exit(&self.file, self.member_dir.parent().unwrap_or(&self.member_dir));
-            self.unsynced = false;
-            self.synced_size = self.size;
-            self.needs_background_sync = false;
-        }
-    }
-
-    /// Returns the active segment if it needs a background fsync. [`Wal::sync`] does not rely on that fsync.
-    pub fn file_to_sync(&self) -> Option<Arc<F::File>> {
-        self.needs_background_sync.then(|| Arc::clone(&self.file))
-    }
-
-    /// Records that the data written so far was submitted for a background fsync. The previous background
-    /// fsync must have finished.
-    pub fn mark_sync_submitted(&mut self) {
-        if std::mem::take(&mut self.needs_background_sync) {
-            self.synced_size = self.synced_size.max(self.submitted_size);
-            self.submitted_size = self.size;
-        }
-    }
-
     /// Deletes all segments except the active one, after a snapshot has replaced the whole log.
     fn remove_old_segments(&mut self) -> io::Result<()> {
         let old = self.segments.len() - 1;
@@ -503,57 +487,36 @@ impl<F: FileSystem> Wal<F> {
     }
 
     fn write_snapshot(&self, snapshot: &GroupSnapshot) -> io::Result<()> {
-        let path = self.member_dir.join("snapshot");
-        let old = read_snapshot(&self.files, &path).unwrap_or_default();
-        self.files.write_atomically(&path, &encode_snapshot(snapshot))?;
-        if self.state.kind == MemberKind::Data && old.data != snapshot.data && !old.data.is_empty() {
-            // The previous snapshot's RDB file is no longer referenced.
-            remove_rdb_file_in(&self.files, &resolve_rdb_path(&self.member_dir, &old.data));
+        durability::write_snapshot(&self.files, &self.member_dir, self.state.kind, snapshot)
+    }
+
+    /// Continues the log in a new segment. Waits for the disk only if the acknowledgments do so anyway.
+    fn roll_segment(&mut self) -> io::Result<()> {
+        self.truncate_torn_write()?;
+        if self.is_sync_due || self.state.policy == FsyncPolicy::Always {
+            self.sync()?;
         }
+        let (end, file) = (self.position(), Arc::clone(&self.file));
+        if self.is_synced(end) {
+            return self.start_segment(self.last, "");
+        }
+        self.start_segment(self.last, EARLY_SUFFIX)?;
+        self.unsynced_segments.push((end, file));
         Ok(())
     }
 
     /// Starts a new segment whose first entry follows `prev`.
-    fn start_segment(&mut self, prev: LogId) -> io::Result<()> {
-        let (file, segment) = create_segment(&self.files, &self.member_dir, &self.segments, prev)?;
-        self.files.fsync_dir(&self.member_dir)?;
+    fn start_segment(&mut self, prev: LogId, suffix: &str) -> io::Result<()> {
+        let (file, segment) = create_segment(&self.files, &self.member_dir, &self.segments, prev, suffix)?;
         self.map_pending_payloads(OFFLOAD_BATCH_BYTES / 8);
         self.pending_offload.clear();
         self.file = Arc::new(file);
         self.size = 0;
-        self.synced_size = 0;
-        self.submitted_size = 0;
         self.last = prev;
         self.written_commit = LogIndex::ZERO;
         self.has_torn_write = false;
         self.segments.push(segment);
         Ok(())
-    }
-
-    /// Deletes the segments that contain no entry after `compact_index`.
-    fn remove_compacted_segments(&mut self, compact_index: LogIndex) -> io::Result<()> {
-        while self.segments.len() > 1 && self.segments[1].prev.index <= compact_index {
-            self.files.remove(&self.segments.remove(0).path)?;
-        }
-        Ok(())
-    }
-}
-
-/// Fsyncs a WAL segment of the node in `dir`, and exits the process if that fails.
-///
-/// The kernel reports a writeback error only once and may then drop the dirty pages, so a successful retry
-/// would prove nothing. The other nodes continue, and this node recovers the missing entries from them after
-/// a restart.
-pub fn sync_or_exit(segment: &AppendOnlyFile, dir: &Path) {
-    let started_us = aikv_sys::clock::boot_time_us();
-    let result = segment.sync();
-    fsync_times::record(aikv_sys::clock::boot_time_us() - started_us);
-    if let Err(error) = result {
-        if let Err(error) = mark_possible_loss(dir) {
-            log::error!("Failed to record the fsync failure in {}: {error}", dir.join("node").display());
-        }
-        log::error!("Failed to fsync the Raft WAL: {error}. Exiting because the on-disk state is unknown");
-        std::process::exit(1);
     }
 }
 
@@ -562,8 +525,9 @@ fn create_segment<F: FileSystem>(
     member_dir: &Path,
     existing: &[Segment],
     prev: LogId,
+    suffix: &str,
 ) -> io::Result<(F::File, Segment)> {
     let seq = existing.last().map_or(1, |segment| segment.seq + 1);
-    let path = member_dir.join(format!("log.{seq}.{}.{}", prev.index, prev.term));
+    let path = member_dir.join(format!("log.{seq}.{}.{}{suffix}", prev.index, prev.term));
     Ok((files.open_append(&path)?, Segment { seq, prev, path }))
 }

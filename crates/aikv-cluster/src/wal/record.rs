@@ -46,7 +46,7 @@ pub(super) struct RecordHeader {
     pub(crate) commit: LogIndex,
     pub(crate) log_id: LogId,
     /// The size up to which the segment had been fsynced when this record was written. A power loss cannot
-    /// have damaged those bytes.
+    /// have damaged those bytes. The size is 0 until all earlier segments are durable.
     pub(crate) synced_size: u64,
     length: usize,
     checksum: u64,

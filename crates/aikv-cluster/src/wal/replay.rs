@@ -1,8 +1,8 @@
 //! Reads the files of one member, without changing them, and distinguishes a torn tail from corruption.
 //!
-//! A crash can cut off the last record of the last segment. A power loss can also damage any part of that
-//! segment that had not been fsynced. Both cases count as a torn tail. Damage anywhere else is corruption,
-//! because it affects entries that were already durable.
+//! A crash can cut off the last record of the last segment. A power loss can also damage or remove any part
+//! of the log that had not been fsynced, which can span segments. Both cases count as a torn tail. Damage
+//! anywhere else is corruption, because it affects entries that were already durable.
 
 use super::file_system::FileSystem;
 use super::member_files::{FsyncPolicy, MemberState, corrupt, read_snapshot};
@@ -16,11 +16,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The end of a segment that a crash or a power loss left incomplete.
+/// The end of a log that a crash or a power loss left incomplete.
 pub(super) struct TornTail {
     pub(crate) path: PathBuf,
     /// The size of the valid part of the segment.
     pub(crate) offset: u64,
+    /// The segments after `path`, which no longer continue the log.
+    pub(crate) later_segments: Vec<PathBuf>,
 }
 
 /// The result of reading a member's files.
@@ -49,7 +51,7 @@ pub(super) fn replay_member(
     // The metadata group always fsyncs entries before it acknowledges them.
     let syncs_acks = state.kind == MemberKind::Meta || state.policy == FsyncPolicy::Always;
     log.lost_tail |= match integrity {
-        DiskIntegrity::Intact => false,
+        DiskIntegrity::Intact | DiskIntegrity::Crashed => false,
         DiskIntegrity::PowerLoss => !syncs_acks,
         DiskIntegrity::Copied => true,
     };
@@ -70,30 +72,52 @@ pub(super) fn replay_member(
             }
             restart_log_at(segment, &mut log)?;
         }
+        let later = &segments[pos + 1..];
+        let may_end_here =
+            later.is_empty() || (integrity.may_have_lost_writes() && later.iter().all(Segment::is_early));
         let mut data = SegmentData::load(files, &segment.path)?;
-        if data.is_mapped && pos + 1 == segments.len() && data.has_invalid_record() {
+        if data.is_mapped && may_end_here && data.has_invalid_record() {
             // A torn tail cannot be truncated while it is mapped.
             data = SegmentData { bytes: data.bytes.to_vec().into(), is_mapped: false };
         }
         let offset = data.replay(&segment.path, &mut log)?;
         has_predecessor = offset == data.bytes.len();
-        match segments.get(pos + 1) {
-            _ if has_predecessor => {}
-            // The snapshot covers all entries of the damaged segment.
-            Some(next) if next.prev.index <= log.snapshot.last_included.index => {}
-            None if data.is_torn_at(offset, integrity) => {
-                // An interrupted write was never acknowledged, so nothing is lost. Any other damage may have
-                // destroyed an acknowledged entry, and therefore sets `lost_tail`.
-                let is_interrupted_write = data.is_cut_off_at(offset)
-                    && (state.kind == MemberKind::Meta || integrity == DiskIntegrity::PowerLoss);
-                log.lost_tail |= !is_interrupted_write;
-                torn_tail = Some(TornTail { path: segment.path.clone(), offset: offset as u64 });
-            }
-            _ => return Err(corrupt(&segment.path, format!("the WAL record at offset {offset} is corrupt"))),
+        let is_continued = later.first().is_none_or(|next| !next.is_early() || next.prev == log.last_id());
+        let is_covered =
+            later.first().is_some_and(|next| next.prev.index <= log.snapshot.last_included.index);
+        if (has_predecessor && is_continued) || is_covered {
+            continue;
+        }
+        if may_end_here && data.is_torn_at(offset, integrity) && !has_synced_records(files, later)? {
+            let is_interrupted_write = later.is_empty() && data.is_cut_off_at(offset);
+            log.lost_tail |= !(is_interrupted_write && can_interrupt_write(state.kind, integrity));
+            let later_segments = later.iter().map(|segment| segment.path.clone()).collect();
+            torn_tail = Some(TornTail { path: segment.path.clone(), offset: offset as u64, later_segments });
+            break;
+        }
+        if !has_predecessor {
+            return Err(corrupt(&segment.path, format!("the WAL record at offset {offset} is corrupt")));
         }
     }
     log.recover();
     Ok(ReplayedLog { log, torn_tail })
+}
+
+/// Returns true if a last record that is cut off was never acknowledged, or if the log is flagged anyway. The
+/// kernel ends a large write early when the process is killed. After a clean shutdown, no write was running.
+fn can_interrupt_write(kind: MemberKind, integrity: DiskIntegrity) -> bool {
+    kind == MemberKind::Meta || integrity != DiskIntegrity::Intact
+}
+
+/// Returns true if a record in `segments` shows that all segments before them had been fsynced.
+fn has_synced_records(files: &impl FileSystem, segments: &[Segment]) -> io::Result<bool> {
+    for segment in segments {
+        let data = SegmentData::load(files, &segment.path)?;
+        if scan_records(&data.bytes).any(|record| record.header.synced_size > 0) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn read_checked_snapshot(
@@ -191,10 +215,10 @@ impl SegmentData {
         read_record(&rest[..length]).err() == Some(RecordError::Truncated)
     }
 
-    /// Returns true if a crash or a power loss explains the invalid record at `offset` of the last segment.
+    /// Returns true if a crash or a power loss explains the invalid record at `offset`.
     fn is_torn_at(&self, offset: usize, integrity: DiskIntegrity) -> bool {
         let rest = &self.bytes[offset..];
-        if integrity == DiskIntegrity::Intact {
+        if !integrity.may_have_lost_writes() {
             return read_record(rest).err() == Some(RecordError::Truncated);
         }
         !scan_records(rest).any(|later| later.header.synced_size > offset as u64)

@@ -96,7 +96,9 @@ fn replay_restores_log_truncated_across_segments() {
     wal.write(&later(97..151)).expect("write");
     let last_included = LogId { term: Term(2), index: LogIndex(150) };
     let snapshot = Some(Arc::new(GroupSnapshot { last_included, ..(*log.snapshot).clone() }));
-    wal.write(&WalBatch { snapshot, compact_index: LogIndex(120), ..WalBatch::default() }).expect("write");
+    let job = wal.write(&WalBatch { snapshot, compact_index: LogIndex(120), ..WalBatch::default() });
+    assert_eq!(read().base, log.base, "nothing is deleted before the snapshot is durable");
+    job.expect("write").expect("a snapshot job").run().expect("store the snapshot");
     let log = read();
     assert_eq!((log.base.term, log.last_id()), (Term(2), last_included));
 }
@@ -119,7 +121,7 @@ fn offloaded_entries_use_no_heap_and_stay_readable() {
         offloaded.extend(wal.take_offloaded());
     }
     // Starting a new segment maps the remaining payloads of the previous one.
-    wal.start_segment(log.last_id()).expect("write");
+    wal.roll_segment().expect("write");
     offloaded.extend(wal.take_offloaded());
     assert_eq!(offloaded.last().map(|(log_id, _)| *log_id), Some(log.last_id()));
     let all = log.heap_bytes();
@@ -307,6 +309,38 @@ fn power_loss_under_fsync_always_loses_no_acknowledged_entry() {
     assert!(!lost_tail(&node), "an interrupted write was not acknowledged");
     node.wal.prepare_acks(FsyncPolicy::EverySecond).expect("write");
     assert!(lost_tail(&node));
+}
+
+#[test]
+fn record_that_is_cut_off_costs_the_vote_unless_a_kill_explains_it() {
+    use DiskIntegrity::{Copied, Crashed, Intact, PowerLoss};
+    for (integrity, is_flagged) in [(Crashed, false), (Intact, true), (PowerLoss, true), (Copied, true)] {
+        let node = NodeDir::new(2, FsyncPolicy::EverySecond);
+        // The second kill must not clear a flag.
+        for (integrity, last) in [(integrity, 4), (Crashed, 3)] {
+            edit(&node.segment(), |bytes| bytes.truncate(bytes.len() - 3));
+            let log = node.load(integrity).expect("load members");
+            assert_eq!((log.last_id().index.0, log.lost_tail), (last, is_flagged), "{integrity:?}");
+        }
+    }
+}
+
+#[test]
+fn damage_before_an_early_segment_is_a_torn_tail_only_until_an_fsync_is_recorded() {
+    for is_synced in [false, true] {
+        let mut node = NodeDir::new(1, FsyncPolicy::EverySecond);
+        let first = node.segment();
+        node.wal.roll_segment().expect("write");
+        node.wal.write(&entries(6..7)).expect("write");
+        if is_synced {
+            node.wal.sync().expect("fsync");
+        }
+        node.wal.write(&entries(7..8)).expect("write");
+        edit(&first, |bytes| bytes.truncate(bytes.len() - 3));
+        node.load(DiskIntegrity::Crashed).expect_err("a kill tears only the last segment");
+        let loaded = node.load(DiskIntegrity::PowerLoss).map(|log| (log.last_id().index.0, log.lost_tail));
+        assert_eq!((loaded.ok(), node.segment().exists()), ((!is_synced).then_some((4, true)), is_synced));
+    }
 }
 
 #[test]

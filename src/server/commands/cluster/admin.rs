@@ -283,7 +283,8 @@ pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new("ERR CLUSTER FAILOVER is not allowed inside a transaction"));
     }
     let proposal_id = cluster.proposals.add(ctx.client.id);
-    let timeout_us = u64::from(ctx.server.config.cluster_manual_failover_timeout) * 1000;
+    let timing = cluster.raft_status.timing();
+    let timeout_us = timing.scale(u64::from(ctx.server.config.cluster_manual_failover_timeout) * 1000);
     cluster.send(ClusterRequest::Failover(if is_takeover {
         FailoverMode::Takeover(proposal_id)
     } else {

@@ -124,6 +124,7 @@ pub(crate) fn info_fields(cluster: &ClusterState, add: &mut dyn FnMut(&str, &dyn
     add("raft_failed_nodes", &cluster.failed_node_count());
     let skew_ms = cluster.raft_status.clock_skew_ms.load(Ordering::Relaxed);
     add("raft_clock_skew_seconds", &(skew_ms as f64 / 1000.0));
+    add("raft_election_timeout_seconds", &(cluster.raft_status.timing().as_ms() as f64 / 1000.0));
     add("raft_critical_domains", &cluster.topology().failure_risks().len());
     add("raft_nodes_without_zone", &cluster.topology().nodes_without_zone());
     for (index, (id, group)) in groups(&health).enumerate() {

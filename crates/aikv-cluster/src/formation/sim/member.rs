@@ -66,6 +66,7 @@ impl Member {
             members,
             config,
             node_timeout_us: NODE_TIMEOUT_US,
+            timing: Default::default(),
             rules: SafetyRules::default(),
             seed: files.keys().fold(now_us, |seed, id| seed ^ id.0),
             now_us,

@@ -1,0 +1,223 @@
+//! The election timer and the pace of heartbeats. They replace the timers of `raft`, which is never ticked,
+//! because its timeouts are fixed at startup and run while a vote waits for the disk.
+//!
+//! A group is *idle* if it has exchanged nothing but heartbeats, and served no request, for an election
+//! timeout. An idle group sends half as many heartbeats, and lets the Raft thread sleep between them.
+
+use super::RaftGroup;
+use crate::ids::Term;
+use crate::timing::Timing;
+use raft::eraftpb::Message;
+use raft::eraftpb::MessageType::{MsgCheckQuorum, MsgHeartbeat, MsgHeartbeatResponse};
+use raft::eraftpb::MessageType::{MsgRequestPreVote, MsgRequestVote, MsgRequestVoteResponse};
+use raft::{Ready, StateRole};
+
+/// The election timeout doubles at most this many times.
+const MAX_BACKOFF_DOUBLINGS: u32 = 6;
+
+/// The inputs of the election timeout. The elapsed time is `election_elapsed` in `raft`, which resets it.
+#[derive(Default)]
+pub(super) struct ElectionTimer {
+    /// The term and the role for which `offset_ticks` was drawn.
+    drawn_for: Option<(Term, StateRole)>,
+    /// The random part of the timeout.
+    offset_ticks: u64,
+    /// The number of terms that have begun since this member last had a leader.
+    leaderless_terms: u32,
+    /// The last WAL batch that holds up a vote or a vote request, until that batch is written.
+    vote_ready_number: Option<u64>,
+    /// The time for which the timer has waited for such batches in this term.
+    disk_ticks: u64,
+    /// The timer has expired since this member voted in this term. The role does not show that, because a
+    /// lost PreVote makes the member a follower again.
+    has_vote_expired: bool,
+}
+
+impl ElectionTimer {
+    /// Records that `messages` wait for the batch `ready_number`.
+    pub(super) fn on_queued(&mut self, messages: &[Message], ready_number: u64) {
+        if messages.iter().any(|message| matches!(message.msg_type, MsgRequestVote | MsgRequestVoteResponse))
+        {
+            self.vote_ready_number = Some(ready_number);
+        }
+    }
+
+    pub(super) fn on_persisted(&mut self, ready_number: u64) {
+        self.vote_ready_number.take_if(|awaited| *awaited <= ready_number);
+    }
+}
+
+#[derive(Default)]
+pub(super) struct HeartbeatPace {
+    /// Counts ticks. A heartbeat is due whenever the count is a multiple of the interval.
+    phase: u64,
+    /// The last tick at which the group was in use.
+    active_tick: u64,
+}
+
+impl RaftGroup {
+    pub(crate) fn set_timing(&mut self, timing: Timing) {
+        self.timing = timing;
+    }
+
+    /// Returns the minimum election timeout.
+    pub(super) fn election_ticks(&self) -> u64 {
+        self.timing.scale(self.config.election_ticks as u64)
+    }
+
+    pub(super) fn tick_timers(&mut self) {
+        self.pace.phase += 1;
+        self.update_election_timer();
+        if !self.is_leader() {
+            return self.tick_election_timer();
+        }
+        // A leader's `election_elapsed` stays 0, so that `raft` ignores vote requests.
+        if self.is_quorum_check_due() {
+            let check = Message { msg_type: MsgCheckQuorum, from: self.id.0, ..Message::default() };
+            let _local_message = self.raft.raft.step(check);
+        }
+    }
+
+    // ---- elections ----
+
+    /// Draws a new election timeout when the term or role has changed (Raft paper, section 5.2).
+    fn update_election_timer(&mut self) {
+        let (term, role) = (self.term(), self.raft.raft.state);
+        let previous = self.timer.drawn_for.replace((term, role));
+        if previous != Some((term, role)) {
+            self.timer.offset_ticks = self.draw_offset(self.election_spread_ticks());
+        }
+        if previous.is_some_and(|(previous_term, _)| previous_term != term) {
+            self.timer.leaderless_terms = self.timer.leaderless_terms.saturating_add(1);
+            (self.timer.disk_ticks, self.timer.has_vote_expired) = (0, false);
+        }
+        if self.leader_id().is_some() {
+            (self.timer.leaderless_terms, self.timer.disk_ticks) = (0, 0);
+        }
+    }
+
+    /// Returns a random number below `range` that differs from those of the next voters. The voters are
+    /// ranked by member ID, and each one draws from the third of the range that `rank % 3` selects.
+    pub(super) fn draw_offset(&mut self, range: u64) -> u64 {
+        let third = (range / 3).max(1);
+        let rank = self.membership.current().voters.iter().filter(|id| **id < self.id.0).count() as u64;
+        (rank % 3 * third + self.rng.below(third)).min(range - 1)
+    }
+
+    fn election_spread_ticks(&self) -> u64 {
+        (self.config.max_election_ticks - self.config.election_ticks) as u64
+    }
+
+    /// Members that cannot serve, such as witnesses, time out after all others.
+    ///
+    /// A member that has voted waits for the votes of the others. It assumes that their disks are as slow as
+    /// its own, and doubles the timeout with each term that fails. PreVote rounds do not back off: they abort
+    /// nothing, and a long partition must not delay the election that follows it.
+    fn election_timeout_ticks(&self) -> u64 {
+        let timer = &self.timer;
+        let handicap = if self.cannot_serve() { self.election_spread_ticks() } else { 0 };
+        let ticks = self.timing.scale(self.config.election_ticks as u64 + timer.offset_ticks + handicap);
+        if !self.is_election_running() {
+            return ticks;
+        }
+        let disk_ticks = (2 * timer.disk_ticks).min(self.stall_timeout_ticks());
+        (ticks + disk_ticks) << timer.leaderless_terms.saturating_sub(1).min(MAX_BACKOFF_DOUBLINGS)
+    }
+
+    /// Returns true if this member has voted in an election that may still succeed. A campaign would abort
+    /// that election.
+    pub(crate) fn is_election_running(&self) -> bool {
+        let (raft, timer) = (&self.raft.raft, &self.timer);
+        let has_voted = raft.vote != raft::INVALID_ID && raft.state != StateRole::PreCandidate;
+        has_voted && timer.leaderless_terms > 0 && !timer.has_vote_expired
+    }
+
+    /// Returns true for a PreVote request whose success would abort a running election.
+    pub(super) fn would_abort_election(&mut self, message: &Message) -> bool {
+        if message.msg_type != MsgRequestPreVote {
+            return false;
+        }
+        self.update_election_timer();
+        self.is_election_running()
+    }
+
+    fn tick_election_timer(&mut self) {
+        if self.timer.vote_ready_number.is_some() && self.leader_id().is_none() {
+            self.timer.disk_ticks += 1;
+            return;
+        }
+        self.raft.raft.election_elapsed += 1;
+        if (self.raft.raft.election_elapsed as u64) < self.election_timeout_ticks()
+            || self.is_bound_by_promise()
+        {
+            return;
+        }
+        self.timer.has_vote_expired = self.raft.raft.vote != raft::INVALID_ID;
+        if self.raft.raft.state == StateRole::Follower && !self.can_campaign_unasked() {
+            // Forget the leader, so that this member can vote for others.
+            self.raft.raft.leader_id = raft::INVALID_ID;
+        } else if self.raft.raft.promotable() {
+            self.raft.raft.election_elapsed = 0;
+            self.tally.pre_vote_rounds += 1;
+            // If `raft` rejects the campaign, the timer expires again.
+            let _ignored = self.raft.campaign();
+        }
+    }
+
+    /// A stalled disk could not persist the member's own vote.
+    fn can_campaign_unasked(&self) -> bool {
+        !(self.membership.is_no_failover(self.id)
+            || self.is_stuck()
+            || self.is_incomplete_sole_voter()
+            || self.is_disk_stalled())
+    }
+
+    // ---- heartbeats ----
+
+    pub(crate) fn mark_active(&mut self) {
+        self.pace.active_tick = self.ticks;
+    }
+
+    pub(super) fn track_activity(&mut self, ready: &Ready) {
+        let mut messages = ready.messages().iter().chain(ready.persisted_messages());
+        let has_changed = ready.ss().is_some() || ready.hs().is_some() || !ready.entries().is_empty();
+        if has_changed
+            || messages.any(|message| !matches!(message.msg_type, MsgHeartbeat | MsgHeartbeatResponse))
+        {
+            self.mark_active();
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.ticks >= self.pace.active_tick + self.election_ticks() && self.recovery.is_none()
+    }
+
+    fn heartbeat_interval_ticks(&self) -> u64 {
+        // A follower with a shorter election timeout, such as an older node, must not time out.
+        let promises = self.leader_state.iter().flat_map(|state| state.promises.values());
+        let timing = promises.map(|promise| promise.timing).fold(self.timing, Timing::min);
+        timing.scale(self.config.heartbeat_ticks as u64) * if self.is_idle() { 2 } else { 1 }
+    }
+
+    pub(super) fn is_heartbeat_due(&self) -> bool {
+        self.pace.phase.is_multiple_of(self.heartbeat_interval_ticks())
+    }
+
+    /// Makes this member send its heartbeats together with those of `other`, so that they share packets.
+    pub(crate) fn align_heartbeats(&mut self, other: &RaftGroup) {
+        self.pace.phase = other.pace.phase;
+    }
+
+    /// Returns the number of ticks up to and including the next one that must be on time.
+    pub(crate) fn ticks_until_due(&self) -> u64 {
+        let interval = self.heartbeat_interval_ticks();
+        if !self.is_idle() || self.pending_write.is_some() {
+            1
+        } else if self.is_leader() {
+            interval - self.pace.phase % interval
+        } else {
+            // The next heartbeat normally ends the sleep. If it is overdue, the election timer must be exact.
+            (interval * 3 / 2).saturating_sub(self.raft.raft.election_elapsed as u64).max(1)
+        }
+    }
+}
