@@ -15,7 +15,7 @@ use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::NodeAddress;
 use aikv_config::{Config, EndpointType};
 use aikv_db::command::key_specs::{KeyRef, find_keys, single_key_index};
-use aikv_db::command::spec::access::NOT_KEY;
+use aikv_db::command::spec::access::{NOT_KEY, RO};
 use aikv_db::command::spec::{Flags, Scope, Spec};
 use aikv_db::command::table::{Command, Handler};
 use aikv_db::keyspace::{HashedKey, Keyspace};
@@ -267,7 +267,8 @@ impl Router<'_> {
         access: SlotAccess,
     ) -> Result<(), Rejection> {
         let is_up = self.node.is_cluster_up(self.config);
-        if self.node.routing.is_slot_paused(slot) {
+        let is_delayed = self.node.slot_migrations.is_delaying_writes() && self.must_wait_for_export(request);
+        if is_delayed || self.node.routing.is_slot_paused(slot) {
             self.node.routing.record_postponed_client();
             return Err(Rejection::Postpone);
         }
@@ -285,6 +286,20 @@ impl Router<'_> {
             }
             Err(error) => Err(reject(error)),
         }
+    }
+
+    /// Returns true if the request may write to a key whose writers a slot export is delaying.
+    #[cold]
+    fn must_wait_for_export(&mut self, request: RoutedRequest<'_>) -> bool {
+        let migrations = &mut self.node.slot_migrations;
+        request.calls().any(|(command, args)| {
+            let mut keys: Vec<KeyRef> = Vec::new();
+            find_keys(command.spec, &args, &mut keys);
+            command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER)
+                && keys
+                    .iter()
+                    .any(|(index, access)| access & RO == 0 && migrations.postpone_write(args.get(*index)))
+        })
     }
 
     /// Handles a write that affects all keys. The write is postponed during the cutover (the final step) of a
@@ -308,8 +323,8 @@ impl Router<'_> {
     /// partitioned, or once [`ELECTION_WAIT_MS`] has passed.
     #[cold]
     fn wait_for_primary(&mut self) -> Rejection {
-        let now = self.time.now.mono();
-        if now < self.node.shard.mark_leaderless(now).plus_ms(ELECTION_WAIT_MS)
+        let (now, wait_ms) = (self.time.now.mono(), self.node.raft_status.timing().scale(ELECTION_WAIT_MS));
+        if now < self.node.shard.mark_leaderless(now).plus_ms(wait_ms)
             && !self.node.raft_status.is_partitioned.load(Ordering::Relaxed)
         {
             self.node.routing.record_postponed_client();

@@ -136,7 +136,9 @@ const JOBS: &[Job] = &[
     }),
     Job::even_during_script(Run::Whole(Server::flush_propagated), |s| {
         let is_exporting = s.cluster.node().is_some_and(|node| node.slot_migrations.has_work());
-        Due::now_if(s.persistence.aof.is_delaying_batch() || is_exporting, Due::POLLED)
+        let is_serializing = s.cluster.node().is_some_and(|node| node.slot_migrations.is_serializing());
+        let idle = if is_serializing { Due::WithinMs(1) } else { Due::POLLED };
+        Due::now_if(s.persistence.aof.is_delaying_batch() || is_exporting, idle)
     }),
     Job::even_during_script(Run::Whole(Server::feed_replicas), |s| {
         Due::now_if(!s.replication.replicas.is_empty() && s.has_pending_replica_output(), Due::POLLED)

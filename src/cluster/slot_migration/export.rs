@@ -1,34 +1,31 @@
 //! The source side of an atomic slot migration: streams keys and writes, and starts or aborts the cutover.
 
 use super::export_state::CutoverStep;
-use super::send_window::WINDOW_BYTES;
+use super::key_command::{LargeKey, restore_command};
 use super::state::SlotExport;
 use crate::cluster::ClusterCtx;
 use crate::cluster::state::ClusterState;
 use aikv_cluster::ids::{MigrationId, NodeId, ProposalId};
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
 use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::topology::slot_migration::{Cutover, ImportStatus, SlotMigration};
 use aikv_db::command::key_specs::{KeyRef, find_keys};
 use aikv_db::keyspace::cold::Fetch;
 use aikv_db::keyspace::{HashedKey, Keyspace};
-use aikv_db::resp::{QueryBuffer, RequestLimits};
+use aikv_db::resp::{QueryBuffer, RequestLimits, push_request};
 use aikv_db::value::timeseries;
-use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_timeseries::Series;
+use bytes::Bytes;
 use std::sync::Arc;
 
 /// Key data added to the stream per event loop iteration.
 const BYTES_PER_ITERATION: usize = 128 * 1024;
-/// The export restarts if this many bytes of forwarded commands are unacknowledged. The target is then too
-/// slow or unreachable.
+/// The export restarts if this many bytes of forwarded commands are unacknowledged. The target is then
+/// unreachable, because writers would otherwise have been slowed down.
 const LAG_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// Upper bound on the size of a RESTORE command without its key and payload.
-const RESTORE_OVERHEAD_BYTES: usize = 4096;
 const READ_AHEAD_KEYS: usize = 63;
 
 /// Returns the time series that compaction rules link to `key`. A write to `key` can change these series,
@@ -62,24 +59,11 @@ impl ClusterState {
             return ctx.keyspace.stop_linked_write_log();
         };
         ctx.keyspace.restart_linked_write_log();
-        let target_len = (export.window.unacked().len() + BYTES_PER_ITERATION).min(WINDOW_BYTES);
-        while export.window.unacked().len() < target_len
-            && !export.state.has_failed()
-            && let Some(key) = export.cursor.next_key(|slot| ctx.keyspace.db(0).slot_keys(slot, usize::MAX))
-        {
-            read_ahead(ctx.keyspace, &key, export.cursor.upcoming_keys());
-            export_key(ctx.keyspace, &mut export, &key);
-        }
-        if export.cursor.has_sent_all_keys() && export.window.has_space() {
-            // Some keys are marked for resending, because a write to them could not be forwarded. Resend them
-            // all in one step. If they were resent gradually, the export might never finish, because a
-            // multi-key write to a marked key marks the other keys of that write again.
-            for key in export.cursor.take_keys_to_resend() {
-                if !export.state.has_failed() {
-                    export_key(ctx.keyspace, &mut export, &key);
-                }
-            }
-        }
+        export_next_keys(ctx.keyspace, &mut export);
+        let (now, timing) = (ctx.time.now.mono(), self.raft_status.timing());
+        let is_outrun = export.window.check_write_credit(export.has_keys_left(), now, timing);
+        export.is_throttling =
+            !export.state.has_failed() && (is_outrun || (export.is_resending && !export.cursor.is_done()));
         if export.state.has_failed() {
             self.propose_cancel_export(ctx, &mut export);
             self.slot_migrations.export = Some(export);
@@ -148,7 +132,7 @@ impl ClusterState {
 
     /// Sends as many chunks as the window allows, and starts, repeats or aborts the cutover.
     fn send_export_chunks(&mut self, ctx: &ClusterCtx<'_>, export: &mut SlotExport) {
-        let now = ctx.time.now.mono();
+        let (now, timing) = (ctx.time.now.mono(), self.raft_status.timing());
         let topology = Arc::clone(self.topology());
         let to = topology.active_migrations().find(|migration| migration.id == export.id);
         let Some(to) = to.and_then(|migration| topology.primary_of(migration.target.shard_id)) else {
@@ -156,11 +140,11 @@ impl ClusterState {
         };
         let Some(sink) = self.shard.sink() else { return };
         export.window.release_committed(ctx.repl_stream.end_offset(), ctx.repl_stream.fsynced_offset(sink));
-        export.window.maybe_rewind(now);
-        while let Some((offset, bytes)) = export.window.next_chunk() {
+        export.window.maybe_rewind(now, timing);
+        while let Some((offset, bytes)) = export.window.next_chunk(now) {
             self.send(ClusterRequest::Send { to: to.clone(), message: export.chunk(offset, bytes, None) });
         }
-        while let Some(step) = export.state.advance(&export.cursor, &export.window, now) {
+        while let Some(step) = export.state.advance(export.has_keys_left(), &export.window, now, timing) {
             match step {
                 CutoverStep::Start => self.routing.pause_slots(&export.ranges),
                 CutoverStep::SendFinalChunk => self.send_final_chunk(export, to),
@@ -245,6 +229,32 @@ impl ClusterState {
     }
 }
 
+/// Adds keys to the stream, as far as the window and the budget of one iteration allow.
+fn export_next_keys(keyspace: &mut Keyspace, export: &mut SlotExport) {
+    if let Some(command) = export.large_key.as_ref().and_then(LargeKey::poll) {
+        export.large_key = None;
+        push_key(export, command);
+    }
+    let target_len = (export.window.len() + BYTES_PER_ITERATION).min(export.window.capacity());
+    while export.window.len() < target_len
+        && export.can_add_key()
+        && let Some(key) = export.cursor.next_key(|slot| keyspace.db(0).slot_keys(slot, usize::MAX))
+    {
+        read_ahead(keyspace, &key, export.cursor.upcoming_keys());
+        export_key(keyspace, export, &key);
+    }
+    // Some keys are marked for resending, because a write to them could not be forwarded. Resend them all
+    // before the next write. If they were resent gradually, the export might never finish, because a
+    // multi-key write to a marked key marks the other keys of that write again.
+    export.is_resending |= export.cursor.has_sent_all_keys() && export.window.has_space();
+    while export.is_resending && export.can_add_key() {
+        match export.cursor.next_key_to_resend() {
+            Some(key) => export_key(keyspace, export, &key),
+            None => export.is_resending = false,
+        }
+    }
+}
+
 /// If the value of `key` is on disk, reads it together with those of the next keys.
 fn read_ahead(keyspace: &mut Keyspace, key: &[u8], upcoming: &[Box<[u8]>]) {
     let mut fetch = Fetch::default();
@@ -259,17 +269,27 @@ fn read_ahead(keyspace: &mut Keyspace, key: &[u8], upcoming: &[Box<[u8]>]) {
 
 /// Appends a command that recreates the current state of `key` on the target: RESTORE, or DEL if the key
 /// no longer exists.
-fn export_key(keyspace: &Keyspace, export: &mut SlotExport, key: &[u8]) {
-    let Some(entry) = keyspace.peek(0, HashedKey::new(key)) else {
-        return export.window.push_key([&b"DEL"[..], key].into_iter());
-    };
-    let expiry = entry.expiry().unwrap_or(0).to_string();
-    let payload = dump::dump(&entry, Compression::from_enabled(false));
-    if payload.len() + key.len() > MAX_ENTRY_BYTES - RESTORE_OVERHEAD_BYTES {
-        let name = String::from_utf8_lossy(key);
-        log::error!("Cannot migrate slots: key {name} exceeds the Raft entry size limit");
-        return export.state.fail();
+fn export_key(keyspace: &mut Keyspace, export: &mut SlotExport, key: &[u8]) {
+    let hashed = HashedKey::new(key);
+    if let Some(lent) = keyspace.lend_if_large(0, hashed) {
+        export.window.reserve_key();
+        export.large_key = Some(LargeKey::serialize(lent));
+        export.large_key_count += 1;
+    } else if let Some(entry) = keyspace.peek(0, hashed) {
+        push_key(export, restore_command(&entry));
+    } else {
+        let mut command = Vec::new();
+        push_request(&mut command, [&b"DEL"[..], key].into_iter());
+        export.window.push_key(command.into());
     }
-    let args: [&[u8]; 6] = [b"RESTORE", key, expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
-    export.window.push_key(args.into_iter());
+}
+
+fn push_key(export: &mut SlotExport, command: Result<Bytes, String>) {
+    match command {
+        Ok(command) => export.window.push_key(command),
+        Err(reason) => {
+            log::error!("Cannot migrate slots: {reason}");
+            export.state.fail();
+        }
+    }
 }

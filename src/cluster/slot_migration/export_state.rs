@@ -1,8 +1,8 @@
 //! The phases of a slot export. Decides when to start, abort and retry a cutover.
 
-use super::key_cursor::KeyCursor;
 use super::send_window::{RETRANSMIT_INTERVAL_MS, SendWindow};
 use aikv_cluster::ids::ProposalId;
+use aikv_cluster::timing::Timing;
 use aikv_sys::clock::MonoMs;
 
 /// The cutover starts when at most this many bytes are unacknowledged. The threshold doubles for each second
@@ -10,7 +10,8 @@ use aikv_sys::clock::MonoMs;
 const CUTOVER_THRESHOLD_BYTES: u64 = 64 * 1024;
 /// Interval between repeated proposals to cancel a migration.
 const CANCEL_RETRY_INTERVAL_MS: u64 = 10_000;
-/// Maximum time for which requests are postponed before a cutover attempt is aborted.
+/// Maximum time for which requests are postponed before a cutover attempt is aborted. While the target
+/// responds, the time doubles with each abort, so that a slow cutover ends too.
 pub(crate) const CUTOVER_TIMEOUT_MS: u64 = 1_000;
 /// Maximum number of times that the delay between cutover attempts doubles.
 const BACKOFF_DOUBLINGS_MAX: u64 = 6;
@@ -84,25 +85,29 @@ impl ExportState {
     /// Advances the cutover and returns the step that the caller must take, if any.
     pub(super) fn advance(
         &mut self,
-        cursor: &KeyCursor,
+        has_keys_left: bool,
         window: &SendWindow,
         now: MonoMs,
+        timing: Timing,
     ) -> Option<CutoverStep> {
+        let doublings = if window.is_target_silent(now, timing) { 0 } else { self.aborts };
+        let timeout_ms = timing.scale(CUTOVER_TIMEOUT_MS) << doublings.min(BACKOFF_DOUBLINGS_MAX);
         match &mut self.phase {
-            Phase::Streaming { earliest_cutover } if !cursor.is_done() => {
+            // Requests must not pause while the target restores a large key.
+            Phase::Streaming { earliest_cutover } if has_keys_left || window.has_unacked_keys() => {
                 *earliest_cutover = now.max(*earliest_cutover);
                 None
             }
             Phase::Streaming { earliest_cutover } => {
                 let waited_s = now.ms_since(*earliest_cutover) / 1_000;
                 let threshold = CUTOVER_THRESHOLD_BYTES << waited_s.min(20);
-                if now < *earliest_cutover || window.unacked().len() as u64 > threshold {
+                if now < *earliest_cutover || window.len() as u64 > threshold {
                     return None;
                 }
                 self.phase = Phase::Paused { since: now, final_chunk_due: now };
                 Some(CutoverStep::Start)
             }
-            Phase::Paused { since, .. } if self.needs_restart || now > since.plus_ms(CUTOVER_TIMEOUT_MS) => {
+            Phase::Paused { since, .. } if self.needs_restart || now > since.plus_ms(timeout_ms) => {
                 Some(CutoverStep::Abort)
             }
             // The target ignores a final chunk that arrives before the rest of the stream.
@@ -172,5 +177,15 @@ mod tests {
             assert_eq!(state.earliest_cutover(), Some(now.plus_ms(delay_ms)));
         }
         assert_eq!(state.attempt(), 7);
+    }
+
+    #[test]
+    fn cutover_starts_only_after_the_last_key_is_acknowledged() {
+        let (now, timing) = (MonoMs::default(), Timing::default());
+        let (mut state, mut window) = (ExportState::new(0, now), SendWindow::new(now));
+        window.push_key("key".into());
+        assert!(state.advance(false, &window, now, timing).is_none());
+        window.ack(3, now);
+        assert!(matches!(state.advance(false, &window, now, timing), Some(CutoverStep::Start)));
     }
 }

@@ -65,8 +65,8 @@ impl KeyCursor {
         false
     }
 
-    pub(crate) fn take_keys_to_resend(&mut self) -> BTreeSet<Vec<u8>> {
-        std::mem::take(&mut self.keys_to_resend)
+    pub(crate) fn next_key_to_resend(&mut self) -> Option<Vec<u8>> {
+        self.keys_to_resend.pop_first()
     }
 
     /// Returns true if every key has been sent at least once.

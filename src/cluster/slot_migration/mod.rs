@@ -16,6 +16,7 @@
 mod export;
 pub(crate) mod export_state;
 pub(crate) mod import;
+mod key_command;
 pub(crate) mod key_cursor;
 mod send_window;
 pub(crate) mod state;
@@ -91,7 +92,9 @@ impl ClusterState {
 
     /// Discards all local migration state, because this node is no longer primary or its data was flushed.
     pub(crate) fn reset_slot_migrations(&mut self) {
+        let postponed_for = self.slot_migrations.postponed_for;
         self.slot_migrations = SlotMigrationState::default();
+        self.slot_migrations.postponed_for = postponed_for;
         self.routing.unpause_slots();
         self.routing.set_import_cutover_pending(false);
     }

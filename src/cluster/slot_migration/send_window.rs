@@ -1,17 +1,24 @@
 //! The byte stream of a slot export, with flow control and retransmission.
 
+use aikv_cluster::timing::Timing;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::push_request;
 use aikv_sys::clock::MonoMs;
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
+use std::collections::VecDeque;
 
-/// Maximum unacknowledged bytes in a migration stream. The target applies all of them in one event loop
+/// Maximum unacknowledged bytes in a stream to a nearby target, which may apply all of them in one event loop
 /// iteration.
 pub(super) const WINDOW_BYTES: usize = 512 * 1024;
+/// The window grows by [`WINDOW_BYTES`] for each such part of the round trip, up to [`MAX_WINDOW_FACTOR`].
+const ROUND_TRIP_PER_WINDOW_MS: u64 = 10;
+const MAX_WINDOW_FACTOR: u64 = 16;
 /// Maximum size of one chunk of the stream.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Unacknowledged chunks are retransmitted after this long.
+/// Unacknowledged chunks are retransmitted after this long, plus two round trips.
 pub(super) const RETRANSMIT_INTERVAL_MS: u64 = 300;
+/// A target that has not responded for this long may be down, so clients no longer wait for it.
+const SILENCE_TIMEOUT_MS: u64 = 1_000;
 
 /// The stream up to `stream_offset` may be sent once the shard has committed `repl_offset`.
 #[derive(Clone, Copy)]
@@ -24,58 +31,143 @@ struct PendingRelease {
 pub(crate) struct SendWindow {
     /// The stream from `acked_offset` on.
     unacked: BytesMut,
+    /// The rest of the stream, which moves to `unacked` as the window allows. A large key is thus never
+    /// copied in one step.
+    queued: VecDeque<Bytes>,
+    queued_bytes: u64,
+    /// Forwarded writes that must follow a key that is still being serialized, if there is one.
+    held_writes: Option<Vec<u8>>,
     /// Stream offset just past the last key's RESTORE or DEL command.
     last_key_offset: u64,
     acked_offset: u64,
     sent_offset: u64,
+    /// The highest `sent_offset` so far. A retransmitted chunk cannot be timed.
+    first_unsent_offset: u64,
     /// The stream up to this offset contains only committed data, and may be sent.
     released_offset: u64,
     pending_release: Option<PendingRelease>,
     /// When the target last acknowledged data or the stream was last retransmitted.
     last_progress: MonoMs,
+    last_response: MonoMs,
+    /// Nothing was acknowledged since the last retransmission, which therefore uses the smallest window.
+    is_retransmitting: bool,
+    /// The end of the chunk whose round trip is being measured, and when the chunk was first sent.
+    timed_chunk: Option<(u64, MonoMs)>,
+    shortest_round_trip_ms: Option<u64>,
+    /// The bytes that forwarded writes may still add. They get half of what the target acknowledges.
+    write_credit: i64,
 }
 
 impl SendWindow {
     pub(super) fn new(now: MonoMs) -> SendWindow {
         SendWindow {
             unacked: BytesMut::new(),
+            queued: VecDeque::new(),
+            queued_bytes: 0,
+            held_writes: None,
             last_key_offset: 0,
             acked_offset: 0,
             sent_offset: 0,
+            first_unsent_offset: 0,
             released_offset: 0,
             pending_release: None,
             last_progress: now,
+            last_response: now,
+            is_retransmitting: false,
+            timed_chunk: None,
+            shortest_round_trip_ms: None,
+            write_credit: WINDOW_BYTES as i64,
         }
     }
 
+    #[cfg(test)]
     pub(crate) fn unacked(&self) -> &[u8] {
         &self.unacked
     }
 
+    /// Returns the number of bytes that the target has yet to acknowledge.
+    pub(super) fn len(&self) -> usize {
+        self.unacked.len() + self.queued_bytes as usize
+    }
+
+    pub(super) fn capacity(&self) -> usize {
+        let factor = self.shortest_round_trip_ms.unwrap_or(0) / ROUND_TRIP_PER_WINDOW_MS;
+        WINDOW_BYTES * factor.clamp(1, MAX_WINDOW_FACTOR) as usize
+    }
+
     pub(super) fn has_space(&self) -> bool {
-        self.unacked.len() < WINDOW_BYTES
+        self.len() < self.capacity()
+    }
+
+    pub(super) fn has_unacked_keys(&self) -> bool {
+        self.acked_offset < self.last_key_offset
     }
 
     pub(crate) fn end_offset(&self) -> u64 {
-        self.acked_offset + self.unacked.len() as u64
+        self.acked_offset + self.len() as u64
     }
 
     /// Returns the number of unacknowledged bytes after the last key's RESTORE or DEL command. These bytes
     /// are forwarded writes. Key data is excluded, so that one large value does not count as lag.
     pub(super) fn lag_bytes(&self) -> u64 {
-        self.end_offset() - self.last_key_offset.max(self.acked_offset)
+        let held_bytes = self.held_writes.as_ref().map_or(0, Vec::len) as u64;
+        self.end_offset() - self.last_key_offset.max(self.acked_offset) + held_bytes
+    }
+
+    fn append(&mut self, bytes: Bytes) {
+        self.queued_bytes += bytes.len() as u64;
+        self.queued.push_back(bytes);
+        self.fill();
+    }
+
+    fn fill(&mut self) {
+        while let room @ 1.. = self.capacity().saturating_sub(self.unacked.len())
+            && let Some(first) = self.queued.front_mut()
+        {
+            let part = first.split_to(room.min(first.len()));
+            self.unacked.extend_from_slice(&part);
+            self.queued_bytes -= part.len() as u64;
+            self.queued.pop_front_if(|first| first.is_empty());
+        }
+    }
+
+    /// Holds later writes back until the next [`SendWindow::push_key`].
+    pub(super) fn reserve_key(&mut self) {
+        self.held_writes = Some(Vec::new());
     }
 
     /// Appends the RESTORE or DEL command for a key.
-    pub(super) fn push_key<'a>(&mut self, args: impl ExactSizeIterator<Item = &'a [u8]>) {
-        self.push(args);
+    pub(super) fn push_key(&mut self, command: Bytes) {
+        self.append(command);
         self.last_key_offset = self.end_offset();
+        if let Some(writes) = self.held_writes.take() {
+            self.append(writes.into());
+        }
     }
 
+    /// Appends a forwarded write.
     pub(super) fn push<'a>(&mut self, args: impl ExactSizeIterator<Item = &'a [u8]>) {
         let mut bytes = Vec::new();
         push_request(&mut bytes, args);
-        self.unacked.extend_from_slice(&bytes);
+        self.write_credit -= bytes.len() as i64;
+        match &mut self.held_writes {
+            Some(held) => held.extend(bytes),
+            None => self.append(bytes.into()),
+        }
+    }
+
+    pub(super) fn is_target_silent(&self, now: MonoMs, timing: Timing) -> bool {
+        now > self.last_response.plus_ms(timing.scale(SILENCE_TIMEOUT_MS))
+    }
+
+    /// Returns true if writers must wait, because the export could otherwise never catch up with them. They
+    /// do not wait for a target that is silent, or for the serialization of a key.
+    pub(super) fn check_write_credit(&mut self, has_keys_left: bool, now: MonoMs, timing: Timing) -> bool {
+        let is_behind = has_keys_left || !self.has_space();
+        if !is_behind || self.held_writes.is_some() || self.is_target_silent(now, timing) {
+            self.write_credit = self.write_credit.max(0);
+        }
+        self.write_credit < 0
     }
 
     /// Allows sending the part of the stream that contains only committed data. `executed` and `committed`
@@ -105,35 +197,53 @@ impl SendWindow {
 
     /// Rewinds the send position to the first unacknowledged byte if the target has made no progress for a
     /// while.
-    pub(super) fn maybe_rewind(&mut self, now: MonoMs) {
-        if self.sent_offset > self.acked_offset && now >= self.last_progress.plus_ms(RETRANSMIT_INTERVAL_MS) {
+    pub(super) fn maybe_rewind(&mut self, now: MonoMs, timing: Timing) {
+        let interval_ms = timing.scale(RETRANSMIT_INTERVAL_MS) + 2 * self.shortest_round_trip_ms.unwrap_or(0);
+        if self.sent_offset == self.acked_offset {
+            self.last_progress = now;
+        } else if now >= self.last_progress.plus_ms(interval_ms) {
             self.sent_offset = self.acked_offset;
             self.last_progress = now;
+            self.is_retransmitting = true;
         }
     }
 
     /// Returns the offset and the bytes of the next chunk that the window allows, and marks the chunk as
     /// sent.
-    pub(super) fn next_chunk(&mut self) -> Option<(u64, Vec<u8>)> {
+    pub(super) fn next_chunk(&mut self, now: MonoMs) -> Option<(u64, Vec<u8>)> {
         let offset = self.sent_offset;
         let start = (offset - self.acked_offset) as usize;
-        let released = self.released_offset.saturating_sub(self.acked_offset) as usize;
-        if start >= released.min(WINDOW_BYTES) {
+        let released =
+            (self.released_offset.saturating_sub(self.acked_offset) as usize).min(self.unacked.len());
+        if start >= released.min(if self.is_retransmitting { WINDOW_BYTES } else { self.capacity() }) {
             return None;
         }
         let bytes = self.unacked[start..(start + CHUNK_BYTES).min(released)].to_vec();
         self.sent_offset += bytes.len() as u64;
+        if offset >= self.first_unsent_offset {
+            self.timed_chunk.get_or_insert((self.sent_offset, now));
+        }
+        self.first_unsent_offset = self.first_unsent_offset.max(self.sent_offset);
         Some((offset, bytes))
     }
 
     /// Discards the stream up to `offset`. Ignores offsets that are stale or beyond the end.
     pub(crate) fn ack(&mut self, offset: u64, now: MonoMs) {
-        if (self.acked_offset + 1..=self.end_offset()).contains(&offset) {
-            self.unacked.advance((offset - self.acked_offset) as usize);
-            self.acked_offset = offset;
-            self.sent_offset = self.sent_offset.max(offset);
-            self.last_progress = now;
+        self.last_response = now;
+        let count = offset.saturating_sub(self.acked_offset) as usize;
+        if !(1..=self.unacked.len()).contains(&count) {
+            return;
         }
+        if let Some((_, sent)) = self.timed_chunk.take_if(|(end, _)| *end <= offset) {
+            let ms = now.ms_since(sent);
+            self.shortest_round_trip_ms = Some(self.shortest_round_trip_ms.map_or(ms, |old| old.min(ms)));
+        }
+        self.unacked.advance(count);
+        self.acked_offset = offset;
+        self.sent_offset = self.sent_offset.max(offset);
+        (self.last_progress, self.is_retransmitting) = (now, false);
+        self.write_credit = (self.write_credit + count.div_ceil(2) as i64).min(self.capacity() as i64);
+        self.fill();
     }
 }
 
@@ -142,13 +252,13 @@ mod tests {
     use super::*;
 
     fn sendable_bytes(window: &mut SendWindow) -> usize {
-        std::iter::from_fn(|| window.next_chunk()).map(|(_, bytes)| bytes.len()).sum()
+        std::iter::from_fn(|| window.next_chunk(MonoMs::default())).map(|(_, bytes)| bytes.len()).sum()
     }
 
     #[test]
     fn data_is_sent_only_after_the_writes_that_preceded_it_are_committed() {
         let mut window = SendWindow::new(MonoMs::default());
-        window.push_key([&b"first"[..]].into_iter());
+        window.push_key("first".into());
         let first_len = window.unacked().len();
         window.release_committed(ReplOffset(10), ReplOffset(5));
         assert_eq!(sendable_bytes(&mut window), 0);
@@ -162,5 +272,51 @@ mod tests {
         window.release_committed(ReplOffset(30), ReplOffset(20));
         assert_eq!(sendable_bytes(&mut window), window.unacked().len() - first_len);
         assert!(window.is_released());
+    }
+
+    /// Sends what the window allows, and acknowledges it at `ms`. Returns the number of bytes.
+    fn exchange(window: &mut SendWindow, ms: u64) -> usize {
+        window.release_committed(ReplOffset(0), ReplOffset(0));
+        let bytes = sendable_bytes(window);
+        window.ack(window.sent_offset, MonoMs::from_ms(ms));
+        bytes
+    }
+
+    #[test]
+    fn window_grows_with_the_round_trip() {
+        for (round_trip_ms, factor) in [(1, 1), (40, 4), (900, 16)] {
+            let mut window = SendWindow::new(MonoMs::default());
+            window.push_key(vec![0; 10 << 20].into());
+            let sent = [(); 2].map(|()| exchange(&mut window, round_trip_ms));
+            assert_eq!(sent, [WINDOW_BYTES, factor * WINDOW_BYTES]);
+        }
+    }
+
+    #[test]
+    fn writers_get_half_of_the_throughput_while_the_target_responds() {
+        let (mut window, timing) = (SendWindow::new(MonoMs::default()), Timing::default());
+        window.push_key(vec![0; 10 * WINDOW_BYTES].into());
+        let (value, mut written, mut acked) = (vec![0; 10_000], 0, 0);
+        for _ in 0..8 {
+            while !window.check_write_credit(true, MonoMs::default(), timing) {
+                window.push([&value[..]].into_iter());
+                written += value.len();
+            }
+            acked += exchange(&mut window, 0);
+        }
+        assert!((acked / 2..=acked / 2 + WINDOW_BYTES).contains(&written), "{written} of {acked}");
+        window.push([&vec![0; WINDOW_BYTES][..]].into_iter());
+        let must_wait = [1_000, 1_001].map(|ms| window.check_write_credit(true, MonoMs::from_ms(ms), timing));
+        assert_eq!(must_wait, [true, false]);
+    }
+
+    #[test]
+    fn writes_follow_the_key_that_was_reserved_before_them() {
+        let mut window = SendWindow::new(MonoMs::default());
+        window.reserve_key();
+        window.push([&b"W"[..]].into_iter());
+        assert_eq!(window.len(), 0);
+        window.push_key("key".into());
+        assert_eq!(window.unacked(), b"key*1\r\n$1\r\nW\r\n");
     }
 }

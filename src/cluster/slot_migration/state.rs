@@ -3,6 +3,7 @@
 
 use super::export_state::ExportState;
 use super::import::SlotImport;
+use super::key_command::LargeKey;
 use super::key_cursor::KeyCursor;
 use super::send_window::{SendWindow, WINDOW_BYTES};
 use aikv_cluster::ids::{MigrationId, NodeId, SlotRange};
@@ -23,6 +24,17 @@ pub(crate) struct SlotMigrationState {
     /// Such a flush must not restart the migrations.
     pub(super) is_trimming: bool,
     pub(super) import_headroom_bytes: usize,
+    /// The delay for which writers were first postponed, until they are resumed.
+    pub(super) postponed_for: Option<WriteDelay>,
+}
+
+/// The writers that an export delays.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WriteDelay {
+    /// All writers of the exported slots.
+    Slots,
+    /// The writers of the key that is being serialized. The number distinguishes successive keys.
+    Key(u64),
 }
 
 /// The source side of an atomic slot migration.
@@ -35,6 +47,12 @@ pub(crate) struct SlotExport {
     pub cursor: KeyCursor,
     pub window: SendWindow,
     pub state: ExportState,
+    pub(super) large_key: Option<LargeKey>,
+    pub(super) large_key_count: u64,
+    /// The keys that are marked for resending are being sent, and a large one may have interrupted that.
+    pub(super) is_resending: bool,
+    /// All writers of the slots must wait, so that the export can catch up.
+    pub(super) is_throttling: bool,
 }
 
 impl SlotExport {
@@ -46,7 +64,19 @@ impl SlotExport {
             cursor: KeyCursor::new(migration.iter_slots()),
             window: SendWindow::new(now),
             state: ExportState::new(migration.attempt, now),
+            large_key: None,
+            large_key_count: 0,
+            is_resending: false,
+            is_throttling: false,
         }
+    }
+
+    pub(super) fn has_keys_left(&self) -> bool {
+        !self.cursor.is_done() || self.large_key.is_some()
+    }
+
+    pub(super) fn can_add_key(&self) -> bool {
+        !self.state.has_failed() && self.large_key.is_none()
     }
 
     /// Handles a write to `keys` during the export. The command is forwarded if the target has current values
@@ -93,8 +123,45 @@ impl SlotMigrationState {
     /// sleep.
     pub(crate) fn has_work(&self) -> bool {
         self.export.as_ref().is_some_and(|export| {
-            !export.state.has_failed() && export.window.has_space() && !export.cursor.is_done()
+            export.can_add_key() && export.window.has_space() && !export.cursor.is_done()
         })
+    }
+
+    /// Returns true while a thread serializes a key. The event loop must poll for the result.
+    pub(crate) fn is_serializing(&self) -> bool {
+        self.export.as_ref().is_some_and(|export| export.large_key.is_some())
+    }
+
+    #[inline]
+    fn write_delay(&self) -> Option<WriteDelay> {
+        let export = self.export.as_ref()?;
+        let key = export.large_key.as_ref().map(|_| WriteDelay::Key(export.large_key_count));
+        if export.is_throttling { Some(WriteDelay::Slots) } else { key }
+    }
+
+    /// Returns true if some writes must wait for the export.
+    #[inline]
+    pub(crate) fn is_delaying_writes(&self) -> bool {
+        self.write_delay().is_some()
+    }
+
+    /// Returns true if a write to `key` must be postponed. A write to the key that is being serialized would
+    /// block the event loop.
+    pub(crate) fn postpone_write(&mut self, key: &[u8]) -> bool {
+        let must_wait = self.export.as_ref().is_some_and(|export| {
+            (export.is_throttling && ranges_contain(&export.ranges, key_slot(key)))
+                || export.large_key.as_ref().is_some_and(|large| large.name() == key)
+        });
+        if must_wait {
+            self.postponed_for = self.postponed_for.or(self.write_delay());
+        }
+        must_wait
+    }
+
+    /// Returns true if the postponed writers must be routed again, because their delay has ended.
+    pub(crate) fn take_resumable_writers(&mut self) -> bool {
+        let current = self.write_delay();
+        self.postponed_for.take_if(|delay| Some(*delay) != current).is_some()
     }
 
     #[cfg(test)]
@@ -109,7 +176,7 @@ impl SlotMigrationState {
 
     /// Returns the migration ID of the current export and the number of unacknowledged bytes.
     pub(crate) fn export_progress(&self) -> Option<(MigrationId, usize)> {
-        self.export.as_ref().map(|export| (export.id, export.window.unacked().len()))
+        self.export.as_ref().map(|export| (export.id, export.window.len()))
     }
 }
 
@@ -150,10 +217,10 @@ mod tests {
                 && !is_forwarded(&mut export, &[b"{x}b"])
                 && !is_forwarded(&mut export, &[b"y"])
         );
-        assert!(export.cursor.take_keys_to_resend().is_empty());
+        assert!(export.cursor.next_key_to_resend().is_none());
         assert!(!is_forwarded(&mut export, &[b"{x}a", b"{x}b"]), "the target is missing one of the keys");
         assert!(!is_forwarded(&mut export, &[b"{x}a"]), "the key is already marked to be resent");
-        assert_eq!(export.cursor.take_keys_to_resend().iter().collect::<Vec<_>>(), [b"{x}a"]);
+        assert_eq!(std::iter::from_fn(|| export.cursor.next_key_to_resend()).collect::<Vec<_>>(), [b"{x}a"]);
     }
 
     #[test]
@@ -161,7 +228,7 @@ mod tests {
         let now = MonoMs::from_ms(5_000);
         let mut export = SlotExport::new(&migration_of(vec![SlotRange::new(0, 1)]), 1, now);
         assert_eq!(export.state.earliest_cutover(), Some(now), "the cutover has not started");
-        export.window.push_key([&[0; 1000][..]].into_iter());
+        export.window.push_key(vec![0; 1000].into());
         assert_eq!(export.window.lag_bytes(), 0);
         let key = export.window.end_offset();
         export.window.push([&b"X"[..]].into_iter());

@@ -124,6 +124,9 @@ impl Server {
         if self.cluster.is_enabled() {
             self.submit_executed_writes();
             self.if_node(ClusterState::advance_slot_export);
+            if self.cluster.expect_node().slot_migrations.take_resumable_writers() {
+                self.resume_postponed_clients();
+            }
         }
         if self.persistence.aof.has_work(&self.repl_stream) {
             self.with_persistence(Persistence::flush_aof_before_sleep);

@@ -328,7 +328,8 @@ fn destination_of_a_rule_is_resent_if_its_unsent_source_is_written_and_deleted()
         let commands = requests(&[write, "DEL {x}source {x}renamed"]);
         execute(&mut server, &commands);
         server.with_node(|node, ctx| node.track_writes_for_export(ctx, &commands));
-        let resent = export_of(&mut server).take().unwrap().cursor.take_keys_to_resend();
-        assert!(resent.contains(&b"{x}destination"[..]), "{write}");
+        let mut cursor = export_of(&mut server).take().unwrap().cursor;
+        let resent: Vec<_> = std::iter::from_fn(|| cursor.next_key_to_resend()).collect();
+        assert!(resent.contains(&b"{x}destination".to_vec()), "{write}");
     }
 }

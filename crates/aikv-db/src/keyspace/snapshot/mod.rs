@@ -13,10 +13,12 @@
 mod batch;
 mod queue;
 mod scan;
+mod single_key;
 
 pub use queue::SnapshotReader;
 pub use queue::{SnapshotQueue, SnapshotStats};
 pub(super) use scan::DbScan;
+pub use single_key::LentKey;
 
 use super::dataset::Dataset;
 use super::{Db, HashedKey, Keyspace};

@@ -1,0 +1,61 @@
+//! The command that recreates a key on the target. A thread serializes a large key, so that the source keeps
+//! serving meanwhile.
+
+use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
+use aikv_db::keyspace::snapshot::LentKey;
+use aikv_db::resp::push_request;
+use aikv_db::value::Entry;
+use aikv_persistence::rdb::{Compression, dump};
+use aikv_sys::background;
+use bytes::Bytes;
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
+
+/// Upper bound on the size of a RESTORE command without its key and payload.
+const RESTORE_OVERHEAD_BYTES: usize = 4096;
+
+/// Encodes the RESTORE command for `entry`. The error completes the sentence "Cannot migrate slots:".
+pub(super) fn restore_command(entry: &Entry) -> Result<Bytes, String> {
+    let (key, expiry) = (entry.key(), entry.expiry().unwrap_or(0).to_string());
+    let payload = dump::dump(entry, Compression::Off);
+    if payload.len() + key.len() > MAX_ENTRY_BYTES - RESTORE_OVERHEAD_BYTES {
+        return Err(format!("key {} exceeds the Raft entry size limit", String::from_utf8_lossy(key)));
+    }
+    let args: [&[u8]; 6] = [b"RESTORE", key, expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
+    let mut command = Vec::new();
+    push_request(&mut command, args.into_iter());
+    Ok(command.into())
+}
+
+/// A large key that a thread is serializing.
+pub(super) struct LargeKey {
+    name: Vec<u8>,
+    command: Receiver<Result<Bytes, String>>,
+}
+
+impl LargeKey {
+    pub(super) fn serialize(key: LentKey) -> LargeKey {
+        let (name, (sender, command)) = (key.entry().key().to_vec(), channel());
+        // If the thread cannot start, the channel closes, and `poll` reports that.
+        let _started = background::spawn_thread("aikv-export", move || {
+            let command = restore_command(key.entry());
+            drop(key);
+            let _canceled = sender.send(command);
+        });
+        LargeKey { name, command }
+    }
+
+    pub(super) fn name(&self) -> &[u8] {
+        &self.name
+    }
+
+    /// Returns the result of [`restore_command`] once the thread has finished.
+    pub(super) fn poll(&self) -> Option<Result<Bytes, String>> {
+        match self.command.try_recv() {
+            Ok(command) => Some(command),
+            Err(TryRecvError::Empty) => None,
+            Err(TryRecvError::Disconnected) => {
+                Some(Err("no thread can be started for a large key".to_owned()))
+            }
+        }
+    }
+}
