@@ -1,12 +1,15 @@
 //! A cluster on slow disks and networks is slow, and not down. The slowness here never heals.
 
-use super::disasters::layout;
-use super::liveness::{begin_outage, expect_within, sleep_ms, start_cluster};
-use super::operator::{call, owner_of};
+use super::checks::final_check;
+use super::disasters::{layout, pause, random};
+use super::failures::start_workers_and_faults;
+use super::liveness::{begin_outage, expect_within, run_for_minutes, run_in_trio, sleep_ms, start_cluster};
+use super::operator::{call, node_id_of, owner_of, send_command, shard_primary_of, wait_for_reply};
+use super::promises::expect_error;
 use super::run_in_world;
 use crate::run_seeds;
 use crate::world::outages::Outage;
-use crate::world::world;
+use crate::world::{SimStats, World, world};
 use aikv_sys::util::hash_slot::key_slot;
 
 /// Keys in the slots of the clients' keys.
@@ -38,4 +41,193 @@ fn leader_is_elected_at_any_disk_speed() {
             expect_writes_within(bound_ms)
         })
     });
+}
+
+#[test]
+fn failover_during_a_slow_election_does_not_abort_it_or_suggest_a_takeover() {
+    run_seeds(2, 100, |seed| {
+        run_in_trio(seed, || {
+            set_fsync_ms(1_000);
+            begin_outage(0, Outage::Absent);
+            expect_error(call(1, &["CLUSTER", "FAILOVER"]), "a majority is reachable")?;
+            expect_within(20_000, "failover", || {
+                call(1, &["CLUSTER", "FAILOVER"]).is_ok() || shard_primary_of(0) == Some(1)
+            })?;
+            begin_outage(1, Outage::Absent);
+            sleep_ms(3_000);
+            expect_error(call(2, &["CLUSTER", "FAILOVER"]), "TAKEOVER")
+        })
+    });
+}
+
+#[test]
+fn handover_to_a_hanging_disk_leaves_the_primary_serving_without_a_lease() {
+    run_seeds(2, 100, |seed| {
+        run_in_trio(seed, || {
+            let elections = world(|world| world.stats.elections);
+            world(|world| world.stall_disk(1));
+            send_command(1, &["CLUSTER", "FAILOVER"]);
+            sleep_ms(3_000);
+            call(0, &["SET", "new", "1"])?;
+            assert_eq!(world(|world| (world.stats.elections, world.lease_us(0))), (elections, 0));
+            Ok(())
+        })
+    });
+}
+
+/// Sets the option on a running node, as with `CONFIG REWRITE`.
+fn set_timeout(idx: usize, ms: u64) -> Result<(), String> {
+    world(|world| world.nodes[idx].election_timeout_ms = ms);
+    call(idx, &["CONFIG", "SET", "cluster-election-timeout", &ms.to_string()]).map(drop)
+}
+
+#[test]
+fn timeout_can_be_raised_on_one_node_while_there_is_no_leader() {
+    run_seeds(2, 100, |seed| {
+        run_in_trio(seed, || {
+            world(|world| world.distance_us = 500_000);
+            sleep_ms(3_000);
+            assert!(call(0, &["SET", "new", "1"]).is_err());
+            set_timeout(2, 4_000)?;
+            expect_writes_within(40_000)?;
+            sleep_ms(5_000);
+            let primary = shard_primary_of(0).ok_or("no primary")?;
+            assert!(world(|world| world.lease_us(primary)) > 400_000);
+            Ok(())
+        })
+    });
+}
+
+/// Starts to move the slot of `key` to the next shard, and returns a node of that shard.
+fn start_migration(key: &str, shards: usize) -> Result<usize, String> {
+    let source = owner_of_key(key).ok_or("no owner")?;
+    let target = shard_primary_of((source + 1) % shards).ok_or("no target")?;
+    let slot = key_slot(key.as_bytes()).to_string();
+    call(source, &["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", &slot, &slot, "NODE", &node_id_of(target)])?;
+    Ok(target)
+}
+
+#[test]
+fn migration_ends_although_writes_outrun_it() {
+    run_seeds(1, 4, |seed| {
+        run_in_world(seed, &layout(2, 1, true), &|config, size| {
+            start_cluster(seed, config, size)?;
+            let (key, value) = ("{alpha}hot", "x".repeat(500_000));
+            let source = owner_of_key(key).ok_or("no owner")?;
+            (0..4).try_for_each(|n| call(source, &["SET", &format!("{key}{n}"), &value]).map(drop))?;
+            world(|world| world.distance_us = 4_000);
+            let target = start_migration(key, 2)?;
+            // The window allows one such value per round trip, and the client could send twenty.
+            for _ in 0..100 {
+                if let Err(error) = call(source, &["SET", key, &value]) {
+                    return expect_error(Err(error), "MOVED").and(call(target, &["TYPE", key]).map(drop));
+                }
+            }
+            Err("the slot does not move".to_owned())
+        })
+    });
+}
+
+/// The writes arrive while a thread serializes the hash, or soon after.
+#[test]
+fn large_key_moves_with_the_writes_that_follow_its_serialization() {
+    run_seeds(1, 4, |seed| {
+        run_in_world(seed, &layout(2, 1, true), &|config, size| {
+            start_cluster(seed, config, size)?;
+            let (source, key) = (owner_of_key("h").ok_or("no owner")?, "h");
+            let fill = "for n = 1, 20000 do redis.call('HSET', KEYS[1], n, 0) end";
+            call(source, &["EVAL", fill, "1", key])?;
+            world(|world| world.distance_us = 20_000);
+            let target = start_migration(key, 2)?;
+            // The second script does not declare the key, so it cannot be postponed.
+            let undeclared = ["EVAL", "return redis.call('HINCRBY', 'h', 7, 1)", "1", "{h}other"];
+            let sent = [send_command(source, &["HINCRBY", key, "7", "1"]), send_command(source, &undeclared)];
+            sent.into_iter().try_for_each(|conn_id| wait_for_reply(conn_id, source, &[]).map(drop))?;
+            expect_within(20_000, "cutover", || owner_of_key(key) == Some(target))?;
+            let check = "return redis.call('HLEN', KEYS[1]) .. ' ' .. redis.call('HGET', KEYS[1], 7)";
+            assert_eq!(call(target, &["EVAL", check, "1", key])?.text(), "20000 2");
+            Ok(())
+        })
+    });
+}
+
+/// Chooses new speeds for the disks and the network, and sets the timeout that the guide recommends. Some
+/// nodes get a smaller one, which the cluster must ignore.
+fn change_speeds(size: usize) -> Result<(), String> {
+    let round_trip_ms = [0, 0, 60, 150, 450, 1_000][random(6)];
+    let (timeout_ms, chosen) = ([400, 400, 1_500][random(3)].max(4 * round_trip_ms), random(size));
+    for idx in 0..size {
+        set_timeout(idx, if idx == chosen || random(2) == 0 { timeout_ms } else { 400 })?;
+    }
+    let (fsync_ms, is_uniform) = ([0, 150, 400, 1_000][random(4)], random(2) == 0);
+    world(|world| {
+        world.log_trace(|| {
+            format!("round trip {round_trip_ms} ms, fsync {fsync_ms} ms, timeout {timeout_ms} ms")
+        });
+        world.distance_us = round_trip_ms * 500;
+        for node in &mut world.nodes {
+            node.fsync_us = 1_000 * if is_uniform { fsync_ms } else { world.rng.below(fsync_ms + 1) };
+        }
+    });
+    Ok(())
+}
+
+/// Covers several elections at the slowest speeds.
+const PROGRESS_BOUND_MS: u64 = 180_000;
+
+fn run_round(shards: usize, size: usize) -> Result<(), String> {
+    change_speeds(size)?;
+    world(|world| world.healed = false);
+    start_workers_and_faults();
+    pause(4_000);
+    world(World::heal);
+    expect_writes_within(PROGRESS_BOUND_MS)?;
+    expect_within(PROGRESS_BOUND_MS, "recovery", || !world(|world| world.any_lost_tail()))?;
+    let key = PROBES[random(PROBES.len())];
+    match random(3) {
+        0 => drop(call(random(size), &["CLUSTER", "FAILOVER"])),
+        // The command can fail or time out. A migration that has started must end.
+        1 if shards > 1 => drop(start_migration(key, shards)),
+        _ => {
+            let is_placed = |world: &mut World| {
+                world.nodes.iter().all(|node| node.raft.as_ref().is_some_and(|raft| raft.is_placement_done()))
+            };
+            expect_within(PROGRESS_BOUND_MS, "placement", || world(is_placed))?;
+            begin_outage(owner_of_key(key).ok_or("no owner")?, Outage::Absent);
+        }
+    }
+    expect_within(PROGRESS_BOUND_MS, "end of the migration", || {
+        world(|world| {
+            world.newest_topology().is_some_and(|topology| topology.active_migrations().count() == 0)
+        })
+    })?;
+    expect_writes_within(PROGRESS_BOUND_MS)?;
+    world(World::heal);
+    sleep_ms(600);
+    Ok(())
+}
+
+fn run(seed: u64) -> Result<SimStats, String> {
+    let (shards, members) = [(1, 3), (1, 3), (2, 2), (1, 5), (2, 3)][seed as usize % 5];
+    run_in_world(seed, &layout(shards, members, seed % 4 < 2), &|config, size| {
+        start_cluster(seed, config, size)?;
+        (0..=random(2)).try_for_each(|_| run_round(shards, size))?;
+        // The final check has the timeouts of a fast cluster.
+        set_fsync_ms(0);
+        world(|world| world.distance_us = 0);
+        (0..size).try_for_each(|idx| set_timeout(idx, 400))?;
+        expect_writes_within(PROGRESS_BOUND_MS)?;
+        final_check(size)
+    })
+}
+
+#[test]
+fn cluster_serves_at_changing_speeds_and_timeouts() {
+    run_for_minutes(10, run);
+}
+
+/// With this seed, a voter with an outdated log keeps losing PreVote rounds after a failed election.
+#[test]
+fn outdated_voter_votes_again_after_a_failed_election() {
+    run_seeds(1, 1, |_| run(221));
 }

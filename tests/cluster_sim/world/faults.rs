@@ -4,6 +4,7 @@ use super::{Network, SimEvent, SimNode, World};
 use aikv_cluster::multi_raft::MultiRaft;
 use aikv_cluster::topology::Topology;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Which of an isolated node's messages are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +24,11 @@ impl World {
 
     pub fn topology_of(&self, idx: usize) -> Option<&Arc<Topology>> {
         self.nodes[idx].raft.as_deref().map(MultiRaft::topology)
+    }
+
+    /// Returns the remaining time of a node's lease.
+    pub fn lease_us(&self, idx: usize) -> u64 {
+        self.nodes[idx].status.lease_expiry_us.load(Ordering::Relaxed).saturating_sub(self.local_us(idx))
     }
 
     /// Returns the status of all Raft groups on all nodes.
