@@ -231,3 +231,9 @@ fn cluster_serves_at_changing_speeds_and_timeouts() {
 fn outdated_voter_votes_again_after_a_failed_election() {
     run_seeds(1, 1, |_| run(221));
 }
+
+/// With this seed, a recovering member needs every vote, and its rival's disk is slower.
+#[test]
+fn slow_disks_do_not_split_the_vote_in_every_term() {
+    run_seeds(1, 1, |_| run(512));
+}

@@ -734,6 +734,9 @@ impl RaftGroup {
 
     /// Sends a message of a member that does not lead, or holds the message until `batch` is written.
     fn send_or_hold(&mut self, mut message: Message, batch: &mut WalBatch, out: &mut GroupReady) {
+        if message.msg_type == MessageType::MsgRequestPreVoteResponse && !message.reject {
+            self.on_pre_vote_granted(MemberId(message.to));
+        }
         let queue = match message.msg_type {
             // A heartbeat response proves liveness, not persistence.
             MessageType::MsgHeartbeatResponse => {

@@ -5,7 +5,7 @@
 //! timeout. An idle group sends half as many heartbeats, and lets the Raft thread sleep between them.
 
 use super::RaftGroup;
-use crate::ids::Term;
+use crate::ids::{MemberId, Term};
 use crate::timing::Timing;
 use raft::eraftpb::Message;
 use raft::eraftpb::MessageType::{MsgCheckQuorum, MsgHeartbeat, MsgHeartbeatResponse};
@@ -31,6 +31,8 @@ pub(super) struct ElectionTimer {
     /// The timer has expired since this member voted in this term. The role does not show that, because a
     /// lost PreVote makes the member a follower again.
     has_vote_expired: bool,
+    /// The first member to get a PreVote from this one in this term, and until which tick no other gets one.
+    favorite: Option<(MemberId, u64)>,
 }
 
 impl ElectionTimer {
@@ -89,10 +91,10 @@ impl RaftGroup {
         }
         if previous.is_some_and(|(previous_term, _)| previous_term != term) {
             self.timer.leaderless_terms = self.timer.leaderless_terms.saturating_add(1);
-            (self.timer.disk_ticks, self.timer.has_vote_expired) = (0, false);
+            (self.timer.disk_ticks, self.timer.has_vote_expired, self.timer.favorite) = (0, false, None);
         }
         if self.leader_id().is_some() {
-            (self.timer.leaderless_terms, self.timer.disk_ticks) = (0, 0);
+            (self.timer.leaderless_terms, self.timer.disk_ticks, self.timer.favorite) = (0, 0, None);
         }
     }
 
@@ -138,7 +140,17 @@ impl RaftGroup {
             return false;
         }
         self.update_election_timer();
-        self.is_election_running()
+        let is_rival = |(id, until_tick)| id != MemberId(message.from) && self.ticks < until_tick;
+        self.is_election_running() || self.timer.favorite.is_some_and(is_rival)
+    }
+
+    /// Gives a member the time to persist its candidacy. No other member learns of the candidacy until then,
+    /// so a rival would split the vote. Happens once per term, so that the member cannot block the others.
+    pub(super) fn on_pre_vote_granted(&mut self, to: MemberId) {
+        let backoff = (1 << self.timer.leaderless_terms.min(MAX_BACKOFF_DOUBLINGS)) - 1;
+        let disk_ticks = self.disk_allowance_ticks().min(self.stall_timeout_ticks());
+        let until_tick = self.ticks + disk_ticks + backoff * self.election_ticks();
+        self.timer.favorite.get_or_insert((to, until_tick));
     }
 
     fn tick_election_timer(&mut self) {
