@@ -14,7 +14,7 @@ mod process;
 use crate::client::{WORKERS, Worker};
 use crate::node::{LoopInput, SimServer};
 use aikv::testing::server::cluster::MeetId;
-use aikv_cluster::ids::{GroupId, MemberId, NodeId};
+use aikv_cluster::ids::{GroupId, LogIndex, MemberId, NodeId};
 use aikv_cluster::linearizability::Op;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::{ClusterRequest, MemberBatch, MultiRaft, SharedRaftStatus};
@@ -129,6 +129,12 @@ struct Disk {
     members: BTreeMap<MemberId, MemberDisk>,
     queue: VecDeque<DiskJob>,
     free_at: u64,
+    /// When the fsync for the last queued job starts. `None` if later jobs cannot share it.
+    shared_fsync_at: Option<u64>,
+    /// The term and the vote of each member, as of its last queued batch.
+    votes: BTreeMap<MemberId, (u64, u64)>,
+    /// When the first slow fsync ends, so that the node knows how long it takes.
+    measured_at: Option<u64>,
 }
 
 /// A written WAL batch, and the messages that waited for it.
@@ -137,6 +143,7 @@ struct WrittenBatch {
     member_id: MemberId,
     ready_number: Option<u64>,
     messages: Vec<RaftMessage>,
+    snapshot_index: Option<LogIndex>,
 }
 
 /// A simulated machine with one server process.
@@ -171,6 +178,10 @@ pub struct SimNode {
     /// The main thread runs a slow command until this time.
     pub busy_until: u64,
     pub slow_disk_until: u64,
+    /// The duration of each fsync. [`World::heal`] does not change it.
+    pub fsync_us: u64,
+    /// The `cluster-election-timeout` that the node uses at its next start.
+    pub election_timeout_ms: u64,
     pub free_bytes: u64,
     /// The machine does not boot.
     is_absent: bool,
@@ -231,6 +242,8 @@ pub struct World {
     file_count: u64,
     pub nodes: Vec<SimNode>,
     pub network: Network,
+    /// The one-way delay of all messages between nodes. [`World::heal`] does not change it.
+    pub distance_us: u64,
     pub connections: BTreeMap<u64, Connection>,
     last_connection: u64,
     /// Arrival time of the last request bytes between each pair of nodes, which keeps them in order.
@@ -319,6 +332,7 @@ impl World {
             file_count: 0,
             nodes: Vec::new(),
             network: Network::default(),
+            distance_us: 0,
             connections: BTreeMap::new(),
             last_connection: 0,
             last_request_at: BTreeMap::new(),
@@ -497,6 +511,8 @@ impl SimNode {
             paused_until: 0,
             busy_until: 0,
             slow_disk_until: 0,
+            fsync_us: 0,
+            election_timeout_ms: 400,
             free_bytes: outages::DISK_BYTES,
             is_absent: false,
             lost_power: false,
