@@ -101,15 +101,17 @@ impl Cluster {
         })
     }
 
-    /// Returns true if the last migration of a primary's shard brought the slots of a shard that has since
+    /// Returns true if a recent migration of a primary's shard brought the slots of a shard that has since
     /// been dissolved. The nodes of a drained shard become replicas in the shard that got its last slots.
     pub(super) fn has_absorbed_shard(&mut self, primary: &Primary) -> ToolResult<bool> {
         let reply = self.connection(&primary.address)?.call(&[b"CLUSTER", b"GETSLOTMIGRATIONS"])?;
-        let words = reply.into_strings();
-        let newest = |name: &[u8]| words.windows(2).find(|pair| pair[0] == name).map(|pair| &pair[1][..]);
-        let source =
-            newest(b"source_node").and_then(|id| self.layout.primary_of(&String::from_utf8_lossy(id)));
-        Ok(newest(b"operation") == Some(b"IMPORT") && source.is_none_or(|source| source.id == primary.id))
+        let Value::Array(migrations) = reply else { return Ok(false) };
+        Ok(migrations.into_iter().map(Value::into_strings).any(|words| {
+            let field = |name: &[u8]| words.windows(2).find(|pair| pair[0] == name).map(|pair| &pair[1][..]);
+            let source =
+                field(b"source_node").and_then(|id| self.layout.primary_of(&String::from_utf8_lossy(id)));
+            field(b"operation") == Some(b"IMPORT") && source.is_none_or(|source| source.id == primary.id)
+        }))
     }
 
     /// Moves slots of one shard to the shard of the node `target_id`.

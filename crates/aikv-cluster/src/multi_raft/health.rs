@@ -1,7 +1,9 @@
 //! Sends this node's report to the other nodes, and publishes the health of the cluster to the main thread.
 
 use super::{MultiRaft, MultiRaftReady, SharedRaftStatus};
-use crate::health::{ClockSkew, ClusterHealth, HealthLog, HealthMonitor, MemberReport, NodeReport};
+use crate::health::{
+    ClockSkew, ClusterHealth, HealthLog, HealthMonitor, MemberReport, NodeReport, SLOW_FSYNC_MS,
+};
 use crate::ids::NodeId;
 use crate::message::ClusterMessage;
 use crate::timing::Timing;
@@ -110,12 +112,21 @@ impl MultiRaft {
         *status.health.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&state.latest);
         status.clock_skew_ms.store(state.clock_skew.assess(&topology, now_us, &mut log), Ordering::Relaxed);
         self.adopt_largest_timing(status, ready);
+        self.allow_for_slowest_disk();
         if self.is_forgotten {
             // A forgotten node receives no reports, so all groups appear to be down.
             return;
         }
         ready.log_lines.append(&mut log.notices);
         ready.log_warnings.append(&mut log.warnings);
+    }
+
+    fn allow_for_slowest_disk(&mut self) {
+        let reported_ms = self.health.latest.nodes.values().map(|report| report.fsync_ms);
+        let slowest_ms = reported_ms.filter(|ms| *ms >= SLOW_FSYNC_MS).max().unwrap_or(0);
+        for (_, group) in self.groups.iter_mut() {
+            group.set_slowest_fsync_time(slowest_ms.saturating_mul(1000));
+        }
     }
 
     /// The last report of a node that is down still counts, because a failover may need that node's value.

@@ -59,9 +59,20 @@ impl RaftGroup {
         10 * self.election_ticks()
     }
 
-    /// Records the duration of the latest fsync on this node.
+    /// Records the duration of the latest fsync on this node. The limit keeps one hiccup from hiding a later
+    /// stall for minutes.
     pub(crate) fn set_fsync_time(&mut self, duration_us: u64) {
-        self.fsync_ticks = duration_us / self.config.tick_us;
+        self.fsync_ticks = (duration_us / self.config.tick_us).min(self.stall_timeout_ticks());
+    }
+
+    /// Records the longest fsync that any node has reported.
+    pub(crate) fn set_slowest_fsync_time(&mut self, duration_us: u64) {
+        self.slowest_fsync_ticks = duration_us / self.config.tick_us;
+    }
+
+    /// Returns the time to allow for another member to persist a vote.
+    pub(super) fn vote_allowance_ticks(&self) -> u64 {
+        (FSYNCS_IN_A_ROW * self.fsync_ticks.max(self.slowest_fsync_ticks)).min(self.stall_timeout_ticks())
     }
 
     /// Returns the time to add to a timeout that covers fsyncs, so that a slow disk does not count as broken.

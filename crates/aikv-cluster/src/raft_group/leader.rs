@@ -305,8 +305,14 @@ impl RaftGroup {
         if to == self.id || !self.membership.is_voter(to) {
             return;
         }
+        // A new leader is about to execute writes, which `raft` would drop during a transfer.
+        let is_starting = self.kind == MemberKind::Data
+            && !self.cannot_serve()
+            && self.ticks < state.elected_tick + self.election_ticks() + self.vote_allowance_ticks();
         if !self.apply_state.is_primary() {
-            self.set_transfer(to, TransferStage::WithoutPause);
+            if !is_starting {
+                self.set_transfer(to, TransferStage::WithoutPause);
+            }
         } else if self.ticks >= state.next_pause_tick && self.apply_state.pause(out) {
             self.set_transfer(to, TransferStage::Pausing);
         }
@@ -335,11 +341,9 @@ impl RaftGroup {
         }
     }
 
-    /// Abandons a transfer that takes too long, and resumes serving. The target must persist its vote first,
-    /// and its disk is presumably as slow as this node's.
+    /// Abandons a transfer that takes too long, and resumes serving. The target must persist its vote first.
     fn check_transfer_timeout(&mut self, out: &mut GroupReady) {
-        let timeout_ticks =
-            self.election_ticks() + self.disk_allowance_ticks().min(self.stall_timeout_ticks());
+        let timeout_ticks = self.election_ticks() + self.vote_allowance_ticks();
         let is_overdue = |transfer: &LeaderTransfer| self.ticks >= transfer.started_tick + timeout_ticks;
         let Some(LeaderTransfer { to, stage, .. }) = self.transfer().filter(is_overdue) else { return };
         if stage == TransferStage::Pausing && self.match_index(to) == Some(self.last_index()) {

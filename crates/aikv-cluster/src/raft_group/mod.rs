@@ -216,6 +216,8 @@ pub(crate) struct RaftGroup {
     pending_install: Option<(u64, LogIndex)>,
     /// The duration of the latest fsync on this node.
     fsync_ticks: u64,
+    /// The same on the slowest node, or 0 if no node is slow.
+    slowest_fsync_ticks: u64,
     /// The deadline, as a tick, for the disk to complete its next write. A disk that misses the deadline
     /// counts as stalled.
     disk_stall_tick: u64,
@@ -290,6 +292,7 @@ impl RaftGroup {
             pending_write: None,
             pending_install: None,
             fsync_ticks: 0,
+            slowest_fsync_ticks: 0,
             disk_stall_tick: 0,
             disk_wait_tick: 0,
             staleness: StalenessProbe::default(),

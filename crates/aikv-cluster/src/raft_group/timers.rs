@@ -112,9 +112,9 @@ impl RaftGroup {
 
     /// Members that cannot serve, such as witnesses, time out after all others.
     ///
-    /// A member that has voted waits for the votes of the others. It assumes that their disks are as slow as
-    /// its own, and doubles the timeout with each term that fails. PreVote rounds do not back off: they abort
-    /// nothing, and a long partition must not delay the election that follows it.
+    /// A member that has voted waits for the votes of the others. It allows for the slowest disk, and doubles
+    /// the timeout with each term that fails. PreVote rounds do not back off: they abort nothing, and a long
+    /// partition must not delay the election that follows it.
     fn election_timeout_ticks(&self) -> u64 {
         let timer = &self.timer;
         let handicap = if self.cannot_serve() { self.election_spread_ticks() } else { 0 };
@@ -122,7 +122,8 @@ impl RaftGroup {
         if !self.is_election_running() {
             return ticks;
         }
-        let disk_ticks = (2 * timer.disk_ticks).min(self.stall_timeout_ticks());
+        let disk_ticks =
+            (2 * timer.disk_ticks).min(self.stall_timeout_ticks()).max(self.vote_allowance_ticks());
         (ticks + disk_ticks) << timer.leaderless_terms.saturating_sub(1).min(MAX_BACKOFF_DOUBLINGS)
     }
 

@@ -363,6 +363,8 @@ impl<F: FileSystem> Wal<F> {
     /// Returns the first I/O error. Part of the batch may have been written.
     pub fn write(&mut self, batch: &WalBatch) -> io::Result<Option<SnapshotJob<F>>> {
         if let Some(snapshot) = &batch.install_snapshot {
+            // Replay accepts a torn tail only at the end of the log, and the new segment will follow it.
+            self.sync()?;
             self.write_snapshot(snapshot)?;
             self.start_segment(snapshot.last_included, "")?;
             self.files.fsync_dir(&self.member_dir)?;
