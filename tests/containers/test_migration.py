@@ -26,8 +26,9 @@ class Migration(ComposeTest):
 
     def test_default_command_with_a_volume(self):
         server = self.migrate(volumes=["data:/data"])
-        self.assertEqual((server.info()["aof_enabled"], server.cli("CONFIG GET metrics-port")), ("0", "metrics-port\n0"))
-        self.assertEqual(server.execute("stat", "-c", "%a", "dump.rdb"), "600")
+        self.assertEqual(server.info()["aof_enabled"], "0")
+        self.assertEqual(server.cli("CONFIG GET metrics-port"), "metrics-port\n0")
+        self.assertEqual((server.cli("SAVE"), server.execute("stat", "-c", "%a", "dump.rdb")), ("OK", "600"))
 
     def test_aof_of_aikv_is_continued_until_redis_saves_newer_data(self):
         service = {"volumes": ["data:/data"], "healthcheck": PING}
