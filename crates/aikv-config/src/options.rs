@@ -193,7 +193,7 @@ options_with_ignored! {
         "appendonly" appendonly: bool = false, YesNo, MODIFIABLE | DENY_LOADING, apply: ApplyHook::Appendonly;
         /// If `appendonly` is not set, continue an AOF that AiKv has written. If the RDB file is from another
         /// server or a backup, load that instead, and move the AOF aside. The container image sets this.
-        "aof-autodetect" aof_autodetect: bool = false, YesNo, IMMUTABLE;
+        "aof-autodetect" aof_autodetect: bool = false, YesNo, IMMUTABLE | ALLOW_SAME_VALUE;
         /// Base name of the AOF files.
         "appendfilename" appendfilename: String = "appendonly.aof".to_owned(),
             checked("a file name", aof_file_name), IMMUTABLE;
