@@ -96,7 +96,8 @@ impl Server {
 
     fn buffer_bytes(&self) -> usize {
         let clients = self.replication.replicas.iter().filter_map(|(_, r)| self.clients.get(r.client_index));
-        let output: usize = clients.map(|client| client.reply.shared_bytes()).sum();
+        let output: usize =
+            clients.map(|client| client.reply.shared_bytes() + client.reply.fixed_bytes()).sum();
         let raft_logs =
             self.cluster.node().map_or(0, |cluster| cluster.raft_status.log_bytes.load(Ordering::Relaxed));
         let stream_bytes =

@@ -143,6 +143,15 @@ impl Reply {
         self.buf.capacity() + self.shared_bytes
     }
 
+    /// Returns the bytes of the buffers that are too small to count as unsent output.
+    pub fn fixed_bytes(&self) -> usize {
+        self.capacities().into_iter().filter(|bytes| *bytes <= FIXED_BYTES).sum()
+    }
+
+    fn capacities(&self) -> [usize; 2] {
+        [self.buf.capacity(), self.shared.capacity() * size_of::<(usize, Bytes)>()]
+    }
+
     /// Returns the capacity of the inline buffer in bytes.
     pub fn buffer_capacity(&self) -> usize {
         self.buf.capacity()
@@ -362,8 +371,7 @@ impl Reply {
 
     /// Must follow each change of a capacity.
     fn count_memory(&mut self) {
-        let capacities = [self.buf.capacity(), self.shared.capacity() * size_of::<(usize, Bytes)>()];
-        self.memory.set(capacities.into_iter().filter(|bytes| *bytes > FIXED_BYTES).sum());
+        self.memory.set(self.capacities().into_iter().filter(|bytes| *bytes > FIXED_BYTES).sum());
     }
 
     fn push_shared(&mut self, bytes: Bytes) {
