@@ -381,7 +381,7 @@ options_with_ignored! {
             apply: ApplyHook::Tier;
         /// Existing directory for the disk tier, absolute or relative to `dir`. Empty selects `dir`.
         /// The tier is rebuilt at each start, so this may be an ephemeral disk.
-        "tier-dir" tier_dir: String = String::new(), TEXT, IMMUTABLE, scope: Scope::Node;
+        "tier-dir" tier_dir: String = String::new(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE, scope: Scope::Node;
         /// For tests: compress each value or move it to disk after every command.
         "debug-cold-values" debug_cold_values: bool = false, YesNo, IMMUTABLE | HIDDEN, scope: Scope::Node;
         /// Logarithmic factor of the LFU counter. Higher values make it saturate more slowly.
