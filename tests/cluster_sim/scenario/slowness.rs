@@ -237,3 +237,9 @@ fn outdated_voter_votes_again_after_a_failed_election() {
 fn slow_disks_do_not_split_the_vote_in_every_term() {
     run_seeds(1, 1, |_| run(512));
 }
+
+/// With this seed, the two remaining voters split several votes.
+#[test]
+fn backoff_does_not_multiply_the_time_for_the_disk() {
+    run_seeds(1, 1, |_| run(460));
+}

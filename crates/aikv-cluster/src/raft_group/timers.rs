@@ -124,7 +124,8 @@ impl RaftGroup {
         }
         let disk_ticks =
             (2 * timer.disk_ticks).min(self.stall_timeout_ticks()).max(self.vote_allowance_ticks());
-        (ticks + disk_ticks) << timer.leaderless_terms.saturating_sub(1).min(MAX_BACKOFF_DOUBLINGS)
+        // Only the random part separates two rivals, so doubling the time for the disk would just delay them.
+        (ticks << timer.leaderless_terms.saturating_sub(1).min(MAX_BACKOFF_DOUBLINGS)) + disk_ticks
     }
 
     /// Returns true if this member has voted in an election that may still succeed. A campaign would abort
