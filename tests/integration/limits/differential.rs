@@ -37,7 +37,7 @@ const GROUPS: &str = "generic string bitmap hyperloglog list set sorted-set geo 
     bf cf cms tdigest timeseries stream";
 /// Parts of the names of commands whose result depends on the clock, on chance or on the layout of memory.
 const UNREPEATABLE: &str = "rand spop scan expire ttl object debug dump restore migrate wait info \
-    claim xpending xreadgroup xnack sort keys ts.incrby ts.decrby";
+    claim xpending xreadgroup xnack sort keys ts.incrby ts.decrby setex";
 /// Arguments that refer to the clock.
 const CLOCK_ARGS: &str = "* EX PX IDMP IDMPAUTO";
 const SCRIPT: &str = "local replies, at = {}, 1 \
