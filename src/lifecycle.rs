@@ -31,6 +31,8 @@ pub enum PauseReason {
     Backpressure,
     /// A promoted replica has an incomplete AOF and is waiting for an AOF rewrite to finish.
     Promotion,
+    /// A new leader is waiting for the subscribers of the previous one.
+    MovingSessions,
 }
 
 /// The scope and duration of a client pause.
@@ -49,6 +51,8 @@ pub(crate) enum ShutdownWait {
     CatchUp,
     /// A replica has become the primary (`SHUTDOWN FAILOVER`).
     Handover,
+    /// The leader has closed the connections that this node relays.
+    Drain,
 }
 
 /// A shutdown that is waiting for replicas.
@@ -67,7 +71,7 @@ pub struct Lifecycle {
     /// `None` while the server is serving normally.
     loading: Option<LoadSource>,
     /// Indexed by `PauseReason`.
-    pauses: [Option<Pause>; 5],
+    pauses: [Option<Pause>; 6],
     /// Whether a new dataset is loading while the old one is still served (`repl-diskless-load swapdb`).
     async_loading: bool,
     /// Whether this server is a replica.
@@ -178,6 +182,11 @@ impl Lifecycle {
     /// Returns the shutdown that is waiting for replicas, if any.
     pub(crate) fn pending_shutdown(&self) -> Option<PendingShutdown> {
         self.pending_shutdown
+    }
+
+    /// Returns true if a pending shutdown sends the clients of the service port to other nodes.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.pending_shutdown.is_some_and(|pending| pending.wait != ShutdownWait::CatchUp)
     }
 
     /// Delays a shutdown until the replicas have caught up.

@@ -16,6 +16,7 @@
 //! - `fan_out`: commands that involve all shards, such as a search.
 //! - `replica_migration`: `replica_migration_cron` moves this node to a shard that needs a replica.
 //! - `service`: the service port of `cluster-mode single`.
+//! - `session_move`: the state of that port during a planned leader change.
 //! - `shard_replicas`: reports the shard's members for INFO, ROLE and WAIT.
 //! - `health`: `cluster_state`, readiness and the Raft statistics.
 //! - `data_files`: checks at startup for data files from the other mode (standalone or cluster).
@@ -37,6 +38,7 @@ pub(crate) mod reset;
 pub(crate) mod route_error;
 pub(crate) mod routing;
 pub(crate) mod service;
+pub(crate) mod session_move;
 pub(crate) mod shard_replicas;
 pub(crate) mod slot_migration;
 pub(crate) mod state;

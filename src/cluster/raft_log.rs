@@ -41,7 +41,7 @@ impl ClusterState {
     }
 
     /// Reports to the Raft thread that clients are paused, which lets a leadership transfer proceed. In
-    /// single mode, the transfer disconnects the clients. The primary therefore delays the report until all
+    /// single mode, the clients move to the next leader. The primary therefore delays the report until all
     /// its writes are committed, so that every executed request gets its reply first.
     pub(crate) fn maybe_report_pause(&mut self, ctx: &ClusterCtx<'_>) {
         let is_uncommitted = |sink| ctx.repl_stream.fsynced_offset(sink) < ctx.repl_stream.end_offset();

@@ -248,8 +248,7 @@ impl Router<'_> {
             return Ok(());
         }
         if client.conn.is_service {
-            // Leadership is being transferred. Postpone the request. If the transfer succeeds, the client is
-            // disconnected.
+            // Leadership is being transferred. Postpone the request, which moves with its session.
             self.node.routing.record_postponed_client();
             return Err(Rejection::Postpone);
         }

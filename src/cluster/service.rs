@@ -3,6 +3,7 @@
 //! sockets are in `net::relay`.
 
 use super::Cluster;
+use super::session_move::{CloseReason, SessionMoves};
 use super::state::ClusterState;
 use crate::lifecycle::Lifecycle;
 use aikv_clients::client::{Client, Clients};
@@ -41,6 +42,24 @@ pub(crate) struct RelayStatus {
     pub input_bytes: AtomicU64,
     /// Bytes relayed to clients.
     pub output_bytes: AtomicU64,
+    /// Connections that a leader change or a shutdown has closed, by [`CloseReason`]. Written by both threads.
+    closed: [AtomicU64; CloseReason::ALL.len()],
+}
+
+impl RelayStatus {
+    pub(crate) fn count_closed(&self, reason: CloseReason) {
+        self.closed[reason as usize].fetch_add(1, Relaxed);
+    }
+}
+
+/// The follower through which a client is connected.
+pub(crate) struct RelayedBy {
+    pub node_id: NodeId,
+    /// The secret with which that follower recognizes a returned session. `None` for an older release, to
+    /// which no session can be returned.
+    pub marker: Option<String>,
+    /// When this node accepted the client.
+    pub since: MonoMs,
 }
 
 /// The state of the service port. Unlike [`ClusterState`], it outlives `CLUSTER RESET`.
@@ -48,7 +67,8 @@ pub(crate) struct RelayStatus {
 pub(crate) struct ServiceState {
     relay_status: Arc<RelayStatus>,
     /// The follower through which each relayed client is connected. Closed clients are removed lazily.
-    relayed: HashMap<ClientId, NodeId>,
+    relayed: HashMap<ClientId, RelayedBy>,
+    pub moves: SessionMoves,
 }
 
 impl ServiceState {
@@ -62,8 +82,13 @@ impl ServiceState {
         self.relay_status.connections.load(Relaxed)
     }
 
-    pub(crate) fn record_relayed_client(&mut self, id: ClientId, node_id: NodeId) {
-        self.relayed.insert(id, node_id);
+    pub(crate) fn record_relayed_client(&mut self, id: ClientId, by: RelayedBy) {
+        self.relayed.insert(id, by);
+    }
+
+    /// Returns `None` for a client that has connected to this node.
+    pub(crate) fn relayed_by(&self, id: ClientId) -> Option<&RelayedBy> {
+        self.relayed.get(&id)
     }
 
     /// Returns the clients whose relaying follower is not in `running_nodes`, and forgets the closed clients.
@@ -74,10 +99,9 @@ impl ServiceState {
         running_nodes: &[NodeId],
     ) -> Vec<ClientIndex> {
         let mut unreachable = Vec::new();
-        let is_old = |client: &Client| now.ms_since(client.info.created_at) >= FIRST_REPORT_MS;
-        self.relayed.retain(|id, node_id| {
+        self.relayed.retain(|id, by| {
             let Some(index) = clients.index_of(*id) else { return false };
-            if !running_nodes.contains(node_id) && clients.get(index).is_some_and(is_old) {
+            if !running_nodes.contains(&by.node_id) && now.ms_since(by.since) >= FIRST_REPORT_MS {
                 unreachable.push(index);
             }
             true
@@ -119,6 +143,11 @@ impl Cluster {
         config.is_single_mode() && self.node.as_deref().is_some_and(ClusterState::serves_data)
     }
 
+    /// Returns true if this node is a follower whose service port has clients.
+    pub(crate) fn is_relaying_clients(&self) -> bool {
+        self.service.relay_connections() > 0 && self.node.as_ref().is_some_and(|node| !node.is_primary())
+    }
+
     /// Returns why the service port can neither serve nor relay a client. Returns `None` if the port can do
     /// either, or if the cluster is sharded.
     pub(super) fn service_failure(&self, config: &Config) -> Option<String> {
@@ -153,6 +182,10 @@ impl Cluster {
         add("service_tls_port", &config.service_tls_port);
         add("service_state", &state);
         add("service_clients", &clients.iter().filter(|client| client.conn.is_service).count());
+        add("service_connections_moved", &self.service.moves.resumed);
+        let closed = CloseReason::ALL
+            .map(|reason| format!("{}={}", reason.name(), relay.closed[reason as usize].load(Relaxed)));
+        add("service_connections_closed", &closed.join(","));
         add("relay_connections", &relay.connections.load(Relaxed));
         add("relay_connections_total", &relay.connections_total.load(Relaxed));
         add("relay_connections_refused", &relay.refused.load(Relaxed));

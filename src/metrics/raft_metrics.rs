@@ -65,6 +65,8 @@ const RAFT_METRICS: &[RaftMetric] = &[
         "1 if the service port serves or relays clients, otherwise 0."),
     metric("service_clients", "aikv_service_clients", Gauge,
         "Number of clients of any service port that this node serves as the leader."),
+    metric("service_connections_moved", "aikv_service_connections_moved_total", Counter,
+        "Number of connections that this node has taken over from the previous leader."),
     metric("relay_connections", "aikv_relay_connections", Gauge,
         "Number of connections that this node relays to the leader, or holds until there is one."),
     metric("relay_connections_total", "aikv_relay_connections_received_total", Counter,
@@ -99,6 +101,12 @@ fn to_number(value: &str) -> f64 {
 pub(super) fn add_raft_field(text: &mut MetricsWriter, name: &str, value: &str) {
     if let Some(metric) = RAFT_METRICS.iter().find(|metric| metric.field == name) {
         text.add(metric.name, metric.kind, metric.help, &[], to_number(value));
+    } else if name == "service_connections_closed" {
+        let help = "Number of connections that this node has closed for a leader change or a shutdown.";
+        for (reason, count) in value.split(',').filter_map(|part| part.split_once('=')) {
+            let labels = [("reason", reason)];
+            text.add("aikv_service_connections_closed_total", Counter, help, &labels, to_number(count));
+        }
     } else if let Some(group) = info_subfield(value, "group") {
         for metric in GROUP_METRICS {
             let number = to_number(info_subfield(value, metric.field).unwrap_or_default());

@@ -360,6 +360,11 @@ impl Connection {
         self.mark_established();
     }
 
+    /// Returns the stream of a detached connection.
+    pub(super) fn into_stream(self) -> Stream {
+        self.stream
+    }
+
     /// Returns the result of a non-blocking connect, or `None` while it is still in progress.
     pub(crate) fn connect_result(&mut self) -> Option<io::Result<ConnInfo>> {
         let stream = self.stream.tcp()?;

@@ -235,6 +235,9 @@ impl Reactor {
         self.send_replies();
         // Handshakes are expensive, so they run after the replies are sent.
         self.process_handshakes();
+        if self.relay.is_some() {
+            self.move_sessions();
+        }
         self.close_clients();
         self.io_threads.post();
         if let Some(relay) = &mut self.relay {
@@ -321,7 +324,9 @@ impl Reactor {
             } else {
                 self.close_on_worker(index);
             }
-            self.relay.iter_mut().for_each(|relay| relay.on_client_closed(index));
+            if let Some(relay) = &mut self.relay {
+                relay.on_client_closed(index);
+            }
             self.server.on_connection_closed(index);
         }
     }

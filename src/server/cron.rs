@@ -33,6 +33,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.with_cluster(Cluster::cluster_health_cron)),
     (100, Server::reset_cron),
     (100, Server::resume_postponed_clients),
+    (100, Server::hold_cron),
     (1000, |server| server.if_node(|node, ctx| node.replica_migration_cron(ctx))),
     (1000, |server| server.if_node(|node, ctx| node.stray_keys_cron(ctx.keyspace))),
     (1000, Server::service_cron),
@@ -58,6 +59,8 @@ pub(crate) struct CronState {
     pub(super) is_exposed: bool,
     pub(super) snapshot_pacing: ScanPacing,
     pub(super) scheduler: Scheduler,
+    /// When a cluster node last reported to its Raft thread that it is not stuck.
+    pub(super) progress_at: MonoMs,
 }
 
 impl Server {
@@ -65,6 +68,7 @@ impl Server {
     pub fn run_cron(&mut self) {
         if let Some(node) = self.cluster.node().filter(|_| !self.scripting.is_suspended()) {
             node.report_progress(&self.config);
+            self.cron.progress_at = self.time.now.mono();
         }
         // Run no jobs during a busy script, because a snapshot, eviction or expiry would observe the script's
         // partial writes.

@@ -2,6 +2,7 @@
 //! requests the process exit.
 
 use super::Server;
+use super::cluster::sessions::DRAIN_MS;
 use crate::environment::NetOp;
 use crate::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
 use aikv_clients::client::{BlockReason, Client};
@@ -61,7 +62,9 @@ impl Server {
         }
         log::warn!("User requested shutdown...");
         let wait_ms = u64::from(self.config.shutdown_timeout) * 1000;
-        if flags.contains(ShutdownFlags::FAILOVER) && self.begin_handover(flags, wait_ms) {
+        if flags.contains(ShutdownFlags::FAILOVER)
+            && (self.begin_handover(flags, wait_ms) || self.begin_drain(flags))
+        {
             return ShutdownResult::Waiting;
         }
         if flags.contains(ShutdownFlags::NOW)
@@ -82,18 +85,35 @@ impl Server {
         ShutdownResult::Waiting
     }
 
+    /// Defers the shutdown until the leader has closed the connections that this node relays. Returns false
+    /// if there is no such connection or no time to wait.
+    fn begin_drain(&mut self, flags: ShutdownFlags) -> bool {
+        let wait_ms = DRAIN_MS.min(u64::from(self.config.shutdown_timeout) * 1000);
+        if wait_ms == 0 || flags.contains(ShutdownFlags::NOW) || !self.cluster.is_relaying_clients() {
+            return false;
+        }
+        let until = self.time.now.mono().plus_ms(wait_ms);
+        self.lifecycle.defer_shutdown(PendingShutdown { flags, wait: ShutdownWait::Drain, until });
+        log::info!("Closing the connections of the service port at quiet moments before shutting down.");
+        true
+    }
+
     /// Finishes a pending shutdown once its wait is over or `shutdown-timeout` has passed.
     fn continue_shutdown(&mut self) {
         let Some(pending) = self.lifecycle.pending_shutdown() else { return };
         let is_waiting = match pending.wait {
             ShutdownWait::CatchUp => self.replication.lagging_replicas(&self.repl_stream) > 0,
             ShutdownWait::Handover => self.continue_handover(),
+            ShutdownWait::Drain => self.cluster.is_relaying_clients(),
         };
         if is_waiting && self.time.now.mono() < pending.until {
             return;
         }
         if pending.wait == ShutdownWait::Handover {
             self.end_handover();
+            if self.begin_drain(pending.flags) {
+                return;
+            }
         }
         if !self.finish_shutdown(pending.flags) {
             log::warn!("Errors trying to shut down the server. Check the logs for more information.");

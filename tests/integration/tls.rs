@@ -663,7 +663,7 @@ fn certificate_expiry_is_exported_and_follows_reload() {
 }
 
 #[test]
-fn follower_relays_tls_client_with_its_certificate_user() {
+fn tls_client_keeps_its_certificate_user_through_the_relay_and_a_handover() {
     let (dir, _ca) = certificate_dir();
     let ports = [(); 3].map(|()| free_port());
     let service = ServiceCluster::start_with(|index| {
@@ -671,7 +671,7 @@ fn follower_relays_tls_client_with_its_certificate_user() {
         let line = format!(
             "--tls-port {tls_port} --service-tls-port {service_port} --tls-cluster yes --tls-cert-file \
              {dir}/server.crt --tls-key-file {dir}/server.key --tls-ca-cert-file {dir}/ca.crt \
-             --tls-auth-clients-user CN"
+             --tls-auth-clients-user CN --cluster-election-timeout 1200"
         );
         line.split(' ').map(str::to_owned).collect()
     });
@@ -682,10 +682,15 @@ fn follower_relays_tls_client_with_its_certificate_user() {
     assert_eq!(plaintext.line("ACL SETUSER client on ~* +@all"), Reply::Text("OK".into()));
     assert!(matches!(plaintext.line("CONFIG SET tls-cluster no"), Reply::Error(_)));
     let (context, value) = (client_context(dir.path(), "ca", "client"), "v".repeat(300_000));
-    for port in ports {
-        let mut client = connect_tls(port, &context);
-        assert_eq!(client.line("ACL WHOAMI"), Reply::Text("client".into()));
+    let mut clients = ports.map(|port| connect_tls(port, &context));
+    for client in &mut clients {
         assert_eq!(client.call(&[b"SET", b"key", value.as_bytes()]), Reply::Text("OK".into()));
-        assert!(client.line("GET key") == Reply::Text(value.clone()));
+        client.send_raw(&b"GET key\r\n".repeat(30));
     }
+    service.hand_over();
+    for client in &mut clients {
+        assert!((0..30).all(|_| client.read() == Some(Reply::Text(value.clone()))));
+        assert_eq!(client.line("ACL WHOAMI"), Reply::Text("client".into()));
+    }
+    assert_eq!(plaintext.line("ACL WHOAMI"), Reply::Text("default".into()));
 }

@@ -200,7 +200,10 @@ impl<S: Read + Write> Client<S> {
     }
 
     /// Reads the encoded bytes of one reply, including nested replies.
-    fn read_frame(&mut self) -> io::Result<Vec<u8>> {
+    ///
+    /// # Errors
+    /// Fails if the connection is closed or times out.
+    pub fn read_frame(&mut self) -> io::Result<Vec<u8>> {
         let (mut frame, mut pending) = (Vec::new(), 1);
         while pending > 0 {
             let line = self.read_raw_line()?;

@@ -145,6 +145,11 @@ impl ShardState {
         (!std::mem::replace(is_pause_reported, true)).then_some(*term)
     }
 
+    /// Returns true during a leadership transfer, once the clients' pause has been reported.
+    pub(crate) fn is_pause_reported(&self) -> bool {
+        matches!(self.role, ShardRole::Transferring { is_pause_reported: true, .. })
+    }
+
     /// Becomes a replica. On a former primary, returns the sink, which the caller must close.
     pub(crate) fn step_down(&mut self) -> Option<SinkId> {
         assert!(self.sink.is_none() || self.term().is_some(), "only a primary feeds the Raft log");

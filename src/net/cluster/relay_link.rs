@@ -6,7 +6,7 @@ use super::connection::{ConnState, LINE_MAX, NodeConn};
 use super::transport::UNAUTHENTICATED_MAX;
 use super::{ClusterTls, FRAME_RELAY, RaftThread};
 use crate::net::connection::Stream;
-use crate::net::relay::{ClientOrigin, RelayLink, ServiceConn};
+use crate::net::relay::{Preamble, RelayLink};
 use aikv_cluster::ids::{NodeId, Term};
 use aikv_cluster::message::EncodedMessage;
 use aikv_cluster::timing::Timing;
@@ -64,12 +64,11 @@ impl RelayTarget {
 pub(crate) struct RelayDial(Box<NodeConn>);
 
 impl RelayDial {
-    /// Starts a non-blocking connect. The preamble, which describes the client, is sent once the leader has
-    /// authenticated.
-    pub(crate) fn start(target: &RelayTarget, origin: &ClientOrigin) -> io::Result<RelayDial> {
+    /// Starts a non-blocking connect. The preamble is sent once the leader has authenticated.
+    pub(crate) fn start(target: &RelayTarget, preamble: Vec<u8>) -> io::Result<RelayDial> {
         let mut conn = NodeConn::dial(target.address, None, target.node_id.clone(), &target.tls)?;
         conn.one_way = true;
-        conn.push_frame(FRAME_RELAY, EncodedMessage { bytes: origin.encode(), ..Default::default() });
+        conn.push_frame(FRAME_RELAY, EncodedMessage { bytes: preamble, ..Default::default() });
         Ok(RelayDial(Box::new(conn)))
     }
 
@@ -125,11 +124,13 @@ impl RaftThread {
         if leader == published && (leader.is_none() || now_us < feed.refresh_at_us) {
             return;
         }
+        // Wait for one refresh. A suspended script ends in that time, and its caller gets the error.
+        let disconnects = leader == published && self.multi_raft.is_stuck();
         feed.leader = leader.map(|(term, node_id)| (term, node_id.clone()));
         feed.refresh_at_us = now_us + REFRESH_INTERVAL_US;
         let (link, leader) = (feed.link.clone(), feed.leader.clone());
         link.set_target(leader.and_then(|(term, node_id)| self.relay_target(term, node_id)));
-        if self.multi_raft.is_stuck() {
+        if disconnects {
             link.disconnect_direct_clients();
         }
     }
@@ -144,8 +145,8 @@ impl RaftThread {
 
     /// Passes a connection to the main thread after its relay preamble has arrived.
     pub(super) fn receive_relay(&mut self, id: usize, preamble: &[u8]) -> io::Result<()> {
-        let origin =
-            ClientOrigin::decode(preamble).ok_or_else(|| io::Error::other("invalid relay preamble"))?;
+        let preamble =
+            Preamble::decode(preamble).ok_or_else(|| io::Error::other("invalid relay preamble"))?;
         let Some(feed) = &self.relay else {
             return Err(io::Error::other("the peer relays a client, but cluster-mode is not single"));
         };
@@ -156,12 +157,7 @@ impl RaftThread {
             // that reads slowly.
             socket2::SockRef::from(tcp).set_tcp_user_timeout(None)?;
         }
-        feed.link.serve(ServiceConn {
-            stream: conn.stream,
-            origin,
-            relay_node: Some(conn.node_id),
-            duplicate: None,
-        });
+        feed.link.serve(conn.node_id, conn.stream, preamble);
         Ok(())
     }
 }

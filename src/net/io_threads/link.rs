@@ -10,6 +10,7 @@ use super::message::{
     Adoption, FromWorker, INPUT_WINDOW_BYTES, InputWindow, Output, Payload, PeerState, Report, ToWorker,
 };
 use crate::net::connection::{Connection, Stream};
+use crate::net::relay::MovingSession;
 use crate::net::{Reactor, token_index};
 use crate::server::exec::prefetch::PREFETCH_CLIENTS;
 use aikv_clients::client::{Client, ClientRole, CloseMode, DebugMode};
@@ -69,6 +70,13 @@ pub(super) struct Link {
     output_window: usize,
     /// The value of `handed_over` at the last `RequestAck`.
     ack_requested: u64,
+}
+
+/// A session that has left the server while a worker still owns its connection.
+pub(super) struct MovingLink {
+    session: MovingSession,
+    /// The bytes at the start of the session's output that the worker has written.
+    written: usize,
 }
 
 impl Link {
@@ -176,6 +184,34 @@ impl Reactor {
         }
     }
 
+    /// Asks the client's worker for the connection, and passes `session` to the relay thread once it arrives.
+    pub(in crate::net) fn release_moving_session(&mut self, index: ClientIndex, mut session: MovingSession) {
+        let Some(link) = self.remove_link(index) else { return };
+        let Some(client) = self.server.clients.get(index) else { return };
+        session.pending.input.extend_from_slice(&link.stashed_input);
+        let written = (link.written - client.bytes_out) as usize;
+        self.io_threads.moving.insert(link.token, MovingLink { session, written });
+        self.io_threads.workers[link.worker].outgoing.push(ToWorker::Release { token: link.token });
+    }
+
+    #[cold]
+    fn handle_moving_report(&mut self, message: FromWorker, bytes: &mut &[u8]) {
+        let link = self.io_threads.moving.get_mut(&message.token).expect("the session is moving");
+        match message.report {
+            Report::Input(len) => {
+                let input = bytes.split_off(..len).expect("the batch holds the payload");
+                link.session.pending.input.extend_from_slice(input);
+            }
+            Report::Written(len) => link.written += len,
+            Report::Released(connection) => {
+                let mut link = self.io_threads.moving.remove(&message.token).expect("the session is moving");
+                link.session.pending.output.drain(..link.written);
+                self.send_to_relay(link.session, *connection);
+            }
+            Report::Writable | Report::Peer(_) | Report::Handshake(_) => {}
+        }
+    }
+
     fn remove_link(&mut self, index: ClientIndex) -> Option<Link> {
         let link = self.io_threads.links.remove(index)?;
         self.server.stats.io_workers[link.worker].clients -= 1;
@@ -187,6 +223,9 @@ impl Reactor {
     /// Handles one message, and removes its payload from the front of `bytes`.
     #[inline]
     pub(super) fn handle_report(&mut self, worker: usize, message: FromWorker, bytes: &mut &[u8]) {
+        if !self.io_threads.moving.is_empty() && self.io_threads.moving.contains_key(&message.token) {
+            return self.handle_moving_report(message, bytes);
+        }
         let index = token_index(message.token);
         let link = self.io_threads.links.get_mut(index).filter(|link| link.token == message.token);
         let stats = &mut self.server.stats;

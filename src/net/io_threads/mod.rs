@@ -19,10 +19,11 @@ use aikv_db::client_id::ClientIndex;
 use aikv_db::stats::IoThreadStats;
 use aikv_sys::background::spawn_thread;
 use aikv_sys::log;
-use link::Link;
+use link::{Link, MovingLink};
 use mailbox::{Batch, Mailbox};
 use message::{FromWorker, ToWorker};
 use mio::Waker;
+use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, mpsc};
 use worker::Worker;
@@ -42,6 +43,8 @@ struct WorkerHandle {
 pub(super) struct IoThreads {
     workers: Vec<WorkerHandle>,
     links: ClientTable<Link>,
+    /// The connections of moving sessions that the workers have yet to release, by token.
+    moving: HashMap<usize, MovingLink>,
     /// Clients whose requests can run.
     ready: Vec<ClientIndex>,
     /// Reusable allocation for `ready`.

@@ -7,26 +7,31 @@
 //! - `session`: the stages of one connection.
 //! - `pipe`: copies the bytes.
 //! - `origin`: the preamble that describes the client to the leader.
+//! - `trailer`: the format in which a leader returns a session to a follower.
+//! - `admit`: the main thread's side.
 //!
-//! This file holds the channels between the threads, and the main thread's side.
+//! This file holds the channels between the threads.
 
+mod admit;
 mod origin;
 mod pipe;
 mod session;
 mod thread;
+mod trailer;
 
+use super::WAKER;
 use super::cluster::RelayTarget;
-use super::connection::{Connection, Stream};
+use super::connection::Stream;
 use super::listener::Listeners;
-use super::{Reactor, WAKER, client_token};
 use crate::server::Server;
-use aikv_clients::client::CloseMode;
+use crate::server::cluster::sessions::PendingBytes;
 use aikv_cluster::ids::NodeId;
-use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::client_id::ClientIndex;
 use aikv_sys::{background, log};
 use aikv_tls::TlsContext;
 use mio::{Poll, Waker};
-pub(super) use origin::ClientOrigin;
+pub(super) use origin::Preamble;
+use origin::{ClientOrigin, DrainNotice};
 use socket2::Socket;
 use std::collections::BTreeMap;
 use std::io;
@@ -35,25 +40,60 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use thread::RelayThread;
 
-/// The leader's response to a preamble when it accepts the relayed client. A node that does not serve clients
-/// closes the connection instead.
-const ACCEPTED: [u8; 1] = [0];
+/// The leader's one-byte response to a preamble. A node that does not serve clients closes the connection
+/// instead, and the follower tries again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Response {
+    /// The client starts with a new session. An older release also responds so to a moved session.
+    Accepted = 0,
+    /// The leader continues the moved session.
+    Resumed = 1,
+    /// The moved session cannot continue.
+    Refused = 2,
+}
 
-/// A client of the service port on its way to the main thread. Any TLS handshake is complete.
-pub(super) struct ServiceConn {
-    pub stream: Stream,
-    pub origin: ClientOrigin,
-    /// The follower that relays the client, or `None` if the client connected to this node.
-    pub relay_node: Option<NodeId>,
+/// The peer of a [`ServiceConn`].
+enum Route {
+    /// The client itself.
+    Direct,
+    /// A follower that waits for the [`Response`].
+    Dialed(NodeId),
+    /// A follower that has been accepted, and takes this node for the leader.
+    Accepted(NodeId),
+}
+
+/// A client of the service port on its way between the relay thread and the main thread. Any TLS handshake is
+/// complete.
+struct ServiceConn {
+    stream: Stream,
+    origin: ClientOrigin,
+    route: Route,
+    /// Empty unless the session is moving.
+    pending: PendingBytes,
     /// A second descriptor for the socket of a direct client, to be kept as long as the client. The relay
     /// thread has a weak reference, with which it disconnects the client from a stuck main thread.
-    pub duplicate: Option<Arc<Socket>>,
+    duplicate: Option<Arc<Socket>>,
+}
+
+/// A session that has left the main thread, without its socket.
+pub(super) struct MovingSession {
+    origin: ClientOrigin,
+    route: Route,
+    pub pending: PendingBytes,
+}
+
+/// Input to the main thread.
+enum MainThreadMsg {
+    Serve(Box<ServiceConn>),
+    Drain(NodeId, DrainNotice),
 }
 
 /// The part of the main thread's state that the relay thread needs.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct MainThreadState {
     is_serving: bool,
+    /// The node is shutting down, and its clients must go to other nodes.
+    is_draining: bool,
     /// The value of `tcp-keepalive`.
     keepalive_s: u32,
 }
@@ -65,24 +105,23 @@ enum RelayMsg {
     /// From the Raft thread: the leader to relay to. `None` if there is no leader or if this node is the
     /// leader.
     Target(Option<RelayTarget>),
-    /// A connection that the main thread sends back, because it had stopped serving clients by the time the
-    /// connection arrived.
-    Declined(ServiceConn),
+    /// A connection that the main thread sends back, because it does not serve clients any more.
+    Declined(Box<ServiceConn>),
     /// From the Raft thread: the main thread is stuck, and another node leads.
     DisconnectDirectClients,
     Shutdown,
 }
 
-/// Sends connections to the main thread.
+/// Sends messages to the main thread.
 #[derive(Clone)]
-struct ServiceConnSender {
-    sender: Sender<ServiceConn>,
+struct MainThreadSender {
+    sender: Sender<MainThreadMsg>,
     waker: Arc<Waker>,
 }
 
-impl ServiceConnSender {
-    fn send(&self, conn: ServiceConn) {
-        if self.sender.send(conn).is_ok() {
+impl MainThreadSender {
+    fn send(&self, message: MainThreadMsg) {
+        if self.sender.send(message).is_ok() {
             let _gone = self.waker.wake();
         }
     }
@@ -93,7 +132,7 @@ impl ServiceConnSender {
 pub(super) struct RelayLink {
     sender: Sender<RelayMsg>,
     waker: Arc<Waker>,
-    main_thread: ServiceConnSender,
+    main_thread: MainThreadSender,
 }
 
 impl RelayLink {
@@ -111,9 +150,18 @@ impl RelayLink {
         self.send(RelayMsg::DisconnectDirectClients);
     }
 
-    /// Passes a client to the main thread.
-    pub(super) fn serve(&self, conn: ServiceConn) {
-        self.main_thread.send(conn);
+    /// Passes a connection from the follower `node_id` to the main thread.
+    pub(super) fn serve(&self, node_id: NodeId, stream: Stream, preamble: Preamble) {
+        self.main_thread.send(match preamble {
+            Preamble::Client(origin) => MainThreadMsg::Serve(Box::new(ServiceConn {
+                stream,
+                origin,
+                route: Route::Dialed(node_id),
+                pending: PendingBytes::default(),
+                duplicate: None,
+            })),
+            Preamble::Drain(notice) => MainThreadMsg::Drain(node_id, notice),
+        });
     }
 }
 
@@ -121,7 +169,7 @@ impl RelayLink {
 /// limited time for the replies to requests that were already relayed.
 pub(super) struct RelayHandle {
     link: RelayLink,
-    incoming: Receiver<ServiceConn>,
+    incoming: Receiver<MainThreadMsg>,
     published: MainThreadState,
     /// See [`ServiceConn::duplicate`].
     duplicates: BTreeMap<ClientIndex, Arc<Socket>>,
@@ -149,10 +197,10 @@ impl RelayHandle {
         listeners.addresses().iter().for_each(|address| log::info!("Service port open on {address}"));
         let (conn_sender, incoming) = channel();
         let (sender, inbox) = channel();
-        let main_thread = ServiceConnSender { sender: conn_sender, waker: main_waker };
+        let main_thread = MainThreadSender { sender: conn_sender, waker: main_waker };
         let link = RelayLink { sender, waker: Arc::new(Waker::new(poll.registry(), WAKER)?), main_thread };
         let (status, tls) = (Arc::clone(server.cluster.service().relay_status()), server.env.tls.clone());
-        let thread = RelayThread::new(poll, listeners, inbox, link.main_thread.clone(), status, tls);
+        let thread = RelayThread::new(poll, config, listeners, inbox, link.main_thread.clone(), status, tls);
         let (running, exited) = channel();
         let mut handle = RelayHandle {
             link,
@@ -187,6 +235,7 @@ impl RelayHandle {
         server.cluster.service().relay_status().client_room.store(room, Ordering::Relaxed);
         let state = MainThreadState {
             is_serving: server.cluster.is_serving_service(&server.config),
+            is_draining: server.lifecycle.is_draining(),
             keepalive_s: server.config.tcp_keepalive,
         };
         if std::mem::replace(&mut self.published, state) != state {
@@ -199,59 +248,5 @@ impl Drop for RelayHandle {
     fn drop(&mut self) {
         self.link.send(RelayMsg::Shutdown);
         let _disconnected = self.exited.recv();
-    }
-}
-
-impl Reactor {
-    /// Serves the connections that the relay thread and the Raft thread have passed on.
-    pub(super) fn receive_service_connections(&mut self) {
-        while let Some(relay) = &mut self.relay
-            && let Ok(conn) = relay.incoming.try_recv()
-        {
-            if self.server.cluster.is_serving_service(&self.server.config) {
-                self.admit_service_connection(conn);
-            } else if conn.relay_node.is_none() {
-                relay.publish(&self.server);
-                relay.link.send(RelayMsg::Declined(conn));
-            }
-            // If this node is not serving and another node relayed the connection, the connection is closed
-            // here. Relaying it again could create a loop.
-        }
-    }
-
-    fn admit_service_connection(&mut self, conn: ServiceConn) {
-        let ServiceConn { mut stream, origin, relay_node, duplicate } = conn;
-        if relay_node.is_some() && !matches!(stream.write(&ACCEPTED), Ok(1)) {
-            return;
-        }
-        let index = match self.server.accept(origin.conn_info(&stream)) {
-            Ok(index) => index,
-            Err(rejection) => return drop(stream.write(rejection)),
-        };
-        let id = self.server.clients.get(index).map_or(ClientId::INTERNAL, |client| client.id);
-        if let Some(node_id) = relay_node {
-            self.server.cluster.service_mut().record_relayed_client(id, node_id);
-        }
-        if let Some((relay, duplicate)) = self.relay.as_mut().zip(duplicate) {
-            relay.duplicates.insert(index, duplicate);
-        }
-        let is_tls = stream.is_tls();
-        let token = client_token(index, id);
-        if self.io_threads.is_active() {
-            self.assign_to_worker(stream, token);
-        } else {
-            match Connection::register(stream, token, &self.server.config, self.poll.registry()) {
-                Ok(connection) => self.connections.insert(index, connection),
-                Err(error) => {
-                    log::warn!("Failed to register client connection: {error}");
-                    return self.server.close_client(index, CloseMode::Now);
-                }
-            }
-        }
-        if is_tls {
-            let names = origin.certificate_names(self.server.config.tls_auth_clients_user);
-            self.server.on_tls_established(index, names);
-        }
-        self.enqueue_next(index);
     }
 }

@@ -18,19 +18,42 @@ pub(crate) struct ClientOrigin {
     /// decides which kind of name is used.
     common_names: Vec<Vec<u8>>,
     uris: Vec<Vec<u8>>,
+    /// The secret that must precede a session that the leader returns on this connection. Older releases
+    /// send none.
+    pub(super) marker: Option<String>,
+    /// The session that the previous leader has returned, if the client is not new.
+    pub(super) session: Option<String>,
+}
+
+/// The only frame of a connection that a follower opens for the relay.
+#[derive(Deserialize)]
+#[serde(untagged)]
+pub(crate) enum Preamble {
+    Client(ClientOrigin),
+    Drain(DrainNotice),
+}
+
+/// Asks the leader to close the sender's quiet connections. A stopping follower repeats the notice, so the
+/// leader keeps no state for it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct DrainNotice {
+    /// The time since the first notice.
+    pub(super) drain_ms: u64,
+}
+
+impl Preamble {
+    pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {
+        serde_json::to_vec(message).expect("a preamble has no maps")
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Preamble> {
+        serde_json::from_slice(bytes).ok()
+    }
 }
 
 impl ClientOrigin {
     pub(super) fn new(conn: ConnInfo) -> ClientOrigin {
         ClientOrigin { addr: conn.addr, laddr: conn.laddr, is_tls: conn.is_tls, ..ClientOrigin::default() }
-    }
-
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("all fields are strings, booleans or lists")
-    }
-
-    pub(crate) fn decode(preamble: &[u8]) -> Option<ClientOrigin> {
-        serde_json::from_slice(preamble).ok()
     }
 
     pub(super) fn addr(&self) -> &str {

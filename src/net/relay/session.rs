@@ -1,9 +1,11 @@
 //! One connection to the service port, from its accept until it is passed to the main thread or closed.
 
-use super::pipe::{Pipe, Socket};
-use super::{ACCEPTED, ClientOrigin};
+use super::pipe::{ParkedLink, Pipe, Socket};
+use super::{ClientOrigin, Response, Route, ServiceConn};
 use crate::net::cluster::{RelayDial, RelayTarget};
 use crate::net::connection::Stream;
+use crate::server::cluster::sessions::PendingBytes;
+use aikv_cluster::ids::NodeId;
 use aikv_sys::clock::MonoMs;
 use mio::event::Event;
 use std::io::{self, ErrorKind};
@@ -20,8 +22,12 @@ pub(super) enum Stage {
     /// The leader has the preamble, and its main thread has not yet accepted the client.
     Confirming(Socket),
     Relaying(Pipe),
-    /// Only the replies that are already on their way are still forwarded.
+    /// The connection to the leader is half-closed. The leader may return the session after its last replies.
     Draining(Pipe),
+    /// This node is handing over leadership, and `client` is the connection from the given follower.
+    Parked(ParkedLink, NodeId),
+    /// The leader has refused to continue the moved session.
+    Refused(Response),
 }
 
 /// One of the two sockets of a session.
@@ -35,7 +41,9 @@ pub(super) struct Session {
     pub client: Socket,
     pub origin: ClientOrigin,
     pub stage: Stage,
-    /// The time limit for the current stage, if the session is handshaking, waiting for a leader or draining.
+    /// Empty unless the session is moving and has no leader yet.
+    pub pending: PendingBytes,
+    /// The time limit for the current stage, unless the session is relaying.
     pub deadline: MonoMs,
     /// The session is on the thread's ready list.
     pub is_queued: bool,
@@ -51,7 +59,8 @@ impl Session {
         }
     }
 
-    /// Advances the connection to the leader as far as possible, up to [`Stage::Relaying`].
+    /// Advances the connection to the leader as far as possible, up to [`Stage::Relaying`] or
+    /// [`Stage::Refused`].
     ///
     /// # Errors
     /// Fails if the connection breaks or the other node does not serve clients.
@@ -63,10 +72,15 @@ impl Session {
             self.stage = Stage::Confirming(Socket::new(stream));
         }
         if let Stage::Confirming(leader) = &mut self.stage
-            && read_confirmation(&mut leader.stream)?
+            && let Some(response) = read_response(&mut leader.stream)?
             && let Stage::Confirming(leader) = std::mem::replace(&mut self.stage, Stage::Waiting)
         {
-            self.stage = Stage::Relaying(Pipe::new(leader));
+            let expected = self.origin.session.take().map_or(Response::Accepted, |_| Response::Resumed);
+            self.stage = if response == expected {
+                Stage::Relaying(Pipe::new(leader, std::mem::take(&mut self.pending)))
+            } else {
+                Stage::Refused(response)
+            };
         }
         Ok(())
     }
@@ -74,34 +88,45 @@ impl Session {
     /// Returns to [`Stage::Waiting`], and returns the connection to the leader if there is one.
     pub(super) fn take_leader_stream(&mut self) -> Option<Stream> {
         match std::mem::replace(&mut self.stage, Stage::Waiting) {
-            Stage::Handshaking | Stage::Waiting => None,
+            Stage::Handshaking | Stage::Waiting | Stage::Parked(..) | Stage::Refused(_) => None,
             Stage::Dialing(dial, _) => Some(dial.into_stream()),
             Stage::Confirming(leader) => Some(leader.stream),
             Stage::Relaying(pipe) | Stage::Draining(pipe) => Some(pipe.leader.stream),
         }
     }
 
-    /// If the session is relaying, calls `stop_requests` on its pipe and moves the session to
+    /// If the session is relaying, half-closes its connection to the leader and moves the session to
     /// [`Stage::Draining`].
-    pub(super) fn drain(&mut self, stop_requests: fn(&mut Pipe), deadline: MonoMs) {
+    pub(super) fn drain(&mut self, deadline: MonoMs) {
         self.stage = match std::mem::replace(&mut self.stage, Stage::Waiting) {
             Stage::Relaying(mut pipe) => {
-                stop_requests(&mut pipe);
+                pipe.end_requests();
                 self.deadline = deadline;
                 Stage::Draining(pipe)
             }
             other => other,
         };
     }
+
+    /// Converts a waiting or parked session for the main thread.
+    pub(super) fn into_service_conn(self) -> ServiceConn {
+        let (route, pending) = match self.stage {
+            Stage::Parked(link, node_id) => (Route::Accepted(node_id), link.into_pending()),
+            _ => (Route::Direct, self.pending),
+        };
+        ServiceConn { stream: self.client.stream, origin: self.origin, route, pending, duplicate: None }
+    }
 }
 
-/// Returns true if the leader has accepted the client, and false if it has not responded yet.
-fn read_confirmation(leader: &mut Stream) -> io::Result<bool> {
-    let mut response = [0];
-    match leader.read(&mut response) {
-        Ok(1) if response == ACCEPTED => Ok(true),
+/// Returns `None` if the leader has not responded yet.
+fn read_response(leader: &mut Stream) -> io::Result<Option<Response>> {
+    let mut byte = [0];
+    match leader.read(&mut byte) {
+        Ok(1) if byte[0] == Response::Accepted as u8 => Ok(Some(Response::Accepted)),
+        Ok(1) if byte[0] == Response::Resumed as u8 => Ok(Some(Response::Resumed)),
+        Ok(1) => Ok(Some(Response::Refused)),
         Ok(_) => Err(io::Error::other("that node does not serve clients now")),
-        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(false),
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(None),
         Err(error) => Err(error),
     }
 }

@@ -1,16 +1,23 @@
 //! The relay thread's event loop. It accepts the clients of the service port, and either passes each one to
 //! the main thread or connects it to the leader.
 
-use super::pipe::{Pipe, Socket};
+use super::pipe::{ParkedLink, PipeState, Socket};
 use super::session::{Session, Side, Stage};
-use super::{ClientOrigin, MainThreadState, RelayMsg, ServiceConn, ServiceConnSender};
+use super::trailer::new_marker;
+use super::{
+    ClientOrigin, DrainNotice, MainThreadMsg, MainThreadSender, MainThreadState, Preamble, RelayMsg,
+    Response, Route, ServiceConn,
+};
 use crate::cluster::service::RelayStatus;
+use crate::cluster::session_move::CloseReason;
 use crate::net::cluster::{RelayDial, RelayTarget};
 use crate::net::connection::{self, Stream, set_keepalive};
 use crate::net::listener::Listeners;
 use crate::net::{EVENTS_MAX, FIRST_LISTENER_TOKEN, TLS_IS_OFF, WAKER};
+use crate::server::cluster::sessions::PendingBytes;
 use crate::server::connections::MAXCLIENTS_REACHED;
 use aikv_cluster::timing::Timing;
+use aikv_config::Config;
 use aikv_sys::clock::{MonoMs, boot_time_us};
 use aikv_sys::{alloc, log};
 use aikv_tls::{TlsContext, describe_error};
@@ -28,16 +35,21 @@ use std::time::Duration;
 const BUFFER_BYTES: usize = 32 * 1024;
 /// How long a new connection waits for a leader.
 const LEADER_WAIT_MS: u64 = 2_000;
+/// How long a moving session waits for the next leader, whose election may depend on a slow disk.
+const MOVE_WAIT_MS: u64 = 10_000;
 const TLS_HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
 /// Time limit for connecting to the leader and completing the node handshake.
 const DIAL_TIMEOUT_MS: u64 = 2_000;
 /// Pause after a failed dial. A new leader refuses clients until it has applied its log.
 const REDIAL_INTERVAL_MS: u64 = 10;
-/// How long a former leader's last replies are still forwarded. After a handover, the former leader closes
-/// the connections before this time is up.
+/// The connections to a former leader are closed once it has sent nothing for this long.
 const LEADER_CHANGE_DRAIN_MS: u64 = 250;
 /// Maximum time that shutdown waits for the replies to relayed requests.
 const SHUTDOWN_DRAIN_MS: u64 = 1_000;
+/// Interval between the drain notices of a stopping node.
+const NOTICE_INTERVAL_MS: u64 = 100;
+/// The connection of the latest drain notice.
+const NOTICE: Token = Token(FIRST_LISTENER_TOKEN - 1);
 /// Interval at which deadlines are checked.
 const TIMER_INTERVAL_MS: u64 = 10;
 /// Maximum number of connections accepted per listener and iteration.
@@ -53,14 +65,31 @@ enum Backlog {
     Failed,
 }
 
+/// The drain notices of a stopping node.
+struct Drain {
+    /// When the first notice was started.
+    since: MonoMs,
+    next_at: MonoMs,
+    /// The connection of the latest notice. It stays open, so that the leader does not read EOF first.
+    dial: Option<RelayDial>,
+}
+
 pub(super) struct RelayThread {
     poll: Poll,
-    /// `None` once the process is exiting.
+    /// The addresses of the service port.
+    config: Box<Config>,
+    /// `None` while the node is draining or exiting.
     listeners: Option<Listeners>,
+    is_exiting: bool,
+    drain: Option<Drain>,
+    /// See [`ClientOrigin::marker`].
+    marker: String,
+    /// When a former leader last sent bytes.
+    drained_at: MonoMs,
     listener_count: usize,
     backlog: Backlog,
     inbox: Receiver<RelayMsg>,
-    main_thread: ServiceConnSender,
+    main_thread: MainThreadSender,
     main_state: MainThreadState,
     status: Arc<RelayStatus>,
     tls: Option<TlsContext>,
@@ -93,16 +122,22 @@ fn token(key: usize, side: Side) -> Token {
 impl RelayThread {
     pub(super) fn new(
         poll: Poll,
+        config: Config,
         listeners: Listeners,
         inbox: Receiver<RelayMsg>,
-        main_thread: ServiceConnSender,
+        main_thread: MainThreadSender,
         status: Arc<RelayStatus>,
         tls: Option<TlsContext>,
     ) -> RelayThread {
         RelayThread {
             poll,
             listener_count: listeners.tcp_addresses().len(),
+            config: Box::new(config),
             listeners: Some(listeners),
+            is_exiting: false,
+            drain: None,
+            marker: new_marker(),
+            drained_at: MonoMs::default(),
             backlog: Backlog::Empty,
             inbox,
             main_thread,
@@ -124,7 +159,7 @@ impl RelayThread {
 
     pub(super) fn run(mut self) {
         let (mut events, mut serving) = (Events::with_capacity(EVENTS_MAX), Vec::new());
-        while self.listeners.is_some() || !self.sessions.is_empty() {
+        while !self.is_exiting || !self.sessions.is_empty() {
             let timeout = self.poll_timeout();
             if let Err(error) = self.poll.poll(&mut events, timeout)
                 && error.kind() != ErrorKind::Interrupted
@@ -140,6 +175,9 @@ impl RelayThread {
             if !self.unsettled.is_empty() && now() >= self.settle_at {
                 self.settle();
             }
+            if self.main_state.is_draining {
+                self.send_drain_notice();
+            }
             alloc::publish();
         }
     }
@@ -148,7 +186,8 @@ impl RelayThread {
         if !self.ready.is_empty() || self.backlog == Backlog::More {
             return Some(Duration::ZERO);
         }
-        let has_timers = !self.unsettled.is_empty() || self.backlog == Backlog::Failed;
+        let has_timers =
+            !self.unsettled.is_empty() || self.backlog == Backlog::Failed || self.main_state.is_draining;
         has_timers.then_some(Duration::from_millis(TIMER_INTERVAL_MS))
     }
 
@@ -159,6 +198,7 @@ impl RelayThread {
                     self.handle_message(message);
                 }
             }
+            NOTICE => {}
             Token(token) if token >= FIRST_LISTENER_TOKEN => self.backlog = Backlog::More,
             Token(token) => {
                 let side = if token % 2 == 0 { Side::Client } else { Side::Leader };
@@ -178,13 +218,11 @@ impl RelayThread {
 
     fn handle_message(&mut self, message: RelayMsg) {
         match message {
-            RelayMsg::MainThreadState(state) => self.main_state = state,
+            RelayMsg::MainThreadState(state) => self.set_main_state(state),
             RelayMsg::Tls(tls) => self.tls = tls,
             RelayMsg::Target(target) => self.set_target(target),
-            RelayMsg::Declined(conn) if self.listeners.is_some() => {
-                self.add_session(conn.stream, conn.origin, Stage::Waiting)
-            }
-            RelayMsg::Declined(_) => {}
+            RelayMsg::Declined(_) if self.is_exiting => {}
+            RelayMsg::Declined(conn) => self.take_back(*conn),
             RelayMsg::DisconnectDirectClients => {
                 for socket in self.direct_clients.drain(..).filter_map(|socket| socket.upgrade()) {
                     let _already_closed = socket.shutdown(std::net::Shutdown::Both);
@@ -195,9 +233,38 @@ impl RelayThread {
         self.settle_soon();
     }
 
-    /// Switches to another leader, or to none. A request is never sent again, because the former leader may
-    /// have executed it. This thread disconnects the clients that were relayed to the former leader. It does
-    /// not wait for their connections to fail, because TCP is slow to notice a network partition.
+    /// Closes the service port when a drain starts, and opens it again if the shutdown is canceled.
+    fn set_main_state(&mut self, state: MainThreadState) {
+        let was_draining = std::mem::replace(&mut self.main_state, state).is_draining;
+        if state.is_draining && !was_draining {
+            // Closing a listener resets the connections in its backlog.
+            self.accept();
+            self.listeners = None;
+        } else if was_draining && !state.is_draining {
+            self.drain = None;
+            let mut listeners = Listeners::default();
+            match listeners.bind(&self.config, self.poll.registry()) {
+                Ok(()) => self.listeners = Some(listeners),
+                Err(error) => log::error!("Failed to reopen the service port: {error}. Restart this node"),
+            }
+        }
+    }
+
+    fn take_back(&mut self, conn: ServiceConn) {
+        let (stage, pending) = match conn.route {
+            Route::Direct => (Stage::Waiting, conn.pending),
+            Route::Dialed(node_id) | Route::Accepted(node_id) => {
+                (Stage::Parked(ParkedLink::new(conn.pending), node_id), PendingBytes::default())
+            }
+        };
+        if let Some(key) = self.add_session(conn.stream, conn.origin, stage) {
+            self.sessions[key].pending = pending;
+        }
+    }
+
+    /// Switches to another leader, or to none, and asks the former leader for the sessions. A request is sent
+    /// again only if that leader returns it. This thread closes the other connections after a short time. It
+    /// does not wait for them to fail, because TCP is slow to notice a network partition.
     fn set_target(&mut self, target: Option<RelayTarget>) {
         let is_same = target.as_ref().zip(self.target.as_ref()).is_some_and(|(new, old)| new.continues(old));
         self.status.has_leader.store(target.is_some(), Relaxed);
@@ -210,10 +277,8 @@ impl RelayThread {
         for key in self.keys() {
             match self.sessions[key].stage {
                 Stage::Dialing(..) | Stage::Confirming(_) => self.disconnect_leader(key),
-                Stage::Relaying(_) => {
-                    self.drain(key, Pipe::discard_requests, self.timing.scale(LEADER_CHANGE_DRAIN_MS))
-                }
-                Stage::Handshaking | Stage::Waiting | Stage::Draining(_) => {}
+                Stage::Relaying(_) => self.drain(key, LEADER_CHANGE_DRAIN_MS),
+                _ => {}
             }
         }
     }
@@ -221,11 +286,10 @@ impl RelayThread {
     /// Closes the service port, and lets the relayed requests finish.
     fn shut_down(&mut self) {
         self.listeners = None;
+        self.is_exiting = true;
         for key in self.keys() {
             match self.sessions[key].stage {
-                Stage::Relaying(_) => {
-                    self.drain(key, Pipe::end_requests, self.timing.scale(SHUTDOWN_DRAIN_MS))
-                }
+                Stage::Relaying(_) => self.drain(key, SHUTDOWN_DRAIN_MS),
                 Stage::Draining(_) => {}
                 _ => self.close(key),
             }
@@ -236,10 +300,28 @@ impl RelayThread {
         self.sessions.iter().map(|(key, _)| key).collect()
     }
 
-    fn drain(&mut self, key: usize, stop_requests: fn(&mut Pipe), limit_ms: u64) {
-        self.sessions[key].drain(stop_requests, now().plus_ms(limit_ms));
+    fn drain(&mut self, key: usize, limit_ms: u64) {
+        self.sessions[key].drain(now().plus_ms(self.timing.scale(limit_ms)));
         self.unsettled.insert(key);
         self.enqueue(key);
+    }
+
+    /// Advances the current drain notice, or starts the next one. A failed notice is simply repeated.
+    fn send_drain_notice(&mut self) {
+        let (Some(target), now) = (&self.target, now()) else { return };
+        let drain = self.drain.get_or_insert(Drain { since: now, next_at: now, dial: None });
+        if now >= drain.next_at {
+            let notice = DrainNotice { drain_ms: now.ms_since(drain.since) };
+            drain.next_at = now.plus_ms(self.timing.scale(DIAL_TIMEOUT_MS));
+            drain.dial = RelayDial::start(target, Preamble::encode(&notice)).ok().and_then(|mut dial| {
+                let interest = Interest::READABLE | Interest::WRITABLE;
+                self.poll.registry().register(dial.stream_mut().source(), NOTICE, interest).ok()?;
+                Some(dial)
+            });
+        }
+        if drain.dial.as_mut().is_none_or(|dial| dial.advance(target).unwrap_or(true)) {
+            drain.next_at = drain.next_at.min(now.plus_ms(NOTICE_INTERVAL_MS));
+        }
     }
 
     // ---- accepting ----
@@ -263,7 +345,9 @@ impl RelayThread {
             let accepted = self.listeners.as_ref().map_or(Ok(None), |all| all.accept(listener))?;
             let Some((stream, conn)) = accepted else { return Ok(Backlog::Empty) };
             if self.is_serving() && !conn.is_tls {
-                self.pass_to_main_thread(stream, ClientOrigin::new(conn));
+                let (origin, pending) = (ClientOrigin::new(conn), PendingBytes::default());
+                let route = Route::Direct;
+                self.pass_to_main_thread(ServiceConn { stream, origin, route, pending, duplicate: None });
             } else if self.sessions.len() >= self.status.client_room.load(Relaxed) {
                 self.status.refused.fetch_add(1, Relaxed);
                 connection::reject(stream, &conn, MAXCLIENTS_REACHED);
@@ -281,20 +365,25 @@ impl RelayThread {
         Ok(Backlog::More)
     }
 
-    fn add_session(&mut self, mut stream: Stream, origin: ClientOrigin, stage: Stage) {
+    /// Returns the key of the new session.
+    fn add_session(&mut self, mut stream: Stream, origin: ClientOrigin, stage: Stage) -> Option<usize> {
         if let Err(error) = self.register(&mut stream, token(self.sessions.vacant_key(), Side::Client)) {
-            return self.warn(&format!("Failed to register a connection to the service port: {error}"));
+            self.warn(&format!("Failed to register a connection to the service port: {error}"));
+            return None;
         }
-        let limit_ms = if matches!(stage, Stage::Handshaking) {
-            TLS_HANDSHAKE_TIMEOUT_MS
-        } else {
-            self.timing.scale(LEADER_WAIT_MS)
+        let limit_ms = match stage {
+            Stage::Handshaking => TLS_HANDSHAKE_TIMEOUT_MS,
+            _ if origin.session.is_some() => self.timing.scale(MOVE_WAIT_MS),
+            _ => self.timing.scale(LEADER_WAIT_MS),
         };
         let (client, deadline) = (Socket::new(stream), now().plus_ms(limit_ms));
-        let key = self.sessions.insert(Session { client, origin, stage, deadline, is_queued: false });
+        let pending = PendingBytes::default();
+        let key =
+            self.sessions.insert(Session { client, origin, stage, pending, deadline, is_queued: false });
         self.status.connections.store(self.sessions.len(), Relaxed);
         self.unsettled.insert(key);
         self.settle_soon();
+        Some(key)
     }
 
     fn register(&self, stream: &mut Stream, token: Token) -> io::Result<()> {
@@ -311,21 +400,41 @@ impl RelayThread {
     fn serve(&mut self, key: usize) {
         let Some(session) = self.sessions.get_mut(key) else { return };
         session.is_queued = false;
-        match &mut session.stage {
+        let is_draining = matches!(session.stage, Stage::Draining(_));
+        let state = match &mut session.stage {
             Stage::Relaying(pipe) | Stage::Draining(pipe) => {
-                let traffic = pipe.pump(&mut session.client, &mut self.buffer);
+                let traffic = pipe.pump(&mut session.client, &mut self.buffer, &self.marker);
                 self.status.input_bytes.fetch_add(traffic.request_bytes as u64, Relaxed);
                 self.status.output_bytes.fetch_add(traffic.reply_bytes as u64, Relaxed);
-                if pipe.is_finished() {
-                    self.close(key);
-                } else if pipe.has_work(&session.client) {
-                    self.enqueue(key);
+                if is_draining && traffic.reply_bytes > 0 && !self.is_exiting {
+                    self.drained_at = now();
                 }
+                pipe.state(&mut session.client, &self.marker)
             }
-            Stage::Handshaking => self.advance_tls_handshake(key),
-            Stage::Dialing(..) | Stage::Confirming(_) => self.advance_dial(key),
-            Stage::Waiting => {}
+            Stage::Parked(link, _) => link.pump(&mut session.client, &mut self.buffer, &mut session.origin),
+            Stage::Handshaking => return self.advance_tls_handshake(key),
+            Stage::Dialing(..) | Stage::Confirming(_) => return self.advance_dial(key),
+            Stage::Waiting | Stage::Refused(_) => return,
+        };
+        match state {
+            PipeState::Idle => {}
+            PipeState::HasWork => self.enqueue(key),
+            PipeState::Returned { session, pending } if !self.is_exiting => {
+                self.on_session_returned(key, session, pending)
+            }
+            _ if is_draining => self.close_unmoved(key),
+            _ => self.close(key),
         }
+    }
+
+    fn on_session_returned(&mut self, key: usize, record: String, pending: PendingBytes) {
+        self.disconnect_leader(key);
+        let session = &mut self.sessions[key];
+        session.origin.session = Some(record);
+        session.pending = pending;
+        session.deadline = now().plus_ms(self.timing.scale(MOVE_WAIT_MS));
+        self.unsettled.insert(key);
+        self.settle_soon();
     }
 
     fn advance_tls_handshake(&mut self, key: usize) {
@@ -354,11 +463,17 @@ impl RelayThread {
         if let Err(error) = session.connect(target) {
             return self.on_dial_failed(key, &error);
         }
-        if matches!(session.stage, Stage::Relaying(_)) {
-            self.dial_failure = None;
-            self.status.connections_total.fetch_add(1, Relaxed);
-            self.unsettled.remove(&key);
-            self.enqueue(key);
+        match session.stage {
+            Stage::Relaying(_) => {
+                self.dial_failure = None;
+                self.status.connections_total.fetch_add(1, Relaxed);
+                self.unsettled.remove(&key);
+                self.enqueue(key);
+            }
+            // The leader has counted its reason.
+            Stage::Refused(Response::Refused) => self.close(key),
+            Stage::Refused(_) => self.close_unmoved(key),
+            _ => {}
         }
         self.settle_soon();
     }
@@ -384,26 +499,28 @@ impl RelayThread {
             keys.iter().filter(|key| matches!(self.sessions[**key].stage, Stage::Dialing(..))).count();
         // Without a target, a dial fails at once.
         let dials_max = self.target.as_ref().map_or(usize::MAX, RelayTarget::dials_max);
+        let is_former_leader_silent =
+            now.ms_since(self.drained_at) >= self.timing.scale(LEADER_CHANGE_DRAIN_MS);
         for key in keys {
             let is_late = now >= self.sessions[key].deadline;
             // A session that is past its deadline is refused only if no leader is reachable. A session that
             // is merely held back by `dials_max` keeps waiting.
             let has_no_leader = self.target.is_none() || self.dial_failure.is_some();
             let can_dial = self.dial_failure.as_ref().is_none_or(|(retry_at, _)| now >= *retry_at);
-            match self.sessions[key].stage {
-                Stage::Waiting if self.is_serving() => {
-                    let Session { client, origin, .. } = self.remove(key);
-                    self.pass_to_main_thread(client.stream, origin);
-                }
+            match &self.sessions[key].stage {
+                Stage::Waiting if self.is_serving() => self.serve_here(key),
+                // The leadership transfer has failed.
+                Stage::Parked(link, _) if self.is_serving() && link.is_collecting() => self.serve_here(key),
                 Stage::Waiting if is_late && has_no_leader => self.refuse(key),
                 Stage::Waiting if can_dial && dials < dials_max => {
                     dials += 1;
                     self.dial(key, now).unwrap_or_else(|error| self.on_dial_failed(key, &error));
                 }
-                Stage::Dialing(_, timeout) if now >= timeout => {
+                Stage::Dialing(_, timeout) if now >= *timeout => {
                     self.on_dial_failed(key, &ErrorKind::TimedOut.into())
                 }
-                Stage::Handshaking | Stage::Draining(_) if is_late => self.close(key),
+                Stage::Handshaking | Stage::Parked(..) if is_late => self.close(key),
+                Stage::Draining(_) if is_late && is_former_leader_silent => self.close_unmoved(key),
                 _ => {}
             }
         }
@@ -411,11 +528,12 @@ impl RelayThread {
 
     fn dial(&mut self, key: usize, now: MonoMs) -> io::Result<()> {
         let Some(target) = &self.target else { return Ok(()) };
-        let origin = &self.sessions[key].origin;
+        let origin = &mut self.sessions[key].origin;
         if origin.is_tls() && !target.is_tls() {
             return Err(io::Error::other("a TLS client cannot be relayed while tls-cluster is off"));
         }
-        let mut dial = RelayDial::start(target, origin)?;
+        origin.marker = Some(self.marker.clone());
+        let mut dial = RelayDial::start(target, Preamble::encode(origin))?;
         self.register(dial.stream_mut(), token(key, Side::Leader))?;
         self.sessions[key].stage = Stage::Dialing(dial, now.plus_ms(self.timing.scale(DIAL_TIMEOUT_MS)));
         Ok(())
@@ -426,15 +544,20 @@ impl RelayThread {
         self.main_state.is_serving && self.target.is_none()
     }
 
-    fn pass_to_main_thread(&mut self, stream: Stream, origin: ClientOrigin) {
+    fn serve_here(&mut self, key: usize) {
+        let session = self.remove(key);
+        self.pass_to_main_thread(session.into_service_conn());
+    }
+
+    fn pass_to_main_thread(&mut self, mut conn: ServiceConn) {
         if self.direct_clients.len() == self.direct_clients.capacity() {
             self.direct_clients.retain(|socket| socket.strong_count() > 0);
             self.direct_clients.reserve(self.direct_clients.len());
         }
-        let duplicate =
-            stream.tcp().and_then(|tcp| socket2::SockRef::from(tcp).try_clone().ok()).map(Arc::new);
-        self.direct_clients.extend(duplicate.iter().map(Arc::downgrade));
-        self.main_thread.send(ServiceConn { stream, origin, relay_node: None, duplicate });
+        let tcp = conn.stream.tcp().filter(|_| matches!(conn.route, Route::Direct));
+        conn.duplicate = tcp.and_then(|tcp| socket2::SockRef::from(tcp).try_clone().ok()).map(Arc::new);
+        self.direct_clients.extend(conn.duplicate.iter().map(Arc::downgrade));
+        self.main_thread.send(MainThreadMsg::Serve(Box::new(conn)));
     }
 
     fn refuse(&mut self, key: usize) {
@@ -451,12 +574,18 @@ impl RelayThread {
 
     // ---- closing ----
 
+    fn close_unmoved(&mut self, key: usize) {
+        self.status.count_closed(CloseReason::LeaderChange);
+        self.close(key);
+    }
+
     fn close(&mut self, key: usize) {
+        self.disconnect_leader(key);
         drop(self.remove(key));
     }
 
+    /// Removes a session that has no connection to a leader.
     fn remove(&mut self, key: usize) -> Session {
-        self.disconnect_leader(key);
         let mut session = self.sessions.remove(key);
         self.unsettled.remove(&key);
         self.status.connections.store(self.sessions.len(), Relaxed);

@@ -3,6 +3,7 @@
 
 use super::settings;
 use crate::cluster::options::OptionValues;
+use crate::cluster::session_move::CloseReason;
 use crate::cluster::state::ClusterState;
 use crate::lifecycle::{LoadSource, Pause, PauseReason};
 use crate::server::Server;
@@ -44,6 +45,9 @@ impl Server {
                     self.cluster.expect_node().shard.begin_transfer(term);
                     // The Raft thread limits the transfer, and ends it with `StepDown` or `BecomePrimary`.
                     self.begin_pause(PauseReason::Failover, Pause { all: true, until: MonoMs::MAX });
+                    if self.config.is_single_mode() {
+                        self.announce_handover();
+                    }
                     self.submit_executed_writes();
                     self.with_node(|node, ctx| node.maybe_report_pause(ctx));
                 }
@@ -81,6 +85,7 @@ impl Server {
             // Replies that were held during the failed transfer wait for the next commit.
             self.with_node(|node, ctx| node.append_lease_probe(ctx.repl_stream));
         }
+        self.begin_hold();
         self.refresh_derived_state();
         self.end_pause(PauseReason::Failover);
         self.resume_postponed_clients();
@@ -113,6 +118,7 @@ impl Server {
         let node = self.cluster.expect_node();
         node.reset_slot_migrations();
         node.stats.on_step_down();
+        let is_planned = node.shard.is_pause_reported();
         if let Some(sink) = node.shard.step_down() {
             let waits_for_quorum = self.config.cluster_write_acks == WriteAcks::Quorum;
             if waits_for_quorum && self.repl_stream.fsynced_offset(sink) < self.repl_stream.end_offset() {
@@ -123,7 +129,8 @@ impl Server {
             self.repl_stream.ack(sink, SinkAck::Closed);
             self.with_node(ClusterState::update_quorum_durability);
         }
-        self.close_service_clients();
+        self.close_service_clients(if is_planned { CloseReason::State } else { CloseReason::LeaderChange });
+        self.end_hold();
         self.lifecycle.set_replica(true);
         self.refresh_derived_state();
         self.unblock_clients_on_role_change();
@@ -161,6 +168,7 @@ impl Server {
 
     /// Applies the commands in a committed Raft entry and forwards them to this node's replication stream.
     fn apply_entry(&mut self, entry: &Bytes) {
+        self.cluster.service_mut().moves.announced = None;
         let mut client = Clients::internal(self.time.now.mono());
         client.role = ClientRole::Primary;
         // Continue in the database that the previous entry selected, because an entry need not start with a
@@ -182,6 +190,7 @@ impl Server {
 
     fn load_raft_snapshot(&mut self, snapshot: &GroupSnapshot) {
         self.empty_for_full_resync();
+        self.cluster.service_mut().moves.announced = None;
         self.search.begin_catch_up();
         self.cluster.expect_node().shard.record_applied(snapshot.last_included.index);
         if snapshot.data.is_empty() {

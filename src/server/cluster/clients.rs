@@ -1,9 +1,10 @@
 //! Routes clients, and resumes, redirects or disconnects them when the topology or this node's role changes.
 
 use crate::cluster::routing::Router;
+use crate::cluster::session_move::CloseReason;
 use crate::server::Server;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
-use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::client_id::ClientId;
 use aikv_db::command::CmdError;
 use aikv_persistence::persistence::Persistence;
 
@@ -51,14 +52,21 @@ impl Server {
         self.close_replicas();
     }
 
-    /// Disconnects the clients of the service port. Their pending replies are sent first, except for replies
-    /// that are held back, for example until a write commits. The clients must reconnect, because their
-    /// transactions, subscriptions and tracked keys do not exist on the next leader.
-    pub(super) fn close_service_clients(&mut self) {
-        let is_open = |client: &&Client| client.conn.is_service && client.close.is_none();
-        let indexes: Vec<ClientIndex> =
-            self.clients.iter().filter(is_open).map(|client| client.index).collect();
-        indexes.into_iter().for_each(|index| self.close_client(index, CloseMode::AfterReply));
+    /// Disconnects the clients of the service port whose sessions have not moved. Their pending replies are
+    /// sent first, except for replies that are held back, for example until a write commits.
+    pub(super) fn close_service_clients(&mut self, reason: CloseReason) {
+        let service = self.cluster.service();
+        let mut indexes = Vec::new();
+        for client in self.service_clients() {
+            indexes.push(client.index);
+            // A follower counts its own connections at a leader change.
+            if !matches!(reason, CloseReason::LeaderChange) || service.relayed_by(client.id).is_none() {
+                service.relay_status().count_closed(reason);
+            }
+        }
+        for index in indexes {
+            self.close_client(index, CloseMode::AfterReply);
+        }
     }
 
     /// Disconnects the clients that this node can no longer serve or reach. Called once per second.
@@ -68,7 +76,7 @@ impl Server {
         let running_nodes = node.raft_status.health().running_nodes();
         let has_current_data = node.has_applied_acl_changes(&self.lifecycle);
         if node.shard.term().is_none() || !node.is_in_data_shard() {
-            self.close_service_clients();
+            self.close_service_clients(CloseReason::LeaderChange);
         }
         if has_current_data {
             self.with_persistence(Persistence::retire_outdated_rdb);

@@ -103,6 +103,11 @@ impl Server {
             _ => false,
         };
         let changes_shard = node.shard.member_id() != member_id;
+        let stuck_ms = self.time.now.mono().ms_since(self.cron.progress_at);
+        let is_deposed = matches!(task, ApplyTask::StepDown(_)) && node.shard.term().is_some();
+        if is_deposed && (1..=stuck_ms).contains(&self.config.cluster_stuck_timeout) {
+            self.scripting.undo_suspended();
+        }
         if changes_shard || changes_primary {
             self.scripting.kill_suspended(PRIMARY_CHANGED);
         }

@@ -12,6 +12,7 @@
 //! - `slot_migration`: applies imported keys, and deletes exported ones.
 //! - `fan_out`: `call_cluster_wide` starts a command that involves all shards, such as a search.
 //! - `replicated_acl`: ACL changes on the service port.
+//! - `sessions`: moves the clients of the service port to the next leader.
 //! - `settings`: the options, scripts and temporary modes across a failover.
 //! - `transaction`: `exec_topology_transaction` runs an EXEC that may change the topology.
 
@@ -23,6 +24,7 @@ mod fan_out;
 mod meet;
 mod mode_switch;
 pub(crate) mod replicated_acl;
+pub(crate) mod sessions;
 pub(crate) mod settings;
 mod slot_migration;
 mod transaction;

@@ -38,7 +38,8 @@ impl Server {
     ) {
         let args = on.args.take().map_or(args, |stored| *stored);
         let now = self.time.now.mono();
-        let deadline = deadline_after(now, on.timeout_ms);
+        let resumed_deadline = client.take_resumed_deadline();
+        let deadline = deadline_after(now, on.timeout_ms).map(|full| resumed_deadline.unwrap_or(full));
         let retry_at = retry_time(now, &on);
         let seq = BlockSeq::default();
         let blocked = BlockedOnKeys { command, args, on, db: client.db, deadline, retry_at, seq };

@@ -89,9 +89,14 @@ impl Server {
                 Some(_) if self.may_see_key(id, key) => self.send_invalidation(id, &mut message),
                 // The client has cached a key that its user may no longer read. Invalidate the client's whole
                 // cache instead of naming the key.
-                Some(_) => self.send_invalidation(id, &mut Invalidation::new(None)),
+                Some(_) => self.invalidate_cache(id),
             }
         }
+    }
+
+    /// Invalidates everything that a tracking client has cached.
+    pub(crate) fn invalidate_cache(&mut self, id: ClientId) {
+        self.send_invalidation(id, &mut Invalidation::new(None));
     }
 
     /// Returns true if the tracking client and its REDIRECT target may both read the key.

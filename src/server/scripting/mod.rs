@@ -46,6 +46,10 @@ const HEAP_BYTES_PER_FREE_STEP: usize = 4;
 /// Arguments of up to this total size are copied without a check of the memory.
 const UNCHECKED_ARG_BYTES: usize = 16 * 1024;
 
+const UNDONE: CmdError = CmdError::new(
+    "ERR Script ran longer than cluster-stuck-timeout and was undone, along with its transaction if any. \
+     Split the work into shorter scripts, or raise cluster-stuck-timeout",
+);
 const UNKNOWN: CmdError = CmdError::new("ERR Unknown Redis command called from script");
 const WRONG_ARITY: CmdError = CmdError::new("ERR Wrong number of args calling Redis command from script");
 pub(super) const NOT_ALLOWED: CmdError = CmdError::new("ERR This Redis command is not allowed from script");
@@ -499,6 +503,11 @@ impl Server {
                 self.unit.client_id = call_start.outer_client_id;
                 self.resume_aof_load_after_script(client);
             }
+            Some(call) if std::mem::take(&mut self.scripting.is_undone) => {
+                self.leave_unit();
+                self.unit.client_id = call_start.outer_client_id;
+                self.report_undone_script(client, call.mark);
+            }
             Some(call) => {
                 // Earlier slices may have written the start of the reply, so hold all unsent output.
                 let call_start = CallStart { output_offset: client.bytes_out, ..call_start };
@@ -519,6 +528,19 @@ impl Server {
                 self.scripting.suspended = Some(client);
             }
         }
+    }
+
+    /// Replaces the reply from `mark` on with an error, and closes the client. The error is not held, because
+    /// it reveals no data. Without the error, a library would send the script to the next leader too.
+    fn report_undone_script(&mut self, mut client: Box<Client>, mark: ReplyMark) {
+        self.blocked.unblock(&mut client);
+        client.reply.rewind(mark);
+        if client.reply_mode == ReplyMode::On {
+            self.reply_error(&mut client, &UNDONE);
+        }
+        client.close_after_reply();
+        self.clients.check_in(client);
+        self.clients.release_held_replies(self.repl_stream.durable_offset());
     }
 
     /// Completes the calls that were waiting for the script and returns the outermost one. Returns `None` if
@@ -563,7 +585,7 @@ impl ScriptState {
     /// corresponding command flags. `args` identifies the script. Admission checks use the variant's flags
     /// instead of the flags of `command`.
     #[cold]
-    pub(super) fn script_variant(&self, command: &'static Command, args: &Args<'_>) -> &'static Command {
+    pub(crate) fn script_variant(&self, command: &'static Command, args: &Args<'_>) -> &'static Command {
         let Handler::Script(_, source) = command.handler else { return command };
         let cache = &self.scripts.cache;
         let arg = args.get(1);

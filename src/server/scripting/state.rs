@@ -33,6 +33,8 @@ pub struct ScriptState {
     pub(crate) calls: Vec<SuspendedCall>,
     /// The commands that the enclosing EXEC must still run after the suspended script.
     pub(crate) queue: Option<MultiQueue>,
+    /// The suspended script has cost this node its leadership, so its writes will never commit.
+    pub(crate) is_undone: bool,
     /// An empty queue whose allocation the next transaction reuses.
     pub(crate) spare_queue: MultiQueue,
     /// End of the busy script's current time slice, on the monotonic clock.
@@ -83,6 +85,7 @@ impl ScriptState {
             suspended_reply_mode: ReplyMode::On,
             calls: Vec::new(),
             queue: None,
+            is_undone: false,
             spare_queue: MultiQueue::default(),
             slice_end_ns: 0,
             session: None,
@@ -107,6 +110,14 @@ impl ScriptState {
     pub(crate) fn kill_suspended(&mut self, reason: &'static str) {
         if let Some(run) = self.scripts.run.as_mut().filter(|_| self.suspended.is_some()) {
             run.kill_reason = Some(reason);
+        }
+    }
+
+    /// Records that the suspended script will be undone, and drops the rest of its transaction.
+    pub(crate) fn undo_suspended(&mut self) {
+        self.is_undone = self.is_suspended();
+        if let Some(queue) = &mut self.queue {
+            *queue = MultiQueue::default();
         }
     }
 

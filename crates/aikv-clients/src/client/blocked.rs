@@ -344,6 +344,11 @@ impl BlockedClients {
         watching.keys_bytes += key.len();
     }
 
+    /// Makes the client's next EXEC fail, as if a watched key had changed.
+    pub(super) fn mark_watch_changed(&mut self, id: ClientId) {
+        self.watching.entry(id).or_default().changed = true;
+    }
+
     /// Removes all watches of a client.
     pub fn unwatch(&mut self, id: ClientId) {
         let Some(watching) = self.watching.remove(&id) else { return };

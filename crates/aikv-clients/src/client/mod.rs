@@ -14,6 +14,7 @@ pub mod multi;
 pub mod push;
 pub mod registry;
 mod sample;
+pub mod session;
 
 pub use admission_flags::AdmissionFlags;
 pub use blocked::BlockedClients;
@@ -24,6 +25,7 @@ use self::blocked::BlockSeq;
 use self::fieldsets::Fieldsets;
 use self::limits::{BufferStats, UNLIMITED_OUTPUT_BYTES};
 use self::multi::MultiQueue;
+use self::session::ResumedWait;
 use crate::acl::User;
 use crate::pubsub::Subscriptions;
 use aikv_config::{BufferLimit, BufferLimits};
@@ -35,6 +37,7 @@ use aikv_db::command::task::TaskRun;
 use aikv_db::propagation::{Durability, ReplOffset};
 use aikv_db::resp::{Args, OwnedArgs, QueryBuffer, Reply};
 use aikv_sys::clock::MonoMs;
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -77,6 +80,8 @@ pub struct Client {
     pub fieldsets: Option<Box<Fieldsets>>,
     /// Why the client is blocked. Managed by `BlockedClients`.
     pub blocked: Option<Box<BlockReason>>,
+    /// The deadline of a command that was blocked on the previous leader, until the command blocks here.
+    resumed_wait: Option<Box<ResumedWait>>,
     /// Set by [`Client::wake`] and cleared when the client is checked back in to the `Clients` registry.
     woken: bool,
     backpressure: Backpressure,
@@ -107,7 +112,7 @@ pub struct Client {
 
 // Every connection costs at least this much memory. Test builds add a counter to the query buffer.
 #[cfg(not(test))]
-const _: () = assert!(size_of::<Client>() <= 712);
+const _: () = assert!(size_of::<Client>() <= 720);
 
 /// The names and times that describe a client in CLIENT LIST.
 #[derive(Default)]
@@ -365,7 +370,7 @@ pub enum CloseMode {
 }
 
 /// Whether replies are sent (CLIENT REPLY).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum ReplyMode {
     /// Every command gets its reply.
     #[default]
@@ -426,6 +431,7 @@ impl Client {
             multi: None,
             fieldsets: None,
             blocked: None,
+            resumed_wait: None,
             woken: false,
             backpressure: Backpressure::Off,
             close: None,

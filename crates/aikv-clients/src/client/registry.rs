@@ -90,6 +90,19 @@ impl Clients {
         index
     }
 
+    /// Gives a new client, which is checked out, the ID that it had on another node. Returns false if that ID
+    /// is in use.
+    pub(super) fn change_id(&mut self, client: &mut Client, id: ClientId) -> bool {
+        if self.by_id.contains_key(&id) {
+            return false;
+        }
+        self.by_id.remove(&client.id);
+        self.key_restrictions.remove(&client.id);
+        self.by_id.insert(id, client.index);
+        client.id = id;
+        true
+    }
+
     /// Creates an internal client, which has no connection and is not registered.
     pub fn internal(now: MonoMs) -> Box<Client> {
         let mut client = Client::new(ClientId::INTERNAL, ClientIndex::INTERNAL, ConnInfo::default(), now);

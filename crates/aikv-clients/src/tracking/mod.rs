@@ -8,12 +8,13 @@ use aikv_db::client_id::ClientId;
 use aikv_sys::util::rng::Rng;
 use aikv_sys::util::shrink::shrink_if_sparse;
 use aikv_sys::util::sort::ColdSort;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 /// Which keys are tracked for a client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TrackingMode {
     /// All keys that the client reads.
     Default,

@@ -96,6 +96,11 @@ impl Sandbox {
         String::from_utf8_lossy(&std::fs::read(self.dir.path().join("output")).unwrap()).into_owned()
     }
 
+    fn node_logs(&self) -> String {
+        let read = |node| std::fs::read_to_string(self.dir.path().join(format!("n{node}/aikv.log"))).ok();
+        (0..GUIDE_PORTS).filter_map(read).collect::<Vec<_>>().join("\n")
+    }
+
     /// Runs a script, which must succeed. Also checks the output for errors, because `redis-cli` exits with 0
     /// after an error reply.
     fn run(&self, script: &str) -> String {
@@ -103,7 +108,8 @@ impl Sandbox {
         let started = Instant::now();
         while child.try_wait().unwrap().is_none() {
             // A procedure consists of several waits.
-            assert!(started.elapsed() < 4 * TEST_TIMEOUT, "timed out: {script}\n{}", self.output());
+            let is_late = started.elapsed() >= 4 * TEST_TIMEOUT;
+            assert!(!is_late, "timed out: {script}\n{}\n{}", self.output(), self.node_logs());
             std::thread::sleep(Duration::from_millis(10));
         }
         let output = self.output();

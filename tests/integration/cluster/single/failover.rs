@@ -41,8 +41,8 @@ impl Writer {
     }
 }
 
-/// Stops the writers even if the test panics, because the scope waits for them.
-struct StopOnDrop<'a>(&'a AtomicBool);
+/// Stops the clients even if the test panics, because the scope waits for them.
+pub(super) struct StopOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
@@ -79,20 +79,6 @@ fn writes_in_several_databases_survive_a_kill_and_a_rolling_restart() {
         list.retain(|number| acknowledged.contains(number));
         assert_eq!(list, acknowledged, "database {}", writer.db);
     }
-}
-
-#[test]
-fn leader_change_closes_all_service_connections_and_no_others() {
-    let service = ServiceCluster::start(&[]);
-    let leader = service.leader(&[0, 1, 2]);
-    let mut operator = service.cluster.nodes[leader].connect();
-    let mut clients: Vec<_> = (0..6).map(|index| service.connect(index % 3)).collect();
-    clients[3..].iter_mut().for_each(|client| client.send_raw(b"BLPOP jobs 0\r\n"));
-    wait_until("the blocked clients", || operator.info("blocked_clients") == "3");
-    service.cluster.run_ok((leader + 1) % 3, "CLUSTER FAILOVER");
-    clients.iter_mut().for_each(|client| assert_eq!(client.read_until_closed(), ""));
-    assert_eq!(operator.line("PING"), Reply::Text("PONG".into()));
-    assert_eq!(service.connect(leader).line("SET key value"), ok());
 }
 
 #[test]
@@ -142,10 +128,24 @@ fn clients_of_a_stuck_leader_reach_its_successor() {
         let mut clients = [0, 1, 2].map(|index| service.connect(index));
         service.cluster.run_ok(leader, "CONFIG SET cluster-stuck-timeout 500");
         clients[leader].send_raw(request.as_bytes());
-        clients.iter_mut().for_each(|client| drop(client.read_until_closed()));
+        let last_replies = clients.each_mut().map(|client| client.read_until_closed());
+        assert_eq!(last_replies[leader].contains("cluster-stuck-timeout"), request.starts_with("EVAL"));
         assert_eq!(service.connect(leader).line("SET key value"), ok());
         assert_eq!(service.connect(leader).line("EXISTS half"), Reply::Int(0));
     }
+}
+
+#[test]
+fn undone_transaction_gets_one_error_through_the_relay() {
+    let service = ServiceCluster::start(&["--cluster-stuck-timeout", "1500", "--busy-reply-threshold", "50"]);
+    let follower = (service.leader(&[0, 1, 2]) + 1) % 3;
+    let (mut client, endless) = (service.connect(follower), "EVAL 'while true do end' 0\r\n");
+    client.send_raw(format!("INCR kept\r\nMULTI\r\nINCR undone\r\n{endless}{endless}EXEC\r\n").as_bytes());
+    client.assert_receives(":1\r\n+OK\r\n+QUEUED\r\n+QUEUED\r\n+QUEUED\r\n");
+    assert!(client.read_until_closed().starts_with("-ERR Script ran longer than cluster-stuck-timeout"));
+    service.wait_until_redundant();
+    let values = Reply::Array(vec![Reply::Text("1".into()), Reply::Nil]);
+    assert_eq!(service.connect(follower).line("MGET kept undone"), values);
 }
 
 #[test]

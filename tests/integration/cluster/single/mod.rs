@@ -4,6 +4,7 @@ mod acl;
 mod cold_values;
 mod cursors;
 mod failover;
+mod handover;
 mod mode;
 mod quorum;
 mod relay;
@@ -117,6 +118,13 @@ impl ServiceCluster {
             accepted.is_some()
         });
         accepted.expect("the wait has ended")
+    }
+
+    /// Moves the leadership to the next node, and returns that node.
+    pub fn hand_over(&self) -> usize {
+        let next = (self.leader(&[0, 1, 2]) + 1) % 3;
+        wait_until("the handover", || self.cluster.run(next, "CLUSTER FAILOVER") == ok());
+        self.leader(&[next])
     }
 
     /// Waits until one of `candidates` serves clients, and returns it.

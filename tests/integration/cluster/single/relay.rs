@@ -187,3 +187,13 @@ fn leader_trusts_the_preamble_of_an_authenticated_node_and_never_its_socket() {
     // The relaying node is not running, so the leader does not wait for TCP to notice.
     assert_eq!(client.try_call(&[b"BLPOP", b"jobs", b"0"]), None);
 }
+
+#[test]
+fn handover_closes_the_connections_of_an_older_follower() {
+    let service = ServiceCluster::start(&[]);
+    let leader = service.leader(&[0, 1, 2]);
+    let mut client = relay(&service, leader, &node_secret(&service, leader), "127.0.0.1:5000").unwrap();
+    assert_eq!(client.line("SELECT 1"), ok());
+    service.hand_over();
+    assert_eq!(client.read_until_closed(), "");
+}

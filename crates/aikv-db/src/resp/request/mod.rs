@@ -6,6 +6,7 @@
 mod tests;
 
 use super::args::{Arg, Args};
+use super::encode::{push_arg, push_header, push_line, push_request};
 use aikv_collections::blob::{Blob, zeroed};
 use aikv_sys::util::{num, quote};
 use std::borrow::Cow;
@@ -463,8 +464,38 @@ impl QueryBuffer {
         // last one in the batch.
         let before = last.checked_sub(1).map_or(self.front, |before| self.requests[before].end as usize);
         let mut bytes = self.buf[self.front..before].to_vec();
-        crate::resp::push_request(&mut bytes, self.args(request).iter());
+        push_request(&mut bytes, self.args(request).iter());
         Cow::Owned(bytes)
+    }
+
+    /// Returns the input that has not been taken, in a form that another parser can continue. The last
+    /// request may be incomplete. Returns `None` if the input has a protocol error.
+    pub fn untaken_bytes(&self) -> Option<Vec<u8>> {
+        if self.error.is_some() {
+            return None;
+        }
+        // Parsing rewrites inline requests and moves big arguments, so the parsed part is encoded again.
+        let mut bytes = Vec::new();
+        for request in self.parsed_requests() {
+            push_request(&mut bytes, self.args(*request).iter());
+        }
+        if let ParseState::Bulks(left) | ParseState::Body { left, .. } | ParseState::BigBody { left, .. } =
+            self.state
+        {
+            let args = Args::new(&self.buf, &self.args[self.partial..], &self.big);
+            push_header(&mut bytes, args.len() + left as usize);
+            for arg in args.iter() {
+                push_arg(&mut bytes, arg);
+            }
+        }
+        if let ParseState::Body { len, .. } | ParseState::BigBody { len, .. } = self.state {
+            push_line(&mut bytes, b'$', len as i64);
+        }
+        if let (ParseState::BigBody { .. }, Some(received)) = (self.state, self.big.last()) {
+            bytes.extend_from_slice(received.as_slice());
+        }
+        bytes.extend_from_slice(&self.buf[self.parse_pos..self.filled]);
+        Some(bytes)
     }
 
     /// Takes the next parsed request. The handle is valid until the buffer is modified.

@@ -387,3 +387,22 @@ fn pipeline_split_at_any_byte_parses_identically() {
         assert!(out == unsplit, "split at {at}");
     }
 }
+
+#[test]
+fn another_parser_continues_with_the_untaken_bytes() {
+    let big = vec![b'x'; BIG_ARG_BYTES + 5];
+    let requests = [frame(&[b"GET", b"k"]), b"set 'a b' c\r\n".to_vec(), frame(&[b"MSET", &big, b"", &big])];
+    let bytes = [requests.concat(), requests.concat()].concat();
+    let expected = parse_all(&bytes, AUTHENTICATED).0;
+    let is_near_a_boundary = |cut: &usize| bytes[cut.saturating_sub(3)..].iter().take(6).any(|b| *b != b'x');
+    for cut in (0..bytes.len()).filter(is_near_a_boundary) {
+        let mut input = QueryBuffer::new();
+        let parsed = cut.saturating_sub(cut % 7);
+        input.feed(&bytes[..parsed]);
+        input.parse(AUTHENTICATED);
+        let taken = (0..cut % 3).filter_map(|_| input.next_request()).count();
+        input.feed(&bytes[parsed..cut]);
+        let rest = [&input.untaken_bytes().unwrap(), &bytes[cut..]].concat();
+        assert!(parse_all(&rest, AUTHENTICATED).0 == expected[taken..], "cut at {cut}");
+    }
+}

@@ -1,0 +1,323 @@
+//! The state of a connection in a form that another node can continue, for a planned leader change. See
+//! "Moving sessions" in `docs/design/high-availability.md`.
+
+use super::multi::MultiQueue;
+use super::{
+    AdmissionFlags, BlockReason, BlockedClients, Client, ClientFlags, ClientInfo, ClientRole, Clients,
+    DebugMode, MultiState, ReplyMode,
+};
+use crate::acl::{Acl, User};
+use crate::pubsub::{Pubsub, SubscriptionKind, Subscriptions};
+use crate::tracking::{Tracker, Tracking, TrackingMode, TrackingOptions};
+use aikv_db::client_id::ClientId;
+use aikv_db::command::KeyHashHint;
+use aikv_db::command::spec::Flags;
+use aikv_db::command::table::Command;
+use aikv_db::propagation::ReplOffset;
+use aikv_db::resp::{Args, OwnedArgs, Proto, push_request};
+use aikv_sys::clock::MonoMs;
+use aikv_sys::util::digest::sha256_hex;
+use serde::{Deserialize, Serialize};
+
+/// Changes whenever a field of the record changes its meaning. A node resumes only its own version.
+const RECORD_VERSION: u32 = 1;
+/// Limit of a transaction and the subscriptions together. The Raft thread of the next leader decodes them.
+const STATE_BYTES_MAX: usize = 16 << 20;
+const SUBSCRIPTION_KINDS: [SubscriptionKind; 3] =
+    [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];
+
+/// Everything about a connection that its client can observe, except for the unexecuted input and the unsent
+/// output.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SessionRecord {
+    version: u32,
+    id: u64,
+    db: usize,
+    is_resp3: bool,
+    name: Vec<u8>,
+    lib_name: Vec<u8>,
+    lib_version: Vec<u8>,
+    age_ms: u64,
+    no_evict: bool,
+    no_touch: bool,
+    readonly: bool,
+    has_redirect_capability: bool,
+    reply_mode: ReplyMode,
+    user_name: Vec<u8>,
+    user_digest: String,
+    is_authenticated: bool,
+    commands: u64,
+    write_offset: u64,
+    multi: Option<MultiRecord>,
+    is_watching: bool,
+    /// The names for each of [`SUBSCRIPTION_KINDS`].
+    subscriptions: Option<[Vec<Vec<u8>>; 3]>,
+    tracker: Option<TrackerRecord>,
+    /// The remaining timeout of the first request in the input, if that request had blocked.
+    wait_ms: Option<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MultiRecord {
+    requests: Vec<Vec<Vec<u8>>>,
+    aborted: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TrackerRecord {
+    mode: TrackingMode,
+    noloop: bool,
+    redirect: Option<u64>,
+    caching: bool,
+    prefixes: Vec<Box<[u8]>>,
+}
+
+/// The deadline of a request that blocks for the second time.
+pub(super) struct ResumedWait {
+    /// Identifies the request by the value of [`Client::commands`] while it runs.
+    request: u64,
+    deadline: MonoMs,
+}
+
+/// Why a node does not continue a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResumeError {
+    /// The user is missing here, or has other rules.
+    User,
+    /// The record has another version, or something in it does not exist here.
+    State,
+}
+
+/// The parts of a server that a session uses.
+pub struct ResumeCtx<'a> {
+    /// The registry from which the client is checked out.
+    pub clients: &'a mut Clients,
+    /// The watches.
+    pub blocked: &'a mut BlockedClients,
+    /// The subscriptions.
+    pub pubsub: &'a mut Pubsub,
+    /// The tracking clients.
+    pub tracking: &'a mut Tracking,
+    /// The users.
+    pub acl: &'a Acl,
+    /// Returns the command that a transaction queues for a request.
+    pub resolve: &'a dyn Fn(&Args<'_>) -> Option<&'static Command>,
+    /// The number of databases.
+    pub databases: usize,
+    /// The current time.
+    pub now: MonoMs,
+}
+
+impl Client {
+    /// Returns the session's record, or `None` if another node cannot continue the session. The caller must
+    /// check that no output is held.
+    pub fn session_record(
+        &self,
+        tracking: &Tracking,
+        watches: &BlockedClients,
+        now: MonoMs,
+    ) -> Option<SessionRecord> {
+        // There is no `..`, so that a new field cannot be forgotten.
+        let Client {
+            id,
+            db,
+            reply,
+            info: ClientInfo { name, lib_name, lib_version, created_at, last_active_at: _ },
+            flags: ClientFlags { is_tracking: _, is_import_source: false, no_evict, no_touch, readonly },
+            role: ClientRole::Normal,
+            authenticated,
+            user: Some(user),
+            active_checks,
+            subscriptions,
+            multi,
+            fieldsets: None,
+            close: None,
+            reply_mode,
+            debug: DebugMode::Off,
+            commands,
+            write_offset,
+            // These move beside the record.
+            query_buf: _,
+            conn: _,
+            blocked: _,
+            resumed_wait: _,
+            held: _,
+            // These have a meaning only on this node, or only on a cluster port.
+            index: _,
+            io_thread: _,
+            buffer_stats: _,
+            woken: _,
+            backpressure: _,
+            last_command: _,
+            cold_wait: _,
+            bytes_in: _,
+            bytes_out: _,
+            asking_until: _,
+        } = self
+        else {
+            return None;
+        };
+        let state_bytes = multi.as_ref().map_or(0, |multi| multi.queue.used_bytes())
+            + subscriptions.as_deref().map_or(0, Subscriptions::memory_bytes);
+        let restart = self.restart().filter(|_| state_bytes <= STATE_BYTES_MAX)?;
+        Some(SessionRecord {
+            version: RECORD_VERSION,
+            id: id.get(),
+            db: *db,
+            is_resp3: reply.proto == Proto::Resp3,
+            name: name.clone(),
+            lib_name: lib_name.clone(),
+            lib_version: lib_version.clone(),
+            age_ms: now.ms_since(*created_at),
+            no_evict: *no_evict,
+            no_touch: *no_touch,
+            readonly: *readonly,
+            has_redirect_capability: active_checks.contains(AdmissionFlags::REDIRECT),
+            reply_mode: *reply_mode,
+            user_name: user.name.clone(),
+            user_digest: digest(user),
+            is_authenticated: *authenticated,
+            commands: commands - u64::from(restart.request.is_some()),
+            write_offset: write_offset.0,
+            multi: multi.as_deref().map(MultiRecord::new),
+            is_watching: watches.watching(*id).is_some(),
+            subscriptions: subscriptions.as_deref().map(subscribed_names),
+            tracker: tracking.get(*id).map(TrackerRecord::new),
+            wait_ms: restart.deadline.map(|deadline| deadline.ms_since(now)),
+        })
+    }
+
+    /// Returns the input that the next leader must run, starting with a blocked command. Returns `None` if
+    /// another node cannot continue the session.
+    pub fn unexecuted_input(&self) -> Option<Vec<u8>> {
+        let mut input = Vec::new();
+        if let Some(request) = self.restart()?.request {
+            push_request(&mut input, request.as_args().iter());
+        }
+        input.extend_from_slice(&self.query_buf.untaken_bytes()?);
+        Some(input)
+    }
+
+    /// Returns `None` if the client waits in a command that may already have had an effect.
+    fn restart(&self) -> Option<Restart<'_>> {
+        use BlockReason::*;
+        match self.blocked.as_deref() {
+            None | Some(Postponed | Snapshot | ColdValues) => {
+                let wait = self.resumed_wait.as_ref().filter(|wait| wait.request == self.commands + 1);
+                Some(Restart { request: None, deadline: wait.map(|wait| wait.deadline) })
+            }
+            Some(Keys(keys)) => Some(Restart { request: Some(&keys.args), deadline: keys.deadline }),
+            Some(Task(task)) if task.command.has_flag(Flags::READONLY) => {
+                Some(Restart { request: Some(&task.args), deadline: None })
+            }
+            Some(Task(_) | LazyFree | Script | Loading | AofRewrite | Promotion | Cluster | Shutdown) => None,
+            Some(Acks(_)) => None,
+        }
+    }
+
+    /// Returns the deadline that the running command had on the previous leader, if it was blocked there.
+    pub fn take_resumed_deadline(&mut self) -> Option<MonoMs> {
+        self.resumed_wait.take().filter(|wait| wait.request == self.commands).map(|wait| wait.deadline)
+    }
+}
+
+/// The first thing that a session does on the next leader.
+struct Restart<'a> {
+    /// A request that has started without any effect, and starts again.
+    request: Option<&'a OwnedArgs>,
+    deadline: Option<MonoMs>,
+}
+
+fn digest(user: &User) -> String {
+    sha256_hex(&user.describe())
+}
+
+fn subscribed_names(subscriptions: &Subscriptions) -> [Vec<Vec<u8>>; 3] {
+    SUBSCRIPTION_KINDS.map(|kind| subscriptions.iter(kind).map(|name| name.to_vec()).collect())
+}
+
+impl MultiRecord {
+    fn new(MultiState { queue, aborted }: &MultiState) -> MultiRecord {
+        let requests = queue.iter().map(|(_, args)| args.iter().map(<[u8]>::to_vec).collect()).collect();
+        MultiRecord { requests, aborted: *aborted }
+    }
+
+    fn restore(&self, ctx: &ResumeCtx<'_>) -> Result<Box<MultiState>, ResumeError> {
+        let mut queue = MultiQueue::default();
+        for request in &self.requests {
+            let args = OwnedArgs::from_slices(&request.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            let command = (ctx.resolve)(&args.as_args()).ok_or(ResumeError::State)?;
+            queue.push(command, &args.as_args(), KeyHashHint::default());
+        }
+        Ok(Box::new(MultiState { queue, aborted: self.aborted }))
+    }
+}
+
+impl TrackerRecord {
+    fn new(tracker: &Tracker) -> TrackerRecord {
+        TrackerRecord {
+            mode: tracker.mode,
+            noloop: tracker.noloop,
+            redirect: tracker.redirect.map(ClientId::get),
+            caching: tracker.caching,
+            prefixes: tracker.prefixes().iter().cloned().collect(),
+        }
+    }
+
+    fn restore(self, client: &mut Client, tracking: &mut Tracking) -> Result<(), ResumeError> {
+        let TrackerRecord { mode, noloop, redirect, caching, prefixes } = self;
+        let options = TrackingOptions { mode, noloop, redirect: redirect.map(ClientId::new), prefixes };
+        tracking.enable(client.id, options).map_err(|_| ResumeError::State)?;
+        tracking.get_mut(client.id).expect("tracking was just enabled").caching = caching;
+        client.flags.is_tracking = true;
+        Ok(())
+    }
+}
+
+impl SessionRecord {
+    /// Continues the session in `client`, which must be new and checked out.
+    ///
+    /// # Errors
+    /// Fails if the session would not behave here as it did before. The caller must close the client.
+    pub fn resume(self, client: &mut Client, ctx: &mut ResumeCtx<'_>) -> Result<(), ResumeError> {
+        let user = ctx.acl.user(&self.user_name).filter(|user| digest(user) == self.user_digest);
+        let user = user.ok_or(ResumeError::User)?;
+        if self.version != RECORD_VERSION
+            || self.db >= ctx.databases
+            || !ctx.clients.change_id(client, ClientId::new(self.id))
+        {
+            return Err(ResumeError::State);
+        }
+        ctx.clients.set_user(client, user.clone());
+        client.set_authenticated(self.is_authenticated);
+        client.db = self.db;
+        client.reply.proto = if self.is_resp3 { Proto::Resp3 } else { Proto::Resp2 };
+        client.info.name = self.name;
+        client.info.lib_name = self.lib_name;
+        client.info.lib_version = self.lib_version;
+        client.info.created_at = MonoMs::from_ms(ctx.now.as_ms().saturating_sub(self.age_ms));
+        client.flags.no_evict = self.no_evict;
+        client.flags.no_touch = self.no_touch;
+        client.flags.readonly = self.readonly;
+        client.set_check(AdmissionFlags::REDIRECT, self.has_redirect_capability);
+        client.reply_mode = self.reply_mode;
+        client.commands = self.commands;
+        client.write_offset = ReplOffset(self.write_offset);
+        let wait = |ms| Box::new(ResumedWait { request: self.commands + 1, deadline: ctx.now.plus_ms(ms) });
+        client.resumed_wait = self.wait_ms.map(wait);
+        client.multi = self.multi.map(|multi| multi.restore(ctx)).transpose()?;
+        if self.is_watching {
+            ctx.blocked.mark_watch_changed(client.id);
+        }
+        for (kind, names) in SUBSCRIPTION_KINDS.into_iter().zip(self.subscriptions.unwrap_or_default()) {
+            for name in names {
+                ctx.pubsub.subscribe(client.subscriptions.get_or_insert_default(), client.index, kind, &name);
+            }
+        }
+        client.set_check(AdmissionFlags::SUBSCRIBED, client.subscriptions.is_some());
+        self.tracker.map_or(Ok(()), |tracker| tracker.restore(client, ctx.tracking))
+    }
+}

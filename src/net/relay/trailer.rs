@@ -1,0 +1,66 @@
+//! The end of a relayed connection after a planned leader change. The follower half-closes the connection when
+//! it sees the new term. The old leader then sends the remaining replies, this trailer, and EOF:
+//!
+//! ```text
+//! <marker> <session length: u64> <input length: u64> <session> <unexecuted input>
+//! ```
+//!
+//! The connection has no other framing, so the follower searches for the marker, but only after its
+//! half-close. The marker is a secret of the follower, so no stored value can imitate a trailer.
+
+use aikv_sys::process::os_random;
+use aikv_sys::util::digest::hex;
+
+/// The content of a trailer.
+pub(super) struct Trailer {
+    pub session: String,
+    pub input: Vec<u8>,
+}
+
+/// Returns a random marker. A reply ends with a line feed and a marker has none, so the end of a reply is
+/// never held back as the possible start of a marker.
+pub(super) fn new_marker() -> String {
+    let mut bytes = [0; 16];
+    os_random(&mut bytes);
+    format!("\u{1}{}", hex(&bytes))
+}
+
+/// Returns how many of `bytes` are certain to precede the trailer.
+pub(super) fn reply_len(bytes: &[u8], marker: &str) -> usize {
+    let may_start_marker = |at: &usize| bytes[*at..].iter().zip(marker.bytes()).all(|(a, b)| *a == b);
+    (0..bytes.len()).find(may_start_marker).unwrap_or(bytes.len())
+}
+
+impl Trailer {
+    pub(super) fn encode(&self, marker: &str) -> Vec<u8> {
+        let [session_len, input_len] =
+            [self.session.len(), self.input.len()].map(|n| (n as u64).to_le_bytes());
+        [marker.as_bytes(), &session_len, &input_len, self.session.as_bytes(), &self.input].concat()
+    }
+
+    /// Returns `None` unless `bytes` is exactly one complete trailer.
+    pub(super) fn decode(bytes: &[u8], marker: &str) -> Option<Trailer> {
+        let (session_len, rest) = bytes.strip_prefix(marker.as_bytes())?.split_first_chunk()?;
+        let (input_len, rest) = rest.split_first_chunk()?;
+        let (session, input) = rest.split_at_checked(u64::from_le_bytes(*session_len) as usize)?;
+        let session = String::from_utf8(session.to_vec()).ok()?;
+        (input.len() as u64 == u64::from_le_bytes(*input_len))
+            .then(|| Trailer { session, input: input.into() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_part_of_a_truncated_trailer_is_forwarded_or_decoded() {
+        let (marker, replies) = (new_marker(), b"$2\r\n\x01a\r\n");
+        let trailer = Trailer { session: "session".into(), input: b"PING".to_vec() }.encode(&marker);
+        for len in 0..=trailer.len() {
+            assert_eq!(reply_len(&[replies, &trailer[..len]].concat(), &marker), replies.len());
+            assert_eq!(Trailer::decode(&trailer[..len], &marker).is_some(), len == trailer.len());
+        }
+        assert_eq!(reply_len(&trailer, &new_marker()).min(1), 1);
+    }
+}

@@ -1,0 +1,277 @@
+//! Moves the sessions of the service port to the next leader, and closes the connections of a node that
+//! stops. The sockets are in `net::relay`. See "Moving sessions" in `docs/design/high-availability.md`.
+
+use crate::cluster::session_move::{Announcement, CloseReason, HandoverId, Hold};
+use crate::lifecycle::{Pause, PauseReason};
+use crate::server::Server;
+use aikv_clients::client::session::{ResumeCtx, ResumeError, SessionRecord};
+use aikv_clients::client::{BlockReason, Client, CloseMode};
+use aikv_cluster::ids::NodeId;
+use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::resp::Args;
+use aikv_db::resp::reply::OutputPart;
+use aikv_sys::clock::MonoMs;
+use serde::{Deserialize, Serialize};
+use std::collections::HashSet;
+
+/// Limit of the input and output that one handover copies. Connections beyond the limit are closed.
+pub(crate) const MOVED_BYTES_MAX: usize = 256 << 20;
+/// A new leader stops waiting for subscribers once no session has arrived for this long.
+const HOLD_MS: u64 = 500;
+/// How long a stopping node keeps relaying. Docker kills a container 10 s after SIGTERM.
+pub(in crate::server) const DRAIN_MS: u64 = 4_000;
+/// A connection that has been silent for this long is quiet.
+const QUIET_MS: u64 = 300;
+/// After this much of a drain, a connection is closed between any two requests.
+const CLOSE_BUSY_AFTER_MS: u64 = 3_000;
+
+/// The message from one leader to the next, which the relay carries without reading it.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MovedSession {
+    record: SessionRecord,
+    /// Set if the session must arrive during the hold of this handover.
+    awaited_in: Option<HandoverId>,
+}
+
+/// The bytes that accompany a moving session.
+#[derive(Default)]
+pub(crate) struct PendingBytes {
+    /// Requests that no leader has executed.
+    pub input: Vec<u8>,
+    /// Replies that the client has not received.
+    pub output: Vec<u8>,
+}
+
+/// A session that has left this leader. Its client is marked for closing, and the caller takes its socket.
+pub(crate) struct Departure {
+    pub index: ClientIndex,
+    /// The argument for [`Server::resume_session`].
+    pub session: String,
+    pub pending: PendingBytes,
+}
+
+impl Server {
+    // ---- the old leader ----
+
+    /// Prepares a leadership transfer. Must run before the pause is reported, while the log may still grow.
+    pub(super) fn announce_handover(&mut self) {
+        self.end_hold();
+        // These commands have taken effect, and only their replies are delayed.
+        let has_succeeded = |reason: &BlockReason| match reason {
+            BlockReason::LazyFree => true,
+            BlockReason::Task(task) => task.run.task.has_succeeded(),
+            _ => false,
+        };
+        for id in self.service_clients().map(|client| client.id).collect::<Vec<_>>() {
+            self.unblock_with_reply(id, has_succeeded, |_, client, _| client.reply.ok());
+        }
+        let (id, receivers) = (HandoverId(self.keyspace.rng.next_u64()), self.push_receivers());
+        let is_awaited =
+            |client: &&Client| receivers.contains(&client.id) && self.record_of(client).is_some();
+        let awaited = self.service_clients().filter(is_awaited).count() as u64;
+        if awaited > 0 {
+            let record = Announcement { id, awaited }.to_record();
+            self.repl_stream.append_control_command(&record.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        }
+        self.cluster.service_mut().moves.outgoing = Some(id);
+    }
+
+    /// Removes the sessions that can move, once per transfer and as soon as all writes are committed. The
+    /// other clients stay until this node steps down.
+    pub(crate) fn take_departures(&mut self) -> Vec<Departure> {
+        let is_paused = self.cluster.node().is_some_and(|node| node.shard.is_pause_reported());
+        let Some(id) = self.cluster.service_mut().moves.outgoing.take_if(|_| is_paused) else {
+            return Vec::new();
+        };
+        let (receivers, mut room, mut awaited) = (self.push_receivers(), MOVED_BYTES_MAX, 0);
+        let mut departures = Vec::new();
+        for client in self.service_clients().filter(|client| !client.has_held_output()) {
+            let bytes = client.query_buf.pending_bytes() + client.reply.pending_bytes();
+            let awaited_in = receivers.contains(&client.id).then_some(id);
+            if bytes <= room
+                && let Some(departure) = self.departure_of(client, awaited_in)
+            {
+                room -= bytes;
+                awaited += u64::from(awaited_in.is_some());
+                departures.push(departure);
+            }
+        }
+        for departure in &departures {
+            self.close_client(departure.index, CloseMode::Now);
+        }
+        // If the transfer fails, the sessions come back to this node.
+        self.cluster.service_mut().moves.announced = (awaited > 0).then_some(Announcement { id, awaited });
+        departures
+    }
+
+    fn departure_of(&self, client: &Client, awaited_in: Option<HandoverId>) -> Option<Departure> {
+        let session = MovedSession { record: self.record_of(client)?, awaited_in };
+        let mut pending = PendingBytes { input: client.unexecuted_input()?, output: Vec::new() };
+        client.reply.for_each_part(0..client.reply.pending_bytes(), |part| match part {
+            OutputPart::Shared(bytes) => pending.output.extend_from_slice(&bytes),
+            OutputPart::Borrowed(bytes) => pending.output.extend_from_slice(bytes),
+        });
+        let session = serde_json::to_string(&session).expect("a record has no maps");
+        Some(Departure { index: client.index, session, pending })
+    }
+
+    fn record_of(&self, client: &Client) -> Option<SessionRecord> {
+        if self.cluster.service().relayed_by(client.id).is_some_and(|by| by.marker.is_none()) {
+            return None;
+        }
+        client.session_record(&self.tracking, &self.blocked, self.time.now.mono())
+    }
+
+    /// Returns the clients that the commands of other clients send pushes to.
+    fn push_receivers(&self) -> HashSet<ClientId> {
+        let subscribers = self.clients.iter().filter(|client| client.subscriptions.is_some());
+        let trackers = self.tracking.ids();
+        let targets = trackers.iter().filter_map(|id| self.tracking.get(*id)?.redirect);
+        subscribers.map(|client| client.id).chain(targets).chain(trackers.iter().copied()).collect()
+    }
+
+    /// Returns the open clients of all service ports.
+    pub(super) fn service_clients(&self) -> impl Iterator<Item = &Client> {
+        self.clients.iter().filter(|client| client.conn.is_service && client.close.is_none())
+    }
+
+    // ---- the new leader ----
+
+    /// Holds all commands if the previous leader has announced sessions that must not miss a push.
+    pub(super) fn begin_hold(&mut self) {
+        let moves = &mut self.cluster.service_mut().moves;
+        let Some(announcement) = moves.announced.take() else { return };
+        moves.hold = Some(Hold { announcement, progress_at: self.time.now.mono() });
+        self.begin_pause(PauseReason::MovingSessions, Pause { all: true, until: MonoMs::MAX });
+        // Any later entry makes the other nodes forget the announcement.
+        self.with_node(|node, ctx| node.append_lease_probe(ctx.repl_stream));
+    }
+
+    /// Continues a session in the new client at `index`. Returns false if the client was closed instead.
+    pub(crate) fn resume_session(
+        &mut self,
+        index: ClientIndex,
+        session: &str,
+        pending: &PendingBytes,
+    ) -> bool {
+        let Some(mut client) = self.clients.check_out(index) else { return false };
+        let result = self.restore_session(&mut client, session);
+        if result.is_ok() {
+            client.reply.raw(&pending.output);
+            client.query_buf.feed(&pending.input);
+            // The client may have sent these requests and disconnected. They run before the EOF is read.
+            client.query_buf.set_read_paused(true);
+            client.delay_requests();
+        }
+        self.clients.check_in(client);
+        self.refresh_derived_state();
+        self.refresh_change_observers();
+        match result {
+            Ok(()) => self.cluster.service_mut().moves.resumed += 1,
+            Err(reason) => self.close_service_client(index, reason),
+        }
+        if self.cluster.service().moves.hold.as_ref().is_some_and(|hold| hold.announcement.awaited == 0) {
+            self.end_hold();
+        }
+        self.clients.get(index).is_some_and(|client| client.close.is_none())
+    }
+
+    fn restore_session(&mut self, client: &mut Client, session: &str) -> Result<(), CloseReason> {
+        let session: MovedSession = serde_json::from_str(session).map_err(|_| CloseReason::State)?;
+        let now = self.time.now.mono();
+        let hold = &mut self.cluster.service_mut().moves.hold;
+        if let Some(hold) = hold {
+            hold.progress_at = now;
+        }
+        if let Some(id) = session.awaited_in {
+            let hold = hold.as_mut().filter(|hold| hold.announcement.id == id).ok_or(CloseReason::Late)?;
+            hold.announcement.awaited -= 1;
+        }
+        let (table, scripting) = (&self.table, &self.scripting);
+        let resolve = |args: &Args<'_>| {
+            let command = table.resolve(args).filter(|command| command.is_runnable(args))?;
+            Some(if args.len() > 1 { scripting.script_variant(command, args) } else { command })
+        };
+        let mut ctx = ResumeCtx {
+            clients: &mut self.clients,
+            blocked: &mut self.blocked,
+            pubsub: &mut self.pubsub,
+            tracking: &mut self.tracking,
+            acl: &self.acl,
+            resolve: &resolve,
+            databases: self.keyspace.databases(),
+            now,
+        };
+        session.record.resume(client, &mut ctx).map_err(|error| match error {
+            ResumeError::User => CloseReason::User,
+            ResumeError::State => CloseReason::State,
+        })?;
+        client.write_offset = client.write_offset.min(self.repl_stream.end_offset());
+        Ok(())
+    }
+
+    /// Ends the hold if the remaining sessions are not coming, for example because their follower has failed.
+    pub(crate) fn hold_cron(&mut self) {
+        let Some((hold, node)) = self.cluster.service().moves.hold.as_ref().zip(self.cluster.node()) else {
+            return;
+        };
+        if self.time.now.mono().ms_since(hold.progress_at) >= node.raft_status.timing().scale(HOLD_MS) {
+            self.end_hold();
+        }
+    }
+
+    /// Lets commands run again. This node does not know what the tracking clients have cached, so it
+    /// invalidates everything.
+    pub(super) fn end_hold(&mut self) {
+        if self.cluster.service_mut().moves.hold.take().is_none() {
+            return;
+        }
+        let trackers = self.service_clients().filter(|client| client.flags.is_tracking);
+        for (index, id) in trackers.map(|client| (client.index, client.id)).collect::<Vec<_>>() {
+            let redirect = self.tracking.get(id).and_then(|tracker| tracker.redirect);
+            let target = self.clients.index_of(redirect.unwrap_or(id)).and_then(|at| self.clients.get(at));
+            if target.is_some_and(|target| target.close.is_none()) {
+                self.invalidate_cache(id);
+            } else {
+                self.close_service_client(index, CloseReason::State);
+            }
+        }
+        self.end_pause(PauseReason::MovingSessions);
+    }
+
+    // ---- a follower that stops ----
+
+    /// Closes the quiet connections that `node_id` relays. That node has been draining for `drain_ms`.
+    pub(crate) fn close_quiet_clients(&mut self, node_id: &NodeId, drain_ms: u64) {
+        let service = self.cluster.service();
+        let is_due = |client: &&Client| {
+            service.relayed_by(client.id).is_some_and(|by| by.node_id == *node_id)
+                && self.is_quiet(client, drain_ms)
+        };
+        for index in self.service_clients().filter(is_due).map(|client| client.index).collect::<Vec<_>>() {
+            self.close_service_client(index, CloseReason::Drain);
+        }
+    }
+
+    fn is_quiet(&self, client: &Client, drain_ms: u64) -> bool {
+        let is_in_transaction = client.multi.is_some() || self.blocked.watching(client.id).is_some();
+        let has_input = client.query_buf.has_more() || client.query_buf.is_mid_request();
+        let silent_ms = self.time.now.mono().ms_since(client.info.last_active_at);
+        if is_in_transaction || has_input || client.has_held_output() {
+            return false;
+        }
+        match client.blocked.as_deref() {
+            Some(reason) => matches!(reason, BlockReason::Keys(_)),
+            // The blocked connections go first. A worker that has just popped a task may still need another
+            // connection, which has been silent for a long time, to record that task.
+            None => drain_ms >= CLOSE_BUSY_AFTER_MS || drain_ms.min(silent_ms) >= QUIET_MS,
+        }
+    }
+
+    /// A closing client pops no element, and still gets the replies that it has not read.
+    fn close_service_client(&mut self, index: ClientIndex, reason: CloseReason) {
+        self.cluster.service().relay_status().count_closed(reason);
+        self.close_client(index, CloseMode::AfterReply);
+    }
+}

@@ -1,0 +1,415 @@
+//! The sessions of the service port across planned leader changes, and on a node that stops.
+
+use super::failover::StopOnDrop;
+use super::{ServiceCluster, assert_error, ok};
+use crate::AIKV;
+use aikv_sys::util::rng::{Rng, test_seed, test_size};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Readiness, Reply, ServerProcess, encode_request, http_get, wait_until};
+use std::sync::Mutex;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
+
+const INVALIDATE_ALL: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
+
+/// Starts a cluster that does not mistake a busy machine for a failure. One node uses I/O threads.
+fn start(args: &str) -> ServiceCluster {
+    ServiceCluster::start_with(|index| {
+        let line = format!("--cluster-election-timeout 1200 --io-threads {} {args}", 1 + index % 2);
+        line.split_whitespace().map(str::to_owned).collect()
+    })
+}
+
+/// Returns a client that has run `lines`.
+fn session(service: &ServiceCluster, node: usize, lines: &[&str]) -> Client {
+    let mut client = service.connect(node);
+    for line in lines {
+        client.try_call_raw(&line.split(' ').collect::<Vec<_>>()).expect("the server replies");
+    }
+    client
+}
+
+/// One connection for each kind of state, all to the same node.
+struct Sessions {
+    node: usize,
+    plain: Client,
+    id: Reply,
+    silent: Client,
+    transaction: Client,
+    watcher: Client,
+    stream_reader: Client,
+    subscriber: Client,
+    tracker: Client,
+    redirect_target: Client,
+    _redirecting: Client,
+}
+
+impl Sessions {
+    fn open(service: &ServiceCluster, node: usize) -> Sessions {
+        let mut plain = session(service, node, &["SELECT 3", "CLIENT SETNAME me", "CLIENT NO-TOUCH ON"]);
+        let id = plain.line("CLIENT ID");
+        plain.send_raw(b"*2\r\n$4\r\nECHO\r\n$4\r\nha");
+        let mut silent = service.connect(node);
+        silent.send_raw(b"CLIENT REPLY OFF\r\n");
+        let mut stream_reader = service.connect(node);
+        stream_reader.send_raw(b"XREAD BLOCK 0 STREAMS stream $\r\nPING\r\n");
+        let mut redirect_target = service.connect(node);
+        let Reply::Int(target) = redirect_target.line("CLIENT ID") else { panic!("an ID is an integer") };
+        redirect_target.line("SUBSCRIBE __redis__:invalidate");
+        Sessions {
+            node,
+            plain,
+            id,
+            silent,
+            transaction: session(service, node, &["MULTI", &format!("INCR counter{node}")]),
+            watcher: session(service, node, &["WATCH untouched", "MULTI"]),
+            stream_reader,
+            subscriber: session(service, node, &["PSUBSCRIBE n*"]),
+            tracker: session(service, node, &["HELLO 3", "CLIENT TRACKING ON BCAST PREFIX cached"]),
+            redirect_target,
+            _redirecting: session(service, node, &[&format!("CLIENT TRACKING ON REDIRECT {target}")]),
+        }
+    }
+
+    fn check(&mut self, handovers: usize) {
+        self.plain.assert_reply(b"lf\r\n", "$4\r\nhalf\r\n");
+        assert_eq!(self.plain.line("CLIENT ID"), self.id, "node {}", self.node);
+        let info = self.plain.inline("CLIENT INFO");
+        assert!([" name=me ", " db=3 ", " flags=T "].iter().all(|part| info.contains(part)), "{info}");
+        self.silent.assert_reply(b"PING\r\nCLIENT REPLY ON\r\n", "+OK\r\n");
+        assert_eq!(self.transaction.line("EXEC"), Reply::Array(vec![Reply::Int(1)]));
+        assert_eq!(self.watcher.line("EXEC"), Reply::Nil);
+        assert!(format!("{:?}", self.stream_reader.read()).contains("7-7"));
+        self.stream_reader.assert_receives("+PONG\r\n");
+        self.subscriber.assert_receives("*4\r\n$8\r\npmessage\r\n$2\r\nn*\r\n$4\r\nnews\r\n$1\r\nx\r\n");
+        assert_error(self.subscriber.line("GET key"), "only (P|S)SUBSCRIBE");
+        self.tracker.assert_receives(&INVALIDATE_ALL.repeat(handovers));
+        self.tracker.assert_receives(">2\r\n$10\r\ninvalidate\r\n*1\r\n$6\r\ncached\r\n");
+        assert!(format!("{:?}", self.redirect_target.read()).contains("__redis__:invalidate"));
+    }
+}
+
+/// Runs `move_sessions`, which returns how often the sessions have moved, and checks the sessions of `nodes`.
+fn check_sessions(
+    service: &mut ServiceCluster,
+    nodes: &[usize],
+    move_sessions: fn(&mut ServiceCluster) -> usize,
+) {
+    let mut operator = service.connect(nodes[0]);
+    let mut sessions: Vec<_> = nodes.iter().map(|node| Sessions::open(service, *node)).collect();
+    wait_until("the blocked clients", || operator.info("blocked_clients") == nodes.len().to_string());
+    let handovers = move_sessions(service);
+    assert_eq!(operator.line("PUBLISH news x"), Reply::Int(nodes.len() as i64));
+    assert_eq!(operator.line("XADD stream 7-7 a b").text(), "7-7");
+    assert_eq!(operator.line("SET cached 1"), ok());
+    for sessions in &mut sessions {
+        sessions.check(handovers);
+    }
+}
+
+#[test]
+fn every_kind_of_session_survives_a_round_of_handovers() {
+    let mut service = start("");
+    check_sessions(&mut service, &[0, 1, 2], |service| {
+        for _ in 0..3 {
+            // The write waits until the subscribers have arrived.
+            assert_eq!(service.connect(service.hand_over()).line("SET key value"), ok());
+        }
+        3
+    });
+    assert!((0..3).all(|node| service.info(node, "service_connections_moved") != "0"));
+}
+
+#[test]
+fn sessions_return_after_a_failed_handover() {
+    let mut service = start("--enable-debug-command yes");
+    let leader = service.leader(&[0, 1, 2]);
+    check_sessions(&mut service, &[leader, (leader + 2) % 3], |service| {
+        let leader = service.leader(&[0, 1, 2]);
+        let target = &service.cluster.nodes[(leader + 1) % 3];
+        let [mut sleeper, mut requester] = [service.cluster.nodes[leader].connect(), target.connect()];
+        // The target stops between its request and the leader's pause.
+        sleeper.send_raw(b"DEBUG SLEEP 0.6\r\n");
+        std::thread::sleep(Duration::from_millis(100));
+        requester.send_raw(b"CLUSTER FAILOVER\r\n");
+        std::thread::sleep(Duration::from_millis(300));
+        target.signal(libc::SIGSTOP);
+        wait_until("the sessions", || service.info(leader, "service_connections_moved") != "0");
+        1
+    });
+}
+
+#[test]
+fn blocked_command_keeps_its_deadline_across_handovers() {
+    let service = start("");
+    let mut client = service.connect(0);
+    client.send_raw(b"BLPOP jobs 1.5\r\n");
+    client.stream().set_read_timeout(Some(Duration::from_millis(50))).unwrap();
+    wait_until("the timeout", || {
+        service.hand_over();
+        client.read() == Some(Reply::Nil)
+    });
+}
+
+#[test]
+fn sessions_that_cannot_move_are_closed_and_counted() {
+    let service = start("");
+    let old = service.leader(&[0, 1, 2]);
+    let (new, relay) = ((old + 1) % 3, (old + 2) % 3);
+    service.cluster.run_ok(old, "ACL SETUSER missing on nopass +@all");
+    service.cluster.run_ok(old, "ACL SETUSER differs on nopass +ping");
+    service.cluster.run_ok(new, "ACL SETUSER differs on nopass +@all");
+    let mut operator = service.cluster.nodes[old].connect();
+    let mut waiter = service.connect(old);
+    waiter.send_raw(b"WAIT 5 0\r\n");
+    wait_until("the blocked client", || operator.info("blocked_clients") == "1");
+    let lines = ["AUTH missing x", "AUTH differs x", "MONITOR"];
+    let mut clients = lines.map(|line| session(&service, relay, &[line]));
+    service.hand_over();
+    for client in clients.iter_mut().chain([&mut waiter]) {
+        client.read_until_closed();
+        assert_eq!(client.try_call(&[b"PING"]), None);
+    }
+    assert!(operator.info("service_connections_closed").contains(",state=2,"));
+    assert!(service.info(new, "service_connections_closed").contains(",user=2,"));
+}
+
+#[test]
+fn unauthenticated_client_stays_unauthenticated() {
+    let service = start("");
+    let mut clients = [0, 1, 2].map(|node| service.connect(node));
+    let next = &service.cluster.nodes[(service.leader(&[0, 1, 2]) + 1) % 3];
+    assert_eq!(clients[0].line("CONFIG SET requirepass secret"), ok());
+    let mut strangers = [0, 1, 2].map(|node| service.connect(node));
+    wait_until("the password", || next.connect().line("AUTH secret") == ok());
+    let mut operator = next.connect();
+    assert_eq!([operator.line("AUTH secret"), operator.line("CLUSTER FAILOVER")], [ok(), ok()]);
+    wait_until("the handover", || operator.info("service_connections_moved") == "6");
+    for (client, stranger) in clients.iter_mut().zip(&mut strangers) {
+        assert_eq!(client.line("GET key"), Reply::Nil);
+        assert_error(stranger.line("GET key"), "NOAUTH");
+    }
+}
+
+#[test]
+fn stopping_leader_hands_over_and_closes_connections_at_quiet_moments() {
+    let ports = [(); 3].map(|()| free_port().to_string());
+    let mut service = ServiceCluster::start_with(|node| {
+        ["--cluster-election-timeout", "1200", "--metrics-port", &ports[node]].map(str::to_owned).to_vec()
+    });
+    let old = service.leader(&[0, 1, 2]);
+    let [mut idle, mut blocked] = [(); 2].map(|()| service.connect(old));
+    let mut transaction = session(&service, old, &["MULTI", "INCR counter"]);
+    let mut other = service.connect((old + 1) % 3);
+    blocked.send_raw(b"BLPOP jobs 0\r\n");
+    service.cluster.nodes[old].signal(libc::SIGTERM);
+    assert_eq!([blocked.read_until_closed(), idle.read_until_closed()], ["", ""]);
+    assert!(ServerProcess::try_connect(service.service_ports[old]).is_none());
+    assert!(http_get(ports[old].parse().unwrap(), "/readyz").contains(" 503 "));
+    assert_eq!(transaction.line("EXEC"), Reply::Array(vec![Reply::Int(1)]));
+    assert!(service.cluster.nodes[old].wait_for_exit().success());
+    assert_eq!(other.line("RPUSH jobs 1"), Reply::Int(1));
+    assert_eq!(other.line("LLEN jobs"), Reply::Int(1));
+    let new = service.leader(&[(old + 1) % 3, (old + 2) % 3]);
+    let sample = "aikv_service_connections_closed_total{reason=\"drain\"} 3";
+    wait_until(sample, || http_get(ports[new].parse().unwrap(), "/metrics").contains(sample));
+}
+
+#[test]
+fn aborted_drain_reopens_the_service_port() {
+    let service = ServiceCluster::start(&[]);
+    let follower = (service.leader(&[0, 1, 2]) + 1) % 3;
+    let mut transaction = session(&service, follower, &["MULTI"]);
+    let mut operator = service.cluster.nodes[follower].connect();
+    service.cluster.nodes[follower].signal(libc::SIGTERM);
+    wait_until("the port to close", || ServerProcess::try_connect(service.service_ports[follower]).is_none());
+    assert_eq!(operator.line("SHUTDOWN ABORT"), ok());
+    assert_eq!(service.connect(follower).line("SET key value"), ok());
+    assert_eq!(transaction.line("EXEC"), Reply::Array(Vec::new()));
+}
+
+// ---- random requests ----
+
+/// `@` stands for the session's own key prefix.
+const REQUESTS: &[&str] = &[
+    "AUTH default any",
+    "AUTH limited word",
+    "AUTH limited wrong",
+    "RESET",
+    "ACL WHOAMI",
+    "GET forbidden",
+    "HELLO 2",
+    "HELLO 3",
+    "SELECT 0",
+    "SELECT 1",
+    "CLIENT SETNAME @",
+    "CLIENT GETNAME",
+    "CLIENT TRACKING ON BCAST PREFIX unused",
+    "CLIENT TRACKING OFF",
+    "CLIENT TRACKINGINFO",
+    "MULTI",
+    "EXEC",
+    "EXEC",
+    "DISCARD",
+    "UNKNOWN",
+    "SUBSCRIBE @",
+    "UNSUBSCRIBE @",
+    "UNSUBSCRIBE @",
+    "PING",
+    "INCR @count",
+    "INCR @count",
+    "INCR @count",
+    "HINCRBY @hash field 1",
+    "HGETALL @hash",
+    "APPEND @text BIG",
+    "GETDEL @text",
+    "RPUSH @list x",
+    "BLPOP @list 0.02",
+];
+
+/// The state that the clients share with the thread that changes the leader.
+#[derive(Default)]
+struct Run {
+    /// Odd while a node is killed and restarted, which may close any connection.
+    crash_phase: AtomicU64,
+    batches: AtomicU64,
+    messages: AtomicU64,
+    is_over: AtomicBool,
+}
+
+impl Run {
+    /// Runs `converse` on one connection after another. It returns when its connection is closed.
+    fn keep_connected(&self, port: u16, mut converse: impl FnMut(Client) -> Option<()>) {
+        while !self.is_over.load(SeqCst) {
+            let phase = self.crash_phase.load(SeqCst);
+            let is_closed = ServerProcess::try_connect(port).and_then(&mut converse).is_none();
+            let has_crashed = phase % 2 == 1 || self.crash_phase.load(SeqCst) != phase;
+            assert!(!is_closed || has_crashed, "a planned leader change has closed a connection");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    /// Compares the replies to random pipelines with those of a standalone server.
+    fn compare(&self, mut client: Client, mut reference: Client, rng: &mut Rng, prefix: &str) -> Option<()> {
+        let (big, id_field) = ("x".repeat(40_000), regex::bytes::Regex::new(r"id\r\n:\d+").unwrap());
+        while !self.is_over.load(SeqCst) {
+            let (count, mut bytes) = (1 + rng.below(20), Vec::new());
+            for _ in 0..count {
+                let line = REQUESTS[rng.below(REQUESTS.len() as u64) as usize];
+                let line = line.replace('@', prefix).replace("BIG", &big);
+                bytes.extend(encode_request(&line.split(' ').collect::<Vec<_>>()));
+            }
+            reference.send_raw(&bytes);
+            let expected: Vec<_> = (0..count).map(|_| reference.read_frame().unwrap()).collect();
+            let (first, second) = bytes.split_at(rng.below(bytes.len() as u64) as usize);
+            client.try_send_raw(first).ok()?;
+            std::thread::sleep(Duration::from_millis(rng.below(5)));
+            client.try_send_raw(second).ok()?;
+            for expected in expected {
+                let mut frames = std::iter::from_fn(|| client.read_frame().ok());
+                let reply = frames.find(|frame| frame != INVALIDATE_ALL.as_bytes())?;
+                let [reply, expected] = [&reply, &expected].map(|frame| id_field.replace_all(frame, b""));
+                assert_eq!(reply.escape_ascii().to_string(), expected.escape_ascii().to_string());
+            }
+            self.batches.fetch_add(1, SeqCst);
+        }
+        Some(())
+    }
+
+    fn publish(&self, mut client: Client, epoch: u64) -> Option<()> {
+        for number in (0..).take_while(|_| !self.is_over.load(SeqCst)) {
+            client.try_call(&[b"PUBLISH", b"numbers", format!("{epoch} {number}").as_bytes()])?;
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        client.try_call(&[b"PUBLISH", b"numbers", b"end"]).map(drop)
+    }
+
+    /// Checks that the messages of one publishing connection arrive exactly once and in order.
+    fn listen(&self, mut client: Client) -> Option<()> {
+        client.try_call(&[b"SUBSCRIBE", b"numbers"])?;
+        let mut last: Option<(String, u64)> = None;
+        while !self.is_over.load(SeqCst) {
+            let Reply::Array(message) = client.read()? else { panic!("a message is an array") };
+            let text = message[2].text();
+            let Some((epoch, number)) = text.split_once(' ') else { break };
+            let number = number.parse().unwrap();
+            if let Some((_, last)) = last.replace((epoch.to_owned(), number)).filter(|last| last.0 == epoch) {
+                assert_eq!(number, last + 1);
+            }
+            self.messages.fetch_add(1, SeqCst);
+        }
+        Some(())
+    }
+
+    fn wait_for_progress(&self) {
+        for counter in [&self.batches, &self.messages] {
+            let target = counter.load(SeqCst) + 20;
+            wait_until("progress", || counter.load(SeqCst) >= target);
+        }
+    }
+}
+
+/// Sums a counter over the databases that [`REQUESTS`] use.
+fn total(client: &mut Client, key: &str) -> u64 {
+    let count = |db: u8| {
+        assert_eq!(client.line(&format!("SELECT {db}")), ok());
+        client.line(&format!("GET {key}")).text().parse().unwrap_or(0)
+    };
+    [0, 1].map(count).iter().sum()
+}
+
+/// Hands over leadership repeatedly, and kills a random node in the middle of some handovers.
+fn change_leaders(service: &mut ServiceCluster, run: &Run, rng: &mut Rng) {
+    for round in 0..test_size(12, 120) {
+        run.wait_for_progress();
+        if round % 6 != 3 {
+            service.hand_over();
+            continue;
+        }
+        run.crash_phase.fetch_add(1, SeqCst);
+        let mut next = service.cluster.nodes[(service.leader(&[0, 1, 2]) + 1) % 3].connect();
+        next.send_raw(b"CLUSTER FAILOVER\r\n");
+        std::thread::sleep(Duration::from_micros(rng.below(20_000)));
+        let victim = rng.below(3) as usize;
+        service.cluster.nodes[victim].kill();
+        service.restart(victim, &[]);
+        service.wait_until_redundant();
+        run.wait_for_progress();
+        run.crash_phase.fetch_add(1, SeqCst);
+    }
+}
+
+#[test]
+fn random_sessions_get_the_replies_of_a_standalone_server_or_are_closed_by_a_crash() {
+    let (mut service, seed, run) = (start(""), test_seed(), &Run::default());
+    let standalone = &ServerProcess::start_in_temp_dir(AIKV, &[], Readiness::Logged);
+    for mut client in [service.connect(0), standalone.connect()] {
+        assert_eq!(client.line("ACL SETUSER limited on >word ~own* &* +@all"), ok());
+    }
+    let (ports, prefixes) = (service.service_ports.clone(), &Mutex::new(Vec::new()));
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&run.is_over);
+        for (index, &port) in ports.iter().cycle().take(6).enumerate() {
+            let mut rng = Rng::from_seed(seed + index as u64);
+            scope.spawn(move || {
+                run.keep_connected(port, |client| {
+                    let prefix = format!("own{}", rng.next_u64());
+                    prefixes.lock().unwrap().push(prefix.clone());
+                    run.compare(client, standalone.connect(), &mut rng, &prefix)
+                })
+            });
+        }
+        for &port in &ports {
+            scope.spawn(move || run.keep_connected(port, |client| run.listen(client)));
+        }
+        let (port, mut epochs) = (ports[0], 0..);
+        scope.spawn(move || run.keep_connected(port, |client| run.publish(client, epochs.next()?)));
+        change_leaders(&mut service, run, &mut Rng::from_seed(seed));
+    });
+    // The standalone server has also run the requests that a closed connection did not answer.
+    let [mut client, mut reference] = [service.connect(0), standalone.connect()];
+    for key in prefixes.lock().unwrap().iter().map(|prefix| format!("{prefix}count")) {
+        assert!(total(&mut client, &key) <= total(&mut reference, &key), "a request has run twice");
+    }
+}
