@@ -42,7 +42,7 @@ pub(crate) struct RelayStatus {
     pub input_bytes: AtomicU64,
     /// Bytes relayed to clients.
     pub output_bytes: AtomicU64,
-    /// Connections that a leader change or a shutdown has closed, by [`CloseReason`]. Written by both threads.
+    /// Connections closed by a leader change or a shutdown, by [`CloseReason`]. Written by both threads.
     closed: [AtomicU64; CloseReason::ALL.len()],
 }
 

@@ -1,5 +1,5 @@
-//! The end of a relayed connection after a planned leader change. The follower half-closes the connection when
-//! it sees the new term. The old leader then sends the remaining replies, this trailer, and EOF:
+//! The end of a relayed connection after a planned leader change. The follower half-closes the connection
+//! when it sees the new term. The old leader then sends the remaining replies, this trailer, and EOF:
 //!
 //! ```text
 //! <marker> <session length: u64> <input length: u64> <session> <unexecuted input>
