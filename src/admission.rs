@@ -13,7 +13,8 @@ pub(crate) enum Rejection {
     Error(CmdError),
     /// Leave the request in the query buffer and block the client until the request can be retried.
     Postpone,
-    /// Like `Postpone`, but the request is retried when the snapshot's writer has made progress.
+    /// Like `Postpone`, but the request is retried when the snapshot's writer has made progress, or when a
+    /// large read has ended.
     WaitForSnapshot,
     /// Like `Postpone`, but the request is retried when enough values have become cold.
     WaitForMemory,

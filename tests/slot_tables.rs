@@ -5,12 +5,15 @@
 use aikv_collections::entry::NewPayload;
 use aikv_collections::hash::enable_slot_hashes;
 use aikv_config::Config;
+use aikv_db::command::large_read::{ReadLimits, advance_listing};
 use aikv_db::keyspace::dataset::Dataset;
 use aikv_db::keyspace::defrag::KeyspaceDefrag;
 use aikv_db::keyspace::evict::{EvictionOrder, EvictionScope};
+use aikv_db::keyspace::listing::{KeyQuery, ScanRange};
 use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
 use aikv_db::keyspace::snapshot::{Barrier, SnapshotOptions, SnapshotWriter};
 use aikv_db::keyspace::{DeleteReason, HashedKey, Keyspace, LazyFreeHandle, TtlUpdate};
+use aikv_db::resp::Proto;
 use aikv_db::value::{EncodingLimits, Entry, ValueType};
 use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
 use aikv_persistence::rdb::{
@@ -19,6 +22,7 @@ use aikv_persistence::rdb::{
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use aikv_sys::util::rng::{Rng, test_seed};
+use aikv_testkit::Reply;
 use std::collections::{BTreeMap, BTreeSet};
 
 const START_MS: i64 = 1_767_225_600_000;
@@ -312,4 +316,74 @@ fn snapshot_keeps_dropped_slots_and_evicted_keys() {
         assert_eq!(contents(&snapshot), expected.filter(|_| skipped_barrier.is_none()));
         ks.check_invariants();
     }
+}
+
+/// Runs a listing with `between` after each step, and returns its reply.
+fn list(ks: &mut Keyspace, scan: Option<ScanRange>, mut between: impl FnMut(&mut Keyspace)) -> Vec<Reply> {
+    let limits = ReadLimits {
+        proto: Proto::Resp2,
+        reply_bytes: usize::MAX,
+        memory_bytes: usize::MAX,
+        steps: usize::MAX,
+        request_bytes: 0,
+        total_output_bytes: usize::MAX,
+    };
+    limits.start_listing(ks, 0, KeyQuery { pattern: None, kind: None, scan });
+    loop {
+        match advance_listing(ks, &mut || true) {
+            None => between(ks),
+            Some(chunks) => {
+                let bytes = chunks.ok().expect("there is no limit").concat();
+                let Some(Reply::Array(reply)) = Reply::parse(&mut &bytes[..]) else { panic!("not an array") };
+                return reply;
+            }
+        }
+    }
+}
+
+fn sorted_names(names: &[Reply]) -> Vec<Vec<u8>> {
+    let mut names = Vec::from_iter(names.iter().map(|name| name.text().into_bytes()));
+    names.sort();
+    names
+}
+
+#[test]
+fn listing_is_exact_while_slots_are_dropped_hidden_and_refilled() {
+    let (mut ks, mut rng) = (keyspace(true), Rng::from_seed(test_seed()));
+    let large_slot = key_slot(b"large");
+    for round in 0..20 {
+        for number in 0..1500 {
+            set(&mut ks, 0, &format!("{{large}}{number}"), 0, TtlUpdate::Clear);
+            random_op(&mut ks, &mut rng);
+        }
+        let (expected, mut drops) = (Vec::from_iter(keys(&ks, 0).into_keys()), 0);
+        let listed = list(&mut ks, None, |ks| {
+            let slot = key_slot(random_key_name(&mut rng).as_bytes());
+            match rng.below(8) {
+                0 => ks.drop_slot(0, slot),
+                1 => ks.set_invisible_slots(&[slot]),
+                2 if round % 2 == 0 && drops < 20 => {
+                    drops += 1;
+                    ks.drop_slot(0, large_slot);
+                    for number in 0..600 {
+                        set(ks, 0, &format!("{{large}}new{number}"), 0, TtlUpdate::Clear);
+                    }
+                }
+                3 => _ = ks.evict_one(EvictionScope::AllKeys, EvictionOrder::Random, 1),
+                _ => _ = random_op(ks, &mut rng),
+            }
+        });
+        assert!(sorted_names(&listed) == expected, "round {round}");
+    }
+    let (mut cursor, mut found) = (0, Vec::new());
+    loop {
+        let reply = list(&mut ks, Some(ScanRange { cursor, count: 300 }), |_| {});
+        let [next, Reply::Array(names)] = &reply[..] else { panic!("{reply:?}") };
+        found.extend_from_slice(names);
+        cursor = next.text().parse().expect("a cursor is a number");
+        if cursor == 0 {
+            break;
+        }
+    }
+    assert!(sorted_names(&found) == Vec::from_iter(keys(&ks, 0).into_keys()));
 }

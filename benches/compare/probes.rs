@@ -7,7 +7,7 @@ use crate::production::{bgsave, cluster, io_threads, latency, value_sizes};
 use crate::report::{
     CLUSTER, IO_THREADS, MEMORY, PERSISTENCE, REQUESTS, SHIPPED, SNAPSHOTS, STALLS, Section,
 };
-use crate::server::ServerKind;
+use crate::server::{BenchServer, ServerKind};
 use crate::{BenchResult, Goal, median, start};
 use aikv_testkit::Client;
 use std::time::{Duration, Instant};
@@ -37,6 +37,7 @@ pub const PROBES: &[Probe] = &[
     probe("memory of JSON documents", &MEMORY, crate::json::memory),
     probe("stalls while freeing", &STALLS, crate::freeing::stalls),
     probe("stalls while growing", &STALLS, stalls),
+    probe("stalls beside large reads", &STALLS, stalls_beside_large_reads),
     probe("expiry lag", &STALLS, expiry_lag),
     probe("idle connections", &STALLS, idle_connections),
     probe("PUBLISH to 100 subscribers", &REQUESTS, crate::publish::fan_out),
@@ -113,6 +114,44 @@ fn memory_per_key(baselines: &[ServerKind]) -> Vec<BenchResult> {
         ));
     }
     results
+}
+
+/// Measures the longest wait of a PING while another client reads a million elements. Reports the median of
+/// five reads.
+fn stalls_beside_large_reads(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    const REQUESTS: [(&str, &str); 2] = [("KEYS", "KEYS *"), ("HGETALL", "HGETALL hash")];
+    let measure = |kind| {
+        let server = BenchServer::start_on_both_cores(kind, &[]);
+        fill(&mut LoadGenerator::connect(server.port, 10), 1_000_000, &[]);
+        let (mut reader, mut watcher) = (connect(server.port), connect(server.port));
+        let hash = COLLECTIONS.iter().find(|collection| collection.command == b"HSET").expect("a hash");
+        hash.fill(&mut reader, b"hash", 1_000_000);
+        REQUESTS.map(|(_, request)| {
+            median((0..5).map(|_| longest_ping_ms(&mut watcher, &mut reader, request)).collect())
+        })
+    };
+    let values: Vec<[f64; 2]> = all_servers(baselines).map(measure).collect();
+    let row = |(index, (name, _)): (usize, &(&str, &str))| {
+        let name = format!("longest PING beside {name} of 1M elements");
+        bench_result(&name, values.iter().map(|value| value[index]).collect(), "ms", Goal::AtMost(5.0))
+    };
+    REQUESTS.iter().enumerate().map(row).collect()
+}
+
+/// Sends PINGs until the reply to `request` starts to arrive.
+fn longest_ping_ms(watcher: &mut Client, reader: &mut Client, request: &str) -> f64 {
+    reader.send_raw(format!("{request}\r\n").as_bytes());
+    reader.stream().set_nonblocking(true).expect("the socket is open");
+    let mut longest = Duration::ZERO;
+    while longest.is_zero() || reader.stream().peek(&mut [0]).is_err() {
+        let sent = Instant::now();
+        watcher.line("PING");
+        longest = longest.max(sent.elapsed());
+        std::thread::sleep(Duration::from_micros(300));
+    }
+    reader.stream().set_nonblocking(false).expect("the socket is open");
+    reader.read_frame().expect("the reply arrives");
+    longest.as_secs_f64() * 1000.0
 }
 
 /// A type of collection whose memory usage is measured.

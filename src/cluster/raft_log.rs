@@ -96,7 +96,7 @@ impl ClusterState {
 
     /// Holds the client's replies from output offset `start` onward until the leadership is confirmed.
     pub(crate) fn hold_reply_without_lease(&self, ctx: &mut ClusterCtx<'_>, client: &mut Client, start: u64) {
-        if client.output_end() > start
+        if client.has_output_from(start)
             && let Some(repl_offset) = self.confirm_leadership(ctx)
         {
             ctx.clients.hold(client, HeldReply { output_offset: start, repl_offset, wrote: false });

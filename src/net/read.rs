@@ -188,6 +188,7 @@ impl Reactor {
                     client.query_buf.return_shared(&mut self.shared_query_buffer);
                     if must_stay_open(connection, client) {
                         // The EOF is read again when the client is unblocked.
+                        self.server.clients.probe_after_eof(index);
                         return false;
                     }
                     // The client may have half-closed the connection and still expect a reply. Such a reply

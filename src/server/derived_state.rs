@@ -48,6 +48,7 @@ impl Server {
             (AdmissionFlags::BUSY, self.scripting.scripts.is_busy()),
             (AdmissionFlags::WRITES, self.lifecycle.is_replica() || self.config.requires_replicas()),
             (AdmissionFlags::SNAPSHOT, self.keyspace.has_snapshot()),
+            (AdmissionFlags::LOANS, self.large_reads.has_jobs()),
             (AdmissionFlags::IMPORT, self.config.import_mode),
             (
                 AdmissionFlags::STALE,

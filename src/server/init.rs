@@ -9,6 +9,7 @@ use crate::cluster::Cluster;
 use crate::environment::Environment;
 use crate::lifecycle::Lifecycle;
 use crate::memory::MemoryState;
+use crate::server::exec::large_reads::LargeReads;
 use aikv_clients::acl::{Acl, CommandCatalog};
 use aikv_clients::client::{AdmissionFlags, BlockedClients, Clients};
 use aikv_clients::pubsub::Pubsub;
@@ -44,6 +45,7 @@ impl Server {
             config,
             keyspace,
             search: Default::default(),
+            large_reads: LargeReads::new(background.pool_host()),
             background,
             clients: Clients::default(),
             table,

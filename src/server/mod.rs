@@ -107,6 +107,7 @@ pub struct Server {
     /// The clients whose commands run in time slices.
     tasks: exec::tasks::TaskQueue,
     cold: exec::cold::ColdQueue,
+    large_reads: exec::large_reads::LargeReads,
     /// Loading, pause, replica and shutdown state.
     pub lifecycle: Lifecycle,
     /// The ACL users.

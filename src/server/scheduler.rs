@@ -109,6 +109,7 @@ const JOBS: &[Job] = &[
         Due::at(s.lifecycle.current_pause().map(|pause| pause.until), s.time.now.mono())
     }),
     Job::new(Run::Sliced(Server::resume_next_task), |s| Due::now_if(!s.tasks.is_empty(), Due::Never)),
+    Job::new(Run::Sliced(Server::advance_large_reads), Server::large_reads_due),
     Job::new(Run::Sliced(Server::advance_fan_out), |s| match s.cluster.fan_out() {
         fan_out if fan_out.is_idle() => Due::Never,
         fan_out if fan_out.has_urgent_work() => Due::Now,

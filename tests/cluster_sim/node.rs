@@ -112,6 +112,8 @@ impl SimServer {
         // The debug assertions would scan all keys after every iteration.
         config.enable_debug_assert = false;
         let seed = bootstrap.seed;
+        // Half of the nodes defer every read that can be large, so that faults and writes hit those reads.
+        config.debug_large_read_elements *= (seed % 2) as usize;
         let mut server =
             Server::new(config, clock, seed, Background::inline()).expect("the options are valid");
         server.persistence.inline_child = true;

@@ -9,6 +9,7 @@ mod acl_paths;
 mod cold_values;
 mod conformance;
 mod docs;
+mod large_reads;
 mod search;
 mod search_cost;
 mod source_checks;

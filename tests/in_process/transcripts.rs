@@ -58,9 +58,15 @@ fn transcripts_with_cold_values() {
     run_all(&Config { debug_cold_values: true, tier_dir, ..Config::default() });
 }
 
+#[test]
+fn transcripts_with_all_reads_deferred() {
+    run_all(&Config { debug_large_read_elements: 0, ..Config::default() });
+}
+
 fn run_all(config: &Config) {
     let only = std::env::var("AIKV_CASES").unwrap_or_default();
-    let update = std::env::var_os("AIKV_UPDATE_CASES").is_some() && !config.debug_cold_values;
+    let is_default = !config.debug_cold_values && config.debug_large_read_elements > 0;
+    let update = std::env::var_os("AIKV_UPDATE_CASES").is_some() && is_default;
     let mut failures = Vec::new();
     for path in files() {
         let name = path.file_name().expect("a file has a name").to_string_lossy().into_owned();

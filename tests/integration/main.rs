@@ -21,6 +21,7 @@ mod fuzz_persistence;
 mod fuzz_scripts;
 mod inflation;
 mod io_threads;
+mod large_reads;
 mod limits;
 mod metrics;
 mod metrics_privacy;

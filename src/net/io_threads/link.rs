@@ -413,7 +413,7 @@ impl Reactor {
             _ if link.peer == PeerState::Broken => self.server.close_client(index, CloseMode::Now),
             _ if client.close.is_some() => {}
             None if is_finished => self.server.close_client(index, CloseMode::AfterReply),
-            Some(reason) if reason.survives_half_close() => {}
+            Some(reason) if reason.survives_half_close() => self.server.clients.probe_after_eof(index),
             // The remaining requests of a blocked client are dropped.
             Some(reason) if is_finished || reason.is_indefinite() => {
                 if client.output_end() == link.handed_over {

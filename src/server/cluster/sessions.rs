@@ -256,9 +256,8 @@ impl Server {
 
     fn is_quiet(&self, client: &Client, drain_ms: u64) -> bool {
         let is_in_transaction = client.multi.is_some() || self.blocked.watching(client.id).is_some();
-        let has_input = client.query_buf.has_more() || client.query_buf.is_mid_request();
         let silent_ms = self.time.now.mono().ms_since(client.info.last_active_at);
-        if is_in_transaction || has_input || client.has_held_output() {
+        if is_in_transaction || client.has_pending_input() || client.has_held_output() {
             return false;
         }
         match client.blocked.as_deref() {

@@ -3,6 +3,7 @@
 //! check is active.
 
 use super::auth;
+use super::large_reads::check_loans;
 use crate::admission::{Rejection, queued_commands};
 use crate::server::Server;
 use crate::server::memory::MemoryStatus;
@@ -38,6 +39,7 @@ const CHECKS: &[(AdmissionFlags, Check)] = &[
     (AdmissionFlags::MONITORS, check_monitor_or_replica),
     (AdmissionFlags::PAUSE, check_pause),
     (AdmissionFlags::SNAPSHOT, check_snapshot),
+    (AdmissionFlags::LOANS, check_loans),
 ];
 
 impl Server {
@@ -103,6 +105,7 @@ impl Server {
         let checked_by_exec = AdmissionFlags::CLUSTER
             | AdmissionFlags::PAUSE
             | AdmissionFlags::SNAPSHOT
+            | AdmissionFlags::LOANS
             | AdmissionFlags::MEMORY
             | AdmissionFlags::MONITORS
             | AdmissionFlags::TRACKING

@@ -50,6 +50,9 @@ impl Server {
     /// Unblocks a client without replying, and returns the reason why it was blocked.
     pub(crate) fn clear_blocked_state(&mut self, client: &mut Client) -> Option<BlockReason> {
         let reason = self.blocked.unblock(client)?;
+        if let BlockReason::LargeRead(read) = &reason {
+            self.cancel_large_read(client, read);
+        }
         // Time spent blocked does not count as idle time.
         client.info.last_active_at = self.time.now.mono();
         self.refresh_change_observers();
@@ -208,7 +211,7 @@ impl Server {
                     true
                 }
                 Outcome::Done => false,
-                Outcome::FreeThenReply(_) | Outcome::Suspend | Outcome::Continue(_) => {
+                Outcome::FreeThenReply(_) | Outcome::Suspend | Outcome::Continue(_) | Outcome::Defer(_) => {
                     unreachable!("a key-blocking command only completes or blocks")
                 }
             },

@@ -3,6 +3,7 @@
 
 use super::blocking;
 use super::limits::UnitUsage;
+use super::request::RequestResult;
 use crate::server::Server;
 use crate::server::ServerCtx;
 use crate::server::crash_report::command_activity;
@@ -91,8 +92,8 @@ impl Server {
         }
     }
 
-    /// Counts a completed call and writes its error reply, if any. A blocked command, a task or a suspended
-    /// script is counted when it completes.
+    /// Counts a completed call and writes its error reply, if any. A blocked command, a task, a large read or
+    /// a suspended script is counted when it completes.
     #[inline(always)]
     pub(crate) fn finish_call(
         &mut self,
@@ -106,7 +107,7 @@ impl Server {
         let ns = self.time.now.mono_ns - start_ns;
         self.unit.command_ns += ns;
         match &result {
-            Ok(Outcome::Block(_) | Outcome::Continue(_)) => {}
+            Ok(Outcome::Block(_) | Outcome::Continue(_) | Outcome::Defer(_)) => {}
             Ok(Outcome::Suspend) => self.scripting.push_suspended_call(command, args, mark, start_ns),
             _ => self.count_call(client, command, args, mark, ns),
         }
@@ -123,7 +124,14 @@ impl Server {
 
     /// Updates the statistics and the slow log for a completed call.
     #[inline]
-    fn count_call(&mut self, client: &Client, command: &Command, args: Args<'_>, mark: ReplyMark, ns: u64) {
+    pub(super) fn count_call(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: Args<'_>,
+        mark: ReplyMark,
+        ns: u64,
+    ) {
         if client.role == ClientRole::Internal {
             return;
         }
@@ -160,6 +168,7 @@ impl Server {
                 ctx.hash_hint = hash_hint;
                 ctx.reads_all_keys = reads_all_keys;
                 ctx.in_script = client.role == ClientRole::Script;
+                ctx.may_defer = !self.unit.deny_blocking;
                 ctx.is_applying = self.budget.is_exempt();
                 ctx.follows_write = self.unit.usage.as_ref().is_some_and(UnitUsage::has_written);
                 let result = ctx.run(command, run);
@@ -187,7 +196,7 @@ impl Server {
         command: &'static Command,
         args: Args<'_>,
         hash_hint: KeyHashHint,
-    ) {
+    ) -> RequestResult {
         let outcome = if self.cluster.is_cluster_wide(&self.config, command) {
             self.call_cluster_wide(client, command, args)
         } else {
@@ -199,10 +208,16 @@ impl Server {
             Outcome::Suspend => self.suspend(client),
             Outcome::FreeThenReply(garbage) => self.free_then_reply(client, *garbage),
             Outcome::Continue(task) => self.start_task(client, command, args, *task),
+            Outcome::Defer(read) => {
+                if self.start_large_read(client, command, args, *read) == RequestResult::Postponed {
+                    return RequestResult::Postponed;
+                }
+            }
         }
         if self.clients.has_monitors() {
             self.feed_monitors(client, command, args);
         }
+        RequestResult::Consumed
     }
 
     /// Runs a command inside a transaction or script, where a blocking command replies immediately as if it
@@ -242,6 +257,7 @@ impl Server {
             }
             Outcome::Continue(task) => self.complete_task(client, command, args, *task, max_reply_bytes),
             Outcome::Suspend => return NestedOutcome::Suspended,
+            Outcome::Defer(_read) => unreachable!("a nested command may not defer"),
         }
         self.maybe_drain_changes();
         if self.clients.has_monitors() {

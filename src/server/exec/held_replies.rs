@@ -36,7 +36,7 @@ impl Server {
         call_start: &CallStart,
     ) {
         let start = call_start.output_offset;
-        if client.output_end() <= start {
+        if !client.has_output_from(start) {
             return;
         }
         let wrote = has_written(&self.repl_stream, command, call_start);

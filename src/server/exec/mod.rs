@@ -8,6 +8,7 @@
 //! - Blocking: `wait_for_acks`, `unblock`, `unblock_with_reply`, `serve_ready_keys` and
 //!   `handle_blocked_timeouts`.
 //! - Commands that run in time slices: `resume_next_task`.
+//! - Large reads: `advance_large_reads`.
 //! - Users: `authenticate`, `change_user`, `change_all_users` and `remove_user`.
 
 pub(crate) mod admission;
@@ -16,6 +17,7 @@ pub(crate) mod blocking;
 pub(crate) mod call;
 pub(crate) mod cold;
 pub(crate) mod held_replies;
+pub(crate) mod large_reads;
 mod limits;
 pub(crate) mod prefetch;
 pub(crate) mod reject;

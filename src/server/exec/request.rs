@@ -179,11 +179,11 @@ impl Server {
             return self.queue_command(client, command, args, resolved.hash_hint);
         }
         let call_start = self.begin_command(client);
-        self.call_for_client(client, command, args, resolved.hash_hint);
+        let result = self.call_for_client(client, command, args, resolved.hash_hint);
         if self.finish_before_lease_check(client, command, Some(&args), call_start) {
             self.unit.batch_needs_lease = true;
         }
-        RequestResult::Consumed
+        result
     }
 
     /// Queues a command for EXEC.
@@ -287,7 +287,8 @@ impl Server {
             self.persistence.count_writer(&self.repl_stream, client.write_offset);
             client.write_offset = self.repl_stream.end_offset();
         }
-        if client.blocked.is_some() {
+        // A large read has taken effect now, so its reply is held like one that is already written.
+        if client.blocked.is_some() && !client.awaits_large_read() {
             self.defer_reply(client, &call_start);
             return false;
         }

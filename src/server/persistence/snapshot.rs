@@ -115,32 +115,49 @@ pub(crate) fn check_snapshot(
     command: &Command,
     args: &Args<'_>,
 ) -> Result<(), Rejection> {
-    let must_wait = match queued_commands(client, command) {
-        _ if matches!(client.role, ClientRole::Internal | ClientRole::Primary) => false,
-        Some(queue) => queue
-            .iter()
-            .any(|(queued, args)| must_wait_for_snapshot(&mut server.keyspace, client.db, queued, &args)),
-        None => {
-            client.multi.is_none() && must_wait_for_snapshot(&mut server.keyspace, client.db, command, args)
-        }
-    };
-    if must_wait { Err(Rejection::WaitForSnapshot) } else { Ok(()) }
-}
-
-/// Returns true if the command must wait for the snapshot's writer before it changes one of its keys.
-fn must_wait_for_snapshot(keyspace: &mut Keyspace, db: usize, command: &Command, args: &Args<'_>) -> bool {
-    let mut keys: Vec<KeyRef> = Vec::new();
-    if !command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER)
-        || !find_keys(command.spec, args, &mut keys)
-    {
-        return false;
-    }
     let mut must_wait = false;
     // Do not stop at the first key that must wait. The check itself hands a large value to the snapshot's
     // writer, and the writer should get all of the command's large values at once.
-    for (index, flags) in keys.into_iter().filter(|(_, flags)| flags & access::RO == 0) {
-        let change = key_change(command, flags);
-        must_wait |= keyspace.postpone_for_snapshot(db, HashedKey::new(args.get(index)), change);
+    for ChangedKey { name, change } in changed_keys(client, command, args) {
+        must_wait |= server.keyspace.postpone_for_snapshot(client.db, HashedKey::new(name), change);
     }
-    must_wait
+    if must_wait { Err(Rejection::WaitForSnapshot) } else { Ok(()) }
+}
+
+/// A key that a request declares for writing.
+pub(crate) struct ChangedKey<'a> {
+    pub name: &'a [u8],
+    pub change: KeyChange,
+}
+
+/// Returns the keys that a request may change now, or none if it cannot be postponed.
+pub(crate) fn changed_keys<'a>(
+    client: &'a Client,
+    command: &Command,
+    args: &Args<'a>,
+) -> Vec<ChangedKey<'a>> {
+    let mut changed = Vec::new();
+    let mut add = |command: &Command, args: &Args<'a>| {
+        let mut keys: Vec<KeyRef> = Vec::new();
+        if command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER)
+            && find_keys(command.spec, args, &mut keys)
+        {
+            let written = keys.into_iter().filter(|(_, flags)| flags & access::RO == 0);
+            changed.extend(written.map(|(index, flags)| ChangedKey {
+                name: args.get(index),
+                change: key_change(command, flags),
+            }));
+        }
+    };
+    match queued_commands(client, command) {
+        _ if matches!(client.role, ClientRole::Internal | ClientRole::Primary) => {}
+        Some(queue) => {
+            for (queued, args) in queue.iter() {
+                add(queued, &args);
+            }
+        }
+        None if client.multi.is_none() => add(command, args),
+        None => {}
+    }
+    changed
 }

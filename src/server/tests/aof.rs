@@ -203,6 +203,25 @@ fn always_holds_writes_and_only_reads_of_unsynced_keys() {
 }
 
 #[test]
+fn large_read_is_held_for_the_writes_before_it_only() {
+    let mut env = TestEnv::new(&[("appendfsync", "always"), ("debug-large-read-elements", "0")]);
+    let [writer, early, late] = [(); 3].map(|()| env.client());
+    env.send(writer, &["RPUSH l 1"]);
+    env.drain_background();
+    env.server.send(early, "LRANGE l 0 -1");
+    env.server.send(writer, "DEL l\r\nRPUSH l 2");
+    env.server.send(late, "LRANGE l 0 -1");
+    // The server does not see the end of the fsync.
+    aikv_testkit::wait_until("the reads", || {
+        env.server.advance_large_reads(0);
+        env.server.clients.iter().all(|client| client.blocked.is_none())
+    });
+    assert_eq!([early, late].map(|reader| text(env.take_output(reader))), ["*1\r\n$1\r\n1\r\n", ""]);
+    env.drain_background();
+    assert_eq!(text(env.take_output(late)), "*1\r\n$1\r\n2\r\n");
+}
+
+#[test]
 fn consumer_group_changes_are_hidden_until_durable() {
     let mut env = TestEnv::new(&[("appendfsync", "always")]);
     let (writer, reader, watcher) = (env.client(), env.client(), env.client());

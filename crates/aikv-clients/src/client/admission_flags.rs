@@ -42,5 +42,7 @@ bitflags::bitflags! {
         const NO_CLUSTER = 1 << 16;
         /// A snapshot thread is running, so writes may have to wait for it.
         const SNAPSHOT = 1 << 20;
+        /// Values are lent to large reads, so writes may have to wait for them.
+        const LOANS = 1 << 21;
     }
 }

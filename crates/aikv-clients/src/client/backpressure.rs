@@ -81,6 +81,7 @@ impl Client {
     pub fn outlives_connection(&self) -> bool {
         self.blocked.as_deref().is_some_and(|reason| {
             matches!(reason, BlockReason::Snapshot | BlockReason::ColdValues)
+                || (self.awaits_large_read() && self.has_pending_input() && self.close.is_none())
                 || (self.has_delayed_requests()
                     && (reason.survives_half_close() || matches!(reason, BlockReason::Postponed)))
         })

@@ -9,6 +9,7 @@ pub mod backpressure;
 pub mod blocked;
 pub mod fieldsets;
 pub mod info;
+pub mod large_read;
 pub mod limits;
 pub mod multi;
 pub mod push;
@@ -23,6 +24,7 @@ pub use registry::Clients;
 use self::backpressure::Backpressure;
 use self::blocked::BlockSeq;
 use self::fieldsets::Fieldsets;
+use self::large_read::BlockedRead;
 use self::limits::{BufferStats, UNLIMITED_OUTPUT_BYTES};
 use self::multi::MultiQueue;
 use self::session::ResumedWait;
@@ -112,7 +114,7 @@ pub struct Client {
 
 // Every connection costs at least this much memory. Test builds add a counter to the query buffer.
 #[cfg(not(test))]
-const _: () = assert!(size_of::<Client>() <= 720);
+const _: () = assert!(size_of::<Client>() <= 728);
 
 /// The names and times that describe a client in CLIENT LIST.
 #[derive(Default)]
@@ -190,9 +192,9 @@ pub enum BlockReason {
     Keys(BlockedOnKeys),
     /// The next request was postponed, for example by CLIENT PAUSE.
     Postponed,
-    /// The next request is waiting for the thread that writes a snapshot. The request still runs if the
-    /// client disconnects in the meantime, because without the snapshot it would have run before the
-    /// disconnect.
+    /// The next request is waiting for the thread that writes a snapshot, or for another client's large read.
+    /// The request still runs if the client disconnects in the meantime, because without that wait it would
+    /// have run before the disconnect.
     Snapshot,
     /// The next request is waiting for values on disk, or for other values to become cold. As with
     /// `Snapshot`, the request still runs if the client disconnects.
@@ -216,6 +218,8 @@ pub enum BlockReason {
     Acks(AckWait),
     /// The command runs in time slices, and continues in the next event-loop iteration.
     Task(Box<BlockedTask>),
+    /// The command has taken effect, and its large reply is being written.
+    LargeRead(Box<BlockedRead>),
 }
 
 impl BlockReason {
@@ -248,7 +252,10 @@ impl BlockReason {
     /// still expect all replies.
     pub fn survives_half_close(&self) -> bool {
         use BlockReason::*;
-        matches!(self, Snapshot | ColdValues | LazyFree | Loading | AofRewrite | Cluster | Task(_))
+        matches!(
+            self,
+            Snapshot | ColdValues | LazyFree | Loading | AofRewrite | Cluster | Task(_) | LargeRead(_)
+        )
     }
 
     /// Returns true if the client counts toward `blocked_clients` in INFO: its command blocks by design, not

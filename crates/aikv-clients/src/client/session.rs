@@ -1,6 +1,7 @@
 //! The state of a connection in a form that another node can continue, for a planned leader change. See
 //! "Moving sessions" in `docs/design/high-availability.md`.
 
+use super::large_read::FirstByte;
 use super::multi::MultiQueue;
 use super::{
     AdmissionFlags, BlockReason, BlockedClients, Client, ClientFlags, ClientInfo, ClientRole, Clients,
@@ -213,8 +214,11 @@ impl Client {
             Some(Task(task)) if task.command.has_flag(Flags::READONLY) => {
                 Some(Restart { request: Some(&task.args), deadline: None })
             }
+            Some(LargeRead(read)) if read.first_byte != FirstByte::Sent => {
+                Some(Restart { request: Some(&read.args), deadline: None })
+            }
             Some(Task(_) | LazyFree | Script | Loading | AofRewrite | Promotion | Cluster | Shutdown) => None,
-            Some(Acks(_)) => None,
+            Some(Acks(_) | LargeRead(_)) => None,
         }
     }
 

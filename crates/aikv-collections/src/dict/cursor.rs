@@ -22,6 +22,26 @@ const RESTART_BITS: u32 = 2;
 /// The next restart visits the whole table in one call.
 const MAX_RESTARTS: u64 = (1 << RESTART_BITS) - 1;
 
+/// The meaning of a client's cursor.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ScanPosition {
+    /// A cursor of [`Dict::scan`].
+    pub cursor: u64,
+    restarts: u64,
+}
+
+impl ScanPosition {
+    /// Returns the number of elements to visit if the client asks for `count`.
+    pub fn count(self, count: usize) -> usize {
+        if self.restarts > MAX_RESTARTS { usize::MAX } else { count }
+    }
+
+    /// Returns the position of the same scan at another cursor.
+    pub fn at(self, cursor: u64) -> ScanPosition {
+        ScanPosition { cursor, ..self }
+    }
+}
+
 impl<E: DictElement> Dict<E> {
     /// Like [`Dict::scan`], with cursors of `width` bits. Starts at the beginning if `cursor` comes from
     /// another table. With [`CLIENT_CURSOR_BITS`], about one such cursor in 500,000 goes unnoticed.
@@ -32,22 +52,40 @@ impl<E: DictElement> Dict<E> {
         count: usize,
         visit: &mut dyn FnMut(DictRef<'_, E>),
     ) -> u64 {
-        let width = width - RESTART_BITS;
-        // The lowest bit keeps a masked position from being 0.
-        let mask = hash_bytes(&self.seed.to_le_bytes()) >> (64 - width) | 1;
-        let checked_bits = width.saturating_sub(window_start(self.depth()) + 16).min(MAX_CHECKED_BITS);
-        let position = (cursor ^ mask) << (64 - width);
-        let (start, restarts) = match cursor >> width {
-            _ if cursor == 0 => (0, 0),
-            restarts if restarts > MAX_RESTARTS => (0, 1),
-            restarts if (cursor ^ mask).trailing_zeros() >= checked_bits => {
-                (position >> (64 - CURSOR_BITS), restarts)
-            }
-            restarts => (0, restarts + 1),
-        };
-        match self.scan(start, if restarts > MAX_RESTARTS { usize::MAX } else { count }, visit) {
-            0 => 0,
-            next => restarts << width | ((next << (64 - CURSOR_BITS) >> (64 - width)) ^ mask),
+        let start = self.decode_cursor(cursor, width);
+        self.encode_cursor(start.at(self.scan(start.cursor, start.count(count), visit)), width)
+    }
+
+    /// Returns the position at which [`Dict::scan_checked`] continues.
+    #[inline]
+    pub fn decode_cursor(&self, cursor: u64, width: u32) -> ScanPosition {
+        if cursor == 0 {
+            return ScanPosition::default();
         }
+        let width = width - RESTART_BITS;
+        let checked_bits = width.saturating_sub(window_start(self.depth()) + 16).min(MAX_CHECKED_BITS);
+        let unmasked = cursor ^ self.cursor_mask(width);
+        match cursor >> width {
+            restarts if restarts > MAX_RESTARTS => ScanPosition { cursor: 0, restarts: 1 },
+            restarts if unmasked.trailing_zeros() >= checked_bits => {
+                ScanPosition { cursor: unmasked << (64 - width) >> (64 - CURSOR_BITS), restarts }
+            }
+            restarts => ScanPosition { cursor: 0, restarts: restarts + 1 },
+        }
+    }
+
+    /// The inverse of [`Dict::decode_cursor`].
+    #[inline]
+    pub fn encode_cursor(&self, ScanPosition { cursor, restarts }: ScanPosition, width: u32) -> u64 {
+        if cursor == 0 {
+            return 0;
+        }
+        let width = width - RESTART_BITS;
+        restarts << width | ((cursor << (64 - CURSOR_BITS) >> (64 - width)) ^ self.cursor_mask(width))
+    }
+
+    /// The lowest bit keeps a masked position from being 0.
+    fn cursor_mask(&self, width: u32) -> u64 {
+        hash_bytes(&self.seed.to_le_bytes()) >> (64 - width) | 1
     }
 }

@@ -26,10 +26,10 @@ mod segment;
 #[cfg(test)]
 mod tests;
 
-pub use cursor::CLIENT_CURSOR_BITS;
+pub use cursor::{CLIENT_CURSOR_BITS, ScanPosition};
 pub use handle::{DictElement, DictLookup, DictMut, DictRef};
 pub use prefetch::PREFETCH_BATCH_SIZE;
-pub use scan::{DictIter, DictStats};
+pub use scan::{DictIter, DictStats, ScanFrontier};
 
 use crate::hash::next_table_seed;
 use crate::{keys_equal, prefetch};

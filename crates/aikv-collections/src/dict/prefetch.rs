@@ -1,6 +1,6 @@
 //! Prefetching for batches of lookups. The directory word, the buckets and the element are prefetched in
 //! stages. Each stage runs for the entire batch before the next, so that the cache misses overlap.
-//! Prefetching never modifies the table or compares keys.
+//! A prefetch never modifies the table or compares keys.
 
 use super::segment::slot_address;
 use super::{Dict, DictElement, DictRef};
@@ -35,6 +35,26 @@ impl<E: DictElement> Dict<E> {
         }
         lines[..count].iter().copied().for_each(prefetch_lines);
         elements
+    }
+
+    /// Inserts about `count` elements, which must differ from each other and from those of the table. For a
+    /// table that exceeds the CPU caches, this is about twice as fast as [`Dict::insert_new`].
+    pub fn extend_distinct(&mut self, count: usize, elements: impl IntoIterator<Item = E>) {
+        self.reserve(count);
+        let (mut elements, mut batch) = (elements.into_iter(), Vec::with_capacity(PREFETCH_BATCH_SIZE));
+        loop {
+            batch
+                .extend(elements.by_ref().take(PREFETCH_BATCH_SIZE).map(|element| (element.hash(), element)));
+            if batch.is_empty() {
+                return;
+            }
+            for (hash, _) in &batch {
+                self.prefetch_insertion(*hash);
+            }
+            for (hash, element) in batch.drain(..) {
+                self.insert_new(hash, element);
+            }
+        }
     }
 
     /// Stage 1: prefetches the directory word.

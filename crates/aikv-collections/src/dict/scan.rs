@@ -55,6 +55,20 @@ impl DictStats {
     }
 }
 
+/// See [`Dict::frontier`]. Stays valid while the table changes. The default is the start of any table.
+#[derive(Clone, Copy, Default)]
+pub struct ScanFrontier {
+    seed: u64,
+    cursor: u64,
+}
+
+impl ScanFrontier {
+    /// Returns true if the scan has yet to visit an element with this hash.
+    pub fn is_ahead(self, hash: u64) -> bool {
+        hash.wrapping_mul(self.seed) >> (64 - CURSOR_BITS) >= self.cursor
+    }
+}
+
 /// A position in a traversal of all buckets in directory order.
 #[derive(Clone, Copy, Default)]
 struct BucketPosition {
@@ -136,6 +150,11 @@ impl<E: DictElement> Dict<E> {
             }
         }
         at
+    }
+
+    /// Returns the border between the elements that a [`Dict::scan`] at `cursor` has passed and the others.
+    pub fn frontier(&self, cursor: u64) -> ScanFrontier {
+        ScanFrontier { seed: self.seed, cursor }
     }
 
     /// Visits the elements of a salted segment. Skips elements whose hash is below the cursor `at`. Returns

@@ -5,14 +5,14 @@
 //! other thread gets a second entry that points to the same loan. The original entry, called the *owner*,
 //! takes the object back before modifying it.
 
-use super::{CLASS, EPOCH, Entry, IS_LENT, Mark, OBJECT, RawPayload, Word};
+use super::{CLASS, EPOCH, Entry, IS_LENT, Mark, OBJECT, Payload, RawPayload, Word};
 use crate::dict::Dict;
 use std::fmt;
 use std::marker::PhantomData;
 use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::ptr::NonNull;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// A counter modulo 4 that is stored in each entry. A snapshot uses it to recognize the entries that it has
 /// not saved yet.
@@ -34,7 +34,7 @@ pub trait Borrower<V>: Send + Sync {
     /// Waits for the borrower to return the object. An implementation may block until `is_returned` is true,
     /// or may stop waiting earlier. If the object is still borrowed afterward, the owner calls `copy` to get
     /// its own object.
-    fn wait(&self, is_returned: &dyn Fn() -> bool);
+    fn wait(&self, object: &V, is_returned: &dyn Fn() -> bool);
 
     /// Returns a deep copy of `object`. The owner modifies the copy, and the borrower keeps the original.
     fn copy(&self, object: &V) -> V;
@@ -46,15 +46,32 @@ pub struct Loan<V> {
     /// Must be the first field, so that a pointer to the loan is also a pointer to the object.
     object: V,
     borrower: Arc<dyn Borrower<V>>,
+    /// Set if a snapshot and a read share the object. The owner does not wait for a third borrower.
+    second_borrower: OnceLock<Arc<dyn Borrower<V>>>,
 }
 
 impl<V> Loan<V> {
+    fn new(object: V, borrower: Arc<dyn Borrower<V>>) -> Self {
+        Loan { object, borrower, second_borrower: OnceLock::new() }
+    }
+
+    fn add_borrower(self: &mut Arc<Self>, borrower: Arc<dyn Borrower<V>>) {
+        if let Some(returned) = Arc::get_mut(self) {
+            returned.borrower = borrower;
+            returned.second_borrower.take();
+        } else if !Arc::ptr_eq(&self.borrower, &borrower) {
+            self.second_borrower.get_or_init(|| borrower);
+        }
+    }
+
     /// Returns the object. If another entry still shares it, first calls `Borrower::wait`, which may block
     /// until the loan ends. If the object is still shared after that, returns a copy.
     pub(super) fn into_object(self: Arc<Self>) -> Box<V> {
         let is_returned = || Arc::strong_count(&self) == 1;
-        if !is_returned() {
-            self.borrower.wait(&is_returned);
+        for borrower in std::iter::once(&self.borrower).chain(self.second_borrower.get()) {
+            if !is_returned() {
+                borrower.wait(&self.object, &is_returned);
+            }
         }
         Box::new(match Arc::try_unwrap(self) {
             Ok(loan) => loan.object,
@@ -85,6 +102,18 @@ impl<V> Entry<V> {
     #[inline(always)]
     pub(super) fn is_lent(&self) -> bool {
         self.header().get(IS_LENT) != 0
+    }
+
+    /// Returns true if the blob or object has another owner, so that a change in place would wait or copy.
+    #[inline]
+    pub fn is_shared(&self) -> bool {
+        if !self.is_lent() {
+            return !self.is_cold() && matches!(self.payload(), Payload::Blob(blob) if blob.is_shared());
+        }
+        // SAFETY: `put_loan` has stored the result of `Arc::into_raw`. The entry keeps that reference,
+        // because this handle is never dropped.
+        let loan = ManuallyDrop::new(unsafe { Arc::<Loan<V>>::from_raw(self.word().object.cast().as_ptr()) });
+        Arc::strong_count(&loan) > 1
     }
 
     /// Makes the entry the only owner of its object again. Does nothing unless the object is lent.
@@ -148,11 +177,9 @@ impl<'a, V> PinnedEntry<'a, V> {
         let entry = &mut *self.0;
         assert!(entry.header().get(CLASS) == OBJECT, "only an object can be lent");
         let loan = match entry.take_word() {
-            Some(super::OwnedPayload::Object(object)) => Arc::new(Loan { object: *object, borrower }),
+            Some(super::OwnedPayload::Object(object)) => Arc::new(Loan::new(*object, borrower)),
             Some(super::OwnedPayload::Lent(mut loan)) => {
-                if let Some(returned) = Arc::get_mut(&mut loan) {
-                    returned.borrower = borrower;
-                }
+                loan.add_borrower(borrower);
                 loan
             }
             _ => unreachable!("the class is OBJECT"),
@@ -193,13 +220,13 @@ impl<V> Dict<Entry<V>> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{NewPayload, Payload, PayloadMut};
+    use super::super::{NewPayload, PayloadMut};
     use super::*;
 
     struct Copying;
 
     impl Borrower<Vec<u8>> for Copying {
-        fn wait(&self, _: &dyn Fn() -> bool) {}
+        fn wait(&self, _: &Vec<u8>, _: &dyn Fn() -> bool) {}
 
         fn copy(&self, object: &Vec<u8>) -> Vec<u8> {
             object.clone()
@@ -228,6 +255,33 @@ mod tests {
         owner.set_payload(0, NewPayload::Inline(b"text"));
         assert_eq!((bytes(&first), bytes(&second)), (&[1][..], &[1, 2][..]));
         assert_eq!((second.key(), second.expiry()), (&b"other"[..], Some(5)));
+    }
+
+    /// Returns its entry only when the owner waits.
+    #[derive(Default)]
+    struct Returning(std::sync::Mutex<Option<Entry<Vec<u8>>>>);
+
+    impl Borrower<Vec<u8>> for Returning {
+        fn wait(&self, _: &Vec<u8>, _: &dyn Fn() -> bool) {
+            let entry = self.0.lock().unwrap().take().unwrap();
+            std::thread::spawn(move || assert!(entry.is_shared() && bytes(&entry) == [1])).join().unwrap();
+        }
+
+        fn copy(&self, _: &Vec<u8>) -> Vec<u8> {
+            panic!("both borrowers have returned the object")
+        }
+    }
+
+    #[test]
+    fn owner_waits_for_both_borrowers() {
+        let mut owner = Entry::new(b"key", 1, NewPayload::Object(Box::new(vec![1])), None);
+        assert!(!owner.is_shared());
+        for borrower in [(); 2].map(|()| Arc::<Returning>::default()) {
+            *borrower.0.lock().unwrap() = Some(PinnedEntry::new(&mut owner).lend(Arc::clone(&borrower) as _));
+        }
+        assert!(owner.is_shared());
+        push(&mut owner, 2);
+        assert_eq!((owner.is_shared(), bytes(&owner)), (false, &[1, 2][..]));
     }
 
     #[test]

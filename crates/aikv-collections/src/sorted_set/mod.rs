@@ -195,12 +195,20 @@ impl SortedSet {
         while removed < to_remove {
             let pos = self.tree.locate_rank(ranks.start).expect("range was clamped to the set");
             let mut unlinked = Vec::with_capacity(node::LEAF_CAPACITY);
-            removed += self.tree.remove_run(pos, to_remove - removed, &mut |link| unlinked.push(link));
-            for link in unlinked {
+            removed += self.tree.remove_run(pos, to_remove - removed, &mut |link| {
+                prefetch(link.address());
+                unlinked.push((link, 0));
+            });
+            for (link, hash) in &mut unlinked {
+                // SAFETY: the table still owns the member.
+                *hash = hash_bytes(unsafe { link.bytes() });
+                self.members.prefetch_insertion(*hash);
+            }
+            for (link, hash) in unlinked {
                 // SAFETY: the table still owns the member.
                 let (bytes, score) = unsafe { (link.bytes(), link.score()) };
                 each(bytes, score);
-                let member = self.members.remove(hash_bytes(bytes), bytes);
+                let member = self.members.remove(hash, bytes);
                 debug_assert!(member.is_some_and(|member| member.link() == link));
             }
         }
@@ -232,9 +240,8 @@ impl SortedSet {
     /// Makes a deep copy by inserting every member into a new set.
     pub fn duplicate(&self) -> SortedSet {
         let mut copy = SortedSet::new();
-        for (bytes, score) in self.range(0..self.len(), Direction::Forward) {
-            copy.insert(hash_bytes(bytes), bytes, score);
-        }
+        copy.reserve(self.len());
+        assert!(copy.load(self.range(0..self.len(), Direction::Backward)), "members are distinct");
         copy
     }
 

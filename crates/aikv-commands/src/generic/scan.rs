@@ -3,9 +3,11 @@
 use aikv_db::budget::Budget;
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::large_read::defer_listing;
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::keyspace::HashedKey;
+use aikv_db::keyspace::listing::{KeyQuery, ScanRange};
 use aikv_db::resp::Reply;
 use aikv_db::value::ValueType;
 use aikv_sys::util::num;
@@ -160,8 +162,9 @@ pub(crate) fn reply_scan(reply: &mut Reply, write_elements: impl FnOnce(&mut Rep
 fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
     let cursor = parse_cursor(ctx.args.get(1))?;
     let options = ScanOptions::parse(ctx.args, ctx.budget, 2, ScanTarget::Keys)?;
-    let (ks, db) = (&mut *ctx.ks, ctx.db);
-    reply_scan(ctx.reply, |reply| {
+    let (inline, ks, db) = (ctx.inline_limit(), &mut *ctx.ks, ctx.db);
+    let elements = options.count.min(ks.db(db).len());
+    let mut write_keys = |reply: &mut Reply| {
         let mut found = 0;
         let next = ks.scan(db, cursor, options.count, &mut |entry| {
             let type_matches = options.kind.is_none_or(|wanted| wanted == Some(entry.value_type()));
@@ -171,34 +174,43 @@ fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
             }
         });
         (next, found)
-    });
-    Ok(Outcome::Done)
+    };
+    if inline.try_write(elements, ctx.reply, |reply| reply_scan(reply, &mut write_keys)) {
+        return Ok(Outcome::Done);
+    }
+    let scan = Some(ScanRange { cursor, count: options.count });
+    defer_listing(KeyQuery { pattern: options.pattern.map(Box::from), kind: options.kind, scan })
 }
 
 fn keys(ctx: &mut Ctx<'_>) -> CmdResult {
     let pattern = ctx.args.get(1);
-    let mark = ctx.reply.mark();
-    let mut found = 0;
     if !pattern.iter().any(|byte| matches!(byte, b'*' | b'?' | b'[' | b'\\')) {
         // A pattern without wildcards needs only one lookup.
-        if ctx.ks.peek(ctx.db, HashedKey::new(pattern)).is_some() {
+        let exists = ctx.ks.peek(ctx.db, HashedKey::new(pattern)).is_some();
+        ctx.reply.array(usize::from(exists));
+        if exists {
             ctx.reply.bulk(pattern);
-            found = 1;
         }
-    } else {
-        let all = pattern == b"*";
+        return Ok(Outcome::Done);
+    }
+    let (pattern, inline) = (Some(pattern).filter(|pattern| *pattern != b"*"), ctx.inline_limit());
+    let write = |reply: &mut Reply| {
+        let (mark, mut found) = (reply.mark(), 0);
         for entry in ctx.ks.entries(ctx.db) {
-            if ctx.reply.is_full() {
+            if reply.is_full() {
                 break;
             }
-            if all || ctx.budget.matches_glob(pattern, entry.key()) {
-                ctx.reply.bulk(entry.key());
+            if pattern.is_none_or(|pattern| ctx.budget.matches_glob(pattern, entry.key())) {
+                reply.bulk(entry.key());
                 found += 1;
             }
         }
+        reply.insert_header(mark, |head| head.array(found));
+    };
+    if inline.try_write(ctx.ks.db(ctx.db).len(), ctx.reply, write) {
+        return Ok(Outcome::Done);
     }
-    ctx.reply.insert_header(mark, |head| head.array(found));
-    Ok(Outcome::Done)
+    defer_listing(KeyQuery { pattern: pattern.map(Box::from), kind: None, scan: None })
 }
 
 fn randomkey(ctx: &mut Ctx<'_>) -> CmdResult {

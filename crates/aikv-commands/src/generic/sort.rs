@@ -6,11 +6,12 @@
 use aikv_db::budget::{BYTES_PER_STEP, Budget, COPIES_OF_A_WRITE, Exceeded};
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::large_read::{ReplyKind, defer, of_one_value};
 use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey, Keyspace, TtlUpdate};
-use aikv_db::resp::{Args, OwnedArgs};
+use aikv_db::resp::{Args, OwnedArgs, Reply};
 use aikv_db::value::list::{self, ListEnd};
 use aikv_db::value::{
     DigitBuffer, Direction, Entry, ListpackValue, ValueType, empty_entry, entry_type, hash, reply, set,
@@ -159,6 +160,12 @@ struct Plan<'a> {
     direction: Direction,
     alpha: bool,
     store: Option<&'a [u8]>,
+}
+
+impl Plan<'_> {
+    fn needs_sort(&self) -> bool {
+        !matches!(self.by, Some(Pattern::Nothing | Pattern::Element))
+    }
 }
 
 /// Whether the command accepts the STORE option.
@@ -316,15 +323,21 @@ impl Elements {
     }
 }
 
-/// Resolves a pattern for one element and passes the value to the callback. `name` is a scratch buffer for
-/// the key.
-fn look_up(
-    ks: &mut Keyspace,
-    budget: &Budget,
+/// The means to resolve the BY and GET patterns.
+struct Lookups<'a> {
+    /// `None` on the thread of a large read, which has no patterns.
+    ks: Option<&'a mut Keyspace>,
     db: usize,
+    budget: &'a Budget,
+    /// A scratch buffer for the key.
+    name: Vec<u8>,
+}
+
+/// Resolves a pattern for one element and passes the value to the callback.
+fn look_up(
+    lookups: &mut Lookups<'_>,
     pattern: Pattern<'_>,
     element: &[u8],
-    name: &mut Vec<u8>,
     visit: &mut dyn FnMut(Option<ListpackValue<'_>>),
 ) {
     let (prefix, suffix, field) = match pattern {
@@ -332,6 +345,8 @@ fn look_up(
         Pattern::Nothing => return visit(None),
         Pattern::Key { prefix, suffix, field } => (prefix, suffix, field),
     };
+    let (db, budget, name) = (lookups.db, lookups.budget, &mut lookups.name);
+    let ks = lookups.ks.as_deref_mut().expect("a pattern is resolved on the main thread");
     name.clear();
     [prefix, element, suffix].iter().for_each(|part| name.extend_from_slice(part));
     if budget.status().is_err() {
@@ -371,19 +386,24 @@ fn score(text: &[u8]) -> Result<f64, CmdError> {
 }
 
 /// Computes the sort key of each element.
-fn compute_sort_keys(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements) -> Result<(), CmdError> {
+fn compute_sort_keys(
+    lookups: &mut Lookups<'_>,
+    plan: &Plan<'_>,
+    locale: &str,
+    elements: &mut Elements,
+) -> Result<(), CmdError> {
     // A stored result must be identical on every server, so STORE ignores the locale.
     let collation = if plan.alpha && plan.store.is_none() {
-        Collation::named(&ctx.config.locale_collate).filter(|collation| !collation.is_bytewise())
+        Collation::named(locale).filter(|collation| !collation.is_bytewise())
     } else {
         None
     };
     let by = plan.by.unwrap_or(Pattern::Element);
-    let (mut name, mut found) = (Vec::new(), Vec::new());
+    let (budget, mut found) = (lookups.budget, Vec::new());
     for i in 0..elements.items.len() {
         let element = elements.items[i].element.clone();
         let (mut exists, mut weight) = (false, Ok(0.0));
-        look_up(ctx.ks, ctx.budget, ctx.db, by, elements.of(&element), &mut name, &mut |value| {
+        look_up(lookups, by, elements.of(&element), &mut |value| {
             let Some(value) = value else { return };
             exists = true;
             match value {
@@ -397,13 +417,13 @@ fn compute_sort_keys(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &mut Elements
                 weight = score(&found);
             }
         });
-        ctx.budget.status()?;
+        budget.status()?;
         if plan.by.is_some() && exists {
             // Charge for the size of the BY value, because many elements can refer to the same large value.
-            ctx.budget.charge((found.len() / BYTES_PER_STEP).saturating_sub(FREE_STEPS_PER_ELEMENT))?;
+            budget.charge((found.len() / BYTES_PER_STEP).saturating_sub(FREE_STEPS_PER_ELEMENT))?;
             // With ALPHA, appending this sort key can double the size of the element buffer. Check that the
             // budget has room for the larger buffer.
-            ctx.budget.reserve(if plan.alpha { elements.bytes.len() + found.len() } else { 0 })?;
+            budget.reserve(if plan.alpha { elements.bytes.len() + found.len() } else { 0 })?;
         }
         let text = match (&collation, plan.by) {
             _ if !plan.alpha || !exists => None,
@@ -463,91 +483,114 @@ fn sort_ro(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn run(ctx: &mut Ctx<'_>, store: Store) -> CmdResult {
     let mut plan = parse(ctx, store)?;
-    let mut elements = Elements::default();
     if plan.by.iter().chain(&plan.get).any(|pattern| matches!(pattern, Pattern::Key { .. })) {
         // The pattern can name every key.
         ctx.budget.allow_pass(ctx.ks.data_bytes());
     }
-    if let Some(range) = load_elements(ctx, &mut plan, &mut elements)? {
-        charge_lookups(ctx, plan.by.as_slice(), &elements)?;
-        compute_sort_keys(ctx, &plan, &mut elements)?;
+    let (key, inline, mut elements, mut range) = (ctx.key(1), ctx.inline_limit(), Elements::default(), None);
+    if let Some(entry) = ctx.ks.read(ctx.db, key) {
+        let kind = entry_type(&entry);
+        if !matches!(kind, ValueType::List | ValueType::Set | ValueType::Zset) {
+            return Err(error::WRONG_TYPE);
+        }
+        if plan.by.is_none() && plan.get.is_empty() && plan.store.is_none() && inline.excludes(&entry) {
+            return defer_sort(ctx, &plan);
+        }
+        // The iteration order of a set differs between servers and restarts, so sort to get a deterministic
+        // result.
+        if !plan.needs_sort() && kind == ValueType::Set && (plan.store.is_some() || ctx.in_script) {
+            plan.alpha = true;
+            plan.by = None;
+        }
+        range = load_elements(&entry, &plan, ctx.budget, &mut elements)?;
+    }
+    let mut lookups = Lookups { ks: Some(ctx.ks), db: ctx.db, budget: ctx.budget, name: Vec::new() };
+    if let Some(range) = range {
+        charge_lookups(ctx.budget, plan.by.as_slice(), &elements)?;
+        compute_sort_keys(&mut lookups, &plan, &ctx.config.locale_collate, &mut elements)?;
         sort_elements(&mut elements, &plan, range);
     }
-    charge_lookups(ctx, &plan.get, &elements)?;
+    charge_lookups(ctx.budget, &plan.get, &elements)?;
     match plan.store {
         Some(destination) => store_result(ctx, &plan, &elements, destination)?,
-        None => reply_result(ctx, &plan, &elements)?,
+        None => {
+            reply_result(&mut lookups, &plan, &elements, ctx.reply);
+            // Return the error for an oversized reply here. Otherwise the server would detect the oversized
+            // reply after the command returns. The server would then disconnect the client, because SORT
+            // counts as a write command even without STORE.
+            if ctx.reply.is_full() { Err(Exceeded::Memory) } else { ctx.budget.status() }?;
+        }
     }
     Ok(Outcome::Done)
 }
 
+/// Sorts a large value on another thread. The plan must name no other key.
+fn defer_sort(ctx: &mut Ctx<'_>, plan: &Plan<'_>) -> CmdResult {
+    let &Plan { offset, count, direction, alpha, .. } = plan;
+    let plan = Plan { by: None, get: Vec::new(), store: None, offset, count, direction, alpha };
+    let locale = ctx.config.locale_collate.clone();
+    let write = of_one_value(move |entry, reply, budget| {
+        let (mut elements, mut lookups) =
+            (Elements::default(), Lookups { ks: None, db: 0, budget, name: Vec::new() });
+        let range = load_elements(entry, &plan, budget, &mut elements)?.expect("a plan without BY sorts");
+        compute_sort_keys(&mut lookups, &plan, &locale, &mut elements)?;
+        sort_elements(&mut elements, &plan, range);
+        reply_result(&mut lookups, &plan, &elements, reply);
+        Ok(())
+    });
+    let kind = if alpha { ReplyKind::Array } else { ReplyKind::Unknown };
+    defer(ctx.ks, ctx.db, [ctx.key(1)], kind, write)
+}
+
 /// Charges for looking up each of the patterns for each element.
-fn charge_lookups(ctx: &Ctx<'_>, patterns: &[Pattern<'_>], elements: &Elements) -> Result<(), CmdError> {
+fn charge_lookups(budget: &Budget, patterns: &[Pattern<'_>], elements: &Elements) -> Result<(), CmdError> {
     let element_bytes: usize = elements.items.iter().map(|item| item.element.len()).sum();
     let count = elements.items.len();
     let steps_each: usize =
         patterns.iter().map(|pattern| LOOKUP_STEPS + pattern.len() / BYTES_PER_STEP).sum();
     let steps = count * steps_each + patterns.len().saturating_sub(1) * element_bytes / BYTES_PER_STEP;
-    Ok(ctx.budget.charge(steps.saturating_sub(count * FREE_STEPS_PER_ELEMENT))?)
+    Ok(budget.charge(steps.saturating_sub(count * FREE_STEPS_PER_ELEMENT))?)
 }
 
 /// Copies the elements of the source. If they need sorting, copies all of them and returns the LIMIT range.
 /// Otherwise copies only the elements in the LIMIT range and returns `None`.
 fn load_elements(
-    ctx: &mut Ctx<'_>,
-    plan: &mut Plan<'_>,
+    entry: &Entry,
+    plan: &Plan<'_>,
+    budget: &Budget,
     elements: &mut Elements,
 ) -> Result<Option<Range<usize>>, CmdError> {
-    let key = ctx.key(1);
-    let Some(entry) = ctx.ks.read(ctx.db, key) else { return Ok(None) };
-    let kind = entry_type(&entry);
-    if !matches!(kind, ValueType::List | ValueType::Set | ValueType::Zset) {
-        return Err(error::WRONG_TYPE);
-    }
-    let mut needs_sort = !matches!(plan.by, Some(Pattern::Nothing | Pattern::Element));
-    // The iteration order of a set differs between servers and restarts, so sort to get a deterministic
-    // result.
-    if !needs_sort && kind == ValueType::Set && (plan.store.is_some() || ctx.in_script) {
-        needs_sort = true;
-        plan.alpha = true;
-        plan.by = None;
-    }
-    let len = aikv_db::value::len(&entry);
+    let (needs_sort, len) = (plan.needs_sort(), aikv_db::value::len(entry));
     let range = limit(plan, len);
     let count = if needs_sort { len } else { range.len() };
     // Check the budget first, because an `Item` takes much more memory than a short list element.
-    ctx.budget.reserve(count * size_of::<Item>())?;
+    budget.reserve(count * size_of::<Item>())?;
     elements.items.reserve_exact(count);
     if needs_sort {
-        elements.load(&entry, 0..len, Direction::Forward);
+        elements.load(entry, 0..len, Direction::Forward);
         return Ok(Some(range));
     }
-    elements.load(&entry, range, plan.direction);
+    elements.load(entry, range, plan.direction);
     Ok(None)
 }
 
-fn reply_result(ctx: &mut Ctx<'_>, plan: &Plan<'_>, elements: &Elements) -> Result<(), CmdError> {
-    ctx.reply.array(elements.items.len() * plan.get.len().max(1));
-    let mut name = Vec::new();
+fn reply_result(lookups: &mut Lookups<'_>, plan: &Plan<'_>, elements: &Elements, out: &mut Reply) {
+    out.array(elements.items.len() * plan.get.len().max(1));
     for item in &elements.items {
         let element = elements.of(&item.element);
         if plan.get.is_empty() {
-            ctx.reply.bulk(element);
+            out.bulk(element);
         }
         for pattern in &plan.get {
-            look_up(ctx.ks, ctx.budget, ctx.db, *pattern, element, &mut name, &mut |value| match value {
-                Some(value) => reply(value, ctx.reply),
-                None => ctx.reply.null(),
+            look_up(lookups, *pattern, element, &mut |value| match value {
+                Some(value) => reply(value, out),
+                None => out.null(),
             });
         }
-        if ctx.reply.is_full() {
+        if out.is_full() {
             break;
         }
     }
-    // Return the error for an oversized reply here. Otherwise the server would detect the oversized reply
-    // after the command returns. The server would then disconnect the client, because SORT counts as a write
-    // command even without STORE.
-    if ctx.reply.is_full() { Err(Exceeded::Memory.into()) } else { Ok(ctx.budget.status()?) }
 }
 
 fn store_result(
@@ -557,9 +600,10 @@ fn store_result(
     destination: &[u8],
 ) -> Result<(), CmdError> {
     let (limits, destination) = (ctx.list_limits(), HashedKey::new(destination));
-    let (mut result, mut name) = (empty_entry(ValueType::List), Vec::new());
+    let mut result = empty_entry(ValueType::List);
     let (budget, mut total_bytes) = (ctx.budget, 0);
     let later_copies = if ctx.is_propagating() { COPIES_OF_A_WRITE - 1 } else { 0 };
+    let mut lookups = Lookups { ks: Some(ctx.ks), db: ctx.db, budget, name: Vec::new() };
     let mut add = |bytes: &[u8]| {
         total_bytes += bytes.len() + ELEMENT_OVERHEAD_BYTES;
         if budget.status().is_ok() && budget.reserve(bytes.len() + later_copies * total_bytes).is_ok() {
@@ -572,7 +616,7 @@ fn store_result(
             add(element);
         }
         for pattern in &plan.get {
-            look_up(ctx.ks, ctx.budget, ctx.db, *pattern, element, &mut name, &mut |value| match value {
+            look_up(&mut lookups, *pattern, element, &mut |value| match value {
                 Some(value) => add(value.bytes(&mut DigitBuffer::default())),
                 None => add(b""),
             });

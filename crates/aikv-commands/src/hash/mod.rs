@@ -1,7 +1,8 @@
 //! Hash commands that set, get and delete fields.
 //!
 //! An expired field is deleted lazily when a command accesses it by name. Commands that list the entire hash
-//! skip expired fields. Only HLEN still counts expired fields.
+//! skip expired fields. Only HLEN still counts expired fields. A read deletes nothing from a hash that is
+//! lent to another thread, because that would wait for the thread.
 
 pub(crate) mod expire;
 pub(crate) mod incr;
@@ -9,6 +10,7 @@ pub(crate) mod random;
 pub(crate) mod scan;
 
 use aikv_db::command::error::{CmdError, CmdResult, wrong_arity};
+use aikv_db::command::large_read::ReplyKind;
 use aikv_db::command::spec::{
     Acl, Deprecated, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, access, key,
 };
@@ -373,7 +375,7 @@ fn with_field(
     let value = hash.get(field);
     let maybe_expired = value.is_none() && hash.has_expired_fields();
     write_reply(value, ctx.reply);
-    if maybe_expired {
+    if maybe_expired && !ctx.ks.is_lent(ctx.db, key) {
         ctx.ks.expire_fields(ctx.db, key, [field]);
     }
     Ok(Outcome::Done)
@@ -391,7 +393,7 @@ fn hmget(ctx: &mut Ctx<'_>) -> CmdResult {
         }
     }
     let has_expired = hash.is_some_and(|hash| hash.has_expired_fields());
-    if has_expired {
+    if has_expired && !ctx.ks.is_lent(ctx.db, key) {
         ctx.ks.expire_fields(ctx.db, key, args.iter().skip(2));
     }
     Ok(Outcome::Done)
@@ -405,29 +407,44 @@ fn hlen(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn hgetall(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (cutoff_ms, key) = (ctx.expiry_cutoff_ms(), ctx.key(1));
+    let (cutoff_ms, key, inline) = (ctx.expiry_cutoff_ms(), ctx.key(1), ctx.inline_limit());
     let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Hash)? else {
         ctx.reply.map(0);
         return Ok(Outcome::Done);
     };
-    let hash = hash::view(&entry, cutoff_ms);
-    ctx.reply.map(hash.live_len());
-    for item in hash.iter() {
-        value::reply(item.field, ctx.reply);
-        value::reply(item.value, ctx.reply);
+    let write = move |entry: &Entry, reply: &mut Reply| {
+        let hash = hash::view(entry, cutoff_ms);
+        reply.map(hash.live_len());
+        for item in hash.iter() {
+            value::reply(item.field, reply);
+            value::reply(item.value, reply);
+        }
+    };
+    if inline.try_write_value(&entry, || value::len(&entry), ctx.reply, write) {
+        return Ok(Outcome::Done);
     }
-    Ok(Outcome::Done)
+    ctx.defer_value(ReplyKind::Map, write)
 }
 
 /// Implements HKEYS and HVALS.
-fn reply_all(ctx: &mut Ctx<'_>, select: impl Fn(hash::FieldEntry<'_>) -> ListpackValue<'_>) -> CmdResult {
-    let (cutoff_ms, key) = (ctx.expiry_cutoff_ms(), ctx.key(1));
+fn reply_all(
+    ctx: &mut Ctx<'_>,
+    select: impl Fn(hash::FieldEntry<'_>) -> ListpackValue<'_> + Send + 'static,
+) -> CmdResult {
+    let (cutoff_ms, key, inline) = (ctx.expiry_cutoff_ms(), ctx.key(1), ctx.inline_limit());
     let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Hash)? else {
         ctx.reply.array(0);
         return Ok(Outcome::Done);
     };
-    let hash = hash::view(&entry, cutoff_ms);
-    ctx.reply.array(hash.live_len());
-    hash.iter().for_each(|item| value::reply(select(item), ctx.reply));
-    Ok(Outcome::Done)
+    let write = move |entry: &Entry, reply: &mut Reply| {
+        let hash = hash::view(entry, cutoff_ms);
+        reply.array(hash.live_len());
+        for item in hash.iter() {
+            value::reply(select(item), reply);
+        }
+    };
+    if inline.try_write_value(&entry, || value::len(&entry), ctx.reply, &write) {
+        return Ok(Outcome::Done);
+    }
+    ctx.defer_value(ReplyKind::Array, write)
 }

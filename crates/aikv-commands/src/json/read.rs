@@ -7,9 +7,11 @@ use super::common::{
 use aikv_db::budget::{BYTES_PER_STEP, Budget, Exceeded};
 use aikv_db::command::args::{ArgCursor, is_keyword};
 use aikv_db::command::error::{CmdError, CmdResult, wrong_arity};
+use aikv_db::command::large_read::{ReplyKind, defer, of_one_value};
 use aikv_db::command::{Ctx, Outcome};
 use aikv_db::keyspace::HashedKey;
-use aikv_db::resp::{Proto, Reply};
+use aikv_db::resp::{Args, Proto, Reply};
+use aikv_db::value::Entry;
 use aikv_db::value::json::cost::{NODE_STEPS, charge_traversal, lookup_steps};
 use aikv_db::value::json::print::{print_key, print_list, to_json_text};
 use aikv_db::value::json::{JsonPath, JsonView, Node, PrintOptions, parse, print};
@@ -67,65 +69,90 @@ fn print_found(found: &[&Node], legacy: bool, layout: &PrintOptions<'_>, level: 
     }
 }
 
-pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
-    let mut paths = Vec::with_capacity(1);
-    let (mut layout, mut format) =
-        (PrintOptions { budget: Some(ctx.budget), ..PrintOptions::default() }, ReplyFormat::String);
-    let (mut args, name) = (ArgCursor::new(ctx.args, 2), ctx.name);
-    while let Ok(arg) = args.take() {
-        let mut next = || args.take().map_err(|_| wrong_arity(name));
-        if ReplyFormat::is_keyword(arg) {
-            if ctx.reply.proto == Proto::Resp2 && paths.is_empty() {
-                return Err(NOT_ON_RESP2);
+/// The arguments of JSON.GET after the key.
+struct GetArgs<'a> {
+    paths: Vec<PathArg<'a>>,
+    layout: PrintOptions<'a>,
+    format: ReplyFormat,
+}
+
+impl<'a> GetArgs<'a> {
+    #[inline]
+    fn parse(args: Args<'a>, name: &str, proto: Proto) -> Result<GetArgs<'a>, CmdError> {
+        let mut paths = Vec::with_capacity(1);
+        let (mut layout, mut format) = (PrintOptions::default(), ReplyFormat::String);
+        let mut args = ArgCursor::new(args, 2);
+        while let Ok(arg) = args.take() {
+            let mut next = || args.take().map_err(|_| wrong_arity(name));
+            if ReplyFormat::is_keyword(arg) {
+                if proto == Proto::Resp2 && paths.is_empty() {
+                    return Err(NOT_ON_RESP2);
+                }
+                format = match ReplyFormat::parse(next()?)? {
+                    ReplyFormat::Strings => return Err(WRONG_FORMAT),
+                    format => format,
+                };
+            } else if is_keyword(arg, "INDENT") {
+                layout.indent = text(next()?)?.as_bytes();
+            } else if is_keyword(arg, "NEWLINE") {
+                layout.newline = text(next()?)?.as_bytes();
+            } else if is_keyword(arg, "SPACE") {
+                layout.space = text(next()?)?.as_bytes();
+            } else if !is_keyword(arg, "NOESCAPE") {
+                paths.push(PathArg::new(arg)?);
             }
-            format = match ReplyFormat::parse(next()?)? {
-                ReplyFormat::Strings => return Err(WRONG_FORMAT),
-                format => format,
-            };
-        } else if is_keyword(arg, "INDENT") {
-            layout.indent = text(next()?)?.as_bytes();
-        } else if is_keyword(arg, "NEWLINE") {
-            layout.newline = text(next()?)?.as_bytes();
-        } else if is_keyword(arg, "SPACE") {
-            layout.space = text(next()?)?.as_bytes();
-        } else if !is_keyword(arg, "NOESCAPE") {
-            paths.push(PathArg::new(arg)?);
         }
+        if paths.is_empty() {
+            paths.push(PathArg::ROOT);
+        }
+        Ok(GetArgs { paths, layout, format })
     }
-    if paths.is_empty() {
-        paths.push(PathArg::ROOT);
-    }
-    let key = ctx.key(1);
-    with_document(ctx, key, |document, reply, budget| {
-        let Some(document) = document else {
-            reply.null();
-            return Ok(());
-        };
-        if reply.proto == Proto::Resp3 && format != ReplyFormat::String {
-            reply.array(paths.len());
-            for path_arg in &paths {
+
+    fn write(&self, entry: &Entry, reply: &mut Reply, budget: &Budget) -> Result<(), CmdError> {
+        let (document, layout) = (common::of(entry)?, PrintOptions { budget: Some(budget), ..self.layout });
+        if reply.proto == Proto::Resp3 && self.format != ReplyFormat::String {
+            reply.array(self.paths.len());
+            for path_arg in &self.paths {
                 let found = JsonPath::parse(&path_arg.path)
                     .map_or(Ok(vec![]), |path| path.select(document, budget))?;
                 reply.array(found.len());
-                expand_all(&found, format, &layout, reply);
+                expand_all(&found, self.format, &layout, reply);
             }
             return Ok(());
         }
         let mut out = Vec::with_capacity(64);
-        if let [path_arg] = &paths[..] {
+        if let [path_arg] = &self.paths[..] {
             let found = select(path_arg, document, budget)?;
             if path_arg.legacy && found.is_empty() {
                 return Err(path_arg.missing());
             }
             print_found(&found, path_arg.legacy, &layout, 0, &mut out);
         } else {
-            print_paths(&paths, document, budget, &layout, &mut out)?;
+            print_paths(&self.paths, document, budget, &layout, &mut out)?;
         }
         budget.status()?;
         reply.bulk(&out);
         Ok(())
-    })?;
-    Ok(Outcome::Done)
+    }
+}
+
+pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
+    let (name, key, inline, budget) = (ctx.name, ctx.key(1), ctx.inline_limit(), ctx.budget);
+    let request = GetArgs::parse(ctx.args, name, ctx.reply.proto)?;
+    let Some(entry) = ctx.ks.read(ctx.db, key) else {
+        ctx.reply.null();
+        return Ok(Outcome::Done);
+    };
+    if let Some(result) =
+        inline.try_write_metered(budget, ctx.reply, |reply| request.write(&entry, reply, budget))
+    {
+        return result.map(|()| Outcome::Done);
+    }
+    let args = ctx.args.to_owned();
+    let write = of_one_value(move |entry, reply, budget| {
+        GetArgs::parse(args.as_args(), name, reply.proto)?.write(entry, reply, budget)
+    });
+    defer(ctx.ks, ctx.db, [key], ReplyKind::Unknown, write)
 }
 
 /// Serializes the result for multiple paths as an object keyed by path. Invalid paths are omitted.

@@ -7,6 +7,7 @@ pub(crate) mod lmovem;
 
 use aikv_db::command::args::{ArgCursor, int, int_in, is_keyword, non_negative};
 use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::large_read::ReplyKind;
 use aikv_db::command::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
@@ -459,16 +460,20 @@ fn lindex(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn lrange(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (key, start, stop) = (ctx.key(1), ctx.int(2)?, ctx.int(3)?);
+    let (key, start, stop, inline) = (ctx.key(1), ctx.int(2)?, ctx.int(3)?, ctx.inline_limit());
     let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::List)? else {
         ctx.reply.array(0);
         return Ok(Outcome::Done);
     };
-    let view = list::view(&entry);
-    let (first, count) = resolve_range(start, stop, view.len());
-    ctx.reply.array(count);
-    reply_elements(view, first, count, Direction::Forward, ctx.reply);
-    Ok(Outcome::Done)
+    let (first, count) = resolve_range(start, stop, list::view(&entry).len());
+    let write = move |entry: &Entry, reply: &mut Reply| {
+        reply.array(count);
+        reply_elements(list::view(entry), first, count, Direction::Forward, reply);
+    };
+    if inline.try_write_value(&entry, || count, ctx.reply, write) {
+        return Ok(Outcome::Done);
+    }
+    ctx.defer_value(ReplyKind::Array, write)
 }
 
 // ---- modifying ----

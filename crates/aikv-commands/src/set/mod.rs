@@ -5,13 +5,14 @@ pub(crate) mod ops;
 use crate::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_empty_scan, reply_scan};
 use aikv_db::command::args::{ArgCursor, PICK_STEPS, int, is_keyword, parse_random_count, repeated_count};
 use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::large_read::ReplyKind;
 use aikv_db::command::spec::{
     Acl, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, WRITES_FAST, access, key,
 };
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey};
-use aikv_db::resp::OwnedArgs;
+use aikv_db::resp::{OwnedArgs, Reply};
 use aikv_db::value::set::{self, Probe};
 use aikv_db::value::{self, DigitBuffer, EncodingLimits, Entry, ListpackValue, ValueType};
 
@@ -381,14 +382,22 @@ fn smismember(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn smembers(ctx: &mut Ctx<'_>) -> CmdResult {
-    let key = ctx.key(1);
+    let (key, inline) = (ctx.key(1), ctx.inline_limit());
     let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)? else {
         ctx.reply.set(0);
         return Ok(Outcome::Done);
     };
-    ctx.reply.set(set::view(&entry).len());
-    set::view(&entry).iter().for_each(|member| value::reply(member, ctx.reply));
-    Ok(Outcome::Done)
+    let write = |entry: &Entry, reply: &mut Reply| {
+        let set = set::view(entry);
+        reply.set(set.len());
+        for member in set.iter() {
+            value::reply(member, reply);
+        }
+    };
+    if inline.try_write_value(&entry, || set::view(&entry).len(), ctx.reply, write) {
+        return Ok(Outcome::Done);
+    }
+    ctx.defer_value(ReplyKind::Set, write)
 }
 
 fn parse_count(ctx: &Ctx<'_>) -> Result<Option<i64>, CmdError> {

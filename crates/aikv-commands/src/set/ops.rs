@@ -4,8 +4,10 @@
 //! others, whichever is estimated to be cheaper.
 
 use super::SET;
+use aikv_collections::element::SetMember;
 use aikv_db::command::args::{self, ArgCursor};
 use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::large_read::ReplyKind;
 use aikv_db::command::spec::{Flags, KeySpec, Spec, access, key, keynum, range};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
@@ -14,7 +16,7 @@ use aikv_db::resp::Args;
 use aikv_db::value::cold::StoredRef;
 use aikv_db::value::hyperloglog;
 use aikv_db::value::set::{self, Probe, SetView};
-use aikv_db::value::{self, DigitBuffer, EncodingLimits, Entry, ListpackValue, ValueType, empty_entry};
+use aikv_db::value::{self, DigitBuffer, EncodingLimits, Entry, ValueType, empty_entry};
 
 const READ_ALL: &[KeySpec] = &[range(1, -1, 1, access::RO | access::ACCESS)];
 const STORES: &[KeySpec] =
@@ -124,14 +126,25 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     ),
 ];
 
+/// An operation on sets or sorted sets.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum SetOp {
+pub(crate) enum SetOp {
     Intersection,
     Union,
     Difference,
 }
 
 impl SetOp {
+    /// Returns about how many members the operation visits or looks up.
+    pub(crate) fn work(self, entries: &[Option<&Entry>]) -> usize {
+        let mut lengths = entries.iter().map(|entry| entry.map_or(0, value::len));
+        match self {
+            SetOp::Union => lengths.sum(),
+            SetOp::Intersection => lengths.min().unwrap_or(0) * entries.len(),
+            SetOp::Difference => lengths.next().unwrap_or(0) * entries.len(),
+        }
+    }
+
     /// Returns the keyspace event of the STORE variant.
     const fn store_event(self) -> KeyspaceEvent {
         let name = match self {
@@ -171,17 +184,22 @@ fn views<'e>(entries: &'e [Option<StoredRef<'_>>]) -> Vec<Option<SetView<'e>>> {
 fn reply_result(ctx: &mut Ctx<'_>, op: SetOp) -> CmdResult {
     let keys = 1..ctx.args.len();
     touch(ctx, keys.clone())?;
-    let entries = entries(ctx.ks, ctx.db, &ctx.args, keys);
     let limits = EncodingLimits::from_config(ctx.config).set;
-    let (reply, mut found) = (&mut *ctx.reply, 0);
-    let mark = reply.mark();
-    compute(op, &views(&entries), &limits, &mut |member| {
-        value::reply(member, reply);
-        found += 1;
-        true
-    });
-    reply.insert_header(mark, |head| head.set(found));
-    Ok(Outcome::Done)
+    ctx.reply_from_values(
+        keys,
+        ReplyKind::Set,
+        |entries| op.work(entries),
+        move |entries, reply| {
+            let sets = Vec::from_iter(entries.iter().map(|entry| entry.map(set::view)));
+            let (mark, mut found) = (reply.mark(), 0);
+            compute(op, &sets, &limits, &mut |member| {
+                reply.bulk(member.bytes());
+                found += 1;
+                !reply.is_full()
+            });
+            reply.insert_header(mark, |head| head.set(found));
+        },
+    )
 }
 
 fn store(ctx: &mut Ctx<'_>, op: SetOp) -> CmdResult {
@@ -192,11 +210,17 @@ fn store(ctx: &mut Ctx<'_>, op: SetOp) -> CmdResult {
     let mut result = match op {
         SetOp::Union => build_union(&views(&entries), &limits, usize::MAX),
         SetOp::Intersection | SetOp::Difference => {
-            let mut result = empty_entry(ValueType::Set);
+            let (mut result, mut found, mut rest) = (empty_entry(ValueType::Set), 0, Vec::new());
             compute(op, &views(&entries), &limits, &mut |member| {
-                set::add(&mut result, &limits, &Probe::from_value(member, &mut DigitBuffer::default()));
+                found += 1;
+                if limits.is_batched(found) {
+                    rest.push(SetMember::new(member.bytes()));
+                } else {
+                    set::add(&mut result, &limits, member);
+                }
                 true
             });
+            set::add_distinct(&mut result, rest);
             result
         }
     };
@@ -281,7 +305,7 @@ fn estimate_union(sets: &[Option<SetView<'_>>]) -> usize {
 // ---- algorithms ----
 
 /// Receives each member of a result. Returning false stops the iteration.
-type Visitor<'e> = &'e mut dyn FnMut(ListpackValue<'_>) -> bool;
+type Visitor<'e> = &'e mut dyn FnMut(&Probe<'_>) -> bool;
 
 /// Visits each member of the result exactly once. Missing keys count as empty sets.
 fn compute(op: SetOp, sets: &[Option<SetView<'_>>], limits: &set::SetLimits, visit: Visitor<'_>) {
@@ -293,20 +317,16 @@ fn compute(op: SetOp, sets: &[Option<SetView<'_>>], limits: &set::SetLimits, vis
 }
 
 fn visit_all(result: &Entry, visit: Visitor<'_>) {
-    set::view(result).iter().all(visit);
+    set::view(result).probe_each(None, visit);
 }
 
 fn intersect(sets: &[Option<SetView<'_>>], visit: Visitor<'_>) {
     let Some(mut sets) = sets.iter().copied().collect::<Option<Vec<SetView<'_>>>>() else { return };
     sets.sort_by_key(|set| set.len());
     let (smallest, others) = sets.split_first().expect("there is at least one key");
-    for member in smallest.iter() {
-        let mut digits = DigitBuffer::default();
-        let probe = Probe::from_value(member, &mut digits);
-        if others.iter().all(|set| set.contains(&probe)) && !visit(member) {
-            return;
-        }
-    }
+    smallest.probe_each(others.first().copied(), |probe| {
+        !others.iter().all(|set| set.contains(probe)) || visit(probe)
+    });
 }
 
 /// Builds the union, stopping at `max` members.
@@ -316,6 +336,10 @@ fn build_union(sets: &[Option<SetView<'_>>], limits: &set::SetLimits, max: usize
     let mut sets: Vec<SetView<'_>> = sets.iter().copied().flatten().collect();
     sets.sort_by_key(|set| std::cmp::Reverse(set.len()));
     for (i, set) in sets.iter().enumerate() {
+        if max == usize::MAX && limits.is_batched(set.len()) {
+            add_large_set(&mut result, *set);
+            continue;
+        }
         for member in set.iter() {
             let mut digits = DigitBuffer::default();
             let probe = Probe::from_value(member, &mut digits);
@@ -331,6 +355,17 @@ fn build_union(sets: &[Option<SetView<'_>>], limits: &set::SetLimits, max: usize
     result
 }
 
+fn add_large_set(result: &mut Entry, set: SetView<'_>) {
+    let (present, mut missing) = (set::view(result), Vec::new());
+    set.probe_each(Some(present), |probe| {
+        if !present.contains(probe) {
+            missing.push(SetMember::new(probe.bytes()));
+        }
+        true
+    });
+    set::add_distinct(result, missing);
+}
+
 fn subtract(sets: &[Option<SetView<'_>>], limits: &set::SetLimits, visit: Visitor<'_>) {
     let Some((Some(first), others)) = sets.split_first() else { return };
     let mut others: Vec<SetView<'_>> = others.iter().copied().flatten().collect();
@@ -339,14 +374,8 @@ fn subtract(sets: &[Option<SetView<'_>>], limits: &set::SetLimits, visit: Visito
     if probe_cost <= removal_cost {
         // Probe the largest set first, because it most likely contains the member.
         others.sort_by_key(|set| std::cmp::Reverse(set.len()));
-        for member in first.iter() {
-            let mut digits = DigitBuffer::default();
-            let probe = Probe::from_value(member, &mut digits);
-            if !others.iter().any(|set| set.contains(&probe)) && !visit(member) {
-                return;
-            }
-        }
-        return;
+        let is_removed = |probe: &Probe<'_>| others.iter().any(|set| set.contains(probe));
+        return first.probe_each(others.first().copied(), |probe| is_removed(probe) || visit(probe));
     }
     let mut result = build_union(&[Some(*first)], limits, usize::MAX);
     for member in others.iter().flat_map(|set| set.iter()) {

@@ -11,13 +11,14 @@ pub(crate) mod refs;
 
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::large_read::ReplyKind;
 use aikv_db::command::spec::{Acl, Flags, KeySpec, READS_KEY, SPEC, Spec, WRITES_FAST, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::Keyspace;
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::resp::Reply;
 use aikv_db::value::stream::{self, StreamEntry, StreamId};
-use aikv_db::value::{self, Direction, ValueType};
+use aikv_db::value::{self, Direction, Entry, ValueType};
 
 pub(super) const XDEL: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xdel");
 const XSETID: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xsetid");
@@ -185,6 +186,7 @@ fn xrange(ctx: &mut Ctx<'_>, direction: Direction) -> CmdResult {
         }
         count = Some(options.int()?.max(0) as usize);
     }
+    let inline = ctx.inline_limit();
     let Some(entry) = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Stream)? else {
         ctx.reply.array(0);
         return Ok(Outcome::Done);
@@ -193,14 +195,20 @@ fn xrange(ctx: &mut Ctx<'_>, direction: Direction) -> CmdResult {
         ctx.reply.null_array();
         return Ok(Outcome::Done);
     }
-    let mark = ctx.reply.mark();
-    let mut found = 0;
-    for item in stream::view(&entry).range(start, end, direction).take(count.unwrap_or(usize::MAX)) {
-        reply_entry(ctx.reply, &item);
-        found += 1;
+    let count = count.unwrap_or(usize::MAX);
+    let write = move |entry: &Entry, reply: &mut Reply| {
+        let (mark, mut found) = (reply.mark(), 0);
+        for item in stream::view(entry).range(start, end, direction).take(count) {
+            reply_entry(reply, &item);
+            found += 1;
+        }
+        reply.insert_header(mark, |reply| reply.array(found));
+    };
+    let is_large = count >= inline.elements() && stream::view(&entry).spans(start, end, inline.elements());
+    if !is_large && inline.try_write(0, ctx.reply, |reply| write(&entry, reply)) {
+        return Ok(Outcome::Done);
     }
-    ctx.reply.insert_header(mark, |reply| reply.array(found));
-    Ok(Outcome::Done)
+    ctx.defer_value(ReplyKind::Array, write)
 }
 
 const NEGATIVE_ADDED: CmdError = CmdError::new("ERR entries_added must be positive");

@@ -2,8 +2,10 @@
 //! are accepted as inputs, and their members have the score 1.
 
 use super::{Scores, ZSET, limits, propagate_stored, store};
+use crate::set::ops::SetOp;
 use aikv_db::command::args::{ArgCursor, int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::large_read::ReplyKind;
 use aikv_db::command::spec::{Flags, KeySpec, Spec, WRITE_DENYOOM, access, key, keynum};
 use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
@@ -11,7 +13,7 @@ use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::Args;
 use aikv_db::value::cold::StoredRef;
 use aikv_db::value::set::{self, Probe};
-use aikv_db::value::{ListpackValue, ValueType, empty_entry, entry_type, zset};
+use aikv_db::value::{Entry, ListpackValue, ValueType, empty_entry, entry_type, zset};
 use aikv_sys::util::num;
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -111,13 +113,6 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 const BAD_WEIGHT: CmdError = CmdError::new("ERR weight value is not a float");
 const BAD_LIMIT: CmdError = CmdError::new("ERR LIMIT can't be negative");
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum SetOp {
-    Union,
-    Inter,
-    Diff,
-}
-
 /// A set operation and the keyspace event of its STORE variant.
 struct Operation {
     op: SetOp,
@@ -127,9 +122,9 @@ struct Operation {
 const UNION: Operation =
     Operation { op: SetOp::Union, event: KeyspaceEvent::new(EventClass::ZSET, "zunionstore") };
 const INTER: Operation =
-    Operation { op: SetOp::Inter, event: KeyspaceEvent::new(EventClass::ZSET, "zinterstore") };
+    Operation { op: SetOp::Intersection, event: KeyspaceEvent::new(EventClass::ZSET, "zinterstore") };
 const DIFF: Operation =
-    Operation { op: SetOp::Diff, event: KeyspaceEvent::new(EventClass::ZSET, "zdiffstore") };
+    Operation { op: SetOp::Difference, event: KeyspaceEvent::new(EventClass::ZSET, "zdiffstore") };
 
 /// The AGGREGATE option: how to combine the scores of a member that is in several inputs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -206,7 +201,7 @@ impl Plan {
         let (aggregate, scores) = (Aggregate::Sum, Scores::Without);
         let mut plan = Plan { keys, weights, aggregate, scores, limit: 0 };
         let mut cursor = ArgCursor::new(ctx.args, plan.keys.end);
-        let scored = op != SetOp::Diff && purpose != Purpose::Count;
+        let scored = op != SetOp::Difference && purpose != Purpose::Count;
         while !cursor.is_done() {
             if scored && cursor.remaining() > count && cursor.take_keyword("weights") {
                 for weight in &mut plan.weights {
@@ -239,17 +234,17 @@ impl Plan {
 
     /// Returns the inputs sorted by size, smallest first. For ZDIFF and ZDIFFSTORE, the inputs stay in
     /// argument order.
-    fn sources<'a>(&self, entries: &'a [Option<StoredRef<'a>>], op: SetOp) -> Vec<Input<'a>> {
-        let source = |(entry, weight): (&'a Option<StoredRef<'a>>, &f64)| Input {
-            members: entry.as_ref().map_or(Members::Missing, |entry| match entry_type(entry) {
+    fn sources<'a>(&self, entries: impl Iterator<Item = Option<&'a Entry>>, op: SetOp) -> Vec<Input<'a>> {
+        let source = |(entry, weight): (Option<&'a Entry>, &f64)| Input {
+            members: entry.map_or(Members::Missing, |entry| match entry_type(entry) {
                 ValueType::Zset => Members::Zset(zset::view(entry)),
                 _ => Members::Set(set::view(entry)),
             }),
             weight: *weight,
             ignore_scores: self.aggregate == Aggregate::Count,
         };
-        let mut sources: Vec<Input<'a>> = entries.iter().zip(&self.weights).map(source).collect();
-        if op != SetOp::Diff {
+        let mut sources: Vec<Input<'a>> = entries.zip(&self.weights).map(source).collect();
+        if op != SetOp::Difference {
             sources.sort_by_key(|source| source.len());
         }
         sources
@@ -357,8 +352,8 @@ fn difference<'a>(sources: &[Input<'a>]) -> Vec<Scored<'a>> {
 fn combine<'a>(plan: &Plan, op: SetOp, sources: &[Input<'a>]) -> Vec<Scored<'a>> {
     let mut result = match op {
         SetOp::Union => union(sources, plan.aggregate),
-        SetOp::Diff => difference(sources),
-        SetOp::Inter => {
+        SetOp::Difference => difference(sources),
+        SetOp::Intersection => {
             let mut common = Vec::new();
             for_each_in_intersection(sources, plan.aggregate, &mut |scored| {
                 common.push(scored);
@@ -376,12 +371,17 @@ fn combine<'a>(plan: &Plan, op: SetOp, sources: &[Input<'a>]) -> Vec<Scored<'a>>
 }
 
 fn reply_result(ctx: &mut Ctx<'_>, operation: &Operation) -> CmdResult {
-    let plan = Plan::parse(ctx, 1, operation.op, Purpose::Reply)?;
-    let entries = plan.entries(ctx.ks, ctx.db, ctx.args);
-    let result = combine(&plan, operation.op, &plan.sources(&entries, operation.op));
-    let members = result.iter().map(|(member, score)| (ListpackValue::Str(member), *score));
-    plan.scores.write_all(ctx.reply, result.len(), members);
-    Ok(Outcome::Done)
+    let (op, plan) = (operation.op, Plan::parse(ctx, 1, operation.op, Purpose::Reply)?);
+    ctx.reply_from_values(
+        plan.keys.clone(),
+        ReplyKind::Array,
+        |entries| op.work(entries),
+        move |entries, reply| {
+            let result = combine(&plan, op, &plan.sources(entries.iter().copied(), op));
+            let members = result.iter().map(|(member, score)| (ListpackValue::Str(member), *score));
+            plan.scores.write_all(reply, result.len(), members);
+        },
+    )
 }
 
 fn store_result(ctx: &mut Ctx<'_>, operation: &Operation) -> CmdResult {
@@ -390,7 +390,8 @@ fn store_result(ctx: &mut Ctx<'_>, operation: &Operation) -> CmdResult {
     let mut built = empty_entry(ValueType::Zset);
     {
         let entries = plan.entries(ctx.ks, ctx.db, ctx.args);
-        let result = combine(&plan, operation.op, &plan.sources(&entries, operation.op));
+        let result =
+            combine(&plan, operation.op, &plan.sources(entries.iter().map(Option::as_deref), operation.op));
         zset::prepare(&mut built, &limits, result.len(), 0);
         for (member, score) in &result {
             zset::set(&mut built, &limits, member, *score);
@@ -405,17 +406,21 @@ fn store_result(ctx: &mut Ctx<'_>, operation: &Operation) -> CmdResult {
 }
 
 fn zintercard(ctx: &mut Ctx<'_>) -> CmdResult {
-    let plan = Plan::parse(ctx, 1, SetOp::Inter, Purpose::Count)?;
+    let plan = Plan::parse(ctx, 1, SetOp::Intersection, Purpose::Count)?;
     let mut count = 0;
     {
         let entries = plan.entries(ctx.ks, ctx.db, ctx.args);
-        for_each_in_intersection(&plan.sources(&entries, SetOp::Inter), plan.aggregate, &mut |_| {
-            count += 1;
-            if count == plan.limit {
-                return std::ops::ControlFlow::Break(());
-            }
-            std::ops::ControlFlow::Continue(())
-        });
+        for_each_in_intersection(
+            &plan.sources(entries.iter().map(Option::as_deref), SetOp::Intersection),
+            plan.aggregate,
+            &mut |_| {
+                count += 1;
+                if count == plan.limit {
+                    return std::ops::ControlFlow::Break(());
+                }
+                std::ops::ControlFlow::Continue(())
+            },
+        );
     }
     ctx.reply.len_int(count);
     Ok(Outcome::Done)

@@ -4,13 +4,15 @@
 use super::{REMOVES_FROM_KEY, Scores, ZSET, limits, report_removed, store};
 use aikv_db::command::args::{ArgCursor, int};
 use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::large_read::ReplyKind;
 use aikv_db::command::spec::{
     Deprecated, Flags, KeySpec, READS_FAST, READS_KEY, Spec, WRITE_DENYOOM, access, key,
 };
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
+use aikv_db::resp::Reply;
 use aikv_db::value::zset::{self, BoundSide, SortedBound};
-use aikv_db::value::{DigitBuffer, Direction, ValueType, empty_entry};
+use aikv_db::value::{DigitBuffer, Direction, Entry, ValueType, empty_entry};
 use aikv_sys::util::num;
 use std::ops::Range;
 
@@ -361,16 +363,24 @@ impl<'a> Query<'a> {
 
 fn range(ctx: &mut Ctx<'_>, by: Option<RangeType>, direction: Option<Direction>) -> CmdResult {
     let query = Query::parse(ctx, 2, by, direction)?;
-    match check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)? {
-        Some(entry) => {
-            let view = zset::view(&entry);
-            let ranks = query.ranks(view);
-            query.scores.write_all(ctx.reply, ranks.len(), view.range(ranks, query.direction));
+    let inline = ctx.inline_limit();
+    let Some(entry) = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)? else {
+        if query.null_if_missing {
+            ctx.reply.null_array();
+        } else {
+            ctx.reply.array(0);
         }
-        None if query.null_if_missing => ctx.reply.null_array(),
-        None => ctx.reply.array(0),
+        return Ok(Outcome::Done);
+    };
+    let (ranks, Query { scores, direction, .. }) = (query.ranks(zset::view(&entry)), query);
+    let count = ranks.len();
+    let write = move |entry: &Entry, reply: &mut Reply| {
+        scores.write_all(reply, count, zset::view(entry).range(ranks.clone(), direction));
+    };
+    if inline.try_write_value(&entry, || count, ctx.reply, &write) {
+        return Ok(Outcome::Done);
     }
-    Ok(Outcome::Done)
+    ctx.defer_value(ReplyKind::Array, write)
 }
 
 /// Returns the `start` and `stop` arguments that select `ranks`. A write with a lexicographic range is

@@ -69,6 +69,8 @@ pub struct Ctx<'a> {
     pub propagate: Propagate,
     /// True if a script called the command. Unordered results must then be made deterministic.
     pub in_script: bool,
+    /// True if the handler may return `Outcome::Defer`.
+    pub may_defer: bool,
     /// True if the transaction or script of this command has already written.
     pub follows_write: bool,
     /// True if the ACL user may read every key. The BY and GET options of SORT require this.
@@ -121,6 +123,7 @@ impl<'a> Ctx<'a> {
             name,
             propagate,
             in_script: false,
+            may_defer: false,
             follows_write: false,
             reads_all_keys: true,
             is_applying: false,

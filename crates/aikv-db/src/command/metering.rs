@@ -67,7 +67,7 @@ pub fn can_thaw(hot_bytes: usize) -> bool {
 
 /// Returns the bytes that one pass over a value visits. A document can share its keys, and a series
 /// compresses its samples.
-fn pass_bytes(entry: &Entry) -> usize {
+pub(super) fn pass_bytes(entry: &Entry) -> usize {
     let decoded_bytes = match timeseries::view(entry) {
         Some(series) => series.decoded_bytes(),
         None => module_value(entry).map_or(0, |value| value.saved_bytes()),

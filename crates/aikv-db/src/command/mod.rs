@@ -9,6 +9,7 @@ pub mod ctx;
 pub mod docs;
 pub mod error;
 pub mod key_specs;
+pub mod large_read;
 pub mod metering;
 pub mod redact;
 pub mod script_flags;
@@ -43,6 +44,8 @@ pub enum Outcome {
     /// The command returned a task, which does the rest of the work in time slices and writes the reply. See
     /// [`task::continue_with`].
     Continue(Box<Box<dyn task::Task>>),
+    /// The command is a read that has taken effect. The client blocks while its large reply is written.
+    Defer(Box<large_read::LargeRead>),
 }
 
 /// A value that is expensive to drop, such as a flushed database.

@@ -2,10 +2,12 @@
 //! access to the hash tables goes through [`Db`], which keeps the key counts and the wheel consistent with
 //! the tables.
 //!
-//! Before a method modifies or removes an entry, it must pass the entry to the write barrier of `snapshot`.
+//! Before a method modifies or removes an entry, it must pass the entry to the write barriers of `snapshot`
+//! and `listing`.
 
 use super::expire_window::{ExpireWindow, REFILL_STEP_ENTRIES};
 use super::field_expire::{earliest_expiry, has_any_ttl};
+use super::listing::Listing;
 use super::series::{index_entry, unindex_entry};
 use super::slot_tables::{DbTables, KeyCounts, SlotCounters, SlotTable};
 use super::snapshot::{Barrier, DbScan};
@@ -32,6 +34,7 @@ pub struct Db {
     pub(super) wheel: Option<Box<TimingWheel>>,
     expire_window: ExpireWindow,
     pub(super) snapshot: DbScan,
+    listing: Option<Box<Listing>>,
     /// Indexes time series by their labels. A series is in this index if and only if it is in `tables`.
     pub(super) labels: LabelIndex,
 }
@@ -67,6 +70,7 @@ impl Default for Db {
             wheel: None,
             expire_window: ExpireWindow::default(),
             snapshot: DbScan::default(),
+            listing: None,
             labels: LabelIndex::default(),
         }
     }
@@ -151,10 +155,10 @@ impl Db {
         self.tables.table_mut(key.hash).0.get_mut(key.hash, key.bytes)
     }
 
-    /// Lets a running snapshot capture the key before it changes.
+    /// Lets a running snapshot or listing capture the key before it changes.
     #[inline(always)]
     pub(super) fn before_change(&mut self, key: HashedKey<'_>, barrier: Barrier) {
-        if self.snapshot.is_capturing() {
+        if self.snapshot.is_capturing() | self.listing.is_some() {
             self.capture(key, barrier);
         }
     }
@@ -164,6 +168,14 @@ impl Db {
     fn capture(&mut self, key: HashedKey<'_>, barrier: Barrier) {
         if let Some(mut entry) = self.tables.table_mut(key.hash).0.get_mut(key.hash, key.bytes) {
             self.snapshot.before_change(&mut entry, barrier);
+        }
+        if let Some(listing) = &mut self.listing
+            && let Some(entry) = self.tables.table(key.hash).get(key.hash, key.bytes)
+        {
+            match barrier {
+                Barrier::Remove => listing.on_removed(key.hash, &entry),
+                _ => listing.before_change(key.hash, &entry),
+            }
         }
     }
 
@@ -210,6 +222,9 @@ impl Db {
             DictLookup::Live(entry) => EntryLookup::Found(entry),
             DictLookup::Dead(mut entry) => {
                 self.snapshot.before_change(&mut entry, Barrier::LazyExpire);
+                if let Some(listing) = &mut self.listing {
+                    listing.on_removed(key.hash, &entry);
+                }
                 uncount(&mut self.totals, slot_counts, &entry);
                 unindex_entry(&mut self.labels, &entry);
                 EntryLookup::Expired(entry)
@@ -226,6 +241,9 @@ impl Db {
             self.schedule_if_in_window(hash, at, now_ms);
         }
         index_entry(&mut self.labels, &entry);
+        if let Some(listing) = &mut self.listing {
+            listing.on_inserted(hash, entry.key());
+        }
         self.tables.table_mut(hash).0.insert_new(hash, entry)
     }
 
@@ -244,6 +262,9 @@ impl Db {
         let mut entry = self.tables.table_mut(hash).0.remove_by_hash(hash, pred)?;
         if self.snapshot.is_capturing() {
             self.snapshot.before_change(&mut entry, Barrier::RemoveByHash);
+        }
+        if let Some(listing) = &mut self.listing {
+            listing.on_removed(hash, &entry);
         }
         self.update_counts(hash, KeyCounts::of(&entry), KeyCounts::default());
         unindex_entry(&mut self.labels, &entry);
@@ -300,6 +321,19 @@ impl Db {
             table.scan_pinned(at, count, &mut |entry| self.snapshot.save(entry))
         });
         self.snapshot.advance(cursor);
+    }
+
+    /// Starts the listing that `create` makes from the tables.
+    pub(super) fn start_listing(&mut self, create: impl FnOnce(&DbTables) -> Listing) {
+        self.listing = Some(Box::new(create(&self.tables)));
+    }
+
+    pub(super) fn listing_and_tables(&mut self) -> Option<(&mut Listing, &mut DbTables)> {
+        Some((self.listing.as_deref_mut()?, &mut self.tables))
+    }
+
+    pub(super) fn take_listing(&mut self) -> Option<Box<Listing>> {
+        self.listing.take()
     }
 
     /// Runs the defrag function `step` on the table at `cursor` and returns the next cursor, as `scan` does.
@@ -443,6 +477,9 @@ impl Db {
 
     fn remove_slot(&mut self, slot: u16) -> SlotTable {
         let table = self.tables.replace_slot(slot, SlotTable::default());
+        if let Some(listing) = &mut self.listing {
+            listing.on_slot_removed(slot, &table.entries);
+        }
         self.totals.update(table.counts, KeyCounts::default());
         if !self.labels.is_empty() {
             table.entries.iter().for_each(|entry| unindex_entry(&mut self.labels, &entry));
@@ -452,6 +489,7 @@ impl Db {
 
     /// Installs `table` in a hash slot, which must be empty. Traverses the entries.
     pub fn put_slot(&mut self, slot: u16, mut table: SlotTable, now_ms: i64) {
+        assert!(self.listing.is_none(), "a listing would include the new keys");
         table.entries.scan_pinned(0, usize::MAX, &mut |mut entry| entry.set_epoch(self.snapshot.epoch()));
         if table.counts.volatile + table.counts.volatile_fields > 0 {
             for entry in &table.entries {

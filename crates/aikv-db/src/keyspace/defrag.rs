@@ -111,7 +111,8 @@ impl Keyspace {
         mut value: DeferredValue,
         defragger: &mut Defragger,
     ) {
-        let Some(mut entry) = self.dbs[pass.db].get_mut(HashedKey::new(&value.key)) else {
+        let entry = self.dbs[pass.db].get_mut(HashedKey::new(&value.key));
+        let Some(mut entry) = entry.filter(|entry| !entry.is_shared()) else {
             return pass.count_key(value.hit);
         };
         let hits = defragger.hits;
@@ -127,6 +128,10 @@ impl Keyspace {
 impl KeyspaceDefrag {
     /// Defragments an entry and its value. Defers the value if it has more than `max_fields` elements.
     fn defrag_entry(&mut self, entry: &mut Entry, max_fields: usize, defragger: &mut Defragger) {
+        if entry.is_shared() {
+            // Moving the value would wait for the thread that reads it. The next pass tries again.
+            return self.count_key(false);
+        }
         let hits = defragger.hits;
         defrag_entry(entry, defragger);
         if free_effort_exceeds(entry, max_fields) {

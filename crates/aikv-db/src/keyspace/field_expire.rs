@@ -13,7 +13,7 @@ use crate::value::{Entry, hash, next_field_expiry};
 /// import.
 pub(super) const INVISIBLE_RECHECK_MS: i64 = 1_000;
 
-/// Interval at which a hash is checked again while a snapshot is writing it.
+/// Interval at which a hash is checked again while another thread is reading it.
 const SNAPSHOT_RECHECK_MS: i64 = 10;
 
 /// Maximum number of fields that one event loop iteration deletes per database. The limit keeps iterations
@@ -141,7 +141,7 @@ impl Keyspace {
         }
         let name = entry.key().to_vec();
         let key = HashedKey { bytes: &name, hash };
-        if self.is_held_by_snapshot(db, key) {
+        if self.is_held_by_snapshot(db, key) || self.is_lent(db, key) {
             return Some(now_ms + SNAPSHOT_RECHECK_MS);
         }
         let (removed, exists) = self.expire_some_fields(db, key, *field_budget);

@@ -14,7 +14,7 @@ use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 pub(super) const MAX_RANDOM_TRIES: usize = 100;
 
 /// Returns true if the key's hash slot is set in `slots`.
-fn is_key_in_slots(slots: &Option<Box<[bool]>>, key: &[u8]) -> bool {
+pub(super) fn is_key_in_slots(slots: &Option<Box<[bool]>>, key: &[u8]) -> bool {
     slots.as_ref().is_some_and(|slots| slots[usize::from(key_slot(key))])
 }
 
@@ -150,8 +150,7 @@ impl Keyspace {
     }
 
     /// Empties one database, or all if `db` is `None`. Returns the old contents, which can be slow to drop.
-    /// If a running snapshot still needs one of the old databases, that database is not returned. The
-    /// snapshot frees it later.
+    /// An old database that a snapshot or a listing still needs is not returned, and is freed later.
     pub fn flush(&mut self, db: Option<usize>) -> Vec<Db> {
         let range = db.map_or(0..self.dbs.len(), |db| db..db + 1);
         let flushed: Vec<Db> =
@@ -206,6 +205,7 @@ impl Keyspace {
     /// Switches all databases to one table per hash slot. The keyspace must be empty.
     pub fn use_slot_tables(&mut self) {
         assert!(self.dbs.iter().all(Db::is_empty), "keyspace must be empty to switch to per-slot tables");
+        self.finish_listing();
         self.dbs.fill_with(Db::by_slot);
     }
 
@@ -215,6 +215,7 @@ impl Keyspace {
             self.dbs.iter().all(Db::is_empty),
             "keyspace must be empty to change the number of databases"
         );
+        self.finish_listing();
         self.dbs.resize_with(databases, Db::default);
     }
 }

@@ -2,11 +2,23 @@
 
 use aikv_sys::background::{Background, PoolHost};
 use std::any::Any;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 /// A handle to the lazy-free thread. The server and this handle share the background threads, which are
 /// joined once both have dropped their reference.
 pub struct LazyFreeHandle(Arc<Background>);
+
+/// A [`LazyFreeHandle`] for another thread, which must not delay the end of the background threads.
+pub(super) struct WeakFreeHandle(Weak<Background>);
+
+impl WeakFreeHandle {
+    /// See [`LazyFreeHandle::drop_measured`].
+    pub(super) fn drop_measured(&self, value: Box<dyn Any + Send>, bytes: usize) {
+        if let Some(background) = self.0.upgrade() {
+            background.drop_measured(value, bytes);
+        }
+    }
+}
 
 impl LazyFreeHandle {
     /// Creates a handle to the lazy-free thread of `background`.
@@ -28,6 +40,10 @@ impl LazyFreeHandle {
     /// Drops one object in the background and counts its estimated size in [`Self::pending_bytes`].
     pub(super) fn drop_measured(&self, value: Box<dyn Any + Send>, bytes: usize) {
         self.0.drop_measured(value, bytes);
+    }
+
+    pub(super) fn downgrade(&self) -> WeakFreeHandle {
+        WeakFreeHandle(Arc::downgrade(&self.0))
     }
 
     pub(super) fn pool_host(&self) -> PoolHost {

@@ -12,6 +12,7 @@ mod expire_window;
 mod field_expire;
 mod keys;
 mod lazy_free;
+pub mod listing;
 mod load;
 pub mod lru_lfu;
 pub mod reads;
@@ -24,16 +25,18 @@ use crate::value::cold::{StoredEntry, StoredRef};
 use crate::value::{Entry, Object, ValueType};
 use crate::value::{entry_type, free_effort_exceeds, memory_bytes, next_field_expiry};
 use aikv_collections::dict::{DictMut, DictRef, PREFETCH_BATCH_SIZE};
-use aikv_collections::entry::{Mark, NewPayload};
+use aikv_collections::entry::{Mark, NewPayload, Payload};
 use aikv_collections::hash::hash_key;
 use aikv_config::Config;
 use aikv_sys::util::rng::Rng;
 use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, Subscribers, event};
 pub use db::Db;
 pub use lazy_free::LazyFreeHandle;
+use listing::ListingState;
 use lru_lfu::{AccessClock, AccessPolicy};
 use reads::{Databases, ReadSet};
-use snapshot::{Barrier, Snapshots};
+use snapshot::{Barrier, Loans, Snapshots};
+use std::sync::Arc;
 
 /// A key with its precomputed hash.
 #[derive(Clone, Copy, Debug)]
@@ -161,6 +164,10 @@ pub struct Keyspace {
     free_thread: LazyFreeHandle,
     pool: evict::EvictionPool,
     snapshots: Snapshots,
+    loans: Arc<Loans>,
+    /// True if `loans` has records. Saves taking the lock.
+    has_loans: bool,
+    listing: ListingState,
     cold: Box<cold::ColdState>,
     uses_cold_values: bool,
     now_ms: i64,
@@ -172,6 +179,8 @@ const LAZY_FREE_THRESHOLD: usize = 64;
 /// A value whose free effort exceeds this is always freed in the background, regardless of the options, so
 /// that freeing it does not block clients.
 const MAX_SYNC_FREE_EFFORT: usize = 1024;
+/// So is a blob above this size, whose pages the allocator returns to the kernel at once.
+const MAX_SYNC_FREE_BYTES: usize = 8 << 20;
 
 impl Keyspace {
     /// Creates a keyspace with `databases` empty databases.
@@ -192,6 +201,9 @@ impl Keyspace {
             linked_writes: None,
             cold: cold::ColdState::new(free_thread.pool_host()),
             uses_cold_values: false,
+            loans: Loans::new(free_thread.pool_host().has_threads()),
+            has_loans: false,
+            listing: ListingState::default(),
             free_thread,
             pool: evict::EvictionPool::default(),
             snapshots: Snapshots::default(),
@@ -442,10 +454,10 @@ impl Keyspace {
                 entry.set_clock(clock);
                 entry.set_mark(Mark::Accessed);
                 let old_kind = entry_type(&entry);
-                if new_kind == ValueType::String && old_kind == ValueType::String {
+                if new_kind == ValueType::String && old_kind == ValueType::String && !is_huge_blob(&entry) {
                     crate::value::string::set(&mut entry, take_payload());
                 } else {
-                    let is_big = free_effort_exceeds(&entry, LAZY_FREE_THRESHOLD);
+                    let is_big = free_effort_exceeds(&entry, LAZY_FREE_THRESHOLD) || is_huge_blob(&entry);
                     let bytes = if is_big { memory_bytes(&entry) } else { 0 };
                     field_expiry.0 = next_field_expiry(&entry);
                     old_labels = series::copy_labels(&entry);
@@ -724,10 +736,16 @@ fn set_clock(entry: &mut Entry, old: u32, new: u32) {
     }
 }
 
+#[inline]
+fn is_huge_blob(entry: &Entry) -> bool {
+    !entry.is_cold() && matches!(entry.payload(), Payload::Blob(blob) if blob.len() > MAX_SYNC_FREE_BYTES)
+}
+
 /// Frees an entry. Uses the background thread if `lazy` is set and the value is large enough to benefit. Even
 /// without `lazy`, uses that thread if freeing the value would take long enough to block clients.
 fn free_entry(free_thread: &LazyFreeHandle, entry: Entry, lazy: bool) {
-    if free_effort_exceeds(&entry, if lazy { LAZY_FREE_THRESHOLD } else { MAX_SYNC_FREE_EFFORT }) {
+    let max_effort = if lazy { LAZY_FREE_THRESHOLD } else { MAX_SYNC_FREE_EFFORT };
+    if free_effort_exceeds(&entry, max_effort) || is_huge_blob(&entry) {
         let bytes = memory_bytes(&entry);
         free_thread.drop_measured(Box::new(entry), bytes);
     }

@@ -23,9 +23,11 @@ pub struct OtherMemory {
 
 impl Keyspace {
     /// Returns the memory that counts toward `maxmemory`. Unsent output does not count, and neither does
-    /// memory that only a lazy free, a snapshot or a cold value in transit still holds.
+    /// memory that only a lazy free, a snapshot, a large read or a cold value in transit still holds.
     pub fn counted_bytes(&self) -> usize {
-        let temporary = self.free_thread.pending_bytes() + self.snapshot_bytes() + self.cold.buffer_bytes();
+        // In this order, a lent value is not missed when it leaves the lazy-free thread.
+        let deleted = self.free_thread.pending_bytes() + self.orphan_bytes() + self.listing.detached_bytes();
+        let temporary = deleted + self.snapshot_bytes() + self.cold.buffer_bytes();
         used_memory().saturating_sub(self.other_memory.uncounted_bytes + output::total_bytes() + temporary)
     }
 

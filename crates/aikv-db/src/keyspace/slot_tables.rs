@@ -3,7 +3,7 @@
 //! identifies its table (see `slot_of_hash`). Only `Db` uses these tables, and it adds expiry on top.
 
 use crate::value::{Entry, next_field_expiry};
-use aikv_collections::dict::{CLIENT_CURSOR_BITS, Dict, DictRef, DictStats};
+use aikv_collections::dict::{CLIENT_CURSOR_BITS, Dict, DictRef, DictStats, ScanFrontier, ScanPosition};
 use aikv_collections::hash::slot_of_hash;
 use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::rng::Rng;
@@ -14,6 +14,8 @@ const SLOT_COUNT: usize = SLOTS as usize;
 const SLOTS_PER_GROUP: usize = 128;
 /// Marks a cursor that contains a slot, unlike one from a standalone server or from Redis.
 const HAS_SLOT: u64 = 1 << CLIENT_CURSOR_BITS;
+/// The bits of a client's cursor that are left for the position within a slot.
+const SLOT_CURSOR_BITS: u32 = CLIENT_CURSOR_BITS - SLOT_COUNT.ilog2();
 
 /// Key counts of a database or a hash slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,6 +73,30 @@ pub(super) struct SlotTables {
     counts: Box<[KeyCounts]>,
     /// Number of keys in each group of [`SLOTS_PER_GROUP`] slots.
     groups: [usize; SLOT_COUNT / SLOTS_PER_GROUP],
+}
+
+/// The border between the keys that a scan has passed and the others.
+pub(super) struct Frontier {
+    /// `None` for a single table.
+    slot: Option<usize>,
+    in_table: ScanFrontier,
+}
+
+impl Frontier {
+    /// Returns true if the scan has yet to visit a key with this hash.
+    pub(super) fn is_ahead(&self, hash: u64) -> bool {
+        match self.slot {
+            Some(slot) if slot != slot_of_hash(hash) => slot < slot_of_hash(hash),
+            _ => self.in_table.is_ahead(hash),
+        }
+    }
+
+    /// If the scan is in `slot`, moves to the next slot and returns the new cursor, which is 0 at the end.
+    pub(super) fn leave_slot(&mut self, slot: usize) -> Option<u64> {
+        self.slot.filter(|current| *current == slot)?;
+        *self = Frontier { slot: Some(slot + 1), in_table: ScanFrontier::default() };
+        Some(join_cursor(0, (slot + 1) % SLOT_COUNT))
+    }
 }
 
 /// The counters to update when the entries of a slot change.
@@ -192,12 +218,11 @@ impl DbTables {
             }
             DbTables::BySlot(slots) => slots,
         };
-        let (mut at, mut slot) = split_cursor(if cursor / HAS_SLOT == 1 { cursor - HAS_SLOT } else { 0 });
-        let width = CLIENT_CURSOR_BITS - SLOT_COUNT.ilog2();
+        let (mut at, mut slot) = split_client_cursor(cursor);
         let mut visited = 0;
         loop {
             let remaining = count.max(1) - visited;
-            at = slots.tables[slot].scan_checked(at, width, remaining, &mut |entry| {
+            at = slots.tables[slot].scan_checked(at, SLOT_CURSOR_BITS, remaining, &mut |entry| {
                 visited += 1;
                 visit(&entry);
             });
@@ -207,6 +232,42 @@ impl DbTables {
             }
             if at != 0 || visited >= count {
                 return HAS_SLOT + join_cursor(at, slot);
+            }
+        }
+    }
+
+    /// Converts a cursor of [`DbTables::scan`] to one of [`DbTables::step_with`].
+    pub(super) fn decode_cursor(&self, cursor: u64) -> ScanPosition {
+        match self {
+            DbTables::Single(table) => table.decode_cursor(cursor, CLIENT_CURSOR_BITS),
+            DbTables::BySlot(slots) => {
+                let (at, slot) = split_client_cursor(cursor);
+                let position = slots.tables[slot].decode_cursor(at, SLOT_CURSOR_BITS);
+                position.at(join_cursor(position.cursor, slot))
+            }
+        }
+    }
+
+    /// The inverse of [`DbTables::decode_cursor`].
+    pub(super) fn encode_cursor(&self, position: ScanPosition) -> u64 {
+        match self {
+            DbTables::Single(table) => table.encode_cursor(position, CLIENT_CURSOR_BITS),
+            DbTables::BySlot(_) if position.cursor == 0 => 0,
+            DbTables::BySlot(slots) => {
+                let (at, slot) = split_cursor(position.cursor);
+                HAS_SLOT
+                    + join_cursor(slots.tables[slot].encode_cursor(position.at(at), SLOT_CURSOR_BITS), slot)
+            }
+        }
+    }
+
+    /// Like [`Dict::frontier`], for a cursor of [`DbTables::step_with`].
+    pub(super) fn frontier(&self, cursor: u64) -> Frontier {
+        match self {
+            DbTables::Single(table) => Frontier { slot: None, in_table: table.frontier(cursor) },
+            DbTables::BySlot(slots) => {
+                let (at, slot) = split_cursor(cursor);
+                Frontier { slot: Some(slot), in_table: slots.tables[slot].frontier(at) }
             }
         }
     }
@@ -327,4 +388,8 @@ fn join_cursor(at: u64, slot: usize) -> u64 {
 
 fn split_cursor(cursor: u64) -> (u64, usize) {
     (cursor / SLOT_COUNT as u64, (cursor % SLOT_COUNT as u64) as usize)
+}
+
+fn split_client_cursor(cursor: u64) -> (u64, usize) {
+    split_cursor(if cursor / HAS_SLOT == 1 { cursor - HAS_SLOT } else { 0 })
 }

@@ -8,6 +8,8 @@ use aikv_sys::util::num;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Values of at least this size are shared with the keyspace instead of copied into the buffer.
 pub const SHARED_BYTES_MIN: usize = 16 * 1024;
@@ -29,6 +31,9 @@ const FIXED_BYTES: usize = 16 * 1024;
 
 /// Unsent bytes from which [`Reply::seal`] starts a new buffer.
 const SEAL_MIN_BYTES: usize = 1 << 20;
+
+/// The size of the parts of [`Reply::in_chunks`].
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -99,6 +104,14 @@ pub struct Reply {
     /// field is set to 0 to mark the reply as full. Counting in KiB lets the field be a `u32`, which fits in
     /// the struct's padding.
     limit_kib: u32,
+    /// `None` except for [`Reply::in_chunks`].
+    chunks: Option<Box<Chunks>>,
+}
+
+/// The output that precedes the buffer.
+struct Chunks {
+    full: Vec<Vec<u8>>,
+    is_canceled: Arc<AtomicBool>,
 }
 
 impl Default for Reply {
@@ -118,6 +131,7 @@ impl Reply {
             memory: OutputMemory::default(),
             proto,
             limit_kib: u32::MAX,
+            chunks: None,
         }
     }
 
@@ -393,6 +407,45 @@ impl Reply {
         }
     }
 
+    // ---- chunks ----
+
+    /// Creates a buffer for one large reply, which is never copied to grow and is freed as it is sent. The
+    /// reply becomes full at about `max_bytes`, or once `is_canceled` is set. It cannot be rewound, and only
+    /// its start can be marked.
+    pub(crate) fn in_chunks(proto: Proto, max_bytes: usize, is_canceled: Arc<AtomicBool>) -> Reply {
+        let mut reply = Reply::new(proto);
+        reply.chunks = Some(Box::new(Chunks { full: Vec::new(), is_canceled }));
+        reply.set_limit(max_bytes);
+        reply
+    }
+
+    /// Returns the approximate memory of the chunks, which does not count as unsent output yet.
+    pub(crate) fn chunk_bytes(&self) -> usize {
+        self.chunks.as_ref().map_or(0, |chunks| chunks.full.len() * CHUNK_BYTES) + self.buf.capacity()
+    }
+
+    /// Returns the parts of the reply for [`Reply::encoded`], or `None` if the reply is full.
+    pub(crate) fn into_chunks(self) -> Option<Vec<Bytes>> {
+        let is_full = self.is_full();
+        let parts = self.chunks.filter(|_| !is_full)?.full.into_iter().chain([self.buf]);
+        let share = |part: Vec<u8>| {
+            let capacity = part.capacity();
+            output::share(part, capacity)
+        };
+        Some(parts.filter(|part| !part.is_empty()).map(share).collect())
+    }
+
+    fn start_chunk(&mut self, bytes: usize) -> bool {
+        let chunks = self.chunks.as_mut().expect("the reply is built in chunks");
+        self.limit_kib = self.limit_kib.saturating_sub(self.buf.len().div_ceil(1024) as u32);
+        if bytes / 1024 >= self.limit_kib as usize || chunks.is_canceled.load(Ordering::Relaxed) {
+            self.limit_kib = 0;
+            return false;
+        }
+        chunks.full.push(std::mem::replace(&mut self.buf, Vec::with_capacity(bytes.max(CHUNK_BYTES))));
+        true
+    }
+
     // ---- limits ----
 
     /// Returns the number of unsent bytes in the inline buffer.
@@ -470,6 +523,9 @@ impl Reply {
     /// Doubles the buffer as `Vec` does, but not beyond the limit.
     #[cold]
     fn grow(&mut self, bytes: usize) -> bool {
+        if self.chunks.is_some() {
+            return self.start_chunk(bytes);
+        }
         let (needed, limit) = (self.buf.len() + bytes, self.limit_kib as usize * 1024);
         if needed > limit {
             self.limit_kib = 0;
@@ -535,6 +591,9 @@ impl Reply {
 
     /// Appends a line with CR and LF replaced by spaces, so that client-supplied text cannot forge a reply.
     fn sanitized_line(&mut self, first: u8, text: &[u8]) {
+        if !self.make_room(text.len() + FRAME_BYTES_MAX) {
+            return;
+        }
         self.raw(&[first]);
         let start = self.buf.len();
         self.raw(text);
@@ -561,14 +620,33 @@ impl Reply {
     /// Appends a bulk string by copying it.
     #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
-        if self.make_room(bytes.len() + FRAME_BYTES_MAX) {
+        if bytes.len() + FRAME_BYTES_MAX <= self.spare_bytes() {
             push_arg(&mut self.buf, bytes);
+        } else {
+            self.grow_for_bulk(bytes);
         }
+    }
+
+    #[cold]
+    fn grow_for_bulk(&mut self, mut bytes: &[u8]) {
+        if self.chunks.is_none() {
+            if self.grow(bytes.len() + FRAME_BYTES_MAX) {
+                push_arg(&mut self.buf, bytes);
+            }
+            return;
+        }
+        self.header(b'$', bytes.len() as i64);
+        while !bytes.is_empty() && self.make_room(1) {
+            let (part, rest) = bytes.split_at(bytes.len().min(self.spare_bytes()));
+            self.buf.extend_from_slice(part);
+            bytes = rest;
+        }
+        self.raw(b"\r\n");
     }
 
     /// Appends a bulk string, without copying it if it has at least [`SHARED_BYTES_MIN`] bytes.
     pub(crate) fn bulk_shared(&mut self, bytes: Bytes) {
-        if bytes.len() < SHARED_BYTES_MIN {
+        if bytes.len() < SHARED_BYTES_MIN || self.chunks.is_some() {
             return self.bulk(&bytes);
         }
         self.header(b'$', bytes.len() as i64);
@@ -733,6 +811,10 @@ impl Reply {
     pub fn insert_header(&mut self, mark: ReplyMark, head: impl FnOnce(&mut Reply)) {
         let mut tmp = Reply::new(self.proto);
         head(&mut tmp);
+        if let Some(chunks) = &mut self.chunks {
+            assert_eq!(mark, ReplyMark::default(), "only the start of the chunks can be marked");
+            return chunks.full.insert(0, std::mem::take(&mut tmp.buf));
+        }
         let added = tmp.buf.len();
         if !self.make_room(added) {
             return;

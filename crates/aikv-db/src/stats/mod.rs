@@ -74,6 +74,10 @@ pub struct Counters {
     pub evicted_scripts: u64,
     /// Transactions and scripts that ran out of memory after they had written.
     pub interrupted_transactions: u64,
+    /// Reads whose reply was written while other clients were served.
+    pub large_reads: u64,
+    /// Large reads whose client disconnected before the reply was complete.
+    pub large_reads_canceled: u64,
     /// Event-loop iterations.
     pub loop_iterations: u64,
     /// Time spent in iterations, excluding the wait for events.

@@ -5,7 +5,7 @@
 use super::packed::{self, DuplicateChecker, PackedBuffer};
 use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
 use aikv_collections::dict::CLIENT_CURSOR_BITS;
-use aikv_collections::dict::Dict;
+use aikv_collections::dict::{Dict, PREFETCH_BATCH_SIZE};
 use aikv_collections::element::SetMember;
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_collections::hash::hash_bytes;
@@ -17,6 +17,8 @@ use std::collections::HashSet;
 
 /// Hard limit on the members of an intset, regardless of `set-max-intset-entries`.
 const INTSET_MAX: usize = 1 << 30;
+/// From this many members, a table outgrows the first CPU cache, and work in batches pays off.
+const BATCHED_LEN: usize = 1024;
 
 /// The thresholds at which a set changes its encoding (the `set-max-*` options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +29,13 @@ pub struct SetLimits {
     pub max_listpack_entries: usize,
     /// Maximum length of a listpack member, in bytes.
     pub max_listpack_value: usize,
+}
+
+impl SetLimits {
+    /// Returns true if a set of `len` members is a table that [`add_distinct`] fills faster than [`add`].
+    pub fn is_batched(&self, len: usize) -> bool {
+        len > BATCHED_LEN.max(self.max_intset_entries).max(self.max_listpack_entries)
+    }
 }
 
 /// The hash table encoding of a set.
@@ -158,6 +167,34 @@ impl<'a> SetView<'a> {
         }
     }
 
+    /// Passes a probe for each member to `visit`, until `visit` returns false. Prefetches the lookups of the
+    /// probes in `target`.
+    pub fn probe_each(self, target: Option<SetView<'_>>, mut visit: impl FnMut(&Probe<'_>) -> bool) {
+        let (source, target) = match (self, target) {
+            (SetView::Table(source), Some(SetView::Table(target))) if target.len() > BATCHED_LEN => {
+                (source, target)
+            }
+            _ => {
+                self.iter().all(|member| visit(&Probe::from_value(member, &mut DigitBuffer::default())));
+                return;
+            }
+        };
+        let (mut members, mut batch) = (source.iter(), Vec::with_capacity(PREFETCH_BATCH_SIZE));
+        loop {
+            batch.clear();
+            batch.extend(
+                members.by_ref().take(PREFETCH_BATCH_SIZE).map(|member| Probe::new(member.into_bytes())),
+            );
+            Dict::prefetch_all(
+                batch.iter().map(|probe| (target, probe.hash())),
+                super::MEMBER_PREFETCH_BYTES,
+            );
+            if batch.is_empty() || !batch.iter().all(&mut visit) {
+                return;
+            }
+        }
+    }
+
     /// Returns a uniformly random member, or `None` if the set is empty.
     pub fn random(self, rng: &mut Rng) -> Option<ListpackValue<'a>> {
         let index = rng.below(self.len() as u64) as usize;
@@ -283,6 +320,20 @@ pub fn add(entry: &mut Entry, limits: &SetLimits, member: &Probe<'_>) -> bool {
     true
 }
 
+/// Adds members that differ from each other and from those of the set. Unless there are none, the set becomes
+/// a table.
+pub fn add_distinct(entry: &mut Entry, mut members: Vec<SetMember>) {
+    if members.is_empty() {
+        return;
+    }
+    let table = make_table(entry);
+    if members.len() > 2 * table.len() {
+        // Filling a table of the final size is faster than growing this one.
+        members.extend(std::mem::take(table).iter().map(|member| SetMember::new(member.bytes())));
+    }
+    table.extend_distinct(members.len(), members);
+}
+
 /// Returns the length of the longest member when the members are written as decimal text.
 fn intset_longest(bytes: &[u8]) -> usize {
     let mut ends = intset::iter(bytes);
@@ -367,8 +418,6 @@ pub(super) fn make_table(entry: &mut Entry) -> &mut SetTable {
 
 pub(super) fn duplicate(table: &SetTable) -> SetTable {
     let mut copy = SetTable::new();
-    for member in table {
-        copy.insert_new(hash_bytes(member.bytes()), SetMember::new(member.bytes()));
-    }
+    copy.extend_distinct(table.len(), table.iter().map(|member| SetMember::new(member.bytes())));
     copy
 }

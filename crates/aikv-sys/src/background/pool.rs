@@ -31,6 +31,13 @@ impl<T> Queue<T> {
 #[derive(Clone)]
 pub struct PoolHost(Option<Arc<Shared>>);
 
+impl PoolHost {
+    /// Returns false in tests and simulations, whose jobs run on the main thread.
+    pub fn has_threads(&self) -> bool {
+        self.0.is_some()
+    }
+}
+
 impl Background {
     /// Returns a host whose pools signal their results through [`Background::wake_fd`].
     pub fn pool_host(&self) -> PoolHost {
@@ -38,8 +45,8 @@ impl Background {
     }
 }
 
-/// Runs jobs in any order. Threads start when they are first needed, and end after the pool is dropped. The
-/// caller must limit the number of jobs.
+/// Starts jobs in the order of their arrival. Threads start when they are first needed, and end after the
+/// pool is dropped. The caller must limit the number of jobs.
 pub struct WorkerPool<T> {
     name: &'static str,
     host: PoolHost,

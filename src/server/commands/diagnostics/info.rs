@@ -462,6 +462,8 @@ fn stats(s: &Server, f: &mut Fields) {
     f.add("evicted_clients", s.clients.limit_stats.evicted);
     f.add("evicted_scripts", c.evicted_scripts);
     f.add("interrupted_transactions", c.interrupted_transactions);
+    f.add("large_reads", c.large_reads);
+    f.add("large_reads_canceled", c.large_reads_canceled);
     let now_ns = s.time.now.mono_ns;
     f.add("total_eviction_exceeded_time", s.memory.eviction.total_exceeded_us(now_ns) / 1000);
     f.add("current_eviction_exceeded_time", s.memory.eviction.current_exceeded_us(now_ns) / 1000);

@@ -128,6 +128,7 @@ impl Server {
             Outcome::Block(on) => drop(on),
             // The remaining work of a time-sliced command only builds the reply, which is discarded.
             Outcome::Continue(task) => drop(task),
+            Outcome::Defer(read) => drop(read),
             Outcome::Done | Outcome::Suspend => {}
         }
         if self.clients.has_monitors() {

@@ -413,3 +413,25 @@ fn random_sessions_get_the_replies_of_a_standalone_server_or_are_closed_by_a_cra
         assert!(total(&mut client, &key) <= total(&mut reference, &key), "a request has run twice");
     }
 }
+
+#[test]
+fn large_reads_continue_across_handovers() {
+    const READS: usize = 40;
+    let service = start("");
+    let fill = b"for i = 1, 20000 do redis.call('rpush', 'list', i) redis.call('set', i, i) end";
+    service.connect(0).call(&[b"EVAL", fill, b"0"]);
+    let mut readers = [0, 1, 2].map(|node| service.connect(node));
+    for _ in 0..2 {
+        std::thread::scope(|scope| {
+            for reader in &mut readers {
+                reader.send_raw(&b"SORT list\r\nKEYS *0\r\n".repeat(READS / 2));
+                scope.spawn(|| {
+                    for len in [20_000, 2_000].repeat(READS / 2) {
+                        assert!(matches!(reader.read(), Some(Reply::Array(found)) if found.len() == len));
+                    }
+                });
+            }
+            service.hand_over();
+        });
+    }
+}

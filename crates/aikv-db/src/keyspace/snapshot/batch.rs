@@ -69,10 +69,14 @@ impl Weight {
 pub(super) struct ValueAddress(usize);
 
 impl ValueAddress {
+    pub(super) fn of_object(object: &Object) -> ValueAddress {
+        ValueAddress(std::ptr::from_ref(object).addr())
+    }
+
     pub(super) fn of(entry: &Entry) -> Option<ValueAddress> {
         match entry.payload() {
             Payload::Blob(blob) => Some(ValueAddress(blob.as_slice().as_ptr().addr())),
-            Payload::Object(object) => Some(ValueAddress(std::ptr::from_ref(object).addr())),
+            Payload::Object(object) => Some(ValueAddress::of_object(object)),
             Payload::Inline(_) | Payload::Int(_) => None,
         }
     }

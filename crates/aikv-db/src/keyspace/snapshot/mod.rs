@@ -9,20 +9,24 @@
 //! - `scan`: the epoch, cursor and barrier of one database.
 //! - `batch`: captured entries.
 //! - `queue`: the queue to the writer, its limits, and [`SnapshotReader`].
+//! - `loans`: snapshots of single values.
 
 mod batch;
+mod loans;
 mod queue;
 mod scan;
-mod single_key;
 
+pub use loans::LentKey;
+pub(super) use loans::Loans;
+pub(crate) use loans::{LARGE_BYTES, is_large};
 pub use queue::SnapshotReader;
 pub use queue::{SnapshotQueue, SnapshotStats};
 pub(super) use scan::DbScan;
-pub use single_key::LentKey;
 
 use super::dataset::Dataset;
 use super::{Db, HashedKey, Keyspace};
 use crate::value;
+use aikv_sys::util::rng::Rng;
 use batch::{SizeClass, ValueAddress};
 use queue::StallTimer;
 use scan::Capture;
@@ -106,10 +110,22 @@ struct Snapshot {
     detached_bytes: usize,
 }
 
-struct DetachedDb {
-    db: Db,
+/// A database that has left the keyspace, and is still being scanned.
+pub(super) struct DetachedDb {
+    pub(super) db: Db,
     /// Estimated memory usage.
-    bytes: usize,
+    pub(super) bytes: usize,
+}
+
+impl DetachedDb {
+    pub(super) fn new(db: Db, mut rng: Rng) -> DetachedDb {
+        let (mut sampled, mut sum) = (0, 0);
+        db.sample(&mut rng, SIZE_SAMPLES, &mut |entry| {
+            sampled += 1;
+            sum += value::memory_bytes(entry);
+        });
+        DetachedDb { bytes: sum / sampled.max(1) * db.len(), db }
+    }
 }
 
 struct Waiters {
@@ -268,27 +284,23 @@ impl Keyspace {
             .is_some_and(|snapshot| must_wait(&mut self.dbs[db], &snapshot.queue, key, KeyChange::InPlace))
     }
 
-    /// Decides who frees a database that was removed from the keyspace. If the snapshot still needs the
-    /// database, keeps it and returns `None`. Otherwise returns it for the caller to drop.
-    pub(super) fn release_db(&mut self, db: Db) -> Option<Db> {
+    /// Decides who frees a database that was removed from the keyspace. If the snapshot or a listing still
+    /// needs the database, keeps it and returns `None`. Otherwise returns it for the caller to drop.
+    pub(super) fn release_db(&mut self, mut db: Db) -> Option<Db> {
         let is_needed = |snapshot: &&mut Snapshot| {
             db.snapshot.has_barrier(Barrier::Flush) && !db.is_empty() && !snapshot.queue.is_closed()
         };
         let Some(snapshot) = self.snapshots.current.as_mut().filter(is_needed) else {
             // Stopping the capture submits the database's last batch. Do that here, because the caller may
             // drop the database on another thread.
-            let mut db = db;
             db.snapshot.stop_capturing();
-            return Some(db);
+            return self.keep_for_listing(db);
         };
-        let (mut sampled, mut sum) = (0, 0);
-        db.sample(&mut self.rng.clone(), SIZE_SAMPLES, &mut |entry| {
-            sampled += 1;
-            sum += value::memory_bytes(entry);
-        });
-        let bytes = sum / sampled.max(1) * db.len();
-        snapshot.detached_bytes += bytes;
-        snapshot.detached.push(DetachedDb { db, bytes });
+        // The database can have only one owner.
+        self.listing.finish_in(&mut db);
+        let detached = DetachedDb::new(db, self.rng.clone());
+        snapshot.detached_bytes += detached.bytes;
+        snapshot.detached.push(detached);
         None
     }
 

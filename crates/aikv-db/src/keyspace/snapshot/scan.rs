@@ -193,7 +193,7 @@ struct SnapshotBorrower {
 }
 
 impl Borrower<Object> for SnapshotBorrower {
-    fn wait(&self, is_returned: &dyn Fn() -> bool) {
+    fn wait(&self, _object: &Object, is_returned: &dyn Fn() -> bool) {
         // Wait for the writer instead of copying a large object. Saving the object is much faster than
         // copying it, and needs no extra memory.
         if self.class == SizeClass::Large && self.queue.is_draining() {

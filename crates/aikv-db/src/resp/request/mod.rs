@@ -724,7 +724,12 @@ impl QueryBuffer {
     /// Moves the received prefix of a big argument into its own buffer.
     fn start_big_arg(&mut self, left: i64, len: usize) {
         let received = (self.filled - self.parse_pos).min(len + CRLF_BYTES);
-        let mut blob = Blob::with_capacity((len + CRLF_BYTES).min(received + BIG_ARG_PREALLOC_BYTES));
+        let mut capacity = len + CRLF_BYTES;
+        if capacity > received + BIG_ARG_PREALLOC_BYTES {
+            // The buffer is copied when it grows, so make it only as large as one growth step requires.
+            capacity = received + capacity.div_ceil(BIG_ARG_GROWTH_FACTOR).min(BIG_ARG_PREALLOC_BYTES);
+        }
+        let mut blob = Blob::with_capacity(capacity);
         blob.extend_from_slice(&self.buf[self.parse_pos..self.parse_pos + received]);
         self.remove_range(self.parse_pos..self.parse_pos + received);
         self.big.push(blob);

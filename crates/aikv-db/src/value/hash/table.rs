@@ -124,11 +124,11 @@ impl FieldTable {
     }
 
     pub(crate) fn duplicate(&self) -> FieldTable {
-        let mut copy = FieldTable::default();
-        for field in &self.fields {
-            copy.insert_new(hash_bytes(field.name()), field.name(), field.value(), field.expiry());
-        }
-        copy
+        let mut fields = Dict::new();
+        let copies =
+            self.fields.iter().map(|field| HashField::new(field.name(), field.value(), field.expiry()));
+        fields.extend_distinct(self.fields.len(), copies);
+        FieldTable { fields, expire_index: self.expire_index.clone() }
     }
 
     /// Updates the expire index. Call this after changing the field's expire time or removing the field.

@@ -294,6 +294,18 @@ impl Stream {
         self.nodes.range(start, end, direction)
     }
 
+    /// Returns true if the nodes that hold the range from `start` to `end` have at least `count` entries.
+    #[inline]
+    pub fn spans(&self, start: StreamId, end: StreamId, count: usize) -> bool {
+        let mut total = 0;
+        let has_enough = |(_, lp)| {
+            total += node::header(lp).live;
+            total >= count as u64
+        };
+        self.len() >= count as u64
+            && self.nodes.iter(start).take_while(|(master, _)| *master <= end).any(has_enough)
+    }
+
     /// Returns the ID of the last live entry.
     pub fn last_entry_id(&self) -> Option<StreamId> {
         self.range(StreamId::MIN, StreamId::MAX, Direction::Backward).next().map(|item| item.id)

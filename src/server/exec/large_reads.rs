@@ -1,0 +1,325 @@
+//! Runs the reads that return `Outcome::Defer`; see [`aikv_db::command::large_read`]. One thread writes the
+//! replies from lent values, in the order of arrival. The main thread lists keys in time slices, for one client
+//! at a time.
+//!
+//! A request that would change a lent value is postponed. So is a large read of a key that such a request
+//! waits for, because overlapping reads could otherwise keep the value lent forever.
+
+use super::request::RequestResult;
+use crate::admission::Rejection;
+use crate::server::Server;
+use crate::server::persistence::snapshot::changed_keys;
+use crate::server::scheduler::Due;
+use aikv_clients::client::blocked::DbKey;
+use aikv_clients::client::large_read::{BlockedRead, FirstByte};
+use aikv_clients::client::{AdmissionFlags, BlockReason, Client, ClientRole, ReplyMode};
+use aikv_db::client_id::ClientId;
+use aikv_db::command::large_read::{
+    self, LargeRead, ReadFailure, ReadJob, ReadLimits, ReadResult, ReadSource,
+};
+use aikv_db::command::table::Command;
+use aikv_db::command::{KeyHashHint, Outcome};
+use aikv_db::keyspace::HashedKey;
+use aikv_db::keyspace::snapshot::KeyChange;
+use aikv_db::resp::Args;
+use aikv_sys::alloc::headroom::{self, GUARANTEED_BYTES};
+use aikv_sys::alloc::output;
+use aikv_sys::background::{PoolHost, WorkerPool};
+use aikv_sys::clock::Clock;
+use bytes::Buf;
+use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
+
+/// Without a thread, a job runs after this many event-loop iterations on average.
+const SIMULATED_ITERATIONS: u64 = 4;
+
+/// The large reads in progress, and the requests that wait for them.
+pub(in crate::server) struct LargeReads {
+    /// A canceled job has no result.
+    thread: WorkerPool<Option<FinishedRead>>,
+    /// The jobs that tests and simulations have not run yet. `None` if there is a thread.
+    simulated: Option<VecDeque<QueuedRead>>,
+    /// The client of the keyspace's listing.
+    lister: Option<ClientId>,
+    /// The postponed clients in the order of their arrival. May contain clients that no longer wait.
+    waiting: Vec<ClientId>,
+    /// The keys that the postponed requests change in place.
+    wanted: HashSet<DbKey>,
+    /// Set when a read has ended, until the postponed requests are retried.
+    must_retry: bool,
+}
+
+struct QueuedRead {
+    client_id: ClientId,
+    job: Arc<ReadJob>,
+}
+
+struct FinishedRead {
+    client_id: ClientId,
+    result: ReadResult,
+    /// The time on the other thread.
+    background_ns: u64,
+}
+
+impl LargeReads {
+    pub(in crate::server) fn new(host: PoolHost) -> LargeReads {
+        LargeReads {
+            simulated: (!host.has_threads()).then(VecDeque::new),
+            thread: WorkerPool::new("aikv-read", 1, host),
+            lister: None,
+            waiting: Vec::new(),
+            wanted: HashSet::new(),
+            must_retry: false,
+        }
+    }
+
+    fn has_simulated_jobs(&self) -> bool {
+        self.simulated.as_ref().is_some_and(|jobs| !jobs.is_empty())
+    }
+
+    /// Returns true if a job will end, which retries the postponed requests.
+    pub(in crate::server) fn has_jobs(&self) -> bool {
+        !self.thread.is_idle() || self.has_simulated_jobs()
+    }
+
+    fn submit(&mut self, QueuedRead { client_id, job }: QueuedRead, clock: Clock) {
+        self.thread.submit(move || {
+            let result = job.run(&clock)?;
+            Some(FinishedRead { client_id, result, background_ns: job.elapsed_ns(clock.mono_ns()) })
+        });
+    }
+
+    fn must_wait(&self, db: usize, read: &LargeRead) -> bool {
+        match &read.source {
+            ReadSource::Keys(_) => self.lister.is_some(),
+            ReadSource::Values(read) => {
+                !self.wanted.is_empty() && read.keys().any(|key| self.wanted.contains(&(db, key.into())))
+            }
+        }
+    }
+}
+
+/// Postpones a request that would change a lent value in place.
+pub(super) fn check_loans(
+    server: &mut Server,
+    client: &Client,
+    command: &Command,
+    args: &Args<'_>,
+) -> Result<(), Rejection> {
+    let mut keys = changed_keys(client, command, args);
+    keys.retain(|key| key.change == KeyChange::InPlace);
+    if !keys.iter().any(|key| server.keyspace.is_lent(client.db, HashedKey::new(key.name))) {
+        return Ok(());
+    }
+    // Readers that take turns on two of the keys must not starve the request either.
+    server.large_reads.wanted.extend(keys.iter().map(|key| (client.db, key.name.into())));
+    server.large_reads.waiting.push(client.id);
+    Err(Rejection::WaitForSnapshot)
+}
+
+/// Returns false if a push could overtake the reply, such as an invalidation of its key, or if the reply is
+/// not sent.
+fn can_reply_later(client: &Client) -> bool {
+    !client.flags.is_tracking
+        && client.subscriptions.is_none()
+        && client.reply_mode == ReplyMode::On
+        && client.role == ClientRole::Normal
+}
+
+impl Server {
+    /// Blocks the client until its reply is written, or postpones the request.
+    #[inline(never)]
+    pub(super) fn start_large_read(
+        &mut self,
+        client: &mut Client,
+        command: &'static Command,
+        args: Args<'_>,
+        read: LargeRead,
+    ) -> RequestResult {
+        if !can_reply_later(client) {
+            read.withdraw(&mut self.keyspace.stats);
+            self.unit.deny_blocking = true;
+            let outcome = self.call(client, command, args, KeyHashHint::default());
+            self.unit.deny_blocking = false;
+            assert!(matches!(outcome, Outcome::Done), "a read that may not defer completes");
+            return RequestResult::Consumed;
+        }
+        if self.large_reads.must_wait(client.db, &read) {
+            read.withdraw(&mut self.keyspace.stats);
+            client.commands -= 1;
+            self.large_reads.waiting.push(client.id);
+            return self.postpone(client, BlockReason::Snapshot);
+        }
+        self.stats.counters.large_reads += 1;
+        let first_byte = read.first_byte(client.reply.proto).map_or(FirstByte::Unknown, FirstByte::Known);
+        let (limits, mut job) = (self.read_limits(client, &args), None);
+        let (max_reply_bytes, busy_ns) = (limits.memory_bytes, self.time.now.mono_ns - self.unit.time_ns);
+        match read.source {
+            ReadSource::Values(read) => {
+                let job = Arc::clone(job.insert(Arc::new(ReadJob::new(read, limits))));
+                self.queue_read(QueuedRead { client_id: client.id, job });
+            }
+            ReadSource::Keys(query) => {
+                limits.start_listing(&mut self.keyspace, client.db, query);
+                self.large_reads.lister = Some(client.id);
+            }
+        }
+        let blocked =
+            BlockedRead { command, args: args.to_owned(), job, busy_ns, max_reply_bytes, first_byte };
+        self.blocked.block(client, BlockReason::LargeRead(Box::new(blocked)));
+        RequestResult::Consumed
+    }
+
+    fn read_limits(&self, client: &Client, args: &Args<'_>) -> ReadLimits {
+        let memory_bytes = self.budget.memory_limit();
+        ReadLimits {
+            proto: client.reply.proto,
+            reply_bytes: memory_bytes.min(client.output_max(&self.clients.limits.output)),
+            memory_bytes,
+            steps: self.budget.work_limit(),
+            request_bytes: args.bytes(),
+            total_output_bytes: output::total_bytes() + headroom::available_bytes().max(GUARANTEED_BYTES),
+        }
+    }
+
+    fn queue_read(&mut self, read: QueuedRead) {
+        match &mut self.large_reads.simulated {
+            Some(jobs) => jobs.push_back(read),
+            None => self.large_reads.submit(read, self.time.clock.clone()),
+        }
+        self.active_checks.insert(AdmissionFlags::LOANS);
+    }
+
+    /// Stops the read of a client that is closing. The read is counted, so that the slow log shows a command
+    /// that its client has given up on.
+    pub(super) fn cancel_large_read(&mut self, client: &mut Client, read: &BlockedRead) {
+        match &read.job {
+            Some(job) => job.cancel(),
+            None => {
+                self.keyspace.end_listing();
+                self.large_reads.lister = None;
+            }
+        }
+        self.large_reads.must_retry = true;
+        self.stats.counters.large_reads_canceled += 1;
+        let ns = read.busy_ns + read.job.as_ref().map_or(0, |job| job.elapsed_ns(self.time.clock.mono_ns()));
+        self.count_call(client, read.command, read.args.as_args(), client.reply.mark(), ns);
+    }
+
+    /// Returns when [`Server::advance_large_reads`] must run.
+    pub(in crate::server) fn large_reads_due(&self) -> Due {
+        let reads = &self.large_reads;
+        if reads.lister.is_some()
+            || reads.must_retry
+            || reads.has_simulated_jobs()
+            || reads.thread.has_inline_result()
+        {
+            Due::Now
+        } else if reads.has_jobs() || self.keyspace.has_loans() {
+            Due::POLLED
+        } else {
+            Due::Never
+        }
+    }
+
+    /// Runs a slice of the listing, delivers the finished replies, and retries the postponed requests.
+    pub(in crate::server) fn advance_large_reads(&mut self, deadline_ns: u64) {
+        if let Some(client_id) = self.large_reads.lister {
+            self.run_listing(client_id, deadline_ns);
+        }
+        let is_due =
+            self.large_reads.has_simulated_jobs() && self.keyspace.rng.below(SIMULATED_ITERATIONS) == 0;
+        if let Some(read) =
+            self.large_reads.simulated.as_mut().filter(|_| is_due).and_then(VecDeque::pop_front)
+        {
+            self.large_reads.submit(read, self.time.clock.clone());
+        }
+        while let Some(finished) = self.large_reads.thread.try_take() {
+            self.large_reads.must_retry = true;
+            if let Some(finished) = finished {
+                self.finish_large_read(finished);
+            }
+        }
+        self.keyspace.forget_ended_loans();
+        self.active_checks.set(AdmissionFlags::LOANS, self.large_reads.has_jobs());
+        if std::mem::take(&mut self.large_reads.must_retry) {
+            self.retry_waiting_requests();
+        }
+    }
+
+    fn run_listing(&mut self, client_id: ClientId, deadline_ns: u64) {
+        let (clock, start_ns) = (&self.time.clock, self.time.clock.mono_ns());
+        // A fake clock stands still, so a simulation takes one step per iteration.
+        let is_simulated = self.large_reads.simulated.is_some();
+        let result = large_read::advance_listing(&mut self.keyspace, &mut || {
+            is_simulated || clock.mono_ns() >= deadline_ns
+        });
+        let client = self.clients.index_of(client_id).and_then(|index| self.clients.get_mut(index));
+        if let Some(BlockReason::LargeRead(read)) = client.and_then(|client| client.blocked.as_deref_mut()) {
+            read.busy_ns += clock.mono_ns() - start_ns;
+        }
+        if let Some(result) = result {
+            self.large_reads.lister = None;
+            self.large_reads.must_retry = true;
+            self.finish_large_read(FinishedRead { client_id, result, background_ns: 0 });
+        }
+    }
+
+    /// Appends the reply. The command has already held the output from this point, as far as durability and
+    /// the leader lease require.
+    fn finish_large_read(&mut self, FinishedRead { client_id, result, background_ns }: FinishedRead) {
+        let Some(mut client) = self.clients.check_out_by_id(client_id) else { return };
+        if client.awaits_large_read()
+            && let Some(BlockReason::LargeRead(read)) = self.blocked.unblock(&mut client)
+        {
+            let mark = client.reply.mark();
+            self.append_large_reply(&mut client, &read, result);
+            self.count_call(&client, read.command, read.args.as_args(), mark, read.busy_ns + background_ns);
+            client.info.last_active_at = self.time.now.mono();
+            if client.has_pending_input() {
+                client.delay_requests();
+            }
+        }
+        self.clients.check_in(client);
+        self.limit_unsent_output();
+    }
+
+    fn append_large_reply(&mut self, client: &mut Client, read: &BlockedRead, result: ReadResult) {
+        let is_probed = read.first_byte == FirstByte::Sent;
+        let error = match result {
+            Ok(mut chunks) => {
+                chunks[0].advance(usize::from(is_probed));
+                for chunk in &chunks {
+                    client.reply.encoded(chunk);
+                }
+                return;
+            }
+            Err(ReadFailure::Error(error)) => error,
+            Err(ReadFailure::TooLarge) => self.drop_reply(client, read.max_reply_bytes),
+        };
+        self.stats.commands.record_failure(read.command.id);
+        self.reply_error(client, &error);
+        if is_probed {
+            client.close_now();
+        }
+    }
+
+    /// Runs the postponed requests here, in their order. If their clients were only woken, a new read could
+    /// take the value first.
+    fn retry_waiting_requests(&mut self) {
+        self.large_reads.wanted.clear();
+        self.tasks.retry_postponed();
+        for id in std::mem::take(&mut self.large_reads.waiting) {
+            let Some(mut client) = self.clients.check_out_by_id(id) else { continue };
+            let (index, is_waiting) =
+                (client.index, matches!(client.blocked.as_deref(), Some(BlockReason::Snapshot)));
+            if is_waiting {
+                self.blocked.unblock(&mut client);
+            }
+            self.clients.check_in(client);
+            if is_waiting {
+                self.process_input(index);
+            }
+        }
+    }
+}

@@ -1,0 +1,374 @@
+//! Large reads without a thread. A job runs a few iterations after its command, and a listing takes one step per
+//! iteration, so a test can run other commands in between. Tests with the thread are in `tests/integration`.
+
+use aikv::testing::TestServer;
+use aikv_clients::client::CloseMode;
+use aikv_config::Config;
+use aikv_db::client_id::ClientIndex;
+use aikv_db::keyspace::HashedKey;
+use aikv_db::keyspace::snapshot::{SnapshotOptions, SnapshotWriter};
+use aikv_sys::util::rng::{Rng, test_seed, test_size};
+use aikv_testkit::Reply;
+
+struct Fixture {
+    server: TestServer,
+    /// Its reads are inline, because it sends them in a transaction.
+    observer: ClientIndex,
+}
+
+impl Fixture {
+    fn new(large_elements: usize) -> Fixture {
+        let mut server =
+            TestServer::new(Config { debug_large_read_elements: large_elements, ..Config::default() });
+        server.persistence.inline_child = true;
+        Fixture { observer: server.connect(), server }
+    }
+
+    /// Runs a command in a transaction, and returns its reply.
+    fn inline(&mut self, request: &str) -> String {
+        let output = self.server.request(self.observer, &format!("MULTI\r\n{request}\r\nEXEC"));
+        output.strip_prefix("+OK\r\n+QUEUED\r\n*1\r\n").expect("the transaction has run").to_owned()
+    }
+
+    /// Sends requests on a new connection.
+    fn start(&mut self, requests: &str) -> ClientIndex {
+        let client = self.server.connect();
+        self.server.send(client, requests);
+        client
+    }
+
+    fn is_blocked(&self, client: ClientIndex) -> bool {
+        self.server.clients.get(client).unwrap().blocked.is_some()
+    }
+
+    fn is_reading(&self, client: ClientIndex) -> bool {
+        self.server.clients.get(client).unwrap().awaits_large_read()
+    }
+
+    fn iterate(&mut self) {
+        self.server.begin_iteration();
+        self.server.before_sleep();
+        for index in self.server.clients.take_woken() {
+            self.server.process_input(index);
+        }
+    }
+
+    fn finish(&mut self, client: ClientIndex) -> String {
+        for _ in 0..10_000 {
+            if !self.is_blocked(client) {
+                return self.server.output(client);
+            }
+            self.iterate();
+        }
+        panic!("the client stays blocked");
+    }
+}
+
+/// Each `?` becomes a number below 2000, and each `#` a number below 30.
+const WRITES: &[&str] = &[
+    "SET k? v",
+    "SET k? v PX #1",
+    "SET k# v",
+    "DEL k? k? k? k#",
+    "PEXPIRE k? #1",
+    "PERSIST k?",
+    "GET k?",
+    "RENAME k? k?",
+    "MOVE k? 1",
+    "SADD k? member",
+    "EVAL \"for i = ?, ? do redis.call('del', 'k' .. i) end\" 0",
+    "EVAL \"for i = ?, ? do redis.call('set', 'k' .. i, i, 'px', 20 + i) end\" 0",
+    "HSET h f# ?",
+    "HPEXPIRE h #1 FIELDS 1 f#",
+    "HGET h f#",
+    "SADD s m# m#",
+    "SADD t m# m#",
+    "SREM s m#",
+    "RPUSH l ?",
+    "LPOP l",
+    "ZADD z ? m#",
+    "ZREM z m#",
+    "XADD x MAXLEN 20 * f ?",
+    "JSON.SET j $ [?,#]",
+    "JSON.ARRAPPEND j $ ?",
+    "EVAL \"redis.call('hset', 'h', 'f#', ?) redis.call('rpush', 'l', ?)\" 0",
+    "RENAME s t",
+    "PEXPIRE z #1",
+    "UNLINK l",
+];
+const RARE_WRITES: &[&str] = &["FLUSHDB", "FLUSHALL ASYNC", "SWAPDB 0 1", "DEL h s z x j"];
+const READS: &[&str] = &[
+    "HGETALL h",
+    "HKEYS h",
+    "HVALS h",
+    "SMEMBERS s",
+    "LRANGE l 1 -1",
+    "ZRANGE z 0 -1 WITHSCORES",
+    "ZREVRANGEBYSCORE z ? 0",
+    "XRANGE x - +",
+    "XREVRANGE x + - COUNT #",
+    "DUMP z",
+    "JSON.GET j",
+    "SUNION s t none",
+    "SINTER s t",
+    "SDIFF s t",
+    "ZUNION 2 z s WITHSCORES",
+    "ZINTER 2 z t",
+    "ZDIFF 2 z s",
+    "SORT l DESC LIMIT 0 #",
+    "SORT s ALPHA",
+];
+const LISTINGS: &[&str] =
+    &["KEYS *", "KEYS k1*", "SCAN 0 COUNT 100000", "SCAN 0 COUNT 100000 TYPE string MATCH *2*"];
+
+fn pick(rng: &mut Rng, templates: &[&str]) -> String {
+    let template = templates[rng.below(templates.len() as u64) as usize];
+    let expand = |c| match c {
+        '?' => rng.below(2000).to_string(),
+        '#' => rng.below(30).to_string(),
+        other => other.to_string(),
+    };
+    template.chars().map(expand).collect()
+}
+
+/// Sorts the replies whose order is unspecified.
+fn normalize(request: &str, output: &str) -> Vec<String> {
+    let mut lines: Vec<String> = output.split("\r\n").map(str::to_owned).collect();
+    if ["KEYS", "SCAN", "SUNION"].iter().any(|name| request.starts_with(name)) {
+        lines.sort();
+    }
+    lines
+}
+
+#[test]
+fn deferred_reply_equals_the_inline_reply_at_its_start() {
+    let (mut test, mut rng) = (Fixture::new(0), Rng::from_seed(test_seed()));
+    for option in [
+        "hash-max-listpack-entries",
+        "set-max-listpack-entries",
+        "zset-max-listpack-entries",
+        "list-max-listpack-size",
+    ] {
+        test.inline(&format!("CONFIG SET {option} 2"));
+    }
+    let [reader, others @ ..] = [(); 6].map(|()| test.server.connect());
+    let (mut _snapshot, mut compared) = (None, 0);
+    let rounds = test_size(400, 20_000);
+    for round in 0..rounds {
+        let request = pick(&mut rng, if round % 3 == 0 { LISTINGS } else { READS });
+        let expected = test.inline(&request);
+        test.server.send(reader, &request);
+        // A read that waits behind a writer takes effect later.
+        let has_started = test.is_reading(reader);
+        while test.is_blocked(reader) {
+            for other in others {
+                let templates = match rng.below(300) {
+                    0 => RARE_WRITES,
+                    1..20 => READS,
+                    _ => WRITES,
+                };
+                if !test.is_blocked(other) {
+                    test.server.request(other, &pick(&mut rng, templates));
+                }
+            }
+            if rng.below(50) == 0 {
+                let options = SnapshotOptions {
+                    writer: SnapshotWriter::AfterScan,
+                    stall_timeout_ms: 1,
+                    skipped_barrier: None,
+                };
+                _snapshot = Some(test.server.keyspace.start_snapshot(options));
+            }
+            test.server.advance_ms(rng.below(5));
+            test.iterate();
+        }
+        let output = test.server.output(reader);
+        if has_started {
+            assert_eq!(normalize(&request, &output), normalize(&request, &expected), "{round}: {request}");
+            compared += 1;
+        }
+    }
+    assert!(compared > rounds / 2, "only {compared} reads were deferred");
+}
+
+#[test]
+fn scan_in_slices_and_inline_scan_share_their_cursors() {
+    let mut test = Fixture::new(400);
+    test.inline("EVAL \"for i = 1, 5000 do redis.call('set', i, i) end\" 0");
+    let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
+    for count in [700, 10].into_iter().cycle() {
+        let client = test.start(&format!("SCAN {cursor} COUNT {count}"));
+        assert_eq!(test.is_reading(client), count == 700);
+        let Some(Reply::Array(reply)) = Reply::parse(&mut test.finish(client).as_bytes()) else { panic!() };
+        let [next, Reply::Array(found)] = &reply[..] else { panic!("{reply:?}") };
+        assert!(found.len() < count + 30, "{} keys for COUNT {count}", found.len());
+        keys.extend(found.iter().map(|key| key.text().parse::<u32>().unwrap()));
+        cursor = next.text();
+        if cursor == "0" {
+            break;
+        }
+    }
+    keys.sort();
+    assert_eq!(keys, Vec::from_iter(1..=5000));
+}
+
+/// Returns a server on which a read of more than one element is large, with the lists `a` and `b`.
+fn with_lists() -> Fixture {
+    let mut test = Fixture::new(2);
+    for request in ["CONFIG SET list-max-listpack-size 1", "RPUSH a 1 2", "RPUSH b 1 2", "CONFIG RESETSTAT"] {
+        test.inline(request);
+    }
+    test
+}
+
+#[test]
+fn writer_waits_for_earlier_read_and_later_read_waits_for_writer() {
+    let mut test = with_lists();
+    let clients = ["LRANGE a 0 -1", "RPUSH a 3", "LRANGE a 0 -1"].map(|request| test.start(request));
+    assert_eq!(clients.map(|client| test.is_blocked(client)), [true; 3]);
+    assert_eq!(clients.map(|client| test.is_reading(client)), [true, false, false]);
+    for request in ["LRANGE a 0 0", "RPUSH b 3", "EXPIRE a 100"] {
+        let client = test.start(request);
+        assert!(!test.is_blocked(client), "{request}");
+    }
+    assert_eq!(clients.map(|client| test.finish(client)[..4].to_owned()), ["*2\r\n", ":3\r\n", "*3\r\n"]);
+    assert_eq!(test.server.keyspace.stats.hits, 3);
+    assert!(test.inline("INFO commandstats").contains("cmdstat_lrange:calls=3,"));
+}
+
+#[test]
+fn continuous_readers_of_two_keys_do_not_starve_a_transaction() {
+    let mut test = with_lists();
+    let readers =
+        ["a", "b", "a", "b"].map(|key| test.start(&vec![format!("LRANGE {key} 0 -1"); 50].join("\r\n")));
+    let writer = test.start("MULTI\r\nRPUSH a 3\r\nRPUSH b 3\r\nEXEC");
+    assert!(test.is_blocked(writer));
+    assert!(test.finish(writer).ends_with("*2\r\n:3\r\n:3\r\n"));
+    for reader in readers {
+        let output = test.finish(reader);
+        assert_eq!((output.matches("*2\r").count(), output.matches("*3\r").count()), (1, 49));
+    }
+}
+
+#[test]
+fn listings_run_one_at_a_time_in_order() {
+    let mut test = with_lists();
+    let [first, second] = ["KEYS a*\r\nKEYS c*", "KEYS b*"].map(|requests| test.start(requests));
+    assert!(test.is_reading(first) && test.is_blocked(second) && !test.is_reading(second));
+    test.iterate();
+    assert!(test.is_reading(second));
+    test.inline("SET c 1");
+    assert_eq!(test.finish(second), "*1\r\n$1\r\nb\r\n");
+    assert_eq!(test.finish(first), "*1\r\n$1\r\na\r\n*1\r\n$1\r\nc\r\n");
+}
+
+#[test]
+fn closing_a_client_cancels_its_read_and_logs_it() {
+    let mut test = with_lists();
+    test.inline("CONFIG SET slowlog-log-slower-than 0");
+    for request in ["LRANGE a 0 -1", "KEYS *"] {
+        let reader = test.start(request);
+        assert!(test.is_reading(reader));
+        test.server.close_client(reader, CloseMode::Now);
+        let logged = &test.server.stats.slowlog.iter().next().unwrap().args[0];
+        assert!(request.as_bytes().starts_with(logged));
+    }
+    let [writer, lister] = ["RPUSH a 3", "KEYS b*"].map(|request| test.start(request));
+    assert!(!test.is_blocked(writer) && test.is_reading(lister));
+    assert_eq!(test.finish(lister), "*1\r\n$1\r\nb\r\n");
+}
+
+#[test]
+fn reads_that_a_push_could_overtake_are_inline() {
+    let mut test = with_lists();
+    for prefix in ["HELLO 3\r\nCLIENT TRACKING ON", "HELLO 3\r\nSUBSCRIBE news"] {
+        let client = test.start(&format!("{prefix}\r\nLRANGE a 0 -1"));
+        assert!(test.server.output(client).ends_with("*2\r\n$1\r\n1\r\n$1\r\n2\r\n"), "{prefix}");
+    }
+    let client = test.start("CLIENT REPLY SKIP\r\nKEYS *\r\nPING");
+    assert_eq!(test.server.output(client), "+PONG\r\n");
+    assert_eq!(test.server.keyspace.stats.hits, 2);
+}
+
+#[test]
+fn field_expiry_and_defragmentation_leave_a_lent_value_alone() {
+    let mut test = Fixture::new(2);
+    for request in ["CONFIG SET hash-max-listpack-entries 0", "HSET h a 1 b 2", "HPEXPIRE h 5 FIELDS 1 a"] {
+        test.inline(request);
+    }
+    let key = HashedKey::new(b"h");
+    let loan = test.server.keyspace.lend(0, key);
+    test.server.advance_ms(10);
+    test.iterate();
+    assert_eq!(test.inline("HGET h a"), "$-1\r\n");
+    assert_eq!(test.inline("HMGET h a"), "*1\r\n$-1\r\n");
+    assert_eq!(test.inline("HRANDFIELD h"), "$1\r\nb\r\n");
+    let mut defragger = aikv_sys::defrag::Defragger::new(aikv_sys::defrag::DefragSelection::All);
+    let mut pass = aikv_db::keyspace::defrag::KeyspaceDefrag::default();
+    while test.server.keyspace.defrag_step(&mut pass, 1, &mut defragger) {}
+    assert!(test.server.keyspace.is_lent(0, key));
+    drop(loan);
+    test.server.advance_ms(20);
+    test.iterate();
+    assert_eq!(test.inline("HLEN h"), ":1\r\n");
+}
+
+/// Returns a server with default options whose key `h` has 20 fields of 1 MB.
+fn with_large_fields() -> Fixture {
+    let mut test = Fixture::new(Config::default().debug_large_read_elements);
+    test.inline("EVAL \"for i = 1, 20 do redis.call('hset', 'h', i, string.rep('x', 1e6)) end\" 0");
+    test
+}
+
+#[test]
+fn few_large_elements_are_deferred_and_count_as_freed_once_deleted() {
+    for deletion in ["DEL h", "SET h 1", "FLUSHALL"] {
+        let mut test = with_large_fields();
+        let expected = test.inline("HVALS h");
+        let reader = test.start("HVALS h");
+        assert!(test.is_reading(reader));
+        let before = test.server.keyspace.counted_bytes();
+        test.inline(deletion);
+        assert!(test.server.keyspace.counted_bytes() + 15_000_000 < before, "{deletion}");
+        assert!(test.finish(reader) == expected);
+    }
+}
+
+#[test]
+fn limits_apply_to_a_deferred_reply() {
+    let mut test = with_large_fields();
+    test.inline("CONFIG SET request-memory-limit 8mb");
+    let reader = test.start("HGETALL h\r\nPING");
+    assert!(test.is_reading(reader));
+    assert_eq!(
+        test.finish(reader),
+        "-ERR the request needs more memory than request-memory-limit allows\r\n+PONG\r\n"
+    );
+    test.inline("CONFIG SET request-memory-limit 0 client-output-buffer-limit \"normal 4mb 0 0\"");
+    test.server.send(reader, "HGETALL h");
+    assert!(test.is_reading(reader));
+    test.finish(reader);
+    assert!(test.server.clients.get(reader).unwrap().close.is_some());
+}
+
+#[test]
+fn operations_on_large_sets_match_their_definition() {
+    let mut test = Fixture::new(Config::default().debug_large_read_elements);
+    test.inline(
+        "EVAL \"for i = 1, 6000 do redis.call('sadd', 'a', i) redis.call('sadd', 'b', i + 2000) end\" 0",
+    );
+    for (operation, members) in [("SUNION", 1..=8000), ("SINTER", 2001..=6000), ("SDIFF", 1..=2000)] {
+        let expected = Vec::from_iter(members);
+        assert_eq!(test.inline(&format!("{operation}STORE stored a b")), format!(":{}\r\n", expected.len()));
+        test.inline("COPY stored copy REPLACE");
+        for request in [&format!("{operation} a b"), "SMEMBERS stored", "SINTER copy stored"] {
+            let client = test.start(request);
+            let Some(Reply::Array(found)) = Reply::parse(&mut test.finish(client).as_bytes()) else {
+                panic!()
+            };
+            let mut found = Vec::from_iter(found.iter().map(|member| member.text().parse::<u32>().unwrap()));
+            found.sort();
+            assert!(found == expected, "{operation}: {request}");
+        }
+    }
+}
