@@ -73,15 +73,10 @@ impl MetricsSnapshot {
         (age_ns > threshold_ns).then(|| format!("the server has been busy for {} s", age_ns / 1_000_000_000))
     }
 
-    /// Returns why this server cannot serve clients at `now_ns`, or `None` if it can.
+    /// Returns why this server cannot serve clients at `now_ns`, or `None` if it can. A server without room
+    /// for new data stays ready, because clients must reach it to read and delete.
     fn service_failure(&self, now_ns: u64) -> Option<String> {
         self.stall(now_ns, STALL_THRESHOLD_NS).or_else(|| self.unready_reason.clone())
-    }
-
-    /// A cluster node without room for new data stays ready, because its whole shard would leave the load
-    /// balancer otherwise.
-    fn readiness_failure(&self, now_ns: u64) -> Option<String> {
-        if self.raft.is_some() { self.service_failure(now_ns) } else { self.request_failure(now_ns) }
     }
 
     /// Fails if this server rejects any requests, or if any part of the cluster is down.

@@ -170,7 +170,7 @@ impl Router {
         // and send no credentials.
         match path {
             "/health" => return health(snapshot, query, now_ns),
-            "/readyz" => return Response::probe("ready", snapshot.readiness_failure(now_ns)),
+            "/readyz" => return Response::probe("ready", snapshot.service_failure(now_ns)),
             "/livez" => return Response::probe("alive", snapshot.stall(now_ns, LIVENESS_THRESHOLD_NS)),
             _ => {}
         }

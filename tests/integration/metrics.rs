@@ -141,7 +141,6 @@ fn readiness_fails_while_requests_fail_but_liveness_does_not() {
     let mut client = fixture.server.connect();
     let cases = [
         ("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE", "the link to the primary is down"),
-        ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0", "used memory exceeds maxmemory"),
         ("CONFIG SET min-replicas-to-write 1", "CONFIG SET min-replicas-to-write 0", "fewer replicas"),
         ("DEBUG SLEEP 100", "", "the server has been busy"),
     ];
@@ -156,6 +155,15 @@ fn readiness_fails_while_requests_fail_but_liveness_does_not() {
             client.line(remedy);
         }
     }
+}
+
+#[test]
+fn full_server_stays_ready_but_is_not_healthy() {
+    let fixture = MetricsServer::start(&[]);
+    fixture.server.connect().line("CONFIG SET maxmemory 1");
+    assert!(fixture.wait_for("/health", "used memory exceeds maxmemory").starts_with("HTTP/1.1 503 "));
+    assert!(fixture.get("/metrics").contains("\naikv_ready 0\n"));
+    assert!(fixture.get("/readyz").starts_with("HTTP/1.1 200 "));
 }
 
 #[test]
