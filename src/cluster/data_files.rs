@@ -2,8 +2,6 @@
 //! only its node directory, and a standalone server loads only an RDB file or an AOF. A server that finds
 //! data of the other mode must report it instead of silently starting empty.
 
-use super::address::identifying_port;
-use crate::environment::ProcessInfo;
 use aikv_cluster::node_file;
 use aikv_config::Config;
 use aikv_db::search::saved::SavedCatalog;
@@ -147,22 +145,22 @@ pub(super) fn unloadable_files_error(config: &Config, files: &[PathBuf]) -> Stri
 /// Checks the data directory before the server starts standalone.
 ///
 /// # Errors
-/// Fails if a node with `cluster-enabled yes` last ran here on the same port. Any other node directory is
-/// logged but is not an error, because several servers may share the data directory.
-pub(crate) fn check_node_dirs(config: &Config, process: &ProcessInfo) -> Result<(), String> {
+/// Fails if a node with `cluster-enabled yes` has run here, on any port. A directory that is named after
+/// a port is logged but is not an error, because it shows that several servers share the data directory.
+pub(crate) fn check_node_dirs(config: &Config) -> Result<(), String> {
     for node in node_file::find_node_dirs() {
         let path = config.dir.join(&node.path);
         let path = path.display();
-        let port = node.port.map_or_else(|| "its port".to_owned(), |port| format!("port {port}"));
-        if node.needs_cluster_enabled && node.port == Some(identifying_port(config, process)) {
+        let Some(port) = node.port else {
             return Err(format!(
                 "{path} contains the data of a cluster node, which a standalone server does not load. \
-                 Set cluster-enabled yes to start that node, or choose another data_dir"
+                 Start that node with its cluster options, such as cluster-enabled yes, or choose another \
+                 data_dir"
             ));
-        }
+        };
         log::warn!(
             "Starting as a standalone server, without the data of the cluster node in {path}. To \
-             start that node instead, use {port} and cluster-enabled yes"
+             start that node instead, use port {port} and cluster-enabled yes"
         );
     }
     Ok(())

@@ -53,10 +53,9 @@ pub fn has_node_file(port: u16) -> bool {
 pub struct FoundNodeDir {
     /// The location of the node directory.
     pub path: PathBuf,
-    /// The client port of the server that last used the directory, if it is known.
+    /// The port in the name of the directory. `None` for the default directory, which only a server with
+    /// `cluster-enabled yes` uses.
     pub port: Option<u16>,
-    /// This is the default directory, which only a server with `cluster-enabled yes` uses.
-    pub needs_cluster_enabled: bool,
 }
 
 /// Searches the data directory and returns each node directory that has both a node file and Raft members.
@@ -66,12 +65,11 @@ pub fn find_node_dirs() -> Vec<FoundNodeDir> {
     let inspect = |entry: fs::DirEntry| {
         let path = PathBuf::from(entry.file_name());
         let port = match path.to_str()?.strip_prefix(DEFAULT_DIR)? {
-            "" => fs::read_to_string(path.join(PORT_FILE)).ok().and_then(|port| port.parse().ok()),
+            "" => None,
             suffix => Some(suffix.strip_prefix('-')?.parse().ok()?),
         };
-        let needs_cluster_enabled = path == Path::new(DEFAULT_DIR);
         let is_node = path.join("node").exists() && may_have_members(&path);
-        is_node.then_some(FoundNodeDir { path, port, needs_cluster_enabled })
+        is_node.then_some(FoundNodeDir { path, port })
     };
     fs::read_dir(".").into_iter().flatten().flatten().filter_map(inspect).collect()
 }

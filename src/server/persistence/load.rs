@@ -70,7 +70,7 @@ impl Server {
                 Err(error) => self.exit_with_error(error),
             };
         }
-        if let Err(error) = check_node_dirs(&self.config, &self.env.process) {
+        if let Err(error) = check_node_dirs(&self.config) {
             return self.exit_with_error(error);
         }
         let requester = LoadRequester::Startup(Box::new(on_ready));

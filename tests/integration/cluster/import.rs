@@ -303,8 +303,11 @@ fn standalone_server_reports_node_directory() {
     let bus = free_port().to_string();
     let mut node = ServerProcess::aikv(dir.path(), &["--cluster-enabled", "yes", "--cluster-port", &bus]);
     node.shut_down(b"NOSAVE");
-    let log = failed_start(dir.path(), &["--port", &node.port.to_string()]);
-    assert!(log.contains("contains the data of a cluster node"), "{log}");
+    for port in [node.port, free_port()] {
+        let log = failed_start(dir.path(), &["--port", &port.to_string()]);
+        assert!(log.contains("contains the data of a cluster node"), "{log}");
+    }
+    std::fs::rename(dir.path().join("cluster"), dir.path().join(format!("cluster-{}", node.port))).unwrap();
     let log = ServerProcess::aikv(dir.path(), &[]).log();
     assert!(log.contains(&format!("To start that node instead, use port {}", node.port)), "{log}");
 }
