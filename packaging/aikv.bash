@@ -209,6 +209,7 @@ _aikv() {
             --metrics-host
             --metrics-password
             --requirepass
+            --second-password
             --aclfile
             --acl-pubsub-default
             --acllog-max-len

@@ -91,7 +91,7 @@ pub(super) fn login_args() -> [Arg; 2] {
     let password = Arg::new("pass").short('a').long("pass").value_name("SECRET").allow_hyphen_values(true);
     [
         Arg::new("user").long("user").value_name("NAME").help("ACL user"),
-        password.help("Password [default: $REDISCLI_AUTH]"),
+        password.help("Password [default: $REDISCLI_AUTH, or the contents of $REDISCLI_AUTH_FILE]"),
     ]
 }
 
@@ -143,6 +143,10 @@ impl AccessOptions {
         let password = value(self.password).or(name.password).or_else(|| value("pass"));
         let password =
             password.or_else(|| variable(self.password_variable)).or_else(|| variable("REDISCLI_AUTH"));
+        let password = match (password, variable("REDISCLI_AUTH_FILE")) {
+            (None, Some(path)) => Some(read_password(&path)?),
+            (password, _) => password,
+        };
         let user = value(self.user).or(name.user).or_else(|| value("user"));
         let login = match (user, password.filter(|password| !password.is_empty())) {
             (Some(user), password) => vec![user, password.unwrap_or_default()],
@@ -155,6 +159,12 @@ impl AccessOptions {
         let access = Access { login, tls, password_option: self.password, tls_option: self.cacert };
         Ok(Endpoint { address: name.address, access })
     }
+}
+
+fn read_password(path: &str) -> ToolResult<String> {
+    let text = |bytes| String::from_utf8(bytes).map_err(|_| format!("{path}: the file is not valid UTF-8"));
+    let password = aikv_config::read_secret(path.as_ref()).and_then(text);
+    password.map_err(|reason| format!("{reason}. Correct the file, or the variable REDISCLI_AUTH_FILE"))
 }
 
 #[cfg(test)]

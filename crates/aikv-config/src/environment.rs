@@ -22,6 +22,8 @@ use std::path::Path;
 const PREFIX: &str = "AIKV_";
 const DEFAULT_PREFIX: &str = "AIKV_DEFAULT_";
 const FILE_SUFFIX: &str = "_FILE";
+/// The file of this option exists only during a rotation.
+const OPTIONAL_SECRET: &str = "second-password";
 
 /// An unknown variable is reported as a typo if its name is at most this many edits away from the name of an
 /// option.
@@ -117,8 +119,12 @@ impl Variable {
             }
             (Some(option), _) => return Ok(Some((option, self.value.as_encoded_bytes().to_vec()))),
             (_, Some(option)) if option.has(SENSITIVE) => {
-                let secret = read_secret(&loader.config.start_dir.join(&self.value));
-                return Ok(Some((option, secret.map_err(|reason| ConfigError::at(location, reason))?)));
+                let path = loader.config.start_dir.join(&self.value);
+                if option.name == OPTIONAL_SECRET && matches!(path.try_exists(), Ok(false)) {
+                    return Ok(None);
+                }
+                let secret = read_secret(&path).map_err(|reason| ConfigError::at(location, reason))?;
+                return Ok(Some((option, secret)));
             }
             (_, Some(option)) => {
                 format!("only secrets can be read from a file; set {}", variable_name(option))
@@ -167,7 +173,10 @@ fn intended_key(key: &str) -> Option<String> {
 }
 
 /// Returns the contents of a file without the line break that editors and `echo` append.
-fn read_secret(path: &Path) -> Result<Vec<u8>, String> {
+///
+/// # Errors
+/// Fails if the file is empty or cannot be read.
+pub fn read_secret(path: &Path) -> Result<Vec<u8>, String> {
     let text =
         std::fs::read(path).map_err(|error| format!("{}: {}", path.display(), io_error_text(&error)))?;
     let line = text.strip_suffix(b"\n").map_or(&text[..], |line| line.strip_suffix(b"\r").unwrap_or(line));
@@ -207,7 +216,8 @@ impl Config {
     }
 
     /// Returns true if `requirepass` comes from the environment. That password overrides the passwords that
-    /// files declare for the default user. It is never saved, not even as a hash.
+    /// files declare for the default user, and those that were replicated before the start. CONFIG REWRITE
+    /// never saves it, not even as a hash.
     pub fn has_external_password(&self) -> bool {
         super::lookup(b"requirepass").is_some_and(|option| self.is_external(option))
     }

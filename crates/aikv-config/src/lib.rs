@@ -37,6 +37,7 @@ pub(crate) use debug::DebugSettings;
 pub use debug::REPLY_PEAK_RESET_MS;
 pub use enums::*;
 pub(crate) use environment::ExternalValue;
+pub use environment::read_secret;
 pub use error::{ConfigError, ConfigWarning};
 pub use load::{ConfigSyntax, OptionSources};
 pub use options::Config;

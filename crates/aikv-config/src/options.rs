@@ -342,6 +342,10 @@ options_with_ignored! {
         /// Password for the `default` user. Empty means no password.
         "requirepass" requirepass: Password = Password::default(), AnyBytes, MODIFIABLE | SENSITIVE,
             apply: ApplyHook::RequirePass;
+        /// Another password that is accepted together with `requirepass`, while clients change from one to
+        /// the other. The file that `AIKV_SECOND_PASSWORD_FILE` names may be missing.
+        "second-password" second_password: Password = Password::default(), AnyBytes,
+            IMMUTABLE | ALLOW_SAME_VALUE | SENSITIVE;
         /// Path of a file that defines ACL users. Empty means no file.
         "aclfile" aclfile: String = String::new(), TEXT, IMMUTABLE;
         /// Pub/Sub channel permissions of a new ACL user.

@@ -91,7 +91,10 @@ impl Server {
         match self.acl.stored {
             StoredUsers::Current => return,
             StoredUsers::Recovering(_) if !node.has_applied_acl_changes(&self.lifecycle) => return,
-            StoredUsers::Recovering(_) => self.recover_with(ReplicatedUsers::default()),
+            StoredUsers::Recovering(_) => {
+                self.acl.on_caught_up();
+                self.recover_with(ReplicatedUsers::default());
+            }
             StoredUsers::Outdated => {}
         }
         self.acl.stored = StoredUsers::Current;
@@ -146,7 +149,7 @@ impl Server {
         let keeps_default = client.conn.is_service
             && self.acl.is_default_user_replicated()
             && !users.contains_key(DEFAULT_USER);
-        let mut users = self.acl.with_default_user(users, self.config.requirepass.as_bytes());
+        let mut users = self.acl.with_default_user(users, &self.config);
         self.acl.set_configured_users(users.clone());
         if keeps_default {
             users.extend(self.acl.resolve_user(DEFAULT_USER).map(|user| (DEFAULT_USER.to_vec(), user)));

@@ -237,7 +237,7 @@ impl Server {
     /// Replaces all users (ACL LOAD) and updates or disconnects their clients.
     pub(crate) fn change_all_users(&mut self, users: Users, running: &mut Client) {
         let old = self.acl.users().clone();
-        self.acl.replace_all(users, self.config.requirepass.as_bytes());
+        self.acl.replace_all(users, &self.config);
         let new = self.acl.users().clone();
         let change_of = |name: &[u8]| old.contains_key(name).then(|| new.get(name).cloned());
         self.refresh_users(Some(running), &change_of);
@@ -304,7 +304,7 @@ impl Server {
 
     /// Applies `requirepass`, which is the password of the default user.
     pub(crate) fn apply_password(&mut self, running: Option<&mut Client>) {
-        let user = self.acl.default_with_password(self.config.requirepass.as_bytes());
+        let user = self.acl.default_with_password(&self.config);
         self.change_user(user, running);
     }
 
@@ -324,12 +324,13 @@ impl Server {
         let lines = self.config.users.clone();
         self.acl.add_configured(&lines, all_channels).map_err(|error| error.to_string())?;
         if self.config.has_external_password() {
+            self.acl.prefer_external_password();
             self.apply_password(None);
         }
         if !self.config.aclfile.is_empty() {
             let users =
                 self.read_acl_file().map_err(|e| format!("Aborting startup because of ACL errors: {e}"))?;
-            self.acl.replace_all(users, self.config.requirepass.as_bytes());
+            self.acl.replace_all(users, &self.config);
         }
         Ok(())
     }

@@ -115,8 +115,13 @@ fn service_port_is_backed_up_by_the_documented_user_and_settings_are_restored_on
     fill(&[port]);
     assert_consistent_under_load(port, &[port]);
     let leader = &service.cluster.nodes[service.leader(&[0, 1, 2])];
-    for (port, dir) in [(port, "service"), (leader.port, "node")] {
-        shell.run(&format!("IMPORT_FROM_PASSWORD=SECRET {} --from-user backup", backup_line(port, dir)));
+    let from_file = "REDISCLI_AUTH_FILE=password";
+    shell.fails(&format!("{from_file} {}", backup_line(port, "node")), "password: No such file");
+    shell.run("echo SECRET > password");
+    for (port, dir, login) in
+        [(port, "service", "IMPORT_FROM_PASSWORD=SECRET"), (leader.port, "node", from_file)]
+    {
+        shell.run(&format!("{login} {} --from-user backup", backup_line(port, dir)));
         assert_eq!(digest(&shell.restore(dir)), digest(leader));
     }
     let target = start(AIKV, &[]);

@@ -93,6 +93,27 @@ fn rewrite_saves_no_secret_from_the_environment() {
 }
 
 #[test]
+fn second_password_works_while_its_file_exists_and_is_never_saved() {
+    let variables = [("AIKV_REQUIREPASS", "old"), ("AIKV_SECOND_PASSWORD_FILE", "second")];
+    let dir = dir_with(&[("a.conf", ""), ("second", "new\n")]);
+    let server = start(dir.path(), aikv(&["a.conf"], &variables));
+    assert_eq!(["old", "new", "other"].map(|password| can_log_in(&server, password)), [true, true, false]);
+    let mut client = server.connect();
+    for line in ["AUTH new", "ACL SETUSER default -keys", "CONFIG REWRITE"] {
+        run_ok(&mut client, line);
+    }
+    let saved = read(&dir, "a.conf");
+    assert!(
+        saved.contains("-keys") && !saved.contains("new") && !saved.contains(&sha256_hex(b"new")),
+        "{saved}"
+    );
+    drop(server);
+    std::fs::remove_file(dir.path().join("second")).unwrap();
+    let server = start(dir.path(), aikv(&["a.conf"], &variables));
+    assert_eq!(["old", "new"].map(|password| can_log_in(&server, password)), [true, false]);
+}
+
+#[test]
 fn password_variable_overrides_acl_file() {
     let dir = dir_with(&[("users.acl", "user default on nopass ~* &* +@all\n")]);
     let server = start(dir.path(), aikv(&["--aclfile", "users.acl"], &[("AIKV_REQUIREPASS", "right")]));

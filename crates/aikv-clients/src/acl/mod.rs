@@ -17,7 +17,9 @@ pub use replicated::{ReplicatedUsers, StoredUsers};
 pub use selector::Selector;
 pub use user::{RuleContext, User};
 
+use aikv_config::Config;
 use aikv_sys::util::quote::split_args;
+use replicated::ExternalPassword;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -138,6 +140,8 @@ pub struct Acl {
     pub replicated: ReplicatedUsers,
     /// The state of this node's file of replicated users.
     pub stored: StoredUsers,
+    /// `None` unless `requirepass` came from the environment.
+    external_password: Option<ExternalPassword>,
     catalog: CommandCatalog,
     /// Recent denials, for ACL LOG.
     pub log: AclLog,
@@ -151,6 +155,7 @@ impl Acl {
             configured: Users::new(),
             replicated: ReplicatedUsers::default(),
             stored: StoredUsers::Current,
+            external_password: None,
             catalog,
             log: AclLog::default(),
         };
@@ -230,16 +235,16 @@ impl Acl {
         user
     }
 
-    /// Replaces all users. If `users` has no default user, adds one that has all permissions and uses
-    /// `password` as its password.
-    pub fn replace_all(&mut self, users: Users, password: &[u8]) {
-        self.users = self.with_default_user(users, password);
+    /// Replaces all users. If `users` has no default user, adds one that has all permissions and the
+    /// passwords of `config`.
+    pub fn replace_all(&mut self, users: Users, config: &Config) {
+        self.users = self.with_default_user(users, config);
     }
 
     /// Returns `users` with the default user that [`Acl::replace_all`] would add.
-    pub fn with_default_user(&self, mut users: Users, password: &[u8]) -> Users {
+    pub fn with_default_user(&self, mut users: Users, config: &Config) -> Users {
         if !users.contains_key(DEFAULT_USER) {
-            let user = self.with_password(self.unrestricted_default_user(), password);
+            let user = self.with_password(self.unrestricted_default_user(), config);
             users.insert(DEFAULT_USER.to_vec(), Arc::new(user));
         }
         users
@@ -254,17 +259,21 @@ impl Acl {
         self.users.remove(name).is_some()
     }
 
-    /// Returns a copy of the default user with `password` as its only password, or with `nopass` if
-    /// `password` is empty. Implements `requirepass`.
-    pub fn default_with_password(&self, password: &[u8]) -> User {
-        self.with_password(User::clone(self.default_user()), password)
+    /// Returns a copy of the default user with only the passwords `requirepass` and `second-password`, or
+    /// with `nopass` if `requirepass` is empty.
+    pub fn default_with_password(&self, config: &Config) -> User {
+        self.with_password(User::clone(self.default_user()), config)
     }
 
-    fn with_password(&self, mut user: User, password: &[u8]) -> User {
+    fn with_password(&self, mut user: User, config: &Config) -> User {
         let rules = self.rule_context(false);
-        let rule = if password.is_empty() { b"nopass".to_vec() } else { [b">", password].concat() };
-        for rule in [b"resetpass", rule.as_slice()] {
-            user.apply(rule, rules).expect("password rules are always valid");
+        let mut apply = |rule: &[u8]| user.apply(rule, rules).expect("password rules are always valid");
+        apply(b"nopass");
+        for password in [&config.requirepass, &config.second_password] {
+            if password.is_empty() {
+                break;
+            }
+            apply(&[b">", password.as_bytes()].concat());
         }
         user
     }

@@ -1,6 +1,7 @@
 //! The users that were changed on the service port. With `cluster-mode single`, that port makes the cluster
 //! look like one standalone server. The changed users are part of the replicated state. A changed user
-//! overrides the user of the same name from the configuration or the ACL file.
+//! overrides the user of the same name from the configuration or the ACL file. The exception is a password
+//! from the environment, which replaces the passwords that were replicated before the node started.
 
 use super::{Acl, DEFAULT_USER, User, Users, merge_selector_args};
 use aikv_sys::log;
@@ -26,6 +27,14 @@ pub enum StoredUsers {
     Outdated,
     /// The copy has all applied changes.
     Current,
+}
+
+/// The state of a node whose `requirepass` came from the environment.
+#[derive(Default)]
+pub(super) struct ExternalPassword {
+    /// The replicated rules of the default user when the node had caught up after its start. The passwords in
+    /// these rules are ignored. A flag would not do, because the node replays its log to undo writes.
+    superseded_rules: Option<Vec<u8>>,
 }
 
 impl ReplicatedUsers {
@@ -58,6 +67,25 @@ impl ReplicatedUsers {
 }
 
 impl Acl {
+    /// Makes the configured passwords of the default user replace those that have been replicated so far.
+    pub fn prefer_external_password(&mut self) {
+        self.external_password = Some(ExternalPassword::default());
+    }
+
+    /// Records that the node has caught up, so that later changes of the default user apply in full.
+    pub fn on_caught_up(&mut self) {
+        if let Some(external) = &mut self.external_password {
+            external.superseded_rules = self.replicated.0.get(DEFAULT_USER).cloned();
+        }
+    }
+
+    fn has_superseded_passwords(&self, name: &[u8], rules: &Vec<u8>) -> bool {
+        let Some(external) = self.external_password.as_ref().filter(|_| name == DEFAULT_USER) else {
+            return false;
+        };
+        matches!(self.stored, StoredUsers::Recovering(_)) || external.superseded_rules.as_ref() == Some(rules)
+    }
+
     /// Records that the file of replicated users must be written again. Does nothing during recovery.
     pub fn mark_stored_users_outdated(&mut self) {
         if matches!(self.stored, StoredUsers::Current) {
@@ -85,7 +113,12 @@ impl Acl {
     /// Logs a warning if this node's files define the user `name` differently from the replicated state.
     pub fn warn_if_overridden(&self, name: &[u8]) {
         let replicated = self.replicated_rules(name).zip(self.configured.get(name));
-        if replicated.is_some_and(|(rules, configured)| *rules != configured.describe()) {
+        let Some((rules, configured)) = replicated else { return };
+        if self.has_superseded_passwords(name, rules) {
+            log::info!(
+                "The default user has its replicated permissions, and the password of the environment"
+            );
+        } else if *rules != configured.describe() {
             log::warn!(
                 "The replicated user '{}' overrides this node's configuration, including its password. To \
                  change the user, run ACL SETUSER or ACL LOAD on the service port",
@@ -119,7 +152,13 @@ impl Acl {
         match self.replicated_rules(name) {
             None => self.configured.get(name).cloned(),
             Some(rules) if rules.is_empty() && name != DEFAULT_USER => None,
-            Some(rules) => Some(Arc::new(self.parse_replicated(name, rules))),
+            Some(rules) => {
+                let mut user = self.parse_replicated(name, rules);
+                if self.has_superseded_passwords(name, rules) {
+                    user.copy_passwords(&self.configured[DEFAULT_USER]);
+                }
+                Some(Arc::new(user))
+            }
         }
     }
 

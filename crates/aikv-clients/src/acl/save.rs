@@ -38,7 +38,9 @@ impl Acl {
         {
             // A password from the environment must not be saved, so remove it from this copy of the user. The
             // removal fails harmlessly if ACL SETUSER has already removed the password.
-            let _ = default.apply(&[b"<", config.requirepass.as_bytes()].concat(), rules);
+            for password in [&config.requirepass, &config.second_password] {
+                let _ = default.apply(&[b"<", password.as_bytes()].concat(), rules);
+            }
         }
         // An included file would recreate a user that has been deleted. A directive cannot delete that user,
         // but it can replace the user with a disabled one.
@@ -55,7 +57,7 @@ impl Acl {
     /// Returns the users that the server would create at startup if the main configuration file declared
     /// none.
     fn implied_users(&self, config: &Config) -> Users {
-        let default = self.with_password(self.unrestricted_default_user(), config.requirepass.as_bytes());
+        let default = self.with_password(self.unrestricted_default_user(), config);
         let included = config.included_users.iter().filter_map(|directive| {
             let args = split_args(directive.as_bytes())?;
             let (name, rules) = args.split_first()?;
@@ -71,11 +73,11 @@ impl Acl {
         users
     }
 
-    /// If `requirepass` comes from the environment, makes it the only password of the default user in
-    /// `users`.
+    /// If `requirepass` comes from the environment, makes it and `second-password` the only passwords of the
+    /// default user in `users`.
     pub fn apply_external_password(&self, users: &mut Users, config: &Config) {
         if let Some(default) = users.get_mut(DEFAULT_USER).filter(|_| config.has_external_password()) {
-            *default = Arc::new(self.with_password(User::clone(default), config.requirepass.as_bytes()));
+            *default = Arc::new(self.with_password(User::clone(default), config));
         }
     }
 }

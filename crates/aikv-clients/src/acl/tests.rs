@@ -144,7 +144,9 @@ fn acl_file_reports_every_invalid_line() {
 fn authentication_follows_password_changes() {
     let mut acl = acl();
     assert!(!acl.must_authenticate());
-    let user = acl.default_with_password(b"one");
+    let mut config = aikv_config::Config::default();
+    config.requirepass = "one".into();
+    let user = acl.default_with_password(&config);
     acl.replace(user);
     assert!(acl.must_authenticate());
     assert!(acl.authenticate(b"default", b"one").is_some());

@@ -226,6 +226,12 @@ impl User {
         Ok(())
     }
 
+    /// Replaces this user's passwords with those of `other`.
+    pub(super) fn copy_passwords(&mut self, other: &User) {
+        self.nopass = other.nopass;
+        self.passwords.clone_from(&other.passwords);
+    }
+
     fn add_password(&mut self, digest: String) {
         if !self.passwords.contains(&digest) {
             self.passwords.push(digest);

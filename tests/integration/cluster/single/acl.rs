@@ -1,8 +1,10 @@
 //! Users and databases in the replicated state: the log, snapshots and restarts.
 
 use super::{ServiceCluster, assert_error, ok};
-use aikv_testkit::{Reply, wait_until};
+use crate::AIKV;
+use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::path::Path;
+use std::process::Command;
 
 const PASSWORD: &str = "never-in-a-file";
 
@@ -147,6 +149,35 @@ fn restart_does_not_bring_back_a_revoked_password() {
     [leader, other].iter().for_each(|index| service.restart(*index, &[]));
     wait_until("the end of the session", || session.try_call(&[b"PING"]).is_none());
     assert_error(service.cluster.run(node, "AUTH kept any"), "WRONGPASS");
+}
+
+#[test]
+fn password_from_the_environment_replaces_those_replicated_before_the_start() {
+    let mut service = ServiceCluster::start(&[]);
+    let leader = service.leader(&[0, 1, 2]);
+    let node = (leader + 1) % 3;
+    let mut client = service.connect(leader);
+    assert_eq!(client.line("ACL SETUSER default >replicated -keys"), ok());
+    wait_for_reply(&service, node, "AUTH replicated", &ok());
+    service.cluster.nodes[node].kill();
+    let mut command = Command::new(AIKV);
+    command.args(&service.args[node]).env("AIKV_REQUIREPASS", "external");
+    let (dir, port) = (service.cluster.dirs[node].path(), service.cluster.nodes[node].port);
+    service.cluster.nodes[node] = ServerProcess::spawn(&mut command, dir, port);
+    wait_until("the start", || ServerProcess::try_connect(port).is_some());
+
+    // The node writes its copy of the users only after it has caught up.
+    assert_eq!(client.line("ACL SETUSER marker"), ok());
+    let copy = dir.join("cluster/users");
+    wait_until("the copy", || std::fs::read_to_string(&copy).is_ok_and(|text| text.contains("marker")));
+    let mut session = service.cluster.nodes[node].connect();
+    assert_error(session.line("AUTH replicated"), "WRONGPASS");
+    assert_eq!(session.line("AUTH external"), ok());
+    assert_error(session.line("KEYS *"), "NOPERM");
+
+    assert_eq!(client.line("ACL SETUSER default resetpass >later"), ok());
+    wait_for_reply(&service, node, "AUTH later", &ok());
+    assert_error(service.cluster.run(node, "AUTH external"), "WRONGPASS");
 }
 
 #[test]
