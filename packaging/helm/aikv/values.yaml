@@ -1,5 +1,19 @@
 # See docs/guides/kubernetes.md in the AiKv repository.
 
+# Shared with a parent chart.
+global:
+  # Replaces the registry in image.repository.
+  imageRegistry: ""
+  imagePullSecrets: []
+  # Applies if persistence.storageClass is empty.
+  storageClass: ""
+
+# The name of the Service, the StatefulSet and the Secret. Cannot change after installation.
+fullnameOverride: ""
+# Labels for all objects, and for all pods.
+commonLabels: {}
+podLabels: {}
+
 image:
   # Required. No image is published yet: build the repository's Dockerfile and push it to your registry.
   repository: ""
@@ -14,9 +28,9 @@ image:
 #   sharded     A cluster for Redis Cluster clients.
 mode: single
 # The number of nodes: by default 3, or 1 in standalone mode. All of them must run for the first start. Nodes
-# that are added later join as replicas.
+# that are added later join as replicas. Lowering the number deletes the volumes of the removed nodes.
 replicas: null
-# The number of shards of a sharded cluster. Each needs at least two nodes. After raising it, run aikv --rebalance.
+# The number of shards of a sharded cluster. Each needs at least two nodes. A new shard gets its slots by itself.
 shards: 1
 
 # Options of the server, by their names in docs/reference/config.md.
@@ -24,12 +38,34 @@ config: {}
 #  maxmemory: 1gb
 #  appendfsync: always
 
-# A Secret with the keys password, metrics-password and cluster-secret. If this is empty, the chart generates
-# one and keeps it across upgrades. Tools that use `helm template`, such as Argo CD, must set it, because they
-# would generate other values each time.
+auth:
+  # With false, clients need no password.
+  enabled: true
+  # The first password. The default is a random one. To change it later, see the guide.
+  password: ""
+  # A Secret that holds the password instead, and the password's key in that Secret or in existingSecret.
+  existingSecret: ""
+  existingSecretPasswordKey: password
+
+# A Secret with the keys metrics-password and cluster-secret and, without auth.existingSecret, the password. If
+# this is empty, the chart generates one and keeps it across upgrades. Tools that use `helm template`, such as
+# Argo CD, must set it, because they would generate other values each time.
 existingSecret: ""
 
+# Encrypts the connections of clients, nodes and jobs, but not the metrics port. Choose this at installation.
+tls:
+  enabled: false
+  # A Secret with the following keys, as cert-manager writes it. A renewed certificate needs no restart.
+  existingSecret: ""
+  certFilename: tls.crt
+  certKeyFilename: tls.key
+  certCAFilename: ca.crt
+  # Whether clients need a certificate from that CA.
+  authClients: false
+
 persistence:
+  # With false, a standalone server has no volume and saves nothing, so a restart empties it.
+  enabled: true
   # Allow five times the size of a snapshot.
   size: 10Gi
   # Empty selects the default class.
@@ -45,9 +81,9 @@ backup:
   schedule: "0 3 * * *"
   suspend: false
   keep: 14
-  # More arguments for aikv --backup, for example for TLS.
+  # More arguments for aikv --backup.
   extraArgs: []
-  # Also applies to a restore.
+  # Also applies to the chart's other jobs.
   resources:
     requests:
       cpu: 100m
@@ -78,7 +114,7 @@ podSecurityContext:
   runAsNonRoot: true
   seccompProfile: {type: RuntimeDefault}
 
-# Set maxmemory to at most half of a memory limit.
+# Half of limits.memory becomes maxmemory, unless config.maxmemory is set.
 resources:
   requests:
     cpu: 100m
@@ -86,6 +122,8 @@ resources:
 
 # "required" runs each pod on its own Kubernetes node. Use "preferred" only to try the chart on fewer nodes.
 antiAffinity: required
+# For the pods of nodes. A podAntiAffinity here replaces that of antiAffinity.
+affinity: {}
 
 zones:
   # "preferred" spreads the pods over zones where possible. "required" leaves a pod pending otherwise.
@@ -99,17 +137,33 @@ tolerations: []
 podAnnotations: {}
 priorityClassName: ""
 clusterDomain: cluster.local
-# Additions to the pods of nodes and jobs, for example for TLS certificates or an ACL file.
+# Additions to the pods of nodes and jobs, for example for an ACL file.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
+# More containers for the pods of nodes.
+sidecars: []
+
+# For the pods of nodes, backups and restores, which need no permissions.
+serviceAccount:
+  create: true
+  # The default is the release's full name, or "default" if create is false.
+  name: ""
+  annotations: {}
+  automountServiceAccountToken: false
 
 service:
   type: ClusterIP
+  port: 6379
   annotations: {}
 
 # Needs the Prometheus Operator.
 serviceMonitor:
   enabled: false
   interval: 15s
+  labels: {}
+
+# AiKv's alerts, limited to the metrics that this release's ServiceMonitor collects.
+prometheusRule:
+  enabled: false
   labels: {}

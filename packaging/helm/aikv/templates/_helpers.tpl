@@ -1,11 +1,29 @@
 {{/* The limit leaves room for the suffixes of pod names and revision labels. */}}
 {{- define "aikv.name" -}}
 {{- $name := ternary .Release.Name (printf "%s-aikv" .Release.Name) (contains "aikv" .Release.Name) -}}
-{{- $name | trunc 52 | trimSuffix "-" -}}
+{{- .Values.fullnameOverride | default $name | trunc 52 | trimSuffix "-" -}}
 {{- end -}}
 
 {{- define "aikv.secretName" -}}
 {{- .Values.existingSecret | default (include "aikv.name" .) -}}
+{{- end -}}
+
+{{- define "aikv.passwordSecretName" -}}
+{{- .Values.auth.existingSecret | default (include "aikv.secretName" .) -}}
+{{- end -}}
+
+{{- define "aikv.passwordKey" -}}
+{{- $isExisting := or .Values.auth.existingSecret .Values.existingSecret -}}
+{{- ternary .Values.auth.existingSecretPasswordKey "password" (not (empty $isExisting)) -}}
+{{- end -}}
+
+{{- define "aikv.serviceAccountName" -}}
+{{- $account := .Values.serviceAccount -}}
+{{- $account.name | default (ternary (include "aikv.name" .) "default" $account.create) -}}
+{{- end -}}
+
+{{- define "aikv.domain" -}}
+{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
 {{- define "aikv.selector" -}}
@@ -14,9 +32,15 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
 {{- define "aikv.labels" -}}
-{{ include "aikv.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- $own := dict "app.kubernetes.io/version" .Chart.AppVersion "app.kubernetes.io/managed-by" .Release.Service -}}
+{{- merge (include "aikv.selector" . | fromYaml) $own .Values.commonLabels | toYaml -}}
+{{- end -}}
+
+{{/* Takes the root context and the name of the template with the labels that must not be overridden. */}}
+{{- define "aikv.podLabels" -}}
+{{- $root := first . -}}
+{{- merge (include (last .) $root | fromYaml) $root.Values.podLabels (include "aikv.labels" $root | fromYaml)
+    | toYaml -}}
 {{- end -}}
 
 {{/* The option `port`. Clients always use 6379, which is the service port in single mode. */}}
@@ -36,6 +60,15 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- .Values.replicas | default (ternary 1 3 (eq .Values.mode "standalone")) -}}
 {{- end -}}
 
+{{/* Converts a Kubernetes quantity. */}}
+{{- define "aikv.bytes" -}}
+{{- $unit := regexFind "[kKMGT]i?$" (toString .) -}}
+{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824
+    "Ti" 1099511627776 -}}
+{{- $bytes := mulf (trimSuffix $unit (toString .)) (get $units $unit) | int64 -}}
+{{- $bytes | default nil | required (printf "write the size %v like 512Mi or 2Gi" .) -}}
+{{- end -}}
+
 {{/* These differ from aikv.selector, so that the Services and the disruption budget do not count a job. */}}
 {{- define "aikv.jobLabels" -}}
 app.kubernetes.io/name: aikv-job
@@ -43,12 +76,14 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
 {{- define "aikv.podSettings" -}}
-automountServiceAccountToken: false
 # The variables for a Service named aikv would start with AIKV_, like those of the server's options.
 enableServiceLinks: false
 securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
-{{- with .Values.image.pullSecrets }}
-imagePullSecrets: {{- toYaml . | nindent 2 }}
+{{- with concat (.Values.global.imagePullSecrets | default list) .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ kindIs "string" . | ternary (dict "name" .) . | pluck "name" | first | quote }}
+  {{- end }}
 {{- end }}
 {{- with .Values.priorityClassName }}
 priorityClassName: {{ . }}
@@ -63,6 +98,9 @@ tolerations: {{- toYaml . | nindent 2 }}
 
 {{- define "aikv.containerSettings" -}}
 {{- $repository := required "set image.repository to your build of the Dockerfile" .Values.image.repository -}}
+{{- with .Values.global.imageRegistry -}}
+{{- $repository = printf "%s/%s" . (regexReplaceAll "^([^/]*[.:][^/]*|localhost)/" $repository "") -}}
+{{- end -}}
 image: {{ printf "%s:%v" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext:
@@ -71,23 +109,88 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end -}}
 
-{{/* Checks combinations of values. values.schema.json checks each value by itself. */}}
-{{- define "aikv.validate" -}}
-{{- $values := .Values -}}
-{{- $replicas := int (include "aikv.replicas" .) -}}
-{{- $hasDirectory := or (hasPrefix "/" $values.backup.to) (hasPrefix "/" $values.restore.from) -}}
-{{- if and (eq $values.mode "standalone") (ne $replicas 1) -}}
-{{- fail "replicas must be 1 in standalone mode; set mode=single for failover" -}}
-{{- else if and (ne $values.mode "standalone") (lt $replicas 3) -}}
-{{- fail "replicas must be at least 3 to survive a failure; set mode=standalone for one node" -}}
-{{- else if and (ne $values.mode "sharded") (ne (int $values.shards) 1) -}}
-{{- fail "shards must be 1 in this mode; set mode=sharded for more" -}}
-{{- else if and (eq $values.mode "sharded") (lt $replicas (mul 2 (int $values.shards))) -}}
-{{- fail "shards must be at most half of replicas, so that each primary has a replica" -}}
-{{- else if and $hasDirectory (not $values.backup.existingClaim) -}}
-{{- fail "set backup.existingClaim to the PersistentVolumeClaim that holds /backup" -}}
-{{- else if and (or $values.backup.existingClaim $values.backup.existingSecret)
-    (not (or $values.backup.to $values.restore.from)) -}}
-{{- fail "set backup.to, or no backups are made" -}}
+{{/* The password and the certificates, for a container that connects to the nodes. */}}
+{{- define "aikv.clientEnv" -}}
+{{- if .Values.auth.enabled }}
+- {name: REDISCLI_AUTH_FILE, value: /etc/aikv/auth/{{ include "aikv.passwordKey" . }}}
+{{- end }}
+{{- if .Values.tls.enabled }}
+- {name: TLS_ARGS, value: {{ printf "--tls %s" (include "aikv.tlsArgs" (list . "")) | quote }}}
+{{- end }}
+{{- with .Values.extraEnv }}
+{{ toYaml . }}
+{{- end }}
 {{- end -}}
+
+{{/* Takes the root context and the prefix of the tool's options. */}}
+{{- define "aikv.tlsArgs" -}}
+{{- $tls := (first .).Values.tls -}}
+--{{ last . }}cacert /etc/aikv/tls/{{ $tls.certCAFilename }} --{{ last . }}cert /etc/aikv/tls/
+{{- $tls.certFilename }} --{{ last . }}key /etc/aikv/tls/{{ $tls.certKeyFilename }}
+{{- end -}}
+
+{{- define "aikv.clientMounts" -}}
+{{- if .Values.auth.enabled }}
+- {name: aikv-auth, mountPath: /etc/aikv/auth, readOnly: true}
+{{- end }}
+{{- if .Values.tls.enabled }}
+- {name: aikv-tls, mountPath: /etc/aikv/tls, readOnly: true}
+{{- end }}
+{{- with .Values.extraVolumeMounts }}
+{{ toYaml . }}
+{{- end }}
+{{- end -}}
+
+{{/*
+Takes the root context and "node" or "job". A job gets only the password from its Secret, and can start
+before the Secrets exist, as a hook must.
+*/}}
+{{- define "aikv.clientVolumes" -}}
+{{- $root := first . -}}
+{{- $isJob := eq (last .) "job" -}}
+{{- if $root.Values.auth.enabled }}
+- name: aikv-auth
+  secret:
+    secretName: {{ include "aikv.passwordSecretName" $root }}
+    defaultMode: 0440
+    {{- if $isJob }}
+    optional: true
+    items: [{key: {{ include "aikv.passwordKey" $root }}, path: {{ include "aikv.passwordKey" $root }}}]
+    {{- end }}
+{{- end }}
+{{- if $root.Values.tls.enabled }}
+- name: aikv-tls
+  secret: {secretName: {{ $root.Values.tls.existingSecret }}, defaultMode: 0440, optional: {{ $isJob }}}
+{{- end }}
+{{- with $root.Values.extraVolumes }}
+{{ toYaml . }}
+{{- end }}
+{{- end -}}
+
+{{/* The spec of a pod that runs a script. Takes the root context and the script's name in files/. */}}
+{{- define "aikv.scriptPod" -}}
+{{- $root := first . -}}
+{{ include "aikv.podSettings" $root }}
+restartPolicy: Never
+containers:
+  - name: {{ last . }}
+    {{- include "aikv.containerSettings" $root | nindent 4 }}
+    command:
+      - bash
+      - -c
+      - |
+        {{- $root.Files.Get "files/common.sh" | nindent 8 }}
+        {{- $root.Files.Get (printf "files/%s.sh" (last .)) | nindent 8 }}
+    env:
+      - {name: NAME, value: {{ include "aikv.name" $root | quote }}}
+      - {name: NAMESPACE, value: {{ $root.Release.Namespace | quote }}}
+      - {name: DOMAIN, value: {{ include "aikv.domain" $root | quote }}}
+      - {name: REPLICAS, value: {{ include "aikv.replicas" $root | quote }}}
+      - {name: SHARDS, value: {{ $root.Values.shards | quote }}}
+      - {name: NODE_PORT, value: {{ include "aikv.nodePort" $root | quote }}}
+      - {name: SERVICE_PORT, value: {{ $root.Values.service.port | quote }}}
+      {{- include "aikv.clientEnv" $root | nindent 6 }}
+    resources: {{- toYaml $root.Values.backup.resources | nindent 6 }}
+    volumeMounts: {{- include "aikv.clientMounts" $root | nindent 6 }}
+volumes: {{- include "aikv.clientVolumes" (list $root "job") | nindent 2 }}
 {{- end -}}

@@ -1,6 +1,6 @@
 {{- $backup := .Values.backup -}}
 {{- $name := include "aikv.name" . -}}
-{{- $server := printf "%s.%s.svc.%s:6379" $name .Release.Namespace .Values.clusterDomain -}}
+{{- $server := printf "%s.%s:%v" $name (include "aikv.domain" .) .Values.service.port -}}
 {{- range $job, $location := dict "backup" $backup.to "restore" (.Values.restore.from | default $backup.to) }}
 {{- if $location }}
 {{- $isBackup := eq $job "backup" }}
@@ -27,9 +27,11 @@ spec:
       backoffLimit: {{ ternary 3 0 $isBackup }}
       template:
         metadata:
-          labels: {{- include "aikv.jobLabels" $ | nindent 12 }}
+          labels: {{- include "aikv.podLabels" (list $ "aikv.jobLabels") | nindent 12 }}
         spec:
           {{- include "aikv.podSettings" $ | nindent 10 }}
+          serviceAccountName: {{ include "aikv.serviceAccountName" $ }}
+          automountServiceAccountToken: false
           restartPolicy: Never
           containers:
             - name: {{ $job }}
@@ -39,14 +41,12 @@ spec:
               {{- if $isBackup }}
               {{- $args = list "--backup" $server "--to" $location "--keep" $backup.keep }}
               {{- end }}
+              {{- if $.Values.tls.enabled }}
+              {{- $tlsArgs := include "aikv.tlsArgs" (list $ (ternary "from-" "to-" $isBackup)) }}
+              {{- $args = concat $args (splitList " " $tlsArgs) }}
+              {{- end }}
               args: {{ concat $args (get $.Values $job).extraArgs | toStrings | toJson }}
-              env:
-                - name: {{ ternary "IMPORT_FROM_PASSWORD" "IMPORT_TO_PASSWORD" $isBackup }}
-                  valueFrom:
-                    secretKeyRef: {name: {{ include "aikv.secretName" $ }}, key: password}
-                {{- with $.Values.extraEnv }}
-                {{- toYaml . | nindent 16 }}
-                {{- end }}
+              env: {{- include "aikv.clientEnv" $ | nindent 16 }}
               {{- with $backup.existingSecret }}
               envFrom:
                 - secretRef: {name: {{ . | quote }}}
@@ -56,16 +56,12 @@ spec:
                 {{- if hasPrefix "/" $location }}
                 - {name: backup, mountPath: /backup, readOnly: {{ not $isBackup }}}
                 {{- end }}
-                {{- with $.Values.extraVolumeMounts }}
-                {{- toYaml . | nindent 16 }}
-                {{- end }}
+                {{- include "aikv.clientMounts" $ | nindent 16 }}
           volumes:
             {{- if hasPrefix "/" $location }}
             - name: backup
               persistentVolumeClaim: {claimName: {{ $backup.existingClaim | quote }}}
             {{- end }}
-            {{- with $.Values.extraVolumes }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
+            {{- include "aikv.clientVolumes" (list $ "job") | nindent 12 }}
 {{- end }}
 {{- end }}

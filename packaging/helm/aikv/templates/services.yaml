@@ -11,7 +11,7 @@ spec:
   type: {{ .Values.service.type }}
   selector: {{- include "aikv.selector" . | nindent 4 }}
   ports:
-    - {name: redis, port: 6379, targetPort: redis}
+    - {name: redis, port: {{ .Values.service.port }}, targetPort: redis}
 ---
 # The name through which nodes find each other. They must do so before any of them can be ready.
 apiVersion: v1

@@ -1,11 +1,15 @@
 {{- include "aikv.validate" . -}}
+{{- include "aikv.checkChange" . -}}
 {{- $name := include "aikv.name" . -}}
 {{- $isCluster := ne .Values.mode "standalone" -}}
+{{- $tls := .Values.tls -}}
+{{- $portSuffix := ternary "tls-port" "port" $tls.enabled -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{- include "aikv.labels" . | nindent 4 }}
+    aikv/mode: {{ .Values.mode }}
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ include "aikv.replicas" . }}
@@ -16,14 +20,20 @@ spec:
     matchLabels: {{- include "aikv.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "aikv.labels" . | nindent 8 }}
+      labels: {{- include "aikv.podLabels" (list . "aikv.selector") | nindent 8 }}
       {{- with .Values.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
       {{- include "aikv.podSettings" . | nindent 6 }}
+      serviceAccountName: {{ include "aikv.serviceAccountName" . }}
+      automountServiceAccountToken: {{ .Values.serviceAccount.automountServiceAccountToken }}
       terminationGracePeriodSeconds: 60
       affinity:
+        {{- with .Values.affinity }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+        {{- if not (hasKey .Values.affinity "podAntiAffinity") }}
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -38,6 +48,7 @@ spec:
                 labelSelector:
                   matchLabels: {{- include "aikv.selector" . | nindent 20 }}
           {{- end }}
+        {{- end }}
       topologySpreadConstraints:
         - topologyKey: {{ .Values.zones.label }}
           maxSkew: 1
@@ -49,7 +60,23 @@ spec:
           {{- include "aikv.containerSettings" . | nindent 10 }}
           args:
             - aikv
+            {{- if $tls.enabled }}
             - --port
+            - "0"
+            - --tls-cert-file
+            - /etc/aikv/tls/{{ $tls.certFilename }}
+            - --tls-key-file
+            - /etc/aikv/tls/{{ $tls.certKeyFilename }}
+            - --tls-ca-cert-file
+            - /etc/aikv/tls/{{ $tls.certCAFilename }}
+            - --tls-auth-clients
+            - {{ include "aikv.optionValue" $tls.authClients | quote }}
+            - --tls-cluster
+            - "yes"
+            - --tls-auto-reload-interval
+            - "10"
+            {{- end }}
+            - {{ print "--" $portSuffix }}
             - {{ include "aikv.nodePort" . | quote }}
             {{- if $isCluster }}
             - --cluster-port
@@ -57,18 +84,14 @@ spec:
             - --cluster-mode
             - {{ .Values.mode }}
             {{- if eq .Values.mode "single" }}
-            - --service-port
+            - {{ print "--service-" $portSuffix }}
             - "6379"
             {{- else }}
-            - --cluster-shards
-            - {{ .Values.shards | quote }}
             - --shutdown-on-sigterm
             - failover
             {{- end }}
-            - --cluster-initial-nodes
-            - {{ include "aikv.replicas" . | quote }}
             - --cluster-seeds
-            - {{ $name }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+            - {{ $name }}-nodes.{{ include "aikv.domain" . }}
             {{- end }}
             {{- range $option, $value := .Values.config }}
             - --{{ $option }}
@@ -80,12 +103,27 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['{{ .Values.zones.label }}']"}
             - {name: AIKV_CLUSTER_SECRET_FILE, value: /etc/aikv/secrets/cluster-secret}
+            - name: AIKV_CLUSTER_INITIAL_NODES
+              valueFrom:
+                configMapKeyRef: {name: {{ $name }}, key: replicas}
+            - name: AIKV_CLUSTER_SHARDS
+              valueFrom:
+                configMapKeyRef: {name: {{ $name }}, key: shards}
             {{- end }}
-            - {name: AIKV_REQUIREPASS_FILE, value: /etc/aikv/secrets/password}
+            {{- if .Values.auth.enabled }}
+            - {name: AIKV_REQUIREPASS_FILE, value: /etc/aikv/auth/{{ include "aikv.passwordKey" . }}}
+            - {name: AIKV_SECOND_PASSWORD_FILE, value: /etc/aikv/auth/second-password}
+            {{- end }}
+            {{- with dig "limits" "memory" "" (.Values.resources | default dict) }}
+            # The other half of the limit is for snapshots, logs and client buffers.
+            - {name: AIKV_DEFAULT_MAXMEMORY, value: {{ div (include "aikv.bytes" .) 2 | quote }}}
+            {{- end }}
+            {{- if not .Values.persistence.enabled }}
+            - {name: AIKV_DEFAULT_ENGINE, value: memory}
+            - {name: AIKV_DEFAULT_SAVE, value: ""}
+            {{- end }}
             - {name: AIKV_METRICS_PASSWORD_FILE, value: /etc/aikv/secrets/metrics-password}
-            {{- with .Values.extraEnv }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
+            {{- include "aikv.clientEnv" . | nindent 12 }}
           ports:
             - {name: redis, containerPort: 6379}
             {{- if eq .Values.mode "single" }}
@@ -120,25 +158,30 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: secrets, mountPath: /etc/aikv/secrets, readOnly: true}
-            {{- with .Values.extraVolumeMounts }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
+            {{- include "aikv.clientMounts" . | nindent 12 }}
+        {{- with .Values.sidecars }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       volumes:
         - name: secrets
           secret:
             secretName: {{ include "aikv.secretName" . }}
             defaultMode: 0440
-        {{- with .Values.extraVolumes }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        {{- include "aikv.clientVolumes" (list . "node") | nindent 8 }}
+  {{- if not .Values.persistence.enabled }}
+        - {name: data, emptyDir: {}}
+  {{- else }}
   volumeClaimTemplates:
     - metadata:
         name: data
+        # Kubernetes refuses to change this, which also stops the tools that use `helm template`.
+        labels: {aikv/mode: {{ .Values.mode }}}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass }}
+        {{- with .Values.persistence.storageClass | default .Values.global.storageClass }}
         storageClassName: {{ . }}
         {{- end }}
         resources:
           requests:
             storage: {{ .Values.persistence.size }}
+  {{- end }}

@@ -1,0 +1,181 @@
+# Alert rules for AiKv. List this file under `rule_files` in prometheus.yml.
+#
+# Give each cluster its own job, with "aikv" in its name. Rules on redis_* metrics also require aikv_ready, so
+# that they do not match the servers of redis_exporter.
+groups:
+  - name: aikv-server
+    rules:
+      - alert: AiKvDown
+        expr: up{job=~".*aikv.*"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot reach {{ $labels.instance }}. Check the process and its log."
+
+      - alert: AiKvAllDown
+        expr: max without (instance, pod) (up{job=~".*aikv.*"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus cannot reach any server of {{ $labels.job }}."
+
+      - alert: AiKvNotReady
+        expr: aikv_ready == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} fails its health check. Its /health page gives the reason."
+
+      - alert: AiKvMemoryNearLimit
+        expr: |
+          redis_memory_used_bytes / (redis_memory_max_bytes > 0) > 0.9
+          unless on (job, instance) increase(redis_evicted_keys_total[1h]) > 0
+          # With cold values, memory stays at 90% as long as there is room.
+          unless on (job, instance)
+            (redis_memory_used_bytes - redis_mem_not_counted_for_eviction_bytes < 0.95 * redis_memory_max_bytes
+              and redis_cold_keys > 0)
+          and on (job, instance) aikv_ready
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses over 90% of maxmemory and evicts no keys."
+
+      - alert: AiKvConnectionsRejected
+        expr: increase(redis_rejected_connections_total[5m]) > 0 and on (job, instance) aikv_ready
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejects connections. Check maxclients."
+
+      - alert: AiKvPersistenceFailing
+        expr: |
+          redis_rdb_last_bgsave_status * redis_aof_last_write_status * redis_aof_last_bgrewrite_status == 0
+          and on (job, instance) aikv_ready
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its RDB file or AOF. Check its disk and its log."
+
+      # The two thresholds suit a daily backup.
+      - alert: AiKvBackupOverdue
+        expr: time() - (aikv_last_backup_timestamp_seconds > 0) > 26 * 3600
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The last backup of {{ $labels.instance }} is over 26 hours old. Check the backup job."
+
+      # Remove this rule for a cache. Unlike `for: 26h`, the offset is not reset by a restart.
+      - alert: AiKvNeverBackedUp
+        expr: aikv_last_backup_timestamp_seconds == 0 and aikv_last_backup_timestamp_seconds offset 26h
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no recorded backup. Schedule aikv --backup."
+
+      - alert: AiKvEventLoopBlocked
+        expr: aikv_longest_turn_seconds > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients of {{ $labels.instance }} repeatedly wait for over a second. Check SLOWLOG GET."
+
+      - alert: AiKvCertificateExpiring
+        expr: aikv_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "A TLS certificate of {{ $labels.instance }} expires within 14 days."
+
+  # Every node reports on every Raft group. A group is down only if no node sees it up.
+  - name: aikv-cluster
+    rules:
+      - alert: AiKvShardDown
+        expr: |
+          max without (instance, pod) (aikv_raft_group_up) == 0
+          and max without (instance, pod) (aikv_raft_group_slots) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Shard {{ $labels.group }} has no leader. CLUSTER RAFT shows what it is waiting for."
+
+      - alert: AiKvMetadataGroupDown
+        expr: max without (instance, pod) (aikv_raft_group_up{group="metadata"}) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "The metadata group of {{ $labels.job }} has no leader, so no failover can complete."
+
+      - alert: AiKvNoFailureTolerated
+        expr: |
+          max without (instance, pod) (aikv_raft_group_failures_tolerated) == 0
+          and max without (instance, pod) (aikv_raft_group_slots) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "One more failure would stop shard {{ $labels.group }}. Do not restart its nodes."
+
+      - alert: AiKvNodeFailed
+        expr: max without (instance, pod) (aikv_cluster_failed_nodes) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A node of {{ $labels.job }} has failed. Restart it, or remove it with CLUSTER FORGET."
+
+      - alert: AiKvCriticalFailureDomain
+        expr: max without (instance, pod) (aikv_cluster_critical_domains) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The loss of one zone or host would stop part of {{ $labels.job }}. CLUSTER RAFT names it."
+
+      - alert: AiKvClockSkew
+        expr: max without (instance, pod) (aikv_cluster_clock_skew_seconds) > 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clocks of {{ $labels.job }} differ, so keys can expire early. The server log names the node."
+
+      - alert: AiKvFrequentElections
+        expr: increase(aikv_raft_leader_changes_seen_total[15m]) > 4
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has seen more than four leaders in 15 minutes. Check the network and CPU."
+
+      - alert: AiKvSlowCommits
+        expr: histogram_quantile(0.99, rate(aikv_raft_commit_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes on {{ $labels.instance }} wait over 100 ms for a majority."
+
+      - alert: AiKvSlowDisk
+        expr: histogram_quantile(0.99, rate(aikv_raft_wal_fsync_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Fsyncs of the Raft log on {{ $labels.instance }} take over 100 ms, which delays failovers."
+
+      - alert: AiKvNodeLagging
+        expr: aikv_raft_commit_lag_entries > 1000 or aikv_raft_apply_lag_entries > 1000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is over 1,000 log entries behind."
+
+      - alert: AiKvDiskStalled
+        expr: aikv_raft_disk_stalled == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its Raft log. Its disk is full or hangs."
+
+      - alert: AiKvDiskFull
+        expr: aikv_raft_disk_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no room for new data. Delete keys or add disk space."
+
+      - alert: AiKvSnapshotsFailing
+        expr: increase(aikv_raft_snapshots_failed_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot save Raft snapshots, so its log grows. Check its disk."

@@ -1,0 +1,66 @@
+# shellcheck shell=bash
+# The start of the scripts of the chart's jobs. They run in the server's image, which has no kubectl.
+# Variables: NAME (the StatefulSet), NAMESPACE, REPLICAS, SHARDS, NODE_PORT, and TLS_ARGS for redis-cli.
+set -euo pipefail
+
+if [ -s "${REDISCLI_AUTH_FILE:-}" ]; then
+    REDISCLI_AUTH=$(tr -d '\r\n' <"$REDISCLI_AUTH_FILE")
+    export REDISCLI_AUTH
+fi
+
+fail() {
+    echo "Error: $*" >&2
+    exit 1
+}
+
+# Usage: call HOST PORT COMMAND... Fails after an error reply.
+call() {
+    # shellcheck disable=SC2086 # The variable holds several arguments.
+    timeout 10 redis-cli -e ${TLS_ARGS:-} -h "$1" -p "$2" "${@:3}" | tr -d '\r'
+}
+
+# Usage: node HOST COMMAND...
+node() { call "$1" "$NODE_PORT" "${@:2}"; }
+
+# Succeeds if the node at this host responds, and has neither founded nor joined a cluster.
+is_empty() { local info && info=$(node "$1" CLUSTER INFO 2>/dev/null) && [[ $info != *cluster_id:* ]]; }
+
+# Usage: probe HOST PATH. Prints the reason if the health check fails.
+probe() {
+    local reply
+    reply=$(timeout 5 bash -c "exec 3<>/dev/tcp/$1/8379; printf 'GET $2 HTTP/1.0\r\n\r\n' >&3; cat <&3" 2>&1)
+    [[ $reply == HTTP/1.?\ 200* ]] || { echo "${reply##*$'\n'}" && false; }
+}
+
+# Usage: api METHOD RESOURCE NAME. Prints the object as JSON, or nothing if it does not exist. The server's
+# certificate must come from the cluster's CA. As between nodes, its host name is not checked.
+api() {
+    local account=/var/run/secrets/kubernetes.io/serviceaccount group=api/v1 host=$KUBERNETES_SERVICE_HOST reply
+    if [ "$2" = statefulsets ]; then group=apis/apps/v1; fi
+    if [[ $host == *:* ]]; then host=[$host]; fi
+    reply=$(printf '%s\r\n' "$1 /$group/namespaces/$NAMESPACE/$2/$3 HTTP/1.0" "Host: $host" \
+        "Authorization: Bearer $(<$account/token)" '' |
+        timeout 20 openssl s_client -quiet -verify_quiet -verify_return_error -no-CApath -no-CAstore \
+            -CAfile $account/ca.crt -servername kubernetes.default.svc \
+            -connect "$host:$KUBERNETES_SERVICE_PORT") || true
+    case $reply in
+        HTTP/1.?\ 2*) echo "${reply#*$'\r\n\r\n'}" ;;
+        HTTP/1.?\ 404*) ;;
+        *) fail "the Kubernetes API did not accept $*. Check the job's Role and network policies:" \
+            "$(field "$reply" message)" ;;
+    esac
+}
+
+# Usage: field JSON NAME. Prints the first string or number of that name, or nothing.
+field() {
+    if [[ $1 =~ \"$2\":\"?([^\",{}]+) ]]; then echo "${BASH_REMATCH[1]}"; fi
+}
+
+# Usage: retry SECONDS COMMAND...
+retry() {
+    local deadline=$((SECONDS + $1))
+    until "${@:2}"; do
+        ((SECONDS < deadline)) || return 1
+        sleep 0.5
+    done
+}

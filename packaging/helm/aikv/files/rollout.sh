@@ -1,0 +1,67 @@
+# shellcheck shell=bash
+# Completes an installation, an upgrade or a rollback, and runs until that is done.
+#
+# Kubernetes replaces one pod and waits until it is ready, which it never is without a quorum. This script
+# therefore replaces the outdated pods that are not ready either. It never touches a pod that is ready.
+
+# Outlasts an election, and the time for which Kubernetes still shows its effect.
+UNREADY_SECONDS=20
+READY='"type":"Ready",[^}]*"status":"True"'
+declare -A unready_since
+
+# A node that waits to found the cluster keeps the counts with which it started.
+has_old_counts() {
+    local counts
+    is_empty "$1" &&
+        counts=$(for count in initial-nodes shards; do node "$1" CONFIG GET "cluster-$count" | sed 1d; done) &&
+        [ "$counts" != "$REPLICAS"$'\n'"$SHARDS" ]
+}
+
+# Sets `stuck` to the pods that need replacing, and `is_done`.
+inspect() {
+    local workload revision n pod uid can_start=yes
+    workload=$(api GET statefulsets "$NAME")
+    revision=$(field "$workload" updateRevision)
+    stuck=() is_done=
+    [ -n "$revision" ] || return 0
+    [ "$(field "$workload" generation)" = "$(field "$workload" observedGeneration)" ] || return 0
+    if [ "$(field "$workload" availableReplicas)" = "$REPLICAS" ]; then is_done=yes; fi
+    for ((n = 0; n < REPLICAS; n++)); do
+        pod=$(api GET pods "$NAME-$n")
+        uid=$(field "$pod" uid)
+        if [ "$(field "$pod" controller-revision-hash)" != "$revision" ]; then
+            is_done=
+        elif [[ $pod =~ $READY ]] || ! has_old_counts "$(field "$pod" podIP)"; then
+            # A revision that cannot start must not spread.
+            if [[ $pod == *'"started":false'* ]]; then can_start=; fi
+            continue
+        fi
+        if [[ $pod =~ $READY ]]; then
+            unset "unready_since[$uid]"
+        elif [[ -n $pod && $pod != *'"deletionTimestamp":'* ]]; then
+            : "${unready_since[$uid]:=$SECONDS}"
+            if ((SECONDS - ${unready_since[$uid]} >= UNREADY_SECONDS)); then stuck+=("$NAME-$n"); fi
+        fi
+    done
+    [ -n "$can_start" ] || stuck=()
+}
+
+# A new shard starts without slots.
+fill_new_shards() {
+    local host size tls=${TLS_ARGS:-}
+    host=$(field "$(api GET pods "$NAME-0")" podIP)
+    size=$(node "$host" CLUSTER INFO | sed -n 's/^cluster_size://p')
+    # shellcheck disable=SC2086 # The variable holds several arguments.
+    ((size >= SHARDS)) || aikv --rebalance "$host:$NODE_PORT" ${tls#--tls}
+}
+
+echo "Waiting until all $REPLICAS pods of $NAME are up to date and ready"
+while inspect; [ -z "$is_done" ]; do
+    for pod in "${stuck[@]}"; do
+        echo "Replacing $pod, which is outdated and has not been ready for $UNREADY_SECONDS s"
+        api DELETE pods "$pod" >/dev/null
+    done
+    sleep 5
+done
+if ((SHARDS > 1)); then fill_new_shards; fi
+echo "All pods are up to date and ready"

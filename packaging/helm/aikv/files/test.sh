@@ -1,0 +1,14 @@
+# shellcheck shell=bash
+# `helm test`: checks the health of every node, and uses the Service like a client.
+
+for ((n = 0; n < REPLICAS; n++)); do
+    reason=$(probe "$NAME-$n.$NAME-nodes.$DOMAIN" /health) || fail "$NAME-$n is not healthy: $reason"
+done
+client() { call "$NAME.$DOMAIN" "$SERVICE_PORT" -c "$@"; }
+key=aikv-helm-test:$RANDOM$RANDOM
+client SET "$key" written NX EX 60
+[ "$(client GETDEL "$key")" = written ] || fail "the key $key was written, but cannot be read"
+if [ -n "${REDISCLI_AUTH_FILE:-}" ] && (unset REDISCLI_AUTH && client GET "$key" 2>/dev/null); then
+    fail "the Service accepts clients without the password. Check ACL GETUSER default"
+fi
+echo "All $REPLICAS nodes are healthy, and the Service can write and read"

@@ -1,0 +1,63 @@
+{{/* Checks combinations of values. values.schema.json checks each value by itself. */}}
+{{- define "aikv.validate" -}}
+{{- $values := .Values -}}
+{{- $replicas := int (include "aikv.replicas" .) -}}
+{{- $hasDirectory := or (hasPrefix "/" $values.backup.to) (hasPrefix "/" $values.restore.from) -}}
+{{- if and (eq $values.mode "standalone") (ne $replicas 1) -}}
+{{- fail "replicas must be 1 in standalone mode; set mode=single for failover" -}}
+{{- else if and (ne $values.mode "standalone") (lt $replicas 3) -}}
+{{- fail "replicas must be at least 3 to survive a failure; set mode=standalone for one node" -}}
+{{- else if and (ne $values.mode "sharded") (ne (int $values.shards) 1) -}}
+{{- fail "shards must be 1 in this mode; set mode=sharded for more" -}}
+{{- else if and (eq $values.mode "sharded") (lt $replicas (mul 2 (int $values.shards))) -}}
+{{- fail "shards must be at most half of replicas, so that each primary has a replica" -}}
+{{- else if and $hasDirectory (not $values.backup.existingClaim) -}}
+{{- fail "set backup.existingClaim to the PersistentVolumeClaim that holds /backup" -}}
+{{- else if and (or $values.backup.existingClaim $values.backup.existingSecret)
+    (not (or $values.backup.to $values.restore.from)) -}}
+{{- fail "set backup.to, or no backups are made" -}}
+{{- else if and (not $values.persistence.enabled) (ne $values.mode "standalone") -}}
+{{- fail "persistence.enabled=false needs mode=standalone, because a cluster node must keep its log" -}}
+{{- else if and $values.tls.enabled (not $values.tls.existingSecret) -}}
+{{- fail "set tls.existingSecret to a Secret with the certificate, its key and the CA" -}}
+{{- else if and $values.auth.password
+    (or $values.auth.existingSecret $values.existingSecret (not $values.auth.enabled)) -}}
+{{- fail "auth.password has no effect with an existing Secret or auth.enabled=false; remove one of them" -}}
+{{- else if and (eq $values.auth.existingSecret (include "aikv.name" .)) (not $values.existingSecret) -}}
+{{- fail "auth.existingSecret has the name of the chart's own Secret; rename it, or use existingSecret" -}}
+{{- else if hasKey $values.config "requirepass" -}}
+{{- fail "config.requirepass would override the Secret; set auth.password instead" -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Compares the values with what is installed. `helm template` sees nothing, and so skips these checks. */}}
+{{- define "aikv.checkChange" -}}
+{{- $values := .Values -}}
+{{- $name := include "aikv.name" . -}}
+{{- $replicas := int (include "aikv.replicas" .) -}}
+{{- $guide := "in docs/guides/kubernetes.md" -}}
+{{- $workload := lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name) -}}
+{{- $mode := dig "metadata" "labels" "aikv/mode" $values.mode ($workload | default $claim) -}}
+{{- if ne $mode $values.mode -}}
+{{- fail (printf `%s or its volumes have mode=%s, which cannot change to %s. Set mode=%s, or see "%s" %s`
+    $name $mode $values.mode $mode "Change the mode" $guide) -}}
+{{- end -}}
+{{- range dig "spec" "volumeClaimTemplates" list $workload -}}
+{{- $size := .spec.resources.requests.storage -}}
+{{- if ne (include "aikv.bytes" $size) (include "aikv.bytes" $values.persistence.size) -}}
+{{- fail (printf `persistence.size is %s, and Helm cannot change it. See "Grow the volumes" %s` $size $guide) -}}
+{{- end -}}
+{{- end -}}
+{{- $surplus := printf "data-%s-%d" $name $replicas -}}
+{{- if and (not $workload) (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $surplus) -}}
+{{- fail (printf "the claim %s belongs to a larger cluster. Start with its replicas, and lower them afterwards"
+    $surplus) -}}
+{{- end -}}
+{{- with and (dig "status" "readyReplicas" 0 $workload) (lookup "v1" "ConfigMap" .Release.Namespace $name) -}}
+{{- $newShards := sub $values.shards .data.shards -}}
+{{- if and (gt $newShards 0) (lt (sub $replicas $workload.spec.replicas) (mul 2 $newShards)) -}}
+{{- fail (printf `each new shard needs two new nodes, so raise replicas too. See "Scale" %s` $guide) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}

@@ -1,0 +1,10 @@
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ include "aikv.name" . }}-test
+  labels: {{- include "aikv.podLabels" (list . "aikv.jobLabels") | nindent 4 }}
+  annotations:
+    helm.sh/hook: test
+spec:
+  automountServiceAccountToken: false
+  {{- include "aikv.scriptPod" (list . "test") | nindent 2 }}
