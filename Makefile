@@ -14,6 +14,8 @@
 #                 Build the container image from source, or around FILE. BASES=local needs no image registry.
 # make test-containers [TESTS='-k NAME']
 #                 Run `make image`, then test the image and the compose files. Needs Docker Compose and python3.
+# make test-kubernetes [IMAGE=aikv] [TESTS='-k NAME']
+#                 Test the Helm chart in the current kubectl context, which must have IMAGE. Needs helm and python3.
 # make docs       Regenerate docs/reference/config.md, docs/reference/commands.md and the shell completions in packaging/.
 # make fuzz       Run the fuzzers: a million requests, half a million corrupt RDB files, 40,000 scripts, and
 #                 half a million commands whose results must survive replication and restarts. Then kill
@@ -111,13 +113,16 @@ test-compat: toolchain $(if $(REDIS_SRC),all)
 test-full: toolchain
 	@$(RUN_TESTS) --full
 
-.PHONY: image test-containers
+.PHONY: image test-containers test-kubernetes
 IMAGE ?= aikv
 image:
 	CARGO='$(CARGO)' scripts/build-image $(IMAGE) $(BINARY)
 
 test-containers: image
 	cd tests/containers && IMAGE=$(IMAGE) python3 -B -m unittest -v $(TESTS) test_migration test_server test_failover
+
+test-kubernetes:
+	cd tests/containers && IMAGE=$(IMAGE) python3 -B -m unittest -v $(TESTS) test_kubernetes
 
 lint:
 	$(CARGO) fmt --all --check

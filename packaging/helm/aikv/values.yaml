@@ -52,7 +52,7 @@ auth:
 # Argo CD, must set it, because they would generate other values each time.
 existingSecret: ""
 
-# Encrypts the connections of clients, nodes and jobs, but not the metrics port. Choose this at installation.
+# Encrypts the connections of clients, nodes and jobs, but not the metrics port. See the guide before changing it.
 tls:
   enabled: false
   # A Secret with the following keys, as cert-manager writes it. A renewed certificate needs no restart.

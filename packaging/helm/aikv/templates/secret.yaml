@@ -1,16 +1,25 @@
+{{- /*
+This Secret is a hook, and only exists in a revision that creates it or adds a key. Helm thus neither deletes
+it, because the volumes outlive the release, nor brings back a former password in a rollback.
+*/ -}}
 {{- if not .Values.existingSecret -}}
 {{- $name := include "aikv.secretName" . -}}
-{{- $existing := (lookup "v1" "Secret" .Release.Namespace $name).data | default dict -}}
-{{- $keys := list "metrics-password" "cluster-secret" -}}
-{{- if not .Values.auth.existingSecret -}}
-{{- $keys = append $keys "password" -}}
-{{- end -}}
+{{- $secret := lookup "v1" "Secret" .Release.Namespace $name -}}
+{{- $data := deepCopy ($secret.data | default dict) -}}
 {{- with .Values.auth.password -}}
-{{- if ne (b64enc .) ($existing.password | default (b64enc .)) -}}
+{{- if ne (b64enc .) ($data.password | default (b64enc .)) -}}
 {{- fail (printf `auth.password differs from the Secret %s. See "%s" in docs/guides/kubernetes.md`
     $name "Rotate the password") -}}
 {{- end -}}
-{{- $_ := set $existing "password" (b64enc .) -}}
+{{- $_ := set $data "password" (b64enc .) -}}
+{{- end -}}
+{{- $keys := list "metrics-password" "cluster-secret" -}}
+{{- range ternary (append $keys "password") $keys (not .Values.auth.existingSecret) -}}
+{{- $_ := set $data . (get $data . | default (randAlphaNum 40 | b64enc)) -}}
+{{- end -}}
+{{- if not (deepEqual $data $secret.data) -}}
+{{- if and $secret (ne (dig "metadata" "labels" "app.kubernetes.io/name" "" $secret) "aikv") -}}
+{{- fail (printf "the Secret %s was not created by this chart; set existingSecret, or use another name" $name) -}}
 {{- end -}}
 apiVersion: v1
 kind: Secret
@@ -18,10 +27,8 @@ metadata:
   name: {{ $name }}
   labels: {{- include "aikv.labels" . | nindent 4 }}
   annotations:
-    # The volumes outlive the release, so their secrets must too.
-    helm.sh/resource-policy: keep
-data:
-  {{- range $keys }}
-  {{ . }}: {{ get $existing . | default (randAlphaNum 40 | b64enc) | quote }}
-  {{- end }}
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-1"
+data: {{- toYaml $data | nindent 2 }}
+{{- end }}
 {{- end }}

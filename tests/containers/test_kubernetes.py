@@ -1,0 +1,145 @@
+"""Tests the Helm chart in the current kubectl context. Each test creates and deletes a namespace.
+
+The cluster must have the image IMAGE and a default storage class. One Kubernetes node is enough.
+"""
+
+import json
+import unittest
+import uuid
+
+from harness import IMAGE, ROOT, run, wait_until
+
+REPOSITORY, TAG = IMAGE.rsplit(":", 1) if ":" in IMAGE.split("/")[-1] else (IMAGE, "latest")
+PASSWORD = "first-password"
+# Prints each number whose write was acknowledged.
+WRITER = """for ((n = 0; ; n++)); do
+    timeout 3 redis-cli -e -h aikv SADD numbers $n >/dev/null 2>&1 && echo $n
+    sleep 0.1
+done"""
+CLAIM = {
+    "apiVersion": "v1",
+    "kind": "PersistentVolumeClaim",
+    "metadata": {"name": "backups"},
+    "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
+}
+
+
+class ChartTest(unittest.TestCase):
+    def setUp(self):
+        self.namespace = f"aikv-test-{uuid.uuid4().hex[:8]}"
+        run("kubectl", "create", "namespace", self.namespace)
+        self.addCleanup(run, "kubectl", "delete", "namespace", self.namespace)
+
+    def kubectl(self, *arguments, **options):
+        return run("kubectl", "--namespace", self.namespace, *arguments, **options)
+
+    def helm(self, *arguments):
+        return run("helm", "--namespace", self.namespace, *arguments)
+
+    def deploy(self, values="", release="aikv", wait=True):
+        """Installs or upgrades a release. An upgrade keeps the other values."""
+        values = f"image.repository={REPOSITORY},image.tag={TAG},antiAffinity=preferred,{values}"
+        flags = ["--install", "--reuse-values", "--set", values.rstrip(","), *(["--wait"] if wait else [])]
+        self.helm("upgrade", release, ROOT / "packaging/helm/aikv", *flags)
+
+    def start(self, values=""):
+        """Installs the release "aikv", and starts a client that keeps writing."""
+        self.deploy(f"auth.password={PASSWORD},{values}")
+        image = ["--image", IMAGE, "--image-pull-policy=IfNotPresent", f"--env=REDISCLI_AUTH={PASSWORD}"]
+        self.kubectl("run", "client", *image, "--command", "--", "bash", "-c", f"trap exit TERM; {WRITER}")
+        wait_until("the first write", self.acknowledged)
+
+    def call(self, *command, host="aikv"):
+        return self.kubectl("exec", "client", "--", "redis-cli", "-e", "-h", host, *command)
+
+    def call_node(self, pod, *command):
+        return self.call("-p", "7000", *command, host=self.pods()[pod]["status"]["podIP"])
+
+    def pods(self):
+        selector = "app.kubernetes.io/name=aikv,app.kubernetes.io/instance=aikv"
+        pods = json.loads(self.kubectl("get", "pods", "--selector", selector, "--output=json"))["items"]
+        return {pod["metadata"]["name"]: pod for pod in pods}
+
+    def ready_pods(self):
+        """Returns the UIDs."""
+        return {
+            pod["metadata"]["uid"]
+            for pod in self.pods().values()
+            if "deletionTimestamp" not in pod["metadata"]
+            and any(status["ready"] for status in pod["status"].get("containerStatuses", []))
+        }
+
+    def acknowledged(self):
+        return set(self.kubectl("logs", "client").split())
+
+    def assert_serves_and_lost_nothing(self):
+        before = self.acknowledged()
+        wait_until("a new write", lambda: self.acknowledged() - before)
+        stored = wait_until("the data", lambda: self.call("SMEMBERS", "numbers"))
+        self.assertEqual(before - set(stored.split()), set())
+
+    def run_job(self, cronjob):
+        job = self.kubectl("create", "job", cronjob, f"--from=cronjob/{cronjob}", "--output=name")
+        self.kubectl("wait", job, "--for=condition=Complete", "--timeout=3m")
+
+    def test_installation_survives_the_loss_of_the_leader(self):
+        self.start()
+        self.assertIn("Succeeded", self.helm("test", "aikv"))
+        (leader,) = [pod for pod in self.pods() if self.call_node(pod, "ROLE").startswith("master")]
+        self.kubectl("delete", "pod", leader, "--force", "--grace-period=0")
+        self.assert_serves_and_lost_nothing()
+        wait_until("the pod's return", lambda: len(self.ready_pods()) == 3)
+
+    def test_upgrade_restarts_one_pod_at_a_time_and_keeps_the_mode(self):
+        self.start()
+        with self.assertRaisesRegex(AssertionError, "mode=single, which cannot change"):
+            self.deploy("mode=standalone")
+        old, counts = self.ready_pods(), set()
+        self.deploy("resources.limits.memory=512Mi", wait=False)
+
+        def is_replaced():
+            ready = self.ready_pods()
+            counts.add(len(ready))
+            return len(ready - old) == 3
+
+        wait_until("three new pods", is_replaced)
+        self.assertEqual(counts, {2, 3})
+        self.assertEqual(self.call("CONFIG", "GET", "maxmemory").split()[1], str(256 << 20))
+        self.assert_serves_and_lost_nothing()
+
+    def test_upgrade_repairs_a_release_without_a_quorum(self):
+        self.start()
+        self.deploy("config.no-such-option=1", wait=False)
+        self.kubectl("delete", "pod", *self.pods())
+        self.assertEqual(self.ready_pods(), set())
+        self.deploy("config.no-such-option=null")
+        self.assert_serves_and_lost_nothing()
+
+    def test_scaling_restarts_no_pod_and_leaves_no_dead_voter(self):
+        self.start()
+        original = self.ready_pods()
+        self.deploy("replicas=5")
+        wait_until("a leader that must go", lambda: self.call_node("aikv-4", "CLUSTER", "FAILOVER"))
+        self.deploy("replicas=3")
+        groups = self.call_node("aikv-0", "CLUSTER", "RAFT")
+        self.assertEqual(groups.count("voters=3 voters_available=3"), 2, groups)
+        wait_until("three claims", lambda: len(self.kubectl("get", "pvc", "-oname").split()) == 3)
+        self.assertEqual(self.ready_pods(), original)
+        self.assert_serves_and_lost_nothing()
+
+    def test_backup_is_restored_into_a_new_release(self):
+        self.kubectl("create", "--filename=-", input=json.dumps(CLAIM))
+        self.start("backup.to=/backup/aikv,backup.existingClaim=backups")
+        saved = self.acknowledged()
+        self.run_job("aikv-backup")
+        source = "restore.from=/backup/aikv,backup.existingClaim=backups"
+        self.deploy(f"mode=standalone,auth.password={PASSWORD},{source}", release="aikv2")
+        self.run_job("aikv2-restore")
+        self.assertEqual(saved - set(self.call("SMEMBERS", "numbers", host="aikv2").split()), set())
+
+    def test_rollback_does_not_bring_back_a_former_password(self):
+        self.deploy("mode=standalone")
+        self.kubectl("patch", "secret", "aikv", "--patch", '{"data": {"password": "bmV3"}}')
+        self.deploy()
+        self.helm("rollback", "aikv", "1")
+        self.assertEqual(self.kubectl("get", "secret", "aikv", "--output=jsonpath={.data.password}"), "bmV3")
