@@ -1,4 +1,4 @@
-# Harness for AiKv's own Tcl tests. It starts servers on free ports, wraps redis-cli and provides
+# Harness for AiKv's own Tcl tests. It starts servers on free ports, has a small client and provides
 # `test name body`.
 # Called by tests-tcl/run with the path of the binary. A test fails when its body raises an error.
 
@@ -15,6 +15,14 @@ proc test {name body} {
     } else {
         puts "\[ok\]: $name"
         incr ::passed
+    }
+}
+
+proc test_with_redis_cli {name body} {
+    if {[auto_execok redis-cli] eq ""} {
+        puts "\[skip\]: $name (install redis-tools)"
+    } else {
+        uplevel 1 [list test $name $body]
     }
 }
 
@@ -43,7 +51,7 @@ proc start_server {args} {
     set dir [exec mktemp -d -p $::work]
     set pid [exec $::aikv --port $port --dir $dir {*}$args > $dir/log 2>@1 &]
     for {set i 0} {$i < 2400} {incr i} {
-        if {![catch {exec redis-cli -p $port PING} reply] && $reply eq "PONG"} { return [list $port $pid $dir] }
+        if {![catch {cli $port PING} reply] && $reply eq "PONG"} { return [list $port $pid $dir] }
         after 25
     }
     error "the server did not start: [exec cat $dir/log]"
@@ -59,9 +67,38 @@ proc stop_server {server} {
     error "the server did not stop"
 }
 
-# Runs one command through redis-cli and returns its output.
+# Sends a command on a new connection, and returns that connection.
+proc send {server args} {
+    set socket [socket 127.0.0.1 [lindex $server 0]]
+    fconfigure $socket -translation binary
+    puts -nonewline $socket "*[llength $args]\r\n"
+    foreach arg $args { puts -nonewline $socket "\$[string length $arg]\r\n$arg\r\n" }
+    flush $socket
+    return $socket
+}
+
+# Reads a RESP2 reply as text, with one line for each element of an array.
+proc read_reply {socket} {
+    if {[gets $socket line] < 0} { error "the server closed the connection" }
+    set rest [string range $line 1 end-1]
+    switch -- [string index $line 0] {
+        {$} {
+            if {$rest < 0} { return "" }
+            return [string range [read $socket [expr {$rest + 2}]] 0 end-2]
+        }
+        "*" {
+            set elements {}
+            for {set i 0} {$i < $rest} {incr i} { lappend elements [read_reply $socket] }
+            return [join $elements "\n"]
+        }
+        default { return $rest }
+    }
+}
+
+# Runs one command and returns its reply.
 proc cli {server args} {
-    exec redis-cli -p [lindex $server 0] {*}$args
+    set socket [send $server {*}$args]
+    try { return [read_reply $socket] } finally { close $socket }
 }
 
 # Runs a program that may fail. Returns {status output}, with standard error included in the output.
@@ -70,10 +107,6 @@ proc run {args} {
     return [list $status $output]
 }
 
-if {[catch {exec which redis-cli}]} {
-    puts "redis-cli is missing: install redis-tools, for example with 'apt-get install redis-tools'"
-    exit 1
-}
 foreach file [lsort [glob $here/own/*.tcl]] {
     puts "== [file rootname [file tail $file]]"
     if {[catch {source $file} message]} {

@@ -6,6 +6,7 @@ use super::Cluster;
 use super::session_move::{CloseReason, SessionMoves};
 use super::state::ClusterState;
 use crate::lifecycle::Lifecycle;
+use crate::metrics::info::{Info, InfoValue, field};
 use aikv_clients::client::{Client, Clients};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::topology::{Topology, TopologyMode};
@@ -14,7 +15,6 @@ use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::CmdError;
 use aikv_sys::clock::MonoMs;
 use std::collections::HashMap;
-use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -162,35 +162,32 @@ impl Cluster {
         Some(reason.to_owned())
     }
 
-    /// Passes the INFO fields of the service port to `add`.
-    pub(crate) fn service_info_fields(
-        &self,
-        config: &Config,
-        clients: &Clients,
-        add: &mut dyn FnMut(&str, &dyn Display),
-    ) {
+    /// Adds the INFO fields of the service port.
+    pub(crate) fn service_info_fields(&self, config: &Config, clients: &Clients, info: &mut Info) {
         let relay = &self.service.relay_status;
         let state = if self.is_serving_service(config) {
-            "serving"
-        } else if self.is_enabled() && self.service_failure(config).is_none() {
-            "relaying"
+            InfoValue::State { word: "serving", is_on: true }
         } else {
-            "waiting"
+            InfoValue::state(
+                self.is_enabled() && self.service_failure(config).is_none(),
+                "relaying",
+                "waiting",
+            )
         };
-        add("cluster_mode", &"single");
-        add("service_port", &config.service_port);
-        add("service_tls_port", &config.service_tls_port);
-        add("service_state", &state);
-        add("service_clients", &clients.iter().filter(|client| client.conn.is_service).count());
-        add("service_connections_moved", &self.service.moves.resumed);
-        let closed = CloseReason::ALL
-            .map(|reason| format!("{}={}", reason.name(), relay.closed[reason as usize].load(Relaxed)));
-        add("service_connections_closed", &closed.join(","));
-        add("relay_connections", &relay.connections.load(Relaxed));
-        add("relay_connections_total", &relay.connections_total.load(Relaxed));
-        add("relay_connections_refused", &relay.refused.load(Relaxed));
-        add("relay_input_bytes", &relay.input_bytes.load(Relaxed));
-        add("relay_output_bytes", &relay.output_bytes.load(Relaxed));
+        info.add("cluster_mode", "single");
+        info.add("service_port", config.service_port);
+        info.add("service_tls_port", config.service_tls_port);
+        info.add("service_state", state);
+        info.add("service_clients", clients.iter().filter(|client| client.conn.is_service).count());
+        info.add("service_connections_moved", self.service.moves.resumed);
+        let closed =
+            CloseReason::ALL.map(|reason| field(reason.name(), relay.closed[reason as usize].load(Relaxed)));
+        info.add("service_connections_closed", closed);
+        info.add("relay_connections", relay.connections.load(Relaxed));
+        info.add("relay_connections_total", relay.connections_total.load(Relaxed));
+        info.add("relay_connections_refused", relay.refused.load(Relaxed));
+        info.add("relay_input_bytes", relay.input_bytes.load(Relaxed));
+        info.add("relay_output_bytes", relay.output_bytes.load(Relaxed));
     }
 }
 

@@ -1,6 +1,7 @@
 //! Time series for the dashboard's charts: one [`Row`] per second, computed from consecutive snapshots.
 
-use super::{InfoField, MetricsSnapshot, info_fields, info_subfield};
+use super::MetricsSnapshot;
+use super::info::{InfoField, InfoValue};
 use aikv_db::stats::histogram::Durations;
 use serde::ser::{Serialize, SerializeSeq, Serializer};
 use std::collections::VecDeque;
@@ -170,7 +171,7 @@ pub(crate) struct MetricsHistory {
 impl MetricsHistory {
     /// Appends a row for the interval since the previous snapshot. The first snapshot only sets the baseline.
     pub(crate) fn add(&mut self, snapshot: &MetricsSnapshot) {
-        let (mut row, totals) = parse_snapshot(snapshot);
+        let (mut row, totals) = read_snapshot(snapshot);
         if let Some(before) = &self.last {
             let seconds = totals.mono_ns.saturating_sub(before.mono_ns) as f64 / 1e9;
             // The subtraction saturates because CONFIG RESETSTAT resets the counters.
@@ -231,7 +232,7 @@ impl MetricsHistory {
 }
 
 /// Extracts the gauges and the cumulative counters from a snapshot.
-fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
+fn read_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
     let mut row = Row {
         timestamp_ms: snapshot.timestamp.as_ms(),
         longest_iteration_us: snapshot.longest_iteration_us,
@@ -247,10 +248,9 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
         primary: primary_identity(snapshot),
         ..Totals::default()
     };
-    for InfoField { section, name, value } in info_fields(&snapshot.info) {
-        let number = || value.parse::<u64>().unwrap_or_default();
-        let count = |name| info_subfield(value, name).and_then(|n| n.parse::<u64>().ok()).unwrap_or_default();
-        match name {
+    for InfoField { name, value } in snapshot.info.fields() {
+        let number = || value.number().expect("the field is a number") as u64;
+        match &**name {
             "used_memory" => row.used_memory_bytes = number(),
             "used_memory_rss" => row.rss_bytes = number(),
             "cold_keys" => row.cold_keys = number(),
@@ -265,7 +265,7 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
             "blocked_clients" => row.blocked_clients = number(),
             "total_commands_processed" => totals.commands = number(),
             "total_error_replies" => totals.errors = number(),
-            "errorstat_MOVED" | "errorstat_ASK" => totals.redirects += count("count"),
+            "errorstat_MOVED" | "errorstat_ASK" => totals.redirects += count(value, "count"),
             "rejected_connections" => totals.rejected_connections = number(),
             "relay_connections_refused" => totals.relay_refusals = number(),
             "keyspace_hits" => totals.hits = number(),
@@ -275,31 +275,33 @@ fn parse_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
             "total_net_input_bytes" | "relay_input_bytes" => totals.input_bytes += number(),
             "total_net_output_bytes" | "relay_output_bytes" => totals.output_bytes += number(),
             "used_cpu_sys" | "used_cpu_user" => {
-                totals.cpu_us += (value.parse::<f64>().unwrap_or_default() * 1e6) as u64;
+                totals.cpu_us += (value.number().expect("seconds") * 1e6) as u64
             }
-            _ if section == "Keyspace" => {
-                row.keys += count("keys");
-                row.keys_with_ttl += count("expires");
-            }
-            _ if section == "Errorstats" => {
+            _ => {
                 let code = name.strip_prefix("errorstat_");
                 if let Some(index) = REFUSAL_CODES.iter().position(|known| Some(*known) == code) {
-                    totals.refusals[index] = count("count");
+                    totals.refusals[index] = count(value, "count");
                 }
             }
-            _ => {}
         }
+    }
+    for database in snapshot.info.section("Keyspace") {
+        row.keys += count(&database.value, "keys");
+        row.keys_with_ttl += count(&database.value, "expires");
     }
     totals.errors = totals.errors.saturating_sub(totals.redirects) + totals.relay_refusals;
     row.clients += row.relayed_clients;
     (row, totals)
 }
 
+fn count(value: &InfoValue, part: &str) -> u64 {
+    value.part(part).and_then(InfoValue::number).expect("the part is a number") as u64
+}
+
 fn primary_identity(snapshot: &MetricsSnapshot) -> Option<String> {
-    let get =
-        |name: &str| info_fields(&snapshot.info).find(|field| field.name == name).map(|field| field.value);
+    let get = |name| snapshot.info.get(name).map(InfoValue::to_string);
     if snapshot.raft.is_some() {
-        return get("raft_leader_changes").filter(|count| *count != "0").map(str::to_owned);
+        return get("raft_leader_changes").filter(|count| count != "0");
     }
     Some(["master_host", "master_port"].map(|name| get(name).unwrap_or_default()).join(":"))
 }

@@ -4,6 +4,7 @@
 
 pub(crate) mod dashboard;
 pub(crate) mod history;
+pub(crate) mod info;
 mod info_metrics;
 pub(crate) mod prometheus;
 mod raft_metrics;
@@ -17,8 +18,8 @@ use aikv_sys::clock::UnixMs;
 
 /// A point-in-time copy of the server's statistics, passed from the main thread to the HTTP thread.
 pub(crate) struct MetricsSnapshot {
-    /// The text of all INFO sections.
-    pub info: String,
+    /// All INFO sections, and the fields of CLUSTER INFO.
+    pub info: info::Info,
     /// Why the server is not ready for clients, or `None` if it is ready.
     pub unready_reason: Option<String>,
     /// Why the server has no room for new data, or `None` if it has room.
@@ -134,26 +135,3 @@ pub(crate) struct CommandMetrics {
 /// Options exported to Prometheus as `redis_config_*`.
 pub(crate) const EXPORTED_OPTIONS: &[&[u8]] =
     &[b"maxclients", b"maxmemory", b"repl-backlog-size", b"io-threads", b"client-output-buffer-limit"];
-
-/// One `name:value` line of an INFO text.
-pub(crate) struct InfoField<'a> {
-    pub section: &'a str,
-    pub name: &'a str,
-    pub value: &'a str,
-}
-
-/// Iterates over the fields of an INFO text.
-pub(crate) fn info_fields(info: &str) -> impl Iterator<Item = InfoField<'_>> {
-    let mut section = "";
-    info.lines().filter_map(move |line| {
-        if let Some(name) = line.strip_prefix("# ") {
-            section = name;
-        }
-        line.split_once(':').map(|(name, value)| InfoField { section, name, value })
-    })
-}
-
-/// Returns the subfield `name` of an INFO value such as `keys=3,expires=0`.
-pub(crate) fn info_subfield<'a>(value: &'a str, name: &str) -> Option<&'a str> {
-    value.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='))
-}

@@ -2,8 +2,10 @@
 //! Metrics that only AiKv has use the prefix `aikv_`.
 
 use super::history::MetricsHistory;
-use super::info_metrics::{INFO_METRICS, InfoMetric};
-use super::{CommandMetrics, InfoField, MetricsSnapshot, info_fields, info_subfield};
+use super::info::{Info, InfoField, InfoValue};
+use super::info_metrics::INFO_METRICS;
+use super::raft_metrics::add_raft_field;
+use super::{CommandMetrics, MetricsSnapshot};
 use aikv_db::stats::histogram::Durations;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::{Display, Write};
@@ -49,6 +51,21 @@ impl MetricsWriter {
         value: impl Display,
     ) {
         self.sample(name, "", kind, help, labels, value);
+    }
+
+    /// Adds a value from INFO. Debug builds assert that it exists and is a number or a state.
+    pub(super) fn add_value(
+        &mut self,
+        name: &str,
+        kind: MetricType,
+        help: &'static str,
+        labels: Labels<'_>,
+        value: Option<&InfoValue>,
+    ) {
+        match value.and_then(InfoValue::sample) {
+            Some(sample) => self.add(name, kind, help, labels, sample),
+            None => debug_assert!(false, "INFO has no number for the metric {name}"),
+        }
     }
 
     /// Adds a gauge without labels.
@@ -149,26 +166,10 @@ pub(crate) fn render(
     now_ns: u64,
 ) -> String {
     let mut text = MetricsWriter::default();
-    let mut primary = PrimaryLabels::default();
-    for InfoField { section, name, value } in info_fields(&snapshot.info) {
-        match section {
-            "Replication" => add_replication(&mut text, &mut primary, name, value),
-            "Commandstats" => add_command_stats(&mut text, name, value),
-            "Errorstats" => add_error_stats(&mut text, name, value),
-            "Threads" => add_io_thread(&mut text, name, value),
-            "Keyspace" => add_database(&mut text, name, value),
-            "Indexes" if names == IndexNames::Shown => add_index(&mut text, value),
-            "Cluster" | "Raft" => super::raft_metrics::add_raft_field(&mut text, name, value),
-            "Persistence" if name == "last_backup_time" => text.gauge(
-                "aikv_last_backup_timestamp_seconds",
-                "Unix time of the last successful backup in seconds, or 0 if none has been recorded.",
-                value,
-            ),
-            "Server" => add_certificate_expiry(&mut text, name, value),
-            _ => {}
-        }
-        if let Some(metric) = INFO_METRICS.iter().find(|metric| metric.field == name) {
-            add_info_field(&mut text, metric, value);
+    add_info(&mut text, &snapshot.info);
+    if names == IndexNames::Shown {
+        for index in snapshot.info.section("Indexes") {
+            add_index(&mut text, &index.value);
         }
     }
     add_instance(&mut text, snapshot);
@@ -180,165 +181,173 @@ pub(crate) fn render(
     text.finish()
 }
 
-/// Adds an INFO field whose value is a number or a status word such as `ok`. If INFO repeats a field, the
-/// first value wins.
-fn add_info_field(text: &mut MetricsWriter, metric: &InfoMetric, value: &str) {
-    let name = format!("redis_{}", metric.name);
-    let number = match value {
-        "ok" | "true" => "1",
-        "err" | "fail" | "false" => "0",
-        _ => value,
-    };
-    if !text.families.contains_key(&name) && number.parse::<f64>().is_ok() {
-        text.add(&name, metric.kind, metric.help, &[], number);
+fn add_info(text: &mut MetricsWriter, info: &Info) {
+    type AddField = fn(&mut MetricsWriter, &str, &InfoValue);
+    const LABELED: [(&str, AddField); 8] = [
+        ("Server", add_certificate_expiry),
+        ("Threads", add_io_thread),
+        ("Replication", add_replica),
+        ("Commandstats", add_command_stats),
+        ("Errorstats", add_error_stats),
+        ("Cluster", add_raft_field),
+        ("Raft", add_raft_field),
+        ("Keyspace", add_database),
+    ];
+    for (section, add) in LABELED {
+        for InfoField { name, value } in info.section(section) {
+            add(text, name, value);
+        }
     }
+    // Some fields exist only in some modes, such as those of the AOF.
+    for metric in INFO_METRICS {
+        if let Some(value) = info.get(metric.field) {
+            text.add_value(&format!("redis_{}", metric.name), metric.kind, metric.help, &[], Some(value));
+        }
+    }
+    add_primary_link(text, info);
+    let mut gauge = |field, name, help| text.add_value(name, MetricType::Gauge, help, &[], info.get(field));
+    gauge(
+        "last_backup_time",
+        "aikv_last_backup_timestamp_seconds",
+        "Unix time of the last successful backup in seconds, or 0 if none has been recorded.",
+    );
+    gauge(
+        "current_cow_size",
+        "aikv_copied_on_write_bytes",
+        "Memory copied on write since the running child process was forked, in bytes.",
+    );
 }
 
-fn add_io_thread(text: &mut MetricsWriter, name: &str, value: &str) {
+/// Returns the value of a label, which is empty if INFO lacks it.
+fn label(value: Option<&InfoValue>) -> String {
+    value.map(InfoValue::to_string).unwrap_or_default()
+}
+
+/// Converts a duration that has `per_second` units in a second.
+fn seconds(value: Option<&InfoValue>, per_second: f64) -> Option<InfoValue> {
+    Some((value?.number()? / per_second).into())
+}
+
+fn add_io_thread(text: &mut MetricsWriter, name: &str, value: &InfoValue) {
     let Some(thread) = name.strip_prefix("io_thread_") else { return };
-    let mut add = |part_name, name, kind, help| {
-        text.add(name, kind, help, &[("thread", thread)], info_subfield(value, part_name).unwrap_or("0"));
-    };
+    let mut add =
+        |part, name, kind, help| text.add_value(name, kind, help, &[("thread", thread)], value.part(part));
     add("clients", "aikv_io_thread_clients", MetricType::Gauge, "Number of clients that a thread serves.");
     add("reads", "aikv_io_thread_reads_total", MetricType::Counter, "Number of socket reads by a thread.");
     add("writes", "aikv_io_thread_writes_total", MetricType::Counter, "Number of socket writes by a thread.");
 }
 
-/// The primary's address, which INFO lists before the fields that describe the link.
-#[derive(Default)]
-struct PrimaryLabels<'a> {
-    host: &'a str,
-    port: &'a str,
+fn add_primary_link(text: &mut MetricsWriter, info: &Info) {
+    let Some(host) = info.get("master_host").map(InfoValue::to_string) else { return };
+    let port = label(info.get("master_port"));
+    let labels = [("master_host", &*host), ("master_port", &*port)];
+    let mut add = |field, name, help| text.add_value(name, MetricType::Gauge, help, &labels, info.get(field));
+    add("master_link_status", "redis_master_link_up", "1 if the link to the primary is up, otherwise 0.");
+    add(
+        "master_last_io_seconds_ago",
+        "redis_master_last_io_seconds_ago",
+        "Time since the primary last sent data in seconds, or -1 if the link is down.",
+    );
+    add(
+        "master_sync_in_progress",
+        "redis_master_sync_in_progress",
+        "1 if a full resync from the primary is in progress, otherwise 0.",
+    );
+    add(
+        "slave_repl_offset",
+        "redis_slave_repl_offset",
+        "Replication offset that this replica has applied, in bytes.",
+    );
 }
 
-fn add_replication<'a>(
-    text: &mut MetricsWriter,
-    primary: &mut PrimaryLabels<'a>,
-    name: &str,
-    value: &'a str,
-) {
-    let labels = [("master_host", primary.host), ("master_port", primary.port)];
-    let mut link = |name, help, value: &dyn Display| text.add(name, MetricType::Gauge, help, &labels, value);
-    match name {
-        "master_host" => primary.host = value,
-        "master_port" => primary.port = value,
-        "master_link_status" => {
-            link(
-                "redis_master_link_up",
-                "1 if the link to the primary is up, otherwise 0.",
-                &u8::from(value == "up"),
-            );
-        }
-        "master_last_io_seconds_ago" => {
-            link(
-                "redis_master_last_io_seconds_ago",
-                "Time since the primary last sent data in seconds, or -1 if the link is down.",
-                &value,
-            );
-        }
-        "master_sync_in_progress" => {
-            link(
-                "redis_master_sync_in_progress",
-                "1 if a full resync from the primary is in progress, otherwise 0.",
-                &value,
-            );
-        }
-        "slave_repl_offset" => link(
-            "redis_slave_repl_offset",
-            "Replication offset that this replica has applied, in bytes.",
-            &value,
-        ),
-        _ if name.strip_prefix("slave").is_some_and(|n| n.parse::<u32>().is_ok()) => {
-            let get = |part_name| info_subfield(value, part_name).unwrap_or_default();
-            let labels =
-                [("slave_ip", get("ip")), ("slave_port", get("port")), ("slave_state", get("state"))];
-            let mut add = |name, help, value| text.add(name, MetricType::Gauge, help, &labels, value);
-            add(
-                "redis_connected_slave_offset_bytes",
-                "Replication offset that the replica has acknowledged, in bytes.",
-                get("offset"),
-            );
-            add(
-                "redis_connected_slave_lag_seconds",
-                "Time since the replica's last acknowledgment, in seconds.",
-                get("lag"),
-            );
-            add(
-                "aikv_replica_lag_bytes",
-                "Replication data that the replica has not acknowledged, in bytes.",
-                get("lag_bytes"),
-            );
-            add(
-                "aikv_replica_lag_milliseconds",
-                "Age of the oldest unacknowledged write (in a cluster: idle time), in milliseconds.",
-                get("lag_ms"),
-            );
-        }
-        _ => {}
+fn add_replica(text: &mut MetricsWriter, _name: &str, value: &InfoValue) {
+    if value.parts().is_empty() {
+        return;
     }
+    let [ip, port, state] = ["ip", "port", "state"].map(|part| label(value.part(part)));
+    let labels = [("slave_ip", &*ip), ("slave_port", &*port), ("slave_state", &*state)];
+    let mut add = |part, name, help| text.add_value(name, MetricType::Gauge, help, &labels, value.part(part));
+    add(
+        "offset",
+        "redis_connected_slave_offset_bytes",
+        "Replication offset that the replica has acknowledged, in bytes.",
+    );
+    add(
+        "lag",
+        "redis_connected_slave_lag_seconds",
+        "Time since the replica's last acknowledgment, in seconds.",
+    );
+    add(
+        "lag_bytes",
+        "aikv_replica_lag_bytes",
+        "Replication data that the replica has not acknowledged, in bytes.",
+    );
+    add(
+        "lag_ms",
+        "aikv_replica_lag_milliseconds",
+        "Age of the oldest unacknowledged write (in a cluster: idle time), in milliseconds.",
+    );
 }
 
-fn add_command_stats(text: &mut MetricsWriter, name: &str, value: &str) {
+fn add_command_stats(text: &mut MetricsWriter, name: &str, value: &InfoValue) {
     let Some(command) = name.strip_prefix("cmdstat_") else { return };
-    let get = |name| info_subfield(value, name).unwrap_or("0");
-    let seconds = get("usec").parse::<f64>().unwrap_or_default() / 1e6;
-    let labels = [("cmd", command)];
-    let mut add = |name, help, value: &dyn Display| text.add(name, MetricType::Counter, help, &labels, value);
-    add("redis_commands_total", "Number of executed calls per command.", &get("calls"));
-    add("redis_commands_duration_seconds_total", "Total execution time per command, in seconds.", &seconds);
+    let duration = seconds(value.part("usec"), 1e6);
+    let mut add =
+        |name, help, value| text.add_value(name, MetricType::Counter, help, &[("cmd", command)], value);
+    add("redis_commands_total", "Number of executed calls per command.", value.part("calls"));
+    add(
+        "redis_commands_duration_seconds_total",
+        "Total execution time per command, in seconds.",
+        duration.as_ref(),
+    );
     add(
         "redis_commands_rejected_calls_total",
         "Number of calls per command that were rejected before execution.",
-        &get("rejected_calls"),
+        value.part("rejected_calls"),
     );
     add(
         "redis_commands_failed_calls_total",
         "Number of calls per command that were executed and returned an error.",
-        &get("failed_calls"),
+        value.part("failed_calls"),
     );
 }
 
-fn add_error_stats(text: &mut MetricsWriter, name: &str, value: &str) {
-    if let (Some(code), Some(count)) = (name.strip_prefix("errorstat_"), info_subfield(value, "count")) {
-        text.add(
-            "redis_errors_total",
-            MetricType::Counter,
-            "Number of error replies per error code.",
-            &[("err", code)],
-            count,
-        );
-    }
+fn add_error_stats(text: &mut MetricsWriter, name: &str, value: &InfoValue) {
+    let Some(code) = name.strip_prefix("errorstat_") else { return };
+    let help = "Number of error replies per error code.";
+    text.add_value("redis_errors_total", MetricType::Counter, help, &[("err", code)], value.part("count"));
 }
 
-fn add_database(text: &mut MetricsWriter, name: &str, value: &str) {
-    let get = |name| info_subfield(value, name).unwrap_or("0");
-    let labels = [("db", name)];
-    let mut add = |name, help, value: &dyn Display| text.add(name, MetricType::Gauge, help, &labels, value);
-    add("redis_db_keys", "Number of keys per database.", &get("keys"));
-    add("redis_db_keys_expiring", "Number of keys with a TTL per database.", &get("expires"));
-    let ttl_s = get("avg_ttl").parse::<f64>().unwrap_or_default() / 1000.0;
-    add("redis_db_avg_ttl_seconds", "Mean remaining TTL of the keys that have one, in seconds.", &ttl_s);
+fn add_database(text: &mut MetricsWriter, db: &str, value: &InfoValue) {
+    let ttl = seconds(value.part("avg_ttl"), 1000.0);
+    let mut add = |name, help, value| text.add_value(name, MetricType::Gauge, help, &[("db", db)], value);
+    add("redis_db_keys", "Number of keys per database.", value.part("keys"));
+    add("redis_db_keys_expiring", "Number of keys with a TTL per database.", value.part("expires"));
+    add(
+        "redis_db_avg_ttl_seconds",
+        "Mean remaining TTL of the keys that have one, in seconds.",
+        ttl.as_ref(),
+    );
 }
 
-fn add_index(text: &mut MetricsWriter, value: &str) {
-    let get = |name| info_subfield(value, name).unwrap_or("0");
-    let name = get("name").strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or_default();
-    let db = format!("db{}", get("db"));
+fn add_index(text: &mut MetricsWriter, value: &InfoValue) {
+    let (db, quoted) = (format!("db{}", label(value.part("db"))), label(value.part("name")));
+    let name = quoted.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or_default();
     let labels = [("db", db.as_str()), ("index", name)];
-    let mut gauge = |field, name, help| text.add(name, MetricType::Gauge, help, &labels, get(field));
+    let mut gauge =
+        |part, name, help| text.add_value(name, MetricType::Gauge, help, &labels, value.part(part));
     gauge("docs", "aikv_index_documents", "Number of documents in a search index.");
     gauge("bytes", "aikv_index_memory_bytes", "Memory used by a search index, in bytes.");
     gauge("indexed", "aikv_index_scanned_ratio", "Progress of an index's initial scan, from 0 to 1.");
-    let mut counter = |field, name, help| text.add(name, MetricType::Counter, help, &labels, get(field));
+    let mut counter =
+        |part, name, help| text.add_value(name, MetricType::Counter, help, &labels, value.part(part));
     counter("uses", "aikv_index_uses_total", "Number of commands that used a search index.");
     counter("failures", "aikv_index_failures_total", "Number of times that a key could not be indexed.");
 }
 
 /// Adds the instance-wide metrics that redis_exporter derives from INFO.
 fn add_instance(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
-    let get = |wanted| {
-        info_fields(&snapshot.info).find(|field| field.name == wanted).map_or("", |found| found.value)
-    };
+    let get = |name| label(snapshot.info.get(name));
     const INSTANCE_LABELS: [&str; 10] = [
         "role",
         "redis_version",
@@ -351,7 +360,8 @@ fn add_instance(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
         "process_id",
         "master_replid",
     ];
-    let labels = INSTANCE_LABELS.map(|name| (name, get(name)));
+    let values = INSTANCE_LABELS.map(get);
+    let labels = Vec::from_iter(INSTANCE_LABELS.into_iter().zip(values.iter().map(String::as_str)));
     text.add(
         "redis_instance_info",
         MetricType::Gauge,
@@ -360,11 +370,8 @@ fn add_instance(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
         1,
     );
     if get("role") == "slave" {
-        let labels = [
-            ("master_host", get("master_host")),
-            ("master_port", get("master_port")),
-            ("read_only", get("slave_read_only")),
-        ];
+        let [host, port, read_only] = ["master_host", "master_port", "slave_read_only"].map(get);
+        let labels = [("master_host", &*host), ("master_port", &*port), ("read_only", &*read_only)];
         text.add(
             "redis_slave_info",
             MetricType::Gauge,
@@ -373,14 +380,12 @@ fn add_instance(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
             1,
         );
     }
-    let up_s: i64 = get("uptime_in_seconds").parse().unwrap_or_default();
-    text.gauge(
-        "redis_start_time_seconds",
-        "Unix time at which the server started, in seconds.",
-        snapshot.timestamp.as_secs() - up_s,
-    );
-    let fork_us: f64 = get("latest_fork_usec").parse().unwrap_or_default();
-    text.gauge("redis_latest_fork_seconds", "Duration of the last fork call, in seconds.", fork_us / 1e6);
+    let up_s = snapshot.info.get("uptime_in_seconds").and_then(InfoValue::number);
+    let start = up_s.map(|up_s| InfoValue::from(snapshot.timestamp.as_secs() - up_s as i64));
+    let fork = seconds(snapshot.info.get("latest_fork_usec"), 1e6);
+    let mut gauge = |name, help, value| text.add_value(name, MetricType::Gauge, help, &[], value);
+    gauge("redis_start_time_seconds", "Unix time at which the server started, in seconds.", start.as_ref());
+    gauge("redis_latest_fork_seconds", "Duration of the last fork call, in seconds.", fork.as_ref());
     text.gauge("redis_up", "Always 1. See aikv_ready for the server's health.", 1);
     text.gauge(
         "redis_exporter_last_scrape_duration_seconds",
@@ -483,15 +488,13 @@ fn add_latencies(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
             *total_us as f64,
         );
     }
-    for InfoField { name, value, .. } in
-        info_fields(&snapshot.info).filter(|field| field.section == "Latencystats")
-    {
+    for InfoField { name, value } in snapshot.info.section("Latencystats") {
         let Some(command) = name.strip_prefix("latency_percentiles_usec_") else { continue };
         let family = "redis_latency_percentiles_usec";
         let help = "Percentiles of the execution time per command, in microseconds.";
-        for (percent, us) in value.split(',').filter_map(|part| part.strip_prefix('p')?.split_once('=')) {
-            let labels = [("cmd", command), ("quantile", percent)];
-            text.add(family, MetricType::Summary, help, &labels, us);
+        for InfoField { name: percentile, value: us } in value.parts() {
+            let labels = [("cmd", command), ("quantile", percentile.trim_start_matches('p'))];
+            text.add_value(family, MetricType::Summary, help, &labels, Some(us));
         }
         if let Some(found) = snapshot.commands.iter().find(|found| found.name == command) {
             text.sample(family, "_sum", MetricType::Summary, help, &[("cmd", command)], found.total_us);
@@ -524,9 +527,6 @@ fn add_aikv_metrics(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, histor
         "Main thread time spent taking the latest metrics snapshot, in seconds.",
         snapshot.collection_ns as f64 / 1e9,
     );
-    let copied = info_fields(&snapshot.info).find(|field| field.name == "current_cow_size");
-    let help = "Memory copied on write since the running child process was forked, in bytes.";
-    text.gauge("aikv_copied_on_write_bytes", help, copied.map_or("0", |found| found.value));
     add_seconds_histogram(
         text,
         "aikv_command_seconds",
@@ -541,11 +541,11 @@ fn add_aikv_metrics(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, histor
     );
 }
 
-fn add_certificate_expiry(text: &mut MetricsWriter, name: &str, value: &str) {
+fn add_certificate_expiry(text: &mut MetricsWriter, name: &str, value: &InfoValue) {
     if let Some(usage) = name.strip_prefix("tls_").and_then(|name| name.strip_suffix("_cert_not_after")) {
         let help = "Unix time at which the first certificate in the file expires, in seconds.";
         let name = "aikv_tls_certificate_expiry_timestamp_seconds";
-        text.add(name, MetricType::Gauge, help, &[("certificate", usage)], value);
+        text.add_value(name, MetricType::Gauge, help, &[("certificate", usage)], Some(value));
     }
 }
 
@@ -571,44 +571,34 @@ fn add_seconds_histogram(text: &mut MetricsWriter, name: &str, help: &'static st
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::{EXPORTED_OPTIONS, HttpAccess};
+    use crate::metrics::EXPORTED_OPTIONS;
+    use crate::testing::TestServer;
     use aikv_config::Config;
     use aikv_db::stats::latency::LatencySample;
     use std::collections::HashSet;
 
-    /// The INFO fields that become metrics with labels.
-    const LABELED_FIELDS: &str = "# Replication\nrole:slave\nmaster_link_status:up\n\
-        master_last_io_seconds_ago:0\nmaster_sync_in_progress:0\nslave_repl_offset:1\n\
-        slave0:offset=1,lag=0,lag_bytes=0,lag_ms=0\n# Commandstats\ncmdstat_get:calls=1\n\
-        # Errorstats\nerrorstat_ERR:count=1\n# Latencystats\nlatency_percentiles_usec_get:p50=1\n\
-        # Keyspace\ndb0:keys=1\n";
+    /// The fields that exist only with an AOF or in a cluster.
+    const OPTIONAL_PREFIXES: [&str; 2] = ["aof_", "cluster_"];
 
+    /// Renders the metrics of a replica that has run commands. Fails if INFO lacks a field of the table.
     fn render_all_metrics() -> String {
-        let fields: String = INFO_METRICS.iter().map(|metric| format!("{}:1\n", metric.field)).collect();
-        let snapshot = MetricsSnapshot {
-            info: fields + LABELED_FIELDS,
-            unready_reason: None,
-            capacity_failure: None,
-            cluster_failure: None,
-            skipped_writes: 0,
-            is_primary: true,
-            raft: Some(Default::default()),
-            access: HttpAccess::default(),
-            dashboard: Default::default(),
-            timestamp: Default::default(),
-            mono_ns: 0,
-            collection_ns: 0,
-            commands: vec![CommandMetrics { name: "get", calls: 1, total_us: 1, buckets_us: Vec::new() }],
-            durations: Durations::default(),
-            fsync_durations: Durations::default(),
-            held_clients: 0,
-            longest_iteration_us: 0,
-            expiry_lag_ms: 0,
-            latency_spikes: vec![("command", LatencySample { unix_seconds: 1, ms: 1 })],
-            slowlog: Vec::new(),
-            slowlog_len: 0,
-            options: Config::default().get_all(EXPORTED_OPTIONS),
-        };
+        let mut server = TestServer::new(Config::default());
+        let client = server.connect();
+        server.send(client, "SET k v\r\nFT.CREATE i SCHEMA f TAG\r\nINCR k\r\nREPLICAOF localhost 1");
+        let mut snapshot = server.metrics_snapshot(false);
+        for metric in INFO_METRICS {
+            if snapshot.info.get(metric.field).is_none() {
+                assert!(
+                    OPTIONAL_PREFIXES.iter().any(|prefix| metric.field.starts_with(prefix)),
+                    "{}",
+                    metric.field
+                );
+                snapshot.info.begin_section("Optional");
+                snapshot.info.add(metric.field, 1);
+            }
+        }
+        snapshot.raft = Some(Default::default());
+        snapshot.latency_spikes = vec![("command", LatencySample { unix_seconds: 1, ms: 1 })];
         render(&snapshot, &MetricsHistory::default(), IndexNames::Shown, 0)
     }
 

@@ -1,7 +1,7 @@
 //! The Prometheus metrics of a cluster node, which are modeled on etcd's metrics. The values come from INFO
 //! raft and from the INFO cluster fields that describe the service port.
 
-use super::info_subfield;
+use super::info::{InfoField, InfoValue};
 use super::prometheus::MetricType::{self, Counter, Gauge};
 use super::prometheus::MetricsWriter;
 
@@ -92,25 +92,30 @@ const GROUP_METRICS: &[RaftMetric] = &[
         "Number of further node failures that the group is certain to survive."),
 ];
 
-/// Converts a number, a role or a state to a sample value.
-fn to_number(value: &str) -> f64 {
-    value.parse().unwrap_or_else(|_| f64::from(matches!(value, "leader" | "ok" | "serving" | "relaying")))
-}
-
 /// Adds the metrics for one field of INFO raft.
-pub(super) fn add_raft_field(text: &mut MetricsWriter, name: &str, value: &str) {
+pub(super) fn add_raft_field(text: &mut MetricsWriter, name: &str, value: &InfoValue) {
     if let Some(metric) = RAFT_METRICS.iter().find(|metric| metric.field == name) {
-        text.add(metric.name, metric.kind, metric.help, &[], to_number(value));
+        text.add_value(metric.name, metric.kind, metric.help, &[], Some(value));
     } else if name == "service_connections_closed" {
         let help = "Number of connections that this node has closed for a leader change or a shutdown.";
-        for (reason, count) in value.split(',').filter_map(|part| part.split_once('=')) {
-            let labels = [("reason", reason)];
-            text.add("aikv_service_connections_closed_total", Counter, help, &labels, to_number(count));
+        for InfoField { name: reason, value: count } in value.parts() {
+            text.add_value(
+                "aikv_service_connections_closed_total",
+                Counter,
+                help,
+                &[("reason", reason)],
+                Some(count),
+            );
         }
-    } else if let Some(group) = info_subfield(value, "group") {
+    } else if let Some(group) = value.part("group").map(InfoValue::to_string) {
         for metric in GROUP_METRICS {
-            let number = to_number(info_subfield(value, metric.field).unwrap_or_default());
-            text.add(metric.name, metric.kind, metric.help, &[("group", group)], number);
+            text.add_value(
+                metric.name,
+                metric.kind,
+                metric.help,
+                &[("group", &group)],
+                value.part(metric.field),
+            );
         }
     }
 }

@@ -60,8 +60,11 @@ impl Server {
             let client_addr = if access.show_keys { entry.client_addr.clone() } else { String::new() };
             SlowLogEntry { args: args.cloned().collect(), client_addr, ..entry.clone() }
         };
+        let mut info = info::all_sections(self, access.show_keys);
+        info.begin_section("Cluster");
+        cluster::add_info_fields(self, &mut info);
         MetricsSnapshot {
-            info: info::all_sections(self, access.show_keys) + &self.cluster_info(),
+            info,
             unready_reason: self.unready_reason(),
             capacity_failure: self.capacity_failure(),
             cluster_failure: self.cluster.cluster_failure(&self.config),
@@ -112,11 +115,6 @@ impl Server {
         !self.acl.must_authenticate()
             && user.can_read_all_keys()
             && may_run(&self.table, user, &[b"get", b"key"])
-    }
-
-    /// Returns the CLUSTER INFO fields as an INFO section, or an empty string outside cluster mode.
-    fn cluster_info(&self) -> String {
-        cluster::info_text(self).map_or_else(String::new, |text| format!("\r\n# Cluster\r\n{text}"))
     }
 
     /// Records a command for hot key tracking. A HOTKEYS session sees all commands; the dashboard sees only

@@ -62,92 +62,169 @@ struct Job {
     /// Uses only the cached time, so that an idle iteration does not read the clock.
     next_due: fn(&Server) -> Due,
     run: Run,
-    /// The dataset must not change while a busy script is suspended.
-    waits_for_script: bool,
+    during_script: DuringScript,
+}
+
+/// What a job does while a busy script is suspended.
+#[derive(PartialEq, Eq)]
+enum DuringScript {
+    /// The job could change the dataset.
+    Waits,
+    Runs,
 }
 
 impl Job {
-    const fn new(run: Run, next_due: fn(&Server) -> Due) -> Job {
-        Job { next_due, run, waits_for_script: true }
-    }
-
-    const fn even_during_script(run: Run, next_due: fn(&Server) -> Due) -> Job {
-        Job { next_due, run, waits_for_script: false }
-    }
-
     #[inline]
     fn due(&self, server: &Server) -> Due {
-        let must_wait = self.waits_for_script && server.scripting.is_suspended();
+        let must_wait = self.during_script == DuringScript::Waits && server.scripting.is_suspended();
         if must_wait { Due::Never } else { (self.next_due)(server) }
     }
 }
 
-/// The jobs in the order in which they run. Jobs that can write must precede `flush_propagated`.
+/// The jobs in the order in which they run. Jobs that can write must precede [`PROPAGATION`].
 const JOBS: &[Job] = &[
-    Job::even_during_script(Run::Sliced(Server::continue_busy_script), |s| {
-        Due::now_if(s.scripting.is_suspended(), Due::Never)
-    }),
-    // Limited by `active-defrag-cycle-min` and `active-defrag-cycle-max`.
-    Job::new(Run::Whole(Server::defragment), |s| {
-        match s.memory.defrag.next_slice_in_ms(s.time.now.mono_ns, s.config.hz) {
-            _ if s.config.debug.pause_cron || s.lifecycle.is_exiting() => Due::Never,
-            Some(ms) => Due::WithinMs(ms),
-            None if s.config.activedefrag => Due::POLLED,
-            None => Due::Never,
-        }
-    }),
-    Job::new(Run::Sliced(Server::scan_big_keys), |s| {
-        Due::now_if(s.memory.big_keys.is_due() && s.load.is_none(), Due::Never)
-    }),
-    Job::new(Run::Sliced(Server::step_load), |s| {
-        s.load.as_ref().map_or(Due::Never, |load| Due::now_if(!load.needs_input(), Due::POLLED))
-    }),
-    Job::new(Run::Whole(Server::handle_blocked_timeouts), |s| {
-        Due::at(s.blocked.next_deadline(), s.time.now.mono())
-    }),
-    Job::new(Run::Whole(Server::end_expired_pauses), |s| {
-        Due::at(s.lifecycle.current_pause().map(|pause| pause.until), s.time.now.mono())
-    }),
-    Job::new(Run::Sliced(Server::resume_next_task), |s| Due::now_if(!s.tasks.is_empty(), Due::Never)),
-    Job::new(Run::Sliced(Server::advance_large_reads), Server::large_reads_due),
-    Job::new(Run::Sliced(Server::advance_fan_out), |s| match s.cluster.fan_out() {
+    BUSY_SCRIPT,
+    DEFRAG,
+    BIG_KEY_SCAN,
+    LOAD,
+    BLOCKED_TIMEOUTS,
+    PAUSE_TIMEOUTS,
+    TASKS,
+    LARGE_READS,
+    FAN_OUT,
+    INDEXING,
+    COLD_VALUES,
+    EVICTION,
+    EXPIRY,
+    INVALIDATIONS,
+    CLIENT_EVICTION,
+    PROPAGATION,
+    REPLICA_OUTPUT,
+    SNAPSHOT,
+];
+
+const BUSY_SCRIPT: Job = Job {
+    run: Run::Sliced(Server::continue_busy_script),
+    next_due: |s| Due::now_if(s.scripting.is_suspended(), Due::Never),
+    during_script: DuringScript::Runs,
+};
+/// Limited by `active-defrag-cycle-min` and `active-defrag-cycle-max`.
+const DEFRAG: Job =
+    Job { run: Run::Whole(Server::defragment), next_due: defrag_due, during_script: DuringScript::Waits };
+const BIG_KEY_SCAN: Job = Job {
+    run: Run::Sliced(Server::scan_big_keys),
+    next_due: |s| Due::now_if(s.memory.big_keys.is_due() && s.load.is_none(), Due::Never),
+    during_script: DuringScript::Waits,
+};
+const LOAD: Job = Job {
+    run: Run::Sliced(Server::step_load),
+    next_due: |s| s.load.as_ref().map_or(Due::Never, |load| Due::now_if(!load.needs_input(), Due::POLLED)),
+    during_script: DuringScript::Waits,
+};
+const BLOCKED_TIMEOUTS: Job = Job {
+    run: Run::Whole(Server::handle_blocked_timeouts),
+    next_due: |s| Due::at(s.blocked.next_deadline(), s.time.now.mono()),
+    during_script: DuringScript::Waits,
+};
+const PAUSE_TIMEOUTS: Job = Job {
+    run: Run::Whole(Server::end_expired_pauses),
+    next_due: |s| Due::at(s.lifecycle.current_pause().map(|pause| pause.until), s.time.now.mono()),
+    during_script: DuringScript::Waits,
+};
+const TASKS: Job = Job {
+    run: Run::Sliced(Server::resume_next_task),
+    next_due: |s| Due::now_if(!s.tasks.is_empty(), Due::Never),
+    during_script: DuringScript::Waits,
+};
+const LARGE_READS: Job = Job {
+    run: Run::Sliced(Server::advance_large_reads),
+    next_due: Server::large_reads_due,
+    during_script: DuringScript::Waits,
+};
+const FAN_OUT: Job = Job {
+    run: Run::Sliced(Server::advance_fan_out),
+    next_due: fan_out_due,
+    during_script: DuringScript::Waits,
+};
+/// The indexes are not notified of each loaded key. They scan the keys after the load has finished.
+const INDEXING: Job = Job {
+    run: Run::Sliced(Server::run_index_slice),
+    next_due: |s| Due::now_if(s.search.has_background_work() && !s.is_loading(), Due::Never),
+    during_script: DuringScript::Waits,
+};
+const COLD_VALUES: Job = Job {
+    run: Run::Sliced(Server::advance_cold_values),
+    next_due: |s| if s.keyspace.uses_cold_values() { s.cold_values_due() } else { Due::Never },
+    during_script: DuringScript::Waits,
+};
+/// Limited by `maxmemory-eviction-tenacity`.
+const EVICTION: Job = Job {
+    run: Run::Whole(|s| _ = s.perform_evictions()),
+    next_due: |s| Due::now_if(s.memory.eviction.is_evicting() && !s.keyspace.can_make_room(), Due::Never),
+    during_script: DuringScript::Waits,
+};
+/// Limited by a number of keys.
+const EXPIRY: Job = Job {
+    run: Run::Whole(|s| s.cron.scheduler.has_expired_keys = s.active_expire_cycle()),
+    next_due: expiry_due,
+    during_script: DuringScript::Waits,
+};
+const INVALIDATIONS: Job = Job {
+    run: Run::Whole(Server::broadcast_invalidations),
+    next_due: |_| Due::POLLED,
+    during_script: DuringScript::Runs,
+};
+const CLIENT_EVICTION: Job = Job {
+    run: Run::Whole(Server::evict_clients),
+    next_due: |s| Due::now_if(s.clients.has_work(), Due::POLLED),
+    during_script: DuringScript::Runs,
+};
+const PROPAGATION: Job = Job {
+    run: Run::Whole(Server::flush_propagated),
+    next_due: propagation_due,
+    during_script: DuringScript::Runs,
+};
+const REPLICA_OUTPUT: Job = Job {
+    run: Run::Whole(Server::feed_replicas),
+    next_due: |s| {
+        Due::now_if(!s.replication.replicas.is_empty() && s.has_pending_replica_output(), Due::POLLED)
+    },
+    during_script: DuringScript::Runs,
+};
+const SNAPSHOT: Job = Job {
+    run: Run::Sliced(Server::advance_snapshot),
+    next_due: |s| snapshot::next_due(&s.keyspace, &s.config),
+    during_script: DuringScript::Runs,
+};
+
+fn defrag_due(s: &Server) -> Due {
+    match s.memory.defrag.next_slice_in_ms(s.time.now.mono_ns, s.config.hz) {
+        _ if s.config.debug.pause_cron || s.lifecycle.is_exiting() => Due::Never,
+        Some(ms) => Due::WithinMs(ms),
+        None if s.config.activedefrag => Due::POLLED,
+        None => Due::Never,
+    }
+}
+
+fn fan_out_due(s: &Server) -> Due {
+    match s.cluster.fan_out() {
         fan_out if fan_out.is_idle() => Due::Never,
         fan_out if fan_out.has_urgent_work() => Due::Now,
         fan_out => Due::WithinMs(Due::at(fan_out.next_deadline(), s.time.now.mono()).sleep_ms()),
-    }),
-    // The indexes are not notified of each loaded key. They scan the keys after the load has finished.
-    Job::new(Run::Sliced(Server::run_index_slice), |s| {
-        Due::now_if(s.search.has_background_work() && !s.is_loading(), Due::Never)
-    }),
-    Job::new(Run::Sliced(Server::advance_cold_values), |s| {
-        if s.keyspace.uses_cold_values() { s.cold_values_due() } else { Due::Never }
-    }),
-    // Limited by `maxmemory-eviction-tenacity`.
-    Job::new(Run::Whole(|s| _ = s.perform_evictions()), |s| {
-        Due::now_if(s.memory.eviction.is_evicting() && !s.keyspace.can_make_room(), Due::Never)
-    }),
-    // Limited by a number of keys.
-    Job::new(Run::Whole(|s| s.cron.scheduler.has_expired_keys = s.active_expire_cycle()), |s| {
-        let after = |at_ms: i64| Due::AfterMs((at_ms - s.time.now.wall_ms).max(0) as u64);
-        s.keyspace.next_expiry_ms().map_or(Due::Never, after)
-    }),
-    Job::even_during_script(Run::Whole(Server::broadcast_invalidations), |_| Due::POLLED),
-    Job::even_during_script(Run::Whole(Server::evict_clients), |s| {
-        Due::now_if(s.clients.has_work(), Due::POLLED)
-    }),
-    Job::even_during_script(Run::Whole(Server::flush_propagated), |s| {
-        let is_exporting = s.cluster.node().is_some_and(|node| node.slot_migrations.has_work());
-        let is_serializing = s.cluster.node().is_some_and(|node| node.slot_migrations.is_serializing());
-        let idle = if is_serializing { Due::WithinMs(1) } else { Due::POLLED };
-        Due::now_if(s.persistence.aof.is_delaying_batch() || is_exporting, idle)
-    }),
-    Job::even_during_script(Run::Whole(Server::feed_replicas), |s| {
-        Due::now_if(!s.replication.replicas.is_empty() && s.has_pending_replica_output(), Due::POLLED)
-    }),
-    Job::even_during_script(Run::Sliced(Server::advance_snapshot), |s| {
-        snapshot::next_due(&s.keyspace, &s.config)
-    }),
-];
+    }
+}
+
+fn expiry_due(s: &Server) -> Due {
+    let after = |at_ms: i64| Due::AfterMs((at_ms - s.time.now.wall_ms).max(0) as u64);
+    s.keyspace.next_expiry_ms().map_or(Due::Never, after)
+}
+
+fn propagation_due(s: &Server) -> Due {
+    let is_exporting = s.cluster.node().is_some_and(|node| node.slot_migrations.has_work());
+    let is_serializing = s.cluster.node().is_some_and(|node| node.slot_migrations.is_serializing());
+    let idle = if is_serializing { Due::WithinMs(1) } else { Due::POLLED };
+    Due::now_if(s.persistence.aof.is_delaying_batch() || is_exporting, idle)
+}
 
 /// The state that the background jobs keep between iterations.
 #[derive(Default)]
@@ -221,10 +298,12 @@ mod tests {
     use aikv_sys::background::Background;
     use aikv_sys::clock::Clock;
 
+    const fn job(run: Run, next_due: fn(&Server) -> Due) -> Job {
+        Job { run, next_due, during_script: DuringScript::Waits }
+    }
+
     const GREEDY: Job =
-        Job::new(Run::Sliced(|s, end_ns| s.time.clock.advance(end_ns - s.time.clock.mono_ns())), |_| {
-            Due::Now
-        });
+        job(Run::Sliced(|s, end_ns| s.time.clock.advance(end_ns - s.time.clock.mono_ns())), |_| Due::Now);
 
     fn new_server() -> Server {
         Server::new(Default::default(), Clock::fake(1_000_000), 1, Background::inline()).unwrap()
@@ -241,7 +320,7 @@ mod tests {
         let mut server = new_server();
         for (iteration_ns, budget_ns) in [(0, SLICE_NS), (3_000_000, 750_000), (u64::MAX, MAX_BUDGET_NS)] {
             server.cron.scheduler.record_iteration(iteration_ns);
-            let later = Job::new(Run::Sliced(|_, _| panic!("not due")), |_| Due::AfterMs(1));
+            let later = job(Run::Sliced(|_, _| panic!("not due")), |_| Due::AfterMs(1));
             assert_eq!(elapsed_ns(&mut server, &[GREEDY]), budget_ns);
             assert_eq!(elapsed_ns(&mut server, &[GREEDY, later, GREEDY]), budget_ns);
         }
@@ -249,7 +328,7 @@ mod tests {
 
     #[test]
     fn job_keeps_its_share_after_another_job_overruns() {
-        let slow = Job::new(Run::Sliced(|s, _| s.time.clock.advance(9 * SLICE_NS)), |_| Due::Now);
+        let slow = job(Run::Sliced(|s, _| s.time.clock.advance(9 * SLICE_NS)), |_| Due::Now);
         assert_eq!(elapsed_ns(&mut new_server(), &[slow, GREEDY]), 9 * SLICE_NS + SLICE_NS / 2);
     }
 

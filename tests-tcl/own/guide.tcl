@@ -57,23 +57,20 @@ test "SLOWLOG, INFO and CLIENT LIST return diagnostics" {
     stop_server $server
 }
 
-test "redis-cli --bigkeys scans the keyspace" {
+test_with_redis_cli "redis-cli --bigkeys scans the keyspace" {
     set server [start_server]
     cli $server SET mykey hello
-    assert_match "*Biggest string found*mykey*5 bytes*" [cli $server --bigkeys]
+    assert_match "*Biggest string found*mykey*5 bytes*" [exec redis-cli -p [lindex $server 0] --bigkeys]
     stop_server $server
 }
 
 test "MONITOR shows commands" {
     set server [start_server]
-    set pipe [open "|redis-cli -p [lindex $server 0] MONITOR"]
-    assert_equal OK [gets $pipe]
+    set monitor [send $server MONITOR]
+    assert_equal OK [read_reply $monitor]
     cli $server SET mykey hello
-    set line ""
-    while {![string match "*SET*" $line]} { set line [gets $pipe] }
-    assert_match {*"SET" "mykey" "hello"*} $line
-    catch {exec kill [pid $pipe]}
-    catch {close $pipe}
+    assert_match {*"SET" "mykey" "hello"*} [read_reply $monitor]
+    close $monitor
     stop_server $server
 }
 

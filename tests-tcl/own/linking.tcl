@@ -2,7 +2,7 @@
 
 test "AiKv's string table replaces Lua's lstring.c" {
     set server [start_server]
-    set reply [cli $server --eval $here/../tests/fixtures/lua-string-hash.lua]
+    set reply [cli $server EVAL [exec cat $here/../tests/fixtures/lua-string-hash.lua] 0]
     stop_server $server
     assert_equal 1 $reply
 }

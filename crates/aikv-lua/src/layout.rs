@@ -97,49 +97,73 @@ struct Table {
 }
 
 /// Asserts that a new Lua state matches the layouts in this module.
+///
+/// # Safety
+/// `l` must be a live main thread with three free stack slots.
 pub(super) unsafe fn check(l: LuaState) {
-    let global = global(l);
-    let is_ours = (*global).allocate == allocate as *const c_void && (*global).main == l.cast();
-    ffi::lua_createtable(l, 3, 0);
-    let is_array = is_array_on_top(l, 3);
-    ffi::lua_createtable(l, 3, 1);
-    ffi::lua_pushboolean(l, 1);
-    ffi::lua_setfield(l, -2, c"name".as_ptr());
-    let detects_hash_part = !is_array_on_top(l, 3);
-    ffi::lua_pop(l, 2);
-    let is_expected_layout = is_ours && is_array && detects_hash_part && (*global).size.count_ones() == 1;
+    // SAFETY: the state is live and has room for the pushed values. The structs are prefixes of those of Lua
+    // 5.1, so the reads stay within its allocations even if a field has another meaning.
+    let is_expected_layout = unsafe {
+        let global = global(l);
+        let is_ours = (*global).allocate == allocate as *const c_void && (*global).main == l.cast();
+        ffi::lua_createtable(l, 3, 0);
+        let is_array = is_array_on_top(l, 3);
+        ffi::lua_createtable(l, 3, 1);
+        ffi::lua_pushboolean(l, 1);
+        ffi::lua_setfield(l, -2, c"name".as_ptr());
+        let detects_hash_part = !is_array_on_top(l, 3);
+        ffi::lua_pop(l, 2);
+        is_ours && is_array && detects_hash_part && (*global).size.count_ones() == 1
+    };
     assert!(is_expected_layout, "the linked Lua does not have the Lua 5.1.5 memory layout");
 }
 
 /// Returns true if the value on top of the stack is a table with no metatable, an empty hash part and an
 /// array part of exactly `len` slots.
+///
+/// # Safety
+/// `l` must be live, and its stack must not be empty.
 #[inline]
 pub(super) unsafe fn is_array_on_top(l: LuaState, len: usize) -> bool {
-    let value = (*l.cast::<ThreadState>()).top.sub(1);
-    if (*value).kind != ffi::LUA_TTABLE {
+    // SAFETY: `top` points just past the last value of the stack.
+    let value = unsafe { &*(*l.cast::<ThreadState>()).top.sub(1) };
+    if value.kind != ffi::LUA_TTABLE {
         return false;
     }
-    let table = (*value).bits as *const Table;
-    let is_plain = (*table).metatable.is_null() && (*table).nodes_log == 0;
-    is_plain && (*(*table).nodes).kind == ffi::LUA_TNIL && (*table).array_len as usize == len
+    // SAFETY: the value is a table, which the stack keeps alive.
+    let table = unsafe { &*(value.bits as *const Table) };
+    let is_plain = table.metatable.is_null() && table.nodes_log == 0;
+    // SAFETY: every table has at least one node. An empty hash part is a shared dummy node.
+    is_plain && unsafe { (*table.nodes).kind } == ffi::LUA_TNIL && table.array_len as usize == len
 }
 
+/// # Safety
+/// `l` must be live.
 #[inline]
 pub(super) unsafe fn global(l: LuaState) -> *mut GlobalState {
-    (*l.cast::<ThreadState>()).global
+    // SAFETY: `ThreadState` is a prefix of a live `lua_State`.
+    unsafe { (*l.cast::<ThreadState>()).global }
 }
 
 /// Returns the stack frame of the running function.
+///
+/// # Safety
+/// `l` must be live, and its stack must not change or move during `'a`.
 #[inline]
 pub(super) unsafe fn values<'a>(l: LuaState) -> &'a [TValue] {
     let thread: *mut ThreadState = l.cast();
-    std::slice::from_raw_parts((*thread).base, (*thread).top.offset_from((*thread).base) as usize)
+    // SAFETY: `base..top` are the initialized values of the frame, in one allocation.
+    unsafe { std::slice::from_raw_parts((*thread).base, (*thread).top.offset_from((*thread).base) as usize) }
 }
 
 /// Returns the bytes of a Lua string.
+///
+/// # Safety
+/// The string must not be freed during `'a`.
 #[inline]
 pub(super) unsafe fn bytes_of<'a>(text: *mut TString) -> &'a [u8] {
-    std::slice::from_raw_parts(text.add(1).cast(), (*text).len)
+    // SAFETY: `len` immutable bytes follow the header.
+    unsafe { std::slice::from_raw_parts(text.add(1).cast(), (*text).len) }
 }
 
 impl TValue {
@@ -154,9 +178,13 @@ impl TValue {
         f64::from_bits(self.bits)
     }
 
-    /// Returns the bytes of the value, which must be a string.
+    /// Returns the bytes of the value.
+    ///
+    /// # Safety
+    /// The value must be a string on a live stack.
     #[inline]
     pub(super) unsafe fn bytes(&self) -> &[u8] {
-        bytes_of(self.bits as *mut TString)
+        // SAFETY: `bits` points to a string, which this value keeps alive.
+        unsafe { bytes_of(self.bits as *mut TString) }
     }
 }

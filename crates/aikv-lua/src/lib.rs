@@ -14,26 +14,40 @@
 //! Unless documented otherwise, every `unsafe fn` here must be called with a live Lua state, on the fiber of
 //! that state's script, and with enough free slots on the Lua stack. Lua guarantees 20 slots to each C
 //! function; loops and recursive functions reserve more.
-#![allow(unsafe_op_in_unsafe_fn)]
-#![allow(clippy::missing_safety_doc)]
+//!
+//! The modules that call only Lua's C API rely on these two rules for the whole body of an `unsafe fn`, and are
+//! exempt from `unsafe_op_in_unsafe_fn`. The modules that access Lua's memory directly justify each block.
 
+#[expect(unsafe_op_in_unsafe_fn)]
 mod convert;
+#[expect(unsafe_op_in_unsafe_fn)]
 mod debug;
 mod layout;
+#[expect(unsafe_op_in_unsafe_fn)]
 mod lib_base;
+#[expect(unsafe_op_in_unsafe_fn)]
 mod lib_bit;
+#[expect(unsafe_op_in_unsafe_fn)]
 mod lib_cjson;
+#[expect(unsafe_op_in_unsafe_fn)]
 mod lib_cmsgpack;
+#[expect(unsafe_op_in_unsafe_fn)]
 mod lib_redis;
+#[expect(unsafe_op_in_unsafe_fn)]
 mod lib_struct;
+#[expect(unsafe_op_in_unsafe_fn)]
 mod pattern;
 mod pool;
+#[expect(unsafe_op_in_unsafe_fn)]
 mod register;
+#[expect(unsafe_op_in_unsafe_fn)]
 mod sandbox;
+#[expect(unsafe_op_in_unsafe_fn)]
 mod state;
 mod string_table;
 #[cfg(test)]
 mod tests;
+#[expect(unsafe_op_in_unsafe_fn)]
 mod vm;
 
 pub use convert::{ReplyWriter, WriteProgress};

@@ -34,13 +34,17 @@ impl Pool {
         Pool { lists: [std::ptr::null_mut(); SMALL_BYTES / CLASS_BYTES + 1], pooled_bytes: 0 }
     }
 
-    /// Allocates `size` bytes, which must be nonzero. Returns null if out of memory.
+    /// Allocates `size` bytes. Returns null if out of memory.
+    ///
+    /// # Safety
+    /// `size` must not be 0.
     #[inline]
     pub(super) unsafe fn alloc(&mut self, size: usize) -> *mut u8 {
         let class = size.div_ceil(CLASS_BYTES);
         if size <= SMALL_BYTES && !self.lists[class].is_null() {
             let block = self.lists[class];
-            self.lists[class] = (*block).next;
+            // SAFETY: the pool owns the block, and `free` has written its link.
+            self.lists[class] = unsafe { (*block).next };
             self.pooled_bytes -= class * CLASS_BYTES;
             // Prefetch the next free block, which is not in the CPU cache and will be needed soon. Without
             // the prefetch, these cache misses cost 6% of the time of a BullMQ job.
@@ -48,24 +52,32 @@ impl Pool {
             prefetch(self.lists[class].wrapping_byte_add(size - 1));
             return block.cast();
         }
-        layout(class * CLASS_BYTES).map_or(std::ptr::null_mut(), |layout| std::alloc::alloc(layout))
+        // SAFETY: the size is not 0.
+        layout(class * CLASS_BYTES)
+            .map_or(std::ptr::null_mut(), |layout| unsafe { std::alloc::alloc(layout) })
     }
 
-    /// Frees a block that was allocated with this `size`.
+    /// # Safety
+    /// The block must come from a pool with this `size`, and must not be used again.
     #[inline]
     pub(super) unsafe fn free(&mut self, block: *mut u8, size: usize) {
         let class = size.div_ceil(CLASS_BYTES);
         if !IS_INSTRUMENTED && size <= SMALL_BYTES && self.pooled_bytes < POOLED_BYTES_MAX {
             let block: *mut FreeBlock = block.cast();
-            (*block).next = self.lists[class];
+            // SAFETY: the caller has given up the block, which is large and aligned enough for a pointer.
+            unsafe { (*block).next = self.lists[class] };
             self.lists[class] = block;
             self.pooled_bytes += class * CLASS_BYTES;
         } else if let Some(layout) = layout(class * CLASS_BYTES) {
-            std::alloc::dealloc(block, layout);
+            // SAFETY: every block is allocated with the layout of its size class.
+            unsafe { std::alloc::dealloc(block, layout) };
         }
     }
 
     /// Resizes a block. If out of memory, returns null and leaves the old block valid.
+    ///
+    /// # Safety
+    /// The block must come from a pool with the size `old`, and `new` must not be 0.
     pub(super) unsafe fn realloc(&mut self, block: *mut u8, old: usize, new: usize) -> *mut u8 {
         let (old_class, new_class) = (old.div_ceil(CLASS_BYTES), new.div_ceil(CLASS_BYTES));
         if old_class == new_class {
@@ -74,15 +86,20 @@ impl Pool {
         if old > SMALL_BYTES && new > SMALL_BYTES {
             return match layout(old_class * CLASS_BYTES) {
                 Some(layout) if new < isize::MAX as usize - CLASS_BYTES => {
-                    std::alloc::realloc(block, layout, new_class * CLASS_BYTES)
+                    // SAFETY: the block has this layout, and the new size is neither 0 nor too large.
+                    unsafe { std::alloc::realloc(block, layout, new_class * CLASS_BYTES) }
                 }
                 _ => std::ptr::null_mut(),
             };
         }
-        let moved = self.alloc(new);
+        // SAFETY: `new` is not 0.
+        let moved = unsafe { self.alloc(new) };
         if !moved.is_null() {
-            std::ptr::copy_nonoverlapping(block, moved, old.min(new));
-            self.free(block, old);
+            // SAFETY: the blocks are distinct and hold the copied bytes. The caller gives up the old one.
+            unsafe {
+                std::ptr::copy_nonoverlapping(block, moved, old.min(new));
+                self.free(block, old);
+            }
         }
         moved
     }

@@ -74,53 +74,78 @@ fn stored_hash(text: &[u8]) -> u32 {
 }
 
 /// Returns the string table bucket for `text`.
+///
+/// # Safety
+/// `global` must be live, and its string table must be allocated.
 unsafe fn bucket(global: *mut GlobalState, text: &[u8]) -> *mut *mut TString {
-    let hash = full_hash(text, (*(*global).context).hash_seed);
-    (*global).buckets.add(hash as usize & ((*global).size as usize - 1))
+    // SAFETY: the context outlives the state. `size` is a power of two, so the index is within the table.
+    unsafe {
+        let hash = full_hash(text, (*(*global).context).hash_seed);
+        (*global).buckets.add(hash as usize & ((*global).size as usize - 1))
+    }
 }
 
 /// Returns the interned string with these bytes, creating it if necessary.
+///
+/// # Safety
+/// Only Lua calls this, with a live state and `len` readable bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C-unwind" fn luaS_newlstr(l: LuaState, bytes: *const c_char, len: usize) -> *mut c_void {
-    let global = global(l);
     let text = match len {
         0 => &[][..],
-        _ => std::slice::from_raw_parts(bytes.cast::<u8>(), len),
+        // SAFETY: the caller passes `len` readable bytes.
+        _ => unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), len) },
     };
-    if len >= BIG_BYTES {
-        charge_long_string(l, (*global).context, len);
-    }
-    let bucket = bucket(global, text);
-    let mut found = *bucket;
-    while !found.is_null() {
-        if (*found).len == len && bytes_of(found) == text {
-            // Resurrect the string if it is dead but not yet swept.
-            if (*found).marked & ((*global).white ^ WHITES) & WHITES != 0 {
-                (*found).marked ^= WHITES;
-            }
-            return found.cast();
+    // SAFETY: the state is live. A bucket links strings that have not been freed, because the collector unlinks
+    // a string first, and does not run during this call.
+    unsafe {
+        let global = global(l);
+        if len >= BIG_BYTES {
+            charge_long_string(l, (*global).context, len);
         }
-        found = (*found).next;
+        let bucket = bucket(global, text);
+        let mut found = *bucket;
+        while !found.is_null() {
+            if (*found).len == len && bytes_of(found) == text {
+                // Resurrect the string if it is dead but not yet swept.
+                if (*found).marked & ((*global).white ^ WHITES) & WHITES != 0 {
+                    (*found).marked ^= WHITES;
+                }
+                return found.cast();
+            }
+            found = (*found).next;
+        }
+        insert(l, text, bucket)
     }
-    insert(l, text, bucket)
 }
 
+/// # Safety
+/// `l` must be live, and `bucket` must be the result of [`bucket`] for `text`.
 unsafe fn insert(l: LuaState, text: &[u8], bucket: *mut *mut TString) -> *mut c_void {
     if text.len() > usize::MAX / 2 {
-        luaM_toobig(l);
+        // SAFETY: the state is live, and the error skips no destructor.
+        unsafe { luaM_toobig(l) };
     }
     let size = size_of::<TString>() + text.len() + 1;
-    let new: *mut TString = luaM_realloc_(l, std::ptr::null_mut(), 0, size).cast();
-    let global = global(l);
-    let (marked, hash) = ((*global).white & WHITES, stored_hash(text));
-    new.write(TString { next: *bucket, kind: STRING, marked, reserved: 0, hash, len: text.len() });
-    let bytes: *mut u8 = new.add(1).cast();
-    std::ptr::copy_nonoverlapping(text.as_ptr(), bytes, text.len());
-    bytes.add(text.len()).write(0);
-    *bucket = new;
-    (*global).used += 1;
-    if (*global).used > (*global).size as u32 && (*global).size <= c_int::MAX / 2 {
-        luaS_resize(l, (*global).size * 2);
+    // SAFETY: the allocation succeeds or raises an error, which skips no destructor. The block has room for the
+    // header, the bytes and a NUL.
+    let new = unsafe {
+        let new: *mut TString = luaM_realloc_(l, std::ptr::null_mut(), 0, size).cast();
+        let (marked, hash) = ((*global(l)).white & WHITES, stored_hash(text));
+        new.write(TString { next: *bucket, kind: STRING, marked, reserved: 0, hash, len: text.len() });
+        let bytes: *mut u8 = new.add(1).cast();
+        std::ptr::copy_nonoverlapping(text.as_ptr(), bytes, text.len());
+        bytes.add(text.len()).write(0);
+        new
+    };
+    // SAFETY: an allocation in Lua 5.1 does not collect, so the table has not moved since `bucket` was found.
+    unsafe {
+        let global = global(l);
+        *bucket = new;
+        (*global).used += 1;
+        if (*global).used > (*global).size as u32 && (*global).size <= c_int::MAX / 2 {
+            luaS_resize(l, (*global).size * 2);
+        }
     }
     new.cast()
 }
@@ -128,63 +153,85 @@ unsafe fn insert(l: LuaState, text: &[u8], bucket: *mut *mut TString) -> *mut c_
 /// Counts the creation of a long string as work toward the next interrupt. Also raises `VmContext::weight`,
 /// because later instructions may scan the string. The script cannot yield here. If an interrupt is due, it
 /// happens at the next instruction instead.
+///
+/// # Safety
+/// `l` must be live, and `ctx` must be its context.
 #[cold]
 unsafe fn charge_long_string(l: LuaState, ctx: *mut VmContext, len: usize) {
-    VmContext::raise_weight(ctx, len / STRING_WEIGHT_BYTES);
-    (*ctx).charged_steps = (*ctx).charged_steps.saturating_add(len / BYTES_PER_STEP);
-    if (*ctx).charged_steps >= HOOK_INSTRUCTIONS as usize {
-        (*ctx).charged_steps = 0;
-        request_interrupt(l);
+    // SAFETY: the context outlives the state, and these accesses create no reference to it.
+    unsafe {
+        VmContext::raise_weight(ctx, len / STRING_WEIGHT_BYTES);
+        (*ctx).charged_steps = (*ctx).charged_steps.saturating_add(len / BYTES_PER_STEP);
+        if (*ctx).charged_steps >= HOOK_INSTRUCTIONS as usize {
+            (*ctx).charged_steps = 0;
+            request_interrupt(l);
+        }
     }
 }
 
-/// Resizes the string table. `size` must be a power of two.
+/// Resizes the string table.
+///
+/// # Safety
+/// `l` must be live, and `size` must be a power of two.
 #[unsafe(no_mangle)]
 unsafe extern "C-unwind" fn luaS_resize(l: LuaState, size: c_int) {
-    if (*global(l)).phase == SWEEPING_STRINGS || size < (*global(l)).size.min(BUCKETS_MIN) {
+    // SAFETY: the state is live.
+    let global = unsafe { global(l) };
+    // SAFETY: as above.
+    let (phase, old, old_size) = unsafe { ((*global).phase, (*global).buckets, (*global).size) };
+    if phase == SWEEPING_STRINGS || size < old_size.min(BUCKETS_MIN) {
         return;
     }
     let bytes = |size: c_int| size as usize * size_of::<*mut TString>();
-    let buckets: *mut *mut TString = luaM_realloc_(l, std::ptr::null_mut(), 0, bytes(size)).cast();
-    std::ptr::write_bytes(buckets, 0, size as usize);
-    let global = global(l);
-    let (old, old_size) = ((*global).buckets, (*global).size);
-    (*global).buckets = buckets;
-    (*global).size = size;
-    for i in 0..old_size as usize {
-        let mut text = *old.add(i);
-        while !text.is_null() {
-            let next = (*text).next;
-            let bucket = bucket(global, bytes_of(text));
-            (*text).next = *bucket;
-            *bucket = text;
-            text = next;
-        }
+    // SAFETY: the allocation succeeds, or raises an error before anything has changed.
+    unsafe {
+        let buckets: *mut *mut TString = luaM_realloc_(l, std::ptr::null_mut(), 0, bytes(size)).cast();
+        std::ptr::write_bytes(buckets, 0, size as usize);
+        (*global).buckets = buckets;
+        (*global).size = size;
     }
-    luaM_realloc_(l, old.cast(), bytes(old_size), 0);
+    // SAFETY: the old table has `old_size` buckets of live strings, and is freed after all have moved.
+    unsafe {
+        for i in 0..old_size as usize {
+            let mut text = *old.add(i);
+            while !text.is_null() {
+                let next = (*text).next;
+                let bucket = bucket(global, bytes_of(text));
+                (*text).next = *bucket;
+                *bucket = text;
+                text = next;
+            }
+        }
+        luaM_realloc_(l, old.cast(), bytes(old_size), 0);
+    }
 }
 
 /// Allocates a userdata object and links it after the main thread in the collector's object list, as Lua
 /// does.
+///
+/// # Safety
+/// Only Lua calls this, with a live state and environment table.
 #[unsafe(no_mangle)]
 unsafe extern "C-unwind" fn luaS_newudata(l: LuaState, len: usize, env: *mut c_void) -> *mut c_void {
-    if len > usize::MAX / 2 {
-        luaM_toobig(l);
+    // SAFETY: the state is live, and an error skips no destructor. The block has room for the header.
+    unsafe {
+        if len > usize::MAX / 2 {
+            luaM_toobig(l);
+        }
+        let new: *mut Udata = luaM_realloc_(l, std::ptr::null_mut(), 0, size_of::<Udata>() + len).cast();
+        let global = global(l);
+        let (main, marked) = ((*global).main, (*global).white & WHITES);
+        new.write(Udata {
+            next: (*main).next,
+            kind: USERDATA,
+            marked,
+            metatable: std::ptr::null_mut(),
+            env,
+            len,
+        });
+        (*main).next = new.cast();
+        new.cast()
     }
-    let new: *mut Udata = luaM_realloc_(l, std::ptr::null_mut(), 0, size_of::<Udata>() + len).cast();
-    let global = global(l);
-    let main = (*global).main;
-    let marked = (*global).white & WHITES;
-    new.write(Udata {
-        next: (*main).next,
-        kind: USERDATA,
-        marked,
-        metatable: std::ptr::null_mut(),
-        env,
-        len,
-    });
-    (*main).next = new.cast();
-    new.cast()
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ mod process;
 pub mod resp;
 
 pub use client::Client;
-pub use process::{LOG_FILE, Readiness, ServerProcess, forbid_repeat, read_log};
+pub use process::{LOG_FILE, Readiness, ServerProcess, read_log, repeatable_setup};
 pub use resp::{Reply, encode_request};
 
 use std::path::{Path, PathBuf};

@@ -170,16 +170,16 @@ impl ServerProcess {
 }
 
 thread_local! {
-    static MAY_REPEAT: Cell<bool> = const { Cell::new(true) };
+    static MAY_REPEAT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Makes any later failure of the calling test final. Call this before checking a guarantee that must hold
-/// across elections, such as the durability of acknowledged writes.
-///
-/// Most cluster tests assume which node is the primary, and a busy machine can cause an election. If such a
-/// test fails, one of its nodes has logged a stall and none has crashed, `scripts/run-tests` repeats it.
-pub fn forbid_repeat() {
-    MAY_REPEAT.set(false);
+/// Runs the steps that form a cluster. They assume which node is the primary, and a busy machine can cause an
+/// election. If they fail, a node has logged a stall and none has crashed, `scripts/run-tests` repeats the
+/// test. Any other failure is final, so `setup` must check nothing about data.
+pub fn repeatable_setup(setup: impl FnOnce()) {
+    let was_repeatable = MAY_REPEAT.replace(true);
+    setup();
+    MAY_REPEAT.set(was_repeatable);
 }
 
 impl Drop for ServerProcess {

@@ -7,8 +7,9 @@ mod status;
 pub(crate) use clients::ClientRow;
 pub(crate) use cluster::ClusterSnapshot;
 
+use super::MetricsSnapshot;
 use super::history::{MetricsHistory, Row};
-use super::{MetricsSnapshot, info_fields};
+use super::info::Info;
 use aikv_db::stats::slowlog::SlowLogEntry;
 use cluster::ClusterView;
 use serde::{Serialize, Serializer};
@@ -56,7 +57,7 @@ struct DashboardData<'a> {
     hostname: String,
     /// The INFO fields, as an object that keeps their order.
     #[serde(serialize_with = "serialize_info")]
-    info: &'a str,
+    info: &'a Info,
 }
 
 /// An entry of the slow log.
@@ -89,8 +90,8 @@ fn printable(bytes: &[u8]) -> Cow<'_, str> {
     }
 }
 
-fn serialize_info<S: Serializer>(info: &str, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_map(info_fields(info).map(|field| (field.name, field.value)))
+fn serialize_info<S: Serializer>(info: &Info, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(info.fields().map(|field| (&field.name, field.value.to_string())))
 }
 
 /// Renders the body of `/data`: the history rows newer than `since_ms` (Unix time) and the current state.

@@ -3,8 +3,9 @@
 //! to them.
 
 use super::cluster::ClusterView;
+use crate::metrics::MetricsSnapshot;
 use crate::metrics::history::{MetricsHistory, Refusal};
-use crate::metrics::{MetricsSnapshot, info_fields};
+use crate::metrics::info::{Info, InfoValue};
 
 /// Returns the most direct reason why requests or disk writes fail, or `None` if none do.
 pub(super) fn failure(
@@ -30,14 +31,15 @@ fn describe_refusal(refusal: Refusal) -> String {
     }
 }
 
-fn persistence_failure(info: &str) -> Option<String> {
-    let operation =
-        info_fields(info).filter(|field| field.value == "err").find_map(|field| match field.name {
-            "rdb_last_bgsave_status" => Some("save"),
-            "aof_last_bgrewrite_status" => Some("AOF rewrite"),
-            "aof_last_write_status" => Some("AOF write"),
-            "tier_last_write_status" => Some("write to the disk tier"),
-            _ => None,
-        })?;
+fn persistence_failure(info: &Info) -> Option<String> {
+    let mut failed =
+        info.fields().filter(|field| matches!(field.value, InfoValue::State { is_on: false, .. }));
+    let operation = failed.find_map(|field| match &*field.name {
+        "rdb_last_bgsave_status" => Some("save"),
+        "aof_last_bgrewrite_status" => Some("AOF rewrite"),
+        "aof_last_write_status" => Some("AOF write"),
+        "tier_last_write_status" => Some("write to the disk tier"),
+        _ => None,
+    })?;
     Some(format!("the last {operation} failed; see the server log"))
 }

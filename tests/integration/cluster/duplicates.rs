@@ -22,7 +22,6 @@ fn cluster_with_copy() -> (Cluster, TempDir) {
     let copied = Command::new("cp").arg("-r").arg(source).arg(dir.path()).status();
     cluster.nodes[0].signal(libc::SIGCONT);
     assert!(copied.expect("run cp").success());
-    aikv_testkit::forbid_repeat();
     (cluster, dir)
 }
 

@@ -29,7 +29,6 @@ fn acknowledged_writes_survive_killed_primaries() {
     }
     std::thread::sleep(Duration::from_millis(500));
     stop.store(true, Ordering::Relaxed);
-    aikv_testkit::forbid_repeat();
     for (key, worker) in workers.into_iter().enumerate() {
         let acknowledged = worker.join().expect("no worker fails");
         let key = format!("list:{key}");
@@ -66,7 +65,6 @@ fn restarted_cluster_recovers_its_data() {
     (0..2).for_each(|index| cluster.restart(index));
     assert!(!left_behind.exists());
     assert_eq!((0..2).map(|index| text(cluster.run(index, "CLUSTER MYID"))).collect::<Vec<_>>(), names);
-    aikv_testkit::forbid_repeat();
     for number in (0..200).step_by(13) {
         let key = format!("key:{number}");
         let got = call(&ports, &mut ports[0].clone(), &[b"GET", key.as_bytes()]);

@@ -38,21 +38,25 @@ impl Cluster {
     /// Starts a cluster of `shards` primaries that cover all slots, each with one online replica.
     pub fn with_replicas(shards: usize) -> Cluster {
         let cluster = Cluster::start(2 * shards, &["--cluster-enabled", "yes"]);
-        cluster.meet();
-        cluster.assign_slots(shards);
+        aikv_testkit::repeatable_setup(|| cluster.pair_up(shards));
+        cluster
+    }
+
+    fn pair_up(&self, shards: usize) {
+        self.meet();
+        self.assign_slots(shards);
         for index in 0..shards {
-            let primary = text(cluster.run(index, "CLUSTER MYID"));
+            let primary = text(self.run(index, "CLUSTER MYID"));
             assert_eq!(
-                cluster.run(shards + index, &format!("CLUSTER REPLICATE {primary}")),
+                self.run(shards + index, &format!("CLUSTER REPLICATE {primary}")),
                 Reply::Text("OK".into())
             );
         }
-        let is_replica = |index: usize| cluster.nodes[index].connect().info("role") == "slave";
+        let is_replica = |index: usize| self.nodes[index].connect().info("role") == "slave";
         wait_until("the replica role", || (shards..2 * shards).all(is_replica));
         let could_take_over =
-            |index: usize| text(cluster.run(index, "INFO replication")).contains("state=online");
+            |index: usize| text(self.run(index, "INFO replication")).contains("state=online");
         wait_until("replicas to come online", || (0..shards).all(could_take_over));
-        cluster
     }
 
     pub fn run(&self, index: usize, line: &str) -> Reply {

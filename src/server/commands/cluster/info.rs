@@ -3,6 +3,7 @@
 use super::cluster_state;
 use crate::cluster::routing::endpoint;
 use crate::cluster::state::ClusterState;
+use crate::metrics::info::{Info, InfoValue};
 use crate::server::{Server, ServerCtx};
 use aikv_clients::client::Client;
 use aikv_cluster::health::NodeReport;
@@ -395,41 +396,38 @@ pub(super) fn links(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 pub(super) fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let text = info_text(ctx.server).ok_or(super::DISABLED)?;
+    cluster_state(ctx)?;
+    let mut info = Info::default();
+    info.begin_section("");
+    add_info_fields(ctx.server, &mut info);
+    let text = info.to_string();
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
 }
 
-/// Returns the text of CLUSTER INFO, or `None` outside cluster mode.
-pub(crate) fn info_text(server: &Server) -> Option<String> {
-    let cluster = server.cluster.node()?;
+/// Adds the fields of CLUSTER INFO, or none outside cluster mode.
+pub(crate) fn add_info_fields(server: &Server, info: &mut Info) {
+    let Some(cluster) = server.cluster.node() else { return };
     let topology = cluster.topology();
     let assigned = topology.slot_owners.iter().filter(|owner| owner.is_some()).count();
     let failing = cluster.failed_slot_count();
-    let state = if server.cluster.cluster_failure(&server.config).is_none() { "ok" } else { "fail" };
+    let is_ok = server.cluster.cluster_failure(&server.config).is_none();
     let size = topology.shards.keys().filter(|id| topology.has_slots(**id)).count();
     let epoch = topology.shards.values().map(|shard| shard.epoch).max().unwrap_or(0);
     let my_epoch = topology.shard_of(cluster.my_id()).map_or(0, |(_, shard)| shard.epoch);
-    let mut text = String::new();
-    let fields: [(&str, &dyn std::fmt::Display); 11] = [
-        ("cluster_state", &state),
-        ("cluster_slots_assigned", &assigned),
-        ("cluster_slots_ok", &(assigned - failing)),
-        ("cluster_slots_pfail", &0),
-        ("cluster_slots_fail", &failing),
-        ("cluster_known_nodes", &topology.nodes.len()),
-        ("cluster_size", &size),
-        ("cluster_current_epoch", &epoch),
-        ("cluster_my_epoch", &my_epoch),
-        ("cluster_stray_keys", &cluster.stray_key_count(&server.keyspace)),
-        ("total_cluster_links_buffer_limit_exceeded", &0),
-    ];
-    for (name, value) in fields {
-        write!(text, "{name}:{value}\r\n").expect("writing to a String cannot fail");
+    info.add("cluster_state", InfoValue::state(is_ok, "ok", "fail"));
+    info.add("cluster_slots_assigned", assigned);
+    info.add("cluster_slots_ok", assigned - failing);
+    info.add("cluster_slots_pfail", 0);
+    info.add("cluster_slots_fail", failing);
+    info.add("cluster_known_nodes", topology.nodes.len());
+    info.add("cluster_size", size);
+    info.add("cluster_current_epoch", epoch);
+    info.add("cluster_my_epoch", my_epoch);
+    info.add("cluster_stray_keys", cluster.stray_key_count(&server.keyspace));
+    info.add("total_cluster_links_buffer_limit_exceeded", 0);
+    match server.cluster.wait_reason() {
+        Some(reason) => info.add("cluster_waiting_for", reason.to_string()),
+        None => info.add("cluster_id", format!("{:016x}", topology.cluster_id())),
     }
-    let identity = match server.cluster.wait_reason() {
-        Some(reason) => format!("cluster_waiting_for:{reason}\r\n"),
-        None => format!("cluster_id:{:016x}\r\n", topology.cluster_id()),
-    };
-    Some(text + &identity)
 }

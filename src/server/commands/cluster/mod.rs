@@ -15,7 +15,7 @@ mod migration;
 pub(crate) mod raft;
 mod slot_stats;
 
-pub(crate) use info::{info_text, parse_slot};
+pub(crate) use info::{add_info_fields, parse_slot};
 
 use crate::cluster::route_error::{DISABLED, topology_error};
 use crate::cluster::state::ClusterState;

@@ -2,14 +2,14 @@
 
 use super::cluster_state;
 use crate::cluster::state::ClusterState;
+use crate::metrics::info::{Info, InfoField, InfoValue, field};
 use crate::server::ServerCtx;
-use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, MemberState, node_name};
+use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, MemberState, RaftRole, node_name};
 use aikv_cluster::ids::GroupId;
 use aikv_cluster::topology::{FailureRisk, Topology};
 use aikv_db::command::Outcome;
 use aikv_db::command::error::CmdResult;
 use aikv_db::stats::histogram::Durations;
-use std::fmt::Display;
 use std::sync::atomic::Ordering;
 
 /// Returns the groups worth reporting: the metadata group first, and then the shards.
@@ -23,19 +23,19 @@ fn group_label(id: GroupId) -> String {
 }
 
 /// Returns the `name=value` pairs that describe a group.
-fn group_summary(topology: &Topology, id: GroupId, group: &GroupHealth) -> [String; 8] {
+fn group_summary(topology: &Topology, id: GroupId, group: &GroupHealth) -> [InfoField; 8] {
     let slots =
         topology.slot_owners.iter().filter(|owner| owner.is_some() && **owner == id.shard_id()).count();
     let leader = group.leader.as_ref().map_or_else(|| "-".to_owned(), |id| node_name(topology, id));
     [
-        format!("group={}", group_label(id)),
-        format!("state={}", if group.is_up() { "ok" } else { "fail" }),
-        format!("slots={slots}"),
-        format!("leader={leader}"),
-        format!("term={}", group.term),
-        format!("voters={}", group.voters().count()),
-        format!("voters_available={}", group.available_voters().count()),
-        format!("failures_tolerated={}", group.failures_tolerated()),
+        field("group", group_label(id)),
+        field("state", InfoValue::state(group.is_up(), "ok", "fail")),
+        field("slots", slots),
+        field("leader", leader),
+        field("term", group.term.0),
+        field("voters", group.voters().count()),
+        field("voters_available", group.available_voters().count()),
+        field("failures_tolerated", group.failures_tolerated()),
     ]
 }
 
@@ -77,7 +77,8 @@ pub(super) fn raft(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (topology, health) = (cluster.topology(), cluster.raft_status.health());
     let mut text = String::new();
     for (id, group) in groups(&health) {
-        text += &(group_summary(topology, id, group).join(" ") + "\n");
+        let summary = group_summary(topology, id, group).map(|part| format!("{}={}", part.name, part.value));
+        text += &(summary.join(" ") + "\n");
         text.extend(group.waiting_for.iter().map(|cause| format!("  waiting for {cause}\n")));
         text.extend(group.members.iter().map(|member| member_line(topology, member)));
     }
@@ -86,8 +87,8 @@ pub(super) fn raft(ctx: &mut ServerCtx<'_>) -> CmdResult {
     Ok(Outcome::Done)
 }
 
-/// Passes the name and value of each field of INFO raft to `add`.
-pub(crate) fn info_fields(cluster: &ClusterState, add: &mut dyn FnMut(&str, &dyn Display)) {
+/// Adds the fields of INFO raft.
+pub(crate) fn info_fields(cluster: &ClusterState, info: &mut Info) {
     let (health, stats) = (cluster.raft_status.health(), &cluster.stats);
     let members = health.nodes.get(cluster.my_id()).map_or(&[][..], |node| &node.members);
     if let [meta, data, witnesses @ ..] = members {
@@ -95,44 +96,48 @@ pub(crate) fn info_fields(cluster: &ClusterState, add: &mut dyn FnMut(&str, &dyn
         // committed.
         let applied = cluster.shard.applied_index().filter(|_| !cluster.is_primary());
         let applied = applied.unwrap_or(data.commit_index);
-        add("raft_shard", &group_label(data.group_id));
-        add("raft_role", &data.role.name());
-        add("raft_term", &data.term);
-        add("raft_has_leader", &u8::from(data.leader.is_some()));
-        add("raft_leader_changes", &health.shard_leader_changes);
-        add("raft_last_index", &data.last_index);
-        add("raft_commit_index", &data.commit_index);
-        add("raft_applied_index", &applied);
-        add("raft_commit_lag", &data.last_index.entries_since(data.commit_index));
-        add("raft_apply_lag", &data.commit_index.entries_since(applied));
-        add("raft_recovering", &u8::from(data.is_recovering));
-        add("raft_disk_stalled", &u8::from(members.iter().any(|member| member.is_disk_stalled)));
-        add("raft_disk_full", &u8::from(data.is_disk_full));
-        add("raft_witness_of_shards", &witnesses.len());
-        add("raft_meta_role", &meta.role.name());
-        add("raft_meta_term", &meta.term);
-        add("raft_meta_has_leader", &u8::from(meta.leader.is_some()));
-        add("raft_meta_leader_changes", &health.meta_leader_changes);
-        add("raft_snapshot_index", &data.snapshot_index);
+        info.add("raft_shard", group_label(data.group_id));
+        info.add("raft_role", role(data.role));
+        info.add("raft_term", data.term.0);
+        info.add("raft_has_leader", u8::from(data.leader.is_some()));
+        info.add("raft_leader_changes", health.shard_leader_changes);
+        info.add("raft_last_index", data.last_index.0);
+        info.add("raft_commit_index", data.commit_index.0);
+        info.add("raft_applied_index", applied.0);
+        info.add("raft_commit_lag", data.last_index.entries_since(data.commit_index));
+        info.add("raft_apply_lag", data.commit_index.entries_since(applied));
+        info.add("raft_recovering", u8::from(data.is_recovering));
+        info.add("raft_disk_stalled", u8::from(members.iter().any(|member| member.is_disk_stalled)));
+        info.add("raft_disk_full", u8::from(data.is_disk_full));
+        info.add("raft_witness_of_shards", witnesses.len());
+        info.add("raft_meta_role", role(meta.role));
+        info.add("raft_meta_term", meta.term.0);
+        info.add("raft_meta_has_leader", u8::from(meta.leader.is_some()));
+        info.add("raft_meta_leader_changes", health.meta_leader_changes);
+        info.add("raft_snapshot_index", data.snapshot_index.0);
     }
-    add("raft_snapshot_bytes", &cluster.raft_status.snapshot_bytes.load(Ordering::Relaxed));
-    add("raft_snapshots_saved", &stats.snapshots_saved);
-    add("raft_snapshots_failed", &stats.snapshots_failed);
-    add("raft_snapshots_loaded", &stats.snapshots_loaded);
-    add("raft_commit_latency_usec", &percentiles(&stats.commits));
-    add("raft_wal_fsync_usec", &percentiles(&stats.wal_fsyncs));
-    add("raft_failed_nodes", &cluster.failed_node_count());
+    info.add("raft_snapshot_bytes", cluster.raft_status.snapshot_bytes.load(Ordering::Relaxed));
+    info.add("raft_snapshots_saved", stats.snapshots_saved);
+    info.add("raft_snapshots_failed", stats.snapshots_failed);
+    info.add("raft_snapshots_loaded", stats.snapshots_loaded);
+    info.add("raft_commit_latency_usec", percentiles(&stats.commits));
+    info.add("raft_wal_fsync_usec", percentiles(&stats.wal_fsyncs));
+    info.add("raft_failed_nodes", cluster.failed_node_count());
     let skew_ms = cluster.raft_status.clock_skew_ms.load(Ordering::Relaxed);
-    add("raft_clock_skew_seconds", &(skew_ms as f64 / 1000.0));
-    add("raft_election_timeout_seconds", &(cluster.raft_status.timing().as_ms() as f64 / 1000.0));
-    add("raft_critical_domains", &cluster.topology().failure_risks().len());
-    add("raft_nodes_without_zone", &cluster.topology().nodes_without_zone());
+    info.add("raft_clock_skew_seconds", skew_ms as f64 / 1000.0);
+    info.add("raft_election_timeout_seconds", cluster.raft_status.timing().as_ms() as f64 / 1000.0);
+    info.add("raft_critical_domains", cluster.topology().failure_risks().len());
+    info.add("raft_nodes_without_zone", cluster.topology().nodes_without_zone());
     for (index, (id, group)) in groups(&health).enumerate() {
-        add(&format!("raft_group{index}"), &group_summary(cluster.topology(), id, group).join(","));
+        info.add(format!("raft_group{index}"), group_summary(cluster.topology(), id, group));
     }
 }
 
-fn percentiles(durations: &Durations) -> String {
-    let us = |percent| durations.counts.percentile(percent) / 1000;
-    format!("count={},p50={},p99={},p99.9={}", durations.counts.count(), us(50.0), us(99.0), us(99.9))
+fn role(role: RaftRole) -> InfoValue {
+    InfoValue::State { word: role.name(), is_on: role == RaftRole::Leader }
+}
+
+fn percentiles(durations: &Durations) -> [InfoField; 4] {
+    let us = |name, percent| field(name, durations.counts.percentile(percent) / 1000);
+    [field("count", durations.counts.count()), us("p50", 50.0), us("p99", 99.0), us("p99.9", 99.9)]
 }

@@ -3,6 +3,7 @@
 
 use crate::cluster::shard_replicas::ShardReplica;
 use crate::environment::git_commit;
+use crate::metrics::info::{Info, InfoField, InfoValue, field};
 use crate::server::persistence::state::LoadingInfo;
 use crate::server::process::mode;
 use crate::server::{Server, ServerCtx, ServerHandler};
@@ -24,7 +25,7 @@ use aikv_persistence::replication::primary_link::LinkState;
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::version::AIKV_VERSION;
 use aikv_sys::{alloc, process};
-use std::fmt::{Display, Write};
+use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
@@ -86,30 +87,24 @@ const SECTIONS: &[Section] = &[
 /// The sections that contain key or index names. They are shown only to users who may read every key.
 const KEY_SECTIONS: [&str; 3] = ["hotkeys", "bigkeys", "indexes"];
 
-/// Builds the `name:value` lines of an INFO reply.
+/// Collects the fields of an INFO reply.
 struct Fields {
-    text: String,
+    info: Info,
+    /// Read before the first field, because the reply could push the value above `maxmemory`.
+    used_memory: u64,
     /// The reply is for the service port, where a node presents itself as a standalone server.
     is_service: bool,
 }
 
 impl Fields {
-    /// Adds a line. Characters that could end the line are replaced, because some values come from clients.
-    fn add(&mut self, name: impl Display, value: impl Display) {
-        let start = self.text.len();
-        write!(self.text, "{name}:{value}").expect("writing to a String cannot fail");
-        let ends_line = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
-        if self.text[start..].contains(ends_line) {
-            let line = self.text.split_off(start);
-            self.text.push_str(&line.replace(ends_line, "_"));
-        }
-        self.text.push_str("\r\n");
+    fn add(&mut self, name: impl Into<Cow<'static, str>>, value: impl Into<InfoValue>) {
+        self.info.add(name, value);
     }
 
     /// Adds a size in bytes and its `_human` form.
-    fn size(&mut self, name: &str, bytes: u64) {
+    fn size(&mut self, name: &'static str, bytes: u64) {
         self.add(name, bytes);
-        self.add(format_args!("{name}_human"), human_bytes(bytes));
+        self.add(format!("{name}_human"), human_bytes(bytes));
     }
 }
 
@@ -128,18 +123,22 @@ fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// Returns all INFO sections, for metrics. The sections that contain key names are included only if
 /// `with_keys` is set. Memory statistics are those of the last cron sample.
-pub(crate) fn all_sections(server: &Server, with_keys: bool) -> String {
+pub(crate) fn all_sections(server: &Server, with_keys: bool) -> Info {
     let key_sections = KEY_SECTIONS.into_iter().filter(|_| with_keys);
     let sections: Vec<String> =
         ["everything", "debug"].into_iter().chain(key_sections).map(str::to_owned).collect();
-    render(server, &sections, false)
+    collect(server, &sections, false)
 }
 
 pub(crate) fn render(server: &Server, requested: &[String], is_service: bool) -> String {
+    collect(server, requested, is_service).to_string()
+}
+
+fn collect(server: &Server, requested: &[String], is_service: bool) -> Info {
     let is_requested = |section: &str| requested.iter().any(|a| a == section);
     let all = is_requested("all") || is_requested("everything");
     let default = requested.is_empty() || is_requested("default");
-    let mut fields = Fields { text: String::with_capacity(8192), is_service };
+    let mut fields = Fields { info: Info::default(), used_memory: alloc::used_memory() as u64, is_service };
     for (name, inclusion, write) in SECTIONS {
         let is_implied = match inclusion {
             Inclusion::ByDefault => all || default,
@@ -149,14 +148,11 @@ pub(crate) fn render(server: &Server, requested: &[String], is_service: bool) ->
             Inclusion::WhenNamed => false,
         };
         if is_implied || is_requested(&name.to_ascii_lowercase()) {
-            if !fields.text.is_empty() {
-                fields.text.push_str("\r\n");
-            }
-            write!(fields.text, "# {name}\r\n").expect("writing to a String cannot fail");
+            fields.info.begin_section(name);
             write(server, &mut fields);
         }
     }
-    fields.text
+    fields.info
 }
 
 fn server(s: &Server, f: &mut Fields) {
@@ -189,7 +185,7 @@ fn server(s: &Server, f: &mut Fields) {
     f.add("config_file", &s.env.process.config_file);
     f.add("io_threads_active", u8::from(!s.stats.io_workers.is_empty()));
     for expiry in &s.env.tls_expiries {
-        f.add(format_args!("tls_{}_cert_not_after", expiry.usage), expiry.not_after_s);
+        f.add(format!("tls_{}_cert_not_after", expiry.usage), expiry.not_after_s);
     }
     if let Some(address) = s.env.process.metrics_address {
         f.add("metrics_port", address.port());
@@ -201,7 +197,7 @@ fn server(s: &Server, f: &mut Fields) {
         f.add("shutdown_in_milliseconds", shutdown.until.ms_since(s.time.now.mono()));
     }
     for (i, listener) in s.env.process.listeners.iter().enumerate() {
-        f.add(format_args!("listener{i}"), listener);
+        f.add(format!("listener{i}"), listener);
     }
 }
 
@@ -231,20 +227,19 @@ fn clients(s: &Server, f: &mut Fields) {
 }
 
 fn memory(s: &Server, f: &mut Fields) {
-    // Exclude the reply under construction, which could push `used_memory` above `maxmemory`.
-    let (m, used) = (&s.stats.memory, alloc::used_memory().saturating_sub(f.text.capacity()) as u64);
+    let (m, used) = (&s.stats.memory, f.used_memory);
     let peak = (m.peak as u64).max(used);
     let overhead = s.overhead_bytes() as u64;
     let dataset = used.saturating_sub(overhead);
     f.size("used_memory", used);
     f.size("used_memory_rss", m.rss);
     f.size("used_memory_peak", peak);
-    f.add("used_memory_peak_perc", format_args!("{:.2}%", percent(used, peak)));
+    f.add("used_memory_peak_perc", format!("{:.2}%", percent(used, peak)));
     f.add("used_memory_overhead", overhead);
     f.add("used_memory_startup", m.startup);
     f.add("used_memory_dataset", dataset);
     let net = used.saturating_sub(m.startup as u64);
-    f.add("used_memory_dataset_perc", format_args!("{:.2}%", percent(dataset.min(net), net)));
+    f.add("used_memory_dataset_perc", format!("{:.2}%", percent(dataset.min(net), net)));
     f.add("allocator_allocated", m.allocator.allocated);
     f.add("allocator_active", m.allocator.active);
     f.add("allocator_resident", m.allocator.resident);
@@ -270,7 +265,7 @@ fn memory(s: &Server, f: &mut Fields) {
     ratios(allocated + fragmented, allocated, "allocator_frag", f);
     ratios(m.allocator.resident as u64, m.allocator.active as u64, "allocator_rss", f);
     ratios(m.rss, m.allocator.resident as u64, "rss_overhead", f);
-    f.add("mem_fragmentation_ratio", format_args!("{:.2}", m.rss as f64 / used.max(1) as f64));
+    f.add("mem_fragmentation_ratio", InfoValue::real(m.rss as f64 / used.max(1) as f64, 2));
     f.add("mem_fragmentation_bytes", m.rss as i64 - used as i64);
     f.add("mem_not_counted_for_evict", s.uncounted_bytes());
     let buffered = s.repl_stream.end_offset() - s.repl_stream.start_offset();
@@ -300,7 +295,7 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("tier_max_size", s.config.tier_max_size);
     f.add("tier_blocking_reads", cold.tier_blocking_reads.get());
     f.add("tier_write_errors", cold.tier_write_errors.get());
-    f.add("tier_last_write_status", if s.keyspace.is_tier_failing() { "err" } else { "ok" });
+    f.add("tier_last_write_status", status(!s.keyspace.is_tier_failing()));
 }
 
 /// Returns the size of the replication backlog.
@@ -321,8 +316,12 @@ pub(crate) fn replica_bytes(s: &Server) -> usize {
 
 /// Adds the fields `<name>_ratio` and `<name>_bytes`.
 fn ratios(total: u64, part: u64, name: &str, f: &mut Fields) {
-    f.add(format_args!("{name}_ratio"), format_args!("{:.2}", total as f64 / part.max(1) as f64));
-    f.add(format_args!("{name}_bytes"), total as i64 - part as i64);
+    f.add(format!("{name}_ratio"), InfoValue::real(total as f64 / part.max(1) as f64, 2));
+    f.add(format!("{name}_bytes"), total as i64 - part as i64);
+}
+
+fn status(is_ok: bool) -> InfoValue {
+    InfoValue::state(is_ok, "ok", "err")
 }
 
 fn percent(part: u64, total: u64) -> f64 {
@@ -340,7 +339,7 @@ fn persistence(s: &Server, f: &mut Fields) {
     f.add("rdb_changes_since_last_save", s.persistence.unsaved_changes(&s.keyspace));
     f.add("rdb_bgsave_in_progress", u8::from(matches!(job, Some(ChildKind::Rdb | ChildKind::RdbToReplicas))));
     f.add("rdb_last_save_time", saved.last_save_s);
-    f.add("rdb_last_bgsave_status", if saved.last_failed { "err" } else { "ok" });
+    f.add("rdb_last_bgsave_status", status(!saved.last_failed));
     f.add("rdb_last_bgsave_time_sec", seconds(saved.last_duration_s));
     f.add("rdb_current_bgsave_time_sec", seconds(current));
     f.add("rdb_saves", saved.saves);
@@ -351,7 +350,7 @@ fn persistence(s: &Server, f: &mut Fields) {
     let cluster_id = s.cluster.node().map(|node| node.topology().cluster_id().0);
     f.add(
         "backup_source_id",
-        format_args!("{:016x}", cluster_id.unwrap_or(s.persistence.last_backup.source_id())),
+        format!("{:016x}", cluster_id.unwrap_or(s.persistence.last_backup.source_id())),
     );
     f.add("last_backup_time", backup_s.unwrap_or(0));
     f.add("last_backup_age_seconds", backup_s.map_or(-1, |at| (s.time.now.unix().as_secs() - at).max(0)));
@@ -379,7 +378,7 @@ fn child(s: &Server, f: &mut Fields) {
         for name in ["current_cow_peak", "current_cow_size", "current_cow_size_age"] {
             f.add(name, 0);
         }
-        f.add("current_fork_perc", "0.00");
+        f.add("current_fork_perc", InfoValue::real(0.0, 2));
         f.add("current_save_keys_processed", 0);
         f.add("current_save_keys_total", 0);
         return;
@@ -389,7 +388,7 @@ fn child(s: &Server, f: &mut Fields) {
     f.add("current_cow_size", report.cow_bytes);
     let age_s = s.time.now.mono().ms_since(child.reported_at) / 1000;
     f.add("current_cow_size_age", if report.cow_bytes == 0 { 0 } else { age_s });
-    f.add("current_fork_perc", format_args!("{:.2}", percent(report.keys, child.keys_total)));
+    f.add("current_fork_perc", InfoValue::real(percent(report.keys, child.keys_total), 2));
     f.add("current_save_keys_processed", report.keys);
     f.add("current_save_keys_total", child.keys_total);
 }
@@ -405,24 +404,23 @@ fn loading(s: &Server, f: &mut Fields) {
     f.add("loading_total_bytes", total);
     f.add("loading_rdb_used_mem", used_memory);
     f.add("loading_loaded_bytes", loaded);
-    f.add("loading_loaded_perc", format_args!("{:.2}", percent(loaded, total)));
+    f.add("loading_loaded_perc", InfoValue::real(percent(loaded, total), 2));
     f.add("loading_eta_seconds", eta_s);
 }
 
 fn aof(s: &Server, f: &mut Fields) {
     let (aof, rewrite) = (&s.persistence.aof, &s.persistence.aof.rewrite);
     let on = aof.state() != aikv_persistence::persistence::AofState::Off;
-    let ok = |ok: bool| if ok { "ok" } else { "err" };
     f.add("aof_enabled", u8::from(s.has_append_only_log()));
     f.add("aof_rewrite_in_progress", u8::from(rewrite.is_running()));
     f.add("aof_rewrite_scheduled", u8::from(rewrite.is_scheduled()));
     f.add("backup_in_progress", u8::from(s.persistence.backup.is_in_progress()));
     f.add("aof_last_rewrite_time_sec", rewrite.last_seconds.unwrap_or(-1));
     f.add("aof_current_rewrite_time_sec", rewrite.elapsed_seconds(s.time.now.wall_ms).unwrap_or(-1));
-    f.add("aof_last_bgrewrite_status", ok(rewrite.last_ok));
+    f.add("aof_last_bgrewrite_status", status(rewrite.last_ok));
     f.add("aof_rewrites", rewrite.count);
     f.add("aof_rewrites_consecutive_failures", rewrite.failures());
-    f.add("aof_last_write_status", ok(aof.failure().is_none()));
+    f.add("aof_last_write_status", status(aof.failure().is_none()));
     f.add("aof_last_cow_size", rewrite.last_cow_bytes);
     f.add("module_fork_in_progress", 0);
     f.add("module_fork_last_cow_size", 0);
@@ -447,15 +445,15 @@ fn stats(s: &Server, f: &mut Fields) {
     f.add("total_net_repl_output_bytes", s.replication.stats.output_bytes);
     f.add("instantaneous_input_kbps", kilobytes(r.input_bytes.per_second()));
     f.add("instantaneous_output_kbps", kilobytes(r.output_bytes.per_second()));
-    f.add("instantaneous_input_repl_kbps", "0.00");
-    f.add("instantaneous_output_repl_kbps", "0.00");
+    f.add("instantaneous_input_repl_kbps", InfoValue::real(0.0, 2));
+    f.add("instantaneous_output_repl_kbps", InfoValue::real(0.0, 2));
     f.add("rejected_connections", c.rejected_connections);
     f.add("sync_full", s.replication.stats.sync_full);
     f.add("sync_partial_ok", s.replication.stats.sync_partial_ok);
     f.add("sync_partial_err", s.replication.stats.sync_partial_err);
     f.add("expired_keys", k.expired);
     f.add("expired_subkeys", k.expired_fields);
-    f.add("expired_stale_perc", "0.00");
+    f.add("expired_stale_perc", InfoValue::real(0.0, 2));
     f.add("expired_time_cap_reached_count", k.expire_cap_reached);
     f.add("expire_cycle_cpu_milliseconds", k.expire_us / 1000);
     f.add("evicted_keys", k.evicted);
@@ -515,8 +513,8 @@ fn denials(s: &Server, f: &mut Fields) {
     f.add("acl_access_denied_channel", c.denied_channel);
 }
 
-fn kilobytes(bytes: u64) -> String {
-    format!("{:.2}", bytes as f64 / 1024.0)
+fn kilobytes(bytes: u64) -> InfoValue {
+    InfoValue::real(bytes as f64 / 1024.0, 2)
 }
 
 /// Lists the hot keys sampled for the dashboard, and those of the last HOTKEYS session.
@@ -525,15 +523,15 @@ fn hot_keys(s: &Server, f: &mut Fields) {
     f.add("hotkeys_tracking", u8::from(s.stats.hot_keys.is_tracking()));
     for (i, (hot, percent)) in s.stats.hot_keys.hottest().iter().enumerate() {
         let key = quote_key(&hot.key);
-        f.add(format_args!("hotkey{i}"), format_args!("db={},percent={percent:.2},key={key}", hot.db));
+        f.add(format!("hotkey{i}"), format!("db={},percent={percent:.2},key={key}", hot.db));
     }
     for (i, hot) in session.map(|session| session.by_ns()).unwrap_or_default().iter().enumerate() {
         let (us, key) = (hot.weight / 1000, quote_key(&hot.key));
-        f.add(format_args!("hotkey_by_cpu{i}"), format_args!("db={},usec={us},key={key}", hot.db));
+        f.add(format!("hotkey_by_cpu{i}"), format!("db={},usec={us},key={key}", hot.db));
     }
     for (i, hot) in session.map(|session| session.by_bytes()).unwrap_or_default().iter().enumerate() {
         let (bytes, key) = (hot.weight, quote_key(&hot.key));
-        f.add(format_args!("hotkey_by_net{i}"), format_args!("db={},bytes={bytes},key={key}", hot.db));
+        f.add(format!("hotkey_by_net{i}"), format!("db={},bytes={bytes},key={key}", hot.db));
     }
 }
 
@@ -542,10 +540,7 @@ fn big_keys(s: &Server, f: &mut Fields) {
     for (i, big) in s.memory.big_keys.top(&s.keyspace).iter().enumerate() {
         let (kind, key) = (big.kind.name(), quote_key(&big.key));
         let len = big.len.map(|len| format!("len={len},")).unwrap_or_default();
-        f.add(
-            format_args!("bigkey{i}"),
-            format_args!("db={},bytes={},{len}type={kind},key={key}", big.db, big.bytes),
-        );
+        f.add(format!("bigkey{i}"), format!("db={},bytes={},{len}type={kind},key={key}", big.db, big.bytes));
     }
 }
 
@@ -604,7 +599,7 @@ fn primary_link(s: &Server, f: &mut Fields) {
         f.add("master_host", host);
         f.add("master_port", port);
         let link = s.cluster.shard_link_state(&s.lifecycle);
-        f.add("master_link_status", if link == "connected" { "up" } else { "down" });
+        f.add("master_link_status", InfoValue::state(link == "connected", "up", "down"));
         f.add("master_last_io_seconds_ago", 0);
         f.add("master_sync_in_progress", u8::from(link == "sync"));
         f.add("slave_repl_offset", s.repl_stream.end_offset().0);
@@ -616,7 +611,7 @@ fn primary_link(s: &Server, f: &mut Fields) {
     let now = s.time.now;
     f.add("master_host", subfield(&primary.host));
     f.add("master_port", primary.port);
-    f.add("master_link_status", if link.is_up() { "up" } else { "down" });
+    f.add("master_link_status", InfoValue::state(link.is_up(), "up", "down"));
     let idle_s = now.mono().ms_since(link.last_io_at) / 1000;
     f.add("master_last_io_seconds_ago", if link.is_up() { idle_s as i64 } else { -1 });
     f.add("master_sync_in_progress", u8::from(link.is_syncing()));
@@ -635,7 +630,7 @@ fn primary_link(s: &Server, f: &mut Fields) {
         f.add("master_sync_total_bytes", total);
         f.add("master_sync_read_bytes", received);
         f.add("master_sync_left_bytes", total.saturating_sub(received));
-        f.add("master_sync_perc", format_args!("{:.2}", percent(received, total)));
+        f.add("master_sync_perc", InfoValue::real(percent(received, total), 2));
         f.add("master_sync_last_io_seconds_ago", idle_s);
     }
     if let Some(since_s) = link.down_since_s() {
@@ -660,28 +655,30 @@ fn replicas(s: &Server, f: &mut Fields) {
         } else {
             (s.repl_stream.end_offset() - reached, s.replication.replicas.lag_ms(reached, now))
         };
-        f.add(
-            format_args!("slave{i}"),
-            format_args!(
-                "ip={},port={},state={},offset={},lag={lag_secs},lag_bytes={lag_bytes},lag_ms={lag_ms}",
-                subfield(replica.host()),
-                replica.port,
-                replica.state_name(),
-                acked.0
-            ),
-        );
+        let parts = [
+            field("ip", subfield(replica.host())),
+            field("port", replica.port),
+            field("state", replica.state_name()),
+            field("offset", acked.0),
+            field("lag", lag_secs),
+            field("lag_bytes", lag_bytes),
+            field("lag_ms", lag_ms),
+        ];
+        f.add(format!("slave{i}"), parts);
     }
     let first_index = s.replication.replicas.len();
     for (i, replica) in s.cluster.shard_replicas(&s.config).into_iter().enumerate() {
         let ShardReplica { host, port, offset, idle_ms, is_online } = replica;
-        let (state, lag_s) = (if is_online { "online" } else { "send_bulk" }, idle_ms / 1000);
-        let (host, offset) = (subfield(&host), offset.0);
-        let lag_bytes = s.repl_stream.end_offset().0.saturating_sub(offset);
-        let lag = format_args!("lag={lag_s},lag_bytes={lag_bytes},lag_ms={idle_ms}");
-        f.add(
-            format_args!("slave{}", first_index + i),
-            format_args!("ip={host},port={port},state={state},offset={offset},{lag}"),
-        );
+        let parts = [
+            field("ip", subfield(&host)),
+            field("port", port),
+            field("state", if is_online { "online" } else { "send_bulk" }),
+            field("offset", offset.0),
+            field("lag", idle_ms / 1000),
+            field("lag_bytes", s.repl_stream.end_offset().0.saturating_sub(offset.0)),
+            field("lag_ms", idle_ms),
+        ];
+        f.add(format!("slave{}", first_index + i), parts);
     }
 }
 
@@ -695,13 +692,16 @@ fn threads(s: &Server, f: &mut Fields) {
     for (i, IoThreadStats { clients, reads, writes }) in
         [&main].into_iter().chain(&s.stats.io_workers).enumerate()
     {
-        f.add(format_args!("io_thread_{i}"), format_args!("clients={clients},reads={reads},writes={writes}"));
+        f.add(
+            format!("io_thread_{i}"),
+            [field("clients", *clients), field("reads", *reads), field("writes", *writes)],
+        );
     }
 }
 
 fn cpu(_: &Server, f: &mut Fields) {
     let usage = process::cpu_usage();
-    let seconds = |us: u64| format!("{}.{:06}", us / 1_000_000, us % 1_000_000);
+    let seconds = |us: u64| InfoValue::real(us as f64 / 1e6, 6);
     f.add("used_cpu_sys", seconds(usage.sys_us));
     f.add("used_cpu_user", seconds(usage.user_us));
     f.add("used_cpu_sys_children", seconds(usage.children_sys_us));
@@ -714,7 +714,7 @@ fn cpu(_: &Server, f: &mut Fields) {
 fn modules(_: &Server, out: &mut Fields) {
     for Module { name, version, .. } in MODULES {
         let more = "api=1,filters=0,usedby=[],using=[],options=[]";
-        out.add("module", format_args!("name={name},ver={version},{more}"));
+        out.add("module", format!("name={name},ver={version},{more}"));
     }
 }
 
@@ -737,32 +737,29 @@ fn search(s: &Server, f: &mut Fields) {
 fn indexes(s: &Server, f: &mut Fields) {
     for (i, entry) in s.search.iter().enumerate() {
         let index = entry.index();
-        f.add(
-            format_args!("index{i}"),
-            format_args!(
-                "db={},docs={},bytes={},failures={},uses={},indexed={:.3},available={},{}name={}",
-                entry.db(),
-                index.len(),
-                index.memory_bytes(),
-                index.failures().count,
-                entry.uses(),
-                entry.scan_fraction(),
-                u8::from(entry.can_answer()),
-                last_indexing_failure(s, entry).unwrap_or_default(),
-                quote_key(entry.name())
-            ),
-        );
+        let mut parts = vec![
+            field("db", entry.db()),
+            field("docs", index.len()),
+            field("bytes", index.memory_bytes()),
+            field("failures", index.failures().count),
+            field("uses", entry.uses()),
+            field("indexed", InfoValue::real(entry.scan_fraction(), 3)),
+            field("available", u8::from(entry.can_answer())),
+        ];
+        parts.extend(last_indexing_failure(s, entry).into_iter().flatten());
+        parts.push(field("name", quote_key(entry.name())));
+        f.add(format!("index{i}"), InfoValue::Parts(parts));
     }
 }
 
 /// The reason can quote a value, so a failure is shown only while its key exists, as in FT.INFO.
-fn last_indexing_failure(s: &Server, entry: &CatalogEntry) -> Option<String> {
+fn last_indexing_failure(s: &Server, entry: &CatalogEntry) -> Option<[InfoField; 2]> {
     const MAX_BYTES: usize = 200;
     let failures = entry.index().failures();
     let (key, reason) = (failures.last_key.as_deref()?, failures.last_error.as_deref()?);
     s.keyspace.peek(entry.db(), HashedKey::new(key))?;
     let [key, reason] = [key, reason.as_bytes()].map(|text| quote_key(&text[..text.len().min(MAX_BYTES)]));
-    Some(format!("failed={key},reason={reason},"))
+    Some([field("failed", key), field("reason", reason)])
 }
 
 fn commandstats(s: &Server, f: &mut Fields) {
@@ -771,22 +768,22 @@ fn commandstats(s: &Server, f: &mut Fields) {
         if c.calls == 0 && c.rejected == 0 && c.failed == 0 {
             continue;
         }
-        let us = c.ns / 1000;
         let per_call = if c.calls == 0 { 0.0 } else { c.ns as f64 / 1000.0 / c.calls as f64 };
-        f.add(
-            format_args!("cmdstat_{}", command.spec.name),
-            format_args!(
-                "calls={},usec={us},usec_per_call={per_call:.2},rejected_calls={},failed_calls={}",
-                c.calls, c.rejected, c.failed
-            ),
-        );
+        let parts = [
+            field("calls", c.calls),
+            field("usec", c.ns / 1000),
+            field("usec_per_call", InfoValue::real(per_call, 2)),
+            field("rejected_calls", c.rejected),
+            field("failed_calls", c.failed),
+        ];
+        f.add(format!("cmdstat_{}", command.spec.name), parts);
     }
 }
 
 fn errorstats(s: &Server, f: &mut Fields) {
     for (code, count) in s.stats.errors.iter() {
         let code = String::from_utf8_lossy(code);
-        f.add(format_args!("errorstat_{code}"), format_args!("count={count}"));
+        f.add(format!("errorstat_{code}"), [field("count", count)]);
     }
 }
 
@@ -797,15 +794,16 @@ fn latencystats(s: &Server, f: &mut Fields) {
     let percentiles: Vec<f64> = s.config.latency_tracking_info_percentiles.clone();
     for command in s.table.commands() {
         let Some(durations) = &s.stats.commands.get(command.id).durations else { continue };
-        let show = |p: &f64| format!("p{p}={:.3}", durations.percentile(*p) as f64 / 1000.0);
-        let line: Vec<String> = percentiles.iter().map(show).collect();
-        f.add(format_args!("latency_percentiles_usec_{}", command.spec.name), line.join(","));
+        let show =
+            |p: &f64| field(format!("p{p}"), InfoValue::real(durations.percentile(*p) as f64 / 1000.0, 3));
+        let parts = InfoValue::Parts(percentiles.iter().map(show).collect());
+        f.add(format!("latency_percentiles_usec_{}", command.spec.name), parts);
     }
 }
 
 fn raft(s: &Server, f: &mut Fields) {
     if let Some(cluster) = s.cluster.node() {
-        crate::server::commands::cluster::raft::info_fields(cluster, &mut |name, value| f.add(name, value));
+        crate::server::commands::cluster::raft::info_fields(cluster, &mut f.info);
     }
 }
 
@@ -817,7 +815,7 @@ fn cluster(s: &Server, f: &mut Fields) {
         f.add("replicated_options", names.join(","));
     }
     if s.config.is_single_mode() && !f.is_service {
-        s.cluster.service_info_fields(&s.config, &s.clients, &mut |name, value| f.add(name, value));
+        s.cluster.service_info_fields(&s.config, &s.clients, &mut f.info);
     }
 }
 
@@ -827,15 +825,12 @@ fn keyspace(s: &Server, f: &mut Fields) {
         if d.is_empty() {
             continue;
         }
-        let ttl = s.keyspace.average_ttl_ms(db);
-        f.add(
-            format_args!("db{db}"),
-            format_args!(
-                "keys={},expires={},avg_ttl={ttl},subexpiry={}",
-                s.keyspace.visible_len(db),
-                d.volatile(),
-                d.with_volatile_fields()
-            ),
-        );
+        let parts = [
+            field("keys", s.keyspace.visible_len(db)),
+            field("expires", d.volatile()),
+            field("avg_ttl", s.keyspace.average_ttl_ms(db)),
+            field("subexpiry", d.with_volatile_fields()),
+        ];
+        f.add(format!("db{db}"), parts);
     }
 }

@@ -196,7 +196,6 @@ fn uncommitted_acl_change_is_undone() {
     assert_eq!(service.connect(followers[0]).line("SET key value"), ok());
     service.cluster.nodes[leader].signal(libc::SIGCONT);
     wait_for_reply(&service, leader, "DBSIZE", &Reply::Int(1));
-    aikv_testkit::forbid_repeat();
     assert_eq!(service.cluster.run(leader, "ACL LIST"), users);
     assert_eq!(service.info(leader, "configured_hz"), "10");
 }

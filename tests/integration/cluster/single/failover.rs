@@ -75,7 +75,6 @@ fn writes_in_several_databases_survive_a_kill_and_a_rolling_restart() {
         let mut client = service.connect(0);
         assert_eq!(client.line(&format!("SELECT {}", writer.db)), ok());
         let Reply::Array(mut list) = client.line("LRANGE list 0 -1") else { panic!("a list") };
-        aikv_testkit::forbid_repeat();
         list.retain(|number| acknowledged.contains(number));
         assert_eq!(list, acknowledged, "database {}", writer.db);
     }

@@ -1,0 +1,195 @@
+//! The fields of INFO as values. The INFO command, the Prometheus metrics and the dashboard all render these.
+
+use std::borrow::Cow;
+use std::fmt::{self, Display};
+
+/// The fields of some INFO sections, in order.
+#[derive(Default)]
+pub(crate) struct Info {
+    sections: Vec<InfoSection>,
+}
+
+struct InfoSection {
+    name: &'static str,
+    fields: Vec<InfoField>,
+}
+
+/// One `name:value` line, or one `name=value` part of a line.
+pub(crate) struct InfoField {
+    pub name: Cow<'static, str>,
+    pub value: InfoValue,
+}
+
+/// The value of an [`InfoField`].
+pub(crate) enum InfoValue {
+    Signed(i64),
+    Unsigned(u64),
+    /// `None` shows as many decimal places as are needed.
+    Real {
+        value: f64,
+        places: Option<u8>,
+    },
+    /// A word such as `ok`, which is 1 as a metric if `is_on`, and 0 otherwise.
+    State {
+        word: &'static str,
+        is_on: bool,
+    },
+    Text(String),
+    /// A list such as `keys=3,expires=0`.
+    Parts(Vec<InfoField>),
+}
+
+/// Replaces the characters that could end a line, because some texts come from clients.
+fn one_line(text: Cow<'static, str>) -> Cow<'static, str> {
+    let ends_line = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
+    if text.contains(ends_line) { text.replace(ends_line, "_").into() } else { text }
+}
+
+/// Creates a field, or a part for [`InfoValue::Parts`].
+pub(crate) fn field(name: impl Into<Cow<'static, str>>, value: impl Into<InfoValue>) -> InfoField {
+    InfoField { name: one_line(name.into()), value: value.into() }
+}
+
+impl Info {
+    /// Starts the section to which [`Info::add`] appends.
+    pub(crate) fn begin_section(&mut self, name: &'static str) {
+        self.sections.push(InfoSection { name, fields: Vec::new() });
+    }
+
+    pub(crate) fn add(&mut self, name: impl Into<Cow<'static, str>>, value: impl Into<InfoValue>) {
+        self.sections.last_mut().expect("a section has begun").fields.push(field(name, value));
+    }
+
+    pub(crate) fn fields(&self) -> impl Iterator<Item = &InfoField> {
+        self.sections.iter().flat_map(|section| &section.fields)
+    }
+
+    /// Iterates over the fields of the sections with this name.
+    pub(crate) fn section(&self, name: &str) -> impl Iterator<Item = &InfoField> {
+        self.sections.iter().filter(move |section| section.name == name).flat_map(|section| &section.fields)
+    }
+
+    /// Returns the first field with this name.
+    pub(crate) fn get(&self, name: &str) -> Option<&InfoValue> {
+        self.fields().find(|field| field.name == name).map(|field| &field.value)
+    }
+}
+
+/// Formats the reply to INFO. A section without a name has no header.
+impl Display for Info {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, InfoSection { name, fields }) in self.sections.iter().enumerate() {
+            if !name.is_empty() {
+                write!(out, "{}# {name}\r\n", if index == 0 { "" } else { "\r\n" })?;
+            }
+            for InfoField { name, value } in fields {
+                write!(out, "{name}:{value}\r\n")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl InfoValue {
+    pub(crate) fn real(value: f64, places: u8) -> InfoValue {
+        InfoValue::Real { value, places: Some(places) }
+    }
+
+    /// Returns the word `on` or `off`.
+    pub(crate) fn state(is_on: bool, on: &'static str, off: &'static str) -> InfoValue {
+        InfoValue::State { word: if is_on { on } else { off }, is_on }
+    }
+
+    /// Returns the value as a Prometheus sample, or `None` if it is not a number or a state.
+    pub(crate) fn sample(&self) -> Option<&dyn Display> {
+        match self {
+            InfoValue::State { is_on, .. } => Some(if *is_on { &1 } else { &0 }),
+            InfoValue::Text(_) | InfoValue::Parts(_) => None,
+            number => Some(number),
+        }
+    }
+
+    /// Like [`InfoValue::sample`], for arithmetic.
+    pub(crate) fn number(&self) -> Option<f64> {
+        match *self {
+            InfoValue::Signed(n) => Some(n as f64),
+            InfoValue::Unsigned(n) => Some(n as f64),
+            InfoValue::Real { value, .. } => Some(value),
+            InfoValue::State { is_on, .. } => Some(f64::from(is_on)),
+            InfoValue::Text(_) | InfoValue::Parts(_) => None,
+        }
+    }
+
+    /// Returns the parts of a list. Any other value has none.
+    pub(crate) fn parts(&self) -> &[InfoField] {
+        if let InfoValue::Parts(parts) = self { parts } else { &[] }
+    }
+
+    pub(crate) fn part(&self, name: &str) -> Option<&InfoValue> {
+        self.parts().iter().find(|part| part.name == name).map(|part| &part.value)
+    }
+}
+
+impl Display for InfoValue {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            InfoValue::Signed(n) => n.fmt(out),
+            InfoValue::Unsigned(n) => n.fmt(out),
+            InfoValue::Real { value, places: None } => value.fmt(out),
+            InfoValue::Real { value, places: Some(places) } => {
+                write!(out, "{value:.*}", usize::from(*places))
+            }
+            InfoValue::State { word, .. } => word.fmt(out),
+            InfoValue::Text(text) => text.fmt(out),
+            InfoValue::Parts(parts) => {
+                for (index, InfoField { name, value }) in parts.iter().enumerate() {
+                    write!(out, "{}{name}={value}", if index == 0 { "" } else { "," })?;
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+macro_rules! from_integers {
+    ($variant:ident: $($integer:ty),*) => {$(
+        impl From<$integer> for InfoValue {
+            fn from(n: $integer) -> InfoValue {
+                InfoValue::$variant(n as _)
+            }
+        }
+    )*};
+}
+
+from_integers!(Signed: i32, i64, isize);
+from_integers!(Unsigned: u8, u16, u32, u64, usize);
+
+impl From<f64> for InfoValue {
+    fn from(value: f64) -> InfoValue {
+        InfoValue::Real { value, places: None }
+    }
+}
+
+impl From<String> for InfoValue {
+    fn from(text: String) -> InfoValue {
+        InfoValue::Text(one_line(text.into()).into_owned())
+    }
+}
+
+impl From<&str> for InfoValue {
+    fn from(text: &str) -> InfoValue {
+        text.to_owned().into()
+    }
+}
+
+impl From<&String> for InfoValue {
+    fn from(text: &String) -> InfoValue {
+        text.clone().into()
+    }
+}
+
+impl<const N: usize> From<[InfoField; N]> for InfoValue {
+    fn from(parts: [InfoField; N]) -> InfoValue {
+        InfoValue::Parts(parts.into())
+    }
+}
