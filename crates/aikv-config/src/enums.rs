@@ -50,7 +50,7 @@ choices! {
         VolatileHits = "volatile-hits",
         /// A random key with a TTL.
         VolatileRandom = "volatile-random",
-        /// The key with the nearest expire time.
+        /// The key that would expire first.
         VolatileTtl = "volatile-ttl",
         /// Approximated LRU among all keys.
         AllkeysLru = "allkeys-lru",

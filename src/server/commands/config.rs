@@ -33,7 +33,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             flags: Flags::CONTAINER,
             group: "server",
             since: "2.0.0",
-            summary: "A container for server configuration commands.",
+            summary: "Reads, changes and saves options.",
             complexity: "Depends on subcommand.",
             ..SPEC
         },
@@ -94,7 +94,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             flags: ADMIN,
             group: "server",
             since: "2.0.0",
-            summary: "Resets the server's statistics.",
+            summary: "Sets the counters of INFO back to zero.",
             tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
             ..SPEC
         },
@@ -122,7 +122,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             acl: Acl(0),
             group: "server",
             since: "5.0.0",
-            summary: "Returns helpful text about the different subcommands.",
+            summary: "Returns help for the subcommands.",
             ..SPEC
         },
         ServerHandler::Server(config_help),

@@ -61,7 +61,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             flags: CONNECTION.with(Flags::NO_AUTH).with(Flags::ALLOW_BUSY).with(Flags::SENSITIVE),
             acl: Acl::CONNECTION,
             group: "connection",
-            summary: "Authenticates the connection.",
+            summary: "Logs the connection in with a password, as the default user or a named one.",
             complexity: "O(N) where N is the number of passwords defined for the user",
             usage: "[username] password",
             ..SPEC

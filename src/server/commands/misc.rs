@@ -28,7 +28,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             acl: Acl(0),
             group: "server",
             since: "5.0.0",
-            summary: "Displays computer art and the server version.",
+            summary: "Draws a picture, and names the version.",
             complexity: "",
             usage: "[VERSION version]",
             ..SPEC

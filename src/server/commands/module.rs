@@ -21,7 +21,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             name: "module",
             arity: -2,
             flags: Flags::CONTAINER,
-            summary: "A container for module commands.",
+            summary: "Lists the built-in modules.",
             complexity: "Depends on subcommand.",
             ..MODULE
         },

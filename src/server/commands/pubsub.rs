@@ -140,7 +140,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             name: "pubsub",
             arity: -2,
             flags: Flags::CONTAINER,
-            summary: "A container for pub/sub commands.",
+            summary: "Inspects channels and their subscribers.",
             complexity: "Depends on subcommand.",
             ..BASE_SPEC
         },

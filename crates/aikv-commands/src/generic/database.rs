@@ -29,7 +29,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::READONLY.with(Flags::FAST),
             acl: Acl::KEYSPACE,
             group: "server",
-            summary: "Returns the number of keys in the database.",
+            summary: "Counts the keys of the selected database.",
             tips: &["request_policy:all_shards", "response_policy:agg_sum"],
             ..SPEC
         },

@@ -30,7 +30,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::WRITE.with(Flags::IGNORES_VALUES),
             acl: Acl::KEYSPACE,
             keys: &[range(1, -1, 1, access::RM | access::DELETE)],
-            summary: "Deletes one or more keys.",
+            summary: "Removes keys, and returns how many of them existed.",
             complexity: "O(N) where N is the number of keys. A key with M elements counts as M.",
             usage: "key [key ...]",
             tips: SUM_OVER_SHARDS,
@@ -154,7 +154,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::WRITE.with(Flags::FAST).with(Flags::CARRIES_LINKS).with(Flags::IGNORES_VALUES),
             acl: Acl::KEYSPACE,
             keys: &[key(1, access::RW | access::ACCESS | access::UPDATE)],
-            summary: "Moves a key to another database.",
+            summary: "Transfers a key to a database that does not have it yet.",
             usage: "key db [REPLACE]",
             history: &[("valkey 9.2.0", "Added the `REPLACE` option.")],
             ..SPEC

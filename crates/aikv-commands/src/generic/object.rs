@@ -67,7 +67,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::LOADING.with(Flags::STALE),
             acl: Acl::KEYSPACE,
             since: "6.2.0",
-            summary: "Returns help text for the subcommands.",
+            summary: "Returns help for the subcommands.",
             ..SPEC
         },
         object_help,

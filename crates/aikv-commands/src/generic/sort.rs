@@ -68,7 +68,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             acl: SORTED,
             keys: &[SOURCE, PATTERNS],
             since: "7.0.0",
-            summary: "Returns the sorted elements of a list, a set or a sorted set.",
+            summary: "Works like SORT without STORE, so that replicas accept it.",
             complexity: COMPLEXITY,
             usage: "key [BY by-pattern] [LIMIT offset count] [GET get-pattern [GET get-pattern ...]] \
                     [ASC | DESC] [ALPHA]",

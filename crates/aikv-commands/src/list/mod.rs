@@ -142,7 +142,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             acl: Acl::LIST,
             keys: &[key(1, access::RO)],
             group: GROUP,
-            summary: "Returns the length of a list.",
+            summary: "Counts the elements of a list.",
             usage: "key",
             ..SPEC
         },
@@ -202,7 +202,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             acl: Acl::LIST,
             keys: &[key(1, access::RO | access::ACCESS)],
             group: GROUP,
-            summary: "Returns a range of elements from a list.",
+            summary: "Reads the elements of a list between two indexes, both included.",
             complexity: "O(N) for N elements returned, plus the time to find the first one.",
             usage: "key start stop",
             ..SPEC

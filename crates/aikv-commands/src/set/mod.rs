@@ -66,7 +66,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
                 key(1, access::RW | access::ACCESS | access::DELETE),
                 key(2, access::RW | access::INSERT),
             ],
-            summary: "Moves a member from one set to another.",
+            summary: "Takes a member out of the source set and adds it to the destination set.",
             usage: "source destination member",
             ..SET
         },

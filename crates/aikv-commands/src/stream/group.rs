@@ -38,7 +38,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -5,
             flags: Flags::WRITE.with(Flags::DENYOOM),
             keys: &[key(2, access::RW | access::INSERT)],
-            summary: "Creates a consumer group.",
+            summary: "Adds a consumer group that reads a stream from an ID on.",
             usage: "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
             history: &[("7.0.0", "Added the `entries_read` named argument.")],
             ..STREAM
@@ -51,7 +51,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -5,
             flags: Flags::WRITE,
             keys: &[key(2, access::RW | access::UPDATE)],
-            summary: "Sets the last-delivered ID of a consumer group.",
+            summary: "Changes the ID after which a consumer group goes on reading.",
             usage: "key group <id | $> [ENTRIESREAD entries-read]",
             history: &[("7.0.0", "Added the optional `entries_read` argument.")],
             ..STREAM
@@ -64,7 +64,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             arity: 4,
             flags: Flags::WRITE,
             keys: &[key(2, access::RW | access::DELETE)],
-            summary: "Destroys a consumer group.",
+            summary: "Removes a consumer group with its consumers and pending entries.",
             complexity: "O(N) where N is the number of entries in the group's pending entries list (PEL).",
             usage: "key group",
             ..STREAM
@@ -78,7 +78,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::WRITE.with(Flags::DENYOOM),
             keys: &[key(2, access::RW | access::INSERT)],
             since: "6.2.0",
-            summary: "Creates a consumer in a consumer group.",
+            summary: "Adds a consumer to a group before its first read.",
             usage: "key group consumer",
             ..STREAM
         },
@@ -90,7 +90,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             arity: 5,
             flags: Flags::WRITE,
             keys: &[key(2, access::RW | access::DELETE)],
-            summary: "Deletes a consumer from a consumer group.",
+            summary: "Removes a consumer and its pending entries from a group.",
             usage: "key group consumer",
             ..STREAM
         },
@@ -101,7 +101,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "xgroup|help",
             arity: 2,
             flags: Flags::LOADING.with(Flags::STALE),
-            summary: "Returns help text for the subcommands.",
+            summary: "Returns help for the subcommands.",
             ..STREAM
         },
         help,

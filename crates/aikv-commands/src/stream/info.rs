@@ -35,7 +35,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -3,
             flags: Flags::READONLY,
             keys: SUBCOMMAND_KEY,
-            summary: "Returns information about a stream.",
+            summary: "Describes the length, the IDs and the groups of a stream.",
             usage: "key [FULL [COUNT count]]",
             history: &[
                 ("6.0.0", "Added the `FULL` modifier."),
@@ -82,7 +82,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "xinfo|help",
             arity: 2,
             flags: Flags::LOADING.with(Flags::STALE),
-            summary: "Returns help text for the subcommands.",
+            summary: "Returns help for the subcommands.",
             ..STREAM
         },
         help,

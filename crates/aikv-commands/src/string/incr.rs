@@ -22,8 +22,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "incr",
             arity: 2,
-            summary: "Increments the integer value of a key by one. Uses 0 as initial value if the key \
-                      doesn't exist.",
+            summary: "Adds 1 to an integer. A missing key counts as 0.",
             usage: "key",
             ..COUNTER
         },
@@ -33,8 +32,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "decr",
             arity: 2,
-            summary: "Decrements the integer value of a key by one. Uses 0 as initial value if the key \
-                      doesn't exist.",
+            summary: "Subtracts 1 from an integer. A missing key counts as 0.",
             usage: "key",
             ..COUNTER
         },
@@ -44,8 +42,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "incrby",
             arity: 3,
-            summary: "Increments the integer value of a key by a number. Uses 0 as initial value if the key \
-                      doesn't exist.",
+            summary: "Adds an amount to an integer. A missing key counts as 0.",
             usage: "key increment",
             ..COUNTER
         },
@@ -55,9 +52,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "decrby",
             arity: 3,
-            summary: "Decrements a number from the integer value of a key. Uses 0 as initial value if the \
-                      key \
-                      doesn't exist.",
+            summary: "Subtracts an amount from an integer. A missing key counts as 0.",
             usage: "key decrement",
             ..COUNTER
         },
@@ -68,9 +63,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             name: "incrbyfloat",
             arity: 3,
             since: "2.6.0",
-            summary: "Increment the floating point value of a key by a number. Uses 0 as initial value if \
-                      the \
-                      key doesn't exist.",
+            summary: "Adds an amount to a decimal number. A missing key counts as 0.",
             usage: "key increment",
             ..COUNTER
         },

@@ -18,7 +18,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
         flags: Flags::READONLY,
         keys: &[range(1, 1, 1, access::RO | access::ACCESS)],
         since: "7.0.0",
-        summary: "Finds the longest common substring.",
+        summary: "Finds the longest common subsequence of two strings.",
         complexity: "O(N*M) where N and M are the lengths of s1 and s2, respectively",
         usage: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]",
         ..STRING

@@ -51,7 +51,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             arity: 2,
             flags: READS_FAST,
             keys: READS_KEY,
-            summary: "Returns the string value of a key.",
+            summary: "Reads a string, or nil for a missing key.",
             usage: "key",
             ..STRING
         },
@@ -66,8 +66,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
                 notes: "RW and ACCESS due to the optional `GET` argument",
                 ..key(1, access::RW | access::ACCESS | access::UPDATE | access::VARIABLE_FLAGS)
             }],
-            summary: "Sets the string value of a key, ignoring its type. The key is created if it doesn't \
-                      exist.",
+            summary: "Writes a string in place of whatever the key holds.",
             usage: "key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET] \
                     [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
                     PXAT unix-time-milliseconds | KEEPTTL]",
@@ -89,7 +88,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             arity: 3,
             flags: WRITE_DENYOOM.with(Flags::FAST),
             keys: &[key(1, access::OW | access::INSERT)],
-            summary: "Set the string value of a key only when the key doesn't exist.",
+            summary: "Writes a string unless the key exists.",
             usage: "key value",
             deprecated: since_2_6_12("`SET` with the `NX` argument"),
             ..STRING
@@ -103,8 +102,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: WRITE_DENYOOM,
             keys: OVERWRITES_KEY,
             since: "2.0.0",
-            summary: "Sets the string value and expiration time of a key. Creates the key if it doesn't \
-                      exist.",
+            summary: "Writes a string that expires after a number of seconds.",
             usage: "key seconds value",
             deprecated: since_2_6_12("`SET` with the `EX` argument"),
             ..STRING
@@ -118,9 +116,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: WRITE_DENYOOM,
             keys: OVERWRITES_KEY,
             since: "2.6.0",
-            summary: "Sets both string value and expiration time in milliseconds of a key. The key is \
-                      created \
-                      if it doesn't exist.",
+            summary: "Writes a string that expires after a number of milliseconds.",
             usage: "key milliseconds value",
             deprecated: since_2_6_12("`SET` with the `PX` argument"),
             ..STRING
@@ -133,7 +129,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             arity: 3,
             flags: WRITE_DENYOOM.with(Flags::FAST),
             keys: UPDATES_KEY,
-            summary: "Returns the previous string value of a key after setting it to a new value.",
+            summary: "Replaces a string, and returns the old one.",
             usage: "key value",
             deprecated: Some(Deprecated { since: "6.2.0", replaced_by: "`SET` with the `!GET` argument" }),
             ..STRING
@@ -150,7 +146,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
                 ..key(1, access::RW | access::ACCESS | access::UPDATE)
             }],
             since: "6.2.0",
-            summary: "Returns the string value of a key after setting its expiration time.",
+            summary: "Reads a string, and sets or removes its expiration time.",
             usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
                     PXAT unix-time-milliseconds | PERSIST]",
             ..STRING
@@ -164,7 +160,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::WRITE.with(Flags::FAST),
             keys: &[key(1, access::RW | access::ACCESS | access::DELETE)],
             since: "6.2.0",
-            summary: "Returns the string value of a key after deleting the key.",
+            summary: "Reads a string and deletes its key.",
             usage: "key",
             ..STRING
         },
@@ -176,7 +172,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -2,
             flags: READS_FAST,
             keys: &[range(1, -1, 1, access::RO | access::ACCESS)],
-            summary: "Atomically returns the string values of one or more keys.",
+            summary: "Reads several strings in one step.",
             complexity: "O(N) where N is the number of keys to retrieve.",
             usage: "key [key ...]",
             tips: &[MULTI_SHARD],
@@ -191,7 +187,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: WRITE_DENYOOM,
             keys: &[range(1, -1, 2, access::OW | access::UPDATE)],
             since: "1.0.1",
-            summary: "Atomically creates or modifies the string values of one or more keys.",
+            summary: "Writes several strings in one step.",
             complexity: PER_KEY_SET,
             usage: "key value [key value ...]",
             tips: &[MULTI_SHARD, "response_policy:all_succeeded"],
@@ -206,8 +202,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: WRITE_DENYOOM,
             keys: &[range(1, -1, 2, access::OW | access::INSERT)],
             since: "1.0.1",
-            summary: "Atomically modifies the string values of one or more keys only when all keys don't \
-                      exist.",
+            summary: "Writes several strings in one step, unless any of the keys exists.",
             complexity: PER_KEY_SET,
             usage: "key value [key value ...]",
             ..STRING

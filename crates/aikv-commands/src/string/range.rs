@@ -33,7 +33,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: WRITE_DENYOOM.with(Flags::FAST),
             keys: &[key(1, access::RW | access::INSERT)],
             since: "2.0.0",
-            summary: "Appends a string to the value of a key. Creates the key if it doesn't exist.",
+            summary: "Adds bytes to the end of a string. A missing key starts empty.",
             complexity: "O(1) amortized, because spare capacity grows in proportion to the length.",
             usage: "key value",
             ..STRING
@@ -47,7 +47,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: READS_FAST,
             keys: &[key(1, access::RO)],
             since: "2.2.0",
-            summary: "Returns the length of a string value.",
+            summary: "Counts the bytes of a string.",
             usage: "key",
             ..STRING
         },
@@ -60,8 +60,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: WRITE_DENYOOM,
             keys: &[key(1, access::RW | access::UPDATE)],
             since: "2.2.0",
-            summary: "Overwrites a part of a string value with another by an offset. Creates the key if it \
-                      doesn't exist.",
+            summary: "Writes bytes at an offset of a string, which is padded with zeros as needed.",
             complexity: "O(M) where M is the length of the value argument, plus the time to copy a string \
                 that has to grow.",
             usage: "key offset value",
@@ -73,7 +72,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "getrange",
             since: "2.4.0",
-            summary: "Returns a substring of the string stored at a key.",
+            summary: "Reads the bytes of a string between two offsets, both included.",
             ..GETRANGE
         },
         getrange,
@@ -81,7 +80,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "substr",
-            summary: "Returns a substring from a string value.",
+            summary: "Works like GETRANGE, whose former name it is.",
             deprecated: Some(Deprecated { since: "2.0.0", replaced_by: "`GETRANGE`" }),
             ..GETRANGE
         },

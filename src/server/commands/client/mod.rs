@@ -33,7 +33,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             flags: Flags::CONTAINER,
             acl: Acl(0),
             since: "2.4.0",
-            summary: "A container for client connection commands.",
+            summary: "Inspects and controls connections.",
             complexity: "Depends on subcommand.",
             ..BASE_SPEC
         },
@@ -44,7 +44,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             name: "client|getname",
             arity: 2,
             since: "2.6.9",
-            summary: "Returns the name of the connection.",
+            summary: "Returns the name that CLIENT SETNAME gave to this connection.",
             ..BASE_SPEC
         },
         ServerHandler::Server(getname),

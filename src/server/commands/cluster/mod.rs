@@ -82,7 +82,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             name: "cluster",
             arity: -2,
             flags: Flags::CONTAINER,
-            summary: "A container for cluster commands.",
+            summary: "Inspects and changes the nodes and the slots of a cluster.",
             complexity: "Depends on subcommand.",
             ..CLUSTER
         },

@@ -35,7 +35,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[(
         flags: Flags::LOADING.with(Flags::STALE),
         acl: Acl::DANGEROUS,
         group: "server",
-        summary: "Returns information and statistics about the server.",
+        summary: "Reports the state and the counters of the server, by section.",
         usage: "[section [section ...]]",
         tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
         history: &[("7.0.0", "Added support for taking multiple section arguments.")],

@@ -34,16 +34,16 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             flags: Flags::CONTAINER,
             tips: &[],
             complexity: "Depends on subcommand.",
-            ..spec("latency", -2, "", "A container for latency diagnostics commands.")
+            ..spec("latency", -2, "", "Reports the delays that the latency monitor recorded.")
         },
         ServerHandler::Container,
     ),
     (
-        spec("latency|latest", 2, "", "Returns the latest latency samples for all events."),
+        spec("latency|latest", 2, "", "Lists the last and the longest delay of each event."),
         ServerHandler::Server(latest),
     ),
     (
-        spec("latency|history", 3, "event", "Returns timestamp-latency samples for an event."),
+        spec("latency|history", 3, "event", "Lists the recorded delays of one event with their times."),
         ServerHandler::Server(history),
     ),
     (
@@ -53,17 +53,17 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
                 "latency|reset",
                 -2,
                 "[event [event ...]]",
-                "Resets the latency data for one or more events.",
+                "Forgets the delays of the named events, or of all.",
             )
         },
         ServerHandler::Server(reset),
     ),
     (
-        spec("latency|graph", 3, "event", "Returns a latency graph for an event."),
+        spec("latency|graph", 3, "event", "Draws the delays of one event as text."),
         ServerHandler::Server(graph),
     ),
     (
-        spec("latency|doctor", 2, "", "Returns a human-readable latency analysis report."),
+        spec("latency|doctor", 2, "", "Explains the recorded delays, and gives advice."),
         ServerHandler::Server(doctor),
     ),
     (
@@ -74,7 +74,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
                 "latency|histogram",
                 -2,
                 "[command [command ...]]",
-                "Returns the cumulative distribution of latencies of a subset or all commands.",
+                "Counts the calls of each command by how long they ran.",
             )
         },
         ServerHandler::Server(histogram),
@@ -83,7 +83,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             flags: Flags::LOADING.with(Flags::STALE),
             tips: &[],
-            ..spec("latency|help", 2, "", "Returns helpful text about the different subcommands.")
+            ..spec("latency|help", 2, "", "Returns help for the subcommands.")
         },
         ServerHandler::Server(help),
     ),

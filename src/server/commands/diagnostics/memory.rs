@@ -19,7 +19,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             flags: Flags::CONTAINER,
             complexity: "Depends on subcommand.",
-            ..spec("memory", -2, "A container for memory diagnostics commands.")
+            ..spec("memory", -2, "Reports what the memory is used for.")
         },
         ServerHandler::Container,
     ),
@@ -29,21 +29,21 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             keys: &[key(2, access::RO)],
             usage: "key [SAMPLES count]",
             complexity: "O(N) where N is the number of samples.",
-            ..spec("memory|usage", -3, "Estimates the memory usage of a key.")
+            ..spec("memory|usage", -3, "Returns how many bytes a key and its value take.")
         },
         ServerHandler::Server(usage),
     ),
     (
         Spec {
             tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-            ..spec("memory|stats", 2, "Returns details about memory usage.")
+            ..spec("memory|stats", 2, "Breaks the used memory down by purpose.")
         },
         ServerHandler::Server(stats),
     ),
     (
         Spec {
             tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-            ..spec("memory|doctor", 2, "Outputs a memory problems report.")
+            ..spec("memory|doctor", 2, "Explains an unusual use of memory, and gives advice.")
         },
         ServerHandler::Server(doctor),
     ),
@@ -59,14 +59,14 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
             complexity: "Depends on how much memory is allocated, could be slow",
-            ..spec("memory|malloc-stats", 2, "Returns the allocator statistics.")
+            ..spec("memory|malloc-stats", 2, "Returns the allocator's own report.")
         },
         ServerHandler::Server(malloc_stats),
     ),
     (
         Spec {
             flags: Flags::LOADING.with(Flags::STALE),
-            ..spec("memory|help", 2, "Returns helpful text about the different subcommands.")
+            ..spec("memory|help", 2, "Returns help for the subcommands.")
         },
         ServerHandler::Server(help),
     ),

@@ -24,7 +24,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             flags: Flags::CONTAINER,
             group: "server",
             since: "2.2.12",
-            summary: "A container for slow log commands.",
+            summary: "Reads and clears the log of slow commands.",
             complexity: "Depends on subcommand.",
             ..SPEC
         },

@@ -88,7 +88,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "backup|help",
             flags: Flags::LOADING.with(Flags::STALE),
-            summary: "Returns help text for the subcommands.",
+            summary: "Returns help for the subcommands.",
             ..BACKUP
         },
         ServerHandler::Server(help),

@@ -96,7 +96,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             arity: -2,
             flags: Flags::CONTAINER,
             acl: Acl(0),
-            summary: "A container for Lua scripts management commands.",
+            summary: "Manages the cache of Lua scripts, and the script that is running.",
             complexity: "Depends on subcommand.",
             ..SUBCOMMAND
         },
@@ -148,7 +148,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             arity: 2,
             flags: Flags::LOADING.with(Flags::STALE),
             since: "5.0.0",
-            summary: "Returns helpful text about the different subcommands.",
+            summary: "Returns help for the subcommands.",
             ..SUBCOMMAND
         },
         ServerHandler::Server(help),

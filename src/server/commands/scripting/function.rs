@@ -64,7 +64,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             arity: -2,
             flags: Flags::CONTAINER,
             acl: Acl(0),
-            summary: "A container for function commands.",
+            summary: "Loads, lists and removes libraries of functions.",
             complexity: "Depends on subcommand.",
             ..SUBCOMMAND
         },
@@ -107,7 +107,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             name: "function|help",
             arity: 2,
             flags: Flags::LOADING.with(Flags::STALE),
-            summary: "Returns helpful text about the different subcommands.",
+            summary: "Returns help for the subcommands.",
             ..SUBCOMMAND
         },
         ServerHandler::Server(help),
