@@ -6,7 +6,6 @@
 #![forbid(unsafe_code)]
 #![warn(unreachable_pub)]
 
-mod admission;
 mod cli;
 mod cluster;
 mod environment;
@@ -14,6 +13,7 @@ mod lifecycle;
 mod memory;
 mod metrics;
 mod net;
+mod rejection;
 mod scripting;
 mod server;
 mod startup;

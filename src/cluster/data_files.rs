@@ -7,7 +7,7 @@ use aikv_config::Config;
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::value::{EncodingLimits, Entry};
 use aikv_persistence::aof::manifest::Manifest;
-use aikv_persistence::persistence::aof_dir_in;
+use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::rdb::read::{ChecksumMode, RejectReason};
 use aikv_persistence::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
 use aikv_sys::log;

@@ -5,7 +5,7 @@
 use super::route_error::{DISABLED, Redirect, RouteError};
 use super::service::require_own_port;
 use super::state::ClusterState;
-use crate::admission::{Rejection, queued_commands, reveals_data};
+use crate::rejection::{Rejection, queued_commands, reveals_data};
 use crate::scripting::Scripts;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, ClientRole};

@@ -8,7 +8,7 @@ use crate::cluster::Cluster;
 use crate::lifecycle::{Pause, PauseReason};
 use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_db::client_id::ClientIndex;
-use aikv_persistence::persistence::Persistence;
+use aikv_persistence::manager::Persistence;
 use aikv_sys::clock::MonoMs;
 
 /// A period in milliseconds and the function to run.

@@ -20,7 +20,7 @@ use aikv_db::keyspace::lru_lfu::{AccessClock, AccessPolicy};
 use aikv_db::keyspace::{Keyspace, LazyFreeHandle};
 use aikv_db::propagation::{ReplIds, ReplOffset, ReplStream};
 use aikv_db::stats::Stats;
-use aikv_persistence::persistence::Persistence;
+use aikv_persistence::manager::Persistence;
 use aikv_persistence::replication::Replication;
 use aikv_sys::background::Background;
 use aikv_sys::clock::{CachedClock, Clock};

@@ -43,7 +43,7 @@ use aikv_db::propagation::ReplStream;
 use aikv_db::resp::Args;
 use aikv_db::search::Catalog;
 use aikv_db::stats::Stats;
-use aikv_persistence::persistence::Persistence;
+use aikv_persistence::manager::Persistence;
 use aikv_persistence::replication::Replication;
 use aikv_sys::background::Background;
 use aikv_sys::clock::CachedClock;

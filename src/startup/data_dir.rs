@@ -4,8 +4,8 @@
 use super::{StartupError, detect_aof};
 use crate::net::probe_listeners;
 use aikv_config::{Config, Engine, LOCK_FILE};
-use aikv_persistence::persistence::aof_dir_in;
-use aikv_persistence::persistence::data_dir::{DataLocks, check_writable};
+use aikv_persistence::manager::aof_dir_in;
+use aikv_persistence::manager::data_dir::{DataLocks, check_writable};
 use aikv_sys::util::text::error_with_hint;
 use aikv_sys::{file, log, process};
 use std::io;

@@ -5,7 +5,7 @@ use super::backup::catalog::Backup;
 use super::report;
 use aikv_config::{Config, KEPT_DIR_PREFIX};
 use aikv_persistence::aof::manifest::Manifest;
-use aikv_persistence::persistence::data_dir::has_data_files;
+use aikv_persistence::manager::data_dir::has_data_files;
 use aikv_persistence::rdb::format::has_rdb_signature;
 use aikv_sys::file;
 use aikv_sys::util::sort::ColdSort;

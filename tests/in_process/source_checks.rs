@@ -10,11 +10,11 @@ use std::path::Path;
 /// import only from the modules before it. Cargo enforces the order between crates.
 const LAYERS: &[(&str, &str)] = &[
     ("crates/aikv-db/src/", "client_id budget resp value keyspace search command stats propagation"),
-    ("crates/aikv-persistence/src/", "progress_bar rdb aof replication persistence"),
+    ("crates/aikv-persistence/src/", "progress_bar rdb aof replication manager"),
     ("crates/aikv-clients/src/", "tracking pubsub acl client"),
     (
         "src/",
-        "scripting metrics memory admission lifecycle environment cluster server \
+        "scripting metrics memory rejection lifecycle environment cluster server \
          net startup tools cli testing",
     ),
 ];

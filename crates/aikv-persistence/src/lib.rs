@@ -1,7 +1,7 @@
 //! Data files and the state of replication.
 //!
-//! [`rdb`] and [`aof`] implement the file formats. [`persistence::Persistence`] decides when the files are
-//! written, and borrows the dataset through a [`persistence::PersistCtx`]. [`replication`] tracks the
+//! [`rdb`] and [`aof`] implement the file formats. [`manager::Persistence`] decides when the files are
+//! written, and borrows the dataset through a [`manager::PersistCtx`]. [`replication`] tracks the
 //! replicas and the link to the primary.
 //!
 //! Every file is untrusted input, and data that was not loaded is never overwritten. This crate knows no
@@ -9,7 +9,7 @@
 #![forbid(unsafe_code)]
 
 pub mod aof;
-pub mod persistence;
+pub mod manager;
 pub mod progress_bar;
 pub mod rdb;
 pub mod replication;

@@ -1,10 +1,10 @@
 //! Answers probes from other nodes. Also checks the client commands that arrive before this node has a
 //! cluster.
 
-use crate::admission::Rejection;
 use crate::cluster::address::{my_address, zone};
 use crate::cluster::service::configured_topology_mode;
 use crate::cluster::{Cluster, ClusterCtx};
+use crate::rejection::Rejection;
 use aikv_cluster::formation::{JoinDecision, Membership, NodeProfile, ProbeRequest, ProbeResponse, Settings};
 use aikv_cluster::meet::MeetError;
 use aikv_cluster::node_file::NodeIdentity;

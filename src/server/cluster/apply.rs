@@ -16,7 +16,7 @@ use aikv_cluster::raft_group::{ApplyResult, ApplyTask, FsyncedOffsets, GroupSnap
 use aikv_config::WriteAcks;
 use aikv_db::propagation::{ReplIds, ReplOffset, SinkAck, SinkKind};
 use aikv_db::resp::QueryBuffer;
-use aikv_persistence::persistence::rdb::load::RdbLoad;
+use aikv_persistence::manager::rdb::load::RdbLoad;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use bytes::Bytes;
@@ -271,7 +271,7 @@ impl Server {
 
     /// Returns true if `appendonly` is in effect: through the AOF or, on a cluster node, through the WAL.
     pub(crate) fn has_append_only_log(&self) -> bool {
-        let has_aof = self.persistence.aof.state() != aikv_persistence::persistence::AofState::Off;
+        let has_aof = self.persistence.aof.state() != aikv_persistence::manager::AofState::Off;
         has_aof || (self.cluster.is_enabled() && self.config.appendonly)
     }
 

@@ -11,7 +11,7 @@ use crate::lifecycle::PauseReason;
 use crate::server::Server;
 use aikv_cluster::formation::{SeedReply, plan_file};
 use aikv_cluster::node_file;
-use aikv_persistence::persistence::Persistence;
+use aikv_persistence::manager::Persistence;
 use std::io;
 use std::path::{Path, PathBuf};
 

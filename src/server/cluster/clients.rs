@@ -6,7 +6,7 @@ use crate::server::Server;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::CmdError;
-use aikv_persistence::persistence::Persistence;
+use aikv_persistence::manager::Persistence;
 
 impl Server {
     /// Returns the request router, or `None` on a standalone server.

@@ -1,8 +1,8 @@
 //! The steps of a cluster-wide command that block its client, write its reply or open an execution unit.
 
-use crate::admission::Rejection;
 use crate::cluster::fan_out::coordinator::{ClusterCall, Completion, FinishedCall};
 use crate::cluster::fan_out::shard::Job;
+use crate::rejection::Rejection;
 use crate::server::Server;
 use aikv_clients::client::{BlockReason, Client};
 use aikv_db::command::Outcome;

@@ -2,8 +2,8 @@
 //! usual. The changes are then proposed as one batch. When the batch has been decided, the result of each
 //! change is inserted into the EXEC reply, and the reply is sent.
 
-use crate::admission::reveals_data;
 use crate::cluster::state::transactions::{DataAccess, DeferredReply};
+use crate::rejection::reveals_data;
 use crate::server::Server;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, CloseMode};

@@ -16,7 +16,7 @@ use aikv_db::command::error::{CmdError, CmdResult, MAX_QUOTED_BYTES, clip};
 use aikv_db::command::spec::{Acl, Flags, SPEC, Scope, Spec};
 use aikv_db::keyspace::LazyFreeOptions;
 use aikv_db::keyspace::lru_lfu::AccessPolicy;
-use aikv_persistence::persistence::Persistence;
+use aikv_persistence::manager::Persistence;
 use aikv_sys::log;
 use aikv_sys::process;
 use aikv_sys::util::sort::ColdSort;

@@ -1,7 +1,7 @@
 //! Authentication and ACL enforcement: which user a client runs as, whether its commands are allowed, and
 //! what happens to clients when their user changes. Users and rules are in the `acl` module.
 
-use crate::admission::Rejection;
+use crate::rejection::Rejection;
 use crate::server::Server;
 use crate::server::search::find_index_denial;
 use aikv_clients::acl::{Denial, DenialContext, DenialEvent, DenialReason, User, Users};

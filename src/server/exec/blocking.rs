@@ -3,7 +3,7 @@
 //! queue position and deadline. `Server::unblock_with_reply` handles a timeout of such a command, and also
 //! ends other kinds of waits, such as WAIT.
 
-use crate::admission::Rejection;
+use crate::rejection::Rejection;
 use crate::server::Server;
 use aikv_clients::client::blocked::{BlockSeq, DbKey};
 use aikv_clients::client::{AckWait, AckWaitKind, BlockReason, BlockedOnKeys, Client, ReplyMode};
@@ -16,7 +16,7 @@ use aikv_db::command::{BlockOn, Garbage, KeyHashHint, Outcome};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::propagation::{Durability, DurabilityPolicy, ReplOffset};
 use aikv_db::resp::OwnedArgs;
-use aikv_persistence::persistence::AofState;
+use aikv_persistence::manager::AofState;
 use aikv_sys::clock::MonoMs;
 
 /// The reply to a client unblocked by CLIENT UNBLOCK ... ERROR.

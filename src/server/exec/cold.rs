@@ -3,7 +3,7 @@
 //! checks, because the server's role or slots may have changed.
 
 use super::request::RequestResult;
-use crate::admission::queued_commands;
+use crate::rejection::queued_commands;
 use crate::server::Server;
 use crate::server::scheduler::Due;
 use aikv_clients::client::{BlockReason, Client, ColdStage, ColdWait};

@@ -14,7 +14,7 @@
 //!   already made or seen.
 
 use super::state::CallStart;
-use crate::admission::reveals_data;
+use crate::rejection::reveals_data;
 use crate::server::Server;
 use aikv_clients::client::{Client, HeldReply};
 use aikv_db::client_id::ClientIndex;

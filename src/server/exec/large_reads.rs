@@ -6,7 +6,7 @@
 //! waits for, because overlapping reads could otherwise keep the value lent forever.
 
 use super::request::RequestResult;
-use crate::admission::Rejection;
+use crate::rejection::Rejection;
 use crate::server::Server;
 use crate::server::persistence::snapshot::changed_keys;
 use crate::server::scheduler::Due;

@@ -11,10 +11,10 @@
 //! - Large reads: `advance_large_reads`.
 //! - Users: `authenticate`, `change_user`, `change_all_users` and `remove_user`.
 
-pub(crate) mod admission;
 pub(crate) mod auth;
 pub(crate) mod blocking;
 pub(crate) mod call;
+pub(crate) mod checks;
 pub(crate) mod cold;
 pub(crate) mod held_replies;
 pub(crate) mod large_reads;

@@ -2,10 +2,10 @@
 //! and `Server::finish_command` surround every client command, including one that resumes after blocking or
 //! after a busy script. All per-command cleanup belongs in `finish_command`.
 
-use super::admission::any_queued;
 use super::call::NestedOutcome;
+use super::checks::any_queued;
 use super::state::{CallStart, ResolvedCommand};
-use crate::admission::{Rejection, reveals_data};
+use crate::rejection::{Rejection, reveals_data};
 use crate::server::Server;
 use crate::server::crash_report::{client_activity, command_activity};
 use crate::server::exec::held_replies::{has_written, read_dependency};

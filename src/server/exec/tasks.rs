@@ -3,7 +3,7 @@
 //! is dropped if the client disconnects. One task runs per event-loop iteration, in round-robin order, so the
 //! latency of other clients does not grow with the number of tasks.
 
-use crate::admission::Rejection;
+use crate::rejection::Rejection;
 use crate::server::Server;
 use crate::server::crash_report::{client_activity, command_activity};
 use crate::server::scheduler::SLICE_NS;

@@ -5,7 +5,7 @@
 use crate::server::Server;
 use aikv_db::keyspace::change_log::{ChangeKind, KeyspaceChange, Subscribers};
 use aikv_db::propagation::{Atomicity, SinkId, SinkKind};
-use aikv_persistence::persistence::Persistence;
+use aikv_persistence::manager::Persistence;
 
 /// Change log capacity retained between units. During a long script, changes are processed before the log
 /// grows to this size.

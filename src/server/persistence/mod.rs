@@ -15,7 +15,7 @@ use crate::cluster::state::ClusterState;
 use aikv_clients::client::{AdmissionFlags, BlockReason, CloseMode};
 use aikv_db::command::error::CmdError;
 use aikv_db::propagation::{ReplOffset, ReplStream};
-use aikv_persistence::persistence::{PersistCtx, PersistEvent, Persistence, RewriteStatus};
+use aikv_persistence::manager::{PersistCtx, PersistEvent, Persistence, RewriteStatus};
 
 /// The properties of the replication stream that are compared before and after a persistence operation.
 #[derive(Clone, Copy, PartialEq, Eq)]

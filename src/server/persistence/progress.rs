@@ -2,7 +2,7 @@
 //! values on demand.
 
 use crate::server::Server;
-use aikv_persistence::persistence::child::ChildKind;
+use aikv_persistence::manager::child::ChildKind;
 use aikv_persistence::replication::primary_link::{LinkState, PrimaryLink};
 use aikv_sys::log;
 use aikv_sys::util::memsize::human_bytes;

@@ -2,7 +2,7 @@
 //! keyspace in short slices and passes the entries to a writer thread. A command that would have to wait for
 //! that writer is postponed, so that the command does not block all clients.
 
-use crate::admission::{Rejection, queued_commands};
+use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
 use crate::server::scheduler::{BUSY_SHARE_DIVISOR, Due, SLICE_NS};
 use aikv_clients::client::{Client, ClientRole};

@@ -4,8 +4,8 @@
 use aikv_clients::client::Client;
 use aikv_db::client_id::ClientId;
 use aikv_db::keyspace::Keyspace;
-use aikv_persistence::persistence::aof::load::AofLoader;
-use aikv_persistence::persistence::rdb::load::RdbLoad;
+use aikv_persistence::manager::aof::load::AofLoader;
+use aikv_persistence::manager::rdb::load::RdbLoad;
 
 /// The reason for a load, which determines the action taken when it completes.
 pub enum LoadRequester {

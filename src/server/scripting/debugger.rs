@@ -20,7 +20,7 @@ use aikv_db::client_id::ClientIndex;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::keyspace::LazyFreeHandle;
-use aikv_persistence::persistence::child;
+use aikv_persistence::manager::child;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::fork::{self, Pid};

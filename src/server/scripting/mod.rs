@@ -10,8 +10,8 @@ pub(crate) mod debugger;
 pub(crate) mod state;
 
 use super::Server;
-use super::exec::admission;
-use crate::admission::Rejection;
+use super::exec::checks;
+use crate::rejection::Rejection;
 use crate::scripting::{CallArg, ReplyWriter, ScriptError, ScriptStep, ScriptTarget};
 use crate::server::crash_report::client_activity;
 use crate::server::exec::state::CallStart;
@@ -128,7 +128,7 @@ impl Server {
             return Err(NOT_ALLOWED);
         }
         if flags.has(ScriptFlags::UNDECLARED) && self.has_stale_data() {
-            return Err(admission::STALE);
+            return Err(checks::STALE);
         }
         if flags.has(ScriptFlags::NO_CLUSTER) && self.cluster.is_sharded(&self.config) {
             return Err(NO_CLUSTER);

@@ -7,7 +7,7 @@ use aikv_config::{Config, PrimaryAddress};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::propagation::{Durability, DurabilityPolicy};
 use aikv_persistence::aof::check::{AofChecker, CheckMode, CheckResult};
-use aikv_persistence::persistence::{AofFailure, AofState, Persistence};
+use aikv_persistence::manager::{AofFailure, AofState, Persistence};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::file::{DiskFault, FileOperation, exclusive};

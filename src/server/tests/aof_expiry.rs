@@ -4,7 +4,7 @@
 
 use super::aof::{TestEnv, create_at, query, start_at};
 use crate::testing::START_MS;
-use aikv_persistence::persistence::Persistence;
+use aikv_persistence::manager::Persistence;
 use aikv_sys::background::Background;
 use aikv_sys::util::rng::{Rng, test_seed, test_size};
 

@@ -4,8 +4,8 @@
 use super::aof::{TestEnv, query, start_at};
 use crate::environment::NetOp;
 use crate::testing::{START_MS, TestServer};
-use aikv_persistence::persistence::rdb::ownership::OwnRdbFiles;
-use aikv_persistence::persistence::{AofFailure, AofState, Persistence};
+use aikv_persistence::manager::rdb::ownership::OwnRdbFiles;
+use aikv_persistence::manager::{AofFailure, AofState, Persistence};
 use aikv_sys::background::Background;
 use aikv_sys::file::{DiskFault, FileOperation};
 use aikv_sys::signals::Signal;

@@ -8,7 +8,7 @@ use aikv_clients::client::ConnInfo;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::keyspace::HashedKey;
 use aikv_db::propagation::{Durability, DurabilityPolicy, ReplOffset};
-use aikv_persistence::persistence::Persistence;
+use aikv_persistence::manager::Persistence;
 use aikv_sys::background::Background;
 use std::path::{Path, PathBuf};
 

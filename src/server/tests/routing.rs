@@ -4,12 +4,12 @@
 //! function.
 
 use super::aof::query;
-use crate::admission::Rejection;
 use crate::cluster::bootstrap::NodeBootstrap;
 use crate::cluster::route_error::RouteError;
+use crate::rejection::Rejection;
 use crate::scripting::ScriptTarget;
 use crate::server::Server;
-use crate::server::exec::admission::check_route;
+use crate::server::exec::checks::check_route;
 use crate::testing::{SEED, START_MS, TestServer};
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{AdmissionFlags, Client, ConnInfo};

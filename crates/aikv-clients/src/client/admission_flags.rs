@@ -1,5 +1,5 @@
 //! The set of active admission checks, which run before a command executes and can reject or postpone it.
-//! Each client has such a set, and so does the server. The checks are in `server::exec::admission`.
+//! Each client has such a set, and so does the server. The checks are in `server::exec::checks`.
 
 bitflags::bitflags! {
     /// A set of admission checks. Each flag describes the condition under which its check is active.

@@ -7,12 +7,12 @@
 //! - `probe`: the request, the response, and the result of a round.
 //! - `empty_node`: the decisions of a node that belongs to no cluster.
 //! - `plan`: a proposed cluster, and its first topology and Raft members.
-//! - `admission`: how a member responds to a node that asks to join.
+//! - `join`: how a member responds to a node that asks to join.
 //! - `wait_reason`: the explanations for the operator.
 //! - `plan_file`: the persistent state of an empty node. This is the only part that does I/O.
 
-mod admission;
 mod empty_node;
+mod join;
 mod plan;
 pub mod plan_file;
 mod probe;
@@ -22,9 +22,9 @@ mod sim;
 mod tests;
 mod wait_reason;
 
-pub(crate) use admission::provisional_member_id;
-pub use admission::{JoinDecision, Membership, provisional_members};
 pub use empty_node::{Decision, EmptyNode};
+pub(crate) use join::provisional_member_id;
+pub use join::{JoinDecision, Membership, provisional_members};
 pub use plan::Plan;
 pub(crate) use probe::JoinRequest;
 pub use probe::{

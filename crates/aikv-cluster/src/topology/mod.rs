@@ -4,13 +4,13 @@
 //! [`TopologyChange`]s in the same order, so applying a change must be deterministic. A rejected change must
 //! produce the same error on every node.
 
-mod admission;
 mod change;
 mod codec;
 pub mod definitions;
 mod failure_domain;
 pub mod merge;
 mod mode;
+mod new_node;
 mod placement;
 pub mod slot_migration;
 mod slots;
@@ -18,14 +18,14 @@ mod slots;
 mod tests;
 
 use crate::ids::{MemberId, MergeId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
-pub use admission::Admission;
-pub(crate) use admission::{NodeDetails, Origin};
 use aikv_sys::util::hash_slot::SLOTS;
 pub use change::{SlotState, TopologyChange, TopologyError};
 use definitions::Definitions;
 pub use failure_domain::{FailureDomain, FailureRisk};
 use merge::{NodeSecret, PendingMerge};
 pub use mode::TopologyMode;
+pub use new_node::Admission;
+pub(crate) use new_node::{NodeDetails, Origin};
 use serde::{Deserialize, Serialize};
 use slot_migration::SlotMigration;
 use std::collections::{BTreeMap, BTreeSet};

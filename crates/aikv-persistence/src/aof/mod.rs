@@ -1,4 +1,4 @@
-//! The file formats of the append-only file (AOF). The `persistence` module decides when files are written.
+//! The file formats of the append-only file (AOF). The `manager` module decides when files are written.
 //!
 //! - `manifest`: the list of files that make up the AOF.
 //! - `reader` and `writer`: read and append commands and annotations.

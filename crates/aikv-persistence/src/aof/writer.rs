@@ -1,5 +1,5 @@
 //! Appends to an incr file. [`AofWriter`] owns the open file, [`AofBuffer`] collects the bytes to append, and
-//! [`Annotator`] generates the `#TS` and `#CRC` lines. `persistence::aof` decides when to write and fsync.
+//! [`Annotator`] generates the `#TS` and `#CRC` lines. `manager::aof` decides when to write and fsync.
 //!
 //! After a partial write, the file is truncated to its previous length and remains usable. The file becomes
 //! permanently *broken* in three cases: that truncation fails, an fsync fails, or the file is deleted. Every

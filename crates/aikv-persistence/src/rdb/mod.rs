@@ -1,6 +1,6 @@
 //! The RDB snapshot format of Redis, and `DUMP` payloads, which encode a single value in the same way. This
 //! module writes to any `Write` and reads incrementally from any `Read`. Files, forking and scheduling are
-//! handled by `persistence`.
+//! handled by `manager`.
 //!
 //! - `format`: opcodes, type numbers and versions. `output`, `input`: lengths and strings.
 //! - `encode`, `decode`: values. `stream`: stream values. `array`: array values. `module_value`: values of

@@ -357,7 +357,7 @@ fn load_aof(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(NO_RELOAD_IN_CLUSTER);
     }
     if ctx.server.is_loading() || ctx.server.lifecycle.is_async_loading() {
-        return Err(crate::server::exec::admission::LOADING);
+        return Err(crate::server::exec::checks::LOADING);
     }
     if let Err(failure) = ctx.server.reload_aof(ctx.client.id) {
         ctx.server.exit_with_error(failure.to_string());

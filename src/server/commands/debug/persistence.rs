@@ -2,13 +2,13 @@
 
 use super::NO_RELOAD_IN_CLUSTER;
 use crate::server::ServerCtx;
-use crate::server::exec::admission::LOADING;
+use crate::server::exec::checks::LOADING;
 use aikv_db::command::args::{self, ArgCursor, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::{Outcome, Propagate};
 use aikv_db::keyspace::snapshot::Barrier;
-use aikv_persistence::persistence::Persistence;
-use aikv_persistence::persistence::rdb::load::DuplicateKeyPolicy;
+use aikv_persistence::manager::Persistence;
+use aikv_persistence::manager::rdb::load::DuplicateKeyPolicy;
 use aikv_sys::file::{DiskFault, FileOperation};
 use aikv_sys::log;
 

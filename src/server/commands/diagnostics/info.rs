@@ -19,7 +19,7 @@ use aikv_db::search::CatalogEntry;
 use aikv_db::stats::IoThreadStats;
 use aikv_db::value::MODULES;
 use aikv_db::value::module_type::Module;
-use aikv_persistence::persistence::child::ChildKind;
+use aikv_persistence::manager::child::ChildKind;
 use aikv_persistence::replication::Failover;
 use aikv_persistence::replication::primary_link::LinkState;
 use aikv_sys::util::memsize::human_bytes;
@@ -410,7 +410,7 @@ fn loading(s: &Server, f: &mut Fields) {
 
 fn aof(s: &Server, f: &mut Fields) {
     let (aof, rewrite) = (&s.persistence.aof, &s.persistence.aof.rewrite);
-    let on = aof.state() != aikv_persistence::persistence::AofState::Off;
+    let on = aof.state() != aikv_persistence::manager::AofState::Off;
     f.add("aof_enabled", u8::from(s.has_append_only_log()));
     f.add("aof_rewrite_in_progress", u8::from(rewrite.is_running()));
     f.add("aof_rewrite_scheduled", u8::from(rewrite.is_scheduled()));

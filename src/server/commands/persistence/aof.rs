@@ -8,7 +8,7 @@ use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, SPEC, Scope, Spec};
 use aikv_db::command::{Outcome, args};
-use aikv_persistence::persistence::{Persistence, RewriteStatus};
+use aikv_persistence::manager::{Persistence, RewriteStatus};
 
 pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (

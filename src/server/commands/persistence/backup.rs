@@ -1,11 +1,11 @@
-//! The `BACKUP` subcommands. `persistence::backup` describes the mechanism.
+//! The `BACKUP` subcommands. `aikv_persistence::manager::backup` describes the mechanism.
 
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::{Flags, SPEC, Scope, Spec};
-use aikv_persistence::persistence::Persistence;
-use aikv_persistence::persistence::error::BackupError;
+use aikv_persistence::manager::Persistence;
+use aikv_persistence::manager::error::BackupError;
 
 const BACKUP: Spec = Spec {
     scope: Some(Scope::Node),

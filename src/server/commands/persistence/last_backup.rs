@@ -6,7 +6,7 @@ use aikv_clients::client::ClientRole;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::resp::{Args, OwnedArgs, push_request};
-use aikv_persistence::persistence::last_backup::LastBackup;
+use aikv_persistence::manager::last_backup::LastBackup;
 use aikv_sys::clock::UnixMs;
 
 /// The notice continues with the time. Redis ignores a `REPLCONF ACK` without a numeric offset, whether from

@@ -5,8 +5,8 @@ use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, SPEC, Scope, Spec};
 use aikv_db::command::{Outcome, Propagate};
-use aikv_persistence::persistence::Persistence;
-use aikv_persistence::persistence::child::{ChildKind, error_text};
+use aikv_persistence::manager::Persistence;
+use aikv_persistence::manager::child::{ChildKind, error_text};
 
 const SAVE_FLAGS: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::NO_ASYNC_LOADING);
 

@@ -17,7 +17,7 @@ use aikv_clients::client::{Client, CloseMode};
 use aikv_db::client_id::ClientId;
 use aikv_db::propagation::SinkAck;
 use aikv_db::resp::ReplyMark;
-use aikv_persistence::persistence::child::ChildKind;
+use aikv_persistence::manager::child::ChildKind;
 use aikv_persistence::replication::ID_LENGTH;
 use aikv_persistence::replication::replicas::{RdbTarget, ReplicaState};
 use aikv_sys::log;

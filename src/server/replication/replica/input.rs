@@ -4,7 +4,7 @@ use crate::server::Server;
 use crate::server::exec::request::BatchResult;
 use aikv_clients::client::{AdmissionFlags, BlockReason, Client};
 use aikv_db::propagation::{ReplId, ReplIds};
-use aikv_persistence::persistence::Persistence;
+use aikv_persistence::manager::Persistence;
 use aikv_persistence::replication::handshake::HandshakeEvent;
 use aikv_persistence::replication::primary_link::LinkState;
 use aikv_sys::log;

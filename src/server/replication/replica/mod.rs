@@ -15,7 +15,7 @@ use aikv_config::PrimaryAddress;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::error::CmdError;
 use aikv_db::propagation::{Durability, DurabilityPolicy, ReplId, ReplIds, ReplOffset, ReplStream};
-use aikv_persistence::persistence::{AofState, Persistence};
+use aikv_persistence::manager::{AofState, Persistence};
 use aikv_persistence::replication::PrimaryLink;
 use aikv_persistence::replication::handshake::HandshakeParams;
 use aikv_persistence::replication::primary_link::{LinkState, RECONNECT_INTERVAL_MS};

@@ -1,10 +1,10 @@
 //! Loads an RDB into the keyspace, from a file or from the primary's socket. Loading is incremental, so that
 //! the server can reply to clients between steps. Only `DEBUG RELOAD` loads in one blocking call.
 
-use crate::persistence::FunctionStore;
-use crate::persistence::error::LoadError;
-use crate::persistence::last_backup::{self, LastBackup};
-use crate::persistence::{PersistCtx, Persistence, StoredReplPosition, child};
+use crate::manager::FunctionStore;
+use crate::manager::error::LoadError;
+use crate::manager::last_backup::{self, LastBackup};
+use crate::manager::{PersistCtx, Persistence, StoredReplPosition, child};
 use crate::rdb::format::RdbFormat;
 use crate::rdb::read::{ChecksumMode, RejectReason};
 use crate::rdb::{AccessInfo, RdbError, RdbErrorKind, RdbLoadStatus, RdbLoader, RdbVisitor, StreamingLoader};

@@ -5,7 +5,7 @@
 //! Redis, so each server locks only the names of its RDB file and its AOF.
 
 use super::{AofState, PersistCtx, Persistence, aof_dir_in};
-use crate::persistence::error::OptionError;
+use crate::manager::error::OptionError;
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
 use aikv_config::{Config, Engine, LOCK_FILE};
 use aikv_sys::file::{self, NameLock};

@@ -1,5 +1,5 @@
 //! The result of an admission check, and the properties of a request that several checks need. The table of
-//! checks is in `server::exec::admission`.
+//! checks is in `server::exec::checks`.
 
 use aikv_clients::client::Client;
 use aikv_clients::client::multi::MultiQueue;

@@ -2,8 +2,8 @@
 //! data directory. A rewrite would overwrite or delete them, so they are moved aside first.
 
 use crate::aof::manifest::{AofDir, Manifest, ManifestLoadError};
-use crate::persistence::kept::KeptDir;
-use crate::persistence::{AofFailure, AofState, PersistCtx, Persistence};
+use crate::manager::kept::KeptDir;
+use crate::manager::{AofFailure, AofState, PersistCtx, Persistence};
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, log};
 use std::io;

@@ -6,9 +6,9 @@
 //! the RDB file, but must still recognize that file. A list of the fingerprints is therefore also stored next
 //! to the AOF manifest. That list identifies the RDB files that the AOF supersedes.
 
-use crate::persistence::child::ChildKind;
-use crate::persistence::kept::KeptDir;
-use crate::persistence::{AofState, PersistCtx, Persistence};
+use crate::manager::child::ChildKind;
+use crate::manager::kept::KeptDir;
+use crate::manager::{AofState, PersistCtx, Persistence};
 use aikv_config::Engine;
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, log};

@@ -4,7 +4,7 @@
 
 use super::auth;
 use super::large_reads::check_loans;
-use crate::admission::{Rejection, queued_commands};
+use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
 use crate::server::memory::MemoryStatus;
 use crate::server::persistence::snapshot::check_snapshot;
@@ -15,7 +15,7 @@ use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::keyspace::ExpirePolicy;
 use aikv_db::resp::{Args, Proto};
-use aikv_persistence::persistence::Persistence;
+use aikv_persistence::manager::Persistence;
 
 type Check = fn(&mut Server, &Client, &Command, &Args<'_>) -> Result<(), Rejection>;
 

@@ -5,7 +5,7 @@ use super::write_queue::WriteQueue;
 use crate::aof::manifest::{AofDir, AofFileKind, BaseFormat, Manifest};
 use crate::aof::reader::ReplAnnotation;
 use crate::aof::writer::{Annotator, AofWriter, CHECKSUM_INTERVAL_BYTES};
-use crate::persistence::PersistCtx;
+use crate::manager::PersistCtx;
 use aikv_db::propagation::SinkId;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::{file, log};

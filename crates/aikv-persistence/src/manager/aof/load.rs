@@ -6,9 +6,9 @@ use crate::aof::manifest::{AofFile, AofFileKind};
 use crate::aof::reader::{
     AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, ReplAnnotation, TailState, classify_tail,
 };
-use crate::persistence::error::LoadError;
-use crate::persistence::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
-use crate::persistence::{PersistCtx, Persistence, StoredReplPosition};
+use crate::manager::error::LoadError;
+use crate::manager::rdb::load::{DuplicateKeyPolicy, RdbLoad, StepLimit};
+use crate::manager::{PersistCtx, Persistence, StoredReplPosition};
 use crate::rdb::RdbLoadStatus;
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
 use aikv_db::resp::{Args, OwnedArgs};

@@ -2,12 +2,12 @@
 //! format is in `crate::rdb`.
 
 use super::ownership::{Fingerprint, OwnRdbFiles};
-use crate::persistence::child::{self, Child, ChildKind, ChildWork, error_text};
-use crate::persistence::resync_copy::PrimaryIds;
-use crate::persistence::snapshot_file::{SnapshotFile, SnapshotFormat};
-use crate::persistence::snapshot_thread::WatchedWriter;
-use crate::persistence::spool::Spool;
-use crate::persistence::{PersistCtx, PersistEvent, Persistence};
+use crate::manager::child::{self, Child, ChildKind, ChildWork, error_text};
+use crate::manager::resync_copy::PrimaryIds;
+use crate::manager::snapshot_file::{SnapshotFile, SnapshotFormat};
+use crate::manager::snapshot_thread::WatchedWriter;
+use crate::manager::spool::Spool;
+use crate::manager::{PersistCtx, PersistEvent, Persistence};
 use crate::rdb::format::{
     VERSION_ACTIVE_CONSUMERS, VERSION_ARRAYS, VERSION_DEFAULT, VERSION_FIELD_EXPIRY, VERSION_XNACK,
 };
@@ -202,7 +202,7 @@ impl Persistence {
     pub fn enable_saving(&mut self, ctx: &mut PersistCtx<'_>) {
         remove_stale_temp_files(Path::new("."), |pid| temp_rdb_path(pid as Pid));
         remove_stale_temp_files(Path::new("."), |pid| temp_thread_rdb_path(pid as Pid));
-        crate::persistence::aof::rewrite::remove_stale_temp_bases();
+        crate::manager::aof::rewrite::remove_stale_temp_bases();
         self.rdb.automatic = true;
         self.primary_ids = PrimaryIds::load(ctx.config);
         self.rdb.last_save_s = ctx.now.wall_ms / 1000;

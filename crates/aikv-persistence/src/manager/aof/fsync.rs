@@ -5,7 +5,7 @@ use super::Aof;
 use super::foreign::StoredManifest;
 use super::fsync_state::{FsyncJob, JobKind, SharedBatch, SubmittedBatch};
 use crate::aof::writer::{AofWriter, WriteBatch, WriteResult};
-use crate::persistence::{AofFailure, AofState, PersistCtx, Persistence};
+use crate::manager::{AofFailure, AofState, PersistCtx, Persistence};
 use aikv_config::Appendfsync;
 use aikv_db::propagation::{ReplOffset, ReplStream, SinkAck};
 use aikv_sys::background::Completion;

@@ -1,8 +1,8 @@
 //! Enables and disables the AOF at run time, for `CONFIG SET appendonly` and around a full resync.
 
-use crate::persistence::AofState;
-use crate::persistence::error::OptionError;
-use crate::persistence::{PersistCtx, Persistence};
+use crate::manager::AofState;
+use crate::manager::error::OptionError;
+use crate::manager::{PersistCtx, Persistence};
 use aikv_config::Engine;
 use aikv_sys::log;
 

@@ -2,8 +2,8 @@
 //! writes, and recovering.
 
 use crate::aof::writer::AofWriter;
-use crate::persistence::AofState;
-use crate::persistence::{PersistCtx, PersistEvent, Persistence};
+use crate::manager::AofState;
+use crate::manager::{PersistCtx, PersistEvent, Persistence};
 use aikv_config::Config;
 use aikv_sys::log;
 use std::io;
