@@ -1,5 +1,6 @@
-//! Large reads without a thread. A job runs a few iterations after its command, and a listing takes one step per
-//! iteration, so a test can run other commands in between. Tests with the thread are in `tests/integration`.
+//! Large reads without a thread. A job runs a few iterations after its command, and a listing takes one step
+//! per iteration, so a test can run other commands in between. Tests with the thread are in
+//! `tests/integration`.
 
 use aikv::testing::TestServer;
 use aikv_clients::client::CloseMode;

@@ -385,8 +385,8 @@ options_with_ignored! {
         /// For tests: compress each value or move it to disk after every command.
         "debug-cold-values" debug_cold_values: bool = false, YesNo, IMMUTABLE | HIDDEN, scope: Scope::Node;
         /// For tests: the number of elements from which a read is a large read. 0 selects all reads.
-        "debug-large-read-elements" debug_large_read_elements: usize = 5000, int(0, INT_MAX), MODIFIABLE | HIDDEN,
-            scope: Scope::Node;
+        "debug-large-read-elements" debug_large_read_elements: usize = 5000, int(0, INT_MAX),
+            MODIFIABLE | HIDDEN, scope: Scope::Node;
         /// Logarithmic factor of the LFU counter. Higher values make it saturate more slowly.
         "lfu-log-factor" lfu_log_factor: u32 = 10, int(0, INT_MAX), MODIFIABLE;
         /// Idle time in minutes after which a key's LFU counter is decremented. 0 disables decay.

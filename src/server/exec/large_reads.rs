@@ -1,6 +1,6 @@
 //! Runs the reads that return `Outcome::Defer`; see [`aikv_db::command::large_read`]. One thread writes the
-//! replies from lent values, in the order of arrival. The main thread lists keys in time slices, for one client
-//! at a time.
+//! replies from lent values, in the order of arrival. The main thread lists keys in time slices, for one
+//! client at a time.
 //!
 //! A request that would change a lent value is postponed. So is a large read of a key that such a request
 //! waits for, because overlapping reads could otherwise keep the value lent forever.

@@ -67,8 +67,8 @@ impl InlineLimit {
         (is_small || elements() < self.0) && write_within(!is_small, reply, |reply| write(entry, reply))
     }
 
-    /// Like [`InlineLimit::try_write`], for a `write` that charges its work to `budget`. Returns `None` if the
-    /// read must be deferred.
+    /// Like [`InlineLimit::try_write`], for a `write` that charges its work to `budget`. Returns `None` if
+    /// the read must be deferred.
     #[inline(always)]
     pub fn try_write_metered<T>(
         self,
