@@ -28,7 +28,7 @@ class ChartTest(unittest.TestCase):
     def setUp(self):
         self.namespace = f"aikv-test-{uuid.uuid4().hex[:8]}"
         run("kubectl", "create", "namespace", self.namespace)
-        self.addCleanup(run, "kubectl", "delete", "namespace", self.namespace)
+        self.addCleanup(run, "kubectl", "delete", "namespace", self.namespace, "--wait=false")
 
     def kubectl(self, *arguments, **options):
         return run("kubectl", "--namespace", self.namespace, *arguments, **options)
@@ -109,10 +109,10 @@ class ChartTest(unittest.TestCase):
 
     def test_upgrade_repairs_a_release_without_a_quorum(self):
         self.start()
-        self.deploy("config.no-such-option=1", wait=False)
+        self.deploy("config.hz=wrong", wait=False)
         self.kubectl("delete", "pod", *self.pods())
         self.assertEqual(self.ready_pods(), set())
-        self.deploy("config.no-such-option=null")
+        self.deploy("config.hz=10")
         self.assert_serves_and_lost_nothing()
 
     def test_scaling_restarts_no_pod_and_leaves_no_dead_voter(self):

@@ -21,6 +21,11 @@ has_old_counts() {
 inspect() {
     local workload revision n pod uid can_start=yes
     workload=$(api GET statefulsets "$NAME")
+    # Helm does not delete the job of an upgrade that has failed.
+    if [[ -n $workload && $(field "$workload" replicas) != "$REPLICAS" ]]; then
+        echo "A later change has replaced this one"
+        exit 0
+    fi
     revision=$(field "$workload" updateRevision)
     stuck=() is_done=
     [ -n "$revision" ] || return 0
