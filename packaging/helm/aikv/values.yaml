@@ -47,12 +47,12 @@ auth:
   existingSecret: ""
   existingSecretPasswordKey: password
 
-# A Secret with the keys metrics-password and cluster-secret and, without auth.existingSecret, the password. If
-# this is empty, the chart generates one and keeps it across upgrades. Tools that use `helm template`, such as
-# Argo CD, must set it, because they would generate other values each time.
+# A Secret with the keys metrics-password and cluster-secret and, without auth.existingSecret, the password.
+# If this is empty, the chart generates one and keeps it. Tools that use `helm template`, such as Argo CD,
+# must set it, because they would generate other values each time.
 existingSecret: ""
 
-# Encrypts the connections of clients, nodes and jobs, but not the metrics port. See the guide before changing it.
+# Encrypts all connections except those to the metrics port. See the guide before changing it.
 tls:
   enabled: false
   # A Secret with the following keys, as cert-manager writes it. A renewed certificate needs no restart.

@@ -35,7 +35,8 @@ probe() {
 # Usage: api METHOD RESOURCE NAME. Prints the object as JSON, or nothing if it does not exist. The server's
 # certificate must come from the cluster's CA. As between nodes, its host name is not checked.
 api() {
-    local account=/var/run/secrets/kubernetes.io/serviceaccount group=api/v1 host=$KUBERNETES_SERVICE_HOST reply
+    local account=/var/run/secrets/kubernetes.io/serviceaccount host=$KUBERNETES_SERVICE_HOST
+    local group=api/v1 reply
     if [ "$2" = statefulsets ]; then group=apis/apps/v1; fi
     if [[ $host == *:* ]]; then host=[$host]; fi
     reply=$(printf '%s\r\n' "$1 /$group/namespaces/$NAMESPACE/$2/$3 HTTP/1.0" "Host: $host" \

@@ -13,7 +13,7 @@ declare -A unready_since
 has_old_counts() {
     local counts
     is_empty "$1" &&
-        counts=$(for count in initial-nodes shards; do node "$1" CONFIG GET "cluster-$count" | sed 1d; done) &&
+        counts=$(for name in initial-nodes shards; do node "$1" CONFIG GET cluster-$name | sed 1d; done) &&
         [ "$counts" != "$REPLICAS"$'\n'"$SHARDS" ]
 }
 

@@ -46,12 +46,13 @@
 {{- range dig "spec" "volumeClaimTemplates" list $workload -}}
 {{- $size := .spec.resources.requests.storage -}}
 {{- if ne (include "aikv.bytes" $size) (include "aikv.bytes" $values.persistence.size) -}}
-{{- fail (printf `persistence.size is %s, and Helm cannot change it. See "Grow the volumes" %s` $size $guide) -}}
+{{- fail (printf `persistence.size is %s, and Helm cannot change it. See "Grow the volumes" %s`
+    $size $guide) -}}
 {{- end -}}
 {{- end -}}
 {{- $surplus := printf "data-%s-%d" $name $replicas -}}
 {{- if and (not $workload) (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $surplus) -}}
-{{- fail (printf "the claim %s belongs to a larger cluster. Start with its replicas, and lower them afterwards"
+{{- fail (printf "the claim %s belongs to a larger cluster. Start with its replicas, then lower them"
     $surplus) -}}
 {{- end -}}
 {{- with and (dig "status" "readyReplicas" 0 $workload) (lookup "v1" "ConfigMap" .Release.Namespace $name) -}}

@@ -32,7 +32,8 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
 {{- define "aikv.labels" -}}
-{{- $own := dict "app.kubernetes.io/version" .Chart.AppVersion "app.kubernetes.io/managed-by" .Release.Service -}}
+{{- $own := dict "app.kubernetes.io/version" .Chart.AppVersion
+    "app.kubernetes.io/managed-by" .Release.Service -}}
 {{- merge (include "aikv.selector" . | fromYaml) $own .Values.commonLabels | toYaml -}}
 {{- end -}}
 
@@ -97,7 +98,8 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{- end -}}
 
 {{- define "aikv.containerSettings" -}}
-{{- $repository := required "set image.repository to your build of the Dockerfile" .Values.image.repository -}}
+{{- $repository := required "set image.repository to your build of the Dockerfile"
+    .Values.image.repository -}}
 {{- with .Values.global.imageRegistry -}}
 {{- $repository = printf "%s/%s" . (regexReplaceAll "^([^/]*[.:][^/]*|localhost)/" $repository "") -}}
 {{- end -}}

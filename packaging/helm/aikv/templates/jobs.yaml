@@ -40,7 +40,10 @@ rules:
   {{- if $isHook }}
   - {apiGroups: [""], resources: [pods], verbs: [get], resourceNames: {{ toJson $kept }}}
   - {apiGroups: [""], resources: [pods], verbs: [get, delete], resourceNames: {{ toJson $removed }}}
-  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [delete], resourceNames: {{ toJson $claims }}}
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    verbs: [delete]
+    resourceNames: {{ toJson $claims }}
   {{- else }}
   - {apiGroups: [""], resources: [pods], verbs: [get, delete], resourceNames: {{ toJson $kept }}}
   {{- end }}

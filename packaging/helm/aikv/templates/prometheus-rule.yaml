@@ -12,6 +12,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $name }}
-  labels: {{- merge dict .Values.prometheusRule.labels (include "aikv.labels" . | fromYaml) | toYaml | nindent 4 }}
+  labels:
+    {{- merge dict .Values.prometheusRule.labels (include "aikv.labels" . | fromYaml) | toYaml | nindent 4 }}
 spec: {{- toYaml $alerts | nindent 2 }}
 {{- end }}

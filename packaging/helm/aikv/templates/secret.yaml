@@ -19,7 +19,8 @@ it, because the volumes outlive the release, nor brings back a former password i
 {{- end -}}
 {{- if not (deepEqual $data $secret.data) -}}
 {{- if and $secret (ne (dig "metadata" "labels" "app.kubernetes.io/name" "" $secret) "aikv") -}}
-{{- fail (printf "the Secret %s was not created by this chart; set existingSecret, or use another name" $name) -}}
+{{- fail (printf "the Secret %s was not created by this chart; set existingSecret, or use another name"
+    $name) -}}
 {{- end -}}
 apiVersion: v1
 kind: Secret

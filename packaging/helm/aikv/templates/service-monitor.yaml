@@ -13,7 +13,8 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name }}
-  labels: {{- merge dict .Values.serviceMonitor.labels (include "aikv.labels" . | fromYaml) | toYaml | nindent 4 }}
+  labels:
+    {{- merge dict .Values.serviceMonitor.labels (include "aikv.labels" . | fromYaml) | toYaml | nindent 4 }}
 spec:
   selector:
     matchLabels:
