@@ -13,7 +13,7 @@ declare -A unready_since
 has_old_counts() {
     local counts
     is_empty "$1" &&
-        counts=$(for count in initial-nodes shards; do node "$1" CONFIG GET "cluster-$count" | sed 1d; done) &&
+        counts=$(for name in initial-nodes shards; do node "$1" CONFIG GET cluster-$name | sed 1d; done) &&
         [ "$counts" != "$REPLICAS"$'\n'"$SHARDS" ]
 }
 
@@ -21,6 +21,11 @@ has_old_counts() {
 inspect() {
     local workload revision n pod uid can_start=yes
     workload=$(api GET statefulsets "$NAME")
+    # Helm does not delete the job of an upgrade that has failed.
+    if [[ -n $workload && $(field "$workload" replicas) != "$REPLICAS" ]]; then
+        echo "A later change has replaced this one"
+        exit 0
+    fi
     revision=$(field "$workload" updateRevision)
     stuck=() is_done=
     [ -n "$revision" ] || return 0
