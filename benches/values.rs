@@ -32,7 +32,11 @@ fn time<R>(label: &str, count: u64, work: impl FnOnce() -> R) -> R {
 fn build(label: &str, kind: ValueType, mut add: impl FnMut(&mut Entry, u64)) -> Entry {
     let before = alloc::used_memory();
     let mut entry = empty_entry(kind);
-    time(label, COUNT, || (0..COUNT).for_each(|i| add(&mut entry, i)));
+    time(label, COUNT, || {
+        for i in 0..COUNT {
+            add(&mut entry, i);
+        }
+    });
     let bytes = (alloc::used_memory() - before) as f64 / COUNT as f64;
     println!("  {} bytes per element: {bytes:.1}", encoding(&entry));
     entry
@@ -123,7 +127,9 @@ fn main() {
     let limits = EncodingLimits::from_config(&Config::default());
     let mut random = Rng::from_seed(1);
     time("baseline: format and box one element", COUNT, || {
-        (0..COUNT).for_each(|i| drop(black_box(Box::new(text(b"element:", i)))));
+        for i in 0..COUNT {
+            black_box(Box::new(text(b"element:", i)));
+        }
     });
     for (name, run) in [
         ("lists", lists as fn(&EncodingLimits, &mut Rng)),

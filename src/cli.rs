@@ -57,7 +57,9 @@ fn run() -> Result<u8, StartupError> {
         CliAction::CheckConfig(path) => {
             let line = CommandLine { config: Some(path.clone()), ..line.clone() };
             let (config, warnings) = Config::load(&line, &cwd).map_err(|e| config_failure(&e))?;
-            warnings.iter().for_each(|warning| print(&format!("Warning: {warning}\n")));
+            for warning in warnings.iter() {
+                print(&format!("Warning: {warning}\n"));
+            }
             check_config::check(config)?;
             print(&format!("{}: configuration is valid\n", path.display()));
             Ok(0)

@@ -99,14 +99,18 @@ fn eviction_policies_select_expected_keys() {
 /// A writable replica evicts only if `replica-ignore-maxmemory` is off.
 fn replica_evicts_unless_it_ignores_maxmemory() {
     let mut node = Fixture::new(&[("replica-read-only", "no"), ("replica-ignore-maxmemory", "no")]);
-    (0..KEYS).for_each(|i| drop(node.set("old", i, "")));
+    for i in 0..KEYS {
+        node.set("old", i, "");
+    }
     node.request("REPLICAOF 127.0.0.1 1");
     node.limit("allkeys-random");
     node.write_new("");
     node.request("CONFIG SET replica-ignore-maxmemory yes");
     let evicted = node.server.keyspace.stats.evicted;
     node.limit("allkeys-random");
-    (0..500).for_each(|i| assert_eq!(node.set("newer", i, ""), "+OK\r\n"));
+    for i in 0..500 {
+        assert_eq!(node.set("newer", i, ""), "+OK\r\n");
+    }
     node.request("CONFIG SET maxmemory 1mb");
     assert_eq!(node.server.keyspace.stats.evicted, evicted);
 }
@@ -116,16 +120,22 @@ fn lazy_free_does_not_cause_extra_evictions() {
     let background = Background::start().expect("threads start");
     let mut node = Fixture::with_background(background, &[]);
     let members: Vec<String> = (0..2000).map(|i| format!("member:{i}")).collect();
-    (0..100).for_each(|i| drop(node.request(&format!("SADD set:{i} {}", members.join(" ")))));
+    for i in 0..100 {
+        node.request(&format!("SADD set:{i} {}", members.join(" ")));
+    }
     node.limit("allkeys-random");
-    (0..300).for_each(|i| assert_eq!(node.set("new", i, ""), "+OK\r\n"));
+    for i in 0..300 {
+        assert_eq!(node.set("new", i, ""), "+OK\r\n");
+    }
     let left = node.count_existing("set", 0..100);
     assert!(left >= 90, "only {left} of 100 sets remain, although each is as large as 50 new keys");
 }
 
 fn noeviction_rejects_writes() {
     let mut node = Fixture::new(&[]);
-    (0..KEYS).for_each(|i| drop(node.set("old", i, "")));
+    for i in 0..KEYS {
+        node.set("old", i, "");
+    }
     node.limit("noeviction");
     let rejected = (0..500).filter(|i| node.set("new", *i, "").starts_with("-OOM ")).count();
     assert!((350..=450).contains(&rejected), "{rejected}");
@@ -147,7 +157,9 @@ fn lru_evicts_idle_keys_first(policy: &str, options: &str) {
     }
     node.limit(policy);
     node.advance_s(1000);
-    (KEYS / 2..KEYS).for_each(|i| drop(node.request(&format!("GET old:{i}"))));
+    for i in KEYS / 2..KEYS {
+        node.request(&format!("GET old:{i}"));
+    }
     node.advance_s(10);
     node.write_new(options);
     let (idle, used) = (node.count_existing("old", 0..KEYS / 2), node.count_existing("old", KEYS / 2..KEYS));
@@ -161,7 +173,9 @@ fn lfu_evicts_rarely_used_keys_first(policy: &str, options: &str) {
     }
     node.limit(policy);
     for _ in 0..20 {
-        (KEYS / 2..KEYS).for_each(|i| drop(node.request(&format!("GET old:{i}"))));
+        for i in KEYS / 2..KEYS {
+            node.request(&format!("GET old:{i}"));
+        }
     }
     // Let the counters of unused keys decay, while those of used keys stay above the initial value.
     node.advance_s(120);
@@ -172,7 +186,9 @@ fn lfu_evicts_rarely_used_keys_first(policy: &str, options: &str) {
 
 fn random_policy_evicts_uniformly(policy: &str) {
     let mut node = Fixture::new(&[]);
-    (0..KEYS).for_each(|i| drop(node.set("old", i, "")));
+    for i in 0..KEYS {
+        node.set("old", i, "");
+    }
     node.limit(policy);
     node.write_new("");
     let (first, second) =
@@ -195,10 +211,16 @@ fn volatile_ttl_evicts_nearest_expiry_first() {
 
 fn volatile_policy_keeps_persistent_keys(policy: &str) {
     let mut node = Fixture::new(&[]);
-    (0..KEYS).for_each(|i| drop(node.set("lasting", i, "")));
-    (0..KEYS).for_each(|i| drop(node.set("volatile", i, "EX 1000")));
+    for i in 0..KEYS {
+        node.set("lasting", i, "");
+    }
+    for i in 0..KEYS {
+        node.set("volatile", i, "EX 1000");
+    }
     // Keys whose TTL is removed leave stale items in the timing wheel.
-    (0..KEYS / 2).for_each(|i| drop(node.request(&format!("PERSIST volatile:{i}"))));
+    for i in 0..KEYS / 2 {
+        node.request(&format!("PERSIST volatile:{i}"));
+    }
     node.limit(policy);
     let rejected = (0..1500).filter(|i| node.set("new", *i, "").starts_with("-OOM ")).count();
     assert_eq!(node.count_existing("lasting", 0..KEYS), KEYS, "{policy}");
@@ -215,7 +237,9 @@ fn eviction_spreads_across_databases() {
     let mut node = Fixture::new(&[]);
     for db in 0..4 {
         node.request(&format!("SELECT {db}"));
-        (0..KEYS / 4).for_each(|i| drop(node.set("old", i, "")));
+        for i in 0..KEYS / 4 {
+            node.set("old", i, "");
+        }
     }
     node.limit("allkeys-lru");
     node.advance_s(10);

@@ -104,7 +104,9 @@ impl Harness {
 
     /// Discards the replies that have been checked.
     fn clear_replies(&mut self) {
-        self.clients.iter_mut().for_each(|(_, replies)| *replies = Vec::new());
+        for (_, replies) in self.clients.iter_mut() {
+            *replies = Vec::new();
+        }
     }
 
     /// Disconnects all clients and resets the data, pauses and slow log.
@@ -186,7 +188,9 @@ impl RequestGenerator {
             "\0",
             "k\u{e9}",
         ];
-        (0..8).for_each(|_| generator.tokens.extend(values.iter().map(|value| value.as_bytes().to_vec())));
+        for _ in 0..8 {
+            generator.tokens.extend(values.iter().map(|value| value.as_bytes().to_vec()));
+        }
         generator.tokens.sort();
         generator
     }

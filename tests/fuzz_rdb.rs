@@ -332,9 +332,9 @@ fn run(default_rounds: u64) {
         let mut file = snapshot(&mut rng, from);
         let end = file.len();
         corrupt(&mut rng, &mut file, end);
-        checks::load_rdb(&file, to, 1 + rng.below(500))
-            .iter()
-            .for_each(|entry| assert_round_trips(entry, from));
+        for entry in checks::load_rdb(&file, to, 1 + rng.below(500)).iter() {
+            assert_round_trips(entry, from);
+        }
         let used = used_memory().saturating_sub(before);
         assert!(used < MEMORY_MAX, "round {round}: {used} bytes in use");
     }

@@ -576,7 +576,9 @@ fn run_under_faults(program: &str, balancer_port: Option<u16>, inject: &mut dyn 
     }
     std::thread::sleep(Duration::from_secs(3));
     stop.store(true, Ordering::Relaxed);
-    workers.into_iter().for_each(|worker| worker.join().expect("no worker panics"));
+    for worker in workers {
+        worker.join().expect("no worker panics");
+    }
     let moves = resharding.map(|resharding| resharding.join().expect("every slot move finishes"));
     println!("slots moved: {moves:?}");
     assert_ne!(moves, Some(0), "no slot has moved");
@@ -653,7 +655,9 @@ fn nodes_rejoin_after_address_change() {
     wait_for_addresses(&node_ids, &hosts);
     let move_all = |servers: &mut Vec<ServerProcess>, hosts: &[String], bind: Option<&str>| {
         servers.clear();
-        hosts.iter().enumerate().for_each(|(idx, host)| network.set_address(idx, host));
+        for (idx, host) in hosts.iter().enumerate() {
+            network.set_address(idx, host);
+        }
         let start =
             |(idx, host): (usize, &String)| start_node_at(program, dir.path(), idx, bind.unwrap_or(host));
         servers.extend(hosts.iter().enumerate().map(start));

@@ -145,7 +145,9 @@ fn eviction_picks_same_keys_with_slot_tables() {
                 set(&mut ks, 0, &format!("k{number}"), number, ttl);
             }
             // With as many samples as keys, eviction is exact.
-            (0..50).for_each(|_| assert!(ks.evict_one(scope, order, 300).is_some()));
+            for _ in 0..50 {
+                assert!(ks.evict_one(scope, order, 300).is_some());
+            }
             ks.check_invariants();
             keys(&ks, 0)
         });
@@ -156,7 +158,9 @@ fn eviction_picks_same_keys_with_slot_tables() {
     for number in 0..20 {
         set(&mut ks, 0, &format!("k{number}"), number, TtlUpdate::Clear);
     }
-    (0..20).for_each(|_| assert!(ks.evict_one(EvictionScope::AllKeys, EvictionOrder::Random, 5).is_some()));
+    for _ in 0..20 {
+        assert!(ks.evict_one(EvictionScope::AllKeys, EvictionOrder::Random, 5).is_some());
+    }
     assert_eq!(ks.evict_one(EvictionScope::AllKeys, EvictionOrder::Random, 5), None);
 }
 
@@ -203,7 +207,9 @@ fn slots_can_be_counted_listed_and_moved() {
     }
     let all = keys(&from, 0);
     let mut by_slot = vec![BTreeSet::new(); usize::from(SLOTS)];
-    all.keys().for_each(|key| _ = by_slot[usize::from(key_slot(key))].insert(key.clone()));
+    for key in all.keys() {
+        by_slot[usize::from(key_slot(key))].insert(key.clone());
+    }
     for (slot, expected) in (0..SLOTS).zip(by_slot) {
         assert_eq!(from.db(0).slot_len(slot), expected.len());
         let listed = from.db(0).slot_keys(slot, usize::MAX);
@@ -262,7 +268,9 @@ fn rdb_round_trips_between_table_layouts() {
     let mut rng = Rng::from_seed(3);
     for by_slot in [false, true] {
         let (mut from, mut to) = (keyspace(by_slot), keyspace(!by_slot));
-        (0..3000).for_each(|_| drop(random_op(&mut from, &mut rng)));
+        for _ in 0..3000 {
+            random_op(&mut from, &mut rng);
+        }
         let options = RdbWriteOptions {
             compression: Compression::Lzf,
             checksum: true,
@@ -295,7 +303,9 @@ fn rdb_round_trips_between_table_layouts() {
 fn snapshot_keeps_dropped_slots_and_evicted_keys() {
     for skipped_barrier in [None, Some(Barrier::Flush)] {
         let (mut ks, mut rng) = (keyspace(true), Rng::from_seed(test_seed()));
-        (0..3000).for_each(|_| drop(random_op(&mut ks, &mut rng)));
+        for _ in 0..3000 {
+            random_op(&mut ks, &mut rng);
+        }
         let contents = |dataset: &dyn Dataset| {
             let mut keys = BTreeSet::new();
             let result = dataset.for_each_key(&mut |key| {

@@ -63,7 +63,9 @@ fn drive(port: u16, groups: &[ClientGroup]) -> Vec<f64> {
     let seconds = start.elapsed().as_secs_f64();
     let rates = rates.map(|count| count / seconds).collect();
     stop.store(true, Ordering::Relaxed);
-    threads.into_iter().for_each(|thread| thread.join().expect("client thread panicked"));
+    for thread in threads {
+        thread.join().expect("client thread panicked");
+    }
     rates
 }
 
@@ -91,7 +93,9 @@ pub fn drive_sets(port: u16, pipeline: usize) -> f64 {
         *missing = pipeline * REPLY.len();
         stream.write_all(&request).expect("a few requests fit in the socket buffer");
     };
-    connections.iter_mut().for_each(&mut send);
+    for connection in connections.iter_mut() {
+        send(connection);
+    }
     let (start, mut events, mut chunk) = (Instant::now(), Events::with_capacity(128), [0; 4096]);
     while start.elapsed() < ROUND {
         poll.poll(&mut events, Some(ROUND)).expect("wait for events");

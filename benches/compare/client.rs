@@ -37,7 +37,9 @@ pub fn read_reply(client: &mut Client) -> Reply {
 /// Sends encoded requests and waits for `replies` replies, none of which may be an error.
 pub fn send_all(client: &mut Client, requests: &[u8], replies: usize) {
     client.send_raw(requests);
-    (0..replies).for_each(|_| drop(read_reply(client)));
+    for _ in 0..replies {
+        read_reply(client);
+    }
 }
 
 /// Returns the integer reply to a request, or NaN for any other reply.
@@ -75,7 +77,9 @@ impl LoadGenerator {
     pub fn round(&mut self, pipeline: usize, reply_len: usize, make: &mut dyn FnMut(&mut Vec<u8>)) -> usize {
         for stream in &mut self.streams {
             self.request.clear();
-            (0..pipeline).for_each(|_| make(&mut self.request));
+            for _ in 0..pipeline {
+                make(&mut self.request);
+            }
             stream.write_all(&self.request).expect("send requests");
         }
         self.read(pipeline * reply_len);

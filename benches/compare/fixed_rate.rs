@@ -51,7 +51,9 @@ impl FixedRate {
                 }
                 due += period;
             }
-            connections.iter_mut().for_each(Connection::flush);
+            for connection in connections.iter_mut() {
+                connection.flush();
+            }
             let wait =
                 if self.burst == 1 { Duration::ZERO } else { due.saturating_duration_since(Instant::now()) };
             let _interrupted = poll.poll(&mut events, Some(wait));

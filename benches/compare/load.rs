@@ -169,7 +169,9 @@ fn create_collections<const SIZE: u64>(port: u16, command: &[u8], add: fn(&mut V
     while next < collection_count::<SIZE>() {
         generator.round(20, format!(":{SIZE}\r\n").len(), &mut |out| {
             let mut args = vec![command.to_vec(), key(next).to_vec()];
-            (0..SIZE).for_each(|n| add(&mut args, n));
+            for n in 0..SIZE {
+                add(&mut args, n);
+            }
             encode(out, &args.iter().map(Vec::as_slice).collect::<Vec<_>>());
             next += 1;
         });
@@ -321,7 +323,9 @@ fn set_huge(out: &mut Vec<u8>, n: u64) {
 /// Encodes a transaction of ten SETs, which counts as one request.
 fn multi(out: &mut Vec<u8>, n: u64) {
     out.extend_from_slice(b"*1\r\n$5\r\nMULTI\r\n");
-    (0..10).for_each(|i| set(out, n.wrapping_add(i * 7919)));
+    for i in 0..10 {
+        set(out, n.wrapping_add(i * 7919));
+    }
     out.extend_from_slice(b"*1\r\n$4\r\nEXEC\r\n");
 }
 
@@ -406,7 +410,9 @@ fn push_elements(client: &mut Client, count: usize) {
     const BATCH_SIZE: usize = 1000;
     let mut request: Vec<&[u8]> = vec![b"RPUSH", b"list"];
     request.resize(2 + BATCH_SIZE, ELEMENT);
-    (0..count / BATCH_SIZE).for_each(|_| drop(client.call(&request)));
+    for _ in 0..count / BATCH_SIZE {
+        client.call(&request);
+    }
 }
 
 fn lpush(out: &mut Vec<u8>, _: u64) {

@@ -173,7 +173,9 @@ impl Collection {
         const BATCH_SIZE: u64 = 100;
         for first in (0..len).step_by(BATCH_SIZE as usize) {
             let mut args = vec![self.command.to_vec(), key.to_vec()];
-            (first..first + BATCH_SIZE).for_each(|n| (self.add)(&mut args, n));
+            for n in first..first + BATCH_SIZE {
+                (self.add)(&mut args, n);
+            }
             client.call(&args.iter().map(Vec::as_slice).collect::<Vec<_>>());
         }
     }

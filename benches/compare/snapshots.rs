@@ -39,7 +39,9 @@ fn collection_command(
     push: impl Fn(u64, &mut Vec<Vec<u8>>),
 ) {
     let mut args = vec![command.as_bytes().to_vec(), format!("key:{n:012}").into_bytes()];
-    (0..count).for_each(|i| push(i, &mut args));
+    for i in 0..count {
+        push(i, &mut args);
+    }
     encode(out, &args.iter().map(Vec::as_slice).collect::<Vec<_>>());
 }
 
@@ -71,7 +73,9 @@ fn fill(port: u16, data: &Dataset) {
     while next < data.keys {
         let mut out = Vec::new();
         let batch = 100.min(data.keys - next);
-        (next..next + batch).for_each(|n| (data.make)(&mut out, n));
+        for n in next..next + batch {
+            (data.make)(&mut out, n);
+        }
         send_all(&mut client, &out, batch as usize);
         next += batch;
     }
@@ -93,7 +97,9 @@ pub fn rates(baselines: &[ServerKind]) -> Vec<BenchResult> {
 /// Returns the save results and the load results of all servers.
 fn measure(baselines: &[ServerKind], data: &Dataset) -> [Vec<f64>; 2] {
     let mut servers: Vec<BenchServer> = all_servers(baselines).map(|kind| crate::start(kind, &[])).collect();
-    servers.iter().for_each(|server| fill(server.port, data));
+    for server in servers.iter() {
+        fill(server.port, data);
+    }
     let per_key = |ns: u64| ns as f64 / 1000.0 / data.keys as f64;
     let [mut saves, mut loads] = [(); 2].map(|()| vec![Vec::new(); servers.len()]);
     for _ in 0..ROUNDS {

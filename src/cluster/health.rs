@@ -204,7 +204,9 @@ impl Cluster {
             node.raft_status.metrics_address.get_or_init(|| address);
         }
         let fsync_times_us = aikv_cluster::wal::take_fsync_times_us();
-        fsync_times_us.iter().for_each(|us| node.stats.wal_fsyncs.record(us * 1000));
+        for us in fsync_times_us.iter() {
+            node.stats.wal_fsyncs.record(us * 1000);
+        }
         match (node.stats.was_ok.replace(failure.is_none()), failure) {
             (Some(true), Some(reason)) => log::warn!("Cluster state changed: fail ({reason})"),
             (Some(false) | None, None) => log::info!("Cluster state changed: ok"),

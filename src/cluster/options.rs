@@ -91,7 +91,9 @@ impl ClusterOptions {
 
     fn configured_values(&self, options: impl Iterator<Item = &'static OptionSpec>) -> OptionValues {
         let mut values = OptionValues::default();
-        options.for_each(|option| values.insert(option, &self.configured));
+        for option in options {
+            values.insert(option, &self.configured);
+        }
         values
     }
 }

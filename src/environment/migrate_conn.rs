@@ -235,7 +235,9 @@ mod tests {
             port: i.to_string().into_bytes(),
             ..MigrateDestination::default()
         };
-        (0..CACHE_MAX_CONNS + 3).for_each(|i| cache.put(at(i), target(&[]), MonoMs::from_ms(i as u64)));
+        for i in 0..CACHE_MAX_CONNS + 3 {
+            cache.put(at(i), target(&[]), MonoMs::from_ms(i as u64));
+        }
         assert_eq!(cache.len(), CACHE_MAX_CONNS);
         assert!(cache.take(&at(2)).is_none() && cache.take(&at(3)).is_some());
         cache.close_unused(MonoMs::from_ms(CACHE_IDLE_TIMEOUT_MS + 10));

@@ -92,12 +92,14 @@ impl MetricsWriter {
         for (i, (label, value)) in labels.iter().enumerate() {
             text.push(if i == 0 { '{' } else { ',' });
             write!(text, "{label}=\"").expect("writing to a String cannot fail");
-            value.chars().for_each(|c| match c {
-                '\\' => text.push_str("\\\\"),
-                '"' => text.push_str("\\\""),
-                '\n' => text.push_str("\\n"),
-                c => text.push(c),
-            });
+            for c in value.chars() {
+                match c {
+                    '\\' => text.push_str("\\\\"),
+                    '"' => text.push_str("\\\""),
+                    '\n' => text.push_str("\\n"),
+                    c => text.push(c),
+                }
+            }
             text.push('"');
         }
         if !self.series.insert(text[start..].to_owned()) {

@@ -40,7 +40,9 @@ fn must_stay_open(connection: &Connection, client: &Client) -> bool {
 impl Reactor {
     pub(super) fn process_ready_clients(&mut self) {
         let mut ready = std::mem::take(&mut self.ready);
-        ready.chunks(PREFETCH_CLIENTS).for_each(|indexes| self.process_chunk(indexes));
+        for indexes in ready.chunks(PREFETCH_CLIENTS) {
+            self.process_chunk(indexes);
+        }
         ready.clear();
         self.ready = ready;
     }

@@ -40,7 +40,9 @@ impl Reactor {
         let Some(mut uring) = self.uring.take_if(|_| indexes.len() > 1) else { return 0 };
         let sent = uring.send(indexes.iter().map_while(|index| self.batchable_output(*index)));
         self.uring = Some(uring);
-        indexes.iter().zip(sent).for_each(|(index, already_sent)| self.send(*index, already_sent));
+        for (index, already_sent) in indexes.iter().zip(sent) {
+            self.send(*index, already_sent);
+        }
         indexes.len()
     }
 

@@ -188,7 +188,9 @@ impl Functions {
         match error {
             None => Ok(registered.into_iter().map(FunctionInfo::new).collect()),
             Some(error) => {
-                registered.into_iter().filter_map(|r| r.callback).for_each(|f| self.vm.release(f));
+                for f in registered.into_iter().filter_map(|r| r.callback) {
+                    self.vm.release(f);
+                }
                 Err(error)
             }
         }
@@ -237,7 +239,9 @@ impl Functions {
 
     fn drop_all(&mut self, libraries: Libraries) {
         let functions = libraries.into_values().flat_map(|library| library.functions);
-        functions.for_each(|function| self.vm.release(function.callback));
+        for function in functions {
+            self.vm.release(function.callback);
+        }
     }
 
     /// Removes a library. Returns false if no library has this name.

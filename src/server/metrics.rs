@@ -146,7 +146,9 @@ impl Server {
     fn record_key_usage(&mut self, db: usize, command: &Command, args: Args<'_>, ns: u64, bytes: u64) {
         let keys = keys_of(command, args);
         if self.stats.hot_keys.is_sampling() {
-            keys.iter().for_each(|key| self.memory.big_keys.check_key(&self.keyspace, db, key));
+            for key in keys.iter() {
+                self.memory.big_keys.check_key(&self.keyspace, db, key);
+            }
         }
         self.stats.hot_keys.record_keys(&CommandUsage { db, keys: &keys, ns, bytes });
     }
@@ -155,7 +157,9 @@ impl Server {
     pub(super) fn check_slow_command_keys(&mut self, db: usize, command: &Command, args: Args<'_>) {
         if self.config.metrics_port != 0 {
             let check = |key: &&[u8]| self.memory.big_keys.check_key(&self.keyspace, db, key);
-            keys_of(command, args).iter().take(SLOWLOG_ENTRIES_MAX).for_each(check);
+            for key in keys_of(command, args).iter().take(SLOWLOG_ENTRIES_MAX) {
+                check(key);
+            }
         }
     }
 

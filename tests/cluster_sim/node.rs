@@ -143,7 +143,9 @@ impl SimServer {
     pub fn run_iteration(&mut self, input: LoopInput) -> LoopOutput {
         self.server.begin_iteration();
         let start_ns = self.server.time.now.mono_ns;
-        input.events.into_iter().for_each(|event| self.server.handle_cluster_event(event));
+        for event in input.events {
+            self.server.handle_cluster_event(event);
+        }
         for (id, response) in input.meet_responses {
             self.server.on_meet_response(id, response);
         }

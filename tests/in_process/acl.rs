@@ -144,20 +144,30 @@ impl Request {
         let step = spec.find_number("keystep") as usize;
         if spec.find.0 == "keynum" {
             let first = start + spec.find_number("firstkey") as usize;
-            (0..2).for_each(|i| add(first + i * step, true));
+            for i in 0..2 {
+                add(first + i * step, true);
+            }
             self.args.insert(start + spec.find_number("keynumidx") as usize, "2".into());
             return;
         }
         match spec.find_number("lastkey") {
-            last @ 0.. => (0..=last as usize).step_by(step).for_each(|i| add(start + i, true)),
+            last @ 0.. => {
+                for i in (0..=last as usize).step_by(step) {
+                    add(start + i, true);
+                }
+            }
             last => {
-                (0..2).for_each(|i| add(start + i * step, true));
+                for i in 0..2 {
+                    add(start + i * step, true);
+                }
                 let mut end = start + 2 * step;
                 if spec.find_number("limit") > 1 {
                     end += 2 * (spec.find_number("limit") as usize - 1);
                 }
                 end += (-1 - last) as usize;
-                (start + step + 1..end).for_each(|i| add(i, false));
+                for i in start + step + 1..end {
+                    add(i, false);
+                }
             }
         }
     }
@@ -349,7 +359,9 @@ fn invalid_numkeys_does_not_bypass_key_checks() {
         for count in ["-1", "00", "01", "+1", " 1", "1 ", "3x", "99", "4294967297", "9223372036854775807"] {
             let mut argv = request.argv();
             argv[count_at] = count.into();
-            request.keys.iter().filter(|at| **at > count_at).for_each(|at| argv[*at] = "forbidden".into());
+            for at in request.keys.iter().filter(|at| **at > count_at) {
+                argv[*at] = "forbidden".into();
+            }
             let reply = fixture.send(fixture.user, &argv);
             assert!(reply.starts_with('-') && !reply.contains("secret"), "{argv:?}: {reply}");
         }

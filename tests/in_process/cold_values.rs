@@ -53,7 +53,9 @@ impl Fixture {
     }
 
     fn wait_seconds(&mut self, seconds: u64) {
-        (0..seconds).for_each(|_| self.iterate(1000));
+        for _ in 0..seconds {
+            self.iterate(1000);
+        }
     }
 
     /// Writes 2.4 MB of values that have much in common, but do not compress well alone.
@@ -188,7 +190,9 @@ fn busy_and_indexed_keys_stay_hot_under_every_policy() {
 #[test]
 fn hash_order_and_cursor_survive_freezing() {
     let mut test = Fixture::compressing();
-    (0..200).for_each(|number| drop(test.run(&format!("HSET h field{number} {}", "v".repeat(70)))));
+    for number in 0..200 {
+        test.run(&format!("HSET h field{number} {}", "v".repeat(70)));
+    }
     let (mut cursor, mut fields) = ("0".to_owned(), std::collections::BTreeSet::new());
     let names = test.run("HKEYS h");
     while fields.is_empty() || cursor != "0" {
@@ -221,7 +225,9 @@ fn dictionaries_follow_the_data_and_can_be_retired() {
 fn thawed_values_do_not_count_toward_the_request_budget() {
     let mut test = Fixture::compressing();
     let keys: Vec<String> = (0..20).map(|number| format!("k{number}")).collect();
-    keys.iter().for_each(|key| drop(test.run(&format!("SETRANGE {key} 200000 x\r\nRPUSH names {key}"))));
+    for key in keys.iter() {
+        test.run(&format!("SETRANGE {key} 200000 x\r\nRPUSH names {key}"));
+    }
     test.run("CONFIG SET request-memory-limit 1mb value-compression isolated");
     let (touch, script) = (format!("TOUCH {}", keys.join(" ")), "return redis.call(unpack(ARGV))");
     for command in [&touch, &format!("EVAL '{script}' 0 {touch}"), "SORT names BY nosort GET *->field"] {

@@ -148,7 +148,9 @@ fn fixtures() -> BTreeMap<String, BTreeMap<String, String>> {
     }
     let is_vector_set =
         |fields: &BTreeMap<String, String>| fields["group"] == "module" && fields["name"].starts_with('V');
-    fixtures.values_mut().filter(|fields| is_vector_set(fields)).for_each(override_vector_set_command);
+    for fields in fixtures.values_mut().filter(|fields| is_vector_set(fields)) {
+        override_vector_set_command(fields);
+    }
     fixtures
 }
 

@@ -101,7 +101,9 @@ fn documents_that_disappear_during_a_query_are_replaced() {
     let mut fixture = Fixture::with_index();
     fixture.call("PEXPIRE d:2 5\r\nDEBUG SET-ACTIVE-EXPIRE 0");
     fixture.start(LOWEST);
-    (0..20).for_each(|_| _ = fixture.server.before_sleep());
+    for _ in 0..20 {
+        fixture.server.before_sleep();
+    }
     fixture.call("DEL d:0\r\nSET d:1 string");
     fixture.server.advance_ms(10);
     let reply = fixture.finish();
@@ -165,7 +167,9 @@ fn vsim_reflects_writes_between_its_slices() {
         for (writes, expected) in cases {
             fixture.call("COPY original v REPLACE");
             fixture.start(&format!("{NEAREST} {options}"));
-            (0..40).for_each(|_| _ = fixture.server.before_sleep());
+            for _ in 0..40 {
+                fixture.server.before_sleep();
+            }
             fixture.call(writes);
             assert_eq!(fixture.finish(), expected, "{options}: {writes}");
         }
@@ -213,7 +217,9 @@ fn documents_of_a_large_index_are_deleted_and_propagated_in_steps() {
     fixture.start("FT.DROPINDEX i DD");
     assert_eq!(fixture.call("DBSIZE"), ":299");
     fixture.call("CLIENT PAUSE 1000 WRITE");
-    (0..20).for_each(|_| _ = fixture.server.before_sleep());
+    for _ in 0..20 {
+        fixture.server.before_sleep();
+    }
     fixture.call("CONFIG SET min-replicas-to-write 1\r\nCLIENT UNPAUSE");
     assert!(fixture.finish().starts_with("-NOREPLICAS"));
     assert_eq!(fixture.call("DBSIZE\r\nCONFIG SET min-replicas-to-write 0"), ":299 +OK");
@@ -236,9 +242,13 @@ fn page_is_complete_whenever_its_documents_change() {
     fixture.call("FT.CREATE e PREFIX 1 e: SCHEMA t TEXT n NUMERIC");
     let mut rows_in_between = 0;
     for slices in 0.. {
-        (1..=4).for_each(|n| _ = fixture.call(&format!("HSET e:{n} t one n {n}")));
+        for n in 1..=4 {
+            fixture.call(&format!("HSET e:{n} t one n {n}"));
+        }
         fixture.start("FT.SEARCH e one SORTBY n LIMIT 0 3 RETURN 1 t HIGHLIGHT");
-        (0..slices).for_each(|_| _ = fixture.server.before_sleep());
+        for _ in 0..slices {
+            fixture.server.before_sleep();
+        }
         if !fixture.server.clients.get(fixture.slow).unwrap().reply.is_empty() {
             break;
         }
@@ -254,7 +264,9 @@ fn page_is_complete_whenever_its_documents_change() {
 fn large_replies_are_built_in_steps_and_sent_whole() {
     let mut fixture = Fixture::new();
     let value = |n| format!("{n:0>500}");
-    (0..DOCUMENTS).for_each(|n| _ = fixture.call(&format!("HSET d:{n} g {}", value(n))));
+    for n in 0..DOCUMENTS {
+        fixture.call(&format!("HSET d:{n} g {}", value(n)));
+    }
     fixture.call("FT.CREATE i SCHEMA g TAG");
     for request in
         ["FT.SEARCH i * SORTBY g LIMIT 0 1000", "FT.AGGREGATE i * SORTBY 1 @g MAX 1000", "FT.TAGVALS i g"]
@@ -386,16 +398,22 @@ fn cursor_keeps_only_the_versions_that_it_can_read() {
     let page = fixture.call("FT.AGGREGATE i * LOAD 1 n WITHCURSOR COUNT 1");
     let read = format!("FT.CURSOR READ i {}", page.rsplit(':').next().unwrap());
     let cursor_bytes = TemporaryMemory::total_bytes();
-    (0..50).for_each(|_| _ = fixture.call(&read));
+    for _ in 0..50 {
+        fixture.call(&read);
+    }
     assert_eq!(TemporaryMemory::total_bytes(), cursor_bytes);
-    (0..3 * DOCUMENTS).for_each(|n| _ = fixture.call(&format!("HINCRBY d:{} n 1", n % DOCUMENTS)));
+    for n in 0..3 * DOCUMENTS {
+        fixture.call(&format!("HINCRBY d:{} n 1", n % DOCUMENTS));
+    }
     assert!(fixture.call("FT.INFO i").contains(&format!("max_doc_id :{} ", 2 * DOCUMENTS)));
     assert!(TemporaryMemory::total_bytes() > cursor_bytes);
     fixture.call(&format!("CONFIG SET request-memory-limit {cursor_bytes}"));
     fixture.server.advance_ms(1000);
     fixture.server.begin_iteration();
     fixture.server.run_cron();
-    (0..2 * DOCUMENTS).for_each(|_| _ = fixture.server.before_sleep());
+    for _ in 0..2 * DOCUMENTS {
+        fixture.server.before_sleep();
+    }
     assert!(fixture.call(&read).contains("Cursor not found"));
     assert_eq!(TemporaryMemory::total_bytes(), 0);
 }
@@ -510,7 +528,9 @@ fn random_vadd(rng: &mut Rng, element: usize) -> String {
 #[test]
 fn vector_set_search_with_a_selective_filter_is_exact() {
     let (mut fixture, mut rng) = (Fixture::new(), Rng::from_seed(test_seed()));
-    (0..1000).for_each(|element| assert_eq!(fixture.call(&random_vadd(&mut rng, element)), ":1"));
+    for element in 0..1000 {
+        assert_eq!(fixture.call(&random_vadd(&mut rng, element)), ":1");
+    }
     for n in 0..20 {
         let request = format!("VSIM v ELE {} COUNT 5 FILTER .n=={n}", rng.below(1000));
         let found = fixture.call(&request);
@@ -525,7 +545,9 @@ fn vector_set_keeps_its_size_and_its_elements_under_churn() {
     let (mut fixture, mut rng) = (Fixture::new(), Rng::from_seed(test_seed()));
     // All element names have four digits, so that their length does not affect the memory usage.
     let mut live: Vec<usize> = (1000..1000 + ELEMENTS).collect();
-    live.iter().for_each(|element| _ = fixture.call(&random_vadd(&mut rng, *element)));
+    for element in live.iter() {
+        fixture.call(&random_vadd(&mut rng, *element));
+    }
     let size = |fixture: &mut Fixture| fixture.call("MEMORY USAGE v")[1..].parse::<usize>().unwrap();
     let initial_bytes = size(&mut fixture);
     for element in 2000..2000 + 5 * ELEMENTS {

@@ -20,7 +20,9 @@ impl Session {
         let mut server = TestServer::new(Config::default());
         server.use_single_step_slices(10_000);
         let mut session = Session { client: server.connect(), server, pauses: 0 };
-        requests.iter().for_each(|request| assert!(!session.call(request).starts_with('-'), "{request:.80}"));
+        for request in requests.iter() {
+            assert!(!session.call(request).starts_with('-'), "{request:.80}");
+        }
         session
     }
 
@@ -111,7 +113,9 @@ fn write_defers_indexing_beyond_its_share_and_queries_wait() {
 #[test]
 fn large_transaction_indexes_its_own_writes() {
     let mut session = Session::new(&[&format!("FT.CREATE i SCHEMA {}", sort_keys(80)), "MULTI"]);
-    (0..12).for_each(|key| _ = session.call(&format!("HSET {key} t {}", "x".repeat(100_000))));
+    for key in 0..12 {
+        session.call(&format!("HSET {key} t {}", "x".repeat(100_000)));
+    }
     session.call("EXEC");
     session.expect("INFO search", "search_number_of_unavailable_indexes:0");
 }
@@ -188,7 +192,9 @@ fn queries_pause_within_a_row_or_a_word_list_and_have_the_same_limit_in_a_transa
 #[test]
 fn queries_run_during_a_rescan_and_only_a_load_makes_the_server_unready() {
     let mut session = Session::new(&[&format!("FT.CREATE i SCHEMA w TEXT {}", sort_keys(10))]);
-    (0..100).for_each(|key| _ = session.call(&format!("HSET {key} w old t {}", "x".repeat(20_000))));
+    for key in 0..100 {
+        session.call(&format!("HSET {key} w old t {}", "x".repeat(20_000)));
+    }
     session.call("FT.SYNUPDATE i group old new");
     assert_eq!(session.call("FT.SEARCH i old LIMIT 0 0"), "*1 :100");
     session.expect("FT.INFO i", "+indexing :1");

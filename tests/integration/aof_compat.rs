@@ -140,7 +140,9 @@ fn write_slow_script_aof(data_dir: &Path) {
     let mut aof = String::new();
     for args in commands.iter().copied().chain([&["SET", "after", "1"][..]]) {
         aof += &format!("*{}\r\n", args.len());
-        args.iter().for_each(|arg| aof += &format!("${}\r\n{arg}\r\n", arg.len()));
+        for arg in args.iter() {
+            aof += &format!("${}\r\n{arg}\r\n", arg.len());
+        }
     }
     let aof_dir = data_dir.join("appendonlydir");
     std::fs::create_dir(&aof_dir).expect("create the AOF directory");

@@ -245,7 +245,9 @@ fn run_kill_rounds(policy: &str, count: usize, seed: u64, workload: Workload) {
         let killed = Instant::now();
         stop.store(true, Ordering::Relaxed);
         all = workers.into_iter().map(|worker| worker.join().expect("no worker fails")).collect();
-        disruptor.into_iter().for_each(|disruptor| disruptor.join().expect("the disruptor must not panic"));
+        for disruptor in disruptor {
+            disruptor.join().expect("the disruptor must not panic");
+        }
         server = start(dir.path(), policy);
         check(&mut server.connect(), &mut all, policy, killed, round);
         if has_fillers {

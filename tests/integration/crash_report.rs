@@ -34,7 +34,9 @@ fn report_has_version_addresses_command_client_and_info() {
             "used_memory:",
             "REPORT END",
         ];
-        parts.iter().for_each(|part| assert!(report.contains(part), "no {part} in {report}"));
+        for part in parts.iter() {
+            assert!(report.contains(part), "no {part} in {report}");
+        }
         assert!(report.matches("aikv+0x").count() > 5 && !report.contains("SECRET"), "{report}");
     }
 }
@@ -48,7 +50,9 @@ fn interrupt(server: &ServerProcess, client: &mut Client, request: &str, part: &
             std::thread::sleep(std::time::Duration::from_millis(1));
             server.signal(libc::SIGALRM);
         }
-        (0..REPEATS).for_each(|_| drop(client.read()));
+        for _ in 0..REPEATS {
+            client.read();
+        }
         server.log().contains(part)
     });
 }

@@ -210,7 +210,9 @@ fn input_that_arrives_during_a_busy_script_runs_after_it() {
     admin.line("SCRIPT KILL");
     client.assert_receives("+PONG\r\n");
     assert!(matches!(client.read(), Some(Reply::Error(_))));
-    (1..=5000).for_each(|n| assert_eq!(client.read(), Some(Reply::Int(n))));
+    for n in 1..=5000 {
+        assert_eq!(client.read(), Some(Reply::Int(n)));
+    }
 }
 
 #[test]
@@ -343,7 +345,11 @@ fn run_disturbed_sessions(io_uring: &str) {
         });
         let sessions = [0, 1, 2, 3, 4, 5].map(|thread| {
             let mut rng = Rng::from_seed(seed.wrapping_add(thread));
-            scope.spawn(move || (0..10).for_each(|_| run_session(fixture, &mut rng)))
+            scope.spawn(move || {
+                for _ in 0..10 {
+                    run_session(fixture, &mut rng);
+                }
+            })
         });
         let results = sessions.map(|session| session.join());
         is_done.store(true, Ordering::Relaxed);

@@ -264,7 +264,9 @@ fn dashboard_renders_and_recovers_after_restart() {
     let found = "document.getElementById('tables').innerText.includes('<b>busy</b>') \
                  && !document.querySelector('td b')";
     while page.evaluate(found) != "true" {
-        (0..500).for_each(|_| drop(client.line("GET <b>busy</b>")));
+        for _ in 0..500 {
+            client.line("GET <b>busy</b>");
+        }
         assert!(start.elapsed() < TEST_TIMEOUT, "the hot key is not shown");
     }
     page.wait_for("document.getElementById('clients').innerText.includes('<img/src=x>')");

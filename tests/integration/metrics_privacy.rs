@@ -32,7 +32,9 @@ fn dashboard_identifies_clients_only_while_it_shows_keys() {
     let address = format!("\"{}\"", client.stream().local_addr().unwrap());
     let secrets =
         ["\"user\":\"SECRET-USER", "\"name\":\"SECRET-NAME", "\"library\":\"SECRET-LIBRARY", &address];
-    secrets.iter().for_each(|secret| drop(fixture.wait_for("/data", secret)));
+    for secret in secrets.iter() {
+        fixture.wait_for("/data", secret);
+    }
     client.line("CONFIG SET requirepass x");
     let data = fixture.wait_for("/data", "\"identity\":null");
     assert!(!data.contains("SECRET") && !data.contains(&address), "{data}");

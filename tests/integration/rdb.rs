@@ -72,7 +72,9 @@ fn saved_data_survives_restart() {
 
 #[test]
 fn failed_bgsave_rejects_writes_until_next_successful_save() {
-    ["thread", "fork"].into_iter().for_each(check_failed_bgsaves);
+    for mode in ["thread", "fork"] {
+        check_failed_bgsaves(mode);
+    }
 }
 
 fn check_failed_bgsaves(method: &str) {

@@ -279,14 +279,18 @@ impl Trio {
         let nodes = (0..NODES).map(node).collect();
         let histories = vec![History::default(); WORKERS];
         let mut trio = Trio { nodes, primary: 0, options, histories, rng };
-        (0..NODES).for_each(|node| trio.start_node(node, &[]));
+        for node in 0..NODES {
+            trio.start_node(node, &[]);
+        }
         // Load enough data for a fault to hit in the middle of a full resync.
         let mut primary = trio.nodes[0].client();
         let value = vec![b'v'; 1000];
         for number in 0..2_000 {
             primary.send(&[b"SET", format!("old:{number}").as_bytes(), &value]).expect("send SET");
         }
-        (0..2_000).for_each(|_| drop(primary.read()));
+        for _ in 0..2_000 {
+            primary.read();
+        }
         trio.attach_replicas();
         trio
     }
@@ -324,7 +328,9 @@ impl Trio {
     }
 
     fn attach_replicas(&self) {
-        self.replicas().into_iter().for_each(|node| self.replicate_from(node, self.primary));
+        for node in self.replicas() {
+            self.replicate_from(node, self.primary);
+        }
     }
 
     fn random_replica(&mut self) -> usize {
@@ -595,7 +601,9 @@ fn run_rounds(count: u64) {
         for _ in 0..ROUNDS_PER_TRIO.min(count - done) {
             let started = Instant::now();
             let what = run_fault_round(&mut trio);
-            trio.nodes.iter().for_each(|node| node.proxy.cancel_cut());
+            for node in trio.nodes.iter() {
+                node.proxy.cancel_cut();
+            }
             if trio.rng.below(2) == 0 {
                 trio.attach_replicas();
             }
@@ -646,7 +654,9 @@ fn digest(server: &ServerProcess) -> Reply {
 
 fn fill(server: &ServerProcess, from: usize, to: usize) {
     let (mut client, value) = (server.connect(), [b'v'; 100]);
-    (from..to).for_each(|n| drop(client.call(&[b"SET", format!("k:{n}").as_bytes(), &value])));
+    for n in from..to {
+        client.call(&[b"SET", format!("k:{n}").as_bytes(), &value]);
+    }
 }
 
 /// Starts a fake primary that sends a corrupt RDB to every replica, and returns its port.

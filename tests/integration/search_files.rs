@@ -45,7 +45,9 @@ fn keys(client: &mut Client, index: &str, query: &str) -> String {
 }
 
 pub fn create_indexes(client: &mut Client) {
-    COMMANDS.lines().for_each(|line| run(client, line));
+    for line in COMMANDS.lines() {
+        run(client, line);
+    }
 }
 
 /// Checks the effects of [`create_indexes`].

@@ -79,7 +79,9 @@ fn indexing_pauses_above_maxmemory_on_every_path_and_resumes() {
     // A sort key is the cheapest way to use memory. All keys together need 100 MB.
     run(&mut primary.connect(), &format!("FT.CREATE i SCHEMA {}", copies(50, "TEXT SORTABLE UNF NOINDEX")));
     fill(&mut primary.connect(), 100, "string.rep('a', 20000)");
-    [&primary, &replica].into_iter().for_each(assert_paused);
+    for server in [&primary, &replica] {
+        assert_paused(server);
+    }
     wait_until("the report", || http_get(metrics_port, "/readyz").contains("a search index needs"));
     drop(replica);
     primary.shut_down(b"SAVE");

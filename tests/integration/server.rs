@@ -633,7 +633,9 @@ fn two_thousand_connections() {
     for client in &mut clients {
         client.send_raw(b"PING\r\nPING\r\n");
     }
-    clients.iter_mut().for_each(|client| client.assert_receives("+PONG\r\n+PONG\r\n"));
+    for client in clients.iter_mut() {
+        client.assert_receives("+PONG\r\n+PONG\r\n");
+    }
     let mut one = server.connect();
     assert_eq!(field(&one.request_bulk(b"INFO clients\r\n"), "connected_clients"), (count + 1).to_string());
     drop(clients);
@@ -652,7 +654,9 @@ fn ten_thousand_subscribers_get_a_message() {
     }
     let server = start(&["--maxclients", "10100"]);
     let mut subscribers: Vec<_> = (0..count).map(|_| server.connect()).collect();
-    subscribers.iter_mut().for_each(|client| client.send_raw(b"SUBSCRIBE news\r\n"));
+    for client in subscribers.iter_mut() {
+        client.send_raw(b"SUBSCRIBE news\r\n");
+    }
     for client in &mut subscribers {
         client.assert_receives("*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n");
     }
@@ -663,7 +667,9 @@ fn ten_thousand_subscribers_get_a_message() {
             &format!(":{count}\r\n"),
         );
         let message = format!("*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n${}\r\n{text}\r\n", text.len());
-        subscribers.iter_mut().for_each(|client| client.assert_receives(&message));
+        for client in subscribers.iter_mut() {
+            client.assert_receives(&message);
+        }
     }
 }
 
@@ -691,7 +697,9 @@ fn killed_blocked_clients_consume_nothing() {
             admin.assert_reply(b"XGROUP CREATE k g $ MKSTREAM\r\n", "+OK\r\n");
         }
         let mut victims = [server.connect(), server.connect()];
-        victims.iter_mut().for_each(|victim| victim.send_raw(format!("{blocking}\r\n").as_bytes()));
+        for victim in victims.iter_mut() {
+            victim.send_raw(format!("{blocking}\r\n").as_bytes());
+        }
         until_blocked(&mut admin, "2");
         // Kill the clients in the transaction that also makes their key ready.
         admin.send_raw(format!("MULTI\r\nCLIENT KILL TYPE normal\r\n{write}\r\nEXEC\r\n").as_bytes());
@@ -700,7 +708,9 @@ fn killed_blocked_clients_consume_nothing() {
         if write.starts_with("XADD") {
             admin.assert_receives("1-1\r\n");
         }
-        victims.iter_mut().for_each(|victim| assert_eq!(victim.read_until_closed(), "", "{blocking}"));
+        for victim in victims.iter_mut() {
+            assert_eq!(victim.read_until_closed(), "", "{blocking}");
+        }
         admin.assert_reply(format!("{len}\r\nDEL k\r\n").as_bytes(), ":1\r\n:1\r\n");
         until_blocked(&mut admin, "0");
         assert_eq!(field(&admin.request_bulk(b"INFO clients\r\n"), "connected_clients"), "1");

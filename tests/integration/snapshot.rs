@@ -72,7 +72,9 @@ fn reads_leave_access_counters_alone_only_while_a_process_shares_them() {
 fn only_in_place_writers_of_an_unwritten_large_value_wait() {
     let dir = TempDir::new().unwrap();
     let (server, mut client) = start(dir.path(), "thread");
-    ["hot", "deleted", "replaced", "renamed"].iter().for_each(|key| add_large_hash(&mut client, key));
+    for key in ["hot", "deleted", "replaced", "renamed"].iter() {
+        add_large_hash(&mut client, key);
+    }
     run(&mut client, &["SETRANGE bitmap 2000000 x", "SET small 1", STALL_WRITER]);
     run(&mut client, &["CONFIG SET snapshot-stall-timeout 1000000", "BGSAVE"]);
     let requests = ["HSET hot new 1\r\n", "SETBIT bitmap 0 1\r\n", "MULTI\r\nHDEL hot 1\r\nEXEC\r\n"];
@@ -115,7 +117,11 @@ fn large_values_are_written_instead_of_copied() {
 
 #[test]
 fn stalled_writer_aborts_within_the_memory_limit_and_keeps_the_old_file() {
-    let postponed = |client: &mut Client| (0..150).for_each(|i| run(client, &[&format!("DEL key:{i}")]));
+    let postponed = |client: &mut Client| {
+        for i in 0..150 {
+            run(client, &[&format!("DEL key:{i}")]);
+        }
+    };
     let blocking =
         |client: &mut Client| drop(eval(client, "for i = 0, 149 do redis.call('DEL', 'key:' .. i) end"));
     let dir = TempDir::new().unwrap();
@@ -199,7 +205,9 @@ fn replica_that_does_not_read_delays_no_write() {
     wait_until("the transfer", || client.info("rdb_bgsave_in_progress") == "1");
     // The deleted values are too large to stay in memory buffers. The snapshot writer must therefore save
     // them even though the replica is not reading.
-    (0..100).for_each(|i| run(&mut client, &[&format!("DEL key:{i}")]));
+    for i in 0..100 {
+        run(&mut client, &[&format!("DEL key:{i}")]);
+    }
     assert_eq!(number(&mut client, "snapshot_stalls"), 0);
     load_transfer(&mut client, dir.path(), replica.into_stream());
     assert_eq!(client.line("DBSIZE"), Reply::Int(100));
@@ -301,7 +309,9 @@ fn resync_under_writes(program: &str, diskless: &str) {
     wait_until("the snapshot", || client.info("rdb_bgsave_in_progress") == "1");
     for i in 0..60 {
         run(&mut client, &[&format!("SELECT {}", i % 2), "DEBUG SNAPSHOT STEP"]);
-        WRITES.iter().for_each(|line| run(&mut client, &[&line.replace('#', &i.to_string())]));
+        for line in WRITES.iter() {
+            run(&mut client, &[&line.replace('#', &i.to_string())]);
+        }
     }
     run(&mut client, &["DEBUG SNAPSHOT RESUME", "SET last 1"]);
     wait_until("the replica to catch up", || {

@@ -95,10 +95,9 @@ pub fn writes(baselines: &[ServerKind]) -> Vec<BenchResult> {
     ];
     let mut rates = vec![Vec::new(); shards.len()];
     for _ in 0..ROUNDS {
-        shards
-            .iter()
-            .zip(&mut rates)
-            .for_each(|(shard, rates)| rates.push(drive_sets(shard.nodes[0].port, 1)));
+        for (shard, rates) in shards.iter().zip(&mut rates) {
+            rates.push(drive_sets(shard.nodes[0].port, 1));
+        }
     }
     let rates = rates.into_iter().map(median).collect();
     results.push(bench_result("SET, 50 clients", rates, REQUESTS_PER_SECOND, Goal::RatioAtLeast(0.9)));

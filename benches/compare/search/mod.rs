@@ -51,7 +51,9 @@ impl Workload {
         });
         let mut results = runs.next().expect("AiKv is always measured");
         for run in runs {
-            results.iter_mut().zip(run).for_each(|(result, other)| result.baselines.push(other.aikv));
+            for (result, other) in results.iter_mut().zip(run) {
+                result.baselines.push(other.aikv);
+            }
         }
         results
     }

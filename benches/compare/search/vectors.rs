@@ -150,7 +150,11 @@ pub(super) fn hnsw(session: &mut Session, datasets: &Path) {
 
 pub(super) fn initial_scan(session: &mut Session, datasets: &Path) {
     let [vectors, _] = &read(datasets);
-    let idle = |session: &mut Session| (0..10).for_each(|_| session.wait_until_idle());
+    let idle = |session: &mut Session| {
+        for _ in 0..10 {
+            session.wait_until_idle();
+        }
+    };
     session.measure_ping("PING p99, idle server", Goal::None, idle);
     session.pipeline(&requests(&vectors[..vectors.len() * SMALL_PERCENT / 100], hset));
     session.measure_ping("PING p99 during the initial scan of HNSW", PING_GOAL, |session| {
@@ -204,7 +208,9 @@ pub(super) fn churn(session: &mut Session, datasets: &Path) {
             session.call("FLUSHALL SYNC");
             let empty_bytes = session.used_memory();
             session.pipeline(setup);
-            generations.iter().for_each(|vectors| drop(session.pipeline(&requests(vectors, write))));
+            for vectors in generations.iter() {
+                session.pipeline(&requests(vectors, write));
+            }
             (session.used_memory() - empty_bytes, session.recall(&queries, &expected))
         });
         session.record(&format!("recall lost to churn, {name}"), new_recall - recall, "share", AtMost(0.01));

@@ -252,7 +252,9 @@ fn to_utf8(bytes: &[u8]) -> Option<String> {
 }
 
 fn push_u64s(bytes: &mut Vec<u8>, numbers: &[u64]) {
-    numbers.iter().for_each(|number| bytes.extend(number.to_le_bytes()));
+    for number in numbers.iter() {
+        bytes.extend(number.to_le_bytes());
+    }
 }
 
 fn push_log_id(bytes: &mut Vec<u8>, log_id: LogId) {
@@ -432,7 +434,9 @@ fn encode_envelope(envelope: &RaftMessage, encoded: &mut EncodedMessage) {
     push_u64s(bytes, &[u64::from(status.lost_tail), status.conf_index.0, status.snapshot_index.0]);
     push_u64s(bytes, &[status.min_snapshot_index.0, status.applied_index.0]);
     bytes.push(u8::from(status.witness_base.is_some()));
-    status.witness_base.into_iter().for_each(|base| push_log_id(bytes, base));
+    for base in status.witness_base {
+        push_log_id(bytes, base);
+    }
     match body {
         MessageBody::Raft(message) => {
             bytes.push(b'r');

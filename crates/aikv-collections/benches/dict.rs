@@ -90,8 +90,12 @@ fn batched_lookups(dict: &Dict<Entry<()>>, keys: &[[u8; 16]]) -> f64 {
             dict.prefetch_directory(*hash);
         }
         let hashes = &hashes[..batch.len()];
-        hashes.iter().for_each(|&hash| dict.prefetch_bucket(hash));
-        hashes.iter().for_each(|&hash| dict.prefetch_entry(hash, 32));
+        for &hash in hashes.iter() {
+            dict.prefetch_bucket(hash);
+        }
+        for &hash in hashes.iter() {
+            dict.prefetch_entry(hash, 32);
+        }
         for (&hash, key) in hashes.iter().zip(batch) {
             let found = dict.get(hash, key);
             sum += found.map_or(0, |entry| match entry.into_payload() {

@@ -48,9 +48,9 @@ fn main() {
         );
         let sampled: Vec<_> = (0..COUNT).map(|_| member(random.below(COUNT))).collect();
         time("rank", COUNT, || {
-            sampled.iter().for_each(|bytes| {
+            for bytes in sampled.iter() {
                 black_box(set.rank(hash_bytes(bytes), bytes));
-            });
+            }
         });
         time("rescore", COUNT, || {
             for (i, bytes) in sampled.iter().enumerate() {

@@ -509,7 +509,11 @@ mod tests {
                     model.truncate(len);
                 }
                 4 => blob.shrink_to_fit(),
-                5 => blob.make_mut().iter_mut().chain(model).for_each(|byte| *byte ^= 0x55),
+                5 => {
+                    for byte in blob.make_mut().iter_mut().chain(model) {
+                        *byte ^= 0x55;
+                    }
+                }
                 6 => {
                     let spare = blob.spare_mut();
                     let count = spare.len().min(5);
@@ -568,6 +572,8 @@ mod tests {
             })
             .collect();
         drop(blob);
-        threads.into_iter().for_each(|thread| thread.join().unwrap());
+        for thread in threads {
+            thread.join().unwrap();
+        }
     }
 }

@@ -98,7 +98,9 @@ mod tests {
             bytes[at..at + inserted].fill(round as u8);
             model.splice(at..at + removed, std::iter::repeat_n(round as u8, inserted));
             assert_eq!(buffer.bytes(), model);
-            buffer.bytes_mut().iter_mut().chain(&mut model).for_each(|byte| *byte ^= 1);
+            for byte in buffer.bytes_mut().iter_mut().chain(&mut model) {
+                *byte ^= 1;
+            }
             if model.len() > 3_000 {
                 Buffer::splice(&mut buffer, 10, 2_900, 0);
                 model.drain(10..2_910);

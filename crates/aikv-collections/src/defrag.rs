@@ -132,7 +132,9 @@ mod tests {
             let mut vec = Vec::with_capacity(len * 2);
             vec.extend(model.iter().cloned());
             let mut deque: VecDeque<String> = model.iter().skip(len / 2).cloned().collect();
-            model.iter().take(len / 2).rev().for_each(|text| deque.push_front(text.clone()));
+            for text in model.iter().take(len / 2).rev() {
+                deque.push_front(text.clone());
+            }
             let mut set: BTreeSet<usize> = (0..len).collect();
             let mut map: BTreeMap<usize, String> = (0..len).map(|i| (i, text(i))).collect();
             defrag_box(&mut boxed, &mut defragger);

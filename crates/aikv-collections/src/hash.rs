@@ -125,7 +125,9 @@ mod tests {
         let keys = if cfg!(miri) { 256 } else { 4096 };
         for i in 0..keys {
             let hash = hash_key(format!("key:{i:012}").as_bytes());
-            (0..64).for_each(|bit| ones[bit] += (hash >> bit & 1) as u32);
+            for bit in 0..64 {
+                ones[bit] += (hash >> bit & 1) as u32;
+            }
         }
         for (bit, &count) in ones.iter().enumerate() {
             assert!(count.abs_diff(keys / 2) < keys / 5, "bit {bit}: {count} of {keys}");

@@ -350,12 +350,16 @@ impl<K: Clone> Clone for JsonNode<K> {
             JsonNodeView::Text(text) => JsonNode::text(text),
             JsonNodeView::Array(elements) => {
                 let mut copy = ThinVec::with_capacity((), elements.len());
-                elements.iter().for_each(|element| copy.push(element.clone()));
+                for element in elements.iter() {
+                    copy.push(element.clone());
+                }
                 JsonNode::array(copy)
             }
             JsonNodeView::JsonObjectView(object) => {
                 let mut copy = ThinVec::with_capacity(object.extra.clone(), object.values.len());
-                object.values.iter().for_each(|value| copy.push(value.clone()));
+                for value in object.values.iter() {
+                    copy.push(value.clone());
+                }
                 JsonNode::object(copy)
             }
             JsonNodeView::Int(value) => JsonNode::int(value),
@@ -446,7 +450,9 @@ mod tests {
             let text = vec![b'x'; random.below(30) as usize];
             let mut nodes: [JsonNode<()>; 4] =
                 [JsonNode::int(int), JsonNode::uint(big), JsonNode::float(cents), JsonNode::text(&text)];
-            nodes.iter_mut().for_each(|node| node.defrag(&mut defragger));
+            for node in nodes.iter_mut() {
+                node.defrag(&mut defragger);
+            }
             let [a, b, c, d] = nodes.clone();
             assert!(matches!(a.view(), JsonNodeView::Int(n) if n == int));
             match b.view() {

@@ -214,7 +214,9 @@ impl<H, T> DerefMut for ThinVec<H, T> {
 impl<H: Clone, T: Clone> Clone for ThinVec<H, T> {
     fn clone(&self) -> Self {
         let mut copy = ThinVec::with_capacity(self.extra().clone(), self.len());
-        self.iter().for_each(|element| copy.push(element.clone()));
+        for element in self.iter() {
+            copy.push(element.clone());
+        }
         copy
     }
 }

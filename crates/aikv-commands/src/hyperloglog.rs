@@ -227,7 +227,9 @@ fn pfdebug(ctx: &mut Ctx<'_>) -> CmdResult {
         subcommand if is_keyword(subcommand, "getreg") => {
             let (bytes, _) = to_dense(ctx, encoding, bytes)?;
             ctx.reply.array(REGISTERS);
-            (0..REGISTERS).for_each(|i| ctx.reply.int(i64::from(hll::dense_register(&bytes, i))));
+            for i in 0..REGISTERS {
+                ctx.reply.int(i64::from(hll::dense_register(&bytes, i)));
+            }
         }
         subcommand if is_keyword(subcommand, "decode") => {
             if encoding == HllEncoding::Dense {

@@ -48,7 +48,9 @@ pub fn bash() -> String {
     );
     out.push_str("\n            --backup --list-backups --import --to --keep --parts");
     let all = switches.into_iter().chain(options().flat_map(names).map(|name| format!("--{name}")));
-    all.for_each(|flag| out.push_str(&format!("\n            {flag}")));
+    for flag in all {
+        out.push_str(&format!("\n            {flag}"));
+    }
     out.push_str(
         "' ;;\n    esac\n    if [ -n \"$words\" ] && [[ $prev != aikv || $cur == -* ]]; then\n        \
          COMPREPLY=($(compgen -W \"$words\" -- \"$cur\"))\n    else\n        \

@@ -189,7 +189,9 @@ impl Loader {
         if let Some(text) = self.config.maxmemory_warning() {
             self.warn(&self.location_of("maxmemory"), "maxmemory", text);
         }
-        self.external_options.iter().for_each(|option| self.config.mark_external(option.name));
+        for option in self.external_options.iter() {
+            self.config.mark_external(option.name);
+        }
         let default = Config::default();
         for (option, location) in std::mem::take(&mut self.seen) {
             if let Some(note) = option.note.filter(|_| !(option.is_equal)(&self.config, &default)) {

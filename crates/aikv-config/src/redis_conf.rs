@@ -211,7 +211,9 @@ fn expand_glob(pattern: &Path) -> Vec<PathBuf> {
     for part in pattern.components() {
         let name = part.as_os_str().as_encoded_bytes();
         if !name.iter().any(|byte| b"*?[".contains(byte)) {
-            found.iter_mut().for_each(|path| path.push(part));
+            for path in found.iter_mut() {
+                path.push(part);
+            }
             continue;
         }
         let mut next = Vec::new();

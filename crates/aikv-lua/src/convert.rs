@@ -429,7 +429,9 @@ unsafe fn write_verbatim(l: LuaState, out: &mut dyn ReplyWriter, cursor: &mut Re
         let is_string = ffi::lua_type(l, -1) == ffi::LUA_TSTRING;
         if is_string {
             let mut format = *b"   ";
-            bytes_at(l, -2).iter().zip(&mut format).for_each(|(from, to)| *to = *from);
+            for (from, to) in bytes_at(l, -2).iter().zip(&mut format) {
+                *to = *from;
+            }
             out.verbatim(format, cursor.count_string(l));
         }
         ffi::lua_pop(l, 1);

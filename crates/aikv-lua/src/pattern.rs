@@ -330,7 +330,9 @@ impl<'a> Matcher<'a> {
     unsafe fn push_captures(&self, match_from: usize, match_end: usize) -> c_int {
         let count = self.level.max(1);
         reserve_stack(self.l, count as c_int + 4);
-        (0..count).for_each(|i| self.push_capture(i, match_from, match_end));
+        for i in 0..count {
+            self.push_capture(i, match_from, match_end);
+        }
         count as c_int
     }
 }

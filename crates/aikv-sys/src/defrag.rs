@@ -257,7 +257,9 @@ mod tests {
             .collect();
         let (mut live, dead): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|_| rng.below(10) < 3);
         // SAFETY: each of these blocks is live and is freed once, with its layout.
-        dead.into_iter().for_each(|block| unsafe { dealloc(block.as_ptr(), layout) });
+        for block in dead {
+            unsafe { dealloc(block.as_ptr(), layout) }
+        }
         // SAFETY: these blocks are live and were initialized above.
         let mut marks: Vec<u32> = live.iter().map(|block| unsafe { block.cast().read() }).collect();
         let before = alloc::stats().fragmented;

@@ -18,7 +18,9 @@ pub fn prefetch<T>(address: *const T) {
 pub fn prefetch_bytes(bytes: &[u8]) {
     let start = bytes.as_ptr();
     let lines = (start.addr() % LINE + bytes.len()).div_ceil(LINE);
-    (0..lines).for_each(|line| prefetch(start.wrapping_add(line * LINE)));
+    for line in 0..lines {
+        prefetch(start.wrapping_add(line * LINE));
+    }
 }
 
 /// Size of a cache line in bytes.

@@ -38,7 +38,11 @@ impl FaultProxy {
         };
         let state = Arc::new(state);
         let thread_state = Arc::clone(&state);
-        thread::spawn(move || listener.incoming().flatten().for_each(|client| thread_state.accept(client)));
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                thread_state.accept(client);
+            }
+        });
         FaultProxy { port, state }
     }
 

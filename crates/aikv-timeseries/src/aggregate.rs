@@ -255,7 +255,9 @@ impl Accumulator {
                 return;
             }
         }
-        samples.iter().for_each(|sample| self.add(*sample));
+        for sample in samples.iter() {
+            self.add(*sample);
+        }
     }
 
     /// Adds all samples of a block by using the block's precomputed totals. Returns false and adds nothing if

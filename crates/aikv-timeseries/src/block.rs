@@ -65,9 +65,15 @@ impl Block {
             ValueFormat::Decimal { .. } => write_integers(&mut out, integers),
             ValueFormat::Xor => {
                 let mut codec = ValueCodec::new(0.0);
-                samples.iter().for_each(|sample| codec.write(&mut out, sample.value));
+                for sample in samples.iter() {
+                    codec.write(&mut out, sample.value);
+                }
             }
-            ValueFormat::Raw => samples.iter().for_each(|sample| out.write(sample.value.to_bits(), 64)),
+            ValueFormat::Raw => {
+                for sample in samples.iter() {
+                    out.write(sample.value.to_bits(), 64);
+                }
+            }
         }
         let span = Span { from: samples[0].timestamp, to: samples[samples.len() - 1].timestamp };
         Block { span, summary, words: out.words().into(), len: samples.len() as u16, format }
@@ -108,7 +114,9 @@ impl Block {
                 }
             }
             ValueFormat::Raw => {
-                samples.iter_mut().for_each(|sample| sample.value = f64::from_bits(input.read(64)));
+                for sample in samples.iter_mut() {
+                    sample.value = f64::from_bits(input.read(64));
+                }
             }
         }
     }
@@ -158,7 +166,9 @@ fn write_integers(out: &mut BitWriter, integers: &[i64]) {
     write_signed(out, lowest);
     out.write(u64::from(width), WIDTH_BITS);
     if width > 0 {
-        excesses.for_each(|excess| out.write(excess, width));
+        for excess in excesses {
+            out.write(excess, width);
+        }
     }
 }
 

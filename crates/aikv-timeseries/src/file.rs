@@ -79,15 +79,21 @@ pub fn save(series: &Series, key: &[u8], out: &mut dyn FieldSink) {
     out.unsigned(series.sample_count() as u64);
     out.unsigned(settings.duplicate_policy.map_or(0, |policy| policy as u64 + 1));
     out.unsigned(u64::from(series.source().is_some()));
-    series.source().into_iter().for_each(|source| out.string(source));
+    for source in series.source() {
+        out.string(source);
+    }
     out.unsigned(settings.ignore_time_diff_ms);
     out.double(settings.ignore_value_diff);
     out.unsigned(series.labels().iter().count() as u64);
-    series.labels().iter().flat_map(|label| [label.name, label.value]).for_each(|text| out.string(text));
+    for text in series.labels().iter().flat_map(|label| [label.name, label.value]) {
+        out.string(text);
+    }
     out.unsigned(series.rules().len() as u64);
     if !series.rules().is_empty() {
         let version = version(series);
-        series.rules().iter().for_each(|rule| save_rule(rule, version, out));
+        for rule in series.rules().iter() {
+            save_rule(rule, version, out);
+        }
     }
     save_chunks(series, out);
 }
@@ -158,8 +164,12 @@ fn save_rule(rule: &Rule, version: u16, out: &mut dyn FieldSink) {
         out.unsigned(u64::from(count > 0));
     }
     let mut emit = |doubles: &[f64], integers: &[u64]| {
-        doubles.iter().for_each(|number| out.double(*number));
-        integers.iter().for_each(|number| out.unsigned(*number));
+        for number in doubles.iter() {
+            out.double(*number);
+        }
+        for number in integers.iter() {
+            out.unsigned(*number);
+        }
     };
     match state {
         State::Count => emit(&[count as f64], &[]),
@@ -291,7 +301,9 @@ impl Chunk {
                 u64::from(values.trailing),
             ],
         };
-        header.iter().for_each(|number| out.unsigned(*number));
+        for number in header.iter() {
+            out.unsigned(*number);
+        }
         out.string(&bytes);
     }
 }

@@ -157,7 +157,9 @@ impl<'a> Reader<'a> {
     /// Visits all samples, oldest first.
     pub(crate) fn for_each(&mut self, mut visit: impl FnMut(Sample)) {
         for segment in self.segments(Span::ALL) {
-            self.read(segment, Span::ALL).iter().copied().for_each(&mut visit);
+            for sample in self.read(segment, Span::ALL).iter().copied() {
+                visit(sample);
+            }
         }
     }
 

@@ -96,7 +96,9 @@ impl Rule {
         if let Some(mut closed) = self.open {
             let next = Some(sample).filter(|sample| !sample.value.is_nan());
             closed.accumulator.end_before(next, self.buckets.containing(closed.start).to + 1);
-            closed.sample().into_iter().for_each(|sample| self.emit(Change::Put(sample), updates));
+            for sample in closed.sample() {
+                self.emit(Change::Put(sample), updates);
+            }
         }
         accumulator.start_after(self.open.and_then(|closed| closed.accumulator.last_sample()), start);
         accumulator.add(sample);

@@ -214,7 +214,9 @@ impl Samples {
     /// Defragments some blocks, starting at `cursor`. Returns the next cursor, or `None` when done.
     pub(crate) fn defrag_step(&mut self, cursor: usize, defragger: &mut Defragger) -> Option<usize> {
         let blocks = self.blocks.iter_mut().skip(cursor).take(BLOCKS_PER_DEFRAG_STEP);
-        blocks.for_each(|block| block.defrag(defragger));
+        for block in blocks {
+            block.defrag(defragger);
+        }
         defrag_vec(&mut self.tail, defragger);
         if self.blocks.len() <= BLOCKS_PER_DEFRAG_STEP {
             defrag_deque(&mut self.blocks, defragger);

@@ -219,7 +219,9 @@ impl Series {
             _ => {
                 self.append(sample);
                 let rules = self.links.iter_mut().flat_map(|links| &mut links.rules);
-                rules.for_each(|rule| rule.on_append(sample, &mut compaction.updates));
+                for rule in rules {
+                    rule.on_append(sample, &mut compaction.updates);
+                }
             }
         }
         Ok(Added::Stored)
@@ -256,7 +258,9 @@ impl Series {
 
     fn for_each_rule(&mut self, mut update: impl FnMut(&mut Rule, &mut Reader<'_>)) {
         let mut reader = Reader::new(&self.samples, self.retained());
-        self.links.iter_mut().flat_map(|links| &mut links.rules).for_each(|rule| update(rule, &mut reader));
+        for rule in self.links.iter_mut().flat_map(|links| &mut links.rules) {
+            update(rule, &mut reader);
+        }
     }
 
     /// Deletes the samples in `span` and returns their number. Records the resulting updates of the
@@ -362,7 +366,9 @@ impl Series {
         self.change_links(|links| {
             let keys =
                 links.source.iter_mut().chain(links.rules.iter_mut().map(|rule| &mut rule.destination));
-            keys.filter(|key| ***key == *from).for_each(|key| *key = to.into());
+            for key in keys.filter(|key| ***key == *from) {
+                *key = to.into();
+            }
         });
     }
 
@@ -384,7 +390,9 @@ impl Series {
     /// when done.
     pub fn defrag_step(&mut self, cursor: usize, defragger: &mut Defragger) -> Option<usize> {
         defrag_slice(&mut self.labels.0, defragger);
-        self.links.iter_mut().for_each(|links| defrag_box(links, defragger));
+        for links in self.links.iter_mut() {
+            defrag_box(links, defragger);
+        }
         self.samples.defrag_step(cursor, defragger)
     }
 }

@@ -161,7 +161,9 @@ fn writes_and_retention_match_the_model_and_a_reloaded_copy() {
             let (sample, both) = (Sample { timestamp, value: decimal(&mut rng) }, [&mut series, &mut copy]);
             if kind == 0 {
                 let retention_ms = rng.below(3) * 1500;
-                both.into_iter().for_each(|series| series.configure(Settings { retention_ms, ..SETTINGS }));
+                for series in both {
+                    series.configure(Settings { retention_ms, ..SETTINGS });
+                }
             } else if kind < 4 {
                 let count = model.extract_if(.., |timestamp, _| span.contains(*timestamp)).count();
                 assert_eq!(both.map(|series| series.delete(span, &mut Compaction::default())), [count; 2]);
@@ -189,7 +191,9 @@ fn writes_and_retention_match_the_model_and_a_reloaded_copy() {
 #[test]
 fn retention_frees_old_blocks() {
     let mut series = Series::new(Settings { retention_ms: 500, ..SETTINGS }, Labels::default());
-    (0..10_000).for_each(|timestamp| series.apply(Change::Put(Sample { timestamp, value: 1.0 })));
+    for timestamp in 0..10_000 {
+        series.apply(Change::Put(Sample { timestamp, value: 1.0 }));
+    }
     assert_eq!(series.sample_count(), 501);
     assert!(series.block_count() <= 5);
 }
@@ -351,7 +355,9 @@ fn destination_and_open_bucket_equal_the_aggregated_source() {
             } else {
                 let _ = source.add(Sample { timestamp, value }, DuplicatePolicy::Max, &mut compaction);
             }
-            compaction.updates.iter().for_each(|update| destination.apply(update.change));
+            for update in compaction.updates.iter() {
+                destination.apply(update.change);
+            }
             source = reload(&source);
             let found = [contents(&destination), source.rules()[0].latest().into_iter().collect()].concat();
             if kind == 0 || rng.below(20) == 0 {
@@ -373,7 +379,9 @@ fn reopening_a_bucket_keeps_the_later_samples_of_the_destination() {
     source.add_rule(Rule::new(b"to", Aggregator::Sum, Buckets { duration_ms: 1000, alignment: 0 }));
     source.add(sample(5000), DuplicatePolicy::Block, &mut compaction).unwrap();
     source.delete(Span { from: 5000, to: 5000 }, &mut compaction);
-    compaction.updates.iter().for_each(|update| destination.apply(update.change));
+    for update in compaction.updates.iter() {
+        destination.apply(update.change);
+    }
     assert_eq!(contents(&destination), [1000, 2000].map(sample));
     assert_eq!(source.rules()[0].latest(), Some(sample(0)));
 }
@@ -403,22 +411,27 @@ fn damaged_fields_are_rejected_or_load_as_a_usable_series() {
             &mut Compaction::default(),
         );
     };
-    (0..50).for_each(|timestamp| add(&mut series, timestamp * timestamp));
+    for timestamp in 0..50 {
+        add(&mut series, timestamp * timestamp);
+    }
     for _ in 0..1000 {
         let mut fields = save(&series);
         let at =
             fields.len() - 1 - rng.below(fields.len() as u64) as usize % [12, 1000][rng.below(2) as usize];
         match &mut fields[at] {
-            Field::String(bytes) => bytes
-                .iter_mut()
-                .step_by(1 + rng.below(99) as usize)
-                .for_each(|byte| *byte ^= rng.below(256) as u8),
+            Field::String(bytes) => {
+                for byte in bytes.iter_mut().step_by(1 + rng.below(99) as usize) {
+                    *byte ^= rng.below(256) as u8;
+                }
+            }
             Field::Unsigned(n) | Field::Double(n) => {
                 *n = [0, MAX_TIMESTAMP, u64::MAX, *n ^ 1 << rng.below(64)][rng.below(4) as usize]
             }
         }
         let Some(mut loaded) = file::load(file::version(&series), &mut fields) else { continue };
-        [2402, 7, MAX_TIMESTAMP].into_iter().for_each(|timestamp| add(&mut loaded, timestamp));
+        for timestamp in [2402, 7, MAX_TIMESTAMP] {
+            add(&mut loaded, timestamp);
+        }
         loaded.delete(Span { from: 100, to: MAX_TIMESTAMP }, &mut Compaction::default());
         assert_eq!(save(&reload(&loaded)), save(&loaded));
     }
@@ -436,7 +449,9 @@ fn index_returns_every_matching_series_and_forgets_removed_ones() {
             .collect()
     };
     let mut index = LabelIndex::default();
-    (0..1000).for_each(|key| index.insert(key, labels(key).view()));
+    for key in 0..1000 {
+        index.insert(key, labels(key).view());
+    }
     assert_eq!(labels(0).view().get(b"long"), Some(&[b'x'; 300][..]));
     let cases = [
         ("half=1 part=(3,4,3)", 40, 20),
@@ -457,7 +472,9 @@ fn index_returns_every_matching_series_and_forgets_removed_ones() {
     }
     // Simulate a hash collision: add another series with the same key hash and labels as series 0.
     index.insert(0, labels(0).view());
-    (0..1000).for_each(|key| index.remove(key, labels(key).view()));
+    for key in 0..1000 {
+        index.remove(key, labels(key).view());
+    }
     assert_eq!(index.candidates(&LabelFilter::default()), [0]);
 }
 

@@ -86,7 +86,9 @@ impl FlakyStream {
 impl Read for FlakyStream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let n = self.random_len(buffer.len().min(self.from.borrow().len()))?;
-        self.from.borrow_mut().drain(..n).zip(buffer).for_each(|(byte, dest)| *dest = byte);
+        for (byte, dest) in self.from.borrow_mut().drain(..n).zip(buffer) {
+            *dest = byte;
+        }
         Ok(n)
     }
 }

@@ -155,7 +155,9 @@ fn normalize(vector: &mut [f32]) -> f32 {
     if norm == 0.0 {
         return 1.0;
     }
-    vector.iter_mut().for_each(|x| *x = (f64::from(*x) / norm) as f32);
+    for x in vector.iter_mut() {
+        *x = (f64::from(*x) / norm) as f32;
+    }
     (norm as f32).min(f32::MAX)
 }
 
@@ -275,7 +277,9 @@ impl Codes {
             prefetch(self.components.row(*id).as_ptr());
             prefetch(self.scales.row(*id).as_ptr());
         }
-        ids.iter().take(PREFETCH_DISTANCE).for_each(|id| self.prefetch(*id));
+        for id in ids.iter().take(PREFETCH_DISTANCE) {
+            self.prefetch(*id);
+        }
         for (position, id) in ids.iter().enumerate() {
             if let Some(later) = ids.get(position + PREFETCH_DISTANCE) {
                 self.prefetch(*later);

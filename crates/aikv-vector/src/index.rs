@@ -199,7 +199,9 @@ impl VectorIndex {
     pub fn compact_one(&mut self) -> Option<MovedRow> {
         let from = NodeId(self.codes.rows().checked_sub(1)? as u32);
         let to = self.free.take(&from).or_else(|| self.free.pop_first())?;
-        self.graph.iter_mut().for_each(|graph| graph.swap_remove(to));
+        for graph in self.graph.iter_mut() {
+            graph.swap_remove(to);
+        }
         self.codes.swap_remove(to);
         self.toggle_live(from);
         self.toggle_live(to);

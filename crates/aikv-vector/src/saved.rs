@@ -48,14 +48,18 @@ impl GraphSnapshot {
     /// Appends the links in the format that [`GraphImport`] reads.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut positions = vec![0u32; self.ids().last().map_or(0, |id| id.index() + 1)];
-        self.ids().zip(0..).for_each(|(id, position)| positions[id.index()] = position);
+        for (id, position) in self.ids().zip(0..) {
+            positions[id.index()] = position;
+        }
         out.push(VERSION);
         for id in self.ids() {
             out.push(self.0.levels(id) as u8);
             for level in 0..self.0.levels(id) {
                 let links = self.0.links(id, level);
                 out.extend((links.len() as u16).to_le_bytes());
-                links.iter().for_each(|link| out.extend(positions[link.index()].to_le_bytes()));
+                for link in links.iter() {
+                    out.extend(positions[link.index()].to_le_bytes());
+                }
             }
         }
     }
@@ -98,7 +102,9 @@ impl GraphImport {
         }
         let Some(id) = self.damaged.pop() else { return ImportStep::Finished };
         if let Some((graph, codes)) = index.graph_mut() {
-            (0..graph.levels(id)).for_each(|level| graph.replenish_loaded(codes, id, level));
+            for level in 0..graph.levels(id) {
+                graph.replenish_loaded(codes, id, level);
+            }
         }
         ImportStep::Repaired
     }
@@ -186,7 +192,9 @@ pub(crate) fn restore(graph: &mut Graph, codes: &Codes, saved: &[SavedNode]) {
             let links = graph.links(id, level).iter().copied();
             let one_way: Vec<NodeId> =
                 links.filter(|link| !graph.links(*link, level).contains(&id)).collect();
-            one_way.into_iter().for_each(|link| graph.remove_link(id, link, level));
+            for link in one_way {
+                graph.remove_link(id, link, level);
+            }
         }
     }
     for (node, id) in nodes() {

@@ -64,7 +64,9 @@ impl Model {
     }
 
     fn add_linked(&mut self, count: usize) {
-        (0..count).for_each(|_| self.add());
+        for _ in 0..count {
+            self.add();
+        }
         while self.index.link_next() {}
     }
 
@@ -142,7 +144,9 @@ fn exact_distances_follow_their_definitions() {
 fn scans_are_exact_and_rescore_few_vectors() {
     for metric in METRICS {
         let mut model = Model::new(metric, 8, 0);
-        (0..1_000).for_each(|_| model.add());
+        for _ in 0..1_000 {
+            model.add();
+        }
         for divisor in [1, 7, 300] {
             let query = model.random_vector();
             let expected = model.brute_force(&query, 10, divisor);
@@ -188,7 +192,9 @@ fn traversals_have_high_recall_with_any_filter() {
 #[test]
 fn range_searches_include_the_radius_and_unlinked_vectors() {
     let mut model = Model::new(Metric::L2, 16, 1_000);
-    (0..200).for_each(|_| model.add());
+    for _ in 0..200 {
+        model.add();
+    }
     let query = model.random_vector();
     let expected = model.brute_force(&query, 40, 1);
     for strategy in [Strategy::Scan, Strategy::Graph { ef: 10 }] {
@@ -338,7 +344,9 @@ fn snapshot_ignores_later_changes() {
     let mut model = Model::new(Metric::L2, 4, 200);
     let snapshot = model.index.graph_snapshot().unwrap();
     let before = encode(&snapshot);
-    (0..100).for_each(|id| model.remove(NodeId::new(id)));
+    for id in 0..100 {
+        model.remove(NodeId::new(id));
+    }
     model.add_linked(150);
     assert_eq!(encode(&snapshot), before);
 }
@@ -380,7 +388,9 @@ fn corrupt_snapshots_give_valid_graphs() {
 #[test]
 fn inconsistent_links_are_rejected() {
     let mut model = Model::new(Metric::L2, 4, 0);
-    (0..2).for_each(|_| model.add());
+    for _ in 0..2 {
+        model.add();
+    }
     let nodes = |links: [&[u32]; 2]| links.map(|links| SavedNode { levels: vec![links.to_vec()] });
     for invalid in [[&[1][..], &[]], [&[0], &[1]], [&[1, 2], &[0]]] {
         assert_eq!(model.index.restore_links(&nodes(invalid)), Err(InvalidGraph));

@@ -156,7 +156,9 @@ impl Cluster {
                 None => outgoing.extend(gather.take_outgoing()),
             }
         }
-        outgoing.into_iter().for_each(|Outgoing { to, message }| self.send_fan_out(to, message));
+        for Outgoing { to, message } in outgoing {
+            self.send_fan_out(to, message);
+        }
         ended
     }
 

@@ -148,15 +148,17 @@ impl Cluster {
 
     /// Sends the parts that are ready, and reports progress.
     pub(crate) fn report_shard_work(&mut self, ctx: &ClusterCtx<'_>) {
-        std::mem::take(&mut self.fan_out.shard_work.held)
-            .into_iter()
-            .for_each(|part| self.send_or_hold(ctx, part));
+        for part in std::mem::take(&mut self.fan_out.shard_work.held) {
+            self.send_or_hold(ctx, part);
+        }
         let (work, now) = (&mut self.fan_out.shard_work, ctx.time.now.mono());
         if now >= work.next_progress_report {
             work.next_progress_report = now.plus_ms(PROGRESS_INTERVAL_MS);
             let running = work.jobs.iter().map(|job| &job.requester);
             let all: Vec<_> = running.chain(work.held.iter().map(|part| &part.requester)).cloned().collect();
-            all.into_iter().for_each(|requester| self.respond_to(requester, Body::Progress, Bytes::new()));
+            for requester in all {
+                self.respond_to(requester, Body::Progress, Bytes::new());
+            }
         }
     }
 
@@ -292,7 +294,9 @@ fn key_filter(keyspace: &Keyspace, scope: &Scope) -> Option<KeyFilter> {
     };
     covered.sort_unstable();
     let mut is_in_scope = vec![false; usize::from(SLOTS)];
-    slots_in(scope.slots()).for_each(|slot| is_in_scope[usize::from(slot)] = true);
+    for slot in slots_in(scope.slots()) {
+        is_in_scope[usize::from(slot)] = true;
+    }
     Some(Rc::new(move |key: &[u8]| {
         is_in_scope[usize::from(key_slot(key))]
             && covered.binary_search_by(|other| other.0.as_slice().cmp(key)).is_err()

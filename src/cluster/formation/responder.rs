@@ -79,7 +79,9 @@ impl Cluster {
             }
             .respond(request),
         };
-        proposal.into_iter().for_each(|change| node.propose(change));
+        for change in proposal {
+            node.propose(change);
+        }
         Ok(ProbeResponse { profile, settings, state, prober_host: prober_host.to_owned() })
     }
 

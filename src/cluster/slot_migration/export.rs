@@ -261,7 +261,9 @@ fn read_ahead(keyspace: &mut Keyspace, key: &[u8], upcoming: &[Box<[u8]>]) {
     fetch.add(keyspace, 0, HashedKey::new(key));
     if fetch.needs_disk() {
         fetch.start_reading_ahead(keyspace);
-        upcoming.iter().take(READ_AHEAD_KEYS).for_each(|key| fetch.add(keyspace, 0, HashedKey::new(key)));
+        for key in upcoming.iter().take(READ_AHEAD_KEYS) {
+            fetch.add(keyspace, 0, HashedKey::new(key));
+        }
         keyspace.make_room();
         keyspace.fetch_now(fetch);
     }

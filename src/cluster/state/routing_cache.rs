@@ -43,7 +43,9 @@ impl RoutingCache {
     pub(super) fn rebuild(&mut self, topology: &Topology, shard_id: Option<ShardId>) {
         self.stable_slots =
             topology.slot_owners.iter().map(|owner| owner.is_some() && *owner == shard_id).collect();
-        topology.migrating.keys().for_each(|slot| self.stable_slots[usize::from(*slot)] = false);
+        for slot in topology.migrating.keys() {
+            self.stable_slots[usize::from(*slot)] = false;
+        }
         self.has_full_coverage =
             topology.failed_slot_count() == 0 && topology.slot_owners.iter().all(Option::is_some);
     }

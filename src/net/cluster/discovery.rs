@@ -87,8 +87,12 @@ impl RaftThread {
     /// nodes.
     pub(super) fn reconcile_addresses(&mut self, now_us: u64) {
         let work = self.discovery.addresses.reconcile(self.multi_raft.topology(), &self.my_id, now_us);
-        work.probes.into_iter().for_each(|change| self.probe_node(change));
-        work.messages.into_iter().for_each(|(node_id, message)| self.send(&node_id, message));
+        for change in work.probes {
+            self.probe_node(change);
+        }
+        for (node_id, message) in work.messages {
+            self.send(&node_id, message);
+        }
     }
 
     fn probe_node(&self, change: AddressChange) {

@@ -64,7 +64,9 @@ impl RaftThread {
         let Some(rival) = newest.filter(|rival| now_us < rival.last_contact_us() + timeout_us) else {
             self.duplicates.refused_us.remove(&conn.process_id);
             let silent: Vec<usize> = rivals().map(|(id, _)| *id).collect();
-            silent.into_iter().for_each(|id| self.close(id, None));
+            for id in silent {
+                self.close(id, None);
+            }
             return Ok(());
         };
         let refused_us = &mut self.duplicates.refused_us;

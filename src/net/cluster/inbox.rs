@@ -36,7 +36,9 @@ impl RaftThreadSender {
     /// Queues the messages and wakes the Raft thread at most once.
     pub(super) fn send_all(&self, messages: impl IntoIterator<Item = RaftThreadMsg>) {
         // Sending and waking fail only if the thread has already exited.
-        messages.into_iter().for_each(|message| drop(self.sender.send(message)));
+        for message in messages {
+            self.sender.send(message);
+        }
         if self.wakeup.state.swap(NOTIFIED, Ordering::AcqRel) == SLEEPING {
             let _gone = self.wakeup.waker.wake();
         }

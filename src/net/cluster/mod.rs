@@ -324,12 +324,16 @@ impl RaftThread {
         let timing = self.multi_raft.timing();
         self.multi_raft.publish_status(&self.raft_status, &mut output);
         if self.multi_raft.timing() != timing {
-            self.connections.values().for_each(|conn| self.set_tcp_timeout(conn));
+            for conn in self.connections.values() {
+                self.set_tcp_timeout(conn);
+            }
         }
         self.dispatch(output);
         self.publish_relay_target(now_us);
         if is_tick {
-            self.writer.iter_mut().for_each(WalWriter::expedite_deferred_jobs);
+            for writer in self.writer.iter_mut() {
+                writer.expedite_deferred_jobs();
+            }
         }
         // This thread frees buffers that the main thread allocated. If this thread did not publish its
         // allocation counter, `used_memory` would only grow.
@@ -374,7 +378,9 @@ impl RaftThread {
     }
 
     fn wake_wal_thread(&mut self) {
-        self.writer.iter_mut().for_each(WalWriter::wake_if_needed);
+        for writer in self.writer.iter_mut() {
+            writer.wake_if_needed();
+        }
     }
 
     /// Flushes the WAL and stops its writer. If that succeeds, records a clean shutdown in the node file.
@@ -402,9 +408,9 @@ impl RaftThread {
                 for WalCompletion { member_id, number, messages, offloaded } in results {
                     self.multi_raft.offload(member_id, offloaded);
                     self.multi_raft.on_persisted(member_id, number, output);
-                    messages
-                        .into_iter()
-                        .for_each(|(group_id, message)| self.multi_raft.route(group_id, message, output));
+                    for (group_id, message) in messages {
+                        self.multi_raft.route(group_id, message, output);
+                    }
                 }
             }
             RaftThreadMsg::SnapshotSent { from, to, is_delivered } => {
@@ -430,24 +436,36 @@ impl RaftThread {
             self.send_when_read(node_id, message);
         }
         self.pending_batches += output.wal_batches.len();
-        output.kept_members.into_iter().for_each(|member| self.submit_wal_job(WalJob::KeepMember(member)));
+        for member in output.kept_members {
+            self.submit_wal_job(WalJob::KeepMember(member));
+        }
         for MemberBatch { group_id, member_id, kind, batch } in output.wal_batches {
             self.submit_wal_job(WalJob::Write { group_id, member_id, kind, batch: Box::new(batch) });
         }
         for GroupMember { group_id, member_id } in output.dropped_members {
             self.submit_wal_job(WalJob::RemoveMember { group_id, member_id });
         }
-        output.obsolete_files.into_iter().for_each(|path| self.submit_wal_job(WalJob::RemoveSnapshot(path)));
-        output.log_warnings.iter().for_each(|line| log::warn!("{line}"));
-        output.log_lines.iter().for_each(|line| log::info!("{line}"));
+        for path in output.obsolete_files {
+            self.submit_wal_job(WalJob::RemoveSnapshot(path));
+        }
+        for line in output.log_warnings.iter() {
+            log::warn!("{line}");
+        }
+        for line in output.log_lines.iter() {
+            log::info!("{line}");
+        }
         if !output.events.is_empty() {
             // Sending fails only if the main thread has exited.
-            output.events.into_iter().for_each(|event| drop(self.event_tx.send(event)));
+            for event in output.events {
+                self.event_tx.send(event);
+            }
             let _gone = self.main_waker.wake();
         }
         let connections: Vec<usize> =
             self.pools.iter().flat_map(|pool| pool.connections.values()).copied().collect();
-        connections.into_iter().for_each(|id| self.flush(id));
+        for id in connections {
+            self.flush(id);
+        }
     }
 
     fn submit_wal_job(&mut self, job: WalJob) {

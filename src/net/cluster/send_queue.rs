@@ -129,7 +129,9 @@ mod tests {
         queue.push_shared(Bytes::from_static(b"efg"));
         other.push_copy(b"hi");
         queue.append(&mut other);
-        (0..300_000).for_each(|_| queue.push_copy(b"jkl"));
+        for _ in 0..300_000 {
+            queue.push_copy(b"jkl");
+        }
         let mut received = Vec::new();
         for iteration in 1.. {
             if queue.len() == 0 {

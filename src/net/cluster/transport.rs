@@ -40,7 +40,9 @@ impl RaftThread {
             |conn: &NodeConn| conn.state != ConnState::Open && now_us > conn.created_us + timeout_us;
         let timed_out: Vec<usize> =
             self.connections.iter().filter(|(_, conn)| has_timed_out(conn)).map(|(id, _)| *id).collect();
-        timed_out.into_iter().for_each(|id| self.close(id, None));
+        for id in timed_out {
+            self.close(id, None);
+        }
     }
 
     /// Cancels the connection attempts to a node whose address has changed, so that this node can dial the
@@ -50,7 +52,9 @@ impl RaftThread {
             |conn: &NodeConn| conn.dialed && conn.state != ConnState::Open && conn.node_id == *node_id;
         let dials: Vec<usize> =
             self.connections.iter().filter(|(_, conn)| is_dial(conn)).map(|(id, _)| *id).collect();
-        dials.into_iter().for_each(|id| self.close(id, None));
+        for id in dials {
+            self.close(id, None);
+        }
     }
 
     pub(super) fn publish_connection_count(&self) {
@@ -87,7 +91,9 @@ impl RaftThread {
         let plaintext: Vec<usize> =
             self.connections.iter().filter(|(_, conn)| is_plaintext(conn)).map(|(id, _)| *id).collect();
         if self.tls.required {
-            plaintext.into_iter().for_each(|id| self.close(id, None));
+            for id in plaintext {
+                self.close(id, None);
+            }
         }
     }
 
@@ -203,7 +209,9 @@ impl RaftThread {
             self.warn_conn_error(&peer, error);
         }
         let _closed_anyway = self.poll.registry().deregister(conn.stream.source());
-        self.pools.iter_mut().for_each(|pool| pool.connections.retain(|_, pooled| *pooled != id));
+        for pool in self.pools.iter_mut() {
+            pool.connections.retain(|_, pooled| *pooled != id);
+        }
         if let Some((other, address)) = conn.unexpected_node.take().zip(conn.peer_addr()) {
             self.discovery.addresses.observe(other, address);
         }

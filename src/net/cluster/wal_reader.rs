@@ -34,7 +34,9 @@ impl WalReader {
         background::spawn_thread("aikv-log-read", move || {
             for append in queue {
                 if let ClusterMessage::Raft { envelope, .. } = &append.message {
-                    envelope.payloads().for_each(|payload| touch_pages(payload));
+                    for payload in envelope.payloads() {
+                        touch_pages(payload);
+                    }
                 }
                 thread_sender.send(RaftThreadMsg::AppendRead(append));
             }

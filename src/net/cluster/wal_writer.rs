@@ -394,7 +394,9 @@ mod tests {
     #[test]
     fn busy_writer_reports_completions_in_batches() {
         let (jobs, job_rx) = channel();
-        (1..30_000).for_each(|index| jobs.send(entry(index)).expect("the receiver is alive"));
+        for index in 1..30_000 {
+            jobs.send(entry(index)).expect("the receiver is alive");
+        }
         drop(jobs);
         assert!(
             write_all(job_rx, Fsyncer::start(Retrier::default()).expect("a thread"))

@@ -342,7 +342,9 @@ impl Reactor {
         let mut ready = std::mem::replace(&mut self.io_threads.ready, spare);
         for indexes in ready.chunks(PREFETCH_CLIENTS) {
             self.server.prefetch_for(indexes);
-            indexes.iter().for_each(|index| self.run_worker_client(*index, ready.len()));
+            for index in indexes.iter() {
+                self.run_worker_client(*index, ready.len());
+            }
         }
         ready.clear();
         self.io_threads.spare_ready = ready;

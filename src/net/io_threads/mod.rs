@@ -135,7 +135,9 @@ impl Reactor {
         }
         self.receive_from_workers();
         self.hand_over_final_output();
-        self.io_threads.workers.iter_mut().for_each(|worker| worker.outgoing.push(ToWorker::Stop));
+        for worker in self.io_threads.workers.iter_mut() {
+            worker.outgoing.push(ToWorker::Stop);
+        }
         self.io_threads.post();
         for worker in &self.io_threads.workers {
             let _disconnected = worker.stopped.recv();

@@ -194,7 +194,9 @@ impl RelayHandle {
         config.unixsocket.clear();
         let mut listeners = Listeners::default();
         listeners.bind(&config, poll.registry())?;
-        listeners.addresses().iter().for_each(|address| log::info!("Service port open on {address}"));
+        for address in listeners.addresses().iter() {
+            log::info!("Service port open on {address}");
+        }
         let (conn_sender, incoming) = channel();
         let (sender, inbox) = channel();
         let main_thread = MainThreadSender { sender: conn_sender, waker: main_waker };

@@ -166,9 +166,13 @@ impl RelayThread {
             {
                 log::error!("poll failed: {error}");
             }
-            events.iter().for_each(|event| self.handle_event(event));
+            for event in events.iter() {
+                self.handle_event(event);
+            }
             std::mem::swap(&mut serving, &mut self.ready);
-            serving.drain(..).for_each(|key| self.serve(key));
+            for key in serving.drain(..) {
+                self.serve(key);
+            }
             if self.backlog != Backlog::Empty {
                 self.accept();
             }

@@ -380,7 +380,9 @@ impl Debugger {
             COMMANDS.iter().find(|(short, long, _)| named(short, long)).map(|(_, _, action)| *action);
         match action {
             Some(DebuggerCommand::Help) => {
-                HELP.iter().for_each(|line| vm.debug_log().push(line.as_bytes().to_vec()))
+                for line in HELP.iter() {
+                    vm.debug_log().push(line.as_bytes().to_vec());
+                }
             }
             Some(DebuggerCommand::Step) => {
                 self.stepping = true;
@@ -440,7 +442,9 @@ impl Debugger {
     fn log_lines(&self, vm: &mut Vm, around: i64, context: i64) {
         let (first, last) = (around.saturating_sub(context).max(1), around.saturating_add(context));
         let last = last.min(i64::try_from(self.source.len()).unwrap_or(i64::MAX));
-        (first..=last).for_each(|number| self.log_line(vm, number));
+        for number in first..=last {
+            self.log_line(vm, number);
+        }
     }
 
     fn list(&self, vm: &mut Vm, current: i64, args: &[Vec<u8>]) {
@@ -564,7 +568,9 @@ impl Debugger {
             return vm.debug_log().push(b"No breakpoints set. Use 'b <line>' to add one.".to_vec());
         }
         vm.debug_log().push(format!("{} breakpoints set:", self.breakpoints.len()).into_bytes());
-        self.breakpoints.iter().for_each(|line| self.log_line(vm, *line));
+        for line in self.breakpoints.iter() {
+            self.log_line(vm, *line);
+        }
     }
 
     fn change_maxlen(&mut self, vm: &mut Vm, args: &[Vec<u8>]) {

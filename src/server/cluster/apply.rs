@@ -31,7 +31,9 @@ impl Server {
         {
             match task {
                 ApplyTask::Apply { payloads, last_index } => {
-                    payloads.iter().for_each(|entry| self.apply_entry(entry));
+                    for entry in payloads.iter() {
+                        self.apply_entry(entry);
+                    }
                     self.cluster.expect_node().shard.record_applied(last_index);
                     self.cluster.expect_node().send_apply_result(ApplyResult::Applied(last_index));
                 }
@@ -100,7 +102,9 @@ impl Server {
         if slots.is_empty() {
             return;
         }
-        slots.iter().for_each(|slot| self.stats.slots.reset_slot(*slot));
+        for slot in slots.iter() {
+            self.stats.slots.reset_slot(*slot);
+        }
         let keys: usize = slots.iter().map(|slot| self.keyspace.db(0).slot_len(*slot)).sum();
         if keys > 0 {
             let count = slots.len();

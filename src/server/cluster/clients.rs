@@ -48,7 +48,9 @@ impl Server {
         };
         let mut indexes = self.clients.held_indexes();
         indexes.extend(self.clients.iter().filter(is_unfinished).map(|client| client.index));
-        indexes.into_iter().for_each(|index| self.close_client(index, CloseMode::Now));
+        for index in indexes {
+            self.close_client(index, CloseMode::Now);
+        }
         self.close_replicas();
     }
 
@@ -86,6 +88,8 @@ impl Server {
         // elements that no application receives.
         let now = self.time.now.mono();
         let unreachable = self.cluster.service_mut().unreachable_clients(&self.clients, now, &running_nodes);
-        unreachable.into_iter().for_each(|index| self.close_client(index, CloseMode::Now));
+        for index in unreachable {
+            self.close_client(index, CloseMode::Now);
+        }
     }
 }

@@ -65,7 +65,9 @@ impl Server {
         let node = self.cluster.expect_node();
         let lost_slots = node.set_topology(topology);
         node.propose_trim_barrier();
-        lost_slots.into_iter().for_each(|slot| self.stats.slots.reset_slot(slot));
+        for slot in lost_slots {
+            self.stats.slots.reset_slot(slot);
+        }
         self.with_cluster(|cluster, ctx| cluster.update_waiting_for_topology(ctx));
         self.reconcile_slot_migrations();
         self.with_node(|node, ctx| node.record_failed_migrations(ctx));

@@ -79,7 +79,9 @@ impl Server {
             |other: &&Client| other.db != 0 || self.blocked.watching(other.id).is_some_and(watches_others);
         let indexes: Vec<ClientIndex> =
             self.clients.iter().filter(uses_others).map(|other| other.index).collect();
-        indexes.into_iter().for_each(|index| self.close_client(index, CloseMode::Now));
+        for index in indexes {
+            self.close_client(index, CloseMode::Now);
+        }
         client.db = 0;
         self.blocked.unwatch(client.id);
         self.memory.big_keys = BigKeys::default();

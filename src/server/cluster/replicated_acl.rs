@@ -50,7 +50,9 @@ impl Server {
     pub(super) fn restore_replicated_users(&mut self, users: ReplicatedUsers) {
         let old = std::mem::replace(&mut self.acl.replicated, users);
         let names: BTreeSet<Vec<u8>> = old.names().chain(self.acl.replicated.names()).cloned().collect();
-        names.iter().for_each(|name| self.refresh_replicated_user(name));
+        for name in names.iter() {
+            self.refresh_replicated_user(name);
+        }
         if !names.is_empty() {
             self.acl.mark_stored_users_outdated();
         }
@@ -80,7 +82,9 @@ impl Server {
         if let StoredUsers::Recovering(old) = old {
             names.extend(old.names().cloned());
         }
-        names.iter().for_each(|name| self.refresh_replicated_user(name));
+        for name in names.iter() {
+            self.refresh_replicated_user(name);
+        }
     }
 
     /// Keeps the copy of the replicated users in the node directory current. After a restart, this function
@@ -138,7 +142,9 @@ impl Server {
         };
         let indexes: Vec<ClientIndex> =
             self.clients.iter().filter(is_session).map(|client| client.index).collect();
-        indexes.into_iter().for_each(|index| self.close_client(index, CloseMode::Now));
+        for index in indexes {
+            self.close_client(index, CloseMode::Now);
+        }
     }
 
     /// Implements ACL LOAD. On the service port, the file replaces the users of the whole cluster. On the
@@ -159,9 +165,13 @@ impl Server {
         if !client.conn.is_service && !self.config.cluster_ignore_replicated_acl {
             let resolve = |name: &Vec<u8>| Some((name.clone(), self.acl.resolve_user(name)?));
             users = all_names.iter().filter_map(resolve).collect();
-            all_names.iter().for_each(|name| self.acl.warn_if_overridden(name));
+            for name in all_names.iter() {
+                self.acl.warn_if_overridden(name);
+            }
         }
         self.change_all_users(users, client);
-        all_names.iter().for_each(|name| self.replicate_user(client, name));
+        for name in all_names.iter() {
+            self.replicate_user(client, name);
+        }
     }
 }

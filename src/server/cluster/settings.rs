@@ -39,7 +39,9 @@ pub(crate) fn replicate_options(ctx: &mut ServerCtx<'_>, options: &[&OptionSpec]
     let mut options = options.iter().filter(|option| option.is_replicated()).peekable();
     if ctx.client.conn.is_service && options.peek().is_some() {
         let mut values = ctx.server.cluster.options().replicated().clone();
-        options.for_each(|option| values.insert(option, &ctx.server.config));
+        for option in options {
+            values.insert(option, &ctx.server.config);
+        }
         propagate_options(ctx, values);
     }
 }

@@ -232,7 +232,9 @@ fn deluser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     let args = ctx.args;
     let removed = args.iter().skip(2).filter(|name| ctx.server.remove_user(name, Some(ctx.client))).count();
-    args.iter().skip(2).for_each(|name| ctx.server.replicate_user(ctx.client, name));
+    for name in args.iter().skip(2) {
+        ctx.server.replicate_user(ctx.client, name);
+    }
     ctx.client.reply.len_int(removed);
     Ok(Outcome::Done)
 }
@@ -246,10 +248,14 @@ fn getuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.map(6);
     reply.bulk_str("flags");
     reply.set(user.flags().count());
-    user.flags().for_each(|flag| reply.bulk_str(flag));
+    for flag in user.flags() {
+        reply.bulk_str(flag);
+    }
     reply.bulk_str("passwords");
     reply.array(user.passwords().len());
-    user.passwords().iter().for_each(|digest| reply.bulk_str(digest));
+    for digest in user.passwords().iter() {
+        reply.bulk_str(digest);
+    }
     let (root, others) = user.selectors().split_first().expect("a user has a selector");
     push_selector(reply, root);
     reply.bulk_str("selectors");
@@ -274,14 +280,18 @@ fn push_selector(reply: &mut Reply, selector: &Selector) {
 fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let lines = ctx.server.acl.lines();
     ctx.client.reply.array(lines.len());
-    lines.iter().for_each(|line| ctx.client.reply.bulk(line));
+    for line in lines.iter() {
+        ctx.client.reply.bulk(line);
+    }
     Ok(Outcome::Done)
 }
 
 fn users(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let users = ctx.server.acl.users();
     ctx.client.reply.array(users.len());
-    users.keys().for_each(|name| ctx.client.reply.bulk(name));
+    for name in users.keys() {
+        ctx.client.reply.bulk(name);
+    }
     Ok(Outcome::Done)
 }
 
@@ -339,7 +349,9 @@ fn cat(ctx: &mut ServerCtx<'_>) -> CmdResult {
     match ctx.args.len() {
         2 => {
             reply.array(ACL_NAMES.len());
-            ACL_NAMES.iter().for_each(|(_, name)| reply.bulk_str(name));
+            for (_, name) in ACL_NAMES.iter() {
+                reply.bulk_str(name);
+            }
         }
         3 => {
             let name = ctx.args.get(2);
@@ -349,7 +361,9 @@ fn cat(ctx: &mut ServerCtx<'_>) -> CmdResult {
             })?;
             let catalog = ctx.server.acl.catalog();
             reply.array(catalog.in_category(category).count());
-            catalog.in_category(category).for_each(|id| reply.bulk_str(catalog.spec(id).name));
+            for id in catalog.in_category(category) {
+                reply.bulk_str(catalog.spec(id).name);
+            }
         }
         _ => return Err(error::wrong_subcommand(&ctx.args)),
     }

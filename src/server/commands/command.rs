@@ -132,7 +132,9 @@ fn all(ctx: &ServerCtx<'_>) -> Vec<&'static Command> {
 fn command(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let commands = all(ctx);
     ctx.client.reply.array(commands.len());
-    commands.into_iter().for_each(|command| write_info(&mut ctx.client.reply, command));
+    for command in commands {
+        write_info(&mut ctx.client.reply, command);
+    }
     Ok(Outcome::Done)
 }
 
@@ -176,21 +178,29 @@ fn write_info(reply: &mut Reply, command: &Command) {
     let categories = ACL_NAMES.iter().filter(|(category, _)| command.acl.has(*category));
     write_names(reply, categories.map(|(_, name)| format!("@{name}")));
     reply.set(spec.tips.len());
-    spec.tips.iter().for_each(|tip| reply.bulk_str(tip));
+    for tip in spec.tips.iter() {
+        reply.bulk_str(tip);
+    }
     reply.set(spec.keys.len());
-    spec.keys.iter().for_each(|key_spec| write_key_spec(reply, key_spec));
+    for key_spec in spec.keys.iter() {
+        write_key_spec(reply, key_spec);
+    }
     match command.subcommands.len() {
         0 => reply.set(0),
         n => reply.array(n),
     }
-    command.subcommands.iter().for_each(|(_, sub)| write_info(reply, sub));
+    for (_, sub) in command.subcommands.iter() {
+        write_info(reply, sub);
+    }
 }
 
 /// Writes a set of simple strings.
 fn write_names<S: AsRef<str>>(reply: &mut Reply, names: impl Iterator<Item = S>) {
     let names: Vec<S> = names.collect();
     reply.set(names.len());
-    names.iter().for_each(|name| reply.simple(name.as_ref()));
+    for name in names.iter() {
+        reply.simple(name.as_ref());
+    }
 }
 
 fn write_access(reply: &mut Reply, flags: u32) {
@@ -238,7 +248,9 @@ fn write_search_head(reply: &mut Reply, kind: &str, fields: usize) {
 
 fn write_search(reply: &mut Reply, kind: &str, fields: &[(&str, i32)]) {
     write_search_head(reply, kind, fields.len());
-    fields.iter().for_each(|(name, number)| write_number(reply, name, *number));
+    for (name, number) in fields.iter() {
+        write_number(reply, name, *number);
+    }
 }
 
 fn write_number(reply: &mut Reply, name: &str, number: i32) {
@@ -400,10 +412,14 @@ fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
         let mut add =
             |command: &'static Command| names.extend(is_match(command).then_some(command.spec.name));
         add(command);
-        command.subcommands.iter().for_each(|(_, sub)| add(sub));
+        for (_, sub) in command.subcommands.iter() {
+            add(sub);
+        }
     }
     ctx.client.reply.array(names.len());
-    names.into_iter().for_each(|name| ctx.client.reply.bulk_str(name));
+    for name in names {
+        ctx.client.reply.bulk_str(name);
+    }
     Ok(Outcome::Done)
 }
 
@@ -413,7 +429,9 @@ fn getkeys(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let keys = inner_command_keys(ctx)?;
     let inner = ctx.args.skip(2);
     ctx.client.reply.array(keys.len());
-    keys.into_iter().for_each(|(at, _)| ctx.client.reply.bulk(inner.get(at)));
+    for (at, _) in keys {
+        ctx.client.reply.bulk(inner.get(at));
+    }
     Ok(Outcome::Done)
 }
 

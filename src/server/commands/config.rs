@@ -206,7 +206,9 @@ pub(crate) fn set_options(
             return Err(SetError::not_applied(*hook, &reason));
         }
     }
-    pending.iter().for_each(|hook| server.apply_infallible(hook.apply));
+    for hook in pending.iter() {
+        server.apply_infallible(hook.apply);
+    }
     // This call applies the options that have no hook, such as the lazy free and LFU settings.
     server.apply_all();
     Ok(pending)

@@ -133,7 +133,9 @@ fn migrate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (server, local_db, argv) = (&mut *ctx.server, ctx.client.db, ctx.args);
     let keys: Vec<HashedKey<'_>> = options.keys.clone().map(|i| HashedKey::new(argv.get(i))).collect();
     let mut cold_values = Fetch::default();
-    keys.iter().for_each(|key| cold_values.add(&server.keyspace, local_db, *key));
+    for key in keys.iter() {
+        cold_values.add(&server.keyspace, local_db, *key);
+    }
     if !can_thaw(cold_values.hot_bytes()) {
         return Err(Exceeded::Memory.into());
     }

@@ -317,7 +317,9 @@ fn channels(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
         names.retain(|name| ctx.server.budget.matches_glob(pattern, name));
     }
     ctx.client.reply.array(names.len());
-    names.iter().for_each(|name| ctx.client.reply.bulk(name));
+    for name in names.iter() {
+        ctx.client.reply.bulk(name);
+    }
     Ok(Outcome::Done)
 }
 

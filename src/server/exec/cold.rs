@@ -99,7 +99,11 @@ impl Server {
             find_cold_values(command.spec, &args, &self.keyspace, client.db, &mut fetch)
         };
         match queued_commands(client, command) {
-            Some(queue) => queue.iter().for_each(|(queued, args)| add(queued, args)),
+            Some(queue) => {
+                for (queued, args) in queue.iter() {
+                    add(queued, args);
+                }
+            }
             None if client.multi.is_none() => add(command, args),
             None => {}
         }

@@ -119,6 +119,10 @@ fn prefetch_members(input: &QueryBuffer, next: &[ResolvedCommand], entries: &[Op
         }
     }
     let found = || found.iter().map_while(Option::as_ref);
-    found().for_each(|(table, member, hash)| table.prefetch(PrefetchStage::Bucket, member, *hash));
-    found().for_each(|(table, member, hash)| table.prefetch(PrefetchStage::Member, member, *hash));
+    for (table, member, hash) in found() {
+        table.prefetch(PrefetchStage::Bucket, member, *hash);
+    }
+    for (table, member, hash) in found() {
+        table.prefetch(PrefetchStage::Member, member, *hash);
+    }
 }

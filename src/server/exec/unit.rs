@@ -127,7 +127,9 @@ impl Server {
     /// first in both cases.
     pub(crate) fn notify_pending_changes(&mut self) {
         let changes = self.take_changes();
-        changes[self.unit.notified_changes..].iter().for_each(|change| self.notify_change(change));
+        for change in changes[self.unit.notified_changes..].iter() {
+            self.notify_change(change);
+        }
         self.unit.notified_changes = changes.len();
         self.keyspace.changes.put_back(changes);
     }
@@ -181,7 +183,9 @@ mod tests {
 
         /// Runs inline requests and returns the propagated commands, one string each.
         fn propagated(&mut self, requests: &[&str]) -> Vec<String> {
-            requests.iter().for_each(|request| self.server.send(self.index, request));
+            for request in requests.iter() {
+                self.server.send(self.index, request);
+            }
             self.take_propagated()
         }
 

@@ -50,13 +50,22 @@ impl Server {
         push: &mut EncodedPush<'_>,
     ) {
         if indexes.size_hint().0 <= NO_PREFETCH_MAX_RECEIVERS {
-            return indexes.for_each(|index| self.push_to(index, push));
+            for index in indexes {
+                self.push_to(index, push);
+            }
+            return;
         }
         let (mut clients, mut buffers) = (indexes.clone(), indexes.clone().skip(PREFETCH_BUFFERS_AHEAD));
-        clients.by_ref().take(PREFETCH_CLIENTS_AHEAD).for_each(|index| self.clients.prefetch(index));
+        for index in clients.by_ref().take(PREFETCH_CLIENTS_AHEAD) {
+            self.clients.prefetch(index);
+        }
         for index in indexes {
-            clients.next().into_iter().for_each(|index| self.clients.prefetch(index));
-            buffers.next().into_iter().for_each(|index| self.clients.prefetch_output(index));
+            for index in clients.next() {
+                self.clients.prefetch(index);
+            }
+            for index in buffers.next() {
+                self.clients.prefetch_output(index);
+            }
             self.push_to(index, push);
         }
     }
@@ -87,7 +96,9 @@ impl Server {
             self.clients.limit_stats.output_limit_disconnects += 1;
             return client.close_now();
         };
-        pushes.iter().for_each(|push| push.write_to(client));
+        for push in pushes.iter() {
+            push.write_to(client);
+        }
         if client.output_end() > start {
             self.hold_output(client, HeldReply { output_offset: start, repl_offset: offset, wrote: false });
         }

@@ -69,7 +69,9 @@ impl Server {
             KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => {
                 self.tracking.clear();
                 let mut all = Invalidation::new(None);
-                self.tracking.ids().into_iter().for_each(|id| self.send_invalidation(id, &mut all));
+                for id in self.tracking.ids() {
+                    self.send_invalidation(id, &mut all);
+                }
             }
         }
     }

@@ -74,7 +74,9 @@ impl TestEnv {
 
     /// Executes inline commands and finishes the event-loop iteration.
     pub(super) fn send(&mut self, index: ClientIndex, requests: &[&str]) {
-        requests.iter().for_each(|request| self.server.send(index, request));
+        for request in requests.iter() {
+            self.server.send(index, request);
+        }
         self.server.before_sleep();
     }
 
@@ -772,7 +774,9 @@ fn load() -> Result<Vec<u8>, String> {
     for entry in server.keyspace.entries(0) {
         let value = aikv_db::value::digest::value_digest(&entry);
         let one = aikv_sys::util::digest::sha1(&[entry.key(), &value].concat());
-        digest.iter_mut().zip(one).for_each(|(a, b)| *a ^= b);
+        for (a, b) in digest.iter_mut().zip(one) {
+            *a ^= b;
+        }
     }
     Ok(digest)
 }

@@ -139,7 +139,9 @@ fn client_pause_during_aof_load_does_not_expire_keys() {
     let client = env.client();
     env.send(client, &["SET k v PX 100"]);
     let long = "x".repeat(500);
-    (0..50).for_each(|i| env.send(client, &[&format!("SET filler:{i} {long}")]));
+    for i in 0..50 {
+        env.send(client, &[&format!("SET filler:{i} {long}")]);
+    }
     env.send(client, &["PERSIST k"]);
     assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
     let options = [("appendonly", "yes"), ("save", ""), ("loading-process-events-interval-bytes", "1024")];

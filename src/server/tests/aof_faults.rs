@@ -113,7 +113,9 @@ fn startup_removes_only_files_left_by_crashed_servers() {
         format!("{dir}/appendonly.aof.1.incr.aof.copy"),
         format!("{dir}/appendonly.aof.x.incr.aof"),
     ];
-    garbage.iter().chain(&foreign).for_each(|name| std::fs::write(name, b"x").unwrap());
+    for name in garbage.iter().chain(&foreign) {
+        std::fs::write(name, b"x").unwrap();
+    }
     assert_eq!(query(&mut restarted(), "GET a"), "$1\r\n1\r\n");
     let left: Vec<&String> = garbage.iter().filter(|name| Path::new(name).exists()).collect();
     assert!(left.is_empty(), "{left:?}");

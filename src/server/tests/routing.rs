@@ -54,7 +54,9 @@ fn node_with(clock: Clock) -> TestServer {
     topology.slot_owners.fill(cluster.shard_id());
     // Use protocol version 1. The example nodes that tests add have that version, and could not join a newer
     // cluster.
-    topology.nodes.values_mut().for_each(|node| node.protocol_version = ProtocolVersion(1));
+    for node in topology.nodes.values_mut() {
+        node.protocol_version = ProtocolVersion(1);
+    }
     cluster.set_topology(Arc::new(topology));
     cluster.shard.become_primary(Term(1));
     server

@@ -152,7 +152,9 @@ impl Monitor {
         }
         if self.phase == Phase::Draining && self.idle_polls >= IDLE_POLLS_NEEDED {
             self.phase = Phase::Finishing;
-            self.progress.iter().for_each(|progress| progress.request_finish());
+            for progress in self.progress.iter() {
+                progress.request_finish();
+            }
         }
         Ok(())
     }

@@ -349,7 +349,9 @@ impl Source {
 impl ServerSource {
     fn new(primary: &Primary, layout: &Layout, access: &Access) -> ToolResult<ServerSource> {
         let mut slots = vec![false; usize::from(SLOTS)];
-        primary.slots().for_each(|slot| slots[usize::from(slot)] = true);
+        for slot in primary.slots() {
+            slots[usize::from(slot)] = true;
+        }
         let (address, access, layout) = (primary.address.clone(), access.clone(), layout.clone());
         let mut connection = Connection::open(&address, &access)?;
         let info = Info::fetch(&mut connection)?;

@@ -137,7 +137,9 @@ impl<'a> StreamApplier<'a> {
         *name = public_name(name).to_vec();
         let mut kind = KINDS.iter().find(|(known, _)| is_keyword(name, known)).map_or(Kind::Write, |k| k.1);
         let mut owned = OwnedArgs::default();
-        args.iter().for_each(|arg| owned.push(arg));
+        for arg in args.iter() {
+            owned.push(arg);
+        }
         let spec = self.table.resolve(&owned.as_args()).map(|command| command.spec);
         let (spec, mut keys) = (spec.filter(|spec| spec.accepts_argc(args.len())), Vec::new());
         match spec {
@@ -287,7 +289,9 @@ impl<'a> StreamApplier<'a> {
         let keys = command.distinct_keys();
         keys.iter().try_for_each(|key| self.copy_key(key, &scratch_name(key)))?;
         let mut args = command.args.clone();
-        command.keys.iter().for_each(|(index, _)| args[*index] = scratch_name(&command.args[*index]));
+        for (index, _) in command.keys.iter() {
+            args[*index] = scratch_name(&command.args[*index]);
+        }
         let scratch_slot = key_slot(SCRATCH_PREFIX.as_bytes());
         self.target.push(scratch_slot, &args.iter().map(Vec::as_slice).collect::<Vec<_>>())?;
         for (index, _) in command.keys.iter().filter(|(_, flags)| flags & access::RO == 0) {

@@ -136,7 +136,9 @@ impl Target {
     fn connect(layout: Layout, access: Access) -> ToolResult<Target> {
         let (mut nodes, mut owners) = (Vec::new(), vec![0; usize::from(SLOTS)]);
         for (index, primary) in layout.primaries.iter().enumerate() {
-            primary.slots().for_each(|slot| owners[usize::from(slot)] = index);
+            for slot in primary.slots() {
+                owners[usize::from(slot)] = index;
+            }
             let connection = Connection::open(&primary.address, &access)?;
             let (queued, in_flight) = (Batch::default(), Batch::default());
             nodes.push(TargetNode { connection, queued, in_flight, must_leave_import_mode: false });

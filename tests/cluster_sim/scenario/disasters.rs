@@ -30,7 +30,9 @@ fn run_workers() {
     step_until(RECOVERY_TIMEOUT, || world(|world| world.workers.iter().all(Worker::is_idle)));
     world(|world| {
         world.healed = false;
-        (0..WORKERS).for_each(|worker| world.schedule(1_000, SimEvent::StartOp(worker)));
+        for worker in 0..WORKERS {
+            world.schedule(1_000, SimEvent::StartOp(worker));
+        }
     });
     pause(200);
     world(|world| world.healed = true);
@@ -67,7 +69,11 @@ fn cluster_serves_during_the_loss_of_a_zone() {
             [(seed % 4) as usize];
         run_in_world(seed, &layout(3, zones.len() / 3, seed / 4 % 2 == 0), &|config, size| {
             let names = zones.chars().map(|zone| if is_named { zone.to_string() } else { String::new() });
-            world(|world| world.nodes.iter_mut().zip(names).for_each(|(node, name)| node.zone = name));
+            world(|world| {
+                for (node, name) in world.nodes.iter_mut().zip(names) {
+                    node.zone = name;
+                }
+            });
             make_cluster(config, size)?;
             for _ in 0..2 {
                 wait_for_placement()?;
@@ -92,7 +98,9 @@ fn lose_zone(nodes: &[usize]) -> Result<(), String> {
     pause(2_500);
     append_without(nodes)?;
     world(|world| world.network.cut_links.clear());
-    nodes.iter().for_each(|idx| world(|world| world.boot(*idx)));
+    for idx in nodes.iter() {
+        world(|world| world.boot(*idx));
+    }
     Ok(())
 }
 
@@ -102,7 +110,11 @@ fn history_is_linearizable_without_zones() {
     run_seeds(1, u64::MAX, |seed| {
         let config = ScenarioConfig { fault_duration: Duration::from_secs(4), ..layout(3, 2, seed % 2 == 0) };
         run_in_world(seed, &config, &|config, size| {
-            world(|world| world.nodes.iter_mut().for_each(|node| node.zone.clear()));
+            world(|world| {
+                for node in world.nodes.iter_mut() {
+                    node.zone.clear();
+                }
+            });
             main_scenario(config, size)
         })
     });
@@ -116,11 +128,13 @@ fn majority_recovers_from_power_loss_under_fsync_always() {
             make_cluster(config, size)?;
             wait_for_placement()?;
             run_workers();
-            (0..size).for_each(|idx| world(|world| world.cut_power(idx)));
+            for idx in 0..size {
+                world(|world| world.cut_power(idx));
+            }
             let missing = random(size);
-            (0..size)
-                .filter(|idx| *idx != missing)
-                .for_each(|idx| world(|world| world.boot_after(idx, 500_000)));
+            for idx in (0..size).filter(|idx| *idx != missing) {
+                world(|world| world.boot_after(idx, 500_000));
+            }
             step_until(Duration::from_millis(600), || false);
             append_without(&[missing])?;
             world(World::heal);
@@ -148,8 +162,12 @@ fn read_lists() -> Result<Vec<Vec<u32>>, String> {
 /// Restores all nodes, and checks that they converge on lists that start with `oldest`.
 fn restore_and_check(copies: Vec<(usize, DiskCopy)>, oldest: &[Vec<u32>]) -> Result<(), String> {
     let size = copies.len();
-    copies.into_iter().for_each(|(idx, copy)| world(|world| world.restore_disk(idx, copy)));
-    (0..size).for_each(|idx| world(|world| world.boot_after(idx, 500_000)));
+    for (idx, copy) in copies {
+        world(|world| world.restore_disk(idx, copy));
+    }
+    for idx in 0..size {
+        world(|world| world.boot_after(idx, 500_000));
+    }
     step_until(Duration::from_millis(600), || false);
     append_to_all(0)?;
     let lists = read_lists()?;
@@ -166,7 +184,11 @@ fn cluster_restored_from_copies_of_different_ages_serves_the_oldest_data_at_leas
         let (shards, members) = [(3, 2), (2, 2), (3, 2), (2, 3)][(seed % 4) as usize];
         run_in_world(seed, &layout(shards, members, true), &|config, size| {
             if seed % 4 == 2 {
-                world(|world| world.nodes.iter_mut().for_each(|node| node.zone.clear()));
+                world(|world| {
+                    for node in world.nodes.iter_mut() {
+                        node.zone.clear();
+                    }
+                });
             }
             make_cluster(config, size)?;
             wait_for_placement()?;
@@ -189,7 +211,11 @@ fn cluster_restored_from_copies_of_different_ages_serves_the_oldest_data_at_leas
 fn cluster_recovers_when_all_witnesses_are_newer_than_the_data() {
     run_seeds(1, u64::MAX, |seed| {
         run_in_world(seed, &layout(3, 2, true), &|config, size| {
-            world(|world| world.nodes.iter_mut().for_each(|node| node.zone.clear()));
+            world(|world| {
+                for node in world.nodes.iter_mut() {
+                    node.zone.clear();
+                }
+            });
             make_cluster(config, size)?;
             wait_for_placement()?;
             append_to_all(0)?;

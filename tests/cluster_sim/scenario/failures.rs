@@ -47,7 +47,11 @@ pub fn run_single_mode_handovers(seed: u64) -> Result<SimStats, String> {
         world(|world| world.is_single_mode = true);
         make_cluster(config, size)?;
         step_until(Duration::from_secs(2), || false);
-        world(|world| (0..WORKERS).for_each(|worker| world.schedule(1_000, SimEvent::StartOp(worker))));
+        world(|world| {
+            for worker in 0..WORKERS {
+                world.schedule(1_000, SimEvent::StartOp(worker));
+            }
+        });
         for successor in (1..=6).map(|round| round % size) {
             step_until(Duration::from_millis(300), || false);
             // Delay all disks except the successor's, so that the successor stores the last entries before
@@ -73,7 +77,9 @@ pub fn run_single_mode_handovers(seed: u64) -> Result<SimStats, String> {
 pub fn start_workers_and_faults() {
     world(|world| {
         world.log_trace(|| "cluster created".to_owned());
-        (0..WORKERS).for_each(|worker| world.schedule(1_000, SimEvent::StartOp(worker)));
+        for worker in 0..WORKERS {
+            world.schedule(1_000, SimEvent::StartOp(worker));
+        }
         world.schedule(300_000, SimEvent::Fault);
     });
 }
@@ -109,9 +115,15 @@ pub fn run_power_loss(seed: u64) -> Result<SimStats, String> {
             step_until(Duration::from_micros(pause), || false);
         }
         // The new replicas have just fsynced their logs, but the primaries have not.
-        (config.shards..size).for_each(|idx| world(|world| world.sync(idx)));
-        (0..size).for_each(|idx| world(|world| world.cut_power(idx)));
-        (0..size).for_each(|idx| world(|world| world.boot_after(idx, 500_000)));
+        for idx in config.shards..size {
+            world(|world| world.sync(idx));
+        }
+        for idx in 0..size {
+            world(|world| world.cut_power(idx));
+        }
+        for idx in 0..size {
+            world(|world| world.boot_after(idx, 500_000));
+        }
         step_until(Duration::from_secs(1), || false);
         append_to_all(0)?;
         let list = |key| numbers(&call_key(key, None)?).ok_or_else(|| "no list".to_owned());
@@ -167,10 +179,14 @@ pub fn run_merge_with_partition(seed: u64) -> Result<SimStats, String> {
         fault_duration: Duration::ZERO,
     };
     run_in_world(seed, &config, &|config, size| {
-        (0..size).for_each(|idx| world(|world| world.boot(idx)));
+        for idx in 0..size {
+            world(|world| world.boot(idx));
+        }
         make_clusters(config, size)?;
         step_until(Duration::from_secs(2), || false);
-        (size - 2..size).for_each(|idx| world(|world| world.isolate(idx, Direction::Both)));
+        for idx in size - 2..size {
+            world(|world| world.isolate(idx, Direction::Both));
+        }
         let conn_id = send_command(1, &["CLUSTER", "MEET", &host(0), &PORT.to_string()]);
         step_until(Duration::from_millis(1_200), || false);
         world(World::heal);
@@ -312,7 +328,9 @@ fn forced_takeover_scenario(config: &ScenarioConfig, size: usize) -> Result<(), 
     append_to_all(0)?;
     // Let the replicas receive and fsync the data. An empty replica cannot take over.
     step_until(Duration::from_secs(3), || false);
-    (0..config.shards).for_each(|idx| world(|world| world.cut_power(idx)));
+    for idx in 0..config.shards {
+        world(|world| world.cut_power(idx));
+    }
     let survivors = config.shards..size;
     let (args, at_once) = (["CLUSTER", "FAILOVER", "TAKEOVER"], world(|world| world.rng.below(2) == 0));
     let mut connections: Vec<u64> = Vec::new();
@@ -338,7 +356,9 @@ fn forced_takeover_scenario(config: &ScenarioConfig, size: usize) -> Result<(), 
         }
     }
     append_to_all(config.shards)?;
-    (0..config.shards).for_each(|idx| world(|world| world.boot(idx)));
+    for idx in 0..config.shards {
+        world(|world| world.boot(idx));
+    }
     let same = || world(|world| (1..size).all(|idx| world.topology_of(idx) == world.topology_of(0)));
     if !step_until(RECOVERY_TIMEOUT, same) {
         return Err(format!(

@@ -30,7 +30,9 @@ fn pause_ms(ms: usize) {
 }
 
 fn shuffled<T>(mut items: Vec<T>) -> Vec<T> {
-    (1..items.len()).for_each(|index| items.swap(index, random_below(index + 1)));
+    for index in 1..items.len() {
+        items.swap(index, random_below(index + 1));
+    }
     items
 }
 
@@ -94,7 +96,9 @@ fn add_slots_command(idx: usize, size: usize) -> u64 {
 /// Every MEET must succeed, and so must an ADDSLOTS that arrives at any time in between.
 fn run_concurrent_meets(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &layout(3 + seed as usize % 6, 1), &|_, size| {
-        (0..size).for_each(|idx| world(|world| world.boot(idx)));
+        for idx in 0..size {
+            world(|world| world.boot(idx));
+        }
         let meets = connecting_meets(size, random_below(size));
         let send = |meet: &Meet| {
             let conn_id = send_command(meet.from, &["CLUSTER", "MEET", &host(meet.to), &PORT.to_string()]);
@@ -120,7 +124,9 @@ fn run_concurrent_meets(seed: u64) -> Result<SimStats, String> {
 /// The operator repeats the MEETs that fail during the faults.
 fn run_meets_under_faults(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &layout(3 + seed as usize % 5, 1), &|_, size| {
-        (0..size).for_each(|idx| world(|world| world.boot(idx)));
+        for idx in 0..size {
+            world(|world| world.boot(idx));
+        }
         for idx in 0..size {
             wait_for_reply(add_slots_command(idx, size), idx, &["CLUSTER", "ADDSLOTSRANGE"])?;
         }
@@ -149,7 +155,9 @@ fn start_meet_without_response() -> Result<Meet, String> {
 /// address, or its main thread stalls while its cluster merges into a larger one.
 fn run_merge_without_address(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &layout(5, 1), &|_, size| {
-        (0..size).for_each(|idx| world(|world| world.boot(idx)));
+        for idx in 0..size {
+            world(|world| world.boot(idx));
+        }
         for idx in 0..size {
             wait_for_reply(add_slots_command(idx, size), idx, &["CLUSTER", "ADDSLOTSRANGE"])?;
         }
@@ -172,7 +180,9 @@ fn run_merge_without_address(seed: u64) -> Result<SimStats, String> {
 /// must reject one of the two merges. Afterward, the rejected node must accept topology changes again.
 fn run_conflicting_meets(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &layout(4, 1), &|_, size| {
-        (0..size).for_each(|idx| world(|world| world.boot(idx)));
+        for idx in 0..size {
+            world(|world| world.boot(idx));
+        }
         meet_all(&[Meet { from: 0, to: 1 }], 0)?;
         for idx in [2, 3] {
             call(idx, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"])?;
@@ -193,10 +203,14 @@ fn run_conflicting_meets(seed: u64) -> Result<SimStats, String> {
 /// timeout.
 fn run_merge_with_absent_nodes(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &layout(3 - seed as usize % 2, 3), &|config, size| {
-        (0..size).for_each(|idx| world(|world| world.boot(idx)));
+        for idx in 0..size {
+            world(|world| world.boot(idx));
+        }
         make_clusters(config, size)?;
         pause_ms(2_000);
-        (size - config.shards..size).for_each(|idx| world(|world| world.kill(idx)));
+        for idx in size - config.shards..size {
+            world(|world| world.kill(idx));
+        }
         pause_ms(random_below(3_000));
         meet_all(&connecting_meets(config.shards, 0), 500)?;
         append_to_all(0)?;

@@ -78,7 +78,9 @@ fn break_minority(layout: &Layout) -> Vec<(usize, Outage)> {
     world(|world| {
         world.heal();
         let outages: Vec<_> = broken.into_iter().map(|idx| (idx, world.random_outage())).collect();
-        outages.iter().for_each(|(idx, outage)| world.begin_outage(*idx, *outage));
+        for (idx, outage) in outages.iter() {
+            world.begin_outage(*idx, *outage);
+        }
         outages
     })
 }
@@ -87,7 +89,9 @@ fn break_minority(layout: &Layout) -> Vec<(usize, Outage)> {
 fn expect_progress() -> Result<(), String> {
     let first_op = world(|world| {
         world.healed = false;
-        (0..WORKERS).for_each(|worker| world.schedule(1_000, SimEvent::StartOp(worker)));
+        for worker in 0..WORKERS {
+            world.schedule(1_000, SimEvent::StartOp(worker));
+        }
         world.ops.len()
     });
     let is_served = |ops: &[Op], key: usize| {
@@ -135,7 +139,11 @@ fn run(seed: u64) -> Result<SimStats, String> {
     let chosen = &LAYOUTS[seed as usize % LAYOUTS.len()];
     run_in_world(seed, &layout(chosen.shards, chosen.members, seed % 4 < 2), &|config, size| {
         if chosen.tolerated > 1 {
-            world(|world| world.nodes.iter_mut().for_each(|node| node.zone.clear()));
+            world(|world| {
+                for node in world.nodes.iter_mut() {
+                    node.zone.clear();
+                }
+            });
         }
         start_cluster(seed, config, size)?;
         let mut operator = Operator { moving: None };
@@ -271,7 +279,9 @@ fn no_failover_replica_with_the_newest_log_lets_another_replica_take_over() {
 fn reads_continue_when_no_disk_can_be_written() {
     run_seeds(2, 100, |seed| {
         run_in_trio(seed, || {
-            (0..3).for_each(|idx| begin_outage(idx, Outage::FullDisk));
+            for idx in 0..3 {
+                begin_outage(idx, Outage::FullDisk);
+            }
             send_command(0, &["SET", "pending", "1"]);
             for _ in 0..20 {
                 sleep_ms(LONG_MS / 10);
@@ -292,7 +302,11 @@ fn nearly_full_disks_reject_new_data_until_keys_are_deleted() {
             }
             call(0, &["SET", "big", &"x".repeat(10_000)])?;
             sleep_ms(2_000);
-            world(|world| world.nodes.iter_mut().for_each(|node| node.free_bytes = 13_000));
+            world(|world| {
+                for node in world.nodes.iter_mut() {
+                    node.free_bytes = 13_000;
+                }
+            });
             sleep_ms(2_000);
             expect_error(call(0, &["SET", "new", "1"]), "disk space")?;
             expect_error(call(0, &["EVAL", "redis.call('SET', KEYS[1], 1)", "1", "new"]), "disk space")?;
@@ -307,7 +321,9 @@ fn nearly_full_disks_reject_new_data_until_keys_are_deleted() {
 fn new_data_needs_a_majority_with_disk_space() {
     run_seeds(2, 100, |seed| {
         run_in_trio(seed, || {
-            (1..3).for_each(|idx| begin_outage(idx, Outage::NearlyFullDisk));
+            for idx in 1..3 {
+                begin_outage(idx, Outage::NearlyFullDisk);
+            }
             sleep_ms(1_000);
             expect_error(call(0, &["SET", "new", "1"]), "disk space")?;
             world(|world| world.nodes[1].free_bytes = DISK_BYTES);

@@ -67,7 +67,9 @@ pub fn merge_clusters(config: &ScenarioConfig, size: usize) -> Result<(), String
 
 /// Starts all nodes and forms a cluster.
 pub fn make_cluster(config: &ScenarioConfig, size: usize) -> Result<(), String> {
-    (0..size).for_each(|idx| world(|world| world.boot(idx)));
+    for idx in 0..size {
+        world(|world| world.boot(idx));
+    }
     if config.merges {
         make_clusters(config, size)?;
         return merge_clusters(config, size);

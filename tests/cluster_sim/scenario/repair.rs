@@ -308,7 +308,9 @@ fn takeover_with_stale_node(size: usize, seed: u64) -> Result<(), String> {
     pause(2_000);
     let mut survivors = [stale, a + SHARDS * random(2), b + SHARDS * random(2)];
     let lost: Vec<usize> = (0..size).filter(|node| !survivors.contains(node)).collect();
-    lost.iter().for_each(|node| world(|world| world.kill(*node)));
+    for node in lost.iter() {
+        world(|world| world.kill(*node));
+    }
     pause(1_000);
     // A node that cannot reach any other node must continue with its old topology. No key may be deleted even
     // then.

@@ -16,7 +16,11 @@ use aikv_sys::util::hash_slot::key_slot;
 const PROBES: [&str; 4] = ["{alpha}probe", "{beta}probe", "{gamma}probe", "{delta}probe"];
 
 fn set_fsync_ms(ms: u64) {
-    world(|world| world.nodes.iter_mut().for_each(|node| node.fsync_us = ms * 1000));
+    world(|world| {
+        for node in world.nodes.iter_mut() {
+            node.fsync_us = ms * 1000;
+        }
+    });
 }
 
 fn owner_of_key(key: &str) -> Option<usize> {

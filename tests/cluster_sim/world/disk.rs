@@ -18,7 +18,9 @@ impl World {
     /// Stops a node and replaces its directory. The node detects the copy at its next start.
     pub fn restore_disk(&mut self, idx: usize, DiskCopy(mut members): DiskCopy) {
         self.kill(idx);
-        members.values_mut().for_each(|stored| stored.written.lost_tail = true);
+        for stored in members.values_mut() {
+            stored.written.lost_tail = true;
+        }
         self.nodes[idx].disk.members = members;
     }
 
@@ -67,7 +69,9 @@ impl World {
 
     /// Fsyncs all logs of a node.
     pub fn sync(&mut self, idx: usize) {
-        self.nodes[idx].disk.members.values_mut().for_each(|stored| stored.synced = stored.written.clone());
+        for stored in self.nodes[idx].disk.members.values_mut() {
+            stored.synced = stored.written.clone();
+        }
     }
 
     /// Completes the next pending disk job.

@@ -71,7 +71,9 @@ impl World {
     /// Closes all connections of a process that has ended.
     pub(super) fn close_links(&mut self, idx: usize) {
         self.nodes[idx].links = Links::default();
-        self.nodes.iter_mut().for_each(|node| node.links.open.retain(|_, to| *to != idx));
+        for node in self.nodes.iter_mut() {
+            node.links.open.retain(|_, to| *to != idx);
+        }
     }
 
     pub(super) fn connect_to_node(&mut self, idx: usize, contact: NodeContact) {
@@ -92,7 +94,9 @@ impl World {
                 self.nodes[idx].links.addresses.on_probe_result(&change, result);
             }
         }
-        work.messages.into_iter().for_each(|(node_id, message)| self.send(idx, &node_id, message));
+        for (node_id, message) in work.messages {
+            self.send(idx, &node_id, message);
+        }
     }
 
     fn probe(&self, idx: usize, change: &AddressChange) -> Option<ProbeResult> {

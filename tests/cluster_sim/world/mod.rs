@@ -400,10 +400,10 @@ impl World {
             ListpackValue::Int(number) => all.push(number as u32),
             ListpackValue::Str(other) => panic!("{other:?} is not a number"),
         };
-        entry.iter().for_each(|entry| {
+        for entry in entry.iter() {
             let list = list::view(entry);
             list.range(0, list.len(), Direction::Forward, &mut add);
-        });
+        }
         all
     }
 

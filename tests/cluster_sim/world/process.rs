@@ -107,11 +107,15 @@ impl World {
         self.close_links(idx);
         let broken: Vec<u64> =
             self.connections.iter().filter(|(_, c)| c.to == idx).map(|(conn_id, _)| *conn_id).collect();
-        broken.into_iter().for_each(|conn_id| self.schedule(100, SimEvent::ServerClosed(conn_id)));
+        for conn_id in broken {
+            self.schedule(100, SimEvent::ServerClosed(conn_id));
+        }
         let is_outgoing = |connection: &Connection| connection.owner == ConnOwner::Node(idx);
         let outgoing: Vec<u64> =
             self.connections.iter().filter(|(_, c)| is_outgoing(c)).map(|(conn_id, _)| *conn_id).collect();
-        outgoing.into_iter().for_each(|conn_id| self.close_connection(conn_id));
+        for conn_id in outgoing {
+            self.close_connection(conn_id);
+        }
     }
 
     /// Restarts a node with an empty disk and a new secret. After a hard reset, the node also gets a new ID.
@@ -241,10 +245,9 @@ impl World {
             let after = connection.last_reply_at - self.now;
             self.schedule(after, SimEvent::ReplyBytes(conn_id, bytes));
         }
-        output
-            .closed
-            .into_iter()
-            .for_each(|connection| self.schedule(300, SimEvent::ServerClosed(connection)));
+        for connection in output.closed {
+            self.schedule(300, SimEvent::ServerClosed(connection));
+        }
         let next_us = if self.nodes[idx].input.is_empty() { output.next_us } else { 50 };
         let busy_iterations = if output.next_us == 50 { self.nodes[idx].busy_iterations + 1 } else { 0 };
         self.nodes[idx].busy_iterations = busy_iterations;
@@ -308,7 +311,9 @@ impl World {
                 raft.on_snapshot_durable(member_id, index);
             }
             raft.on_persisted(member_id, ready_number, &mut ready);
-            messages.into_iter().for_each(|envelope| raft.route(group_id, envelope, &mut ready));
+            for envelope in messages {
+                raft.route(group_id, envelope, &mut ready);
+            }
         }
         for cluster_request in std::mem::take(&mut node.cluster_requests) {
             raft.handle_request(cluster_request, &mut ready);
@@ -330,7 +335,9 @@ impl World {
     }
 
     pub(super) fn deliver(&mut self, idx: usize, ready: MultiRaftReady) {
-        ready.messages.into_iter().for_each(|(node_id, message)| self.send(idx, &node_id, message));
+        for (node_id, message) in ready.messages {
+            self.send(idx, &node_id, message);
+        }
         for line in ready.log_lines.iter().chain(&ready.log_warnings) {
             self.log_trace(|| format!("node {idx}: {line}"));
             self.stats.elections += u64::from(line.starts_with("Elected"));
@@ -341,10 +348,9 @@ impl World {
             self.stats.snapshots += u64::from(write.batch.snapshot.is_some() && !write.group_id.is_meta());
             self.queue_for_disk(idx, DiskJob::Write(Box::new(write)));
         }
-        ready
-            .dropped_members
-            .into_iter()
-            .for_each(|member| self.queue_for_disk(idx, DiskJob::Drop(member.member_id)));
+        for member in ready.dropped_members {
+            self.queue_for_disk(idx, DiskJob::Drop(member.member_id));
+        }
         if !ready.events.is_empty() {
             self.nodes[idx].input.events.extend(ready.events);
             let after = self.rng.below(150);

@@ -249,7 +249,9 @@ fn shutdown_before_first_aof_base_requires_rdb_save() {
     let options = ["--appendonly", "no", "--save", "", "--rdb-key-save-delay", "200000"];
     let mut server = ServerProcess::aikv(data.path(), &options);
     let mut client = server.connect();
-    (0..100).for_each(|i| drop(client.line(&format!("SET k:{i} 1"))));
+    for i in 0..100 {
+        client.line(&format!("SET k:{i} 1"));
+    }
     client.line("BGSAVE");
     assert_eq!(client.line("CONFIG SET appendonly yes"), Reply::Text("OK".into()));
     assert!(matches!(client.line("SHUTDOWN NOSAVE"), Reply::Error(_)));

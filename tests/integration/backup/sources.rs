@@ -46,7 +46,11 @@ fn assert_consistent_under_load(port: u16, ports: &[u16]) {
     wait_until("the counters", || route(&[&[port], ports].concat(), "EXISTS {c}y") == Reply::Int(1));
     let output = std::thread::scope(|scope| {
         let rounds = (1_u64..).take_while(|_| !is_done.load(Ordering::Relaxed));
-        scope.spawn(|| rounds.for_each(|n| drop(for_tags(ports, &format!("MSET #x {n} #y {n}")))));
+        scope.spawn(|| {
+            for n in rounds {
+                for_tags(ports, &format!("MSET #x {n} #y {n}"));
+            }
+        });
         let output = shell.command(&backup_line(port, "backups")).output();
         is_done.store(true, Ordering::Relaxed);
         output.unwrap()

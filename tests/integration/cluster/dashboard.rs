@@ -15,8 +15,12 @@ fn start_shard(args: &[&str]) -> Cluster {
     cluster.meet();
     cluster.assign_slots(1);
     let primary = text(cluster.run(0, "CLUSTER MYID"));
-    (1..3).for_each(|node| cluster.run_ok(node, &format!("CLUSTER REPLICATE {primary}")));
-    (0..3).for_each(|node| cluster.run_ok(node, &format!("CONFIG SET cluster-zone <i>{node}")));
+    for node in 1..3 {
+        cluster.run_ok(node, &format!("CLUSTER REPLICATE {primary}"));
+    }
+    for node in 0..3 {
+        cluster.run_ok(node, &format!("CONFIG SET cluster-zone <i>{node}"));
+    }
     wait_until("three voters in both groups", || {
         text(cluster.run(0, "CLUSTER RAFT")).matches("voters=3 voters_available=3").count() == 2
     });

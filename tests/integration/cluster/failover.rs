@@ -62,7 +62,9 @@ fn restarted_cluster_recovers_its_data() {
     cluster.nodes[1].kill();
     let left_behind = cluster.dirs[0].path().join("cluster/saved-1-1.rdb");
     std::fs::write(&left_behind, "half of").expect("a file");
-    (0..2).for_each(|index| cluster.restart(index));
+    for index in 0..2 {
+        cluster.restart(index);
+    }
     assert!(!left_behind.exists());
     assert_eq!((0..2).map(|index| text(cluster.run(index, "CLUSTER MYID"))).collect::<Vec<_>>(), names);
     for number in (0..200).step_by(13) {
@@ -91,7 +93,9 @@ fn failover_aborts_endless_script() {
 
 #[test]
 fn forced_failover_replaces_stalled_primary() {
-    (0..test_size(1, 2)).for_each(|_| replace_sleeping_primaries());
+    for _ in 0..test_size(1, 2) {
+        replace_sleeping_primaries();
+    }
 }
 
 fn replace_sleeping_primaries() {

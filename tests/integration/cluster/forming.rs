@@ -51,7 +51,9 @@ fn concurrent_meets_of_standalone_servers_form_one_cluster() {
 fn server_restarted_alone_after_meet_explains_clusterdown() {
     let mut cluster = Cluster::start(2, &[]);
     cluster.run_ok(0, &meet_line(cluster.nodes[1].port));
-    cluster.nodes.iter_mut().for_each(ServerProcess::kill);
+    for node in cluster.nodes.iter_mut() {
+        node.kill();
+    }
     let server = ServerProcess::aikv(cluster.dirs[0].path(), &["--port", &cluster.nodes[0].port.to_string()]);
     wait_until("the explanation", || server.connect().inline("GET key").contains("another --data-dir"));
 }
@@ -60,7 +62,9 @@ fn server_restarted_alone_after_meet_explains_clusterdown() {
 fn invalid_invites_are_logged_and_limited_in_size() {
     let cluster = Cluster::start(1, &[]);
     let mut client = cluster.nodes[0].connect();
-    (0..20).for_each(|_| assert_error(client.line("CLUSTER INVITE PROVE nonce guess"), "WRONGPASS"));
+    for _ in 0..20 {
+        assert_error(client.line("CLUSTER INVITE PROVE nonce guess"), "WRONGPASS");
+    }
     let warnings = || cluster.nodes[0].log().matches("Rejected CLUSTER MEET from 127.0.0.1:").count();
     wait_until("the warning", || warnings() > 0);
     assert!(warnings() < 20);
@@ -80,7 +84,9 @@ fn failed_meet_leaves_both_servers_standalone() {
     cluster.run_ok(1, "SET key value");
     assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "has keys");
     assert_error(cluster.run(1, &meet_line(cluster.nodes[0].port)), "has keys");
-    (0..2).for_each(|index| cluster.assert_standalone(index));
+    for index in 0..2 {
+        cluster.assert_standalone(index);
+    }
     cluster.run_ok(0, "SET key value");
 }
 
@@ -88,13 +94,17 @@ fn failed_meet_leaves_both_servers_standalone() {
 fn unreachable_cluster_port_fails_meet_before_any_change() {
     let cluster = Cluster::start(2, &["--cluster-announce-bus-port", "1"]);
     assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "cannot connect to its cluster port 1:");
-    (0..2).for_each(|index| cluster.assert_standalone(index));
+    for index in 0..2 {
+        cluster.assert_standalone(index);
+    }
 }
 
 #[test]
 fn conflicting_slots_fail_meet_and_both_clusters_keep_working() {
     let cluster = Cluster::start(2, &ENABLED);
-    (0..2).for_each(|index| cluster.run_ok(index, "CLUSTER ADDSLOTS 7"));
+    for index in 0..2 {
+        cluster.run_ok(index, "CLUSTER ADDSLOTS 7");
+    }
     assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "Slot 7 is assigned in both clusters");
     assert_eq!([0, 1].map(|index| cluster.known_nodes(index)), [1, 1]);
     cluster.run_ok(1, "CLUSTER DELSLOTS 7");
@@ -176,7 +186,9 @@ fn primary_that_was_forgotten_while_down_accepts_a_hard_reset() {
     let forget = format!("CLUSTER FORGET {}", text(cluster.run(2, "CLUSTER MYID")));
     cluster.nodes[2].kill();
     wait_until("the removal", || cluster.run(0, &forget) == ok());
-    ["CLUSTER ADDSLOTS 1", "CLUSTER DELSLOTS 1"].iter().for_each(|line| cluster.run_ok(0, line));
+    for line in ["CLUSTER ADDSLOTS 1", "CLUSTER DELSLOTS 1"].iter() {
+        cluster.run_ok(0, line);
+    }
     cluster.restart(2);
     wait_until("the keys", || cluster.run(2, "DBSIZE") == Reply::Int(1));
     wait_until(
@@ -211,7 +223,9 @@ fn forgotten_node_owns_no_slots_and_needs_a_reset() {
     let cluster = Cluster::start(2, &ENABLED);
     cluster.meet();
     // A node receives the entry that removes it only if it has caught up with the metadata log.
-    ["CLUSTER ADDSLOTS 1", "CLUSTER DELSLOTS 1"].iter().for_each(|line| cluster.run_ok(1, line));
+    for line in ["CLUSTER ADDSLOTS 1", "CLUSTER DELSLOTS 1"].iter() {
+        cluster.run_ok(1, line);
+    }
     cluster.run_ok(0, &format!("CLUSTER FORGET {}", text(cluster.run(1, "CLUSTER MYID"))));
     wait_until("the removal", || cluster.known_nodes(1) == 1);
     assert_eq!(cluster.run(1, "CLUSTER SLOT-STATS SLOTSRANGE 0 9"), Reply::Array(Vec::new()));
@@ -231,7 +245,9 @@ fn meet_works_with_common_password_settings() {
         let cluster = Cluster::start(2, &[]);
         for node in &cluster.nodes {
             let mut client = node.connect();
-            commands.iter().for_each(|line| assert_eq!(client.line(line), ok(), "{line}"));
+            for line in commands.iter() {
+                assert_eq!(client.line(line), ok(), "{line}");
+            }
         }
         let mut client = cluster.nodes[0].connect();
         client.line(login);

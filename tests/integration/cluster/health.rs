@@ -114,6 +114,8 @@ fn diagnosis_works_while_node_loads() {
     for name in ["INFO", "NODES", "MYID", "MYSHARDID", "LINKS", "RAFT"] {
         client.send_raw(format!("CLUSTER {name}\r\n").as_bytes());
     }
-    (0..6).for_each(|_| assert!(matches!(client.read(), Some(Reply::Text(_) | Reply::Array(_)))));
+    for _ in 0..6 {
+        assert!(matches!(client.read(), Some(Reply::Text(_) | Reply::Array(_))));
+    }
     assert_eq!(client.info("loading"), "1");
 }

@@ -59,7 +59,9 @@ fn fill(servers: &[ServerProcess]) {
         &["SET nul\0key 1", "SET ttl 1 EX 9999", "RPUSH list a b", "HSET hash f v", "ZADD zset 1 a"],
     );
     run(servers, &["SADD set a b", "XADD stream 1-1 f v", "XGROUP CREATE stream group 0"]);
-    (0..40).for_each(|i| run(servers, &[&format!("SET key:{i} {i}")]));
+    for i in 0..40 {
+        run(servers, &[&format!("SET key:{i} {i}")]);
+    }
     for server in servers {
         assert_eq!(text(server.connect().call(&[b"FUNCTION", b"LOAD", LIBRARY])), "lib");
     }
@@ -110,7 +112,9 @@ fn rdb_file_is_restored_into_cluster_without_overwriting() {
     let import = |options| Import::start(path.to_str().unwrap(), &target.nodes[1], options);
     import(&[]).expect(true, "Verified: the target has 48 keys.");
     assert_eq!(dataset(&target.nodes), dataset(&source));
-    (0..2).for_each(|node| assert_eq!(target.run(node, "FCALL f 0"), Reply::Int(1)));
+    for node in 0..2 {
+        assert_eq!(target.run(node, "FCALL f 0"), Reply::Int(1));
+    }
 
     run(&target.nodes, &["SET key:1 newer"]);
     let before = dataset(&target.nodes);
@@ -120,7 +124,9 @@ fn rdb_file_is_restored_into_cluster_without_overwriting() {
     assert_eq!(dataset(&target.nodes), dataset(&source));
 
     // If the file has a key in another database or a wrong checksum, no key at all is imported.
-    (0..2).for_each(|node| target.run_ok(node, "FLUSHALL"));
+    for node in 0..2 {
+        target.run_ok(node, "FLUSHALL");
+    }
     let mut corrupt = std::fs::read(&path).unwrap();
     *corrupt.last_mut().unwrap() ^= 1;
     std::fs::write(&path, corrupt).unwrap();

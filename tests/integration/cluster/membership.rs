@@ -77,7 +77,9 @@ fn cluster_reset_fails_pending_proposals() {
     let mut cluster = Cluster::start(3, &["--cluster-enabled", "yes"]);
     cluster.meet();
     assert_eq!(cluster.run(2, "CLUSTER ADDSLOTS 1"), Reply::Text("OK".into()));
-    cluster.nodes[..2].iter_mut().for_each(ServerProcess::kill);
+    for node in cluster.nodes[..2].iter_mut() {
+        node.kill();
+    }
     let mut client = cluster.nodes[2].connect();
     let waiter = std::thread::spawn(move || client.line("CLUSTER DELSLOTS 1"));
     let is_proposing = |client: &str| client.contains("cmd=cluster|delslots");
@@ -107,7 +109,9 @@ fn servers_sharing_dir_keep_node_ids_across_restart() {
     cluster.assign_slots(3);
     assert_eq!(cluster.run(2, "SET foo bar"), Reply::Text("OK".into()));
     let names: Vec<String> = (0..3).map(|index| text(cluster.run(index, "CLUSTER MYID"))).collect();
-    cluster.nodes.iter_mut().for_each(ServerProcess::kill);
+    for node in cluster.nodes.iter_mut() {
+        node.kill();
+    }
     // Restart with the same options in reverse order.
     cluster.nodes = ports.iter().rev().map(start).collect();
     cluster.nodes.reverse();
@@ -165,7 +169,9 @@ fn meet_reconnects_nodes_after_all_addresses_change() {
     let mut cluster = Cluster::start(3, &first);
     cluster.meet();
     cluster.assign_slots(3);
-    cluster.nodes.iter_mut().for_each(ServerProcess::kill);
+    for node in cluster.nodes.iter_mut() {
+        node.kill();
+    }
     cluster.restart_with(0, &[&["--bind", &new][..], &announced("127.0.0.3")].concat());
     cluster.restart_with(1, &["--bind", &new]);
     cluster.restart_with(2, &["--bind", &new]);
@@ -182,9 +188,15 @@ fn meet_reconnects_nodes_after_all_cluster_ports_change() {
     let mut cluster = Cluster::start(3, &["--cluster-enabled", "yes"]);
     cluster.meet();
     cluster.assign_slots(3);
-    cluster.nodes.iter_mut().for_each(ServerProcess::kill);
-    cluster.cluster_ports.iter_mut().for_each(|cluster_port| *cluster_port = free_port().to_string());
-    (0..3).for_each(|index| cluster.restart(index));
+    for node in cluster.nodes.iter_mut() {
+        node.kill();
+    }
+    for cluster_port in cluster.cluster_ports.iter_mut() {
+        *cluster_port = free_port().to_string();
+    }
+    for index in 0..3 {
+        cluster.restart(index);
+    }
     cluster.meet();
     cluster.wait_until_discovered("127.0.0.1");
 }

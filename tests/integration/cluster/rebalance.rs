@@ -27,7 +27,9 @@ fn rebalancing_can_be_interrupted_and_repeated() {
     cluster.meet();
     assert_prints(&cluster, "", "Error: Some slots have no primary");
     cluster.assign_slots(1);
-    (0..200).for_each(|key| cluster.run_ok(0, &format!("SET {key} value")));
+    for key in 0..200 {
+        cluster.run_ok(0, &format!("SET {key} value"));
+    }
     let drain = |index: usize| format!("--drain localhost:{} ", cluster.nodes[index].port);
     assert_prints(&cluster, "--drain nobody", "no such node");
     assert_prints(&cluster, &[0, 1, 2].map(drain).concat(), "Error: No primary would be left");
@@ -53,7 +55,9 @@ fn rebalancing_can_be_interrupted_and_repeated() {
     let sizes = [0, 1].map(|index| cluster.run(index, "DBSIZE"));
     assert!(matches!(sizes, [Reply::Int(a), Reply::Int(b)] if a + b == 200), "{sizes:?}");
 
-    (0..3).for_each(|index| cluster.run_ok(index, "CONFIG SET requirepass secret"));
+    for index in 0..3 {
+        cluster.run_ok(index, "CONFIG SET requirepass secret");
+    }
     assert_prints(&cluster, "", "Check --password");
     assert_prints(&cluster, "--password secret", "No slots need to move");
 }

@@ -127,7 +127,9 @@ impl RepairTest {
         let slot_of = |tag: &usize| key_slot(tag.to_string().as_bytes());
         self.last_tag = (self.last_tag + 1..).find(|tag| slot_of(tag) < 10_000).expect("a tag");
         let (tag, slot, cluster) = (format!("{{{}}}", self.last_tag), slot_of(&self.last_tag), &self.cluster);
-        (0..KEYS).for_each(|key| cluster.run_ok(0, &format!("SET {tag}{key} {key}")));
+        for key in 0..KEYS {
+            cluster.run_ok(0, &format!("SET {tag}{key} {key}"));
+        }
         let set_slot =
             |index, state: String| cluster.run_ok(index, &format!("CLUSTER SETSLOT {slot} {state}"));
         let mut unmoved = 0..KEYS;
@@ -145,7 +147,9 @@ impl RepairTest {
                     }
                 }
                 Unassign => {
-                    (0..3).for_each(|index| drop(cluster.run(index, &format!("CLUSTER DELSLOTS {slot}"))));
+                    for index in 0..3 {
+                        cluster.run(index, &format!("CLUSTER DELSLOTS {slot}"));
+                    }
                 }
             }
         }
@@ -216,7 +220,9 @@ fn fix_covers_slots_and_keeps_all_keys() {
 }
 
 fn fix_uncovered_slots(mut test: RepairTest) {
-    UNCOVERED_SLOTS.chunks(1).for_each(|case| test.check(case, &[]));
+    for case in UNCOVERED_SLOTS.chunks(1) {
+        test.check(case, &[]);
+    }
 }
 
 #[test]
@@ -286,7 +292,9 @@ fn transaction_returns_the_result_of_each_cluster_command() {
     let mut client = test.cluster.nodes[0].connect();
     let mut exec = |lines: &[&str]| {
         client.line("MULTI");
-        lines.iter().for_each(|line| assert_eq!(client.line(line), Reply::Text("QUEUED".into())));
+        for line in lines.iter() {
+            assert_eq!(client.line(line), Reply::Text("QUEUED".into()));
+        }
         client.line("EXEC")
     };
     let (ok, error) = (|| Reply::Text("OK".into()), |text: &str| Reply::Error(text.into()));
@@ -320,7 +328,9 @@ fn reset_inside_a_transaction_is_complete_when_exec_replies() {
     let mut client = cluster.nodes[0].connect();
     let mut exec = |lines: &[&str]| {
         client.line("MULTI");
-        lines.iter().for_each(|line| assert_eq!(client.line(line), Reply::Text("QUEUED".into())));
+        for line in lines.iter() {
+            assert_eq!(client.line(line), Reply::Text("QUEUED".into()));
+        }
         client.line("EXEC")
     };
     let rejected = exec(&["CLUSTER RESET HARD", "DBSIZE"]);

@@ -43,7 +43,9 @@ fn resets_in_quick_succession_leave_a_quorum() {
     let cluster = Cluster::with_replicas(2);
     cluster.run_ok(0, "CONFIG SET cluster-require-full-coverage no");
     cluster.run_ok(0, "SET bar 1");
-    (1..4).for_each(|index| cluster.run_ok(index, "CLUSTER RESET HARD"));
+    for index in 1..4 {
+        cluster.run_ok(index, "CLUSTER RESET HARD");
+    }
     assert_eq!(cluster.run(0, "INCR bar"), Reply::Int(2));
     cluster.run_ok(0, "CLUSTER ADDSLOTSRANGE 8192 16383");
 }
@@ -70,12 +72,16 @@ fn failed_reset_is_an_error() {
 #[test]
 fn old_majority_keeps_its_writes_after_a_takeover() {
     let mut service = ServiceCluster::start(&[]);
-    service.cluster.nodes[..2].iter_mut().for_each(ServerProcess::kill);
+    for node in service.cluster.nodes[..2].iter_mut() {
+        node.kill();
+    }
     wait_for_reply(&service.cluster, 2, "INFO raft", "raft_has_leader:0");
     service.cluster.run_ok(2, "CLUSTER FAILOVER TAKEOVER");
     assert_eq!(service.connect(2).line("SET other value"), ok());
     service.cluster.nodes[2].kill();
-    (0..2).for_each(|index| service.restart(index, &[]));
+    for index in 0..2 {
+        service.restart(index, &[]);
+    }
     let mut client = service.connect(0);
     for line in ["ACL SETUSER app", "SELECT 3", "SET order paid"] {
         assert_eq!(client.line(line), ok());
@@ -97,7 +103,9 @@ fn node_that_was_forgotten_while_down_reports_its_removal() {
     wait_for_reply(&cluster, 0, "INFO raft", "voters=3");
     cluster.nodes[3].kill();
     cluster.run_ok(0, &forget);
-    ["CLUSTER DELSLOTS 1", "CLUSTER ADDSLOTS 1"].iter().for_each(|line| cluster.run_ok(0, line));
+    for line in ["CLUSTER DELSLOTS 1", "CLUSTER ADDSLOTS 1"].iter() {
+        cluster.run_ok(0, line);
+    }
     let metrics_port = aikv_testkit::port::free_port();
     cluster.restart_with(3, &["--metrics-port", &metrics_port.to_string()]);
     wait_until("the warning", || cluster.nodes[3].log().contains("was removed from its cluster"));

@@ -51,7 +51,9 @@ impl Fleet {
     }
 
     fn form(&mut self, count: usize) {
-        (0..count).for_each(|index| self.start(index, &[]));
+        for index in 0..count {
+            self.start(index, &[]);
+        }
         self.wait_until_formed(count);
     }
 
@@ -172,7 +174,9 @@ fn single_mode_cluster_survives_a_wiped_disk_and_new_addresses() {
     for index in [1, 2] {
         fleet.wipe(index);
     }
-    (0..3).for_each(|index| fleet.start(index, &[]));
+    for index in 0..3 {
+        fleet.start(index, &[]);
+    }
     fleet.wait_for_reason(1, "a majority of cluster");
     fleet.connect(0).line("CLUSTER FAILOVER TAKEOVER");
     fleet.wait_until_formed(3);
@@ -290,7 +294,9 @@ fn extra_node_prevents_founding_and_two_clusters_are_refused() {
 
     // Stop node 1 first. It still probes node 0, and would join the cluster that node 0 is about to create.
     fleet.nodes[1] = None;
-    [0, 1].into_iter().for_each(|index| fleet.start(index, &["--cluster-seeds", &seeds[index]]));
+    for index in [0, 1] {
+        fleet.start(index, &["--cluster-seeds", &seeds[index]]);
+    }
     wait_until("two clusters", || (0..2).all(|index| fleet.cluster_info(index, "cluster_id").is_some()));
     // Give node 2 a different `cluster-mode`. Otherwise it would join a cluster whenever only one of the two
     // clusters responds to a round of probes.
@@ -311,7 +317,9 @@ fn rdb_file_of_one_founder_becomes_the_initial_data() {
     fleet.write_rdb_file(2, "second");
     let (kept, moved) = (fleet.dir(1).join("dump.rdb"), fleet.root.path().join("moved.rdb"));
     let original = fs::read(&kept).unwrap();
-    (0..3).for_each(|index| fleet.start(index, &[]));
+    for index in 0..3 {
+        fleet.start(index, &[]);
+    }
     fleet.wait_for_reason(0, "at most one founder with data");
     fleet.nodes[1].as_mut().unwrap().shut_down(b"SAVE");
     assert_eq!(fs::read(&kept).unwrap(), original, "an empty node must not save");
@@ -361,8 +369,9 @@ fn invalid_options_and_unusable_data_files_are_startup_errors() {
     let sharded = ["--cluster-seeds", "127.0.0.1", "--cluster-secret-file", "../secret"];
     let single = [&sharded, SINGLE].concat();
     // The second start finds the node directory of the first.
-    (0..2)
-        .for_each(|_| assert!(fleet.startup_error(&sharded).contains("which a cluster node does not load")));
+    for _ in 0..2 {
+        assert!(fleet.startup_error(&sharded).contains("which a cluster node does not load"));
+    }
     let (path, mut rdb) = (fleet.dir(0).join("dump.rdb"), fs::read(fleet.dir(0).join("dump.rdb")).unwrap());
     fs::write(fleet.dir(0).join("appendonly.aof"), "*1\r\n$4\r\nPING\r\n").unwrap();
     assert!(fleet.startup_error(&single).contains("can start only from an RDB file"));

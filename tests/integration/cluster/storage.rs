@@ -26,7 +26,9 @@ fn corrupt(dir: &Path, prefix: &str, marker: &[u8]) -> PathBuf {
 }
 
 fn write_keys(cluster: &Cluster) {
-    (0..20).for_each(|number| cluster.run_ok(0, &format!("SET key:{number} value-{number}")));
+    for number in 0..20 {
+        cluster.run_ok(0, &format!("SET key:{number} value-{number}"));
+    }
 }
 
 fn has_keys(cluster: &Cluster, index: usize, count: i64) -> bool {
@@ -96,12 +98,16 @@ fn majority_serves_after_power_loss_under_fsync_always() {
     cluster.meet();
     cluster.assign_slots(1);
     let primary = text(cluster.run(0, "CLUSTER MYID"));
-    (1..3).for_each(|index| cluster.run_ok(index, &format!("CLUSTER REPLICATE {primary}")));
+    for index in 1..3 {
+        cluster.run_ok(index, &format!("CLUSTER REPLICATE {primary}"));
+    }
     let online = || text(cluster.run(0, "INFO replication")).matches("state=online").count();
     wait_until("two online replicas", || online() == 2);
     write_keys(&cluster);
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("the boot ID");
-    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    for node in cluster.nodes.iter_mut() {
+        node.kill();
+    }
     for index in 0..2 {
         let path = cluster.dirs[index].path().join("cluster/node");
         let node_file = std::fs::read_to_string(&path).expect("read the node file");
@@ -121,9 +127,9 @@ fn migration_is_canceled_before_the_target_evicts_or_exceeds_maxmemory() {
     let cluster = Cluster::start(2, &["--cluster-enabled", "yes", "--maxmemory-policy", "allkeys-lru"]);
     cluster.meet();
     cluster.assign_slots(2);
-    (0..8).for_each(|number| {
+    for number in 0..8 {
         assert_eq!(cluster.run(0, &format!("SETRANGE {{alpha}}{number} 999999 x")), Reply::Int(1_000_000))
-    });
+    }
     cluster.run_ok(1, "SET foo own");
     let used: u64 = cluster.nodes[1].connect().info("used_memory").parse().expect("a number");
     cluster.run_ok(1, &format!("CONFIG SET maxmemory {}", used + 5_000_000));
@@ -133,7 +139,9 @@ fn migration_is_canceled_before_the_target_evicts_or_exceeds_maxmemory() {
     cluster.run_ok(0, &migrate);
     wait_until("the cancellation", || {
         // Each request starts an eviction if the target is above its limit.
-        (0..100).for_each(|_| assert_eq!(cluster.run(1, "GET foo"), Reply::Text("own".into())));
+        for _ in 0..100 {
+            assert_eq!(cluster.run(1, "GET foo"), Reply::Text("own".into()));
+        }
         has_state("cancelled")
     });
     assert!(cluster.nodes[1].log().contains("Raise maxmemory") && has_keys(&cluster, 0, 8));
@@ -181,7 +189,9 @@ fn shard_of_three() -> Cluster {
     cluster.meet();
     cluster.assign_slots(1);
     let primary = text(cluster.run(0, "CLUSTER MYID"));
-    (1..3).for_each(|index| cluster.run_ok(index, &format!("CLUSTER REPLICATE {primary}")));
+    for index in 1..3 {
+        cluster.run_ok(index, &format!("CLUSTER REPLICATE {primary}"));
+    }
     let has_voters =
         |index| text(cluster.run(index, "INFO replication")).matches("state=online").count() == 2;
     wait_until("both replicas to come online", || (0..3).any(has_voters));

@@ -52,7 +52,9 @@ impl Fixture {
     #[track_caller]
     fn assert_same_replies(&self, node: usize) {
         let (mut node, mut reference) = (self.cluster.nodes[node].connect(), self.reference.connect());
-        QUERIES.iter().for_each(|line| assert_eq!(node.line(line), reference.line(line), "{line}"));
+        for line in QUERIES.iter() {
+            assert_eq!(node.line(line), reference.line(line), "{line}");
+        }
     }
 
     fn keys_in_busy_slot(&self, node: usize) -> Reply {
@@ -69,7 +71,9 @@ fn assert_error(client: &mut Client, line: &str, part: &str) {
 #[test]
 fn every_node_queries_all_shards_with_the_permissions_of_the_user() {
     let fixture = Fixture::start(3);
-    (0..3).for_each(|node| fixture.assert_same_replies(node));
+    for node in 0..3 {
+        fixture.assert_same_replies(node);
+    }
     let mut client = fixture.cluster.nodes[1].connect();
     assert_error(&mut client, "TS.CREATERULE {bar}0 series:1 AGGREGATION sum 5", "CROSSSLOT");
     client.line("ACL SETUSER narrow on nopass +@all ~{bar}3");
@@ -119,5 +123,7 @@ fn series_count_once_and_keep_their_rules_while_slots_move() {
         });
     }
     fixture.write("TS.ADD {bar}6 99999 1");
-    (0..2).for_each(|node| fixture.assert_same_replies(node));
+    for node in 0..2 {
+        fixture.assert_same_replies(node);
+    }
 }

@@ -107,7 +107,9 @@ fn cache_evicts_only_once_the_tier_is_full() {
     let server = start(&format!("{TIER} --tier-max-size 24mb --maxmemory-policy allkeys-hits"));
     let client = &mut server.connect();
     write(client, 0..KEYS / 2);
-    (0..3).for_each(|_| verify(client, 0..KEYS / 2));
+    for _ in 0..3 {
+        verify(client, 0..KEYS / 2);
+    }
     assert_eq!(number(client, "evicted_keys"), 0);
     write(client, KEYS / 2..2 * KEYS);
     assert!(number(client, "evicted_keys") > 0 && number(client, "tier_live_bytes") > 16 << 20);
@@ -160,7 +162,9 @@ fn snapshot_keeps_its_segments_and_dictionaries_until_it_ends() {
         assert!(!matches!(client.line(command), Reply::Error(_)), "{command}");
     }
     let fields = "rdb_bgsave_in_progress cold_keys cold_memory_bytes cold_dictionaries tier_live_bytes tier_disk_bytes";
-    words(fields).into_iter().for_each(|field| wait_until(field, || number(client, field) == 0));
+    for field in words(fields) {
+        wait_until(field, || number(client, field) == 0);
+    }
     client.line("DEBUG RELOAD NOSAVE");
     assert_eq!(client.line("DEBUG DIGEST"), digest);
 }
@@ -172,8 +176,12 @@ fn hits_policies_prefer_small_keys_and_volatile_hits_spares_the_others() {
         let (client, large) = (&mut server.connect(), "x".repeat(30_000));
         client.line(&format!("SET persistent {large}{large}"));
         let small: Vec<String> = (0..30).map(|key| format!("small{key}")).collect();
-        small.iter().for_each(|key| drop(client.line(&format!("SET {key} x {ttl}"))));
-        (0..600).for_each(|key| drop(client.line(&format!("SET large{key} {large} {ttl}"))));
+        for key in small.iter() {
+            client.line(&format!("SET {key} x {ttl}"));
+        }
+        for key in 0..600 {
+            client.line(&format!("SET large{key} {large} {ttl}"));
+        }
         assert!(matches!(client.line(&format!("EXISTS {}", small.join(" "))), Reply::Int(28..)));
         assert_eq!(client.line("EXISTS persistent"), Reply::Int((policy == "volatile-hits").into()));
     }

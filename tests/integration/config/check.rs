@@ -47,7 +47,9 @@ fn check_reports_missing_permissions() {
     fs::write(dir.path().join("open/appendonlydir/a.aof"), "").unwrap();
     let readable = [(".", 0o755), ("a.conf", 0o644), ("b.conf", 0o644), ("locked", 0o555)];
     let aof = [("open", 0o777), ("open/appendonlydir", 0o777), ("open/appendonlydir/a.aof", 0o444)];
-    readable.iter().chain(&aof).for_each(|(name, mode)| set_mode(name, *mode).unwrap());
+    for (name, mode) in readable.iter().chain(&aof) {
+        set_mode(name, *mode).unwrap();
+    }
     // Run the binary through an inherited file descriptor, because an unprivileged user may have no access to
     // the build directory.
     let check = |file: &str| {

@@ -32,7 +32,9 @@ fn syslog_receives_messages_and_cannot_block_the_server() {
     let server = start(dir.path(), aikv(&args, &[]));
     let mut client = server.connect();
     // More messages than the socket's queue holds.
-    (0..2_000).for_each(|_| run_ok(&mut client, "DEBUG LOG filler"));
+    for _ in 0..2_000 {
+        run_ok(&mut client, "DEBUG LOG filler");
+    }
     let mut buffer = [0; 1024];
     let len = daemon.recv(&mut buffer).unwrap();
     let message = String::from_utf8_lossy(&buffer[..len]);

@@ -18,7 +18,9 @@ use tempfile::TempDir;
 /// Creates a directory with the given files.
 fn dir_with(files: &[(&str, &str)]) -> TempDir {
     let dir = TempDir::new().unwrap();
-    files.iter().for_each(|(name, text)| std::fs::write(dir.path().join(name), text).unwrap());
+    for (name, text) in files.iter() {
+        std::fs::write(dir.path().join(name), text).unwrap();
+    }
     dir
 }
 

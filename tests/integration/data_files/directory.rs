@@ -92,7 +92,9 @@ fn startup_log_names_loaded_files_and_states_durability() {
     for (args, lines) in cases {
         fs::remove_file(dir.path().join(aikv_testkit::LOG_FILE)).unwrap();
         let log = ServerProcess::aikv(dir.path(), args).log();
-        lines.iter().for_each(|line| assert_contains(&log, line));
+        for line in lines.iter() {
+            assert_contains(&log, line);
+        }
     }
 }
 

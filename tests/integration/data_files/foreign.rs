@@ -188,7 +188,9 @@ fn cluster_node_replaces_its_own_rdb_after_a_restart() {
 fn take_over_directory_of(program: &str) {
     let run_other = |dir: &Path, args: &[&str], commands: &[&str]| {
         let mut server = ServerProcess::program(program, dir, args);
-        commands.iter().for_each(|command| assert!(!server.connect().inline(command).starts_with('-')));
+        for command in commands.iter() {
+            assert!(!server.connect().inline(command).starts_with('-'));
+        }
         server.kill();
         // The other program may be AiKv, and only this file would reveal that.
         shell(dir, "rm -f appendonlydir/*.rdb-files");
@@ -218,5 +220,7 @@ fn aof_of_another_server_is_loaded_unless_its_rdb_has_newer_data() {
 #[test]
 #[ignore = "needs redis-7, redis-8, valkey"]
 fn aof_of_redis_or_valkey_is_loaded_unless_its_rdb_has_newer_data() {
-    ["redis-7", "redis-8", "valkey"].iter().for_each(|name| take_over_directory_of(&reference(name)));
+    for name in ["redis-7", "redis-8", "valkey"].iter() {
+        take_over_directory_of(&reference(name));
+    }
 }

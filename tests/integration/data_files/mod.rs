@@ -23,7 +23,9 @@ const MEMORY_WITH_AOF: &[&str] = &["--appendonly", "yes"];
 
 /// Sets the keys `<prefix>:0` to `<prefix>:<count - 1>`.
 fn fill(client: &mut Client, prefix: &str, count: usize) {
-    (0..count).for_each(|i| assert_eq!(client.inline(&format!("SET {prefix}:{i} {i}")), "+OK"));
+    for i in 0..count {
+        assert_eq!(client.inline(&format!("SET {prefix}:{i} {i}")), "+OK");
+    }
 }
 
 /// Returns a data directory in which a server with `args` stored `count` keys and saved them.

@@ -132,7 +132,9 @@ impl TestServer {
     fn new(server: ServerProcess) -> TestServer {
         let control = server.connect().into_stream();
         let mut test_server = TestServer { server, clients: Vec::new(), control };
-        (0..CLIENTS).for_each(|_| test_server.connect());
+        for _ in 0..CLIENTS {
+            test_server.connect();
+        }
         test_server
     }
 
@@ -151,7 +153,9 @@ impl TestServer {
     /// Waits until the server has processed everything sent so far. Data already in a socket is read no later
     /// than the iteration that reads the `PING`, and each round trip forces another iteration.
     fn wait_until_idle(&mut self) {
-        (0..SETTLE_ITERATIONS).for_each(|_| self.ping());
+        for _ in 0..SETTLE_ITERATIONS {
+            self.ping();
+        }
     }
 
     /// Sends requests in one write, and returns the bytes that each client receives as a result.

@@ -224,7 +224,9 @@ impl Generator {
             draft.args.push(self.value("index", "string", &draft));
             draft.args.extend(words(&format!("{start} {}", field.replace('%', &format!("f{name}")))));
         } else {
-            arguments(spec).iter().for_each(|arg| self.push_arg(arg, &mut draft));
+            for arg in arguments(spec).iter() {
+                self.push_arg(arg, &mut draft);
+            }
         }
         // An invalid last argument shows whether a command validates everything before its first change.
         if self.below(25) == 0 {
@@ -252,7 +254,11 @@ impl Generator {
                     let choice = self.below(parts.len());
                     self.push_arg(&parts[choice], draft);
                 }
-                ArgKind::Block(parts) => parts.iter().for_each(|part| self.push_arg(part, draft)),
+                ArgKind::Block(parts) => {
+                    for part in parts.iter() {
+                        self.push_arg(part, draft);
+                    }
+                }
                 ArgKind::Value(_) if arg.name.starts_with("num") && arg.name != "numlinks" => {
                     let count = 1 + self.below(3);
                     draft.count = Some(count);

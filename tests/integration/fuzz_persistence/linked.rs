@@ -116,7 +116,9 @@ fn fuzz(default_rounds: u64) {
     for _ in 0..rounds(default_rounds) {
         // The reloaded primary then continues beside a replica that has loaded nothing, and the reverse.
         for compare in [Run::compare_reloads, Run::compare_full_resync, Run::compare_promotion] {
-            (0..BATCHES_PER_COMPARISON).for_each(|_| workload.run_batch());
+            for _ in 0..BATCHES_PER_COMPARISON {
+                workload.run_batch();
+            }
             compare(&mut workload.run);
         }
     }

@@ -205,7 +205,9 @@ fn oracle_fails_without_any_one_barrier() {
     let mut client = server.connect();
     for (barrier, command, keys) in BARRIER_CASES {
         for skipped in ["none", barrier] {
-            BARRIER_SETUP.iter().for_each(|line| run_ok(&mut client, line));
+            for line in BARRIER_SETUP.iter() {
+                run_ok(&mut client, line);
+            }
             run_ok(&mut client, &format!("DEBUG SNAPSHOT SKIP-BARRIER {skipped}"));
             let result = check_snapshot(&server, &mut client, |client| {
                 run_ok(client, command);

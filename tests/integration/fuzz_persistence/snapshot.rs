@@ -61,7 +61,9 @@ impl Value {
         while let Some(at) = items.iter().position(is_named) {
             items.drain(at..at + 2);
         }
-        items.iter_mut().for_each(|item| item.remove_fields(names));
+        for item in items.iter_mut() {
+            item.remove_fields(names);
+        }
     }
 }
 

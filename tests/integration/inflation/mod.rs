@@ -123,9 +123,13 @@ impl Target {
     }
 
     fn run(&mut self, command: &'static Command, request: &Request) -> Measurement {
-        request.long_key.iter().for_each(|key| drop(self.control.line(&format!("RENAME k {key}"))));
+        for key in request.long_key.iter() {
+            self.control.line(&format!("RENAME k {key}"));
+        }
         let measurement = self.measure(command, request);
-        request.long_key.iter().for_each(|key| drop(self.control.line(&format!("RENAME {key} k"))));
+        for key in request.long_key.iter() {
+            self.control.line(&format!("RENAME {key} k"));
+        }
         if command.has_flag(Flags::WRITE) && !self.dataset.restore.is_empty() {
             self.control.line("UNLINK new");
             let is_changed = self.number("MEMORY USAGE k").abs_diff(self.key_bytes) > self.key_bytes / 8;

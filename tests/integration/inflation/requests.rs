@@ -112,7 +112,9 @@ impl Plan<'_> {
             if number > 0 && self.inflation != Inflation::Same {
                 digits = (number + 1).to_string();
             }
-            once.iter().for_each(|word| out.push(substitute(word, &digits)));
+            for word in once.iter() {
+                out.push(substitute(word, &digits));
+            }
         }
         out
     }

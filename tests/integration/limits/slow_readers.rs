@@ -89,6 +89,8 @@ fn write_behind_a_large_reply_runs_after_the_client_closes() {
     let server = start("");
     let observer = &mut server.connect();
     run(observer, "SET k «x»2000000");
-    (0..5).for_each(|_| server.connect().send_raw(b"GET k\r\nINCR n\r\n"));
+    for _ in 0..5 {
+        server.connect().send_raw(b"GET k\r\nINCR n\r\n");
+    }
     wait_until("all writes", || observer.line("GET n") == Reply::Text("5".into()));
 }

@@ -149,7 +149,9 @@ impl Selector {
     fn set_category(&mut self, on: bool, name: &[u8], catalog: &CommandCatalog) -> Result<(), RuleError> {
         let category = CommandCatalog::category(name).ok_or(RuleError::Unknown)?;
         self.record_rule(on, format!("@{}", String::from_utf8_lossy(name)));
-        catalog.in_category(category).for_each(|id| self.set_with_subcommands(id, on, catalog));
+        for id in catalog.in_category(category) {
+            self.set_with_subcommands(id, on, catalog);
+        }
         Ok(())
     }
 
@@ -190,7 +192,9 @@ impl Selector {
     fn set_with_subcommands(&mut self, id: CommandId, on: bool, catalog: &CommandCatalog) {
         self.first_args.remove(&id);
         self.set_bit(id, on);
-        catalog.subcommands(id).iter().for_each(|sub| self.set_bit(*sub, on));
+        for sub in catalog.subcommands(id).iter() {
+            self.set_bit(*sub, on);
+        }
     }
 
     fn set_bit(&mut self, id: CommandId, on: bool) {

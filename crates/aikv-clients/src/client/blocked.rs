@@ -193,9 +193,9 @@ impl BlockedClients {
         match &reason {
             BlockReason::Keys(blocked) => {
                 self.remove_waiter(blocked);
-                blocked.retry_at.iter().for_each(|at| {
+                for at in blocked.retry_at.iter() {
                     self.retries.remove(&(*at, client.id));
-                });
+                }
             }
             BlockReason::Acks(wait) => {
                 if let Some(offset) = wait.local_offset {
@@ -325,7 +325,9 @@ impl BlockedClients {
         let blocked_keys = keys.iter().filter_map(|(key, entry)| Some((first(entry)?, key.clone())));
         let mut blocked_keys: Vec<(BlockSeq, Box<[u8]>)> = blocked_keys.collect();
         blocked_keys.cold_sort();
-        blocked_keys.iter().for_each(|(_, key)| self.mark_key_ready(db, key));
+        for (_, key) in blocked_keys.iter() {
+            self.mark_key_ready(db, key);
+        }
     }
 
     // ---- WATCH ----
@@ -417,8 +419,12 @@ impl BlockedClients {
     /// Handles a replacement of the whole dataset. Marks every client that watches a key as dirty, so that
     /// its EXEC fails. Every key on which a client is blocked is marked as ready.
     pub fn on_dataset_replaced(&mut self) {
-        self.watching.values_mut().for_each(|watching| watching.changed = true);
-        (0..self.by_key.len()).for_each(|db| self.mark_db_ready(db));
+        for watching in self.watching.values_mut() {
+            watching.changed = true;
+        }
+        for db in 0..self.by_key.len() {
+            self.mark_db_ready(db);
+        }
     }
 
     fn on_key_changed(&mut self, db: usize, key: &[u8], kind: ChangeKind) {
@@ -436,7 +442,9 @@ impl BlockedClients {
     /// clients that wait for any write to a key in `dbs`.
     fn on_flush(&mut self, dbs: &[usize]) {
         self.mark_dirty_in_dbs(dbs, |_, existed| existed);
-        dbs.iter().for_each(|db| self.mark_db_ready(*db));
+        for db in dbs.iter() {
+            self.mark_db_ready(*db);
+        }
     }
 }
 
@@ -505,7 +513,9 @@ mod tests {
         let mut clients: Vec<Client> = (1..=CLIENTS).map(client).collect();
         for client in &mut clients {
             registry.block(client, for_keys(command, keys.clone(), Some(ValueType::List)));
-            keys.iter().for_each(|key| registry.watch(client, &keyspace, key));
+            for key in keys.iter() {
+                registry.watch(client, &keyspace, key);
+            }
         }
         assert_eq!(
             registry.stats(),
@@ -589,7 +599,9 @@ mod tests {
                     }
                     _ => {
                         registry.on_change(&written(&key), &keyspace);
-                        watching.iter_mut().for_each(|(_, watched, changed)| *changed |= *watched == key);
+                        for (_, watched, changed) in watching.iter_mut() {
+                            *changed |= *watched == key;
+                        }
                         let has_waiter = model.iter().any(|(_, keys, _)| keys.contains(&key));
                         assert_eq!(registry.pop_ready_key().is_some(), has_waiter, "seed {seed}");
                         let found =

@@ -87,7 +87,9 @@ impl Push<'_> {
                 match keys {
                     Some(keys) => {
                         reply.array(keys.len());
-                        keys.iter().for_each(|key| reply.bulk(key));
+                        for key in keys.iter() {
+                            reply.bulk(key);
+                        }
                     }
                     None => reply.null(),
                 }

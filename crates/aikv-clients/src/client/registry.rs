@@ -499,10 +499,10 @@ mod tests {
         clients.check_in(client);
         assert_eq!(pending_writes(&mut clients), [index]);
         // Repeated check-ins schedule only one write.
-        (0..3).for_each(|_| {
+        for _ in 0..3 {
             let client = clients.check_out(index).unwrap();
             clients.check_in(client);
-        });
+        }
         assert_eq!(pending_writes(&mut clients), [index]);
     }
 
@@ -602,7 +602,9 @@ mod tests {
         let set = placeholder_command();
         let args = OwnedArgs::from_slices(&[b"SET", b"k", &[b'v'; KIB]]);
         let (mut clients, mut queue) = (Clients::default(), MultiQueue::default());
-        (0..900).for_each(|_| queue.push(set, &args.as_args(), KeyHashHint::default()));
+        for _ in 0..900 {
+            queue.push(set, &args.as_args(), KeyHashHint::default());
+        }
         let index = clients.add(ConnInfo::default(), MonoMs::default());
         clients.get_mut(index).unwrap().begin_multi(queue);
         clients.check_query_buffer(index, KIB * KIB);

@@ -91,7 +91,9 @@ impl Subscriptions {
 
     /// Rebuilds the name sets, if they are small, for active defrag.
     pub fn defrag(&mut self, defragger: &mut Defragger) {
-        self.names.iter_mut().for_each(|names| rebuild_set(names, defragger));
+        for names in self.names.iter_mut() {
+            rebuild_set(names, defragger);
+        }
     }
 }
 
@@ -319,7 +321,9 @@ mod tests {
                 match rng.below(20) {
                     1 => {
                         if let Some((new, indexes)) = registry.defrag_name(kind, &name, &mut defragger) {
-                            indexes.iter().for_each(|index| clients[index.get()].replace_name(kind, &new));
+                            for index in indexes.iter() {
+                                clients[index.get()].replace_name(kind, &new);
+                            }
                             assert_eq!(
                                 Arc::strong_count(&new),
                                 indexes.len() + 2,

@@ -437,7 +437,9 @@ mod tests {
     fn shrink_effort_grows_while_over_limit() {
         let mut tracking = Tracking::default();
         let mut rng = Rng::from_seed(1);
-        (0..1000).for_each(|i| tracking.remember(CLIENT, format!("k{i}").as_bytes()));
+        for i in 0..1000 {
+            tracking.remember(CLIENT, format!("k{i}").as_bytes());
+        }
         let rounds: Vec<usize> =
             std::iter::repeat_with(|| tracking.shrink(10, &mut rng).len()).take_while(|n| *n > 0).collect();
         assert_eq!(rounds, [100, 200, 300, 390]);

@@ -63,8 +63,12 @@ impl HealthMonitor {
     /// time out.
     pub(crate) fn skip_pause(&mut self, pause_us: u64, now_us: u64) {
         let shift = |at_us: &mut u64| *at_us = (*at_us + pause_us).min(now_us);
-        self.reports.values_mut().for_each(|report| shift(&mut report.received_us));
-        self.groups.values_mut().filter_map(|history| history.last_served_us.as_mut()).for_each(shift);
+        for report in self.reports.values_mut() {
+            shift(&mut report.received_us);
+        }
+        for served_us in self.groups.values_mut().filter_map(|history| history.last_served_us.as_mut()) {
+            shift(served_us);
+        }
     }
 
     /// Computes the health of all groups and logs the changes. `my_id` must have a recorded report.

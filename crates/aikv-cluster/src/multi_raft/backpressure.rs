@@ -15,7 +15,9 @@ impl MultiRaft {
     /// resets the disk stall timer of every group.
     pub fn on_persisted(&mut self, member: MemberId, ready_number: Option<u64>, ready: &mut MultiRaftReady) {
         self.with_member(member, ready, |group, out| group.on_persisted(ready_number, out));
-        self.groups.iter_mut().for_each(|(_, group)| group.reset_disk_stall_timer());
+        for (_, group) in self.groups.iter_mut() {
+            group.reset_disk_stall_timer();
+        }
         let unpersisted = self.groups.current().map(|(_, group)| group.unpersisted_bytes());
         self.largest_write_bytes = self.largest_write_bytes.min(unpersisted.sum());
     }

@@ -75,7 +75,9 @@ impl FailureDetector {
     /// Advances the last-seen times by `pause_us`. A pause of this thread must not count toward the timeouts
     /// of other nodes.
     pub(crate) fn skip_pause(&mut self, pause_us: u64) {
-        self.last_seen_us.values_mut().for_each(|seen_us| *seen_us += pause_us);
+        for seen_us in self.last_seen_us.values_mut() {
+            *seen_us += pause_us;
+        }
     }
 
     /// Records that this node became the metadata leader.

@@ -136,7 +136,9 @@ impl Groups {
     /// Turns former data members into witnesses. A restart loads them as data members. In that role they
     /// would wait forever for a state machine, and would never compact their logs.
     pub(super) fn demote_others(&mut self) {
-        self.others.iter_mut().for_each(|other| other.group.demote_to_witness());
+        for other in self.others.iter_mut() {
+            other.group.demote_to_witness();
+        }
     }
 
     pub(super) fn has_other(&self, id: MemberId) -> bool {

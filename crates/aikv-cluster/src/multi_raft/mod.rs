@@ -190,7 +190,9 @@ impl MultiRaft {
         let mut groups = Groups::recover(members, start);
         let is_restored = groups.meta().group.log().lost_tail;
         if is_restored {
-            groups.iter_mut().for_each(|(_, group)| group.mark_restored());
+            for (_, group) in groups.iter_mut() {
+                group.mark_restored();
+            }
         }
         MultiRaft {
             node_id,

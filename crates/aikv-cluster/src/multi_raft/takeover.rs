@@ -206,7 +206,9 @@ impl MultiRaft {
         let mut topology = newest.unwrap_or_else(|| Topology::clone(self.topology()));
         topology.merging_into = None;
         topology.protect_all_keys();
-        topology.nodes.values_mut().for_each(|node| node.meta_member_id = MemberId::random(&mut self.rng));
+        for node in topology.nodes.values_mut() {
+            node.meta_member_id = MemberId::random(&mut self.rng);
+        }
         let myself = topology.nodes.get_mut(&self.node_id);
         let myself = myself.ok_or_else(|| TopologyError::UnknownNode(self.node_id.clone()))?;
         myself.failed = false;

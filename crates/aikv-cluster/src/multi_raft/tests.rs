@@ -236,12 +236,16 @@ fn sole_voter_is_reelected_only_after_log_is_persisted() {
     node.disk_stalled = true;
     node.execute(Bytes::from_static(b"SET a 1"));
     node.execute(vec![0; MAX_ENTRY_BYTES + 1].into());
-    (0..4).for_each(|_| drop(node.run()));
+    for _ in 0..4 {
+        node.run();
+    }
     let wait = FailoverWait { proposal_id: ProposalId(1), timeout_us: 1_000_000 };
     node.raft.start_failover(FailoverMode::Elect(wait), &mut MultiRaftReady::default());
     assert!(!node.raft.groups.data().is_leader());
     node.disk_stalled = false;
-    (0..2).for_each(|_| drop(node.run()));
+    for _ in 0..2 {
+        node.run();
+    }
     assert!(node.raft.groups.data().is_serving());
 }
 
@@ -284,9 +288,13 @@ fn stalled_disk_accumulates_no_batches() {
     let mut node = TestNode::new();
     node.disk_stalled = true;
     node.execute(Bytes::from_static(b"SET a 1"));
-    (0..10).for_each(|_| drop(node.run()));
+    for _ in 0..10 {
+        node.run();
+    }
     let waiting = node.unwritten.len();
-    (0..100).for_each(|_| drop(node.run()));
+    for _ in 0..100 {
+        node.run();
+    }
     assert_eq!(node.unwritten.len(), waiting);
     assert!(node.raft.groups.data().is_serving());
 }
@@ -310,7 +318,9 @@ fn progress_in_one_group_resets_stall_timer_of_all() {
         let (member, ready_number) = node.unwritten.remove(first);
         node.raft.on_persisted(member, ready_number, &mut node.ready);
     }
-    (0..10).for_each(|_| drop(node.run()));
+    for _ in 0..10 {
+        node.run();
+    }
     assert_eq!(stalled(&node), [true; 2]);
 }
 
@@ -349,7 +359,9 @@ fn primary_of_a_restored_shard_passes_the_recorded_term() {
     let mut node = TestNode::new();
     let (shard_id, member_id) = (ShardId::new(11), MemberId(13));
     node.raft.propose(None, &TopologyChange::SetPrimary { shard_id, member_id, term: Term(9) });
-    (0..4).for_each(|_| drop(node.run()));
+    for _ in 0..4 {
+        node.run();
+    }
     assert!(node.raft.groups.data().is_serving() && node.raft.groups.data().term() > Term(9));
 }
 
@@ -360,7 +372,9 @@ fn large_write_of_one_group_extends_the_stall_timeout_of_all() {
     node.run();
     node.execute(vec![0; 30 << 20].into());
     let mut stalled_groups_after = |seconds| {
-        (0..2 * seconds).for_each(|_| drop(node.run()));
+        for _ in 0..2 * seconds {
+            node.run();
+        }
         node.raft.groups.current().filter(|(_, group)| group.is_disk_stalled()).count()
     };
     assert_eq!([stalled_groups_after(5), stalled_groups_after(3)], [0, 2]);

@@ -126,7 +126,9 @@ impl MultiRaft {
                 [true, false] => ready.log_lines.push("The disk has room for new data again".to_owned()),
                 _ => {}
             }
-            self.groups.shards_mut().for_each(|local| local.group.set_disk_usage(usage));
+            for local in self.groups.shards_mut() {
+                local.group.set_disk_usage(usage);
+            }
         }
         let is_out_of_space = self.groups.data().is_out_of_space();
         if std::mem::replace(&mut self.vitals.is_out_of_space, is_out_of_space) != is_out_of_space {

@@ -340,7 +340,9 @@ impl RaftGroup {
             if expected > 0 && (to_promote.is_empty() || is_premature) {
                 return;
             }
-            to_promote.iter().for_each(|id| add(ConfChangeType::AddNode, *id));
+            for id in to_promote.iter() {
+                add(ConfChangeType::AddNode, *id);
+            }
             // Remove members only after all new voters are ready. The leader never removes itself; it
             // transfers leadership first.
             let is_unwanted = |id: &MemberId| !desired_voters.contains(id) && *id != self.id;
@@ -371,7 +373,10 @@ impl RaftGroup {
                 .filter(responds)
                 .find(|id| self.membership.is_voter(**id))
                 .copied();
-            return successor.into_iter().for_each(|to| self.transfer_leadership(to, out));
+            for to in successor {
+                self.transfer_leadership(to, out);
+            }
+            return;
         }
         // A dropped proposal is retried on a later tick.
         let _ignored = self.raft.propose_conf_change(Vec::new(), change);

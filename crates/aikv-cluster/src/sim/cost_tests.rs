@@ -57,9 +57,13 @@ impl InstantGroup {
     fn dispatch(&mut self, idx: usize, out: GroupReady) {
         for batch in out.wal_batches {
             self.run(idx, |member, out| member.on_persisted(batch.ready_number, out));
-            batch.messages.into_iter().for_each(|message| self.send(message));
+            for message in batch.messages {
+                self.send(message);
+            }
         }
-        out.messages.into_iter().for_each(|message| self.send(message));
+        for message in out.messages {
+            self.send(message);
+        }
         for task in out.apply_tasks {
             let result = match task {
                 ApplyTask::LoadSnapshot(_) => ApplyResult::SnapshotLoaded,
@@ -105,11 +109,15 @@ fn replica_applies_without_a_tick_when_idle_and_gets_no_notices_under_load() {
     let mut group = InstantGroup::new();
     group.write();
     assert_eq!(group.applied[1], group.members[0].commit_index());
-    (0..20).for_each(|_| group.write());
+    for _ in 0..20 {
+        group.write();
+    }
     let before_load = group.extra_messages;
     for _ in 0..10 {
         group.tick();
-        (0..20).for_each(|_| group.write());
+        for _ in 0..20 {
+            group.write();
+        }
     }
     assert_eq!(group.extra_messages, before_load);
 }
@@ -117,9 +125,13 @@ fn replica_applies_without_a_tick_when_idle_and_gets_no_notices_under_load() {
 #[test]
 fn replica_applies_in_batches_under_load_and_catches_up_on_its_tick() {
     let mut group = InstantGroup::new();
-    (0..20).for_each(|_| group.write());
+    for _ in 0..20 {
+        group.write();
+    }
     let before_load = group.apply_tasks;
-    (0..160).for_each(|_| group.write());
+    for _ in 0..160 {
+        group.write();
+    }
     assert_eq!(group.apply_tasks - before_load, 10);
     assert!(group.applied[1] < group.members[1].commit_index());
     group.run(1, |member, out| member.tick(0, out));
@@ -129,7 +141,9 @@ fn replica_applies_in_batches_under_load_and_catches_up_on_its_tick() {
 #[test]
 fn awaited_entry_is_applied_although_more_entries_follow() {
     let mut group = InstantGroup::new();
-    (0..20).for_each(|_| group.write());
+    for _ in 0..20 {
+        group.write();
+    }
     let (leader, replica) = (&group.members[0], &group.members[1]);
     let committed = LogId { term: leader.term(), index: replica.commit_index() };
     assert!(group.applied[1] < committed.index && committed.index < replica.log().last_id().index);
@@ -141,7 +155,9 @@ fn awaited_entry_is_applied_although_more_entries_follow() {
 #[test]
 fn replica_counts_for_wait_only_after_it_has_applied_the_write() {
     let mut group = InstantGroup::new();
-    (0..20).for_each(|_| group.write());
+    for _ in 0..20 {
+        group.write();
+    }
     group.delayed = Some(Vec::new());
     group.write();
     group.run(0, |member, _| member.request_apply_reports());
@@ -168,9 +184,9 @@ fn stuck_state_machine_has_a_bounded_queue_and_log() {
         let mut message = append(2, last.index.0 + 1, last.term.0, last.index.0 + 1);
         message.entries[0].data = vec![b'x'; 1_000].into();
         let out = deliver(group, message);
-        out.wal_batches
-            .iter()
-            .for_each(|batch| group.on_persisted(batch.ready_number, &mut GroupReady::default()));
+        for batch in out.wal_batches.iter() {
+            group.on_persisted(batch.ready_number, &mut GroupReady::default());
+        }
         out.apply_tasks.len()
     };
     assert_eq!((0..200).map(|_| offer(&mut group)).sum::<usize>(), 5);
@@ -205,7 +221,9 @@ fn recovery_requests_back_off_without_a_leader() {
     let mut log = witness(RaftConfig::default()).log().clone();
     log.lost_tail = true;
     let (mut group, mut out) = (data_member(3, log, RaftConfig::default()), GroupReady::default());
-    (0..1_000).for_each(|_| group.tick(0, &mut out));
+    for _ in 0..1_000 {
+        group.tick(0, &mut out);
+    }
     let is_request = |message: &&RaftMessage| matches!(message.body, MessageBody::RecoveryRequest(_));
     let rounds = out.messages.iter().filter(is_request).count() / 2;
     assert!((25..35).contains(&rounds), "{rounds} rounds in ten seconds");

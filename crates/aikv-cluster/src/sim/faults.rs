@@ -268,10 +268,9 @@ impl Sim {
 
     pub(super) fn publish_desired_membership(&mut self) {
         let desired = self.desired.clone();
-        self.machines
-            .iter_mut()
-            .filter_map(|m| m.group.as_mut())
-            .for_each(|group| group.set_desired_membership(desired.clone()));
+        for group in self.machines.iter_mut().filter_map(|m| m.group.as_mut()) {
+            group.set_desired_membership(desired.clone());
+        }
     }
 
     /// Called when a removed member shuts down. Sometimes kills the leader permanently at the same moment.
@@ -285,7 +284,9 @@ impl Sim {
             self.dead = self.leader().filter(|_| self.rng.below(3) == 0);
             let dead = self.dead;
             self.log_trace(|| format!("{dead:?} fails permanently"));
-            dead.into_iter().for_each(|idx| self.kill(idx));
+            for idx in dead {
+                self.kill(idx);
+            }
         }
     }
 

@@ -52,7 +52,9 @@ impl SimFiles {
             let Inode { bytes, synced_size } = &mut *file.borrow_mut();
             bytes.truncate(*synced_size + up_to(bytes.len() - *synced_size));
             let hole_start = *synced_size + up_to(bytes.len() - *synced_size);
-            bytes.iter_mut().skip(hole_start).take(512 * up_to(1)).for_each(|byte| *byte = 0);
+            for byte in bytes.iter_mut().skip(hole_start).take(512 * up_to(1)) {
+                *byte = 0;
+            }
             *synced_size = bytes.len();
             self.names.borrow_mut().insert(path.clone(), Rc::clone(file));
         }
@@ -119,7 +121,9 @@ impl FileSystem for Rc<SimFiles> {
     fn append(&self, file: &SimFile, size: u64, slices: &mut [IoSlice<'_>]) -> (usize, io::Result<()>) {
         let (bytes, size, result) = (&mut file.borrow_mut().bytes, size as usize, self.begin_change());
         assert_eq!(bytes.len(), size, "the WAL knows the size of its segment");
-        slices.iter().for_each(|slice| bytes.extend_from_slice(slice));
+        for slice in slices.iter() {
+            bytes.extend_from_slice(slice);
+        }
         if let Some(fault) = self.fault.get().filter(|_| result.is_err()) {
             bytes.truncate(size + (bytes.len() - size) * fault.written_percent / 100);
         }

@@ -354,7 +354,9 @@ impl Sim {
         }
         let mut queue = std::mem::take(&mut machine.disk.queue);
         let written_count = self.rng.below(queue.len() as u64 + 1) as usize;
-        queue.drain(..written_count).for_each(|batch| machine.disk.persist(&batch, policy, None));
+        for batch in queue.drain(..written_count) {
+            machine.disk.persist(&batch, policy, None);
+        }
         let fault = self.random_write_fault();
         self.machines[idx].disk.store_queued_snapshots(Some(fault));
         if let Some(batch) = queue.pop_front() {
@@ -485,7 +487,9 @@ impl Sim {
                 }
             }
         }
-        out.messages.into_iter().for_each(|message| self.send(idx, message));
+        for message in out.messages {
+            self.send(idx, message);
+        }
         if !out.apply_tasks.is_empty() {
             self.machines[idx].apply_tasks.extend(out.apply_tasks);
             let after = self.rng.below(200);
@@ -791,7 +795,9 @@ impl Sim {
         let Some(batch) = machine.disk.queue.pop_front() else { return };
         machine.disk.persist(&batch, policy, fault);
         machine.persisted.extend(batch.ready_number);
-        batch.messages.into_iter().for_each(|message| self.send(idx, message));
+        for message in batch.messages {
+            self.send(idx, message);
+        }
         self.wake_raft_thread(idx, 0);
     }
 }

@@ -18,7 +18,9 @@ fn persist_all(group: &mut RaftGroup) {
 /// Returns a log of term 1 that is committed up to its end at index 20.
 fn committed_log(voters: &[MemberId]) -> MemberLog {
     let mut log = MemberLog::bootstrap(voters);
-    (2..=20).for_each(|index| log.append(&[Entry { term: 1, index, ..Entry::default() }]));
+    for index in 2..=20 {
+        log.append(&[Entry { term: 1, index, ..Entry::default() }]);
+    }
     log.hard_state.commit = 20;
     log
 }
@@ -110,7 +112,11 @@ fn random_messages_cause_no_panic() {
         for _ in 0..300 {
             match rng.below(30) {
                 0 => group.campaign(),
-                1 => (0..30).for_each(|_| group.tick(0, out)),
+                1 => {
+                    for _ in 0..30 {
+                        group.tick(0, out);
+                    }
+                }
                 2 => group.on_apply_result(ApplyResult::SnapshotLoaded, out),
                 3..6 => persist_all(&mut group),
                 6..12 => group.handle_ready(out),

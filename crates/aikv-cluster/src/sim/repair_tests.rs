@@ -25,7 +25,9 @@ fn start_witness(log: MemberLog) -> RaftGroup {
 /// Runs a member that receives no messages, and returns the members to which it sends recovery requests.
 fn asked_members(group: &mut RaftGroup) -> BTreeSet<u64> {
     let mut out = GroupReady::default();
-    (0..3 * RaftConfig::default().election_ticks).for_each(|_| group.tick(0, &mut out));
+    for _ in 0..3 * RaftConfig::default().election_ticks {
+        group.tick(0, &mut out);
+    }
     out.messages.retain(|message| matches!(message.body, MessageBody::RecoveryRequest(_)));
     out.messages.iter().map(|message| message.to.0).collect()
 }

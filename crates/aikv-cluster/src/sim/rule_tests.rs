@@ -36,7 +36,9 @@ pub(super) fn start(data_members: usize, disabled: Option<SafetyRule>) -> Sim {
         ..sim_config(0, FaultProfile::None, disabled)
     };
     let mut sim = Sim::new(1, config);
-    sim.machines[0].group.iter_mut().for_each(RaftGroup::campaign);
+    for group in sim.machines[0].group.iter_mut() {
+        group.campaign();
+    }
     sim.run_for(100_000);
     assert_eq!(sim.leader(), Some(0));
     sim

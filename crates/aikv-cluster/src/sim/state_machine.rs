@@ -79,14 +79,18 @@ pub(crate) fn decode(mut bytes: &[u8], lists: &mut Lists) {
 fn encode(key: u8, values: &[u32], bytes: &mut Vec<u8>) {
     bytes.push(key);
     bytes.extend((values.len() as u32).to_le_bytes());
-    values.iter().for_each(|value| bytes.extend(value.to_le_bytes()));
+    for value in values.iter() {
+        bytes.extend(value.to_le_bytes());
+    }
 }
 
 impl TestStateMachine {
     pub(crate) fn apply_task(&mut self, task: ApplyTask, disk: &MemberLog, output: &mut StepOutput) {
         match task {
             ApplyTask::Apply { payloads, last_index } => {
-                payloads.iter().for_each(|commands| decode(commands, &mut self.lists));
+                for commands in payloads.iter() {
+                    decode(commands, &mut self.lists);
+                }
                 self.applied = Some(last_index);
                 output.results.push(ApplyResult::Applied(last_index));
             }
@@ -173,14 +177,18 @@ impl TestStateMachine {
         if !self.reads.is_empty() && !leased {
             self.commands.push(NOOP);
             self.end_offset += 1;
-            self.reads.iter_mut().for_each(|read| read.offset = self.end_offset);
+            for read in self.reads.iter_mut() {
+                read.offset = self.end_offset;
+            }
         }
         self.held.append(&mut self.reads);
         self.report_writes(output);
         if let Some(seq) = self.snapshot_request.take() {
             let source = self.term.map(SnapshotSource::Primary).or(self.applied.map(SnapshotSource::Applied));
             let mut bytes = Vec::new();
-            self.lists.iter().for_each(|(key, values)| encode(*key, values, &mut bytes));
+            for (key, values) in self.lists.iter() {
+                encode(*key, values, &mut bytes);
+            }
             self.finished_snapshot = Some((seq, source.map(|_| bytes.into())));
             output.results.extend(source.map(|source| ApplyResult::SnapshotStarted { seq, source }));
         }

@@ -201,7 +201,9 @@ fn slow_snapshot_transfer_needs_only_one_snapshot() {
 fn sole_voter_promotes_ready_members_without_missing_ones() {
     let mut sim = single_member(1);
     // Add more members than there are free machines.
-    (0..4).for_each(|_| sim.add_member(MemberKind::Data));
+    for _ in 0..4 {
+        sim.add_member(MemberKind::Data);
+    }
     sim.run_for(3_000_000);
     sim.kill(0);
     sim.run_for(1_000_000);
@@ -293,7 +295,9 @@ fn stall_is_detected_promptly_after_sustained_writes() {
     let raft_config = RaftConfig { election_ticks: 10, max_election_ticks: 20, ..RaftConfig::default() };
     let mut group = witness(raft_config);
     let is_stalled_after = |group: &mut RaftGroup, ticks: usize| {
-        (0..ticks).for_each(|_| group.tick(0, &mut GroupReady::default()));
+        for _ in 0..ticks {
+            group.tick(0, &mut GroupReady::default());
+        }
         group.is_disk_stalled()
     };
     let mut unwritten = Vec::new();
@@ -303,9 +307,9 @@ fn stall_is_detected_promptly_after_sustained_writes() {
         unwritten.extend(deliver(&mut group, message).wal_batches.iter().map(|batch| batch.ready_number));
         assert!(!is_stalled_after(&mut group, 2));
         let last = unwritten.len() - 1;
-        unwritten
-            .drain(..last)
-            .for_each(|ready_number| group.on_persisted(ready_number, &mut GroupReady::default()));
+        for ready_number in unwritten.drain(..last) {
+            group.on_persisted(ready_number, &mut GroupReady::default());
+        }
     }
     deliver(&mut group, heartbeat());
     assert!(!is_stalled_after(&mut group, 90) && is_stalled_after(&mut group, 30));
@@ -346,10 +350,14 @@ fn lagging_replica_is_not_caught_up() {
             }
             unwritten.extend(out.wal_batches.iter().map(|batch| batch.ready_number));
             let written = unwritten.extract_if(.., |_| writes);
-            written.for_each(|ready_number| group.on_persisted(ready_number, &mut GroupReady::default()));
+            for ready_number in written {
+                group.on_persisted(ready_number, &mut GroupReady::default());
+            }
         };
         for _ in 0..10 * seconds {
-            (0..10).for_each(|_| group.tick(0, &mut GroupReady::default()));
+            for _ in 0..10 {
+                group.tick(0, &mut GroupReady::default());
+            }
             leader_last += 1;
             deliver_with_last(&mut group, heartbeat(), leader_last);
             let mut last = 0;
@@ -376,9 +384,9 @@ fn append_conflicting_with_committed_entry_is_not_acknowledged() {
     let mut group = witness(RaftConfig::default());
     for (index, prev) in [(2, 1), (3, 2), (4, 2)] {
         let out = deliver(&mut group, append(2, index, prev, index));
-        out.wal_batches
-            .iter()
-            .for_each(|batch| group.on_persisted(batch.ready_number, &mut GroupReady::default()));
+        for batch in out.wal_batches.iter() {
+            group.on_persisted(batch.ready_number, &mut GroupReady::default());
+        }
     }
     assert_eq!((group.commit_index(), group.has_log_conflict()), (LogIndex(4), false));
     for message in [append(3, 3, 2, 3), append(3, 5, 3, 3)] {
@@ -410,7 +418,9 @@ fn restored_witness_does_not_help_a_former_leader_win_the_same_term_again() {
     let (id, kind, config, rules) =
         (MemberId(3), MemberKind::Witness, RaftConfig::default(), SafetyRules::default());
     let mut group = RaftGroup::new(GroupParams { id, kind, log, incarnation: 2, config, rules, seed: 1 });
-    (0..=config.election_ticks + 1).for_each(|_| group.tick(0, &mut GroupReady::default()));
+    for _ in 0..=config.election_ticks + 1 {
+        group.tick(0, &mut GroupReady::default());
+    }
     let mut grants_vote_in = |term: u64| {
         let mut request = Message { from: 1, to: 3, term, log_term: 3, index: 50, ..Message::default() };
         request.set_msg_type(MessageType::MsgRequestVote);
@@ -489,7 +499,9 @@ fn writes_stall_only_for_failover_candidate_that_makes_progress() {
         has_slow_disk(sim, idx);
         sim.desired.no_failover.extend(sim.machines[idx].id);
         let groups = sim.machines.iter_mut().filter_map(|machine| machine.group.as_mut());
-        groups.for_each(|group| group.set_desired_membership(sim.desired.clone()));
+        for group in groups {
+            group.set_desired_membership(sim.desired.clone());
+        }
     };
     assert_eq!(stalls_writes(has_no_failover), (false, false));
 }

@@ -12,7 +12,9 @@ use crate::timing::Timing;
 use raft::eraftpb::Message;
 
 fn tick(group: &mut RaftGroup, ticks: u64) {
-    (0..ticks).for_each(|_| group.tick(0, &mut GroupReady::default()));
+    for _ in 0..ticks {
+        group.tick(0, &mut GroupReady::default());
+    }
 }
 
 /// Delivers a heartbeat and completes the resulting writes. Returns the promise in the response.

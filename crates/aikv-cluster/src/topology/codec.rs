@@ -84,7 +84,9 @@ pub(super) mod slot_owners {
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<Option<ShardId>>, D::Error> {
         let mut owners = vec![None; usize::from(SLOTS)];
         for (shard_id, ranges) in BTreeMap::<ShardId, Vec<SlotRange>>::deserialize(input)? {
-            slots_in(&ranges).for_each(|slot| owners[usize::from(slot)] = Some(shard_id));
+            for slot in slots_in(&ranges) {
+                owners[usize::from(slot)] = Some(shard_id);
+            }
         }
         Ok(owners)
     }

@@ -451,7 +451,9 @@ impl Topology {
     fn replace_member(&mut self, shard: ShardId, old: MemberId, new: MemberId) {
         let Some(shard) = self.shards.get_mut(&shard).filter(|shard| shard.primary != old) else { return };
         for members in [&mut shard.members, &mut shard.witnesses] {
-            members.remove(&old).into_iter().for_each(|node_id| drop(members.insert(new, node_id)));
+            for node_id in members.remove(&old) {
+                members.insert(new, node_id);
+            }
         }
     }
 
@@ -491,7 +493,9 @@ impl Topology {
         let members = BTreeMap::from([(*member_id, node_id.clone())]);
         self.shards
             .insert(*shard_id, Shard { members, primary: *member_id, epoch: version, ..Shard::default() });
-        slots_in(ranges).for_each(|slot| self.set_owner(slot, Some(*shard_id)));
+        for slot in slots_in(ranges) {
+            self.set_owner(slot, Some(*shard_id));
+        }
         self.forgotten.retain(|forgotten| forgotten != node_id);
         Ok(())
     }
@@ -530,10 +534,9 @@ impl Topology {
             let successor = shard.members.get(&shard.primary).or(shard.members.values().next()).cloned();
             match successor {
                 Some(successor) => {
-                    self.migrating
-                        .values_mut()
-                        .filter(|to| **to == *node_id)
-                        .for_each(|to| to.clone_from(&successor));
+                    for to in self.migrating.values_mut().filter(|to| **to == *node_id) {
+                        to.clone_from(&successor);
+                    }
                 }
                 None => {
                     self.shards.remove(&id);
@@ -595,10 +598,9 @@ impl Topology {
             ..Shard::default()
         };
         self.shards.remove(&old_shard_id);
-        self.nodes
-            .values_mut()
-            .filter(|node| node.shard_id == old_shard_id)
-            .for_each(|node| node.shard_id = new_shard_id);
+        for node in self.nodes.values_mut().filter(|node| node.shard_id == old_shard_id) {
+            node.shard_id = new_shard_id;
+        }
         for owner in self.slot_owners.iter_mut().filter(|owner| **owner == Some(old_shard_id)) {
             *owner = Some(new_shard_id);
         }

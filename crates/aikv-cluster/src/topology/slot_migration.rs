@@ -178,7 +178,9 @@ impl Topology {
     /// source keeps all keys until the cutover.
     pub(crate) fn begin_import(&mut self, id: MigrationId) -> Result<(), TopologyError> {
         let migration = self.active_migration_mut(id)?.clone();
-        migration.iter_slots().for_each(|slot| self.set_migrated(slot, migration.target.shard_id, true));
+        for slot in migration.iter_slots() {
+            self.set_migrated(slot, migration.target.shard_id, true);
+        }
         Ok(())
     }
 

@@ -184,7 +184,9 @@ impl Topology {
     /// Also marks the atomic migrations in progress as failed. Such a migration may in fact have completed,
     /// and restarting it would delete the migrated keys on its target.
     pub(crate) fn protect_all_keys(&mut self) {
-        self.shards.values_mut().for_each(|shard| shard.migrated_slots.clear());
+        for shard in self.shards.values_mut() {
+            shard.migrated_slots.clear();
+        }
         for migration in &mut self.migrations {
             if migration.state == MigrationState::InProgress {
                 migration.state = MigrationState::Failed;
@@ -270,7 +272,9 @@ mod tests {
         let mut taken = topology.clone();
         set_slot(&mut taken, "b", SlotState::Owner("b".into()));
         assert!(!taken.can_trim_slot(5, A));
-        del_and_add(B).into_iter().for_each(|change| apply(&mut topology, change).expect("valid change"));
+        for change in del_and_add(B) {
+            apply(&mut topology, change).expect("valid change");
+        }
         apply(&mut topology, forget).expect("the node has failed");
         assert_eq!((topology.owner_of(5), topology.owner_of(6)), (Some(B), None));
     }

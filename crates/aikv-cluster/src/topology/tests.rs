@@ -481,12 +481,12 @@ fn shards_span_three_hosts_after_each_host_fails() {
         });
     }
     for host in [["n1", "n2"], ["n3", "n4"], ["n5", "n6"]] {
-        host.iter().for_each(|name| {
+        for name in host.iter() {
             drop(change(TopologyChange::SetFailed { node_id: (*name).into(), failed: true }))
-        });
-        host.iter().for_each(|name| {
+        }
+        for name in host.iter() {
             drop(change(TopologyChange::SetFailed { node_id: (*name).into(), failed: false }))
-        });
+        }
         let topology = change(TopologyChange::Noop);
         for shard in topology.shards.values() {
             let names = shard.members.values().chain(shard.witnesses.values());

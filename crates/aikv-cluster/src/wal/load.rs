@@ -131,7 +131,9 @@ impl CorruptMember {
         let mut metas: Vec<_> = intact.iter().filter(|member| member.group_id.is_meta()).cloned().collect();
         // Treat the whole log as committed. The commit index on disk lags, and the last entry may be the one
         // that added a replica.
-        metas.iter_mut().for_each(|meta| meta.log.hard_state.commit = meta.log.last_id().index.0);
+        for meta in metas.iter_mut() {
+            meta.log.hard_state.commit = meta.log.last_id().index.0;
+        }
         let Some(topology) = recover_topology(&metas) else { return false };
         let shard = self.member.group_id.shard_id().and_then(|shard_id| topology.shards.get(&shard_id));
         shard.is_some_and(|shard| shard.members.keys().any(|id| *id != self.member.member_id))

@@ -207,7 +207,9 @@ pub fn remove_member_files(dir: &Path, group: GroupId, member: MemberId) -> io::
     // After a forced takeover, the new member starts from the same RDB file.
     let mut others = fs::read_dir(dir)?.flatten().map(|entry| rdb_path_of(&entry.path()));
     if data.is_some() && !others.any(|other| other == data) {
-        data.iter().for_each(|data| remove_rdb_file(data));
+        for data in data.iter() {
+            remove_rdb_file(data);
+        }
     }
     Ok(())
 }

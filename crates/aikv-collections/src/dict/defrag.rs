@@ -66,7 +66,9 @@ impl<E: DictElement> Dict<E> {
     pub(super) fn prefetch_ahead(&self, index: usize, bucket: u32) {
         if let Some(segment) = self.segment_at(index) {
             if bucket == 0 {
-                (0..PREFETCH_DISTANCE).for_each(|first| self.prefetch_elements(segment, first));
+                for first in 0..PREFETCH_DISTANCE {
+                    self.prefetch_elements(segment, first);
+                }
             }
             self.prefetch_elements(segment, bucket + PREFETCH_DISTANCE);
         }

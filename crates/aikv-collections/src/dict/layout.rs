@@ -69,7 +69,9 @@ mod tests {
             let mut layout = Vec::new();
             let Some(fields) = table.save_layout(&mut layout) else { continue };
             let mut rebuilt = Dict::with_layout(&layout);
-            fields.iter().for_each(|field| insert(&mut rebuilt, field.name()));
+            for field in fields.iter() {
+                insert(&mut rebuilt, field.name());
+            }
             assert!(rebuilt.iter().zip(&table).all(|(new, old)| new.name() == old.name()), "{number}");
             assert_eq!(rebuilt.len(), table.len());
         }

@@ -535,12 +535,14 @@ impl<E: DictElement> Dict<E> {
         let prefetch_bucket = |index: u32| {
             if index < segment.length {
                 let bucket = segment.bucket(index);
-                bucket
-                    .occupied()
-                    .for_each(|lane| prefetch(slot_address(bucket.words[lane as usize]).as_ptr()));
+                for lane in bucket.occupied() {
+                    prefetch(slot_address(bucket.words[lane as usize]).as_ptr());
+                }
             }
         };
-        (0..REHASH_PREFETCH_DISTANCE).for_each(prefetch_bucket);
+        for bucket in 0..REHASH_PREFETCH_DISTANCE {
+            prefetch_bucket(bucket);
+        }
         for index in 0..segment.length {
             prefetch_bucket(index + REHASH_PREFETCH_DISTANCE);
             let bucket = segment.bucket(index);

@@ -24,7 +24,9 @@ impl<E: DictElement> Dict<E> {
         lookups: impl Iterator<Item = (&'a Self, u64)> + Clone,
         span: usize,
     ) -> [Option<DictRef<'a, E>>; PREFETCH_BATCH_SIZE] {
-        lookups.clone().for_each(|(table, hash)| table.prefetch_bucket(hash));
+        for (table, hash) in lookups.clone() {
+            table.prefetch_bucket(hash);
+        }
         // Compute all addresses first, and then issue the prefetches back to back. The CPU overlaps the page
         // walks of prefetches only if they are issued in quick succession. This saves about 5% of a GET.
         let (mut lines, mut count) = ([[ptr::null(); 2]; PREFETCH_BATCH_SIZE], 0);
@@ -33,7 +35,9 @@ impl<E: DictElement> Dict<E> {
             (*lines, *element) = table.element_lines(hash, span);
             count += 1;
         }
-        lines[..count].iter().copied().for_each(prefetch_lines);
+        for line in lines[..count].iter().copied() {
+            prefetch_lines(line);
+        }
         elements
     }
 
@@ -104,5 +108,7 @@ impl<E: DictElement> Dict<E> {
 
 #[inline(always)]
 fn prefetch_lines(lines: CacheLines) {
-    lines.into_iter().for_each(prefetch);
+    for line in lines {
+        prefetch(line);
+    }
 }

@@ -259,7 +259,9 @@ impl<E: DictElement> Dict<E> {
         let Some(mut start) = self.iter_from_random(random) else { return };
         // A sample is too short to benefit from prefetching.
         let to_end = std::iter::from_fn(|| start.advance(|_, _| {}));
-        to_end.chain(self).take(count.min(self.len)).for_each(visit);
+        for item in to_end.chain(self).take(count.min(self.len)) {
+            visit(item);
+        }
     }
 
     /// Computes statistics by traversing the entire table.

@@ -485,7 +485,9 @@ impl Segment {
     #[inline(always)]
     pub(super) fn for_each(&self, mut each: impl FnMut(u64)) {
         for index in 0..self.length {
-            self.bucket(index).words.iter().take_while(|&&word| word != FREE).for_each(|&word| each(word));
+            for &word in self.bucket(index).words.iter().take_while(|&&word| word != FREE) {
+                each(word);
+            }
         }
     }
 }

@@ -845,7 +845,9 @@ mod tests {
     fn change_in_place(entry: &mut Entry<Object>, model: &mut Model) {
         match (entry.payload_mut(), &mut model.value) {
             (PayloadMut::Inline(bytes), Value::Inline(expected)) => {
-                bytes.iter_mut().chain(expected).for_each(|byte| *byte ^= 0xff);
+                for byte in bytes.iter_mut().chain(expected) {
+                    *byte ^= 0xff;
+                }
             }
             (PayloadMut::Int(int), Value::Int(expected)) => {
                 *int = int.wrapping_add(1);

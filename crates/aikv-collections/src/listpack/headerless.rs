@@ -47,7 +47,9 @@ pub fn push(bytes: &mut Vec<u8>, value: ListpackValue<'_>) {
 /// Encodes `values` back to back.
 pub fn pack<'a>(values: impl Iterator<Item = ListpackValue<'a>>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    values.for_each(|value| push(&mut bytes, value));
+    for value in values {
+        push(&mut bytes, value);
+    }
     bytes
 }
 

@@ -188,7 +188,9 @@ fn find_short(lp: &[u8], mut at: usize, needle: &[u8], stride: usize) -> Option<
         } else {
             at += element_size(lp, at);
         }
-        (1..stride).for_each(|_| at += element_size(lp, at));
+        for _ in 1..stride {
+            at += element_size(lp, at);
+        }
     }
 }
 
@@ -327,7 +329,9 @@ pub fn replace(lp: &mut impl Buffer, at: usize, value: ListpackValue<'_>) {
 /// Appends several values. Cheaper than calling [`append`] for each.
 pub(crate) fn extend<'a>(lp: &mut Vec<u8>, values: impl IntoIterator<Item = ListpackValue<'a>>) {
     let mut appender = Appender::new(lp);
-    values.into_iter().for_each(|value| appender.push(value));
+    for value in values {
+        appender.push(value);
+    }
     appender.finish();
 }
 
@@ -415,7 +419,9 @@ pub fn from_pairs(firsts: &[u8], seconds: &[u8], pairs: usize) -> Vec<u8> {
             let length = end - *at;
             lp.extend_from_slice(&from[*at..end]);
             let bytes = backlen_size(length);
-            (0..bytes).rev().for_each(|i| lp.push(backlen_byte(length, bytes, i)));
+            for i in (0..bytes).rev() {
+                lp.push(backlen_byte(length, bytes, i));
+            }
             *at = end;
         }
     }

@@ -315,7 +315,9 @@ impl Quicklist {
         }
         let chunk = self.chunks.get_mut(cursor)?;
         defrag_deque(&mut chunk.nodes, defragger);
-        chunk.nodes.iter_mut().for_each(|node| node.defrag(defragger));
+        for node in chunk.nodes.iter_mut() {
+            node.defrag(defragger);
+        }
         (cursor + 1 < self.chunks.len()).then_some(cursor + 1)
     }
 

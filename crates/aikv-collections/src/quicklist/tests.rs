@@ -62,7 +62,9 @@ fn step(random: &mut Random, list: &mut Quicklist, model: &mut VecDeque<Vec<u8>>
             indexes.truncate(max);
             assert_eq!(removed, indexes.len());
             indexes.sort_unstable();
-            indexes.iter().rev().for_each(|i| drop(model.remove(*i)));
+            for i in indexes.iter().rev() {
+                model.remove(*i);
+            }
         }
         _ => {
             let mut scratch = vec![];

@@ -435,7 +435,9 @@ impl BTree {
         // SAFETY: the position was just located in this tree, which is mutably borrowed.
         let node = unsafe { leaf(pos.leaf.cast()) };
         let n = max.min(node.len() - pos.slot);
-        node.links[pos.slot..pos.slot + n].iter().flatten().for_each(|link| each(*link));
+        for link in node.links[pos.slot..pos.slot + n].iter().flatten() {
+            each(*link);
+        }
         node.remove(pos.slot, n);
         self.len -= n;
         for height in 0..self.height {

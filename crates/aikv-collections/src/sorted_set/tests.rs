@@ -95,7 +95,9 @@ fn run(random: &mut Random, style: u64, steps: u64) {
                 let mut removed = vec![];
                 set.remove_range(start..end, &mut |bytes, score| removed.push((bytes.to_vec(), score)));
                 assert_eq!(removed, expected);
-                removed.iter().for_each(|(bytes, _)| assert!(model.remove(bytes).is_some()));
+                for (bytes, _) in removed.iter() {
+                    assert!(model.remove(bytes).is_some());
+                }
             }
             1..70 if growing => {
                 let score = random_score(random, style);

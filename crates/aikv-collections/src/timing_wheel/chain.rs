@@ -117,7 +117,9 @@ mod tests {
             ChunkDelta::Freed => chunks -= 1,
             ChunkDelta::Unchanged => {}
         };
-        (0..1000).for_each(|item| count(chain.push(item)));
+        for item in 0..1000 {
+            count(chain.push(item));
+        }
         for item in (0..1000).rev() {
             let (popped, change) = chain.pop().unwrap();
             assert_eq!(popped, item);
@@ -130,8 +132,8 @@ mod tests {
     #[test]
     fn dropping_long_chain_does_not_overflow_stack() {
         let mut chain = Chain::EMPTY;
-        (0..if cfg!(miri) { 1000 } else { 3_000_000 }).for_each(|item| {
+        for item in 0..if cfg!(miri) { 1000 } else { 3_000_000 } {
             chain.push(item);
-        });
+        }
     }
 }

@@ -197,7 +197,9 @@ impl TimingWheel {
             let items = chain.chunk_items(skip as usize);
             let start = random() as usize % items.len().max(1);
             let count = PER_SLOT.min(items.len()).min(remaining);
-            (0..count).for_each(|i| visit(items[(start + i) % items.len()]));
+            for i in 0..count {
+                visit(items[(start + i) % items.len()]);
+            }
             remaining -= count;
             remaining > 0
         };
@@ -434,7 +436,9 @@ impl TimingWheel {
     fn reset_to(&mut self, now: i64) {
         self.take_all(Some(i64::MIN));
         self.rescheduling.seen = None;
-        self.rescheduling.chains.iter_mut().for_each(|(event, _)| *event = i64::MIN);
+        for (event, _) in self.rescheduling.chains.iter_mut() {
+            *event = i64::MIN;
+        }
         self.now = now;
     }
 

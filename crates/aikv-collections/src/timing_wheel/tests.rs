@@ -243,7 +243,9 @@ fn repeated_sweeps_remove_colliding_duplicates() {
     let hashes: Vec<u64> = (0..100).map(|_| random.next()).collect();
     let mut wheel = TimingWheel::new(0);
     for _ in 0..if cfg!(miri) { 20 } else { 500 } {
-        hashes.iter().for_each(|&hash| wheel.schedule(hash, 1_000_000));
+        for &hash in hashes.iter() {
+            wheel.schedule(hash, 1_000_000);
+        }
         let mut sweeps = 0;
         while wheel.len() > 1000 && sweeps < 20 {
             while wheel.compact(64, &mut |_| Some(1_000_000)) == WheelProgress::More {}
@@ -259,9 +261,13 @@ fn scheduling_during_sweep_preserves_earlier_deadline() {
     // then schedules a second item for that key, with the later deadline.
     let hashes: Vec<u64> = (1..=100).map(spread).collect();
     let mut wheel = TimingWheel::new(0);
-    hashes.iter().for_each(|&hash| wheel.schedule(hash, 1000));
+    for &hash in hashes.iter() {
+        wheel.schedule(hash, 1000);
+    }
     assert_eq!(wheel.compact(1, &mut |_| Some(1000)), WheelProgress::More);
-    hashes.iter().for_each(|&hash| wheel.schedule(hash, 1_000_000));
+    for &hash in hashes.iter() {
+        wheel.schedule(hash, 1_000_000);
+    }
     while wheel.compact(64, &mut |_| Some(1000)) == WheelProgress::More {}
     let mut expired = std::collections::BTreeSet::new();
     let mut end = |hash| {
@@ -276,7 +282,9 @@ fn scheduling_during_sweep_preserves_earlier_deadline() {
 fn discard_leading_stale_keeps_repeated_find_linear() {
     const ITEMS: usize = 3000;
     let mut wheel = TimingWheel::new(0);
-    (0..ITEMS).for_each(|item| wheel.schedule(item as u64, 1 << (item % 3 * 25)));
+    for item in 0..ITEMS {
+        wheel.schedule(item as u64, 1 << (item % 3 * 25));
+    }
     let (mut deleted, mut visits) = ([false; ITEMS], 0);
     for _ in 0..ITEMS {
         wheel.discard_leading_stale(&mut |item| deleted[item as usize]);

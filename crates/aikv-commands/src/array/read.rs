@@ -39,13 +39,17 @@ fn reply_positions(reply: &mut Reply, array: Option<ArrayView<'_>>, range: Index
     if let Some(array) = array {
         array.visit(range, |index, value| {
             let position = range.position_of(index);
-            (written..position).for_each(|_| reply.null());
+            for _ in written..position {
+                reply.null();
+            }
             value::reply(value, reply);
             written = position + 1;
             true
         });
     }
-    (written..range.width()).for_each(|_| reply.null());
+    for _ in written..range.width() {
+        reply.null();
+    }
 }
 
 /// Writes an element as a pair of index and value.
@@ -68,7 +72,9 @@ pub(super) fn armget(ctx: &mut Ctx<'_>) -> CmdResult {
     with_array(ctx, |array, reply| {
         let indexes = parse_indexes(args, 1)?;
         reply.array(indexes.len());
-        indexes.iter().for_each(|index| reply_element(reply, array, *index));
+        for index in indexes.iter() {
+            reply_element(reply, array, *index);
+        }
         Ok(())
     })
 }

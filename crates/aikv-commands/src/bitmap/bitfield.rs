@@ -193,7 +193,9 @@ fn bitfield(ctx: &mut Ctx<'_>, access: Access) -> CmdResult {
         let mut digits = Digits::default();
         let bytes = entry.as_ref().map_or(&b""[..], |entry| string::bytes(entry, &mut digits));
         ctx.reply.array(ops.len());
-        ops.iter().for_each(|op| ctx.reply.int(op.field.read(bytes, op.at)));
+        for op in ops.iter() {
+            ctx.reply.int(op.field.read(bytes, op.at));
+        }
         return Ok(Outcome::Done);
     };
     if access == Access::ReadOnly {
@@ -256,7 +258,9 @@ fn bitfield_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
             _ => usize::MAX,
         };
         reads_only = skip <= cursor.remaining();
-        (0..skip.min(cursor.remaining())).for_each(|_| drop(cursor.take()));
+        for _ in 0..skip.min(cursor.remaining()) {
+            cursor.take();
+        }
     }
     let flags = if reads_only { access::RO } else { access::RW | access::UPDATE };
     out.push((1, flags | access::ACCESS));

@@ -98,7 +98,9 @@ fn find_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
         if aikv_db::command::args::is_keyword(arg, "store") && cursor.remaining() > 1 {
             stored = Some(cursor.index() + 1);
         }
-        (0..skip).for_each(|_| drop(cursor.take()));
+        for _ in 0..skip {
+            cursor.take();
+        }
     }
     out.extend(stored.map(|at| (at, STORED.access)));
     true
@@ -309,7 +311,9 @@ impl Elements {
                 view.range(first, range.len(), direction, &mut |value| self.push(value));
             }
             ValueType::Set => {
-                set::view(entry).iter().skip(range.start).take(range.len()).for_each(|v| self.push(v));
+                for v in set::view(entry).iter().skip(range.start).take(range.len()) {
+                    self.push(v);
+                }
             }
             _ => {
                 let view = zset::view(entry);
@@ -317,7 +321,9 @@ impl Elements {
                     Direction::Forward => range,
                     Direction::Backward => view.len() - range.end..view.len() - range.start,
                 };
-                view.range(range, direction).for_each(|(member, _)| self.push(member));
+                for (member, _) in view.range(range, direction) {
+                    self.push(member);
+                }
             }
         }
     }
@@ -348,7 +354,9 @@ fn look_up(
     let (db, budget, name) = (lookups.db, lookups.budget, &mut lookups.name);
     let ks = lookups.ks.as_deref_mut().expect("a pattern is resolved on the main thread");
     name.clear();
-    [prefix, element, suffix].iter().for_each(|part| name.extend_from_slice(part));
+    for part in [prefix, element, suffix].iter() {
+        name.extend_from_slice(part);
+    }
     if budget.status().is_err() {
         return visit(None);
     }

@@ -127,7 +127,9 @@ fn geoadd(ctx: &mut Ctx<'_>) -> CmdResult {
     if ctx.is_propagating() {
         // Propagate as ZADD with the computed scores.
         let mut zadd = OwnedArgs::from_slices(&[b"zadd"]);
-        (1..first).for_each(|i| zadd.push(args.get(i)));
+        for i in 1..first {
+            zadd.push(args.get(i));
+        }
         for (i, score) in scores.iter().enumerate() {
             let mut text = Vec::new();
             num::push_f64(&mut text, *score);

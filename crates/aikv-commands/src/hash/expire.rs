@@ -254,7 +254,9 @@ fn move_trailing_options(args: Args<'_>, width: usize) -> Option<OwnedArgs> {
     let end = count.checked_mul(width)?.checked_add(start + 2)?;
     args.try_get(end).filter(|arg| OPTIONS.iter().any(|option| is_keyword(arg, option)))?;
     let mut moved = OwnedArgs::default();
-    (0..start).chain(end..args.len()).chain(start..end).for_each(|at| moved.push_from(&args, at));
+    for at in (0..start).chain(end..args.len()).chain(start..end) {
+        moved.push_from(&args, at);
+    }
     Some(moved)
 }
 
@@ -387,7 +389,9 @@ fn expire(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
     })?;
     results.resize(args.len() - first, NO_FIELD);
     ctx.reply.array(results.len());
-    results.iter().for_each(|result| ctx.reply.int(*result));
+    for result in results.iter() {
+        ctx.reply.int(*result);
+    }
     update.report(ctx, key.bytes, &changed, condition_arg);
     if found.is_some_and(|((), empty)| empty) {
         ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
@@ -416,7 +420,9 @@ fn hpersist(ctx: &mut Ctx<'_>) -> CmdResult {
     })?;
     results.resize(args.len() - first, NO_FIELD);
     ctx.reply.array(results.len());
-    results.iter().for_each(|result| ctx.reply.int(*result));
+    for result in results.iter() {
+        ctx.reply.int(*result);
+    }
     if !changed.is_empty() {
         if changed.len() < args.len() - first && ctx.is_propagating() {
             // Propagate only the changed fields. A field that has expired here may still exist on a replica,
@@ -485,7 +491,9 @@ fn get_and_modify<'a>(
     });
     *ctx.reply = reply;
     let Some(((), empty)) = found? else {
-        (first..args.len()).for_each(|_| ctx.reply.null());
+        for _ in first..args.len() {
+            ctx.reply.null();
+        }
         return Ok((changed, false));
     };
     if has_expired && !empty {

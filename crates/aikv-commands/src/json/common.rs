@@ -212,7 +212,9 @@ pub(super) fn modify_each<T>(
             Ok(result) => results[at] = Some(result),
             Err(error) => {
                 for (location, node) in old.into_iter().rev() {
-                    location.resolve_mut(document).into_iter().for_each(|now| *now = node.clone());
+                    for now in location.resolve_mut(document) {
+                        *now = node.clone();
+                    }
                 }
                 return Err(error);
             }

@@ -319,7 +319,9 @@ fn insert(
         if at < elements.len() {
             elements.reserve(values.len());
         }
-        values.iter().for_each(|value| elements.push(value.clone()));
+        for value in values.iter() {
+            elements.push(value.clone());
+        }
         elements[at..].rotate_right(values.len());
         Ok(elements.len())
     })
@@ -403,6 +405,8 @@ pub(super) fn arrpop(ctx: &mut Ctx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     }
     ctx.reply.array(results.len());
-    results.into_iter().for_each(|node| write_reply(node.flatten(), ctx.reply));
+    for node in results {
+        write_reply(node.flatten(), ctx.reply);
+    }
     Ok(Outcome::Done)
 }

@@ -183,7 +183,9 @@ fn print_paths(
 }
 
 fn expand_all(found: &[&Node], format: ReplyFormat, layout: &PrintOptions<'_>, reply: &mut Reply) {
-    found.iter().for_each(|node| expand(node, format, layout, reply));
+    for node in found.iter() {
+        expand(node, format, layout, reply);
+    }
 }
 
 /// Writes a value as native RESP3 types, to the extent that `format` requests.
@@ -269,7 +271,9 @@ pub(super) fn type_of(ctx: &mut Ctx<'_>) -> CmdResult {
         }
         let found = select(&path_arg, document, budget)?;
         reply.array(found.len());
-        found.iter().for_each(|node| reply.bulk_str(node.type_name()));
+        for node in found.iter() {
+            reply.bulk_str(node.type_name());
+        }
         Ok(())
     })?;
     Ok(Outcome::Done)
@@ -457,7 +461,9 @@ pub(super) fn arrindex(ctx: &mut Ctx<'_>) -> CmdResult {
         let found = select(&path_arg, document, budget)?;
         reply_per_match(&found, reply, |node, reply| {
             let position = index_of(node, &value, start, end, budget);
-            position.into_iter().for_each(|position| reply.int(position));
+            for position in position {
+                reply.int(position);
+            }
             position.is_some()
         });
         Ok(())

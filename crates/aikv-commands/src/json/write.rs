@@ -149,10 +149,12 @@ fn apply(
         if copies == 0 { value.take() } else { value.clone() }
     };
     match target {
-        Target::Root => next().into_iter().for_each(|value| {
-            join(document, value);
-            changed = true;
-        }),
+        Target::Root => {
+            for value in next() {
+                join(document, value);
+                changed = true;
+            }
+        }
         Target::Existing(locations) => {
             for location in locations {
                 let (Some(node), Some(value)) = (location.resolve_mut(document), next()) else { continue };

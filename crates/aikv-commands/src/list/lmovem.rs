@@ -128,7 +128,9 @@ fn move_elements(ctx: &mut Ctx<'_>, request: &MoveArgs) -> Result<bool, CmdError
         moved.reverse();
     }
     ctx.reply.array(count);
-    moved.iter().for_each(|element| ctx.reply.bulk(element));
+    for element in moved.iter() {
+        ctx.reply.bulk(element);
+    }
     // Pushing at the front reverses the order, so start with the last element.
     if request.to == ListEnd::Front {
         moved.reverse();
@@ -183,7 +185,9 @@ fn propagated_commands(
     let mut digits = itoa::Buffer::new();
     let pop = [pop_command(request.from), source, digits.format(moved.len()).as_bytes()];
     let mut push = OwnedArgs::from_slices(&[push_command(request.to), target]);
-    moved.iter().for_each(|element| push.push(element));
+    for element in moved.iter() {
+        push.push(element);
+    }
     let mut commands = vec![OwnedArgs::from_slices(&pop), push];
     commands.extend(expiry.map(|at_ms| {
         OwnedArgs::from_slices(&[b"PEXPIREAT", target, itoa::Buffer::new().format(at_ms).as_bytes()])

@@ -136,7 +136,9 @@ impl AggregateCall {
         let format = self.request.options.json_format(ctx.config);
         let query = input.is_none().then(|| LocalQuery::new(self.id, self.engine_request(ctx), format));
         let mut aggregation = new_aggregation(ctx, self.id, self.plan)?;
-        input.into_iter().for_each(|input| aggregation.set_input(input));
+        for input in input {
+            aggregation.set_input(input);
+        }
         self.request.record(ctx, self.id);
         let page = Some(Page::first(ctx, aggregation, self.request.cursor));
         continue_with(PageTask { query, page, timeout_ms: self.request.timeout_ms(ctx.config) })

@@ -51,7 +51,9 @@ fn merge_aggregate(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
         if let Some(knn) = &call.query.knn {
             rows.sort_by(|left, right| left.last().cmp(&right.last()));
             rows.truncate(knn.k);
-            rows.iter_mut().for_each(|row| _ = row.pop());
+            for row in rows.iter_mut() {
+                row.pop();
+            }
         }
         call.start(ctx, Some(rows.into()))
     })

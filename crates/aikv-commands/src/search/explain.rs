@@ -43,7 +43,9 @@ fn explain(ctx: &mut Ctx<'_>) -> CmdResult {
 fn explain_lines(ctx: &mut Ctx<'_>) -> CmdResult {
     let text = describe(ctx)?.replace('\r', " ");
     ctx.reply.array(text.split('\n').count());
-    text.split('\n').for_each(|line| ctx.reply.status(line.as_bytes()));
+    for line in text.split('\n') {
+        ctx.reply.status(line.as_bytes());
+    }
     Ok(Outcome::Done)
 }
 

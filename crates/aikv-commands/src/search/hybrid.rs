@@ -267,5 +267,7 @@ impl Task for HybridTask {
 fn write_warnings(ctx: &mut Ctx<'_>, warnings: &[String]) {
     ctx.reply.simple("warnings");
     ctx.reply.array(warnings.len());
-    warnings.iter().for_each(|warning| ctx.reply.simple(warning));
+    for warning in warnings.iter() {
+        ctx.reply.simple(warning);
+    }
 }

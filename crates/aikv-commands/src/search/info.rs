@@ -73,7 +73,9 @@ impl Item {
             Item::Double(number) => reply.double(*number),
             Item::Array(items) => {
                 reply.array(items.len());
-                items.iter().for_each(|item| item.write(reply));
+                for item in items.iter() {
+                    item.write(reply);
+                }
             }
             Item::Map(pairs) => {
                 reply.map(pairs.len());
@@ -89,7 +91,9 @@ impl Item {
                     reply.array(2 * pairs.len() + flags.len());
                     write_pairs(pairs, reply);
                 }
-                flags.iter().for_each(|flag| reply.simple(flag));
+                for flag in flags.iter() {
+                    reply.simple(flag);
+                }
             }
         }
     }

@@ -376,7 +376,9 @@ pub fn drop_commands(name: &[u8], keys: &[Vec<u8>]) -> Vec<OwnedArgs> {
 pub(super) fn del_commands(keys: &[Vec<u8>]) -> impl Iterator<Item = OwnedArgs> {
     keys.chunks(KEYS_PER_DEL).map(|chunk| {
         let mut del = OwnedArgs::from_slices(&[b"DEL"]);
-        chunk.iter().for_each(|key| del.push(key));
+        for key in chunk.iter() {
+            del.push(key);
+        }
         del
     })
 }
@@ -419,7 +421,9 @@ fn alias_list(ctx: &mut Ctx<'_>) -> CmdResult {
     let entry = ctx.search.find_name(ctx.db, ctx.args.get(1)).and_then(|id| ctx.search.get(id));
     let aliases = entry.ok_or(UNKNOWN_ALIAS_TARGET)?.aliases();
     ctx.reply.set(aliases.len());
-    aliases.iter().for_each(|alias| ctx.reply.bulk(alias));
+    for alias in aliases.iter() {
+        ctx.reply.bulk(alias);
+    }
     Ok(Outcome::Done)
 }
 
@@ -427,6 +431,8 @@ fn list(ctx: &mut Ctx<'_>) -> CmdResult {
     ctx.search.sync(ctx.ks);
     let entries: Vec<_> = ctx.search.iter().filter(|entry| entry.db() == ctx.db).collect();
     ctx.reply.set(entries.len());
-    entries.iter().for_each(|entry| ctx.reply.status(&super::info::escape_line_breaks(entry.name())));
+    for entry in entries.iter() {
+        ctx.reply.status(&super::info::escape_line_breaks(entry.name()));
+    }
     Ok(Outcome::Done)
 }

@@ -303,7 +303,10 @@ fn row_parts(layout: Layout) -> impl Iterator<Item = RowPart> {
 /// Writes a row of FT.AGGREGATE or FT.CURSOR READ.
 pub(super) fn write_aggregate_row(reply: &mut Reply, plan: &Plan, row: &Row) {
     if reply.proto != Proto::Resp3 {
-        return row_parts(plan.layout()).for_each(|part| (part.write)(reply, plan, row));
+        for part in row_parts(plan.layout()) {
+            (part.write)(reply, plan, row);
+        }
+        return;
     }
     reply.map(row_parts(plan.layout()).count() + 1);
     for part in row_parts(plan.layout()) {
@@ -368,7 +371,9 @@ fn write_value(reply: &mut Reply, value: &Value, layout: Layout) {
         Value::String(bytes) => reply.bulk(bytes),
         Value::Array(items) => {
             reply.array(items.len());
-            items.iter().for_each(|item| write_value(reply, item, layout));
+            for item in items.iter() {
+                write_value(reply, item, layout);
+            }
         }
         Value::Map(entries) => {
             reply.map(entries.len());

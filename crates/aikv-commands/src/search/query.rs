@@ -475,7 +475,11 @@ impl RowLoader<'_> {
                             .and_then(|document| document.load_as(identifier, name, self.format)),
                     );
                 }
-                Column::Remaining => document.iter().for_each(|it| self.load_remaining(it, &mut fields)),
+                Column::Remaining => {
+                    for it in document.iter() {
+                        self.load_remaining(it, &mut fields);
+                    }
+                }
             }
             let size = |field: &ReturnedField| field.name.len() + field.value.as_ref().map_or(0, Vec::len);
             budget.charge(FIELD_STEPS + fields[loaded..].iter().map(size).sum::<usize>() / BYTES_PER_STEP)?;

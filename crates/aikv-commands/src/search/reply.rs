@@ -40,15 +40,21 @@ impl RowPart {
         match self {
             RowPart::Key => reply.bulk(&row.key),
             RowPart::Score => {
-                row.explanation.iter().for_each(|_| reply.array(2));
+                for _ in row.explanation.iter() {
+                    reply.array(2);
+                }
                 reply.double(row.score);
-                row.explanation.iter().for_each(|explanation| write_explanation(reply, explanation));
+                for explanation in row.explanation.iter() {
+                    write_explanation(reply, explanation);
+                }
             }
             RowPart::Payload => write_optional(reply, row.payload.as_deref()),
             RowPart::SortKey => write_optional(reply, row.sort_key.as_ref().map(format_sort_key).as_deref()),
             RowPart::Fields => {
                 reply.map(row.fields.len());
-                row.fields.iter().for_each(|field| write_field(reply, field, format));
+                for field in row.fields.iter() {
+                    write_field(reply, field, format);
+                }
             }
         }
     }
@@ -107,7 +113,10 @@ fn row_parts(request: &SearchRequest) -> impl Iterator<Item = RowPart> + use<> {
 fn write_row(reply: &mut Reply, request: &SearchRequest, row: &SearchRow) {
     let format = request.options.format;
     if reply.proto != Proto::Resp3 {
-        return row_parts(request).for_each(|part| part.write(reply, row, format));
+        for part in row_parts(request) {
+            part.write(reply, row, format);
+        }
+        return;
     }
     reply.map(row_parts(request).count() + 1);
     for part in row_parts(request) {
@@ -193,5 +202,7 @@ fn write_explanation(reply: &mut Reply, explanation: &Explanation) {
     reply.array(2);
     reply.status(explanation.text.as_bytes());
     reply.array(explanation.children.len());
-    explanation.children.iter().for_each(|child| write_explanation(reply, child));
+    for child in explanation.children.iter() {
+        write_explanation(reply, child);
+    }
 }

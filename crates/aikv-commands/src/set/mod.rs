@@ -335,7 +335,9 @@ fn spop_many(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> CmdResult {
     let len = set::view(&entry).len();
     if count >= len {
         ctx.reply.set(len);
-        set::view(&entry).iter().for_each(|member| value::reply(member, ctx.reply));
+        for member in set::view(&entry).iter() {
+            value::reply(member, ctx.reply);
+        }
         drop(entry);
         ctx.ks.record_writes(ctx.db, key.bytes, SPOP, len);
         remove_if_empty(ctx, key, true);
@@ -359,7 +361,9 @@ fn spop_many(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> CmdResult {
     if ctx.is_propagating() {
         let removals = popped.chunks(SREM_BATCH).map(|members| {
             let mut args = OwnedArgs::from_slices(&[b"SREM", key.bytes]);
-            members.iter().for_each(|member| args.push(member));
+            for member in members.iter() {
+                args.push(member);
+            }
             args
         });
         ctx.propagate = Propagate::As(removals.collect());

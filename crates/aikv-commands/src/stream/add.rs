@@ -484,7 +484,9 @@ fn propagate_xadd(ctx: &mut Ctx<'_>, options: &AddTrimOptions<'_>, added: AddRes
             trim.push_exact_trim(&mut argv, ctx.args, added.threshold.as_deref());
         }
         argv.push(&added.id.text());
-        (options.id_at + 1..ctx.args.len()).for_each(|at| argv.push_from(&ctx.args, at));
+        for at in options.id_at + 1..ctx.args.len() {
+            argv.push_from(&ctx.args, at);
+        }
         extra_commands.insert(0, argv);
         ctx.propagate = Propagate::As(extra_commands);
         return;
@@ -494,7 +496,9 @@ fn propagate_xadd(ctx: &mut Ctx<'_>, options: &AddTrimOptions<'_>, added: AddRes
         (Some(trim), Some(threshold)) => trim.rewritten(ctx.args, threshold, Some((options.id_at, added.id))),
         _ if id.is_some() => {
             let mut out = OwnedArgs::default();
-            (0..ctx.args.len()).for_each(|at| push_arg(&mut out, ctx.args, at, id));
+            for at in 0..ctx.args.len() {
+                push_arg(&mut out, ctx.args, at, id);
+            }
             out
         }
         _ => return,

@@ -360,7 +360,9 @@ fn xautoclaim(ctx: &mut Ctx<'_>) -> CmdResult {
         reply.array(claimed);
     });
     ctx.reply.array(deleted_ids.len());
-    deleted_ids.into_iter().for_each(|id| id::reply(ctx.reply, id));
+    for id in deleted_ids {
+        id::reply(ctx.reply, id);
+    }
     drop(entry);
     finish_claim(ctx, ClaimResult { is_new_consumer: is_new, claimed, dirty, commands });
     Ok(Outcome::Done)

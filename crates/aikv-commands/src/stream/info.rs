@@ -216,7 +216,9 @@ fn reply_full(reply: &mut Reply, stream: &Stream, count: usize, idmp: IdmpInfo<'
         }
         reply.bulk_str("consumers");
         reply.array(group.consumers_len());
-        group.consumers().for_each(|consumer| reply_full_consumer(reply, group, consumer, count));
+        for consumer in group.consumers() {
+            reply_full_consumer(reply, group, consumer, count);
+        }
     }
 }
 

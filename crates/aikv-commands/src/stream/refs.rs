@@ -127,12 +127,16 @@ pub(crate) fn removal_commands(key: &[u8], stream: &Stream, removed: &RemovedIds
     pending.cold_sort_by_key(|(group, _)| *group);
     for of_group in pending.chunk_by(|a, b| a.0 == b.0) {
         let mut argv = OwnedArgs::from_slices(&[b"XACK", key, stream.groups()[of_group[0].0].name()]);
-        of_group.iter().for_each(|(_, id)| argv.push(&id.text()));
+        for (_, id) in of_group.iter() {
+            argv.push(&id.text());
+        }
         commands.push(argv);
     }
     if !removed.entries.is_empty() {
         let mut argv = OwnedArgs::from_slices(&[b"XDEL", key]);
-        removed.entries.iter().for_each(|id| argv.push(&id.text()));
+        for id in removed.entries.iter() {
+            argv.push(&id.text());
+        }
         commands.push(argv);
     }
     commands
@@ -176,7 +180,9 @@ fn delete_all(
 
 fn reply_all_missing(ctx: &mut Ctx<'_>, count: usize) -> CmdResult {
     ctx.reply.array(count);
-    (0..count).for_each(|_| ctx.reply.int(MISSING));
+    for _ in 0..count {
+        ctx.reply.int(MISSING);
+    }
     Ok(Outcome::Done)
 }
 

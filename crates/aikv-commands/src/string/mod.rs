@@ -494,7 +494,9 @@ fn propagate_pairs(ctx: &mut Ctx<'_>, pairs: Range<usize>, ttl: TtlUpdate) {
     }
     let commands = if ttl == TtlUpdate::Clear {
         let mut argv = OwnedArgs::from_slices(&[b"MSET"]);
-        pairs.for_each(|at| argv.push_from(&ctx.args, at));
+        for at in pairs {
+            argv.push_from(&ctx.args, at);
+        }
         vec![argv]
     } else {
         let command = |at| set_command(ctx.args.get(at), |argv| argv.push_from(&ctx.args, at + 1), ttl);
@@ -510,7 +512,9 @@ fn propagate_without_get(ctx: &mut Ctx<'_>) {
     }
     let mut argv = OwnedArgs::default();
     let keep = |i: &usize| *i < 3 || !is_keyword(ctx.args.get(*i), "get");
-    (0..ctx.args.len()).filter(keep).for_each(|i| argv.push_from(&ctx.args, i));
+    for i in (0..ctx.args.len()).filter(keep) {
+        argv.push_from(&ctx.args, i);
+    }
     ctx.propagate = Propagate::As(vec![argv]);
 }
 

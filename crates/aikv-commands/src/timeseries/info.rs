@@ -46,7 +46,9 @@ pub(super) fn info(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     reply.simple("rules");
     reply::nested_map(reply, rules.len());
-    rules.into_iter().for_each(|rule| write_rule(reply, rule));
+    for rule in rules {
+        write_rule(reply, rule);
+    }
     int_field(reply, "ignoreMaxTimeDiff", settings.ignore_time_diff_ms as i64);
     reply.simple("ignoreMaxValDiff");
     reply.double(settings.ignore_value_diff);

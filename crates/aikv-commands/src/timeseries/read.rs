@@ -133,8 +133,16 @@ fn write_table(
         reply.array(width);
         for (cursor, column) in cursors.iter_mut().zip(columns) {
             match cursor.next_if(|row| row.timestamp() == timestamp) {
-                Some(row) => row.values().for_each(|value| reply.simple_double(value)),
-                None => (0..column.width).for_each(|_| reply.simple_double(f64::NAN)),
+                Some(row) => {
+                    for value in row.values() {
+                        reply.simple_double(value);
+                    }
+                }
+                None => {
+                    for _ in 0..column.width {
+                        reply.simple_double(f64::NAN);
+                    }
+                }
             }
         }
         len += 1;

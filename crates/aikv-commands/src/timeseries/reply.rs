@@ -34,7 +34,9 @@ pub(super) fn label(reply: &mut Reply, name: &[u8], value: Option<&[u8]>) {
 
 pub(super) fn labels(reply: &mut Reply, all: &[Label<'_>]) {
     nested_map(reply, all.len());
-    all.iter().for_each(|Label { name, value }| label(reply, name, Some(value)));
+    for Label { name, value } in all.iter() {
+        label(reply, name, Some(value));
+    }
 }
 
 /// Writes the reply of TS.GET.
@@ -49,12 +51,16 @@ pub(super) fn optional_sample(reply: &mut Reply, sample: Option<Sample>) {
 pub(super) fn row(reply: &mut Reply, row: Row<'_>) {
     reply.array(1 + row.values().len());
     reply.int(row.timestamp() as i64);
-    row.values().for_each(|value| reply.simple_double(value));
+    for value in row.values() {
+        reply.simple_double(value);
+    }
 }
 
 /// Writes the result of a range query that has `width` values in each row.
 pub(super) fn result(reply: &mut Reply, bytes: &[u8], width: usize) {
     let rows = rows(bytes, width);
     reply.array(rows.len());
-    rows.for_each(|next| row(reply, next));
+    for next in rows {
+        row(reply, next);
+    }
 }

@@ -69,7 +69,9 @@ fn add_sample(
         Written { added, policy, has_default_policy: chosen.is_none() }
     };
     if written.added == Added::Stored {
-        compaction.updates.iter().for_each(|update| rules::update_destination(ctx, key.bytes, update));
+        for update in compaction.updates.iter() {
+            rules::update_destination(ctx, key.bytes, update);
+        }
         ctx.ks.record_write(ctx.db, key.bytes, event);
     }
     Ok(Some(written))
@@ -160,7 +162,9 @@ pub(super) fn madd(ctx: &mut Ctx<'_>) -> CmdResult {
         Ok(())
     })?;
     if !is_verbatim {
-        stored.into_iter().for_each(|(at, sample, policy)| propagate_sample(ctx, at, sample, policy));
+        for (at, sample, policy) in stored {
+            propagate_sample(ctx, at, sample, policy);
+        }
     }
     Ok(Outcome::Done)
 }
@@ -226,7 +230,9 @@ pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     let mut compaction = Compaction::default();
     let deleted = series_of_mut(ctx.ks.write(ctx.db, key).as_deref_mut())?.delete(span, &mut compaction);
-    compaction.updates.iter().for_each(|update| rules::update_destination(ctx, key.bytes, update));
+    for update in compaction.updates.iter() {
+        rules::update_destination(ctx, key.bytes, update);
+    }
     ctx.ks.record_writes(ctx.db, key.bytes, event("ts.del"), deleted);
     ctx.reply.len_int(deleted);
     Ok(Outcome::Done)

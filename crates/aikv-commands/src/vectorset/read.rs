@@ -66,7 +66,9 @@ pub(super) fn vemb(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     with_element(ctx, |set, id, reply| {
         reply.array(set.shape().dim);
-        set.index().vector(id).into_iter().for_each(|component| reply.double(f64::from(component)));
+        for component in set.index().vector(id) {
+            reply.double(f64::from(component));
+        }
     })
 }
 
@@ -188,6 +190,8 @@ pub(super) fn vrange(ctx: &mut Ctx<'_>) -> CmdResult {
     with_set(ctx, |set, reply| {
         let names: Vec<&[u8]> = set.into_iter().flat_map(|set| set.range(start, end)).take(limit).collect();
         reply.array(names.len());
-        names.into_iter().for_each(|name| reply.bulk(name));
+        for name in names {
+            reply.bulk(name);
+        }
     })
 }

@@ -243,7 +243,9 @@ impl Scores {
         all: impl Iterator<Item = (ListpackValue<'a>, f64)>,
     ) {
         self.write_header(reply, count);
-        all.for_each(|(member, score)| self.write_member(reply, member, score));
+        for (member, score) in all {
+            self.write_member(reply, member, score);
+        }
     }
 }
 

@@ -27,7 +27,9 @@ pub fn commands_markdown<'a>(specs: impl Iterator<Item = &'a Spec>) -> String {
     out.push_str(&unsupported_table());
     for (group, specs) in groups {
         out.push_str(&format!("\n## {group}\n"));
-        specs.values().for_each(|spec| out.push_str(&command_section(spec)));
+        for spec in specs.values() {
+            out.push_str(&command_section(spec));
+        }
     }
     out
 }

@@ -24,7 +24,9 @@ pub fn find_cold_values(spec: &Spec, args: &Args<'_>, keyspace: &Keyspace, db: u
     let mut keys = Vec::new();
     if !spec.flags.has(Flags::IGNORES_VALUES) && find_keys(spec, args, &mut keys) {
         keys.retain(|(_, flags)| flags & (access::OW | access::NOT_KEY) == 0);
-        keys.iter().for_each(|(index, _)| fetch.add(keyspace, db, HashedKey::new(args.get(*index))));
+        for (index, _) in keys.iter() {
+            fetch.add(keyspace, db, HashedKey::new(args.get(*index)));
+        }
     }
 }
 

@@ -100,7 +100,9 @@ pub fn container(_: &mut Ctx<'_>) -> CmdResult {
 pub fn help(reply: &mut crate::resp::Reply, container: &str, lines: &[&str]) {
     reply.array(lines.len() + 3);
     reply.simple(&format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));
-    lines.iter().for_each(|line| reply.simple(line));
+    for line in lines.iter() {
+        reply.simple(line);
+    }
     reply.simple("HELP");
     reply.simple("    Print this help.");
 }

@@ -28,7 +28,9 @@ pub fn redact(command: &Command, args: Args<'_>) -> Vec<Vec<u8>> {
     if command.has_flag(Flags::SENSITIVE_OPTIONS) {
         for pair in redacted[2.min(args.len())..].chunks_mut(2) {
             if aikv_config::lookup(&pair[0]).is_some_and(|option| option.has(aikv_config::SENSITIVE)) {
-                pair.iter_mut().skip(1).for_each(|value| *value = REDACTED.to_vec());
+                for value in pair.iter_mut().skip(1) {
+                    *value = REDACTED.to_vec();
+                }
             }
         }
     }

@@ -136,7 +136,9 @@ impl CommandTable {
         let originals = commands.iter().map(|command| (command.spec.name, *command)).collect();
         let (slots, long) = (Box::new([None; SLOTS]), HashMap::new());
         let mut table = CommandTable { commands, slots, long, originals };
-        names.into_iter().for_each(|(name, command)| table.add(name, command));
+        for (name, command) in names {
+            table.add(name, command);
+        }
         Ok(table)
     }
 

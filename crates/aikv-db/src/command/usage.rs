@@ -80,7 +80,9 @@ impl UsageArg {
 pub fn arguments(spec: &Spec) -> Vec<UsageArg> {
     let mut args = parse(spec.usage).expect("the usage line of a spec is well formed");
     let mut keys = 0;
-    args.iter_mut().for_each(|arg| apply_spec(arg, spec, &mut keys));
+    for arg in args.iter_mut() {
+        apply_spec(arg, spec, &mut keys);
+    }
     args
 }
 
@@ -88,7 +90,9 @@ pub fn arguments(spec: &Spec) -> Vec<UsageArg> {
 fn apply_spec(arg: &mut UsageArg, spec: &Spec, keys: &mut usize) {
     match &mut arg.kind {
         ArgKind::OneOf(parts) | ArgKind::Block(parts) => {
-            parts.iter_mut().for_each(|p| apply_spec(p, spec, keys))
+            for p in parts.iter_mut() {
+                apply_spec(p, spec, keys);
+            }
         }
         ArgKind::Value(kind) => {
             let special = SPECIAL_TYPES.iter().find(|(name, commands, _)| {

@@ -286,8 +286,12 @@ impl Db {
         if hashes_embed_slots() {
             // Prefetch the table structs and directories first. There are too many per-slot tables for them
             // to stay cached.
-            lookups.clone().for_each(|(table, _)| prefetch(table));
-            lookups.clone().for_each(|(table, hash)| table.prefetch_directory(hash));
+            for (table, _) in lookups.clone() {
+                prefetch(table);
+            }
+            for (table, hash) in lookups.clone() {
+                table.prefetch_directory(hash);
+            }
         }
         Dict::prefetch_all(lookups, ENTRY_PREFETCH_BYTES)
     }
@@ -482,7 +486,9 @@ impl Db {
         }
         self.totals.update(table.counts, KeyCounts::default());
         if !self.labels.is_empty() {
-            table.entries.iter().for_each(|entry| unindex_entry(&mut self.labels, &entry));
+            for entry in table.entries.iter() {
+                unindex_entry(&mut self.labels, &entry);
+            }
         }
         table
     }
@@ -501,7 +507,9 @@ impl Db {
             }
         }
         self.totals.update(KeyCounts::default(), table.counts);
-        table.entries.iter().for_each(|entry| index_entry(&mut self.labels, &entry));
+        for entry in table.entries.iter() {
+            index_entry(&mut self.labels, &entry);
+        }
         let old = self.tables.replace_slot(slot, table);
         assert!(old.is_empty(), "slot must be empty before a table is installed");
     }

@@ -231,7 +231,9 @@ impl Keyspace {
             let mut dbs: Vec<usize> = (0..self.dbs.len()).filter(|db| !self.dbs[*db].is_empty()).collect();
             let first = self.rng.below(dbs.len().max(1) as u64) as usize;
             dbs.rotate_left(first);
-            dbs.into_iter().for_each(|db| self.sample_into_pool(db, scope, order, samples));
+            for db in dbs {
+                self.sample_into_pool(db, scope, order, samples);
+            }
             if let Some(victim) = self.take_from_pool(scope, order, |_| true) {
                 return Some((victim.db, victim.hash));
             }

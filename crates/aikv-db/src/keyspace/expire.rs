@@ -47,7 +47,9 @@ impl Keyspace {
     /// Runs one budgeted cycle of wheel maintenance and, under `ExpirePolicy::Active`, deletes expired keys
     /// and fields. Returns true if the budget ran out before the work was done.
     pub fn active_expire_cycle(&mut self) -> bool {
-        self.dbs.iter_mut().for_each(|database| database.maybe_refill_wheel(self.now_ms));
+        for database in self.dbs.iter_mut() {
+            database.maybe_refill_wheel(self.now_ms);
+        }
         if self.expire_policy != ExpirePolicy::Active {
             return self.sweep_wheels();
         }
@@ -169,7 +171,9 @@ pub(super) mod tests {
     /// Creates keys `k0`, `k1`, ..., most of which expire beyond the expire window.
     fn with_distant_expire_times(keys: usize, at_ms: i64) -> Keyspace {
         let mut ks = keyspace(1);
-        (0..keys).for_each(|i| set(&mut ks, 0, &format!("k{i}"), TtlUpdate::At(at_ms)));
+        for i in 0..keys {
+            set(&mut ks, 0, &format!("k{i}"), TtlUpdate::At(at_ms));
+        }
         assert!(ks.dbs[0].wheel.as_ref().is_some_and(|wheel| wheel.len() < MIN_VOLATILE_KEYS));
         ks
     }
@@ -192,7 +196,9 @@ pub(super) mod tests {
     #[test]
     fn keys_beyond_window_are_evicted_before_refill_scan() {
         let mut ks = with_distant_expire_times(MIN_VOLATILE_KEYS + 200, i64::MAX);
-        (0..MIN_VOLATILE_KEYS).for_each(|i| set(&mut ks, 0, &format!("k{i}"), TtlUpdate::Clear));
+        for i in 0..MIN_VOLATILE_KEYS {
+            set(&mut ks, 0, &format!("k{i}"), TtlUpdate::Clear);
+        }
         while ks.evict_one(EvictionScope::Volatile, EvictionOrder::Idleness, 5).is_some() {}
         assert_eq!((ks.db(0).len(), ks.db(0).volatile()), (MIN_VOLATILE_KEYS, 0));
         assert!(

@@ -269,7 +269,9 @@ mod tests {
                         assert_eq!(exists, !fields.is_empty());
                     }
                     run_expire_cycles(&mut ks);
-                    model.values_mut().for_each(|fields| fields.retain(|_, at| !is_expired(at)));
+                    for fields in model.values_mut() {
+                        fields.retain(|_, at| !is_expired(at));
+                    }
                     model.retain(|_, fields| !fields.is_empty());
                 }
                 _ => {}

@@ -108,7 +108,9 @@ impl Keyspace {
     pub fn set_invisible_slots(&mut self, slots: &[u16]) {
         self.invisible_slots = (!slots.is_empty()).then(|| {
             let mut invisible = vec![false; usize::from(SLOTS)].into_boxed_slice();
-            slots.iter().for_each(|slot| invisible[usize::from(*slot)] = true);
+            for slot in slots.iter() {
+                invisible[usize::from(*slot)] = true;
+            }
             invisible
         });
     }

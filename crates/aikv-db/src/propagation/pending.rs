@@ -58,7 +58,9 @@ impl PendingCommands {
             }
             Propagate::As(commands) | Propagate::AlwaysAs(commands) => {
                 self.push_implicit_deletes(changes);
-                commands.iter().for_each(|args| self.push(db, args.as_args()));
+                for args in commands.iter() {
+                    self.push(db, args.as_args());
+                }
             }
         }
     }
@@ -78,7 +80,9 @@ impl PendingCommands {
     /// Queues the deletions that the keyspace made on its own through expiry or eviction.
     #[inline]
     fn push_implicit_deletes(&mut self, changes: &mut ChangeLog) {
-        changes.take_implicit_deletes().for_each(|(db, args)| self.push(db, args.as_args()));
+        for (db, args) in changes.take_implicit_deletes() {
+            self.push(db, args.as_args());
+        }
     }
 
     #[inline]
@@ -141,7 +145,9 @@ mod tests {
     fn large_unit_does_not_retain_buffer_capacity() {
         let (mut pending, mut emitted) = (PendingCommands::default(), 0);
         let set = OwnedArgs::from_slices(&[b"SET", b"k", &[b'v'; 1000]]);
-        (0..5000).for_each(|_| pending.push(0, set.as_args()));
+        for _ in 0..5000 {
+            pending.push(0, set.as_args());
+        }
         pending.flush(&mut ChangeLog::default(), Atomicity::Transaction, |bytes, _| emitted = bytes.len());
         assert!(emitted > 5_000_000 && pending.is_empty());
         assert!(pending.buffer.capacity() <= MAX_RETAINED_CAPACITY);

@@ -115,7 +115,9 @@ impl OwnedArgs {
     /// Collects arguments from slices.
     pub fn from_slices(slices: &[&[u8]]) -> Self {
         let mut owned = OwnedArgs::default();
-        slices.iter().for_each(|s| owned.push(s));
+        for s in slices.iter() {
+            owned.push(s);
+        }
         owned
     }
 
@@ -147,7 +149,9 @@ impl OwnedArgs {
         let copied = args.args.iter().filter(|arg| arg.start != Arg::BIG);
         self.buf.reserve(copied.map(|arg| arg.len as usize).sum());
         self.args.reserve(args.len());
-        (0..args.len()).for_each(|i| self.push_from(args, i));
+        for i in 0..args.len() {
+            self.push_from(args, i);
+        }
     }
 
     /// Appends an argument that `write` produces directly in the buffer.

@@ -6,7 +6,9 @@ use aikv_sys::util::num;
 /// Appends a command as an array of bulk strings.
 pub fn push_request<'a>(out: &mut Vec<u8>, args: impl ExactSizeIterator<Item = &'a [u8]>) {
     push_header(out, args.len());
-    args.for_each(|arg| push_arg(out, arg));
+    for arg in args {
+        push_arg(out, arg);
+    }
 }
 
 /// Returns the number of bytes that [`push_request`] would append.

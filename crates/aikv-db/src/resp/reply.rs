@@ -558,7 +558,9 @@ impl Reply {
                 // time to complete, because all other subscribers are served first. The prefetch makes a
                 // pipelined PUBLISH to 100 subscribers take a sixth less time.
                 let next = self.write_ptr().wrapping_add(bytes.len());
-                [LINE, 2 * LINE].into_iter().for_each(|distance| prefetch(next.wrapping_add(distance)));
+                for distance in [LINE, 2 * LINE] {
+                    prefetch(next.wrapping_add(distance));
+                }
             }
             return self.raw(bytes);
         }

@@ -244,7 +244,9 @@ impl RowSource for InputSource<'_> {
 fn decode_json(schema: &Schema, source: &Source, value: &mut Value) {
     match (source, &mut *value) {
         (Source::AllFields, Value::Map(entries)) => {
-            Arc::make_mut(entries).iter_mut().for_each(|it| decode_json(schema, source, &mut it.value));
+            for it in Arc::make_mut(entries).iter_mut() {
+                decode_json(schema, source, &mut it.value);
+            }
         }
         (Source::Key, _) => {}
         (_, Value::String(text)) => {

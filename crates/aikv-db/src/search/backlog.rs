@@ -127,7 +127,9 @@ impl Backlog {
     }
 
     pub(super) fn record_work(&mut self, steps: usize) {
-        self.scan.iter_mut().for_each(|scan| scan.spent_steps += steps);
+        for scan in self.scan.iter_mut() {
+            scan.spent_steps += steps;
+        }
     }
 
     pub(super) fn scan_fraction(&self) -> f64 {

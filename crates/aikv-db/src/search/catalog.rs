@@ -296,7 +296,9 @@ impl Catalog {
     fn register(&mut self, entry: CatalogEntry) -> IndexId {
         let id = entry.id;
         self.names.insert(entry.name(), id);
-        entry.aliases.iter().for_each(|alias| self.aliases.insert(alias, id));
+        for alias in entry.aliases.iter() {
+            self.aliases.insert(alias, id);
+        }
         self.prefixes.insert(&entry.schema().prefixes, id);
         self.busy.insert(id);
         self.entries.insert(id, entry);
@@ -306,7 +308,9 @@ impl Catalog {
     fn unregister(&mut self, id: IndexId) -> Option<CatalogEntry> {
         let entry = self.entries.remove(&id)?;
         self.names.remove(entry.name(), id);
-        entry.aliases.iter().for_each(|alias| self.aliases.remove(alias, id));
+        for alias in entry.aliases.iter() {
+            self.aliases.remove(alias, id);
+        }
         self.prefixes.remove(&entry.schema().prefixes, id);
         self.busy.remove(&id);
         self.throttle.release(entry.index().memory_bytes());
@@ -508,13 +512,17 @@ impl Catalog {
     }
 
     fn start_over(&mut self, reason: ScanReason) {
-        self.entries.values_mut().for_each(|entry| entry.backlog.start_over(reason));
+        for entry in self.entries.values_mut() {
+            entry.backlog.start_over(reason);
+        }
         self.busy.extend(self.entries.keys());
     }
 
     /// Schedules the removal of the documents whose keys are gone. Call this after dropping hash slots.
     pub fn sweep_all(&mut self) {
-        self.entries.values_mut().for_each(|entry| entry.backlog.start_sweep());
+        for entry in self.entries.values_mut() {
+            entry.backlog.start_sweep();
+        }
         self.busy.extend(self.entries.keys());
     }
 
@@ -620,7 +628,9 @@ impl Catalog {
 
     /// Restarts the timers of the TEMPORARY indexes. Call this while the server may not see their queries.
     pub fn restart_idle_timers(&mut self) {
-        self.entries.values_mut().for_each(CatalogEntry::restart_idle_timer);
+        for entry in self.entries.values_mut() {
+            entry.restart_idle_timer();
+        }
     }
 
     /// Closes the cursors of the index that keeps the most memory in old versions of documents. Writes make
@@ -650,7 +660,9 @@ impl Catalog {
 /// Deletes keys and returns those that existed.
 pub fn delete_keys(ks: &mut Keyspace, db: usize, mut keys: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     keys.retain(|key| !ks.is_key_invisible(key) && ks.remove(db, HashedKey::new(key), DeleteReason::Server));
-    keys.iter().for_each(|key| ks.record_write(db, key, event::DEL));
+    for key in keys.iter() {
+        ks.record_write(db, key, event::DEL);
+    }
     keys
 }
 

@@ -137,7 +137,9 @@ impl CatalogEntry {
     /// Appends fields that [`definition::parse_added_fields`] has returned for `args`.
     pub(super) fn add_fields(&mut self, args: &[Vec<u8>], fields: Vec<Field>) {
         definition::append_fields(&mut self.definition, args);
-        fields.into_iter().for_each(|field| self.index.add_field(field));
+        for field in fields {
+            self.index.add_field(field);
+        }
         self.paths = SchemaPaths::new(self.schema());
     }
 
@@ -145,7 +147,9 @@ impl CatalogEntry {
     pub(super) fn take_documents(&mut self) -> Index {
         let mut empty = Index::new(self.schema().clone(), *self.index.settings());
         for (word, groups) in self.index.synonyms().iter() {
-            groups.iter().for_each(|group| empty.add_synonyms(group, &[word]));
+            for group in groups.iter() {
+                empty.add_synonyms(group, &[word]);
+            }
         }
         self.field_expiry = FieldExpiry::default();
         std::mem::replace(&mut self.index, empty)

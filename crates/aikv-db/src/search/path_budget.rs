@@ -41,6 +41,8 @@ impl Size {
         if let JsonView::Text(text) = node.view() {
             self.text_bytes += text.len();
         }
-        node.children().iter().for_each(|child| self.add(child));
+        for child in node.children().iter() {
+            self.add(child);
+        }
     }
 }

@@ -54,6 +54,8 @@ impl CommandStats {
 
     /// Resets all counters and histograms.
     pub(crate) fn reset(&mut self) {
-        self.0.iter_mut().for_each(|c| *c = CommandCounters::default());
+        for c in self.0.iter_mut() {
+            *c = CommandCounters::default();
+        }
     }
 }

@@ -145,14 +145,18 @@ mod tests {
     #[test]
     fn percentiles_are_within_error_bound() {
         let mut h = Histogram::default();
-        (1..=1000u64).for_each(|us| h.record(us * 1000));
+        for us in 1..=1000u64 {
+            h.record(us * 1000);
+        }
         for (percent, us) in [(50.0, 500.0), (99.0, 990.0), (99.9, 999.0), (100.0, 1000.0)] {
             let got = h.percentile(percent) as f64 / 1000.0;
             assert!((got - us).abs() / us < 0.04, "{percent}: {got}");
         }
         assert_eq!(h.powers_of_two_us().last().map(|(_, n)| *n), Some(1000));
         let before = h.clone();
-        (0..10).for_each(|_| h.record(5_000_000));
+        for _ in 0..10 {
+            h.record(5_000_000);
+        }
         let recent = h.since(&before);
         assert_eq!((recent.count(), recent.percentile(1.0)), (10, h.percentile(100.0)));
         let mut sum = before.clone();

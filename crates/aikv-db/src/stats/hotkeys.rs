@@ -313,7 +313,9 @@ impl HotKeys {
     /// Records the keys of the command that was just counted.
     pub fn record_keys(&mut self, usage: &CommandUsage<'_>) {
         if let Some(samples) = self.samples.as_mut().filter(|_| self.is_iteration_sampled) {
-            usage.keys.iter().for_each(|key| samples.add(usage.db, key, SAMPLE_WEIGHT));
+            for key in usage.keys.iter() {
+                samples.add(usage.db, key, SAMPLE_WEIGHT);
+            }
         }
         if let Some(session) = self.session.as_mut().filter(|_| self.tracking) {
             session.record(usage);

@@ -88,7 +88,9 @@ impl TopK {
 
     /// Halves all weights, so that recent activity dominates.
     pub(crate) fn decay(&mut self) {
-        self.weights.iter_mut().for_each(|weight| *weight /= 2);
+        for weight in self.weights.iter_mut() {
+            *weight /= 2;
+        }
         self.total /= 2;
     }
 }
@@ -124,7 +126,9 @@ mod tests {
     #[test]
     fn distinguishes_databases_and_allows_zero_capacity() {
         let mut top_k = TopK::new(8);
-        (0..3).for_each(|db| top_k.add(db, b"a", db as u64 + 1));
+        for db in 0..3 {
+            top_k.add(db, b"a", db as u64 + 1);
+        }
         assert_eq!(top_k.top(9).iter().map(|entry| entry.db).collect::<Vec<_>>(), [2, 1, 0]);
         let mut none = TopK::new(0);
         none.add(0, b"a", 1);

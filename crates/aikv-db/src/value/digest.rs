@@ -21,7 +21,9 @@ impl DigestBuilder {
     /// Adds an element of an unordered collection, such as a set member or a key. Redis: `xorDigest`.
     pub(crate) fn add_unordered(&mut self, part: &[u8]) {
         let digest = sha1(part);
-        self.0.iter_mut().zip(digest).for_each(|(a, b)| *a ^= b);
+        for (a, b) in self.0.iter_mut().zip(digest) {
+            *a ^= b;
+        }
     }
 
     /// Adds the next element of an ordered sequence. Redis: `mixDigest`.
@@ -71,29 +73,40 @@ fn mix_value(mix: &mut DigestBuilder, entry: &Entry) {
             mix.add_ordered(value.bytes(&mut listpack::DigitBuffer::default()));
             true
         }),
-        ValueType::Set => set::view(entry).iter().for_each(|member| {
-            mix.add_unordered(member.bytes(&mut listpack::DigitBuffer::default()));
-        }),
-        ValueType::Zset => zset::view(entry).iter().for_each(|(member, score)| {
-            let mut text = Vec::with_capacity(24);
-            // Adding 0.0 turns -0.0 into 0.0, which is the same score.
-            push_f64(&mut text, score + 0.0);
-            mix.add_unordered(&mix_parts(&[member.bytes(&mut listpack::DigitBuffer::default()), &text]).0);
-        }),
-        ValueType::Hash => hash::view(entry, i64::MIN).iter().for_each(|item| {
-            let (mut field, mut value) = (listpack::DigitBuffer::default(), listpack::DigitBuffer::default());
-            let mut element = mix_parts(&[item.field.bytes(&mut field), item.value.bytes(&mut value)]);
-            if item.expiry.is_some() {
-                element.add_unordered(FIELD_EXPIRES);
+        ValueType::Set => {
+            for member in set::view(entry).iter() {
+                mix.add_unordered(member.bytes(&mut listpack::DigitBuffer::default()));
             }
-            mix.add_unordered(&element.0);
-        }),
+        }
+        ValueType::Zset => {
+            for (member, score) in zset::view(entry).iter() {
+                let mut text = Vec::with_capacity(24);
+                // Adding 0.0 turns -0.0 into 0.0, which is the same score.
+                push_f64(&mut text, score + 0.0);
+                mix.add_unordered(
+                    &mix_parts(&[member.bytes(&mut listpack::DigitBuffer::default()), &text]).0,
+                );
+            }
+        }
+        ValueType::Hash => {
+            for item in hash::view(entry, i64::MIN).iter() {
+                let (mut field, mut value) =
+                    (listpack::DigitBuffer::default(), listpack::DigitBuffer::default());
+                let mut element = mix_parts(&[item.field.bytes(&mut field), item.value.bytes(&mut value)]);
+                if item.expiry.is_some() {
+                    element.add_unordered(FIELD_EXPIRES);
+                }
+                mix.add_unordered(&element.0);
+            }
+        }
         ValueType::Stream => mix_stream(mix, stream::view(entry)),
         ValueType::Array => mix_array(mix, array::view(entry)),
         // Redis omits the contents if the module has no digest callback. AiKv always includes them.
-        _ => module_type::module_value(entry)
-            .into_iter()
-            .for_each(|value| value.digest(&mut |part| mix.add_ordered(part))),
+        _ => {
+            for value in module_type::module_value(entry) {
+                value.digest(&mut |part| mix.add_ordered(part));
+            }
+        }
     }
     if entry.expiry().is_some() {
         mix.add_unordered(EXPIRES);
@@ -108,7 +121,9 @@ fn mix_array(mix: &mut DigestBuilder, array: ArrayView<'_>) {
     let mut next = 0;
     array.for_each(|index, value| {
         if index - next <= MARKED_GAP_MAX {
-            (next..index).for_each(|_| mix.add_ordered(b"(null)"));
+            for _ in next..index {
+                mix.add_ordered(b"(null)");
+            }
         } else {
             mix.add_ordered(&index.to_be_bytes());
         }
@@ -131,7 +146,9 @@ fn mix_stream(mix: &mut DigestBuilder, stream: &Stream) {
 /// Digests a composite element, such as a field and its value.
 fn mix_parts(parts: &[&[u8]]) -> DigestBuilder {
     let mut mix = DigestBuilder::default();
-    parts.iter().for_each(|part| mix.add_ordered(part));
+    for part in parts.iter() {
+        mix.add_ordered(part);
+    }
     mix
 }
 
@@ -179,8 +196,12 @@ mod tests {
     #[test]
     fn order_affects_only_ordered_elements() {
         let (mut a, mut b) = (DigestBuilder::default(), DigestBuilder::default());
-        [b"1", b"2"].iter().for_each(|part| a.add_unordered(*part));
-        [b"2", b"1"].iter().for_each(|part| b.add_unordered(*part));
+        for part in [b"1", b"2"].iter() {
+            a.add_unordered(*part);
+        }
+        for part in [b"2", b"1"].iter() {
+            b.add_unordered(*part);
+        }
         assert_eq!(a.digest(), b.digest());
         a.add_ordered(b"x");
         a.add_ordered(b"y");

@@ -221,7 +221,9 @@ fn for_each_sparse_register(bytes: &[u8], each: &mut dyn FnMut(usize, u8)) -> Re
             if end > REGISTERS {
                 return Err(CorruptHll);
             }
-            (index..end).for_each(|index| each(index, value));
+            for index in index..end {
+                each(index, value);
+            }
         }
         index = end;
     }
@@ -371,7 +373,9 @@ pub fn estimate(bytes: &[u8]) -> Result<u64, CorruptHll> {
 /// Computes the cardinality estimate of unpacked registers.
 pub fn estimate_registers(registers: &Registers) -> u64 {
     let mut histogram: Histogram = [0; 64];
-    registers.iter().for_each(|value| histogram[usize::from(value & REGISTER_MAX)] += 1);
+    for value in registers.iter() {
+        histogram[usize::from(value & REGISTER_MAX)] += 1;
+    }
     estimate_from_histogram(&histogram)
 }
 

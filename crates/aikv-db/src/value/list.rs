@@ -120,14 +120,22 @@ pub fn push<'a>(
     let (count, bytes) = elements.clone().fold((0, 0), |(count, bytes), e| (count + 1, bytes + e.len()));
     if maybe_convert_to_quicklist(entry, limits, count, bytes) {
         let list = quicklist(entry);
-        elements.for_each(|element| list.push(end, element, limits));
+        for element in elements {
+            list.push(end, element, limits);
+        }
         return;
     }
     let mut lp = PackedBuffer(entry);
     match end {
-        ListEnd::Back => elements.for_each(|element| listpack::append(&mut lp, ListpackValue::new(element))),
+        ListEnd::Back => {
+            for element in elements {
+                listpack::append(&mut lp, ListpackValue::new(element));
+            }
+        }
         ListEnd::Front if count == 1 => {
-            elements.for_each(|element| listpack::prepend(&mut lp, &[ListpackValue::new(element)]));
+            for element in elements {
+                listpack::prepend(&mut lp, &[ListpackValue::new(element)]);
+            }
         }
         // Prepend all at once, because each separate prepend would move the entire listpack.
         ListEnd::Front => {
@@ -195,7 +203,9 @@ pub fn remove_equal(
         Direction::Backward => drop(found.drain(..found.len().saturating_sub(max))),
     }
     // Delete from the back, so that the remaining offsets stay valid.
-    found.iter().rev().for_each(|at| listpack::delete(&mut lp, *at, 1));
+    for at in found.iter().rev() {
+        listpack::delete(&mut lp, *at, 1);
+    }
     found.len()
 }
 

@@ -186,7 +186,9 @@ mod tests {
             let distinct = |names: &[String]| {
                 let values = || names.iter().map(|name| ListpackValue::new(name.as_bytes()));
                 let mut distinct = DuplicateChecker::new();
-                values().for_each(|value| distinct.add(value));
+                for value in values() {
+                    distinct.add(value);
+                }
                 distinct.are_all_distinct(values())
             };
             assert!(distinct(&names), "{count}");

@@ -236,7 +236,9 @@ impl<'a> SetView<'a> {
                 each(ListpackValue::Str(member.bytes()))
             }),
             _ => {
-                self.iter().for_each(each);
+                for item in self.iter() {
+                    each(item);
+                }
                 0
             }
         }

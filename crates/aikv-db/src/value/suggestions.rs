@@ -276,7 +276,9 @@ mod tests {
                 assert_eq!(found, expected, "seed {seed}, prefix {prefix}");
             }
         }
-        model.iter().for_each(|text| assert!(suggestions.remove(text.as_bytes())));
+        for text in model.iter() {
+            assert!(suggestions.remove(text.as_bytes()));
+        }
         assert_eq!(suggestions.memory_bytes, 0);
     }
 }

@@ -301,7 +301,9 @@ impl CommandWriter {
     }
 
     fn args(&mut self, args: &[&[u8]]) {
-        args.iter().for_each(|arg| self.arg(arg));
+        for arg in args.iter() {
+            self.arg(arg);
+        }
     }
 
     fn group(&mut self, key: &[u8], group: &ConsumerGroup) {

@@ -97,7 +97,9 @@ fn write_set<W: Write>(out: &mut RdbOutput<W>, set: set::SetView<'_>, rdb_type: 
         set::SetView::Listpack(bytes) if rdb_type == types::SET_LISTPACK => out.string(bytes),
         set::SetView::Listpack(_) | set::SetView::Table(_) => {
             out.length(set.len() as u64);
-            set.iter().for_each(|member| out.value(member));
+            for member in set.iter() {
+                out.value(member);
+            }
         }
     }
 }

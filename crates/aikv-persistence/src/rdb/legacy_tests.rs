@@ -38,7 +38,9 @@ fn restore_error(rdb_type: u8, body: impl FnOnce(&mut Bytes)) -> String {
 
 fn write_strings(out: &mut Bytes, strings: &[&str]) {
     out.length(strings.len() as u64);
-    strings.iter().for_each(|text| out.string(text.as_bytes()));
+    for text in strings.iter() {
+        out.string(text.as_bytes());
+    }
 }
 
 /// Returns a value's elements as strings. Each score or expire time follows its member or field.
@@ -57,14 +59,16 @@ fn elements(entry: &Entry) -> Vec<String> {
             all.sort();
         }
         aikv_db::value::ValueType::Zset => {
-            zset::view(entry)
-                .iter()
-                .for_each(|(member, score)| all.extend([text(member), score.to_string()]));
+            for (member, score) in zset::view(entry).iter() {
+                all.extend([text(member), score.to_string()]);
+            }
         }
-        aikv_db::value::ValueType::Hash => hash::view(entry, i64::MIN).iter().for_each(|item| {
-            all.extend([text(item.field), text(item.value)]);
-            all.extend(item.expiry.map(|at| at.to_string()));
-        }),
+        aikv_db::value::ValueType::Hash => {
+            for item in hash::view(entry, i64::MIN).iter() {
+                all.extend([text(item.field), text(item.value)]);
+                all.extend(item.expiry.map(|at| at.to_string()));
+            }
+        }
         aikv_db::value::ValueType::String => all.push(string::as_int(entry).unwrap().to_string()),
         aikv_db::value::ValueType::Stream => all.push(stream::view(entry).len().to_string()),
         kind => unreachable!("legacy files contain no values of type {kind:?}"),
@@ -139,7 +143,9 @@ fn ziplists_and_zipmaps_become_listpacks() {
     assert_eq!((elements(&map).join(" "), encoding(&map)), ("f v g 12".into(), "listpack"));
     let nodes = |out: &mut Bytes| {
         out.length(3);
-        [&["a", "b"][..], &[], &["c"]].iter().for_each(|node| out.string(&ziplist(node)));
+        for node in [&["a", "b"][..], &[], &["c"]].iter() {
+            out.string(&ziplist(node));
+        }
     };
     assert_eq!(elements(&restore_ok(types::LIST_QUICKLIST, nodes)), ["a", "b", "c"]);
     for rdb_type in [types::LIST_ZIPLIST, types::ZSET_ZIPLIST, types::HASH_ZIPLIST, types::HASH_ZIPMAP] {
@@ -226,11 +232,15 @@ fn loads_stream_v1() {
             out.string(&[master.ms.to_be_bytes(), master.seq.to_be_bytes()].concat());
             out.string(node);
         }
-        [5, 7, 5].iter().for_each(|n| out.length(*n));
+        for n in [5, 7, 5].iter() {
+            out.length(*n);
+        }
         // One group that has read three entries, with one consumer and one pending entry.
         out.length(1);
         out.string(b"group");
-        [7, 3].iter().for_each(|n| out.length(*n));
+        for n in [7, 3].iter() {
+            out.length(*n);
+        }
         let pending = [7u64.to_be_bytes(), 3u64.to_be_bytes()].concat();
         out.length(1);
         out.bytes(&pending);
@@ -289,10 +299,14 @@ fn loads_opcodes_of_all_versions() {
         out.length(9);
         out.length(0);
         out.byte(opcode::SLOT_INFO);
-        [1, 2, 3].iter().for_each(|n| out.length(*n));
+        for n in [1, 2, 3].iter() {
+            out.length(*n);
+        }
         out.byte(opcode::MODULE_AUX);
         out.length(1 << 20);
-        [module::UNSIGNED, 2, module::SIGNED, 5, module::STRING].iter().for_each(|n| out.length(*n));
+        for n in [module::UNSIGNED, 2, module::SIGNED, 5, module::STRING].iter() {
+            out.length(*n);
+        }
         out.string(b"something");
         out.length(module::DOUBLE);
         out.fixed64(0);
@@ -338,7 +352,9 @@ fn loads_valkey_files_and_payloads() {
         out.string(b"valkey-ver");
         out.string(b"9.0.0");
         out.byte(opcode::SLOT_INFO);
-        [7, 1, 0].iter().for_each(|n| out.length(*n));
+        for n in [7, 1, 0].iter() {
+            out.length(*n);
+        }
         key(out, "a");
         out.byte(types::VALKEY_HASH_2);
         out.string(b"hash");

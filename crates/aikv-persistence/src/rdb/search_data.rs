@@ -13,7 +13,11 @@ use std::io::{Read, Write};
 pub(super) fn write_before_keys<W: Write>(out: &mut RdbOutput<W>, catalog: &SavedCatalog) {
     if let Some(fields) = redisearch::save(&catalog.indexes) {
         let id = module_value::module_id(redisearch::TYPE_NAME, redisearch::VERSION);
-        module_value::write_aux(out, id, AuxPosition::BeforeKeys, |emit| fields.into_iter().for_each(emit));
+        module_value::write_aux(out, id, AuxPosition::BeforeKeys, |emit| {
+            for field in fields {
+                emit(field);
+            }
+        });
     }
 }
 

@@ -71,7 +71,9 @@ pub(super) fn write_stream<W: Write>(out: &mut RdbOutput<W>, stream: &Stream, rd
     write_id(out, meta.max_deleted_id);
     out.length(meta.entries_added);
     out.length(stream.groups().len() as u64);
-    stream.groups().iter().for_each(|group| write_group(out, group, rdb_type));
+    for group in stream.groups().iter() {
+        write_group(out, group, rdb_type);
+    }
     if rdb_type >= types::STREAM_LISTPACKS_4 {
         write_idmp(out, stream);
     }
@@ -123,7 +125,9 @@ fn write_group<W: Write>(out: &mut RdbOutput<W>, group: &ConsumerGroup, rdb_type
             out.fixed64(NEVER_ACTIVE as u64);
         }
         out.length(nacked.len() as u64);
-        nacked.iter().for_each(|id| out.bytes(&encode_id(*id)));
+        for id in nacked.iter() {
+            out.bytes(&encode_id(*id));
+        }
     }
     for consumer in group.consumers() {
         out.string(consumer.name());
@@ -132,15 +136,16 @@ fn write_group<W: Write>(out: &mut RdbOutput<W>, group: &ConsumerGroup, rdb_type
             out.fixed64(consumer.active_ms.unwrap_or(NEVER_ACTIVE) as u64);
         }
         out.length((consumer.pending_len() + unassigned.len()) as u64);
-        consumer
-            .pending(StreamId::MIN)
-            .chain(unassigned.iter().copied())
-            .for_each(|id| out.bytes(&encode_id(id)));
+        for id in consumer.pending(StreamId::MIN).chain(unassigned.iter().copied()) {
+            out.bytes(&encode_id(id));
+        }
         unassigned = &[];
     }
     if rdb_type >= types::STREAM_LISTPACKS_5 {
         out.length(nacked.len() as u64);
-        nacked.iter().for_each(|id| out.bytes(&encode_id(*id)));
+        for id in nacked.iter() {
+            out.bytes(&encode_id(*id));
+        }
     }
 }
 

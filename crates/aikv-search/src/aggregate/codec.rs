@@ -53,7 +53,9 @@ fn put_value(out: &mut Vec<u8>, value: &Value) {
         Value::Array(items) => {
             out.push(ARRAY);
             put_len(out, items.len());
-            items.iter().for_each(|item| put_value(out, item));
+            for item in items.iter() {
+                put_value(out, item);
+            }
         }
         Value::Map(entries) => {
             out.push(MAP);

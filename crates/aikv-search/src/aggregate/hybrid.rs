@@ -487,5 +487,7 @@ fn exclude_tags_from_score(node: &mut Node) {
     if matches!(node.kind, NodeKind::Tags { .. }) {
         node.attributes.weight.get_or_insert(0.0);
     }
-    node.children_mut().iter_mut().for_each(exclude_tags_from_score);
+    for child in node.children_mut().iter_mut() {
+        exclude_tags_from_score(child);
+    }
 }

@@ -251,7 +251,11 @@ impl Reducer<usize> {
         let numbers = items.iter().filter_map(Value::to_number);
         match accumulator {
             Accumulator::Count(count) => *count += 1,
-            Accumulator::Moments(moments) => numbers.for_each(|number| moments.add(number)),
+            Accumulator::Moments(moments) => {
+                for number in numbers {
+                    moments.add(number);
+                }
+            }
             Accumulator::Numbers(all) => {
                 memory.allocate(items.len() * size_of::<f64>())?;
                 all.extend(numbers);

@@ -211,7 +211,9 @@ impl Execution {
         ranked.hits.truncate(limit);
         ranked.keys.truncate(if matches!(criterion, Criterion::Score) { 0 } else { limit });
         if results.scoring.scorer() == Scorer::Bm25StdNorm && ranked.max_score > 0.0 {
-            ranked.hits.iter_mut().for_each(|hit| hit.score /= ranked.max_score);
+            for hit in ranked.hits.iter_mut() {
+                hit.score /= ranked.max_score;
+            }
         }
         results
     }

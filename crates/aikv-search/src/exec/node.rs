@@ -59,7 +59,9 @@ impl Node {
 
     pub(super) fn visit<'a>(&'a self, visitor: &mut impl FnMut(&'a Node)) {
         visitor(self);
-        self.children().iter().for_each(|child| child.visit(visitor));
+        for child in self.children().iter() {
+            child.visit(visitor);
+        }
     }
 
     /// Returns the number of nodes in the subtree.
@@ -126,10 +128,20 @@ impl Node {
     /// Appends the word positions at which this node matches a document, in any order.
     pub(super) fn positions(&self, id: DocId, out: &mut Vec<u32>) {
         match &self.kind {
-            Kind::Terms(leaf) => leaf.occurrences(id).iter().for_each(|it| out.extend(leaf.positions(it))),
-            Kind::And(intersection) => intersection.children.iter().for_each(|it| it.positions(id, out)),
+            Kind::Terms(leaf) => {
+                for it in leaf.occurrences(id).iter() {
+                    out.extend(leaf.positions(it));
+                }
+            }
+            Kind::And(intersection) => {
+                for it in intersection.children.iter() {
+                    it.positions(id, out);
+                }
+            }
             Kind::Or(_) | Kind::Optional(_) => {
-                self.matching_children(id).for_each(|it| it.positions(id, out))
+                for it in self.matching_children(id) {
+                    it.positions(id, out);
+                }
             }
             _ => {}
         }

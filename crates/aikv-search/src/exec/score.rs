@@ -342,7 +342,9 @@ impl Evaluation<'_> {
                 _ => format!("(Weight {weight:.2} * children BM25 {children:.2})"),
             }
         });
-        scores.iter_mut().for_each(|score| *score *= weight);
+        for score in scores.iter_mut() {
+            *score *= weight;
+        }
         scores
     }
 
@@ -372,7 +374,9 @@ impl Evaluation<'_> {
     fn intersection(&mut self, children: &[Node], documents: &[Document]) -> Vec<f64> {
         let mut totals = vec![0.0; documents.len()];
         for child in children {
-            totals.iter_mut().zip(self.node(child, documents)).for_each(|(total, score)| *total += score);
+            for (total, score) in totals.iter_mut().zip(self.node(child, documents)) {
+                *total += score;
+            }
         }
         totals
     }

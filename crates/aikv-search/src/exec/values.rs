@@ -65,12 +65,17 @@ impl TagsLeaf {
         // The work that is counted for scoring depends on the size of the clause, and not of the document.
         if tags.len() > 4 * self.found.len() {
             let has_tag = |tag: &Tag| store.sets().get(tag).is_some_and(|ids| ids.contains(id));
-            return self.found.iter().filter(|(tag, _)| has_tag(tag)).for_each(|(tag, idf)| visit(tag, *idf));
+            for (tag, idf) in self.found.iter().filter(|(tag, _)| has_tag(tag)) {
+                visit(tag, *idf);
+            }
+            return;
         }
         let mut matching: Vec<_> = tags.iter().filter_map(|tag| self.found.get_key_value(tag)).collect();
         matching.sort_unstable_by_key(|(tag, _)| *tag);
         matching.dedup_by_key(|(tag, _)| *tag);
-        matching.into_iter().for_each(|(tag, idf)| visit(tag, *idf));
+        for (tag, idf) in matching {
+            visit(tag, *idf);
+        }
     }
 
     pub(super) fn run(

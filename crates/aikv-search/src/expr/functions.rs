@@ -203,7 +203,9 @@ fn substring(text: &[u8], offset: i64, len: i64) -> &[u8] {
 
 fn byte_set(bytes: &[u8]) -> [bool; 256] {
     let mut set = [false; 256];
-    bytes.iter().for_each(|byte| set[usize::from(*byte)] = true);
+    for byte in bytes.iter() {
+        set[usize::from(*byte)] = true;
+    }
     set
 }
 

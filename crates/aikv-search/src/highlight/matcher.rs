@@ -51,7 +51,9 @@ impl FieldMatcher {
     ) -> FieldMatcher {
         let (forms, sequences, inexact) = Default::default();
         let mut matcher = FieldMatcher { options, language, forms, sequences, inexact, compared_bytes: 0 };
-        clauses.for_each(|clause| matcher.add(index, clause));
+        for clause in clauses {
+            matcher.add(index, clause);
+        }
         matcher
     }
 

@@ -116,6 +116,8 @@ fn word_end(text: &[u8], window: Range<usize>) -> usize {
 
 fn collapse_spaces(mut text: Vec<u8>) -> Vec<u8> {
     text.dedup_by(|byte, previous| byte.is_ascii_whitespace() && previous.is_ascii_whitespace());
-    text.iter_mut().filter(|byte| byte.is_ascii_whitespace()).for_each(|byte| *byte = b' ');
+    for byte in text.iter_mut().filter(|byte| byte.is_ascii_whitespace()) {
+        *byte = b' ';
+    }
     text
 }

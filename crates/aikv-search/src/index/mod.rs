@@ -123,7 +123,9 @@ impl Index {
             epoch: 0,
             expiry_cutoff_ms: i64::MIN,
         };
-        fields.into_iter().for_each(|field| index.add_field(field));
+        for field in fields {
+            index.add_field(field);
+        }
         index
     }
 
@@ -164,7 +166,9 @@ impl Index {
     /// Adds words to a synonym group. An existing document is indexed with the new synonyms at the document's
     /// next update.
     pub fn add_synonyms(&mut self, group: &[u8], words: &[&[u8]]) {
-        words.iter().for_each(|word| self.synonyms.add(group, word));
+        for word in words.iter() {
+            self.synonyms.add(group, word);
+        }
     }
 
     /// Returns the number of documents, including expired ones whose keys still exist.

@@ -175,7 +175,9 @@ struct Block {
 impl Block {
     fn from_entries<'a>(entries: impl Iterator<Item = Entry<'a>>) -> Block {
         let mut block = Block::default();
-        entries.for_each(|entry| block.push(entry));
+        for entry in entries {
+            block.push(entry);
+        }
         block.bytes.shrink_to_fit();
         block
     }
@@ -202,7 +204,9 @@ impl Block {
         let mut block =
             Block { last_id, bytes: Vec::with_capacity(bytes.len() + entry.body.len() + MAX_ID_BYTES) };
         block.bytes.extend_from_slice(&bytes[..prefix_len]);
-        std::iter::once(entry).chain(successor).for_each(|entry| block.push(entry));
+        for entry in std::iter::once(entry).chain(successor) {
+            block.push(entry);
+        }
         block.bytes.extend_from_slice(entries.rest);
         block.bytes
     }

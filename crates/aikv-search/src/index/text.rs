@@ -243,7 +243,9 @@ impl TextIndex {
         self.live_bytes += size;
         // Most of the time goes to cache misses. Running each stage as a separate short loop lets the CPU
         // overlap those misses.
-        drafts.keys().for_each(|term| self.dictionary.prefetch(term));
+        for term in drafts.keys() {
+            self.dictionary.prefetch(term);
+        }
         let drafts: Vec<_> =
             drafts.iter_mut().map(|(term, draft)| (self.dictionary.find_or_add(term), draft)).collect();
         let mut body = Vec::new();

@@ -108,7 +108,9 @@ impl Index {
         let Some(id) = self.documents.find(key) else { return false };
         // Remove the vectors now, even if a running query can still see the document. That query would leave
         // a retired document out of its vector search results anyway.
-        self.vector_fields_mut().for_each(|field| field.set(id, &[], work));
+        for field in self.vector_fields_mut() {
+            field.set(id, &[], work);
+        }
         if let Some(id) = self.documents.retire(id) {
             self.purge(id, work);
         }
@@ -162,7 +164,9 @@ impl Index {
         let unreferenced = previous.and_then(|previous| self.documents.retire(previous));
         let id = self.documents.add(key);
         if let Some(previous) = previous {
-            self.vector_fields_mut().for_each(|field| field.transfer(previous, id));
+            for field in self.vector_fields_mut() {
+                field.transfer(previous, id);
+            }
         }
         if let Some(previous) = unreferenced {
             self.purge(previous, work);
@@ -273,6 +277,8 @@ impl Index {
                 }
             }
         }
-        self.vector_fields_mut().for_each(|field| field.collect_garbage(work));
+        for field in self.vector_fields_mut() {
+            field.collect_garbage(work);
+        }
     }
 }

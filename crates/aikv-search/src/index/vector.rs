@@ -143,12 +143,16 @@ impl VectorField {
             match previous.next() {
                 Some(node) if self.fingerprints.row(node)[0] == vector.fingerprint => nodes.push(node),
                 replaced => {
-                    replaced.into_iter().for_each(|node| self.detach(node, work));
+                    for node in replaced {
+                        self.detach(node, work);
+                    }
                     nodes.push(self.insert(id, vector, work));
                 }
             }
         }
-        previous.for_each(|node| self.detach(node, work));
+        for node in previous {
+            self.detach(node, work);
+        }
         self.nodes.set(id, Values::new(nodes));
     }
 

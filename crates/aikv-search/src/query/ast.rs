@@ -71,7 +71,9 @@ impl Node {
     fn make_operands_verbatim(&mut self, is_operand: bool) {
         self.attributes.is_verbatim = is_operand;
         let has_operands = is_operand || matches!(self.kind, NodeKind::Not(_) | NodeKind::Optional(_));
-        self.children_mut().iter_mut().for_each(|child| child.make_operands_verbatim(has_operands));
+        for child in self.children_mut().iter_mut() {
+            child.make_operands_verbatim(has_operands);
+        }
     }
 
     /// Calls `visitor` for this node and then for all of its descendants.

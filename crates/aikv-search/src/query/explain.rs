@@ -105,7 +105,9 @@ impl Printer<'_> {
             }
             NodeKind::Tags { field, values } => {
                 self.open(&format!("TAG:@{} {{", field.name));
-                values.iter().for_each(|value| self.line(&tag_text(value)));
+                for value in values.iter() {
+                    self.line(&tag_text(value));
+                }
                 return self.close(&suffix);
             }
             NodeKind::Pattern(pattern) => prefix + &pattern_text(pattern),

@@ -124,6 +124,8 @@ impl<T: Send + 'static> WorkerPool<T> {
 
 impl<T> Drop for WorkerPool<T> {
     fn drop(&mut self) {
-        (0..self.threads).for_each(|_| self.queue.push(None));
+        for _ in 0..self.threads {
+            self.queue.push(None);
+        }
     }
 }

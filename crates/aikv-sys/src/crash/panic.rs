@@ -30,7 +30,9 @@ fn report(info: &PanicHookInfo<'_>) {
     if !fork::in_child() {
         let trace = Backtrace::force_capture().to_string();
         if trace.contains(module_path!()) {
-            trace.lines().for_each(|line| report.line(line));
+            for line in trace.lines() {
+                report.line(line);
+            }
         }
     }
     report.finish();

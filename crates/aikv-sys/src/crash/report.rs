@@ -108,7 +108,9 @@ impl Report {
         if let Some(info) = INFO.try_lock().ok().filter(|info| info.position() > 0) {
             self.line("------ INFO OUTPUT ------");
             let text = info.get_ref()[..info.position() as usize].utf8_chunks();
-            text.flat_map(|chunk| chunk.valid().lines()).for_each(|line| self.line(line));
+            for line in text.flat_map(|chunk| chunk.valid().lines()) {
+                self.line(line);
+            }
         }
         self.line("=== AIKV BUG REPORT END ===");
     }

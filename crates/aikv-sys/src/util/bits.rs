@@ -96,14 +96,30 @@ pub fn combine(op: BitOp, target: &mut [u8], bytes: &[u8]) {
     let pairs = head.iter_mut().zip(bytes);
     match op {
         BitOp::And => {
-            pairs.for_each(|(to, from)| *to &= from);
+            for (to, from) in pairs {
+                *to &= from;
+            }
             tail.fill(0);
         }
-        BitOp::Or => pairs.for_each(|(to, from)| *to |= from),
-        BitOp::Xor => pairs.for_each(|(to, from)| *to ^= from),
-        BitOp::AndNot => pairs.for_each(|(to, from)| *to &= !from),
+        BitOp::Or => {
+            for (to, from) in pairs {
+                *to |= from;
+            }
+        }
+        BitOp::Xor => {
+            for (to, from) in pairs {
+                *to ^= from;
+            }
+        }
+        BitOp::AndNot => {
+            for (to, from) in pairs {
+                *to &= !from;
+            }
+        }
         BitOp::NotAnd => {
-            pairs.for_each(|(to, from)| *to = !*to & from);
+            for (to, from) in pairs {
+                *to = !*to & from;
+            }
             tail.fill(0);
         }
     }
@@ -120,7 +136,9 @@ pub fn accumulate_repeats(once: &mut [u8], more: &mut [u8], bytes: &[u8]) {
 
 /// Inverts every bit.
 pub fn invert(bytes: &mut [u8]) {
-    bytes.iter_mut().for_each(|byte| *byte = !*byte);
+    for byte in bytes.iter_mut() {
+        *byte = !*byte;
+    }
 }
 
 /// Returns the bit at offset `at`. Bits past the end are clear.

@@ -60,7 +60,9 @@ impl Graph {
         let query = codes.get(id);
         let mut traversal = Traversal::new(codes, level);
         traversal.mark(id);
-        starts.iter().for_each(|start| traversal.start_at(codes.neighbor(query, *start)));
+        for start in starts.iter() {
+            traversal.start_at(codes.neighbor(query, *start));
+        }
         let mut nearest = Nearest::new(ef.clamp(self.m, MAX_CANDIDATES));
         while let Some(next) = traversal.next_within(nearest.threshold()) {
             nearest.offer(next);
@@ -162,12 +164,16 @@ impl Graph {
                 self.prefetch_links(*neighbor);
                 codes.prefetch(*neighbor);
             }
-            neighbors.iter().for_each(|neighbor| self.disconnect(id, *neighbor, level));
+            for neighbor in neighbors.iter() {
+                self.disconnect(id, *neighbor, level);
+            }
             // Consecutive groups share a node, which connects the groups to each other.
             for start in (0..neighbors.len()).step_by(REPAIR_GROUP - 1) {
                 self.repair(codes, &neighbors[start..neighbors.len().min(start + REPAIR_GROUP)], level);
             }
-            neighbors.iter().for_each(|neighbor| self.replenish(codes, *neighbor, &neighbors, level));
+            for neighbor in neighbors.iter() {
+                self.replenish(codes, *neighbor, &neighbors, level);
+            }
         }
         self.remove_node(id);
     }
@@ -221,6 +227,8 @@ impl Graph {
 fn merge(components: &mut [usize], a: usize, b: usize) {
     let (kept, replaced) = (components[a], components[b]);
     if kept != replaced {
-        components.iter_mut().filter(|label| **label == replaced).for_each(|label| *label = kept);
+        for label in components.iter_mut().filter(|label| **label == replaced) {
+            *label = kept;
+        }
     }
 }

@@ -124,7 +124,9 @@ impl Graph {
     pub(crate) fn add_node(&mut self, id: NodeId, levels: usize) {
         self.nodes.row_mut(id)[0] = Node { levels: levels as u8, degree: 0 };
         if levels > 1 {
-            (1..levels).for_each(|level| self.upper_links.add(id, level));
+            for level in 1..levels {
+                self.upper_links.add(id, level);
+            }
             self.upper_nodes.insert((levels as u8, id));
         }
     }
@@ -133,7 +135,9 @@ impl Graph {
     fn remove_node(&mut self, id: NodeId) {
         let node = std::mem::take(&mut self.nodes.row_mut(id)[0]);
         if node.levels > 1 {
-            (1..usize::from(node.levels)).for_each(|level| self.upper_links.remove(id, level));
+            for level in 1..usize::from(node.levels) {
+                self.upper_links.remove(id, level);
+            }
             self.upper_nodes.remove(&(node.levels, id));
         }
     }
@@ -191,7 +195,9 @@ impl Graph {
         let levels = self.node(last).levels;
         if self.upper_nodes.remove(&(levels, last)) {
             self.upper_nodes.insert((levels, hole));
-            (1..usize::from(levels)).for_each(|level| self.upper_links.rename(last, hole, level));
+            for level in 1..usize::from(levels) {
+                self.upper_links.rename(last, hole, level);
+            }
         }
         self.nodes.swap_remove(hole);
         self.base_links.swap_remove(hole);

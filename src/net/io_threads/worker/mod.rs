@@ -141,7 +141,9 @@ impl Worker {
                 log::error!("poll failed on an I/O thread: {error}");
             }
             self.from_main.take(&mut incoming);
-            events.iter().for_each(|event| self.handle_event(event));
+            for event in events.iter() {
+                self.handle_event(event);
+            }
             self.read_ready_sockets();
             self.to_main.post(&mut self.outgoing);
             self.handle_messages(&mut incoming);

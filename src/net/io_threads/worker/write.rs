@@ -95,7 +95,9 @@ impl Worker {
             return;
         }
         let mut slices = [IoSlice::new(&[]); PARTS_MAX];
-        slices.iter_mut().zip(parts).for_each(|(slice, part)| *slice = IoSlice::new(part.bytes(batch)));
+        for (slice, part) in slices.iter_mut().zip(parts) {
+            *slice = IoSlice::new(part.bytes(batch));
+        }
         match socket.connection.write_slices(&mut slices[..parts.len()], already_sent) {
             Ok(0) => {}
             Ok(n) => {

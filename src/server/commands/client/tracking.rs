@@ -110,12 +110,16 @@ fn trackinginfo(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.map(3);
     reply.bulk_str("flags");
     reply.set(flags.len());
-    flags.iter().for_each(|flag| reply.bulk_str(flag));
+    for flag in flags.iter() {
+        reply.bulk_str(flag);
+    }
     reply.bulk_str("redirect");
     reply.int(tracker.map_or(-1, Tracker::reported_redirect));
     reply.bulk_str("prefixes");
     reply.array(tracker.map_or(0, |t| t.prefixes().len()));
-    tracker.iter().flat_map(|t| t.prefixes()).for_each(|prefix| reply.bulk(prefix));
+    for prefix in tracker.iter().flat_map(|t| t.prefixes()) {
+        reply.bulk(prefix);
+    }
     Ok(Outcome::Done)
 }
 

@@ -87,7 +87,9 @@ const HELP: &[&str] = &[
 pub(super) fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
     cluster_state(ctx)?;
     ctx.client.reply.array(HELP.len());
-    HELP.iter().for_each(|line| ctx.client.reply.simple(line));
+    for line in HELP.iter() {
+        ctx.client.reply.simple(line);
+    }
     Ok(Outcome::Done)
 }
 
@@ -130,7 +132,9 @@ pub(super) fn get_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let count = if ctx.server.keyspace.is_slot_invisible(slot) { 0 } else { count };
     let keys = ctx.server.keyspace.db(0).slot_keys(slot, count);
     ctx.client.reply.array(keys.len());
-    keys.iter().for_each(|key| ctx.client.reply.bulk(key));
+    for key in keys.iter() {
+        ctx.client.reply.bulk(key);
+    }
     Ok(Outcome::Done)
 }
 
@@ -197,12 +201,12 @@ fn node_line(
     }
     if name == cluster.my_id() && is_primary {
         let is_owned = |slot: &u16| topology.owner_of(*slot) == Some(node.shard_id);
-        topology
-            .migrating
-            .iter()
-            .filter(|(s, _)| is_owned(s))
-            .for_each(|(s, to)| line.push_str(&format!(" [{s}->-{to}]")));
-        importing().for_each(|(slot, source)| line.push_str(&format!(" [{slot}-<-{source}]")));
+        for (s, to) in topology.migrating.iter().filter(|(s, _)| is_owned(s)) {
+            line.push_str(&format!(" [{s}->-{to}]"));
+        }
+        for (slot, source) in importing() {
+            line.push_str(&format!(" [{slot}-<-{source}]"));
+        }
     }
     line
 }
@@ -238,7 +242,9 @@ pub(super) fn replicas(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let lines: Vec<String> =
         others.map(|(name, node)| node_line(cluster, name, node, ctx.client, now_ms)).collect();
     ctx.client.reply.array(lines.len());
-    lines.iter().for_each(|line| ctx.client.reply.bulk_str(line));
+    for line in lines.iter() {
+        ctx.client.reply.bulk_str(line);
+    }
     Ok(Outcome::Done)
 }
 
@@ -319,7 +325,9 @@ pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
         reply.map(2);
         reply.bulk_str("slots");
         reply.array(2 * ranges.len());
-        ranges.iter().flat_map(|range| [range.first, range.last]).for_each(|slot| reply.int(i64::from(slot)));
+        for slot in ranges.iter().flat_map(|range| [range.first, range.last]) {
+            reply.int(i64::from(slot));
+        }
         reply.bulk_str("nodes");
         let nodes = nodes_primary_first(topology, shard);
         reply.array(nodes.len());

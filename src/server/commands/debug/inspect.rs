@@ -175,7 +175,9 @@ pub(crate) fn digest_value(ctx: &mut ServerCtx<'_>) -> CmdResult {
         .map(|i| find(ctx, i).map_or(Digest::default(), |entry| digest::value_digest(&entry)))
         .collect();
     ctx.client.reply.array(digests.len());
-    digests.iter().for_each(|digest| ctx.client.reply.simple(&hex(digest)));
+    for digest in digests.iter() {
+        ctx.client.reply.simple(&hex(digest));
+    }
     Ok(Outcome::Done)
 }
 
@@ -199,18 +201,22 @@ const SAMPLES: &[Sample] = &[
     ("null", Reply::null),
     ("array", |reply| {
         reply.array(3);
-        (0..3).for_each(|i| reply.int(i));
+        for i in 0..3 {
+            reply.int(i);
+        }
     }),
     ("set", |reply| {
         reply.set(3);
-        (0..3).for_each(|i| reply.int(i));
+        for i in 0..3 {
+            reply.int(i);
+        }
     }),
     ("map", |reply| {
         reply.map(3);
-        (0..3).for_each(|i| {
+        for i in 0..3 {
             reply.int(i);
             reply.bool(i == 1);
-        });
+        }
     }),
     ("attrib", |reply| {
         if reply.proto == Proto::Resp3 {

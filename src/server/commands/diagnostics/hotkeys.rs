@@ -286,7 +286,9 @@ fn reply_slots(reply: &mut Reply, slots: impl Iterator<Item = u16>) {
     reply.array(ranges.len());
     for range in ranges {
         reply.array(range.len());
-        range.iter().for_each(|slot| reply.int(i64::from(*slot)));
+        for slot in range.iter() {
+            reply.int(i64::from(*slot));
+        }
     }
 }
 

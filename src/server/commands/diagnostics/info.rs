@@ -113,7 +113,9 @@ fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !ctx.client.can_read_all_keys() {
         // This user must not see key names. If one of `KEY_SECTIONS` was requested, replace that argument
         // with an empty string, which selects no section.
-        requested.iter_mut().filter(|name| KEY_SECTIONS.contains(&name.as_str())).for_each(String::clear);
+        for name in requested.iter_mut().filter(|name| KEY_SECTIONS.contains(&name.as_str())) {
+            name.clear();
+        }
     }
     ctx.server.stats.memory.sample();
     let text = render(ctx.server, &requested, ctx.client.conn.is_service);

@@ -214,7 +214,9 @@ fn get(ctx: &mut ServerCtx<'_>, log: LogSelector) -> CmdResult {
         reply.int(entry.unix_seconds);
         reply.int(entry.value as i64);
         reply.array(args.len());
-        args.iter().for_each(|arg| reply.bulk(arg));
+        for arg in args.iter() {
+            reply.bulk(arg);
+        }
         reply.bulk_str(&entry.client_addr);
         reply.bulk(&entry.client_name);
         if includes_argc {

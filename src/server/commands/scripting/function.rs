@@ -337,7 +337,9 @@ fn write_library(reply: &mut Reply, name: &[u8], library: &Library, with_code: b
     reply.bulk_str("LUA");
     reply.bulk_str("functions");
     reply.array(library.functions.len());
-    library.functions.iter().for_each(|function| write_function(reply, function));
+    for function in library.functions.iter() {
+        write_function(reply, function);
+    }
     if with_code {
         reply.bulk_str("library_code");
         reply.bulk(&library.code);
@@ -356,7 +358,9 @@ fn write_function(reply: &mut Reply, function: &FunctionInfo) {
     reply.bulk_str("flags");
     let flags: Vec<_> = function.flags.names().collect();
     reply.set(flags.len());
-    flags.into_iter().for_each(|flag| reply.simple(flag));
+    for flag in flags {
+        reply.simple(flag);
+    }
 }
 
 fn stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
@@ -377,7 +381,9 @@ fn stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
             reply.bulk_str("command");
             let args: Vec<&[u8]> = runner.suspended_args().map_or(Vec::new(), |args| args.iter().collect());
             reply.array(args.len());
-            args.into_iter().for_each(|arg| reply.bulk(arg));
+            for arg in args {
+                reply.bulk(arg);
+            }
             reply.bulk_str("duration_ms");
             reply.int(((ctx.server.time.now.mono_ns - run.start_ns) / 1_000_000) as i64);
         }

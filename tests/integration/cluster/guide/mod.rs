@@ -185,7 +185,9 @@ impl Sandbox {
     fn prepare(&self, heading: &str) {
         match heading {
             "Change node addresses" => {
-                (0..6).for_each(|node| self.kill(node));
+                for node in 0..6 {
+                    self.kill(node);
+                }
                 for node in 0..6 {
                     self.start(node, &format!("--cluster-port {}", self.port(node) + 2000));
                 }
@@ -193,10 +195,14 @@ impl Sandbox {
             "Diagnose an outage" | "Recover from a disk rollback" => self.kill(5),
             "Recover from the loss of a majority" => {
                 self.restore_roles();
-                (0..3).for_each(|node| self.kill(node));
+                for node in 0..3 {
+                    self.kill(node);
+                }
             }
             "Replace a node" => {
-                (0..3).for_each(|node| self.start(node, ""));
+                for node in 0..3 {
+                    self.start(node, "");
+                }
                 self.restore_roles();
                 self.kill(5);
             }
@@ -262,7 +268,9 @@ fn quick_start_and_runbooks_work_as_written() {
         (section, blocks) = blocks.into_iter().partition(|block| block.heading == heading);
         assert!(!section.is_empty(), "no commands under: {heading}");
         sandbox.prepare(heading);
-        section.iter().for_each(|block| drop(sandbox.run(&block.script)));
+        for block in section.iter() {
+            sandbox.run(&block.script);
+        }
         sandbox.verify(heading);
     }
     assert_eq!(blocks.first().map(|block| block.heading), None, "a section was not run");

@@ -152,7 +152,9 @@ fn single_mode_grows_shrinks_recovers_and_rotates_as_written() {
             &format!("keys={},", operator.run("redis-cli -p 6381 DBSIZE").trim()),
         )
     });
-    [2, 3].into_iter().for_each(|node| operator.sandbox.kill(node));
+    for node in [2, 3] {
+        operator.sandbox.kill(node);
+    }
     operator.run("rm -r n2 n3");
     wait_until("the outage", || operator.sandbox.reports(1, "INFO raft", "raft_has_leader:0"));
     operator.follow("Recover from the loss of a majority");

@@ -110,7 +110,9 @@ fn cluster_without_indexing_changes_definitions_and_builds_them_later() {
     assert_error(cluster.run(0, "FT.SEARCH idx *"), "search-indexing");
     assert_error(cluster.run(0, "FT.DROPINDEX other DD"), "search-indexing");
     cluster.run_ok(1, "FT.DROPINDEX other");
-    (0..2).for_each(|node| cluster.run_ok(node, "CONFIG SET search-indexing yes"));
+    for node in 0..2 {
+        cluster.run_ok(node, "CONFIG SET search-indexing yes");
+    }
     assert_same_replies(&cluster.nodes[0], &reference);
 }
 
@@ -119,7 +121,9 @@ fn every_node_queries_all_shards() {
     let cluster = start(2, 3);
     let reference = fill(&cluster);
     cluster.run_ok(1, CREATE);
-    cluster.nodes.iter().for_each(|node| assert_same_replies(node, &reference));
+    for node in cluster.nodes.iter() {
+        assert_same_replies(node, &reference);
+    }
     // All documents have the same score, and the pages must still not overlap.
     let page = |n: usize| match cluster.run(n % 3, &format!("FT.SEARCH idx * NOCONTENT LIMIT {} 7", n * 7)) {
         Reply::Array(items) => items.into_iter().skip(1).map(text),
@@ -166,7 +170,9 @@ fn definitions_belong_to_the_whole_cluster() {
     let mut clients = [0, 1].map(|index| cluster.nodes[index].connect());
     clients[0].send(&[b"FT.ALTER", b"books", b"SCHEMA", b"ADD", b"a", b"NUMERIC"]);
     clients[1].send(&[b"FT.ALTER", b"books", b"SCHEMA", b"ADD", b"b", b"NUMERIC"]);
-    clients.iter_mut().for_each(|client| assert_eq!(client.read(), Some(Reply::Text("OK".into()))));
+    for client in clients.iter_mut() {
+        assert_eq!(client.read(), Some(Reply::Text("OK".into())));
+    }
     let none = Reply::Array(vec![Reply::Int(0)]);
     assert_eq!(query(&mut clients[0], "FT.SEARCH,books,@a:[1 2] @b:[1 2],DIALECT,2"), none);
 
@@ -179,7 +185,9 @@ fn definitions_belong_to_the_whole_cluster() {
     let mut keys = [0, 1].map(|index| cluster.run(index, "KEYS book:*"));
     keys.sort_by_key(|keys| *keys == Reply::Array(Vec::new()));
     assert_eq!(keys, [Reply::Array(vec![Reply::Text("book:3".into())]), Reply::Array(Vec::new())]);
-    (0..2).for_each(|index| cluster.run_ok(index, "FLUSHALL"));
+    for index in 0..2 {
+        cluster.run_ok(index, "FLUSHALL");
+    }
     assert_eq!(cluster.run(0, "FT.SEARCH notes *"), none);
     assert_eq!(cluster.run(1, "FT.DICTDUMP words"), Reply::Array(vec![Reply::Text("alpha".into())]));
 }
@@ -201,7 +209,9 @@ fn documents_count_once_while_slots_move() {
             migrate(0, "");
             migrate(3, "COPY");
             assert_same_replies(&cluster.nodes[0], &reference);
-            (3..DOCUMENTS).step_by(3).for_each(|n| migrate(n, "REPLACE"));
+            for n in (3..DOCUMENTS).step_by(3) {
+                migrate(n, "REPLACE");
+            }
             cluster.run_ok(1, &format!("CLUSTER SETSLOT {BUSY_SLOT} NODE {}", names[1]));
             for (from, to) in [(1, 0), (0, 1)] {
                 let line =

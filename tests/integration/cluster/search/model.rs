@@ -184,7 +184,9 @@ fn indexes_agree_with_the_keys_through_migrations_and_failovers() {
     world.write();
     for index in &INDEXES {
         wait_until("the index", || {
-            (0..2 * SHARDS).for_each(|node| world.request(node, &index.create_command()));
+            for node in 0..2 * SHARDS {
+                world.request(node, &index.create_command());
+            }
             let names = world.read(world.cluster.nodes[0].port, &["FT._LIST"]).reply;
             matches!(names, Reply::Array(names) if names.contains(&Reply::Text(index.name.into())))
         });

@@ -38,7 +38,9 @@ fn users_and_selected_database_survive_failover_snapshot_restart_and_an_empty_di
     assert_eq!(client.line(&format!("ACL SETUSER app on >{PASSWORD} ~app:* +@read (+set ~log:*)")), ok());
     assert_eq!(client.line("ACL DELUSER revoked"), Reply::Int(1));
     let users = client.line("ACL LIST");
-    (0..3).for_each(|index| wait_for_reply(&service, index, "ACL LIST", &users));
+    for index in 0..3 {
+        wait_for_reply(&service, index, "ACL LIST", &users);
+    }
     assert!(has_text(service.cluster.dirs[2].path(), "~app:*"), "the log has the user");
     assert!(!service.cluster.dirs.iter().any(|dir| has_text(dir.path(), PASSWORD)));
 
@@ -56,15 +58,21 @@ fn users_and_selected_database_survive_failover_snapshot_restart_and_an_empty_di
     assert_eq!(client.line("SELECT 7"), ok());
     let snapshots = |index: usize| service.info(index, "raft_snapshots_saved");
     let (before, value) = ([0, 1, 2].map(snapshots), vec![b'x'; 1 << 20]);
-    (0..66).for_each(|_| assert_eq!(client.call(&[b"SET", b"big", &value]), ok()));
+    for _ in 0..66 {
+        assert_eq!(client.call(&[b"SET", b"big", &value]), ok());
+    }
     wait_until("the snapshots", || (0..3).all(|index| snapshots(index) != before[index]));
     for line in ["SET after snapshot", "ACL SETUSER late on nopass"] {
         assert_eq!(client.line(line), ok());
     }
     let (users, digest) = (client.line("ACL LIST"), client.line("DEBUG DIGEST"));
-    service.cluster.nodes.iter_mut().for_each(|node| node.kill());
+    for node in service.cluster.nodes.iter_mut() {
+        node.kill();
+    }
     std::fs::remove_dir_all(service.cluster.dirs[0].path().join("cluster")).expect("wipe a node");
-    (0..3).for_each(|index| service.restart(index, &[]));
+    for index in 0..3 {
+        service.restart(index, &[]);
+    }
     for index in 0..3 {
         wait_for_reply(&service, index, "DEBUG DIGEST", &digest);
         wait_for_reply(&service, index, "ACL LIST", &users);
@@ -109,7 +117,9 @@ fn replicated_users_override_the_acl_file_until_it_is_loaded_on_the_service_port
         service.info(follower, "service_state") == "serving"
     });
     assert_eq!(service.connect(follower).line("ACL SETUSER default nopass"), ok());
-    (0..3).for_each(|index| wait_for_reply(&service, index, "PING", &Reply::Text("PONG".into())));
+    for index in 0..3 {
+        wait_for_reply(&service, index, "PING", &Reply::Text("PONG".into()));
+    }
 }
 
 #[test]
@@ -139,14 +149,18 @@ fn restart_does_not_bring_back_a_revoked_password() {
     wait_until("the copy", || std::fs::read_to_string(&copy).is_ok_and(|text| text.contains("revoked")));
     service.cluster.nodes[node].kill();
     assert_eq!(client.line(&format!("ACL SETUSER kept >{PASSWORD}")), ok());
-    [leader, other].iter().for_each(|index| service.cluster.nodes[*index].kill());
+    for index in [leader, other].iter() {
+        service.cluster.nodes[*index].kill();
+    }
 
     // The node has missed the second change, and cannot catch up on its own.
     service.restart(node, &[]);
     let mut session = service.cluster.nodes[node].connect();
     assert_error(session.line("AUTH revoked any"), "WRONGPASS");
     assert_eq!(session.line("AUTH kept any"), ok());
-    [leader, other].iter().for_each(|index| service.restart(*index, &[]));
+    for index in [leader, other].iter() {
+        service.restart(*index, &[]);
+    }
     wait_until("the end of the session", || session.try_call(&[b"PING"]).is_none());
     assert_error(service.cluster.run(node, "AUTH kept any"), "WRONGPASS");
 }
@@ -188,11 +202,15 @@ fn uncommitted_acl_change_is_undone() {
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     let mut client = service.connect(leader);
     let users = client.line("ACL LIST");
-    followers.iter().for_each(|index| service.cluster.nodes[*index].kill());
+    for index in followers.iter() {
+        service.cluster.nodes[*index].kill();
+    }
     client.send_raw(b"ACL SETUSER ghost\r\nACL DELUSER kept\r\nCONFIG SET hz 20\r\n");
     assert_eq!(client.read(), None, "the change has no quorum");
     service.cluster.nodes[leader].signal(libc::SIGSTOP);
-    followers.iter().for_each(|index| service.restart(*index, &[]));
+    for index in followers.iter() {
+        service.restart(*index, &[]);
+    }
     assert_eq!(service.connect(followers[0]).line("SET key value"), ok());
     service.cluster.nodes[leader].signal(libc::SIGCONT);
     wait_for_reply(&service, leader, "DBSIZE", &Reply::Int(1));

@@ -60,10 +60,14 @@ fn writes_in_several_databases_survive_a_kill_and_a_rolling_restart() {
         let guard = StopOnDrop(&stop);
         for signal in [libc::SIGKILL, libc::SIGTERM, libc::SIGTERM] {
             let leader = service.leader(&[0, 1, 2]);
-            writers.iter().for_each(Writer::wait_for_progress);
+            for writer in writers.iter() {
+                writer.wait_for_progress();
+            }
             service.cluster.nodes[leader].signal(signal);
             assert_eq!(service.cluster.nodes[leader].wait_for_exit().success(), signal == libc::SIGTERM);
-            writers.iter().for_each(Writer::wait_for_progress);
+            for writer in writers.iter() {
+                writer.wait_for_progress();
+            }
             service.restart(leader, &[]);
             service.wait_until_redundant();
         }
@@ -89,7 +93,9 @@ fn node_without_leader_closes_its_relays_and_holds_new_connections() {
     let (survivor, others) = ((leader + 1) % 3, [leader, (leader + 2) % 3]);
     let mut relayed = service.connect(survivor);
     // A stopped process keeps its TCP connections open, like one behind a partition.
-    others.iter().for_each(|index| service.cluster.nodes[*index].signal(libc::SIGSTOP));
+    for index in others.iter() {
+        service.cluster.nodes[*index].signal(libc::SIGSTOP);
+    }
     assert_eq!(relayed.read_until_closed(), "");
     wait_until("the health check", || http_get(metrics_ports[survivor], "/health").contains(" 503 "));
     assert_eq!(service.info(survivor, "service_state"), "waiting");
@@ -101,7 +107,9 @@ fn node_without_leader_closes_its_relays_and_holds_new_connections() {
         held.push(connect());
         service.info(survivor, "relay_connections") != "0"
     });
-    others.iter().for_each(|index| service.cluster.nodes[*index].signal(libc::SIGCONT));
+    for index in others.iter() {
+        service.cluster.nodes[*index].signal(libc::SIGCONT);
+    }
     assert_eq!(service.connect(survivor).line("PING"), Reply::Text("PONG".into()));
 }
 
@@ -155,7 +163,9 @@ fn leader_without_room_for_new_data_stays_in_rotation() {
         [("maxmemory", "1", "maxmemory"), ("cluster-disk-reserve", "9999999gb", "disk space")]
     {
         let set = |value| {
-            (0..3).for_each(|index| service.cluster.run_ok(index, &format!("CONFIG SET {option} {value}")))
+            for index in 0..3 {
+                service.cluster.run_ok(index, &format!("CONFIG SET {option} {value}"));
+            }
         };
         wait_until("a write", || service.connect(0).line("SET key value") == ok());
         set(value);

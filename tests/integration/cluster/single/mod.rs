@@ -42,7 +42,9 @@ impl ServiceCluster {
     /// Like [`ServiceCluster::start`], with different arguments for each node.
     pub fn start_with(args_of: impl Fn(usize) -> Vec<String>) -> ServiceCluster {
         let mut service = ServiceCluster::empty();
-        (0..3).for_each(|index| service.prepare_node(args_of(index)));
+        for index in 0..3 {
+            service.prepare_node(args_of(index));
+        }
         let seed = |args: &Vec<String>| {
             let value = |option: &str| args.iter().skip_while(|arg| *arg != option).nth(1);
             // The tests that set `tls-port` also set `tls-cluster`.

@@ -31,13 +31,17 @@ fn contradictory_options_are_rejected() {
 #[test]
 fn single_mode_refuses_second_shard_resharding_and_other_modes() {
     let mut service = ServiceCluster::empty();
-    (0..3).for_each(|_| service.add_node(Vec::new()));
+    for _ in 0..3 {
+        service.add_node(Vec::new());
+    }
     service.add_node(vec!["--databases".into(), "4".into()]);
     let cluster = &service.cluster;
     let meet = |port: u16| format!("CLUSTER MEET 127.0.0.1 {port}");
     assert_error(cluster.run(0, "CLUSTER ADDSLOTSRANGE 0 100"), "one shard owns all slots");
     assert_eq!(service.info(0, "service_state"), "waiting");
-    [0, 2].iter().for_each(|index| cluster.run_ok(*index, "CLUSTER ADDSLOTSRANGE 0 16383"));
+    for index in [0, 2].iter() {
+        cluster.run_ok(*index, "CLUSTER ADDSLOTSRANGE 0 16383");
+    }
     cluster.run_ok(1, &meet(cluster.nodes[0].port));
     assert_error(cluster.run(1, "CLUSTER ADDSLOTSRANGE 0 16383"), "one shard owns all slots");
     let other = text(cluster.run(1, "CLUSTER MYID"));
@@ -69,7 +73,9 @@ fn directory_of_another_mode_is_refused_and_keeps_its_data() {
     assert_error(service.cluster.run(0, "CLUSTER RESET"), "containing keys");
     let mut sharded = Cluster::start(1, &["--cluster-enabled", "yes"]);
     sharded.assign_slots(1);
-    [&mut service.cluster, &mut sharded].iter_mut().for_each(|cluster| cluster.nodes[0].shut_down(b"NOSAVE"));
+    for cluster in [&mut service.cluster, &mut sharded].iter_mut() {
+        cluster.nodes[0].shut_down(b"NOSAVE");
+    }
     let cases = [
         (&service.cluster, "--cluster-enabled yes", "created with cluster-mode single"),
         (&service.cluster, "--cluster-mode single --databases 2", "single with databases 16"),

@@ -142,7 +142,9 @@ impl Leader {
     }
 
     fn fill(&mut self, generator: &mut Generator) {
-        generator.setup().iter().for_each(|request| _ = self.call(request, 0));
+        for request in generator.setup().iter() {
+            self.call(request, 0);
+        }
         self.commit();
     }
 }
@@ -296,7 +298,9 @@ fn replica_receives_only_committed_data() {
         leader.server.clients.get_mut(replica).expect("the client exists").bytes_out += sent_bytes;
         leader.server.send(replica, "PSYNC ? -1");
         for _ in 0..10 {
-            leader.server.replication.rdb_pipe.iter_mut().for_each(|pipe| pipe.readable = true);
+            for pipe in leader.server.replication.rdb_pipe.iter_mut() {
+                pipe.readable = true;
+            }
             leader.wait_ms(1);
         }
         assert_eq!(leader.received(replica), "");
@@ -354,7 +358,9 @@ fn replayed_index_makes_a_node_unready_but_a_new_index_does_not() {
     let mut node = Leader::new("single");
     node.replay(&["HSET key t word", "FT.CREATE replayed SCHEMA t TEXT"]);
     assert!(node.server.search.unready_reason().is_some());
-    (0..20).for_each(|_| node.wait_ms(100));
+    for _ in 0..20 {
+        node.wait_ms(100);
+    }
     node.server.run_cron();
     node.apply_entries(&["FT.CREATE new SCHEMA t TEXT"]);
     assert_eq!(node.server.search.iter().filter(|index| index.is_building()).count(), 1);
@@ -381,7 +387,9 @@ fn step_down_ends_temporary_modes() {
 fn options_are_not_replicated_to_an_older_release() {
     let mut leader = Leader::new("single");
     let mut topology = Topology::clone(leader.server.cluster.node().expect("a node").topology());
-    topology.nodes.values_mut().for_each(|node| node.protocol_version = ProtocolVersion(1));
+    for node in topology.nodes.values_mut() {
+        node.protocol_version = ProtocolVersion(1);
+    }
     leader.server.handle_cluster_event(ClusterEvent::Topology(Arc::new(topology)));
     assert!(leader.ask("CONFIG SET hz 20").contains("is upgraded"));
     assert_eq!(leader.server.config.hz, 10);
@@ -395,6 +403,8 @@ fn query_that_saw_uncommitted_writes_does_not_finish_after_a_step_down() {
     let client = leader.server.connect();
     assert_eq!(leader.server.request(client, "FT.SEARCH i *"), "", "the query needs more slices");
     leader.apply(ApplyTask::StepDown(TERM));
-    (0..50).for_each(|_| leader.wait_ms(1));
+    for _ in 0..50 {
+        leader.wait_ms(1);
+    }
     assert_eq!(leader.received(client), "");
 }

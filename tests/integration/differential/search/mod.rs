@@ -73,7 +73,9 @@ impl Servers {
         };
         // Only a listpack keeps the fields of a hash in order.
         servers.compare(words("CONFIG SET hash-max-listpack-value 1000").into());
-        [Index::Hash, Index::Json].into_iter().for_each(|index| servers.compare(index.create().into()));
+        for index in [Index::Hash, Index::Json] {
+            servers.compare(index.create().into());
+        }
         servers
     }
 
@@ -129,6 +131,8 @@ fn text_scores_match_redisearch() {
             servers.compare(generator.document(index, number).into());
         }
     }
-    (0..command_count() / 5).for_each(|_| servers.compare(generator.scored_search()));
+    for _ in 0..command_count() / 5 {
+        servers.compare(generator.scored_search());
+    }
     servers.assert_no_differences();
 }

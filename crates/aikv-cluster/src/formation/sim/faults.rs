@@ -65,13 +65,16 @@ impl Sim<'_> {
         }
         let index = self.rng.below(self.machines.len() as u64) as usize;
         match self.rng.below(10) {
-            0 => (0..self.machines.len()).for_each(|index| self.crash(index)),
+            0 => {
+                for index in 0..self.machines.len() {
+                    self.crash(index);
+                }
+            }
             1..=3 => {
                 let until_us = self.now_us + self.rng.below(1_000_000);
-                self.machines[index]
-                    .process
-                    .iter_mut()
-                    .for_each(|process| process.paused_until_us = until_us);
+                for process in self.machines[index].process.iter_mut() {
+                    process.paused_until_us = until_us;
+                }
             }
             _ => self.crash(index),
         }

@@ -157,10 +157,9 @@ impl Member {
             let new_member = || RecoveredMember { group_id, member_id, kind, log: MemberLog::default() };
             files.entry(member_id).or_insert_with(new_member).log.apply_batch(&batch);
             self.raft.on_persisted(member_id, batch.ready_number, &mut self.ready);
-            batch
-                .messages
-                .into_iter()
-                .for_each(|message| self.raft.route(group_id, message, &mut self.ready));
+            for message in batch.messages {
+                self.raft.route(group_id, message, &mut self.ready);
+            }
         }
     }
 

@@ -240,7 +240,9 @@ impl<'a> Sim<'a> {
         let messages = member.tick(now_us, &mut disk.members);
         let has_joined = was_provisional && !member.topology.is_provisional();
         let writes = std::mem::take(&mut member.accepted_writes);
-        messages.into_iter().for_each(|(to, message)| self.deliver(index, &to, message));
+        for (to, message) in messages {
+            self.deliver(index, &to, message);
+        }
         if has_joined {
             self.maybe_fail_at_decision(index);
         }

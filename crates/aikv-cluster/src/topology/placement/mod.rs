@@ -71,7 +71,9 @@ impl Topology {
         let domains: [fn(&Site<'_>) -> usize; 3] = [|site| site.subnet, |site| site.host, |site| site.zone];
         for domain_of in domains {
             let mut counts = BTreeMap::new();
-            ranked.iter_mut().for_each(|(nth, site)| *nth = count_up(&mut counts, domain_of(site)));
+            for (nth, site) in ranked.iter_mut() {
+                *nth = count_up(&mut counts, domain_of(site));
+            }
             ranked.cold_sort_by_key(|(nth, site)| (site.node.failed, *nth));
         }
         let is_spread = |count: &usize| ranked[..*count].iter().all(|(nth, _)| 2 * nth < *count);
@@ -137,7 +139,9 @@ impl Topology {
     fn sites(&self) -> Vec<Site<'_>> {
         let mut loads = BTreeMap::<&NodeId, usize>::new();
         let witnesses = self.shards.values().flat_map(|shard| shard.witnesses.values());
-        witnesses.for_each(|node_id| *loads.entry(node_id).or_default() += 1);
+        for node_id in witnesses {
+            *loads.entry(node_id).or_default() += 1;
+        }
         let (mut zones, mut hosts, mut subnets) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let sites = self.nodes.iter().map(|(node_id, node)| {
             let (zone, host) = (node.zone.as_str(), node.address.host.as_str());

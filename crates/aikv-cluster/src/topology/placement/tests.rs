@@ -74,7 +74,9 @@ fn six_nodes_without_zones_survive_both_usual_layouts() {
     for zones in ["abccab", "abcbca"] {
         let mut topology = cluster(3, "      ");
         assert_eq!((witness_counts(&topology), topology.nodes_without_zone()), (vec![3, 3, 3], 6));
-        topology.nodes.values_mut().zip(zones.chars()).for_each(|(node, zone)| node.zone = zone.into());
+        for (node, zone) in topology.nodes.values_mut().zip(zones.chars()) {
+            node.zone = zone.into();
+        }
         assert_eq!(topology.failure_risks(), [], "{zones}");
     }
 }
@@ -87,7 +89,9 @@ fn subnets_stand_in_for_zones_in_a_larger_cluster() {
         address.host = format!("10.0.{zone}.{n}");
         apply(&mut topology, TopologyChange::SetAddress { node_id: node_id(n), address });
     }
-    topology.nodes.values_mut().zip(zones).for_each(|(node, zone)| node.zone = zone.to_string());
+    for (node, zone) in topology.nodes.values_mut().zip(zones) {
+        node.zone = zone.to_string();
+    }
     assert_eq!((witness_counts(&topology), topology.failure_risks()), (vec![1; 4], Vec::new()));
 }
 

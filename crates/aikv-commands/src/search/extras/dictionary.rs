@@ -63,6 +63,8 @@ fn dictdel(ctx: &mut Ctx<'_>) -> CmdResult {
 fn dictdump(ctx: &mut Ctx<'_>) -> CmdResult {
     let words = ctx.search.dictionaries.get(ctx.args.get(1));
     ctx.reply.set(words.map_or(0, |words| words.len()));
-    words.into_iter().flatten().for_each(|word| ctx.reply.bulk(word));
+    for word in words.into_iter().flatten() {
+        ctx.reply.bulk(word);
+    }
     Ok(Outcome::Done)
 }

@@ -406,5 +406,7 @@ fn write_clause(reply: &mut Reply, layout: Layout, clauses: &mut std::slice::Ite
     } else if has_children && layout != Layout::Pairs {
         reply.array(clause.children);
     }
-    (0..clause.children).for_each(|_| write_clause(reply, layout, clauses));
+    for _ in 0..clause.children {
+        write_clause(reply, layout, clauses);
+    }
 }

@@ -126,7 +126,9 @@ fn syndump(ctx: &mut Ctx<'_>) -> CmdResult {
         let mut groups: Vec<_> = groups.iter().collect();
         groups.cold_sort();
         ctx.reply.array(groups.len());
-        groups.iter().for_each(|group| ctx.reply.bulk(group));
+        for group in groups.iter() {
+            ctx.reply.bulk(group);
+        }
     }
     Ok(Outcome::Done)
 }

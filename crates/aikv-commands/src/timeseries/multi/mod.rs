@@ -96,7 +96,9 @@ impl Scan {
             Output::Keys | Output::LabelNames | Output::LabelValues(_) => Ok(filter_work),
             Output::NewestSamples => {
                 let sample = newest_sample(ctx, key, series, request.includes_latest);
-                sample.into_iter().for_each(|sample| Row::push(out, sample));
+                for sample in sample {
+                    Row::push(out, sample);
+                }
                 Ok(filter_work)
             }
             Output::Ranges(ranges) => {

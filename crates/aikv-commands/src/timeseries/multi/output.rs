@@ -60,7 +60,9 @@ fn label_steps(request: &Request, record: &Record<'_>) -> usize {
 
 fn write_set<'a>(reply: &mut Reply, members: impl ExactSizeIterator<Item = &'a [u8]>) {
     reply.set(members.len());
-    members.for_each(|member| reply.bulk(member));
+    for member in members {
+        reply.bulk(member);
+    }
 }
 
 fn write_distinct<'a>(reply: &mut Reply, members: impl Iterator<Item = &'a [u8]>) {
@@ -96,7 +98,9 @@ fn write_metadata(reply: &mut Reply, name: &str, items: &[&[u8]]) {
     reply.map(1);
     reply.bulk_str(name);
     reply.array(items.len());
-    items.iter().for_each(|item| reply.bulk(item));
+    for item in items.iter() {
+        reply.bulk(item);
+    }
 }
 
 fn write_ranges(reply: &mut Reply, shown: &ShownLabels, ranges: &Ranges, records: &[Record<'_>]) {

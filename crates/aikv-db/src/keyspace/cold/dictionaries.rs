@@ -132,13 +132,17 @@ impl Dictionaries {
         self.active = Some(Arc::new(better));
         self.all.retain(|dictionary| dictionary.strong_count() > 0);
         if self.all.len() >= MAX_DICTIONARIES {
-            self.alive().take(1).for_each(|oldest| oldest.retire());
+            for oldest in self.alive().take(1) {
+                oldest.retire();
+            }
         }
     }
 
     /// Retires all dictionaries and drops all samples.
     pub(super) fn reset(&mut self) {
-        self.alive().for_each(|dictionary| dictionary.retire());
+        for dictionary in self.alive() {
+            dictionary.retire();
+        }
         (self.active, self.samples, self.trained_at) = Default::default();
         if self.state == TrainingState::Running {
             self.state = TrainingState::Canceled;

@@ -245,7 +245,9 @@ impl Keyspace {
         let bytes = self.snapshot_bytes();
         let Some(snapshot) = self.snapshots.current.take() else { return };
         snapshot.queue.close();
-        self.dbs.iter_mut().for_each(|db| db.snapshot.stop_capturing());
+        for db in self.dbs.iter_mut() {
+            db.snapshot.stop_capturing();
+        }
         if let Some(waiters) = &mut self.snapshots.waiters {
             // Set a batch count that no later snapshot can reach. The next poll then sees a different count
             // and retries the commands.

@@ -57,7 +57,9 @@ impl SavedCatalog {
         let existing: Vec<_> =
             catalog.iter().map(|entry| (entry.id(), SavedIndex::definition_of(entry))).collect();
         for (id, old) in existing {
-            old.aliases.iter().for_each(|alias| _ = catalog.remove_alias(old.db, alias));
+            for alias in old.aliases.iter() {
+                catalog.remove_alias(old.db, alias);
+            }
             let new = self.indexes.iter().find(|new| new.extends(&old));
             if new.is_none_or(|new| new.add_difference(&old, catalog, id).is_err()) {
                 catalog.remove(keyspace, id);

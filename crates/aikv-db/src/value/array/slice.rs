@@ -242,7 +242,9 @@ impl Slice {
         match self {
             Slice::Sparse(elements) => {
                 let positions = sparse_positions(elements, &offsets);
-                elements.drain(positions).for_each(|element| on_removed(element.cell));
+                for element in elements.drain(positions) {
+                    on_removed(element.cell);
+                }
                 if elements.len() < elements.capacity() / 4 {
                     elements.shrink_to_fit();
                 }
@@ -283,11 +285,15 @@ impl Slice {
         match self {
             Slice::Sparse(elements) => {
                 defrag_vec(elements, defragger);
-                elements.iter_mut().for_each(|element| element.cell.0.defrag(defragger));
+                for element in elements.iter_mut() {
+                    element.cell.0.defrag(defragger);
+                }
             }
             Slice::Dense(window) => {
                 defrag_vec(&mut window.cells, defragger);
-                window.cells.iter_mut().for_each(|cell| cell.0.defrag(defragger));
+                for cell in window.cells.iter_mut() {
+                    cell.0.defrag(defragger);
+                }
             }
         }
     }

@@ -140,7 +140,9 @@ impl SlicedArray {
             });
             slice.count() == 0
         });
-        emptied.for_each(drop);
+        for slice in emptied {
+            drop(slice);
+        }
         old_count - self.count
     }
 

@@ -249,7 +249,9 @@ impl Tier {
     pub(crate) fn take_unused(&self) -> Vec<Arc<Segment>> {
         let is_unused = |segment: &mut Arc<Segment>| Arc::strong_count(segment) == 1;
         let unused: Vec<_> = self.files().segments.extract_if(.., is_unused).collect();
-        unused.iter().for_each(|segment| self.stats.tier_disk_bytes.subtract(segment.len.get()));
+        for segment in unused.iter() {
+            self.stats.tier_disk_bytes.subtract(segment.len.get());
+        }
         unused
     }
 
@@ -330,7 +332,9 @@ pub(super) fn read_records(records: &mut [(Record<'_>, usize)], visit: &mut dyn 
         });
         first.segment.stats.tier_reads.add(frames.len());
         let done = rest.split_off(..frames.len()).expect("one frame per record");
-        done.iter().zip(frames).for_each(|((_, number), frame)| visit(*number, &blocks[frame]));
+        for ((_, number), frame) in done.iter().zip(frames) {
+            visit(*number, &blocks[frame]);
+        }
     }
 }
 

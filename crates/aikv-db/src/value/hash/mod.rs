@@ -283,7 +283,9 @@ impl<'a> HashView<'a> {
     /// Unless the hash is a hash table, one call visits all fields.
     pub fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(FieldEntry<'_>)) -> u64 {
         let HashRepr::Table(table) = self.repr else {
-            self.iter().for_each(each);
+            for item in self.iter() {
+                each(item);
+            }
             return 0;
         };
         table.fields().scan_checked(cursor, CLIENT_CURSOR_BITS, count, &mut |field| {
@@ -565,11 +567,15 @@ pub(super) fn load(
             packer = ShapedBuilder::new(key, bytes.len());
         }
         if count < next_name {
-            packer.iter_mut().for_each(|packer| packer.push_value(value));
+            for packer in packer.iter_mut() {
+                packer.push_value(value);
+            }
         } else {
             next_name += stride;
             if !packer.as_mut().is_some_and(|packer| packer.match_field(value)) {
-                packer.take().iter().flat_map(ShapedBuilder::matched_fields).for_each(|name| names.add(name));
+                for name in packer.take().iter().flat_map(ShapedBuilder::matched_fields) {
+                    names.add(name);
+                }
                 names.add(value);
             }
         }
@@ -583,7 +589,9 @@ pub(super) fn load(
         (Some(shaped), _) => new_key.entry(ValueType::Hash, packed::payload(&shaped)),
         (None, 2) => {
             let shape = shape::for_names(listpack::iter(&lp).step_by(2));
-            shape.iter().for_each(|shape| shape::record_recent_shape(key, shape));
+            for shape in shape.iter() {
+                shape::record_recent_shape(key, shape);
+            }
             let shaped = shape.and_then(|shape| shaped::pack(shape, listpack::iter(&lp).skip(1).step_by(2)));
             new_key.entry(ValueType::Hash, packed::payload(shaped.as_deref().unwrap_or(&lp)))
         }

@@ -297,7 +297,9 @@ mod tests {
 
     fn request(shapes: &ShapeRegistry, times: u32, names: &[String]) -> Option<u16> {
         let request = || shapes.for_names(names.iter().map(|name| ListpackValue::new(name.as_bytes())));
-        (1..times).for_each(|_| _ = request());
+        for _ in 1..times {
+            request();
+        }
         request().map(Shape::id)
     }
 

@@ -189,7 +189,9 @@ pub(crate) fn change(keys: &mut Arc<ObjectKeys>, change: impl FnOnce(&mut Object
     let mut new = ObjectKeys::clone(keys);
     change(&mut new);
     let mut names = KeyBuffer::default();
-    new.names.iter().for_each(|name| names.push(name.bytes()));
+    for name in new.names.iter() {
+        names.push(name.bytes());
+    }
     *keys = intern(&names, 0, &mut |_, _| {});
 }
 

@@ -34,7 +34,9 @@ impl PrintOptions<'_> {
         let levels = if self.indent.is_empty() { 0 } else { level };
         if self.admit(levels / 2, self.newline.len() + levels * self.indent.len(), out) {
             out.extend_from_slice(self.newline);
-            (0..levels).for_each(|_| out.extend_from_slice(self.indent));
+            for _ in 0..levels {
+                out.extend_from_slice(self.indent);
+            }
         }
     }
 

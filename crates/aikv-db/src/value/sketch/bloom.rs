@@ -247,9 +247,9 @@ impl BloomFilter {
     /// Prefetches the bits of an item in the newest sub-filter, which is the largest one.
     pub(crate) fn prefetch(&self, item: &[u8]) {
         if let Some(newest) = self.sub_filters.last().filter(|sub| sub.array.len() >= MIN_PREFETCHED_BYTES) {
-            newest
-                .positions(self.hash(item))
-                .for_each(|bit| prefetch(newest.array.as_ptr().wrapping_add(bit / 8)));
+            for bit in newest.positions(self.hash(item)) {
+                prefetch(newest.array.as_ptr().wrapping_add(bit / 8));
+            }
         }
     }
 

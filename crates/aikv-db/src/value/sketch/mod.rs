@@ -65,7 +65,9 @@ impl<T: Sketch> ModuleValue for T {
 
     fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> Option<u64> {
         let end = self.parts().min(cursor as usize + PARTS_PER_DEFRAG_STEP);
-        (cursor as usize..end).for_each(|index| self.defrag_part(index, defragger));
+        for index in cursor as usize..end {
+            self.defrag_part(index, defragger);
+        }
         (end < self.parts()).then_some(end as u64)
     }
 
@@ -104,7 +106,9 @@ fn read_array(input: &mut dyn FieldReader, bytes: u64) -> Option<Box<[u8]>> {
 }
 
 fn emit_numbers(emit: &mut dyn FnMut(ModuleField<'_>), numbers: &[u64]) {
-    numbers.iter().for_each(|number| emit(ModuleField::Unsigned(*number)));
+    for number in numbers.iter() {
+        emit(ModuleField::Unsigned(*number));
+    }
 }
 
 /// Removes the first `N` bytes from a packed structure.

@@ -175,7 +175,9 @@ impl TDigest {
     pub fn add(&mut self, values: &[f64]) -> Result<(), Overflow> {
         self.check_room(values.len() as u64)?;
         self.distribution.take();
-        values.iter().for_each(|value| self.push(Centroid { mean: *value, weight: 1.0 }));
+        for value in values.iter() {
+            self.push(Centroid { mean: *value, weight: 1.0 });
+        }
         Ok(())
     }
 
@@ -190,7 +192,9 @@ impl TDigest {
         if self.centroids.len() > self.merged.centroids {
             self.merge();
         }
-        other.merged_copy().into_iter().for_each(|centroid| self.push(centroid));
+        for centroid in other.merged_copy() {
+            self.push(centroid);
+        }
         self.extend_range(other.min, other.max);
         Ok(())
     }

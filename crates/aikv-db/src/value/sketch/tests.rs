@@ -130,7 +130,9 @@ fn corrupted_headers_are_rejected_or_give_usable_filters() {
             let index = rng.below(header.len() as u64) as usize;
             header[index] = [0, 1, 0x7f, 0xff, rng.next_u64() as u8][rng.below(5) as usize];
             let Ok(mut loaded) = F::from_header(&header, &limits) else { continue };
-            (0..20u8).for_each(|item| add(&mut loaded, &[item], &limits));
+            for item in 0..20u8 {
+                add(&mut loaded, &[item], &limits);
+            }
             assert!(decode::<F>(encode(&loaded)).is_some(), "{header:?}");
         }
     }
@@ -195,7 +197,9 @@ fn undone_additions_leave_a_cuckoo_filter_exactly_as_it_was() {
         let mut add =
             |filter: &mut CuckooFilter| filter.add(&rng.below(1000).to_le_bytes(), UNLIMITED).unwrap();
         let additions: Vec<_> = (0..count).map(|_| add(&mut filter)).collect();
-        additions.into_iter().rev().for_each(|addition| filter.undo(addition));
+        for addition in additions.into_iter().rev() {
+            filter.undo(addition);
+        }
         assert_eq!(encode(&filter), before);
         add(&mut filter);
     }
@@ -234,7 +238,9 @@ fn large_increments_decay_a_cell_like_single_additions() {
         let losses = (0..200u8).map(|item| {
             let mut sketch = top_k(2, 1, 1, 0.9);
             sketch.add(b"owner", OWNER_COUNT);
-            (0..OCCURRENCES / increment).for_each(|_| drop(sketch.add(&[item], increment)));
+            for _ in 0..OCCURRENCES / increment {
+                sketch.add(&[item], increment);
+            }
             OCCURRENCES - sketch.count(&[item])
         });
         let mean = f64::from(losses.sum::<u32>()) / 200.0;

@@ -195,9 +195,9 @@ impl ConsumerGroup {
         self.by_name.remove(at);
         let consumer = self.slots[id.0 as usize].take().expect("the consumer ID is valid");
         self.free.push(id);
-        consumer.pending.iter().for_each(|entry| {
+        for entry in consumer.pending.iter() {
             self.remove_pending(*entry);
-        });
+        }
         consumer.pending.len()
     }
 
@@ -233,9 +233,9 @@ impl ConsumerGroup {
     fn upsert_pending(&mut self, id: StreamId, new: PendingEntry) -> Option<PendingEntry> {
         let old = self.pending.insert(id, new);
         if let Some(by_time) = &mut self.by_time {
-            old.iter().for_each(|old| {
+            for old in old.iter() {
                 by_time.remove(&(old.delivered_ms, id));
-            });
+            }
             by_time.insert((new.delivered_ms, id));
         }
         if let Some(old) = old.filter(|old| old.consumer != new.consumer) {
@@ -412,7 +412,9 @@ impl ConsumerGroup {
         if from == 0 {
             defrag_slice(&mut self.name, defragger);
             rebuild_map(&mut self.pending, defragger);
-            self.by_time.iter_mut().for_each(|by_time| rebuild_set(by_time, defragger));
+            for by_time in self.by_time.iter_mut() {
+                rebuild_set(by_time, defragger);
+            }
             defrag_vec(&mut self.slots, defragger);
             defrag_vec(&mut self.by_name, defragger);
             defrag_vec(&mut self.free, defragger);

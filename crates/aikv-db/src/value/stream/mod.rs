@@ -417,7 +417,9 @@ impl Stream {
             scratch.append(&unlimited, item.id, pairs.iter().map(|(field, value)| (&field[..], &value[..])));
         }
         self.nodes.remove(master);
-        scratch.nodes().for_each(|(master, lp)| self.nodes.push(master, lp.to_vec()));
+        for (master, lp) in scratch.nodes() {
+            self.nodes.push(master, lp.to_vec());
+        }
     }
 
     // ---- groups ----
@@ -650,7 +652,9 @@ impl Stream {
         assert_eq!(live, self.meta.len);
         let first = self.range(StreamId::MIN, StreamId::MAX, Direction::Forward).next();
         assert_eq!(first.map_or(StreamId::MIN, |item| item.id), self.meta.first_id);
-        self.groups.iter().for_each(ConsumerGroup::assert_invariants);
+        for group in self.groups.iter() {
+            group.assert_invariants();
+        }
     }
 }
 

@@ -238,8 +238,12 @@ pub(super) fn create<'a>(
     let mut lp = Vec::with_capacity(capacity);
     lp.extend_from_slice(&listpack::EMPTY);
     let mut to = Appender::new(&mut lp);
-    [1, 0, pairs.clone().count() as i64].iter().for_each(|n| to.push(ListpackValue::Int(*n)));
-    pairs.clone().for_each(|(field, _)| to.push(ListpackValue::new(field)));
+    for n in [1, 0, pairs.clone().count() as i64].iter() {
+        to.push(ListpackValue::Int(*n));
+    }
+    for (field, _) in pairs.clone() {
+        to.push(ListpackValue::new(field));
+    }
     to.push(ListpackValue::Int(0));
     to.finish();
     append_entry(&mut lp, id, id, pairs, FieldNames::InHeader);
@@ -331,7 +335,9 @@ pub(super) fn delete_front(
         }
     }
     // Setting the flag never changes the size of the element, so the offsets stay valid.
-    marks.iter().for_each(|(at, flags)| listpack::set_int(lp, *at, flags | DELETED));
+    for (at, flags) in marks.iter() {
+        listpack::set_int(lp, *at, flags | DELETED);
+    }
     if !marks.is_empty() {
         record_deletions(lp, marks.len() as u64);
     }

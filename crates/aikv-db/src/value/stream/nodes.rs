@@ -148,7 +148,9 @@ impl NodeTree {
             }
         }
         let mut nodes = self.full.range_mut(from..);
-        nodes.by_ref().take(NODES_PER_DEFRAG_STEP).for_each(|(_, lp)| defrag_slice(lp, defragger));
+        for (_, lp) in nodes.by_ref().take(NODES_PER_DEFRAG_STEP) {
+            defrag_slice(lp, defragger);
+        }
         nodes.next().map(|(id, _)| *id)
     }
 

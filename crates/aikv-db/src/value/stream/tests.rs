@@ -113,7 +113,9 @@ fn entries_match_model() {
                     assert!(limit == 0 || deleted <= limit);
                     let mut exact = model.clone();
                     trim_model(&mut exact, strategy);
-                    (0..deleted).for_each(|_| drop(model.pop_first()));
+                    for _ in 0..deleted {
+                        model.pop_first();
+                    }
                     assert!(
                         exact.keys().all(|id| model.contains_key(id)),
                         "the approximate trim removed too many entries"

@@ -114,7 +114,9 @@ impl VectorSet {
         let mut bytes = input.string().filter(|bytes| bytes.len() == quantization.code_bytes(dim))?;
         if quantization == Quantization::Int8 {
             // The dot product is not defined for -128, which quantization never produces.
-            bytes.iter_mut().for_each(|byte| *byte = (*byte as i8).max(-i8::MAX) as u8);
+            for byte in bytes.iter_mut() {
+                *byte = (*byte as i8).max(-i8::MAX) as u8;
+            }
         }
         let params = load_params(input)?;
         let id = self.index.insert_code(Code::new(&bytes, params.range, params.norm));
@@ -209,7 +211,9 @@ impl ModuleValue for VectorSet {
             emit(ModuleField::String(self.index.code(id).bytes().into()));
             self.save_params(id, &mut params);
             emit(ModuleField::Unsigned(params.len() as u64));
-            params.drain(..).for_each(|param| emit(ModuleField::Unsigned(param)));
+            for param in params.drain(..) {
+                emit(ModuleField::Unsigned(param));
+            }
         }
     }
 

@@ -193,7 +193,9 @@ impl<'a> ZsetView<'a> {
                 set.scan(cursor, count, &mut |bytes, score| each(ListpackValue::Str(bytes), score))
             }
             ZsetView::Listpack(_) => {
-                self.iter().for_each(|(member, score)| each(member, score));
+                for (member, score) in self.iter() {
+                    each(member, score);
+                }
                 0
             }
         }

@@ -389,7 +389,9 @@ pub(crate) fn sources<'a>(
         last.last = true;
     }
     let last_nonempty = sources.iter().rposition(|source| source.length > 0).unwrap_or(0);
-    sources.iter_mut().skip(last_nonempty).for_each(|source| source.may_be_truncated = true);
+    for source in sources.iter_mut().skip(last_nonempty) {
+        source.may_be_truncated = true;
+    }
     Ok(sources)
 }
 

@@ -531,7 +531,9 @@ impl Persistence {
                 drop(file::remove(&pending.temp_path));
                 drop(file::remove(&base));
                 // Restore the temporary name of the incr file.
-                incr.iter().for_each(|(file, from, _)| drop(file.rename(from)));
+                for (file, from, _) in incr.iter() {
+                    file.rename(from);
+                }
                 return renamed;
             }
             if !keep_history {

@@ -306,7 +306,9 @@ impl KeyspaceInserter<'_> {
     fn insert_batch(&mut self) -> Result<(), RejectReason> {
         // Issue all prefetches before the first insertion, so that the CPU's page-table walks for the buckets
         // overlap. Without the overlap, these walks take a seventh of the load time.
-        self.batch.iter().for_each(|(db, hash, _)| self.keyspace.prefetch_insertion(*db, *hash));
+        for (db, hash, _) in self.batch.iter() {
+            self.keyspace.prefetch_insertion(*db, *hash);
+        }
         for (db, hash, entry) in self.batch.drain(..) {
             let Err(entry) = self.keyspace.insert_loaded(db, hash, entry) else { continue };
             if self.duplicates == DuplicateKeyPolicy::Reject {

@@ -42,7 +42,9 @@ fn saved_graph(db: &Db) -> Vec<u8> {
 
 fn load_graph(db: &mut Db, data: &[u8]) -> Result<(), CorruptGraph> {
     let mut graph = SavedGraph::default();
-    data.chunks(1_000).for_each(|piece| graph.append(piece));
+    for piece in data.chunks(1_000) {
+        graph.append(piece);
+    }
     db.index.load_graph(VECTORS, &graph)
 }
 
@@ -100,7 +102,9 @@ fn memory_and_recall_are_stable_under_churn() {
     fill(&mut db, &mut rng, 500, 8);
     let initial_bytes = db.index.memory_bytes();
     for _ in 0..5 {
-        (0..500).step_by(2).for_each(|key| db.delete(key));
+        for key in (0..500).step_by(2) {
+            db.delete(key);
+        }
         db.maintain();
         fill(&mut db, &mut rng, 500, 8);
     }

@@ -329,16 +329,22 @@ impl Case {
 #[test]
 fn queries_agree_with_a_scan_under_writes() {
     let mut world = World { rng: Rng::from_seed(test_seed()), db: new_db(), models: BTreeMap::new() };
-    (0..KEYS).for_each(|_| world.write());
+    for _ in 0..KEYS {
+        world.write();
+    }
     for _ in 0..250 {
-        (0..world.rng.below(8)).for_each(|_| world.write());
+        for _ in 0..world.rng.below(8) {
+            world.write();
+        }
         let _ = world.db.index.maintain(&Budget::with_steps(1 + world.rng.below(4_000) as usize));
         world.check_query();
     }
     let stats = world.db.index.stats();
     assert!(stats.sweeps >= 2 && stats.max_doc_id < 5 * KEYS, "IDs were not recycled: {stats:?}");
 
-    (0..KEYS).for_each(|key| world.db.delete(key));
+    for key in 0..KEYS {
+        world.db.delete(key);
+    }
     world.db.maintain();
     let stats = world.db.index.stats();
     assert_eq!((stats.terms, stats.records, stats.positions, stats.text_bytes), (0, 0, 0, 0));

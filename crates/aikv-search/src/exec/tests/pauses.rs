@@ -82,9 +82,13 @@ fn query_fails_if_planning_or_one_document_needs_too_much_work() {
 /// Runs a query over 500 documents. After the query has begun, the first `changed` documents get a new
 /// number.
 fn run_with_writes(db: &mut Db, request: Request, changed: usize) -> Result<Results, ExecError> {
-    (0..500).for_each(|key| _ = db.set(key, &[("n", &key.to_string())]));
+    for key in 0..500 {
+        db.set(key, &[("n", &key.to_string())]);
+    }
     let execution = Execution::new(&db.index, request).unwrap();
-    (0..changed).for_each(|key| _ = db.set(key, &[("n", "2.5")]));
+    for key in 0..changed {
+        db.set(key, &[("n", "2.5")]);
+    }
     finish_in_steps(db, execution, 100)
 }
 

@@ -142,7 +142,9 @@ impl Writer {
     fn synonyms(&mut self, groups: &SynonymGroups) -> Option<()> {
         let mut groups_by_word = BTreeMap::<&[u8], Vec<&Vec<u8>>>::new();
         for (group, words) in groups {
-            words.iter().for_each(|word| groups_by_word.entry(word).or_default().push(group));
+            for word in words.iter() {
+                groups_by_word.entry(word).or_default().push(group);
+            }
         }
         self.number(groups_by_word.len() as u64);
         for (word, groups) in groups_by_word {
