@@ -55,6 +55,11 @@ impl Stream {
         }
     }
 
+    /// Returns true if EOF has arrived on a TCP socket, even behind unread bytes.
+    pub(crate) fn has_peer_closed(&self) -> bool {
+        self.tcp().is_some_and(|tcp| blocking_socket::has_peer_closed(tcp.as_fd()))
+    }
+
     /// Wraps a TCP stream in TLS: as the client if `host` is given, otherwise as the server. Other streams
     /// are returned unchanged.
     pub(crate) fn into_tls(self, context: &TlsContext, host: Option<&str>) -> io::Result<Stream> {

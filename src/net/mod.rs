@@ -229,15 +229,15 @@ impl Reactor {
         // Process the server's network requests before sending replies. If CONFIG SET changes a port, the new
         // port is then open before the client gets its reply.
         self.process_net_requests();
+        if self.relay.is_some() {
+            self.move_sessions();
+        }
         if self.server.cluster.is_enabled() {
             self.send_cluster_requests();
         }
         self.send_replies();
         // Handshakes are expensive, so they run after the replies are sent.
         self.process_handshakes();
-        if self.relay.is_some() {
-            self.move_sessions();
-        }
         self.close_clients();
         self.io_threads.post();
         if let Some(relay) = &mut self.relay {

@@ -34,6 +34,11 @@ pub fn set_receive_low_watermark(socket: BorrowedFd<'_>, bytes: usize) -> io::Re
     check(unsafe { libc::setsockopt(fd, libc::SOL_SOCKET, libc::SO_RCVLOWAT, value, size) })
 }
 
+/// Returns true if the peer has closed or reset the connection. Reads nothing.
+pub fn has_peer_closed(socket: BorrowedFd<'_>) -> bool {
+    BlockingSocket::new(socket.as_raw_fd()).wait(libc::POLLRDHUP, 0).unwrap_or(true)
+}
+
 /// A write times out after this many poll intervals without progress.
 const WRITE_TIMEOUT_POLLS: u32 = 20;
 /// Interval between checks for a shutdown signal while blocked.

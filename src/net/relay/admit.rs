@@ -7,6 +7,7 @@ use crate::net::connection::{Connection, Stream};
 use crate::net::{Reactor, client_token};
 use crate::server::cluster::sessions::Departure;
 use aikv_clients::client::CloseMode;
+use aikv_clients::client::session::FirstRequest;
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::log;
 
@@ -67,8 +68,12 @@ impl Reactor {
             conn.respond(Response::Refused);
             return None;
         };
-        let is_resumed = self.server.resume_session(index, session, &conn.pending);
-        if !conn.respond(if is_resumed { Response::Resumed } else { Response::Refused }) || !is_resumed {
+        let response = match self.server.resume_session(index, session, &conn.pending) {
+            Some(FirstRequest::New) => Response::Resumed,
+            Some(FirstRequest::Blocked) if !conn.stream.has_peer_closed() => Response::ResumedBlocked,
+            Some(FirstRequest::Blocked) | None => Response::Refused,
+        };
+        if !conn.respond(response) || response == Response::Refused {
             self.server.close_client(index, CloseMode::Now);
             return None;
         }
@@ -100,8 +105,13 @@ impl Reactor {
         self.enqueue_next(index);
     }
 
-    /// Passes the sessions that leave this leader to the relay thread. Must run before clients are closed.
+    /// Passes the sessions that leave this leader to the relay thread. Must run before the Raft thread hears
+    /// of the pause, because followers wait only a short time for their sessions once the term has changed.
     pub(in crate::net) fn move_sessions(&mut self) {
+        if !self.server.are_departures_due() {
+            return;
+        }
+        self.send_replies();
         for Departure { index, session, pending } in self.server.take_departures() {
             let client = self.server.clients.get(index).expect("the client has not been removed yet");
             let by = self.server.cluster.service().relayed_by(client.id);

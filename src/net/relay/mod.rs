@@ -50,6 +50,9 @@ enum Response {
     Resumed = 1,
     /// The moved session cannot continue.
     Refused = 2,
+    /// Like `Resumed`, but the first request had blocked. It must not run for a client that has disconnected,
+    /// because it could pop an element that nobody receives.
+    ResumedBlocked = 3,
 }
 
 /// The peer of a [`ServiceConn`].
@@ -194,7 +197,7 @@ impl RelayHandle {
         config.unixsocket.clear();
         let mut listeners = Listeners::default();
         listeners.bind(&config, poll.registry())?;
-        for address in listeners.addresses().iter() {
+        for address in &listeners.addresses() {
             log::info!("Service port open on {address}");
         }
         let (conn_sender, incoming) = channel();

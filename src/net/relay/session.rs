@@ -26,7 +26,7 @@ pub(super) enum Stage {
     Draining(Pipe),
     /// This node is handing over leadership, and `client` is the connection from the given follower.
     Parked(ParkedLink, NodeId),
-    /// The leader has refused to continue the moved session.
+    /// The moved session does not continue after this response.
     Refused(Response),
 }
 
@@ -75,8 +75,12 @@ impl Session {
             && let Some(response) = read_response(&mut leader.stream)?
             && let Stage::Confirming(leader) = std::mem::replace(&mut self.stage, Stage::Waiting)
         {
-            let expected = self.origin.session.take().map_or(Response::Accepted, |_| Response::Resumed);
-            self.stage = if response == expected {
+            let can_relay = match (self.origin.session.take(), response) {
+                (None, Response::Accepted) | (Some(_), Response::Resumed) => true,
+                (Some(_), Response::ResumedBlocked) => !self.client.stream.has_peer_closed(),
+                _ => false,
+            };
+            self.stage = if can_relay {
                 Stage::Relaying(Pipe::new(leader, std::mem::take(&mut self.pending)))
             } else {
                 Stage::Refused(response)
@@ -124,6 +128,7 @@ fn read_response(leader: &mut Stream) -> io::Result<Option<Response>> {
     match leader.read(&mut byte) {
         Ok(1) if byte[0] == Response::Accepted as u8 => Ok(Some(Response::Accepted)),
         Ok(1) if byte[0] == Response::Resumed as u8 => Ok(Some(Response::Resumed)),
+        Ok(1) if byte[0] == Response::ResumedBlocked as u8 => Ok(Some(Response::ResumedBlocked)),
         Ok(1) => Ok(Some(Response::Refused)),
         Ok(_) => Err(io::Error::other("that node does not serve clients now")),
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(None),

@@ -82,8 +82,6 @@ pub(super) struct RelayThread {
     listeners: Option<Listeners>,
     is_exiting: bool,
     drain: Option<Drain>,
-    /// See [`ClientOrigin::marker`].
-    marker: String,
     /// When a former leader last sent bytes.
     drained_at: MonoMs,
     listener_count: usize,
@@ -136,7 +134,6 @@ impl RelayThread {
             listeners: Some(listeners),
             is_exiting: false,
             drain: None,
-            marker: new_marker(),
             drained_at: MonoMs::default(),
             backlog: Backlog::Empty,
             inbox,
@@ -166,7 +163,7 @@ impl RelayThread {
             {
                 log::error!("poll failed: {error}");
             }
-            for event in events.iter() {
+            for event in &events {
                 self.handle_event(event);
             }
             std::mem::swap(&mut serving, &mut self.ready);
@@ -407,13 +404,14 @@ impl RelayThread {
         let is_draining = matches!(session.stage, Stage::Draining(_));
         let state = match &mut session.stage {
             Stage::Relaying(pipe) | Stage::Draining(pipe) => {
-                let traffic = pipe.pump(&mut session.client, &mut self.buffer, &self.marker);
+                let marker = session.origin.marker.as_deref().expect("each dial sets a marker");
+                let traffic = pipe.pump(&mut session.client, &mut self.buffer, marker);
                 self.status.input_bytes.fetch_add(traffic.request_bytes as u64, Relaxed);
                 self.status.output_bytes.fetch_add(traffic.reply_bytes as u64, Relaxed);
                 if is_draining && traffic.reply_bytes > 0 && !self.is_exiting {
                     self.drained_at = now();
                 }
-                pipe.state(&mut session.client, &self.marker)
+                pipe.state(&mut session.client, marker)
             }
             Stage::Parked(link, _) => link.pump(&mut session.client, &mut self.buffer, &mut session.origin),
             Stage::Handshaking => return self.advance_tls_handshake(key),
@@ -474,8 +472,8 @@ impl RelayThread {
                 self.unsettled.remove(&key);
                 self.enqueue(key);
             }
-            // The leader has counted its reason.
-            Stage::Refused(Response::Refused) => self.close(key),
+            // The leader has counted its reason, or the client is gone.
+            Stage::Refused(Response::Refused | Response::ResumedBlocked) => self.close(key),
             Stage::Refused(_) => self.close_unmoved(key),
             _ => {}
         }
@@ -536,7 +534,7 @@ impl RelayThread {
         if origin.is_tls() && !target.is_tls() {
             return Err(io::Error::other("a TLS client cannot be relayed while tls-cluster is off"));
         }
-        origin.marker = Some(self.marker.clone());
+        origin.marker = Some(new_marker());
         let mut dial = RelayDial::start(target, Preamble::encode(origin))?;
         self.register(dial.stream_mut(), token(key, Side::Leader))?;
         self.sessions[key].stage = Stage::Dialing(dial, now.plus_ms(self.timing.scale(DIAL_TIMEOUT_MS)));

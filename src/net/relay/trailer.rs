@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The connection has no other framing, so the follower searches for the marker, but only after its
-//! half-close. The marker is a secret of the follower, so no stored value can imitate a trailer.
+//! half-close. The marker is a secret of the connection, so no stored value can imitate a trailer.
 
 use aikv_sys::process::os_random;
 use aikv_sys::util::digest::hex;
@@ -25,10 +25,15 @@ pub(super) fn new_marker() -> String {
     format!("\u{1}{}", hex(&bytes))
 }
 
-/// Returns how many of `bytes` are certain to precede the trailer.
+/// Returns how many of `bytes` are certain to precede the trailer. A client can see which bytes are held
+/// back, so that must not depend on how much of the secret they match.
 pub(super) fn reply_len(bytes: &[u8], marker: &str) -> usize {
-    let may_start_marker = |at: &usize| bytes[*at..].iter().zip(marker.bytes()).all(|(a, b)| *a == b);
-    (0..bytes.len()).find(may_start_marker).unwrap_or(bytes.len())
+    let marker = marker.as_bytes();
+    let may_start_marker = |at: &usize| match bytes.get(*at..at + marker.len()) {
+        Some(candidate) => candidate == marker,
+        None => !bytes[*at..].contains(&b'\n'),
+    };
+    (0..bytes.len()).filter(|at| bytes[*at] == marker[0]).find(may_start_marker).unwrap_or(bytes.len())
 }
 
 impl Trailer {
@@ -62,5 +67,14 @@ mod tests {
             assert_eq!(Trailer::decode(&trailer[..len], &marker).is_some(), len == trailer.len());
         }
         assert_eq!(reply_len(&trailer, &new_marker()).min(1), 1);
+    }
+
+    #[test]
+    fn held_bytes_do_not_reveal_a_prefix_of_the_marker() {
+        let (marker, other) = (new_marker(), new_marker());
+        for len in 0..marker.len() {
+            let guess = format!("reply{}", &marker[..len]);
+            assert_eq!(reply_len(guess.as_bytes(), &marker), reply_len(guess.as_bytes(), &other));
+        }
     }
 }

@@ -4,7 +4,7 @@
 use crate::cluster::session_move::{Announcement, CloseReason, HandoverId, Hold};
 use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
-use aikv_clients::client::session::{ResumeCtx, ResumeError, SessionRecord};
+use aikv_clients::client::session::{FirstRequest, ResumeCtx, ResumeError, SessionRecord};
 use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_cluster::ids::NodeId;
 use aikv_db::client_id::{ClientId, ClientIndex};
@@ -77,13 +77,15 @@ impl Server {
         self.cluster.service_mut().moves.outgoing = Some(id);
     }
 
-    /// Removes the sessions that can move, once per transfer and as soon as all writes are committed. The
-    /// other clients stay until this node steps down.
+    /// Returns true once per transfer, as soon as all writes are committed.
+    pub(crate) fn are_departures_due(&self) -> bool {
+        self.cluster.service().moves.outgoing.is_some()
+            && self.cluster.node().is_some_and(|node| node.shard.is_pause_reported())
+    }
+
+    /// Removes the sessions that can move. The other clients stay until this node steps down.
     pub(crate) fn take_departures(&mut self) -> Vec<Departure> {
-        let is_paused = self.cluster.node().is_some_and(|node| node.shard.is_pause_reported());
-        let Some(id) = self.cluster.service_mut().moves.outgoing.take_if(|_| is_paused) else {
-            return Vec::new();
-        };
+        let id = self.cluster.service_mut().moves.outgoing.take().expect("the departures are due");
         let (receivers, mut room, mut awaited) = (self.push_receivers(), MOVED_BYTES_MAX, 0);
         let mut departures = Vec::new();
         for client in self.service_clients().filter(|client| !client.has_held_output()) {
@@ -92,7 +94,7 @@ impl Server {
             if bytes <= room
                 && let Some(departure) = self.departure_of(client, awaited_in)
             {
-                room -= bytes;
+                room = room.saturating_sub(bytes + departure.session.len());
                 awaited += u64::from(awaited_in.is_some());
                 departures.push(departure);
             }
@@ -148,18 +150,20 @@ impl Server {
         self.with_node(|node, ctx| node.append_lease_probe(ctx.repl_stream));
     }
 
-    /// Continues a session in the new client at `index`. Returns false if the client was closed instead.
+    /// Continues a session in the new client at `index`. Returns `None` if the client was closed instead.
     pub(crate) fn resume_session(
         &mut self,
         index: ClientIndex,
         session: &str,
         pending: &PendingBytes,
-    ) -> bool {
-        let Some(mut client) = self.clients.check_out(index) else { return false };
+    ) -> Option<FirstRequest> {
+        let mut client = self.clients.check_out(index)?;
         let result = self.restore_session(&mut client, session);
         if result.is_ok() {
             client.reply.raw(&pending.output);
             client.query_buf.feed(&pending.input);
+        }
+        if matches!(result, Ok(FirstRequest::New)) {
             // The client may have sent these requests and disconnected. They run before the EOF is read.
             client.query_buf.set_read_paused(true);
             client.delay_requests();
@@ -168,16 +172,16 @@ impl Server {
         self.refresh_derived_state();
         self.refresh_change_observers();
         match result {
-            Ok(()) => self.cluster.service_mut().moves.resumed += 1,
+            Ok(_) => self.cluster.service_mut().moves.resumed += 1,
             Err(reason) => self.close_service_client(index, reason),
         }
         if self.cluster.service().moves.hold.as_ref().is_some_and(|hold| hold.announcement.awaited == 0) {
             self.end_hold();
         }
-        self.clients.get(index).is_some_and(|client| client.close.is_none())
+        result.ok().filter(|_| self.clients.get(index).is_some_and(|client| client.close.is_none()))
     }
 
-    fn restore_session(&mut self, client: &mut Client, session: &str) -> Result<(), CloseReason> {
+    fn restore_session(&mut self, client: &mut Client, session: &str) -> Result<FirstRequest, CloseReason> {
         let session: MovedSession = serde_json::from_str(session).map_err(|_| CloseReason::State)?;
         let now = self.time.now.mono();
         let hold = &mut self.cluster.service_mut().moves.hold;
@@ -203,12 +207,12 @@ impl Server {
             databases: self.keyspace.databases(),
             now,
         };
-        session.record.resume(client, &mut ctx).map_err(|error| match error {
+        let first = session.record.resume(client, &mut ctx).map_err(|error| match error {
             ResumeError::User => CloseReason::User,
             ResumeError::State => CloseReason::State,
         })?;
         client.write_offset = client.write_offset.min(self.repl_stream.end_offset());
-        Ok(())
+        Ok(first)
     }
 
     /// Ends the hold if the remaining sessions are not coming, for example because their follower has failed.

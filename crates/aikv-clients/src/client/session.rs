@@ -18,7 +18,9 @@ use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::{Args, OwnedArgs, Proto, push_request};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::digest::sha256_hex;
-use serde::{Deserialize, Serialize};
+use base64ct::{Base64, Encoding};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Changes whenever a field of the record changes its meaning. A node resumes only its own version.
 const RECORD_VERSION: u32 = 1;
@@ -53,16 +55,41 @@ pub struct SessionRecord {
     multi: Option<MultiRecord>,
     is_watching: bool,
     /// The names for each of [`SUBSCRIPTION_KINDS`].
-    subscriptions: Option<[Vec<Vec<u8>>; 3]>,
+    subscriptions: Option<[Vec<Binary>; 3]>,
     tracker: Option<TrackerRecord>,
+    first_request: FirstRequest,
     /// The remaining timeout of the first request in the input, if that request had blocked.
     wait_ms: Option<u64>,
+}
+
+/// What the input of a moved session starts with.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FirstRequest {
+    /// A request that runs even if its client has disconnected, or none.
+    New,
+    /// A request that was waiting for keys. A disconnect cancels it.
+    Blocked,
+}
+
+/// Bytes that are stored as Base64, because an array of numbers is three times as large and slow to decode.
+struct Binary(Vec<u8>);
+
+impl Serialize for Binary {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&Base64::encode_string(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Binary {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Binary, D::Error> {
+        Base64::decode_vec(&String::deserialize(deserializer)?).map(Binary).map_err(D::Error::custom)
+    }
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct MultiRecord {
-    requests: Vec<Vec<Vec<u8>>>,
+    requests: Vec<Vec<Binary>>,
     aborted: bool,
 }
 
@@ -187,6 +214,10 @@ impl Client {
             is_watching: watches.watching(*id).is_some(),
             subscriptions: subscriptions.as_deref().map(subscribed_names),
             tracker: tracking.get(*id).map(TrackerRecord::new),
+            first_request: match self.blocked.as_deref() {
+                Some(BlockReason::Keys(_)) => FirstRequest::Blocked,
+                _ => FirstRequest::New,
+            },
             wait_ms: restart.deadline.map(|deadline| deadline.ms_since(now)),
         })
     }
@@ -239,20 +270,21 @@ fn digest(user: &User) -> String {
     sha256_hex(&user.describe())
 }
 
-fn subscribed_names(subscriptions: &Subscriptions) -> [Vec<Vec<u8>>; 3] {
-    SUBSCRIPTION_KINDS.map(|kind| subscriptions.iter(kind).map(|name| name.to_vec()).collect())
+fn subscribed_names(subscriptions: &Subscriptions) -> [Vec<Binary>; 3] {
+    SUBSCRIPTION_KINDS.map(|kind| subscriptions.iter(kind).map(|name| Binary(name.to_vec())).collect())
 }
 
 impl MultiRecord {
     fn new(MultiState { queue, aborted }: &MultiState) -> MultiRecord {
-        let requests = queue.iter().map(|(_, args)| args.iter().map(<[u8]>::to_vec).collect()).collect();
+        let requests =
+            queue.iter().map(|(_, args)| args.iter().map(|arg| Binary(arg.to_vec())).collect()).collect();
         MultiRecord { requests, aborted: *aborted }
     }
 
     fn restore(&self, ctx: &ResumeCtx<'_>) -> Result<Box<MultiState>, ResumeError> {
         let mut queue = MultiQueue::default();
         for request in &self.requests {
-            let args = OwnedArgs::from_slices(&request.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            let args = OwnedArgs::from_slices(&request.iter().map(|arg| &arg.0[..]).collect::<Vec<_>>());
             let command = (ctx.resolve)(&args.as_args()).ok_or(ResumeError::State)?;
             queue.push(command, &args.as_args(), KeyHashHint::default());
         }
@@ -286,7 +318,7 @@ impl SessionRecord {
     ///
     /// # Errors
     /// Fails if the session would not behave here as it did before. The caller must close the client.
-    pub fn resume(self, client: &mut Client, ctx: &mut ResumeCtx<'_>) -> Result<(), ResumeError> {
+    pub fn resume(self, client: &mut Client, ctx: &mut ResumeCtx<'_>) -> Result<FirstRequest, ResumeError> {
         let user = ctx.acl.user(&self.user_name).filter(|user| digest(user) == self.user_digest);
         let user = user.ok_or(ResumeError::User)?;
         if self.version != RECORD_VERSION
@@ -317,11 +349,14 @@ impl SessionRecord {
             ctx.blocked.mark_watch_changed(client.id);
         }
         for (kind, names) in SUBSCRIPTION_KINDS.into_iter().zip(self.subscriptions.unwrap_or_default()) {
-            for name in names {
+            for Binary(name) in names {
                 ctx.pubsub.subscribe(client.subscriptions.get_or_insert_default(), client.index, kind, &name);
             }
         }
         client.set_check(AdmissionFlags::SUBSCRIBED, client.subscriptions.is_some());
-        self.tracker.map_or(Ok(()), |tracker| tracker.restore(client, ctx.tracking))
+        if let Some(tracker) = self.tracker {
+            tracker.restore(client, ctx.tracking)?;
+        }
+        Ok(self.first_request)
     }
 }

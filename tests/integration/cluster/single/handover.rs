@@ -153,6 +153,46 @@ fn blocked_command_keeps_its_deadline_across_handovers() {
 }
 
 #[test]
+fn blocked_client_that_disconnects_during_a_handover_pops_nothing() {
+    let service = start("");
+    let old = service.leader(&[0, 1, 2]);
+    let mut operator = service.cluster.nodes[old].connect();
+    let mut workers: Vec<_> = (0..60).map(|n| service.connect(n % 3)).collect();
+    for (n, worker) in workers.iter_mut().enumerate() {
+        worker.send_raw(format!("BRPOP jobs{n} 0\r\n").as_bytes());
+    }
+    let mut producers = [0, 1, 2].map(|node| session(&service, node, &["PING"]));
+    wait_until("the blocked clients", || operator.info("blocked_clients") == "60");
+    let mut requester = service.cluster.nodes[(old + 1) % 3].connect();
+    requester.send_raw(b"CLUSTER FAILOVER\r\n");
+    for (n, worker) in workers.into_iter().enumerate() {
+        drop(worker);
+        std::thread::sleep(Duration::from_millis(2));
+        if n >= 30 {
+            producers[n % 3].send_raw(format!("LPUSH jobs{} job\r\n", n - 30).as_bytes());
+        }
+    }
+    for n in 0..30 {
+        assert_eq!(producers[n % 3].read(), Some(Reply::Int(1)));
+    }
+    wait_until("the canceled requests", || producers[0].info("blocked_clients") == "0");
+    assert_eq!(producers[0].line("DBSIZE"), Reply::Int(30));
+}
+
+#[test]
+fn large_transaction_moves_and_closes_no_other_connection() {
+    let service = start("");
+    let mut bystanders = [0, 1, 2].map(|node| session(&service, node, &["PING"]));
+    let set = format!("SET key {}", "x".repeat(1 << 20));
+    let mut large = session(&service, service.leader(&[0, 1, 2]), &["MULTI", &set]);
+    service.hand_over();
+    assert_eq!(large.line("EXEC"), Reply::Array(vec![ok()]));
+    for client in &mut bystanders {
+        assert_eq!(client.line("STRLEN key"), Reply::Int(1 << 20));
+    }
+}
+
+#[test]
 fn sessions_that_cannot_move_are_closed_and_counted() {
     let service = start("");
     let old = service.leader(&[0, 1, 2]);
