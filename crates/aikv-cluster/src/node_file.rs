@@ -7,6 +7,7 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Default node directory, relative to the data directory.
 const DEFAULT_DIR: &str = "cluster";
@@ -35,6 +36,9 @@ pub const USERS_FILE: &str = "users";
 pub const FORGOTTEN_FILE: &str = "forgotten";
 /// The disk space that a new node needs, with a wide margin.
 const NEW_NODE_BYTES: usize = 1 << 20;
+/// An exiting server closes its ports first, and holds its lock until the kernel has freed its memory.
+const LOCK_ATTEMPTS: u32 = 40;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the port-specific node directory. A server uses this directory unless `lock_node_dir` gives it the
 /// default one.
@@ -110,39 +114,42 @@ pub fn check_free_space() -> io::Result<()> {
 /// unless that belongs to another server. In all other cases the server uses the port-specific directory.
 ///
 /// # Errors
-/// Fails if another process has locked the port-specific directory.
+/// Fails if another process has locked the directory that belongs to `port`.
 pub fn lock_node_dir(port: u16, cluster_enabled: bool) -> io::Result<PathBuf> {
     let try_lock = |dir: &Path| {
         fs::create_dir_all(dir)?;
         file::lock_until_exit(&dir.join(LOCK_FILE))
     };
     let (port_dir, default_dir) = (dir_for_port(port), Path::new(DEFAULT_DIR));
-    if cluster_enabled
-        && !port_dir.exists()
-        && can_use_default_dir(default_dir, port)?
-        && try_lock(default_dir)?
-    {
+    let lock_own = |dir: &Path| {
+        for _ in 0..LOCK_ATTEMPTS {
+            if try_lock(dir)? {
+                return Ok(dir.to_owned());
+            }
+            std::thread::sleep(LOCK_RETRY_INTERVAL);
+        }
+        Err(io::Error::other(format!("{} is in use by another server", dir.display())))
+    };
+    if !cluster_enabled || port_dir.exists() {
+        return lock_own(&port_dir);
+    }
+    let last_port = fs::read_to_string(default_dir.join(PORT_FILE)).unwrap_or_default();
+    // A node must not start empty in another directory because its previous process has not exited yet.
+    if last_port == port.to_string() {
+        return lock_own(default_dir);
+    }
+    if (last_port.is_empty() || !has_port_dirs()?) && try_lock(default_dir)? {
         fs::write(default_dir.join(PORT_FILE), port.to_string())?;
         return Ok(default_dir.to_owned());
     }
-    if try_lock(&port_dir)? {
-        Ok(port_dir)
-    } else {
-        Err(io::Error::other(format!("{} is in use by another server", port_dir.display())))
-    }
+    lock_own(&port_dir)
 }
 
-/// Returns true if the server on `port` may use the default directory. That is allowed if the directory has
-/// no recorded owner or belongs to this port. It is also allowed if no port-specific directory exists. In
-/// that case, there is presumably only one server, whose port has changed.
-fn can_use_default_dir(default_dir: &Path, port: u16) -> io::Result<bool> {
-    let last_port = fs::read_to_string(default_dir.join(PORT_FILE)).unwrap_or_default();
-    if last_port.is_empty() || last_port == port.to_string() {
-        return Ok(true);
-    }
+/// Without a port-specific directory, there is presumably only one server, whose port may have changed.
+fn has_port_dirs() -> io::Result<bool> {
     let prefix = format!("{DEFAULT_DIR}-");
     let is_other = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with(&prefix);
-    Ok(!fs::read_dir(".")?.flatten().any(is_other))
+    Ok(fs::read_dir(".")?.flatten().any(is_other))
 }
 
 /// Returns the cluster port on which this node last listened, or `None` if none is recorded.
