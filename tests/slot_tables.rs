@@ -331,6 +331,7 @@ fn snapshot_keeps_dropped_slots_and_evicted_keys() {
 /// Runs a listing with `between` after each step, and returns its reply.
 fn list(ks: &mut Keyspace, scan: Option<ScanRange>, mut between: impl FnMut(&mut Keyspace)) -> Vec<Reply> {
     let limits = ReadLimits {
+        used_bytes: 0,
         proto: Proto::Resp2,
         reply_bytes: usize::MAX,
         memory_bytes: usize::MAX,

@@ -314,6 +314,27 @@ fn field_expiry_and_defragmentation_leave_a_lent_value_alone() {
     assert_eq!(test.inline("HLEN h"), ":1\r\n");
 }
 
+#[test]
+fn continuous_readers_do_not_starve_field_expiry() {
+    let mut test = Fixture::new(2);
+    for request in ["CONFIG SET hash-max-listpack-entries 0", "HSET h a 1 b 2 c 3", "HPEXPIRE h 5 FIELDS 1 a"]
+    {
+        test.inline(request);
+    }
+    let readers = [(); 4].map(|()| test.start(&["HVALS h"; 100].join("\r\n")));
+    for _ in 0..60 {
+        test.server.advance_ms(5);
+        test.iterate();
+    }
+    assert_eq!(test.inline("HLEN h"), ":2\r\n");
+    for reader in readers {
+        assert!(test.is_blocked(reader));
+    }
+    for reader in readers {
+        assert_eq!(test.finish(reader).matches('*').count(), 100);
+    }
+}
+
 /// Returns a server with default options whose key `h` has 20 fields of 1 MB.
 fn with_large_fields() -> Fixture {
     let mut test = Fixture::new(Config::default().debug_large_read_elements);
@@ -327,7 +348,9 @@ fn few_large_elements_are_deferred_and_count_as_freed_once_deleted() {
         let mut test = with_large_fields();
         let expected = test.inline("HVALS h");
         let reader = test.start("HVALS h");
-        assert!(test.is_reading(reader));
+        test.inline("EXPIRE h 99");
+        let second_reader = test.start("HVALS h");
+        assert!(test.is_reading(reader) && test.is_reading(second_reader));
         let before = test.server.keyspace.counted_bytes();
         test.inline(deletion);
         assert!(test.server.keyspace.counted_bytes() + 15_000_000 < before, "{deletion}");

@@ -103,6 +103,8 @@ pub struct Budget {
     exempt_bytes: Cell<usize>,
     /// The value of the thread's allocation counter at which [`Budget::command_bytes`] is zero.
     command_origin: Cell<i64>,
+    /// See [`Budget::in_background`].
+    other_threads_bytes: Option<i64>,
     /// The limit that the running command has reached.
     exceeded: Cell<Option<Exceeded>>,
 }
@@ -170,7 +172,7 @@ impl Budget {
     /// Returns the size of the largest output that the work limit allows. Only a command that repeats or
     /// expands stored data can reach this size.
     pub fn max_output_bytes(&self) -> usize {
-        let stored_bytes = used_memory().saturating_sub(self.allocated_bytes());
+        let stored_bytes = self.used_bytes().saturating_sub(self.allocated_bytes());
         let steps = self.work_limit().saturating_add(self.free_steps.get());
         steps.saturating_mul(OUTPUT_BYTES_PER_STEP).saturating_add(FREE_OUTPUT_MULTIPLE * stored_bytes)
     }
@@ -208,10 +210,10 @@ impl Budget {
     /// Runs work whose allocations belong to the dataset and not to the request, such as building an index or
     /// thawing a value.
     pub fn without_counting_memory<T>(&self, work: impl FnOnce() -> T) -> T {
-        let (before, thread_before) = (used_memory(), thread_net_allocated());
+        let (before, thread_before) = (self.used_bytes(), thread_net_allocated());
         let result = work();
         self.command_origin.set(self.command_origin.get() + thread_net_allocated() - thread_before);
-        self.exempt_bytes.set(self.exempt_bytes.get().wrapping_add(used_memory().wrapping_sub(before)));
+        self.exempt_bytes.set(self.exempt_bytes.get().wrapping_add(self.used_bytes().wrapping_sub(before)));
         result
     }
 
@@ -264,7 +266,17 @@ impl Budget {
             allowance: Cell::new(None),
             exempt_bytes: Cell::new(0),
             command_origin: Cell::new(0),
+            other_threads_bytes: None,
             exceeded: Cell::new(None),
+        }
+    }
+
+    /// Like [`Budget::new`], for the calling thread, which does not see the main thread's allocations.
+    /// `used_bytes` is the used memory that the main thread has read. Only this thread's changes count.
+    pub fn in_background(limits: BudgetLimits, used_bytes: usize) -> Budget {
+        Budget {
+            other_threads_bytes: Some(used_bytes as i64 - thread_net_allocated()),
+            ..Budget::new(limits)
         }
     }
 
@@ -360,7 +372,15 @@ impl Budget {
     /// Returns a reading of the used memory for [`Budget::growth_since`].
     #[inline]
     pub fn counted_bytes(&self) -> usize {
-        used_memory().wrapping_sub(self.exempt_bytes.get())
+        self.used_bytes().wrapping_sub(self.exempt_bytes.get())
+    }
+
+    #[inline]
+    fn used_bytes(&self) -> usize {
+        match self.other_threads_bytes {
+            None => used_memory(),
+            Some(bytes) => (bytes + thread_net_allocated()).max(0) as usize,
+        }
     }
 
     /// Returns the change of the used memory, apart from [`Budget::without_counting_memory`].

@@ -19,11 +19,11 @@ use aikv_db::command::large_read::{
 };
 use aikv_db::command::table::Command;
 use aikv_db::command::{KeyHashHint, Outcome};
-use aikv_db::keyspace::HashedKey;
 use aikv_db::keyspace::snapshot::KeyChange;
+use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::Args;
 use aikv_sys::alloc::headroom::{self, GUARANTEED_BYTES};
-use aikv_sys::alloc::output;
+use aikv_sys::alloc::{output, used_memory};
 use aikv_sys::background::{PoolHost, WorkerPool};
 use aikv_sys::clock::Clock;
 use bytes::Buf;
@@ -89,12 +89,13 @@ impl LargeReads {
         });
     }
 
-    fn must_wait(&self, db: usize, read: &LargeRead) -> bool {
+    fn must_wait(&self, keyspace: &Keyspace, db: usize, read: &LargeRead) -> bool {
         match &read.source {
             ReadSource::Keys(_) => self.lister.is_some(),
-            ReadSource::Values(read) => {
-                !self.wanted.is_empty() && read.keys().any(|key| self.wanted.contains(&(db, key.into())))
-            }
+            ReadSource::Values(read) => read.keys().any(|key| {
+                keyspace.is_reserved_for_expiry(db, key)
+                    || (!self.wanted.is_empty() && self.wanted.contains(&(db, key.into())))
+            }),
         }
     }
 }
@@ -136,7 +137,7 @@ impl Server {
         args: Args<'_>,
         read: LargeRead,
     ) -> RequestResult {
-        if !can_reply_later(client) {
+        if !can_reply_later(client) || self.tracking.is_redirect_target(client.id) {
             read.withdraw(&mut self.keyspace.stats);
             self.unit.deny_blocking = true;
             let outcome = self.call(client, command, args, KeyHashHint::default());
@@ -144,7 +145,7 @@ impl Server {
             assert!(matches!(outcome, Outcome::Done), "a read that may not defer completes");
             return RequestResult::Consumed;
         }
-        if self.large_reads.must_wait(client.db, &read) {
+        if self.large_reads.must_wait(&self.keyspace, client.db, &read) {
             read.withdraw(&mut self.keyspace.stats);
             client.commands -= 1;
             self.large_reads.waiting.push(client.id);
@@ -177,6 +178,7 @@ impl Server {
             reply_bytes: memory_bytes.min(client.output_max(&self.clients.limits.output)),
             memory_bytes,
             steps: self.budget.work_limit(),
+            used_bytes: used_memory(),
             request_bytes: args.bytes(),
             total_output_bytes: output::total_bytes() + headroom::available_bytes().max(GUARANTEED_BYTES),
         }
@@ -215,7 +217,11 @@ impl Server {
             || reads.thread.has_inline_result()
         {
             Due::Now
-        } else if reads.has_jobs() || self.keyspace.has_loans() {
+        } else if reads.has_jobs()
+            || self.keyspace.has_loans()
+            || self.keyspace.has_expiry_reservations()
+            || !reads.waiting.is_empty()
+        {
             Due::POLLED
         } else {
             Due::Never
@@ -242,7 +248,10 @@ impl Server {
         }
         self.keyspace.forget_ended_loans();
         self.active_checks.set(AdmissionFlags::LOANS, self.large_reads.has_jobs());
-        if std::mem::take(&mut self.large_reads.must_retry) {
+        // No read ends to wake those that have waited for field expiry.
+        let reads = &mut self.large_reads;
+        let is_idle = !reads.has_jobs() && reads.lister.is_none() && !self.keyspace.has_expiry_reservations();
+        if std::mem::take(&mut reads.must_retry) || (is_idle && !reads.waiting.is_empty()) {
             self.retry_waiting_requests();
         }
     }

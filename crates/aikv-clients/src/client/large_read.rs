@@ -49,7 +49,7 @@ impl Client {
 
     /// Returns true if the client has sent more than the requests that have run.
     pub fn has_pending_input(&self) -> bool {
-        self.query_buf.has_more() || self.query_buf.is_mid_request()
+        self.query_buf.has_more() || self.query_buf.is_mid_request() || self.query_buf.has_error()
     }
 }
 

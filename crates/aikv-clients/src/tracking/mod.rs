@@ -179,6 +179,11 @@ impl Tracking {
         self.clients.len()
     }
 
+    /// Returns true if a client redirects its invalidations to `id`. Visits all tracking clients.
+    pub fn is_redirect_target(&self, id: ClientId) -> bool {
+        self.clients.values().any(|tracker| tracker.redirect == Some(id))
+    }
+
     /// Returns the IDs of all tracking clients, sorted.
     pub fn ids(&self) -> Vec<ClientId> {
         let mut ids: Vec<ClientId> = self.clients.keys().copied().collect();

@@ -252,6 +252,12 @@ impl ValueRead {
         self.values.iter().flatten().map(|lent| lent.entry().key())
     }
 
+    fn set_queued(&self, is_queued: bool) {
+        for lent in self.values.iter().flatten() {
+            lent.set_queued(is_queued);
+        }
+    }
+
     /// As in `Ctx::run`, linear work is measured only once the budget has run out.
     fn run(&self, limits: &ReadLimits, is_canceled: &Arc<AtomicBool>) -> ReadResult {
         let entries = Vec::from_iter(self.values.iter().map(|lent| lent.as_ref().map(|lent| lent.entry())));
@@ -284,6 +290,8 @@ pub struct ReadLimits {
     pub memory_bytes: usize,
     /// `Budget::work_limit`.
     pub steps: usize,
+    /// The used memory of the server.
+    pub used_bytes: usize,
     /// The size of the arguments.
     pub request_bytes: usize,
     /// The unsent output of all clients that would use up the headroom. The replies that are built while the
@@ -298,7 +306,8 @@ impl ReadLimits {
     }
 
     fn budget(&self) -> Budget {
-        Budget::new(BudgetLimits { memory_bytes: Some(self.memory_bytes), steps: self.steps })
+        let limits = BudgetLimits { memory_bytes: Some(self.memory_bytes), steps: self.steps };
+        Budget::in_background(limits, self.used_bytes)
     }
 
     /// Starts the listing of `query`. A keyspace has at most one listing.
@@ -336,6 +345,7 @@ pub struct ReadJob {
 impl ReadJob {
     /// Creates a job that has not started.
     pub fn new(read: ValueRead, limits: ReadLimits) -> ReadJob {
+        read.set_queued(true);
         ReadJob {
             read: Mutex::new(Some(read)),
             limits,
@@ -352,7 +362,12 @@ impl ReadJob {
     pub fn run(&self, clock: &Clock) -> Option<ReadResult> {
         let read = self.take_read()?;
         self.start_ns.get_or_init(|| clock.mono_ns());
-        Some(read.run(&self.limits, &self.is_canceled)).filter(|_| !self.is_canceled.load(Ordering::Relaxed))
+        read.set_queued(false);
+        let result = read.run(&self.limits, &self.is_canceled);
+        for shared in read.values.iter().flatten().filter(|lent| Arc::strong_count(lent) > 1) {
+            shared.set_queued(true);
+        }
+        Some(result).filter(|_| !self.is_canceled.load(Ordering::Relaxed))
     }
 
     /// Returns for how long the job has run at the monotonic time `now_ns`.

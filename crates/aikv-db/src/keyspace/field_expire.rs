@@ -141,7 +141,12 @@ impl Keyspace {
         }
         let name = entry.key().to_vec();
         let key = HashedKey { bytes: &name, hash };
-        if self.is_held_by_snapshot(db, key) || self.is_lent(db, key) {
+        if self.is_lent(db, key) {
+            self.reserve_for_expiry(db, key);
+            return Some(now_ms + SNAPSHOT_RECHECK_MS);
+        }
+        self.expiry_reservations.remove(&(db, hash));
+        if self.is_held_by_snapshot(db, key) {
             return Some(now_ms + SNAPSHOT_RECHECK_MS);
         }
         let (removed, exists) = self.expire_some_fields(db, key, *field_budget);

@@ -36,6 +36,7 @@ use listing::ListingState;
 use lru_lfu::{AccessClock, AccessPolicy};
 use reads::{Databases, ReadSet};
 use snapshot::{Barrier, Loans, Snapshots};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A key with its precomputed hash.
@@ -167,6 +168,8 @@ pub struct Keyspace {
     loans: Arc<Loans>,
     /// True if `loans` has records. Saves taking the lock.
     has_loans: bool,
+    /// The end of each reservation in Unix milliseconds, by database and key hash.
+    expiry_reservations: BTreeMap<(usize, u64), i64>,
     listing: ListingState,
     cold: Box<cold::ColdState>,
     uses_cold_values: bool,
@@ -203,6 +206,7 @@ impl Keyspace {
             uses_cold_values: false,
             loans: Loans::new(free_thread.pool_host().has_threads()),
             has_loans: false,
+            expiry_reservations: BTreeMap::new(),
             listing: ListingState::default(),
             free_thread,
             pool: evict::EvictionPool::default(),

@@ -6,11 +6,14 @@ use crate::keyspace::lazy_free::WeakFreeHandle;
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::value::{self, Entry, Object};
 use aikv_collections::entry::{Borrower, NewPayload, OwnedPayload, Payload, PinnedEntry};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 /// Serializing a value with more allocations or bytes than this takes about a millisecond, or longer.
 const LARGE_EFFORT: usize = 5_000;
 pub(crate) const LARGE_BYTES: usize = 1 << 20;
+/// A reservation for field expiry ends unless it is renewed within this time.
+const RESERVATION_MS: i64 = 100;
 
 /// A key as it was at [`Keyspace::lend`]. A change in place waits until this is dropped.
 pub struct LentKey {
@@ -22,6 +25,8 @@ pub struct LentKey {
 struct LoanStatus {
     /// The estimated memory of the value.
     bytes: usize,
+    /// The borrower waits behind other work, for an unknown time.
+    is_queued: AtomicBool,
     end: OnceLock<LoanEnd>,
 }
 
@@ -55,6 +60,10 @@ impl LentKey {
     pub fn entry(&self) -> &Entry {
         &self.entry
     }
+
+    pub(crate) fn set_queued(&self, is_queued: bool) {
+        self.status.is_queued.store(is_queued, Ordering::Relaxed);
+    }
 }
 
 impl Drop for LentKey {
@@ -73,6 +82,11 @@ impl Drop for LentKey {
 impl LoanRecord {
     fn holds(&self, address: ValueAddress) -> bool {
         self.address == address && self.status.end.get().is_none()
+    }
+
+    /// Returns true if the loan ends with the pass over the value that is in progress.
+    fn ends_soon(&self) -> bool {
+        self.key.strong_count() <= 1 && !self.status.is_queued.load(Ordering::Relaxed)
     }
 
     /// Returns true if only the loan keeps the value alive. Errs toward true while the loan ends, so that
@@ -94,21 +108,25 @@ impl Loans {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the running loan of this entry, so that its readers can share one.
+    /// Returns the running loan of this entry, so that its readers can share one. Its expire time may be old.
     fn find(&self, entry: &Entry) -> Option<Arc<LentKey>> {
         let (address, records) = (ValueAddress::of(entry)?, self.records());
         let mut keys =
             records.iter().filter(|record| record.holds(address)).filter_map(|record| record.key.upgrade());
-        keys.find(|lent| lent.entry.key() == entry.key() && lent.entry.expiry() == entry.expiry())
+        keys.find(|lent| lent.entry.key() == entry.key())
     }
 }
 
 impl Borrower<Object> for Loans {
-    /// Reading the object is faster than copying it.
+    /// One pass over the object is faster than a copy, but a queue of other reads may not be.
     fn wait(&self, object: &Object, _is_returned: &dyn Fn() -> bool) {
-        if self.has_threads && !aikv_sys::fork::in_child() {
-            for record in self.records().iter().filter(|record| record.holds(ValueAddress::of_object(object)))
-            {
+        if !self.has_threads || aikv_sys::fork::in_child() {
+            return;
+        }
+        let records = self.records();
+        let holders = records.iter().filter(|record| record.holds(ValueAddress::of_object(object)));
+        if holders.clone().all(LoanRecord::ends_soon) {
+            for record in holders {
                 record.status.end.wait();
             }
         }
@@ -120,12 +138,15 @@ impl Borrower<Object> for Loans {
 }
 
 impl Keyspace {
-    /// Shares a value without copying its blob or object. Returns `None` if the key is missing.
+    /// Shares a value without copying its blob or object. Returns `None` if the key is missing. The expire
+    /// time of the result may be out of date.
     pub fn lend(&mut self, db: usize, key: HashedKey<'_>) -> Option<Arc<LentKey>> {
+        let running = self.peek(db, key)?.hot().and_then(|entry| self.loans.find(entry));
+        running.or_else(|| self.start_loan(db, key))
+    }
+
+    fn start_loan(&mut self, db: usize, key: HashedKey<'_>) -> Option<Arc<LentKey>> {
         let stored = self.peek(db, key)?;
-        if let Some(lent) = stored.hot().and_then(|entry| self.loans.find(entry)) {
-            return Some(lent);
-        }
         let entry = if stored.hot().is_some_and(|entry| matches!(entry.payload(), Payload::Object(_))) {
             drop(stored);
             let mut owner = self.dbs.for_key_mut(db, key).get_unchanged(key)?;
@@ -133,7 +154,11 @@ impl Keyspace {
         } else {
             value::duplicate(&stored, key.bytes)
         };
-        let status = Arc::new(LoanStatus { bytes: value::memory_bytes(&entry), end: OnceLock::new() });
+        let status = Arc::new(LoanStatus {
+            bytes: value::memory_bytes(&entry),
+            is_queued: AtomicBool::new(false),
+            end: OnceLock::new(),
+        });
         let lent = Arc::new(LentKey {
             entry,
             status: Arc::clone(&status),
@@ -146,10 +171,11 @@ impl Keyspace {
         Some(lent)
     }
 
-    /// Like [`Keyspace::lend`], but also returns `None` if the value is cold or small.
+    /// Like [`Keyspace::lend`], with the current expire time. Also returns `None` if the value is cold or
+    /// small.
     pub fn lend_if_large(&mut self, db: usize, key: HashedKey<'_>) -> Option<Arc<LentKey>> {
-        self.peek(db, key)?.hot().filter(|entry| is_large(entry))?;
-        self.lend(db, key)
+        let expiry = self.peek(db, key)?.hot().filter(|entry| is_large(entry))?.expiry();
+        self.lend(db, key).filter(|lent| lent.entry.expiry() == expiry).or_else(|| self.start_loan(db, key))
     }
 
     /// Returns true if a change in place would make the main thread wait for a [`LentKey`], or copy a blob.
@@ -159,14 +185,31 @@ impl Keyspace {
         address.is_some_and(|address| self.loans.records().iter().any(|record| record.holds(address)))
     }
 
+    /// Keeps new reads from extending the loan of a hash, until its due fields have been deleted.
+    pub(in crate::keyspace) fn reserve_for_expiry(&mut self, db: usize, key: HashedKey<'_>) {
+        self.expiry_reservations.insert((db, key.hash), self.now_ms + RESERVATION_MS);
+    }
+
+    /// Returns true if the key must not be lent now, because field expiry waits for its loans to end.
+    pub fn is_reserved_for_expiry(&self, db: usize, key: &[u8]) -> bool {
+        self.has_expiry_reservations()
+            && self.expiry_reservations.contains_key(&(db, HashedKey::new(key).hash))
+    }
+
+    /// Returns true if [`Keyspace::is_reserved_for_expiry`] holds for any key.
+    pub fn has_expiry_reservations(&self) -> bool {
+        !self.expiry_reservations.is_empty()
+    }
+
     /// Returns true until [`Keyspace::forget_ended_loans`] has seen the end of all loans.
     #[inline]
     pub fn has_loans(&self) -> bool {
         self.has_loans
     }
 
-    /// Must be called regularly while there are loans.
+    /// Must be called regularly while there are loans or reservations.
     pub fn forget_ended_loans(&mut self) {
+        self.expiry_reservations.retain(|_, until_ms| *until_ms > self.now_ms);
         let mut records = self.loans.records();
         records.retain(|record| record.status.end.get().is_none());
         self.has_loans = !records.is_empty();

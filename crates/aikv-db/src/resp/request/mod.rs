@@ -530,6 +530,11 @@ impl QueryBuffer {
         Args::new(&self.buf, &self.args[first..first + request.argc as usize], &self.big)
     }
 
+    /// Returns true if parsing has stopped at a protocol error that is not taken yet.
+    pub fn has_error(&self) -> bool {
+        self.error.is_some()
+    }
+
     /// Takes the protocol error at which parsing stopped, but only after all earlier requests have been
     /// taken.
     pub fn take_error(&mut self) -> Option<ProtocolError> {
