@@ -57,7 +57,7 @@ fn run() -> Result<u8, StartupError> {
         CliAction::CheckConfig(path) => {
             let line = CommandLine { config: Some(path.clone()), ..line.clone() };
             let (config, warnings) = Config::load(&line, &cwd).map_err(|e| config_failure(&e))?;
-            for warning in warnings.iter() {
+            for warning in &warnings {
                 print(&format!("Warning: {warning}\n"));
             }
             check_config::check(config)?;

@@ -104,7 +104,7 @@ impl Harness {
 
     /// Discards the replies that have been checked.
     fn clear_replies(&mut self) {
-        for (_, replies) in self.clients.iter_mut() {
+        for (_, replies) in &mut self.clients {
             *replies = Vec::new();
         }
     }

@@ -332,7 +332,7 @@ fn run(default_rounds: u64) {
         let mut file = snapshot(&mut rng, from);
         let end = file.len();
         corrupt(&mut rng, &mut file, end);
-        for entry in checks::load_rdb(&file, to, 1 + rng.below(500)).iter() {
+        for entry in &checks::load_rdb(&file, to, 1 + rng.below(500)) {
             assert_round_trips(entry, from);
         }
         let used = used_memory().saturating_sub(before);

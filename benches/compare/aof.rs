@@ -93,7 +93,7 @@ pub fn drive_sets(port: u16, pipeline: usize) -> f64 {
         *missing = pipeline * REPLY.len();
         stream.write_all(&request).expect("a few requests fit in the socket buffer");
     };
-    for connection in connections.iter_mut() {
+    for connection in &mut connections {
         send(connection);
     }
     let (start, mut events, mut chunk) = (Instant::now(), Events::with_capacity(128), [0; 4096]);

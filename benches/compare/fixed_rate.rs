@@ -51,7 +51,7 @@ impl FixedRate {
                 }
                 due += period;
             }
-            for connection in connections.iter_mut() {
+            for connection in &mut connections {
                 connection.flush();
             }
             let wait =

@@ -97,7 +97,7 @@ pub fn rates(baselines: &[ServerKind]) -> Vec<BenchResult> {
 /// Returns the save results and the load results of all servers.
 fn measure(baselines: &[ServerKind], data: &Dataset) -> [Vec<f64>; 2] {
     let mut servers: Vec<BenchServer> = all_servers(baselines).map(|kind| crate::start(kind, &[])).collect();
-    for server in servers.iter() {
+    for server in &servers {
         fill(server.port, data);
     }
     let per_key = |ns: u64| ns as f64 / 1000.0 / data.keys as f64;

@@ -204,7 +204,7 @@ impl Cluster {
             node.raft_status.metrics_address.get_or_init(|| address);
         }
         let fsync_times_us = aikv_cluster::wal::take_fsync_times_us();
-        for us in fsync_times_us.iter() {
+        for us in &fsync_times_us {
             node.stats.wal_fsyncs.record(us * 1000);
         }
         match (node.stats.was_ok.replace(failure.is_none()), failure) {

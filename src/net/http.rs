@@ -176,7 +176,7 @@ impl HttpServer {
                 log::error!("HTTP thread for metrics-port exiting: poll failed: {error}");
                 return;
             }
-            for event in events.iter() {
+            for event in &events {
                 match event.token() {
                     SNAPSHOT_READY => self.receive_snapshot(),
                     LISTENER => self.accept(),

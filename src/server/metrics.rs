@@ -146,7 +146,7 @@ impl Server {
     fn record_key_usage(&mut self, db: usize, command: &Command, args: Args<'_>, ns: u64, bytes: u64) {
         let keys = keys_of(command, args);
         if self.stats.hot_keys.is_sampling() {
-            for key in keys.iter() {
+            for key in &keys {
                 self.memory.big_keys.check_key(&self.keyspace, db, key);
             }
         }
@@ -156,9 +156,8 @@ impl Server {
     /// Checks whether the keys of a slow command are big keys.
     pub(super) fn check_slow_command_keys(&mut self, db: usize, command: &Command, args: Args<'_>) {
         if self.config.metrics_port != 0 {
-            let check = |key: &&[u8]| self.memory.big_keys.check_key(&self.keyspace, db, key);
             for key in keys_of(command, args).iter().take(SLOWLOG_ENTRIES_MAX) {
-                check(key);
+                self.memory.big_keys.check_key(&self.keyspace, db, key);
             }
         }
     }

@@ -225,7 +225,7 @@ fn dictionaries_follow_the_data_and_can_be_retired() {
 fn thawed_values_do_not_count_toward_the_request_budget() {
     let mut test = Fixture::compressing();
     let keys: Vec<String> = (0..20).map(|number| format!("k{number}")).collect();
-    for key in keys.iter() {
+    for key in &keys {
         test.run(&format!("SETRANGE {key} 200000 x\r\nRPUSH names {key}"));
     }
     test.run("CONFIG SET request-memory-limit 1mb value-compression isolated");

@@ -545,7 +545,7 @@ fn vector_set_keeps_its_size_and_its_elements_under_churn() {
     let (mut fixture, mut rng) = (Fixture::new(), Rng::from_seed(test_seed()));
     // All element names have four digits, so that their length does not affect the memory usage.
     let mut live: Vec<usize> = (1000..1000 + ELEMENTS).collect();
-    for element in live.iter() {
+    for element in &live {
         fixture.call(&random_vadd(&mut rng, *element));
     }
     let size = |fixture: &mut Fixture| fixture.call("MEMORY USAGE v")[1..].parse::<usize>().unwrap();

@@ -20,7 +20,7 @@ impl Session {
         let mut server = TestServer::new(Config::default());
         server.use_single_step_slices(10_000);
         let mut session = Session { client: server.connect(), server, pauses: 0 };
-        for request in requests.iter() {
+        for request in requests {
             assert!(!session.call(request).starts_with('-'), "{request:.80}");
         }
         session

@@ -140,7 +140,7 @@ fn write_slow_script_aof(data_dir: &Path) {
     let mut aof = String::new();
     for args in commands.iter().copied().chain([&["SET", "after", "1"][..]]) {
         aof += &format!("*{}\r\n", args.len());
-        for arg in args.iter() {
+        for arg in args {
             aof += &format!("${}\r\n{arg}\r\n", arg.len());
         }
     }

@@ -245,7 +245,7 @@ fn run_kill_rounds(policy: &str, count: usize, seed: u64, workload: Workload) {
         let killed = Instant::now();
         stop.store(true, Ordering::Relaxed);
         all = workers.into_iter().map(|worker| worker.join().expect("no worker fails")).collect();
-        for disruptor in disruptor {
+        if let Some(disruptor) = disruptor {
             disruptor.join().expect("the disruptor must not panic");
         }
         server = start(dir.path(), policy);

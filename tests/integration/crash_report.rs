@@ -34,7 +34,7 @@ fn report_has_version_addresses_command_client_and_info() {
             "used_memory:",
             "REPORT END",
         ];
-        for part in parts.iter() {
+        for part in &parts {
             assert!(report.contains(part), "no {part} in {report}");
         }
         assert!(report.matches("aikv+0x").count() > 5 && !report.contains("SECRET"), "{report}");

@@ -32,7 +32,7 @@ fn dashboard_identifies_clients_only_while_it_shows_keys() {
     let address = format!("\"{}\"", client.stream().local_addr().unwrap());
     let secrets =
         ["\"user\":\"SECRET-USER", "\"name\":\"SECRET-NAME", "\"library\":\"SECRET-LIBRARY", &address];
-    for secret in secrets.iter() {
+    for secret in &secrets {
         fixture.wait_for("/data", secret);
     }
     client.line("CONFIG SET requirepass x");

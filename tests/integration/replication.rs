@@ -601,7 +601,7 @@ fn run_rounds(count: u64) {
         for _ in 0..ROUNDS_PER_TRIO.min(count - done) {
             let started = Instant::now();
             let what = run_fault_round(&mut trio);
-            for node in trio.nodes.iter() {
+            for node in &trio.nodes {
                 node.proxy.cancel_cut();
             }
             if trio.rng.below(2) == 0 {

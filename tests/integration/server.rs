@@ -633,7 +633,7 @@ fn two_thousand_connections() {
     for client in &mut clients {
         client.send_raw(b"PING\r\nPING\r\n");
     }
-    for client in clients.iter_mut() {
+    for client in &mut clients {
         client.assert_receives("+PONG\r\n+PONG\r\n");
     }
     let mut one = server.connect();
@@ -654,7 +654,7 @@ fn ten_thousand_subscribers_get_a_message() {
     }
     let server = start(&["--maxclients", "10100"]);
     let mut subscribers: Vec<_> = (0..count).map(|_| server.connect()).collect();
-    for client in subscribers.iter_mut() {
+    for client in &mut subscribers {
         client.send_raw(b"SUBSCRIBE news\r\n");
     }
     for client in &mut subscribers {
@@ -667,7 +667,7 @@ fn ten_thousand_subscribers_get_a_message() {
             &format!(":{count}\r\n"),
         );
         let message = format!("*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n${}\r\n{text}\r\n", text.len());
-        for client in subscribers.iter_mut() {
+        for client in &mut subscribers {
             client.assert_receives(&message);
         }
     }
@@ -697,7 +697,7 @@ fn killed_blocked_clients_consume_nothing() {
             admin.assert_reply(b"XGROUP CREATE k g $ MKSTREAM\r\n", "+OK\r\n");
         }
         let mut victims = [server.connect(), server.connect()];
-        for victim in victims.iter_mut() {
+        for victim in &mut victims {
             victim.send_raw(format!("{blocking}\r\n").as_bytes());
         }
         until_blocked(&mut admin, "2");
@@ -708,7 +708,7 @@ fn killed_blocked_clients_consume_nothing() {
         if write.starts_with("XADD") {
             admin.assert_receives("1-1\r\n");
         }
-        for victim in victims.iter_mut() {
+        for victim in &mut victims {
             assert_eq!(victim.read_until_closed(), "", "{blocking}");
         }
         admin.assert_reply(format!("{len}\r\nDEL k\r\n").as_bytes(), ":1\r\n:1\r\n");

@@ -72,7 +72,7 @@ fn reads_leave_access_counters_alone_only_while_a_process_shares_them() {
 fn only_in_place_writers_of_an_unwritten_large_value_wait() {
     let dir = TempDir::new().unwrap();
     let (server, mut client) = start(dir.path(), "thread");
-    for key in ["hot", "deleted", "replaced", "renamed"].iter() {
+    for key in &["hot", "deleted", "replaced", "renamed"] {
         add_large_hash(&mut client, key);
     }
     run(&mut client, &["SETRANGE bitmap 2000000 x", "SET small 1", STALL_WRITER]);
@@ -309,7 +309,7 @@ fn resync_under_writes(program: &str, diskless: &str) {
     wait_until("the snapshot", || client.info("rdb_bgsave_in_progress") == "1");
     for i in 0..60 {
         run(&mut client, &[&format!("SELECT {}", i % 2), "DEBUG SNAPSHOT STEP"]);
-        for line in WRITES.iter() {
+        for line in WRITES {
             run(&mut client, &[&line.replace('#', &i.to_string())]);
         }
     }

@@ -208,7 +208,7 @@ pub(super) fn churn(session: &mut Session, datasets: &Path) {
             session.call("FLUSHALL SYNC");
             let empty_bytes = session.used_memory();
             session.pipeline(setup);
-            for vectors in generations.iter() {
+            for vectors in generations {
                 session.pipeline(&requests(vectors, write));
             }
             (session.used_memory() - empty_bytes, session.recall(&queries, &expected))

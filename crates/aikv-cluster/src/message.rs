@@ -252,7 +252,7 @@ fn to_utf8(bytes: &[u8]) -> Option<String> {
 }
 
 fn push_u64s(bytes: &mut Vec<u8>, numbers: &[u64]) {
-    for number in numbers.iter() {
+    for number in numbers {
         bytes.extend(number.to_le_bytes());
     }
 }
@@ -434,7 +434,7 @@ fn encode_envelope(envelope: &RaftMessage, encoded: &mut EncodedMessage) {
     push_u64s(bytes, &[u64::from(status.lost_tail), status.conf_index.0, status.snapshot_index.0]);
     push_u64s(bytes, &[status.min_snapshot_index.0, status.applied_index.0]);
     bytes.push(u8::from(status.witness_base.is_some()));
-    for base in status.witness_base {
+    if let Some(base) = status.witness_base {
         push_log_id(bytes, base);
     }
     match body {

@@ -90,10 +90,10 @@ fn batched_lookups(dict: &Dict<Entry<()>>, keys: &[[u8; 16]]) -> f64 {
             dict.prefetch_directory(*hash);
         }
         let hashes = &hashes[..batch.len()];
-        for &hash in hashes.iter() {
+        for &hash in hashes {
             dict.prefetch_bucket(hash);
         }
-        for &hash in hashes.iter() {
+        for &hash in hashes {
             dict.prefetch_entry(hash, 32);
         }
         for (&hash, key) in hashes.iter().zip(batch) {

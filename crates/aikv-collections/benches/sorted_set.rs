@@ -48,7 +48,7 @@ fn main() {
         );
         let sampled: Vec<_> = (0..COUNT).map(|_| member(random.below(COUNT))).collect();
         time("rank", COUNT, || {
-            for bytes in sampled.iter() {
+            for bytes in &sampled {
                 black_box(set.rank(hash_bytes(bytes), bytes));
             }
         });

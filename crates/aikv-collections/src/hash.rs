@@ -125,8 +125,8 @@ mod tests {
         let keys = if cfg!(miri) { 256 } else { 4096 };
         for i in 0..keys {
             let hash = hash_key(format!("key:{i:012}").as_bytes());
-            for bit in 0..64 {
-                ones[bit] += (hash >> bit & 1) as u32;
+            for (bit, count) in ones.iter_mut().enumerate() {
+                *count += (hash >> bit & 1) as u32;
             }
         }
         for (bit, &count) in ones.iter().enumerate() {

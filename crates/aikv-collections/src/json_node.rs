@@ -350,14 +350,14 @@ impl<K: Clone> Clone for JsonNode<K> {
             JsonNodeView::Text(text) => JsonNode::text(text),
             JsonNodeView::Array(elements) => {
                 let mut copy = ThinVec::with_capacity((), elements.len());
-                for element in elements.iter() {
+                for element in elements {
                     copy.push(element.clone());
                 }
                 JsonNode::array(copy)
             }
             JsonNodeView::JsonObjectView(object) => {
                 let mut copy = ThinVec::with_capacity(object.extra.clone(), object.values.len());
-                for value in object.values.iter() {
+                for value in object.values {
                     copy.push(value.clone());
                 }
                 JsonNode::object(copy)
@@ -450,7 +450,7 @@ mod tests {
             let text = vec![b'x'; random.below(30) as usize];
             let mut nodes: [JsonNode<()>; 4] =
                 [JsonNode::int(int), JsonNode::uint(big), JsonNode::float(cents), JsonNode::text(&text)];
-            for node in nodes.iter_mut() {
+            for node in &mut nodes {
                 node.defrag(&mut defragger);
             }
             let [a, b, c, d] = nodes.clone();

@@ -189,7 +189,7 @@ impl Loader {
         if let Some(text) = self.config.maxmemory_warning() {
             self.warn(&self.location_of("maxmemory"), "maxmemory", text);
         }
-        for option in self.external_options.iter() {
+        for option in &self.external_options {
             self.config.mark_external(option.name);
         }
         let default = Config::default();

@@ -211,7 +211,7 @@ fn expand_glob(pattern: &Path) -> Vec<PathBuf> {
     for part in pattern.components() {
         let name = part.as_os_str().as_encoded_bytes();
         if !name.iter().any(|byte| b"*?[".contains(byte)) {
-            for path in found.iter_mut() {
+            for path in &mut found {
                 path.push(part);
             }
             continue;

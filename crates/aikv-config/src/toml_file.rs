@@ -194,14 +194,14 @@ fn read_directive(
     };
     match value {
         DeValue::Array(items) if is_key(key, USERS) => {
-            for item in items.iter() {
+            for item in items {
                 let DeValue::String(user) = item.get_ref() else { return reject("an array of strings") };
                 loader.add_user(user.to_string(), location);
             }
             Ok(())
         }
         DeValue::Table(names) if is_key(key, RENAME) => {
-            for (old, new) in names.iter() {
+            for (old, new) in names {
                 let DeValue::String(new) = new.get_ref() else { return reject("a table of strings") };
                 loader.config.renamed_commands.push((old.get_ref().to_string(), new.to_string()));
             }

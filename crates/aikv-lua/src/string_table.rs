@@ -96,8 +96,8 @@ unsafe extern "C-unwind" fn luaS_newlstr(l: LuaState, bytes: *const c_char, len:
         // SAFETY: the caller passes `len` readable bytes.
         _ => unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), len) },
     };
-    // SAFETY: the state is live. A bucket links strings that have not been freed, because the collector unlinks
-    // a string first, and does not run during this call.
+    // SAFETY: the state is live. A bucket links strings that have not been freed, because the collector
+    // unlinks a string first, and does not run during this call.
     unsafe {
         let global = global(l);
         if len >= BIG_BYTES {
@@ -127,8 +127,8 @@ unsafe fn insert(l: LuaState, text: &[u8], bucket: *mut *mut TString) -> *mut c_
         unsafe { luaM_toobig(l) };
     }
     let size = size_of::<TString>() + text.len() + 1;
-    // SAFETY: the allocation succeeds or raises an error, which skips no destructor. The block has room for the
-    // header, the bytes and a NUL.
+    // SAFETY: the allocation succeeds or raises an error, which skips no destructor. The block has room for
+    // the header, the bytes and a NUL.
     let new = unsafe {
         let new: *mut TString = luaM_realloc_(l, std::ptr::null_mut(), 0, size).cast();
         let (marked, hash) = ((*global(l)).white & WHITES, stored_hash(text));

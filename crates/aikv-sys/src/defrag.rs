@@ -256,8 +256,8 @@ mod tests {
             })
             .collect();
         let (mut live, dead): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|_| rng.below(10) < 3);
-        // SAFETY: each of these blocks is live and is freed once, with its layout.
         for block in dead {
+            // SAFETY: the block is live and is freed once, with its layout.
             unsafe { dealloc(block.as_ptr(), layout) }
         }
         // SAFETY: these blocks are live and were initialized above.

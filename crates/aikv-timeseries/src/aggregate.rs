@@ -255,7 +255,7 @@ impl Accumulator {
                 return;
             }
         }
-        for sample in samples.iter() {
+        for sample in samples {
             self.add(*sample);
         }
     }

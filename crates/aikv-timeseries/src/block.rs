@@ -65,12 +65,12 @@ impl Block {
             ValueFormat::Decimal { .. } => write_integers(&mut out, integers),
             ValueFormat::Xor => {
                 let mut codec = ValueCodec::new(0.0);
-                for sample in samples.iter() {
+                for sample in samples {
                     codec.write(&mut out, sample.value);
                 }
             }
             ValueFormat::Raw => {
-                for sample in samples.iter() {
+                for sample in samples {
                     out.write(sample.value.to_bits(), 64);
                 }
             }

@@ -79,7 +79,7 @@ pub fn save(series: &Series, key: &[u8], out: &mut dyn FieldSink) {
     out.unsigned(series.sample_count() as u64);
     out.unsigned(settings.duplicate_policy.map_or(0, |policy| policy as u64 + 1));
     out.unsigned(u64::from(series.source().is_some()));
-    for source in series.source() {
+    if let Some(source) = series.source() {
         out.string(source);
     }
     out.unsigned(settings.ignore_time_diff_ms);
@@ -91,7 +91,7 @@ pub fn save(series: &Series, key: &[u8], out: &mut dyn FieldSink) {
     out.unsigned(series.rules().len() as u64);
     if !series.rules().is_empty() {
         let version = version(series);
-        for rule in series.rules().iter() {
+        for rule in series.rules() {
             save_rule(rule, version, out);
         }
     }
@@ -164,10 +164,10 @@ fn save_rule(rule: &Rule, version: u16, out: &mut dyn FieldSink) {
         out.unsigned(u64::from(count > 0));
     }
     let mut emit = |doubles: &[f64], integers: &[u64]| {
-        for number in doubles.iter() {
+        for number in doubles {
             out.double(*number);
         }
-        for number in integers.iter() {
+        for number in integers {
             out.unsigned(*number);
         }
     };
@@ -301,7 +301,7 @@ impl Chunk {
                 u64::from(values.trailing),
             ],
         };
-        for number in header.iter() {
+        for number in header {
             out.unsigned(*number);
         }
         out.string(&bytes);

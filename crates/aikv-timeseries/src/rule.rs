@@ -96,7 +96,7 @@ impl Rule {
         if let Some(mut closed) = self.open {
             let next = Some(sample).filter(|sample| !sample.value.is_nan());
             closed.accumulator.end_before(next, self.buckets.containing(closed.start).to + 1);
-            for sample in closed.sample() {
+            if let Some(sample) = closed.sample() {
                 self.emit(Change::Put(sample), updates);
             }
         }

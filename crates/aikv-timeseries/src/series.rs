@@ -390,7 +390,7 @@ impl Series {
     /// when done.
     pub fn defrag_step(&mut self, cursor: usize, defragger: &mut Defragger) -> Option<usize> {
         defrag_slice(&mut self.labels.0, defragger);
-        for links in self.links.iter_mut() {
+        if let Some(links) = &mut self.links {
             defrag_box(links, defragger);
         }
         self.samples.defrag_step(cursor, defragger)

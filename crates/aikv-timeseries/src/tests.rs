@@ -355,7 +355,7 @@ fn destination_and_open_bucket_equal_the_aggregated_source() {
             } else {
                 let _ = source.add(Sample { timestamp, value }, DuplicatePolicy::Max, &mut compaction);
             }
-            for update in compaction.updates.iter() {
+            for update in &compaction.updates {
                 destination.apply(update.change);
             }
             source = reload(&source);
@@ -379,7 +379,7 @@ fn reopening_a_bucket_keeps_the_later_samples_of_the_destination() {
     source.add_rule(Rule::new(b"to", Aggregator::Sum, Buckets { duration_ms: 1000, alignment: 0 }));
     source.add(sample(5000), DuplicatePolicy::Block, &mut compaction).unwrap();
     source.delete(Span { from: 5000, to: 5000 }, &mut compaction);
-    for update in compaction.updates.iter() {
+    for update in &compaction.updates {
         destination.apply(update.change);
     }
     assert_eq!(contents(&destination), [1000, 2000].map(sample));

@@ -199,7 +199,7 @@ impl VectorIndex {
     pub fn compact_one(&mut self) -> Option<MovedRow> {
         let from = NodeId(self.codes.rows().checked_sub(1)? as u32);
         let to = self.free.take(&from).or_else(|| self.free.pop_first())?;
-        for graph in self.graph.iter_mut() {
+        if let Some(graph) = &mut self.graph {
             graph.swap_remove(to);
         }
         self.codes.swap_remove(to);

@@ -57,7 +57,7 @@ impl GraphSnapshot {
             for level in 0..self.0.levels(id) {
                 let links = self.0.links(id, level);
                 out.extend((links.len() as u16).to_le_bytes());
-                for link in links.iter() {
+                for link in links {
                     out.extend(positions[link.index()].to_le_bytes());
                 }
             }

@@ -79,7 +79,7 @@ impl Cluster {
             }
             .respond(request),
         };
-        for change in proposal {
+        if let Some(change) = proposal {
             node.propose(change);
         }
         Ok(ProbeResponse { profile, settings, state, prober_host: prober_host.to_owned() })

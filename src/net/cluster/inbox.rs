@@ -37,7 +37,7 @@ impl RaftThreadSender {
     pub(super) fn send_all(&self, messages: impl IntoIterator<Item = RaftThreadMsg>) {
         // Sending and waking fail only if the thread has already exited.
         for message in messages {
-            self.sender.send(message);
+            drop(self.sender.send(message));
         }
         if self.wakeup.state.swap(NOTIFIED, Ordering::AcqRel) == SLEEPING {
             let _gone = self.wakeup.waker.wake();

@@ -330,10 +330,8 @@ impl RaftThread {
         }
         self.dispatch(output);
         self.publish_relay_target(now_us);
-        if is_tick {
-            for writer in self.writer.iter_mut() {
-                writer.expedite_deferred_jobs();
-            }
+        if is_tick && let Some(writer) = &mut self.writer {
+            writer.expedite_deferred_jobs();
         }
         // This thread frees buffers that the main thread allocated. If this thread did not publish its
         // allocation counter, `used_memory` would only grow.
@@ -378,7 +376,7 @@ impl RaftThread {
     }
 
     fn wake_wal_thread(&mut self) {
-        for writer in self.writer.iter_mut() {
+        if let Some(writer) = &mut self.writer {
             writer.wake_if_needed();
         }
     }
@@ -448,16 +446,16 @@ impl RaftThread {
         for path in output.obsolete_files {
             self.submit_wal_job(WalJob::RemoveSnapshot(path));
         }
-        for line in output.log_warnings.iter() {
+        for line in &output.log_warnings {
             log::warn!("{line}");
         }
-        for line in output.log_lines.iter() {
+        for line in &output.log_lines {
             log::info!("{line}");
         }
         if !output.events.is_empty() {
             // Sending fails only if the main thread has exited.
             for event in output.events {
-                self.event_tx.send(event);
+                drop(self.event_tx.send(event));
             }
             let _gone = self.main_waker.wake();
         }

@@ -209,7 +209,7 @@ impl RaftThread {
             self.warn_conn_error(&peer, error);
         }
         let _closed_anyway = self.poll.registry().deregister(conn.stream.source());
-        for pool in self.pools.iter_mut() {
+        for pool in &mut self.pools {
             pool.connections.retain(|_, pooled| *pooled != id);
         }
         if let Some((other, address)) = conn.unexpected_node.take().zip(conn.peer_addr()) {

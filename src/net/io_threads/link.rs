@@ -342,7 +342,7 @@ impl Reactor {
         let mut ready = std::mem::replace(&mut self.io_threads.ready, spare);
         for indexes in ready.chunks(PREFETCH_CLIENTS) {
             self.server.prefetch_for(indexes);
-            for index in indexes.iter() {
+            for index in indexes {
                 self.run_worker_client(*index, ready.len());
             }
         }

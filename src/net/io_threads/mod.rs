@@ -135,7 +135,7 @@ impl Reactor {
         }
         self.receive_from_workers();
         self.hand_over_final_output();
-        for worker in self.io_threads.workers.iter_mut() {
+        for worker in &mut self.io_threads.workers {
             worker.outgoing.push(ToWorker::Stop);
         }
         self.io_threads.post();

@@ -380,7 +380,7 @@ impl Debugger {
             COMMANDS.iter().find(|(short, long, _)| named(short, long)).map(|(_, _, action)| *action);
         match action {
             Some(DebuggerCommand::Help) => {
-                for line in HELP.iter() {
+                for line in HELP {
                     vm.debug_log().push(line.as_bytes().to_vec());
                 }
             }
@@ -568,7 +568,7 @@ impl Debugger {
             return vm.debug_log().push(b"No breakpoints set. Use 'b <line>' to add one.".to_vec());
         }
         vm.debug_log().push(format!("{} breakpoints set:", self.breakpoints.len()).into_bytes());
-        for line in self.breakpoints.iter() {
+        for line in &self.breakpoints {
             self.log_line(vm, *line);
         }
     }

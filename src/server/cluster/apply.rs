@@ -31,7 +31,7 @@ impl Server {
         {
             match task {
                 ApplyTask::Apply { payloads, last_index } => {
-                    for entry in payloads.iter() {
+                    for entry in &payloads {
                         self.apply_entry(entry);
                     }
                     self.cluster.expect_node().shard.record_applied(last_index);
@@ -102,7 +102,7 @@ impl Server {
         if slots.is_empty() {
             return;
         }
-        for slot in slots.iter() {
+        for slot in &slots {
             self.stats.slots.reset_slot(*slot);
         }
         let keys: usize = slots.iter().map(|slot| self.keyspace.db(0).slot_len(*slot)).sum();

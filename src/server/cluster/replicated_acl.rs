@@ -50,7 +50,7 @@ impl Server {
     pub(super) fn restore_replicated_users(&mut self, users: ReplicatedUsers) {
         let old = std::mem::replace(&mut self.acl.replicated, users);
         let names: BTreeSet<Vec<u8>> = old.names().chain(self.acl.replicated.names()).cloned().collect();
-        for name in names.iter() {
+        for name in &names {
             self.refresh_replicated_user(name);
         }
         if !names.is_empty() {
@@ -82,7 +82,7 @@ impl Server {
         if let StoredUsers::Recovering(old) = old {
             names.extend(old.names().cloned());
         }
-        for name in names.iter() {
+        for name in &names {
             self.refresh_replicated_user(name);
         }
     }
@@ -165,12 +165,12 @@ impl Server {
         if !client.conn.is_service && !self.config.cluster_ignore_replicated_acl {
             let resolve = |name: &Vec<u8>| Some((name.clone(), self.acl.resolve_user(name)?));
             users = all_names.iter().filter_map(resolve).collect();
-            for name in all_names.iter() {
+            for name in &all_names {
                 self.acl.warn_if_overridden(name);
             }
         }
         self.change_all_users(users, client);
-        for name in all_names.iter() {
+        for name in &all_names {
             self.replicate_user(client, name);
         }
     }

@@ -253,7 +253,7 @@ fn getuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     reply.bulk_str("passwords");
     reply.array(user.passwords().len());
-    for digest in user.passwords().iter() {
+    for digest in user.passwords() {
         reply.bulk_str(digest);
     }
     let (root, others) = user.selectors().split_first().expect("a user has a selector");
@@ -280,7 +280,7 @@ fn push_selector(reply: &mut Reply, selector: &Selector) {
 fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let lines = ctx.server.acl.lines();
     ctx.client.reply.array(lines.len());
-    for line in lines.iter() {
+    for line in &lines {
         ctx.client.reply.bulk(line);
     }
     Ok(Outcome::Done)
@@ -349,7 +349,7 @@ fn cat(ctx: &mut ServerCtx<'_>) -> CmdResult {
     match ctx.args.len() {
         2 => {
             reply.array(ACL_NAMES.len());
-            for (_, name) in ACL_NAMES.iter() {
+            for (_, name) in ACL_NAMES {
                 reply.bulk_str(name);
             }
         }

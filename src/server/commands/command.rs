@@ -178,18 +178,18 @@ fn write_info(reply: &mut Reply, command: &Command) {
     let categories = ACL_NAMES.iter().filter(|(category, _)| command.acl.has(*category));
     write_names(reply, categories.map(|(_, name)| format!("@{name}")));
     reply.set(spec.tips.len());
-    for tip in spec.tips.iter() {
+    for tip in spec.tips {
         reply.bulk_str(tip);
     }
     reply.set(spec.keys.len());
-    for key_spec in spec.keys.iter() {
+    for key_spec in spec.keys {
         write_key_spec(reply, key_spec);
     }
     match command.subcommands.len() {
         0 => reply.set(0),
         n => reply.array(n),
     }
-    for (_, sub) in command.subcommands.iter() {
+    for (_, sub) in &command.subcommands {
         write_info(reply, sub);
     }
 }
@@ -198,7 +198,7 @@ fn write_info(reply: &mut Reply, command: &Command) {
 fn write_names<S: AsRef<str>>(reply: &mut Reply, names: impl Iterator<Item = S>) {
     let names: Vec<S> = names.collect();
     reply.set(names.len());
-    for name in names.iter() {
+    for name in &names {
         reply.simple(name.as_ref());
     }
 }
@@ -248,7 +248,7 @@ fn write_search_head(reply: &mut Reply, kind: &str, fields: usize) {
 
 fn write_search(reply: &mut Reply, kind: &str, fields: &[(&str, i32)]) {
     write_search_head(reply, kind, fields.len());
-    for (name, number) in fields.iter() {
+    for (name, number) in fields {
         write_number(reply, name, *number);
     }
 }
@@ -412,7 +412,7 @@ fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
         let mut add =
             |command: &'static Command| names.extend(is_match(command).then_some(command.spec.name));
         add(command);
-        for (_, sub) in command.subcommands.iter() {
+        for (_, sub) in &command.subcommands {
             add(sub);
         }
     }

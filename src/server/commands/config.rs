@@ -206,7 +206,7 @@ pub(crate) fn set_options(
             return Err(SetError::not_applied(*hook, &reason));
         }
     }
-    for hook in pending.iter() {
+    for hook in &pending {
         server.apply_infallible(hook.apply);
     }
     // This call applies the options that have no hook, such as the lazy free and LFU settings.

@@ -133,7 +133,7 @@ fn migrate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (server, local_db, argv) = (&mut *ctx.server, ctx.client.db, ctx.args);
     let keys: Vec<HashedKey<'_>> = options.keys.clone().map(|i| HashedKey::new(argv.get(i))).collect();
     let mut cold_values = Fetch::default();
-    for key in keys.iter() {
+    for key in &keys {
         cold_values.add(&server.keyspace, local_db, *key);
     }
     if !can_thaw(cold_values.hot_bytes()) {

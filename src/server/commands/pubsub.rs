@@ -317,7 +317,7 @@ fn channels(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
         names.retain(|name| ctx.server.budget.matches_glob(pattern, name));
     }
     ctx.client.reply.array(names.len());
-    for name in names.iter() {
+    for name in &names {
         ctx.client.reply.bulk(name);
     }
     Ok(Outcome::Done)

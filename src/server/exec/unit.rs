@@ -127,7 +127,7 @@ impl Server {
     /// first in both cases.
     pub(crate) fn notify_pending_changes(&mut self) {
         let changes = self.take_changes();
-        for change in changes[self.unit.notified_changes..].iter() {
+        for change in &changes[self.unit.notified_changes..] {
             self.notify_change(change);
         }
         self.unit.notified_changes = changes.len();
@@ -183,7 +183,7 @@ mod tests {
 
         /// Runs inline requests and returns the propagated commands, one string each.
         fn propagated(&mut self, requests: &[&str]) -> Vec<String> {
-            for request in requests.iter() {
+            for request in requests {
                 self.server.send(self.index, request);
             }
             self.take_propagated()

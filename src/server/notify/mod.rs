@@ -60,10 +60,10 @@ impl Server {
             self.clients.prefetch(index);
         }
         for index in indexes {
-            for index in clients.next() {
+            if let Some(index) = clients.next() {
                 self.clients.prefetch(index);
             }
-            for index in buffers.next() {
+            if let Some(index) = buffers.next() {
                 self.clients.prefetch_output(index);
             }
             self.push_to(index, push);
@@ -96,7 +96,7 @@ impl Server {
             self.clients.limit_stats.output_limit_disconnects += 1;
             return client.close_now();
         };
-        for push in pushes.iter() {
+        for push in &pushes {
             push.write_to(client);
         }
         if client.output_end() > start {

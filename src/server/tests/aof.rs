@@ -74,7 +74,7 @@ impl TestEnv {
 
     /// Executes inline commands and finishes the event-loop iteration.
     pub(super) fn send(&mut self, index: ClientIndex, requests: &[&str]) {
-        for request in requests.iter() {
+        for request in requests {
             self.server.send(index, request);
         }
         self.server.before_sleep();

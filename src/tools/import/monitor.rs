@@ -152,7 +152,7 @@ impl Monitor {
         }
         if self.phase == Phase::Draining && self.idle_polls >= IDLE_POLLS_NEEDED {
             self.phase = Phase::Finishing;
-            for progress in self.progress.iter() {
+            for progress in &self.progress {
                 progress.request_finish();
             }
         }

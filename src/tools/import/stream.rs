@@ -137,7 +137,7 @@ impl<'a> StreamApplier<'a> {
         *name = public_name(name).to_vec();
         let mut kind = KINDS.iter().find(|(known, _)| is_keyword(name, known)).map_or(Kind::Write, |k| k.1);
         let mut owned = OwnedArgs::default();
-        for arg in args.iter() {
+        for arg in &args {
             owned.push(arg);
         }
         let spec = self.table.resolve(&owned.as_args()).map(|command| command.spec);
@@ -289,7 +289,7 @@ impl<'a> StreamApplier<'a> {
         let keys = command.distinct_keys();
         keys.iter().try_for_each(|key| self.copy_key(key, &scratch_name(key)))?;
         let mut args = command.args.clone();
-        for (index, _) in command.keys.iter() {
+        for (index, _) in &command.keys {
             args[*index] = scratch_name(&command.args[*index]);
         }
         let scratch_slot = key_slot(SCRATCH_PREFIX.as_bytes());

@@ -98,7 +98,7 @@ fn lose_zone(nodes: &[usize]) -> Result<(), String> {
     pause(2_500);
     append_without(nodes)?;
     world(|world| world.network.cut_links.clear());
-    for idx in nodes.iter() {
+    for idx in nodes {
         world(|world| world.boot(*idx));
     }
     Ok(())
@@ -111,7 +111,7 @@ fn history_is_linearizable_without_zones() {
         let config = ScenarioConfig { fault_duration: Duration::from_secs(4), ..layout(3, 2, seed % 2 == 0) };
         run_in_world(seed, &config, &|config, size| {
             world(|world| {
-                for node in world.nodes.iter_mut() {
+                for node in &mut world.nodes {
                     node.zone.clear();
                 }
             });
@@ -185,7 +185,7 @@ fn cluster_restored_from_copies_of_different_ages_serves_the_oldest_data_at_leas
         run_in_world(seed, &layout(shards, members, true), &|config, size| {
             if seed % 4 == 2 {
                 world(|world| {
-                    for node in world.nodes.iter_mut() {
+                    for node in &mut world.nodes {
                         node.zone.clear();
                     }
                 });
@@ -212,7 +212,7 @@ fn cluster_recovers_when_all_witnesses_are_newer_than_the_data() {
     run_seeds(1, u64::MAX, |seed| {
         run_in_world(seed, &layout(3, 2, true), &|config, size| {
             world(|world| {
-                for node in world.nodes.iter_mut() {
+                for node in &mut world.nodes {
                     node.zone.clear();
                 }
             });

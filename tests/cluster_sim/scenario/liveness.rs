@@ -78,7 +78,7 @@ fn break_minority(layout: &Layout) -> Vec<(usize, Outage)> {
     world(|world| {
         world.heal();
         let outages: Vec<_> = broken.into_iter().map(|idx| (idx, world.random_outage())).collect();
-        for (idx, outage) in outages.iter() {
+        for (idx, outage) in &outages {
             world.begin_outage(*idx, *outage);
         }
         outages
@@ -140,7 +140,7 @@ fn run(seed: u64) -> Result<SimStats, String> {
     run_in_world(seed, &layout(chosen.shards, chosen.members, seed % 4 < 2), &|config, size| {
         if chosen.tolerated > 1 {
             world(|world| {
-                for node in world.nodes.iter_mut() {
+                for node in &mut world.nodes {
                     node.zone.clear();
                 }
             });
@@ -303,7 +303,7 @@ fn nearly_full_disks_reject_new_data_until_keys_are_deleted() {
             call(0, &["SET", "big", &"x".repeat(10_000)])?;
             sleep_ms(2_000);
             world(|world| {
-                for node in world.nodes.iter_mut() {
+                for node in &mut world.nodes {
                     node.free_bytes = 13_000;
                 }
             });

@@ -308,7 +308,7 @@ fn takeover_with_stale_node(size: usize, seed: u64) -> Result<(), String> {
     pause(2_000);
     let mut survivors = [stale, a + SHARDS * random(2), b + SHARDS * random(2)];
     let lost: Vec<usize> = (0..size).filter(|node| !survivors.contains(node)).collect();
-    for node in lost.iter() {
+    for node in &lost {
         world(|world| world.kill(*node));
     }
     pause(1_000);

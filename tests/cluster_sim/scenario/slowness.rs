@@ -17,7 +17,7 @@ const PROBES: [&str; 4] = ["{alpha}probe", "{beta}probe", "{gamma}probe", "{delt
 
 fn set_fsync_ms(ms: u64) {
     world(|world| {
-        for node in world.nodes.iter_mut() {
+        for node in &mut world.nodes {
             node.fsync_us = ms * 1000;
         }
     });

@@ -71,7 +71,7 @@ impl World {
     /// Closes all connections of a process that has ended.
     pub(super) fn close_links(&mut self, idx: usize) {
         self.nodes[idx].links = Links::default();
-        for node in self.nodes.iter_mut() {
+        for node in &mut self.nodes {
             node.links.open.retain(|_, to| *to != idx);
         }
     }

@@ -400,7 +400,7 @@ impl World {
             ListpackValue::Int(number) => all.push(number as u32),
             ListpackValue::Str(other) => panic!("{other:?} is not a number"),
         };
-        for entry in entry.iter() {
+        if let Some(entry) = &entry {
             let list = list::view(entry);
             list.range(0, list.len(), Direction::Forward, &mut add);
         }

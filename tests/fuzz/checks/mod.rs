@@ -61,7 +61,7 @@ fn parse_requests(input: &[u8], read_bytes: usize) -> Vec<Vec<Vec<u8>>> {
 
 /// Each value that is loaded from an RDB file must survive `DUMP` and `RESTORE`.
 pub fn rdb(input: &[u8]) {
-    for entry in load_rdb(input, &TIGHT_LIMITS, 100).iter() {
+    for entry in &load_rdb(input, &TIGHT_LIMITS, 100) {
         assert_round_trips(entry, &DEFAULT_LIMITS);
     }
 }

@@ -51,7 +51,7 @@ fn concurrent_meets_of_standalone_servers_form_one_cluster() {
 fn server_restarted_alone_after_meet_explains_clusterdown() {
     let mut cluster = Cluster::start(2, &[]);
     cluster.run_ok(0, &meet_line(cluster.nodes[1].port));
-    for node in cluster.nodes.iter_mut() {
+    for node in &mut cluster.nodes {
         node.kill();
     }
     let server = ServerProcess::aikv(cluster.dirs[0].path(), &["--port", &cluster.nodes[0].port.to_string()]);
@@ -186,7 +186,7 @@ fn primary_that_was_forgotten_while_down_accepts_a_hard_reset() {
     let forget = format!("CLUSTER FORGET {}", text(cluster.run(2, "CLUSTER MYID")));
     cluster.nodes[2].kill();
     wait_until("the removal", || cluster.run(0, &forget) == ok());
-    for line in ["CLUSTER ADDSLOTS 1", "CLUSTER DELSLOTS 1"].iter() {
+    for line in &["CLUSTER ADDSLOTS 1", "CLUSTER DELSLOTS 1"] {
         cluster.run_ok(0, line);
     }
     cluster.restart(2);
@@ -223,7 +223,7 @@ fn forgotten_node_owns_no_slots_and_needs_a_reset() {
     let cluster = Cluster::start(2, &ENABLED);
     cluster.meet();
     // A node receives the entry that removes it only if it has caught up with the metadata log.
-    for line in ["CLUSTER ADDSLOTS 1", "CLUSTER DELSLOTS 1"].iter() {
+    for line in &["CLUSTER ADDSLOTS 1", "CLUSTER DELSLOTS 1"] {
         cluster.run_ok(1, line);
     }
     cluster.run_ok(0, &format!("CLUSTER FORGET {}", text(cluster.run(1, "CLUSTER MYID"))));
@@ -245,7 +245,7 @@ fn meet_works_with_common_password_settings() {
         let cluster = Cluster::start(2, &[]);
         for node in &cluster.nodes {
             let mut client = node.connect();
-            for line in commands.iter() {
+            for line in commands {
                 assert_eq!(client.line(line), ok(), "{line}");
             }
         }

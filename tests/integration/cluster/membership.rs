@@ -77,7 +77,7 @@ fn cluster_reset_fails_pending_proposals() {
     let mut cluster = Cluster::start(3, &["--cluster-enabled", "yes"]);
     cluster.meet();
     assert_eq!(cluster.run(2, "CLUSTER ADDSLOTS 1"), Reply::Text("OK".into()));
-    for node in cluster.nodes[..2].iter_mut() {
+    for node in &mut cluster.nodes[..2] {
         node.kill();
     }
     let mut client = cluster.nodes[2].connect();
@@ -109,7 +109,7 @@ fn servers_sharing_dir_keep_node_ids_across_restart() {
     cluster.assign_slots(3);
     assert_eq!(cluster.run(2, "SET foo bar"), Reply::Text("OK".into()));
     let names: Vec<String> = (0..3).map(|index| text(cluster.run(index, "CLUSTER MYID"))).collect();
-    for node in cluster.nodes.iter_mut() {
+    for node in &mut cluster.nodes {
         node.kill();
     }
     // Restart with the same options in reverse order.
@@ -169,7 +169,7 @@ fn meet_reconnects_nodes_after_all_addresses_change() {
     let mut cluster = Cluster::start(3, &first);
     cluster.meet();
     cluster.assign_slots(3);
-    for node in cluster.nodes.iter_mut() {
+    for node in &mut cluster.nodes {
         node.kill();
     }
     cluster.restart_with(0, &[&["--bind", &new][..], &announced("127.0.0.3")].concat());
@@ -188,10 +188,10 @@ fn meet_reconnects_nodes_after_all_cluster_ports_change() {
     let mut cluster = Cluster::start(3, &["--cluster-enabled", "yes"]);
     cluster.meet();
     cluster.assign_slots(3);
-    for node in cluster.nodes.iter_mut() {
+    for node in &mut cluster.nodes {
         node.kill();
     }
-    for cluster_port in cluster.cluster_ports.iter_mut() {
+    for cluster_port in &mut cluster.cluster_ports {
         *cluster_port = free_port().to_string();
     }
     for index in 0..3 {

@@ -292,7 +292,7 @@ fn transaction_returns_the_result_of_each_cluster_command() {
     let mut client = test.cluster.nodes[0].connect();
     let mut exec = |lines: &[&str]| {
         client.line("MULTI");
-        for line in lines.iter() {
+        for line in lines {
             assert_eq!(client.line(line), Reply::Text("QUEUED".into()));
         }
         client.line("EXEC")
@@ -328,7 +328,7 @@ fn reset_inside_a_transaction_is_complete_when_exec_replies() {
     let mut client = cluster.nodes[0].connect();
     let mut exec = |lines: &[&str]| {
         client.line("MULTI");
-        for line in lines.iter() {
+        for line in lines {
             assert_eq!(client.line(line), Reply::Text("QUEUED".into()));
         }
         client.line("EXEC")

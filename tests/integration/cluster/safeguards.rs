@@ -72,7 +72,7 @@ fn failed_reset_is_an_error() {
 #[test]
 fn old_majority_keeps_its_writes_after_a_takeover() {
     let mut service = ServiceCluster::start(&[]);
-    for node in service.cluster.nodes[..2].iter_mut() {
+    for node in &mut service.cluster.nodes[..2] {
         node.kill();
     }
     wait_for_reply(&service.cluster, 2, "INFO raft", "raft_has_leader:0");
@@ -103,7 +103,7 @@ fn node_that_was_forgotten_while_down_reports_its_removal() {
     wait_for_reply(&cluster, 0, "INFO raft", "voters=3");
     cluster.nodes[3].kill();
     cluster.run_ok(0, &forget);
-    for line in ["CLUSTER DELSLOTS 1", "CLUSTER ADDSLOTS 1"].iter() {
+    for line in &["CLUSTER DELSLOTS 1", "CLUSTER ADDSLOTS 1"] {
         cluster.run_ok(0, line);
     }
     let metrics_port = aikv_testkit::port::free_port();

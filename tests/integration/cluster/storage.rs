@@ -105,7 +105,7 @@ fn majority_serves_after_power_loss_under_fsync_always() {
     wait_until("two online replicas", || online() == 2);
     write_keys(&cluster);
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("the boot ID");
-    for node in cluster.nodes.iter_mut() {
+    for node in &mut cluster.nodes {
         node.kill();
     }
     for index in 0..2 {

@@ -52,7 +52,7 @@ impl Fixture {
     #[track_caller]
     fn assert_same_replies(&self, node: usize) {
         let (mut node, mut reference) = (self.cluster.nodes[node].connect(), self.reference.connect());
-        for line in QUERIES.iter() {
+        for line in QUERIES {
             assert_eq!(node.line(line), reference.line(line), "{line}");
         }
     }

@@ -176,7 +176,7 @@ fn hits_policies_prefer_small_keys_and_volatile_hits_spares_the_others() {
         let (client, large) = (&mut server.connect(), "x".repeat(30_000));
         client.line(&format!("SET persistent {large}{large}"));
         let small: Vec<String> = (0..30).map(|key| format!("small{key}")).collect();
-        for key in small.iter() {
+        for key in &small {
             client.line(&format!("SET {key} x {ttl}"));
         }
         for key in 0..600 {

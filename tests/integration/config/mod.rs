@@ -18,7 +18,7 @@ use tempfile::TempDir;
 /// Creates a directory with the given files.
 fn dir_with(files: &[(&str, &str)]) -> TempDir {
     let dir = TempDir::new().unwrap();
-    for (name, text) in files.iter() {
+    for (name, text) in files {
         std::fs::write(dir.path().join(name), text).unwrap();
     }
     dir

@@ -92,7 +92,7 @@ fn startup_log_names_loaded_files_and_states_durability() {
     for (args, lines) in cases {
         fs::remove_file(dir.path().join(aikv_testkit::LOG_FILE)).unwrap();
         let log = ServerProcess::aikv(dir.path(), args).log();
-        for line in lines.iter() {
+        for line in lines {
             assert_contains(&log, line);
         }
     }

@@ -188,7 +188,7 @@ fn cluster_node_replaces_its_own_rdb_after_a_restart() {
 fn take_over_directory_of(program: &str) {
     let run_other = |dir: &Path, args: &[&str], commands: &[&str]| {
         let mut server = ServerProcess::program(program, dir, args);
-        for command in commands.iter() {
+        for command in commands {
             assert!(!server.connect().inline(command).starts_with('-'));
         }
         server.kill();
@@ -220,7 +220,7 @@ fn aof_of_another_server_is_loaded_unless_its_rdb_has_newer_data() {
 #[test]
 #[ignore = "needs redis-7, redis-8, valkey"]
 fn aof_of_redis_or_valkey_is_loaded_unless_its_rdb_has_newer_data() {
-    for name in ["redis-7", "redis-8", "valkey"].iter() {
+    for name in &["redis-7", "redis-8", "valkey"] {
         take_over_directory_of(&reference(name));
     }
 }

@@ -224,7 +224,7 @@ impl Generator {
             draft.args.push(self.value("index", "string", &draft));
             draft.args.extend(words(&format!("{start} {}", field.replace('%', &format!("f{name}")))));
         } else {
-            for arg in arguments(spec).iter() {
+            for arg in &arguments(spec) {
                 self.push_arg(arg, &mut draft);
             }
         }
@@ -255,7 +255,7 @@ impl Generator {
                     self.push_arg(&parts[choice], draft);
                 }
                 ArgKind::Block(parts) => {
-                    for part in parts.iter() {
+                    for part in parts {
                         self.push_arg(part, draft);
                     }
                 }

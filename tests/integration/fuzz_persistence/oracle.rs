@@ -205,7 +205,7 @@ fn oracle_fails_without_any_one_barrier() {
     let mut client = server.connect();
     for (barrier, command, keys) in BARRIER_CASES {
         for skipped in ["none", barrier] {
-            for line in BARRIER_SETUP.iter() {
+            for line in BARRIER_SETUP {
                 run_ok(&mut client, line);
             }
             run_ok(&mut client, &format!("DEBUG SNAPSHOT SKIP-BARRIER {skipped}"));

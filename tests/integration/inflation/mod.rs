@@ -123,11 +123,11 @@ impl Target {
     }
 
     fn run(&mut self, command: &'static Command, request: &Request) -> Measurement {
-        for key in request.long_key.iter() {
+        if let Some(key) = &request.long_key {
             self.control.line(&format!("RENAME k {key}"));
         }
         let measurement = self.measure(command, request);
-        for key in request.long_key.iter() {
+        if let Some(key) = &request.long_key {
             self.control.line(&format!("RENAME {key} k"));
         }
         if command.has_flag(Flags::WRITE) && !self.dataset.restore.is_empty() {

@@ -112,7 +112,7 @@ impl Plan<'_> {
             if number > 0 && self.inflation != Inflation::Same {
                 digits = (number + 1).to_string();
             }
-            for word in once.iter() {
+            for word in &once {
                 out.push(substitute(word, &digits));
             }
         }

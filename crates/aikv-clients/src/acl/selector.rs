@@ -192,7 +192,7 @@ impl Selector {
     fn set_with_subcommands(&mut self, id: CommandId, on: bool, catalog: &CommandCatalog) {
         self.first_args.remove(&id);
         self.set_bit(id, on);
-        for sub in catalog.subcommands(id).iter() {
+        for sub in catalog.subcommands(id) {
             self.set_bit(*sub, on);
         }
     }

@@ -144,8 +144,7 @@ fn acl_file_reports_every_invalid_line() {
 fn authentication_follows_password_changes() {
     let mut acl = acl();
     assert!(!acl.must_authenticate());
-    let mut config = aikv_config::Config::default();
-    config.requirepass = "one".into();
+    let config = aikv_config::Config { requirepass: "one".into(), ..Default::default() };
     let user = acl.default_with_password(&config);
     acl.replace(user);
     assert!(acl.must_authenticate());

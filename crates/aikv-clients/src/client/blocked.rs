@@ -193,7 +193,7 @@ impl BlockedClients {
         match &reason {
             BlockReason::Keys(blocked) => {
                 self.remove_waiter(blocked);
-                for at in blocked.retry_at.iter() {
+                if let Some(at) = &blocked.retry_at {
                     self.retries.remove(&(*at, client.id));
                 }
             }
@@ -325,7 +325,7 @@ impl BlockedClients {
         let blocked_keys = keys.iter().filter_map(|(key, entry)| Some((first(entry)?, key.clone())));
         let mut blocked_keys: Vec<(BlockSeq, Box<[u8]>)> = blocked_keys.collect();
         blocked_keys.cold_sort();
-        for (_, key) in blocked_keys.iter() {
+        for (_, key) in &blocked_keys {
             self.mark_key_ready(db, key);
         }
     }
@@ -442,7 +442,7 @@ impl BlockedClients {
     /// clients that wait for any write to a key in `dbs`.
     fn on_flush(&mut self, dbs: &[usize]) {
         self.mark_dirty_in_dbs(dbs, |_, existed| existed);
-        for db in dbs.iter() {
+        for db in dbs {
             self.mark_db_ready(*db);
         }
     }
@@ -513,7 +513,7 @@ mod tests {
         let mut clients: Vec<Client> = (1..=CLIENTS).map(client).collect();
         for client in &mut clients {
             registry.block(client, for_keys(command, keys.clone(), Some(ValueType::List)));
-            for key in keys.iter() {
+            for key in &keys {
                 registry.watch(client, &keyspace, key);
             }
         }
@@ -599,7 +599,7 @@ mod tests {
                     }
                     _ => {
                         registry.on_change(&written(&key), &keyspace);
-                        for (_, watched, changed) in watching.iter_mut() {
+                        for (_, watched, changed) in &mut watching {
                             *changed |= *watched == key;
                         }
                         let has_waiter = model.iter().any(|(_, keys, _)| keys.contains(&key));

@@ -87,7 +87,7 @@ impl Push<'_> {
                 match keys {
                     Some(keys) => {
                         reply.array(keys.len());
-                        for key in keys.iter() {
+                        for key in keys {
                             reply.bulk(key);
                         }
                     }

@@ -91,7 +91,7 @@ impl Subscriptions {
 
     /// Rebuilds the name sets, if they are small, for active defrag.
     pub fn defrag(&mut self, defragger: &mut Defragger) {
-        for names in self.names.iter_mut() {
+        for names in &mut self.names {
             rebuild_set(names, defragger);
         }
     }
@@ -321,7 +321,7 @@ mod tests {
                 match rng.below(20) {
                     1 => {
                         if let Some((new, indexes)) = registry.defrag_name(kind, &name, &mut defragger) {
-                            for index in indexes.iter() {
+                            for index in &indexes {
                                 clients[index.get()].replace_name(kind, &new);
                             }
                             assert_eq!(

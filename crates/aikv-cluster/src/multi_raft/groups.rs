@@ -136,7 +136,7 @@ impl Groups {
     /// Turns former data members into witnesses. A restart loads them as data members. In that role they
     /// would wait forever for a state machine, and would never compact their logs.
     pub(super) fn demote_others(&mut self) {
-        for other in self.others.iter_mut() {
+        for other in &mut self.others {
             other.group.demote_to_witness();
         }
     }

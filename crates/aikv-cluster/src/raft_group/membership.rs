@@ -340,7 +340,7 @@ impl RaftGroup {
             if expected > 0 && (to_promote.is_empty() || is_premature) {
                 return;
             }
-            for id in to_promote.iter() {
+            for id in &to_promote {
                 add(ConfChangeType::AddNode, *id);
             }
             // Remove members only after all new voters are ready. The leader never removes itself; it
@@ -365,15 +365,8 @@ impl RaftGroup {
             return;
         }
         if change.changes.is_empty() {
-            let successor = self
-                .membership
-                .desired
-                .data_voters
-                .iter()
-                .filter(responds)
-                .find(|id| self.membership.is_voter(**id))
-                .copied();
-            for to in successor {
+            let mut successors = self.membership.desired.data_voters.iter().filter(responds);
+            if let Some(&to) = successors.find(|id| self.membership.is_voter(**id)) {
                 self.transfer_leadership(to, out);
             }
             return;

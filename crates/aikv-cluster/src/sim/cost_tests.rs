@@ -184,7 +184,7 @@ fn stuck_state_machine_has_a_bounded_queue_and_log() {
         let mut message = append(2, last.index.0 + 1, last.term.0, last.index.0 + 1);
         message.entries[0].data = vec![b'x'; 1_000].into();
         let out = deliver(group, message);
-        for batch in out.wal_batches.iter() {
+        for batch in &out.wal_batches {
             group.on_persisted(batch.ready_number, &mut GroupReady::default());
         }
         out.apply_tasks.len()

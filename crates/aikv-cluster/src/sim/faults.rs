@@ -284,7 +284,7 @@ impl Sim {
             self.dead = self.leader().filter(|_| self.rng.below(3) == 0);
             let dead = self.dead;
             self.log_trace(|| format!("{dead:?} fails permanently"));
-            for idx in dead {
+            if let Some(idx) = dead {
                 self.kill(idx);
             }
         }

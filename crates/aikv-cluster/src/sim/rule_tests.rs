@@ -36,7 +36,7 @@ pub(super) fn start(data_members: usize, disabled: Option<SafetyRule>) -> Sim {
         ..sim_config(0, FaultProfile::None, disabled)
     };
     let mut sim = Sim::new(1, config);
-    for group in sim.machines[0].group.iter_mut() {
+    if let Some(group) = &mut sim.machines[0].group {
         group.campaign();
     }
     sim.run_for(100_000);

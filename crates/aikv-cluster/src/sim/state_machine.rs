@@ -79,7 +79,7 @@ pub(crate) fn decode(mut bytes: &[u8], lists: &mut Lists) {
 fn encode(key: u8, values: &[u32], bytes: &mut Vec<u8>) {
     bytes.push(key);
     bytes.extend((values.len() as u32).to_le_bytes());
-    for value in values.iter() {
+    for value in values {
         bytes.extend(value.to_le_bytes());
     }
 }
@@ -88,7 +88,7 @@ impl TestStateMachine {
     pub(crate) fn apply_task(&mut self, task: ApplyTask, disk: &MemberLog, output: &mut StepOutput) {
         match task {
             ApplyTask::Apply { payloads, last_index } => {
-                for commands in payloads.iter() {
+                for commands in &payloads {
                     decode(commands, &mut self.lists);
                 }
                 self.applied = Some(last_index);
@@ -177,7 +177,7 @@ impl TestStateMachine {
         if !self.reads.is_empty() && !leased {
             self.commands.push(NOOP);
             self.end_offset += 1;
-            for read in self.reads.iter_mut() {
+            for read in &mut self.reads {
                 read.offset = self.end_offset;
             }
         }
@@ -186,7 +186,7 @@ impl TestStateMachine {
         if let Some(seq) = self.snapshot_request.take() {
             let source = self.term.map(SnapshotSource::Primary).or(self.applied.map(SnapshotSource::Applied));
             let mut bytes = Vec::new();
-            for (key, values) in self.lists.iter() {
+            for (key, values) in &self.lists {
                 encode(*key, values, &mut bytes);
             }
             self.finished_snapshot = Some((seq, source.map(|_| bytes.into())));

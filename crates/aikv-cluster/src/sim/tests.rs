@@ -384,7 +384,7 @@ fn append_conflicting_with_committed_entry_is_not_acknowledged() {
     let mut group = witness(RaftConfig::default());
     for (index, prev) in [(2, 1), (3, 2), (4, 2)] {
         let out = deliver(&mut group, append(2, index, prev, index));
-        for batch in out.wal_batches.iter() {
+        for batch in &out.wal_batches {
             group.on_persisted(batch.ready_number, &mut GroupReady::default());
         }
     }

@@ -451,7 +451,7 @@ impl Topology {
     fn replace_member(&mut self, shard: ShardId, old: MemberId, new: MemberId) {
         let Some(shard) = self.shards.get_mut(&shard).filter(|shard| shard.primary != old) else { return };
         for members in [&mut shard.members, &mut shard.witnesses] {
-            for node_id in members.remove(&old) {
+            if let Some(node_id) = members.remove(&old) {
                 members.insert(new, node_id);
             }
         }

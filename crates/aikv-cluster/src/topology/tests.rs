@@ -481,10 +481,10 @@ fn shards_span_three_hosts_after_each_host_fails() {
         });
     }
     for host in [["n1", "n2"], ["n3", "n4"], ["n5", "n6"]] {
-        for name in host.iter() {
+        for name in &host {
             drop(change(TopologyChange::SetFailed { node_id: (*name).into(), failed: true }))
         }
-        for name in host.iter() {
+        for name in &host {
             drop(change(TopologyChange::SetFailed { node_id: (*name).into(), failed: false }))
         }
         let topology = change(TopologyChange::Noop);

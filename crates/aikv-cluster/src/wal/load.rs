@@ -131,7 +131,7 @@ impl CorruptMember {
         let mut metas: Vec<_> = intact.iter().filter(|member| member.group_id.is_meta()).cloned().collect();
         // Treat the whole log as committed. The commit index on disk lags, and the last entry may be the one
         // that added a replica.
-        for meta in metas.iter_mut() {
+        for meta in &mut metas {
             meta.log.hard_state.commit = meta.log.last_id().index.0;
         }
         let Some(topology) = recover_topology(&metas) else { return false };

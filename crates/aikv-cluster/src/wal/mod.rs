@@ -206,10 +206,11 @@ pub fn remove_member_files(dir: &Path, group: GroupId, member: MemberId) -> io::
     remove_member_dir(&member_dir)?;
     // After a forced takeover, the new member starts from the same RDB file.
     let mut others = fs::read_dir(dir)?.flatten().map(|entry| rdb_path_of(&entry.path()));
-    if data.is_some() && !others.any(|other| other == data) {
-        for data in data.iter() {
-            remove_rdb_file(data);
-        }
+    if data.is_some()
+        && !others.any(|other| other == data)
+        && let Some(data) = &data
+    {
+        remove_rdb_file(data);
     }
     Ok(())
 }

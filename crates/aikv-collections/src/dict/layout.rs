@@ -69,7 +69,7 @@ mod tests {
             let mut layout = Vec::new();
             let Some(fields) = table.save_layout(&mut layout) else { continue };
             let mut rebuilt = Dict::with_layout(&layout);
-            for field in fields.iter() {
+            for field in &fields {
                 insert(&mut rebuilt, field.name());
             }
             assert!(rebuilt.iter().zip(&table).all(|(new, old)| new.name() == old.name()), "{number}");

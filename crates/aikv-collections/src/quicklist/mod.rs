@@ -315,7 +315,7 @@ impl Quicklist {
         }
         let chunk = self.chunks.get_mut(cursor)?;
         defrag_deque(&mut chunk.nodes, defragger);
-        for node in chunk.nodes.iter_mut() {
+        for node in &mut chunk.nodes {
             node.defrag(defragger);
         }
         (cursor + 1 < self.chunks.len()).then_some(cursor + 1)

@@ -95,7 +95,7 @@ fn run(random: &mut Random, style: u64, steps: u64) {
                 let mut removed = vec![];
                 set.remove_range(start..end, &mut |bytes, score| removed.push((bytes.to_vec(), score)));
                 assert_eq!(removed, expected);
-                for (bytes, _) in removed.iter() {
+                for (bytes, _) in &removed {
                     assert!(model.remove(bytes).is_some());
                 }
             }

@@ -436,7 +436,7 @@ impl TimingWheel {
     fn reset_to(&mut self, now: i64) {
         self.take_all(Some(i64::MIN));
         self.rescheduling.seen = None;
-        for (event, _) in self.rescheduling.chains.iter_mut() {
+        for (event, _) in &mut self.rescheduling.chains {
             *event = i64::MIN;
         }
         self.now = now;

@@ -243,7 +243,7 @@ fn repeated_sweeps_remove_colliding_duplicates() {
     let hashes: Vec<u64> = (0..100).map(|_| random.next()).collect();
     let mut wheel = TimingWheel::new(0);
     for _ in 0..if cfg!(miri) { 20 } else { 500 } {
-        for &hash in hashes.iter() {
+        for &hash in &hashes {
             wheel.schedule(hash, 1_000_000);
         }
         let mut sweeps = 0;
@@ -261,11 +261,11 @@ fn scheduling_during_sweep_preserves_earlier_deadline() {
     // then schedules a second item for that key, with the later deadline.
     let hashes: Vec<u64> = (1..=100).map(spread).collect();
     let mut wheel = TimingWheel::new(0);
-    for &hash in hashes.iter() {
+    for &hash in &hashes {
         wheel.schedule(hash, 1000);
     }
     assert_eq!(wheel.compact(1, &mut |_| Some(1000)), WheelProgress::More);
-    for &hash in hashes.iter() {
+    for &hash in &hashes {
         wheel.schedule(hash, 1_000_000);
     }
     while wheel.compact(64, &mut |_| Some(1000)) == WheelProgress::More {}

@@ -72,7 +72,7 @@ pub(super) fn armget(ctx: &mut Ctx<'_>) -> CmdResult {
     with_array(ctx, |array, reply| {
         let indexes = parse_indexes(args, 1)?;
         reply.array(indexes.len());
-        for index in indexes.iter() {
+        for index in &indexes {
             reply_element(reply, array, *index);
         }
         Ok(())

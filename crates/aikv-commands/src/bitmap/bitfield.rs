@@ -193,7 +193,7 @@ fn bitfield(ctx: &mut Ctx<'_>, access: Access) -> CmdResult {
         let mut digits = Digits::default();
         let bytes = entry.as_ref().map_or(&b""[..], |entry| string::bytes(entry, &mut digits));
         ctx.reply.array(ops.len());
-        for op in ops.iter() {
+        for op in &ops {
             ctx.reply.int(op.field.read(bytes, op.at));
         }
         return Ok(Outcome::Done);
@@ -259,7 +259,7 @@ fn bitfield_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
         };
         reads_only = skip <= cursor.remaining();
         for _ in 0..skip.min(cursor.remaining()) {
-            cursor.take();
+            drop(cursor.take());
         }
     }
     let flags = if reads_only { access::RO } else { access::RW | access::UPDATE };

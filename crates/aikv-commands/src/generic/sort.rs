@@ -99,7 +99,7 @@ fn find_keys(args: &Args<'_>, out: &mut Vec<(usize, u32)>) -> bool {
             stored = Some(cursor.index() + 1);
         }
         for _ in 0..skip {
-            cursor.take();
+            drop(cursor.take());
         }
     }
     out.extend(stored.map(|at| (at, STORED.access)));
@@ -354,7 +354,7 @@ fn look_up(
     let (db, budget, name) = (lookups.db, lookups.budget, &mut lookups.name);
     let ks = lookups.ks.as_deref_mut().expect("a pattern is resolved on the main thread");
     name.clear();
-    for part in [prefix, element, suffix].iter() {
+    for part in &[prefix, element, suffix] {
         name.extend_from_slice(part);
     }
     if budget.status().is_err() {

@@ -389,7 +389,7 @@ fn expire(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
     })?;
     results.resize(args.len() - first, NO_FIELD);
     ctx.reply.array(results.len());
-    for result in results.iter() {
+    for result in &results {
         ctx.reply.int(*result);
     }
     update.report(ctx, key.bytes, &changed, condition_arg);
@@ -420,7 +420,7 @@ fn hpersist(ctx: &mut Ctx<'_>) -> CmdResult {
     })?;
     results.resize(args.len() - first, NO_FIELD);
     ctx.reply.array(results.len());
-    for result in results.iter() {
+    for result in &results {
         ctx.reply.int(*result);
     }
     if !changed.is_empty() {

@@ -212,7 +212,7 @@ pub(super) fn modify_each<T>(
             Ok(result) => results[at] = Some(result),
             Err(error) => {
                 for (location, node) in old.into_iter().rev() {
-                    for now in location.resolve_mut(document) {
+                    if let Some(now) = location.resolve_mut(document) {
                         *now = node.clone();
                     }
                 }

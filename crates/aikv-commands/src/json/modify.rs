@@ -319,7 +319,7 @@ fn insert(
         if at < elements.len() {
             elements.reserve(values.len());
         }
-        for value in values.iter() {
+        for value in values {
             elements.push(value.clone());
         }
         elements[at..].rotate_right(values.len());

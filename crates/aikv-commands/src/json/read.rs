@@ -183,7 +183,7 @@ fn print_paths(
 }
 
 fn expand_all(found: &[&Node], format: ReplyFormat, layout: &PrintOptions<'_>, reply: &mut Reply) {
-    for node in found.iter() {
+    for node in found {
         expand(node, format, layout, reply);
     }
 }
@@ -271,7 +271,7 @@ pub(super) fn type_of(ctx: &mut Ctx<'_>) -> CmdResult {
         }
         let found = select(&path_arg, document, budget)?;
         reply.array(found.len());
-        for node in found.iter() {
+        for node in &found {
             reply.bulk_str(node.type_name());
         }
         Ok(())
@@ -461,7 +461,7 @@ pub(super) fn arrindex(ctx: &mut Ctx<'_>) -> CmdResult {
         let found = select(&path_arg, document, budget)?;
         reply_per_match(&found, reply, |node, reply| {
             let position = index_of(node, &value, start, end, budget);
-            for position in position {
+            if let Some(position) = position {
                 reply.int(position);
             }
             position.is_some()

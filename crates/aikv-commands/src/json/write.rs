@@ -150,7 +150,7 @@ fn apply(
     };
     match target {
         Target::Root => {
-            for value in next() {
+            if let Some(value) = next() {
                 join(document, value);
                 changed = true;
             }

@@ -128,7 +128,7 @@ fn move_elements(ctx: &mut Ctx<'_>, request: &MoveArgs) -> Result<bool, CmdError
         moved.reverse();
     }
     ctx.reply.array(count);
-    for element in moved.iter() {
+    for element in &moved {
         ctx.reply.bulk(element);
     }
     // Pushing at the front reverses the order, so start with the last element.
@@ -185,7 +185,7 @@ fn propagated_commands(
     let mut digits = itoa::Buffer::new();
     let pop = [pop_command(request.from), source, digits.format(moved.len()).as_bytes()];
     let mut push = OwnedArgs::from_slices(&[push_command(request.to), target]);
-    for element in moved.iter() {
+    for element in moved {
         push.push(element);
     }
     let mut commands = vec![OwnedArgs::from_slices(&pop), push];

@@ -136,7 +136,7 @@ impl AggregateCall {
         let format = self.request.options.json_format(ctx.config);
         let query = input.is_none().then(|| LocalQuery::new(self.id, self.engine_request(ctx), format));
         let mut aggregation = new_aggregation(ctx, self.id, self.plan)?;
-        for input in input {
+        if let Some(input) = input {
             aggregation.set_input(input);
         }
         self.request.record(ctx, self.id);

@@ -51,7 +51,7 @@ fn merge_aggregate(ctx: &mut Ctx<'_>, parts: &[Bytes]) -> CmdResult {
         if let Some(knn) = &call.query.knn {
             rows.sort_by(|left, right| left.last().cmp(&right.last()));
             rows.truncate(knn.k);
-            for row in rows.iter_mut() {
+            for row in &mut rows {
                 row.pop();
             }
         }

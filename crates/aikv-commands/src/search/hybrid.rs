@@ -267,7 +267,7 @@ impl Task for HybridTask {
 fn write_warnings(ctx: &mut Ctx<'_>, warnings: &[String]) {
     ctx.reply.simple("warnings");
     ctx.reply.array(warnings.len());
-    for warning in warnings.iter() {
+    for warning in warnings {
         ctx.reply.simple(warning);
     }
 }

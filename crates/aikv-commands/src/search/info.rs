@@ -73,7 +73,7 @@ impl Item {
             Item::Double(number) => reply.double(*number),
             Item::Array(items) => {
                 reply.array(items.len());
-                for item in items.iter() {
+                for item in items {
                     item.write(reply);
                 }
             }
@@ -91,7 +91,7 @@ impl Item {
                     reply.array(2 * pairs.len() + flags.len());
                     write_pairs(pairs, reply);
                 }
-                for flag in flags.iter() {
+                for flag in flags {
                     reply.simple(flag);
                 }
             }

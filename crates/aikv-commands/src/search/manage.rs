@@ -376,7 +376,7 @@ pub fn drop_commands(name: &[u8], keys: &[Vec<u8>]) -> Vec<OwnedArgs> {
 pub(super) fn del_commands(keys: &[Vec<u8>]) -> impl Iterator<Item = OwnedArgs> {
     keys.chunks(KEYS_PER_DEL).map(|chunk| {
         let mut del = OwnedArgs::from_slices(&[b"DEL"]);
-        for key in chunk.iter() {
+        for key in chunk {
             del.push(key);
         }
         del
@@ -421,7 +421,7 @@ fn alias_list(ctx: &mut Ctx<'_>) -> CmdResult {
     let entry = ctx.search.find_name(ctx.db, ctx.args.get(1)).and_then(|id| ctx.search.get(id));
     let aliases = entry.ok_or(UNKNOWN_ALIAS_TARGET)?.aliases();
     ctx.reply.set(aliases.len());
-    for alias in aliases.iter() {
+    for alias in aliases {
         ctx.reply.bulk(alias);
     }
     Ok(Outcome::Done)
@@ -431,7 +431,7 @@ fn list(ctx: &mut Ctx<'_>) -> CmdResult {
     ctx.search.sync(ctx.ks);
     let entries: Vec<_> = ctx.search.iter().filter(|entry| entry.db() == ctx.db).collect();
     ctx.reply.set(entries.len());
-    for entry in entries.iter() {
+    for entry in &entries {
         ctx.reply.status(&super::info::escape_line_breaks(entry.name()));
     }
     Ok(Outcome::Done)

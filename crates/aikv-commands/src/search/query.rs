@@ -476,7 +476,7 @@ impl RowLoader<'_> {
                     );
                 }
                 Column::Remaining => {
-                    for it in document.iter() {
+                    if let Some(it) = &document {
                         self.load_remaining(it, &mut fields);
                     }
                 }

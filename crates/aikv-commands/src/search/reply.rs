@@ -40,11 +40,11 @@ impl RowPart {
         match self {
             RowPart::Key => reply.bulk(&row.key),
             RowPart::Score => {
-                for _ in row.explanation.iter() {
+                if row.explanation.is_some() {
                     reply.array(2);
                 }
                 reply.double(row.score);
-                for explanation in row.explanation.iter() {
+                if let Some(explanation) = &row.explanation {
                     write_explanation(reply, explanation);
                 }
             }
@@ -52,7 +52,7 @@ impl RowPart {
             RowPart::SortKey => write_optional(reply, row.sort_key.as_ref().map(format_sort_key).as_deref()),
             RowPart::Fields => {
                 reply.map(row.fields.len());
-                for field in row.fields.iter() {
+                for field in &row.fields {
                     write_field(reply, field, format);
                 }
             }
@@ -202,7 +202,7 @@ fn write_explanation(reply: &mut Reply, explanation: &Explanation) {
     reply.array(2);
     reply.status(explanation.text.as_bytes());
     reply.array(explanation.children.len());
-    for child in explanation.children.iter() {
+    for child in &explanation.children {
         write_explanation(reply, child);
     }
 }

@@ -361,7 +361,7 @@ fn spop_many(ctx: &mut Ctx<'_>, key: HashedKey<'_>) -> CmdResult {
     if ctx.is_propagating() {
         let removals = popped.chunks(SREM_BATCH).map(|members| {
             let mut args = OwnedArgs::from_slices(&[b"SREM", key.bytes]);
-            for member in members.iter() {
+            for member in members {
                 args.push(member);
             }
             args

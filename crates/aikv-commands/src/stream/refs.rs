@@ -127,14 +127,14 @@ pub(crate) fn removal_commands(key: &[u8], stream: &Stream, removed: &RemovedIds
     pending.cold_sort_by_key(|(group, _)| *group);
     for of_group in pending.chunk_by(|a, b| a.0 == b.0) {
         let mut argv = OwnedArgs::from_slices(&[b"XACK", key, stream.groups()[of_group[0].0].name()]);
-        for (_, id) in of_group.iter() {
+        for (_, id) in of_group {
             argv.push(&id.text());
         }
         commands.push(argv);
     }
     if !removed.entries.is_empty() {
         let mut argv = OwnedArgs::from_slices(&[b"XDEL", key]);
-        for id in removed.entries.iter() {
+        for id in &removed.entries {
             argv.push(&id.text());
         }
         commands.push(argv);

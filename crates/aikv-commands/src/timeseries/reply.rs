@@ -34,7 +34,7 @@ pub(super) fn label(reply: &mut Reply, name: &[u8], value: Option<&[u8]>) {
 
 pub(super) fn labels(reply: &mut Reply, all: &[Label<'_>]) {
     nested_map(reply, all.len());
-    for Label { name, value } in all.iter() {
+    for Label { name, value } in all {
         label(reply, name, Some(value));
     }
 }

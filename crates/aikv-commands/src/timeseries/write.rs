@@ -69,7 +69,7 @@ fn add_sample(
         Written { added, policy, has_default_policy: chosen.is_none() }
     };
     if written.added == Added::Stored {
-        for update in compaction.updates.iter() {
+        for update in &compaction.updates {
             rules::update_destination(ctx, key.bytes, update);
         }
         ctx.ks.record_write(ctx.db, key.bytes, event);
@@ -230,7 +230,7 @@ pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     let mut compaction = Compaction::default();
     let deleted = series_of_mut(ctx.ks.write(ctx.db, key).as_deref_mut())?.delete(span, &mut compaction);
-    for update in compaction.updates.iter() {
+    for update in &compaction.updates {
         rules::update_destination(ctx, key.bytes, update);
     }
     ctx.ks.record_writes(ctx.db, key.bytes, event("ts.del"), deleted);

@@ -24,7 +24,7 @@ pub fn find_cold_values(spec: &Spec, args: &Args<'_>, keyspace: &Keyspace, db: u
     let mut keys = Vec::new();
     if !spec.flags.has(Flags::IGNORES_VALUES) && find_keys(spec, args, &mut keys) {
         keys.retain(|(_, flags)| flags & (access::OW | access::NOT_KEY) == 0);
-        for (index, _) in keys.iter() {
+        for (index, _) in &keys {
             fetch.add(keyspace, db, HashedKey::new(args.get(*index)));
         }
     }

@@ -100,7 +100,7 @@ pub fn container(_: &mut Ctx<'_>) -> CmdResult {
 pub fn help(reply: &mut crate::resp::Reply, container: &str, lines: &[&str]) {
     reply.array(lines.len() + 3);
     reply.simple(&format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));
-    for line in lines.iter() {
+    for line in lines {
         reply.simple(line);
     }
     reply.simple("HELP");

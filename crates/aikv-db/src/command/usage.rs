@@ -80,7 +80,7 @@ impl UsageArg {
 pub fn arguments(spec: &Spec) -> Vec<UsageArg> {
     let mut args = parse(spec.usage).expect("the usage line of a spec is well formed");
     let mut keys = 0;
-    for arg in args.iter_mut() {
+    for arg in &mut args {
         apply_spec(arg, spec, &mut keys);
     }
     args

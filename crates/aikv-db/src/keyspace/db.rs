@@ -486,7 +486,7 @@ impl Db {
         }
         self.totals.update(table.counts, KeyCounts::default());
         if !self.labels.is_empty() {
-            for entry in table.entries.iter() {
+            for entry in &table.entries {
                 unindex_entry(&mut self.labels, &entry);
             }
         }
@@ -507,7 +507,7 @@ impl Db {
             }
         }
         self.totals.update(KeyCounts::default(), table.counts);
-        for entry in table.entries.iter() {
+        for entry in &table.entries {
             index_entry(&mut self.labels, &entry);
         }
         let old = self.tables.replace_slot(slot, table);
@@ -522,7 +522,7 @@ impl Db {
         let (mut totals, mut labels) = (KeyCounts::default(), 0);
         self.tables.check(|table| {
             let mut counts = KeyCounts::default();
-            for entry in table.iter() {
+            for entry in table {
                 counts.update(KeyCounts::default(), KeyCounts::of(&entry));
                 labels += timeseries::view(&entry).map_or(0, |series| series.labels().iter().count());
             }

@@ -108,7 +108,7 @@ impl Keyspace {
     pub fn set_invisible_slots(&mut self, slots: &[u16]) {
         self.invisible_slots = (!slots.is_empty()).then(|| {
             let mut invisible = vec![false; usize::from(SLOTS)].into_boxed_slice();
-            for slot in slots.iter() {
+            for slot in slots {
                 invisible[usize::from(*slot)] = true;
             }
             invisible

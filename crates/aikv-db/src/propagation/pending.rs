@@ -58,7 +58,7 @@ impl PendingCommands {
             }
             Propagate::As(commands) | Propagate::AlwaysAs(commands) => {
                 self.push_implicit_deletes(changes);
-                for args in commands.iter() {
+                for args in &commands {
                     self.push(db, args.as_args());
                 }
             }

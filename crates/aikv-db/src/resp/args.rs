@@ -115,7 +115,7 @@ impl OwnedArgs {
     /// Collects arguments from slices.
     pub fn from_slices(slices: &[&[u8]]) -> Self {
         let mut owned = OwnedArgs::default();
-        for s in slices.iter() {
+        for s in slices {
             owned.push(s);
         }
         owned

@@ -127,7 +127,7 @@ impl Backlog {
     }
 
     pub(super) fn record_work(&mut self, steps: usize) {
-        for scan in self.scan.iter_mut() {
+        if let Some(scan) = &mut self.scan {
             scan.spent_steps += steps;
         }
     }

@@ -296,7 +296,7 @@ impl Catalog {
     fn register(&mut self, entry: CatalogEntry) -> IndexId {
         let id = entry.id;
         self.names.insert(entry.name(), id);
-        for alias in entry.aliases.iter() {
+        for alias in &entry.aliases {
             self.aliases.insert(alias, id);
         }
         self.prefixes.insert(&entry.schema().prefixes, id);
@@ -308,7 +308,7 @@ impl Catalog {
     fn unregister(&mut self, id: IndexId) -> Option<CatalogEntry> {
         let entry = self.entries.remove(&id)?;
         self.names.remove(entry.name(), id);
-        for alias in entry.aliases.iter() {
+        for alias in &entry.aliases {
             self.aliases.remove(alias, id);
         }
         self.prefixes.remove(&entry.schema().prefixes, id);
@@ -660,7 +660,7 @@ impl Catalog {
 /// Deletes keys and returns those that existed.
 pub fn delete_keys(ks: &mut Keyspace, db: usize, mut keys: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     keys.retain(|key| !ks.is_key_invisible(key) && ks.remove(db, HashedKey::new(key), DeleteReason::Server));
-    for key in keys.iter() {
+    for key in &keys {
         ks.record_write(db, key, event::DEL);
     }
     keys

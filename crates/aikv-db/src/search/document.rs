@@ -264,7 +264,7 @@ fn convert<'a>(node: &'a Node, budget: &Budget) -> Result<Value<'a>, Exceeded> {
             budget.charge(elements.len() * STEPS_PER_ELEMENT)?;
             budget.allocate(elements.len() * size_of::<Value<'_>>())?;
             let mut values = Vec::with_capacity(elements.len());
-            for element in elements.iter() {
+            for element in elements {
                 values.push(convert(element, budget)?);
             }
             Value::Array(values)

@@ -147,7 +147,7 @@ impl CatalogEntry {
     pub(super) fn take_documents(&mut self) -> Index {
         let mut empty = Index::new(self.schema().clone(), *self.index.settings());
         for (word, groups) in self.index.synonyms().iter() {
-            for group in groups.iter() {
+            for group in groups {
                 empty.add_synonyms(group, &[word]);
             }
         }

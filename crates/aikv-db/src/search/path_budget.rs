@@ -41,7 +41,7 @@ impl Size {
         if let JsonView::Text(text) = node.view() {
             self.text_bytes += text.len();
         }
-        for child in node.children().iter() {
+        for child in node.children() {
             self.add(child);
         }
     }

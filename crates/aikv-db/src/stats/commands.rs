@@ -54,7 +54,7 @@ impl CommandStats {
 
     /// Resets all counters and histograms.
     pub(crate) fn reset(&mut self) {
-        for c in self.0.iter_mut() {
+        for c in &mut self.0 {
             *c = CommandCounters::default();
         }
     }

@@ -313,7 +313,7 @@ impl HotKeys {
     /// Records the keys of the command that was just counted.
     pub fn record_keys(&mut self, usage: &CommandUsage<'_>) {
         if let Some(samples) = self.samples.as_mut().filter(|_| self.is_iteration_sampled) {
-            for key in usage.keys.iter() {
+            for key in usage.keys {
                 samples.add(usage.db, key, SAMPLE_WEIGHT);
             }
         }

@@ -88,7 +88,7 @@ impl TopK {
 
     /// Halves all weights, so that recent activity dominates.
     pub(crate) fn decay(&mut self) {
-        for weight in self.weights.iter_mut() {
+        for weight in &mut self.weights {
             *weight /= 2;
         }
         self.total /= 2;

@@ -103,7 +103,7 @@ fn mix_value(mix: &mut DigestBuilder, entry: &Entry) {
         ValueType::Array => mix_array(mix, array::view(entry)),
         // Redis omits the contents if the module has no digest callback. AiKv always includes them.
         _ => {
-            for value in module_type::module_value(entry) {
+            if let Some(value) = module_type::module_value(entry) {
                 value.digest(&mut |part| mix.add_ordered(part));
             }
         }
@@ -146,7 +146,7 @@ fn mix_stream(mix: &mut DigestBuilder, stream: &Stream) {
 /// Digests a composite element, such as a field and its value.
 fn mix_parts(parts: &[&[u8]]) -> DigestBuilder {
     let mut mix = DigestBuilder::default();
-    for part in parts.iter() {
+    for part in parts {
         mix.add_ordered(part);
     }
     mix
@@ -196,10 +196,10 @@ mod tests {
     #[test]
     fn order_affects_only_ordered_elements() {
         let (mut a, mut b) = (DigestBuilder::default(), DigestBuilder::default());
-        for part in [b"1", b"2"].iter() {
+        for part in &[b"1", b"2"] {
             a.add_unordered(*part);
         }
-        for part in [b"2", b"1"].iter() {
+        for part in &[b"2", b"1"] {
             b.add_unordered(*part);
         }
         assert_eq!(a.digest(), b.digest());

@@ -373,7 +373,7 @@ pub fn estimate(bytes: &[u8]) -> Result<u64, CorruptHll> {
 /// Computes the cardinality estimate of unpacked registers.
 pub fn estimate_registers(registers: &Registers) -> u64 {
     let mut histogram: Histogram = [0; 64];
-    for value in registers.iter() {
+    for value in registers {
         histogram[usize::from(value & REGISTER_MAX)] += 1;
     }
     estimate_from_histogram(&histogram)

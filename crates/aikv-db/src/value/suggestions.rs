@@ -276,7 +276,7 @@ mod tests {
                 assert_eq!(found, expected, "seed {seed}, prefix {prefix}");
             }
         }
-        for text in model.iter() {
+        for text in &model {
             assert!(suggestions.remove(text.as_bytes()));
         }
         assert_eq!(suggestions.memory_bytes, 0);

@@ -301,7 +301,7 @@ impl CommandWriter {
     }
 
     fn args(&mut self, args: &[&[u8]]) {
-        for arg in args.iter() {
+        for arg in args {
             self.arg(arg);
         }
     }

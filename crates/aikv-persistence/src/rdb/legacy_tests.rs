@@ -38,7 +38,7 @@ fn restore_error(rdb_type: u8, body: impl FnOnce(&mut Bytes)) -> String {
 
 fn write_strings(out: &mut Bytes, strings: &[&str]) {
     out.length(strings.len() as u64);
-    for text in strings.iter() {
+    for text in strings {
         out.string(text.as_bytes());
     }
 }
@@ -143,7 +143,7 @@ fn ziplists_and_zipmaps_become_listpacks() {
     assert_eq!((elements(&map).join(" "), encoding(&map)), ("f v g 12".into(), "listpack"));
     let nodes = |out: &mut Bytes| {
         out.length(3);
-        for node in [&["a", "b"][..], &[], &["c"]].iter() {
+        for node in &[&["a", "b"][..], &[], &["c"]] {
             out.string(&ziplist(node));
         }
     };
@@ -232,13 +232,13 @@ fn loads_stream_v1() {
             out.string(&[master.ms.to_be_bytes(), master.seq.to_be_bytes()].concat());
             out.string(node);
         }
-        for n in [5, 7, 5].iter() {
+        for n in &[5, 7, 5] {
             out.length(*n);
         }
         // One group that has read three entries, with one consumer and one pending entry.
         out.length(1);
         out.string(b"group");
-        for n in [7, 3].iter() {
+        for n in &[7, 3] {
             out.length(*n);
         }
         let pending = [7u64.to_be_bytes(), 3u64.to_be_bytes()].concat();
@@ -299,12 +299,12 @@ fn loads_opcodes_of_all_versions() {
         out.length(9);
         out.length(0);
         out.byte(opcode::SLOT_INFO);
-        for n in [1, 2, 3].iter() {
+        for n in &[1, 2, 3] {
             out.length(*n);
         }
         out.byte(opcode::MODULE_AUX);
         out.length(1 << 20);
-        for n in [module::UNSIGNED, 2, module::SIGNED, 5, module::STRING].iter() {
+        for n in &[module::UNSIGNED, 2, module::SIGNED, 5, module::STRING] {
             out.length(*n);
         }
         out.string(b"something");
@@ -352,7 +352,7 @@ fn loads_valkey_files_and_payloads() {
         out.string(b"valkey-ver");
         out.string(b"9.0.0");
         out.byte(opcode::SLOT_INFO);
-        for n in [7, 1, 0].iter() {
+        for n in &[7, 1, 0] {
             out.length(*n);
         }
         key(out, "a");

@@ -71,7 +71,7 @@ pub(super) fn write_stream<W: Write>(out: &mut RdbOutput<W>, stream: &Stream, rd
     write_id(out, meta.max_deleted_id);
     out.length(meta.entries_added);
     out.length(stream.groups().len() as u64);
-    for group in stream.groups().iter() {
+    for group in stream.groups() {
         write_group(out, group, rdb_type);
     }
     if rdb_type >= types::STREAM_LISTPACKS_4 {
@@ -125,7 +125,7 @@ fn write_group<W: Write>(out: &mut RdbOutput<W>, group: &ConsumerGroup, rdb_type
             out.fixed64(NEVER_ACTIVE as u64);
         }
         out.length(nacked.len() as u64);
-        for id in nacked.iter() {
+        for id in &nacked {
             out.bytes(&encode_id(*id));
         }
     }
@@ -143,7 +143,7 @@ fn write_group<W: Write>(out: &mut RdbOutput<W>, group: &ConsumerGroup, rdb_type
     }
     if rdb_type >= types::STREAM_LISTPACKS_5 {
         out.length(nacked.len() as u64);
-        for id in nacked.iter() {
+        for id in &nacked {
             out.bytes(&encode_id(*id));
         }
     }

@@ -243,7 +243,7 @@ mod tests {
         let plain_psync = format!("*3\r\n$5\r\nPSYNC\r\n$40\r\n{id}\r\n$3\r\n100\r\n").into_bytes();
         let is_accepted = |reply: &str| {
             let mut link = link(Some((id.clone(), ReplOffset(99))));
-            for reply in ["+PONG", "+OK", "+OK", "+OK"].iter() {
+            for reply in &["+PONG", "+OK", "+OK", "+OK"] {
                 link.handle_reply(reply.as_bytes(), &params);
             }
             let rejection = b"-ERR PSYNC FAILOVER can't be sent to a master.";

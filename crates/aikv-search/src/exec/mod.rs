@@ -211,7 +211,7 @@ impl Execution {
         ranked.hits.truncate(limit);
         ranked.keys.truncate(if matches!(criterion, Criterion::Score) { 0 } else { limit });
         if results.scoring.scorer() == Scorer::Bm25StdNorm && ranked.max_score > 0.0 {
-            for hit in ranked.hits.iter_mut() {
+            for hit in &mut ranked.hits {
                 hit.score /= ranked.max_score;
             }
         }

@@ -59,7 +59,7 @@ impl Node {
 
     pub(super) fn visit<'a>(&'a self, visitor: &mut impl FnMut(&'a Node)) {
         visitor(self);
-        for child in self.children().iter() {
+        for child in self.children() {
             child.visit(visitor);
         }
     }
@@ -129,12 +129,12 @@ impl Node {
     pub(super) fn positions(&self, id: DocId, out: &mut Vec<u32>) {
         match &self.kind {
             Kind::Terms(leaf) => {
-                for it in leaf.occurrences(id).iter() {
+                for it in leaf.occurrences(id) {
                     out.extend(leaf.positions(it));
                 }
             }
             Kind::And(intersection) => {
-                for it in intersection.children.iter() {
+                for it in &intersection.children {
                     it.positions(id, out);
                 }
             }

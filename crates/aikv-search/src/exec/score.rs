@@ -342,7 +342,7 @@ impl Evaluation<'_> {
                 _ => format!("(Weight {weight:.2} * children BM25 {children:.2})"),
             }
         });
-        for score in scores.iter_mut() {
+        for score in &mut scores {
             *score *= weight;
         }
         scores

@@ -203,7 +203,7 @@ fn substring(text: &[u8], offset: i64, len: i64) -> &[u8] {
 
 fn byte_set(bytes: &[u8]) -> [bool; 256] {
     let mut set = [false; 256];
-    for byte in bytes.iter() {
+    for byte in bytes {
         set[usize::from(*byte)] = true;
     }
     set

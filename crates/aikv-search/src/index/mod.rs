@@ -166,7 +166,7 @@ impl Index {
     /// Adds words to a synonym group. An existing document is indexed with the new synonyms at the document's
     /// next update.
     pub fn add_synonyms(&mut self, group: &[u8], words: &[&[u8]]) {
-        for word in words.iter() {
+        for word in words {
             self.synonyms.add(group, word);
         }
     }

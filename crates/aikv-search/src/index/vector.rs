@@ -143,7 +143,7 @@ impl VectorField {
             match previous.next() {
                 Some(node) if self.fingerprints.row(node)[0] == vector.fingerprint => nodes.push(node),
                 replaced => {
-                    for node in replaced {
+                    if let Some(node) = replaced {
                         self.detach(node, work);
                     }
                     nodes.push(self.insert(id, vector, work));

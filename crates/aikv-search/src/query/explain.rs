@@ -105,7 +105,7 @@ impl Printer<'_> {
             }
             NodeKind::Tags { field, values } => {
                 self.open(&format!("TAG:@{} {{", field.name));
-                for value in values.iter() {
+                for value in values {
                     self.line(&tag_text(value));
                 }
                 return self.close(&suffix);

@@ -60,7 +60,7 @@ impl Graph {
         let query = codes.get(id);
         let mut traversal = Traversal::new(codes, level);
         traversal.mark(id);
-        for start in starts.iter() {
+        for start in starts {
             traversal.start_at(codes.neighbor(query, *start));
         }
         let mut nearest = Nearest::new(ef.clamp(self.m, MAX_CANDIDATES));
@@ -164,14 +164,14 @@ impl Graph {
                 self.prefetch_links(*neighbor);
                 codes.prefetch(*neighbor);
             }
-            for neighbor in neighbors.iter() {
+            for neighbor in &neighbors {
                 self.disconnect(id, *neighbor, level);
             }
             // Consecutive groups share a node, which connects the groups to each other.
             for start in (0..neighbors.len()).step_by(REPAIR_GROUP - 1) {
                 self.repair(codes, &neighbors[start..neighbors.len().min(start + REPAIR_GROUP)], level);
             }
-            for neighbor in neighbors.iter() {
+            for neighbor in &neighbors {
                 self.replenish(codes, *neighbor, &neighbors, level);
             }
         }

@@ -141,7 +141,7 @@ impl Worker {
                 log::error!("poll failed on an I/O thread: {error}");
             }
             self.from_main.take(&mut incoming);
-            for event in events.iter() {
+            for event in &events {
                 self.handle_event(event);
             }
             self.read_ready_sockets();

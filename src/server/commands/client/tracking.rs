@@ -110,7 +110,7 @@ fn trackinginfo(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.map(3);
     reply.bulk_str("flags");
     reply.set(flags.len());
-    for flag in flags.iter() {
+    for flag in &flags {
         reply.bulk_str(flag);
     }
     reply.bulk_str("redirect");

@@ -87,7 +87,7 @@ const HELP: &[&str] = &[
 pub(super) fn help(ctx: &mut ServerCtx<'_>) -> CmdResult {
     cluster_state(ctx)?;
     ctx.client.reply.array(HELP.len());
-    for line in HELP.iter() {
+    for line in HELP {
         ctx.client.reply.simple(line);
     }
     Ok(Outcome::Done)
@@ -132,7 +132,7 @@ pub(super) fn get_keys_in_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let count = if ctx.server.keyspace.is_slot_invisible(slot) { 0 } else { count };
     let keys = ctx.server.keyspace.db(0).slot_keys(slot, count);
     ctx.client.reply.array(keys.len());
-    for key in keys.iter() {
+    for key in &keys {
         ctx.client.reply.bulk(key);
     }
     Ok(Outcome::Done)
@@ -242,7 +242,7 @@ pub(super) fn replicas(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let lines: Vec<String> =
         others.map(|(name, node)| node_line(cluster, name, node, ctx.client, now_ms)).collect();
     ctx.client.reply.array(lines.len());
-    for line in lines.iter() {
+    for line in &lines {
         ctx.client.reply.bulk_str(line);
     }
     Ok(Outcome::Done)

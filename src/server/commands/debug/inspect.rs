@@ -175,7 +175,7 @@ pub(crate) fn digest_value(ctx: &mut ServerCtx<'_>) -> CmdResult {
         .map(|i| find(ctx, i).map_or(Digest::default(), |entry| digest::value_digest(&entry)))
         .collect();
     ctx.client.reply.array(digests.len());
-    for digest in digests.iter() {
+    for digest in &digests {
         ctx.client.reply.simple(&hex(digest));
     }
     Ok(Outcome::Done)

@@ -286,7 +286,7 @@ fn reply_slots(reply: &mut Reply, slots: impl Iterator<Item = u16>) {
     reply.array(ranges.len());
     for range in ranges {
         reply.array(range.len());
-        for slot in range.iter() {
+        for slot in &range {
             reply.int(i64::from(*slot));
         }
     }

@@ -214,7 +214,7 @@ fn get(ctx: &mut ServerCtx<'_>, log: LogSelector) -> CmdResult {
         reply.int(entry.unix_seconds);
         reply.int(entry.value as i64);
         reply.array(args.len());
-        for arg in args.iter() {
+        for arg in args {
             reply.bulk(arg);
         }
         reply.bulk_str(&entry.client_addr);

@@ -337,7 +337,7 @@ fn write_library(reply: &mut Reply, name: &[u8], library: &Library, with_code: b
     reply.bulk_str("LUA");
     reply.bulk_str("functions");
     reply.array(library.functions.len());
-    for function in library.functions.iter() {
+    for function in &library.functions {
         write_function(reply, function);
     }
     if with_code {

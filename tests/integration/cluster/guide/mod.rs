@@ -268,7 +268,7 @@ fn quick_start_and_runbooks_work_as_written() {
         (section, blocks) = blocks.into_iter().partition(|block| block.heading == heading);
         assert!(!section.is_empty(), "no commands under: {heading}");
         sandbox.prepare(heading);
-        for block in section.iter() {
+        for block in &section {
             sandbox.run(&block.script);
         }
         sandbox.verify(heading);

@@ -121,7 +121,7 @@ fn every_node_queries_all_shards() {
     let cluster = start(2, 3);
     let reference = fill(&cluster);
     cluster.run_ok(1, CREATE);
-    for node in cluster.nodes.iter() {
+    for node in &cluster.nodes {
         assert_same_replies(node, &reference);
     }
     // All documents have the same score, and the pages must still not overlap.
@@ -170,7 +170,7 @@ fn definitions_belong_to_the_whole_cluster() {
     let mut clients = [0, 1].map(|index| cluster.nodes[index].connect());
     clients[0].send(&[b"FT.ALTER", b"books", b"SCHEMA", b"ADD", b"a", b"NUMERIC"]);
     clients[1].send(&[b"FT.ALTER", b"books", b"SCHEMA", b"ADD", b"b", b"NUMERIC"]);
-    for client in clients.iter_mut() {
+    for client in &mut clients {
         assert_eq!(client.read(), Some(Reply::Text("OK".into())));
     }
     let none = Reply::Array(vec![Reply::Int(0)]);

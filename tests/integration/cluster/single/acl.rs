@@ -66,7 +66,7 @@ fn users_and_selected_database_survive_failover_snapshot_restart_and_an_empty_di
         assert_eq!(client.line(line), ok());
     }
     let (users, digest) = (client.line("ACL LIST"), client.line("DEBUG DIGEST"));
-    for node in service.cluster.nodes.iter_mut() {
+    for node in &mut service.cluster.nodes {
         node.kill();
     }
     std::fs::remove_dir_all(service.cluster.dirs[0].path().join("cluster")).expect("wipe a node");
@@ -149,7 +149,7 @@ fn restart_does_not_bring_back_a_revoked_password() {
     wait_until("the copy", || std::fs::read_to_string(&copy).is_ok_and(|text| text.contains("revoked")));
     service.cluster.nodes[node].kill();
     assert_eq!(client.line(&format!("ACL SETUSER kept >{PASSWORD}")), ok());
-    for index in [leader, other].iter() {
+    for index in &[leader, other] {
         service.cluster.nodes[*index].kill();
     }
 
@@ -158,7 +158,7 @@ fn restart_does_not_bring_back_a_revoked_password() {
     let mut session = service.cluster.nodes[node].connect();
     assert_error(session.line("AUTH revoked any"), "WRONGPASS");
     assert_eq!(session.line("AUTH kept any"), ok());
-    for index in [leader, other].iter() {
+    for index in &[leader, other] {
         service.restart(*index, &[]);
     }
     wait_until("the end of the session", || session.try_call(&[b"PING"]).is_none());
@@ -202,13 +202,13 @@ fn uncommitted_acl_change_is_undone() {
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     let mut client = service.connect(leader);
     let users = client.line("ACL LIST");
-    for index in followers.iter() {
+    for index in &followers {
         service.cluster.nodes[*index].kill();
     }
     client.send_raw(b"ACL SETUSER ghost\r\nACL DELUSER kept\r\nCONFIG SET hz 20\r\n");
     assert_eq!(client.read(), None, "the change has no quorum");
     service.cluster.nodes[leader].signal(libc::SIGSTOP);
-    for index in followers.iter() {
+    for index in &followers {
         service.restart(*index, &[]);
     }
     assert_eq!(service.connect(followers[0]).line("SET key value"), ok());

@@ -60,12 +60,12 @@ fn writes_in_several_databases_survive_a_kill_and_a_rolling_restart() {
         let guard = StopOnDrop(&stop);
         for signal in [libc::SIGKILL, libc::SIGTERM, libc::SIGTERM] {
             let leader = service.leader(&[0, 1, 2]);
-            for writer in writers.iter() {
+            for writer in &writers {
                 writer.wait_for_progress();
             }
             service.cluster.nodes[leader].signal(signal);
             assert_eq!(service.cluster.nodes[leader].wait_for_exit().success(), signal == libc::SIGTERM);
-            for writer in writers.iter() {
+            for writer in &writers {
                 writer.wait_for_progress();
             }
             service.restart(leader, &[]);
@@ -93,7 +93,7 @@ fn node_without_leader_closes_its_relays_and_holds_new_connections() {
     let (survivor, others) = ((leader + 1) % 3, [leader, (leader + 2) % 3]);
     let mut relayed = service.connect(survivor);
     // A stopped process keeps its TCP connections open, like one behind a partition.
-    for index in others.iter() {
+    for index in &others {
         service.cluster.nodes[*index].signal(libc::SIGSTOP);
     }
     assert_eq!(relayed.read_until_closed(), "");
@@ -107,7 +107,7 @@ fn node_without_leader_closes_its_relays_and_holds_new_connections() {
         held.push(connect());
         service.info(survivor, "relay_connections") != "0"
     });
-    for index in others.iter() {
+    for index in &others {
         service.cluster.nodes[*index].signal(libc::SIGCONT);
     }
     assert_eq!(service.connect(survivor).line("PING"), Reply::Text("PONG".into()));

@@ -39,7 +39,7 @@ fn single_mode_refuses_second_shard_resharding_and_other_modes() {
     let meet = |port: u16| format!("CLUSTER MEET 127.0.0.1 {port}");
     assert_error(cluster.run(0, "CLUSTER ADDSLOTSRANGE 0 100"), "one shard owns all slots");
     assert_eq!(service.info(0, "service_state"), "waiting");
-    for index in [0, 2].iter() {
+    for index in &[0, 2] {
         cluster.run_ok(*index, "CLUSTER ADDSLOTSRANGE 0 16383");
     }
     cluster.run_ok(1, &meet(cluster.nodes[0].port));
@@ -73,7 +73,7 @@ fn directory_of_another_mode_is_refused_and_keeps_its_data() {
     assert_error(service.cluster.run(0, "CLUSTER RESET"), "containing keys");
     let mut sharded = Cluster::start(1, &["--cluster-enabled", "yes"]);
     sharded.assign_slots(1);
-    for cluster in [&mut service.cluster, &mut sharded].iter_mut() {
+    for cluster in &mut [&mut service.cluster, &mut sharded] {
         cluster.nodes[0].shut_down(b"NOSAVE");
     }
     let cases = [

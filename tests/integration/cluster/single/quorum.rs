@@ -142,7 +142,7 @@ impl Leader {
     }
 
     fn fill(&mut self, generator: &mut Generator) {
-        for request in generator.setup().iter() {
+        for request in &generator.setup() {
             self.call(request, 0);
         }
         self.commit();
@@ -298,7 +298,7 @@ fn replica_receives_only_committed_data() {
         leader.server.clients.get_mut(replica).expect("the client exists").bytes_out += sent_bytes;
         leader.server.send(replica, "PSYNC ? -1");
         for _ in 0..10 {
-            for pipe in leader.server.replication.rdb_pipe.iter_mut() {
+            if let Some(pipe) = &mut leader.server.replication.rdb_pipe {
                 pipe.readable = true;
             }
             leader.wait_ms(1);

@@ -72,7 +72,7 @@ impl Sim<'_> {
             }
             1..=3 => {
                 let until_us = self.now_us + self.rng.below(1_000_000);
-                for process in self.machines[index].process.iter_mut() {
+                if let Some(process) = &mut self.machines[index].process {
                     process.paused_until_us = until_us;
                 }
             }

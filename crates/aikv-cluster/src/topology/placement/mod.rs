@@ -71,7 +71,7 @@ impl Topology {
         let domains: [fn(&Site<'_>) -> usize; 3] = [|site| site.subnet, |site| site.host, |site| site.zone];
         for domain_of in domains {
             let mut counts = BTreeMap::new();
-            for (nth, site) in ranked.iter_mut() {
+            for (nth, site) in &mut ranked {
                 *nth = count_up(&mut counts, domain_of(site));
             }
             ranked.cold_sort_by_key(|(nth, site)| (site.node.failed, *nth));

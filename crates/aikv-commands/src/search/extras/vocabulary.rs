@@ -126,7 +126,7 @@ fn syndump(ctx: &mut Ctx<'_>) -> CmdResult {
         let mut groups: Vec<_> = groups.iter().collect();
         groups.cold_sort();
         ctx.reply.array(groups.len());
-        for group in groups.iter() {
+        for group in &groups {
             ctx.reply.bulk(group);
         }
     }

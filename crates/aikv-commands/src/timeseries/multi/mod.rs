@@ -96,7 +96,7 @@ impl Scan {
             Output::Keys | Output::LabelNames | Output::LabelValues(_) => Ok(filter_work),
             Output::NewestSamples => {
                 let sample = newest_sample(ctx, key, series, request.includes_latest);
-                for sample in sample {
+                if let Some(sample) = sample {
                     Row::push(out, sample);
                 }
                 Ok(filter_work)

@@ -98,7 +98,7 @@ fn write_metadata(reply: &mut Reply, name: &str, items: &[&[u8]]) {
     reply.map(1);
     reply.bulk_str(name);
     reply.array(items.len());
-    for item in items.iter() {
+    for item in items {
         reply.bulk(item);
     }
 }

@@ -57,7 +57,7 @@ impl SavedCatalog {
         let existing: Vec<_> =
             catalog.iter().map(|entry| (entry.id(), SavedIndex::definition_of(entry))).collect();
         for (id, old) in existing {
-            for alias in old.aliases.iter() {
+            for alias in &old.aliases {
                 catalog.remove_alias(old.db, alias);
             }
             let new = self.indexes.iter().find(|new| new.extends(&old));

@@ -291,7 +291,7 @@ impl Slice {
             }
             Slice::Dense(window) => {
                 defrag_vec(&mut window.cells, defragger);
-                for cell in window.cells.iter_mut() {
+                for cell in &mut window.cells {
                     cell.0.defrag(defragger);
                 }
             }

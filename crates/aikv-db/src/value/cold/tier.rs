@@ -249,7 +249,7 @@ impl Tier {
     pub(crate) fn take_unused(&self) -> Vec<Arc<Segment>> {
         let is_unused = |segment: &mut Arc<Segment>| Arc::strong_count(segment) == 1;
         let unused: Vec<_> = self.files().segments.extract_if(.., is_unused).collect();
-        for segment in unused.iter() {
+        for segment in &unused {
             self.stats.tier_disk_bytes.subtract(segment.len.get());
         }
         unused

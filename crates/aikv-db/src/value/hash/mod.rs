@@ -567,7 +567,7 @@ pub(super) fn load(
             packer = ShapedBuilder::new(key, bytes.len());
         }
         if count < next_name {
-            for packer in packer.iter_mut() {
+            if let Some(packer) = &mut packer {
                 packer.push_value(value);
             }
         } else {
@@ -589,7 +589,7 @@ pub(super) fn load(
         (Some(shaped), _) => new_key.entry(ValueType::Hash, packed::payload(&shaped)),
         (None, 2) => {
             let shape = shape::for_names(listpack::iter(&lp).step_by(2));
-            for shape in shape.iter() {
+            if let Some(shape) = &shape {
                 shape::record_recent_shape(key, shape);
             }
             let shaped = shape.and_then(|shape| shaped::pack(shape, listpack::iter(&lp).skip(1).step_by(2)));

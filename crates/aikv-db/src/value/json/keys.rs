@@ -189,7 +189,7 @@ pub(crate) fn change(keys: &mut Arc<ObjectKeys>, change: impl FnOnce(&mut Object
     let mut new = ObjectKeys::clone(keys);
     change(&mut new);
     let mut names = KeyBuffer::default();
-    for name in new.names.iter() {
+    for name in &new.names {
         names.push(name.bytes());
     }
     *keys = intern(&names, 0, &mut |_, _| {});

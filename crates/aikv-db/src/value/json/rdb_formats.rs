@@ -180,7 +180,7 @@ fn widened(value: f32) -> Node {
 fn for_each_number(tag: u64, bytes: &[u8], emit: &mut dyn FnMut(Node)) -> Option<()> {
     fn all<const N: usize>(bytes: &[u8], emit: &mut dyn FnMut([u8; N])) -> Option<()> {
         let (numbers, rest) = bytes.as_chunks::<N>();
-        for number in numbers.iter() {
+        for number in numbers {
             emit(*number);
         }
         rest.is_empty().then_some(())

@@ -106,7 +106,7 @@ fn read_array(input: &mut dyn FieldReader, bytes: u64) -> Option<Box<[u8]>> {
 }
 
 fn emit_numbers(emit: &mut dyn FnMut(ModuleField<'_>), numbers: &[u64]) {
-    for number in numbers.iter() {
+    for number in numbers {
         emit(ModuleField::Unsigned(*number));
     }
 }

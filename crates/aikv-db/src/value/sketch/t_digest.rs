@@ -175,7 +175,7 @@ impl TDigest {
     pub fn add(&mut self, values: &[f64]) -> Result<(), Overflow> {
         self.check_room(values.len() as u64)?;
         self.distribution.take();
-        for value in values.iter() {
+        for value in values {
             self.push(Centroid { mean: *value, weight: 1.0 });
         }
         Ok(())

@@ -195,7 +195,7 @@ impl ConsumerGroup {
         self.by_name.remove(at);
         let consumer = self.slots[id.0 as usize].take().expect("the consumer ID is valid");
         self.free.push(id);
-        for entry in consumer.pending.iter() {
+        for entry in &consumer.pending {
             self.remove_pending(*entry);
         }
         consumer.pending.len()
@@ -233,7 +233,7 @@ impl ConsumerGroup {
     fn upsert_pending(&mut self, id: StreamId, new: PendingEntry) -> Option<PendingEntry> {
         let old = self.pending.insert(id, new);
         if let Some(by_time) = &mut self.by_time {
-            for old in old.iter() {
+            if let Some(old) = &old {
                 by_time.remove(&(old.delivered_ms, id));
             }
             by_time.insert((new.delivered_ms, id));
@@ -412,7 +412,7 @@ impl ConsumerGroup {
         if from == 0 {
             defrag_slice(&mut self.name, defragger);
             rebuild_map(&mut self.pending, defragger);
-            for by_time in self.by_time.iter_mut() {
+            if let Some(by_time) = &mut self.by_time {
                 rebuild_set(by_time, defragger);
             }
             defrag_vec(&mut self.slots, defragger);

@@ -652,7 +652,7 @@ impl Stream {
         assert_eq!(live, self.meta.len);
         let first = self.range(StreamId::MIN, StreamId::MAX, Direction::Forward).next();
         assert_eq!(first.map_or(StreamId::MIN, |item| item.id), self.meta.first_id);
-        for group in self.groups.iter() {
+        for group in &self.groups {
             group.assert_invariants();
         }
     }

@@ -238,7 +238,7 @@ pub(super) fn create<'a>(
     let mut lp = Vec::with_capacity(capacity);
     lp.extend_from_slice(&listpack::EMPTY);
     let mut to = Appender::new(&mut lp);
-    for n in [1, 0, pairs.clone().count() as i64].iter() {
+    for n in &[1, 0, pairs.clone().count() as i64] {
         to.push(ListpackValue::Int(*n));
     }
     for (field, _) in pairs.clone() {
@@ -335,7 +335,7 @@ pub(super) fn delete_front(
         }
     }
     // Setting the flag never changes the size of the element, so the offsets stay valid.
-    for (at, flags) in marks.iter() {
+    for (at, flags) in &marks {
         listpack::set_int(lp, *at, flags | DELETED);
     }
     if !marks.is_empty() {

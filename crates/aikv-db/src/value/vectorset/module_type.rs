@@ -114,7 +114,7 @@ impl VectorSet {
         let mut bytes = input.string().filter(|bytes| bytes.len() == quantization.code_bytes(dim))?;
         if quantization == Quantization::Int8 {
             // The dot product is not defined for -128, which quantization never produces.
-            for byte in bytes.iter_mut() {
+            for byte in &mut bytes {
                 *byte = (*byte as i8).max(-i8::MAX) as u8;
             }
         }

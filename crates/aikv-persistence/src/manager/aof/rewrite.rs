@@ -531,8 +531,8 @@ impl Persistence {
                 drop(file::remove(&pending.temp_path));
                 drop(file::remove(&base));
                 // Restore the temporary name of the incr file.
-                for (file, from, _) in incr.iter() {
-                    file.rename(from);
+                if let Some((file, from, _)) = &incr {
+                    drop(file.rename(from));
                 }
                 return renamed;
             }

@@ -306,7 +306,7 @@ impl KeyspaceInserter<'_> {
     fn insert_batch(&mut self) -> Result<(), RejectReason> {
         // Issue all prefetches before the first insertion, so that the CPU's page-table walks for the buckets
         // overlap. Without the overlap, these walks take a seventh of the load time.
-        for (db, hash, _) in self.batch.iter() {
+        for (db, hash, _) in &self.batch {
             self.keyspace.prefetch_insertion(*db, *hash);
         }
         for (db, hash, entry) in self.batch.drain(..) {

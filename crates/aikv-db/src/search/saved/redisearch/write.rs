@@ -142,7 +142,7 @@ impl Writer {
     fn synonyms(&mut self, groups: &SynonymGroups) -> Option<()> {
         let mut groups_by_word = BTreeMap::<&[u8], Vec<&Vec<u8>>>::new();
         for (group, words) in groups {
-            for word in words.iter() {
+            for word in words {
                 groups_by_word.entry(word).or_default().push(group);
             }
         }
