@@ -2,7 +2,7 @@
 //! 50.
 
 use crate::aof::drive_sets;
-use crate::client::connect;
+use crate::client::{LoadGenerator, connect, encode};
 use crate::load::{TURN, measure_alternating};
 use crate::probes::{all_servers, bench_result};
 use crate::server::{BenchServer, ServerKind};
@@ -13,6 +13,7 @@ use aikv_testkit::{Client, Reply, wait_until};
 use std::time::Instant;
 
 const ROUNDS: usize = 3;
+const LARGE_WRITES: usize = 100_000;
 
 /// A primary, two replicas and a client of the primary.
 struct Shard {
@@ -73,10 +74,27 @@ impl Shard {
 
     /// Sends SETs for one turn and returns the CPU time of all nodes per SET in microseconds.
     fn cpu_us(&mut self) -> f64 {
-        let cpu_ns = |shard: &Shard| shard.nodes.iter().map(BenchServer::cpu_ns).sum::<u64>();
-        let (cpu_before, writes_before) = (cpu_ns(self), self.writes);
+        let (cpu_before, writes_before) = (self.cpu_ns(), self.writes);
         self.latency_ms(Write::Set);
-        (cpu_ns(self) - cpu_before) as f64 / 1000.0 / (self.writes - writes_before) as f64
+        (self.cpu_ns() - cpu_before) as f64 / 1000.0 / (self.writes - writes_before) as f64
+    }
+
+    /// Like [`Shard::cpu_us`], for 50 clients and values of 4 KiB. The writes fill enough of the Raft log that
+    /// the result includes its snapshots.
+    fn large_cpu_us(&mut self) -> f64 {
+        let mut clients = LoadGenerator::connect(self.nodes[0].port, 50);
+        let (cpu_before, mut writes) = (self.cpu_ns(), 0);
+        while writes < LARGE_WRITES {
+            clients.round(1, b"+OK\r\n".len(), &mut |out| {
+                writes += 1;
+                encode(out, &[b"SET", format!("large:{}", writes % 20_000).as_bytes(), &[b'v'; 4096]]);
+            });
+        }
+        (self.cpu_ns() - cpu_before) as f64 / 1000.0 / writes as f64
+    }
+
+    fn cpu_ns(&self) -> u64 {
+        self.nodes.iter().map(BenchServer::cpu_ns).sum()
     }
 }
 
@@ -93,13 +111,20 @@ pub fn writes(baselines: &[ServerKind]) -> Vec<BenchResult> {
         measure("SET + WAIT 1, 1 client", "ms", Goal::None, |shard| shard.latency_ms(Write::SetAndWait)),
         measure("SET, 1 client, all three nodes", "µs CPU", Goal::None, Shard::cpu_us),
     ];
-    let mut rates = vec![Vec::new(); shards.len()];
+    let rates = medians(&mut shards, |shard| drive_sets(shard.nodes[0].port, 1));
+    results.push(bench_result("SET, 50 clients", rates, REQUESTS_PER_SECOND, Goal::RatioAtLeast(0.9)));
+    let cpu = medians(&mut shards, Shard::large_cpu_us);
+    results.push(bench_result("SET of 4 KiB, 50 clients, all three nodes", cpu, "µs CPU", Goal::None));
+    results
+}
+
+/// Returns the median for each shard, for a measurement that takes longer than a turn.
+fn medians(shards: &mut [Shard], measure: fn(&mut Shard) -> f64) -> Vec<f64> {
+    let mut samples = vec![Vec::new(); shards.len()];
     for _ in 0..ROUNDS {
-        for (shard, rates) in shards.iter().zip(&mut rates) {
-            rates.push(drive_sets(shard.nodes[0].port, 1));
+        for (shard, samples) in shards.iter_mut().zip(&mut samples) {
+            samples.push(measure(shard));
         }
     }
-    let rates = rates.into_iter().map(median).collect();
-    results.push(bench_result("SET, 50 clients", rates, REQUESTS_PER_SECOND, Goal::RatioAtLeast(0.9)));
-    results
+    samples.into_iter().map(median).collect()
 }
