@@ -51,9 +51,10 @@
 {{- end -}}
 {{- end -}}
 {{- $surplus := printf "data-%s-%d" $name $replicas -}}
-{{- if and (not $workload) (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $surplus) -}}
-{{- fail (printf "the claim %s belongs to a larger cluster. Start with its replicas, then lower them"
-    $surplus) -}}
+{{- $phase := lookup "v1" "PersistentVolumeClaim" .Release.Namespace $surplus | dig "status" "phase" "" -}}
+{{- if and (not $workload) (eq $phase "Bound") -}}
+{{- fail (printf "the claim %s belongs to a larger cluster. Start with its replicas and lower them later, %s"
+    $surplus "or delete the claim if its node is not in the cluster") -}}
 {{- end -}}
 {{- with and (dig "status" "readyReplicas" 0 $workload) (lookup "v1" "ConfigMap" .Release.Namespace $name) -}}
 {{- $newShards := sub $values.shards .data.shards -}}
