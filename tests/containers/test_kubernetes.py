@@ -115,6 +115,16 @@ class ChartTest(unittest.TestCase):
         self.deploy("config.hz=10")
         self.assert_serves_and_lost_nothing()
 
+    def test_rollback_follows_an_upgrade_whose_hook_has_failed(self):
+        self.start()
+        with self.assertRaisesRegex(AssertionError, "Set fullnameOverride=aikv"):
+            self.deploy("fullnameOverride=other")
+        flags = ["--reuse-values", "--set", "image.tag=mistyped", "--timeout=5s"]
+        with self.assertRaisesRegex(AssertionError, "pre-upgrade"):
+            self.helm("upgrade", "aikv", ROOT / "packaging/helm/aikv", *flags)
+        self.helm("rollback", "aikv", "1", "--wait")
+        self.assert_serves_and_lost_nothing()
+
     def test_scaling_restarts_no_pod_and_leaves_no_dead_voter(self):
         self.start()
         original = self.ready_pods()

@@ -38,6 +38,7 @@ api() {
     local account=/var/run/secrets/kubernetes.io/serviceaccount host=$KUBERNETES_SERVICE_HOST
     local group=api/v1 reply
     if [ "$2" = statefulsets ]; then group=apis/apps/v1; fi
+    if [ "$2" = jobs ]; then group=apis/batch/v1; fi
     if [[ $host == *:* ]]; then host=[$host]; fi
     reply=$(printf '%s\r\n' "$1 /$group/namespaces/$NAMESPACE/$2/$3 HTTP/1.0" "Host: $host" \
         "Authorization: Bearer $(<$account/token)" '' |

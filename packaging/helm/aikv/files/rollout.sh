@@ -6,6 +6,8 @@
 
 # Outlasts an election, and the time for which Kubernetes still shows its effect.
 UNREADY_SECONDS=20
+# Applies while a new pod is pending, which may be the fault of the new revision.
+UNPROVEN_UNREADY_SECONDS=120
 READY='"type":"Ready",[^}]*"status":"True"'
 declare -A unready_since
 
@@ -19,7 +21,7 @@ has_old_counts() {
 
 # Sets `stuck` to the pods that need replacing, and `is_done`.
 inspect() {
-    local workload revision n pod uid can_start=yes
+    local workload revision n pod uid can_start=yes limit=$UNREADY_SECONDS
     workload=$(api GET statefulsets "$NAME")
     # Helm does not delete the job of an upgrade that has failed.
     if [[ -n $workload && $(field "$workload" replicas) != "$REPLICAS" ]]; then
@@ -31,21 +33,26 @@ inspect() {
     [ -n "$revision" ] || return 0
     [ "$(field "$workload" generation)" = "$(field "$workload" observedGeneration)" ] || return 0
     if [ "$(field "$workload" availableReplicas)" = "$REPLICAS" ]; then is_done=yes; fi
-    for ((n = 0; n < REPLICAS; n++)); do
+    # Kubernetes replaces the last pod first.
+    for ((n = REPLICAS - 1; n >= 0; n--)); do
         pod=$(api GET pods "$NAME-$n")
         uid=$(field "$pod" uid)
         if [ "$(field "$pod" controller-revision-hash)" != "$revision" ]; then
             is_done=
         elif [[ $pod =~ $READY ]] || ! has_old_counts "$(field "$pod" podIP)"; then
-            # A revision that cannot start must not spread.
-            if [[ $pod == *'"started":false'* ]]; then can_start=; fi
+            # A revision that cannot start must not spread. Init containers do not count.
+            case $pod in
+                *'"containerStatuses":'*'"started":false'*) can_start= ;;
+                *'"containerStatuses":'*) ;;
+                *) limit=$UNPROVEN_UNREADY_SECONDS ;;
+            esac
             continue
         fi
         if [[ $pod =~ $READY ]]; then
             unset "unready_since[$uid]"
         elif [[ -n $pod && $pod != *'"deletionTimestamp":'* ]]; then
             : "${unready_since[$uid]:=$SECONDS}"
-            if ((SECONDS - ${unready_since[$uid]} >= UNREADY_SECONDS)); then stuck+=("$NAME-$n"); fi
+            if ((SECONDS - ${unready_since[$uid]} >= limit)); then stuck+=("$NAME-$n"); fi
         fi
     done
     [ -n "$can_start" ] || stuck=()

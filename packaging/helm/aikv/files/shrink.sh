@@ -9,7 +9,7 @@ hosts=() ids=()
 # Sets `hosts` and `ids`, and counts the nodes that belong to a cluster in `members`.
 find_nodes() {
     local n pod host id
-    members=0
+    hosts=() ids=() members=0
     for ((n = 0; n < current; n++)); do
         pod=$(api GET pods "$NAME-$n")
         host=$(field "$pod" podIP)
@@ -66,6 +66,22 @@ stop_and_forget() {
     retry 30 is_replaced "$1" "$(field "$pod" uid)" || true
 }
 
+remove_nodes() {
+    local known id n
+    known=$(node "${hosts[0]}" CLUSTER NODES | cut -d ' ' -f 1)
+    # The nodes that are down go first, because each of them weakens the quorum.
+    for id in $known; do
+        [[ ${ids[*]} == *"$id"* ]] || forget "$id"
+    done
+    for ((n = current - 1; n >= REPLICAS; n--)); do
+        if [[ -n ${ids[n]:-} && $known == *"${ids[n]}"* ]]; then stop_and_forget $n; fi
+    done
+}
+
+has_surplus_node() { (($(node "${hosts[0]}" CLUSTER NODES | grep -c .) > REPLICAS)); }
+
+# After a failed upgrade, Helm 3 cannot roll back to a revision whose job still exists.
+api DELETE jobs "$ROLLOUT_JOB?propagationPolicy=Background" >/dev/null
 workload=$(api GET statefulsets "$NAME")
 current=$(field "$workload" replicas)
 ((${current:-0} > REPLICAS)) || exit 0
@@ -75,13 +91,12 @@ if ((${#ids[@]} > 0 && members == 0)); then
     exit 0
 fi
 check_remaining_nodes
-known=$(node "${hosts[0]}" CLUSTER NODES | cut -d ' ' -f 1)
-# The nodes that are down go first, because each of them weakens the quorum.
-for id in $known; do
-    [[ ${ids[*]} == *"$id"* ]] || forget "$id"
-done
-for ((n = current - 1; n >= REPLICAS; n--)); do
-    if [[ -n ${ids[n]:-} && $known == *"${ids[n]}"* ]]; then stop_and_forget $n; fi
+remove_nodes
+# A pending pod can take the place of one that was stopped, and join.
+while ((${#ids[@]} < current || members < ${#ids[@]})) && retry 30 has_surplus_node; do
+    find_nodes
+    check_remaining_nodes
+    remove_nodes
 done
 # A forgotten node cannot join again, so its volume would break a later increase of `replicas`.
 for ((n = REPLICAS; n < current; n++)); do

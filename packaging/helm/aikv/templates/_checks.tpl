@@ -49,6 +49,16 @@
 {{- fail (printf `persistence.size is %s, and Helm cannot change it. See "Grow the volumes" %s`
     $size $guide) -}}
 {{- end -}}
+{{- $class := .spec.storageClassName | default "" -}}
+{{- if ne $class ($values.persistence.storageClass | default $values.global.storageClass | default "") -}}
+{{- fail (printf "the storage class is %q and cannot change. Restore a backup into a new release" $class) -}}
+{{- end -}}
+{{- end -}}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items -}}
+{{- $isOwn := deepEqual .spec.selector.matchLabels (include "aikv.selector" $ | fromYaml) -}}
+{{- if and $isOwn (ne .metadata.name $name) -}}
+{{- fail (printf "another name would start an empty server. Set fullnameOverride=%s" .metadata.name) -}}
+{{- end -}}
 {{- end -}}
 {{- $surplus := printf "data-%s-%d" $name $replicas -}}
 {{- $phase := lookup "v1" "PersistentVolumeClaim" .Release.Namespace $surplus | dig "status" "phase" "" -}}

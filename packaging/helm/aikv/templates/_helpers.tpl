@@ -169,20 +169,20 @@ before the Secrets exist, as a hook must.
 {{- end }}
 {{- end -}}
 
-{{/* The spec of a pod that runs a script. Takes the root context and the script's name in files/. */}}
+{{/* The spec of a pod that runs a script. Takes the root context, the script's name in files/, and variables. */}}
 {{- define "aikv.scriptPod" -}}
 {{- $root := first . -}}
 {{ include "aikv.podSettings" $root }}
 restartPolicy: Never
 containers:
-  - name: {{ last . }}
+  - name: {{ index . 1 }}
     {{- include "aikv.containerSettings" $root | nindent 4 }}
     command:
       - bash
       - -c
       - |
         {{- $root.Files.Get "files/common.sh" | nindent 8 }}
-        {{- $root.Files.Get (printf "files/%s.sh" (last .)) | nindent 8 }}
+        {{- $root.Files.Get (printf "files/%s.sh" (index . 1)) | nindent 8 }}
     env:
       - {name: NAME, value: {{ include "aikv.name" $root | quote }}}
       - {name: NAMESPACE, value: {{ $root.Release.Namespace | quote }}}
@@ -191,6 +191,9 @@ containers:
       - {name: SHARDS, value: {{ $root.Values.shards | quote }}}
       - {name: NODE_PORT, value: {{ include "aikv.nodePort" $root | quote }}}
       - {name: SERVICE_PORT, value: {{ $root.Values.service.port | quote }}}
+      {{- range slice . 2 }}
+      - {{ toJson . }}
+      {{- end }}
       {{- include "aikv.clientEnv" $root | nindent 6 }}
     resources: {{- toYaml $root.Values.backup.resources | nindent 6 }}
     volumeMounts: {{- include "aikv.clientMounts" $root | nindent 6 }}

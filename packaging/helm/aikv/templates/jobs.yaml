@@ -7,6 +7,13 @@ The second is no hook, because `helm upgrade --wait` would run that only after t
 {{- if ne .Values.mode "standalone" }}
 {{- $name := include "aikv.name" . }}
 {{- $replicas := int (include "aikv.replicas" .) }}
+{{- $labels := include "aikv.podLabels" (list $ "aikv.jobLabels") }}
+{{- $rolloutPod := include "aikv.scriptPod" (list $ "rollout") }}
+{{- /* A Job runs once and cannot change. With `helm template`, the revision is always 1. */}}
+{{- $hash := list $.Release.Revision $rolloutPod $labels (omit $.Values "auth") | toJson | sha256sum }}
+{{- $rolloutJob := printf "%s-rollout-%s" ($name | trunc 44 | trimSuffix "-") (trunc 8 $hash) }}
+{{- $variable := dict "name" "ROLLOUT_JOB" "value" $rolloutJob }}
+{{- $shrinkPod := include "aikv.scriptPod" (list $ "shrink" $variable) }}
 {{- range $job := list "shrink" "rollout" }}
 {{- $isHook := eq $job "shrink" }}
 {{- $account := printf "%s-%s" $name $job }}
@@ -38,6 +45,7 @@ metadata: {{- toYaml $metadata | nindent 2 }}
 rules:
   - {apiGroups: [apps], resources: [statefulsets], verbs: [get], resourceNames: [{{ $name }}]}
   {{- if $isHook }}
+  - {apiGroups: [batch], resources: [jobs], verbs: [delete], resourceNames: [{{ $rolloutJob }}]}
   - {apiGroups: [""], resources: [pods], verbs: [get], resourceNames: {{ toJson $kept }}}
   - {apiGroups: [""], resources: [pods], verbs: [get, delete], resourceNames: {{ toJson $removed }}}
   - apiGroups: [""]
@@ -55,8 +63,6 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $account }}}
 subjects:
   - {kind: ServiceAccount, name: {{ $account }}, namespace: {{ $.Release.Namespace | quote }}}
 ---
-{{- $pod := include "aikv.scriptPod" (list $ $job) }}
-{{- $labels := include "aikv.podLabels" (list $ "aikv.jobLabels") }}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -71,9 +77,7 @@ spec:
   activeDeadlineSeconds: 1800
   ttlSecondsAfterFinished: 3600
   {{- else }}
-  {{- /* A Job runs once and cannot change. With `helm template`, the revision is always 1. */}}
-  {{- $inputs := list $.Release.Revision $pod $labels (omit $.Values "auth") }}
-  name: {{ $name | trunc 44 | trimSuffix "-" }}-rollout-{{ toJson $inputs | sha256sum | trunc 8 }}
+  name: {{ $rolloutJob }}
 spec:
   {{- end }}
   template:
@@ -83,6 +87,6 @@ spec:
       serviceAccountName: {{ $account }}
       # The script has nothing to finish, and must not outlive its revision.
       terminationGracePeriodSeconds: 1
-      {{- $pod | nindent 6 }}
+      {{- ternary $shrinkPod $rolloutPod $isHook | nindent 6 }}
 {{- end }}
 {{- end }}
