@@ -267,7 +267,7 @@ fn queries_and_cursors_evict_nothing_and_share_a_limit() {
     assert!(matches!(client.line(&format!("{SORT_ALL} LIMIT 499 1")), Reply::Array(rows) if rows.len() == 2));
     assert_eq!(client.info("evicted_keys"), "0");
     client.line("FT.DROPINDEX i");
-    assert_eq!(client.info("mem_not_counted_for_evict"), "0");
+    wait_until("the release of the cursors", || client.info("mem_not_counted_for_evict") == "0");
 }
 
 #[test]

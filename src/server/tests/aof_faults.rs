@@ -289,7 +289,8 @@ fn recreated_data_dir_receives_rewritten_aof() {
     env.advance_time(1100);
     env.send(client, &["SET a 2"]);
     assert!(env.take_output(client).starts_with(b"-MISCONF"));
-    std::fs::create_dir(&dir).unwrap();
+    // The automatic rewrite after the failure may have been first.
+    std::fs::create_dir_all(&dir).unwrap();
     env.send(client, &["BGREWRITEAOF"]);
     env.wait_for_rewrite();
     env.take_output(client);

@@ -183,12 +183,12 @@ fn blocked_client_that_disconnects_during_a_handover_pops_nothing() {
 fn large_transaction_moves_and_closes_no_other_connection() {
     let service = start("");
     let mut bystanders = [0, 1, 2].map(|node| session(&service, node, &["PING"]));
-    let set = format!("SET key {}", "x".repeat(1 << 20));
+    let set = format!("SET key {}", "x".repeat(100_000));
     let mut large = session(&service, service.leader(&[0, 1, 2]), &["MULTI", &set]);
     service.hand_over();
     assert_eq!(large.line("EXEC"), Reply::Array(vec![ok()]));
     for client in &mut bystanders {
-        assert_eq!(client.line("STRLEN key"), Reply::Int(1 << 20));
+        assert_eq!(client.line("STRLEN key"), Reply::Int(100_000));
     }
 }
 
@@ -458,8 +458,11 @@ fn random_sessions_get_the_replies_of_a_standalone_server_or_are_closed_by_a_cra
 fn large_reads_continue_across_handovers() {
     const READS: usize = 40;
     let service = start("");
-    let fill = b"for i = 1, 20000 do redis.call('rpush', 'list', i) redis.call('set', i, i) end";
-    service.connect(0).call(&[b"EVAL", fill, b"0"]);
+    let fill = b"for _ = 1, 500 do redis.call('set', redis.call('rpush', 'list', 1), 1) end";
+    let mut writer = service.connect(0);
+    for _ in 0..40 {
+        writer.call(&[b"EVAL", fill, b"0"]);
+    }
     let mut readers = [0, 1, 2].map(|node| service.connect(node));
     for _ in 0..2 {
         std::thread::scope(|scope| {

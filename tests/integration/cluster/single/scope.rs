@@ -11,8 +11,10 @@ fn option(client: &mut Client, name: &str) -> String {
 
 #[test]
 fn options_and_scripts_survive_a_failover_and_a_restart() {
-    let mut service =
-        ServiceCluster::start_with(|index| vec!["--maxmemory".into(), format!("{}g", index + 1)]);
+    let mut service = ServiceCluster::start_with(|index| {
+        let line = format!("--maxmemory {}g --cluster-election-timeout 1200", index + 1);
+        line.split(' ').map(str::to_owned).collect()
+    });
     let leader = service.leader(&[0, 1, 2]);
     let mut client = service.connect(leader);
     for line in ["CONFIG SET maxmemory 9g loglevel debug", "FT.CONFIG SET MINPREFIX 3", "BACKUP RECORD"] {
