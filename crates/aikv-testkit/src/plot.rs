@@ -19,17 +19,9 @@ struct Chart {
 }
 
 /// The charts that `make bench` and `make docs` write.
-const CHARTS: [Chart; 3] = [
+const CHARTS: [Chart; 2] = [
     Chart { file: "performance.svg", rows: WITHOUT_PERSISTENCE },
     Chart { file: "performance-production.svg", rows: PRODUCTION },
-    Chart { file: "performance-recall.svg", rows: RECALL },
-];
-
-const RECALL: &[(&str, &str, &str)] = &[
-    ("FT.SEARCH at recall 0.96", "HNSW, recall 0.96", "µs CPU"),
-    ("FT.SEARCH at recall 0.99", "HNSW, recall 0.99", "µs CPU"),
-    ("VSIM at recall 0.96", "VSIM, recall 0.96", "µs CPU"),
-    ("VSIM at recall 0.99", "VSIM, recall 0.99", "µs CPU"),
 ];
 
 const PRODUCTION: &[(&str, &str, &str)] = &[
