@@ -84,7 +84,7 @@ impl RelayDial {
             let Some(line) = conn.take_line()? else { return Ok(false) };
             conn.advance_handshake(&line, &target.my_id, Some(&target.secret))?;
         }
-        conn.flush()?;
+        while conn.flush()? {}
         Ok(conn.queued_bytes() == 0)
     }
 

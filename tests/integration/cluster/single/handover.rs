@@ -181,14 +181,14 @@ fn blocked_client_that_disconnects_during_a_handover_pops_nothing() {
 
 #[test]
 fn large_transaction_moves_and_closes_no_other_connection() {
-    let service = start("");
+    let service = start("--cluster-election-timeout 5000");
     let mut bystanders = [0, 1, 2].map(|node| session(&service, node, &["PING"]));
-    let set = format!("SET key {}", "x".repeat(100_000));
+    let set = format!("SET key {}", "x".repeat(3 << 20));
     let mut large = session(&service, service.leader(&[0, 1, 2]), &["MULTI", &set]);
     service.hand_over();
     assert_eq!(large.line("EXEC"), Reply::Array(vec![ok()]));
     for client in &mut bystanders {
-        assert_eq!(client.line("STRLEN key"), Reply::Int(100_000));
+        assert_eq!(client.line("STRLEN key"), Reply::Int(3 << 20));
     }
 }
 
