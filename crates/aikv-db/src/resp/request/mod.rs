@@ -307,8 +307,11 @@ impl QueryBuffer {
         let blob = self.big.last().expect("a big argument is being read");
         let received = blob.len();
         if blob.capacity() < received + extra {
+            // The buffer grows shortly before it is full. A step that ends just short of the argument would
+            // have to be followed by a copy of almost all of it.
+            let filled = if 2 * received >= blob.capacity() { blob.capacity() } else { received };
             self.resize_big_arg(
-                (len + CRLF_BYTES).min((BIG_ARG_GROWTH_FACTOR * received).max(received + extra)),
+                (len + CRLF_BYTES).min((BIG_ARG_GROWTH_FACTOR * filled).max(received + extra)),
             );
         }
         self.big.last_mut().expect("a big argument is being read")

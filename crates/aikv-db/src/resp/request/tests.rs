@@ -223,6 +223,17 @@ fn big_arg_allocation_grows_with_received_data() {
     assert!(input.big[0].capacity() <= BIG_ARG_GROWTH_FACTOR * (40 << 20), "{}", input.big[0].capacity());
 }
 
+#[test]
+fn huge_arg_is_copied_only_while_it_is_small() {
+    let mut input = QueryBuffer::new();
+    input.feed(b"*1\r\n$100000000\r\n");
+    input.parse(AUTHENTICATED);
+    while input.big[0].len() < 5_000_000 {
+        input.read_from(1 << 20, |buf: &mut [u8]| Ok::<_, ()>(buf.len().min(300_000))).unwrap();
+    }
+    assert!(input.big[0].capacity() >= 100_000_000 && input.moved < 5_000_000);
+}
+
 /// Reads `bytes` in 16 KiB chunks and shrinks the buffer after each read, as the client cron does.
 fn read_slowly(input: &mut QueryBuffer, mut bytes: &[u8]) -> Outcome {
     let mut out = Outcome::default();
