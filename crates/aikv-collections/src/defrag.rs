@@ -59,7 +59,9 @@ pub fn defrag_vec<T>(owner: &mut Vec<T>, defragger: &mut Defragger) {
     }
     let layout = Layout::array::<T>(owner.capacity()).expect("vector size overflow");
     let mut vec = ManuallyDrop::new(take(owner));
-    let (old, len, capacity) = (NonNull::from(vec.as_mut_slice()).cast(), vec.len(), vec.capacity());
+    // A pointer from a slice would not cover the spare capacity.
+    let old = NonNull::new(vec.as_mut_ptr()).expect("the vector has a block").cast();
+    let (len, capacity) = (vec.len(), vec.capacity());
     // SAFETY: the vector is in a `ManuallyDrop`, so its block, which has this layout, has no other owner. The
     // new vector has the same length and capacity.
     unsafe {
