@@ -112,7 +112,8 @@ class ChartTest(unittest.TestCase):
         self.deploy("config.hz=wrong", wait=False)
         self.kubectl("delete", "pod", *self.pods())
         self.assertEqual(self.ready_pods(), set())
-        self.deploy("config.hz=10")
+        self.deploy("config.hz=10", wait=False)
+        self.kubectl("rollout", "status", "statefulset/aikv", "--timeout=5m")
         self.assert_serves_and_lost_nothing()
 
     def test_rollback_follows_an_upgrade_whose_hook_has_failed(self):
