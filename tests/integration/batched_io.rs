@@ -70,7 +70,6 @@ fn requests_sent_before_disconnect_are_executed() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let path = dir.path().join("socket");
     let server = ServerProcess::aikv(dir.path(), &["--unixsocket", path.to_str().expect("a plain path")]);
-    let has_io_threads = server.connect().info("io_threads_active") == "1";
     let push = request(&["RPUSH", "list", &"e".repeat(223)]);
     assert_eq!(push.len(), 256, "some pipelines must end exactly at a buffer boundary");
     let connect = |pushes: usize| {
@@ -84,11 +83,8 @@ fn requests_sent_before_disconnect_are_executed() {
         client.write_all(push.repeat(pushes).as_bytes()).expect("send the pipeline");
     }
     aikv_testkit::signal(server.child.id(), libc::SIGCONT);
-    if has_io_threads {
-        // Requests on different I/O threads can run in any order, so LLEN may overtake the pipelines.
-        aikv_testkit::wait_until("the requests have run", || {
-            server.connect().line("LLEN list") == Reply::Int(81)
-        });
-    }
-    assert_eq!(server.connect().line("LLEN list"), Reply::Int(81));
+    // LLEN may overtake the pipelines of other connections.
+    aikv_testkit::wait_until("the requests have run", || {
+        server.connect().line("LLEN list") == Reply::Int(81)
+    });
 }

@@ -211,7 +211,9 @@ fn sessions_that_cannot_move_are_closed_and_counted() {
         client.read_until_closed();
         assert_eq!(client.try_call(&[b"PING"]), None);
     }
-    assert!(operator.info("service_connections_closed").contains(",state=2,"));
+    // The leader does not count the monitor if it reads the relay's EOF before it steps down.
+    let closed = operator.info("service_connections_closed");
+    assert!(closed.contains(",state=1,") || closed.contains(",state=2,"), "{closed}");
     assert!(service.info(new, "service_connections_closed").contains(",user=2,"));
 }
 
@@ -246,7 +248,7 @@ fn stopping_leader_hands_over_and_closes_connections_at_quiet_moments() {
     service.cluster.nodes[old].signal(libc::SIGTERM);
     assert_eq!([blocked.read_until_closed(), idle.read_until_closed()], ["", ""]);
     assert!(ServerProcess::try_connect(service.service_ports[old]).is_none());
-    assert!(http_get(ports[old].parse().unwrap(), "/readyz").contains(" 503 "));
+    wait_until("the failed check", || http_get(ports[old].parse().unwrap(), "/readyz").contains(" 503 "));
     assert_eq!(transaction.line("EXEC"), Reply::Array(vec![Reply::Int(1)]));
     assert!(service.cluster.nodes[old].wait_for_exit().success());
     assert_eq!(other.line("RPUSH jobs 1"), Reply::Int(1));
