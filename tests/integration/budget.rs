@@ -267,8 +267,9 @@ fn queries_and_cursors_evict_nothing_and_share_a_limit() {
     assert!(matches!(client.line(&format!("{SORT_ALL} LIMIT 499 1")), Reply::Array(rows) if rows.len() == 2));
     assert_eq!(client.info("evicted_keys"), "0");
     client.line("FT.DROPINDEX i");
-    // Each cursor holds a megabyte. The field also counts output buffers.
-    assert!(client.info("mem_not_counted_for_evict").parse::<usize>().unwrap() < 64 << 10);
+    // The field also counts this client's reply buffer if that has grown.
+    drop(client);
+    wait_until("the release of the cursors", || server.connect().info("mem_not_counted_for_evict") == "0");
 }
 
 #[test]

@@ -204,16 +204,15 @@ fn sessions_that_cannot_move_are_closed_and_counted() {
     let mut waiter = service.connect(old);
     waiter.send_raw(b"WAIT 5 0\r\n");
     wait_until("the blocked client", || operator.info("blocked_clients") == "1");
-    let lines = ["AUTH missing x", "AUTH differs x", "MONITOR"];
-    let mut clients = lines.map(|line| session(&service, relay, &[line]));
+    // The leader would not count a relayed monitor whose EOF arrives before the step-down.
+    let lines = [(relay, "AUTH missing x"), (relay, "AUTH differs x"), (old, "MONITOR")];
+    let mut clients = lines.map(|(node, line)| session(&service, node, &[line]));
     service.hand_over();
     for client in clients.iter_mut().chain([&mut waiter]) {
         client.read_until_closed();
         assert_eq!(client.try_call(&[b"PING"]), None);
     }
-    // The leader does not count the monitor if it reads the relay's EOF before it steps down.
-    let closed = operator.info("service_connections_closed");
-    assert!(closed.contains(",state=1,") || closed.contains(",state=2,"), "{closed}");
+    assert!(operator.info("service_connections_closed").contains(",state=2,"));
     assert!(service.info(new, "service_connections_closed").contains(",user=2,"));
 }
 
