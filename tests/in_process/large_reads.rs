@@ -13,7 +13,7 @@ use aikv_testkit::Reply;
 
 struct Fixture {
     server: TestServer,
-    /// Its reads are inline, because it sends them in a transaction.
+    /// A client whose reads run inline, because it sends them in a transaction.
     observer: ClientIndex,
 }
 
@@ -289,6 +289,17 @@ fn reads_that_a_push_could_overtake_are_inline() {
     let client = test.start("CLIENT REPLY SKIP\r\nKEYS *\r\nPING");
     assert_eq!(test.server.output(client), "+PONG\r\n");
     assert_eq!(test.server.keyspace.stats.hits, 2);
+}
+
+#[test]
+fn reads_of_a_redirect_target_are_inline() {
+    let mut test = with_lists();
+    let target = test.start("HELLO 3");
+    test.server.output(target);
+    let id = test.server.request(target, "CLIENT ID");
+    let tracker = test.start(&format!("CLIENT TRACKING ON REDIRECT {}", id.trim_matches([':', '\r', '\n'])));
+    assert_eq!(test.server.output(tracker), "+OK\r\n");
+    assert_eq!(test.server.request(target, "LRANGE a 0 -1"), "*2\r\n$1\r\n1\r\n$1\r\n2\r\n");
 }
 
 #[test]

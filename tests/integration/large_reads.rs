@@ -68,6 +68,12 @@ fn half_closed_client_gets_its_reply_and_closed_client_cancels_its_read() {
         half_closed.stream().shutdown(Shutdown::Write).unwrap();
         assert_eq!(read_sum(&mut half_closed), 0);
 
+        let mut malformed = server.connect();
+        malformed.send_raw(b"HVALS h\r\n*x\r\n");
+        malformed.stream().shutdown(Shutdown::Write).unwrap();
+        assert_eq!(read_sum(&mut malformed), 0);
+        assert_eq!(malformed.read_until_closed(), "-ERR Protocol error: invalid multibulk length\r\n");
+
         let mut observer = server.connect();
         // The read can end before the server sees the disconnect.
         wait_until("a canceled read", || {

@@ -1,9 +1,11 @@
 //! Forming a cluster, node identities, CLUSTER RESET and address changes.
 
 use super::harness::{Cluster, text};
+use crate::AIKV;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::io::{Read, Write};
+use std::process::Command;
 
 #[test]
 fn standalone_servers_form_cluster_as_in_guide() {
@@ -138,6 +140,20 @@ fn new_server_in_shared_dir_gets_new_node_id() {
     let third = start(2);
     assert!(!names.contains(&name(&third)), "the third server must get a new node ID");
     assert_eq!(name(&start(0)), names[0]);
+}
+
+#[test]
+fn node_does_not_start_empty_while_its_previous_process_holds_the_directory() {
+    let mut cluster = Cluster::start(1, &["--cluster-enabled", "yes"]);
+    cluster.nodes[0].kill();
+    let (dir, port) = (cluster.dirs[0].path(), cluster.nodes[0].port);
+    assert!(aikv_sys::file::lock_until_exit(&dir.join("cluster/lock")).expect("lock the node directory"));
+    let mut command = Command::new(AIKV);
+    command.args(["--cluster-enabled", "yes", "--port", &port.to_string()]).arg("--dir").arg(dir);
+    let mut node = ServerProcess::spawn(&mut command, dir, port);
+    assert!(!node.wait_for_exit().success());
+    assert!(node.log().contains("cluster is in use by another server"), "{}", node.log());
+    assert!(!dir.join(format!("cluster-{port}")).exists());
 }
 
 /// The fourth node is not a voter in the metadata group, so no other node expects it to connect first.

@@ -180,6 +180,8 @@ impl Generator {
         // The index `i` and the alias `x` exist, and the names `j` and `y` are free.
         let indexes = ["FT.DROPINDEX j", "FT.CREATE i SCHEMA c TEXT", "FT.ALIASUPDATE x i", "FT.ALIASDEL y"];
         requests.extend(indexes.map(words));
+        // One word can be removed from a dictionary, and one can be added.
+        requests.extend(["FT.DICTADD a a", "FT.DICTDEL b b"].map(words));
         // A document can grow deeper than any single argument.
         let (key, path) = (b"json:deep".to_vec(), format!("${}", "[0]".repeat(JSON_DEPTH)));
         for path in ["$", &path] {
