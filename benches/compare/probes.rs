@@ -37,7 +37,7 @@ pub const PROBES: &[Probe] = &[
     probe("memory of JSON documents", &MEMORY, crate::json::memory),
     probe("stalls while freeing", &STALLS, crate::freeing::stalls),
     probe("stalls while growing", &STALLS, stalls),
-    probe("stalls beside large reads", &STALLS, stalls_beside_large_reads),
+    probe("stalls during large reads", &STALLS, stalls_during_large_reads),
     probe("expiry lag", &STALLS, expiry_lag),
     probe("idle connections", &STALLS, idle_connections),
     probe("PUBLISH to 100 subscribers", &REQUESTS, crate::publish::fan_out),
@@ -118,7 +118,7 @@ fn memory_per_key(baselines: &[ServerKind]) -> Vec<BenchResult> {
 
 /// Measures the longest wait of a PING while another client reads a million elements. Reports the median of
 /// five reads.
-fn stalls_beside_large_reads(baselines: &[ServerKind]) -> Vec<BenchResult> {
+fn stalls_during_large_reads(baselines: &[ServerKind]) -> Vec<BenchResult> {
     const REQUESTS: [(&str, &str); 2] = [("KEYS", "KEYS *"), ("HGETALL", "HGETALL hash")];
     let measure = |kind| {
         let server = BenchServer::start_on_both_cores(kind, &[]);
@@ -132,7 +132,7 @@ fn stalls_beside_large_reads(baselines: &[ServerKind]) -> Vec<BenchResult> {
     };
     let values: Vec<[f64; 2]> = all_servers(baselines).map(measure).collect();
     let row = |(index, (name, _)): (usize, &(&str, &str))| {
-        let name = format!("longest PING beside {name} of 1M elements");
+        let name = format!("longest PING during {name} of 1M elements");
         bench_result(&name, values.iter().map(|value| value[index]).collect(), "ms", Goal::AtMost(5.0))
     };
     REQUESTS.iter().enumerate().map(row).collect()

@@ -65,7 +65,7 @@ struct Job {
     during_script: DuringScript,
 }
 
-/// What a job does while a busy script is suspended.
+/// The behavior of a job while a busy script is suspended.
 #[derive(PartialEq, Eq)]
 enum DuringScript {
     /// The job could change the dataset.

@@ -60,7 +60,7 @@ options_with_ignored! {
         /// Frequency of periodic background tasks, in runs per second.
         "hz" hz: u32 = 10, Int { clamp: Some((1, 500)), ..int(0, INT_MAX) }, MODIFIABLE, apply: ApplyHook::Hz,
             scope: Scope::Cluster;
-        /// How many seconds a shutdown gives the replicas to receive the last writes.
+        /// Maximum delay of a shutdown, in seconds, while replicas receive the last writes.
         "shutdown-timeout" shutdown_timeout: u32 = 10, int(0, INT_MAX), MODIFIABLE;
         /// SHUTDOWN modifiers to apply on SIGINT.
         "shutdown-on-sigint" shutdown_on_sigint: ShutdownFlags = ShutdownFlags::DEFAULT, OnSignal,

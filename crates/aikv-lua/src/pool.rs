@@ -95,7 +95,7 @@ impl Pool {
         // SAFETY: `new` is not 0.
         let moved = unsafe { self.alloc(new) };
         if !moved.is_null() {
-            // SAFETY: the blocks are distinct and hold the copied bytes. The caller gives up the old one.
+            // SAFETY: the blocks are distinct and hold the copied bytes. The caller releases the old one.
             unsafe {
                 std::ptr::copy_nonoverlapping(block, moved, old.min(new));
                 self.free(block, old);

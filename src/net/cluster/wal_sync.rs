@@ -67,7 +67,7 @@ impl Mark {
 pub(super) struct Fsyncer {
     rounds: Sender<Targets>,
     completions: Receiver<()>,
-    /// What the running round makes durable. The time is that of its oldest write.
+    /// The writes that the running round makes durable, with the time of the oldest one.
     running: Option<Mark>,
     /// When the oldest write that no round covers was made.
     waiting_since_us: Option<u64>,

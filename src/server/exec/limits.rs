@@ -15,7 +15,7 @@ use aikv_sys::budget::command_share;
 use aikv_sys::log;
 
 /// Under `request-memory-limit`, a transaction gets this many extra bytes for each byte that it has queued.
-/// They pay for storing and propagating its writes.
+/// The extra bytes cover storing and propagating its writes.
 const FREE_BYTES_PER_QUEUED_BYTE: usize = 16;
 /// The copies of a unit's queued writes that are made when it ends: in the replication stream and the AOF
 /// buffer. A cluster also copies them into the Raft log and into the messages to the followers.

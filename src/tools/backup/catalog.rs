@@ -26,7 +26,7 @@ fn list(store: &dyn Store, dir: &str) -> ToolResult<Vec<String>> {
     Ok(names)
 }
 
-/// What a directory with the name of a backup holds.
+/// The contents of a directory that has the name of a backup.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Complete,

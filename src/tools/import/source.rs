@@ -105,7 +105,7 @@ impl Progress {
     }
 }
 
-/// What the sources define besides keys. Every shard of a source repeats these definitions.
+/// The contents of the sources other than keys. Every shard of a source repeats these definitions.
 #[derive(Default)]
 pub(super) struct Definitions {
     /// The code of the function libraries that the target has or is going to get.

@@ -55,8 +55,8 @@ impl Client {
 
 impl Clients {
     /// Called when a blocked client has sent EOF. A client that has closed only its sending side still
-    /// expects its reply, and TCP does not tell it from a client that is gone. So the first byte of a large
-    /// read is sent ahead. A client that is gone answers with a reset, which cancels the read.
+    /// expects its reply, and TCP reports a full close in the same way. So the first byte of a large
+    /// read is sent ahead. A fully closed socket returns a reset, which cancels the read.
     pub fn probe_after_eof(&mut self, index: ClientIndex) {
         let Some(client) = self.get_mut(index).filter(|client| !client.has_pending_input()) else { return };
         if let Some(BlockReason::LargeRead(read)) = client.blocked.as_deref_mut()

@@ -62,7 +62,7 @@ pub struct SessionRecord {
     wait_ms: Option<u64>,
 }
 
-/// What the input of a moved session starts with.
+/// The kind of request at the start of a moved session's input.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FirstRequest {
     /// A request that runs even if its client has disconnected, or none.
@@ -167,7 +167,7 @@ impl Client {
             debug: DebugMode::Off,
             commands,
             write_offset,
-            // These move beside the record.
+            // These fields move separately from the record.
             query_buf: _,
             conn: _,
             blocked: _,

@@ -216,7 +216,7 @@ pub(crate) struct RaftGroup {
     pending_install: Option<(u64, LogIndex)>,
     /// The duration of the latest fsync on this node.
     fsync_ticks: u64,
-    /// The same on the slowest node, or 0 if no node is slow.
+    /// The duration of an fsync on the slowest node, or 0 if no node is slow.
     slowest_fsync_ticks: u64,
     /// The deadline, as a tick, for the disk to complete its next write. A disk that misses the deadline
     /// counts as stalled.

@@ -51,7 +51,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -5,
             flags: Flags::WRITE,
             keys: &[key(2, access::RW | access::UPDATE)],
-            summary: "Changes the ID after which a consumer group goes on reading.",
+            summary: "Changes the ID after which a consumer group continues to read.",
             usage: "key group <id | $> [ENTRIESREAD entries-read]",
             history: &[("7.0.0", "Added the optional `entries_read` argument.")],
             ..STREAM

@@ -127,7 +127,7 @@ pub struct LargeRead {
     pub source: ReadSource,
 }
 
-/// What a large read builds its reply from.
+/// The data from which a large read builds its reply.
 pub enum ReadSource {
     /// Lent values, on another thread.
     Values(ValueRead),

@@ -63,7 +63,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         ServerHandler::Server(graph),
     ),
     (
-        spec("latency|doctor", 2, "", "Explains the recorded delays, and gives advice."),
+        spec("latency|doctor", 2, "", "Explains the recorded delays, and suggests remedies."),
         ServerHandler::Server(doctor),
     ),
     (

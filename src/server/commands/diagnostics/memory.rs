@@ -43,7 +43,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-            ..spec("memory|doctor", 2, "Explains an unusual use of memory, and gives advice.")
+            ..spec("memory|doctor", 2, "Explains an unusual use of memory, and suggests remedies.")
         },
         ServerHandler::Server(doctor),
     ),

@@ -286,7 +286,7 @@ impl Keyspace {
             .is_some_and(|snapshot| must_wait(&mut self.dbs[db], &snapshot.queue, key, KeyChange::InPlace))
     }
 
-    /// Decides who frees a database that was removed from the keyspace. If the snapshot or a listing still
+    /// Releases a database that was removed from the keyspace. If the snapshot or a listing still
     /// needs the database, keeps it and returns `None`. Otherwise returns it for the caller to drop.
     pub(super) fn release_db(&mut self, mut db: Db) -> Option<Db> {
         let is_needed = |snapshot: &&mut Snapshot| {

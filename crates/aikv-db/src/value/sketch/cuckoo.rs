@@ -218,7 +218,7 @@ impl CuckooOptions {
     }
 }
 
-/// What [`CuckooFilter::add`] has changed.
+/// The changes that [`CuckooFilter::add`] has made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addition {
     sub_filter: usize,
