@@ -26,7 +26,7 @@ pub(super) const BATCH_BUFFERS_BYTES: usize = BATCH_READ_BYTES * PREFETCH_CLIENT
 /// requests and whose last read was short.
 fn batch_read_socket<'a>(connection: &'a Connection, client: &Client) -> Option<BorrowedFd<'a>> {
     let is_normal = client.role == ClientRole::Normal && client.close.is_none();
-    let is_between_requests = !client.query_buf.has_more() && !client.query_buf.is_mid_request();
+    let is_between_requests = !client.has_pending_input();
     let was_short = connection.is_readable() && connection.last_read <= SHORT_INPUT;
     connection.batchable_socket().filter(|_| is_normal && is_between_requests && was_short)
 }

@@ -407,7 +407,7 @@ impl Reactor {
     fn handle_disconnect(&mut self, index: ClientIndex) {
         let Some(link) = self.io_threads.links.get_mut(index) else { return };
         let Some(client) = self.server.clients.get(index) else { return };
-        let is_finished = link.peer == PeerState::Finished && !client.query_buf.has_more();
+        let is_finished = link.peer == PeerState::Finished && !client.query_buf.needs_processing();
         match client.blocked.as_deref() {
             // Keep the client, because its next request is only waiting for another thread and must
             // still run. This function is called again after that request has run.

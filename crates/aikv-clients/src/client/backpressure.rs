@@ -74,7 +74,7 @@ impl Client {
     /// faster than it is served.
     #[inline]
     pub fn wants_input(&self) -> bool {
-        !self.query_buf.has_more() || self.is_paused()
+        !self.query_buf.needs_processing() || self.is_paused()
     }
 
     /// Returns true if the client is blocked, and must continue afterward even without a connection.

@@ -48,8 +48,9 @@ impl Client {
     }
 
     /// Returns true if the client has sent more than the requests that have run.
+    #[inline]
     pub fn has_pending_input(&self) -> bool {
-        self.query_buf.has_more() || self.query_buf.is_mid_request() || self.query_buf.has_error()
+        self.query_buf.needs_processing() || self.query_buf.is_mid_request()
     }
 }
 

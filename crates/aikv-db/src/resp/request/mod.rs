@@ -533,9 +533,11 @@ impl QueryBuffer {
         Args::new(&self.buf, &self.args[first..first + request.argc as usize], &self.big)
     }
 
-    /// Returns true if parsing has stopped at a protocol error that is not taken yet.
-    pub fn has_error(&self) -> bool {
-        self.error.is_some()
+    /// Like [`QueryBuffer::has_more`], but also true while a protocol error waits for its reply. An EOF must
+    /// not be handled before either.
+    #[inline]
+    pub fn needs_processing(&self) -> bool {
+        self.has_more() || self.error.is_some()
     }
 
     /// Takes the protocol error at which parsing stopped, but only after all earlier requests have been
