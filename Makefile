@@ -42,6 +42,7 @@
 
 PREFIX ?= /usr/local
 CARGO ?= cargo
+DEV_CARGO = CARGO='$(CARGO)' scripts/dev-cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
 .PHONY: all toolchain ha cluster profile check check-packaging test test-compat test-full lint rustdoc docs bench bench-stalls bench-search install deb dist fuzz fuzz-guided sanitize sim clean
@@ -126,14 +127,14 @@ test-kubernetes:
 
 lint:
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --all-targets -- -D warnings
+	$(DEV_CARGO) clippy --all-targets -- -D warnings
 
 # Fails on a broken link in a doc comment. The pages include private items, so links to those are valid.
 rustdoc:
-	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" $(CARGO) doc --no-deps --document-private-items
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" $(DEV_CARGO) doc --no-deps --document-private-items
 
 docs:
-	AIKV_UPDATE_DOCS=1 $(CARGO) test --test in_process -- docs:: conformance::
+	AIKV_UPDATE_DOCS=1 $(DEV_CARGO) test --test in_process -- docs:: conformance::
 
 # By default, all benchmarks run and update benches/results.md. `make bench ROWS="--only GET"` runs a subset.
 ROWS ?= --write
@@ -148,7 +149,7 @@ bench-search: all
 
 bench-stalls: all
 	AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(TARGET))/release/aikv}" \
-		$(CARGO) test --test integration -- --ignored --nocapture longest_stalls
+		$(DEV_CARGO) test --test integration -- --ignored --nocapture longest_stalls
 
 install: all
 	install -D -s -m 755 $(TARGET)/release/aikv $(DESTDIR)$(PREFIX)/bin/aikv
@@ -169,15 +170,15 @@ test-readme:
 	cd tests/containers && python3 -B -m unittest -v test_readme
 
 fuzz:
-	$(CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture
-	$(CARGO) test --test integration -- --ignored --nocapture fuzz_ crash:: replicas_converge
+	$(DEV_CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture
+	$(DEV_CARGO) test --test integration -- --ignored --nocapture fuzz_ crash:: replicas_converge
 
 # Sanitizers are unstable options of rustc. RUSTC_BOOTSTRAP enables them on the stable toolchain.
 FUZZ_SECONDS ?= 300
 FUZZ_TARGETS ?= $(basename $(notdir $(wildcard tests/fuzz/targets/*.rs)))
 FUZZ_DIR := $(abspath $(TARGET))/fuzz
 fuzz-guided:
-	AIKV_CORPUS=$(FUZZ_DIR)/corpus $(CARGO) test --test fuzz_rdb guided
+	AIKV_CORPUS=$(FUZZ_DIR)/corpus $(DEV_CARGO) test --test fuzz_rdb guided
 	cp Cargo.lock tests/fuzz
 	for target in $(FUZZ_TARGETS); do \
 		RUSTC_BOOTSTRAP=1 $(CARGO) fuzz run --fuzz-dir tests/fuzz --target-dir $(FUZZ_DIR) $$target \
