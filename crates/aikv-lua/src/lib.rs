@@ -15,9 +15,8 @@
 //! that state's script, and with enough free slots on the Lua stack. Lua guarantees 20 slots to each C
 //! function; loops and recursive functions reserve more.
 //!
-//! The modules that call only Lua's C API rely on these two rules for the whole body of an `unsafe fn`, and
-//! are exempt from `unsafe_op_in_unsafe_fn`. The modules that access Lua's memory directly justify each
-//! block.
+//! Most modules rely on these two rules for the whole body of an `unsafe fn`, and are exempt from
+//! `unsafe_op_in_unsafe_fn`. `layout`, `pool` and `string_table` manage Lua's memory, and justify each block.
 
 #[expect(unsafe_op_in_unsafe_fn)]
 mod convert;

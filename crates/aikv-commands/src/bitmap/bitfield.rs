@@ -23,7 +23,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
                 ..key(1, access::RW | access::UPDATE | access::ACCESS | access::VARIABLE_FLAGS)
             }],
             since: "3.2.0",
-            summary: "Reads, writes and increments integers of any bit width inside a string.",
+            summary: "Reads, writes and increments integers of up to 64 bits inside a string.",
             complexity: "O(1) for each subcommand specified",
             usage: "key [<GET encoding offset | [OVERFLOW <WRAP | SAT | FAIL>] \
                     <SET encoding offset value | INCRBY encoding offset increment>> ...]",
@@ -39,7 +39,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: Flags::READONLY.with(Flags::FAST),
             keys: READS_KEY,
             since: "6.0.0",
-            summary: "Reads integers of any bit width from a string.",
+            summary: "Reads integers of up to 64 bits from a string.",
             complexity: "O(1) for each subcommand specified",
             usage: "key [GET encoding offset [GET encoding offset ...]]",
             ..BITMAP

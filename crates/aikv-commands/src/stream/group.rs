@@ -38,7 +38,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             arity: -5,
             flags: Flags::WRITE.with(Flags::DENYOOM),
             keys: &[key(2, access::RW | access::INSERT)],
-            summary: "Adds a consumer group that reads a stream from an ID on.",
+            summary: "Adds a consumer group that reads the entries after an ID.",
             usage: "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
             history: &[("7.0.0", "Added the `entries_read` named argument.")],
             ..STREAM
