@@ -2,15 +2,9 @@
 
 use crate::TEST_TIMEOUT;
 use crate::resp::{Reply, Token, encode_request};
-use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::sync::Mutex;
 use std::time::Duration;
-
-/// The section in which each INFO field was last found. Tests poll INFO, and a debug server needs
-/// milliseconds to render all sections.
-static INFO_SECTIONS: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
 
 /// A client connection over any byte stream.
 pub struct Client<S = TcpStream> {
@@ -91,19 +85,10 @@ impl<S: Read + Write> Client<S> {
 
     /// Returns the value of an INFO field, or an empty string if it is missing.
     pub fn info(&mut self, field: &str) -> String {
-        let known = INFO_SECTIONS.lock().expect("not poisoned").get(field).cloned();
-        let value = known.and_then(|section| self.info_from(&section, field));
-        value.or_else(|| self.info_from("everything", field)).unwrap_or_default()
-    }
-
-    /// Looks for a field in the reply to `INFO sections`, and records the section that has the field.
-    fn info_from(&mut self, sections: &str, field: &str) -> Option<String> {
-        let reply = self.call(&[b"INFO", sections.as_bytes()]);
-        let Reply::Text(text) = reply else { panic!("INFO must return a string") };
-        let (before, after) = text.split_once(&format!("\n{field}:"))?;
-        let section = before.lines().rev().find_map(|line| line.strip_prefix("# ")).expect("a section name");
-        INFO_SECTIONS.lock().expect("not poisoned").insert(field.to_owned(), section.trim_end().to_owned());
-        Some(after.lines().next().unwrap_or_default().to_owned())
+        let Reply::Text(text) = self.line("INFO everything") else { panic!("INFO must return a string") };
+        let prefix = format!("{field}:");
+        let found = text.lines().find_map(|line| line.strip_prefix(&prefix));
+        found.unwrap_or_default().to_owned()
     }
 }
 
