@@ -23,7 +23,7 @@ pub(super) fn fetch_options(server: &mut Connection, info: &Info) -> ToolResult<
     Ok(serde_json::to_vec_pretty(&options).expect("strings are serializable"))
 }
 
-/// The policy for a user who has another password on the target than in the backup.
+/// The policy for a user whose password on the target differs from that in the backup.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::tools) enum Passwords {
     Refuse,
