@@ -7,7 +7,7 @@ use super::history::MetricsHistory;
 use super::prometheus::{IndexNames, render};
 use super::{HttpAccess, MetricsSnapshot};
 use aikv_sys::clock::MonoMs;
-use base64ct::{Base64Unpadded, Encoding};
+use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use subtle::ConstantTimeEq;
 
 /// Maximum size of a request head in bytes. Request bodies are ignored.
@@ -265,7 +265,7 @@ fn basic_auth_password(authorization: &str) -> Option<Vec<u8>> {
         return None;
     }
     // Padding is optional.
-    let text = Base64Unpadded::decode_vec(code.trim().trim_end_matches('=')).ok()?;
+    let text = BASE64_STANDARD_NO_PAD.decode(code.trim().trim_end_matches('=')).ok()?;
     let colon = text.iter().position(|byte| *byte == b':')?;
     Some(text[colon + 1..].to_vec())
 }

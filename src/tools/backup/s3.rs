@@ -2,7 +2,7 @@
 
 use super::store::{Listed, Sink, Store, Upload, join};
 use crate::tools::ToolResult;
-use base64ct::{Base64, Encoding};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use md5::{Digest, Md5};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, Method, S3Action, UrlStyle};
@@ -162,7 +162,7 @@ impl S3 {
     /// Sends a request with retries, and reads the response. The store verifies the MD5 of an upload.
     fn call<'a, A: S3Action<'a>>(&self, mut action: A, body: &[u8]) -> io::Result<Response<String>> {
         if matches!(A::METHOD, Method::Put) {
-            action.headers_mut().insert("content-md5", Base64::encode_string(&Md5::digest(body)));
+            action.headers_mut().insert("content-md5", BASE64_STANDARD.encode(Md5::digest(body)));
         }
         self.retry(|| {
             let mut response = self.send(&mut action, body)?;

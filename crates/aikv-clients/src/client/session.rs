@@ -18,7 +18,7 @@ use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::{Args, OwnedArgs, Proto, push_request};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::digest::sha256_hex;
-use base64ct::{Base64, Encoding};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -76,13 +76,13 @@ struct Binary(Vec<u8>);
 
 impl Serialize for Binary {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&Base64::encode_string(&self.0))
+        serializer.serialize_str(&BASE64_STANDARD.encode(&self.0))
     }
 }
 
 impl<'de> Deserialize<'de> for Binary {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Binary, D::Error> {
-        Base64::decode_vec(&String::deserialize(deserializer)?).map(Binary).map_err(D::Error::custom)
+        BASE64_STANDARD.decode(String::deserialize(deserializer)?).map(Binary).map_err(D::Error::custom)
     }
 }
 
