@@ -27,6 +27,7 @@ impl Server {
     pub(super) fn perform_evictions(&mut self) -> MemoryStatus {
         if aikv_sys::alloc::used_memory() as u64 <= self.config.maxmemory {
             self.memory.eviction.mark_within_limit(&self.time.clock);
+            self.keyspace.track_usage_between_commands();
             return MemoryStatus::Available;
         }
         self.evict_excess()

@@ -112,6 +112,7 @@ impl Server {
     ) -> Result<usize, Exceeded> {
         self.budget.set_exempt(self.is_applying_for(client));
         self.keyspace.release_thawed_values();
+        self.keyspace.track_usage_between_commands();
         let mut left = self.memory_left_for(client);
         if left == 0 || self.unit_growth() > GUARANTEED_BYTES as isize {
             left = self.make_room_in_unit(client, command, args);

@@ -142,6 +142,43 @@ fn reader_of_all_hot_keys_does_not_starve_a_writer() {
     writing.join().unwrap();
 }
 
+/// Starts a server with `free_bytes` left, whose values are too large to become cold. Then sends one
+/// pipeline of `first` and 3 MB of values of `value_bytes` each, none of which may be refused.
+fn write_to_nearly_full_server(free_bytes: usize, first: &[&[&str]], value_bytes: usize) {
+    let server = start("--maxmemory 64mb --tier-max-size 128mb");
+    let client = &mut server.connect();
+    client.line("SETRANGE kept 6000000 x");
+    client.line("SETRANGE large 1000000 x");
+    let limit = number(client, "used_memory") + free_bytes;
+    assert_eq!(client.line(&format!("CONFIG SET maxmemory {limit}")).text(), "OK");
+    let set = |key| encode_request(&["SET", &format!("k{key}"), &"x".repeat(value_bytes)]);
+    let first = first.iter().map(|args| encode_request(args));
+    let requests: Vec<_> = first.chain((0..3_000_000 / value_bytes).map(set)).collect();
+    client.send_raw(&requests.concat());
+    for number in 0..requests.len() {
+        let reply = client.read().expect("a reply");
+        assert!(!matches!(reply, Reply::Error(_)), "request {number}, {value_bytes} bytes: {reply:?}");
+    }
+}
+
+#[test]
+fn writer_that_refills_what_the_scan_frees_is_not_refused() {
+    for (free_bytes, value_bytes) in [(500_000, 10_000), (500_000, 100_000), (1_200_000, 100_000)] {
+        write_to_nearly_full_server(free_bytes, &[], value_bytes);
+    }
+}
+
+#[test]
+fn writer_that_refills_what_a_deletion_frees_is_not_refused() {
+    write_to_nearly_full_server(50_000, &[&["DEL", "large"]], 10_000);
+}
+
+#[test]
+fn script_that_refills_what_it_deletes_does_not_fill_the_server() {
+    let script = "redis.call('del','large') for i=1,130 do redis.call('setrange','new'..i,8000,'x') end";
+    write_to_nearly_full_server(50_000, &[&["EVAL", script, "0"]], 10_000);
+}
+
 #[test]
 fn snapshot_keeps_its_segments_and_dictionaries_until_it_ends() {
     let server = start(&format!("{TIER} --value-compression yes --snapshot-method thread"));

@@ -43,7 +43,8 @@ pub(super) struct Scan {
     /// `None` between passes.
     pass: Option<Pass>,
     rest: Option<Rest>,
-    /// The lowest [`Keyspace::hot_usage`] since the last pass started.
+    /// The lowest [`Keyspace::hot_usage`] since the last pass started, from which growth is measured.
+    /// Commands can refill freed memory at once with values that the hand has not seen, which is growth too.
     lowest_usage: usize,
     /// Consecutive passes under pressure that freed neither much memory nor a segment.
     futile_passes: u32,
@@ -144,6 +145,22 @@ impl Keyspace {
         // The values in flight are not counted, but may turn out to stay hot.
         let usage = self.hot_usage() + self.cold.in_flight_bytes;
         self.cold.scan.lowest_usage = self.cold.scan.lowest_usage.min(usage);
+    }
+
+    /// Notes the memory that the previous command has freed, before the next one can refill it. A cache need
+    /// not, because its evictions come across the new values.
+    #[inline]
+    pub fn track_usage_between_commands(&mut self) {
+        if self.uses_cold_values && !self.cold.can_evict() {
+            self.track_lowest_usage();
+        }
+    }
+
+    /// Notes that hot values of `bytes` have become cold, so that their successors count as growth.
+    pub(super) fn track_frozen(&mut self, bytes: usize) {
+        if !self.may_evict_early() {
+            self.cold.scan.lowest_usage = self.cold.scan.lowest_usage.saturating_sub(bytes);
+        }
     }
 
     /// Returns false while the hand rests, and if values have nowhere to go.
