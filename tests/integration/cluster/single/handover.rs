@@ -181,7 +181,11 @@ fn blocked_client_that_disconnects_during_a_handover_pops_nothing() {
 
 #[test]
 fn large_transaction_moves_and_closes_no_other_connection() {
-    let service = start("--cluster-election-timeout 5000");
+    let service = start("");
+    // The timeout limits the handover, in which a debug build on a busy machine encodes for seconds.
+    service.cluster.run_ok(0, "CONFIG SET cluster-election-timeout 30000");
+    let is_raised = |node| service.info(node, "raft_election_timeout_seconds") == "30";
+    wait_until("the longer timeout", || (0..3).all(is_raised));
     let mut bystanders = [0, 1, 2].map(|node| session(&service, node, &["PING"]));
     let set = format!("SET key {}", "x".repeat(3 << 20));
     let mut large = session(&service, service.leader(&[0, 1, 2]), &["MULTI", &set]);
