@@ -196,7 +196,7 @@ impl Keyspace {
     }
 
     fn install_batch(&mut self, batch: Batch) {
-        let (mut freed_bytes, mut frozen_bytes) = (0, 0);
+        let mut freed_bytes = 0;
         let is_wanted =
             |entry: &Entry| batch.is_mandatory || entry.is_cold() || entry.mark() != Mark::Accessed;
         for (item, result) in batch.items.into_iter().zip(batch.results) {
@@ -207,7 +207,6 @@ impl Keyspace {
             match result {
                 Some(value) => {
                     freed_bytes += item.source.memory_bytes().saturating_sub(value.memory_bytes());
-                    frozen_bytes += if entry.is_cold() { 0 } else { item.source.memory_bytes() };
                     value.store_in(&mut entry);
                 }
                 None if batch.is_final && item.action != Action::Write => {
@@ -216,7 +215,6 @@ impl Keyspace {
                 None => {}
             }
         }
-        self.track_frozen(frozen_bytes);
         self.cold.scan.record_freed(freed_bytes);
         self.cold.thaws.record_freed(freed_bytes);
     }

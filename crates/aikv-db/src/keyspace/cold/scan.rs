@@ -43,8 +43,7 @@ pub(super) struct Scan {
     /// `None` between passes.
     pass: Option<Pass>,
     rest: Option<Rest>,
-    /// The lowest [`Keyspace::hot_usage`] since the last pass started, from which growth is measured.
-    /// Commands can refill freed memory at once with values that the hand has not seen, which is growth too.
+    /// The lowest [`Keyspace::hot_usage`] since the last pass started.
     lowest_usage: usize,
     /// Consecutive passes under pressure that freed neither much memory nor a segment.
     futile_passes: u32,
@@ -77,8 +76,8 @@ struct Pass {
 struct Rest {
     had_room: bool,
     was_compacting: bool,
-    /// True if many values stayed hot only because they are in use.
-    has_spared_values: bool,
+    /// True if another pass must run before `maxmemory-policy` applies, because many values may still be hot.
+    is_tentative: bool,
     /// The memory that eviction has freed while the tier had room.
     evicted_bytes: usize,
     /// True if eviction has come across a value that could move to the tier.
@@ -147,19 +146,12 @@ impl Keyspace {
         self.cold.scan.lowest_usage = self.cold.scan.lowest_usage.min(usage);
     }
 
-    /// Notes the memory that the previous command has freed, before the next one can refill it. A cache need
-    /// not, because its evictions come across the new values.
+    /// Notes the memory that the previous command has freed, so that values that refill it count as growth. A
+    /// cache need not, because its evictions come across the new values.
     #[inline]
     pub fn track_usage_between_commands(&mut self) {
         if self.uses_cold_values && !self.cold.can_evict() {
             self.track_lowest_usage();
-        }
-    }
-
-    /// Notes that hot values of `bytes` have become cold, so that their successors count as growth.
-    pub(super) fn track_frozen(&mut self, bytes: usize) {
-        if !self.may_evict_early() {
-            self.cold.scan.lowest_usage = self.cold.scan.lowest_usage.saturating_sub(bytes);
         }
     }
 
@@ -177,7 +169,7 @@ impl Keyspace {
             || (has_room && !rest.had_room)
             || (has_room && rest.has_seen_movable && rest.evicted_bytes > settings.slack_bytes())
             || (awaits_compaction && !rest.was_compacting)
-            || (rest.has_spared_values && self.pressure() == Pressure::Critical)
+            || (rest.is_tentative && self.pressure() == Pressure::Critical)
     }
 
     /// Returns true if freezing is expected to free memory soon, so that `maxmemory-policy` must not apply.
@@ -286,8 +278,10 @@ impl Keyspace {
         // A tier that has only just gained room has not been offered any values yet.
         let had_room = tier.has_room(0) && !pass.has_lacked_room;
         let has_spared_values = has_more && pressure != Pressure::Critical;
-        scan.rest =
-            should_rest.then_some(Rest { had_room, was_compacting, has_spared_values, ..Rest::default() });
+        // Commands can refill freed memory behind the hand, without any growth of the usage.
+        let may_have_missed_values = pass.freed_bytes >= slack && !may_evict;
+        let is_tentative = has_spared_values || may_have_missed_values;
+        scan.rest = should_rest.then_some(Rest { had_room, was_compacting, is_tentative, ..Rest::default() });
         (scan.hot_bytes, scan.ended_at) = (pass.hot_bytes, *now);
         if pass.is_aging {
             scan.aged_at = *now;
