@@ -25,9 +25,9 @@ impl Server {
     /// Evicts keys while used memory exceeds `maxmemory`, like `performEvictions` in Redis.
     #[inline]
     pub(super) fn perform_evictions(&mut self) -> MemoryStatus {
+        self.keyspace.track_usage_between_commands();
         if aikv_sys::alloc::used_memory() as u64 <= self.config.maxmemory {
             self.memory.eviction.mark_within_limit(&self.time.clock);
-            self.keyspace.track_usage_between_commands();
             return MemoryStatus::Available;
         }
         self.evict_excess()
