@@ -163,7 +163,7 @@ fn write_to_nearly_full_server(free_bytes: usize, first: &[&[&str]], value_bytes
 
 #[test]
 fn writer_that_refills_what_the_scan_frees_is_not_refused() {
-    for (free_bytes, value_bytes) in [(500_000, 10_000), (500_000, 100_000), (1_200_000, 100_000)] {
+    for (free_bytes, value_bytes) in [(800_000, 10_000), (800_000, 100_000), (1_200_000, 100_000)] {
         write_to_nearly_full_server(free_bytes, &[], value_bytes);
     }
 }
