@@ -222,9 +222,17 @@ impl ApplyState {
         matches!(self.phase, ApplyPhase::Leading { confirmed: true, .. })
     }
 
-    /// Returns true if the state machine matches the committed log up to `index`.
+    /// Returns true if the state machine matches the committed log up to `index`, once it has run its tasks.
     pub(crate) fn has_applied(&self, index: LogIndex) -> bool {
         self.verified_index >= index
+    }
+
+    /// Like [`ApplyState::has_applied`], but false while the entries still wait for the main thread.
+    pub(crate) fn has_executed(&self, index: LogIndex) -> bool {
+        match self.kind {
+            MemberKind::Data => self.readable_index() >= index,
+            MemberKind::Meta | MemberKind::Witness => self.has_applied(index),
+        }
     }
 
     /// Returns the last index that was sent to the state machine. On a primary, returns the index of the last

@@ -265,7 +265,7 @@ impl RaftGroup {
             self.staleness.last_index = self.staleness.last_index.min(last_index);
         }
         let previous = self.staleness.last_index;
-        if self.apply_state.has_applied(previous) {
+        if self.apply_state.has_executed(previous) {
             let was_on_time = previous > LogIndex::ZERO && !self.is_sample_overdue();
             self.staleness = StalenessProbe { term, last_index, sample_tick: self.ticks, was_on_time };
         }

@@ -330,7 +330,7 @@ fn lagging_replica_is_not_caught_up() {
         rules,
         seed: 1,
     });
-    let (mut leader_last, mut unwritten) = (1, Vec::new());
+    let (mut leader_last, mut unwritten, executes) = (1, Vec::new(), std::cell::Cell::new(false));
     // Runs for `seconds`. The leader appends ten entries per second. Its last `in_flight` entries have not
     // reached the replica yet. `writes` is false while the replica's disk is stalled.
     let mut run_for = |seconds: usize, writes: bool, in_flight: u64| {
@@ -345,7 +345,9 @@ fn lagging_replica_is_not_caught_up() {
             if out.apply_tasks.iter().any(|order| matches!(order, ApplyTask::LoadSnapshot(_))) {
                 group.on_apply_result(ApplyResult::SnapshotLoaded, &mut out);
             }
-            if let Some(ApplyTask::Apply { last_index, .. }) = out.apply_tasks.pop() {
+            if let Some(ApplyTask::Apply { last_index, .. }) =
+                out.apply_tasks.pop().filter(|_| executes.get())
+            {
                 group.on_apply_result(ApplyResult::Applied(last_index), &mut out);
             }
             unwritten.extend(out.wal_batches.iter().map(|batch| batch.ready_number));
@@ -372,6 +374,8 @@ fn lagging_replica_is_not_caught_up() {
         }
         group.has_caught_up()
     };
+    assert!(!run_for(1, true, 0), "the main thread has the entries, but has not executed them");
+    executes.set(true);
     assert!(run_for(1, true, 0) && run_for(3, false, 0));
     assert!(!run_for(3, false, 0) && !run_for(60, false, 0));
     assert!(run_for(1, true, 0));
