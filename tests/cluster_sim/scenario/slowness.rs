@@ -116,6 +116,10 @@ fn migration_ends_although_writes_outrun_it() {
     run_seeds(1, 4, |seed| {
         run_in_world(seed, &layout(2, 1, true), &|config, size| {
             start_cluster(seed, config, size)?;
+            // The snapshots of these values would not fit on the default disk.
+            for idx in 0..size {
+                world(|world| world.nodes[idx].free_bytes = 1 << 30);
+            }
             let (key, value) = ("{alpha}hot", "x".repeat(500_000));
             let source = owner_of_key(key).ok_or("no owner")?;
             (0..4).try_for_each(|n| call(source, &["SET", &format!("{key}{n}"), &value]).map(drop))?;
@@ -124,7 +128,9 @@ fn migration_ends_although_writes_outrun_it() {
             // The window allows one such value per round trip, and the client could send twenty.
             for _ in 0..100 {
                 if let Err(error) = call(source, &["SET", key, &value]) {
-                    return expect_error(Err(error), "MOVED").and(call(target, &["TYPE", key]).map(drop));
+                    expect_error(Err(error), "MOVED")?;
+                    // The target may learn of the cutover after the source.
+                    return expect_within(2_000, "the target", || call(target, &["TYPE", key]).is_ok());
                 }
             }
             Err("the slot does not move".to_owned())
