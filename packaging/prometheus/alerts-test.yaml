@@ -212,6 +212,20 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'redis_aof_delayed_fsync{job="aikv",instance="bad"}', values: 0+1x30}
+      - {series: 'redis_aof_delayed_fsync{job="aikv",instance="good"}', values: 7x30}
+      - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 1x30}
+      - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x30}
+    alert_rule_test:
+      - alertname: AiKvFsyncDelayed
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "Fsyncs of the AOF on bad take over 2 s. A power failure would lose more writes."
+
+  - interval: 1m
+    input_series:
       - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="bad",le="0.06"}', values: 0+1x30}
       - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="bad",le="0.25"}', values: 0+100x30}
       - {series: 'aikv_raft_wal_fsync_duration_seconds_bucket{job="aikv",instance="bad",le="+Inf"}', values: 0+100x30}

@@ -58,7 +58,7 @@ pub(super) const INFO_METRICS: &[InfoMetric] = &[
         "Duration of the running AOF rewrite in seconds, or -1 if none is running."),
     gauge("aof_current_size", "aof_current_size_bytes", "Current size of the AOF, in bytes."),
     gauge("aof_delayed_fsync", "aof_delayed_fsync",
-        "Number of AOF writes that stopped waiting for a slow fsync."),
+        "Increases for every two seconds that an fsync of the AOF takes under everysec."),
     gauge("aof_enabled", "aof_enabled", "1 if the AOF is enabled, otherwise 0."),
     gauge("aof_last_bgrewrite_status", "aof_last_bgrewrite_status",
         "0 if the last AOF rewrite failed, otherwise 1."),

@@ -203,7 +203,9 @@ impl Server {
         } else if self.persistence.aof.state() != AofState::Off {
             let loss = match config.appendfsync {
                 Appendfsync::Always => "a crash or power failure loses no acknowledged write",
-                Appendfsync::Everysec => "a crash or power failure loses up to 2 seconds of writes",
+                Appendfsync::Everysec => {
+                    "a crash or power failure loses about 2 seconds of writes, more on a slow disk"
+                }
                 Appendfsync::No => "a power failure loses the writes that the kernel has not flushed",
             };
             format!("every write goes to the AOF (appendfsync {policy}); {loss}")

@@ -269,24 +269,23 @@ fn slow_disk_is_recorded_as_latency_event() {
 }
 
 #[test]
-fn everysec_holds_replies_while_the_fsync_is_two_seconds_behind() {
+fn everysec_reports_a_slow_fsync_and_holds_no_reply() {
     let mut env = TestEnv::new(&[("appendfsync", "everysec")]);
     let (client, (release, gate)) = (env.client(), std::sync::mpsc::channel::<()>());
     env.drain_background();
     env.server.background.submit_io(Box::new(move || gate.recv().map_err(std::io::Error::other)), 0);
-    let mut replies = String::new();
-    for _ in 0..8 {
+    for count in 1..=12 {
         env.send(client, &["INCR n"]);
-        replies += &text(env.take_output(client));
+        assert_eq!(text(env.take_output(client)), format!(":{count}\r\n"));
         env.server.time.clock.advance(510_000_000);
         env.server.begin_iteration();
+        env.server.run_cron();
         env.server.before_sleep();
     }
-    assert_eq!(replies, ":1\r\n:2\r\n:3\r\n:4\r\n");
+    assert_eq!(env.server.persistence.aof.stats.delayed_fsyncs, 2);
     release.send(()).unwrap();
     env.drain_background();
-    assert_eq!(text(env.take_output(client)), ":5\r\n:6\r\n:7\r\n:8\r\n");
-    assert!(!env.server.repl_stream.is_holding_replies());
+    assert_eq!(reloaded(&["n"]), [Some(b"12".to_vec())]);
 }
 
 #[test]

@@ -55,6 +55,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write its RDB file or AOF. Check its disk and its log."
 
+      - alert: AiKvFsyncDelayed
+        expr: increase(redis_aof_delayed_fsync[5m]) > 0 and on (job, instance) aikv_ready
+        labels: {severity: warning}
+        annotations:
+          summary: "Fsyncs of the AOF on {{ $labels.instance }} take over 2 s. A power failure would lose more writes."
+
       # The two thresholds suit a daily backup.
       - alert: AiKvBackupOverdue
         expr: time() - (aikv_last_backup_timestamp_seconds > 0) > 26 * 3600

@@ -92,23 +92,18 @@ impl Persistence {
         }
     }
 
-    /// Holds replies while the periodic fsync is too far behind. Redis keeps acknowledging writes instead, so
-    /// its loss on a power failure has no bound.
-    pub(super) fn limit_unsynced_time(&mut self, ctx: &mut PersistCtx<'_>) {
-        let is_periodic = ctx.config.appendfsync == Appendfsync::Everysec && !self.is_fsync_suspended(ctx);
-        let end = ctx.repl_stream.end_offset();
-        let start =
-            self.aof.sink.filter(|_| is_periodic).map_or(end, |sink| ctx.repl_stream.fsynced_offset(sink));
-        if !self.aof.fsync.track_unsynced(start..end, ctx.now.mono()) {
-            return;
-        }
-        if self.aof.fsync.is_behind() {
+    /// Counts and logs a delayed fsync under `everysec`. As in Redis, no reply waits for that fsync.
+    pub(super) fn report_delayed_fsync(&mut self, ctx: &mut PersistCtx<'_>) {
+        // If the fsync thread is idle, the main thread is late in handling the completion.
+        let is_running =
+            ctx.config.appendfsync == Appendfsync::Everysec && ctx.background.pending_syncs() > 0;
+        if is_running && self.aof.fsync.take_delay_report(ctx.clock.mono_ns()) {
             self.aof.stats.delayed_fsyncs += 1;
             log::info!(
-                "Asynchronous AOF fsync is taking too long (disk is busy?). Replies to writes wait for it."
+                "Asynchronous AOF fsync is taking too long (disk is busy?). Until it completes, a power \
+                 failure can lose more than two seconds of writes. Check the disk's load."
             );
         }
-        self.update_durability(ctx);
     }
 
     /// Submits an fsync of everything written so far.

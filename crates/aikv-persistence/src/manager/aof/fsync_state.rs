@@ -6,15 +6,12 @@ use aikv_config::Appendfsync;
 use aikv_db::propagation::ReplOffset;
 use aikv_sys::clock::MonoMs;
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 /// Interval between fsyncs under `everysec`.
 const FSYNC_INTERVAL_MS: u64 = 1000;
-/// Under `everysec`, replies wait for the fsync while a write has waited this long for its own.
-const MAX_UNSYNCED_MS: u64 = 2000;
-/// Writes within this time of each other count as equally old.
-const AGE_RESOLUTION_MS: u64 = 100;
+/// An fsync is reported as delayed each time that it has taken this much longer.
+const DELAY_REPORT_INTERVAL_NS: u64 = 2_000_000_000;
 /// Interval between retries of a failed AOF write.
 const WRITE_RETRY_INTERVAL_MS: u64 = 1000;
 /// Interval between checks that the incr file is still at its path.
@@ -54,12 +51,6 @@ pub(super) struct SharedBatch {
     pub(crate) outcome: Option<WriteResult>,
 }
 
-/// Writes that need an fsync.
-struct UnsyncedWrites {
-    since: MonoMs,
-    end_offset: ReplOffset,
-}
-
 /// The AOF's use of the fsync thread.
 #[derive(Default)]
 pub(super) struct FsyncState {
@@ -71,10 +62,8 @@ pub(super) struct FsyncState {
     last_path_check: MonoMs,
     /// True if `WAITAOF` needs an fsync that the policy would not perform by itself.
     requested: bool,
-    /// Oldest first. Empty unless the periodic fsync is in use.
-    unsynced: VecDeque<UnsyncedWrites>,
-    /// See [`MAX_UNSYNCED_MS`].
-    is_behind: bool,
+    /// In monotonic nanoseconds.
+    last_delay_report_ns: u64,
 }
 
 impl FsyncState {
@@ -102,7 +91,6 @@ impl FsyncState {
     /// the AOF is attached to the replication stream again.
     pub(super) fn forget_jobs(&mut self) {
         self.jobs.clear();
-        self.unsynced.clear();
     }
 
     #[inline]
@@ -131,31 +119,6 @@ impl FsyncState {
         self.bytes_in_flight() > 0
     }
 
-    // ---- the bound on loss ----
-
-    /// Records the range of offsets that waits for the periodic fsync. Returns true if
-    /// [`FsyncState::is_behind`] has changed.
-    pub(super) fn track_unsynced(&mut self, offsets: Range<ReplOffset>, now: MonoMs) -> bool {
-        self.unsynced.retain(|writes| writes.end_offset > offsets.start);
-        let is_overdue =
-            self.unsynced.front().is_some_and(|first| now.ms_since(first.since) >= MAX_UNSYNCED_MS);
-        match self.unsynced.back_mut() {
-            Some(last) if last.end_offset >= offsets.end => {}
-            Some(last) if is_overdue || now.ms_since(last.since) < AGE_RESOLUTION_MS => {
-                last.end_offset = offsets.end
-            }
-            _ if offsets.is_empty() => {}
-            _ => self.unsynced.push_back(UnsyncedWrites { since: now, end_offset: offsets.end }),
-        }
-        // If the fsync thread is idle, it is the main thread that was late.
-        let is_behind = is_overdue && (self.is_behind || !self.is_idle());
-        std::mem::replace(&mut self.is_behind, is_behind) != is_behind
-    }
-
-    pub(super) fn is_behind(&self) -> bool {
-        self.is_behind
-    }
-
     // ---- timers ----
 
     pub(super) fn request_fsync(&mut self) {
@@ -170,6 +133,16 @@ impl FsyncState {
     pub(super) fn on_fsync_scheduled(&mut self, now: MonoMs) {
         self.requested = false;
         self.last_attempt = now;
+    }
+
+    /// Returns true once for every [`DELAY_REPORT_INTERVAL_NS`] that the oldest job has taken.
+    pub(super) fn take_delay_report(&mut self, now_ns: u64) -> bool {
+        let Some((_, job)) = self.jobs.front() else { return false };
+        let is_due = now_ns >= job.started_ns.max(self.last_delay_report_ns) + DELAY_REPORT_INTERVAL_NS;
+        if is_due {
+            self.last_delay_report_ns = now_ns;
+        }
+        is_due
     }
 
     pub(super) fn is_write_retry_due(&self, now: MonoMs) -> bool {

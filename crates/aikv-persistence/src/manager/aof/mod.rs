@@ -40,7 +40,6 @@ use crate::aof::writer::AofWriter;
 use aikv_config::Appendfsync;
 use aikv_db::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkId};
 use aikv_db::stats::histogram::Durations;
-use aikv_sys::log;
 pub use files::AofFiles;
 use fsync_state::FsyncState;
 use rewrite::AofRewrite;
@@ -68,8 +67,7 @@ pub enum AofState {
 /// AOF counters for `INFO` and the metrics.
 #[derive(Default)]
 pub struct AofStats {
-    /// Number of times that an fsync was so slow that writes could not be postponed any longer, or that
-    /// replies had to wait (`aof_delayed_fsync` in `INFO`).
+    /// Increases for every two seconds that an fsync takes under `everysec` (`aof_delayed_fsync` in `INFO`).
     pub delayed_fsyncs: u64,
     /// Total main-thread time spent flushing the AOF.
     pub flush_us: u64,
@@ -250,7 +248,6 @@ impl Persistence {
         match ctx.config.appendfsync {
             _ if self.aof.state != AofState::On || self.aof.failure.is_some() => Durability::Memory,
             Appendfsync::Always if !self.is_fsync_suspended(ctx) => Durability::Fsynced,
-            Appendfsync::Everysec if self.aof.fsync.is_behind() => Durability::Fsynced,
             _ => Durability::Written,
         }
     }
@@ -262,7 +259,6 @@ impl Persistence {
             return;
         }
         self.fill_aof_buffer(ctx);
-        self.limit_unsynced_time(ctx);
         if self.aof.has_work(ctx.repl_stream) && self.aof.failure.is_none() {
             self.flush_aof_buffer(ctx);
         }
@@ -314,15 +310,7 @@ impl Persistence {
             return true;
         }
         let end_offset = aof.buffered_offset(ctx.repl_stream);
-        if aof.queue.try_postpone(ctx.now.mono(), end_offset) {
-            return false;
-        }
-        aof.stats.delayed_fsyncs += 1;
-        log::info!(
-            "Asynchronous AOF fsync is taking too long (disk is busy?). Writing the AOF buffer without \
-             waiting for fsync to complete, this may slow down the server."
-        );
-        true
+        !aof.queue.try_postpone(ctx.now.mono(), end_offset)
     }
 
     /// Writes the buffer on the main thread and handles any error.
@@ -380,6 +368,7 @@ impl Persistence {
             }
         }
         self.flush_aof(ctx);
+        self.report_delayed_fsync(ctx);
         self.maybe_check_aof_path(ctx);
         self.maybe_retry_write(ctx);
         self.maybe_start_rewrite(ctx);
