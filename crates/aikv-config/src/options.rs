@@ -388,7 +388,8 @@ options_with_ignored! {
         "tier-dir" tier_dir: String = String::new(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE, scope: Scope::Node;
         /// For tests: compress each value or move it to disk after every command.
         "debug-cold-values" debug_cold_values: bool = false, YesNo, IMMUTABLE | HIDDEN, scope: Scope::Node;
-        /// For tests: the number of elements from which a read is a large read. 0 selects all reads.
+        /// For tests: the number of elements from which a read is a large read. 0 selects all reads, and the
+        /// maximum selects none, whatever the size of the reply.
         "debug-large-read-elements" debug_large_read_elements: usize = 5000, int(0, INT_MAX),
             MODIFIABLE | HIDDEN, scope: Scope::Node;
         /// Logarithmic factor of the LFU counter. Higher values make it saturate more slowly.

@@ -35,7 +35,8 @@ impl InlineLimit {
     /// `may_defer` is false in a transaction or script.
     #[inline]
     pub fn new(config: &Config, may_defer: bool) -> InlineLimit {
-        if may_defer { InlineLimit(config.debug_large_read_elements) } else { InlineLimit::NONE }
+        let elements = config.debug_large_read_elements;
+        if may_defer && elements < i32::MAX as usize { InlineLimit(elements) } else { InlineLimit::NONE }
     }
 
     /// Returns the limit, which is `usize::MAX` if there is none.
