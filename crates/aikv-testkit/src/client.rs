@@ -217,6 +217,75 @@ impl<S: Read + Write> Client<S> {
         }
         Ok(frame)
     }
+
+    /// Reads one reply of any size without storing it. Returns the first error in the reply, if there is one.
+    /// Otherwise returns nil for a null, and an empty array for anything else.
+    ///
+    /// # Errors
+    /// Fails if the connection is closed or times out.
+    pub fn skim(&mut self) -> io::Result<Reply> {
+        let (mut line, mut summary, mut pending) = (Vec::new(), None, 1);
+        while pending > 0 {
+            line.clear();
+            self.reader.read_until(b'\n', &mut line)?;
+            let token = Token::from_line(line.strip_suffix(b"\r\n").ok_or(ErrorKind::UnexpectedEof)?);
+            let token = token.unwrap_or_else(|| panic!("malformed reply: {}", line.escape_ascii()));
+            if token.kind == b'-' && !matches!(summary, Some(Reply::Error(_))) {
+                summary = Some(Reply::Error(String::from_utf8_lossy(token.text).into_owned()));
+            }
+            if summary.is_none() {
+                let is_null = token.kind != b':' && token.number < 0;
+                summary = Some(if is_null { Reply::Nil } else { Reply::Array(vec![]) });
+            }
+            self.skip(token.payload_len().map_or(0, |len| len + 2))?;
+            pending = pending - 1 + token.following_count();
+            self.reader.consume(skip_elements(self.reader.buffer(), &mut pending));
+        }
+        Ok(summary.expect("a reply has a token"))
+    }
+
+    fn skip(&mut self, mut len: usize) -> io::Result<()> {
+        while len > 0 {
+            let available = self.reader.fill_buf()?.len().min(len);
+            if available == 0 {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+            self.reader.consume(available);
+            len -= available;
+        }
+        Ok(())
+    }
+
+    /// Waits until input or the end of the stream has arrived, and consumes nothing.
+    ///
+    /// # Errors
+    /// Fails if the connection is reset or times out.
+    pub fn wait_for_input(&mut self) -> io::Result<()> {
+        self.reader.fill_buf().map(|_| ())
+    }
+}
+
+/// Passes over the complete bulk strings and array headers at the start of `bytes`, and returns their size.
+/// Without this shortcut, a client needs several times as long for a large reply as the server.
+fn skip_elements(bytes: &[u8], pending: &mut usize) -> usize {
+    let mut start = 0;
+    while *pending > 0 && start < bytes.len() {
+        let (mut end, mut number) = (start + 1, 0);
+        while end < bytes.len() && bytes[end].is_ascii_digit() {
+            number = number * 10 + usize::from(bytes[end] - b'0');
+            end += 1;
+        }
+        let (next, elements) = match bytes[start] {
+            b'$' => (end + 2 + number + 2, 0),
+            b'*' => (end + 2, number),
+            _ => break,
+        };
+        if next > bytes.len() || bytes[end] != b'\r' {
+            break;
+        }
+        (start, *pending) = (next, *pending - 1 + elements);
+    }
+    start
 }
 
 /// Returns the length in the header of a bulk string, or `None` for a null or another type.

@@ -1,0 +1,377 @@
+//! The kinds of client. To add one, write a function that returns its [`Actor`]s, and list it in a table.
+
+use crate::command_table::{Access, CommandTable};
+use crate::datasets::Dataset;
+use crate::draw::Draw;
+use crate::options::Options;
+use crate::requests::{Preload, Template};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The way in which a client sends its batches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Habit {
+    /// Reads the replies before it sends the next batch.
+    Waits,
+    /// Sends on schedule, and reads the replies that have arrived.
+    NeverWaits,
+    /// Like `Waits`, on a new connection for each batch.
+    Reconnects,
+    /// Connects, sends a batch and closes without reading.
+    SendsAndCloses,
+    /// Sends one batch, and then reads messages.
+    Listens,
+    /// Like `Waits`, and then polls until INFO has all these lines.
+    Awaits(&'static [&'static str]),
+}
+
+/// Decides which checks apply to an actor.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Role {
+    /// Uses a key of its own, so nothing should delay it.
+    Bystander,
+    /// Changes the dataset, and may therefore wait for a snapshot.
+    DatasetWriter,
+    /// Reads keys that should stay in a full cache.
+    HotReader,
+    Other,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Node {
+    Primary,
+    Replica,
+}
+
+/// Clients that send the same requests until the run ends.
+#[derive(Clone)]
+pub struct Actor {
+    pub name: &'static str,
+    pub role: Role,
+    pub habit: Habit,
+    pub node: Node,
+    pub clients: usize,
+    /// Each client takes the batches in turn.
+    pub batches: Vec<Vec<Template>>,
+    /// The number of copies of a batch that are sent together.
+    pub depth: usize,
+    /// The most batches per second and client. `None` sets no limit.
+    pub rate: Option<usize>,
+    /// `{i}` is below this number.
+    pub indexes: usize,
+    /// The size of `{value}`.
+    pub value_bytes: usize,
+    /// The key that each request increments.
+    pub counter: Option<String>,
+    pub preloads: Vec<Preload>,
+    pub needs_module: bool,
+    /// The actor without which this one has nothing to do.
+    pub partner: Option<&'static str>,
+}
+
+impl Actor {
+    fn new(name: &'static str, batch: Vec<Template>) -> Actor {
+        Actor {
+            name,
+            role: Role::Other,
+            habit: Habit::Waits,
+            node: Node::Primary,
+            clients: 1,
+            batches: vec![batch],
+            depth: 1,
+            rate: None,
+            indexes: 1,
+            value_bytes: 0,
+            counter: None,
+            preloads: vec![],
+            needs_module: false,
+            partner: None,
+        }
+    }
+
+    fn sending(name: &'static str, lines: &str) -> Actor {
+        Actor::new(name, Template::list(lines))
+    }
+
+    fn counting(name: &'static str, habit: Habit, rate: usize) -> Actor {
+        let actor = Actor::sending(name, &format!("INCR {name}"));
+        Actor { habit, rate: Some(rate), counter: Some(name.to_owned()), ..actor }
+    }
+}
+
+impl fmt::Display for Actor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let requests: Vec<String> = self.batches.iter().flatten().take(3).map(Template::to_string).collect();
+        write!(f, "{}: {} x [{}], clients {}", self.name, self.depth, requests.join("; "), self.clients)?;
+        if let Some(rate) = self.rate {
+            write!(f, ", {rate}/s")?;
+        }
+        if self.value_bytes > 0 {
+            write!(f, ", values of {} bytes", self.value_bytes)?;
+        }
+        write!(f, "{}", if self.node == Node::Replica { ", on the replica" } else { "" })
+    }
+}
+
+/// The parts of a scenario that its actors depend on.
+pub struct Stage<'a> {
+    pub draw: &'a mut Draw,
+    pub dataset: Dataset,
+    pub options: &'a Options,
+    pub commands: &'a CommandTable,
+}
+
+/// Returns the actors of one kind, or `None` if the kind does not fit the dataset or the options.
+pub type ActorKind = fn(&mut Stage<'_>) -> Option<Vec<Actor>>;
+
+/// One side of a pair. With a replica, these run there.
+pub const READERS: &[ActorKind] =
+    &[small_page, large_page, whole_value, union, every_read, snapshot, aof_rewrite, full_resync];
+
+/// The other side of a pair.
+pub const WRITERS: &[ActorKind] = &[
+    every_write,
+    pipeline,
+    transaction,
+    declared_script,
+    undeclared_script,
+    consumer,
+    blocked_client,
+    expiring_parts,
+    rebuild,
+];
+
+/// Actors that do not use the dataset. Only random scenarios have them.
+pub const OTHERS: &[ActorKind] =
+    &[never_waits, large_values, sends_and_closes, short_connections, pub_sub, searches, index_churn];
+
+/// Returns the actors that every scenario has.
+pub fn bystanders(options: &Options) -> Vec<Actor> {
+    let reader = |name, node| Actor { node, rate: Some(500), ..Actor::sending(name, "GET small") };
+    let mut actors = vec![reader("reading-bystander", Node::Primary)];
+    actors.push(Actor::counting("writing-bystander", Habit::Waits, 500));
+    if options.has_replica() {
+        actors.push(reader("replica-bystander", Node::Replica));
+    }
+    actors.into_iter().map(|actor| Actor { role: Role::Bystander, ..actor }).collect()
+}
+
+// ---- readers ----
+
+impl Stage<'_> {
+    fn reading_node(&mut self) -> Node {
+        if self.options.has_replica() && !self.draw.chance(0.3) { Node::Replica } else { Node::Primary }
+    }
+
+    fn reader(&mut self, name: &'static str, requests: Vec<Template>) -> Option<Vec<Actor>> {
+        let batches = requests.into_iter().map(|request| vec![request]).collect();
+        let rate = self.draw.chance(0.6).then(|| self.draw.within(2..=500));
+        let (node, clients) = (self.reading_node(), self.draw.size(3, 1..=6));
+        Some(vec![Actor { batches, rate, node, clients, ..Actor::new(name, vec![]) }])
+    }
+
+    fn page_reader(&mut self, name: &'static str, elements: usize) -> Option<Vec<Actor>> {
+        let request = self.dataset.data_type.page.replace("SIZE", &elements.to_string());
+        self.reader(name, Template::list(&request))
+    }
+
+    fn job(&mut self, name: &'static str, lines: &str, done: &'static [&str]) -> Actor {
+        let (habit, node) = (Habit::Awaits(done), self.reading_node());
+        Actor { habit, node, rate: Some(self.draw.size(4, 1..=4)), ..Actor::sending(name, lines) }
+    }
+}
+
+fn small_page(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let elements = stage.draw.size(100, 10..=4_000);
+    stage.page_reader("small-page", elements)
+}
+
+fn large_page(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let elements = stage.draw.size(30_000, 4_000..=200_000);
+    stage.page_reader("large-page", elements)
+}
+
+fn whole_value(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    stage.reader("whole-value", Template::list(stage.dataset.data_type.whole))
+}
+
+fn union(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    stage.reader("union", vec![stage.dataset.union()?])
+}
+
+fn every_read(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    stage.reader("every-read", stage.commands.requests(stage.dataset, Access::Read)?)
+}
+
+/// The lines of INFO on a server that writes no snapshot.
+pub const NO_SNAPSHOT: &[&str] =
+    &["rdb_bgsave_in_progress:0", "aof_rewrite_in_progress:0", "aof_rewrite_scheduled:0"];
+
+fn snapshot(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    Some(vec![stage.job("snapshot", "BGSAVE SCHEDULE", NO_SNAPSHOT)])
+}
+
+fn aof_rewrite(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    Some(vec![stage.job("aof-rewrite", "BGREWRITEAOF", NO_SNAPSHOT)])
+}
+
+/// Makes the replica a primary with a history of its own, and then a replica again.
+pub const FORCE_RESYNC: &str = "REPLICAOF NO ONE; SET diverged 1; REPLICAOF 127.0.0.1 {port}";
+
+fn full_resync(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let job = stage.job("full-resync", FORCE_RESYNC, &["master_link_status:up"]);
+    stage.options.has_replica().then(|| vec![Actor { node: Node::Replica, ..job }])
+}
+
+// ---- writers ----
+
+impl Stage<'_> {
+    fn writer(&mut self, name: &'static str, batch: Vec<Template>) -> Actor {
+        let habit = if self.draw.chance(0.3) { Habit::NeverWaits } else { Habit::Waits };
+        // Some writers remove the last elements.
+        let (rate, indexes) = (Some(self.draw.size(1_000, 50..=5_000)), self.dataset.len / 2);
+        Actor { role: Role::DatasetWriter, habit, rate, indexes, ..Actor::new(name, batch) }
+    }
+
+    /// Returns a script that makes the dataset's writes, after `reads` reads of another key.
+    fn write_script(&self, key: &str, reads: usize) -> Template {
+        let mut source = format!("for _ = 1, {reads} do redis.call('GET', 'small') end");
+        let (mut rest, mut next) = (key.to_owned(), 1);
+        for write in self.dataset.writes() {
+            source += &format!(" redis.call(unpack(ARGV, {next}, {}))", next + write.args().len() - 1);
+            rest += &format!(" {}", write.args().join(" "));
+            next += write.args().len();
+        }
+        Template::script(&source, &rest)
+    }
+}
+
+fn every_write(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let others = stage.commands.requests(stage.dataset, Access::Write).unwrap_or_default();
+    let mut actor = stage.writer("every-write", stage.dataset.writes());
+    actor.batches.extend(others.into_iter().map(|request| vec![request]));
+    Some(vec![actor])
+}
+
+fn pipeline(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let (depth, actor) =
+        (stage.draw.size(4_000, 16..=8_000), stage.writer("pipeline", stage.dataset.writes()));
+    Some(vec![Actor { depth, habit: Habit::Waits, rate: Some(stage.draw.size(25, 5..=100)), ..actor }])
+}
+
+fn transaction(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let writes = vec![stage.dataset.writes(); stage.draw.size(5, 1..=500)].concat();
+    let rate = Some(stage.draw.size(500, 10..=200));
+    let actor =
+        stage.writer("transaction", [Template::list("MULTI"), writes, Template::list("EXEC")].concat());
+    Some(vec![Actor { rate, ..actor }])
+}
+
+/// Many clients with short scripts make each iteration of the event loop long.
+fn declared_script(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let key = format!("1 {}", stage.dataset.writes()[0].args()[1]);
+    let reads = stage.draw.size(1_000, 1..=2_000);
+    let actor = stage.writer("declared-script", vec![stage.write_script(&key, reads)]);
+    Some(vec![Actor { habit: Habit::Waits, clients: stage.draw.size(50, 1..=50), rate: Some(200), ..actor }])
+}
+
+fn undeclared_script(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    Some(vec![stage.writer("undeclared-script", vec![stage.write_script("0", 0)])])
+}
+
+fn consumer(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let actor = stage.writer("consumer", Template::list(stage.dataset.data_type.consume?));
+    Some(vec![Actor { habit: Habit::Waits, ..actor }])
+}
+
+fn blocked_client(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let actor = stage.writer("blocked-client", Template::list(stage.dataset.data_type.block?));
+    let producer = Actor { rate: actor.rate, ..Actor::sending("producer", "RPUSH inbox {n}") };
+    Some(vec![Actor { habit: Habit::Waits, rate: None, partner: Some(producer.name), ..actor }, producer])
+}
+
+fn expiring_parts(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    Some(vec![stage.writer("expiring-parts", Template::list(stage.dataset.data_type.expire?))])
+}
+
+fn rebuild(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let actor = stage.writer("rebuild", Template::list("COPY big next REPLACE; UNLINK big; RENAME next big"));
+    let rate = Some(stage.draw.size(2, 1..=10));
+    stage.dataset.is_one_value().then(|| vec![Actor { habit: Habit::Waits, rate, ..actor }])
+}
+
+// ---- others ----
+
+fn never_waits(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    Some(vec![Actor::counting("never-waits", Habit::NeverWaits, stage.draw.within(500..=10_000))])
+}
+
+fn large_values(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let (value_bytes, clients) = (stage.draw.within(10_000..=2_000_000), stage.draw.within(4..=50));
+    let rate = Some(stage.draw.within(30_000_000..=1_000_000_000).div_ceil(value_bytes * clients));
+    let actor = Actor::sending("large-values", "SET large:{i} {value}");
+    Some(vec![Actor { value_bytes, clients, rate, indexes: 4, ..actor }])
+}
+
+/// A batch fits into one read of 16 KiB, because Redis loses what it has not read when the reset arrives.
+fn sends_and_closes(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let actor = Actor::counting("sends-and-closes", Habit::SendsAndCloses, stage.draw.within(5..=50));
+    Some(vec![Actor { depth: stage.draw.within(30..=420), ..actor }])
+}
+
+fn short_connections(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let actor = Actor::counting("short-connections", Habit::Reconnects, stage.draw.within(10..=150));
+    Some(vec![Actor { clients: stage.draw.within(1..=8), ..actor }])
+}
+
+fn pub_sub(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let (value_bytes, clients) = (stage.draw.within(20..=200_000), stage.draw.within(1..=20));
+    let rate = Some(stage.draw.within(100..=5_000).min(200_000_000 / value_bytes / clients));
+    Some(vec![
+        Actor { value_bytes, rate, ..Actor::sending("publisher", "PUBLISH news {value}") },
+        Actor {
+            habit: Habit::Listens,
+            clients,
+            partner: Some("publisher"),
+            ..Actor::sending("subscriber", "SUBSCRIBE news")
+        },
+    ])
+}
+
+/// Returns an actor with hashes to index under `prefix`.
+fn with_documents(stage: &mut Stage<'_>, prefix: &str, actor: Actor) -> Actor {
+    let indexes = stage.draw.within(500..=30_000);
+    let request = format!("HSET {prefix}{{i}} title common,title{{i}} body body{{i}} rank {{i}}");
+    Actor { indexes, preloads: vec![Preload::new(&request, indexes)], needs_module: true, ..actor }
+}
+
+const SCHEMA: &str = "SCHEMA title TEXT body TEXT rank NUMERIC";
+
+fn searches(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let lines = "HSET doc:{i} body body{n}; FT.SEARCH docs title{i}; FT.SEARCH docs common SORTBY rank";
+    let mut actor = with_documents(stage, "doc:", Actor::sending("searches", lines));
+    actor.preloads.insert(0, Preload::new(&format!("FT.CREATE docs PREFIX 1 doc: {SCHEMA}"), 1));
+    Some(vec![Actor { rate: Some(stage.draw.within(10..=500)), ..actor }])
+}
+
+fn index_churn(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let lines = format!("FT.CREATE index:{{n}} PREFIX 1 note: {SCHEMA}; FT.DROPINDEX index:{{n}}");
+    let actor = with_documents(stage, "note:", Actor::sending("index-churn", &lines));
+    Some(vec![Actor { rate: Some(stage.draw.within(3..=50)), ..actor }])
+}
+
+/// Fills the memory with keys that nobody reads, beside a hot set of at most an eighth of it.
+pub fn full_cache(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let free_bytes = stage.options.memory_limit?.free_bytes;
+    let value_bytes = stage.draw.within(150..=20_000);
+    let indexes = stage.draw.within(100..=5_000).min(free_bytes / 8 / (value_bytes + 100));
+    let preloads = vec![Preload::new("SET hot:{i} {value} EX 9000", indexes)];
+    let hot = Actor { role: Role::HotReader, depth: 200, ..Actor::sending("hot-set", "GET hot:{i}") };
+    let filler = Actor::sending("filler", "SET a-page-that-nobody-reads-again:{n} {value} EX 3000");
+    // The filler replaces the free memory up to four times per second.
+    let keys_per_second = free_bytes * stage.draw.within(50..=400) / 100 / (value_bytes + 100);
+    Some(vec![
+        Actor { value_bytes, indexes, preloads, rate: Some(100), ..hot },
+        Actor { value_bytes, depth: keys_per_second.min(150_000).div_ceil(100), rate: Some(100), ..filler },
+    ])
+}

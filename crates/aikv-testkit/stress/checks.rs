@@ -1,0 +1,222 @@
+//! Compares two measurements. The thresholds find cliffs, and ignore differences of a few times.
+
+use crate::actors::Role;
+use crate::measure::{ActorMeasurement, Measurement};
+use std::fmt;
+
+const WAIT_FACTOR: f64 = 4.0;
+const MIN_WAIT_MS: f64 = 100.0;
+const RATE_FACTOR: f64 = 5.0;
+const RECOVERY_FACTOR: f64 = 3.0;
+/// A rate from fewer batches is too coarse to show a recovery.
+const MIN_RECOVERY_BATCHES: usize = 20;
+const RSS_FACTOR: f64 = 2.0;
+const MIN_RSS_MB: u64 = 50;
+const HIT_POINTS: f64 = 40.0;
+/// A finding that exceeds its threshold this many times is printed even if it does not repeat.
+const VERY_LARGE: f64 = 5.0;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Check {
+    Wait,
+    Rate,
+    Recovery,
+    Memory,
+    HotKeys,
+    NoReply,
+    Error,
+    Close,
+    Counter,
+    Divergence,
+    Resync,
+    Crash,
+}
+
+#[derive(Clone)]
+pub struct Finding {
+    pub check: Check,
+    /// The name of an actor, or `server`.
+    pub victim: String,
+    /// The multiple of the threshold. Infinite for a wrong result, a hang or a crash.
+    severity: f64,
+    details: String,
+}
+
+impl Finding {
+    pub fn is_very_large(&self) -> bool {
+        self.severity >= VERY_LARGE
+    }
+
+    /// Returns true if no noise can cause the finding, so that it counts even if it does not repeat.
+    pub fn is_certain(&self) -> bool {
+        matches!(self.check, Check::Crash | Check::Divergence)
+    }
+
+    pub fn is_like(&self, other: &Finding) -> bool {
+        self.check == other.check && self.victim == other.victim
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} {}: {}", self.check, self.victim, self.details)
+    }
+}
+
+/// Returns the ways in which `subject` is much worse than `control`, the most severe first. The control may
+/// have more actors.
+pub fn compare(subject: &Measurement, control: &Measurement) -> Vec<Finding> {
+    let mut comparison = Comparison { subject, control, findings: vec![] };
+    comparison.check_servers();
+    for ours in &subject.actors {
+        let theirs = control.actors.iter().find(|actor| actor.name == ours.name).expect("the same actors");
+        comparison.check_results(ours, theirs);
+        comparison.check_recovery(ours, theirs);
+        // The writes of a cluster cost more by design, and its faults close connections.
+        if !subject.is_cluster {
+            comparison.check_speed(ours, theirs);
+            comparison.check_failures(ours, theirs);
+        }
+    }
+    comparison.findings.sort_by(|a, b| b.severity.total_cmp(&a.severity));
+    comparison.findings
+}
+
+struct Comparison<'a> {
+    subject: &'a Measurement,
+    control: &'a Measurement,
+    findings: Vec<Finding>,
+}
+
+impl Comparison<'_> {
+    /// Records a finding if `severity` is at least 1.
+    fn report(&mut self, check: Check, victim: &str, severity: f64, ours: String, theirs: String) {
+        if severity >= 1.0 {
+            let details = format!("{ours}; on {}, {theirs}", self.control.program);
+            self.findings.push(Finding { check, victim: victim.to_owned(), severity, details });
+        }
+    }
+
+    /// Records a failure that the control does not have.
+    fn report_failure(&mut self, check: Check, victim: &str, severity: f64, what: String) {
+        self.report(check, victim, severity, what, "none".to_owned());
+    }
+
+    /// Returns false if one side has had less work, because it refused writes or evicted the dataset.
+    fn has_same_work(&self) -> bool {
+        let has_refused = |actor: &ActorMeasurement| actor.errors.iter().any(|error| error.contains("OOM"));
+        [self.subject, self.control]
+            .iter()
+            .all(|side| !side.evicted_dataset && !side.actors.iter().any(has_refused))
+    }
+
+    /// Returns true if the actor may wait for a snapshot of the value that it writes, or for cold values.
+    fn may_wait(&self, actor: &ActorMeasurement) -> bool {
+        let only_reads_small_key = actor.role == Role::Bystander && !actor.name.starts_with("writing");
+        (actor.role == Role::DatasetWriter && self.subject.took_snapshot)
+            || (self.subject.has_cold_values && !only_reads_small_key)
+    }
+
+    fn check_servers(&mut self) {
+        let (subject, control) = (self.subject, self.control);
+        if let Some(log) = &subject.crash {
+            self.report_failure(Check::Crash, "server", f64::INFINITY, log.clone());
+        }
+        if let Some(log) = &control.crash {
+            self.report(Check::Crash, "control", f64::INFINITY, "not compared".to_owned(), log.clone());
+        }
+        if let (Some(fingerprints), None) = (&subject.divergence, &control.divergence) {
+            self.report_failure(Check::Divergence, "server", f64::INFINITY, fingerprints.clone());
+        }
+        let unforced = |side: &Measurement| side.full_resyncs.saturating_sub(side.forced_resyncs);
+        if unforced(subject) > 2 * unforced(control) {
+            let text = |side| format!("{} full resyncs", unforced(side));
+            self.report(Check::Resync, "server", 1.0, text(subject), text(control));
+        }
+        for (position, ours) in subject.memory.iter().enumerate() {
+            let theirs = control.memory.get(position).unwrap_or(&control.memory[0]);
+            // Memory that an earlier pair has left behind is not a finding of this one.
+            if ours.peak_mb > ours.start_mb.max(theirs.peak_mb) + MIN_RSS_MB {
+                let severity = ours.peak_mb as f64 / theirs.peak_mb.max(1) as f64 / RSS_FACTOR;
+                let text = format!(
+                    "the RSS of server {position} grew from {} to {} MiB",
+                    ours.start_mb, ours.peak_mb
+                );
+                self.report(Check::Memory, "server", severity, text, format!("{} MiB", theirs.peak_mb));
+            }
+        }
+    }
+
+    fn check_results(&mut self, ours: &ActorMeasurement, theirs: &ActorMeasurement) {
+        if ours.timeouts > 0 && theirs.timeouts == 0 {
+            self.report_failure(
+                Check::NoReply,
+                &ours.name,
+                f64::INFINITY,
+                format!("{} timeouts", ours.timeouts),
+            );
+        }
+        // A fault of a cluster loses the requests of a client that does not wait for replies.
+        let may_lose = self.subject.is_cluster && ours.batches == 0 && ours.lost_writes > 0;
+        if ours.lost_writes != 0 && theirs.lost_writes == 0 && !may_lose {
+            let text = format!("the counter differs from the writes by {}", -ours.lost_writes);
+            self.report_failure(Check::Counter, &ours.name, f64::INFINITY, text);
+        }
+    }
+
+    fn check_recovery(&mut self, ours: &ActorMeasurement, theirs: &ActorMeasurement) {
+        let slowdown = |actor: &ActorMeasurement| actor.rate_before / actor.rate_after.max(0.5);
+        let is_comparable = self.subject.was_disturbed && self.has_same_work() && !self.may_wait(ours);
+        if is_comparable && ours.batches_before >= MIN_RECOVERY_BATCHES {
+            let severity = slowdown(ours) / slowdown(theirs).max(1.0) / RECOVERY_FACTOR;
+            let text = |actor: &ActorMeasurement| {
+                format!("{:.0}/s, then {:.1}/s", actor.rate_before, actor.rate_after)
+            };
+            self.report(Check::Recovery, &ours.name, severity, text(ours), text(theirs));
+        }
+    }
+
+    fn check_speed(&mut self, ours: &ActorMeasurement, theirs: &ActorMeasurement) {
+        if ours.role == Role::HotReader && ours.rate_after > 0.0 {
+            let severity = (theirs.hit_percent - ours.hit_percent + ours.disk_percent) / HIT_POINTS;
+            let text = |actor: &ActorMeasurement| {
+                format!("{:.0}% found, {:.0}% on disk", actor.hit_percent, actor.disk_percent)
+            };
+            self.report(Check::HotKeys, &ours.name, severity, text(ours), text(theirs));
+        }
+        if self.may_wait(ours) {
+            return;
+        }
+        if ours.role == Role::Bystander {
+            let severity = ours.longest_wait_ms / (WAIT_FACTOR * theirs.longest_wait_ms).max(MIN_WAIT_MS);
+            let text = |actor: &ActorMeasurement| format!("waited {:.0} ms", actor.longest_wait_ms);
+            self.report(Check::Wait, &ours.name, severity, text(ours), text(theirs));
+        }
+        // A control that does not keep up with a client gives no rate to compare with.
+        if self.has_same_work() && theirs.timeouts == 0 && theirs.closes == 0 && ours.timeouts == 0 {
+            let severity = theirs.rate / ours.rate.max(0.01) / RATE_FACTOR;
+            let text = |actor: &ActorMeasurement| format!("{:.1}/s", actor.rate);
+            self.report(Check::Rate, &ours.name, severity, text(ours), text(theirs));
+        }
+    }
+
+    fn check_failures(&mut self, ours: &ActorMeasurement, theirs: &ActorMeasurement) {
+        if ours.closes > 0 && theirs.closes == 0 {
+            self.report_failure(Check::Close, &ours.name, 1.0, format!("{} closed connections", ours.closes));
+        }
+        let is_new = |error: &&String| {
+            let mut expected = self.control.actors.iter().flat_map(|actor| &actor.errors);
+            // These depend on the instant at which a request arrives, on any server.
+            let is_chance = ["LOADING", "BUSY"].contains(&error_kind(error)) || error.contains("in progress");
+            !is_chance && !expected.any(|other| error_kind(other) == error_kind(error))
+        };
+        if let Some(error) = ours.errors.iter().find(is_new).filter(|_| !self.subject.evicted_dataset) {
+            self.report_failure(Check::Error, &ours.name, 1.0, error.clone());
+        }
+    }
+}
+
+/// Returns the code of an error, or its whole text if the code is the generic one.
+fn error_kind(error: &str) -> &str {
+    error.split(' ').next().filter(|code| *code != "ERR").unwrap_or(error)
+}

@@ -1,0 +1,175 @@
+//! The things that go wrong during a random scenario. To add one, write its function and add a row.
+
+use crate::actors::{FORCE_RESYNC, Node};
+use crate::datasets::Dataset;
+use crate::options::{Options, Topology};
+use crate::requests::Connection;
+use crate::servers::{Deployment, USUAL_FSYNC, eventually};
+use aikv_testkit::Reply;
+use std::ops::RangeInclusive;
+use std::thread::sleep;
+use std::time::Duration;
+
+/// The expected effect on clients.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    /// No server replies meanwhile, so that time does not count as waiting.
+    Pauses,
+    Continues,
+}
+
+pub struct DisturbanceKind {
+    pub name: &'static str,
+    pub effect: Effect,
+    /// The range of durations, which must lie on both sides of the server's timeouts.
+    pub millis: RangeInclusive<usize>,
+    pub fits: fn(&Options) -> bool,
+    /// Returns once the cause of the disturbance is gone.
+    run: fn(&mut Deployment<'_>, Dataset, Duration),
+}
+
+#[derive(Clone, Copy)]
+pub struct Disturbance {
+    pub kind: &'static DisturbanceKind,
+    pub duration: Duration,
+}
+
+impl Disturbance {
+    pub fn run(&self, deployment: &mut Deployment<'_>, dataset: Dataset) {
+        (self.kind.run)(deployment, dataset, self.duration);
+    }
+}
+
+const ANYWHERE: DisturbanceKind = DisturbanceKind {
+    name: "",
+    effect: Effect::Continues,
+    millis: 900..=4_000,
+    fits: |_| true,
+    run: |_, _, _| {},
+};
+
+fn is_single_mode(options: &Options) -> bool {
+    options.topology == Topology::Single
+}
+
+pub const DISTURBANCES: &[DisturbanceKind] = &[
+    DisturbanceKind { name: "sigstop", effect: Effect::Pauses, run: stop_primary, ..ANYWHERE },
+    DisturbanceKind {
+        name: "long-script",
+        effect: Effect::Pauses,
+        millis: 900..=3_000,
+        run: long_script,
+        ..ANYWHERE
+    },
+    DisturbanceKind { name: "slow-fsync", millis: 300..=3_000, run: slow_fsync, ..ANYWHERE },
+    DisturbanceKind { name: "stops-reading", millis: 300..=2_500, run: stop_reading, ..ANYWHERE },
+    DisturbanceKind { name: "resync", fits: Options::has_replica, run: resync, ..ANYWHERE },
+    DisturbanceKind {
+        name: "lower-maxmemory",
+        millis: 300..=2_500,
+        fits: |options| options.memory_limit.is_some(),
+        run: lower_maxmemory,
+        ..ANYWHERE
+    },
+    DisturbanceKind { name: "handover", fits: is_single_mode, run: hand_over, ..ANYWHERE },
+    DisturbanceKind { name: "leader-restart", fits: is_single_mode, run: restart_leader, ..ANYWHERE },
+    DisturbanceKind { name: "leader-crash", fits: is_single_mode, run: crash_leader, ..ANYWHERE },
+    DisturbanceKind { name: "follower-crash", fits: is_single_mode, run: crash_follower, ..ANYWHERE },
+    DisturbanceKind { name: "lagging-follower", fits: is_single_mode, run: stop_follower, ..ANYWHERE },
+];
+
+fn stop(deployment: &Deployment<'_>, node: Node, duration: Duration) {
+    let server = deployment.server(node);
+    server.signal(libc::SIGSTOP);
+    sleep(duration);
+    server.signal(libc::SIGCONT);
+}
+
+fn stop_primary(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    stop(deployment, Node::Primary, duration);
+}
+
+fn long_script(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    // TIME stands still during a script, so this measures CPU time.
+    const SOURCE: &[u8] = b"local stop = os.clock() + ARGV[1] / 1000 while os.clock() < stop do end";
+    if let Some(mut client) = deployment.data_client() {
+        client.try_call(&[b"EVAL", SOURCE, b"0", duration.as_millis().to_string().as_bytes()]);
+    }
+}
+
+/// `duration` is that of each fsync. The disk is slow for long enough to start two of them.
+fn slow_fsync(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    deployment.set_fsync_time(duration);
+    sleep(duration + Duration::from_millis(1_200));
+    deployment.set_fsync_time(USUAL_FSYNC);
+    sleep(duration.saturating_sub(Duration::from_secs(1)));
+}
+
+/// One client asks for the dataset and for 64 MB of other replies, and a second one subscribes.
+fn stop_reading(deployment: &mut Deployment<'_>, dataset: Dataset, duration: Duration) {
+    let reads = format!("{}\r\n{}", dataset.data_type.whole, "GET wide\r\n".repeat(256));
+    let open = |requests: &str| {
+        let mut connection = Connection::open(&deployment.endpoint(Node::Primary, 0)).ok()?;
+        connection.send(requests.as_bytes()).ok().map(|()| connection)
+    };
+    let _unread = [open(&format!("SETRANGE wide 250000 x\r\n{reads}")), open("SUBSCRIBE news\r\n")];
+    sleep(duration);
+}
+
+fn resync(deployment: &mut Deployment<'_>, _: Dataset, _: Duration) {
+    let port = deployment.server(Node::Primary).port().to_string();
+    for line in FORCE_RESYNC.replace("{port}", &port).split("; ") {
+        deployment.server(Node::Replica).call(line);
+    }
+    eventually(|| deployment.is_ready());
+}
+
+fn lower_maxmemory(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    let primary = deployment.server(Node::Primary);
+    let (original, used) = (primary.info_sum(&["maxmemory"]), primary.info_sum(&["used_memory"]));
+    let set = |bytes: u64| {
+        if let Some(mut client) = deployment.data_client() {
+            client.try_call(&[b"CONFIG", b"SET", b"maxmemory", bytes.to_string().as_bytes()]);
+        }
+    };
+    set(used.min(original) * 3 / 4);
+    sleep(duration);
+    set(original);
+}
+
+// ---- single mode, whose control has nothing to disturb ----
+
+fn hand_over(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    if deployment.is_cluster() {
+        if let Some(Reply::Error(error)) = deployment.server(Node::Replica).call("CLUSTER FAILOVER") {
+            println!("        no handover: {error}");
+        }
+        sleep(duration);
+    }
+}
+
+fn restart(deployment: &mut Deployment<'_>, node: Node, signal: i32, downtime: Duration) {
+    if deployment.is_cluster() {
+        let position = deployment.position(node);
+        deployment.servers_mut()[position].restart(signal, downtime);
+        eventually(|| deployment.is_ready());
+    }
+}
+
+fn restart_leader(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    restart(deployment, Node::Primary, libc::SIGTERM, duration);
+}
+
+fn crash_leader(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    restart(deployment, Node::Primary, libc::SIGKILL, duration);
+}
+
+fn crash_follower(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    restart(deployment, Node::Replica, libc::SIGKILL, duration);
+}
+
+fn stop_follower(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    if deployment.is_cluster() {
+        stop(deployment, Node::Replica, duration);
+    }
+}

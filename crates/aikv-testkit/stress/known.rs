@@ -1,0 +1,48 @@
+//! The list of known findings, in `known-findings.txt`.
+
+use crate::checks::Finding;
+use crate::scenario::Scenario;
+
+/// A line of the list. Each pattern is one word, or several with `|` between them.
+pub struct KnownFinding {
+    pub name: String,
+    check: String,
+    victim: String,
+    /// Each of these must match one of the scenario's tags.
+    tags: Vec<String>,
+}
+
+impl KnownFinding {
+    /// # Panics
+    /// Panics if a line is not of the form `NAME: CHECK VICTIM TAG...`.
+    pub fn parse_list(text: &str) -> Vec<KnownFinding> {
+        let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+        lines
+            .map(|line| KnownFinding::parse(line).unwrap_or_else(|| panic!("invalid entry: {line}")))
+            .collect()
+    }
+
+    fn parse(line: &str) -> Option<KnownFinding> {
+        let (name, patterns) = line.split_once(": ")?;
+        let mut patterns = patterns.split_whitespace().map(str::to_owned);
+        let (check, victim) = (patterns.next()?, patterns.next()?);
+        let tags: Vec<String> = patterns.collect();
+        (!tags.is_empty()).then(|| KnownFinding { name: name.to_owned(), check, victim, tags })
+    }
+
+    pub fn covers(&self, finding: &Finding, scenario: &Scenario) -> bool {
+        matches(&self.check, &format!("{:?}", finding.check))
+            && matches(&self.victim, &finding.victim)
+            && has_tags(scenario, &self.tags)
+    }
+}
+
+/// Returns true if each pattern matches one of the scenario's tags.
+pub fn has_tags(scenario: &Scenario, patterns: &[String]) -> bool {
+    let tags = scenario.tags();
+    patterns.iter().all(|pattern| tags.iter().any(|tag| matches(pattern, tag)))
+}
+
+fn matches(pattern: &str, word: &str) -> bool {
+    pattern.split('|').any(|choice| choice == word || choice == "*")
+}
