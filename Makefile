@@ -17,16 +17,24 @@
 # make test-kubernetes [IMAGE=aikv] [TESTS='-k NAME']
 #                 Test the Helm chart in the current kubectl context, which must have IMAGE. Needs helm and python3.
 # make docs       Regenerate docs/reference/config.md, docs/reference/commands.md and the shell completions in packaging/.
-# make fuzz       Run the fuzzers: a million requests, half a million corrupt RDB files, 40,000 scripts, and
+# make stress [MINUTES=10] [SEED=N] [PAIRS=none|'TAG...'] [MODE=single] [BINARY=FILE]
+#                 Run competing loads on AiKv and on Redis, and fail if AiKv is much worse. Runs all pairs of
+#                 readers and writers, and then random scenarios for MINUTES. See docs/development.md.
+# make test-partitions [AIKV_SECONDS=90]
+#                 Run real clusters under network partitions. Needs root, ip, nft, tc and redis-cli.
+# make fuzz [SEED=N|random]
+#                 Run the fuzzers: a million requests, half a million corrupt RDB files, 40,000 scripts, and
 #                 half a million commands whose results must survive replication and restarts. Then kill
 #                 servers and replicas hundreds of times under load.
 # make fuzz-guided [FUZZ_SECONDS=300]
 #                 Run each coverage-guided fuzz target in tests/fuzz under AddressSanitizer. Needs cargo-fuzz.
 # make sanitize   Run the tests of the crates that have unsafe code under AddressSanitizer.
-# make sim        Run the Raft group simulator and the cluster simulator with up to $(SEEDS) seeds per scenario.
+# make sim [SEED=N|random]
+#                 Run the Raft group simulator and the cluster simulator with up to $(SEEDS) seeds per scenario.
 # make bench      Compare with Redis and Valkey, and fail on a regression. See benches/compare/main.rs.
 # make bench-stalls
-#                 Send inflated requests, and print those that block other clients longest.
+#                 Send inflated requests, and print those that block other clients longest. Then measure the
+#                 delay that thousands of TLS handshakes cause.
 # make bench-search CACHE=DIR
 #                 Compare search and vector sets with Redis. See benches/compare/search/mod.rs.
 # make profile    Record a profile for profile-guided optimization, which takes about 20 minutes. Later builds
@@ -127,7 +135,7 @@ test-kubernetes:
 
 lint:
 	$(CARGO) fmt --all --check
-	$(DEV_CARGO) clippy --all-targets -- -D warnings
+	$(DEV_CARGO) clippy --all-targets --features aikv-testkit/stress -- -D warnings
 
 # Fails on a broken link in a doc comment. The pages include private items, so links to those are valid.
 rustdoc:
@@ -150,6 +158,7 @@ bench-search: all
 bench-stalls: all
 	AIKV_PROGRAM="$${AIKV_PROGRAM:-$(abspath $(TARGET))/release/aikv}" \
 		$(DEV_CARGO) test --test integration -- --ignored --nocapture longest_stalls
+	$(DEV_CARGO) test --test integration -- --ignored --nocapture handshake_storm
 
 install: all
 	install -D -s -m 755 $(TARGET)/release/aikv $(DESTDIR)$(PREFIX)/bin/aikv
@@ -169,9 +178,24 @@ test-packages: deb dist
 test-readme:
 	cd tests/containers && python3 -B -m unittest -v test_readme
 
+ifeq ($(SEED),random)
+override SEED := $(strip $(shell od -An -N4 -tu4 /dev/urandom))
+endif
+SEEDED = AIKV_SEED=$(or $(SEED),1)
+OR_SHOW_COMMAND = || { echo "To repeat this run: make $@ SEED=$(or $(SEED),1)$(if $(filter sim,$@), SEEDS=$(SEEDS))"; exit 1; }
+
+# The other variables reach the program through the environment.
+.PHONY: stress test-partitions
+stress: all
+	scripts/install-references redis-8
+	SEED=$(SEED) $(DEV_CARGO) run -p aikv-testkit --features stress --bin stress -- $(TARGET)/release/aikv $(TARGET)/stress
+
+test-partitions:
+	$(CARGO) test $(OPTIMIZED) --test partitions -- --ignored --nocapture
+
 fuzz:
-	$(DEV_CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture
-	$(DEV_CARGO) test --test integration -- --ignored --nocapture fuzz_ crash:: replicas_converge
+	$(SEEDED) $(DEV_CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture $(OR_SHOW_COMMAND)
+	$(SEEDED) $(DEV_CARGO) test --test integration -- --ignored --nocapture fuzz_ crash:: replicas_converge $(OR_SHOW_COMMAND)
 
 # Sanitizers are unstable options of rustc. RUSTC_BOOTSTRAP enables them on the stable toolchain.
 FUZZ_SECONDS ?= 300
@@ -195,10 +219,11 @@ sanitize:
 
 SEEDS ?= 10000
 
-# The first command runs the simulators of one Raft group and of declarative bootstrap.
+# The first two commands run the simulators of one Raft group and of declarative bootstrap.
 sim:
-	AIKV_SEEDS=$(SEEDS) $(CARGO) test $(OPTIMIZED) -p aikv-cluster --lib sim:: -- --nocapture
-	AIKV_SEED=1 AIKV_SEEDS=$(SEEDS) $(CARGO) test $(OPTIMIZED) --test cluster_sim -- --include-ignored --nocapture
+	$(SEEDED) AIKV_SEEDS=$(SEEDS) $(CARGO) test $(OPTIMIZED) -p aikv-cluster --lib -- --nocapture sim:: $(OR_SHOW_COMMAND)
+	$(CARGO) test $(OPTIMIZED) -p aikv-cluster --lib -- --ignored --nocapture every_rule_is_needed
+	$(SEEDED) AIKV_SEEDS=$(SEEDS) $(CARGO) test $(OPTIMIZED) --test cluster_sim -- --include-ignored --nocapture $(OR_SHOW_COMMAND)
 
 clean:
 	$(CARGO) clean

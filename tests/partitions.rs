@@ -4,7 +4,7 @@
 //! and `redis-cli`. A variant has three nodes with `cluster-mode single`, and standalone clients in several
 //! databases behind a round-robin balancer.
 //!
-//! Run with `AIKV_SECONDS=3600 cargo test --release --test partitions -- --ignored --nocapture`. Set
+//! Run with `make test-partitions`. `AIKV_SECONDS` sets the duration of the faults. Set
 //! `AIKV_PEER` to the name of a reference server, such as `valkey`, to test that one instead.
 #![allow(clippy::disallowed_types)] // These tests run in real time.
 
@@ -505,7 +505,7 @@ fn longest_gap(stats: &[Arc<Mutex<WorkerStats>>], from: Instant, to: Instant) ->
 }
 
 #[test]
-#[ignore = "changes the network; run as root; AIKV_SECONDS sets the duration"]
+#[ignore = "changes the network; run with make test-partitions"]
 fn acknowledged_writes_survive_kills_pauses_and_partitions() {
     let program = other_program().unwrap_or_else(|| AIKV.to_owned());
     let dir = tempfile::tempdir().expect("create directory");
@@ -519,7 +519,7 @@ fn acknowledged_writes_survive_kills_pauses_and_partitions() {
 }
 
 #[test]
-#[ignore = "changes the network; run as root; AIKV_SECONDS sets the duration"]
+#[ignore = "changes the network; run with make test-partitions"]
 fn standalone_clients_behind_a_balancer_lose_no_write_in_single_mode() {
     assert!(other_program().is_none(), "only AiKv has this mode");
     let dir = tempfile::tempdir().expect("create directory");
@@ -590,7 +590,7 @@ fn run_under_faults(program: &str, balancer_port: Option<u16>, inject: &mut dyn 
 
 /// On the throttled link, replicating the value takes longer than the election timeout.
 #[test]
-#[ignore = "changes the network; run as root"]
+#[ignore = "changes the network; run with make test-partitions"]
 fn large_value_on_slow_link_causes_no_failover() {
     let program = other_program().unwrap_or_else(|| AIKV.to_owned());
     let dir = tempfile::tempdir().expect("create directory");
@@ -642,7 +642,7 @@ fn wait_for_addresses(node_ids: &[String], hosts: &[String]) {
 }
 
 #[test]
-#[ignore = "changes the network; run as root"]
+#[ignore = "changes the network; run with make test-partitions"]
 fn nodes_rejoin_after_address_change() {
     let program = AIKV;
     let dir = tempfile::tempdir().expect("create directory");

@@ -13,7 +13,15 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-full, test-containers, sim, fuzz, fuzz-guided, sanitize]
+        include:
+          - target: test-full
+          - target: test-containers
+          - {target: sim, variables: SEED=random SEEDS=2000}
+          - {target: fuzz, variables: SEED=random}
+          - target: fuzz-guided
+          - target: sanitize
+          - {target: stress, variables: MINUTES=60}
+          - {target: stress, variables: MINUTES=30 MODE=single}
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
@@ -24,7 +32,25 @@ jobs:
       - run: .ci/run install
       - if: matrix.target == 'fuzz-guided'
         run: cargo install cargo-fuzz --locked
-      - run: make ${{ matrix.target }} SEEDS=2000
+      - run: make ${{ matrix.target }} ${{ matrix.variables }}
+      - if: failure() && matrix.target == 'stress'
+        uses: actions/upload-artifact@v4
+        with:
+          name: stress-measurements-${{ strategy.job-index }}
+          path: target/stress
+
+  partitions:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+      - run: .ci/run install
+      - run: sudo apt-get install -y nftables
+      # Only the tests run as root, so that the build cache stays usable.
+      - run: make test-partitions AIKV_SECONDS=600
+        env:
+          CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER: sudo -E
 
   compat:
     runs-on: ubuntu-24.04

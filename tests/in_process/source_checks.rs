@@ -1,6 +1,6 @@
-//! Checks the rules for the source tree that rustfmt and Clippy do not enforce: layers, file headers and size
-//! limits. The checks work on the text of formatted code. Each check is also tested on a
-//! deliberate violation, to prove that it can fail.
+//! Checks the rules for the source tree that rustfmt and Clippy do not enforce: layers, file headers, size
+//! limits and a target for each long test. The checks work on the text of formatted code. Each check is also
+//! tested on a deliberate violation, to prove that it can fail.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -140,6 +140,44 @@ fn check_command_names(file: &File) -> Vec<Violation> {
         let is_comparison = comparisons.iter().any(|comparison| line.contains(comparison));
         is_comparison.then(|| "do not compare command names; use a flag in the command spec".to_owned())
     })
+}
+
+/// `scripts/run-tests` runs the ignored tests that declare needs. The Makefile must run all the others.
+fn check_ignored_tests(file: &File) -> Vec<Violation> {
+    let makefile = include_str!("../../Makefile");
+    let mut is_long_run = false;
+    check_lines(&file.text, |line| {
+        let line = line.trim_start();
+        is_long_run |= line.starts_with("#[ignore") && !line.starts_with("#[ignore = \"needs ");
+        let name = line.strip_prefix("fn ")?.split('(').next()?;
+        let lacks_target = std::mem::take(&mut is_long_run)
+            && !makefile.lines().any(|recipe| runs_ignored_test(recipe, file, name));
+        lacks_target.then(|| format!("no target of the Makefile runs the ignored test `{name}`"))
+    })
+}
+
+/// Returns true if a line of the Makefile runs the ignored test `name` of `file`.
+fn runs_ignored_test(recipe: &str, file: &File, name: &str) -> bool {
+    let Some((cargo_args, test_args)) = recipe.strip_prefix('\t').and_then(|line| line.split_once(" -- "))
+    else {
+        return false;
+    };
+    // The paths have the forms `tests/BINARY.rs`, `tests/BINARY/...`, `crates/PACKAGE/src/...` and `src/...`.
+    let path = file.module_path("");
+    let (owner, modules) = if path[0] == "src" { ("aikv", &path[1..]) } else { (path[1], &path[2..]) };
+    let full_name = format!("{}::{name}", modules.join("::"));
+    let cargo_args: Vec<&str> = cargo_args.split(' ').collect();
+    let selectors = cargo_args.windows(2).filter(|pair| ["--test", "-p"].contains(&pair[0]));
+    let owners: Vec<&str> = selectors.map(|pair| pair[1]).collect();
+    let filters: Vec<&str> =
+        test_args.split(' ').filter(|arg| arg.starts_with(char::is_alphabetic)).collect();
+    let is_named = filters.iter().any(|filter| full_name.contains(filter));
+    test_args.contains("-ignored")
+        && if owners.is_empty() {
+            filters.first() == Some(&name)
+        } else {
+            owners.contains(&owner) && (filters.is_empty() || is_named)
+        }
 }
 
 /// Returns the directories that directly contain too many of `files`.
@@ -337,6 +375,19 @@ fn command_names_are_not_compared() {
     let text = "if spec.name == a {}\nif spec.name != a {}\nmatch spec.name {}\nlog(spec.name);";
     assert_eq!(reported(check_command_names, "src/a.rs", text), [1, 2, 3]);
     assert_passes(check_command_names, &rust_sources());
+}
+
+#[test]
+fn every_ignored_test_has_a_target() {
+    let unrun =
+        |path, attribute| reported(check_ignored_tests, path, &format!("{attribute}\nfn slow() {{}}"));
+    assert_eq!(unrun("tests/integration/tls.rs", "#[ignore = \"takes minutes; run with make fuzz\"]"), [2]);
+    assert_eq!(unrun("tests/new_binary.rs", "#[ignore]"), [2]);
+    assert_eq!(unrun("crates/aikv-cluster/src/sim/tests.rs", "#[ignore]"), [2]);
+    assert_eq!(unrun("src/server/mod.rs", "#[ignore]"), [2]);
+    assert_eq!(unrun("tests/integration/crash.rs", "#[ignore]"), NO_LINES);
+    assert_eq!(unrun("tests/integration/tls.rs", "#[ignore = \"needs openssl\"]"), NO_LINES);
+    assert_passes(check_ignored_tests, &read_files(&["src", "crates", "tests"], &["rs"]));
 }
 
 #[test]

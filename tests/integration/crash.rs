@@ -9,6 +9,7 @@
 //! AOF and runs slow scripts. The long variants kill the server 200 to 300 times. Run them with
 //! `cargo test --test integration crash:: -- --ignored`.
 
+use aikv_sys::util::rng::test_seed;
 use aikv_testkit::{Client, Reply, ServerProcess, serial_guard};
 use std::path::Path;
 use std::sync::Arc;
@@ -276,10 +277,10 @@ fn acknowledged_writes_survive_kills() {
 }
 
 #[test]
-#[ignore = "takes some minutes"]
+#[ignore = "takes minutes; run with make fuzz"]
 fn acknowledged_writes_survive_many_kills() {
     for (policy, seed) in [("always", 11), ("everysec", 12), ("no", 13)] {
-        run_kill_rounds(policy, 70, seed, Workload::WritesOnly);
+        run_kill_rounds(policy, 70, test_seed().wrapping_add(seed), Workload::WritesOnly);
     }
 }
 
@@ -289,9 +290,9 @@ fn acknowledged_writes_survive_kills_during_config_changes() {
 }
 
 #[test]
-#[ignore = "takes some minutes"]
+#[ignore = "takes minutes; run with make fuzz"]
 fn acknowledged_writes_survive_300_kills_during_config_changes() {
-    run_kill_rounds("always", 300, 14, Workload::WithDisruptions);
+    run_kill_rounds("always", 300, test_seed(), Workload::WithDisruptions);
 }
 
 #[test]
@@ -301,9 +302,9 @@ fn acknowledged_writes_survive_kills_during_snapshots() {
 }
 
 #[test]
-#[ignore = "takes some minutes"]
+#[ignore = "takes minutes; run with make fuzz"]
 fn acknowledged_writes_survive_200_kills_during_threaded_snapshots() {
-    run_kill_rounds("always", 200, 15, Workload::DuringSnapshots("thread"));
+    run_kill_rounds("always", 200, test_seed(), Workload::DuringSnapshots("thread"));
 }
 
 #[test]

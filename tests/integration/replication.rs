@@ -624,7 +624,7 @@ fn replicas_converge_after_random_faults() {
 }
 
 #[test]
-#[ignore = "takes some minutes"]
+#[ignore = "takes minutes; run with make fuzz"]
 fn replicas_converge_after_200_random_faults() {
     run_rounds(env_number("AIKV_ROUNDS").unwrap_or(200));
 }

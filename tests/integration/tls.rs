@@ -503,11 +503,11 @@ fn p99_latency(clients: &mut [TlsClient], keep_running: impl Fn() -> bool) -> (f
     (times[times.len() * 99 / 100], times.len())
 }
 
-/// Run with `cargo test --release --test integration handshake_storm -- --ignored --nocapture`.
+/// Needs two idle CPUs.
 /// Set `AIKV_CERTS` to a directory with another server.crt, server.key and ca.crt to test other key types.
 /// RSA is the slowest.
 #[test]
-#[ignore = "measures latency; run alone on two idle CPUs"]
+#[ignore = "measures latency; run with make bench-stalls"]
 fn handshake_storm_does_not_delay_connected_clients() {
     let _serial = serial_guard();
     const CLIENTS: usize = 5_000;

@@ -625,7 +625,7 @@ const RULE_PROFILES: &[(SafetyRule, FaultProfile)] = &[
 ];
 
 #[test]
-#[ignore = "takes ten seconds"]
+#[ignore = "takes ten seconds; run with make sim"]
 fn every_rule_is_needed() {
     super::rule_tests::directed_scenarios_fail_only_without_their_rule();
     let max_seeds = env_or("AIKV_SEEDS", 2000);
