@@ -191,7 +191,7 @@ stress: all
 	SEED=$(SEED) $(DEV_CARGO) run -p aikv-testkit --features stress --bin stress -- $(TARGET)/release/aikv $(TARGET)/stress
 
 test-partitions:
-	$(CARGO) test $(OPTIMIZED) --test partitions -- --ignored --nocapture
+	$(DEV_CARGO) test --test partitions -- --ignored --nocapture
 
 fuzz:
 	$(SEEDED) $(DEV_CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture $(OR_SHOW_COMMAND)

@@ -74,15 +74,19 @@ impl Network {
         network.remove();
         let must =
             |line: String| assert!(run(&line), "{line} failed; this test needs root, iproute2 and nftables");
-        let bridge = format!("{}-hub", prefix());
-        must(format!("ip link add {bridge} type bridge"));
-        must(format!("ip addr add {}.254/24 dev {bridge}", subnet()));
-        must(format!("ip link set {bridge} up"));
+        // The bridge has a namespace of its own, because Docker makes the host drop bridged traffic.
+        let hub = format!("{}-hub", prefix());
+        must(format!("ip netns add {hub}"));
+        must(format!("ip -n {hub} link add name switch up type bridge"));
+        must(format!("ip link add {hub} type veth peer name clients netns {hub}"));
+        must(format!("ip -n {hub} link set clients master switch up"));
+        must(format!("ip addr add {}.254/24 dev {hub}", subnet()));
+        must(format!("ip link set {hub} up"));
         for idx in 0..NODES {
             let (name, link) = (namespace(idx), format!("{}-v{}", prefix(), idx + 1));
             must(format!("ip netns add {name}"));
-            must(format!("ip link add {link} type veth peer name eth0 netns {name}"));
-            must(format!("ip link set {link} master {bridge} up"));
+            must(format!("ip -n {hub} link add {link} type veth peer name eth0 netns {name}"));
+            must(format!("ip -n {hub} link set {link} master switch up"));
             must(format!("ip -n {name} addr add {}/24 dev eth0", host(idx)));
             must(format!("ip -n {name} link set eth0 up"));
             must(format!("ip -n {name} link set lo up"));
@@ -98,12 +102,12 @@ impl Network {
     }
 
     fn remove(&self) {
+        // Deleting the namespace would remove the interface too, but asynchronously.
+        run(&format!("ip link del {}-hub", prefix()));
+        run(&format!("ip netns del {}-hub", prefix()));
         for idx in 0..NODES {
-            // Deleting the namespace would remove the interface too, but asynchronously.
-            run(&format!("ip link del {}-v{}", prefix(), idx + 1));
             run(&format!("ip netns del {}", namespace(idx)));
         }
-        run(&format!("ip link del {}-hub", prefix()));
     }
 
     /// Drops a node's traffic from (`in`) or to (`out`) the other nodes. Clients are not affected.
