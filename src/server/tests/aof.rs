@@ -282,7 +282,7 @@ fn everysec_reports_a_slow_fsync_and_holds_no_reply() {
         env.server.run_cron();
         env.server.before_sleep();
     }
-    assert_eq!(env.server.persistence.aof.stats.delayed_fsyncs, 2);
+    assert_eq!(env.server.persistence.aof.stats.delayed_fsyncs, 3, "one for every two seconds");
     release.send(()).unwrap();
     env.drain_background();
     assert_eq!(reloaded(&["n"]), [Some(b"12".to_vec())]);
