@@ -118,7 +118,7 @@ impl<'a> ActorClient<'a> {
         Ok(())
     }
 
-    /// Sleeps until the next batch is due. Missed turns are not made up for. Returns false if the run is over.
+    /// Sleeps until the next batch is due. Missed turns are skipped. Returns false if the run is over.
     fn wait_for_turn(&mut self) -> bool {
         while self.is_running() && Instant::now() < self.next_turn {
             sleep(self.next_turn.saturating_duration_since(Instant::now()).min(10 * POLL_INTERVAL));

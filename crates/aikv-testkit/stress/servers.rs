@@ -205,8 +205,9 @@ impl<'a> Deployment<'a> {
         for port in ports {
             let service_port = free_port();
             let args = format!(
-                "--cluster-mode single --service-port {service_port} --cluster-port {} --cluster-seeds {seeds} \
-                 --cluster-initial-nodes {SINGLE_MODE_NODES} --cluster-secret-file ../secret",
+                "--cluster-mode single --service-port {service_port} --cluster-port {} \
+                 --cluster-seeds {seeds} --cluster-initial-nodes {SINGLE_MODE_NODES} \
+                 --cluster-secret-file ../secret",
                 free_port()
             );
             self.spawn(port, &args, Some(Endpoint::Tcp(service_port)));
