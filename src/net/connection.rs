@@ -22,7 +22,7 @@ use std::time::Duration;
 /// Maximum number of slices per `writev` call.
 const SLICES_MAX: usize = 64;
 /// Maximum bytes written to one connection per iteration, so that a huge reply does not delay other clients.
-const WRITE_BUDGET: usize = 1024 * 1024;
+pub(super) const WRITE_BUDGET: usize = 1024 * 1024;
 /// Minimum receive low-water mark in bytes. For fewer bytes, the system call that sets the mark would cost as
 /// much as the event loop iteration that it saves.
 const LOW_WATER_MIN: usize = 64 * 1024;
@@ -490,20 +490,21 @@ impl Connection {
         }
     }
 
-    /// Writes up to `sendable` bytes of pending output, stopping early if the socket is full or the write
-    /// budget is used up. The first `already_sent` bytes were sent by a batched write. Returns the total
+    /// Writes up to `sendable` bytes of pending output, stopping early if the socket is full or `budget`
+    /// is used up. The first `already_sent` bytes were sent by a batched write. Returns the total
     /// bytes written, including `already_sent`.
     pub(super) fn write(
         &mut self,
         reply: &mut Reply,
         sendable: usize,
+        budget: usize,
         already_sent: usize,
     ) -> io::Result<usize> {
         if already_sent > 0 {
             reply.advance(already_sent);
         }
         let mut total = already_sent;
-        while !reply.is_empty() && self.writable && total < WRITE_BUDGET.min(sendable) {
+        while !reply.is_empty() && self.writable && total < budget.min(sendable) {
             let left = sendable - total;
             let result = match reply.as_contiguous() {
                 Some(bytes) => self.stream.write(&bytes[..bytes.len().min(left)]),

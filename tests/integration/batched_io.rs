@@ -88,3 +88,19 @@ fn requests_sent_before_disconnect_are_executed() {
         server.connect().line("LLEN list") == Reply::Int(81)
     });
 }
+
+/// The pipeline takes several iterations, and the replies of the first one cannot be sent.
+#[test]
+fn pipeline_runs_to_its_end_after_a_reply_has_failed() {
+    for io_threads in ["1", "2"] {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let server = ServerProcess::aikv(dir.path(), &["--unixsocket", "socket", "--io-threads", io_threads]);
+        let mut client = UnixStream::connect(dir.path().join("socket")).expect("connect");
+        client.write_all(b"PING\r\n").and_then(|()| client.read_exact(&mut [0; 7])).expect("a reply");
+        server.signal(libc::SIGSTOP);
+        client.write_all(&b"INCR n\r\n".repeat(1000)).expect("send the pipeline");
+        drop(client);
+        server.signal(libc::SIGCONT);
+        aikv_testkit::wait_until("all requests have run", || server.connect().line("GET n").text() == "1000");
+    }
+}

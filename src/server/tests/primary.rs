@@ -75,6 +75,18 @@ fn partial_resync_is_served_only_from_backlog() {
     }
 }
 
+#[test]
+fn replica_gets_all_that_an_iteration_has_written() {
+    let mut env = TestEnv::new(&[]);
+    env.server.repl_stream.set_backlog_size(16384);
+    let (writer, id) = (env.client(), env.server.repl_stream.repl_ids().replid.clone());
+    let (replica, _) = partial_resync(&mut env, &id, 0);
+    let write = "EVAL \"for i = 1, 50 do redis.call('set', 'k', string.rep('v', 100000)) end\" 0";
+    env.send(writer, &[write]);
+    env.server.before_sleep();
+    assert!(env.take_output(replica).len() > 5_000_000);
+}
+
 /// The replica stops reading, either while it is online or during a full resync.
 #[test]
 fn replica_over_output_limit_is_disconnected_and_its_memory_freed() {

@@ -17,7 +17,7 @@ pub mod rdb_receiver;
 pub mod replicas;
 
 use aikv_db::keyspace::Keyspace;
-use aikv_db::propagation::ReplStream;
+use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 pub use failover::Failover;
@@ -64,6 +64,8 @@ pub struct Replication {
     pub has_local_writes: bool,
     /// True if `REPLCONF GETACK` should be sent to the replicas.
     pub getack_pending: bool,
+    /// The end of the replication stream when the replicas were last fed.
+    pub fed_offset: ReplOffset,
     /// True if the RDB file was created only for replication, so that `rdb-del-sync-files` applies to it.
     pub rdb_is_for_sync: bool,
     /// Time at which the server last had a replica.

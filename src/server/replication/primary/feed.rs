@@ -16,7 +16,8 @@ use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, Read};
 
-/// A replica's output buffer is refilled only while it holds fewer bytes than this.
+/// A replica's output buffer is refilled only while it holds fewer bytes than this, plus the bytes that the
+/// iteration has added to the stream. So a replica that reads fast enough never falls behind.
 pub(super) const OUTPUT_HIGH_WATER_BYTES: usize = 1 << 20;
 /// Maximum number of bytes taken from the stream or a file at once.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -37,6 +38,7 @@ impl Server {
         for id in self.replication.replicas.ids() {
             self.feed_replica(id);
         }
+        self.replication.fed_offset = self.repl_stream.end_offset();
         self.repl_stream.trim();
     }
 
@@ -99,7 +101,8 @@ impl Server {
             },
             ReplicaState::Online { streaming: true } => {
                 let Some(sink) = replica.sink else { unreachable!("a streaming replica has a sink") };
-                while client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES
+                let new_bytes = self.repl_stream.end_offset().0.saturating_sub(self.replication.fed_offset.0);
+                while client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES + new_bytes as usize
                     && let Some(chunk) = self.repl_stream.read_chunk(sink, CHUNK_BYTES)
                 {
                     if chunk.bytes.len() < MIN_SHARED_CHUNK_BYTES {
