@@ -3,6 +3,7 @@
 
 use aikv_clients::client::Client;
 use aikv_clients::client::multi::MultiQueue;
+use aikv_clients::client::waiting::WaitCause;
 use aikv_db::command::CmdError;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
@@ -12,12 +13,7 @@ pub(crate) enum Rejection {
     /// Reply with this error.
     Error(CmdError),
     /// Leave the request in the query buffer and block the client until the request can be retried.
-    Postpone,
-    /// Like `Postpone`, but the request is retried when the snapshot's writer has made progress, or when a
-    /// large read has ended.
-    WaitForSnapshot,
-    /// Like `Postpone`, but the request is retried when enough values have become cold.
-    WaitForMemory,
+    Wait(WaitCause),
 }
 
 /// Returns the queued commands if `command` is an EXEC inside a transaction.

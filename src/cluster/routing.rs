@@ -8,13 +8,14 @@ use super::state::ClusterState;
 use crate::rejection::{Rejection, queued_commands, reveals_data};
 use crate::scripting::Scripts;
 use aikv_clients::client::multi::MultiQueue;
+use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, ClientRole};
 use aikv_clients::pubsub::SubscriptionKind;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::NodeAddress;
 use aikv_config::{Config, EndpointType};
-use aikv_db::command::key_specs::{KeyRef, find_keys, single_key_index};
+use aikv_db::command::key_specs::{KeyRef, effective_access, find_keys, single_key_index};
 use aikv_db::command::spec::access::{NOT_KEY, RO};
 use aikv_db::command::spec::{Flags, Scope, Spec};
 use aikv_db::command::table::{Command, Handler};
@@ -249,8 +250,7 @@ impl Router<'_> {
         }
         if client.conn.is_service {
             // Leadership is being transferred. Postpone the request, which moves with its session.
-            self.node.routing.record_postponed_client();
-            return Err(Rejection::Postpone);
+            return Err(Rejection::Wait(WaitCause::Routing));
         }
         match slot_of(request.calls()) {
             KeySlots::None => self.route_request(request, None),
@@ -268,8 +268,7 @@ impl Router<'_> {
         let is_up = self.node.is_cluster_up(self.config);
         let is_delayed = self.node.slot_migrations.is_delaying_writes() && self.must_wait_for_export(request);
         if is_delayed || self.node.routing.is_slot_paused(slot) {
-            self.node.routing.record_postponed_client();
-            return Err(Rejection::Postpone);
+            return Err(Rejection::Wait(WaitCause::Routing));
         }
         if is_up && self.node.serves_stable_slot(slot) {
             return Ok(());
@@ -295,9 +294,10 @@ impl Router<'_> {
             let mut keys: Vec<KeyRef> = Vec::new();
             find_keys(command.spec, &args, &mut keys);
             command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER)
-                && keys
-                    .iter()
-                    .any(|(index, access)| access & RO == 0 && migrations.postpone_write(args.get(*index)))
+                && keys.iter().any(|(index, access)| {
+                    effective_access(command.spec, *access) & RO == 0
+                        && migrations.postpone_write(args.get(*index))
+                })
         })
     }
 
@@ -311,8 +311,7 @@ impl Router<'_> {
             return Ok(());
         }
         if is_primary {
-            self.node.routing.record_postponed_client();
-            return Err(Rejection::Postpone);
+            return Err(Rejection::Wait(WaitCause::Routing));
         }
         let may_be_primary = self.node.recorded_primary().is_none_or(|name| name == self.node.my_id());
         if may_be_primary { Err(self.wait_for_primary()) } else { Ok(()) }
@@ -326,8 +325,7 @@ impl Router<'_> {
         if now < self.node.shard.mark_leaderless(now).plus_ms(wait_ms)
             && !self.node.raft_status.is_partitioned.load(Ordering::Relaxed)
         {
-            self.node.routing.record_postponed_client();
-            return Rejection::Postpone;
+            return Rejection::Wait(WaitCause::Routing);
         }
         self.reject_with_reason(RouteError::NoPrimary)
     }

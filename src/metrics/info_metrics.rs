@@ -158,6 +158,8 @@ pub(super) const INFO_METRICS: &[InfoMetric] = &[
         "Data in the replication buffer, including the backlog, in bytes."),
     gauge("paused_slow_readers", "paused_slow_readers",
         "Number of clients whose next command waits until they have read their replies."),
+    gauge("waiting_requests", "waiting_requests",
+        "Number of requests that wait for a pause, a snapshot, a large read or cold values."),
     gauge("migrate_cached_sockets", "migrate_cached_sockets_total",
         "Number of idle connections cached by MIGRATE."),
     gauge("module_fork_in_progress", "module_fork_in_progress",

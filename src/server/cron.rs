@@ -6,8 +6,8 @@ use super::process::apply_watchdog;
 use super::scheduler::Scheduler;
 use crate::cluster::Cluster;
 use crate::lifecycle::{Pause, PauseReason};
-use aikv_clients::client::{BlockReason, Client, CloseMode};
-use aikv_db::client_id::ClientIndex;
+use aikv_clients::client::CloseMode;
+use aikv_clients::client::waiting::WaitCause;
 use aikv_persistence::manager::Persistence;
 use aikv_sys::clock::MonoMs;
 
@@ -119,7 +119,7 @@ impl Server {
     /// Ends the client pauses that have timed out.
     pub(super) fn end_expired_pauses(&mut self) {
         if self.lifecycle.end_expired_pauses(self.time.now.mono()) {
-            self.unblock_postponed_clients();
+            self.on_pause_ended();
         }
     }
 
@@ -130,26 +130,16 @@ impl Server {
 
     pub(super) fn end_pause(&mut self, reason: PauseReason) {
         if self.lifecycle.unpause(reason) {
-            self.unblock_postponed_clients();
+            self.on_pause_ended();
         }
     }
 
-    /// Unblocks all postponed clients. If another pause is still in effect, the commands that it affects are
-    /// postponed again.
-    pub(super) fn unblock_postponed_clients(&mut self) {
-        self.tasks.retry_postponed();
+    /// If another pause is still in effect, the commands that it affects are postponed again.
+    fn on_pause_ended(&mut self) {
         self.refresh_derived_state();
-        let postponed = |client: &&Client| {
-            matches!(client.blocked.as_deref(), Some(BlockReason::Postponed | BlockReason::Snapshot))
-        };
-        let indexes: Vec<ClientIndex> =
-            self.clients.iter().filter(postponed).map(|client| client.index).collect();
-        for index in indexes {
-            if let Some(mut client) = self.clients.check_out(index) {
-                self.blocked.unblock(&mut client);
-                self.clients.check_in(client);
-            }
-        }
+        self.wake(WaitCause::Pause);
+        // A handover ends with its pause.
+        self.wake(WaitCause::Routing);
     }
 
     /// Checks some clients for timeouts and resizes their buffers, like `clientsCron` in Redis.

@@ -106,7 +106,7 @@ pub struct Server {
     pub blocked: BlockedClients,
     /// The clients whose commands run in time slices.
     tasks: exec::tasks::TaskQueue,
-    cold: exec::cold::ColdQueue,
+    cold: exec::cold::ColdPacing,
     large_reads: exec::large_reads::LargeReads,
     /// Loading, pause, replica and shutdown state.
     pub lifecycle: Lifecycle,
@@ -149,6 +149,7 @@ impl Server {
     /// Reads the monotonic and wall clocks. Called at the start of each event-loop iteration.
     pub fn begin_iteration(&mut self) {
         self.time.begin_iteration();
+        self.cron.scheduler.begin_iteration(self.time.now.mono_ns);
         self.clients.limits.now = self.time.now.mono();
     }
 
@@ -174,6 +175,7 @@ impl Server {
         counters.loop_command_us += std::mem::take(&mut self.unit.command_ns) / 1000;
         self.update_hot_key_sampling();
         if cfg!(debug_assertions) {
+            self.assert_no_forgotten_waiter();
             self.check_derived_state();
         }
         if self.config.enable_debug_assert && !self.scripting.is_suspended() {

@@ -2,7 +2,8 @@
 //! determines both what runs and how long the event loop may sleep. Jobs with a fixed period are in `cron`.
 //!
 //! Each iteration has one time budget, which is divided equally among the sliced jobs that have work. A job
-//! that overruns its deadline does not shorten the slices of the others, so no job can starve.
+//! that overruns its deadline does not shorten the slices of the others, so no job can starve. A job that a
+//! client waits for gets as much time as the iteration's requests took, if that is more.
 
 use super::Server;
 use super::persistence::snapshot;
@@ -15,6 +16,8 @@ pub(super) const SLICE_NS: u64 = 400_000;
 pub(super) const BUSY_SHARE_DIVISOR: u64 = 4;
 /// The limit of that growth.
 const MAX_BUDGET_NS: u64 = 1_000_000;
+/// The limit of the budget for jobs that a client waits for.
+const MAX_AWAITED_BUDGET_NS: u64 = 25_000_000;
 
 /// When a job must run next.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,6 +57,8 @@ impl Due {
 enum Run {
     /// The job does at least one step, and continues until the given monotonic time in nanoseconds.
     Sliced(fn(&mut Server, u64)),
+    /// Like `Sliced`, for work that a client waits for.
+    Awaited(fn(&mut Server, u64)),
     /// The job is outside the budget, because its work cannot wait or has a limit of its own.
     Whole(fn(&mut Server)),
 }
@@ -132,17 +137,17 @@ const PAUSE_TIMEOUTS: Job = Job {
     during_script: DuringScript::Waits,
 };
 const TASKS: Job = Job {
-    run: Run::Sliced(Server::resume_next_task),
+    run: Run::Awaited(Server::resume_next_task),
     next_due: |s| Due::now_if(!s.tasks.is_empty(), Due::Never),
     during_script: DuringScript::Waits,
 };
 const LARGE_READS: Job = Job {
-    run: Run::Sliced(Server::advance_large_reads),
+    run: Run::Awaited(Server::advance_large_reads),
     next_due: Server::large_reads_due,
     during_script: DuringScript::Waits,
 };
 const FAN_OUT: Job = Job {
-    run: Run::Sliced(Server::advance_fan_out),
+    run: Run::Awaited(Server::advance_fan_out),
     next_due: fan_out_due,
     during_script: DuringScript::Waits,
 };
@@ -229,11 +234,16 @@ fn propagation_due(s: &Server) -> Due {
 /// The state that the background jobs keep between iterations.
 #[derive(Default)]
 pub(super) struct Scheduler {
+    iteration_start_ns: u64,
     last_iteration_ns: u64,
     has_expired_keys: bool,
 }
 
 impl Scheduler {
+    pub(super) fn begin_iteration(&mut self, now_ns: u64) {
+        self.iteration_start_ns = now_ns;
+    }
+
     pub(super) fn record_iteration(&mut self, duration_ns: u64) {
         self.last_iteration_ns = duration_ns;
     }
@@ -252,21 +262,25 @@ impl Server {
 
     #[inline]
     fn run_due_jobs(&mut self, jobs: &[Job]) {
-        let mut share_ns = None;
+        let requests_ns = self.time.now.mono_ns.saturating_sub(self.cron.scheduler.iteration_start_ns);
+        let mut busy_jobs = None;
         for job in jobs {
             match (job.due(self), &job.run) {
                 (Due::Never | Due::AfterMs(1..), _) => {}
                 (_, Run::Whole(run)) => run(self),
-                (due, Run::Sliced(run)) => {
-                    let share_ns = *share_ns.get_or_insert_with(|| {
-                        let sliced = jobs.iter().filter(|job| matches!(job.run, Run::Sliced(_)));
-                        let busy = sliced.filter(|job| job.due(self).sleep_ms() == 0).count();
-                        self.cron.scheduler.budget_ns(self.tasks.slice_ns()) / busy.max(1) as u64
+                (due, Run::Sliced(run) | Run::Awaited(run)) => {
+                    let busy_jobs = *busy_jobs.get_or_insert_with(|| {
+                        let sliced = jobs.iter().filter(|job| !matches!(job.run, Run::Whole(_)));
+                        sliced.filter(|job| job.due(self).sleep_ms() == 0).count().max(1) as u64
                     });
+                    let mut budget_ns = self.cron.scheduler.budget_ns(self.tasks.slice_ns());
+                    if matches!(job.run, Run::Awaited(_)) {
+                        budget_ns = budget_ns.max(requests_ns.min(MAX_AWAITED_BUDGET_NS));
+                    }
                     // A job that only polls is not worth a clock read.
                     let now_ns =
                         if due.sleep_ms() == 0 { self.time.clock.mono_ns() } else { self.time.now.mono_ns };
-                    run(self, now_ns + share_ns);
+                    run(self, now_ns + budget_ns / busy_jobs);
                 }
             }
         }
@@ -323,6 +337,21 @@ mod tests {
             let later = job(Run::Sliced(|_, _| panic!("not due")), |_| Due::AfterMs(1));
             assert_eq!(elapsed_ns(&mut server, &[GREEDY]), budget_ns);
             assert_eq!(elapsed_ns(&mut server, &[GREEDY, later, GREEDY]), budget_ns);
+        }
+    }
+
+    #[test]
+    fn awaited_job_gets_as_much_time_as_the_requests_took() {
+        let mut server = new_server();
+        let Run::Sliced(greedy) = GREEDY.run else { unreachable!() };
+        for (requests_ns, budget_ns) in
+            [(0, SLICE_NS), (9_000_000, 9_000_000), (1 << 30, MAX_AWAITED_BUDGET_NS)]
+        {
+            server.begin_iteration();
+            server.time.clock.advance(requests_ns);
+            server.time.refresh();
+            assert_eq!(elapsed_ns(&mut server, &[job(Run::Awaited(greedy), |_| Due::Now)]), budget_ns);
+            assert_eq!(elapsed_ns(&mut server, &[GREEDY]), SLICE_NS);
         }
     }
 

@@ -9,7 +9,7 @@
 //! shrink. `AIKV_UPDATE_DOCS=1` removes the commands that have been implemented.
 
 use aikv::testing::server::command_table;
-use aikv_db::command::key_specs::legacy_range;
+use aikv_db::command::key_specs::{effective_access, legacy_range};
 use aikv_db::command::spec::{ACL_NAMES, BeginSearch, FLAG_NAMES, FindKeys, Flags, KeySpec, Spec, access};
 use aikv_db::command::table::CommandTable;
 use aikv_db::command::usage::{self, ArgKind, UsageArg};
@@ -392,4 +392,19 @@ fn specs_are_internally_consistent() {
             assert!(!only_reads || reads, "{name}: read-only command has a key spec that writes");
         }
     }
+}
+
+/// A write to a lent value must be postponed, which needs the names of the keys that it changes.
+#[test]
+fn each_write_command_with_keys_changes_one_of_them() {
+    let mut undeclared = Vec::new();
+    for command in table().commands().iter().filter(|command| command.has_flag(Flags::WRITE)) {
+        let (spec, is_changed) = (command.spec, |flags: u32| flags & access::RO == 0);
+        if !spec.keys.is_empty() && !spec.keys.iter().any(|key| is_changed(key.access)) {
+            assert!(spec.keys.iter().all(|key| is_changed(effective_access(spec, key.access))));
+            undeclared.push(spec.name);
+        }
+    }
+    // Check that a command really changes all its keys before you add it here.
+    assert_eq!(undeclared, ["xreadgroup"]);
 }

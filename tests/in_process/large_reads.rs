@@ -252,6 +252,68 @@ fn continuous_readers_of_two_keys_do_not_starve_a_transaction() {
 }
 
 #[test]
+fn writer_that_has_waited_runs_its_pipeline_for_as_long_before_the_next_read() {
+    for (batch_ms, expected_len) in [(1, 2 + 640), (40, 2 + 5 * 64)] {
+        let mut test = with_lists();
+        let (first, writer) = (test.start("LRANGE a 0 -1"), test.start(&["RPUSH a x"; 640].join("\r\n")));
+        let second = test.start("LRANGE a 0 -1");
+        test.server.advance_ms(100);
+        test.finish(first);
+        test.server.clients.take_woken();
+        while !test.is_reading(second) {
+            test.server.advance_ms(batch_ms);
+            test.server.begin_iteration();
+            test.server.process_input(writer);
+            test.server.before_sleep();
+        }
+        assert!(test.finish(second).starts_with(&format!("*{expected_len}\r\n")), "{batch_ms} ms per batch");
+    }
+}
+
+#[test]
+fn write_that_cannot_wait_finishes_the_queued_reads_instead_of_copying() {
+    let mut test = with_lists();
+    let readers = ["LRANGE a 0 -1"; 3].map(|request| test.start(request));
+    assert_eq!(test.inline("EVAL \"return redis.call('rpush', 'a', 3)\" 0"), ":3\r\n");
+    test.server.keyspace.forget_ended_loans();
+    assert!(!test.server.keyspace.has_loans(), "the reads still have the old list");
+    for reader in readers {
+        assert_eq!(test.finish(reader), "*2\r\n$1\r\n1\r\n$1\r\n2\r\n");
+    }
+}
+
+#[test]
+fn stream_consumer_waits_like_any_writer_and_info_shows_the_cause() {
+    let mut test = Fixture::new(2);
+    for request in ["XADD x 1 f v", "XADD x 2 f v", "XADD x 3 f v", "XGROUP CREATE x g 0"] {
+        test.inline(request);
+    }
+    let [reader, consumer] =
+        ["XRANGE x - +", "XREADGROUP GROUP g c COUNT 1 STREAMS x >"].map(|request| test.start(request));
+    assert!(test.is_reading(reader) && test.is_blocked(consumer));
+    test.server.advance_ms(7);
+    test.server.begin_iteration();
+    let fields = "waiting_requests:1\r\n\
+        waiting_requests_by_cause:pause=0,routing=0,snapshot=0,large_read=1,memory=0,disk=0\r\n\
+        oldest_waiting_request_ms:7\r\n";
+    assert!(test.inline("INFO clients").contains(fields));
+    test.server.close_client(consumer, CloseMode::Now);
+    assert!(test.inline("INFO clients").contains("waiting_requests:0\r\n"));
+}
+
+#[test]
+#[cfg(debug_assertions)]
+#[should_panic(expected = "nothing will wake the requests that wait for Snapshot")]
+fn forgotten_waiter_fails_an_assertion() {
+    use aikv_clients::client::waiting::WaitCause;
+    let mut test = Fixture::new(2);
+    let mut client = test.server.clients.check_out(test.observer).unwrap();
+    test.server.blocked.wait(&mut client, WaitCause::Snapshot, Default::default());
+    test.server.clients.check_in(client);
+    test.server.end_iteration(0);
+}
+
+#[test]
 fn listings_run_one_at_a_time_in_order() {
     let mut test = with_lists();
     let [first, second] = ["KEYS a*\r\nKEYS c*", "KEYS b*"].map(|requests| test.start(requests));
@@ -388,7 +450,7 @@ fn limits_apply_to_a_deferred_reply() {
 
 #[test]
 fn operations_on_large_sets_match_their_definition() {
-    let mut test = Fixture::new(Config::default().debug_large_read_elements);
+    let mut test = Fixture::new(5000);
     test.inline(
         "EVAL \"for i = 1, 6000 do redis.call('sadd', 'a', i) redis.call('sadd', 'b', i + 2000) end\" 0",
     );

@@ -390,7 +390,7 @@ options_with_ignored! {
         "debug-cold-values" debug_cold_values: bool = false, YesNo, IMMUTABLE | HIDDEN, scope: Scope::Node;
         /// For tests: the number of elements from which a read is a large read. 0 selects all reads, and the
         /// maximum selects none, whatever the size of the reply.
-        "debug-large-read-elements" debug_large_read_elements: usize = 5000, int(0, INT_MAX),
+        "debug-large-read-elements" debug_large_read_elements: usize = 20_000, int(0, INT_MAX),
             MODIFIABLE | HIDDEN, scope: Scope::Node;
         /// Logarithmic factor of the LFU counter. Higher values make it saturate more slowly.
         "lfu-log-factor" lfu_log_factor: u32 = 10, int(0, INT_MAX), MODIFIABLE;

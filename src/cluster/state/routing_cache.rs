@@ -21,8 +21,6 @@ pub struct RoutingCache {
     /// Slots in the cutover phase of an export. Requests for them are postponed.
     paused_slots: Vec<SlotRange>,
     is_import_cutover_pending: bool,
-    /// True if requests were postponed until an election or a slot cutover completes.
-    has_postponed_clients: bool,
 }
 
 impl RoutingCache {
@@ -35,7 +33,6 @@ impl RoutingCache {
             has_full_coverage: false,
             paused_slots: Vec::new(),
             is_import_cutover_pending: false,
-            has_postponed_clients: false,
         }
     }
 
@@ -117,17 +114,5 @@ impl RoutingCache {
     #[inline]
     pub(crate) fn is_in_cutover(&self) -> bool {
         self.is_import_cutover_pending || !self.paused_slots.is_empty()
-    }
-
-    // ---- postponed clients ----
-
-    #[inline]
-    pub(crate) fn record_postponed_client(&mut self) {
-        self.has_postponed_clients = true;
-    }
-
-    /// Returns true if a client was postponed since the last call.
-    pub(crate) fn take_has_postponed_clients(&mut self) -> bool {
-        std::mem::take(&mut self.has_postponed_clients)
     }
 }

@@ -3,6 +3,7 @@
 use crate::cluster::routing::Router;
 use crate::cluster::session_move::CloseReason;
 use crate::server::Server;
+use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::CmdError;
@@ -18,9 +19,7 @@ impl Server {
 
     /// Resumes the postponed clients. Their requests are routed again and may be postponed again.
     pub(crate) fn resume_postponed_clients(&mut self) {
-        if self.cluster.node_mut().is_some_and(|node| node.routing.take_has_postponed_clients()) {
-            self.unblock_postponed_clients();
-        }
+        self.wake(WaitCause::Routing);
     }
 
     /// Unblocks the clients whose slot is no longer served here. This applies to clients that are blocked on

@@ -8,6 +8,7 @@ use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
 use crate::server::memory::MemoryStatus;
 use crate::server::persistence::snapshot::check_snapshot;
+use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::Config;
 use aikv_db::command::error::{self, CmdError};
@@ -260,7 +261,7 @@ fn check_redirect(
         Some(_)
             if needs_primary && server.lifecycle.is_replica() && server.replication.failover.is_some() =>
         {
-            Err(Rejection::Postpone)
+            Err(Rejection::Wait(WaitCause::Pause))
         }
         Some(primary) if needs_primary && server.lifecycle.is_replica() => {
             Err(Rejection::Error(CmdError::text(format!("REDIRECT {}:{}", primary.host, primary.port))))
@@ -305,7 +306,7 @@ fn check_memory(
         MemoryStatus::Freezing
             if has_any(Flags::DENYOOM | Flags::SCRIPT_RUNNER) && server.must_wait_for_memory(client) =>
         {
-            Err(Rejection::WaitForMemory)
+            Err(Rejection::Wait(WaitCause::Memory))
         }
         _ => Ok(()),
     }
@@ -474,7 +475,7 @@ fn check_pause(
         Some(_) => !queuing && (writes(command) || queued_writes()),
         None => false,
     };
-    if is_paused { Err(Rejection::Postpone) } else { Ok(()) }
+    if is_paused { Err(Rejection::Wait(WaitCause::Pause)) } else { Ok(()) }
 }
 
 /// Rejects the command if a persistence error currently blocks writes.

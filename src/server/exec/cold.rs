@@ -6,9 +6,9 @@ use super::request::RequestResult;
 use crate::rejection::queued_commands;
 use crate::server::Server;
 use crate::server::scheduler::Due;
-use aikv_clients::client::{BlockReason, Client, ColdStage, ColdWait};
+use aikv_clients::client::Client;
+use aikv_clients::client::waiting::WaitCause;
 use aikv_config::Config;
-use aikv_db::client_id::ClientId;
 use aikv_db::command::key_specs::find_cold_values;
 use aikv_db::command::metering::can_thaw;
 use aikv_db::command::spec::Flags;
@@ -26,15 +26,10 @@ const BACKGROUND_INTERVAL_MS: u64 = 1;
 /// The part of an AOF that is searched for keys to read ahead.
 const AOF_READ_AHEAD_BYTES: usize = 8 << 10;
 
-/// The clients that wait for memory, and the pace of background work.
+/// The pace of background work.
 #[derive(Default)]
-pub(in crate::server) struct ColdQueue {
-    waiting: Vec<ClientId>,
+pub(in crate::server) struct ColdPacing {
     next_slice_ns: u64,
-}
-
-fn has_waited(client: &Client, stage: ColdStage) -> bool {
-    client.cold_wait >= Some(ColdWait { request: client.commands, stage })
 }
 
 /// Checks that the disk tier can be used if it is enabled.
@@ -66,18 +61,7 @@ impl Server {
     }
 
     pub(super) fn must_wait_for_memory(&self, client: &Client) -> bool {
-        !has_waited(client, ColdStage::Memory) && self.keyspace.is_making_room()
-    }
-
-    #[cold]
-    pub(super) fn wait_for_memory(&mut self, client: &mut Client) -> RequestResult {
-        self.cold.waiting.push(client.id);
-        self.wait(client, ColdStage::Memory)
-    }
-
-    fn wait(&mut self, client: &mut Client, stage: ColdStage) -> RequestResult {
-        client.cold_wait = Some(ColdWait { request: client.commands, stage });
-        self.postpone(client, BlockReason::ColdValues)
+        !client.has_waited_for(WaitCause::Memory) && self.keyspace.is_making_room()
     }
 
     /// Postpones an admitted request until its cold values can be thawed without delaying other clients.
@@ -108,11 +92,11 @@ impl Server {
             None => {}
         }
         // A command whose values do not fit is refused when it runs.
-        if fetch.hot_bytes() == 0 || has_waited(client, ColdStage::Disk) || !can_thaw(fetch.hot_bytes()) {
+        if fetch.hot_bytes() == 0 || client.has_waited_for(WaitCause::Disk) || !can_thaw(fetch.hot_bytes()) {
             return None;
         }
         if self.must_wait_for_memory(client) || (fetch.needs_disk() && !self.keyspace.can_fetch()) {
-            return Some(self.wait_for_memory(client));
+            return Some(self.postpone(client, WaitCause::Memory));
         }
         if !fetch.needs_disk() {
             return None;
@@ -120,7 +104,7 @@ impl Server {
         fetch.start_reading_ahead(&self.keyspace);
         self.add_pipeline(&mut fetch, client.db, pipeline);
         self.keyspace.start_fetch(client.id, fetch);
-        Some(self.wait(client, ColdStage::Disk))
+        Some(self.postpone(client, WaitCause::Disk))
     }
 
     /// A missing key counts as hot. This check does not allocate.
@@ -178,7 +162,9 @@ impl Server {
     }
 
     fn can_resume_waiting_clients(&self) -> bool {
-        !self.cold.waiting.is_empty() && !self.keyspace.is_making_room() && self.keyspace.can_fetch()
+        self.blocked.waiting().has(WaitCause::Memory)
+            && !self.keyspace.is_making_room()
+            && self.keyspace.can_fetch()
     }
 
     /// Returns when [`Server::advance_cold_values`] must run.
@@ -187,7 +173,9 @@ impl Server {
             _ if self.can_resume_waiting_clients() || self.keyspace.has_cold_handoffs() => Due::Now,
             ColdWork::Urgent => Due::Now,
             ColdWork::Background => Due::WithinMs(BACKGROUND_INTERVAL_MS),
-            ColdWork::Waiting if self.keyspace.has_cold_jobs() || !self.cold.waiting.is_empty() => {
+            ColdWork::Waiting
+                if self.keyspace.has_cold_jobs() || self.blocked.waiting().has(WaitCause::Memory) =>
+            {
                 Due::POLLED
             }
             ColdWork::Waiting => Due::Never,
@@ -217,16 +205,11 @@ impl Server {
             _ => {}
         }
         // This comes last, so that nothing freezes the fetched values before their commands have run.
-        let mut resumed = self.keyspace.exchange_fetches();
-        if self.can_resume_waiting_clients() {
-            resumed.append(&mut self.cold.waiting);
+        for id in self.keyspace.exchange_fetches() {
+            self.wake_client(id, WaitCause::Disk);
         }
-        for id in resumed {
-            let Some(mut client) = self.clients.check_out_by_id(id) else { continue };
-            if matches!(client.blocked.as_deref(), Some(BlockReason::ColdValues)) {
-                self.blocked.unblock(&mut client);
-            }
-            self.clients.check_in(client);
+        if self.can_resume_waiting_clients() {
+            self.wake(WaitCause::Memory);
         }
     }
 

@@ -3,7 +3,8 @@
 //! client at a time.
 //!
 //! A request that would change a lent value is postponed. So is a large read of a key that such a request
-//! waits for, because overlapping reads could otherwise keep the value lent forever.
+//! waits for, because overlapping reads could otherwise keep the value lent forever. The writer then gets
+//! a [`Turn`].
 
 use super::request::RequestResult;
 use crate::rejection::Rejection;
@@ -12,6 +13,7 @@ use crate::server::persistence::snapshot::changed_keys;
 use crate::server::scheduler::Due;
 use aikv_clients::client::blocked::DbKey;
 use aikv_clients::client::large_read::{BlockedRead, FirstByte};
+use aikv_clients::client::waiting::{WaitCause, Waiter};
 use aikv_clients::client::{AdmissionFlags, BlockReason, Client, ClientRole, ReplyMode};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::large_read::{
@@ -25,9 +27,10 @@ use aikv_db::resp::Args;
 use aikv_sys::alloc::headroom::{self, GUARANTEED_BYTES};
 use aikv_sys::alloc::{output, used_memory};
 use aikv_sys::background::{PoolHost, WorkerPool};
-use aikv_sys::clock::Clock;
+use aikv_sys::clock::MonoMs;
 use bytes::Buf;
 use std::collections::{HashSet, VecDeque};
+use std::rc::Rc;
 use std::sync::Arc;
 
 /// Without a thread, a job runs after this many event-loop iterations on average.
@@ -41,12 +44,27 @@ pub(in crate::server) struct LargeReads {
     simulated: Option<VecDeque<QueuedRead>>,
     /// The client of the keyspace's listing.
     lister: Option<ClientId>,
-    /// The postponed clients in the order of their arrival. May contain clients that no longer wait.
-    waiting: Vec<ClientId>,
     /// The keys that the postponed requests change in place.
     wanted: HashSet<DbKey>,
-    /// Set when a read has ended, until the postponed requests are retried.
+    turns: Vec<Turn>,
+    /// Set when a read or a turn has ended, until the postponed requests are retried.
     must_retry: bool,
+}
+
+/// The time in which a writer that has waited runs its pipeline, while other clients are served. The turn
+/// ends when the writer has been idle for an iteration, or after as long as the writer had waited.
+struct Turn {
+    client_id: ClientId,
+    /// These keys are not lent during the turn.
+    keys: Rc<HashSet<DbKey>>,
+    /// The result of [`progress`] in the previous iteration.
+    progress: u64,
+    until: MonoMs,
+}
+
+/// Returns a number that grows whenever the client sends input or runs a request.
+fn progress(client: &Client) -> u64 {
+    client.bytes_in + client.commands
 }
 
 struct QueuedRead {
@@ -67,7 +85,7 @@ impl LargeReads {
             simulated: (!host.has_threads()).then(VecDeque::new),
             thread: WorkerPool::new("aikv-read", 1, host),
             lister: None,
-            waiting: Vec::new(),
+            turns: Vec::new(),
             wanted: HashSet::new(),
             must_retry: false,
         }
@@ -82,10 +100,9 @@ impl LargeReads {
         !self.thread.is_idle() || self.has_simulated_jobs()
     }
 
-    fn submit(&mut self, QueuedRead { client_id, job }: QueuedRead, clock: Clock) {
+    fn submit(&mut self, QueuedRead { client_id, job }: QueuedRead) {
         self.thread.submit(move || {
-            let result = job.run(&clock)?;
-            Some(FinishedRead { client_id, result, background_ns: job.elapsed_ns(clock.mono_ns()) })
+            Some(FinishedRead { client_id, result: job.take_result()?, background_ns: job.duration_ns()? })
         });
     }
 
@@ -93,8 +110,10 @@ impl LargeReads {
         match &read.source {
             ReadSource::Keys(_) => self.lister.is_some(),
             ReadSource::Values(read) => read.keys().any(|key| {
+                let has_key = |keys: &HashSet<DbKey>| !keys.is_empty() && keys.contains(&(db, key.into()));
                 keyspace.is_reserved_for_expiry(db, key)
-                    || (!self.wanted.is_empty() && self.wanted.contains(&(db, key.into())))
+                    || has_key(&self.wanted)
+                    || self.turns.iter().any(|turn| has_key(&turn.keys))
             }),
         }
     }
@@ -114,8 +133,7 @@ pub(super) fn check_loans(
     }
     // Readers that take turns on two of the keys must not starve the request either.
     server.large_reads.wanted.extend(keys.iter().map(|key| (client.db, key.name.into())));
-    server.large_reads.waiting.push(client.id);
-    Err(Rejection::WaitForSnapshot)
+    Err(Rejection::Wait(WaitCause::LargeRead))
 }
 
 /// Returns false if a push could overtake the reply, such as an invalidation of its key, or if the reply is
@@ -148,8 +166,7 @@ impl Server {
         if self.large_reads.must_wait(&self.keyspace, client.db, &read) {
             read.withdraw(&mut self.keyspace.stats);
             client.commands -= 1;
-            self.large_reads.waiting.push(client.id);
-            return self.postpone(client, BlockReason::Snapshot);
+            return self.postpone(client, WaitCause::LargeRead);
         }
         self.stats.counters.large_reads += 1;
         let first_byte = read.first_byte(client.reply.proto).map_or(FirstByte::Unknown, FirstByte::Known);
@@ -157,7 +174,7 @@ impl Server {
         let (max_reply_bytes, busy_ns) = (limits.memory_bytes, self.time.now.mono_ns - self.unit.time_ns);
         match read.source {
             ReadSource::Values(read) => {
-                let job = Arc::clone(job.insert(Arc::new(ReadJob::new(read, limits))));
+                let job = Arc::clone(job.insert(ReadJob::new(read, limits, self.time.clock.clone())));
                 self.queue_read(QueuedRead { client_id: client.id, job });
             }
             ReadSource::Keys(query) => {
@@ -187,7 +204,7 @@ impl Server {
     fn queue_read(&mut self, read: QueuedRead) {
         match &mut self.large_reads.simulated {
             Some(jobs) => jobs.push_back(read),
-            None => self.large_reads.submit(read, self.time.clock.clone()),
+            None => self.large_reads.submit(read),
         }
         self.active_checks.insert(AdmissionFlags::LOANS);
     }
@@ -213,6 +230,7 @@ impl Server {
         let reads = &self.large_reads;
         if reads.lister.is_some()
             || reads.must_retry
+            || !reads.turns.is_empty()
             || reads.has_simulated_jobs()
             || reads.thread.has_inline_result()
         {
@@ -220,7 +238,7 @@ impl Server {
         } else if reads.has_jobs()
             || self.keyspace.has_loans()
             || self.keyspace.has_expiry_reservations()
-            || !reads.waiting.is_empty()
+            || self.blocked.waiting().has(WaitCause::LargeRead)
         {
             Due::POLLED
         } else {
@@ -238,7 +256,7 @@ impl Server {
         if let Some(read) =
             self.large_reads.simulated.as_mut().filter(|_| is_due).and_then(VecDeque::pop_front)
         {
-            self.large_reads.submit(read, self.time.clock.clone());
+            self.large_reads.submit(read);
         }
         while let Some(finished) = self.large_reads.thread.try_take() {
             self.large_reads.must_retry = true;
@@ -248,12 +266,24 @@ impl Server {
         }
         self.keyspace.forget_ended_loans();
         self.active_checks.set(AdmissionFlags::LOANS, self.large_reads.has_jobs());
+        self.end_turns();
         // No read ends to wake those that have waited for field expiry.
         let reads = &mut self.large_reads;
-        let is_idle = !reads.has_jobs() && reads.lister.is_none() && !self.keyspace.has_expiry_reservations();
-        if std::mem::take(&mut reads.must_retry) || (is_idle && !reads.waiting.is_empty()) {
+        let is_busy = reads.has_jobs() || reads.lister.is_some() || !reads.turns.is_empty();
+        if std::mem::take(&mut reads.must_retry) || !(is_busy || self.keyspace.has_expiry_reservations()) {
             self.retry_waiting_requests();
         }
+    }
+
+    fn end_turns(&mut self) {
+        let (clients, now, reads) = (&self.clients, self.time.now.mono(), &mut self.large_reads);
+        reads.turns.retain_mut(|turn| {
+            let client = clients.index_of(turn.client_id).and_then(|index| clients.get(index));
+            let before = std::mem::replace(&mut turn.progress, client.map_or(0, progress));
+            let continues = turn.progress > before && now <= turn.until;
+            reads.must_retry |= !continues;
+            continues
+        });
     }
 
     fn run_listing(&mut self, client_id: ClientId, deadline_ns: u64) {
@@ -316,18 +346,13 @@ impl Server {
     /// Runs the postponed requests here, in their order. If their clients were only woken, a new read could
     /// take the value first.
     fn retry_waiting_requests(&mut self) {
-        self.large_reads.wanted.clear();
-        self.tasks.retry_postponed();
-        for id in std::mem::take(&mut self.large_reads.waiting) {
-            let Some(mut client) = self.clients.check_out_by_id(id) else { continue };
-            let (index, is_waiting) =
-                (client.index, matches!(client.blocked.as_deref(), Some(BlockReason::Snapshot)));
-            if is_waiting {
-                self.blocked.unblock(&mut client);
-            }
-            self.clients.check_in(client);
-            if is_waiting {
-                self.process_input(index);
+        let (keys, now) = (Rc::new(std::mem::take(&mut self.large_reads.wanted)), self.time.now.mono());
+        for Waiter { client_id, since } in Vec::from_iter(self.blocked.waiting().of(WaitCause::LargeRead)) {
+            let Some(index) = self.wake_client(client_id, WaitCause::LargeRead) else { continue };
+            self.process_input(index);
+            if let Some(client) = self.clients.get(index).filter(|client| client.blocked.is_none()) {
+                let (keys, until) = (Rc::clone(&keys), now.plus_ms(now.ms_since(since)));
+                self.large_reads.turns.push(Turn { client_id, keys, progress: progress(client), until });
             }
         }
     }

@@ -25,3 +25,4 @@ pub(crate) mod request;
 pub(crate) mod state;
 pub(crate) mod tasks;
 pub(crate) mod unit;
+mod waiting;

@@ -53,7 +53,7 @@ impl Server {
         error: &CmdError,
     ) -> RequestResult {
         let mark = client.reply.mark();
-        client.cold_wait = None;
+        client.forget_waits();
         if let Some(command) = command {
             self.stats.commands.record_rejection(command.id);
         }

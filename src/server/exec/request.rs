@@ -165,9 +165,7 @@ impl Server {
                 self.unit.batch_needs_lease |= reveals_data(command);
                 return processed;
             }
-            Err(Rejection::Postpone) => return self.postpone(client, BlockReason::Postponed),
-            Err(Rejection::WaitForSnapshot) => return self.postpone(client, BlockReason::Snapshot),
-            Err(Rejection::WaitForMemory) => return self.wait_for_memory(client),
+            Err(Rejection::Wait(cause)) => return self.postpone(client, cause),
         }
         if resolved.may_be_cold
             && let Some(result) = self.wait_for_values(client, command, args, pipeline)
@@ -208,11 +206,6 @@ impl Server {
             self.suppress_reply(client, mark);
         }
         RequestResult::Consumed
-    }
-
-    pub(super) fn postpone(&mut self, client: &mut Client, reason: BlockReason) -> RequestResult {
-        self.blocked.block(client, reason);
-        RequestResult::Postponed
     }
 
     // ---- Before and after each client command ----

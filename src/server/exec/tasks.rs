@@ -24,14 +24,12 @@ use std::rc::Rc;
 pub(crate) struct TaskQueue {
     /// May contain clients that have disconnected.
     clients: VecDeque<ClientId>,
-    /// The clients whose next slice an admission check has postponed.
-    postponed: Vec<ClientId>,
     slice_ns: u64,
 }
 
 impl Default for TaskQueue {
     fn default() -> TaskQueue {
-        TaskQueue { clients: VecDeque::new(), postponed: Vec::new(), slice_ns: SLICE_NS }
+        TaskQueue { clients: VecDeque::new(), slice_ns: SLICE_NS }
     }
 }
 
@@ -41,9 +39,8 @@ impl TaskQueue {
         self.clients.is_empty()
     }
 
-    /// Lets the postponed tasks go through the admission checks again.
-    pub(crate) fn retry_postponed(&mut self) {
-        self.clients.extend(self.postponed.drain(..));
+    pub(super) fn push(&mut self, id: ClientId) {
+        self.clients.push_back(id);
     }
 
     /// Returns the time for which a task runs before other clients are served.
@@ -124,9 +121,9 @@ impl Server {
         let slice = self.begin_timed_slice(client, command, self.time.now.mono_ns + self.tasks.slice_ns);
         if self.run_slice(client, command, args, &mut run, slice) == Progress::Pending {
             let index = named_index(&self.search, client.db, command, &args);
-            let blocked = BlockedTask { command, args: args.to_owned(), run, index };
+            let blocked = BlockedTask { command, args: args.to_owned(), run, index, ticket: None };
             self.blocked.block(client, BlockReason::Task(Box::new(blocked)));
-            self.tasks.clients.push_back(client.id);
+            self.tasks.push(client.id);
         }
     }
 
@@ -165,9 +162,10 @@ impl Server {
         let rejection = match admit_slice(self, client, &blocked) {
             Ok(()) => None,
             Err(Rejection::Error(error)) => Some(error),
-            Err(Rejection::Postpone | Rejection::WaitForSnapshot | Rejection::WaitForMemory) => {
+            Err(Rejection::Wait(cause)) => {
                 client.blocked = Some(Box::new(BlockReason::Task(blocked)));
-                return self.tasks.postponed.push(client.id);
+                self.postpone(client, cause);
+                return;
             }
         };
         let call_start = self.begin_command(client);
@@ -182,7 +180,7 @@ impl Server {
         let progress = self.run_slice(client, command, blocked.args.as_args(), &mut blocked.run, slice);
         client.blocked = Some(Box::new(BlockReason::Task(blocked)));
         if progress == Progress::Pending {
-            self.tasks.clients.push_back(client.id);
+            self.tasks.push(client.id);
             return self.finish_command(client, command, None, call_start);
         }
         let Some(BlockReason::Task(blocked)) = self.clear_blocked_state(client) else {

@@ -5,9 +5,10 @@
 use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
 use crate::server::scheduler::{BUSY_SHARE_DIVISOR, Due, SLICE_NS};
+use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{Client, ClientRole};
 use aikv_config::Config;
-use aikv_db::command::key_specs::{KeyRef, find_keys};
+use aikv_db::command::key_specs::{KeyRef, effective_access, find_keys};
 use aikv_db::command::spec::{Flags, access};
 use aikv_db::command::table::Command;
 use aikv_db::keyspace::snapshot::KeyChange;
@@ -67,8 +68,9 @@ impl Server {
     pub(crate) fn advance_snapshot(&mut self, deadline_ns: u64) {
         let (had_snapshot, now_ns) = (self.keyspace.has_snapshot(), self.time.clock.mono_ns());
         if self.keyspace.poll_snapshot(now_ns) {
-            self.unblock_postponed_clients();
-        } else if had_snapshot != self.keyspace.has_snapshot() {
+            self.wake(WaitCause::Snapshot);
+        }
+        if had_snapshot != self.keyspace.has_snapshot() {
             self.refresh_derived_state();
         }
         if !can_scan(&self.keyspace, &self.config) {
@@ -121,7 +123,7 @@ pub(crate) fn check_snapshot(
     for ChangedKey { name, change } in changed_keys(client, command, args) {
         must_wait |= server.keyspace.postpone_for_snapshot(client.db, HashedKey::new(name), change);
     }
-    if must_wait { Err(Rejection::WaitForSnapshot) } else { Ok(()) }
+    if must_wait { Err(Rejection::Wait(WaitCause::Snapshot)) } else { Ok(()) }
 }
 
 /// A key that a request declares for writing.
@@ -142,7 +144,8 @@ pub(crate) fn changed_keys<'a>(
         if command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER)
             && find_keys(command.spec, args, &mut keys)
         {
-            let written = keys.into_iter().filter(|(_, flags)| flags & access::RO == 0);
+            let keys = keys.into_iter().map(|(index, flags)| (index, effective_access(command.spec, flags)));
+            let written = keys.filter(|(_, flags)| flags & access::RO == 0);
             changed.extend(written.map(|(index, flags)| ChangedKey {
                 name: args.get(index),
                 change: key_change(command, flags),

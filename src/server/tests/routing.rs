@@ -12,6 +12,7 @@ use crate::server::Server;
 use crate::server::exec::checks::check_route;
 use crate::testing::{SEED, START_MS, TestServer};
 use aikv_clients::client::multi::MultiQueue;
+use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, ConnInfo};
 use aikv_cluster::ids::{MemberId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
@@ -116,9 +117,15 @@ fn flushall_is_postponed_during_cutover_even_in_transaction() {
     let mut server = node();
     let paused_slot = key_slot(b"away");
     server.cluster.expect_node().routing.pause_slots(&[SlotRange::new(paused_slot, paused_slot)]);
-    assert!(matches!(route_line(&mut server, &client(), "FLUSHALL"), Err(Rejection::Postpone)));
-    assert!(matches!(exec(&mut server, &["FLUSHALL"]), Err(Rejection::Postpone)));
-    assert!(matches!(exec(&mut server, &["SET key value", "FLUSHALL"]), Err(Rejection::Postpone)));
+    assert!(matches!(
+        route_line(&mut server, &client(), "FLUSHALL"),
+        Err(Rejection::Wait(WaitCause::Routing))
+    ));
+    assert!(matches!(exec(&mut server, &["FLUSHALL"]), Err(Rejection::Wait(WaitCause::Routing))));
+    assert!(matches!(
+        exec(&mut server, &["SET key value", "FLUSHALL"]),
+        Err(Rejection::Wait(WaitCause::Routing))
+    ));
     assert!(exec(&mut server, &["SET key value", "GET key"]).is_ok());
     server.cluster.expect_node().routing.unpause_slots();
     assert!(exec(&mut server, &["SET key value", "FLUSHALL"]).is_ok());

@@ -223,3 +223,17 @@ fn hits_policies_prefer_small_keys_and_volatile_hits_spares_the_others() {
         assert_eq!(client.line("EXISTS persistent"), Reply::Int((policy == "volatile-hits").into()));
     }
 }
+
+#[test]
+fn task_that_waits_for_memory_continues() {
+    let server = start(TIER);
+    let (mut creator, mut writer) = (server.connect(), server.connect());
+    for_keys(&mut writer, 0..KEYS / 4, |key| encode_request(&["SET", &key.to_string(), &value(key)]));
+    for_keys(&mut writer, 0..2000, |key| encode_request(&["HSET", &format!("doc:{key}"), "body", "a b c"]));
+    // Both requests arrive in one iteration, so memory is short before the second slice of FT.CREATE.
+    server.signal(libc::SIGSTOP);
+    creator.send_raw(b"FT.CREATE idx PREFIX 1 doc: SCHEMA body TEXT\r\n");
+    writer.send_raw(b"SETBIT bitmap 7000000 1\r\n");
+    server.signal(libc::SIGCONT);
+    assert_eq!(creator.read(), Some(Reply::Text("OK".into())));
+}

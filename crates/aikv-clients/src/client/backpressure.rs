@@ -79,12 +79,10 @@ impl Client {
 
     /// Returns true if the client is blocked, and must continue afterward even without a connection.
     pub fn outlives_connection(&self) -> bool {
-        self.blocked.as_deref().is_some_and(|reason| {
-            matches!(reason, BlockReason::Snapshot | BlockReason::ColdValues)
-                || (self.awaits_large_read() && self.has_pending_input() && self.close.is_none())
-                || (self.has_delayed_requests()
-                    && (reason.survives_half_close() || matches!(reason, BlockReason::Postponed)))
-        })
+        let Some(reason) = self.blocked.as_deref().filter(|_| self.close.is_none()) else { return false };
+        (reason.survives_half_close() && self.has_pending_input())
+            || (self.has_delayed_requests()
+                && (reason.survives_half_close() || matches!(reason, BlockReason::Waiting(_))))
     }
 
     /// Called when a batch ends early because of its output. Redis would have run the remaining requests.

@@ -2,6 +2,7 @@
 //! commands and WATCH share one index of keys. Removing a client costs O(log n) per key, where n is the
 //! number of clients on that key.
 
+use super::waiting::{WaitCause, WaitQueue, Waiter};
 use super::{BlockReason, BlockedOnKeys, Client};
 use aikv_db::client_id::ClientId;
 use aikv_db::keyspace::change_log::{ChangeKind, KeyspaceChange};
@@ -126,6 +127,7 @@ pub struct BlockedClients {
     /// Indexed by database.
     by_key: Vec<HashMap<Box<[u8]>, KeyWaiters>>,
     watching: HashMap<ClientId, WatchedKeys>,
+    waiting: WaitQueue,
     /// Times at which blocked commands time out.
     deadlines: BTreeSet<(MonoMs, ClientId)>,
     /// Times at which blocked commands are retried even if no key is ready.
@@ -186,10 +188,44 @@ impl BlockedClients {
         client.blocked = Some(Box::new(reason));
     }
 
+    /// Returns the queue of waiting requests.
+    #[inline]
+    pub fn waiting(&self) -> &WaitQueue {
+        &self.waiting
+    }
+
+    /// Adds a client's next request to the queue of waiting requests, or its task if it has one.
+    pub fn wait(&mut self, client: &mut Client, cause: WaitCause, now: MonoMs) {
+        let since = client.record_wait(cause, now);
+        let ticket = self.waiting.push(cause, Waiter { client_id: client.id, since });
+        match client.blocked.as_deref_mut() {
+            None => self.block(client, BlockReason::Waiting(ticket)),
+            Some(BlockReason::Task(task)) => assert!(task.ticket.replace(ticket).is_none()),
+            Some(_) => unreachable!("a blocked client runs no request"),
+        }
+    }
+
+    /// Removes a client from the queue, and unblocks it unless it has a task. Returns false if the client
+    /// does not wait for `cause`.
+    pub fn end_wait(&mut self, client: &mut Client, cause: WaitCause) -> bool {
+        let ticket = client.blocked.as_deref().and_then(BlockReason::ticket);
+        let Some(ticket) = ticket.filter(|ticket| ticket.cause() == cause) else { return false };
+        if let Some(BlockReason::Task(task)) = client.blocked.as_deref_mut() {
+            task.ticket = None;
+            self.waiting.remove(ticket);
+        } else {
+            self.unblock(client);
+        }
+        true
+    }
+
     /// Unblocks a client, so that its buffered requests can run, and returns the reason why it was blocked.
     pub fn unblock(&mut self, client: &mut Client) -> Option<BlockReason> {
         let reason = *client.blocked.take()?;
         client.wake();
+        if let Some(ticket) = reason.ticket() {
+            self.waiting.remove(ticket);
+        }
         match &reason {
             BlockReason::Keys(blocked) => {
                 self.remove_waiter(blocked);

@@ -16,6 +16,7 @@ pub mod push;
 pub mod registry;
 mod sample;
 pub mod session;
+pub mod waiting;
 
 pub use admission_flags::AdmissionFlags;
 pub use blocked::BlockedClients;
@@ -28,6 +29,7 @@ use self::large_read::BlockedRead;
 use self::limits::{BufferStats, UNLIMITED_OUTPUT_BYTES};
 use self::multi::MultiQueue;
 use self::session::ResumedWait;
+use self::waiting::{Ticket, WaitHistory};
 use crate::acl::User;
 use crate::pubsub::Subscriptions;
 use aikv_config::{BufferLimit, BufferLimits};
@@ -97,8 +99,8 @@ pub struct Client {
     pub last_command: Option<&'static Command>,
     /// Number of commands admitted.
     pub commands: u64,
-    /// The last wait for cold values.
-    pub cold_wait: Option<ColdWait>,
+    /// The waits of the last request that had any.
+    wait_history: Option<WaitHistory>,
     /// Total bytes received.
     pub bytes_in: u64,
     /// Total bytes sent.
@@ -114,7 +116,7 @@ pub struct Client {
 
 // Every connection costs at least this much memory. Test builds add a counter to the query buffer.
 #[cfg(not(test))]
-const _: () = assert!(size_of::<Client>() <= 728);
+const _: () = assert!(size_of::<Client>() <= 736);
 
 /// The names and times that describe a client in CLIENT LIST.
 #[derive(Default)]
@@ -168,37 +170,12 @@ pub struct MultiState {
     pub aborted: bool,
 }
 
-/// What a request can wait for while [`BlockReason::ColdValues`] applies, in the order of the waits.
-#[derive(Clone, Copy, PartialEq, PartialOrd)]
-pub enum ColdStage {
-    /// Other values must become cold.
-    Memory,
-    /// The request's values must be read.
-    Disk,
-}
-
-/// A request waits at most once in each stage, so other clients cannot starve it.
-#[derive(Clone, Copy, PartialEq, PartialOrd)]
-pub struct ColdWait {
-    /// Identifies the request by the value of [`Client::commands`] before it runs.
-    pub request: u64,
-    /// The last stage in which the request has waited.
-    pub stage: ColdStage,
-}
-
 /// The reason why a client is blocked, like `btype` in Redis.
 pub enum BlockReason {
     /// A command such as BLPOP is waiting for keys and will be retried.
     Keys(BlockedOnKeys),
-    /// The next request was postponed, for example by CLIENT PAUSE.
-    Postponed,
-    /// The next request is waiting for the thread that writes a snapshot, or for another client's large read.
-    /// The request still runs if the client disconnects in the meantime, because without that wait it would
-    /// have run before the disconnect.
-    Snapshot,
-    /// The next request is waiting for values on disk, or for other values to become cold. As with
-    /// `Snapshot`, the request still runs if the client disconnects.
-    ColdValues,
+    /// The next request has not started, and is in the queue of waiting requests.
+    Waiting(Ticket),
     /// The values that the command deleted are being freed in the background. The reply will be OK.
     LazyFree,
     /// The client's own script has exceeded `busy-reply-threshold` and is suspended.
@@ -245,21 +222,32 @@ impl BlockReason {
     /// Returns true if the wait depends on other clients or servers, and so may never end. Returns false if
     /// the client waits for work that this server is doing.
     pub fn is_indefinite(&self) -> bool {
-        matches!(self, BlockReason::Keys(_) | BlockReason::Postponed | BlockReason::Acks(_))
+        match self {
+            BlockReason::Waiting(ticket) => !ticket.cause().properties().runs_after_close,
+            other => matches!(other, BlockReason::Keys(_) | BlockReason::Acks(_)),
+        }
     }
 
     /// Returns true if the command would not block in Redis, so that a client may close its sending side and
     /// still expect all replies.
     pub fn survives_half_close(&self) -> bool {
         use BlockReason::*;
-        matches!(
-            self,
-            Snapshot | ColdValues | LazyFree | Loading | AofRewrite | Cluster | Task(_) | LargeRead(_)
-        )
+        match self {
+            Waiting(ticket) => ticket.cause().properties().runs_after_close,
+            other => matches!(other, LazyFree | Loading | AofRewrite | Cluster | Task(_) | LargeRead(_)),
+        }
     }
 
-    /// Returns true if the client counts toward `blocked_clients` in INFO: its command blocks by design, not
-    /// because of the server's state.
+    /// Returns the client's place in the queue of waiting requests, if it has one.
+    pub(crate) fn ticket(&self) -> Option<Ticket> {
+        match self {
+            BlockReason::Waiting(ticket) => Some(*ticket),
+            BlockReason::Task(task) => task.ticket,
+            _ => None,
+        }
+    }
+
+    /// Returns true if the client's command blocks by design, not because of the server's state.
     pub fn counts_as_blocked(&self) -> bool {
         matches!(
             self,
@@ -296,6 +284,8 @@ pub struct BlockedTask {
     pub run: TaskRun,
     /// The index that the command named when it started. The name may refer to another index by now.
     pub index: Option<aikv_db::search::IndexId>,
+    /// Set while an admission check postpones the next slice.
+    pub ticket: Option<Ticket>,
 }
 
 /// The condition that WAIT or WAITAOF blocks on.
@@ -446,7 +436,7 @@ impl Client {
             debug: DebugMode::Off,
             last_command: None,
             commands: 0,
-            cold_wait: None,
+            wait_history: None,
             bytes_in: 0,
             bytes_out: 0,
             held: VecDeque::new(),

@@ -180,7 +180,7 @@ impl Client {
             woken: _,
             backpressure: _,
             last_command: _,
-            cold_wait: _,
+            wait_history: _,
             bytes_in: _,
             bytes_out: _,
             asking_until: _,
@@ -237,7 +237,7 @@ impl Client {
     fn restart(&self) -> Option<Restart<'_>> {
         use BlockReason::*;
         match self.blocked.as_deref() {
-            None | Some(Postponed | Snapshot | ColdValues) => {
+            None | Some(Waiting(_)) => {
                 let wait = self.resumed_wait.as_ref().filter(|wait| wait.request == self.commands + 1);
                 Some(Restart { request: None, deadline: wait.map(|wait| wait.deadline) })
             }

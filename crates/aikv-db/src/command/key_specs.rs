@@ -19,6 +19,17 @@ pub fn find_keys(spec: &Spec, args: &Args<'_>, out: &mut Vec<KeyRef>) -> bool {
     spec.keys.iter().all(|key_spec| find_by_spec(key_spec, args, out))
 }
 
+/// Returns the [`access`] flags of a key as far as changes to its value are concerned. XREADGROUP changes a
+/// key that its spec calls read-only, and ACLs rely on that spec. So a write command that declares no
+/// changed key changes all the keys that it names.
+pub fn effective_access(spec: &Spec, declared: u32) -> u32 {
+    let declares_no_change = || spec.keys.iter().all(|key_spec| key_spec.access & access::RO != 0);
+    if declared & access::RO != 0 && spec.flags.has(Flags::WRITE) && declares_no_change() {
+        return declared & !access::RO | access::RW;
+    }
+    declared
+}
+
 /// Adds the cold values that a command needs to `fetch`. A value that is only overwritten is not needed.
 pub fn find_cold_values(spec: &Spec, args: &Args<'_>, keyspace: &Keyspace, db: usize, fetch: &mut Fetch) {
     let mut keys = Vec::new();

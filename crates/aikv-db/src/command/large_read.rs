@@ -9,7 +9,7 @@ use super::metering::pass_bytes;
 use super::{CmdError, CmdResult, Ctx, Outcome};
 use crate::budget::{Budget, BudgetLimits, Exceeded};
 use crate::keyspace::listing::KeyQuery;
-use crate::keyspace::snapshot::{LARGE_BYTES, LentKey, is_large};
+use crate::keyspace::snapshot::{LARGE_BYTES, LentKey, PendingRead};
 use crate::keyspace::{HashedKey, Keyspace, KeyspaceStats};
 use crate::resp::{Proto, Reply};
 use crate::value::{self, Entry};
@@ -46,7 +46,7 @@ impl InlineLimit {
 
     /// Returns true if a command that processes the whole value must be deferred.
     pub fn excludes(self, entry: &Entry) -> bool {
-        self.0 != usize::MAX && (value::len(entry) >= self.0 || is_large(entry))
+        self.0 != usize::MAX && (value::len(entry) >= self.0 || value::memory_bytes(entry) > LARGE_BYTES)
     }
 
     /// Calls `write`, unless the read must be deferred. Returns false then, and leaves the reply unchanged.
@@ -253,12 +253,6 @@ impl ValueRead {
         self.values.iter().flatten().map(|lent| lent.entry().key())
     }
 
-    fn set_queued(&self, is_queued: bool) {
-        for lent in self.values.iter().flatten() {
-            lent.set_queued(is_queued);
-        }
-    }
-
     /// As in `Ctx::run`, linear work is measured only once the budget has run out.
     fn run(&self, limits: &ReadLimits, is_canceled: &Arc<AtomicBool>) -> ReadResult {
         let entries = Vec::from_iter(self.values.iter().map(|lent| lent.as_ref().map(|lent| lent.entry())));
@@ -334,51 +328,82 @@ pub fn advance_listing(ks: &mut Keyspace, must_pause: &mut dyn FnMut() -> bool) 
     Some(reply.and_then(|reply| reply.into_chunks().ok_or(ReadFailure::TooLarge)))
 }
 
-/// A [`ValueRead`] that the main thread shares with the thread that runs it.
+/// A [`ValueRead`] that the main thread shares with the thread that runs it. The main thread runs the job
+/// itself if it must change one of the values first.
 pub struct ReadJob {
-    /// `None` once the job has started or is canceled.
-    read: Mutex<Option<ValueRead>>,
+    /// Locked for as long as the job runs.
+    state: Mutex<JobState>,
     limits: ReadLimits,
     start_ns: OnceLock<u64>,
+    duration_ns: OnceLock<u64>,
     is_canceled: Arc<AtomicBool>,
+}
+
+enum JobState {
+    Queued(ValueRead, Clock),
+    /// `None` if the job was canceled or its result was taken.
+    Finished(Option<ReadResult>),
+}
+
+impl PendingRead for ReadJob {
+    fn finish(&self) {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if let JobState::Queued(read, clock) = &*state {
+            let start_ns = *self.start_ns.get_or_init(|| clock.mono_ns());
+            let result = (!self.is_canceled()).then(|| read.run(&self.limits, &self.is_canceled));
+            self.duration_ns.get_or_init(|| clock.mono_ns().saturating_sub(start_ns));
+            *state = JobState::Finished(result);
+        }
+    }
 }
 
 impl ReadJob {
     /// Creates a job that has not started.
-    pub fn new(read: ValueRead, limits: ReadLimits) -> ReadJob {
-        read.set_queued(true);
-        ReadJob {
-            read: Mutex::new(Some(read)),
+    pub fn new(read: ValueRead, limits: ReadLimits, clock: Clock) -> Arc<ReadJob> {
+        let values = read.values.clone();
+        let job = Arc::new(ReadJob {
+            state: Mutex::new(JobState::Queued(read, clock)),
             limits,
             start_ns: OnceLock::new(),
+            duration_ns: OnceLock::new(),
             is_canceled: Arc::default(),
+        });
+        for lent in values.iter().flatten() {
+            lent.add_read(Arc::<ReadJob>::downgrade(&job));
+        }
+        job
+    }
+
+    fn is_canceled(&self) -> bool {
+        self.is_canceled.load(Ordering::Relaxed)
+    }
+
+    /// Writes the reply and returns the loans, unless that has been done. Returns `None` if the job is
+    /// canceled.
+    pub fn take_result(&self) -> Option<ReadResult> {
+        self.finish();
+        match &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner) {
+            JobState::Finished(result) => result.take().filter(|_| !self.is_canceled()),
+            JobState::Queued(..) => unreachable!("the job has finished"),
         }
     }
 
-    fn take_read(&self) -> Option<ValueRead> {
-        self.read.lock().unwrap_or_else(PoisonError::into_inner).take()
-    }
-
-    /// Writes the reply and returns the loans. Returns `None` if the job is canceled.
-    pub fn run(&self, clock: &Clock) -> Option<ReadResult> {
-        let read = self.take_read()?;
-        self.start_ns.get_or_init(|| clock.mono_ns());
-        read.set_queued(false);
-        let result = read.run(&self.limits, &self.is_canceled);
-        for shared in read.values.iter().flatten().filter(|lent| Arc::strong_count(lent) > 1) {
-            shared.set_queued(true);
-        }
-        Some(result).filter(|_| !self.is_canceled.load(Ordering::Relaxed))
+    /// Returns for how long the job has run, once it has finished.
+    pub fn duration_ns(&self) -> Option<u64> {
+        self.duration_ns.get().copied()
     }
 
     /// Returns for how long the job has run at the monotonic time `now_ns`.
     pub fn elapsed_ns(&self, now_ns: u64) -> u64 {
-        self.start_ns.get().map_or(0, |start_ns| now_ns.saturating_sub(*start_ns))
+        let running_ns = || self.start_ns.get().map_or(0, |start_ns| now_ns.saturating_sub(*start_ns));
+        self.duration_ns().unwrap_or_else(running_ns)
     }
 
     /// A queued job returns its loans at once. A running job stops writing at the end of its chunk.
     pub fn cancel(&self) {
         self.is_canceled.store(true, Ordering::Relaxed);
-        drop(self.take_read());
+        if let Ok(mut state) = self.state.try_lock() {
+            *state = JobState::Finished(None);
+        }
     }
 }

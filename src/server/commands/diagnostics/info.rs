@@ -7,8 +7,9 @@ use crate::metrics::info::{Info, InfoField, InfoValue, field};
 use crate::server::persistence::state::LoadingInfo;
 use crate::server::process::mode;
 use crate::server::{Server, ServerCtx, ServerHandler};
+use aikv_clients::client::Client;
 use aikv_clients::client::limits::BufferSizes;
-use aikv_clients::client::{BlockReason, Client};
+use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::pubsub::SubscriptionKind;
 use aikv_config::PrimaryAddress;
 use aikv_db::command::Outcome;
@@ -205,7 +206,8 @@ fn server(s: &Server, f: &mut Fields) {
 
 fn clients(s: &Server, f: &mut Fields) {
     let blocked = s.blocked.stats();
-    let postponed = |client: &&Client| matches!(client.blocked.as_deref(), Some(BlockReason::Postponed));
+    let waiting = s.blocked.waiting();
+    let waiting_count = |cause: WaitCause| waiting.of(cause).count();
     f.add("connected_clients", s.clients.len() - s.replication.replicas.len());
     let connections = s.cluster.node().map(|cluster| &cluster.raft_status.connections);
     f.add("cluster_connections", connections.map_or(0, |count| count.load(Ordering::Relaxed)));
@@ -213,11 +215,8 @@ fn clients(s: &Server, f: &mut Fields) {
     let BufferSizes { input, output } = s.clients.peaks.largest();
     f.add("client_recent_max_input_buffer", input);
     f.add("client_recent_max_output_buffer", output);
-    f.add(
-        "blocked_clients",
-        blocked.clients
-            + s.lifecycle.current_pause().map_or(0, |_| s.clients.iter().filter(postponed).count()),
-    );
+    let blocking_causes = WaitCause::ALL.into_iter().filter(|cause| cause.properties().counts_as_blocked);
+    f.add("blocked_clients", blocked.clients + blocking_causes.map(waiting_count).sum::<usize>());
     f.add("tracking_clients", s.tracking.client_count());
     f.add("pubsub_clients", s.pubsub.client_count());
     f.add("watching_clients", s.blocked.watching_clients());
@@ -226,6 +225,12 @@ fn clients(s: &Server, f: &mut Fields) {
     f.add("total_blocking_keys", blocked.keys);
     f.add("total_blocking_keys_on_nokey", blocked.any_write_keys);
     f.add("paused_slow_readers", s.clients.paused_count());
+    f.add("waiting_requests", WaitCause::ALL.map(waiting_count).iter().sum::<usize>());
+    let by_cause =
+        WaitCause::ALL.map(|cause| format!("{}={}", cause.properties().name, waiting_count(cause)));
+    f.add("waiting_requests_by_cause", by_cause.join(","));
+    let oldest = WaitCause::ALL.into_iter().flat_map(|cause| waiting.of(cause)).map(|waiter| waiter.since);
+    f.add("oldest_waiting_request_ms", oldest.min().map_or(0, |since| s.time.now.mono().ms_since(since)));
 }
 
 fn memory(s: &Server, f: &mut Fields) {

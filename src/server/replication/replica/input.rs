@@ -2,7 +2,8 @@
 
 use crate::server::Server;
 use crate::server::exec::request::BatchResult;
-use aikv_clients::client::{AdmissionFlags, BlockReason, Client};
+use aikv_clients::client::waiting::WaitCause;
+use aikv_clients::client::{AdmissionFlags, Client};
 use aikv_db::propagation::{ReplId, ReplIds};
 use aikv_persistence::manager::Persistence;
 use aikv_persistence::replication::handshake::HandshakeEvent;
@@ -59,7 +60,7 @@ impl Server {
             LinkState::Receiving(_) => self.receive_rdb(client),
             LinkState::Up if self.lifecycle.current_pause().is_some() => {
                 client.query_buf.set_read_paused(true);
-                self.blocked.block(client, BlockReason::Postponed);
+                self.postpone(client, WaitCause::Pause);
                 LinkStep::Stop
             }
             LinkState::Up if has_disk_error => {

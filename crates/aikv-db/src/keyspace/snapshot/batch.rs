@@ -65,7 +65,7 @@ impl Weight {
 }
 
 /// The address of a blob or object. Entries that share a value have the same address.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct ValueAddress(usize);
 
 impl ValueAddress {

@@ -6,7 +6,7 @@ use crate::keyspace::lazy_free::WeakFreeHandle;
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::value::{self, Entry, Object};
 use aikv_collections::entry::{Borrower, NewPayload, OwnedPayload, Payload, PinnedEntry};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 /// Serializing a value with more allocations or bytes than this takes about a millisecond, or longer.
@@ -22,11 +22,16 @@ pub struct LentKey {
     free_thread: WeakFreeHandle,
 }
 
+/// A read that holds a [`LentKey`], and that any thread can complete.
+pub(crate) trait PendingRead: Send + Sync {
+    /// Returns once the read has returned its loans. Runs the read on this thread unless it has started.
+    fn finish(&self);
+}
+
 struct LoanStatus {
     /// The estimated memory of the value.
     bytes: usize,
-    /// The borrower waits behind other work, for an unknown time.
-    is_queued: AtomicBool,
+    reads: Mutex<Vec<Weak<dyn PendingRead>>>,
     end: OnceLock<LoanEnd>,
 }
 
@@ -38,20 +43,21 @@ enum LoanEnd {
 }
 
 struct LoanRecord {
-    address: ValueAddress,
     key: Weak<LentKey>,
     status: Arc<LoanStatus>,
 }
 
+type Records = HashMap<ValueAddress, Vec<LoanRecord>>;
+
 /// The loans of a keyspace. Only the main thread takes the lock.
 pub(in crate::keyspace) struct Loans {
-    records: Mutex<Vec<LoanRecord>>,
-    /// False in simulations, where the borrowers run on the main thread. A change then copies the value.
+    records: Mutex<Records>,
+    /// False in simulations, where a migration runs on the main thread. A change then copies its value.
     has_threads: bool,
 }
 
 /// Returns true if one pass over the value would delay other clients.
-pub(crate) fn is_large(entry: &Entry) -> bool {
+fn is_large(entry: &Entry) -> bool {
     value::free_effort_exceeds(entry, LARGE_EFFORT) || value::memory_bytes(entry) > LARGE_BYTES
 }
 
@@ -61,8 +67,12 @@ impl LentKey {
         &self.entry
     }
 
-    pub(crate) fn set_queued(&self, is_queued: bool) {
-        self.status.is_queued.store(is_queued, Ordering::Relaxed);
+    /// Registers a read that must finish before the value can change in place.
+    pub(crate) fn add_read(&self, read: Weak<dyn PendingRead>) {
+        let mut reads = lock(&self.status.reads);
+        // A request can name one key many times.
+        reads.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&read));
+        reads.push(read);
     }
 }
 
@@ -80,13 +90,15 @@ impl Drop for LentKey {
 }
 
 impl LoanRecord {
-    fn holds(&self, address: ValueAddress) -> bool {
-        self.address == address && self.status.end.get().is_none()
+    fn is_running(&self) -> bool {
+        self.status.end.get().is_none()
     }
 
-    /// Returns true if the loan ends with the pass over the value that is in progress.
-    fn ends_soon(&self) -> bool {
-        self.key.strong_count() <= 1 && !self.status.is_queued.load(Ordering::Relaxed)
+    fn finish_reads(&self) {
+        let reads = std::mem::take(&mut *lock(&self.status.reads));
+        for read in reads.iter().filter_map(Weak::upgrade) {
+            read.finish();
+        }
     }
 
     /// Returns true if only the loan keeps the value alive. Errs toward true while the loan ends, so that
@@ -99,34 +111,41 @@ impl LoanRecord {
     }
 }
 
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn running_loans(records: &Records, address: ValueAddress) -> impl Iterator<Item = &LoanRecord> {
+    records.get(&address).into_iter().flatten().filter(|record| record.is_running())
+}
+
 impl Loans {
     pub(in crate::keyspace) fn new(has_threads: bool) -> Arc<Loans> {
         Arc::new(Loans { records: Mutex::default(), has_threads })
     }
 
-    fn records(&self) -> MutexGuard<'_, Vec<LoanRecord>> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+    fn records(&self) -> MutexGuard<'_, Records> {
+        lock(&self.records)
     }
 
     /// Returns the running loan of this entry, so that its readers can share one. Its expire time may be old.
     fn find(&self, entry: &Entry) -> Option<Arc<LentKey>> {
         let (address, records) = (ValueAddress::of(entry)?, self.records());
-        let mut keys =
-            records.iter().filter(|record| record.holds(address)).filter_map(|record| record.key.upgrade());
+        let mut keys = running_loans(&records, address).filter_map(|record| record.key.upgrade());
         keys.find(|lent| lent.entry.key() == entry.key())
     }
 }
 
 impl Borrower<Object> for Loans {
-    /// One pass over the object is faster than a copy, but a queue of other reads may not be.
+    /// Finishes the reads of the object, which costs what running them inline would have cost. So only a
+    /// migration can cause a copy.
     fn wait(&self, object: &Object, _is_returned: &dyn Fn() -> bool) {
-        if !self.has_threads || aikv_sys::fork::in_child() {
+        if aikv_sys::fork::in_child() {
             return;
         }
-        let records = self.records();
-        let holders = records.iter().filter(|record| record.holds(ValueAddress::of_object(object)));
-        if holders.clone().all(LoanRecord::ends_soon) {
-            for record in holders {
+        for record in running_loans(&self.records(), ValueAddress::of_object(object)) {
+            record.finish_reads();
+            if self.has_threads && record.key.strong_count() <= 1 {
                 record.status.end.wait();
             }
         }
@@ -156,7 +175,7 @@ impl Keyspace {
         };
         let status = Arc::new(LoanStatus {
             bytes: value::memory_bytes(&entry),
-            is_queued: AtomicBool::new(false),
+            reads: Mutex::default(),
             end: OnceLock::new(),
         });
         let lent = Arc::new(LentKey {
@@ -165,7 +184,8 @@ impl Keyspace {
             free_thread: self.free_thread.downgrade(),
         });
         if let Some(address) = ValueAddress::of(&lent.entry) {
-            self.loans.records().push(LoanRecord { address, key: Arc::downgrade(&lent), status });
+            let record = LoanRecord { key: Arc::downgrade(&lent), status };
+            self.loans.records().entry(address).or_default().push(record);
             self.has_loans = true;
         }
         Some(lent)
@@ -182,7 +202,7 @@ impl Keyspace {
     pub fn is_lent(&self, db: usize, key: HashedKey<'_>) -> bool {
         let entry = self.has_loans.then(|| self.dbs.for_key(db, key).get(key)).flatten();
         let address = entry.filter(|entry| entry.is_shared()).and_then(|entry| ValueAddress::of(&entry));
-        address.is_some_and(|address| self.loans.records().iter().any(|record| record.holds(address)))
+        address.is_some_and(|address| running_loans(&self.loans.records(), address).next().is_some())
     }
 
     /// Keeps new reads from extending the loan of a hash, until its due fields have been deleted.
@@ -211,8 +231,14 @@ impl Keyspace {
     pub fn forget_ended_loans(&mut self) {
         self.expiry_reservations.retain(|_, until_ms| *until_ms > self.now_ms);
         let mut records = self.loans.records();
-        records.retain(|record| record.status.end.get().is_none());
+        records.retain(|_, records| {
+            records.retain(LoanRecord::is_running);
+            !records.is_empty()
+        });
         self.has_loans = !records.is_empty();
+        if !self.has_loans {
+            records.shrink_to_fit();
+        }
     }
 
     /// Returns the estimated memory of the deleted values that loans keep alive.
@@ -222,7 +248,8 @@ impl Keyspace {
         }
         self.loans
             .records()
-            .iter()
+            .values()
+            .flatten()
             .filter(|record| record.is_orphan())
             .map(|record| record.status.bytes)
             .sum()

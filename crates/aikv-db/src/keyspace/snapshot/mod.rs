@@ -18,7 +18,7 @@ mod scan;
 
 pub use loans::LentKey;
 pub(super) use loans::Loans;
-pub(crate) use loans::{LARGE_BYTES, is_large};
+pub(crate) use loans::{LARGE_BYTES, PendingRead};
 pub use queue::SnapshotReader;
 pub use queue::{SnapshotQueue, SnapshotStats};
 pub(super) use scan::DbScan;

@@ -1,0 +1,143 @@
+//! The queue of requests that have not started, and of tasks that must be admitted again. Each entry names
+//! its cause, and `Server::wake` retries the entries of one cause in their order. See "Waiting" in
+//! `docs/design/request-handling.md`.
+
+use super::Client;
+use aikv_db::client_id::ClientId;
+use aikv_sys::clock::MonoMs;
+use std::collections::BTreeMap;
+
+/// The thing that a request waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WaitCause {
+    /// CLIENT PAUSE, or a pause by the server, for example during FAILOVER or SHUTDOWN.
+    Pause,
+    /// An election, a handover or a slot migration.
+    Routing,
+    /// The thread that writes a snapshot.
+    Snapshot,
+    /// Another client's large read, or a writer that has waited for one.
+    LargeRead,
+    /// Other values must become cold.
+    Memory,
+    /// The request's values are being read from the disk tier.
+    Disk,
+}
+
+/// The properties of a [`WaitCause`]. A planned leader change moves the request, whatever its cause.
+pub struct CauseProperties {
+    /// The name in INFO.
+    pub name: &'static str,
+    /// True if Redis would have run the request at once, so that it must run even if the client closes.
+    pub runs_after_close: bool,
+    /// True if the client counts toward `blocked_clients` in INFO.
+    pub counts_as_blocked: bool,
+}
+
+impl WaitCause {
+    /// All causes, in the order of INFO.
+    pub const ALL: [WaitCause; 6] =
+        [Self::Pause, Self::Routing, Self::Snapshot, Self::LargeRead, Self::Memory, Self::Disk];
+
+    /// Returns the row of this cause in the table of properties.
+    pub const fn properties(self) -> CauseProperties {
+        let (name, runs_after_close, counts_as_blocked) = match self {
+            WaitCause::Pause => ("pause", false, true),
+            WaitCause::Routing => ("routing", false, false),
+            WaitCause::Snapshot => ("snapshot", true, false),
+            WaitCause::LargeRead => ("large_read", true, false),
+            WaitCause::Memory => ("memory", true, false),
+            WaitCause::Disk => ("disk", true, false),
+        };
+        CauseProperties { name, runs_after_close, counts_as_blocked }
+    }
+}
+
+/// The waits of one request.
+#[derive(Clone, Copy)]
+pub(super) struct WaitHistory {
+    /// Identifies the request by the value of [`Client::commands`] before it runs.
+    request: u64,
+    since: MonoMs,
+    /// The highest cause so far.
+    cause: WaitCause,
+}
+
+impl Client {
+    /// Returns the start of the current request's first wait.
+    pub(super) fn record_wait(&mut self, cause: WaitCause, now: MonoMs) -> MonoMs {
+        // Only a task is blocked already, and its command has been counted.
+        let request = self.commands - u64::from(self.blocked.is_some());
+        self.wait_history.take_if(|history| history.request != request);
+        let history = self.wait_history.get_or_insert(WaitHistory { request, since: now, cause });
+        history.cause = history.cause.max(cause);
+        history.since
+    }
+
+    /// Returns true if the next request has waited for `cause`, or for a cause that is listed after it. A
+    /// request waits once for `Memory` and then once for `Disk`, so other clients cannot starve it.
+    #[inline]
+    pub fn has_waited_for(&self, cause: WaitCause) -> bool {
+        self.wait_history.is_some_and(|history| history.request == self.commands && history.cause >= cause)
+    }
+
+    /// Called when the next request is rejected, which [`Client::commands`] does not count.
+    pub fn forget_waits(&mut self) {
+        self.wait_history = None;
+    }
+}
+
+/// A place in the [`WaitQueue`]. Tickets of one cause are ordered by arrival.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket {
+    cause: WaitCause,
+    number: u64,
+}
+
+impl Ticket {
+    /// Returns the cause for which the ticket was issued.
+    pub fn cause(self) -> WaitCause {
+        self.cause
+    }
+}
+
+/// An entry of the [`WaitQueue`].
+#[derive(Clone, Copy)]
+pub struct Waiter {
+    /// The client whose next request or task waits.
+    pub client_id: ClientId,
+    /// The start of the request's first wait.
+    pub since: MonoMs,
+}
+
+/// The waiting clients. `BlockedClients` adds and removes an entry together with the client's [`Ticket`].
+#[derive(Default)]
+pub struct WaitQueue {
+    entries: BTreeMap<Ticket, Waiter>,
+    last_number: u64,
+}
+
+impl WaitQueue {
+    pub(super) fn push(&mut self, cause: WaitCause, waiter: Waiter) -> Ticket {
+        self.last_number += 1;
+        let ticket = Ticket { cause, number: self.last_number };
+        self.entries.insert(ticket, waiter);
+        ticket
+    }
+
+    pub(super) fn remove(&mut self, ticket: Ticket) {
+        assert!(self.entries.remove(&ticket).is_some(), "a waiting client is in the queue");
+    }
+
+    /// Returns the clients that wait for `cause`, in the order of their arrival.
+    pub fn of(&self, cause: WaitCause) -> impl Iterator<Item = Waiter> {
+        let tickets = Ticket { cause, number: 0 }..=Ticket { cause, number: u64::MAX };
+        self.entries.range(tickets).map(|(_, waiter)| *waiter)
+    }
+
+    /// Returns true if any client waits for `cause`.
+    #[inline]
+    pub fn has(&self, cause: WaitCause) -> bool {
+        !self.entries.is_empty() && self.of(cause).next().is_some()
+    }
+}

@@ -1,0 +1,56 @@
+//! Postpones requests and wakes them again; see [`aikv_clients::client::waiting`].
+
+use super::request::RequestResult;
+use crate::server::Server;
+use aikv_clients::client::Client;
+use aikv_clients::client::waiting::WaitCause;
+use aikv_db::client_id::{ClientId, ClientIndex};
+
+impl Server {
+    /// Leaves the client's next request in its query buffer, or suspends its task, until `cause` is woken.
+    pub(in crate::server) fn postpone(&mut self, client: &mut Client, cause: WaitCause) -> RequestResult {
+        self.blocked.wait(client, cause, self.time.now.mono());
+        RequestResult::Postponed
+    }
+
+    /// Lets the requests that wait for `cause` go through the admission checks again, in their order.
+    pub(in crate::server) fn wake(&mut self, cause: WaitCause) {
+        for waiter in Vec::from_iter(self.blocked.waiting().of(cause)) {
+            self.wake_client(waiter.client_id, cause);
+        }
+    }
+
+    /// Like [`Server::wake`], for one client. Returns the client's index if it has a request to run.
+    pub(super) fn wake_client(&mut self, id: ClientId, cause: WaitCause) -> Option<ClientIndex> {
+        let mut client = self.clients.check_out_by_id(id)?;
+        let was_waiting = self.blocked.end_wait(&mut client, cause);
+        let (index, has_task) = (client.index, client.blocked.is_some());
+        self.clients.check_in(client);
+        if was_waiting && has_task {
+            self.tasks.push(id);
+        }
+        (was_waiting && !has_task).then_some(index)
+    }
+
+    /// Returns true if something will wake the requests that wait for `cause`.
+    fn is_wake_expected(&self, cause: WaitCause) -> bool {
+        match cause {
+            WaitCause::Pause => {
+                self.lifecycle.current_pause().is_some() || self.replication.failover.is_some()
+            }
+            // The cron and the scheduler poll for these.
+            WaitCause::Routing | WaitCause::LargeRead => true,
+            WaitCause::Snapshot => self.keyspace.has_snapshot() && self.keyspace.has_snapshot_waiters(),
+            WaitCause::Memory => self.keyspace.uses_cold_values(),
+            WaitCause::Disk => self.keyspace.has_cold_jobs() || self.keyspace.has_cold_handoffs(),
+        }
+    }
+
+    /// Turns a forgotten wake-up into a failed assertion. Runs in debug builds, after each iteration.
+    pub(in crate::server) fn assert_no_forgotten_waiter(&self) {
+        for cause in WaitCause::ALL {
+            let is_forgotten = self.blocked.waiting().has(cause) && !self.is_wake_expected(cause);
+            assert!(!is_forgotten, "nothing will wake the requests that wait for {cause:?}");
+        }
+    }
+}
