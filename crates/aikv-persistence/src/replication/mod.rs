@@ -2,7 +2,7 @@
 //! `FAILOVER` in progress. `server::replication` connects this state to clients and the keyspace.
 //!
 //! The offset in a `PSYNC` request is one-based: it identifies the first missing byte, so it is one more than
-//! the replica's [`ReplOffset`](aikv_db::propagation::ReplOffset).
+//! the replica's [`ReplOffset`].
 //!
 //! - `primary`, `replicas` and `rdb_pipe`: the primary's side.
 //! - `primary_link`, `handshake` and `rdb_receiver`: the replica's side.
