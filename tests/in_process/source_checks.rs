@@ -150,9 +150,9 @@ fn check_ignored_tests(file: &File) -> Vec<Violation> {
         let line = line.trim_start();
         is_long_run |= line.starts_with("#[ignore") && !line.starts_with("#[ignore = \"needs ");
         let name = line.strip_prefix("fn ")?.split('(').next()?;
-        let lacks_target = std::mem::take(&mut is_long_run)
+        let has_no_target = std::mem::take(&mut is_long_run)
             && !makefile.lines().any(|recipe| runs_ignored_test(recipe, file, name));
-        lacks_target.then(|| format!("no target of the Makefile runs the ignored test `{name}`"))
+        has_no_target.then(|| format!("no target of the Makefile runs the ignored test `{name}`"))
     })
 }
 

@@ -360,14 +360,14 @@ fn index_churn(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
     Some(vec![Actor { rate: Some(stage.draw.within(3..=50)), ..actor }])
 }
 
-/// Fills the memory with keys that nobody reads, beside a hot set of at most an eighth of it.
+/// Fills the memory with keys that are never read, beside a hot set of at most an eighth of it.
 pub fn full_cache(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
     let free_bytes = stage.options.memory_limit?.free_bytes;
     let value_bytes = stage.draw.within(150..=20_000);
     let indexes = stage.draw.within(100..=5_000).min(free_bytes / 8 / (value_bytes + 100));
     let preloads = vec![Preload::new("SET hot:{i} {value} EX 9000", indexes)];
     let hot = Actor { role: Role::HotReader, depth: 200, ..Actor::sending("hot-set", "GET hot:{i}") };
-    let filler = Actor::sending("filler", "SET a-page-that-nobody-reads-again:{n} {value} EX 3000");
+    let filler = Actor::sending("filler", "SET a-page-that-is-never-read-back:{n} {value} EX 3000");
     // The filler replaces the free memory up to four times per second.
     let keys_per_second = free_bytes * stage.draw.within(50..=400) / 100 / (value_bytes + 100);
     Some(vec![

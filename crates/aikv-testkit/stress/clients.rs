@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// A batch that got all its replies, or a message that a subscriber received.
 pub struct Exchange {
     pub sent: Instant,
-    pub answered: Instant,
+    pub replied: Instant,
     pub replies: usize,
     /// The replies that are neither nil nor an error.
     pub hits: usize,
@@ -56,7 +56,7 @@ pub struct ActorClient<'a> {
 }
 
 impl<'a> ActorClient<'a> {
-    /// `number` tells the clients of one actor apart.
+    /// `number` distinguishes the clients of one actor.
     pub fn new(actor: &'a Actor, number: usize, endpoint: Endpoint, port: u16, stop: &'a AtomicBool) -> Self {
         ActorClient {
             actor,
@@ -164,7 +164,7 @@ impl<'a> ActorClient<'a> {
             await_info(connection, lines)?;
         }
         self.record.acknowledged += hits;
-        let exchange = Exchange { sent: batch.sent, answered: Instant::now(), replies: batch.requests, hits };
+        let exchange = Exchange { sent: batch.sent, replied: Instant::now(), replies: batch.requests, hits };
         self.record.exchanges.push(exchange);
         Ok(())
     }

@@ -4,7 +4,7 @@ use crate::draw::Draw;
 use crate::requests::{Preload, Template};
 use aikv_testkit::{Client, Reply};
 
-/// One kind of large value. Requests are [`Template`] lists, in which `SIZE` stands for a number of elements.
+/// One kind of large value. Requests are [`Template`] lists, in which `SIZE` is a number of elements.
 pub struct DataType {
     pub name: &'static str,
     /// The group in COMMAND DOCS whose commands apply to the key `big`. Empty if there is no such key.
@@ -21,7 +21,7 @@ pub struct DataType {
     len: &'static str,
     pub page: &'static str,
     pub whole: &'static str,
-    /// `KEYS` stands for the names of all keys of the dataset.
+    /// `KEYS` is replaced by the names of all keys of the dataset.
     pub union: Option<&'static str>,
     /// Changes the value in place, and keeps its size.
     pub write: &'static str,

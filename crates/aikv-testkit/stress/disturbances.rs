@@ -90,7 +90,7 @@ fn stop_primary(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration)
 }
 
 fn long_script(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
-    // TIME stands still during a script, so this measures CPU time.
+    // TIME does not advance during a script, so this measures CPU time.
     const SOURCE: &[u8] = b"local stop = os.clock() + ARGV[1] / 1000 while os.clock() < stop do end";
     if let Some(mut client) = deployment.data_client() {
         client.try_call(&[b"EVAL", SOURCE, b"0", duration.as_millis().to_string().as_bytes()]);
@@ -105,7 +105,7 @@ fn slow_fsync(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
     sleep(duration.saturating_sub(Duration::from_secs(1)));
 }
 
-/// One client asks for the dataset and for 64 MB of other replies, and a second one subscribes.
+/// One client requests the dataset and 64 MB of other replies, and a second one subscribes.
 fn stop_reading(deployment: &mut Deployment<'_>, dataset: Dataset, duration: Duration) {
     let reads = format!("{}\r\n{}", dataset.data_type.whole, "GET wide\r\n".repeat(256));
     let open = |requests: &str| {

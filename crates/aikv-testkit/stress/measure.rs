@@ -43,7 +43,7 @@ pub struct ActorMeasurement {
     pub errors: BTreeSet<String>,
     pub closes: usize,
     pub timeouts: usize,
-    /// The writes that the actor's counter lacks, or if negative, has too many.
+    /// The writes that are missing from the actor's counter. Negative if the counter is too high.
     pub lost_writes: i64,
 }
 
@@ -209,21 +209,21 @@ fn run_phases(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Durat
 }
 
 fn overlap(exchange: &Exchange, time: &Range<Instant>) -> Duration {
-    exchange.answered.min(time.end).saturating_duration_since(exchange.sent.max(time.start))
+    exchange.replied.min(time.end).saturating_duration_since(exchange.sent.max(time.start))
 }
 
 fn summarize(actor: &Actor, records: &[Record], timeline: &Timeline, lost_writes: i64) -> ActorMeasurement {
     let exchanges = || records.iter().flat_map(|record| &record.exchanges);
     let within = |time: &Range<Instant>| {
-        exchanges().filter(|exchange| time.contains(&exchange.answered)).collect::<Vec<_>>()
+        exchanges().filter(|exchange| time.contains(&exchange.replied)).collect::<Vec<_>>()
     };
     let replies = |time: &Range<Instant>| within(time).iter().map(|exchange| exchange.replies).sum::<usize>();
     let rate = |time: &Range<Instant>| replies(time) as f64 / (time.end - time.start).as_secs_f64();
     let wait = |exchange: &Exchange| {
         let paused: Duration = timeline.pauses.iter().map(|pause| overlap(exchange, pause)).sum();
-        (exchange.answered - exchange.sent).saturating_sub(paused)
+        (exchange.replied - exchange.sent).saturating_sub(paused)
     };
-    let end = exchanges().map(|exchange| exchange.answered).fold(timeline.after.end, Instant::max);
+    let end = exchanges().map(|exchange| exchange.replied).fold(timeline.after.end, Instant::max);
     let hits: usize = within(&timeline.after).iter().map(|exchange| exchange.hits).sum();
     let percent = |count: usize| 100.0 * count as f64 / replies(&timeline.after).max(1) as f64;
     ActorMeasurement {
@@ -262,7 +262,7 @@ fn count_lost_writes(deployment: &Deployment<'_>, actor: &Actor, records: &[Reco
     if difference() == Some(0) || deployment.servers().iter().any(is_short_of_memory) {
         return 0;
     }
-    // Nobody has waited for the last writes of a client that sends and closes.
+    // The last writes of a client that sends and closes may still be running.
     sleep(RECOVERY_TIME);
     difference().unwrap_or(0)
 }

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A request that has had no reply for this long counts as unanswered.
+/// A request that has had no reply for this long has timed out.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// A request with the placeholders `{i}`, `{n}`, `{port}` and `{value}`, which [`Fill`] replaces.

@@ -296,7 +296,7 @@ impl<'a> Deployment<'a> {
         &mut self.servers
     }
 
-    /// Returns the position of a node in [`Deployment::servers`]. A lone server stands in for a replica.
+    /// Returns the position of a node in [`Deployment::servers`]. Without a replica, returns the primary.
     pub fn position(&self, node: Node) -> usize {
         let is_leader = |server: &Server| self.is_cluster() && server.info().contains("role:master");
         let primary = self.servers.iter().position(is_leader).unwrap_or(0);
