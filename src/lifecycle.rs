@@ -1,6 +1,7 @@
 //! The server's lifecycle state: loading, client pauses, replica mode and shutdown. This state determines how
 //! expired keys are treated.
 
+use aikv_clients::client::waiting::WaitCause;
 use aikv_config::ShutdownFlags;
 use aikv_db::keyspace::ExpirePolicy;
 use aikv_sys::clock::MonoMs;
@@ -162,6 +163,13 @@ impl Lifecycle {
     pub(crate) fn current_pause(&self) -> Option<Pause> {
         let combine = |a: Pause, b: Pause| Pause { all: a.all || b.all, until: a.until.min(b.until) };
         self.pauses.iter().flatten().copied().reduce(combine)
+    }
+
+    /// Returns the cause for which a request waits during a pause.
+    pub(crate) fn pause_cause(&self) -> WaitCause {
+        let requested = [PauseReason::Client, PauseReason::Shutdown, PauseReason::Failover];
+        let is_requested = requested.into_iter().any(|reason| self.is_paused_for(reason));
+        if is_requested { WaitCause::Pause } else { WaitCause::Throttle }
     }
 
     /// Records a shutdown signal.

@@ -46,6 +46,9 @@ impl TestServer {
     ) -> Result<TestServer, Box<dyn Error>> {
         // KEYS and SCAN return keys in hash order, which must be the same in every run.
         aikv_collections::hash::seed_hashes(seed);
+        if !background.pool_host().has_threads() {
+            aikv_sys::alloc::ledger::isolate_thread();
+        }
         Ok(TestServer(Server::new(config, clock, seed, background)?))
     }
 

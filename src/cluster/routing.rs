@@ -266,8 +266,10 @@ impl Router<'_> {
         access: SlotAccess,
     ) -> Result<(), Rejection> {
         let is_up = self.node.is_cluster_up(self.config);
-        let is_delayed = self.node.slot_migrations.is_delaying_writes() && self.must_wait_for_export(request);
-        if is_delayed || self.node.routing.is_slot_paused(slot) {
+        if self.node.slot_migrations.is_delaying_writes() && self.must_wait_for_export(request) {
+            return Err(Rejection::Wait(WaitCause::Throttle));
+        }
+        if self.node.routing.is_slot_paused(slot) {
             return Err(Rejection::Wait(WaitCause::Routing));
         }
         if is_up && self.node.serves_stable_slot(slot) {

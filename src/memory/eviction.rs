@@ -99,7 +99,7 @@ impl EvictionState {
     /// Starts a round if keys must be evicted. If this returns true, call
     /// [`EvictionState::perform_evictions`] in an execution unit and then [`EvictionState::finish_round`].
     #[inline]
-    pub(crate) fn start_round(&mut self, keyspace: &mut Keyspace, clock: &Clock) -> bool {
+    pub(crate) fn start_round(&mut self, keyspace: &Keyspace, clock: &Clock) -> bool {
         if self.excess_bytes(keyspace) == 0 {
             self.mark_within_limit(clock);
             return false;
@@ -109,10 +109,7 @@ impl EvictionState {
             return false;
         }
         self.round_started_ns = clock.mono_ns();
-        if self.exceeded_since_ns.is_none() {
-            self.exceeded_since_ns = Some(self.round_started_ns);
-            keyspace.begin_evictions();
-        }
+        self.exceeded_since_ns.get_or_insert(self.round_started_ns);
         true
     }
 

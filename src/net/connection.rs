@@ -23,6 +23,11 @@ use std::time::Duration;
 const SLICES_MAX: usize = 64;
 /// Maximum bytes written to one connection per iteration, so that a huge reply does not delay other clients.
 pub(super) const WRITE_BUDGET: usize = 1024 * 1024;
+
+/// Returns true if a write has failed because the peer is gone. What the peer has sent can still be read.
+pub(super) fn is_reset(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
+}
 /// Minimum receive low-water mark in bytes. For fewer bytes, the system call that sets the mark would cost as
 /// much as the event loop iteration that it saves.
 const LOW_WATER_MIN: usize = 64 * 1024;

@@ -3,11 +3,10 @@
 //! is left, including errors.
 
 use super::Reactor;
-use super::connection::WRITE_BUDGET;
+use super::connection::{WRITE_BUDGET, is_reset};
 use aikv_clients::client::{ClientRole, CloseMode};
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::uring::SOCKETS_MAX;
-use std::io::ErrorKind;
 use std::os::fd::BorrowedFd;
 
 impl Reactor {
@@ -64,13 +63,12 @@ impl Reactor {
             return;
         }
         let sendable = client.sendable_bytes(self.server.repl_stream.durable_offset());
-        // The server puts no more into a replica's buffer than one iteration may send.
-        let budget = if client.role == ClientRole::Replica { usize::MAX } else { WRITE_BUDGET };
+        // Other clients produce the output of these, which would fall behind once iterations get long.
+        let is_fed = client.role == ClientRole::Replica || client.subscriptions.is_some();
+        let budget = if is_fed { usize::MAX } else { WRITE_BUDGET };
         let result = connection.write(&mut client.reply, sendable, budget, already_sent);
-        let is_lost = |kind| matches!(kind, ErrorKind::BrokenPipe | ErrorKind::ConnectionReset);
-        let may_run = || client.role == ClientRole::Normal && client.close.is_none();
         let has_input = || client.query_buf.has_more() || connection.is_readable();
-        if result.as_ref().is_err_and(|error| is_lost(error.kind())) && may_run() && has_input() {
+        if result.as_ref().is_err_and(is_reset) && client.runs_after_reset() && has_input() {
             // The connection is closed when reading fails too, after the remaining requests have run.
             client.discard_output();
             self.server.clients.end_backpressure(index);

@@ -139,7 +139,7 @@ impl Server {
         self.refresh_derived_state();
         self.wake(WaitCause::Pause);
         // A handover ends with its pause.
-        self.wake(WaitCause::Routing);
+        self.resume_postponed_clients();
     }
 
     /// Checks some clients for timeouts and resizes their buffers, like `clientsCron` in Redis.

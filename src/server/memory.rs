@@ -4,19 +4,17 @@
 use super::Server;
 use crate::memory::defrag::{DefragConditions, DefragCtx, DefragState};
 use aikv_clients::client::CloseMode;
-use aikv_db::budget::TemporaryMemory;
-use aikv_sys::alloc::{headroom, output};
-use std::sync::atomic::Ordering;
+use aikv_sys::alloc::headroom;
 
-/// The Lua heaps count toward `maxmemory` up to this size. Beyond it, they hold the garbage of scripts.
-const COUNTED_LUA_BYTES: usize = 1 << 20;
+/// Writers wait while eviction in the background is behind by more than this fraction of `maxmemory`.
+const MAX_EXCESS_DIVISOR: usize = 32;
 
 /// Whether commands can get more memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum MemoryStatus {
     Available,
-    /// Memory may be over the limit, but values can still become cold.
-    Freezing,
+    /// Memory may be over the limit, but background work is making room.
+    MakingRoom,
     /// Memory is over the limit, and nothing more can be evicted.
     Exhausted,
 }
@@ -35,11 +33,37 @@ impl Server {
 
     #[inline(never)]
     fn evict_excess(&mut self) -> MemoryStatus {
-        self.refresh_uncounted_bytes();
-        if self.keyspace.can_make_room() && !self.is_loading() {
-            return MemoryStatus::Freezing;
+        if self.is_evicting_in_background() || (self.keyspace.can_make_room() && !self.is_loading()) {
+            return MemoryStatus::MakingRoom;
         }
-        if !self.memory.eviction.start_round(&mut self.keyspace, &self.time.clock) {
+        self.run_eviction_round()
+    }
+
+    /// Returns true if commands leave the rest of an eviction to the event loop. A key on disk frees little,
+    /// so one large write can evict thousands, which must not delay every command.
+    fn is_evicting_in_background(&self) -> bool {
+        self.memory.eviction.is_evicting() && self.keyspace.cold_stats().tier_keys.get() > 0
+    }
+
+    /// Returns true if commands that need memory must wait for freezing or eviction.
+    pub(super) fn is_making_room(&self) -> bool {
+        let max_excess_bytes = self.config.maxmemory as usize / MAX_EXCESS_DIVISOR;
+        self.keyspace.is_making_room()
+            || (self.is_evicting_in_background() && self.keyspace.excess_bytes(0) > max_excess_bytes)
+    }
+
+    /// Continues an eviction that has reached its time limit.
+    pub(super) fn continue_evictions(&mut self, deadline_ns: u64) {
+        self.run_eviction_round();
+        while self.is_evicting_in_background() && self.time.clock.mono_ns() < deadline_ns {
+            self.run_eviction_round();
+        }
+    }
+
+    fn run_eviction_round(&mut self) -> MemoryStatus {
+        self.memory.eviction.import_bytes =
+            self.cluster.node().map_or(0, |node| node.slot_migrations.import_headroom_bytes());
+        if !self.memory.eviction.start_round(&self.keyspace, &self.time.clock) {
             return MemoryStatus::Available;
         }
         let evicted = self.keyspace.stats.evicted;
@@ -61,19 +85,11 @@ impl Server {
         if enough { MemoryStatus::Available } else { MemoryStatus::Exhausted }
     }
 
-    /// Reports the server's buffers to the keyspace, which measures the memory against `maxmemory`.
-    pub(super) fn refresh_uncounted_bytes(&mut self) {
-        self.keyspace.other_memory.uncounted_bytes = self.buffer_bytes();
-        self.memory.eviction.import_bytes =
-            self.cluster.node().map_or(0, |node| node.slot_migrations.import_headroom_bytes());
-    }
-
     pub(super) fn memory_cron(&mut self) {
         self.stats.memory.sample();
         headroom::expire(self.time.now.mono());
-        self.refresh_uncounted_bytes();
-        self.keyspace.other_memory.index_bytes =
-            self.search.iter().map(|entry| entry.index().memory_bytes()).sum();
+        self.scripting.count_garbage();
+        self.keyspace.index_bytes = self.search.iter().map(|entry| entry.index().memory_bytes()).sum();
     }
 
     /// Disconnects the clients with the most unsent output if it would exhaust the memory of the process.
@@ -84,32 +100,6 @@ impl Server {
                 self.close_client(index, CloseMode::Now);
             }
         }
-    }
-
-    /// Returns the memory that does not count toward `maxmemory`: replica output, the replication buffer
-    /// beyond the backlog, unwritten AOF data and the Raft logs. If these buffers counted, they could trigger
-    /// evictions. Each eviction is propagated as a deletion, so the buffers would grow further.
-    /// Unsent output and the temporary memory of scripts, tasks, cursors and cold values do not count either,
-    /// so that a read evicts nothing.
-    pub(crate) fn uncounted_bytes(&self) -> usize {
-        self.buffer_bytes() + output::total_bytes() + self.keyspace.cold_allowance_bytes()
-    }
-
-    fn buffer_bytes(&self) -> usize {
-        let clients = self.replication.replicas.iter().filter_map(|(_, r)| self.clients.get(r.client_index));
-        let output: usize =
-            clients.map(|client| client.reply.shared_bytes() + client.reply.fixed_bytes()).sum();
-        let raft_logs =
-            self.cluster.node().map_or(0, |cluster| cluster.raft_status.log_bytes.load(Ordering::Relaxed));
-        let stream_bytes =
-            self.repl_stream.memory_bytes().saturating_sub(self.repl_stream.backlog_size() as usize);
-        let buffers = stream_bytes + self.persistence.aof.unwritten_bytes() + output + raft_logs as usize;
-        let queue_bytes = match self.repl_stream.queued_bytes() {
-            0 => 0,
-            bytes => bytes + self.repl_stream.spare_queue_bytes(),
-        };
-        let lua_bytes = self.scripting.scripts.used_bytes().saturating_sub(COUNTED_LUA_BYTES);
-        buffers + queue_bytes + lua_bytes + TemporaryMemory::total_bytes()
     }
 
     /// Runs a slice of active defrag if one is due.

@@ -158,13 +158,13 @@ const INDEXING: Job = Job {
     during_script: DuringScript::Waits,
 };
 const COLD_VALUES: Job = Job {
-    run: Run::Sliced(Server::advance_cold_values),
+    run: Run::Awaited(Server::advance_cold_values),
     next_due: |s| if s.keyspace.uses_cold_values() { s.cold_values_due() } else { Due::Never },
     during_script: DuringScript::Waits,
 };
-/// Limited by `maxmemory-eviction-tenacity`.
+/// Each round is limited by `maxmemory-eviction-tenacity`.
 const EVICTION: Job = Job {
-    run: Run::Whole(|s| _ = s.perform_evictions()),
+    run: Run::Awaited(Server::continue_evictions),
     next_due: |s| Due::now_if(s.memory.eviction.is_evicting() && !s.keyspace.can_make_room(), Due::Never),
     during_script: DuringScript::Waits,
 };

@@ -294,7 +294,7 @@ fn stream_consumer_waits_like_any_writer_and_info_shows_the_cause() {
     test.server.advance_ms(7);
     test.server.begin_iteration();
     let fields = "waiting_requests:1\r\n\
-        waiting_requests_by_cause:pause=0,routing=0,snapshot=0,large_read=1,memory=0,disk=0\r\n\
+        waiting_requests_by_cause:pause=0,throttle=0,routing=0,snapshot=0,large_read=1,memory=0,disk=0\r\n\
         oldest_waiting_request_ms:7\r\n";
     assert!(test.inline("INFO clients").contains(fields));
     test.server.close_client(consumer, CloseMode::Now);

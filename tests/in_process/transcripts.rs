@@ -64,9 +64,6 @@ fn transcripts_with_all_reads_deferred() {
 }
 
 fn run_all(config: &Config) {
-    // Eviction subtracts the unsent output of all tests in this process from the memory of this thread. With
-    // this block, which is never touched, the rest still exceeds `maxmemory 1`.
-    let _ballast = std::hint::black_box(Vec::<u8>::with_capacity(1 << 30));
     let only = std::env::var("AIKV_CASES").unwrap_or_default();
     let is_default = !config.debug_cold_values && config.debug_large_read_elements > 0;
     let update = std::env::var_os("AIKV_UPDATE_CASES").is_some() && is_default;

@@ -98,9 +98,11 @@ fn pipeline_runs_to_its_end_after_a_reply_has_failed() {
         let mut client = UnixStream::connect(dir.path().join("socket")).expect("connect");
         client.write_all(b"PING\r\n").and_then(|()| client.read_exact(&mut [0; 7])).expect("a reply");
         server.signal(libc::SIGSTOP);
-        client.write_all(&b"INCR n\r\n".repeat(1000)).expect("send the pipeline");
+        client.write_all(&b"INCR n\r\n".repeat(10_000)).expect("send the pipeline");
         drop(client);
         server.signal(libc::SIGCONT);
-        aikv_testkit::wait_until("all requests have run", || server.connect().line("GET n").text() == "1000");
+        aikv_testkit::wait_until("all requests have run", || {
+            server.connect().line("GET n").text() == "10000"
+        });
     }
 }

@@ -415,11 +415,12 @@ fn commands_of_a_transaction_or_script_share_a_configured_memory_limit() {
     let fill = "EVAL for~i=1,1e6~do~redis.call('set',i,ARGV[1])~end 0 «x»60000";
     assert_error(&run(&mut client, fill), MEMORY, fill);
     // Overwriting one key does not grow the dataset. Only the propagated commands need memory, and they are
-    // copied two more times.
+    // copied once more. The queue has kept a buffer of 1 MiB.
     let overwrite =
         "EVAL for~i=1,1e6~do~redis.call('set','n',i)~redis.call('set','s',ARGV[1])~end 0 «x»60000";
     assert_error(&run(&mut client, overwrite), MEMORY, overwrite);
-    assert!(client.inline("GET n").parse::<usize>().unwrap() < LIMIT_BYTES / 60_000 / 2);
+    let rounds = client.inline("GET n").parse::<usize>().unwrap();
+    assert!(rounds <= (LIMIT_BYTES + (1 << 20)) / 60_000 / 2, "{rounds}");
 }
 
 #[test]

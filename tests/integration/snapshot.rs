@@ -97,6 +97,24 @@ fn only_in_place_writers_of_an_unwritten_large_value_wait() {
 }
 
 #[test]
+fn replicated_write_waits_for_the_snapshot_without_blocking_the_replica() {
+    let dirs = [(); 2].map(|()| TempDir::new().unwrap());
+    let [(primary, mut writer), (_replica, mut reader)] =
+        dirs.each_ref().map(|dir| start(dir.path(), "thread"));
+    add_large_hash(&mut writer, "hot");
+    run(&mut reader, &[&format!("REPLICAOF 127.0.0.1 {}", primary.port)]);
+    wait_until("the resync", || reader.info("master_link_status") == "up");
+    run(&mut reader, &[STALL_WRITER, "CONFIG SET snapshot-stall-timeout 1000000", "BGSAVE"]);
+    run(&mut writer, &["MULTI", "HSET hot new 1", "INCR small", "EXEC"]);
+    wait_until("the link to wait", || reader.info("waiting_requests_by_cause").contains("snapshot=1"));
+    assert_eq!(reader.line("HLEN hot"), Reply::Int(2000));
+    // FLUSHALL cancels the save.
+    run(&mut reader, &["CONFIG SET replica-read-only no", "FLUSHALL"]);
+    wait_until("the write", || reader.line("HLEN hot") == Reply::Int(1));
+    assert_eq!(number(&mut reader, "snapshot_blocking_waits"), 0);
+}
+
+#[test]
 fn large_values_are_written_instead_of_copied() {
     let dir = TempDir::new().unwrap();
     let (_server, mut client) = start(dir.path(), "thread");

@@ -5,7 +5,7 @@
 //! is exact unless the buffer has grown by appending.
 
 use crate::{prefetch, size_class};
-use aikv_sys::alloc::output;
+use aikv_sys::alloc::ledger::OutputMemory;
 use aikv_sys::defrag::Defragger;
 use std::alloc::{Layout, alloc, alloc_zeroed, dealloc, handle_alloc_error, realloc};
 use std::fmt;
@@ -438,7 +438,7 @@ impl Drop for Blob {
             let capacity = self.capacity();
             match self.header().refs.fetch_sub(1, Ordering::Release) {
                 1 => {}
-                refs if refs % OUTPUT_REF == 1 => return output::adjust(capacity as isize),
+                refs if refs % OUTPUT_REF == 1 => return OutputMemory::adjust(capacity as isize),
                 _ => return,
             }
         }
@@ -459,7 +459,7 @@ impl AsRef<[u8]> for OutputRef {
 impl Drop for OutputRef {
     fn drop(&mut self) {
         if self.0.header().refs.fetch_sub(OUTPUT_REF, Ordering::Release) == OUTPUT_REF {
-            output::adjust(-(self.0.capacity() as isize));
+            OutputMemory::adjust(-(self.0.capacity() as isize));
             // SAFETY: this was the last reference of either kind.
             unsafe { self.0.free() }
         }

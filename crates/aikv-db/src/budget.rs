@@ -19,10 +19,9 @@
 use aikv_config::Config;
 use aikv_sys::process::total_system_memory;
 use aikv_sys::util::cgroup;
-use std::cell::Cell;
-use std::marker::PhantomData;
 use std::sync::LazyLock;
 
+pub use aikv_sys::alloc::ledger::TemporaryMemory;
 pub use aikv_sys::budget::{Budget, BudgetLimits, Exceeded};
 
 /// Bytes that can be allocated and filled in one step.
@@ -50,46 +49,8 @@ pub fn request_limits(config: &Config) -> BudgetLimits {
     BudgetLimits { memory_bytes, steps }
 }
 
-thread_local! {
-    /// Kept per thread, like the allocator's counters from which eviction subtracts this sum.
-    static TEMPORARY_BYTES: Cell<usize> = const { Cell::new(0) };
-}
-
 /// The tasks and cursors of all clients hold too much memory.
 pub struct NoTemporaryMemory;
-
-/// Accounts for memory that a task or a cursor holds between execution units, until this value is dropped.
-/// Such memory does not count toward `maxmemory`. `request-memory-limit` limits the total instead.
-#[derive(Default)]
-pub struct TemporaryMemory {
-    bytes: usize,
-    same_thread: PhantomData<*const ()>,
-}
-
-impl TemporaryMemory {
-    /// Returns the bytes of all owners.
-    #[inline]
-    pub fn total_bytes() -> usize {
-        TEMPORARY_BYTES.get()
-    }
-
-    /// Returns the bytes of this owner.
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Replaces the bytes of this owner.
-    pub fn set(&mut self, bytes: usize) {
-        TEMPORARY_BYTES.set(TEMPORARY_BYTES.get() - self.bytes + bytes);
-        self.bytes = bytes;
-    }
-}
-
-impl Drop for TemporaryMemory {
-    fn drop(&mut self) {
-        self.set(0);
-    }
-}
 
 /// The cost of changes that are planned but not yet applied.
 pub struct Estimate<'b> {

@@ -7,12 +7,13 @@
 //! exit. Reading used memory takes no lock, so it is also safe in a fork child.
 
 use crate::crash::note_allocation;
+use ledger::Ledger;
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 
 pub mod headroom;
-pub mod output;
+pub mod ledger;
 #[cfg(any(miri, feature = "sanitizer"))]
 mod system;
 
@@ -102,15 +103,12 @@ unsafe impl GlobalAlloc for Jemalloc {
     }
 }
 
-/// The sum of the net allocations that threads have published, in bytes.
-static PUBLISHED: AtomicI64 = AtomicI64::new(0);
-
 /// The calling thread's view of jemalloc's counters.
 #[derive(Clone, Copy)]
 struct Counters {
     allocated: *const u64,
     deallocated: *const u64,
-    /// This thread's contribution to [`PUBLISHED`]. The thread's own counters include these bytes too, so
+    /// This thread's contribution to the [`Ledger`]. The thread's own counters include these bytes too, so
     /// they must not be counted twice when the thread reads the used memory.
     published: i64,
 }
@@ -172,7 +170,7 @@ impl Counters {
 #[inline]
 pub fn used_memory() -> usize {
     let local = counters();
-    let total = local.net_allocated() - local.published + PUBLISHED.load(Ordering::Relaxed);
+    let total = local.net_allocated() - local.published + Ledger::current().published.load(Ordering::Relaxed);
     usize::try_from(total).unwrap_or(0)
 }
 
@@ -182,7 +180,7 @@ pub fn used_memory() -> usize {
 pub fn publish() {
     let mut local = counters();
     let net_allocated = local.net_allocated();
-    PUBLISHED.fetch_add(net_allocated - local.published, Ordering::Relaxed);
+    Ledger::current().published.fetch_add(net_allocated - local.published, Ordering::Relaxed);
     local.published = net_allocated;
     COUNTERS.set(local);
 }
@@ -616,7 +614,7 @@ mod tests {
         let kept = thread.join().expect("the thread does not panic");
         // Expect only half of the 64 MiB. Other tests pass memory between threads, and a free that is
         // published before its allocation lowers the total.
-        assert!(PUBLISHED.load(Ordering::Relaxed) > 32 << 20);
+        assert!(Ledger::current().published.load(Ordering::Relaxed) > 32 << 20);
         assert!(used_memory() > 32 << 20);
         drop(kept);
     }

@@ -19,6 +19,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_cha
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
+use crate::alloc::ledger::Ledger;
 use crate::{alloc, process, signals, throttle};
 
 /// Capacity of each job queue. Its memory (about 100 KiB) is allocated at startup.
@@ -128,8 +129,9 @@ impl Shared {
 impl Worker {
     fn start(name: &str, priority: Priority, shared: &Arc<Shared>) -> io::Result<Worker> {
         let (sender, receiver): (SyncSender<Job>, Receiver<Job>) = sync_channel(QUEUE_LIMIT);
-        let shared = Arc::clone(shared);
+        let (shared, ledger) = (Arc::clone(shared), Ledger::current());
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            ledger.join();
             block_signals();
             if priority == Priority::Low {
                 process::lower_thread_priority();
@@ -176,7 +178,9 @@ fn next_job(queue: &Receiver<Job>) -> Option<Job> {
 /// # Errors
 /// Fails if the OS cannot create the thread.
 pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let ledger = Ledger::current();
     let run = move || {
+        ledger.join();
         block_signals();
         // This thread frees memory that other threads allocated. Calling `publish` once makes the thread
         // publish again when it exits, so that those frees are subtracted from the used memory.

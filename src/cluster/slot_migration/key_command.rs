@@ -1,6 +1,7 @@
 //! The command that recreates a key on the target. A thread serializes a large key, so that the source keeps
 //! serving meanwhile.
 
+use super::send_window::uncounted;
 use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
 use aikv_db::keyspace::snapshot::LentKey;
 use aikv_db::resp::push_request;
@@ -24,7 +25,7 @@ pub(super) fn restore_command(entry: &Entry) -> Result<Bytes, String> {
     let args: [&[u8]; 6] = [b"RESTORE", key, expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
     let mut command = Vec::new();
     push_request(&mut command, args.into_iter());
-    Ok(command.into())
+    Ok(uncounted(command))
 }
 
 /// A large key that a thread is serializing.

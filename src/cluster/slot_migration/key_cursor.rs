@@ -1,5 +1,7 @@
 //! Tracks which keys of a slot export have been sent.
 
+use aikv_sys::alloc::ledger::BufferMemory;
+use aikv_sys::alloc::size_class;
 use aikv_sys::util::hash_slot::key_slot;
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,6 +15,7 @@ pub(crate) struct KeyCursor {
     /// them have been sent.
     keys: Vec<Box<[u8]>>,
     sent_keys: usize,
+    keys_memory: BufferMemory,
     /// Keys to send again after all other keys. Each value is read when its key is resent.
     keys_to_resend: BTreeSet<Vec<u8>>,
 }
@@ -24,6 +27,7 @@ impl KeyCursor {
             current_slot: None,
             keys: Vec::new(),
             sent_keys: 0,
+            keys_memory: BufferMemory::default(),
             keys_to_resend: BTreeSet::new(),
         }
     }
@@ -34,6 +38,8 @@ impl KeyCursor {
             let slot = self.pending_slots.pop_front()?;
             self.keys = list_keys(slot);
             self.keys.sort_unstable();
+            let name_bytes: usize = self.keys.iter().map(|key| size_class(key.len())).sum();
+            self.keys_memory.set(name_bytes + self.keys.capacity() * size_of::<Box<[u8]>>());
             self.current_slot = Some(slot);
             self.sent_keys = 0;
         }

@@ -3,6 +3,8 @@
 use aikv_cluster::timing::Timing;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::push_request;
+use aikv_sys::alloc::ledger::BufferMemory;
+use aikv_sys::alloc::size_class;
 use aikv_sys::clock::MonoMs;
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
@@ -27,6 +29,12 @@ struct PendingRelease {
     repl_offset: ReplOffset,
 }
 
+/// Converts a part of the stream. The part does not count toward `maxmemory`, so that an export evicts no key.
+pub(super) fn uncounted(bytes: Vec<u8>) -> Bytes {
+    let heap_bytes = size_class(bytes.capacity());
+    BufferMemory::share(bytes, heap_bytes)
+}
+
 /// The part of the stream that the target has not acknowledged.
 pub(crate) struct SendWindow {
     /// The stream from `acked_offset` on.
@@ -37,6 +45,8 @@ pub(crate) struct SendWindow {
     queued_bytes: u64,
     /// Forwarded writes that must follow a key that is still being serialized, if there is one.
     held_writes: Option<Vec<u8>>,
+    /// The memory of `unacked` and `held_writes`, and of the chunks that are copied from `unacked`.
+    memory: BufferMemory,
     /// Stream offset just past the last key's RESTORE or DEL command.
     last_key_offset: u64,
     acked_offset: u64,
@@ -65,6 +75,7 @@ impl SendWindow {
             queued: VecDeque::new(),
             queued_bytes: 0,
             held_writes: None,
+            memory: BufferMemory::default(),
             last_key_offset: 0,
             acked_offset: 0,
             sent_offset: 0,
@@ -129,6 +140,12 @@ impl SendWindow {
             self.queued_bytes -= part.len() as u64;
             self.queued.pop_front_if(|first| first.is_empty());
         }
+        self.count_memory();
+    }
+
+    /// `unacked` keeps its allocation, which doubles as it grows, until the export ends.
+    fn count_memory(&mut self) {
+        self.memory.set(3 * self.capacity() + self.held_writes.as_ref().map_or(0, Vec::capacity));
     }
 
     /// Holds later writes back until the next [`SendWindow::push_key`].
@@ -141,7 +158,7 @@ impl SendWindow {
         self.append(command);
         self.last_key_offset = self.end_offset();
         if let Some(writes) = self.held_writes.take() {
-            self.append(writes.into());
+            self.append(uncounted(writes));
         }
     }
 
@@ -152,8 +169,9 @@ impl SendWindow {
         self.write_credit -= bytes.len() as i64;
         match &mut self.held_writes {
             Some(held) => held.extend(bytes),
-            None => self.append(bytes.into()),
+            None => self.append(uncounted(bytes)),
         }
+        self.count_memory();
     }
 
     pub(super) fn is_target_silent(&self, now: MonoMs, timing: Timing) -> bool {

@@ -389,7 +389,8 @@ impl Reactor {
                 outgoing.push(ToWorker::Credit { token: link.token, window });
             }
         }
-        if link.peer == PeerState::Broken && client.has_delayed_requests() {
+        if link.peer == PeerState::Reset || (link.peer == PeerState::Broken && client.has_delayed_requests())
+        {
             client.discard_output();
             (link.written, link.handed_over) = (client.bytes_out, client.bytes_out);
         }
@@ -408,11 +409,13 @@ impl Reactor {
         let Some(link) = self.io_threads.links.get_mut(index) else { return };
         let Some(client) = self.server.clients.get(index) else { return };
         let is_finished = link.peer == PeerState::Finished && !client.query_buf.needs_processing();
+        let is_lost =
+            link.peer == PeerState::Broken || (link.peer == PeerState::Reset && !client.runs_after_reset());
         match client.blocked.as_deref() {
             // Keep the client, because its next request is only waiting for another thread and must
             // still run. This function is called again after that request has run.
             _ if client.outlives_connection() => {}
-            _ if link.peer == PeerState::Broken => self.server.close_client(index, CloseMode::Now),
+            _ if is_lost => self.server.close_client(index, CloseMode::Now),
             _ if client.close.is_some() => {}
             None if is_finished => self.server.close_client(index, CloseMode::AfterReply),
             Some(reason) if reason.survives_half_close() => self.server.clients.probe_after_eof(index),

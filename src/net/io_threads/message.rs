@@ -103,6 +103,8 @@ pub(super) enum PeerState {
     Closing,
     /// All input has been delivered. The client may still read.
     Finished,
+    /// Nothing more can be written, but input may remain to be read.
+    Reset,
     /// Nothing more can be read or written.
     Broken,
 }

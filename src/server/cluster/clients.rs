@@ -19,6 +19,7 @@ impl Server {
 
     /// Resumes the postponed clients. Their requests are routed again and may be postponed again.
     pub(crate) fn resume_postponed_clients(&mut self) {
+        self.wake(WaitCause::Throttle);
         self.wake(WaitCause::Routing);
     }
 

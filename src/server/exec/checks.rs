@@ -303,7 +303,7 @@ fn check_memory(
     };
     match status {
         MemoryStatus::Exhausted if has_any(Flags::DENYOOM) => Err(Rejection::Error(error::OOM)),
-        MemoryStatus::Freezing
+        MemoryStatus::MakingRoom
             if has_any(Flags::DENYOOM | Flags::SCRIPT_RUNNER) && server.must_wait_for_memory(client) =>
         {
             Err(Rejection::Wait(WaitCause::Memory))
@@ -475,7 +475,7 @@ fn check_pause(
         Some(_) => !queuing && (writes(command) || queued_writes()),
         None => false,
     };
-    if is_paused { Err(Rejection::Wait(WaitCause::Pause)) } else { Ok(()) }
+    if is_paused { Err(Rejection::Wait(server.lifecycle.pause_cause())) } else { Ok(()) }
 }
 
 /// Rejects the command if a persistence error currently blocks writes.

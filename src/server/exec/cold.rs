@@ -61,7 +61,7 @@ impl Server {
     }
 
     pub(super) fn must_wait_for_memory(&self, client: &Client) -> bool {
-        !client.has_waited_for(WaitCause::Memory) && self.keyspace.is_making_room()
+        !client.has_waited_for(WaitCause::Memory) && self.is_making_room()
     }
 
     /// Postpones an admitted request until its cold values can be thawed without delaying other clients.
@@ -129,7 +129,6 @@ impl Server {
     /// Makes room for a batch of replicated commands and reads their values, because they cannot wait.
     #[cold]
     pub(in crate::server) fn prepare_replicated_batch(&mut self, db: usize, input: &QueryBuffer) {
-        self.refresh_uncounted_bytes();
         self.keyspace.make_room();
         if self.keyspace.cold_stats().tier_keys.get() > 0 {
             let mut fetch = Fetch::for_sequence(&self.keyspace);
@@ -162,9 +161,7 @@ impl Server {
     }
 
     fn can_resume_waiting_clients(&self) -> bool {
-        self.blocked.waiting().has(WaitCause::Memory)
-            && !self.keyspace.is_making_room()
-            && self.keyspace.can_fetch()
+        self.blocked.waiting().has(WaitCause::Memory) && !self.is_making_room() && self.keyspace.can_fetch()
     }
 
     /// Returns when [`Server::advance_cold_values`] must run.
@@ -192,7 +189,6 @@ impl Server {
 
     /// Runs a slice of freezing, and resumes the clients whose wait is over.
     pub(in crate::server) fn advance_cold_values(&mut self, deadline_ns: u64) {
-        self.refresh_uncounted_bytes();
         // Take all results, because the threads do not signal them again.
         while self.keyspace.install_frozen() {}
         match self.keyspace.cold_work() {

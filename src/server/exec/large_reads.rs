@@ -25,7 +25,8 @@ use aikv_db::keyspace::snapshot::KeyChange;
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::Args;
 use aikv_sys::alloc::headroom::{self, GUARANTEED_BYTES};
-use aikv_sys::alloc::{output, used_memory};
+use aikv_sys::alloc::ledger::OutputMemory;
+use aikv_sys::alloc::used_memory;
 use aikv_sys::background::{PoolHost, WorkerPool};
 use aikv_sys::clock::MonoMs;
 use bytes::Buf;
@@ -197,7 +198,8 @@ impl Server {
             steps: self.budget.work_limit(),
             used_bytes: used_memory(),
             request_bytes: args.bytes(),
-            total_output_bytes: output::total_bytes() + headroom::available_bytes().max(GUARANTEED_BYTES),
+            total_output_bytes: OutputMemory::total_bytes()
+                + headroom::available_bytes().max(GUARANTEED_BYTES),
         }
     }
 

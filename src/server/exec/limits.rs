@@ -17,10 +17,11 @@ use aikv_sys::log;
 /// Under `request-memory-limit`, a transaction gets this many extra bytes for each byte that it has queued.
 /// The extra bytes cover storing and propagating its writes.
 const FREE_BYTES_PER_QUEUED_BYTE: usize = 16;
-/// The copies of a unit's queued writes that are made when it ends: in the replication stream and the AOF
-/// buffer. A cluster also copies them into the Raft log and into the messages to the followers.
-const LATER_COPIES: usize = 2;
-const LATER_COPIES_IN_CLUSTER: usize = 4;
+/// The further copies of a unit's queued writes that exist at once after it has ended. The copy in the
+/// replication stream is made first, and the AOF buffer then takes the place of the queue. A cluster also
+/// copies the writes into the Raft log and into the messages to the followers.
+const LATER_COPIES: usize = 1;
+const LATER_COPIES_IN_CLUSTER: usize = 3;
 
 /// The error that a script gets if the reply to one of its writes is too large. In the same situation, a
 /// normal client is disconnected.
@@ -33,8 +34,10 @@ pub(super) struct UnitUsage {
     counted_bytes: usize,
     cold_offset_bytes: isize,
     dirty: u64,
-    /// See [`FREE_BYTES_PER_QUEUED_BYTE`].
-    free_bytes: usize,
+    /// The size of a transaction's queued commands.
+    transaction_bytes: usize,
+    /// The size of the buffer for the arguments of a script's commands.
+    script_arg_bytes: usize,
     /// Updated before each command.
     has_written: bool,
     /// Set once the unit is out of memory. All further commands fail, so that its writes have no gaps.
@@ -79,7 +82,8 @@ impl Server {
             counted_bytes: self.budget.counted_bytes(),
             cold_offset_bytes: self.keyspace.cold_offset_bytes(),
             dirty: self.keyspace.changes.dirty,
-            free_bytes: 0,
+            transaction_bytes: 0,
+            script_arg_bytes: 0,
             has_written: false,
             is_stopped: false,
             is_reported: false,
@@ -88,7 +92,18 @@ impl Server {
 
     /// Starts a transaction whose queued commands have a total size of `queued_bytes`.
     pub(crate) fn begin_transaction_budget(&mut self, queued_bytes: usize) {
-        self.usage().free_bytes = queued_bytes * FREE_BYTES_PER_QUEUED_BYTE;
+        self.usage().transaction_bytes = queued_bytes;
+    }
+
+    /// Returns true if a script may pass `bytes` of arguments to a command, which may store and propagate
+    /// them.
+    pub(crate) fn reserve_script_args(&mut self, client: &Client, bytes: usize) -> bool {
+        let new_bytes = bytes.saturating_sub(self.usage().script_arg_bytes);
+        // The value and the queued write. The first later copy takes the place of the arguments.
+        let needed_bytes = bytes.saturating_mul(1 + self.later_copies()).saturating_add(new_bytes);
+        let fits = needed_bytes <= self.free_memory_for(client);
+        self.usage().script_arg_bytes += if fits { new_bytes } else { 0 };
+        fits
     }
 
     /// Returns by how much the transaction or script has increased the used memory.
@@ -138,7 +153,6 @@ impl Server {
     #[inline(never)]
     fn make_room_in_unit(&mut self, client: &Client, command: &Command, args: &Args<'_>) -> usize {
         if self.keyspace.uses_cold_values() {
-            self.refresh_uncounted_bytes();
             self.keyspace.freeze_growth();
         }
         if self.budget.configured_memory_limit().is_some() || self.budget.is_exempt() {
@@ -153,31 +167,48 @@ impl Server {
                 self.background.wait_freed();
             }
         }
-        Some(self.memory_left_for(client)).filter(|left| *left > needed_bytes).unwrap_or(0)
+        if self.free_memory_for(client) > needed_bytes { self.memory_left_for(client) } else { 0 }
+    }
+
+    fn later_copies(&self) -> usize {
+        if self.cluster.is_enabled() { LATER_COPIES_IN_CLUSTER } else { LATER_COPIES }
     }
 
     /// Returns the bytes that the next command of a transaction or script may allocate.
     #[inline]
     pub(crate) fn memory_left_for(&mut self, client: &Client) -> usize {
+        self.unit_allowance(client, command_share)
+    }
+
+    /// Like [`Server::memory_left_for`], for allocations whose size is known, and which need no room to grow.
+    fn free_memory_for(&mut self, client: &Client) -> usize {
+        self.unit_allowance(client, std::convert::identity)
+    }
+
+    #[inline]
+    fn unit_allowance(&mut self, client: &Client, share_of_headroom: impl Fn(usize) -> usize) -> usize {
         if self.budget.is_exempt() {
             return usize::MAX;
         }
-        let copies = if self.cluster.is_enabled() { LATER_COPIES_IN_CLUSTER } else { LATER_COPIES };
+        let UnitUsage { cold_offset_bytes, transaction_bytes, script_arg_bytes, .. } = *self.usage();
+        let copies = self.later_copies();
         let (queued_bytes, growth) = (self.repl_stream.queued_bytes(), self.unit_growth());
         // The spare capacity of the buffers is allocated already, but not in use.
         let spare_bytes = client.reply.spare_bytes() + self.repl_stream.spare_queue_bytes();
         let used_bytes =
             |growth: isize| (copies * queued_bytes).saturating_add_signed(growth).saturating_sub(spare_bytes);
         let Some(limit) = self.budget.configured_memory_limit() else {
+            // The arguments are freed before the later copies are made.
+            let copy_bytes = (copies * queued_bytes).saturating_sub(transaction_bytes + script_arg_bytes);
             // The output buffer is copied when it grows.
-            let later_bytes = copies * queued_bytes + client.reply.buffered_bytes();
+            let later_bytes = copy_bytes + client.reply.buffered_bytes();
             let free_bytes = (headroom::available_bytes() + spare_bytes).saturating_sub(later_bytes);
-            return command_share(free_bytes).max(GUARANTEED_BYTES.saturating_sub(used_bytes(growth)));
+            return share_of_headroom(free_bytes).max(GUARANTEED_BYTES.saturating_sub(used_bytes(growth)));
         };
         // Thawing and freezing do not count, so that the outcome is the same for hot and cold values.
-        let UnitUsage { cold_offset_bytes, free_bytes, .. } = *self.usage();
         let growth = growth + self.keyspace.cold_offset_bytes() - cold_offset_bytes;
-        limit.saturating_sub(used_bytes(growth).saturating_sub(free_bytes))
+        limit
+            .saturating_sub(used_bytes(growth).saturating_sub(transaction_bytes * FREE_BYTES_PER_QUEUED_BYTE))
     }
 
     /// Called when a command or script has failed for lack of memory. Logs and counts the failure if it

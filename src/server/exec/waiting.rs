@@ -2,6 +2,7 @@
 
 use super::request::RequestResult;
 use crate::server::Server;
+use crate::server::scheduler::Due;
 use aikv_clients::client::Client;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_db::client_id::{ClientId, ClientIndex};
@@ -38,8 +39,10 @@ impl Server {
             WaitCause::Pause => {
                 self.lifecycle.current_pause().is_some() || self.replication.failover.is_some()
             }
-            // The cron and the scheduler poll for these.
-            WaitCause::Routing | WaitCause::LargeRead => true,
+            // The cron of a cluster node retries these.
+            WaitCause::Throttle => self.lifecycle.current_pause().is_some() || self.cluster.is_enabled(),
+            WaitCause::Routing => self.cluster.is_enabled(),
+            WaitCause::LargeRead => self.large_reads_due() != Due::Never,
             WaitCause::Snapshot => self.keyspace.has_snapshot() && self.keyspace.has_snapshot_waiters(),
             WaitCause::Memory => self.keyspace.uses_cold_values(),
             WaitCause::Disk => self.keyspace.has_cold_jobs() || self.keyspace.has_cold_handoffs(),

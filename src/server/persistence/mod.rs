@@ -131,6 +131,7 @@ impl Server {
         if self.persistence.aof.has_work(&self.repl_stream) {
             self.with_persistence(Persistence::flush_aof_before_sleep);
         }
+        self.persistence.aof.count_memory();
     }
 
     /// Saves the RDB file on this thread.

@@ -117,13 +117,34 @@ pub(crate) fn check_snapshot(
     command: &Command,
     args: &Args<'_>,
 ) -> Result<(), Rejection> {
-    let mut must_wait = false;
-    // Do not stop at the first key that must wait. The check itself hands a large value to the snapshot's
-    // writer, and the writer should get all of the command's large values at once.
-    for ChangedKey { name, change } in changed_keys(client, command, args) {
-        must_wait |= server.keyspace.postpone_for_snapshot(client.db, HashedKey::new(name), change);
-    }
+    let must_wait = postpone_all(&mut server.keyspace, client.db, &changed_keys(client, command, args));
     if must_wait { Err(Rejection::Wait(WaitCause::Snapshot)) } else { Ok(()) }
+}
+
+/// Like [`check_snapshot`], for the parsed requests of the primary. A SELECT among them can only make the
+/// event loop wait instead.
+pub(crate) fn must_postpone_replication(server: &mut Server, client: &Client) -> bool {
+    let (input, mut keys) = (&client.query_buf, Vec::new());
+    for args in input.parsed_requests().iter().map(|request| input.args(*request)) {
+        if let Some(command) = server.table.resolve(&args).filter(|command| command.is_runnable(&args)) {
+            for (queued, args) in queued_commands(client, command).into_iter().flat_map(|queue| queue.iter())
+            {
+                add_changed_keys(queued, &args, &mut keys);
+            }
+            add_changed_keys(command, &args, &mut keys);
+        }
+    }
+    postpone_all(&mut server.keyspace, client.db, &keys)
+}
+
+/// Does not stop at the first key that must wait. The check itself hands a large value to the snapshot's
+/// writer, and the writer should get all of them at once.
+fn postpone_all(keyspace: &mut Keyspace, db: usize, keys: &[ChangedKey<'_>]) -> bool {
+    let mut must_wait = false;
+    for key in keys {
+        must_wait |= keyspace.postpone_for_snapshot(db, HashedKey::new(key.name), key.change);
+    }
+    must_wait
 }
 
 /// A key that a request declares for writing.
@@ -139,28 +160,31 @@ pub(crate) fn changed_keys<'a>(
     args: &Args<'a>,
 ) -> Vec<ChangedKey<'a>> {
     let mut changed = Vec::new();
-    let mut add = |command: &Command, args: &Args<'a>| {
-        let mut keys: Vec<KeyRef> = Vec::new();
-        if command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER)
-            && find_keys(command.spec, args, &mut keys)
-        {
-            let keys = keys.into_iter().map(|(index, flags)| (index, effective_access(command.spec, flags)));
-            let written = keys.filter(|(_, flags)| flags & access::RO == 0);
-            changed.extend(written.map(|(index, flags)| ChangedKey {
-                name: args.get(index),
-                change: key_change(command, flags),
-            }));
-        }
-    };
     match queued_commands(client, command) {
         _ if matches!(client.role, ClientRole::Internal | ClientRole::Primary) => {}
         Some(queue) => {
             for (queued, args) in queue.iter() {
-                add(queued, &args);
+                add_changed_keys(queued, &args, &mut changed);
             }
         }
-        None if client.multi.is_none() => add(command, args),
+        None if client.multi.is_none() => add_changed_keys(command, args, &mut changed),
         None => {}
     }
     changed
+}
+
+fn add_changed_keys<'a>(command: &Command, args: &Args<'a>, changed: &mut Vec<ChangedKey<'a>>) {
+    let mut keys: Vec<KeyRef> = Vec::new();
+    if command.spec.flags.any(Flags::WRITE | Flags::MAY_REPLICATE | Flags::SCRIPT_RUNNER)
+        && find_keys(command.spec, args, &mut keys)
+    {
+        let keys = keys.into_iter().map(|(index, flags)| (index, effective_access(command.spec, flags)));
+        let written = keys.filter(|(_, flags)| flags & access::RO == 0);
+        changed.extend(
+            written.map(|(index, flags)| ChangedKey {
+                name: args.get(index),
+                change: key_change(command, flags),
+            }),
+        );
+    }
 }

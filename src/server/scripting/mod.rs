@@ -18,7 +18,7 @@ use crate::server::exec::state::CallStart;
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{BlockReason, Client, ClientRole, ReplyMode};
 use aikv_config::Config;
-use aikv_db::budget::{COPIES_OF_A_WRITE, Exceeded};
+use aikv_db::budget::Exceeded;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::script_flags::{ScriptFlags, parse_script_shebang};
@@ -252,6 +252,7 @@ impl Server {
         // Refresh the clock so that the time spent in Lua is not charged to this command.
         self.time.refresh();
         let mut client = self.scripting.client.take().expect("one command of a script runs at a time");
+        self.scripting.count_garbage();
         let mut args = std::mem::take(&mut self.scripting.args);
         match self.copy_call_args(&client, &mut args) {
             Ok(()) => self.run_for_script(&mut client, args.as_args()),
@@ -280,9 +281,7 @@ impl Server {
         args.clear();
         let len = |arg| if let CallArg::Bytes(bytes) = arg { bytes.len() } else { 0 };
         let bytes = self.scripting.scripts.vm().args().map(len).sum::<usize>();
-        if bytes > UNCHECKED_ARG_BYTES
-            && bytes.saturating_mul(COPIES_OF_A_WRITE) > self.memory_left_for(client)
-        {
+        if bytes > UNCHECKED_ARG_BYTES && !self.reserve_script_args(client, bytes) {
             self.report_lack_of_memory();
             return Err(Exceeded::Memory);
         }

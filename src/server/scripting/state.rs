@@ -7,6 +7,7 @@ use aikv_clients::client::{Client, ClientRole, Clients, ReplyMode};
 use aikv_db::command::CmdError;
 use aikv_db::command::table::Command;
 use aikv_db::resp::{Args, OwnedArgs, ReplyMark};
+use aikv_sys::alloc::ledger::BufferMemory;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::fork::Pid;
 
@@ -48,6 +49,7 @@ pub struct ScriptState {
     pub(crate) reply_has_error: bool,
     /// True if the Lua heap is currently limited by the request budget instead of by `lua-memory-limit`.
     pub(crate) is_limited_by_budget: bool,
+    garbage: BufferMemory,
 }
 
 /// A command call that completes when the suspended script ends.
@@ -61,10 +63,19 @@ pub(crate) struct SuspendedCall {
 
 /// Maximum capacity that the argument and reply buffers keep between scripts.
 const KEPT_BYTES: usize = 64 * 1024;
+/// The Lua heaps count toward `maxmemory` up to this size. Beyond it, they hold the garbage of scripts.
+const COUNTED_LUA_BYTES: usize = 1 << 20;
 
 impl ScriptState {
+    /// Records the size of the Lua heaps in the ledger. Call this when Lua code has run.
+    #[inline]
+    pub(crate) fn count_garbage(&mut self) {
+        self.garbage.set(self.scripts.used_bytes().saturating_sub(COUNTED_LUA_BYTES));
+    }
+
     /// Frees the argument and reply buffers if a script has grown them beyond `KEPT_BYTES`.
     pub(crate) fn shrink(&mut self) {
+        self.count_garbage();
         if self.args.memory_bytes() > KEPT_BYTES {
             self.args = OwnedArgs::default();
         }
@@ -92,6 +103,7 @@ impl ScriptState {
             forked_sessions: Vec::new(),
             reply_has_error: false,
             is_limited_by_budget: false,
+            garbage: BufferMemory::default(),
         }
     }
 

@@ -976,7 +976,10 @@ fn slow_disk_applies_backpressure_without_eviction() {
     env.send(client, &["SET a 1"]);
     env.send(client, &[set]);
     assert!(env.server.persistence.aof.buffered_bytes() > 40_000_000);
-    assert!(env.server.uncounted_bytes() > 40_000_000, "the AOF buffer must not count toward maxmemory");
+    assert!(
+        env.server.keyspace.uncounted_bytes() > 40_000_000,
+        "the AOF buffer must not count toward maxmemory"
+    );
     env.send(client, &[set]);
     assert_eq!(env.server.persistence.aof.buffered_bytes(), 0, "the entire buffer must have been submitted");
     env.drain_background();

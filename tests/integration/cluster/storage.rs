@@ -152,6 +152,23 @@ fn migration_is_canceled_before_the_target_evicts_or_exceeds_maxmemory() {
 }
 
 #[test]
+fn migration_of_a_large_value_evicts_nothing_on_the_source() {
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes", "--maxmemory-policy", "allkeys-lru"]);
+    cluster.meet();
+    cluster.assign_slots(2);
+    assert_eq!(cluster.run(0, "SETRANGE {alpha}large 7999999 x"), Reply::Int(8_000_000));
+    let source = &mut cluster.nodes[0].connect();
+    let used: u64 = source.info("used_memory").parse().expect("a number");
+    cluster.run_ok(0, &format!("CONFIG SET maxmemory {}", used + 2_000_000));
+    let target = text(cluster.run(1, "CLUSTER MYID"));
+    cluster.run_ok(0, &format!("CLUSTER MIGRATESLOTS SLOTSRANGE 865 865 NODE {target}"));
+    wait_until("the migration", || {
+        format!("{:?}", source.line("CLUSTER GETSLOTMIGRATIONS")).contains("success")
+    });
+    assert_eq!(source.info("evicted_keys"), "0");
+}
+
+#[test]
 fn failed_migration_has_an_end_time() {
     let cluster = Cluster::start(2, &["--cluster-enabled", "yes", "--enable-debug-command", "yes"]);
     cluster.meet();

@@ -52,6 +52,21 @@ fn replicaof_on_primary_keeps_its_data_and_logged_command_restores_it() {
 }
 
 #[test]
+fn former_primary_serves_clients_while_it_saves_its_data() {
+    let (primary, dir) = (primary_with(2), TempDir::new().unwrap());
+    let server = ServerProcess::aikv(dir.path(), &[MEMORY, &["--enable-debug-command", "yes"]].concat());
+    let client = &mut server.connect();
+    fill(client, "own", 5);
+    assert_eq!(client.inline("DEBUG SNAPSHOT PAUSE"), "+OK");
+    assert_eq!(client.inline(&format!("REPLICAOF 127.0.0.1 {}", primary.port)), "+OK");
+    wait_until("the background save", || client.info("rdb_bgsave_in_progress") == "1");
+    assert_eq!(key_count(&server), 5);
+    assert_eq!(client.inline("DEBUG SNAPSHOT RESUME"), "+OK");
+    wait_for_link(&server);
+    assert_eq!((key_count(&server), kept_keys(dir.path()), &*client.info("rdb_saves")), (2, 5, "1"));
+}
+
+#[test]
 fn restart_with_old_replicaof_keeps_writes_made_after_promotion() {
     let old = primary_with(2);
     for args in [AIDB, MEMORY] {
@@ -109,13 +124,14 @@ fn full_resync_is_refused_while_data_cannot_be_kept() {
     let server = ServerProcess::aikv(dir.path(), MEMORY);
     let mut client = server.connect();
     fill(&mut client, "key", 7);
-    // A directory in the place of the temporary file makes the save fail.
-    let obstacle = dir.path().join(format!("temp-{}.rdb", client.info("process_id")));
-    fs::create_dir(&obstacle).unwrap();
+    // A directory in the place of the temporary file makes a save fail.
+    let pid = client.info("process_id");
+    let obstacles = ["temp", "temp-bg"].map(|prefix| dir.path().join(format!("{prefix}-{pid}.rdb")));
+    obstacles.iter().for_each(|obstacle| fs::create_dir(obstacle).unwrap());
     client.inline(&format!("REPLICAOF 127.0.0.1 {}", wrong.port));
     wait_until("the refusal", || server.log().contains("Refusing the full resync"));
     assert_eq!(key_count(&server), 7);
-    fs::remove_dir(&obstacle).unwrap();
+    obstacles.iter().for_each(|obstacle| fs::remove_dir(obstacle).unwrap());
     wait_for_link(&server);
     assert_eq!(kept_keys(dir.path()), 7);
 }

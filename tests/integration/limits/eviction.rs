@@ -98,23 +98,46 @@ fn eviction_is_proportional_with_a_full_tier() {
     assert!(Cache::new("--tier-max-size 16mb", 32 << 20).check_policies() > 0);
 }
 
-#[test]
-fn eviction_is_proportional_with_a_failing_tier() {
-    let mut cache = Cache::new("--tier-max-size 1gb", 24 << 20);
-    let on_disk = number(&mut cache.client, "tier_keys");
-    assert_eq!(cache.client.inline("DEBUG DISK-FAULT write ENOSPC 100000"), "+OK");
-    assert!(cache.check_policies() > 0);
-    assert!(number(&mut cache.client, "tier_keys") >= on_disk);
+const SMALL_CACHE: &str = "--maxmemory 8mb --maxmemory-policy allkeys-lru --tier-max-size 1gb";
+
+/// Adds values of 200 bytes that no client reads.
+fn write_unread_keys(client: &mut Client, keys: std::ops::Range<usize>) {
+    for first in keys.step_by(1000) {
+        let sets: String =
+            (first..first + 1000).map(|key| format!("SET unread:{key} {key:0200}\r\n")).collect();
+        client.assert_reply(sets.as_bytes(), &"+OK\r\n".repeat(1000));
+    }
 }
 
 #[test]
-fn few_long_names_do_not_pass_for_keys_that_fill_the_memory() {
-    let server = start("--maxmemory 8mb --maxmemory-policy allkeys-lru --tier-max-size 1gb");
+fn value_that_cannot_move_evicts_idle_keys_on_disk_and_stays_near_the_limit() {
+    let server = start(&format!("{SMALL_CACHE} --maxmemory-policy allkeys-lfu --lfu-log-factor 0"));
     let client = &mut server.connect();
-    super::fill(client, 8000, 1000);
-    let long = (0..200).map(|key| (format!("{key:2000}"), 60_000));
-    for (key, bytes) in long.chain((0..6).map(|key| (format!("huge{key}"), 2 << 20))) {
-        client.assert_reply(&encode_request(&["SET", &key, &"x".repeat(bytes)]), "+OK\r\n");
+    write_unread_keys(client, 0..60_000);
+    for round in 0..60 {
+        let members: String = (0..1000).map(|member| format!(" 1 {round}:{member:040}")).collect();
+        assert_eq!(client.line(&format!("ZADD board{members}")), Reply::Int(1000));
+        let counted = number(client, "used_memory") - number(client, "mem_not_counted_for_evict");
+        assert!(counted < (8 << 20) / 10 * 11, "{counted} bytes in round {round}");
     }
-    assert!(number(client, "evicted_keys") < 500);
+    assert_eq!(client.line("ZCARD board"), Reply::Int(60_000));
+    assert!(number(client, "evicted_keys") > 1000);
+}
+
+#[test]
+fn hot_set_stays_in_memory_beside_a_stream_of_writes() {
+    for policy in ["allkeys-lfu", "noeviction"] {
+        let server = start(&format!("{SMALL_CACHE} --maxmemory-policy {policy}"));
+        let client = &mut server.connect();
+        super::fill(client, 1000, 500);
+        let read_hot_set = (1..=1000).fold("MGET".to_owned(), |line, key| format!("{line} k{key}"));
+        let mut reads = Vec::new();
+        for round in 0..4 {
+            write_unread_keys(client, round * 12_000..(round + 1) * 12_000);
+            let before = number(client, "tier_reads");
+            assert!(matches!(client.line(&read_hot_set), Reply::Array(all) if !all.contains(&Reply::Nil)));
+            reads.push(number(client, "tier_reads") - before);
+        }
+        assert!(reads[0] + reads[1] > 0 && reads[2..] == [0, 0], "{policy}: {reads:?}");
+    }
 }

@@ -10,7 +10,7 @@ use aikv_db::client_id::ClientIndex;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::QueryBuffer;
 use aikv_sys::alloc::headroom::{self, GUARANTEED_BYTES};
-use aikv_sys::alloc::output;
+use aikv_sys::alloc::ledger::OutputMemory;
 use aikv_sys::log;
 use aikv_sys::util::sort::ColdSort;
 
@@ -85,6 +85,11 @@ impl Client {
                 && (reason.survives_half_close() || matches!(reason, BlockReason::Waiting(_))))
     }
 
+    /// Returns true if the requests that were received still run after the connection was reset, as in Redis.
+    pub fn runs_after_reset(&self) -> bool {
+        self.role == ClientRole::Normal && self.close.is_none()
+    }
+
     /// Called when a batch ends early because of its output. Redis would have run the remaining requests.
     pub fn delay_requests(&mut self) {
         if self.backpressure == Backpressure::Off && self.role == ClientRole::Normal {
@@ -138,7 +143,7 @@ impl Clients {
         let queued =
             input.pending_bytes() + client.multi.as_ref().map_or(0, |multi| multi.queue.used_bytes());
         let is_significant = |limits: BackpressureLimits| {
-            output::total_bytes() >= limits.total_output_bytes && queued < limits.input_bytes
+            OutputMemory::total_bytes() >= limits.total_output_bytes && queued < limits.input_bytes
         };
         replies > queued.max(BACKLOG_BYTES)
             && client.subscriptions.is_none()
@@ -175,7 +180,7 @@ impl Clients {
     /// clients with one large reply each, or a monitor.
     #[inline]
     pub fn is_output_excessive(&self) -> bool {
-        is_excessive(output::total_bytes())
+        is_excessive(OutputMemory::total_bytes())
     }
 
     /// Frees the output of the clients that have the most, until the headroom suffices. Returns these
@@ -187,7 +192,7 @@ impl Clients {
         sizes.cold_sort();
         let (mut total_bytes, mut released) =
             (sizes.iter().map(|(bytes, _)| bytes).sum::<usize>(), Vec::new());
-        while is_excessive(total_bytes.min(output::total_bytes()))
+        while is_excessive(total_bytes.min(OutputMemory::total_bytes()))
             && let Some((bytes, index)) = sizes.pop()
         {
             total_bytes -= bytes;

@@ -6,7 +6,7 @@ use crate::tracking::Tracking;
 use aikv_config::{BufferLimits, Config, MemoryOrPercent};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::resp::QueryBuffer;
-use aikv_sys::alloc::output::OutputMemory;
+use aikv_sys::alloc::ledger::OutputMemory;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::util::sort::ColdSort;

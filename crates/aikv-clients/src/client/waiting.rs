@@ -10,9 +10,12 @@ use std::collections::BTreeMap;
 /// The thing that a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WaitCause {
-    /// CLIENT PAUSE, or a pause by the server, for example during FAILOVER or SHUTDOWN.
+    /// CLIENT PAUSE, FAILOVER or SHUTDOWN.
     Pause,
-    /// An election, a handover or a slot migration.
+    /// Work that Redis does not have must catch up: the Raft log, a slot migration, moving sessions, or the
+    /// AOF of a promoted replica.
+    Throttle,
+    /// An election, a handover or the cutover of a slot migration.
     Routing,
     /// The thread that writes a snapshot.
     Snapshot,
@@ -36,13 +39,21 @@ pub struct CauseProperties {
 
 impl WaitCause {
     /// All causes, in the order of INFO.
-    pub const ALL: [WaitCause; 6] =
-        [Self::Pause, Self::Routing, Self::Snapshot, Self::LargeRead, Self::Memory, Self::Disk];
+    pub const ALL: [WaitCause; 7] = [
+        Self::Pause,
+        Self::Throttle,
+        Self::Routing,
+        Self::Snapshot,
+        Self::LargeRead,
+        Self::Memory,
+        Self::Disk,
+    ];
 
     /// Returns the row of this cause in the table of properties.
     pub const fn properties(self) -> CauseProperties {
         let (name, runs_after_close, counts_as_blocked) = match self {
             WaitCause::Pause => ("pause", false, true),
+            WaitCause::Throttle => ("throttle", true, false),
             WaitCause::Routing => ("routing", false, false),
             WaitCause::Snapshot => ("snapshot", true, false),
             WaitCause::LargeRead => ("large_read", true, false),

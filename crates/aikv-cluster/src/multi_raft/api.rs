@@ -201,8 +201,6 @@ pub struct SharedRaftStatus {
     pub is_lease_used: AtomicBool,
     /// Size of the last snapshot of this node's data. Written by the main thread.
     pub snapshot_bytes: AtomicU64,
-    /// Heap memory used by the Raft logs of all groups.
-    pub log_bytes: AtomicU64,
     /// This node is a voter in its shard.
     pub is_voter: AtomicBool,
     /// Member ID of the shard's leader, or 0 if no leader is in contact.

@@ -47,6 +47,7 @@ use crate::raft_group::{
 };
 use crate::timing::Timing;
 use crate::topology::{ClusterNode, Topology, TopologyChange};
+use aikv_sys::alloc::ledger::BufferMemory;
 use aikv_sys::util::rng::Rng;
 pub use api::{
     ClusterEvent, ClusterRequest, FailoverMode, FailoverWait, GroupMember, MemberBatch, MultiRaftReady,
@@ -128,6 +129,8 @@ pub struct MultiRaft {
     rules: SafetyRules,
     rng: Rng,
     groups: Groups,
+    /// The heap memory of the Raft logs of all groups.
+    log_memory: BufferMemory,
     proposals: Proposals,
     detector: FailureDetector,
     /// The topology has been up to date at least once since startup.
@@ -203,6 +206,7 @@ impl MultiRaft {
             rules,
             rng,
             groups,
+            log_memory: BufferMemory::default(),
             proposals: Proposals::new(incarnation),
             detector: FailureDetector::new(params.node_timeout_us, now_us),
             topology_is_current: false,

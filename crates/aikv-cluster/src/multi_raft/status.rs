@@ -54,7 +54,7 @@ impl MultiRaft {
     pub fn publish_status(&mut self, status: &SharedRaftStatus, ready: &mut MultiRaftReady) {
         status.lease_expiry_us.store(self.groups.data().lease_expiry_us().unwrap_or(0), Ordering::Release);
         let groups = self.groups.current().map(|(_, group)| group);
-        status.log_bytes.store(groups.map(|group| group.log().heap_bytes()).sum(), Ordering::Relaxed);
+        self.log_memory.set(groups.map(|group| group.log().heap_bytes() as usize).sum());
         self.groups.data_mut().set_snapshot_bytes(status.snapshot_bytes.load(Ordering::Relaxed));
         self.check_vitals(&status.vitals, ready);
         self.update_write_stall(ready);

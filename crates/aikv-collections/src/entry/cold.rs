@@ -33,12 +33,21 @@ pub struct ColdPayload<'a> {
 /// What the scan for idle values knows about an entry. A wrong mark costs time or memory, but no data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// The entry is new, or was accessed after the scan visited it.
-    Accessed,
+    /// The scan has not visited the value since it was stored.
+    New,
+    /// The entry was accessed while it was idle or cold.
+    Reused,
     /// The entry was not accessed after the scan visited it.
     Idle,
     /// The entry is idle, and compression did not shrink it.
     Incompressible,
+}
+
+impl Mark {
+    /// Returns true if the entry was not accessed after the scan visited it.
+    pub fn is_idle(self) -> bool {
+        matches!(self, Mark::Idle | Mark::Incompressible)
+    }
 }
 
 #[cold]
@@ -54,18 +63,19 @@ impl<V> Entry<V> {
         self.header().get(CLASS) & COLD != 0
     }
 
-    /// Returns true if the value is cold or its mark is not [`Mark::Accessed`]. Takes one instruction.
+    /// Returns true if the value is cold or [`Mark::is_idle`] holds. Takes one instruction.
     #[inline(always)]
     pub fn is_cold_or_idle(&self) -> bool {
-        self.header().0 & (COLD << CLASS.shift | MARK.max() << MARK.shift) != 0
+        self.header().0 & (COLD << CLASS.shift | (Mark::Idle as u64) << MARK.shift) != 0
     }
 
     /// Returns the mark, which survives changes of payload, expire time and key.
     #[inline]
     pub fn mark(&self) -> Mark {
         match self.header().get(MARK) {
-            0 => Mark::Accessed,
-            1 => Mark::Idle,
+            0 => Mark::New,
+            1 => Mark::Reused,
+            2 => Mark::Idle,
             _ => Mark::Incompressible,
         }
     }

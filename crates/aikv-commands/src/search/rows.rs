@@ -5,7 +5,7 @@ use aikv_db::budget::{Budget, Exceeded};
 use aikv_db::command::Ctx;
 use aikv_db::resp::Reply;
 use aikv_db::resp::reply::{OutputPart, SHARED_BYTES_MIN};
-use aikv_sys::alloc::output;
+use aikv_sys::alloc::ledger::OutputMemory;
 use aikv_sys::alloc::size_class;
 use bytes::Bytes;
 
@@ -75,7 +75,7 @@ impl EncodedRows {
 
     pub(super) fn write(&self, reply: &mut Reply) {
         for chunk in &self.chunks {
-            reply.encoded(&output::share(chunk.clone(), chunk.len()));
+            reply.encoded(&OutputMemory::share(chunk.clone(), chunk.len()));
         }
         self.tail.for_each_part(0..self.tail.pending_bytes(), |part| match part {
             OutputPart::Borrowed(bytes) => reply.raw(bytes),

@@ -15,7 +15,7 @@ use crate::resp::{Proto, Reply};
 use crate::value::{self, Entry};
 use aikv_collections::entry::Payload;
 use aikv_config::Config;
-use aikv_sys::alloc::output;
+use aikv_sys::alloc::ledger::OutputMemory;
 use aikv_sys::clock::Clock;
 use bytes::Bytes;
 use std::ops::Range;
@@ -24,6 +24,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 /// The steps of the request budget that count as one element.
 const STEPS_PER_ELEMENT: usize = 10;
+/// Lending a value costs the main thread more than reading a small one, so a read of more keys is inline.
+const MAX_LENT_KEYS: usize = 256;
 
 /// The number of elements from which a read is deferred.
 #[derive(Clone, Copy)]
@@ -211,10 +213,11 @@ impl Ctx<'_> {
         elements: impl FnOnce(&[Option<&Entry>]) -> usize,
         write: impl Fn(&[Option<&Entry>], &mut Reply) + Send + 'static,
     ) -> CmdResult {
+        let limit = InlineLimit::new(self.config, self.may_defer && keys.len() <= MAX_LENT_KEYS);
         let keys = keys.map(|at| HashedKey::new(self.args.get(at)));
         let stored = Vec::from_iter(keys.clone().map(|key| self.ks.peek(self.db, key)));
         let entries = Vec::from_iter(stored.iter().map(Option::as_deref));
-        if self.inline_limit().try_write(elements(&entries), self.reply, |reply| write(&entries, reply)) {
+        if limit.try_write(elements(&entries), self.reply, |reply| write(&entries, reply)) {
             return Ok(Outcome::Done);
         }
         drop(stored);
@@ -296,7 +299,7 @@ pub struct ReadLimits {
 
 impl ReadLimits {
     fn reply(&self, is_canceled: Arc<AtomicBool>) -> Reply {
-        let room = self.total_output_bytes.saturating_sub(output::total_bytes());
+        let room = self.total_output_bytes.saturating_sub(OutputMemory::total_bytes());
         Reply::in_chunks(self.proto, self.reply_bytes.min(room), is_canceled)
     }
 

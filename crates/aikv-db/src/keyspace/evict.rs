@@ -5,7 +5,7 @@ use super::change_log::{ChangeKind, event};
 use super::keys::{MAX_RANDOM_TRIES, is_hash_in_slots};
 use super::lru_lfu::AccessClock;
 use super::{Db, HashedKey, Keyspace, free_entry, removal_command};
-use crate::value::cold::{ColdValue, is_on_disk};
+use crate::value::cold::ColdValue;
 use crate::value::{self, Entry};
 use aikv_collections::hash::hash_key;
 use aikv_sys::alloc::used_memory;
@@ -28,8 +28,6 @@ const RARE_VOLATILE_RATIO: usize = 16;
 const MAX_RANKED_BYTES: usize = 64 << 10;
 /// A value with more allocations than this is not measured, and counts as `MAX_RANKED_BYTES`.
 const MAX_MEASURED_EFFORT: usize = 512;
-/// The keys that one call visits while it looks for a value in memory.
-const KEYS_PER_SEARCH_STEP: usize = 256;
 
 /// The keys that a `maxmemory-policy` may evict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,43 +79,16 @@ impl FreedBytes {
 pub(crate) struct EvictionPool {
     victims: Vec<Victim>,
     next_db: usize,
-    search: MemorySearch,
-}
-
-/// A scan for candidates whose values are in memory. They can be too rare for sampling to find them.
-#[derive(Default)]
-struct MemorySearch {
-    db: usize,
-    cursor: u64,
-    /// The keys and the candidates since the last result.
-    visited_keys: usize,
-    candidates: usize,
-    /// True after a whole pass without a candidate. The scan continues, but no command waits for it.
-    is_exhausted: bool,
-}
-
-/// The outcome of one step of a [`MemorySearch`].
-enum SearchStep {
-    Found(Victim),
-    Pending,
-    Exhausted,
 }
 
 impl Keyspace {
-    /// Evicts one key and returns the bytes freed immediately, or `None` if no key is eligible. If most
-    /// values are on disk, finding a key can take several calls, each of which returns 0.
+    /// Evicts one key and returns the bytes freed immediately, or `None` if no key is eligible.
     ///
     /// An eviction also allocates memory, for propagation and for the invalidation messages of client
     /// tracking. That memory is not subtracted from the result, because each eviction would then cause more
     /// evictions.
     pub fn evict_one(&mut self, scope: EvictionScope, order: EvictionOrder, samples: usize) -> Option<usize> {
-        let step = self.spares_disk_keys().then(|| self.search_memory(scope, order, samples));
-        let (db, hash) = match step {
-            Some(SearchStep::Found(victim)) => (victim.db, victim.hash),
-            Some(SearchStep::Pending) => return Some(0),
-            Some(SearchStep::Exhausted) if !self.may_resort_to_disk_keys() => return None,
-            Some(SearchStep::Exhausted) | None => self.any_victim(scope, order, samples)?,
-        };
+        let (db, hash) = self.choose_victim(scope, order, samples)?;
         let mut freed = FreedBytes::default();
         let database = &mut self.dbs[db];
         let entry =
@@ -134,13 +105,7 @@ impl Keyspace {
         Some(freed.bytes)
     }
 
-    /// Called when memory starts to exceed the limit. The writes since the last time may have added
-    /// candidates.
-    pub fn begin_evictions(&mut self) {
-        self.pool.search.is_exhausted = false;
-    }
-
-    fn any_victim(
+    fn choose_victim(
         &mut self,
         scope: EvictionScope,
         order: EvictionOrder,
@@ -157,57 +122,14 @@ impl Keyspace {
         }
     }
 
-    /// Chooses among the next `samples` candidates whose values are in memory.
-    fn search_memory(&mut self, scope: EvictionScope, order: EvictionOrder, samples: usize) -> SearchStep {
-        let total_keys: usize = self.dbs.iter().map(Db::len).sum();
-        let step_end = self.pool.search.visited_keys + KEYS_PER_SEARCH_STEP;
-        while self.pool.search.candidates < samples && self.pool.search.visited_keys < total_keys {
-            let search = &self.pool.search;
-            match (search.visited_keys < step_end, search.is_exhausted) {
-                (true, _) => self.scan_into_pool(scope, order, samples),
-                (false, true) => return SearchStep::Exhausted,
-                (false, false) => return SearchStep::Pending,
-            }
-        }
-        let victim = self.take_from_pool(scope, order, |entry| !is_on_disk(entry));
-        let search = &mut self.pool.search;
-        (search.visited_keys, search.is_exhausted) = (0, std::mem::take(&mut search.candidates) == 0);
-        match victim {
-            Some(victim) => SearchStep::Found(victim),
-            None if search.is_exhausted => SearchStep::Exhausted,
-            None => SearchStep::Pending,
-        }
-    }
-
-    fn scan_into_pool(&mut self, scope: EvictionScope, order: EvictionOrder, count: usize) {
-        let (EvictionPool { victims, search, .. }, access) = (&mut self.pool, &self.access);
-        let (db, cursor) = (search.db % self.dbs.len(), search.cursor);
-        let mut visit = |entry: &Entry| {
-            search.visited_keys += 1;
-            let hash = Some(entry).filter(|entry| !is_on_disk(entry)).map(|entry| hash_key(entry.key()));
-            if let Some(hash) = hash.filter(|hash| is_evictable(&self.invisible_slots, scope, *hash, entry)) {
-                (search.candidates, search.is_exhausted) = (search.candidates + 1, false);
-                insert_victim(victims, Victim { score: score(access, order, entry), db, hash });
-            }
-        };
-        search.cursor =
-            self.dbs[db].step_with(cursor, |table, at| table.scan(at, count, &mut |entry| visit(&entry)));
-        search.db = db + usize::from(search.cursor == 0);
-    }
-
     /// Removes and returns the best candidate that is still eligible.
-    fn take_from_pool(
-        &mut self,
-        scope: EvictionScope,
-        order: EvictionOrder,
-        is_wanted: fn(&Entry) -> bool,
-    ) -> Option<Victim> {
+    fn take_from_pool(&mut self, scope: EvictionScope, order: EvictionOrder) -> Option<Victim> {
         while let Some(victim) = self.pool.victims.pop() {
             let Some(database) = self.dbs.get(victim.db) else { continue };
             let entry = database
                 .get_by_hash(victim.hash, |e| is_evictable(&self.invisible_slots, scope, victim.hash, e));
             // Skip a candidate that was accessed or had its TTL extended after it was sampled.
-            if entry.is_some_and(|e| is_wanted(&e) && score(&self.access, order, &e) >= victim.score) {
+            if entry.is_some_and(|e| score(&self.access, order, &e) >= victim.score) {
                 return Some(victim);
             }
         }
@@ -217,7 +139,6 @@ impl Keyspace {
     /// Discards all candidates, for example after the policy changed.
     pub fn clear_eviction_pool(&mut self) {
         self.pool.victims.clear();
-        self.pool.search = MemorySearch::default();
     }
 
     fn best_victim(
@@ -234,7 +155,7 @@ impl Keyspace {
             for db in dbs {
                 self.sample_into_pool(db, scope, order, samples);
             }
-            if let Some(victim) = self.take_from_pool(scope, order, |_| true) {
+            if let Some(victim) = self.take_from_pool(scope, order) {
                 return Some((victim.db, victim.hash));
             }
         }

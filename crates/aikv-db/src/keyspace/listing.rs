@@ -14,7 +14,7 @@ use crate::value::{Entry, ValueType, entry_type};
 use aikv_collections::dict::{Dict, ScanPosition};
 use aikv_collections::element::SetMember;
 use aikv_collections::hash::{hash_bytes, hash_key};
-use aikv_sys::alloc::output::OutputMemory;
+use aikv_sys::alloc::ledger::OutputMemory;
 
 /// Number of entries between two checks of the clock.
 const ENTRIES_PER_STEP: usize = 256;

@@ -156,7 +156,16 @@ impl AccessClock {
 
     /// Returns true if the field proves that its entry was not accessed in the last `seconds` or so.
     pub(super) fn is_unread_for(&self, clock: u32, seconds: u32) -> bool {
-        matches!(self.policy, AccessPolicy::Lru | AccessPolicy::Hits) && self.idle_seconds(clock) >= seconds
+        self.records_read_times() && self.idle_seconds(clock) >= seconds
+    }
+
+    /// Returns true if the field proves that its entry was accessed in the last `seconds` or so.
+    pub(super) fn was_read_within(&self, clock: u32, seconds: u32) -> bool {
+        self.records_read_times() && self.idle_seconds(clock) < seconds
+    }
+
+    fn records_read_times(&self) -> bool {
+        matches!(self.policy, AccessPolicy::Lru | AccessPolicy::Hits)
     }
 
     /// Returns the LFU counter of an entry after decay (OBJECT FREQ).

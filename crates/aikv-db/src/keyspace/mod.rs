@@ -155,8 +155,8 @@ pub struct Keyspace {
     /// List elements of at least this many bytes get a plain node (for tests). If the value is 0, only
     /// elements above the node size limit get a plain node.
     pub list_plain_threshold: usize,
-    /// Updated by the server before it frees memory, and periodically.
-    pub other_memory: room::OtherMemory,
+    /// The memory of the search indexes, which shrink when keys are evicted. The server reports it.
+    pub index_bytes: usize,
     /// Hash slots whose keys are stored but invisible to clients. Such a slot is being imported or already
     /// belongs to another shard. Its keys are neither actively expired nor evicted.
     invisible_slots: Option<Box<[bool]>>,
@@ -199,7 +199,7 @@ impl Keyspace {
             has_fork_child: false,
             lazy_free: LazyFreeOptions::default(),
             list_plain_threshold: 0,
-            other_memory: room::OtherMemory::default(),
+            index_bytes: 0,
             invisible_slots: None,
             linked_writes: None,
             cold: cold::ColdState::new(free_thread.pool_host()),
@@ -456,7 +456,7 @@ impl Keyspace {
             db::EntryLookup::Found(mut entry) => {
                 let clock = self.access.after_write(entry.clock(), &mut self.rng);
                 entry.set_clock(clock);
-                entry.set_mark(Mark::Accessed);
+                entry.set_mark(Mark::New);
                 let old_kind = entry_type(&entry);
                 if new_kind == ValueType::String && old_kind == ValueType::String && !is_huge_blob(&entry) {
                     crate::value::string::set(&mut entry, take_payload());

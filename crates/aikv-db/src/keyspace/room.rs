@@ -1,7 +1,7 @@
 //! The one measure of memory against `maxmemory`. Eviction, freezing, imports and commands all ask here.
 
 use super::Keyspace;
-use aikv_sys::alloc::{output, used_memory};
+use aikv_sys::alloc::{ledger, used_memory};
 
 /// Whether keys may be evicted to make room.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -12,31 +12,32 @@ pub enum Eviction {
     Forbidden,
 }
 
-/// The memory outside the keyspace that the server reports.
-#[derive(Clone, Copy, Default)]
-pub struct OtherMemory {
-    /// Buffers that do not count toward `maxmemory`, apart from unsent output.
-    pub uncounted_bytes: usize,
-    /// The search indexes, which shrink when keys are evicted.
-    pub index_bytes: usize,
-}
-
 impl Keyspace {
-    /// Returns the memory that counts toward `maxmemory`. Unsent output does not count, and neither does
-    /// memory that only a lazy free, a snapshot, a large read or a cold value in transit still holds.
-    pub fn counted_bytes(&self) -> usize {
+    /// Returns the memory that does not count toward `maxmemory`: the [`ledger`], and what only a lazy free,
+    /// a snapshot, a large read or a cold value in transit still holds.
+    pub fn uncounted_bytes(&self) -> usize {
         // In this order, a lent value is not missed when it leaves the lazy-free thread.
         let deleted = self.free_thread.pending_bytes() + self.orphan_bytes() + self.listing.detached_bytes();
-        let temporary = deleted + self.snapshot_bytes() + self.cold.buffer_bytes();
-        used_memory().saturating_sub(self.other_memory.uncounted_bytes + output::total_bytes() + temporary)
+        ledger::total_bytes() + deleted + self.snapshot_bytes() + self.cold.buffer_bytes()
+    }
+
+    /// Returns the memory that counts toward `maxmemory`.
+    pub fn counted_bytes(&self) -> usize {
+        let uncounted_bytes = self.uncounted_bytes();
+        used_memory().saturating_sub(uncounted_bytes)
+    }
+
+    /// Returns by how much the used memory may exceed `maxmemory` (`mem_not_counted_for_evict` in INFO).
+    /// Values that were just thawed are tolerated, so that reading them evicts nothing.
+    pub fn tolerated_bytes(&self) -> usize {
+        self.uncounted_bytes() + self.cold.thawed_allowance_bytes()
     }
 
     /// Returns by how much the counted memory would exceed `maxmemory` after an allocation of `more_bytes`.
-    /// Values that were just thawed are tolerated, so that reading them evicts nothing.
     pub fn excess_bytes(&self, more_bytes: usize) -> usize {
         let Some(max_bytes) = self.cold.max_bytes() else { return 0 };
-        let tolerated_bytes = max_bytes.saturating_add(self.cold.thawed_allowance_bytes());
-        self.counted_bytes().saturating_add(more_bytes).saturating_sub(tolerated_bytes)
+        let limit_bytes = max_bytes.saturating_add(self.tolerated_bytes());
+        used_memory().saturating_add(more_bytes).saturating_sub(limit_bytes)
     }
 
     /// Returns true if `bytes` fit within `maxmemory`, now or after other values have been frozen or evicted.

@@ -3,6 +3,7 @@
 
 use super::ReplOffset;
 use aikv_collections::append_block::{AppendBlock, BlockView};
+use aikv_sys::alloc::ledger::BufferMemory;
 use std::collections::VecDeque;
 
 /// Default block size. A block is larger if one execution unit needs more.
@@ -26,11 +27,20 @@ pub(super) struct ReplBuffer {
     spares: Vec<AppendBlock>,
     /// Size of new blocks; 0 selects [`BLOCK_BYTES`].
     block_bytes: usize,
+    /// The memory of `blocks`.
+    blocks_bytes: usize,
+    /// The size of the backlog, which counts toward `maxmemory`.
+    backlog_bytes: usize,
+    beyond_backlog: BufferMemory,
 }
 
 struct Block {
     start: ReplOffset,
     writer: AppendBlock,
+}
+
+fn memory_of(writer: &AppendBlock) -> usize {
+    writer.capacity() + BLOCK_OVERHEAD_BYTES
 }
 
 impl Block {
@@ -42,14 +52,17 @@ impl Block {
 impl ReplBuffer {
     /// Discards all bytes. The next appended byte has the given offset.
     pub(crate) fn restart_at(&mut self, offset: ReplOffset) {
-        *self = ReplBuffer { end: offset, block_bytes: self.block_bytes, ..ReplBuffer::default() };
+        let ReplBuffer { block_bytes, backlog_bytes, .. } = *self;
+        *self = ReplBuffer { end: offset, block_bytes, backlog_bytes, ..ReplBuffer::default() };
     }
 
     /// Chooses a block size that is small relative to the backlog, so that trimming frees memory in small
     /// steps.
     pub(crate) fn fit_blocks_to_backlog(&mut self, backlog_bytes: u64) {
         self.block_bytes = (backlog_bytes as usize / 16).clamp(MIN_BLOCK_BYTES, BLOCK_BYTES);
+        self.backlog_bytes = backlog_bytes as usize;
         self.spares.clear();
+        self.count_memory();
     }
 
     fn block_bytes(&self) -> usize {
@@ -91,7 +104,9 @@ impl ReplBuffer {
         };
         let rest = writer.append(bytes);
         assert!(rest.is_empty(), "the new block must fit the bytes");
+        self.blocks_bytes += memory_of(&writer);
         self.blocks.push_back(Block { start, writer });
+        self.count_memory();
     }
 
     /// Returns up to `max` contiguous bytes starting at `from`, stopping at the next recorded unit boundary.
@@ -109,9 +124,10 @@ impl ReplBuffer {
 
     /// Frees the blocks that end at or before the offset `before`.
     pub(super) fn trim(&mut self, before: ReplOffset) {
-        let normal_size = self.block_bytes();
+        let (normal_size, old_bytes) = (self.block_bytes(), self.blocks_bytes);
         while self.blocks.len() > 1 && self.blocks[0].end() <= before {
             let block = self.blocks.pop_front().expect("length was checked");
+            self.blocks_bytes -= memory_of(&block.writer);
             if self.spares.len() < MAX_SPARE_BLOCKS && block.writer.capacity() == normal_size {
                 self.spares.push(block.writer);
             }
@@ -119,6 +135,10 @@ impl ReplBuffer {
         // The last block is normally kept for appending, unless it is oversized.
         if self.blocks.front().is_some_and(|s| s.end() <= before && s.writer.capacity() > normal_size) {
             self.blocks.clear();
+            self.blocks_bytes = 0;
+        }
+        if self.blocks_bytes != old_bytes {
+            self.count_memory();
         }
         let start = self.start();
         while self.unit_ends.len() > 1 && self.unit_ends[0] <= start {
@@ -128,9 +148,12 @@ impl ReplBuffer {
 
     /// Returns the memory used, including spare blocks.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let blocks = self.blocks.iter().map(|block| &block.writer).chain(&self.spares);
         let lists = self.blocks.capacity() * size_of::<Block>() + self.unit_ends.capacity() * 8;
-        blocks.map(|writer| writer.capacity() + BLOCK_OVERHEAD_BYTES).sum::<usize>() + lists
+        self.blocks_bytes + self.spares.iter().map(memory_of).sum::<usize>() + lists
+    }
+
+    fn count_memory(&mut self) {
+        self.beyond_backlog.set(self.memory_bytes().saturating_sub(self.backlog_bytes));
     }
 }
 

@@ -7,6 +7,7 @@ use crate::command::spec::Flags;
 use crate::command::table::Command;
 use crate::keyspace::change_log::ChangeLog;
 use crate::resp::{Args, push_request};
+use aikv_sys::alloc::ledger::BufferMemory;
 
 /// Buffer capacity retained between execution units.
 const MAX_RETAINED_CAPACITY: usize = 1 << 20;
@@ -27,6 +28,8 @@ pub enum Atomicity {
 pub(super) struct PendingCommands {
     /// The commands in RESP. A leading `MULTI` or `SELECT` is inserted only when the unit ends.
     buffer: Vec<u8>,
+    /// The capacity of `buffer` during a large unit.
+    memory: BufferMemory,
     /// Number of commands in `buffer`.
     count: usize,
     /// The databases of the first and the last command.
@@ -73,6 +76,9 @@ impl PendingCommands {
             push_select(&mut self.buffer, db);
         }
         push_request(&mut self.buffer, args.iter());
+        if self.buffer.capacity() > MAX_RETAINED_CAPACITY {
+            self.memory.set(self.buffer.capacity());
+        }
         self.count += 1;
         self.last_db = db;
     }
@@ -128,7 +134,10 @@ impl PendingCommands {
         // Shrink immediately: the capacity left by a large unit counts as used memory and could cause the
         // next write to be rejected under `maxmemory`.
         self.buffer.clear();
-        self.buffer.shrink_to(MAX_RETAINED_CAPACITY);
+        if self.buffer.capacity() > MAX_RETAINED_CAPACITY {
+            self.buffer.shrink_to(MAX_RETAINED_CAPACITY);
+            self.memory.set(0);
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 //! not copied: they are kept in a separate list, each with the buffer offset at which it is to be sent.
 
 use super::encode::{push_arg, push_line};
-use aikv_sys::alloc::output::{self, OutputMemory};
+use aikv_sys::alloc::ledger::OutputMemory;
 use aikv_sys::prefetch::{LINE, prefetch};
 use aikv_sys::util::num;
 use bytes::Bytes;
@@ -155,11 +155,6 @@ impl Reply {
     /// Returns the heap usage in bytes, including shared values.
     pub fn memory_bytes(&self) -> usize {
         self.buf.capacity() + self.shared_bytes
-    }
-
-    /// Returns the bytes of the buffers that are too small to count as unsent output.
-    pub fn fixed_bytes(&self) -> usize {
-        self.capacities().into_iter().filter(|bytes| *bytes <= FIXED_BYTES).sum()
     }
 
     fn capacities(&self) -> [usize; 2] {
@@ -370,7 +365,7 @@ impl Reply {
     #[cold]
     fn seal_buffer(&mut self) {
         let (capacity, end) = (self.buf.capacity(), (self.buf.len(), Bytes::new()));
-        let sealed = output::share(std::mem::take(&mut self.buf), capacity);
+        let sealed = OutputMemory::share(std::mem::take(&mut self.buf), capacity);
         let mut start = std::mem::take(&mut self.sent);
         self.shared_bytes += sealed.len() - start;
         // The values at offset 0 precede the whole buffer. They include those that were sealed before.
@@ -403,7 +398,7 @@ impl Reply {
         match bytes.capacity() {
             // The receivers copy such a message at once.
             ..PUSH_SHARED_BYTES_MIN => bytes.into(),
-            capacity => output::share(bytes, capacity),
+            capacity => OutputMemory::share(bytes, capacity),
         }
     }
 
@@ -430,7 +425,7 @@ impl Reply {
         let parts = self.chunks.filter(|_| !is_full)?.full.into_iter().chain([self.buf]);
         let share = |part: Vec<u8>| {
             let capacity = part.capacity();
-            output::share(part, capacity)
+            OutputMemory::share(part, capacity)
         };
         Some(parts.filter(|part| !part.is_empty()).map(share).collect())
     }

@@ -175,6 +175,7 @@ pub struct Persistence {
     /// True if the data directory was recreated and `locks` still refers to the old one.
     must_relock: bool,
     primary_ids: PrimaryIds,
+    resync_save: Option<resync_copy::ResyncSave>,
     events: Vec<PersistEvent>,
 }
 

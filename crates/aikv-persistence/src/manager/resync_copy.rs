@@ -49,6 +49,13 @@ impl PrimaryIds {
     }
 }
 
+/// The background save of a former primary, which precedes its full resync.
+pub(crate) struct ResyncSave {
+    replid: ReplId,
+    /// The dirty counter when the save started.
+    dirty: u64,
+}
+
 impl Persistence {
     /// Records that the current replication ID came from a primary. Called after each successful resync.
     pub fn record_primary_id(&mut self, ctx: &mut PersistCtx<'_>) {
@@ -77,22 +84,57 @@ impl Persistence {
             && (config.appendonly || !config.save.is_empty() || self.rdb.own_files.is_own(&config.dbfilename))
     }
 
+    fn is_former_primary(&self, ctx: &PersistCtx<'_>) -> bool {
+        !self.primary_ids.0.contains(&ctx.repl_stream.repl_ids().replid) && self.uses_data_files(ctx.config)
+    }
+
+    fn current_resync_save(&self, ctx: &PersistCtx<'_>) -> Option<&ResyncSave> {
+        self.resync_save.as_ref().filter(|save| save.replid == ctx.repl_stream.repl_ids().replid)
+    }
+
+    /// Starts to write the RDB file that [`Persistence::keep_data_of_former_primary`] will need. Returns true
+    /// while the full resync must wait for that. A retry of the resync does not save again.
+    pub fn save_former_primary(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
+        if !self.is_former_primary(ctx) || self.has_complete_aof(ctx.config) {
+            return false;
+        }
+        if self.current_resync_save(ctx).is_some() {
+            return self.is_saving_rdb();
+        }
+        log::info!("Saving the data of this former primary before the full resync replaces it");
+        // The file of a running save would lack the latest writes.
+        if self.has_child() {
+            self.kill_child_now();
+        }
+        // No earlier save has this count.
+        ctx.keyspace.changes.dirty += 1;
+        let (replid, dirty) = (ctx.repl_stream.repl_ids().replid.clone(), ctx.keyspace.changes.dirty);
+        self.resync_save = Some(ResyncSave { replid, dirty });
+        self.save_in_background(ctx).is_ok()
+    }
+
+    fn has_saved_former_primary(&self, ctx: &PersistCtx<'_>) -> bool {
+        let saved_dirty = ctx.keyspace.changes.dirty - self.unsaved_changes(ctx.keyspace);
+        self.current_resync_save(ctx).is_some_and(|save| save.dirty <= saved_dirty)
+            && self.rdb.own_files.is_own(&ctx.config.dbfilename)
+    }
+
     /// Moves the data files aside, unless the dataset came from a primary. This function may stop the AOF. If
     /// the full resync then does not take place, the caller must restart the AOF.
     ///
     /// # Errors
     /// Fails if the data could not be saved or moved. The caller must then leave the dataset alone.
     pub fn keep_data_of_former_primary(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
-        let replid = ctx.repl_stream.repl_ids().replid.clone();
-        if self.primary_ids.0.contains(&replid) || !self.uses_data_files(ctx.config) {
+        if !self.is_former_primary(ctx) {
             return Ok(());
         }
         self.reenter_data_dir(ctx)?;
-        let has_complete_aof = ctx.config.appendonly && self.flush_complete_aof(ctx);
+        let has_complete_aof = self.has_complete_aof(ctx.config) && self.flush_aof_blocking(ctx);
+        let is_saved = has_complete_aof || self.has_saved_former_primary(ctx);
         self.stop_for_full_resync(ctx);
         self.rdb.cancel_reload();
-        if !has_complete_aof {
-            log::info!("Saving the data of this former primary before the full resync replaces it");
+        if !is_saved {
+            // The background save or the AOF has failed.
             self.save_blocking(ctx)?;
         }
         let data_dir = std::env::current_dir()?;
@@ -123,11 +165,11 @@ impl Persistence {
         Ok(())
     }
 
-    /// Flushes the AOF. Returns true if its files hold the whole dataset.
-    fn flush_complete_aof(&mut self, ctx: &mut PersistCtx<'_>) -> bool {
-        self.aof.state() == AofState::On
+    /// Returns true if the AOF holds the whole dataset once it is flushed.
+    fn has_complete_aof(&self, config: &Config) -> bool {
+        config.appendonly
+            && self.aof.state() == AofState::On
             && !self.aof.is_incomplete()
-            && self.flush_aof_blocking(ctx)
             && self.has_own_aof_files()
     }
 }

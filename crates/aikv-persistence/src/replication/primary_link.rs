@@ -45,7 +45,8 @@ pub struct PrimaryLink {
     /// The received bytes of an incomplete transaction. These bytes are appended to this server's own
     /// replication stream once the transaction's `EXEC` arrives.
     pub partial_unit: Vec<u8>,
-    /// True while a local disk error keeps the replica from applying the replication stream.
+    /// True while a local disk error keeps the replica from applying the replication stream, or while a
+    /// former primary saves its data before a full resync.
     pub stalled_on_disk: bool,
     /// True if the primary sent `REPLCONF GETACK` and the acknowledgment is still to be sent.
     pub ack_requested: bool,

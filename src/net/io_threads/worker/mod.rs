@@ -48,6 +48,12 @@ impl Socket {
             self.report(Report::Peer(state), outgoing);
         }
     }
+
+    /// Reports that the client has reset the connection.
+    fn report_reset(&mut self, outgoing: &mut Batch<FromWorker>) {
+        let has_read_all = self.peer == PeerState::Finished;
+        self.report_peer(if has_read_all { PeerState::Broken } else { PeerState::Reset }, outgoing);
+    }
 }
 
 /// A worker's connections.

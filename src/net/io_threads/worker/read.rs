@@ -15,7 +15,8 @@ pub(super) const READ_BUFFER_BYTES: usize = BATCH_READ_BYTES * SOCKETS_MAX;
 impl Socket {
     /// Returns the number of bytes that may be read.
     fn window_bytes(&self) -> usize {
-        if self.peer >= PeerState::Finished { 0 } else { (self.window.end - self.received) as usize }
+        let has_ended = matches!(self.peer, PeerState::Finished | PeerState::Broken);
+        if has_ended { 0 } else { (self.window.end - self.received) as usize }
     }
 
     /// Returns the number of bytes that are missing from the current big argument.
@@ -44,7 +45,7 @@ impl Socket {
         match self.connection.read_into(&mut buffer[..budget]) {
             ReadResult::Bytes(n) => self.report_input(&buffer[..n], outgoing),
             ReadResult::WouldBlock => {}
-            ReadResult::Closed if self.connection.has_failed() => {
+            ReadResult::Closed if self.connection.has_failed() || self.peer == PeerState::Reset => {
                 self.report_peer(PeerState::Broken, outgoing)
             }
             ReadResult::Closed => self.report_peer(PeerState::Finished, outgoing),
@@ -109,7 +110,7 @@ impl Worker {
                 self.enqueue(token);
             }
         } else if socket.connection.has_failed() {
-            socket.report_peer(PeerState::Broken, &mut self.outgoing);
+            socket.report_reset(&mut self.outgoing);
         } else if socket.connection.is_read_closed() {
             socket.report_peer(PeerState::Closing, &mut self.outgoing);
         }

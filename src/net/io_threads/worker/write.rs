@@ -3,6 +3,7 @@
 //! socket may already be in the mailbox. Writing it would leave a gap, so the worker drops it too.
 
 use super::{Sockets, Worker};
+use crate::net::connection::is_reset;
 use crate::net::io_threads::message::{FromWorker, Output, Payload, PeerState, Report};
 use aikv_sys::uring::SOCKETS_MAX;
 use std::io::IoSlice;
@@ -44,7 +45,7 @@ impl QueuedOutput {
     /// exactly where the connection's last write ended.
     fn batchable_socket<'a>(&self, sockets: &'a Sockets) -> Option<BorrowedFd<'a>> {
         let socket = sockets.get(self.output.token)?;
-        let is_next = socket.written == self.output.offset && socket.peer != PeerState::Broken;
+        let is_next = socket.written == self.output.offset && socket.peer < PeerState::Reset;
         socket.connection.batchable_socket().filter(|_| is_next)
     }
 }
@@ -91,7 +92,7 @@ impl Worker {
     fn write_parts(&mut self, parts: &[QueuedOutput], batch: &[u8], already_sent: usize) {
         let Output { token, offset, .. } = parts[0].output;
         let Some(socket) = self.sockets.get_mut(token) else { return };
-        if socket.written != offset || socket.peer == PeerState::Broken {
+        if socket.written != offset || socket.peer >= PeerState::Reset {
             return;
         }
         let mut slices = [IoSlice::new(&[]); PARTS_MAX];
@@ -104,6 +105,7 @@ impl Worker {
                 socket.written += n as u64;
                 self.outgoing.push_lazily(FromWorker { token, report: Report::Written(n) });
             }
+            Err(error) if is_reset(&error) => socket.report_reset(&mut self.outgoing),
             Err(_) => socket.report_peer(PeerState::Broken, &mut self.outgoing),
         }
     }

@@ -111,7 +111,6 @@ impl Server {
     /// An import never evicts keys, and leaves some memory for the writes to this node's own slots.
     fn check_import_memory(&mut self, id: MigrationId, more_bytes: usize) -> bool {
         let maxmemory = self.config.maxmemory as usize;
-        self.refresh_uncounted_bytes();
         let spare_bytes = maxmemory / 100 * (100 - IMPORT_MEMORY_PERCENT);
         let fits = self.keyspace.has_room(more_bytes + spare_bytes, Eviction::Forbidden);
         if !fits {

@@ -274,7 +274,7 @@ fn memory(s: &Server, f: &mut Fields) {
     ratios(m.rss, m.allocator.resident as u64, "rss_overhead", f);
     f.add("mem_fragmentation_ratio", InfoValue::real(m.rss as f64 / used.max(1) as f64, 2));
     f.add("mem_fragmentation_bytes", m.rss as i64 - used as i64);
-    f.add("mem_not_counted_for_evict", s.uncounted_bytes());
+    f.add("mem_not_counted_for_evict", s.keyspace.tolerated_bytes());
     let buffered = s.repl_stream.end_offset() - s.repl_stream.start_offset();
     f.add("mem_replication_backlog", backlog_bytes(s));
     f.add("mem_total_replication_buffers", if s.repl_stream.backlog_size() > 0 { buffered } else { 0 });

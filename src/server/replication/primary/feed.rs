@@ -11,8 +11,8 @@ use aikv_config::Appendfsync;
 use aikv_db::client_id::ClientId;
 use aikv_db::propagation::{Durability, ReplOffset, SinkAck};
 use aikv_persistence::replication::replicas::{Replica, ReplicaState};
+use aikv_sys::alloc::ledger::BufferMemory;
 use aikv_sys::log;
-use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, Read};
 
@@ -108,7 +108,9 @@ impl Server {
                     if chunk.bytes.len() < MIN_SHARED_CHUNK_BYTES {
                         client.reply.raw(&chunk.bytes);
                     } else {
-                        client.reply.encoded(&Bytes::from_owner(chunk.bytes));
+                        // The view can outlive the block's place in the stream.
+                        let bytes = chunk.bytes.len();
+                        client.reply.encoded(&BufferMemory::share(chunk.bytes, bytes));
                     }
                 }
             }

@@ -7,7 +7,9 @@
 use super::input::LinkStep;
 use crate::server::Server;
 use crate::server::exec::state::ResolvedCommand;
+use crate::server::persistence::snapshot::must_postpone_replication;
 use crate::server::replication::replica::encode_replconf_ack;
+use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::PropagationErrorBehavior;
 use aikv_db::command::Outcome;
@@ -22,11 +24,19 @@ use aikv_sys::log;
 
 /// Describes a command that has failed `Budget::check_block`.
 pub(crate) const OVERSIZED_VALUE: &str = "creates a value that is larger than the memory of this machine";
+const NO_LIMITS: RequestLimits = RequestLimits { bulk_bytes_max: i64::MAX as u64, unauthenticated: false };
 
 impl Server {
     /// Applies one batch of the primary's commands, forwards their bytes and replies to a pending `REPLCONF
     /// GETACK`.
     pub(super) fn apply_repl_stream(&mut self, client: &mut Client) -> LinkStep {
+        if self.keyspace.has_snapshot() {
+            client.query_buf.parse(NO_LIMITS);
+            if must_postpone_replication(self, client) {
+                self.postpone(client, WaitCause::Snapshot);
+                return LinkStep::Stop;
+            }
+        }
         let mut input = std::mem::take(&mut client.query_buf);
         let complete_len = self.apply_replicated_batch(client, &mut input);
         let taken = input.taken_bytes();
@@ -54,7 +64,7 @@ impl Server {
     /// Applies one batch of replicated commands. Returns the number of input bytes up to the end of the last
     /// complete execution unit.
     pub(crate) fn apply_replicated_batch(&mut self, client: &mut Client, input: &mut QueryBuffer) -> usize {
-        input.parse(RequestLimits { bulk_bytes_max: i64::MAX as u64, unauthenticated: false });
+        input.parse(NO_LIMITS);
         let mut batch = std::mem::take(&mut self.batch);
         batch.clear();
         self.set_applying(true);

@@ -41,15 +41,18 @@ impl Server {
                 self.receive_rdb_diskless(client)
             };
         }
+        let is_saving = !self.is_dataset_empty() && self.with_persistence(Persistence::save_former_primary);
+        let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
+        link.stalled_on_disk = is_saving;
+        client.query_buf.set_read_paused(is_saving);
+        let Some(receiver) = link.receiver_mut().filter(|_| !is_saving) else { return LinkStep::Stop };
         let Some(line) = take_line(client) else { return LinkStep::Stop };
         match receiver.parse_header(&line) {
             HeaderLine::Keepalive => LinkStep::Continue,
             HeaderLine::Start => self.start_rdb_receive(client),
             HeaderLine::Failed(reason) => {
                 log::warn!("{reason}");
-                if let Some(link) = &mut self.replication.link {
-                    link.back_off();
-                }
+                link.back_off();
                 client.close_now();
                 LinkStep::Stop
             }

@@ -261,7 +261,7 @@ impl Server {
         let can_write = !self.is_replica_stalled_on_disk();
         let is_paused = self.lifecycle.current_pause().is_some();
         let Some(link) = &mut self.replication.link else { return };
-        if link.stalled_on_disk && can_write {
+        if link.stalled_on_disk && (can_write || !link.is_up()) {
             link.stalled_on_disk = false;
             link.last_io_at = now;
             if let Some(mut client) = link.client.and_then(|id| self.clients.check_out_by_id(id)) {
@@ -270,7 +270,7 @@ impl Server {
             }
         }
         // Suspend the timeout while this server is not reading from the connection.
-        let is_reading = !link.stalled_on_disk && !is_paused;
+        let is_reading = !link.stalled_on_disk && !is_paused && !self.keyspace.has_snapshot_waiters();
         let timed_out = is_reading && now.ms_since(link.last_io_at) > timeout_ms;
         let message = match link.state() {
             LinkState::Down(at) if now >= *at => return self.connect_to_primary(),

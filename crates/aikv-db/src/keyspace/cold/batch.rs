@@ -197,8 +197,7 @@ impl Keyspace {
 
     fn install_batch(&mut self, batch: Batch) {
         let mut freed_bytes = 0;
-        let is_wanted =
-            |entry: &Entry| batch.is_mandatory || entry.is_cold() || entry.mark() != Mark::Accessed;
+        let is_wanted = |entry: &Entry| batch.is_mandatory || entry.is_cold() || entry.mark().is_idle();
         for (item, result) in batch.items.into_iter().zip(batch.results) {
             let entry = self.dbs.get_mut(item.db).and_then(|db| db.get_unchanged(HashedKey::new(&item.key)));
             let Some(mut entry) = entry.filter(|entry| is_wanted(entry) && item.source.is_in(entry)) else {

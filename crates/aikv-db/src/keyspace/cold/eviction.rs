@@ -1,10 +1,9 @@
-//! Decides whether eviction may take a key whose value is on disk. Such a key frees only a few dozen bytes of
-//! memory for all of its data, so it is taken only if the tier or the keys themselves are what is full.
+//! Decides whether a cache moves values to disk or evicts keys. `maxmemory-policy` chooses its victims among
+//! all keys, wherever their values are, so that a tier never lowers the hit rate.
 
 use super::scan::is_movable;
 use crate::keyspace::Keyspace;
 use crate::value::cold::ColdValue;
-use crate::value::cold::plain::MAX_PLAIN_BYTES;
 
 /// The memory of a key whose value is on disk, without its name: its entry and its share of the table.
 const DISK_KEY_BYTES: usize = 56;
@@ -15,8 +14,6 @@ const NAME_SAMPLES: usize = 64;
 const MAX_SAMPLED_NAME_BYTES: usize = 4096;
 /// The keys on disk are what fills the memory if they take this percentage of it.
 const FILLING_PERCENT: usize = 75;
-/// Replaces `FILLING_PERCENT` once no value in memory is left to evict.
-const LAST_RESORT_PERCENT: usize = 25;
 /// The keys that are examined for a movable value after each eviction.
 const MOVABLE_SAMPLES: usize = 5;
 
@@ -25,9 +22,6 @@ pub(super) struct DiskKeys {
     /// The moving average of the length of their names, and the number of samples in it.
     name_bytes: f64,
     name_samples: usize,
-    /// The bytes that eviction has taken from a full tier without making room there yet, minus the bytes that
-    /// it has freed in memory since.
-    debt_bytes: usize,
 }
 
 impl DiskKeys {
@@ -35,10 +29,6 @@ impl DiskKeys {
         self.name_samples = (self.name_samples + 1).min(NAME_WINDOW);
         let bytes = name.len().min(MAX_SAMPLED_NAME_BYTES) as f64;
         self.name_bytes += (bytes - self.name_bytes) / self.name_samples as f64;
-    }
-
-    pub(super) fn on_tier_has_room(&mut self) {
-        self.debt_bytes = 0;
     }
 }
 
@@ -58,40 +48,23 @@ impl Keyspace {
         }
     }
 
-    fn do_keys_take(&self, percent: usize) -> bool {
+    fn do_keys_fill_memory(&self) -> bool {
         let bytes_each = DISK_KEY_BYTES + self.cold.disk_keys.name_bytes as usize;
-        let bytes = self.cold_stats().tier_keys.get() * bytes_each + self.other_memory.index_bytes;
-        bytes >= self.counted_bytes() / 100 * percent
+        let bytes = self.cold_stats().tier_keys.get() * bytes_each + self.index_bytes;
+        bytes >= self.counted_bytes() / 100 * FILLING_PERCENT
     }
 
     /// Returns true if the tier takes values, so that a cache must move them before it evicts.
     pub(super) fn must_move_before_evicting(&self) -> bool {
-        (self.cold.tier.has_room(0) || self.cold.awaits_compaction()) && !self.do_keys_take(FILLING_PERCENT)
-    }
-
-    /// Returns true if eviction must choose among the keys whose values are in memory. A tier that is far
-    /// above its limit shrinks only as fast as memory is freed, so that eviction stays in proportion to the
-    /// excess.
-    pub(in crate::keyspace) fn spares_disk_keys(&self) -> bool {
-        let max_debt_bytes = 2 * self.cold.settings.slack_bytes() + MAX_PLAIN_BYTES;
-        self.cold_stats().tier_keys.get() > 0
-            && !(self.cold.tier.needs_deletions() && self.cold.disk_keys.debt_bytes < max_debt_bytes)
-            && !self.do_keys_take(FILLING_PERCENT)
-    }
-
-    /// Returns true if evicting keys on disk helps when no other key is left.
-    pub(in crate::keyspace) fn may_resort_to_disk_keys(&self) -> bool {
-        self.cold.tier.needs_deletions() || self.do_keys_take(LAST_RESORT_PERCENT)
+        (self.cold.tier.has_room(0) || self.cold.awaits_compaction()) && !self.do_keys_fill_memory()
     }
 
     /// Called after a key of `db` was evicted, which has freed `disk_bytes` and `memory_bytes`.
     pub(in crate::keyspace) fn on_evicted(&mut self, db: usize, disk_bytes: usize, memory_bytes: usize) {
-        let debt = &mut self.cold.disk_keys.debt_bytes;
-        *debt = (*debt + disk_bytes).saturating_sub(memory_bytes);
         if disk_bytes > 0
             && !(self.cold.tier.is_full() || self.cold.tier.has_room(0) || self.cold.is_compacting)
         {
-            // The room may need a compaction, without which values in memory would be evicted meanwhile.
+            // The room may need a compaction, without which more keys would be evicted.
             self.maintain_tier();
         }
         // Eviction keeps the hot data from growing, so it must report the movable values that new writes add.

@@ -4,7 +4,7 @@
 //! - `scan`: finds idle values, and decides whether freezing can still free memory.
 //! - `batch`: the work of the `aikv-cold` threads, and the installation of its results.
 //! - `dictionaries`: training and retirement.
-//! - `eviction`: when a key on disk may be evicted.
+//! - `eviction`: whether a cache moves values or evicts keys.
 //! - `thaw`: thawing, and reading ahead of commands.
 
 mod batch;
@@ -50,6 +50,8 @@ struct Settings {
     /// `None` without `maxmemory`.
     max_bytes: Option<usize>,
     can_evict: bool,
+    /// Values that are read repeatedly stay hot up to this size, rather than go to disk.
+    hot_set_bytes: usize,
     /// `debug-cold-values`.
     is_forced: bool,
 }
@@ -61,6 +63,7 @@ impl Settings {
         idle_ms: 0,
         max_bytes: None,
         can_evict: false,
+        hot_set_bytes: 0,
         is_forced: false,
     };
 
@@ -199,6 +202,7 @@ impl Keyspace {
             idle_ms: u64::from(config.cold_after_seconds) * 1000,
             max_bytes: Some(config.maxmemory as usize).filter(|max| *max > 0),
             can_evict: config.maxmemory_policy != MaxmemoryPolicy::Noeviction,
+            hot_set_bytes: if config.tier_max_size > 0 { config.maxmemory as usize / 4 } else { 0 },
             is_forced,
         };
         let tier_bytes = match config.tier_max_size {
@@ -241,11 +245,6 @@ impl Keyspace {
     /// Returns the descriptors that a fork child needs in order to read values. Call this before the fork.
     pub fn tier_descriptors(&self) -> Vec<RawFd> {
         self.cold.tier.descriptors()
-    }
-
-    /// Returns the memory by which cold values may exceed `maxmemory`, so that reading them evicts nothing.
-    pub fn cold_allowance_bytes(&self) -> usize {
-        self.cold.buffer_bytes() + self.cold.thawed_allowance_bytes()
     }
 
     fn pressure(&self) -> Pressure {
@@ -357,9 +356,6 @@ impl Keyspace {
                 self.cold.scan.record_progress();
             }
             self.drop_later(Box::new(unused), 0);
-        }
-        if !self.cold.tier.is_full() {
-            self.cold.disk_keys.on_tier_has_room();
         }
         self.cold.is_compacting = self.cold.tier.plan_compaction(self.cold.in_flight_bytes);
     }

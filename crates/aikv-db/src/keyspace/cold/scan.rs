@@ -2,6 +2,10 @@
 //! It marks each value as idle, and takes those that still have the mark from the previous pass. Unlike the
 //! LRU or LFU field, the marks work under every `maxmemory-policy` and at any time scale.
 //!
+//! Under a stream of writes, passes follow each other faster than even a hot key is read. The hand therefore
+//! spares the *hot set*: the values that were used again after it had marked them. If those outgrow their
+//! share of the memory, one pass marks them all as idle.
+//!
 //! The hand moves while memory is short, once per `cold-after-seconds`, and while the tier needs compaction.
 //! After a pass that left little to gain, the hand *rests* until the hot data has grown again. Only then does
 //! `maxmemory-policy` apply.
@@ -30,8 +34,9 @@ const MAX_FUTILE_PASSES: u32 = 3;
 const MAX_FRUITLESS_KEYS: usize = 1 << 20;
 /// Such a cache keeps up to this fraction of `maxmemory` hot. It would otherwise freeze its busiest keys.
 const HOT_CACHE_DIVISOR: usize = 8;
-/// While commands wait, a value that has been idle for this long is taken without a mark.
-const CRITICAL_IDLE_SECONDS: u32 = 2;
+/// A value that has been idle for this long is taken without a mark while commands wait, and leaves the hot
+/// set once per `cold-after-seconds`.
+const RECENT_SECONDS: u32 = 2;
 /// The number of compressed values over which their idleness is averaged.
 const IDLENESS_WINDOW: u64 = 16;
 
@@ -50,6 +55,8 @@ pub(super) struct Scan {
     fruitless_keys: usize,
     /// The size of the hot values that the last pass found.
     hot_bytes: usize,
+    /// True if the last pass found a hot set that was too large to be spared.
+    is_hot_set_full: bool,
     /// The moving average of the idleness of compressed values, times `IDLENESS_WINDOW`.
     idleness_sum: u64,
     ended_at: MonoMs,
@@ -66,6 +73,8 @@ struct Pass {
     is_aging: bool,
     /// The size of the hot values that are of a type and size to be frozen.
     hot_bytes: usize,
+    /// The part of `hot_bytes` that belongs to the hot set.
+    reused_bytes: usize,
     /// The size of the values that had somewhere to go, whether they were taken or not.
     movable_bytes: usize,
     freed_bytes: usize,
@@ -283,6 +292,7 @@ impl Keyspace {
         let is_tentative = has_spared_values || may_have_missed_values;
         scan.rest = should_rest.then_some(Rest { had_room, was_compacting, is_tentative, ..Rest::default() });
         (scan.hot_bytes, scan.ended_at) = (pass.hot_bytes, *now);
+        scan.is_hot_set_full = pass.reused_bytes > settings.hot_set_bytes;
         if pass.is_aging {
             scan.aged_at = *now;
         }
@@ -325,19 +335,37 @@ impl Visitor<'_> {
         self.cold.tier.has_room(self.cold.in_flight_bytes + self.cold.batch.bytes())
     }
 
+    /// Returns true if the value belongs to the hot set, and that has room for it.
+    fn add_to_hot_set(&mut self, entry: &Entry, bytes: usize) -> bool {
+        let may_be_stale =
+            || self.pass.is_aging && !self.access.was_read_within(entry.clock(), RECENT_SECONDS);
+        if entry.mark() != Mark::Reused || self.cold.scan.is_hot_set_full || may_be_stale() {
+            return false;
+        }
+        self.pass.reused_bytes += bytes;
+        self.pass.reused_bytes <= self.cold.settings.hot_set_bytes
+    }
+
     fn visit_hot(&mut self, mut entry: PinnedEntry<'_, Object>) {
         let Some(bytes) = eligible_bytes(&entry).filter(|bytes| *bytes >= MIN_COLD_BYTES) else { return };
         let can_compress = self.cold.settings.compresses() && entry.mark() != Mark::Incompressible;
         self.pass.hot_bytes += bytes;
+        let is_spared = self.add_to_hot_set(&entry, bytes);
+        if is_spared && self.cold.can_evict() {
+            return;
+        }
         self.pass.movable_bytes += if can_compress || self.has_room { bytes } else { 0 };
         if !self.is_aging || self.should_be_hot(&entry) {
             return;
         }
         // Readers must not be able to keep writers waiting.
         let is_mandatory = self.pressure == Pressure::Critical && self.cold.scan.futile_passes > 1;
-        if entry.mark() == Mark::Accessed {
+        if is_spared && !is_mandatory {
+            return;
+        }
+        if !entry.mark().is_idle() {
             entry.set_mark(Mark::Idle);
-            let is_stale = || self.access.is_unread_for(entry.clock(), CRITICAL_IDLE_SECONDS);
+            let is_stale = || self.access.is_unread_for(entry.clock(), RECENT_SECONDS);
             if !(is_mandatory || (self.pressure == Pressure::Critical && is_stale())) {
                 return;
             }

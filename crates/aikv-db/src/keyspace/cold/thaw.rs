@@ -166,7 +166,7 @@ impl ColdState {
     fn warm(&mut self, db: usize, entry: &mut Entry) {
         match ColdValue::of(entry).map(|value| value.load()) {
             Some(plain) => self.thaw(db, entry, plain),
-            None => entry.set_mark(Mark::Accessed),
+            None => entry.set_mark(Mark::Reused),
         }
     }
 
@@ -192,7 +192,7 @@ impl ColdState {
             self.thaws.transient.push(TransientThaw { cold, plain: plain.clone() });
         }
         plain.store_in(entry);
-        entry.set_mark(Mark::Accessed);
+        entry.set_mark(Mark::Reused);
         self.tier.stats().thaws.add(1);
         if self.settings.is_forced {
             self.forced_keys.push((db, entry.key().into()));

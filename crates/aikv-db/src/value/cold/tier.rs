@@ -172,11 +172,6 @@ impl Tier {
         self.stats.tier_live_bytes.get() + more_bytes < self.max_bytes.load(Relaxed) / 100 * CAPACITY_PERCENT
     }
 
-    /// Returns true if the tier is full, and would accept values again after deletions.
-    pub(crate) fn needs_deletions(&self) -> bool {
-        self.max_bytes.load(Relaxed) > 0 && self.is_full() && !self.is_failing()
-    }
-
     /// Returns true if the tier accepts more values after `queued_bytes` have been written.
     pub(crate) fn has_room(&self, queued_bytes: usize) -> bool {
         self.free_bytes() > self.reserved_bytes() + queued_bytes

@@ -40,6 +40,7 @@ use crate::aof::writer::AofWriter;
 use aikv_config::Appendfsync;
 use aikv_db::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkId};
 use aikv_db::stats::histogram::Durations;
+use aikv_sys::alloc::ledger::BufferMemory;
 pub use files::AofFiles;
 use fsync_state::FsyncState;
 use rewrite::AofRewrite;
@@ -90,6 +91,7 @@ pub struct Aof {
     files: AofFiles,
     queue: WriteQueue,
     fsync: FsyncState,
+    memory: BufferMemory,
     /// The running or scheduled rewrite.
     pub rewrite: AofRewrite,
     /// Counters for `INFO persistence`.
@@ -146,6 +148,12 @@ impl Aof {
     /// Returns the number of bytes not yet in the file, including submitted batches.
     pub fn unwritten_bytes(&self) -> usize {
         self.queue.buffer().len() + self.fsync.bytes_in_flight()
+    }
+
+    /// Records [`Aof::unwritten_bytes`] in the ledger. Call this once per iteration, after the flush.
+    #[inline]
+    pub fn count_memory(&mut self) {
+        self.memory.set(self.unwritten_bytes());
     }
 
     /// Returns true if the files on disk are missing data that only a rewrite can add. That is the case if

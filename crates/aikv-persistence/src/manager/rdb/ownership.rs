@@ -229,7 +229,7 @@ impl Persistence {
         }
     }
 
-    pub(super) fn is_saving_rdb(&self) -> bool {
+    pub(in crate::manager) fn is_saving_rdb(&self) -> bool {
         self.child.as_ref().is_some_and(|child| child.kind == ChildKind::Rdb)
     }
 
