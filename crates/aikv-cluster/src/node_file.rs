@@ -2,7 +2,7 @@
 //! shows whether the Raft logs in the directory may have lost data.
 
 use crate::ids::NodeId;
-use aikv_sys::file;
+use aikv_sys::{file, log};
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -19,6 +19,9 @@ pub(crate) const LOCK_FILE: &str = "lock";
 const LOST_MARKER: &str = "lost";
 /// Like [`LOST_MARKER`], for a node directory that was copied or restored from a backup.
 const COPIED_MARKER: &str = "copied";
+/// An empty file that records a failed fsync until the next start.
+const FAILED_FSYNC_FILE: &str = "fsync-failed";
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// File in the default directory. Holds the client port of the server that owns the directory.
 pub(crate) const PORT_FILE: &str = "port";
 /// File that holds the cluster port on which the node last listened.
@@ -189,7 +192,7 @@ pub enum DiskIntegrity {
     /// Everything: the process ended abruptly, perhaps within a write, but no fsync failed and the page cache
     /// survived because the host did not reboot.
     Crashed,
-    /// Only fsynced data: the host rebooted without a clean shutdown, or an fsync failed.
+    /// Only fsynced data: an fsync failed, or the host may have rebooted without a clean shutdown.
     PowerLoss,
     /// No guarantee: the directory is a copy or a restored backup of unknown age.
     Copied,
@@ -213,14 +216,21 @@ impl NodeIdentity {
         wall_ms: i64,
         generate_ids: impl FnOnce() -> (NodeId, String),
     ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
+        NodeIdentity::open_in_boot(dir, read_boot_id(Path::new(BOOT_ID_PATH)), wall_ms, generate_ids)
+    }
+
+    fn open_in_boot(
+        dir: &Path,
+        boot_id: String,
+        wall_ms: i64,
+        generate_ids: impl FnOnce() -> (NodeId, String),
+    ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
         fs::create_dir_all(dir)?;
         crate::version::claim_node_dir(dir)?;
         // Restrict access, because the metadata log contains the secrets of all nodes. Ignore a failure,
         // because some volumes do not support permissions.
         let _best_effort = fs::set_permissions(dir, Permissions::from_mode(0o700));
         let path = dir.join("node");
-        let boot_id =
-            fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let (node_id, cluster_secret) = generate_ids();
@@ -247,6 +257,8 @@ impl NodeIdentity {
                 DiskIntegrity::Copied
             }
             COPIED_MARKER => DiskIntegrity::Copied,
+            LOST_MARKER => DiskIntegrity::PowerLoss,
+            _ if dir.join(FAILED_FSYNC_FILE).try_exists()? => DiskIntegrity::PowerLoss,
             "" => DiskIntegrity::Intact,
             old if old == boot_id => DiskIntegrity::Crashed,
             _ => DiskIntegrity::PowerLoss,
@@ -269,6 +281,7 @@ impl NodeIdentity {
         };
         let current_boot_id = std::mem::replace(&mut identity.boot_id, marker);
         identity.write(dir)?;
+        file::remove_if_exists(&dir.join(FAILED_FSYNC_FILE));
         identity.boot_id = current_boot_id;
         Ok((identity, integrity))
     }
@@ -307,17 +320,27 @@ pub(crate) fn corruption_error(path: &Path, reason: &str) -> io::Error {
     io::Error::other(format!("{}: {reason}", path.display()))
 }
 
-/// Marks the node file so that the next start assumes that unsynced data was lost.
+/// Returns the kernel's boot ID. Without one, a crash cannot be distinguished from a power loss, so the
+/// result is [`LOST_MARKER`].
+fn read_boot_id(path: &Path) -> String {
+    let boot_id = fs::read_to_string(path).unwrap_or_default().trim().to_owned();
+    if !boot_id.is_empty() {
+        return boot_id;
+    }
+    log::warn!(
+        "Cannot read a boot ID from {}, so each unclean stop of this node counts as a power loss. Make that \
+         file readable",
+        path.display()
+    );
+    LOST_MARKER.to_owned()
+}
+
+/// Makes the next start assume that unsynced data was lost. The disk has just failed, so this needs no data
+/// block, and takes effect even if its own fsync fails.
 pub(crate) fn mark_possible_loss(dir: &Path) -> io::Result<()> {
-    let path = dir.join("node");
-    let text = fs::read_to_string(&path)?;
-    let fields: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
-    let [node_id, cluster_secret, incarnation, boot_id, ..] = fields[..] else {
-        return Err(corruption_error(&path, "invalid node file"));
-    };
-    // At startup, the file may still have the stronger marker of a copy.
-    let marker = if boot_id == COPIED_MARKER { COPIED_MARKER } else { LOST_MARKER };
-    write_node_file(dir, [node_id, cluster_secret, incarnation, marker])
+    File::create(dir.join(FAILED_FSYNC_FILE))?;
+    let _best_effort = file::fsync_dir(dir);
+    Ok(())
 }
 
 /// Atomically writes the node file. `fields` are the node ID, cluster secret, incarnation and boot ID. The
@@ -356,7 +379,25 @@ mod tests {
         assert_eq!(open().1, DiskIntegrity::Crashed);
         // Simulate a failed fsync.
         mark_possible_loss(dir.path()).expect("mark node file");
+        let (identity, integrity) = open();
+        assert_eq!((integrity, open().1), (DiskIntegrity::PowerLoss, DiskIntegrity::PowerLoss));
+        identity.write(dir.path()).expect("write");
+        assert_eq!(open().1, DiskIntegrity::Crashed);
+    }
+
+    #[test]
+    fn unclean_stop_without_a_boot_id_counts_as_a_power_loss() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let open = || {
+            let (boot_id, new) =
+                (read_boot_id(&dir.path().join("missing")), || ("name".into(), "key".into()));
+            NodeIdentity::open_in_boot(dir.path(), boot_id, 0, new).expect("open node file")
+        };
+        let mut identity = open().0;
         assert_eq!(open().1, DiskIntegrity::PowerLoss);
+        identity.mark_clean_shutdown();
+        identity.write(dir.path()).expect("write");
+        assert_eq!(open().1, DiskIntegrity::Intact);
     }
 
     /// Restoring in place keeps the directory's inode, so only the birth time reveals the copy.

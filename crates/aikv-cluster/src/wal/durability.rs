@@ -176,7 +176,7 @@ impl SyncTarget<AppendOnlyFile> {
 
 fn exit_after_failed_fsync(node_dir: &Path, error: &io::Error) -> ! {
     if let Err(error) = mark_possible_loss(node_dir) {
-        log::error!("Failed to record the fsync failure in {}: {error}", node_dir.join("node").display());
+        log::error!("Failed to record the fsync failure in {}: {error}", node_dir.display());
     }
     log::error!("Failed to fsync the Raft WAL: {error}. Exiting because the on-disk state is unknown");
     std::process::exit(1);
