@@ -6,6 +6,8 @@
 use super::IndexId;
 use super::aggregation::Aggregation;
 use crate::budget::{Budget, NoTemporaryMemory};
+use aikv_collections::hash::hash_bytes;
+use aikv_sys::util::digest::sha1_hex;
 use std::collections::BTreeMap;
 
 /// The ID that clients see. An ID is never 0, because 0 in a reply marks the end of the result.
@@ -40,15 +42,18 @@ struct IdleCursor {
 #[derive(Default)]
 pub struct Cursors {
     idle: BTreeMap<CursorId, IdleCursor>,
-    last_id: CursorId,
+    allocated: i64,
 }
 
 impl Cursors {
-    /// IDs are derived from the current time. An ID from before a restart or from another node is therefore
-    /// unlikely to match a cursor.
+    /// Returns an unpredictable ID of 52 bits, which JavaScript can represent. An ID from before a restart or
+    /// from another node therefore matches no cursor.
     pub fn allocate_id(&mut self, now_unix_ms: i64) -> CursorId {
-        self.last_id = CursorId(now_unix_ms.max(self.last_id.0 + 1));
-        self.last_id
+        self.allocated += 1;
+        // The digest hides the secret seed of the hash function.
+        let hash = hash_bytes([self.allocated, now_unix_ms].map(i64::to_le_bytes).as_flattened());
+        let digits = sha1_hex(&hash.to_le_bytes()).map(|digit| char::from(digit).to_digit(16).unwrap_or(0));
+        CursorId(digits[..13].iter().fold(0, |id, digit| id << 4 | i64::from(*digit)).max(1))
     }
 
     /// Adds `bytes` to the memory of an aggregation that is about to be stored as a cursor.
