@@ -18,6 +18,7 @@ use aikv_cluster::topology::{JoiningNode, Topology};
 use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_cluster::wal::{self, ResetMode};
 use aikv_config::Config;
+use aikv_db::budget::scale_buffer;
 use aikv_sys::log;
 use aikv_sys::process::{os_random, os_random_u64};
 use aikv_sys::util::digest::hex;
@@ -106,12 +107,23 @@ pub(crate) fn load_node_dir(
     wal::remove_orphan_snapshots(&dir, &recovered)?;
     if integrity.may_have_lost_writes() && recovered.iter().any(|member| member.log.lost_tail) {
         log::warn!(
-            "Detected a power loss or a copied data directory. This node will recover committed entries \
-            from other nodes before it votes again"
+            "Detected a power loss, a failed fsync or a copied data directory. This node will recover \
+             committed entries from other nodes before it votes again"
         );
     }
-    let (raft_config, rules) = (RaftConfig::default(), SafetyRules::default());
+    let (raft_config, rules) = (raft_config(ctx.config), SafetyRules::default());
     Ok((NodeBootstrap { identity, recovered, dir, raft_config, rules, seed: os_random_u64() }, integrity))
+}
+
+/// Returns the default settings, with buffers that fit this node's memory.
+fn raft_config(config: &Config) -> RaftConfig {
+    let (full, scale) = (RaftConfig::default(), |bytes| scale_buffer(config, bytes as usize) as u64);
+    RaftConfig {
+        max_message_bytes: scale(full.max_message_bytes),
+        max_pending_bytes: scale(full.max_pending_bytes),
+        max_apply_queue_bytes: scale(full.max_apply_queue_bytes),
+        ..full
+    }
 }
 
 fn node_timeout_us(config: &Config) -> u64 {

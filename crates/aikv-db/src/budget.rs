@@ -39,6 +39,15 @@ pub fn host_memory_bytes() -> u64 {
     *BYTES
 }
 
+/// Scales a buffer limit that suits 2 GiB of memory down to this server's memory, by up to 8 times. That
+/// memory is at most twice `maxmemory`, as the guides recommend.
+pub fn scale_buffer(config: &Config, bytes: usize) -> usize {
+    const FULL_SIZE_MIB: u64 = 2048;
+    let allowed = if config.maxmemory == 0 { u64::MAX } else { config.maxmemory.saturating_mul(2) };
+    let memory_mib = (host_memory_bytes().min(allowed) >> 20).clamp(FULL_SIZE_MIB / 8, FULL_SIZE_MIB);
+    (bytes as u64 * memory_mib / FULL_SIZE_MIB) as usize
+}
+
 /// Reads `request-memory-limit`, where 0 means automatic, and `request-work-limit`, where 0 means no limit.
 pub fn request_limits(config: &Config) -> BudgetLimits {
     let memory_bytes = Some(config.request_memory_limit as usize).filter(|bytes| *bytes > 0);

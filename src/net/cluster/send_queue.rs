@@ -29,6 +29,10 @@ impl SendQueue {
 
     /// Appends a copy of `bytes`.
     pub(crate) fn push_copy(&mut self, bytes: &[u8]) {
+        // A tail that kept growing would double its capacity, and be copied each time.
+        if self.tail.len() + bytes.len() > IDLE_CAPACITY_MAX {
+            self.seal_tail();
+        }
         self.tail.extend_from_slice(bytes);
         self.length += bytes.len();
     }
@@ -150,6 +154,6 @@ mod tests {
             assert!(sent.is_ok());
         }
         assert_eq!(received, [&b"abcdefghi"[..], &b"jkl".repeat(300_000)].concat());
-        assert_eq!((other.len(), queue.tail.capacity()), (0, 0));
+        assert!(other.len() == 0 && queue.chunks.is_empty() && queue.tail.capacity() <= IDLE_CAPACITY_MAX);
     }
 }
