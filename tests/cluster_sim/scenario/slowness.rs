@@ -65,15 +65,17 @@ fn failover_during_a_slow_election_does_not_abort_it_or_suggest_a_takeover() {
 }
 
 #[test]
-fn handover_to_a_hanging_disk_leaves_the_primary_serving_without_a_lease() {
+fn primary_regains_its_lease_once_after_a_handover_to_a_hanging_disk() {
     run_seeds(2, 100, |seed| {
         run_in_trio(seed, || {
             let elections = world(|world| world.stats.elections);
             world(|world| world.stall_disk(1));
             send_command(1, &["CLUSTER", "FAILOVER"]);
+            expect_within(1_000, "handover", || world(|world| world.lease_us(0)) == 0)?;
+            expect_within(3_000, "lease", || world(|world| world.lease_us(0)) > 0)?;
             sleep_ms(3_000);
             call(0, &["SET", "new", "1"])?;
-            assert_eq!(world(|world| (world.stats.elections, world.lease_us(0))), (elections, 0));
+            assert_eq!(world(|world| world.stats.elections), elections + 1);
             Ok(())
         })
     });
@@ -113,7 +115,7 @@ fn start_migration(key: &str, shards: usize) -> Result<usize, String> {
 
 #[test]
 fn migration_ends_although_writes_outrun_it() {
-    run_seeds(1, 4, |seed| {
+    run_seeds(1, 10_000, |seed| {
         run_in_world(seed, &layout(2, 1, true), &|config, size| {
             start_cluster(seed, config, size)?;
             // The snapshots of these values would not fit on the default disk.
@@ -141,7 +143,7 @@ fn migration_ends_although_writes_outrun_it() {
 /// The writes arrive while a thread serializes the hash, or soon after.
 #[test]
 fn large_key_moves_with_the_writes_that_follow_its_serialization() {
-    run_seeds(1, 4, |seed| {
+    run_seeds(1, 10_000, |seed| {
         run_in_world(seed, &layout(2, 1, true), &|config, size| {
             start_cluster(seed, config, size)?;
             let (source, key) = (owner_of_key("h").ok_or("no owner")?, "h");

@@ -105,12 +105,7 @@ impl MultiRaft {
     fn attempt_failover(&mut self, leader: Option<MemberId>, ready: &mut MultiRaftReady) {
         // Campaign only if there is no leader. Otherwise, ask the leader to transfer leadership. Doing both
         // would not work, because a candidate ignores a leadership transfer.
-        let Some(leader) = leader else {
-            if !self.groups.data().is_election_running() {
-                self.groups.data_mut().campaign();
-            }
-            return;
-        };
+        let Some(leader) = leader else { return self.groups.data_mut().campaign_manually() };
         let (shard_id, member_id) = (self.groups.shard_id(), self.data_member_id());
         let node_id = self.topology().shards.get(&shard_id).and_then(|shard| shard.node_of(leader));
         let request = ClusterMessage::TransferLeadership { shard_id, member_id };

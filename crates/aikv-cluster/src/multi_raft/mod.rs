@@ -297,7 +297,9 @@ impl MultiRaft {
         }
         self.now_us = now_us;
         self.groups.align_heartbeats();
+        let has_meta_leader = self.groups.meta().group.has_leader();
         for (_, group) in self.groups.iter_mut() {
+            group.set_has_meta_leader(has_meta_leader);
             group.set_timing(self.timing);
             group.allow_for_write(self.largest_write_bytes);
         }
@@ -589,7 +591,8 @@ impl MultiRaft {
                     self.groups.remove_other(member_id);
                     ready.dropped_members.push(GroupMember { group_id, member_id });
                 }
-                GroupEvent::Elected { .. } | GroupEvent::SteppedDown { .. } => {}
+                GroupEvent::Elected { .. } | GroupEvent::SteppedDown { .. } | GroupEvent::SeeksReelection => {
+                }
             }
         }
     }
@@ -608,6 +611,9 @@ impl MultiRaft {
             }
             GroupEvent::SteppedDown { term } => {
                 format!("Stepped down as leader of {group_name} in term {term}")
+            }
+            GroupEvent::SeeksReelection => {
+                format!("A handover of {group_name} has failed. Starting a new term to regain the lease")
             }
             GroupEvent::Removed => return,
         };

@@ -420,7 +420,7 @@ impl RaftGroup {
                     *confirmed = true;
                 }
             }
-            ApplyResult::Paused(term) => self.on_paused(term),
+            ApplyResult::Paused(term) => self.on_paused(term, out),
             ApplyResult::SteppedDown(term) => {
                 if self.apply_state.phase == ApplyPhase::Stopping(term) {
                     self.apply_state.phase = ApplyPhase::Following;

@@ -28,6 +28,8 @@ pub(crate) struct LeaderState {
     pub(crate) promises: BTreeMap<MemberId, ReceivedPromise>,
     /// This leader has asked another member to campaign, so no lease is valid in this term.
     pub(crate) has_sent_timeout_now: bool,
+    /// This leader has started a transfer to itself, which it does only once.
+    has_tried_reelection: bool,
     /// The tick at which `raft` last checked for a quorum.
     quorum_check_tick: u64,
     /// Send time of the newest heartbeat round.
@@ -114,6 +116,7 @@ impl RaftGroup {
                 confirmed_round_us: None,
                 promises: BTreeMap::new(),
                 has_sent_timeout_now: false,
+                has_tried_reelection: false,
                 quorum_check_tick: self.ticks,
                 round_sent_us: 0,
                 notices: SentNotices::default(),
@@ -172,6 +175,7 @@ impl RaftGroup {
         }
         self.notify_removed_members(out);
         self.check_transfer_timeout(out);
+        self.maybe_transfer_to_self(out);
         if self.cannot_serve() && self.rules.is_enabled(SafetyRule::WitnessTransfers) {
             return self.transfer_to_data_member();
         }
@@ -252,16 +256,14 @@ impl RaftGroup {
     /// ends before that message is sent.
     fn step_down_for(&mut self, successor: Option<MemberId>, out: &mut GroupReady) {
         if let Some(successor) = successor {
-            let message = Message {
-                msg_type: MessageType::MsgTimeoutNow,
-                to: successor.0,
-                from: self.id.0,
-                term: self.term().0,
-                ..Message::default()
-            };
-            out.messages.push(self.envelope(message));
+            out.messages.push(self.envelope(self.timeout_now(successor)));
         }
         self.step_down(out);
+    }
+
+    fn timeout_now(&self, to: MemberId) -> Message {
+        let (to, from, term) = (to.0, self.id.0, self.term().0);
+        Message { msg_type: MessageType::MsgTimeoutNow, to, from, term, ..Message::default() }
     }
 
     /// If this member is the leader and `term` is later than its term, steps down and adopts `term`. The
@@ -333,12 +335,50 @@ impl RaftGroup {
         self.leader_state.as_ref()?.transfer
     }
 
-    pub(super) fn on_paused(&mut self, term: Term) {
-        if let Some(LeaderTransfer { to, stage: TransferStage::Pausing, .. }) = self.transfer()
-            && term == self.term()
-        {
+    pub(super) fn on_paused(&mut self, term: Term, out: &mut GroupReady) {
+        let transfer = self.transfer().filter(|_| term == self.term());
+        let Some(LeaderTransfer { to, stage: TransferStage::Pausing, .. }) = transfer else { return };
+        if to != self.id {
             self.set_transfer(to, TransferStage::Paused);
+        } else if self.can_win_reelection() {
+            self.step_down(out);
+            self.step_raft(self.timeout_now(to));
+            self.check_role_change(out);
         }
+    }
+
+    /// After a failed transfer, this leader has no lease for the rest of its term. It starts a new term in
+    /// the same way as a transfer does, so its clients keep their sessions.
+    fn maybe_transfer_to_self(&mut self, out: &mut GroupReady) {
+        let is_due = |state: &LeaderState| {
+            let has_failed = state.has_sent_timeout_now && state.transfer.is_none();
+            has_failed && !state.has_tried_reelection && self.ticks >= state.next_pause_tick
+        };
+        if self.leader_state.as_ref().is_some_and(is_due)
+            && self.can_win_reelection()
+            && self.apply_state.pause(out)
+        {
+            self.leader_state.as_mut().expect("this member is the leader").has_tried_reelection = true;
+            self.set_transfer(self.id, TransferStage::Pausing);
+            out.events.push(GroupEvent::SeeksReelection);
+        }
+    }
+
+    /// Returns true if this leader would very likely win a new election at once, and could then serve.
+    fn can_win_reelection(&self) -> bool {
+        let has_whole_log = |id| self.membership.status_of(id).is_some_and(|status| !status.lost_tail);
+        let would_vote = |id| {
+            self.can_store_entries(id) && !self.has_stalled_disk(id) && (id == self.id || has_whole_log(id))
+        };
+        self.has_meta_leader
+            && would_vote(self.id)
+            && self.is_quorum(would_vote)
+            && !self.raft.raft.has_pending_conf()
+    }
+
+    /// Records whether the metadata group has a leader, without which a new primary cannot serve.
+    pub(crate) fn set_has_meta_leader(&mut self, has_meta_leader: bool) {
+        self.has_meta_leader = has_meta_leader;
     }
 
     /// Abandons a transfer that takes too long, and resumes serving. The target must persist its vote first.
@@ -346,7 +386,8 @@ impl RaftGroup {
         let timeout_ticks = self.election_ticks() + self.vote_allowance_ticks();
         let is_overdue = |transfer: &LeaderTransfer| self.ticks >= transfer.started_tick + timeout_ticks;
         let Some(LeaderTransfer { to, stage, .. }) = self.transfer().filter(is_overdue) else { return };
-        if stage == TransferStage::Pausing && self.match_index(to) == Some(self.last_index()) {
+        if stage == TransferStage::Pausing && to != self.id && self.match_index(to) == Some(self.last_index())
+        {
             // The pause waits for no commit, so the state machine is blocked and could not serve.
             return self.step_down_for(Some(to), out);
         }

@@ -168,6 +168,8 @@ pub(crate) enum GroupEvent {
         /// The term in which it was the leader.
         term: Term,
     },
+    /// This leader has lost its lease in a failed transfer, and starts a transfer to itself.
+    SeeksReelection,
     /// This member was removed, and all remaining voters have persisted the removal. The member's files can
     /// be deleted.
     Removed,
@@ -226,6 +228,7 @@ pub(crate) struct RaftGroup {
     staleness: StalenessProbe,
     space: SpaceGuard,
     main_thread: MainThread,
+    has_meta_leader: bool,
     /// This `no_failover` member campaigns or leads only to pass on its log.
     is_caretaker: bool,
     /// Size of the newest snapshot's data, or 0 if unknown.
@@ -298,6 +301,7 @@ impl RaftGroup {
             staleness: StalenessProbe::default(),
             space: SpaceGuard::default(),
             main_thread: MainThread::Running,
+            has_meta_leader: true,
             is_caretaker: false,
             snapshot_bytes: 0,
             snapshot_lead_percent: 0,
@@ -762,7 +766,8 @@ impl RaftGroup {
         }
     }
 
-    fn envelope(&self, message: Message) -> RaftMessage {
+    fn envelope(&self, mut message: Message) -> RaftMessage {
+        self.mark_manual_campaign(&mut message);
         self.envelope_to(MemberId(message.to), MessageBody::Raft(Box::new(message)))
     }
 

@@ -14,6 +14,8 @@ use raft::{Ready, StateRole};
 
 /// The election timeout doubles at most this many times.
 const MAX_BACKOFF_DOUBLINGS: u32 = 6;
+/// The context of a PreVote request that CLUSTER FAILOVER has caused.
+const MANUAL_CAMPAIGN: &[u8] = b"manual";
 
 /// The inputs of the election timeout. The elapsed time is `election_elapsed` in `raft`, which resets it.
 #[derive(Default)]
@@ -33,6 +35,8 @@ pub(super) struct ElectionTimer {
     has_vote_expired: bool,
     /// The first member to get a PreVote from this one in this term, and until which tick no other gets one.
     favorite: Option<(MemberId, u64)>,
+    /// Until this tick, PreVote requests count as caused by CLUSTER FAILOVER.
+    manual_until_tick: u64,
 }
 
 impl ElectionTimer {
@@ -142,8 +146,33 @@ impl RaftGroup {
             return false;
         }
         self.update_election_timer();
+        if message.context == MANUAL_CAMPAIGN {
+            self.reset_backoff();
+        }
         let is_rival = |(id, until_tick)| id != MemberId(message.from) && self.ticks < until_tick;
         self.is_election_running() || self.timer.favorite.is_some_and(is_rival)
+    }
+
+    /// Campaigns for CLUSTER FAILOVER, without the backoff of this member and of the voters. An election that
+    /// is within its first timeout continues.
+    pub(crate) fn campaign_manually(&mut self) {
+        self.timer.manual_until_tick = self.ticks + 2 * self.election_ticks();
+        self.reset_backoff();
+        if !self.is_election_running() {
+            self.campaign();
+        }
+    }
+
+    pub(super) fn mark_manual_campaign(&self, message: &mut Message) {
+        if message.msg_type == MsgRequestPreVote && self.ticks < self.timer.manual_until_tick {
+            message.context = MANUAL_CAMPAIGN.into();
+        }
+    }
+
+    fn reset_backoff(&mut self) {
+        if self.timer.leaderless_terms > 1 {
+            (self.timer.leaderless_terms, self.timer.favorite) = (1, None);
+        }
     }
 
     /// Gives a member the time to persist its candidacy. No other member learns of the candidacy until then,

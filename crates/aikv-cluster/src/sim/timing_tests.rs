@@ -75,18 +75,19 @@ fn lease_and_heartbeats_follow_the_timeouts_of_the_followers() {
 }
 
 #[test]
-fn failed_handover_keeps_the_lease_until_timeout_now_is_sent() {
+fn failed_handover_needs_a_new_term_for_the_lease_only_if_timeout_now_was_sent() {
     let mut sim = start(3, None);
-    for (is_target_behind, has_lease) in [(true, true), (false, false)] {
+    for (is_target_behind, elections) in [(true, 1), (false, 2)] {
         sim.network.no_log_to = is_target_behind.then_some(1);
         sim.network.timeout_now_delay_us = 60_000_000;
         sim.run_for(500_000);
         sim.transfer_leadership(1);
         sim.run_for(500_000);
+        assert_eq!((sim.stats.elections, sim.machines[0].lease_expiry_us.is_some()), (1, is_target_behind));
         let succeeded = sim.stats.succeeded;
         sim.run_for(1_000_000);
-        assert!(sim.stats.succeeded > succeeded && sim.stats.elections == 1);
-        assert_eq!(sim.machines[0].lease_expiry_us.is_some(), has_lease);
+        assert!(sim.stats.succeeded > succeeded && sim.stats.elections == elections);
+        assert!(sim.machines[0].lease_expiry_us.is_some());
     }
 }
 
