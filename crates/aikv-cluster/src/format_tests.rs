@@ -315,6 +315,9 @@ fn cluster_message_encodings_are_stable() {
     let moved = vec![(node("a"), "10.0.0.1:9".parse().expect("an address"))];
     assert_message(ClusterMessage::MovedNodes(moved), &[br#"M[["a","10.0.0.1:9"]]"#]);
     assert_message(ClusterMessage::MergeRejected(MergeId(7)), &[b"N7"]);
+    let sent = aikv_sys::clock::MonoMs::from_ms(7);
+    assert_message(ClusterMessage::Ping(sent), &[b"e7"]);
+    assert_message(ClusterMessage::Pong(sent), &[b"E7"]);
     assert_message(
         ClusterMessage::MergeRequest(Box::default()),
         &[b"J", Topology::default().encode().as_bytes()],

@@ -8,6 +8,7 @@ use crate::raft_group::message::{MessageBody, RaftMessage, SenderStatus};
 use crate::raft_group::storage::{LogId, MAX_ENTRY_BYTES};
 use crate::topology::Topology;
 use crate::topology::slot_migration::{Cutover, ImportStatus, MigrationChunk};
+use aikv_sys::clock::MonoMs;
 use bytes::Bytes;
 use protobuf::wire_format::WireTypeLengthDelimited;
 use protobuf::{CodedOutputStream, Message as _};
@@ -97,6 +98,11 @@ pub enum ClusterMessage {
     },
     /// Data of an atomic slot migration, from the source primary to the target primary.
     MigrationChunk(MigrationChunk),
+    /// Measures the round trip of the network. The receiver's Raft thread returns the send time in a `Pong`,
+    /// so neither its main thread nor a queue of bulk messages adds to the result.
+    Ping(MonoMs),
+    /// The response to a `Ping`.
+    Pong(MonoMs),
     /// The target primary's response to a chunk of migration data.
     MigrationAck {
         /// The migration to which the chunk belongs.
@@ -184,6 +190,8 @@ impl ClusterMessage {
             | ClusterMessage::MovedNodes(_)
             | ClusterMessage::MergeRequest(_)
             | ClusterMessage::MergeRejected(_)
+            | ClusterMessage::Ping(_)
+            | ClusterMessage::Pong(_)
             | ClusterMessage::MigrationAck { .. } => false,
         }
     }
@@ -338,6 +346,8 @@ impl ClusterMessage {
                 bytes.push(b'd');
                 push_u64s(bytes, &[migration_id.0, *stream_id, offset]);
             }
+            ClusterMessage::Ping(sent) => push_json(bytes, b'e', &sent.as_ms()),
+            ClusterMessage::Pong(sent) => push_json(bytes, b'E', &sent.as_ms()),
             ClusterMessage::FanOut(message) => encode_fan_out(message, &mut encoded),
         }
         encoded
@@ -408,6 +418,8 @@ impl ClusterMessage {
                     offset => ImportStatus::Received(offset),
                 },
             },
+            b'e' => ClusterMessage::Ping(MonoMs::from_ms(serde_json::from_slice(reader.0).ok()?)),
+            b'E' => ClusterMessage::Pong(MonoMs::from_ms(serde_json::from_slice(reader.0).ok()?)),
             b'f' => ClusterMessage::FanOut(decode_fan_out(&mut reader, bytes)?),
             _ => return None,
         };

@@ -6,9 +6,11 @@ use super::state::SlotExport;
 use crate::cluster::ClusterCtx;
 use crate::cluster::state::ClusterState;
 use aikv_cluster::ids::{MigrationId, NodeId, ProposalId};
+use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::topology::TopologyChange;
 use aikv_cluster::topology::slot_migration::{Cutover, ImportStatus, SlotMigration};
+use aikv_db::budget::scale_buffer;
 use aikv_db::command::key_specs::{KeyRef, find_keys};
 use aikv_db::keyspace::cold::Fetch;
 use aikv_db::keyspace::{HashedKey, Keyspace};
@@ -25,7 +27,7 @@ use std::sync::Arc;
 const BYTES_PER_ITERATION: usize = 128 * 1024;
 /// The export restarts if this many bytes of forwarded commands are unacknowledged. The target is then
 /// unreachable, because writers would otherwise have been slowed down.
-const LAG_BYTES_MAX: u64 = 256 * 1024 * 1024;
+const LAG_BYTES_MAX: usize = 256 * 1024 * 1024;
 const READ_AHEAD_KEYS: usize = 63;
 
 /// Returns the time series that compaction rules link to `key`. A write to `key` can change these series,
@@ -70,7 +72,8 @@ impl ClusterState {
             return;
         }
         self.send_export_chunks(ctx, &mut export);
-        if export.window.lag_bytes() < LAG_BYTES_MAX || !export.state.is_streaming() {
+        let lag_bytes_max = scale_buffer(ctx.config, LAG_BYTES_MAX) as u64;
+        if export.window.lag_bytes() < lag_bytes_max || !export.state.is_streaming() {
             self.slot_migrations.export = Some(export);
         }
     }
@@ -141,7 +144,10 @@ impl ClusterState {
         let Some(sink) = self.shard.sink() else { return };
         export.window.release_committed(ctx.repl_stream.end_offset(), ctx.repl_stream.fsynced_offset(sink));
         export.window.maybe_rewind(now, timing);
-        while let Some((offset, bytes)) = export.window.next_chunk(now) {
+        if export.window.take_ping_due(now) {
+            self.send(ClusterRequest::Send { to: to.clone(), message: ClusterMessage::Ping(now) });
+        }
+        while let Some((offset, bytes)) = export.window.next_chunk() {
             self.send(ClusterRequest::Send { to: to.clone(), message: export.chunk(offset, bytes, None) });
         }
         while let Some(step) = export.state.advance(export.has_keys_left(), &export.window, now, timing) {
@@ -190,6 +196,12 @@ impl ClusterState {
         }
         self.routing.unpause_slots();
         true
+    }
+
+    pub(crate) fn handle_pong(&mut self, round_trip_ms: u64) {
+        if let Some(export) = &mut self.slot_migrations.export {
+            export.window.record_round_trip(round_trip_ms);
+        }
     }
 
     /// Handles the target's response to a chunk.

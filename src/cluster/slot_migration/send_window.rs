@@ -15,6 +15,9 @@ pub(super) const WINDOW_BYTES: usize = 512 * 1024;
 /// The window grows by [`WINDOW_BYTES`] for each such part of the round trip, up to [`MAX_WINDOW_FACTOR`].
 const ROUND_TRIP_PER_WINDOW_MS: u64 = 10;
 const MAX_WINDOW_FACTOR: u64 = 16;
+const PING_INTERVAL_MS: u64 = 50;
+/// The window grows only after this many pings, because a busy machine can delay any one of them.
+const ROUND_TRIPS_MIN: u64 = 3;
 /// Maximum size of one chunk of the stream.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Unacknowledged chunks are retransmitted after this long, plus two round trips.
@@ -29,7 +32,7 @@ struct PendingRelease {
     repl_offset: ReplOffset,
 }
 
-/// Converts a part of the stream. The part does not count toward `maxmemory`, so that an export evicts no key.
+/// Converts a part of the stream. It does not count toward `maxmemory`, so that an export evicts no key.
 pub(super) fn uncounted(bytes: Vec<u8>) -> Bytes {
     let heap_bytes = size_class(bytes.capacity());
     BufferMemory::share(bytes, heap_bytes)
@@ -51,8 +54,6 @@ pub(crate) struct SendWindow {
     last_key_offset: u64,
     acked_offset: u64,
     sent_offset: u64,
-    /// The highest `sent_offset` so far. A retransmitted chunk cannot be timed.
-    first_unsent_offset: u64,
     /// The stream up to this offset contains only committed data, and may be sent.
     released_offset: u64,
     pending_release: Option<PendingRelease>,
@@ -61,9 +62,10 @@ pub(crate) struct SendWindow {
     last_response: MonoMs,
     /// Nothing was acknowledged since the last retransmission, which therefore uses the smallest window.
     is_retransmitting: bool,
-    /// The end of the chunk whose round trip is being measured, and when the chunk was first sent.
-    timed_chunk: Option<(u64, MonoMs)>,
-    shortest_round_trip_ms: Option<u64>,
+    next_ping: MonoMs,
+    /// The number of pings that have returned.
+    round_trips: u64,
+    shortest_round_trip_ms: u64,
     /// The bytes that forwarded writes may still add. They get half of what the target acknowledges.
     write_credit: i64,
 }
@@ -79,14 +81,14 @@ impl SendWindow {
             last_key_offset: 0,
             acked_offset: 0,
             sent_offset: 0,
-            first_unsent_offset: 0,
             released_offset: 0,
             pending_release: None,
             last_progress: now,
             last_response: now,
             is_retransmitting: false,
-            timed_chunk: None,
-            shortest_round_trip_ms: None,
+            next_ping: now,
+            round_trips: 0,
+            shortest_round_trip_ms: u64::MAX,
             write_credit: WINDOW_BYTES as i64,
         }
     }
@@ -101,8 +103,28 @@ impl SendWindow {
         self.unacked.len() + self.queued_bytes as usize
     }
 
+    /// Returns true once per ping interval.
+    pub(super) fn take_ping_due(&mut self, now: MonoMs) -> bool {
+        let is_due = now >= self.next_ping;
+        if is_due {
+            self.next_ping = now.plus_ms(PING_INTERVAL_MS);
+        }
+        is_due
+    }
+
+    pub(super) fn record_round_trip(&mut self, ms: u64) {
+        self.round_trips += 1;
+        self.shortest_round_trip_ms = self.shortest_round_trip_ms.min(ms);
+        self.fill();
+    }
+
+    /// Returns 0 until the round trip is known.
+    fn round_trip_ms(&self) -> u64 {
+        if self.round_trips < ROUND_TRIPS_MIN { 0 } else { self.shortest_round_trip_ms }
+    }
+
     pub(super) fn capacity(&self) -> usize {
-        let factor = self.shortest_round_trip_ms.unwrap_or(0) / ROUND_TRIP_PER_WINDOW_MS;
+        let factor = self.round_trip_ms() / ROUND_TRIP_PER_WINDOW_MS;
         WINDOW_BYTES * factor.clamp(1, MAX_WINDOW_FACTOR) as usize
     }
 
@@ -216,7 +238,7 @@ impl SendWindow {
     /// Rewinds the send position to the first unacknowledged byte if the target has made no progress for a
     /// while.
     pub(super) fn maybe_rewind(&mut self, now: MonoMs, timing: Timing) {
-        let interval_ms = timing.scale(RETRANSMIT_INTERVAL_MS) + 2 * self.shortest_round_trip_ms.unwrap_or(0);
+        let interval_ms = timing.scale(RETRANSMIT_INTERVAL_MS) + 2 * self.round_trip_ms();
         if self.sent_offset == self.acked_offset {
             self.last_progress = now;
         } else if now >= self.last_progress.plus_ms(interval_ms) {
@@ -228,7 +250,7 @@ impl SendWindow {
 
     /// Returns the offset and the bytes of the next chunk that the window allows, and marks the chunk as
     /// sent.
-    pub(super) fn next_chunk(&mut self, now: MonoMs) -> Option<(u64, Vec<u8>)> {
+    pub(super) fn next_chunk(&mut self) -> Option<(u64, Vec<u8>)> {
         let offset = self.sent_offset;
         let start = (offset - self.acked_offset) as usize;
         let released =
@@ -238,10 +260,6 @@ impl SendWindow {
         }
         let bytes = self.unacked[start..(start + CHUNK_BYTES).min(released)].to_vec();
         self.sent_offset += bytes.len() as u64;
-        if offset >= self.first_unsent_offset {
-            self.timed_chunk.get_or_insert((self.sent_offset, now));
-        }
-        self.first_unsent_offset = self.first_unsent_offset.max(self.sent_offset);
         Some((offset, bytes))
     }
 
@@ -251,10 +269,6 @@ impl SendWindow {
         let count = offset.saturating_sub(self.acked_offset) as usize;
         if !(1..=self.unacked.len()).contains(&count) {
             return;
-        }
-        if let Some((_, sent)) = self.timed_chunk.take_if(|(end, _)| *end <= offset) {
-            let ms = now.ms_since(sent);
-            self.shortest_round_trip_ms = Some(self.shortest_round_trip_ms.map_or(ms, |old| old.min(ms)));
         }
         self.unacked.advance(count);
         self.acked_offset = offset;
@@ -270,7 +284,7 @@ mod tests {
     use super::*;
 
     fn sendable_bytes(window: &mut SendWindow) -> usize {
-        std::iter::from_fn(|| window.next_chunk(MonoMs::default())).map(|(_, bytes)| bytes.len()).sum()
+        std::iter::from_fn(|| window.next_chunk()).map(|(_, bytes)| bytes.len()).sum()
     }
 
     #[test]
@@ -301,12 +315,14 @@ mod tests {
     }
 
     #[test]
-    fn window_grows_with_the_round_trip() {
-        for (round_trip_ms, factor) in [(1, 1), (40, 4), (900, 16)] {
+    fn window_grows_with_the_shortest_ping_and_not_with_slow_acknowledgments() {
+        for (pings_ms, factor) in [(&[900, 900][..], 1), (&[900, 1, 900], 1), (&[40; 3], 4), (&[900; 3], 16)]
+        {
             let mut window = SendWindow::new(MonoMs::default());
             window.push_key(vec![0; 10 << 20].into());
-            let sent = [(); 2].map(|()| exchange(&mut window, round_trip_ms));
-            assert_eq!(sent, [WINDOW_BYTES, factor * WINDOW_BYTES]);
+            assert_eq!(exchange(&mut window, 900), WINDOW_BYTES);
+            pings_ms.iter().for_each(|ms| window.record_round_trip(*ms));
+            assert_eq!(exchange(&mut window, 1_800), factor * WINDOW_BYTES);
         }
     }
 

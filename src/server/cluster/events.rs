@@ -42,6 +42,7 @@ impl Server {
             ClusterEvent::MigrationAck { migration_id, stream_id, status } => {
                 node.handle_import_ack(self.time.now.mono(), migration_id, stream_id, status)
             }
+            ClusterEvent::Pong(sent) => node.handle_pong(self.time.now.mono().ms_since(sent)),
             ClusterEvent::FanOut { from, message } => self.cluster.fan_out_mut().receive(from, message),
             ClusterEvent::FollowersAdvanced => self.process_replica_waits(),
             ClusterEvent::WalFsynced(offsets) => self.on_wal_fsynced(offsets),

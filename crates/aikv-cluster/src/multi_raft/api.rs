@@ -9,6 +9,7 @@ use crate::raft_group::{ApplyResult, ApplyTask, Follower, MemberKind, WalBatch};
 use crate::timing::Timing;
 use crate::topology::slot_migration::{ImportStatus, MigrationChunk};
 use crate::topology::{Topology, TopologyChange, TopologyError};
+use aikv_sys::clock::MonoMs;
 use bytes::Bytes;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -127,6 +128,8 @@ pub enum ClusterEvent {
         /// The state of the import on the target.
         status: ImportStatus,
     },
+    /// The response to the ping that was sent at this time.
+    Pong(MonoMs),
     /// A request to all shards, or a response to such a request.
     FanOut {
         /// The sending node.

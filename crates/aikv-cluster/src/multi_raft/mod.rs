@@ -350,7 +350,7 @@ impl MultiRaft {
         // be marked as failed. The same goes for the heartbeat responses of that node.
         let is_stalled =
             matches!(&message, ClusterMessage::Raft { envelope, .. } if envelope.is_from_stalled_disk());
-        if !is_stalled && !matches!(message, ClusterMessage::NodeReport(_)) {
+        if !is_stalled && !matches!(message, ClusterMessage::NodeReport(_) | ClusterMessage::Pong(_)) {
             self.detector.record_message(from, self.now_us);
         }
         self.track_file_in_message(&message);
@@ -406,6 +406,8 @@ impl MultiRaft {
             ClusterMessage::MigrationAck { migration_id, stream_id, status } => {
                 ready.events.push(ClusterEvent::MigrationAck { migration_id, stream_id, status })
             }
+            ClusterMessage::Ping(sent) => ready.messages.push((from.clone(), ClusterMessage::Pong(sent))),
+            ClusterMessage::Pong(sent) => ready.events.push(ClusterEvent::Pong(sent)),
             ClusterMessage::FanOut(message) => {
                 ready.events.push(ClusterEvent::FanOut { from: from.clone(), message })
             }
