@@ -14,6 +14,7 @@ mod memory;
 mod metrics;
 mod net;
 mod rejection;
+mod relay;
 mod scripting;
 mod server;
 mod startup;

@@ -111,6 +111,13 @@ impl DerefMut for TestServer {
     }
 }
 
+pub mod relay {
+    pub use crate::relay::{
+        Admission, Arrival, DetachedSession, Leader, Link, LinkId, MainThreadState, Network, Readiness,
+        Relay, ServiceConn, admit, closed_session, take_departures,
+    };
+}
+
 pub mod server {
     pub use crate::server::{Server, command_table};
 

@@ -1,6 +1,6 @@
 //! The server's side of `cluster-mode single`: which node serves the clients of the service port, and when
 //! those clients are disconnected. A follower relays the connections on its service port to the leader. The
-//! sockets are in `net::relay`.
+//! connections are in `relay`.
 
 use super::Cluster;
 use super::session_move::{CloseReason, SessionMoves};
@@ -15,21 +15,33 @@ use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::CmdError;
 use aikv_sys::clock::MonoMs;
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Grace period for a newly relayed client. During this time, the client stays connected even if the follower
 /// that relays it is not known to be running. A follower that has just started can relay clients before its
 /// first status report arrives.
 const FIRST_REPORT_MS: u64 = 2_000;
 
+/// How long `/health` shows a failure to connect to the leader.
+const DIAL_FAILURE_SHOWN_MS: u64 = 60_000;
+
+/// A failure to connect a client to the leader.
+struct DialFailure {
+    /// On the boot time clock.
+    at: MonoMs,
+    reason: String,
+}
+
 /// Status that the relay thread and the main thread share. The relay thread writes all fields unless noted
 /// otherwise.
 #[derive(Default)]
 pub(crate) struct RelayStatus {
     /// `maxclients` minus the number of clients on the main thread. Written by the main thread.
-    pub client_room: AtomicUsize,
+    client_room: AtomicUsize,
+    /// The node has not been ready yet, or is draining.
+    pub is_port_closed: AtomicBool,
     /// Another node is known to be the leader.
     pub has_leader: AtomicBool,
     /// Connections that are relayed or waiting.
@@ -44,9 +56,39 @@ pub(crate) struct RelayStatus {
     pub output_bytes: AtomicU64,
     /// Connections closed by a leader change or a shutdown, by [`CloseReason`]. Written by both threads.
     closed: [AtomicU64; CloseReason::ALL.len()],
+    dial_failures: AtomicU64,
+    last_dial_failure: Mutex<Option<DialFailure>>,
 }
 
 impl RelayStatus {
+    pub(crate) fn client_room(&self) -> usize {
+        self.client_room.load(Relaxed)
+    }
+
+    pub(crate) fn set_client_room(&self, room: usize) {
+        self.client_room.store(room, Relaxed);
+    }
+
+    /// Returns why the service port accepts no connections, or `None` if it does.
+    pub(crate) fn port_failure(&self) -> Option<String> {
+        self.is_port_closed.load(Relaxed).then(|| "the service port is not open".to_owned())
+    }
+
+    pub(crate) fn report_dial_failure(&self, at: MonoMs, reason: String) {
+        self.dial_failures.fetch_add(1, Relaxed);
+        *self.last_dial_failure.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(DialFailure { at, reason });
+    }
+
+    /// Describes the last failure to connect to the leader, if it is recent. `now` is the boot time.
+    pub(crate) fn recent_dial_failure(&self, now: MonoMs) -> Option<String> {
+        let last = self.last_dial_failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let DialFailure { at, reason } = last.as_ref()?;
+        let age_ms = now.ms_since(*at);
+        (age_ms < DIAL_FAILURE_SHOWN_MS)
+            .then(|| format!("relaying a client to the leader failed {} s ago: {reason}", age_ms / 1000))
+    }
+
     pub(crate) fn count_closed(&self, reason: CloseReason) {
         self.closed[reason as usize].fetch_add(1, Relaxed);
     }
@@ -144,8 +186,11 @@ impl Cluster {
     }
 
     /// Returns true if this node is a follower whose service port has clients.
-    pub(crate) fn is_relaying_clients(&self) -> bool {
-        self.service.relay_connections() > 0 && self.node.as_ref().is_some_and(|node| !node.is_primary())
+    pub(crate) fn is_relaying_clients(&self, clients: &Clients) -> bool {
+        // A former leader may still be sending the last replies of clients that did not move.
+        let has_clients = || clients.iter().any(|client| client.conn.is_service);
+        self.node.as_ref().is_some_and(|node| !node.is_primary())
+            && (self.service.relay_connections() > 0 || has_clients())
     }
 
     /// Returns why the service port can neither serve nor relay a client. Returns `None` if the port can do
@@ -165,11 +210,12 @@ impl Cluster {
     /// Adds the INFO fields of the service port.
     pub(crate) fn service_info_fields(&self, config: &Config, clients: &Clients, info: &mut Info) {
         let relay = &self.service.relay_status;
-        let state = if self.is_serving_service(config) {
+        let is_open = relay.port_failure().is_none();
+        let state = if is_open && self.is_serving_service(config) {
             InfoValue::State { word: "serving", is_on: true }
         } else {
             InfoValue::state(
-                self.is_enabled() && self.service_failure(config).is_none(),
+                is_open && self.is_enabled() && self.service_failure(config).is_none(),
                 "relaying",
                 "waiting",
             )
@@ -186,6 +232,7 @@ impl Cluster {
         info.add("relay_connections", relay.connections.load(Relaxed));
         info.add("relay_connections_total", relay.connections_total.load(Relaxed));
         info.add("relay_connections_refused", relay.refused.load(Relaxed));
+        info.add("relay_dial_failures", relay.dial_failures.load(Relaxed));
         info.add("relay_input_bytes", relay.input_bytes.load(Relaxed));
         info.add("relay_output_bytes", relay.output_bytes.load(Relaxed));
     }

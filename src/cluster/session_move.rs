@@ -4,9 +4,14 @@
 use aikv_db::resp::Args;
 use aikv_sys::clock::MonoMs;
 use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
 
 /// The start of the Raft log record of an [`Announcement`]. Older releases and Redis replicas ignore it.
 const RECORD_PREFIX: [&[u8]; 3] = [b"REPLCONF", b"ACK", b"aikv-handover"];
+/// The start of the Raft log record of [`MovedScripts`].
+const SCRIPTS_PREFIX: [&[u8]; 3] = [b"REPLCONF", b"ACK", b"aikv-scripts"];
+/// The number of handovers whose scripts a node remembers. A session may wait through several.
+const REMEMBERED_HANDOVERS: usize = 8;
 
 /// A random number that identifies one attempt to transfer leadership.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +30,6 @@ impl Announcement {
     pub(crate) fn from_record(args: Args<'_>) -> Option<Announcement> {
         let args: Vec<&[u8]> = args.iter().collect();
         let [id, awaited] = args.strip_prefix(&RECORD_PREFIX)? else { return None };
-        let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse().ok();
         Some(Announcement { id: HandoverId(number(id)?), awaited: number(awaited)? })
     }
 
@@ -33,6 +37,37 @@ impl Announcement {
         let numbers = [self.id.0, self.awaited].map(|number| number.to_string().into_bytes());
         RECORD_PREFIX.map(<[u8]>::to_vec).into_iter().chain(numbers).collect()
     }
+}
+
+/// The scripts that EVAL has sent to a leader that hands over.
+pub(crate) struct MovedScripts<'a> {
+    pub id: HandoverId,
+    /// Least recently used first.
+    pub bodies: Vec<&'a [u8]>,
+}
+
+impl<'a> MovedScripts<'a> {
+    /// Decodes the record of [`MovedScripts::with_record`]. Returns `None` for any other command.
+    pub(crate) fn from_record(args: Args<'a>) -> Option<MovedScripts<'a>> {
+        let args: Vec<&[u8]> = args.iter().collect();
+        let (id, bodies) = args.strip_prefix(&SCRIPTS_PREFIX)?.split_first()?;
+        let bodies = bodies.iter().copied().filter(|body| !body.is_empty()).collect();
+        Some(MovedScripts { id: HandoverId(number(id)?), bodies })
+    }
+
+    pub(crate) fn with_record(&self, append: impl FnOnce(&[&[u8]])) {
+        let id = self.id.0.to_string();
+        let mut record = [&SCRIPTS_PREFIX[..], &[id.as_bytes()], &self.bodies].concat();
+        // REPLCONF takes pairs of arguments.
+        if record.len().is_multiple_of(2) {
+            record.push(b"");
+        }
+        append(&record);
+    }
+}
+
+fn number(digits: &[u8]) -> Option<u64> {
+    std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
 /// A leader's wait for the sessions of an [`Announcement`].
@@ -51,6 +86,21 @@ pub(crate) struct SessionMoves {
     pub hold: Option<Hold>,
     /// The number of sessions that this node has continued.
     pub resumed: u64,
+    /// The last handovers whose scripts this node has, oldest first.
+    scripts_of: VecDeque<HandoverId>,
+}
+
+impl SessionMoves {
+    pub(crate) fn record_scripts_of(&mut self, id: HandoverId) {
+        if self.scripts_of.len() == REMEMBERED_HANDOVERS {
+            self.scripts_of.pop_front();
+        }
+        self.scripts_of.push_back(id);
+    }
+
+    pub(crate) fn has_scripts_of(&self, id: HandoverId) -> bool {
+        self.scripts_of.contains(&id)
+    }
 }
 
 /// Why a leader change or a shutdown has closed a connection to the service port.

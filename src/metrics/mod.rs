@@ -22,6 +22,8 @@ pub(crate) struct MetricsSnapshot {
     pub info: info::Info,
     /// Why the server is not ready for clients, or `None` if it is ready.
     pub unready_reason: Option<String>,
+    /// A recent problem that `/health` mentions without failing.
+    pub warning: Option<String>,
     /// Why the server has no room for new data, or `None` if it has room.
     pub capacity_failure: Option<&'static str>,
     /// Why `cluster_state` is `fail`, or `None` if it is `ok` or the server is standalone.

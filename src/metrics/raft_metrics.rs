@@ -73,6 +73,8 @@ const RAFT_METRICS: &[RaftMetric] = &[
         "Number of connections that this node has relayed to a leader."),
     metric("relay_connections_refused", "aikv_relay_connections_refused_total", Counter,
         "Number of connections that the relay closed because it had no leader or reached maxclients."),
+    metric("relay_dial_failures", "aikv_relay_dial_failures_total", Counter,
+        "Number of failed attempts to connect a client to the leader."),
     metric("relay_input_bytes", "aikv_relay_input_bytes_total", Counter,
         "Data that this node has relayed from clients, in bytes."),
     metric("relay_output_bytes", "aikv_relay_output_bytes_total", Counter,

@@ -215,7 +215,11 @@ impl Router {
 /// use it to find the server that accepts writes.
 fn health(snapshot: &MetricsSnapshot, query: &str, now_ns: u64) -> Response {
     match query.split('&').find_map(|part| part.strip_prefix("role=")) {
-        None => Response::probe("ready", snapshot.health_failure(now_ns)),
+        None => {
+            let mut response = Response::probe("ready", snapshot.health_failure(now_ns));
+            response.body.extend(snapshot.warning.iter().map(|warning| format!("warning: {warning}\n")));
+            response
+        }
         Some("primary") => Response::probe("primary", snapshot.primary_failure(now_ns)),
         Some(_) => Response::new("400 Bad Request", "Unknown role. Try /health?role=primary.\n"),
     }

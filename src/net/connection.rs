@@ -60,9 +60,10 @@ impl Stream {
         }
     }
 
-    /// Returns true if EOF has arrived on a TCP socket, even behind unread bytes.
-    pub(crate) fn has_peer_closed(&self) -> bool {
-        self.tcp().is_some_and(|tcp| blocking_socket::has_peer_closed(tcp.as_fd()))
+    /// Returns the user names in `field` of the peer's TLS certificate. The list is empty if the peer
+    /// presented no certificate.
+    pub(super) fn peer_names(&self, field: TlsAuthClientsUser) -> Vec<Vec<u8>> {
+        if let Stream::Tls(tls) = self { tls.peer_names(field).unwrap_or_default() } else { Vec::new() }
     }
 
     /// Wraps a TCP stream in TLS: as the client if `host` is given, otherwise as the server. Other streams
@@ -411,14 +412,9 @@ impl Connection {
         self.stream.handshake()
     }
 
-    /// Returns the user names in `field` of the peer's TLS certificate. The list is empty if the peer
-    /// presented no certificate.
+    /// See [`Stream::peer_names`].
     pub(super) fn peer_names(&self, field: TlsAuthClientsUser) -> Vec<Vec<u8>> {
-        if let Stream::Tls(tls) = &self.stream {
-            tls.peer_names(field).unwrap_or_default()
-        } else {
-            Vec::new()
-        }
+        self.stream.peer_names(field)
     }
 
     pub(super) fn token(&self) -> usize {

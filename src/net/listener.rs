@@ -110,6 +110,10 @@ impl Listeners {
         self.list.iter().flatten().filter_map(tcp).collect()
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.list.len()
+    }
+
     /// Returns true if listener `i` accepts TLS connections.
     pub(crate) fn is_tls(&self, i: usize) -> bool {
         matches!(self.list.get(i), Some(Some(Listener::Tcp { is_tls: true, .. })))

@@ -193,12 +193,11 @@ impl Reactor {
                         self.server.clients.probe_after_eof(index);
                         return false;
                     }
-                    // The client may have half-closed the connection and still expect a reply. Such a reply
-                    // is either still held until its write is durable, or was released earlier in this
-                    // iteration and has not been sent yet.
-                    let can_reply = client.blocked.is_none() && !connection.has_failed();
-                    let has_reply = client.has_held_output() || self.server.clients.is_write_pending(index);
-                    let close = if can_reply && has_reply { CloseMode::AfterReply } else { CloseMode::Now };
+                    let close = if connection.has_failed() {
+                        CloseMode::Now
+                    } else {
+                        self.server.clients.close_mode_at_eof(index)
+                    };
                     self.server.close_client(index, close);
                     return false;
                 }

@@ -157,6 +157,18 @@ impl ScriptCache {
         Ok(ScriptId(id))
     }
 
+    /// Returns the script of an EVAL, and adds it if it is new. See [`ScriptCache::add`] for `evicted`.
+    #[inline]
+    pub(crate) fn find_or_add(&mut self, body: &[u8], evicted: &mut u64) -> Result<ScriptId, CmdError> {
+        self.find_body(body).map_or_else(|| self.add(body, ScriptOrigin::Eval, evicted), Ok)
+    }
+
+    /// Returns the scripts that only EVAL added, least recently used first.
+    pub(crate) fn evictable_bodies(&self) -> impl Iterator<Item = &[u8]> {
+        let ids = std::iter::successors(self.oldest, |id| self.scripts[*id].lru_links?.newer);
+        ids.map(|id| &*self.scripts[id].body)
+    }
+
     /// Implements SCRIPT LOAD, which guarantees that the script stays cached, even if EVAL added it first.
     pub(crate) fn load(&mut self, body: &[u8]) -> Result<ScriptId, CmdError> {
         let id = self.find_body(body).map_or_else(|| self.add(body, ScriptOrigin::Load, &mut 0), Ok)?;

@@ -63,9 +63,11 @@ impl Server {
         let mut info = info::all_sections(self, access.show_keys);
         info.begin_section("Cluster");
         cluster::add_info_fields(self, &mut info);
+        let relay = self.cluster.service().relay_status();
         MetricsSnapshot {
             info,
-            unready_reason: self.unready_reason(),
+            unready_reason: self.unready_reason().or_else(|| relay.port_failure()),
+            warning: relay.recent_dial_failure(MonoMs::from_ms(self.time.clock.boot_time_us() / 1000)),
             capacity_failure: self.capacity_failure(),
             cluster_failure: self.cluster.cluster_failure(&self.config),
             is_primary: self

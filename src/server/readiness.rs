@@ -16,7 +16,7 @@ impl Server {
     }
 
     /// Returns why this server rejects requests that it normally serves, or `None` if it is ready.
-    pub(super) fn unready_reason(&self) -> Option<String> {
+    pub(crate) fn unready_reason(&self) -> Option<String> {
         if let Some(load) = self.load.as_ref().filter(|_| self.is_loading()) {
             let progress = load.progress();
             let percent = progress.loaded_bytes * 100 / progress.total_bytes.max(1);

@@ -9,6 +9,7 @@
 //!
 //! - `world`: the event queue, clocks, disks, network and faults.
 //! - `node`: one event loop iteration of a server.
+//! - `service_port`: the part of that iteration that serves relayed clients.
 //! - `client`: the workers.
 //! - `scenario`: the scenarios, the operator and the final checks.
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
@@ -16,6 +17,7 @@
 mod client;
 mod node;
 mod scenario;
+mod service_port;
 mod world;
 
 use aikv_sys::util::rng::test_size;
@@ -68,7 +70,7 @@ fn single_mode_history_is_linearizable_in_several_databases() {
 
 #[test]
 fn single_mode_handover_replies_to_every_executed_write() {
-    run_seeds(1, 4, failures::run_single_mode_handovers);
+    run_seeds(1, 10_000, failures::run_single_mode_handovers);
 }
 
 #[test]

@@ -1,7 +1,11 @@
 //! Runs one event loop iteration of a simulated server, in place of the `net` module, and simulates its
 //! outgoing connections for MIGRATE.
 
+use crate::service_port::ServicePort;
+use crate::world::relay::RelayInput;
+use crate::world::tcp::TcpLink;
 use crate::world::{self, ConnOwner, SimNode, world};
+use aikv::testing::relay::Arrival;
 use aikv::testing::server::Server;
 use aikv::testing::server::cluster::{MeetId, NodeBootstrap};
 use aikv::testing::server::environment::NetOp;
@@ -53,6 +57,7 @@ pub struct LoopInput {
     pub meet_responses: Vec<(MeetId, Result<MeetResponse, MeetError>)>,
     pub requests: Vec<(u64, Vec<u8>)>,
     pub disconnected: Vec<u64>,
+    pub arrivals: Vec<Arrival<TcpLink>>,
 }
 
 impl LoopInput {
@@ -61,6 +66,7 @@ impl LoopInput {
             && self.meet_responses.is_empty()
             && self.requests.is_empty()
             && self.disconnected.is_empty()
+            && self.arrivals.is_empty()
     }
 }
 
@@ -71,6 +77,7 @@ pub struct LoopOutput {
     pub net_ops: Vec<NetOp>,
     pub replies: Vec<(u64, Vec<u8>)>,
     pub closed: Vec<u64>,
+    pub relay_input: Option<RelayInput>,
     /// Time until the server needs its next iteration even without input.
     pub next_us: u64,
 }
@@ -81,6 +88,7 @@ pub struct SimServer {
     client_indexes: BTreeMap<u64, ClientIndex>,
     ready_again: Vec<ClientIndex>,
     host: String,
+    service_port: Option<ServicePort>,
 }
 
 impl SimServer {
@@ -121,7 +129,18 @@ impl SimServer {
         server.env.dial = dial;
         server.prepare_keyspace_for_cluster();
         server.start_cluster_node(bootstrap);
-        SimServer { server, client_indexes: BTreeMap::new(), ready_again: Vec::new(), host: host(idx) }
+        let (client_indexes, ready_again) = (BTreeMap::new(), Vec::new());
+        SimServer { server, client_indexes, ready_again, host: host(idx), service_port: None }
+    }
+
+    pub fn open_service_port(&mut self, seed: u64) {
+        self.server.clients.randomize_ids(seed);
+        self.service_port = Some(ServicePort::default());
+    }
+
+    /// See [`ServicePort::take_events`].
+    pub fn take_service_events(&self) -> bool {
+        self.service_port.as_ref().is_some_and(ServicePort::take_events)
     }
 
     fn client_index(&mut self, connection: u64) -> ClientIndex {
@@ -130,7 +149,7 @@ impl SimServer {
             let from = world(|world| world.client_host(connection));
             let (addr, laddr) =
                 (format!("{from}:{}", 10_000 + connection % 50_000), format!("{host}:{PORT}"));
-            // The relay is not simulated, so only a primary has clients on its service port.
+            // Workers bypass the relay, so only a primary has them on its service port.
             let is_service = world(|world| world.prefers_service_port(connection))
                 && server.cluster.node().is_some_and(|cluster| cluster.shard.term().is_some());
             server
@@ -162,6 +181,10 @@ impl SimServer {
                 ready.push(index);
             }
         }
+        let served = self.service_port.as_mut().map(|port| port.receive(&mut self.server, input.arrivals));
+        // More input may follow without an event.
+        let has_read = served.as_ref().is_some_and(|indexes| !indexes.is_empty());
+        ready.extend(served.into_iter().flatten());
         for index in ready {
             if self.server.process_input(index) == BatchResult::More {
                 self.ready_again.push(index);
@@ -171,14 +194,19 @@ impl SimServer {
         self.server.before_sleep();
         self.ready_again.extend(self.server.clients.take_woken());
         let net_ops = self.server.env.take_net_requests();
+        if let Some(port) = &mut self.service_port {
+            port.send(&mut self.server);
+            port.move_sessions(&mut self.server);
+        }
         let cluster_requests =
             self.server.cluster.node_mut().map(|cluster| cluster.take_outbox()).unwrap_or_default();
         let replies = self.replies();
         let closed = self.close();
+        let relay_input = self.service_port.as_mut().and_then(|port| port.take_relay_input(&self.server));
         self.server.end_iteration(start_ns);
-        let busy = !self.ready_again.is_empty() || self.server.has_urgent_work();
+        let busy = has_read || !self.ready_again.is_empty() || self.server.has_urgent_work();
         let next_us = if busy { 50 } else { self.server.sleep_ms().clamp(1, 100) * 1000 };
-        LoopOutput { cluster_requests, net_ops, replies, closed, next_us }
+        LoopOutput { cluster_requests, net_ops, replies, closed, relay_input, next_us }
     }
 
     fn replies(&mut self) -> Vec<(u64, Vec<u8>)> {
@@ -187,7 +215,8 @@ impl SimServer {
         let (durable_offset, mut replies) = (self.server.repl_stream.durable_offset(), Vec::new());
         for index in self.server.clients.take_pending_writes(Vec::new()) {
             let Some(client) = self.server.clients.client_for_write(index) else { continue };
-            if client.close == Some(CloseMode::Now) {
+            let is_relayed = self.service_port.as_ref().is_some_and(|port| port.has_link(index));
+            if is_relayed || client.close == Some(CloseMode::Now) {
                 continue;
             }
             let sendable = client.sendable_bytes(durable_offset).min(client.reply.pending_bytes());
@@ -211,6 +240,9 @@ impl SimServer {
         let mut closed = Vec::new();
         for index in self.server.clients.take_closing() {
             if self.server.clients.get(index).is_some_and(|client| client.close == Some(CloseMode::Now)) {
+                if let Some(port) = &mut self.service_port {
+                    port.close(&self.server, index);
+                }
                 self.server.on_connection_closed(index);
                 closed.extend(
                     self.client_indexes

@@ -15,7 +15,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "src/",
         "scripting metrics memory rejection lifecycle environment cluster server \
-         net startup tools cli testing",
+         relay net startup tools cli testing",
     ),
 ];
 

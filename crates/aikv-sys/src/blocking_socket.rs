@@ -39,6 +39,14 @@ pub fn has_peer_closed(socket: BorrowedFd<'_>) -> bool {
     BlockingSocket::new(socket.as_raw_fd()).wait(libc::POLLRDHUP, 0).unwrap_or(true)
 }
 
+/// Returns how many written bytes the peer's TCP has not acknowledged, or 0 on an error.
+pub fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> usize {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: `TIOCOUTQ` writes one `int` through the pointer, which is valid during the call.
+    unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    usize::try_from(bytes).unwrap_or(0)
+}
+
 /// A write times out after this many poll intervals without progress.
 const WRITE_TIMEOUT_POLLS: u32 = 20;
 /// Interval between checks for a shutdown signal while blocked.

@@ -6,12 +6,11 @@ use super::connection::{ConnState, LINE_MAX, NodeConn};
 use super::transport::UNAUTHENTICATED_MAX;
 use super::{ClusterTls, FRAME_RELAY, RaftThread};
 use crate::net::connection::Stream;
-use crate::net::relay::{Preamble, RelayLink};
+use crate::net::relay::RelayLink;
+use crate::relay::Leader;
 use aikv_cluster::ids::{NodeId, Term};
 use aikv_cluster::message::EncodedMessage;
-use aikv_cluster::timing::Timing;
 use std::io;
-use std::net::SocketAddr;
 
 /// Interval at which the leader's address and the TLS settings are published again.
 const REFRESH_INTERVAL_US: u64 = 500_000;
@@ -21,42 +20,15 @@ const DIALS_MAX: usize = UNAUTHENTICATED_MAX - 32;
 
 /// The leader to which this node relays its clients, and everything needed to connect to it.
 pub(crate) struct RelayTarget {
-    term: Term,
-    node_id: NodeId,
-    address: SocketAddr,
+    leader: Leader,
     secret: String,
     my_id: NodeId,
     tls: ClusterTls,
-    timing: Timing,
-    dials_max: usize,
 }
 
 impl RelayTarget {
-    /// Returns true if the connections that were opened to the previous target, `earlier`, may stay open now
-    /// that `self` replaces it.
-    pub(crate) fn continues(&self, earlier: &RelayTarget) -> bool {
-        self.term == earlier.term && self.node_id == earlier.node_id && (earlier.is_tls() || !self.is_tls())
-    }
-
-    pub(crate) fn is_tls(&self) -> bool {
-        self.tls.outgoing().is_some()
-    }
-
-    pub(crate) fn timing(&self) -> Timing {
-        self.timing
-    }
-
-    /// Returns this node's share of [`DIALS_MAX`]. Each dial takes two round trips, or more with TLS.
-    pub(crate) fn dials_max(&self) -> usize {
-        self.dials_max
-    }
-
-    pub(crate) fn node_id(&self) -> &NodeId {
-        &self.node_id
-    }
-
-    pub(crate) fn address(&self) -> SocketAddr {
-        self.address
+    pub(crate) fn leader(&self) -> &Leader {
+        &self.leader
     }
 }
 
@@ -66,7 +38,8 @@ pub(crate) struct RelayDial(Box<NodeConn>);
 impl RelayDial {
     /// Starts a non-blocking connect. The preamble is sent once the leader has authenticated.
     pub(crate) fn start(target: &RelayTarget, preamble: Vec<u8>) -> io::Result<RelayDial> {
-        let mut conn = NodeConn::dial(target.address, None, target.node_id.clone(), &target.tls)?;
+        let mut conn =
+            NodeConn::dial(target.leader.address, None, target.leader.node_id.clone(), &target.tls)?;
         conn.one_way = true;
         conn.push_frame(FRAME_RELAY, EncodedMessage { bytes: preamble, ..Default::default() });
         Ok(RelayDial(Box::new(conn)))
@@ -91,9 +64,11 @@ impl RelayDial {
     pub(crate) fn stream_mut(&mut self) -> &mut Stream {
         &mut self.0.stream
     }
+}
 
-    pub(crate) fn into_stream(self) -> Stream {
-        self.0.stream
+impl From<RelayDial> for Stream {
+    fn from(dial: RelayDial) -> Stream {
+        dial.0.stream
     }
 }
 
@@ -140,13 +115,12 @@ impl RaftThread {
         let followers = self.multi_raft.topology().nodes.len().saturating_sub(1).max(1);
         let (timing, dials_max) = (self.multi_raft.timing(), DIALS_MAX.div_ceil(followers));
         let (my_id, tls) = (self.my_id.clone(), self.tls.clone());
-        Some(RelayTarget { term, node_id, address, secret, my_id, tls, timing, dials_max })
+        let leader = Leader { term, node_id, address, is_tls: tls.outgoing().is_some(), timing, dials_max };
+        Some(RelayTarget { leader, secret, my_id, tls })
     }
 
     /// Passes a connection to the main thread after its relay preamble has arrived.
     pub(super) fn receive_relay(&mut self, id: usize, preamble: &[u8]) -> io::Result<()> {
-        let preamble =
-            Preamble::decode(preamble).ok_or_else(|| io::Error::other("invalid relay preamble"))?;
         let Some(feed) = &self.relay else {
             return Err(io::Error::other("the peer relays a client, but cluster-mode is not single"));
         };
@@ -157,7 +131,7 @@ impl RaftThread {
             // that reads slowly.
             socket2::SockRef::from(tcp).set_tcp_user_timeout(None)?;
         }
-        feed.link.serve(conn.node_id, conn.stream, preamble);
+        feed.link.serve(conn.node_id, conn.stream, preamble.to_vec());
         Ok(())
     }
 }

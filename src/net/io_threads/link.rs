@@ -10,8 +10,8 @@ use super::message::{
     Adoption, FromWorker, INPUT_WINDOW_BYTES, InputWindow, Output, Payload, PeerState, Report, ToWorker,
 };
 use crate::net::connection::{Connection, Stream};
-use crate::net::relay::MovingSession;
 use crate::net::{Reactor, token_index};
+use crate::relay::{DetachedSession, ServiceConn};
 use crate::server::exec::prefetch::PREFETCH_CLIENTS;
 use aikv_clients::client::{Client, ClientRole, CloseMode, DebugMode};
 use aikv_db::client_id::ClientIndex;
@@ -74,7 +74,7 @@ pub(super) struct Link {
 
 /// A session that has left the server while a worker still owns its connection.
 pub(super) struct MovingLink {
-    session: MovingSession,
+    session: DetachedSession,
     /// The bytes at the start of the session's output that the worker has written.
     written: usize,
 }
@@ -185,11 +185,15 @@ impl Reactor {
     }
 
     /// Asks the client's worker for the connection, and passes `session` to the relay thread once it arrives.
-    pub(in crate::net) fn release_moving_session(&mut self, index: ClientIndex, mut session: MovingSession) {
+    pub(in crate::net) fn release_moving_session(
+        &mut self,
+        index: ClientIndex,
+        mut session: DetachedSession,
+    ) {
         let Some(link) = self.remove_link(index) else { return };
         let Some(client) = self.server.clients.get(index) else { return };
         session.pending.input.extend_from_slice(&link.stashed_input);
-        let written = (link.written - client.bytes_out) as usize;
+        let written = link.written.saturating_sub(client.bytes_out) as usize;
         self.io_threads.moving.insert(link.token, MovingLink { session, written });
         self.io_threads.workers[link.worker].outgoing.push(ToWorker::Release { token: link.token });
     }
@@ -204,9 +208,12 @@ impl Reactor {
             }
             Report::Written(len) => link.written += len,
             Report::Released(connection) => {
-                let mut link = self.io_threads.moving.remove(&message.token).expect("the session is moving");
-                link.session.pending.output.drain(..link.written);
-                self.send_to_relay(link.session, *connection);
+                let MovingLink { mut session, written } =
+                    self.io_threads.moving.remove(&message.token).expect("the session is moving");
+                // A closed session has no output.
+                let output = &mut session.pending.output;
+                output.drain(..written.min(output.len()));
+                self.return_to_relay(ServiceConn { link: connection.into_stream(), session });
             }
             Report::Writable | Report::Peer(_) | Report::Handshake(_) => {}
         }

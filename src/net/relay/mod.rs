@@ -1,104 +1,92 @@
-//! The service port of `cluster-mode single`. The relay thread (`aikv-relay`) accepts its clients. On the
-//! leader, it passes each connection to the main thread. On a follower, it opens one connection per client to
-//! the leader's cluster port, and copies bytes in both directions. A busy main thread on the follower
-//! therefore does not delay relayed clients. See `docs/design/high-availability.md`.
+//! The sockets of the service port. The relay thread (`aikv-relay`) accepts its clients and runs
+//! [`crate::relay`], so a busy main thread on a follower does not delay relayed clients.
 //!
-//! - `thread`: the event loop, with all deadlines and limits.
-//! - `session`: the stages of one connection.
-//! - `pipe`: copies the bytes.
-//! - `origin`: the preamble that describes the client to the leader.
-//! - `trailer`: the format in which a leader returns a session to a follower.
+//! - `thread`: the event loop.
 //! - `admit`: the main thread's side.
 //!
 //! This file holds the channels between the threads.
 
 mod admit;
-mod origin;
-mod pipe;
-mod session;
 mod thread;
-mod trailer;
 
-use super::WAKER;
 use super::cluster::RelayTarget;
 use super::connection::Stream;
-use super::listener::Listeners;
+use super::{WAKER, listener};
+use crate::relay::{Arrival, Link, MainThreadState, ServiceConn};
 use crate::server::Server;
-use crate::server::cluster::sessions::PendingBytes;
 use aikv_cluster::ids::NodeId;
+use aikv_config::TlsAuthClientsUser;
 use aikv_db::client_id::ClientIndex;
-use aikv_sys::{background, log};
+use aikv_sys::{background, blocking_socket, log};
 use aikv_tls::TlsContext;
 use mio::{Poll, Waker};
-pub(super) use origin::Preamble;
-use origin::{ClientOrigin, DrainNotice};
-use socket2::Socket;
+use socket2::{SockRef, Socket};
 use std::collections::BTreeMap;
 use std::io;
+use std::net::Shutdown;
+use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
 use thread::RelayThread;
 
-/// The leader's one-byte response to a preamble. A node that does not serve clients closes the connection
-/// instead, and the follower tries again.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Response {
-    /// The client starts with a new session. An older release also responds so to a moved session.
-    Accepted = 0,
-    /// The leader continues the moved session.
-    Resumed = 1,
-    /// The moved session cannot continue.
-    Refused = 2,
-    /// Like `Resumed`, but the first request had blocked. It must not run for a client that has disconnected,
-    /// because it could pop an element that nobody receives.
-    ResumedBlocked = 3,
-}
+impl Link for Stream {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        Stream::read(self, buffer)
+    }
 
-/// The peer of a [`ServiceConn`].
-enum Route {
-    /// The client itself.
-    Direct,
-    /// A follower that waits for the [`Response`].
-    Dialed(NodeId),
-    /// A follower that has been accepted, and takes this node for the leader.
-    Accepted(NodeId),
-}
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        Stream::write(self, bytes)
+    }
 
-/// A client of the service port on its way between the relay thread and the main thread. Any TLS handshake is
-/// complete.
-struct ServiceConn {
-    stream: Stream,
-    origin: ClientOrigin,
-    route: Route,
-    /// Empty unless the session is moving.
-    pending: PendingBytes,
-    /// A second descriptor for the socket of a direct client, to be kept as long as the client. The relay
-    /// thread has a weak reference, with which it disconnects the client from a stuck main thread.
-    duplicate: Option<Arc<Socket>>,
-}
+    fn end_writes(&mut self) {
+        if let Stream::Tls(tls) = self {
+            tls.close();
+        }
+        let _already_closed = self.tcp().map(|tcp| tcp.shutdown(Shutdown::Write));
+    }
 
-/// A session that has left the main thread, without its socket.
-pub(super) struct MovingSession {
-    origin: ClientOrigin,
-    route: Route,
-    pub pending: PendingBytes,
+    fn reset_on_drop(&mut self) {
+        let _already_closed = self.tcp().map(|tcp| SockRef::from(tcp).set_linger(Some(Duration::ZERO)));
+    }
+
+    fn has_peer_closed(&self) -> bool {
+        self.tcp().is_some_and(|tcp| blocking_socket::has_peer_closed(tcp.as_fd()))
+    }
+
+    fn undelivered_bytes(&self) -> usize {
+        // The kernel's count stays as it was after a reset.
+        let connected = self.tcp().filter(|tcp| tcp.peer_addr().is_ok());
+        connected.map_or(0, |tcp| blocking_socket::unacknowledged_bytes(tcp.as_fd()))
+    }
+
+    fn fd(&self) -> i32 {
+        self.tcp().map_or(-1, AsRawFd::as_raw_fd)
+    }
+
+    fn is_tls(&self) -> bool {
+        Stream::is_tls(self)
+    }
+
+    fn may_have_more(&self) -> bool {
+        Stream::may_have_more(self)
+    }
+
+    fn handshake(&mut self) -> io::Result<bool> {
+        Stream::handshake(self)
+    }
+
+    fn peer_names(&self, field: TlsAuthClientsUser) -> Vec<Vec<u8>> {
+        Stream::peer_names(self, field)
+    }
 }
 
 /// Input to the main thread.
-enum MainThreadMsg {
-    Serve(Box<ServiceConn>),
-    Drain(NodeId, DrainNotice),
-}
-
-/// The part of the main thread's state that the relay thread needs.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct MainThreadState {
-    is_serving: bool,
-    /// The node is shutting down, and its clients must go to other nodes.
-    is_draining: bool,
-    /// The value of `tcp-keepalive`.
-    keepalive_s: u32,
+struct MainThreadMsg {
+    arrival: Arrival<Stream>,
+    /// A second descriptor for the socket of a direct client, to be kept as long as the client. The relay
+    /// thread has a weak reference, with which it disconnects the client from a stuck main thread.
+    duplicate: Option<Arc<Socket>>,
 }
 
 /// Input to the relay thread.
@@ -108,8 +96,8 @@ enum RelayMsg {
     /// From the Raft thread: the leader to relay to. `None` if there is no leader or if this node is the
     /// leader.
     Target(Option<RelayTarget>),
-    /// A connection that the main thread sends back, because it does not serve clients any more.
-    Declined(Box<ServiceConn>),
+    /// A connection that the main thread does not serve any more.
+    Returned(Box<ServiceConn<Stream>>),
     /// From the Raft thread: the main thread is stuck, and another node leads.
     DisconnectDirectClients,
     Shutdown,
@@ -154,17 +142,9 @@ impl RelayLink {
     }
 
     /// Passes a connection from the follower `node_id` to the main thread.
-    pub(super) fn serve(&self, node_id: NodeId, stream: Stream, preamble: Preamble) {
-        self.main_thread.send(match preamble {
-            Preamble::Client(origin) => MainThreadMsg::Serve(Box::new(ServiceConn {
-                stream,
-                origin,
-                route: Route::Dialed(node_id),
-                pending: PendingBytes::default(),
-                duplicate: None,
-            })),
-            Preamble::Drain(notice) => MainThreadMsg::Drain(node_id, notice),
-        });
+    pub(super) fn serve(&self, node_id: NodeId, link: Stream, preamble: Vec<u8>) {
+        let arrival = Arrival::FromFollower { node_id, link, preamble };
+        self.main_thread.send(MainThreadMsg { arrival, duplicate: None });
     }
 }
 
@@ -174,19 +154,19 @@ pub(super) struct RelayHandle {
     link: RelayLink,
     incoming: Receiver<MainThreadMsg>,
     published: MainThreadState,
-    /// See [`ServiceConn::duplicate`].
+    /// See [`MainThreadMsg::duplicate`].
     duplicates: BTreeMap<ClientIndex, Arc<Socket>>,
     /// Disconnects when the thread has exited.
     exited: Receiver<()>,
 }
 
 impl RelayHandle {
-    /// Opens the service ports and starts the thread. Returns `None` unless `cluster-mode` is `single`. The
-    /// thread also runs on a node without a service port, because that node must serve relayed clients when
-    /// it is the leader.
+    /// Starts the thread, which opens the service ports once the node is ready. Returns `None` unless
+    /// `cluster-mode` is `single`. The thread also runs on a node without a service port, because that node
+    /// must serve relayed clients when it is the leader.
     ///
     /// # Errors
-    /// Fails if a port cannot be opened. The error names the address.
+    /// Fails if a port is not available. The error names the address.
     pub(super) fn start(server: &Server, main_waker: Arc<Waker>) -> io::Result<Option<RelayHandle>> {
         if !server.config.is_single_mode() {
             return Ok(None);
@@ -195,17 +175,13 @@ impl RelayHandle {
         let mut config = server.config.clone();
         (config.port, config.tls_port) = (config.service_port, config.service_tls_port);
         config.unixsocket.clear();
-        let mut listeners = Listeners::default();
-        listeners.bind(&config, poll.registry())?;
-        for address in &listeners.addresses() {
-            log::info!("Service port open on {address}");
-        }
+        listener::probe(&config, &[])?;
+        log::info!("The service port opens when this node is ready");
         let (conn_sender, incoming) = channel();
         let (sender, inbox) = channel();
         let main_thread = MainThreadSender { sender: conn_sender, waker: main_waker };
         let link = RelayLink { sender, waker: Arc::new(Waker::new(poll.registry(), WAKER)?), main_thread };
-        let (status, tls) = (Arc::clone(server.cluster.service().relay_status()), server.env.tls.clone());
-        let thread = RelayThread::new(poll, config, listeners, inbox, link.main_thread.clone(), status, tls);
+        let thread = RelayThread::new(server, poll, config, inbox, link.main_thread.clone());
         let (running, exited) = channel();
         let mut handle = RelayHandle {
             link,
@@ -236,13 +212,7 @@ impl RelayHandle {
 
     /// Publishes the server's state to the relay thread. Called once per event loop iteration.
     pub(super) fn publish(&mut self, server: &Server) {
-        let room = (server.config.maxclients as usize).saturating_sub(server.clients.len());
-        server.cluster.service().relay_status().client_room.store(room, Ordering::Relaxed);
-        let state = MainThreadState {
-            is_serving: server.cluster.is_serving_service(&server.config),
-            is_draining: server.lifecycle.is_draining(),
-            keepalive_s: server.config.tcp_keepalive,
-        };
+        let state = self.published.update(server);
         if std::mem::replace(&mut self.published, state) != state {
             self.link.send(RelayMsg::MainThreadState(state));
         }

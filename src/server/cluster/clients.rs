@@ -48,9 +48,21 @@ impl Server {
         };
         let mut indexes = self.clients.held_indexes();
         indexes.extend(self.clients.iter().filter(is_unfinished).map(|client| client.index));
+        let durable = self.repl_stream.durable_offset();
         for index in indexes {
-            self.close_client(index, CloseMode::Now);
+            let Some(mut client) = self.clients.check_out(index) else { continue };
+            // The library of a service client sends each request without a reply again.
+            let mode = if client.conn.is_service && client.close != Some(CloseMode::Now) {
+                self.clear_blocked_state(&mut client);
+                client.close_before_held_output(durable);
+                CloseMode::AfterReply
+            } else {
+                CloseMode::Now
+            };
+            self.clients.check_in(client);
+            self.close_client(index, mode);
         }
+        self.clients.release_held_replies(durable);
         self.close_replicas();
     }
 

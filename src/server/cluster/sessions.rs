@@ -1,12 +1,14 @@
 //! Moves the sessions of the service port to the next leader, and closes the connections of a node that
-//! stops. The sockets are in `net::relay`. See "Moving sessions" in `docs/design/high-availability.md`.
+//! stops. The connections are in `relay`. See "Moving sessions" in `docs/design/high-availability.md`.
 
-use crate::cluster::session_move::{Announcement, CloseReason, HandoverId, Hold};
+use crate::cluster::session_move::{Announcement, CloseReason, HandoverId, Hold, MovedScripts};
 use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
 use aikv_clients::client::session::{FirstRequest, ResumeCtx, ResumeError, SessionRecord};
 use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_cluster::ids::NodeId;
+use aikv_config::Config;
+use aikv_db::budget::scale_buffer;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::resp::Args;
 use aikv_db::resp::reply::OutputPart;
@@ -14,8 +16,10 @@ use aikv_sys::clock::MonoMs;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 
-/// Limit of the input and output that one handover copies. Connections beyond the limit are closed.
-pub(crate) const MOVED_BYTES_MAX: usize = 256 << 20;
+/// A record exists in up to this many forms at once: as a struct, as JSON, and in a trailer or preamble.
+const RECORD_COPIES: usize = 4;
+/// Limit of the scripts that move with the leadership.
+const MOVED_SCRIPT_BYTES_MAX: usize = 16 << 20;
 /// A new leader stops waiting for subscribers once no session has arrived for this long.
 const HOLD_MS: u64 = 500;
 /// How long a stopping node keeps relaying. Docker kills a container 10 s after SIGTERM.
@@ -25,6 +29,12 @@ const QUIET_MS: u64 = 300;
 /// After this much of a drain, a connection is closed between any two requests.
 const CLOSE_BUSY_AFTER_MS: u64 = 3_000;
 
+/// Returns the limit of the records, input and output that one handover copies. The connections that do not
+/// fit are closed.
+pub(crate) fn moved_bytes_max(config: &Config) -> usize {
+    scale_buffer(config, 256 << 20)
+}
+
 /// The message from one leader to the next, which the relay carries without reading it.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -32,6 +42,8 @@ struct MovedSession {
     record: SessionRecord,
     /// Set if the session must arrive during the hold of this handover.
     awaited_in: Option<HandoverId>,
+    /// Set if the session needs the scripts of this handover.
+    scripts_of: Option<HandoverId>,
 }
 
 /// The bytes that accompany a moving session.
@@ -67,8 +79,9 @@ impl Server {
             self.unblock_with_reply(id, has_succeeded, |_, client, _| client.reply.ok());
         }
         let (id, receivers) = (HandoverId(self.keyspace.rng.next_u64()), self.push_receivers());
+        self.move_scripts(id);
         let is_awaited =
-            |client: &&Client| receivers.contains(&client.id) && self.record_of(client).is_some();
+            |client: &&Client| receivers.contains(&client.id) && self.record_of(client, id).is_some();
         let awaited = self.service_clients().filter(is_awaited).count() as u64;
         if awaited > 0 {
             let record = Announcement { id, awaited }.to_record();
@@ -77,24 +90,45 @@ impl Server {
         self.cluster.service_mut().moves.outgoing = Some(id);
     }
 
+    /// Appends the scripts from EVAL to the log. A library may send a script only once per connection, and
+    /// cannot recover from NOSCRIPT inside a transaction.
+    fn move_scripts(&mut self, id: HandoverId) {
+        let scripts = MovedScripts { id, bodies: self.scripting.scripts.cache.evictable_bodies().collect() };
+        let is_needed =
+            !scripts.bodies.is_empty() || self.service_clients().any(|client| client.flags.has_sent_eval);
+        if is_needed && scripts.bodies.iter().map(|body| body.len()).sum::<usize>() <= MOVED_SCRIPT_BYTES_MAX
+        {
+            scripts.with_record(|record| self.repl_stream.append_control_command(record));
+            self.cluster.service_mut().moves.record_scripts_of(id);
+        }
+    }
+
     /// Returns true once per transfer, as soon as all writes are committed.
     pub(crate) fn are_departures_due(&self) -> bool {
         self.cluster.service().moves.outgoing.is_some()
             && self.cluster.node().is_some_and(|node| node.shard.is_pause_reported())
     }
 
-    /// Removes the sessions that can move. The other clients stay until this node steps down.
+    /// Removes the sessions that can move, if they are due. The others stay until this node steps down.
     pub(crate) fn take_departures(&mut self) -> Vec<Departure> {
-        let id = self.cluster.service_mut().moves.outgoing.take().expect("the departures are due");
-        let (receivers, mut room, mut awaited) = (self.push_receivers(), MOVED_BYTES_MAX, 0);
+        let is_due = self.are_departures_due();
+        let Some(id) = self.cluster.service_mut().moves.outgoing.take_if(|_| is_due) else {
+            return Vec::new();
+        };
+        let (receivers, mut room, mut awaited) = (self.push_receivers(), moved_bytes_max(&self.config), 0);
+        let cost = |client: &Client| {
+            let pending = client.query_buf.pending_bytes() + client.reply.pending_bytes();
+            pending + RECORD_COPIES * client.session_bytes(&self.tracking)
+        };
+        // A few large sessions must not take the room of many small ones.
+        let mut clients: Vec<_> = self.service_clients().filter(|client| !client.has_held_output()).collect();
+        clients.sort_by_cached_key(|client| cost(client));
         let mut departures = Vec::new();
-        for client in self.service_clients().filter(|client| !client.has_held_output()) {
-            let bytes = client.query_buf.pending_bytes() + client.reply.pending_bytes();
+        for client in clients {
             let awaited_in = receivers.contains(&client.id).then_some(id);
-            if bytes <= room
-                && let Some(departure) = self.departure_of(client, awaited_in)
-            {
-                room = room.saturating_sub(bytes + departure.session.len());
+            let Some(left) = room.checked_sub(cost(client)) else { break };
+            if let Some(departure) = self.departure_of(client, id, awaited_in) {
+                room = left;
                 awaited += u64::from(awaited_in.is_some());
                 departures.push(departure);
             }
@@ -107,8 +141,14 @@ impl Server {
         departures
     }
 
-    fn departure_of(&self, client: &Client, awaited_in: Option<HandoverId>) -> Option<Departure> {
-        let session = MovedSession { record: self.record_of(client)?, awaited_in };
+    fn departure_of(
+        &self,
+        client: &Client,
+        id: HandoverId,
+        awaited_in: Option<HandoverId>,
+    ) -> Option<Departure> {
+        let scripts_of = client.flags.has_sent_eval.then_some(id);
+        let session = MovedSession { record: self.record_of(client, id)?, awaited_in, scripts_of };
         let mut pending = PendingBytes { input: client.unexecuted_input()?, output: Vec::new() };
         client.reply.for_each_part(0..client.reply.pending_bytes(), |part| match part {
             OutputPart::Shared(bytes) => pending.output.extend_from_slice(&bytes),
@@ -118,8 +158,10 @@ impl Server {
         Some(Departure { index: client.index, session, pending })
     }
 
-    fn record_of(&self, client: &Client) -> Option<SessionRecord> {
-        if self.cluster.service().relayed_by(client.id).is_some_and(|by| by.marker.is_none()) {
+    fn record_of(&self, client: &Client, id: HandoverId) -> Option<SessionRecord> {
+        let service = self.cluster.service();
+        let loses_scripts = client.flags.has_sent_eval && !service.moves.has_scripts_of(id);
+        if loses_scripts || service.relayed_by(client.id).is_some_and(|by| by.marker.is_none()) {
             return None;
         }
         client.session_record(&self.tracking, &self.blocked, self.time.now.mono())
@@ -139,6 +181,17 @@ impl Server {
     }
 
     // ---- the new leader ----
+
+    /// Caches the scripts of a leader that hands over. They stay evictable.
+    pub(crate) fn adopt_scripts(&mut self, scripts: &MovedScripts<'_>) {
+        let cache = &mut self.scripting.scripts.cache;
+        for body in &scripts.bodies {
+            // The compilation fails if this node has a lower `lua-memory-limit`.
+            let Ok(id) = cache.find_or_add(body, &mut self.stats.counters.evicted_scripts) else { return };
+            cache.touch(id);
+        }
+        self.cluster.service_mut().moves.record_scripts_of(scripts.id);
+    }
 
     /// Holds all commands if the previous leader has announced sessions that must not miss a push.
     pub(super) fn begin_hold(&mut self) {
@@ -191,6 +244,9 @@ impl Server {
         if let Some(id) = session.awaited_in {
             let hold = hold.as_mut().filter(|hold| hold.announcement.id == id).ok_or(CloseReason::Late)?;
             hold.announcement.awaited -= 1;
+        }
+        if session.scripts_of.is_some_and(|id| !self.cluster.service().moves.has_scripts_of(id)) {
+            return Err(CloseReason::State);
         }
         let (table, scripting) = (&self.table, &self.scripting);
         let resolve = |args: &Args<'_>| {

@@ -3,7 +3,7 @@
 
 use super::persistence::last_backup;
 use crate::cluster::options::OptionValues;
-use crate::cluster::session_move::Announcement;
+use crate::cluster::session_move::{Announcement, MovedScripts};
 use crate::cluster::shard_replicas::ShardReplica;
 use crate::lifecycle::PauseReason;
 use crate::server::cluster::replicated_acl::REPLCONF_ACL_USER;
@@ -331,6 +331,10 @@ fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     if is_from_primary && let Some(announcement) = Announcement::from_record(ctx.args) {
         ctx.server.cluster.service_mut().moves.announced = Some(announcement);
+        return Ok(Outcome::Done);
+    }
+    if is_from_primary && let Some(scripts) = MovedScripts::from_record(ctx.args) {
+        ctx.server.adopt_scripts(&scripts);
         return Ok(Outcome::Done);
     }
     if let Some(time) = last_backup::parse_notice(ctx.args) {

@@ -8,6 +8,7 @@ mod liveness;
 mod operator;
 mod promises;
 mod repair;
+mod sessions;
 mod slowness;
 
 use crate::world::{self, SimStats, World, world};

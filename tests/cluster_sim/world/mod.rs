@@ -10,6 +10,8 @@ mod links;
 mod network;
 pub mod outages;
 mod process;
+pub mod relay;
+pub mod tcp;
 
 use crate::client::{WORKERS, Worker};
 use crate::node::{LoopInput, SimServer};
@@ -25,6 +27,7 @@ use aikv_db::value::{Direction, ListpackValue, list};
 use aikv_sys::clock::Clock;
 use aikv_sys::util::rng::{Rng, random_hex};
 use links::Links;
+use relay::{ServiceNetwork, SimRelay};
 use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -75,6 +78,8 @@ pub enum SimEvent {
         worker: usize,
         op: usize,
     },
+    /// Delivers the packets of the service ports, and runs all relays.
+    RelayTick,
     Fault,
     Boot(usize),
     /// Completes `CLUSTER RESET`.
@@ -161,6 +166,7 @@ pub struct SimNode {
     // Both are large, and every event moves one of them out of the node and back. Boxing avoids the copies.
     server: Option<Box<SimServer>>,
     pub raft: Option<Box<MultiRaft>>,
+    relay: Option<Box<SimRelay>>,
     status: Arc<SharedRaftStatus>,
     disk: Disk,
     links: Links,
@@ -212,6 +218,9 @@ pub struct SimStats {
     /// Members that were replaced because their committed log conflicted with the leader's.
     pub replaced_members: u64,
     pub kept_members: u64,
+    pub moved_sessions: u64,
+    /// Sessions that moved while they waited for a large read.
+    pub moved_reads: u64,
 }
 
 impl SimStats {
@@ -225,6 +234,8 @@ impl SimStats {
         self.failovers += other.failovers;
         self.replaced_members += other.replaced_members;
         self.kept_members += other.kept_members;
+        self.moved_sessions += other.moved_sessions;
+        self.moved_reads += other.moved_reads;
     }
 }
 
@@ -238,6 +249,8 @@ pub struct World {
     pub everysec: bool,
     /// The nodes start with `cluster-mode single`, and the keys are in several databases.
     pub is_single_mode: bool,
+    /// `None` unless the nodes have relays.
+    pub service: Option<ServiceNetwork>,
     dir: PathBuf,
     file_count: u64,
     pub nodes: Vec<SimNode>,
@@ -328,6 +341,7 @@ impl World {
             rng: Rng::from_seed(seed),
             everysec,
             is_single_mode: false,
+            service: None,
             dir,
             file_count: 0,
             nodes: Vec::new(),
@@ -476,6 +490,7 @@ impl World {
             SimEvent::StartOp(worker) => self.start_op(worker),
             SimEvent::RetryOp { worker, op, asking } => self.retry_op(worker, op, asking),
             SimEvent::OpTimeout { worker, op } => self.on_op_timeout(worker, op),
+            SimEvent::RelayTick => self.run_relays(),
             SimEvent::Fault => self.inject_fault(),
             SimEvent::Boot(idx) => self.boot(idx),
             SimEvent::Reset(idx, mode) => self.reset(idx, mode),
@@ -497,6 +512,7 @@ impl SimNode {
             clock_rate: 990 + rng.below(21),
             server: None,
             raft: None,
+            relay: None,
             status: Arc::default(),
             disk: Disk::default(),
             links: Links::default(),

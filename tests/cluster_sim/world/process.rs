@@ -1,6 +1,7 @@
 //! Starts and stops the simulated processes, and runs their main and Raft threads.
 
 use super::outages::DISK_BYTES;
+use super::relay::SimRelay;
 use super::{
     ConnOwner, Connection, DiskJob, MAX_BUSY_ITERATIONS, MemberDisk, SimEvent, SnapshotReport, TICK_US,
     World, WrittenBatch,
@@ -72,7 +73,12 @@ impl World {
         };
         let clock = node.clock.clone();
         let mode = if self.is_single_mode { ClusterMode::Single } else { ClusterMode::Sharded };
-        node.server = Some(Box::new(SimServer::start(idx, node, mode, clock, bootstrap)));
+        let mut server = Box::new(SimServer::start(idx, node, mode, clock, bootstrap));
+        if let Some(network) = &self.service {
+            server.open_service_port(seed);
+            node.relay = Some(Box::new(SimRelay::new(network, &server.server)));
+        }
+        node.server = Some(server);
         self.log_trace(|| format!("node {idx} starts"));
         self.wake_main_thread(idx, 0);
     }
@@ -94,6 +100,7 @@ impl World {
         node.up = false;
         node.server = None;
         node.raft = None;
+        node.relay = None;
         node.input = LoopInput::default();
         node.inbox.clear();
         node.cluster_requests.clear();
@@ -229,6 +236,9 @@ impl World {
             return;
         }
         self.nodes[idx].server = Some(server);
+        if let Some(relay) = &mut self.nodes[idx].relay {
+            relay.inbox.extend(output.relay_input);
+        }
         for op in output.net_ops {
             self.handle_net_op(idx, op);
         }
@@ -277,6 +287,7 @@ impl World {
             NetOp::ConnectToNode(contact) => self.connect_to_node(idx, contact),
             NetOp::Meet(exchange) => self.start_exchange(idx, *exchange),
             NetOp::LeaveCluster { mode, .. } => self.schedule(0, SimEvent::Reset(idx, mode)),
+            NetOp::Exit(_) => self.exit(idx),
             NetOp::Fail(error) => drop(self.failure.get_or_insert(format!("node {idx} fails: {error}"))),
             _ => {}
         }

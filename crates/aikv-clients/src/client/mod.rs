@@ -146,6 +146,8 @@ pub struct ClientFlags {
     pub no_touch: bool,
     /// Whether the client has sent READONLY, which allows reads on a replica.
     pub readonly: bool,
+    /// Whether the client has sent a script with EVAL. Its library may assume that the server still has it.
+    pub has_sent_eval: bool,
 }
 
 /// A range of a client's output that must not be sent until a replication offset is durable. The range
@@ -635,6 +637,14 @@ impl Client {
             // held.
             Some(held) => held.output_offset.saturating_sub(self.bytes_out) as usize,
         }
+    }
+
+    /// Drops the output that is not durable up to `durable`, and closes the client after the rest.
+    pub fn close_before_held_output(&mut self, durable: ReplOffset) {
+        let released = self.sendable_bytes(durable);
+        self.reply.truncate(released);
+        self.held.clear();
+        self.close_after_reply();
     }
 
     /// Holds the output that starts at `held.output_offset`. The new range absorbs an existing range if two

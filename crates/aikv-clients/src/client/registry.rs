@@ -305,6 +305,17 @@ impl Clients {
         self.slab.get(index.get()).is_some_and(|entry| entry.write_pending)
     }
 
+    /// Returns how to close a client that has sent EOF. It may have half-closed the connection and still
+    /// expect a reply that is held, or that this iteration has not sent yet. A follower that half-closes
+    /// expects all replies.
+    pub fn close_mode_at_eof(&self, index: ClientIndex) -> CloseMode {
+        let expects_reply = |client: &Client| {
+            let has_reply = client.has_held_output() || self.is_write_pending(index);
+            client.blocked.is_none() && (has_reply || client.conn.is_service)
+        };
+        if self.get(index).is_some_and(expects_reply) { CloseMode::AfterReply } else { CloseMode::Now }
+    }
+
     /// Takes the list of unblocked clients whose requests can run.
     pub fn take_woken(&mut self) -> Vec<ClientIndex> {
         std::mem::take(&mut self.pending_io.resume)

@@ -23,9 +23,11 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Changes whenever a field of the record changes its meaning. A node resumes only its own version.
-const RECORD_VERSION: u32 = 1;
-/// Limit of a transaction and the subscriptions together. The Raft thread of the next leader decodes them.
+const RECORD_VERSION: u32 = 2;
+/// Limit of [`Client::session_bytes`]. The next leader serves no client while it decodes a record.
 const STATE_BYTES_MAX: usize = 16 << 20;
+/// An upper bound of the fields of a record that have a fixed size.
+const FIXED_BYTES: usize = 512;
 const SUBSCRIPTION_KINDS: [SubscriptionKind; 3] =
     [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];
 
@@ -38,16 +40,17 @@ pub struct SessionRecord {
     id: u64,
     db: usize,
     is_resp3: bool,
-    name: Vec<u8>,
-    lib_name: Vec<u8>,
-    lib_version: Vec<u8>,
+    name: Binary,
+    lib_name: Binary,
+    lib_version: Binary,
     age_ms: u64,
     no_evict: bool,
     no_touch: bool,
     readonly: bool,
+    has_sent_eval: bool,
     has_redirect_capability: bool,
     reply_mode: ReplyMode,
-    user_name: Vec<u8>,
+    user_name: Binary,
     user_digest: String,
     is_authenticated: bool,
     commands: u64,
@@ -100,7 +103,7 @@ struct TrackerRecord {
     noloop: bool,
     redirect: Option<u64>,
     caching: bool,
-    prefixes: Vec<Box<[u8]>>,
+    prefixes: Vec<Binary>,
 }
 
 /// The deadline of a request that blocks for the second time.
@@ -140,6 +143,18 @@ pub struct ResumeCtx<'a> {
 }
 
 impl Client {
+    /// Estimates the size of the session's record, without building it.
+    pub fn session_bytes(&self, tracking: &Tracking) -> usize {
+        let ClientInfo { name, lib_name, lib_version, .. } = &self.info;
+        let prefixes = tracking.get(self.id).into_iter().flat_map(|tracker| tracker.prefixes().iter());
+        FIXED_BYTES
+            + [name, lib_name, lib_version].map(Vec::len).iter().sum::<usize>()
+            + self.user.as_ref().map_or(0, |user| user.name.len())
+            + self.multi.as_ref().map_or(0, |multi| multi.queue.used_bytes())
+            + self.subscriptions.as_deref().map_or(0, Subscriptions::memory_bytes)
+            + prefixes.map(|prefix| prefix.len() + size_of::<Binary>()).sum::<usize>()
+    }
+
     /// Returns the session's record, or `None` if another node cannot continue the session. The caller must
     /// check that no output is held.
     pub fn session_record(
@@ -154,7 +169,15 @@ impl Client {
             db,
             reply,
             info: ClientInfo { name, lib_name, lib_version, created_at, last_active_at: _ },
-            flags: ClientFlags { is_tracking: _, is_import_source: false, no_evict, no_touch, readonly },
+            flags:
+                ClientFlags {
+                    is_tracking: _,
+                    is_import_source: false,
+                    no_evict,
+                    no_touch,
+                    readonly,
+                    has_sent_eval,
+                },
             role: ClientRole::Normal,
             authenticated,
             user: Some(user),
@@ -188,24 +211,23 @@ impl Client {
         else {
             return None;
         };
-        let state_bytes = multi.as_ref().map_or(0, |multi| multi.queue.used_bytes())
-            + subscriptions.as_deref().map_or(0, Subscriptions::memory_bytes);
-        let restart = self.restart().filter(|_| state_bytes <= STATE_BYTES_MAX)?;
+        let restart = self.restart().filter(|_| self.session_bytes(tracking) <= STATE_BYTES_MAX)?;
         Some(SessionRecord {
             version: RECORD_VERSION,
             id: id.get(),
             db: *db,
             is_resp3: reply.proto == Proto::Resp3,
-            name: name.clone(),
-            lib_name: lib_name.clone(),
-            lib_version: lib_version.clone(),
+            name: Binary(name.clone()),
+            lib_name: Binary(lib_name.clone()),
+            lib_version: Binary(lib_version.clone()),
             age_ms: now.ms_since(*created_at),
             no_evict: *no_evict,
             no_touch: *no_touch,
             readonly: *readonly,
+            has_sent_eval: *has_sent_eval,
             has_redirect_capability: active_checks.contains(AdmissionFlags::REDIRECT),
             reply_mode: *reply_mode,
-            user_name: user.name.clone(),
+            user_name: Binary(user.name.clone()),
             user_digest: digest(user),
             is_authenticated: *authenticated,
             commands: commands - u64::from(restart.request.is_some()),
@@ -299,12 +321,13 @@ impl TrackerRecord {
             noloop: tracker.noloop,
             redirect: tracker.redirect.map(ClientId::get),
             caching: tracker.caching,
-            prefixes: tracker.prefixes().iter().cloned().collect(),
+            prefixes: tracker.prefixes().iter().map(|prefix| Binary(prefix.to_vec())).collect(),
         }
     }
 
     fn restore(self, client: &mut Client, tracking: &mut Tracking) -> Result<(), ResumeError> {
         let TrackerRecord { mode, noloop, redirect, caching, prefixes } = self;
+        let prefixes = prefixes.into_iter().map(|prefix| prefix.0.into()).collect();
         let options = TrackingOptions { mode, noloop, redirect: redirect.map(ClientId::new), prefixes };
         tracking.enable(client.id, options).map_err(|_| ResumeError::State)?;
         tracking.get_mut(client.id).expect("tracking was just enabled").caching = caching;
@@ -319,7 +342,7 @@ impl SessionRecord {
     /// # Errors
     /// Fails if the session would not behave here as it did before. The caller must close the client.
     pub fn resume(self, client: &mut Client, ctx: &mut ResumeCtx<'_>) -> Result<FirstRequest, ResumeError> {
-        let user = ctx.acl.user(&self.user_name).filter(|user| digest(user) == self.user_digest);
+        let user = ctx.acl.user(&self.user_name.0).filter(|user| digest(user) == self.user_digest);
         let user = user.ok_or(ResumeError::User)?;
         if self.version != RECORD_VERSION
             || self.db >= ctx.databases
@@ -331,13 +354,14 @@ impl SessionRecord {
         client.set_authenticated(self.is_authenticated);
         client.db = self.db;
         client.reply.proto = if self.is_resp3 { Proto::Resp3 } else { Proto::Resp2 };
-        client.info.name = self.name;
-        client.info.lib_name = self.lib_name;
-        client.info.lib_version = self.lib_version;
+        client.info.name = self.name.0;
+        client.info.lib_name = self.lib_name.0;
+        client.info.lib_version = self.lib_version.0;
         client.info.created_at = MonoMs::from_ms(ctx.now.as_ms().saturating_sub(self.age_ms));
         client.flags.no_evict = self.no_evict;
         client.flags.no_touch = self.no_touch;
         client.flags.readonly = self.readonly;
+        client.flags.has_sent_eval = self.has_sent_eval;
         client.set_check(AdmissionFlags::REDIRECT, self.has_redirect_capability);
         client.reply_mode = self.reply_mode;
         client.commands = self.commands;

@@ -208,6 +208,21 @@ impl Reply {
         }
     }
 
+    /// Discards all but the first `len` pending bytes. The cut must be between two replies.
+    pub fn truncate(&mut self, len: usize) {
+        let mut mark = ReplyMark { len: self.sent.saturating_add(len), shared: 0 };
+        for (position, bytes) in &self.shared {
+            if *position >= mark.len {
+                break;
+            }
+            mark = ReplyMark {
+                len: mark.len.saturating_sub(bytes.len()).max(*position),
+                shared: mark.shared + 1,
+            };
+        }
+        self.rewind(mark);
+    }
+
     /// Returns a contiguous copy of everything written since `mark`, including shared values.
     pub fn copy_since(&self, mark: ReplyMark) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.buf.len() - mark.len);

@@ -2,7 +2,7 @@
 //! and compiled scripts are stored in `ScriptCache`.
 
 use crate::scripting::ScriptTarget;
-use crate::scripting::cache::{ScriptId, ScriptOrigin};
+use crate::scripting::cache::ScriptId;
 use crate::server::scripting::debugger::debug_script;
 use crate::server::scripting::{NOT_ALLOWED, should_interrupt_scripts};
 use crate::server::{ServerCtx, ServerHandler};
@@ -257,10 +257,8 @@ fn run_body(ctx: &mut ServerCtx<'_>, mode: ScriptMode) -> CmdResult {
     if scripts.is_running() {
         return Err(NOT_ALLOWED);
     }
-    let id = match scripts.cache.find_body(body) {
-        Some(id) => id,
-        None => scripts.cache.add(body, ScriptOrigin::Eval, &mut server.stats.counters.evicted_scripts)?,
-    };
+    let id = scripts.cache.find_or_add(body, &mut server.stats.counters.evicted_scripts)?;
+    ctx.client.flags.has_sent_eval = true;
     run(ctx, id, key_count, mode)
 }
 

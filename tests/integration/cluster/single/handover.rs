@@ -90,93 +90,24 @@ impl Sessions {
     }
 }
 
-/// Runs `move_sessions`, which returns how often the sessions have moved, and checks the sessions of `nodes`.
-fn check_sessions(
-    service: &mut ServiceCluster,
-    nodes: &[usize],
-    move_sessions: fn(&mut ServiceCluster) -> usize,
-) {
-    let mut operator = service.connect(nodes[0]);
-    let mut sessions: Vec<_> = nodes.iter().map(|node| Sessions::open(service, *node)).collect();
+#[test]
+fn every_kind_of_session_survives_a_round_of_handovers() {
+    let (service, nodes) = (start(""), [0, 1, 2]);
+    let mut operator = service.connect(0);
+    let mut sessions = nodes.map(|node| Sessions::open(&service, node));
     wait_until("the blocked clients", || operator.info("blocked_clients") == nodes.len().to_string());
-    let handovers = move_sessions(service);
+    let handovers = 3;
+    for _ in 0..handovers {
+        // The write waits until the subscribers have arrived.
+        assert_eq!(service.connect(service.hand_over()).line("SET key value"), ok());
+    }
     assert_eq!(operator.line("PUBLISH news x"), Reply::Int(nodes.len() as i64));
     assert_eq!(operator.line("XADD stream 7-7 a b").text(), "7-7");
     assert_eq!(operator.line("SET cached 1"), ok());
     for sessions in &mut sessions {
         sessions.check(handovers);
     }
-}
-
-#[test]
-fn every_kind_of_session_survives_a_round_of_handovers() {
-    let mut service = start("");
-    check_sessions(&mut service, &[0, 1, 2], |service| {
-        for _ in 0..3 {
-            // The write waits until the subscribers have arrived.
-            assert_eq!(service.connect(service.hand_over()).line("SET key value"), ok());
-        }
-        3
-    });
     assert!((0..3).all(|node| service.info(node, "service_connections_moved") != "0"));
-}
-
-#[test]
-fn sessions_return_after_a_failed_handover() {
-    let mut service = start("--enable-debug-command yes");
-    let leader = service.leader(&[0, 1, 2]);
-    check_sessions(&mut service, &[leader, (leader + 2) % 3], |service| {
-        let leader = service.leader(&[0, 1, 2]);
-        let target = &service.cluster.nodes[(leader + 1) % 3];
-        let [mut sleeper, mut requester] = [service.cluster.nodes[leader].connect(), target.connect()];
-        // The target stops between its request and the leader's pause.
-        sleeper.send_raw(b"DEBUG SLEEP 0.6\r\n");
-        std::thread::sleep(Duration::from_millis(100));
-        requester.send_raw(b"CLUSTER FAILOVER\r\n");
-        std::thread::sleep(Duration::from_millis(300));
-        target.signal(libc::SIGSTOP);
-        wait_until("the sessions", || service.info(leader, "service_connections_moved") != "0");
-        1
-    });
-}
-
-#[test]
-fn blocked_command_keeps_its_deadline_across_handovers() {
-    let service = start("");
-    let mut client = service.connect(0);
-    client.send_raw(b"BLPOP jobs 1.5\r\n");
-    client.stream().set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-    wait_until("the timeout", || {
-        service.hand_over();
-        client.read() == Some(Reply::Nil)
-    });
-}
-
-#[test]
-fn blocked_client_that_disconnects_during_a_handover_pops_nothing() {
-    let service = start("");
-    let old = service.leader(&[0, 1, 2]);
-    let mut operator = service.cluster.nodes[old].connect();
-    let mut workers: Vec<_> = (0..60).map(|n| service.connect(n % 3)).collect();
-    for (n, worker) in workers.iter_mut().enumerate() {
-        worker.send_raw(format!("BRPOP jobs{n} 0\r\n").as_bytes());
-    }
-    let mut producers = [0, 1, 2].map(|node| session(&service, node, &["PING"]));
-    wait_until("the blocked clients", || operator.info("blocked_clients") == "60");
-    let mut requester = service.cluster.nodes[(old + 1) % 3].connect();
-    requester.send_raw(b"CLUSTER FAILOVER\r\n");
-    for (n, worker) in workers.into_iter().enumerate() {
-        drop(worker);
-        std::thread::sleep(Duration::from_millis(2));
-        if n >= 30 {
-            producers[n % 3].send_raw(format!("LPUSH jobs{} job\r\n", n - 30).as_bytes());
-        }
-    }
-    for n in 0..30 {
-        assert_eq!(producers[n % 3].read(), Some(Reply::Int(1)));
-    }
-    wait_until("the canceled requests", || producers[0].info("blocked_clients") == "0");
-    assert_eq!(producers[0].line("DBSIZE"), Reply::Int(30));
 }
 
 #[test]
@@ -456,30 +387,5 @@ fn random_sessions_get_the_replies_of_a_standalone_server_or_are_closed_by_a_cra
     let [mut client, mut reference] = [service.connect(0), standalone.connect()];
     for key in prefixes.lock().unwrap().iter().map(|prefix| format!("{prefix}count")) {
         assert!(total(&mut client, &key) <= total(&mut reference, &key), "a request has run twice");
-    }
-}
-
-#[test]
-fn large_reads_continue_across_handovers() {
-    const READS: usize = 40;
-    let service = start("");
-    let fill = b"for _ = 1, 500 do redis.call('set', redis.call('rpush', 'list', 1), 1) end";
-    let mut writer = service.connect(0);
-    for _ in 0..40 {
-        writer.call(&[b"EVAL", fill, b"0"]);
-    }
-    let mut readers = [0, 1, 2].map(|node| service.connect(node));
-    for _ in 0..2 {
-        std::thread::scope(|scope| {
-            for reader in &mut readers {
-                reader.send_raw(&b"SORT list\r\nKEYS *0\r\n".repeat(READS / 2));
-                scope.spawn(|| {
-                    for len in [20_000, 2_000].repeat(READS / 2) {
-                        assert!(matches!(reader.read(), Some(Reply::Array(found)) if found.len() == len));
-                    }
-                });
-            }
-            service.hand_over();
-        });
     }
 }

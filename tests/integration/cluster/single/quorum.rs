@@ -375,7 +375,7 @@ fn step_down_ends_temporary_modes() {
         let import = leader.send("CLIENT IMPORT-SOURCE ON\r\nCLIENT PAUSE 99999");
         assert_eq!(leader.received(import), "+OK\r\n+OK\r\n");
         leader.apply(ApplyTask::StepDown(TERM));
-        assert_eq!(leader.received(import), "");
+        assert!(leader.server.clients.get(import).is_some_and(|client| client.close.is_some()));
         let (operator, server) = (leader.server.connect(), &mut leader.server);
         assert!(server.request(operator, "CONFIG GET import-mode").ends_with("no\r\n"));
         assert_eq!(server.request(operator, "HOTKEYS STOP"), "$-1\r\n");

@@ -145,6 +145,49 @@ fn relayed_connections_count_toward_maxclients_and_appear_in_metrics() {
     assert_eq!(client.read_until_closed(), "-ERR max number of clients reached\r\n");
 }
 
+#[test]
+fn short_connections_leave_no_port_of_the_follower_in_time_wait() {
+    let service = ServiceCluster::start(&["--cluster-election-timeout", "1200"]);
+    let leader = service.leader(&[0, 1, 2]);
+    let port: u16 = service.cluster.cluster_ports[leader].parse().expect("a port");
+    let count_time_wait = || {
+        let table = std::fs::read_to_string("/proc/net/tcp").expect("read the socket table");
+        table.matches(&format!(":{port:04X} 06 ")).count()
+    };
+    let (follower, before) = ((leader + 1) % 3, count_time_wait());
+    (0..100).for_each(|_| drop(service.connect(follower)));
+    wait_until("the closes", || service.info(follower, "relay_connections") == "0");
+    assert!(count_time_wait() < before + 20);
+}
+
+#[test]
+fn failure_to_relay_is_reported_and_leaves_the_node_ready() {
+    let ports = [(); 3].map(|()| free_port());
+    let service = ServiceCluster::start_with(|index| vec!["--metrics-port".into(), ports[index].to_string()]);
+    service.cluster.run_ok(0, "CONFIG SET cluster-election-timeout 30000");
+    let is_raised = |node| service.info(node, "raft_election_timeout_seconds") == "30";
+    wait_until("the longer timeout", || (0..3).all(is_raised));
+    let leader = service.leader(&[0, 1, 2]);
+    let follower = (leader + 1) % 3;
+    drop(service.connect(follower));
+    service.cluster.nodes[leader].signal(libc::SIGKILL);
+    let _waiting = ServerProcess::try_connect(service.service_ports[follower]);
+    wait_until("the warning", || http_get(ports[follower], "/health").contains("warning: relaying a client"));
+    assert!(http_get(ports[follower], "/readyz").contains(" 200 "));
+    assert_ne!(service.info(follower, "relay_dial_failures"), "0");
+}
+
+#[test]
+fn service_port_of_a_restarted_node_stays_closed_until_the_node_is_ready() {
+    let mut service = ServiceCluster::start(&[]);
+    (0..3).for_each(|node| service.cluster.nodes[node].kill());
+    service.restart(0, &[]);
+    assert_eq!(service.info(0, "service_state"), "waiting");
+    assert!(ServerProcess::try_connect(service.service_ports[0]).is_none());
+    service.restart(1, &[]);
+    assert_eq!(service.connect(0).line("SET key value"), ok());
+}
+
 /// Returns the secret that other nodes need to connect to a node.
 fn node_secret(service: &ServiceCluster, index: usize) -> String {
     let path = service.cluster.dirs[index].path().join("cluster/node");

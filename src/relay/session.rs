@@ -1,61 +1,67 @@
 //! One connection to the service port, from its accept until it is passed to the main thread or closed.
 
-use super::pipe::{ParkedLink, Pipe, Socket};
-use super::{ClientOrigin, Response, Route, ServiceConn};
-use crate::net::cluster::{RelayDial, RelayTarget};
-use crate::net::connection::Stream;
+use super::origin::ClientOrigin;
+use super::pipe::{Closing, ParkedLink, Pipe, Socket};
+use super::{
+    DetachedSession, Follower, Link, LinkId, Network, Peer, Readiness, Response, Route, ServiceConn,
+};
 use crate::server::cluster::sessions::PendingBytes;
-use aikv_cluster::ids::NodeId;
 use aikv_sys::clock::MonoMs;
-use mio::event::Event;
 use std::io::{self, ErrorKind};
 
 /// The progress of a session. Requests are read from the client only in `Relaying` and `Draining`, so a
 /// session in any other stage can safely start over with another leader.
-pub(super) enum Stage {
+pub(super) enum Stage<N: Network> {
     /// The TLS handshake with the client is in progress.
     Handshaking,
     /// The session has no connection to a leader.
     Waiting,
     /// The node handshake with the leader is in progress, and fails at the given time.
-    Dialing(RelayDial, MonoMs),
+    Dialing(N::Dial, MonoMs),
     /// The leader has the preamble, and its main thread has not yet accepted the client.
-    Confirming(Socket),
-    Relaying(Pipe),
+    Confirming(Socket<N::Link>),
+    Relaying(Pipe<N::Link>),
     /// The connection to the leader is half-closed. The leader may return the session after its last replies.
-    Draining(Pipe),
+    Draining(Pipe<N::Link>),
     /// This node is handing over leadership, and `client` is the connection from the given follower.
-    Parked(ParkedLink, NodeId),
+    Parked(ParkedLink, Follower),
     /// The moved session does not continue after this response.
     Refused(Response),
+    Closing(Closing),
 }
 
-/// One of the two sockets of a session.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Side {
-    Client,
-    Leader,
+/// Why a session has not reached the leader.
+pub(super) enum DialError {
+    /// The node has closed the connection without a response, as a new leader does for a moment.
+    NotServing,
+    Io(io::Error),
 }
 
-pub(super) struct Session {
-    pub client: Socket,
+impl From<io::Error> for DialError {
+    fn from(error: io::Error) -> DialError {
+        DialError::Io(error)
+    }
+}
+
+pub(super) struct Session<N: Network> {
+    pub client: Socket<N::Link>,
     pub origin: ClientOrigin,
-    pub stage: Stage,
+    pub stage: Stage<N>,
     /// Empty unless the session is moving and has no leader yet.
     pub pending: PendingBytes,
     /// The time limit for the current stage, unless the session is relaying.
     pub deadline: MonoMs,
-    /// The session is on the thread's ready list.
+    /// The session is on the ready list.
     pub is_queued: bool,
 }
 
-impl Session {
-    pub(super) fn on_event(&mut self, side: Side, event: &Event) {
-        match (side, &mut self.stage) {
-            (Side::Client, _) => self.client.on_event(event),
-            (Side::Leader, Stage::Confirming(leader)) => leader.on_event(event),
-            (Side::Leader, Stage::Relaying(pipe) | Stage::Draining(pipe)) => pipe.leader.on_event(event),
-            (Side::Leader, _) => {}
+impl<N: Network> Session<N> {
+    pub(super) fn on_event(&mut self, id: LinkId, readiness: Readiness) {
+        match (id, &mut self.stage) {
+            (LinkId::Client(_), _) => self.client.on_event(readiness),
+            (_, Stage::Confirming(leader)) => leader.on_event(readiness),
+            (_, Stage::Relaying(pipe) | Stage::Draining(pipe)) => pipe.leader.on_event(readiness),
+            _ => {}
         }
     }
 
@@ -64,20 +70,20 @@ impl Session {
     ///
     /// # Errors
     /// Fails if the connection breaks or the other node does not serve clients.
-    pub(super) fn connect(&mut self, target: &RelayTarget) -> io::Result<()> {
+    pub(super) fn connect(&mut self, net: &mut N) -> Result<(), DialError> {
         if let Stage::Dialing(dial, _) = &mut self.stage
-            && dial.advance(target)?
-            && let Some(stream) = self.take_leader_stream()
+            && net.advance(dial)?
+            && let Some(link) = self.take_leader_link()
         {
-            self.stage = Stage::Confirming(Socket::new(stream));
+            self.stage = Stage::Confirming(Socket::new(link));
         }
         if let Stage::Confirming(leader) = &mut self.stage
-            && let Some(response) = read_response(&mut leader.stream)?
+            && let Some(response) = read_response(&mut leader.link)?
             && let Stage::Confirming(leader) = std::mem::replace(&mut self.stage, Stage::Waiting)
         {
             let can_relay = match (self.origin.session.take(), response) {
                 (None, Response::Accepted) | (Some(_), Response::Resumed) => true,
-                (Some(_), Response::ResumedBlocked) => !self.client.stream.has_peer_closed(),
+                (Some(_), Response::ResumedBlocked) => !self.client.link.has_peer_closed(),
                 _ => false,
             };
             self.stage = if can_relay {
@@ -90,21 +96,22 @@ impl Session {
     }
 
     /// Returns to [`Stage::Waiting`], and returns the connection to the leader if there is one.
-    pub(super) fn take_leader_stream(&mut self) -> Option<Stream> {
+    pub(super) fn take_leader_link(&mut self) -> Option<N::Link> {
         match std::mem::replace(&mut self.stage, Stage::Waiting) {
-            Stage::Handshaking | Stage::Waiting | Stage::Parked(..) | Stage::Refused(_) => None,
-            Stage::Dialing(dial, _) => Some(dial.into_stream()),
-            Stage::Confirming(leader) => Some(leader.stream),
-            Stage::Relaying(pipe) | Stage::Draining(pipe) => Some(pipe.leader.stream),
+            Stage::Handshaking | Stage::Waiting | Stage::Parked(..) => None,
+            Stage::Refused(_) | Stage::Closing(_) => None,
+            Stage::Dialing(dial, _) => Some(dial.into()),
+            Stage::Confirming(leader) => Some(leader.link),
+            Stage::Relaying(pipe) | Stage::Draining(pipe) => Some(pipe.leader.link),
         }
     }
 
     /// If the session is relaying, half-closes its connection to the leader and moves the session to
     /// [`Stage::Draining`].
-    pub(super) fn drain(&mut self, deadline: MonoMs) {
+    pub(super) fn drain(&mut self, deadline: MonoMs, backlog_max: usize) {
         self.stage = match std::mem::replace(&mut self.stage, Stage::Waiting) {
             Stage::Relaying(mut pipe) => {
-                pipe.end_requests();
+                pipe.end_requests(backlog_max);
                 self.deadline = deadline;
                 Stage::Draining(pipe)
             }
@@ -112,26 +119,39 @@ impl Session {
         };
     }
 
+    /// Removes the replies that the peer has not taken yet, and drops the requests that have not run.
+    pub(super) fn take_last_replies(&mut self) -> Closing {
+        let pending = std::mem::take(&mut self.pending);
+        match &mut self.stage {
+            Stage::Relaying(pipe) | Stage::Draining(pipe) => Closing::new(pipe.take_replies(), Peer::Client),
+            Stage::Parked(link, _) => Closing::new(link.take_pending().output, Peer::Follower),
+            _ => Closing::new(pending.output, Peer::Client),
+        }
+    }
+
     /// Converts a waiting or parked session for the main thread.
-    pub(super) fn into_service_conn(self) -> ServiceConn {
+    pub(super) fn into_service_conn(self) -> ServiceConn<N::Link> {
         let (route, pending) = match self.stage {
-            Stage::Parked(link, node_id) => (Route::Accepted(node_id), link.into_pending()),
+            Stage::Parked(mut link, follower) => (Route::Accepted(follower), link.take_pending()),
             _ => (Route::Direct, self.pending),
         };
-        ServiceConn { stream: self.client.stream, origin: self.origin, route, pending, duplicate: None }
+        ServiceConn {
+            link: self.client.link,
+            session: DetachedSession { origin: self.origin, route, pending },
+        }
     }
 }
 
 /// Returns `None` if the leader has not responded yet.
-fn read_response(leader: &mut Stream) -> io::Result<Option<Response>> {
+fn read_response(leader: &mut impl Link) -> Result<Option<Response>, DialError> {
     let mut byte = [0];
     match leader.read(&mut byte) {
         Ok(1) if byte[0] == Response::Accepted as u8 => Ok(Some(Response::Accepted)),
         Ok(1) if byte[0] == Response::Resumed as u8 => Ok(Some(Response::Resumed)),
         Ok(1) if byte[0] == Response::ResumedBlocked as u8 => Ok(Some(Response::ResumedBlocked)),
         Ok(1) => Ok(Some(Response::Refused)),
-        Ok(_) => Err(io::Error::other("that node does not serve clients now")),
+        Ok(_) => Err(DialError::NotServing),
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(None),
-        Err(error) => Err(error),
+        Err(error) => Err(error.into()),
     }
 }

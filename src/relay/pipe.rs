@@ -3,42 +3,40 @@
 //! connection saves the rest in a buffer of its own. Reading in that direction resumes only after those bytes
 //! have been sent.
 
-use super::ClientOrigin;
+use super::origin::ClientOrigin;
 use super::trailer::{Trailer, reply_len};
-use crate::net::connection::Stream;
-use crate::server::cluster::sessions::{MOVED_BYTES_MAX, PendingBytes};
+use super::{Link, Peer, Readiness};
+use crate::server::cluster::sessions::PendingBytes;
 use bytes::{Buf, Bytes, BytesMut};
-use mio::event::Event;
 use std::io::ErrorKind;
-use std::net::Shutdown;
 
-/// A stream and its read readiness. A spurious event only causes a read that would block.
-pub(super) struct Socket {
-    pub stream: Stream,
+/// A link and its read readiness. A spurious event only causes a read that would block.
+pub(super) struct Socket<L> {
+    pub link: L,
     is_readable: bool,
     /// True if an event has reported EOF or an error. That event is not repeated, so a short read must not
     /// clear `is_readable`.
     is_read_closed: bool,
 }
 
-impl Socket {
-    pub(super) fn new(stream: Stream) -> Socket {
-        Socket { stream, is_readable: true, is_read_closed: false }
+impl<L: Link> Socket<L> {
+    pub(super) fn new(link: L) -> Socket<L> {
+        Socket { link, is_readable: true, is_read_closed: false }
     }
 
-    pub(super) fn on_event(&mut self, event: &Event) {
-        self.is_read_closed |= event.is_read_closed() || event.is_error();
-        self.is_readable |= event.is_readable() || self.is_read_closed;
+    pub(super) fn on_event(&mut self, readiness: Readiness) {
+        self.is_read_closed |= readiness == Readiness::Closed;
+        self.is_readable |= readiness == Readiness::Readable || self.is_read_closed;
     }
 
     /// Reads once. Returns an empty slice if no bytes are available, and `None` at EOF or after an error.
     fn receive<'a>(&mut self, buffer: &'a mut [u8]) -> Option<&'a [u8]> {
-        match self.stream.read(buffer) {
+        match self.link.read(buffer) {
             Ok(0) => None,
             Ok(n) => {
                 // A short read means that the socket is drained. Clearing the flag then saves a read that
                 // would only return `WouldBlock`.
-                self.is_readable = n == buffer.len() || self.is_read_closed || self.stream.may_have_more();
+                self.is_readable = n == buffer.len() || self.is_read_closed || self.link.may_have_more();
                 Some(&buffer[..n])
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -54,7 +52,7 @@ impl Socket {
     fn send(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut sent = 0;
         while sent < bytes.len() {
-            match self.stream.write(&bytes[sent..]) {
+            match self.link.write(&bytes[sent..]) {
                 Ok(0) => return None,
                 Ok(n) => sent += n,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
@@ -89,14 +87,19 @@ impl Flow {
     }
 
     /// Sends the unsent bytes, and then forwards one read. Returns the number of bytes read.
-    fn pump(&mut self, source: &mut Socket, sink: &mut Socket, buffer: &mut [u8]) -> usize {
+    fn pump(
+        &mut self,
+        source: &mut Socket<impl Link>,
+        sink: &mut Socket<impl Link>,
+        buffer: &mut [u8],
+    ) -> usize {
         self.flush(sink);
         let received = if self.can_read(source) { self.forward(source, sink, buffer) } else { 0 };
         self.maybe_end(sink);
         received
     }
 
-    fn flush(&mut self, sink: &mut Socket) {
+    fn flush(&mut self, sink: &mut Socket<impl Link>) {
         if !self.unsent.is_empty() {
             match sink.send(&self.unsent) {
                 Some(sent) if sent < self.unsent.len() => self.unsent.advance(sent),
@@ -106,17 +109,19 @@ impl Flow {
         }
     }
 
-    fn maybe_end(&mut self, sink: &mut Socket) {
+    fn maybe_end(&mut self, sink: &mut Socket<impl Link>) {
         if self.state == FlowState::Ending && self.unsent.is_empty() {
             self.state = FlowState::Ended;
-            if let Stream::Tls(tls) = &mut sink.stream {
-                tls.close();
-            }
-            let _already_closed = sink.stream.tcp().map(|tcp| tcp.shutdown(Shutdown::Write));
+            sink.link.end_writes();
         }
     }
 
-    fn forward(&mut self, source: &mut Socket, sink: &mut Socket, buffer: &mut [u8]) -> usize {
+    fn forward(
+        &mut self,
+        source: &mut Socket<impl Link>,
+        sink: &mut Socket<impl Link>,
+        buffer: &mut [u8],
+    ) -> usize {
         let Some(bytes) = source.receive(buffer) else {
             self.state = FlowState::Ending;
             return 0;
@@ -128,7 +133,7 @@ impl Flow {
         bytes.len()
     }
 
-    fn can_read(&self, source: &Socket) -> bool {
+    fn can_read(&self, source: &Socket<impl Link>) -> bool {
         self.state == FlowState::Open && source.is_readable && self.unsent.is_empty()
     }
 
@@ -143,7 +148,7 @@ pub(super) struct Traffic {
     pub reply_bytes: usize,
 }
 
-/// The state of a [`Pipe`] after a call of [`Pipe::pump`].
+/// The state of a session after its bytes have been copied.
 pub(super) enum PipeState {
     /// Only a new event allows progress.
     Idle,
@@ -151,6 +156,8 @@ pub(super) enum PipeState {
     /// No reply can follow. EOF from the client does not finish the pipe, because a client may half-close its
     /// connection and still expect replies.
     Finished,
+    /// The connection can be dropped without losing a reply.
+    Closed,
     /// The leader has returned the session.
     Returned {
         session: String,
@@ -159,8 +166,8 @@ pub(super) enum PipeState {
 }
 
 /// A client's connection to the leader.
-pub(super) struct Pipe {
-    pub leader: Socket,
+pub(super) struct Pipe<L> {
+    pub leader: Socket<L>,
     requests: Flow,
     replies: Flow,
     /// The leader's bytes from the possible start of its trailer on.
@@ -170,14 +177,14 @@ pub(super) struct Pipe {
     has_leader_closed: bool,
 }
 
-impl Pipe {
-    pub(super) fn new(leader: Socket, pending: PendingBytes) -> Pipe {
+impl<L: Link> Pipe<L> {
+    pub(super) fn new(leader: Socket<L>, pending: PendingBytes) -> Pipe<L> {
         let (requests, replies) = (Flow::new(pending.input), Flow::new(pending.output));
         Pipe { leader, requests, replies, tail: Vec::new(), backlog_max: 1, has_leader_closed: false }
     }
 
     /// Forwards at most one buffer in each direction.
-    pub(super) fn pump(&mut self, client: &mut Socket, buffer: &mut [u8], marker: &str) -> Traffic {
+    pub(super) fn pump(&mut self, client: &mut Socket<L>, buffer: &mut [u8], marker: &str) -> Traffic {
         let request_bytes = self.requests.pump(client, &mut self.leader, buffer);
         let reply_bytes = if self.requests.state == FlowState::Open {
             self.replies.pump(&mut self.leader, client, buffer)
@@ -189,7 +196,7 @@ impl Pipe {
 
     /// Forwards replies after the half-close, when a trailer may follow them.
     #[cold]
-    fn pump_last_replies(&mut self, client: &mut Socket, buffer: &mut [u8], marker: &str) -> usize {
+    fn pump_last_replies(&mut self, client: &mut Socket<L>, buffer: &mut [u8], marker: &str) -> usize {
         self.replies.flush(client);
         let received = if self.can_read_replies() { self.leader.receive(buffer) } else { Some(&[][..]) };
         self.has_leader_closed |= received.is_none();
@@ -208,16 +215,15 @@ impl Pipe {
     }
 
     /// Must be called after each [`Pipe::pump`].
-    pub(super) fn state(&mut self, client: &mut Socket, marker: &str) -> PipeState {
-        if self.has_leader_closed && self.replies.state == FlowState::Open {
-            if let Some(Trailer { session, input }) = Trailer::decode(&self.tail, marker) {
-                let output = std::mem::take(&mut self.replies.unsent).into();
-                return PipeState::Returned { session, pending: PendingBytes { input, output } };
-            }
-            self.replies.state = FlowState::Ending;
+    pub(super) fn state(&mut self, client: &Socket<L>, marker: &str) -> PipeState {
+        if self.has_leader_closed
+            && self.replies.state == FlowState::Open
+            && let Some(Trailer { session, input }) = Trailer::decode(&self.tail, marker)
+        {
+            let output = self.take_replies();
+            return PipeState::Returned { session, pending: PendingBytes { input, output } };
         }
-        self.replies.maybe_end(client);
-        if self.replies.state == FlowState::Ended {
+        if self.has_leader_closed || self.replies.state != FlowState::Open {
             PipeState::Finished
         } else if self.requests.can_read(client) || self.can_read_replies() {
             PipeState::HasWork
@@ -228,12 +234,17 @@ impl Pipe {
 
     /// Half-closes the connection to the leader. A leader that has paused for a handover then returns the
     /// session. Any other leader replies to the requests that it has received, and closes the connection.
-    pub(super) fn end_requests(&mut self) {
+    pub(super) fn end_requests(&mut self, backlog_max: usize) {
         if self.requests.state == FlowState::Open {
             self.requests.state = FlowState::Ending;
         }
         // A slow reader must not delay its trailer. This node holds no more than the leader did.
-        self.backlog_max = MOVED_BYTES_MAX;
+        self.backlog_max = backlog_max;
+    }
+
+    /// Removes the replies that the client has not taken yet.
+    pub(super) fn take_replies(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.replies.unsent).into()
     }
 }
 
@@ -251,9 +262,10 @@ impl ParkedLink {
     /// Sends replies, and collects the requests that are still arriving. Responds to EOF with the trailer.
     pub(super) fn pump(
         &mut self,
-        link: &mut Socket,
+        link: &mut Socket<impl Link>,
         buffer: &mut [u8],
         origin: &mut ClientOrigin,
+        input_max: usize,
     ) -> PipeState {
         if self.is_collecting() && link.is_readable {
             match link.receive(buffer) {
@@ -263,7 +275,9 @@ impl ParkedLink {
         }
         self.replies.flush(link);
         self.replies.maybe_end(link);
-        if self.replies.state == FlowState::Ended || self.input.len() > MOVED_BYTES_MAX {
+        if self.replies.state == FlowState::Ended {
+            PipeState::Closed
+        } else if self.input.len() > input_max {
             PipeState::Finished
         } else if self.is_collecting() && link.is_readable {
             PipeState::HasWork
@@ -280,12 +294,61 @@ impl ParkedLink {
         self.replies.state = FlowState::Ending;
     }
 
-    /// Returns true until the follower has asked for the session. Until then, this node can resume it.
+    /// Returns true until the follower has requested the session. Until then, this node can resume it.
     pub(super) fn is_collecting(&self) -> bool {
         self.replies.state == FlowState::Open
     }
 
-    pub(super) fn into_pending(self) -> PendingBytes {
-        PendingBytes { input: self.input, output: self.replies.unsent.into() }
+    pub(super) fn take_pending(&mut self) -> PendingBytes {
+        let output = std::mem::take(&mut self.replies.unsent).into();
+        PendingBytes { input: std::mem::take(&mut self.input), output }
+    }
+}
+
+/// A lingering close: sends the last replies and EOF, and discards input until the peer closes too. If a
+/// closed socket has or receives input, the kernel resets it and drops the replies that it has not delivered.
+pub(super) struct Closing {
+    replies: Flow,
+    peer: Peer,
+    has_peer_closed: bool,
+    /// The result of the last [`Closing::poll_progress`].
+    undelivered: Option<usize>,
+}
+
+impl Closing {
+    pub(super) fn new(replies: Vec<u8>, peer: Peer) -> Closing {
+        let replies = Flow { state: FlowState::Ending, ..Flow::new(replies) };
+        Closing { replies, peer, has_peer_closed: false, undelivered: None }
+    }
+
+    pub(super) fn pump(&mut self, socket: &mut Socket<impl Link>, buffer: &mut [u8]) -> PipeState {
+        if !self.has_peer_closed && socket.is_readable {
+            self.has_peer_closed = socket.receive(buffer).is_none();
+        }
+        self.replies.flush(socket);
+        // EOF would leave a follower that has closed first in `TIME_WAIT`, and it has one connection for each
+        // of its clients. It would run out of ports at 470 connections per second.
+        if self.has_peer_closed && self.peer == Peer::Follower && self.replies.state == FlowState::Ending {
+            if !self.replies.unsent.is_empty() || socket.link.undelivered_bytes() > 0 {
+                return PipeState::Idle;
+            }
+            socket.link.reset_on_drop();
+            return PipeState::Closed;
+        }
+        self.replies.maybe_end(socket);
+        match self.has_peer_closed {
+            true if self.replies.state == FlowState::Ended => PipeState::Closed,
+            false if socket.is_readable => PipeState::HasWork,
+            _ => PipeState::Idle,
+        }
+    }
+
+    /// Returns the number of bytes that the peer does not have yet, if that has changed since the last call.
+    pub(super) fn poll_progress(&mut self, socket: &Socket<impl Link>) -> Option<usize> {
+        if self.undelivered == Some(0) {
+            return None;
+        }
+        let undelivered = self.replies.unsent.len() + socket.link.undelivered_bytes();
+        (self.undelivered.replace(undelivered) != Some(undelivered)).then_some(undelivered)
     }
 }

@@ -1,16 +1,15 @@
 //! The facts about a client that the leader cannot learn from a relayed socket. A follower sends them as the
 //! preamble of the connection.
 
-use crate::net::connection::Stream;
+use super::Link;
 use aikv_clients::client::ConnInfo;
 use aikv_config::TlsAuthClientsUser;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd;
 
 /// A client of the service port, as seen by the node that accepted it.
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct ClientOrigin {
+pub(super) struct ClientOrigin {
     addr: String,
     laddr: String,
     is_tls: bool,
@@ -28,7 +27,7 @@ pub(crate) struct ClientOrigin {
 /// The only frame of a connection that a follower opens for the relay.
 #[derive(Deserialize)]
 #[serde(untagged)]
-pub(crate) enum Preamble {
+pub(super) enum Preamble {
     Client(ClientOrigin),
     Drain(DrainNotice),
 }
@@ -36,7 +35,7 @@ pub(crate) enum Preamble {
 /// Asks the leader to close the sender's quiet connections. A stopping follower repeats the notice, so the
 /// leader keeps no state for it.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct DrainNotice {
+pub(super) struct DrainNotice {
     /// The time since the first notice.
     pub(super) drain_ms: u64,
 }
@@ -46,7 +45,7 @@ impl Preamble {
         serde_json::to_vec(message).expect("a preamble has no maps")
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Preamble> {
+    pub(super) fn decode(bytes: &[u8]) -> Option<Preamble> {
         serde_json::from_slice(bytes).ok()
     }
 }
@@ -65,11 +64,9 @@ impl ClientOrigin {
     }
 
     /// Records the names in the client's certificate, after the TLS handshake.
-    pub(super) fn record_certificate(&mut self, client: &Stream) {
-        if let Stream::Tls(tls) = client {
-            self.common_names = tls.peer_names(TlsAuthClientsUser::CommonName).unwrap_or_default();
-            self.uris = tls.peer_names(TlsAuthClientsUser::Uri).unwrap_or_default();
-        }
+    pub(super) fn record_certificate(&mut self, client: &impl Link) {
+        self.common_names = client.peer_names(TlsAuthClientsUser::CommonName);
+        self.uris = client.peer_names(TlsAuthClientsUser::Uri);
     }
 
     pub(super) fn certificate_names(&self, field: TlsAuthClientsUser) -> &[Vec<u8>] {
@@ -80,15 +77,15 @@ impl ClientOrigin {
         }
     }
 
-    /// Returns the connection info for serving this client on `stream`. The stream is either the client's own
+    /// Returns the connection info for serving this client on `link`. The link is either the client's own
     /// connection or a connection from the follower that relays the client.
-    pub(super) fn conn_info(&self, stream: &Stream) -> ConnInfo {
+    pub(super) fn conn_info(&self, link: &impl Link) -> ConnInfo {
         ConnInfo {
             addr: self.addr.clone(),
             laddr: self.laddr.clone(),
-            fd: stream.tcp().map_or(-1, AsRawFd::as_raw_fd),
+            fd: link.fd(),
             is_unix: false,
-            is_tls: stream.is_tls(),
+            is_tls: link.is_tls(),
             // A local client is exempt from protected mode and may be allowed to run DEBUG. Use the client's
             // address, not the socket's: a follower on the leader's host connects from the loopback address
             // on behalf of any client.

@@ -1,0 +1,196 @@
+//! The main thread's side of the service port. The main thread receives connections while it is the leader,
+//! and returns them to the relay at a planned leader change, or to be closed.
+
+use super::origin::{ClientOrigin, Preamble};
+use super::{DetachedSession, Follower, Link, Peer, Response, Route, ServiceConn};
+use crate::cluster::service::RelayedBy;
+use crate::server::Server;
+use crate::server::cluster::sessions::{Departure, PendingBytes, moved_bytes_max};
+use aikv_clients::client::CloseMode;
+use aikv_clients::client::session::FirstRequest;
+use aikv_cluster::ids::{NodeId, Term};
+use aikv_db::client_id::ClientIndex;
+use aikv_sys::log;
+
+/// The part of the main thread's state that the relay needs.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct MainThreadState {
+    /// The term in which this node serves clients.
+    pub(super) serving_term: Option<Term>,
+    /// The node has been ready once.
+    has_started: bool,
+    /// The node is shutting down, and its clients must go to other nodes.
+    pub(super) is_draining: bool,
+    /// The limit of the bytes that a moving session may buffer.
+    pub(super) moved_bytes_max: usize,
+    /// The value of `tcp-keepalive`.
+    pub(crate) keepalive_s: u32,
+}
+
+impl MainThreadState {
+    /// Returns the state that follows `self`. Also publishes the room for clients.
+    #[must_use]
+    pub fn update(self, server: &Server) -> MainThreadState {
+        let room = (server.config.maxclients as usize).saturating_sub(server.clients.len());
+        server.cluster.service().relay_status().set_client_room(room);
+        let serving_term = serving_term(server);
+        let is_ready = || server.cluster.node().is_some() && server.unready_reason().is_none();
+        MainThreadState {
+            serving_term,
+            has_started: self.has_started || serving_term.is_some() || is_ready(),
+            is_draining: server.lifecycle.is_draining(),
+            moved_bytes_max: moved_bytes_max(&server.config),
+            keepalive_s: server.config.tcp_keepalive,
+        }
+    }
+
+    /// Returns true if the service port should be open. A load balancer may still count a restarted node as
+    /// up, and would cut its connections when the next readiness check fails.
+    pub fn accepts_clients(self) -> bool {
+        self.has_started && !self.is_draining
+    }
+}
+
+fn serving_term(server: &Server) -> Option<Term> {
+    server.cluster.node().filter(|_| server.cluster.is_serving_service(&server.config))?.shard.term()
+}
+
+/// A connection that reaches the main thread.
+pub enum Arrival<L> {
+    /// This node's relay has accepted the connection, or returns it.
+    FromRelay(ServiceConn<L>),
+    /// The Raft thread has authenticated the follower, and has not decoded the preamble, which can be large.
+    FromFollower {
+        /// The follower.
+        node_id: NodeId,
+        /// The connection from the follower.
+        link: L,
+        /// The encoded description of the client, or a drain notice.
+        preamble: Vec<u8>,
+    },
+}
+
+/// What the caller of [`admit`] must do with the link.
+pub enum Admission<L> {
+    /// Serve the client with this index on it.
+    Serve(ClientIndex, L),
+    /// Give it to [`Relay::take_back`](super::Relay::take_back), after the current [`MainThreadState`].
+    Return(ServiceConn<L>),
+    /// Nothing. The link is closed.
+    Closed,
+}
+
+/// Starts or continues the session of a connection, or handles its drain notice.
+pub fn admit<L: Link>(server: &mut Server, arrival: Arrival<L>) -> Admission<L> {
+    let conn = match arrival {
+        Arrival::FromRelay(conn) => conn,
+        Arrival::FromFollower { node_id, link, preamble } => match Preamble::decode(&preamble) {
+            Some(Preamble::Client(origin)) => {
+                let (route, pending) = (Route::Dialed(node_id), PendingBytes::default());
+                ServiceConn { link, session: DetachedSession { origin, route, pending } }
+            }
+            Some(Preamble::Drain(notice)) => {
+                server.close_quiet_clients(&node_id, notice.drain_ms);
+                return Admission::Closed;
+            }
+            None => {
+                log::warn!("Node {node_id} has sent an invalid relay preamble");
+                return Admission::Closed;
+            }
+        },
+    };
+    match (&conn.session.route, serving_term(server)) {
+        // Relaying the connection again could create a loop.
+        (Route::Dialed(_), None) => Admission::Closed,
+        (Route::Accepted(follower), Some(term)) if follower.term != term => Admission::Return(conn),
+        (_, None) => Admission::Return(conn),
+        (_, Some(_)) => serve(server, conn),
+    }
+}
+
+fn serve<L: Link>(server: &mut Server, mut conn: ServiceConn<L>) -> Admission<L> {
+    let index = match conn.session.origin.session.take() {
+        None => conn.start_session(server),
+        Some(session) => conn.resume_session(server, &session),
+    };
+    let Some(client) = index.and_then(|index| server.clients.get(index)) else {
+        let peer = if conn.is_direct() { Peer::Client } else { Peer::Follower };
+        conn.session.route = Route::Closed(peer);
+        return Admission::Return(conn);
+    };
+    let (index, id) = (client.index, client.id);
+    if let Route::Dialed(node_id) | Route::Accepted(Follower { node_id, .. }) = conn.session.route {
+        let by = RelayedBy { node_id, marker: conn.session.origin.marker, since: server.time.now.mono() };
+        server.cluster.service_mut().record_relayed_client(id, by);
+    }
+    Admission::Serve(index, conn.link)
+}
+
+impl<L: Link> ServiceConn<L> {
+    fn start_session(&mut self, server: &mut Server) -> Option<ClientIndex> {
+        // Respond first, so that the follower forwards a rejection to the client.
+        if !self.respond(Response::Accepted) {
+            return None;
+        }
+        self.add_client(server).map_err(|rejection| self.session.pending.output.extend(rejection)).ok()
+    }
+
+    fn resume_session(&mut self, server: &mut Server, session: &str) -> Option<ClientIndex> {
+        let Ok(index) = self.add_client(server) else {
+            self.respond(Response::Refused);
+            return None;
+        };
+        let response = match server.resume_session(index, session, &self.session.pending) {
+            Some(FirstRequest::New) => Response::Resumed,
+            Some(FirstRequest::Blocked) if !self.link.has_peer_closed() => Response::ResumedBlocked,
+            Some(FirstRequest::Blocked) | None => Response::Refused,
+        };
+        if !self.respond(response) || response == Response::Refused {
+            server.close_client(index, CloseMode::Now);
+            return None;
+        }
+        Some(index)
+    }
+
+    /// Fails with the reply for the client if `maxclients` or protected mode rejects it.
+    fn add_client(&self, server: &mut Server) -> Result<ClientIndex, &'static [u8]> {
+        let origin = &self.session.origin;
+        let index = server.accept(origin.conn_info(&self.link))?;
+        if self.link.is_tls() {
+            server.on_tls_established(index, origin.certificate_names(server.config.tls_auth_clients_user));
+        }
+        Ok(index)
+    }
+
+    /// Responds if a follower waits for that. Returns false if the connection is broken.
+    fn respond(&mut self, response: Response) -> bool {
+        !matches!(self.session.route, Route::Dialed(_)) || matches!(self.link.write(&[response as u8]), Ok(1))
+    }
+}
+
+/// Removes the sessions that leave this leader, once they are due. The caller must return them to the relay
+/// before the Raft thread hears of the pause, because followers wait only a short time for their sessions
+/// once the term has changed.
+pub fn take_departures(server: &mut Server) -> Vec<(ClientIndex, DetachedSession)> {
+    let Some(term) = server.cluster.node().and_then(|node| node.shard.term()) else { return Vec::new() };
+    let departures = server.take_departures();
+    let detach = |Departure { index, session, pending }| {
+        let client = server.clients.get(index).expect("the client has not been removed yet");
+        let by = server.cluster.service().relayed_by(client.id);
+        let mut origin = ClientOrigin::new(client.conn.clone());
+        origin.session = Some(session);
+        origin.marker = by.and_then(|by| by.marker.clone());
+        let follower = by.map(|by| Follower { node_id: by.node_id.clone(), term });
+        (index, DetachedSession { origin, route: follower.map_or(Route::Direct, Route::Accepted), pending })
+    };
+    departures.into_iter().map(detach).collect()
+}
+
+/// Returns the session with which the relay closes a client's connection, or `None` unless the client belongs
+/// to the service port.
+pub fn closed_session(server: &Server, index: ClientIndex) -> Option<DetachedSession> {
+    let client = server.clients.get(index).filter(|client| client.conn.is_service)?;
+    let peer = server.cluster.service().relayed_by(client.id).map_or(Peer::Client, |_| Peer::Follower);
+    let (origin, pending) = (ClientOrigin::default(), PendingBytes::default());
+    Some(DetachedSession { origin, route: Route::Closed(peer), pending })
+}

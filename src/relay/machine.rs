@@ -1,0 +1,558 @@
+//! All sessions of a node's relay, with their deadlines and limits.
+
+use super::origin::{ClientOrigin, DrainNotice, Preamble};
+use super::pipe::{Closing, ParkedLink, PipeState, Socket};
+use super::session::{DialError, Session, Stage};
+use super::trailer::new_marker;
+use super::{
+    DetachedSession, Leader, Link, LinkId, MainThreadState, Network, Readiness, Response, Route, ServiceConn,
+};
+use crate::cluster::service::RelayStatus;
+use crate::cluster::session_move::CloseReason;
+use crate::server::Server;
+use crate::server::cluster::sessions::PendingBytes;
+use crate::server::connections::MAXCLIENTS_REACHED;
+use aikv_clients::client::ConnInfo;
+use aikv_cluster::timing::Timing;
+use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
+use aikv_tls::describe_error;
+use slab::Slab;
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// Size of one read. A connection buffers at most this many bytes in each direction.
+const BUFFER_BYTES: usize = 32 * 1024;
+/// How long a new connection waits for a leader.
+const LEADER_WAIT_MS: u64 = 2_000;
+/// How long a moving session waits for the next leader, whose election may depend on a slow disk.
+const MOVE_WAIT_MS: u64 = 10_000;
+const TLS_HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
+/// Time limit for connecting to the leader and completing the node handshake.
+const DIAL_TIMEOUT_MS: u64 = 2_000;
+/// Pause after a failed dial. A new leader refuses clients until it has applied its log.
+const REDIAL_INTERVAL_MS: u64 = 10;
+/// The connections to a former leader are closed once it has sent nothing for this long.
+const LEADER_CHANGE_DRAIN_MS: u64 = 250;
+/// Maximum time that shutdown waits for the replies to relayed requests.
+const SHUTDOWN_DRAIN_MS: u64 = 1_000;
+/// Maximum time that shutdown waits for all connections to close.
+const SHUTDOWN_MS: u64 = 3_000;
+/// How long a closing connection discards input after its last reply has been delivered.
+const LINGER_MS: u64 = 1_000;
+/// How long a closing connection waits for a peer that takes none of its remaining replies.
+const STALLED_CLOSE_MS: u64 = 10_000;
+/// Interval between the drain notices of a stopping node.
+const NOTICE_INTERVAL_MS: u64 = 100;
+/// Interval at which deadlines are checked.
+const TIMER_INTERVAL_MS: u64 = 10;
+const WARNING_INTERVAL_MS: u64 = 5_000;
+
+/// The drain notices of a stopping node.
+struct Drain<D> {
+    /// When the first notice was started.
+    since: MonoMs,
+    next_at: MonoMs,
+    /// The connection of the latest notice. It stays open, so that the leader does not read EOF first.
+    dial: Option<D>,
+}
+
+/// The last dial, if it has failed.
+struct FailedDial {
+    retry_at: MonoMs,
+    reason: String,
+}
+
+/// The connections of the service port that the main thread does not serve.
+pub struct Relay<N: Network> {
+    net: N,
+    status: Arc<RelayStatus>,
+    main_state: MainThreadState,
+    /// `None` if there is no leader, or if this node is the leader.
+    leader: Option<Leader>,
+    /// The timing of the last leader.
+    timing: Timing,
+    failed_dial: Option<FailedDial>,
+    drain: Option<Drain<N::Dial>>,
+    /// When a former leader last sent bytes.
+    drained_at: MonoMs,
+    /// When the remaining connections are abandoned. Set by [`Relay::shut_down`].
+    exit_at: Option<MonoMs>,
+    sessions: Slab<Session<N>>,
+    /// The sessions that are neither relaying nor closing.
+    unsettled: BTreeSet<usize>,
+    /// When the unsettled sessions are next examined.
+    settle_at: MonoMs,
+    /// The sessions in [`Stage::Closing`].
+    closing: BTreeSet<usize>,
+    /// When the closing sessions are next examined.
+    linger_at: MonoMs,
+    ready: Vec<usize>,
+    /// An empty list whose allocation `ready` reuses.
+    spare_ready: Vec<usize>,
+    buffer: Box<[u8]>,
+    next_warning: MonoMs,
+}
+
+impl<N: Network> Relay<N> {
+    /// Creates a relay that reports its statistics to `server`.
+    pub fn new(net: N, server: &Server) -> Relay<N> {
+        Relay {
+            net,
+            status: Arc::clone(server.cluster.service().relay_status()),
+            main_state: MainThreadState::default(),
+            leader: None,
+            timing: Timing::default(),
+            failed_dial: None,
+            drain: None,
+            drained_at: MonoMs::default(),
+            exit_at: None,
+            sessions: Slab::new(),
+            unsettled: BTreeSet::new(),
+            settle_at: MonoMs::default(),
+            closing: BTreeSet::new(),
+            linger_at: MonoMs::default(),
+            ready: Vec::new(),
+            spare_ready: Vec::new(),
+            buffer: vec![0; BUFFER_BYTES].into_boxed_slice(),
+            next_warning: MonoMs::default(),
+        }
+    }
+
+    /// Returns the argument of [`Relay::new`].
+    pub fn network(&mut self) -> &mut N {
+        &mut self.net
+    }
+
+    /// Does the work that is due. Reads no clock while all sessions are relaying.
+    pub fn run(&mut self) {
+        let mut ready = std::mem::replace(&mut self.ready, std::mem::take(&mut self.spare_ready));
+        for key in ready.drain(..) {
+            self.serve(key);
+        }
+        self.spare_ready = ready;
+        if !self.unsettled.is_empty() && self.net.now() >= self.settle_at {
+            self.settle();
+        }
+        if !self.closing.is_empty() && self.net.now() >= self.linger_at {
+            self.linger();
+        }
+        if self.main_state.is_draining {
+            self.send_drain_notice();
+        }
+    }
+
+    /// Returns how long the caller may wait before the next [`Relay::run`], or `None` for any time.
+    pub(crate) fn sleep_ms(&self) -> Option<u64> {
+        let has_timers =
+            !self.unsettled.is_empty() || !self.closing.is_empty() || self.main_state.is_draining;
+        if self.ready.is_empty() { has_timers.then_some(TIMER_INTERVAL_MS) } else { Some(0) }
+    }
+
+    /// Returns true if the service port should be open.
+    pub fn accepts_clients(&self) -> bool {
+        self.main_state.accepts_clients() && self.exit_at.is_none()
+    }
+
+    /// Returns true once [`Relay::shut_down`] is complete.
+    pub fn has_stopped(&self) -> bool {
+        self.exit_at.is_some_and(|at| self.sessions.is_empty() || self.net.now() >= at)
+    }
+
+    // ---- input ----
+
+    /// Notes an event of a watched link. A spurious event is harmless.
+    pub fn on_event(&mut self, id: LinkId, readiness: Readiness) {
+        let (LinkId::Client(key) | LinkId::Leader(key)) = id else { return };
+        if let Some(session) = self.sessions.get_mut(key) {
+            session.on_event(id, readiness);
+            self.enqueue(key);
+        }
+    }
+
+    /// Must be called whenever [`MainThreadState::update`] returns a different state.
+    pub fn set_main_state(&mut self, state: MainThreadState) {
+        self.main_state = state;
+        if !state.is_draining {
+            self.drain = None;
+        }
+        self.settle_soon();
+    }
+
+    /// Switches to another leader, or to none, and requests the sessions from the former leader. A request is
+    /// sent again only if that leader returns it. The other connections are closed after a short time,
+    /// because TCP is slow to notice a network partition.
+    pub fn set_leader(&mut self, leader: Option<Leader>) {
+        let is_same = leader.as_ref().zip(self.leader.as_ref()).is_some_and(|(new, old)| new.continues(old));
+        self.status.has_leader.store(leader.is_some(), Relaxed);
+        self.timing = leader.as_ref().map_or(self.timing, |leader| leader.timing);
+        self.leader = leader;
+        self.settle_soon();
+        if is_same {
+            return;
+        }
+        self.failed_dial = None;
+        for key in self.keys() {
+            match self.sessions[key].stage {
+                Stage::Dialing(..) | Stage::Confirming(_) => self.disconnect_leader(key),
+                Stage::Relaying(_) => self.drain(key, LEADER_CHANGE_DRAIN_MS),
+                _ => {}
+            }
+        }
+    }
+
+    /// Adds a new client. A TLS link must be before its handshake.
+    pub fn accept(&mut self, mut link: N::Link, conn: ConnInfo) {
+        let origin = ClientOrigin::new(conn);
+        if self.is_serving() && !link.is_tls() {
+            let session = DetachedSession { origin, route: Route::Direct, pending: PendingBytes::default() };
+            self.net.serve(ServiceConn { link, session });
+        } else if self.connection_count() < self.status.client_room() {
+            let stage = if link.is_tls() { Stage::Handshaking } else { Stage::Waiting };
+            self.add_session(link, origin, stage, PendingBytes::default());
+        } else {
+            self.status.refused.fetch_add(1, Relaxed);
+            let _best_effort = (!link.is_tls()).then(|| link.write(MAXCLIENTS_REACHED));
+        }
+    }
+
+    /// Adds a connection that the main thread does not serve any more.
+    pub fn take_back(&mut self, conn: ServiceConn<N::Link>) {
+        let ServiceConn { link, session: DetachedSession { origin, route, pending } } = conn;
+        let (stage, pending) = match route {
+            Route::Direct => (Stage::Waiting, pending),
+            Route::Dialed(_) => unreachable!("the main thread responds to a follower or disconnects it"),
+            Route::Accepted(follower) => (Stage::Parked(ParkedLink::new(pending), follower), <_>::default()),
+            Route::Closed(peer) => (Stage::Closing(Closing::new(pending.output, peer)), <_>::default()),
+        };
+        self.add_session(link, origin, stage, pending);
+    }
+
+    /// Lets the relayed requests finish, and closes all connections.
+    pub fn shut_down(&mut self) {
+        self.exit_at = Some(self.net.now().plus_ms(self.timing.scale(SHUTDOWN_MS)));
+        for key in self.keys() {
+            match self.sessions[key].stage {
+                Stage::Relaying(_) => self.drain(key, SHUTDOWN_DRAIN_MS),
+                Stage::Draining(_) | Stage::Closing(_) => {}
+                _ => self.close(key),
+            }
+        }
+    }
+
+    /// Logs a warning unless there has been one recently, because every connection can cause one.
+    pub(crate) fn warn(&mut self, message: &str) {
+        let now = self.net.now();
+        if now >= self.next_warning {
+            self.next_warning = now.plus_ms(WARNING_INTERVAL_MS);
+            log::warn!("{message}");
+        }
+    }
+
+    fn add_session(
+        &mut self,
+        mut link: N::Link,
+        origin: ClientOrigin,
+        stage: Stage<N>,
+        pending: PendingBytes,
+    ) {
+        let key = self.sessions.vacant_key();
+        if let Err(error) = self.net.watch(&mut link, LinkId::Client(key)) {
+            return self.warn(&format!("Failed to register a connection to the service port: {error}"));
+        }
+        let limit_ms = match stage {
+            Stage::Handshaking => TLS_HANDSHAKE_TIMEOUT_MS,
+            _ if origin.session.is_some() => self.timing.scale(MOVE_WAIT_MS),
+            _ => self.timing.scale(LEADER_WAIT_MS),
+        };
+        if matches!(stage, Stage::Closing(_)) {
+            self.closing.insert(key);
+        } else {
+            self.unsettled.insert(key);
+            self.settle_soon();
+        }
+        let (client, deadline) = (Socket::new(link), self.net.now().plus_ms(limit_ms));
+        self.sessions.insert(Session { client, origin, stage, pending, deadline, is_queued: false });
+        self.publish_connection_count();
+    }
+
+    fn keys(&self) -> Vec<usize> {
+        self.sessions.iter().map(|(key, _)| key).collect()
+    }
+
+    fn connection_count(&self) -> usize {
+        self.sessions.len() - self.closing.len()
+    }
+
+    fn publish_connection_count(&self) {
+        self.status.connections.store(self.connection_count(), Relaxed);
+    }
+
+    fn enqueue(&mut self, key: usize) {
+        if !std::mem::replace(&mut self.sessions[key].is_queued, true) {
+            self.ready.push(key);
+        }
+    }
+
+    fn drain(&mut self, key: usize, limit_ms: u64) {
+        let deadline = self.net.now().plus_ms(self.timing.scale(limit_ms));
+        self.sessions[key].drain(deadline, self.main_state.moved_bytes_max);
+        self.unsettled.insert(key);
+        self.enqueue(key);
+    }
+
+    /// Advances the current drain notice, or starts the next one. A failed notice is simply repeated.
+    fn send_drain_notice(&mut self) {
+        let (Some(_), now) = (&self.leader, self.net.now()) else { return };
+        let drain = self.drain.get_or_insert(Drain { since: now, next_at: now, dial: None });
+        if now >= drain.next_at {
+            let notice = DrainNotice { drain_ms: now.ms_since(drain.since) };
+            drain.next_at = now.plus_ms(self.timing.scale(DIAL_TIMEOUT_MS));
+            drain.dial = self.net.dial(Preamble::encode(&notice), LinkId::Notice).ok();
+        }
+        if drain.dial.as_mut().is_none_or(|dial| self.net.advance(dial).unwrap_or(true)) {
+            drain.next_at = drain.next_at.min(now.plus_ms(NOTICE_INTERVAL_MS));
+        }
+    }
+
+    // ---- serving ----
+
+    fn serve(&mut self, key: usize) {
+        let Some(session) = self.sessions.get_mut(key) else { return };
+        session.is_queued = false;
+        let (is_draining, is_exiting) = (matches!(session.stage, Stage::Draining(_)), self.exit_at.is_some());
+        let (client, buffer) = (&mut session.client, &mut self.buffer[..]);
+        let state = match &mut session.stage {
+            Stage::Relaying(pipe) | Stage::Draining(pipe) => {
+                let marker = session.origin.marker.as_deref().expect("each dial sets a marker");
+                let traffic = pipe.pump(client, buffer, marker);
+                self.status.input_bytes.fetch_add(traffic.request_bytes as u64, Relaxed);
+                self.status.output_bytes.fetch_add(traffic.reply_bytes as u64, Relaxed);
+                if is_draining && traffic.reply_bytes > 0 && !is_exiting {
+                    self.drained_at = self.net.now();
+                }
+                pipe.state(client, marker)
+            }
+            Stage::Parked(link, _) => {
+                link.pump(client, buffer, &mut session.origin, self.main_state.moved_bytes_max)
+            }
+            Stage::Closing(closing) => closing.pump(client, buffer),
+            Stage::Handshaking => return self.advance_tls_handshake(key),
+            Stage::Dialing(..) | Stage::Confirming(_) => return self.advance_dial(key),
+            Stage::Waiting | Stage::Refused(_) => return,
+        };
+        match state {
+            PipeState::Idle => {}
+            PipeState::HasWork => self.enqueue(key),
+            PipeState::Returned { session, pending } => self.on_session_returned(key, session, pending),
+            PipeState::Finished if is_draining => self.close_unmoved(key),
+            PipeState::Finished => self.close(key),
+            PipeState::Closed => drop(self.remove(key)),
+        }
+    }
+
+    fn on_session_returned(&mut self, key: usize, record: String, pending: PendingBytes) {
+        self.disconnect_leader(key);
+        let session = &mut self.sessions[key];
+        session.origin.session = Some(record);
+        session.pending = pending;
+        if self.exit_at.is_some() {
+            return self.close_unmoved(key);
+        }
+        session.deadline = self.net.now().plus_ms(self.timing.scale(MOVE_WAIT_MS));
+        self.unsettled.insert(key);
+        self.settle_soon();
+    }
+
+    fn advance_tls_handshake(&mut self, key: usize) {
+        let session = &mut self.sessions[key];
+        match session.client.link.handshake() {
+            Ok(false) => {}
+            Ok(true) => {
+                session.origin.record_certificate(&session.client.link);
+                session.stage = Stage::Waiting;
+                session.deadline = self.net.now().plus_ms(self.timing.scale(LEADER_WAIT_MS));
+                self.settle_soon();
+            }
+            // A peer that closes without sending anything was only checking that the port is open.
+            Err(error) if error.kind() == ErrorKind::ConnectionAborted => self.close(key),
+            Err(error) => {
+                let (addr, reason) = (session.origin.addr(), describe_error(&error));
+                let warning = format!("TLS handshake with {addr} failed: {reason}");
+                self.warn(&warning);
+                self.close(key);
+            }
+        }
+    }
+
+    fn advance_dial(&mut self, key: usize) {
+        if let Err(error) = self.sessions[key].connect(&mut self.net) {
+            return self.on_dial_failed(key, error);
+        }
+        match self.sessions[key].stage {
+            Stage::Relaying(_) => {
+                self.failed_dial = None;
+                self.status.connections_total.fetch_add(1, Relaxed);
+                self.unsettled.remove(&key);
+                self.enqueue(key);
+            }
+            // The leader has counted its reason, or the client is gone.
+            Stage::Refused(Response::Refused | Response::ResumedBlocked) => self.close(key),
+            Stage::Refused(_) => self.close_unmoved(key),
+            _ => {}
+        }
+        self.settle_soon();
+    }
+
+    fn on_dial_failed(&mut self, key: usize, error: DialError) {
+        self.disconnect_leader(key);
+        let now = self.net.now();
+        let reason = match &error {
+            DialError::NotServing => "that node does not serve clients now".to_owned(),
+            DialError::Io(error) => describe_error(error),
+        };
+        self.failed_dial =
+            Some(FailedDial { retry_at: now.plus_ms(REDIAL_INTERVAL_MS), reason: reason.clone() });
+        if matches!(error, DialError::Io(_)) {
+            self.status.report_dial_failure(now, reason);
+            self.warn(&format!("Clients of the service port must wait: {}", self.obstacle()));
+        }
+    }
+
+    /// Returns why no client reaches a leader.
+    fn obstacle(&self) -> String {
+        match self.leader.as_ref().zip(self.failed_dial.as_ref()) {
+            Some((Leader { node_id, address, .. }, FailedDial { reason, .. })) => {
+                format!("cannot relay to the leader {node_id} at {address}: {reason}")
+            }
+            None => "this node knows no leader; see CLUSTER RAFT".to_owned(),
+        }
+    }
+
+    // ---- sessions that are not relaying ----
+
+    fn settle_soon(&mut self) {
+        self.settle_at = MonoMs::default();
+    }
+
+    /// Passes each waiting session to the main thread or connects it to the leader. Also enforces the
+    /// deadlines.
+    fn settle(&mut self) {
+        let now = self.net.now();
+        self.settle_at = now.plus_ms(TIMER_INTERVAL_MS);
+        let keys: Vec<usize> = self.unsettled.iter().copied().collect();
+        let mut dials =
+            keys.iter().filter(|key| matches!(self.sessions[**key].stage, Stage::Dialing(..))).count();
+        let dials_max = self.leader.as_ref().map_or(0, |leader| leader.dials_max);
+        let is_former_leader_silent =
+            now.ms_since(self.drained_at) >= self.timing.scale(LEADER_CHANGE_DRAIN_MS);
+        let serving_term = self.main_state.serving_term.filter(|_| self.is_serving());
+        for key in keys {
+            let is_late = now >= self.sessions[key].deadline;
+            // A session that is past its deadline is refused only if no leader is reachable. A session that
+            // is merely held back by `dials_max` keeps waiting.
+            let has_no_leader = self.leader.is_none() || self.failed_dial.is_some();
+            let can_dial = self.failed_dial.as_ref().is_none_or(|failed| now >= failed.retry_at);
+            match &self.sessions[key].stage {
+                Stage::Waiting if serving_term.is_some() => self.serve_here(key),
+                // The leadership transfer has failed. In a later term, the follower requests the session.
+                Stage::Parked(link, by) if serving_term == Some(by.term) && link.is_collecting() => {
+                    self.serve_here(key)
+                }
+                Stage::Waiting if is_late && has_no_leader => self.refuse(key),
+                Stage::Waiting if can_dial && dials < dials_max => {
+                    dials += 1;
+                    self.dial(key, now).unwrap_or_else(|error| self.on_dial_failed(key, error.into()));
+                }
+                Stage::Dialing(_, timeout) if now >= *timeout => {
+                    self.on_dial_failed(key, DialError::Io(ErrorKind::TimedOut.into()))
+                }
+                Stage::Handshaking | Stage::Parked(..) if is_late => self.close(key),
+                Stage::Draining(_) if is_late && is_former_leader_silent => self.close_unmoved(key),
+                _ => {}
+            }
+        }
+    }
+
+    fn dial(&mut self, key: usize, now: MonoMs) -> io::Result<()> {
+        let session = &mut self.sessions[key];
+        if session.origin.is_tls() && !self.leader.as_ref().is_some_and(|leader| leader.is_tls) {
+            return Err(io::Error::other("a TLS client cannot be relayed while tls-cluster is off"));
+        }
+        session.origin.marker = Some(new_marker());
+        let dial = self.net.dial(Preamble::encode(&session.origin), LinkId::Leader(key))?;
+        session.stage = Stage::Dialing(dial, now.plus_ms(self.timing.scale(DIAL_TIMEOUT_MS)));
+        Ok(())
+    }
+
+    /// A blocked main thread cannot report that it was deposed, so the Raft thread's leader has priority.
+    fn is_serving(&self) -> bool {
+        self.main_state.serving_term.is_some() && self.leader.is_none()
+    }
+
+    fn serve_here(&mut self, key: usize) {
+        let session = self.remove(key);
+        self.net.serve(session.into_service_conn());
+    }
+
+    fn refuse(&mut self, key: usize) {
+        self.warn(&format!("Closing connections to the service port: {}", self.obstacle()));
+        self.status.refused.fetch_add(1, Relaxed);
+        self.close(key);
+    }
+
+    // ---- closing ----
+
+    fn close_unmoved(&mut self, key: usize) {
+        self.status.count_closed(CloseReason::LeaderChange);
+        self.close(key);
+    }
+
+    /// Ends a session. Its connection stays open until the peer has the remaining replies.
+    fn close(&mut self, key: usize) {
+        if matches!(self.sessions[key].stage, Stage::Handshaking) {
+            return drop(self.remove(key));
+        }
+        let closing = self.sessions[key].take_last_replies();
+        self.disconnect_leader(key);
+        self.sessions[key].stage = Stage::Closing(closing);
+        self.unsettled.remove(&key);
+        self.closing.insert(key);
+        self.publish_connection_count();
+        self.enqueue(key);
+    }
+
+    /// Enforces the deadlines of the closing sessions. No event reports that bytes have been delivered.
+    fn linger(&mut self) {
+        let now = self.net.now();
+        self.linger_at = now.plus_ms(TIMER_INTERVAL_MS);
+        for key in self.closing.iter().copied().collect::<Vec<_>>() {
+            let session = &mut self.sessions[key];
+            let Stage::Closing(closing) = &mut session.stage else { unreachable!("the session is closing") };
+            if let Some(undelivered) = closing.poll_progress(&session.client) {
+                session.deadline = now.plus_ms(if undelivered == 0 { LINGER_MS } else { STALLED_CLOSE_MS });
+                self.enqueue(key);
+            } else if now >= session.deadline {
+                drop(self.remove(key));
+            }
+        }
+    }
+
+    /// Removes a session that has no connection to a leader.
+    fn remove(&mut self, key: usize) -> Session<N> {
+        let mut session = self.sessions.remove(key);
+        self.unsettled.remove(&key);
+        self.closing.remove(&key);
+        self.publish_connection_count();
+        self.net.unwatch(&mut session.client.link);
+        session
+    }
+
+    fn disconnect_leader(&mut self, key: usize) {
+        if let Some(mut link) = self.sessions[key].take_leader_link() {
+            self.net.unwatch(&mut link);
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! The sessions of the service port, as a state machine on bytes and time. On the leader, the relay passes
+//! each connection to the main thread. On a follower, it opens one connection per client to the leader, and
+//! copies bytes in both directions. `net::relay` runs it on real sockets, and the cluster simulation on
+//! simulated ones. See `docs/design/high-availability.md`.
+//!
+//! - `machine`: all sessions, with their deadlines and limits.
+//! - `session`: the stages of one connection.
+//! - `pipe`: copies the bytes.
+//! - `origin`: the preamble that describes the client to the leader.
+//! - `trailer`: the format in which a leader returns a session to a follower.
+//! - `admit`: the main thread's side.
+
+mod admit;
+mod machine;
+mod origin;
+mod pipe;
+mod session;
+mod trailer;
+
+use crate::server::cluster::sessions::PendingBytes;
+pub use admit::{Admission, Arrival, MainThreadState, admit, closed_session, take_departures};
+use aikv_cluster::ids::{NodeId, Term};
+use aikv_cluster::timing::Timing;
+use aikv_config::TlsAuthClientsUser;
+use aikv_sys::clock::MonoMs;
+pub use machine::Relay;
+use origin::ClientOrigin;
+use std::io;
+use std::net::SocketAddr;
+
+/// A non-blocking TCP connection. The default methods are those of a connection without TLS.
+pub trait Link {
+    /// # Errors
+    /// As [`io::Read::read`]. Bytes that arrived before a reset can still be read.
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize>;
+
+    /// # Errors
+    /// As [`io::Write::write`].
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize>;
+
+    /// Sends EOF after the bytes that have been written.
+    fn end_writes(&mut self);
+
+    /// Makes dropping the link reset the connection, which leaves neither end in `TIME_WAIT`.
+    fn reset_on_drop(&mut self);
+
+    /// Returns true if EOF has arrived, even behind unread bytes.
+    fn has_peer_closed(&self) -> bool;
+
+    /// Returns how many written bytes a reset would discard. Returns 0 if the connection is broken.
+    fn undelivered_bytes(&self) -> usize;
+
+    /// Returns the descriptor that CLIENT LIST shows.
+    fn fd(&self) -> i32;
+
+    /// Returns true if the link is encrypted.
+    fn is_tls(&self) -> bool {
+        false
+    }
+
+    /// Returns true if there may be bytes to read that no event will report.
+    fn may_have_more(&self) -> bool {
+        false
+    }
+
+    /// Advances the TLS handshake. Returns true once it is complete.
+    ///
+    /// # Errors
+    /// Fails with `ConnectionAborted` if the peer closed without sending anything.
+    fn handshake(&mut self) -> io::Result<bool> {
+        Ok(true)
+    }
+
+    /// Returns the names in `field` of the peer's certificate.
+    fn peer_names(&self, _field: TlsAuthClientsUser) -> Vec<Vec<u8>> {
+        Vec::new()
+    }
+}
+
+/// Everything that a [`Relay`] needs from outside.
+pub trait Network {
+    /// A connection to a client or to another node.
+    type Link: Link;
+    /// A connection to the leader whose node handshake is in progress.
+    type Dial: Into<Self::Link>;
+
+    /// Returns the time on a clock that keeps running while the host is suspended.
+    fn now(&self) -> MonoMs;
+
+    /// Arranges that [`Relay::on_event`] is called whenever `link` becomes readable or writable.
+    ///
+    /// # Errors
+    /// Fails if the system is out of resources.
+    fn watch(&mut self, link: &mut Self::Link, id: LinkId) -> io::Result<()>;
+
+    /// Undoes [`Network::watch`].
+    fn unwatch(&mut self, link: &mut Self::Link);
+
+    /// Starts a watched connection to the current leader.
+    ///
+    /// # Errors
+    /// Fails if there is no leader, or if the system is out of ports or descriptors.
+    fn dial(&mut self, preamble: Vec<u8>, id: LinkId) -> io::Result<Self::Dial>;
+
+    /// Continues the node handshake. Returns true once the preamble has been sent.
+    ///
+    /// # Errors
+    /// Fails if the connection breaks or the leader does not authenticate.
+    fn advance(&mut self, dial: &mut Self::Dial) -> io::Result<bool>;
+
+    /// Passes a connection to the main thread.
+    fn serve(&mut self, conn: ServiceConn<Self::Link>);
+}
+
+/// Identifies a watched link. The number is the key of its session.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LinkId {
+    /// The connection that this node has accepted.
+    Client(usize),
+    /// The connection to the leader.
+    Leader(usize),
+    /// The connection of the latest drain notice.
+    Notice,
+}
+
+/// What an event reports about a link's input.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Readiness {
+    /// The link has only become writable.
+    NoInput,
+    /// Bytes have arrived.
+    Readable,
+    /// EOF or an error has arrived, possibly behind other input.
+    Closed,
+}
+
+/// The node to which a follower relays its clients.
+#[derive(Clone)]
+pub struct Leader {
+    /// The term in which it leads.
+    pub term: Term,
+    /// Its ID.
+    pub node_id: NodeId,
+    /// Its cluster port, for log messages.
+    pub address: SocketAddr,
+    /// The connections to it are encrypted.
+    pub is_tls: bool,
+    /// The cluster's timing, which scales the relay's timeouts.
+    pub timing: Timing,
+    /// How many clients may dial at the same time. Each dial takes two round trips, or more with TLS.
+    pub dials_max: usize,
+}
+
+impl Leader {
+    /// Returns true if the connections to `earlier` may stay open now that `self` replaces it.
+    fn continues(&self, earlier: &Leader) -> bool {
+        self.term == earlier.term && self.node_id == earlier.node_id && (earlier.is_tls || !self.is_tls)
+    }
+}
+
+/// The leader's one-byte response to a preamble. A node that does not serve clients closes the connection
+/// instead, and the follower tries again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Response {
+    /// The client starts with a new session. An older release also responds so to a moved session.
+    Accepted = 0,
+    /// The leader continues the moved session.
+    Resumed = 1,
+    /// The moved session cannot continue.
+    Refused = 2,
+    /// Like `Resumed`, but the first request had blocked. It must not run for a client that has disconnected,
+    /// because it could pop an element that no application receives.
+    ResumedBlocked = 3,
+}
+
+/// The other end of a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Peer {
+    Client,
+    Follower,
+}
+
+/// A follower that takes this node for the leader of `term`.
+struct Follower {
+    node_id: NodeId,
+    term: Term,
+}
+
+/// The state of a [`ServiceConn`].
+enum Route {
+    /// The peer is the client itself.
+    Direct,
+    /// The peer is a follower that waits for the [`Response`].
+    Dialed(NodeId),
+    /// The peer is a follower that has been accepted.
+    Accepted(Follower),
+    /// The session is over. Only its pending output remains to be sent.
+    Closed(Peer),
+}
+
+/// A session on its way between the relay and the main thread, without its link.
+pub struct DetachedSession {
+    origin: ClientOrigin,
+    route: Route,
+    /// Empty unless the session is moving.
+    pub(crate) pending: PendingBytes,
+}
+
+/// A session on its way between the relay and the main thread. Any TLS handshake is complete.
+pub struct ServiceConn<L> {
+    /// The connection, which no thread watches.
+    pub link: L,
+    /// Everything else.
+    pub session: DetachedSession,
+}
+
+impl<L> ServiceConn<L> {
+    /// Returns true if the link leads to the client itself.
+    pub(crate) fn is_direct(&self) -> bool {
+        matches!(self.session.route, Route::Direct)
+    }
+}

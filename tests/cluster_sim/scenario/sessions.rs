@@ -1,0 +1,431 @@
+//! The sessions of the service port across handovers, drains and crashes.
+
+use super::disasters::{layout, pause, random, wait_for_placement};
+use super::liveness::{expect_within, run_for_minutes, sleep_ms};
+use super::operator::{call, make_cluster, send_command, shard_primary_of};
+use super::run_in_world;
+use crate::client::{RespReply, numbers};
+use crate::run_seeds;
+use crate::world::tcp::TcpLink;
+use crate::world::{SimStats, World, world};
+use aikv::testing::relay::Link;
+use aikv_sys::util::digest::sha1_hex;
+use aikv_testkit::encode_request;
+use std::collections::{BTreeSet, VecDeque};
+use std::io::ErrorKind;
+
+/// The length of the large reply, which fills the buffers of a connection.
+const PAGE_BYTES: usize = 3_000;
+
+/// A client's connection to a service port.
+struct Connection {
+    link: TcpLink,
+    unsent: Vec<u8>,
+    input: Vec<u8>,
+    has_ended: bool,
+}
+
+impl Connection {
+    fn open(idx: usize) -> Option<Connection> {
+        let link = world(|world| world.connect_to_service(idx))?;
+        Some(Connection { link, unsent: Vec::new(), input: Vec::new(), has_ended: false })
+    }
+
+    /// Opens a connection, and sends requests that are separated by commas.
+    fn with(idx: usize, lines: &str) -> Connection {
+        let mut connection = Connection::open(idx).expect("the service port is open");
+        lines.split(", ").for_each(|line| connection.send(&line.split(' ').collect::<Vec<_>>()));
+        connection.exchange(0);
+        connection
+    }
+
+    fn send(&mut self, args: &[&str]) {
+        self.unsent.extend(encode_request(args));
+    }
+
+    /// Writes, and reads up to `max_bytes`. Like Node.js, it abandons its unread input if a write fails.
+    fn exchange(&mut self, max_bytes: usize) {
+        let mut buffer = vec![0; max_bytes];
+        let written = if self.unsent.is_empty() { Ok(0) } else { self.link.write(&self.unsent) };
+        match written {
+            Ok(len) => drop(self.unsent.drain(..len)),
+            Err(error) => self.has_ended |= error.kind() != ErrorKind::WouldBlock,
+        }
+        match (max_bytes > 0 && !self.has_ended).then(|| self.link.read(&mut buffer)) {
+            Some(Ok(len @ 1..)) => self.input.extend(&buffer[..len]),
+            Some(result) => {
+                self.has_ended = !result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+            }
+            None => {}
+        }
+    }
+
+    fn take_reply(&mut self) -> Option<RespReply> {
+        let mut rest = &self.input[..];
+        let reply = RespReply::parse(&mut rest)?;
+        self.input.drain(..self.input.len() - rest.len());
+        Some(reply)
+    }
+
+    /// Returns the next reply, or `None` if there is none within `ms`.
+    fn receive(&mut self, ms: u64) -> Option<RespReply> {
+        (0..ms).find_map(|_| {
+            self.exchange(4096);
+            self.take_reply().or_else(|| {
+                sleep_ms(1);
+                None
+            })
+        })
+    }
+
+    fn expect(&mut self, replies: &[&str]) {
+        for expected in replies {
+            assert_eq!(self.receive(5_000).map(|reply| reply.text()).as_deref(), Some(*expected));
+        }
+    }
+}
+
+/// A request whose reply has not arrived.
+enum Awaited {
+    /// A command that only gets a fixed reply.
+    Status(&'static str),
+    Page,
+    /// Appends this number to `log`.
+    Write(u32),
+    /// EXEC, which appends this number to `log`, and with a script to `scripted`.
+    Transaction(u32),
+}
+
+/// Shares one connection among many callers, as ioredis does. It keeps sending while it reads behind, and
+/// sends its script only once per connection.
+#[derive(Default)]
+struct Library {
+    connection: Option<Connection>,
+    awaited: VecDeque<Awaited>,
+    /// Differs for each connection, so that no other one loads it.
+    script: Option<String>,
+    /// A node has crashed while the connection was open.
+    has_seen_crash: bool,
+}
+
+/// The clients and what they have seen.
+#[derive(Default)]
+struct Clients {
+    libraries: Vec<Library>,
+    acknowledged: BTreeSet<u32>,
+    transactions: BTreeSet<u32>,
+    /// Writes whose connection was closed without a crash. The library would send them again.
+    dropped: BTreeSet<u32>,
+    is_recovering: bool,
+    is_stopping: bool,
+}
+
+impl Library {
+    fn send_request(&mut self, transactions: &mut BTreeSet<u32>) {
+        let Some(connection) = &mut self.connection else { return };
+        let number = world(World::next_value);
+        let text = number.to_string();
+        match random(4) {
+            0 => {
+                connection.send(&["LRANGE", "page", "0", "-1"]);
+                self.awaited.push_back(Awaited::Page);
+            }
+            1 => {
+                connection.send(&["MULTI"]);
+                connection.send(&["RPUSH", "log", &text]);
+                if let Some(script) = &self.script {
+                    let sha = sha1_hex(script.as_bytes());
+                    connection.send(&["EVALSHA", &String::from_utf8_lossy(&sha), "1", "scripted", &text]);
+                } else {
+                    let script = format!("return redis.call('RPUSH', KEYS[1], ARGV[1]) -- {number}");
+                    connection.send(&["EVAL", self.script.insert(script), "1", "scripted", &text]);
+                }
+                connection.send(&["EXEC"]);
+                self.awaited.extend(["OK", "QUEUED", "QUEUED"].map(Awaited::Status));
+                self.awaited.push_back(Awaited::Transaction(number));
+                transactions.insert(number);
+            }
+            _ => {
+                connection.send(&["RPUSH", "log", &text]);
+                self.awaited.push_back(Awaited::Write(number));
+            }
+        }
+    }
+
+    fn receive_replies(&mut self, acknowledged: &mut BTreeSet<u32>) -> Result<(), String> {
+        let Some(connection) = &mut self.connection else { return Ok(()) };
+        connection.exchange(random(150));
+        while let Some(reply) = connection.take_reply() {
+            match (self.awaited.pop_front().ok_or("a reply without a request")?, &reply) {
+                (Awaited::Status(text), _) if reply.text() == text => {}
+                (Awaited::Page, RespReply::Array(page)) if page[0].text().len() == PAGE_BYTES => {}
+                (Awaited::Write(number), RespReply::Int(_)) => drop(acknowledged.insert(number)),
+                (Awaited::Transaction(number), RespReply::Array(replies))
+                    if matches!(replies[..], [RespReply::Int(_), RespReply::Int(_)]) =>
+                {
+                    acknowledged.insert(number);
+                }
+                _ => return Err(format!("unexpected reply {reply:?}")),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Clients {
+    fn run_for(&mut self, ms: usize) -> Result<(), String> {
+        for _ in 0..ms {
+            for library in &mut self.libraries {
+                if library.connection.is_none() {
+                    *library = Library { connection: Connection::open(random(3)), ..Library::default() };
+                }
+                library.has_seen_crash |= self.is_recovering;
+                if !self.is_stopping && library.awaited.len() < 30 && random(12) == 0 {
+                    library.send_request(&mut self.transactions);
+                }
+                library.receive_replies(&mut self.acknowledged)?;
+                if library.connection.take_if(|connection| connection.has_ended).is_some() {
+                    let writes = library.awaited.drain(..).filter_map(|awaited| match awaited {
+                        Awaited::Write(number) | Awaited::Transaction(number) => Some(number),
+                        Awaited::Status(_) | Awaited::Page => None,
+                    });
+                    self.dropped.extend(writes.filter(|_| !library.has_seen_crash));
+                }
+            }
+            sleep_ms(1);
+        }
+        Ok(())
+    }
+
+    fn run_until(&mut self, goal: &str, is_done: impl Fn(&Clients) -> bool) -> Result<(), String> {
+        for _ in 0..1_500 {
+            if is_done(self) {
+                return Ok(());
+            }
+            self.run_for(20)?;
+        }
+        Err(format!("no {goal}\n{}", world(|world| world.describe())))
+    }
+
+    /// Waits until every node is ready and follows a leader that has its lease.
+    fn wait_until_healthy(&mut self) -> Result<(), String> {
+        self.run_until("lease", |_| world(World::is_service_healthy))?;
+        self.run_for(50 + random(200))
+    }
+
+    fn crash(&mut self, idx: usize) -> Result<(), String> {
+        self.is_recovering = true;
+        world(|world| world.kill(idx));
+        self.run_for(2_000)?;
+        world(|world| world.boot(idx));
+        Ok(())
+    }
+
+    fn disturb(&mut self) -> Result<(), String> {
+        let (leader, victim) = (leader(), random(3));
+        let successor = (leader + 1 + random(2)) % 3;
+        match random(9) {
+            0..=2 => {
+                send_command(successor, &["CLUSTER", "FAILOVER"]);
+                self.run_until("handover", |_| shard_primary_of(successor) == Some(successor))?;
+            }
+            3 => {
+                world(|world| world.stall_disk(successor));
+                send_command(successor, &["CLUSTER", "FAILOVER"]);
+                self.run_for(random(2_500))?;
+                world(|world| world.clear_node_faults(successor));
+                // The request is repeated until it succeeds or times out.
+                self.run_for(2_000)?;
+            }
+            4 | 5 => {
+                send_command(victim, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
+                self.run_until("exit", |_| !world(|world| world.nodes[victim].up))?;
+                world(|world| world.boot(victim));
+            }
+            6 => {
+                // The successor dies after `MsgTimeoutNow`, while it persists its vote.
+                world(|world| world.nodes[successor].fsync_us = 200_000);
+                send_command(successor, &["CLUSTER", "FAILOVER"]);
+                self.run_for(random(200))?;
+                world(|world| world.nodes[successor].fsync_us = 0);
+                self.crash(successor)?;
+            }
+            kind => {
+                if kind == 7 {
+                    send_command(successor, &["CLUSTER", "FAILOVER"]);
+                    self.run_for(random(15))?;
+                }
+                self.crash(victim)?;
+            }
+        }
+        self.wait_until_healthy()?;
+        self.is_recovering = false;
+        Ok(())
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let list = |key| numbers(&call(leader(), &["LRANGE", key, "0", "-1"])?).ok_or("no list".to_owned());
+        let (log, scripted) = (list("log")?, list("scripted")?);
+        let ran: BTreeSet<u32> = log.iter().copied().collect();
+        let transactions = log.iter().filter(|number| self.transactions.contains(number));
+        if ran.len() < log.len() {
+            Err("a request has run twice".to_owned())
+        } else if let Some(number) = self.acknowledged.difference(&ran).next() {
+            Err(format!("the acknowledged write {number} is lost"))
+        } else if let Some(number) = self.dropped.intersection(&ran).next() {
+            Err(format!("write {number} has run, and lost its reply without a crash"))
+        } else if !transactions.eq(&scripted) {
+            Err("a transaction has run without its script".to_owned())
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn leader() -> usize {
+    shard_primary_of(0).expect("the shard has a primary")
+}
+
+/// Runs a scenario on three nodes with service ports. Node 0 leads.
+fn run_service(seed: u64, scenario: fn() -> Result<(), String>) -> Result<SimStats, String> {
+    run_in_world(seed, &layout(1, 3, true), &|config, size| {
+        world(World::open_service_ports);
+        make_cluster(config, size)?;
+        wait_for_placement()?;
+        expect_within(5_000, "open service ports", || world(World::is_service_healthy))?;
+        scenario()
+    })
+}
+
+fn hand_over() -> Result<(), String> {
+    let successor = (leader() + 1) % 3;
+    call(successor, &["CLUSTER", "FAILOVER"])?;
+    expect_within(1_000, "topology", || leader() == successor)
+}
+
+#[test]
+fn no_request_runs_twice_and_only_a_crash_loses_a_reply() {
+    run_for_minutes(8, |seed| {
+        run_service(seed, || {
+            call(0, &["RPUSH", "page", &"x".repeat(PAGE_BYTES)])?;
+            let mut clients = Clients::default();
+            clients.libraries.resize_with(4, Library::default);
+            world(|world| world.service.as_mut().unwrap().max_delay_us = 30_000 * world.rng.below(2));
+            clients.run_for(200)?;
+            (0..3).try_for_each(|_| clients.disturb())?;
+            clients.is_stopping = true;
+            clients
+                .run_until("replies", |all| all.libraries.iter().all(|library| library.awaited.is_empty()))?;
+            assert!(clients.acknowledged.len() > 20);
+            clients.check()
+        })
+    });
+}
+
+#[test]
+fn sessions_survive_a_failed_handover_and_the_new_term_after_it() {
+    run_seeds(2, 10_000, |seed| {
+        run_service(seed, || {
+            let mut clients = [0, 2].map(|idx| Connection::with(idx, &format!("MULTI, INCR n{idx}")));
+            clients.iter_mut().for_each(|client| client.expect(&["OK", "QUEUED"]));
+            world(|world| world.stall_disk(1));
+            send_command(1, &["CLUSTER", "FAILOVER"]);
+            expect_within(1_000, "handover", || world(|world| world.lease_us(0)) == 0)?;
+            expect_within(3_000, "lease", || world(|world| world.lease_us(0)) > 0)?;
+            assert!(world(|world| world.stats.moved_sessions) >= 4);
+            for client in &mut clients {
+                client.send(&["EXEC"]);
+                client.expect(&["Array([Int(1)])"]);
+            }
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn blocked_command_keeps_its_deadline_across_handovers() {
+    run_seeds(1, 10_000, |seed| {
+        run_service(seed, || {
+            let (start, mut client) = (world(|world| world.now), Connection::with(0, "BLPOP jobs 3"));
+            for _ in 0..3 {
+                assert_eq!(client.receive(500), None);
+                hand_over()?;
+            }
+            client.expect(&["Nil"]);
+            let (waited_ms, moves) = world(|world| ((world.now - start) / 1000, world.stats.moved_sessions));
+            assert!(moves == 3 && (2_950..3_300).contains(&waited_ms), "{moves} moves in {waited_ms} ms");
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn blocked_client_that_disconnects_during_a_handover_pops_nothing() {
+    run_seeds(2, 10_000, |seed| {
+        run_service(seed, || {
+            let workers: Vec<_> =
+                (0..30).map(|n| Connection::with(n % 3, &format!("BRPOP jobs{n} 0"))).collect();
+            sleep_ms(500);
+            send_command(1, &["CLUSTER", "FAILOVER"]);
+            let mut producers = Vec::new();
+            for (n, worker) in workers.into_iter().enumerate() {
+                drop(worker);
+                sleep_ms(1);
+                // An earlier push could overtake the disconnect, as it can in Redis.
+                producers.extend(
+                    n.checked_sub(10).map(|n| Connection::with(random(3), &format!("LPUSH jobs{n} 1"))),
+                );
+            }
+            producers.iter_mut().for_each(|producer| producer.expect(&["Int(1)"]));
+            assert!(world(|world| world.stats.moved_sessions) > 0);
+            Connection::with(0, "DBSIZE").expect(&["Int(20)"]);
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn unfinished_large_read_continues_on_the_next_leader() {
+    run_seeds(1, 10_000, |seed| {
+        run_service(seed, || {
+            call(0, &["RPUSH", "list", "3", "1", "2"])?;
+            for idx in 0..3 {
+                call(idx, &["CONFIG", "SET", "debug-large-read-elements", "0"])?;
+            }
+            for _ in 0..20 {
+                let mut readers =
+                    [0, 1, 2].map(|idx| Connection::with(idx, &["SORT_RO list"; 100].join(", ")));
+                pause(4);
+                hand_over()?;
+                let sorted = r#"Array([Text("1"), Text("2"), Text("3")])"#;
+                readers.iter_mut().for_each(|reader| reader.expect(&[sorted; 100]));
+                if world(|world| world.stats.moved_reads) > 0 {
+                    return Ok(());
+                }
+                sleep_ms(500);
+            }
+            Err("no read has moved".to_owned())
+        })
+    });
+}
+
+#[test]
+fn only_sessions_whose_scripts_or_record_are_too_large_are_closed() {
+    run_seeds(1, 10, |seed| {
+        run_service(seed, || {
+            let mut clients = ["INCR n", "EVAL return(1) 0", "INCR m"].map(|line| Connection::with(0, line));
+            clients.iter_mut().for_each(|client| client.expect(&["Int(1)"]));
+            let large = "x".repeat(16 << 20);
+            call(0, &["EVAL", &format!("--{large}"), "0"])?;
+            world(|world| world.rename_last_service_client(0, &large));
+            hand_over()?;
+            let [other, scripter, named] = &mut clients;
+            other.send(&["INCR", "n"]);
+            other.expect(&["Int(2)"]);
+            assert!(
+                [scripter, named].into_iter().all(|client| client.receive(100).is_none() && client.has_ended)
+            );
+            Ok(())
+        })
+    });
+}
