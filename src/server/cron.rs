@@ -24,6 +24,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.scripting.reap_debug_sessions()),
     (100, |server| server.with_persistence(Persistence::maybe_start_bgsave)),
     (100, |server| server.with_persistence(Persistence::aof_cron)),
+    (100, |server| server.with_persistence(Persistence::lock_cron)),
     (100, Server::promotion_cron),
     (100, Server::limit_tracking_table),
     (100, Server::primary_link_cron),

@@ -5,9 +5,10 @@ use super::{StartupError, detect_aof};
 use crate::net::probe_listeners;
 use aikv_config::{Config, Engine, LOCK_FILE};
 use aikv_persistence::manager::aof_dir_in;
-use aikv_persistence::manager::data_dir::{DataLocks, check_writable};
+use aikv_persistence::manager::data_dir::{DataLocks, LockHolder, check_writable};
 use aikv_sys::util::text::error_with_hint;
 use aikv_sys::{file, log, process};
+use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,6 +22,7 @@ const SHARED_RDB_LOCK_ATTEMPTS: u32 = 4;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 const CHOOSE_ANOTHER_DIR: &str = "Stop that server, or give this one its own directory with --data-dir";
+const AVOID_OVERLAP: &str = "In a Kubernetes Deployment, set strategy: Recreate";
 
 /// Changes to the data directory, creating it and its parents if needed.
 pub(crate) fn enter(config: &Config) -> Result<(), StartupError> {
@@ -65,7 +67,7 @@ pub(crate) fn lock_for_restore(config: &mut Config) -> Result<DataLocks, Startup
     let mut locks = DataLocks::default();
     let is_free = lock_dir(&mut locks, config, Engine::Memory).is_ok()
         && lock_aof(&mut locks, config).is_ok()
-        && locks.lock_rdb(Path::new("."), &config.dbfilename);
+        && locks.lock_rdb(Path::new("."), config) == LockHolder::ThisServer;
     if !is_free {
         return Err(format!(
             "data_dir {} is in use by a running server: stop it first",
@@ -85,7 +87,7 @@ fn lock_dir(locks: &mut DataLocks, config: &Config, engine: Engine) -> Result<()
         Ok(true) => Ok(()),
         Ok(false) => Err(format!(
             "data_dir {dir} is in use by another server (its file {LOCK_FILE} is locked). \
-             {CHOOSE_ANOTHER_DIR}"
+             {CHOOSE_ANOTHER_DIR}. {AVOID_OVERLAP}"
         )),
         Err(error) => Err(format!("data_dir {dir}: {LOCK_FILE}: {}", error_with_hint(&error))),
     })
@@ -97,29 +99,54 @@ fn lock_aof(locks: &mut DataLocks, config: &Config) -> Result<(), StartupError> 
         locks.lock_aof(config).map_err(|e| e.to_string())?;
         aof_dir.check_unused().map_err(|e| e.to_string())
     };
-    retry(LOCK_ATTEMPTS, lock).map_err(|error| format!("{error}, or choose another --data-dir"))
+    retry(LOCK_ATTEMPTS, lock).map_err(aof_in_use)
 }
 
-/// Locks the RDB file. With engine `memory`, a server that finds the file in use switches to a file of its
-/// own. Refusing to start would break the tools that start several Redis servers in one directory.
+fn aof_in_use(error: impl Display) -> StartupError {
+    format!("{error}, or choose another --data-dir. {AVOID_OVERLAP}")
+}
+
+/// Locks the RDB file. With engine `memory`, a server that finds the file in use still starts, as in Redis.
+/// The server shares the file with a predecessor, which has the same port. Otherwise it switches to a file of
+/// its own, because some tools start several Redis servers in one directory.
 fn lock_rdb(locks: &mut DataLocks, config: &mut Config) -> Result<(), StartupError> {
     use_port_rdb_if_present(config);
-    if locks.lock_rdb(Path::new("."), &config.dbfilename) {
+    let dir = Path::new(".");
+    if locks.lock_rdb(dir, config) == LockHolder::ThisServer {
         return Ok(());
     }
-    // Check the port before switching files. The lock may belong to the previous server on this port, which
-    // is still exiting.
+    // The lock may belong to a server that this machine runs on this port already.
     check_port(config)?;
     let in_use = format!("{} is in use by another server", config.dir.join(&config.dbfilename).display());
-    let lock = || locks.lock_rdb(Path::new("."), &config.dbfilename).then_some(()).ok_or(());
-    if retry(SHARED_RDB_LOCK_ATTEMPTS, lock).is_ok() {
-        return Ok(());
+    let lock = || match locks.lock_rdb(dir, config) {
+        LockHolder::ThisServer => Ok(()),
+        other => Err(other),
+    };
+    let Err(mut holder) = retry(SHARED_RDB_LOCK_ATTEMPTS, lock) else { return Ok(()) };
+    if config.storage_engine == Engine::Aidb {
+        return Err(format!("{in_use}. {CHOOSE_ANOTHER_DIR}. {AVOID_OVERLAP}"));
     }
-    config.dbfilename = port_rdb_name(config);
-    if config.storage_engine == Engine::Aidb || !locks.lock_rdb(Path::new("."), &config.dbfilename) {
-        return Err(format!("{in_use}. {CHOOSE_ANOTHER_DIR}"));
+    if holder == LockHolder::OtherServer {
+        config.dbfilename = port_rdb_name(config);
+        holder = locks.lock_rdb(dir, config);
+        log::warn!("{in_use}, so this server uses {}. Consider a separate --data-dir.", config.dbfilename);
     }
-    log::warn!("{in_use}, so this server uses {}. Consider a separate --data-dir.", config.dbfilename);
+    match holder {
+        LockHolder::ThisServer => Ok(()),
+        LockHolder::Predecessor => follow_predecessor(locks, config),
+        LockHolder::OtherServer => Err(format!("{in_use}. {CHOOSE_ANOTHER_DIR}")),
+    }
+}
+
+/// Fails if the predecessor writes the AOF, because the RDB file is then not its dataset.
+fn follow_predecessor(locks: &mut DataLocks, config: &Config) -> Result<(), StartupError> {
+    aof_dir_in(PathBuf::new(), config).check_unused().map_err(aof_in_use)?;
+    log::warn!(
+        "A server with the same port still uses {}. The writes that it has not saved yet will be missing \
+         here. {AVOID_OVERLAP}.",
+        config.dir.join(&config.dbfilename).display()
+    );
+    locks.share_rdb_with_predecessor();
     Ok(())
 }
 

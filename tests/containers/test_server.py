@@ -72,6 +72,35 @@ class Server(ComposeTest):
             self.assertEqual((server.cli("INCR starts"), server.info()["aof_enabled"]), (count, "0"))
             server.stop_cleanly()
 
+    def overlap(self, **service):
+        """Defines the services `old` and `new` on one volume, and starts the first, which saves a key."""
+        service = {"image": IMAGE, "healthcheck": {"interval": "1s"}, "volumes": ["data:/data"], **service}
+        self.services = {"old": service, "new": service}
+        self.up("old")
+        old = self.container("old")
+        wait_until("the server", lambda: old.cli("SET a saved") == "OK")
+        self.assertEqual(old.cli("SAVE"), "OK")
+        return old
+
+    def test_container_that_overlaps_its_predecessor_serves_the_saved_data(self):
+        running = self.overlap()
+        for count, name in enumerate(["new", "old", "new"], 1):
+            self.up(name)
+            successor = self.container(name)
+            wait_until("the data to be loaded", lambda: successor.cli("PING") == "PONG")
+            self.assertEqual(successor.cli("GET a"), "saved")
+            takeovers = successor.log().count("has taken the lock")
+            running.stop_cleanly()
+            wait_until("the lock", lambda: successor.log().count("has taken the lock") > takeovers)
+            self.assertEqual((successor.cli("INCR starts"), successor.cli("SAVE")), (str(count), "OK"))
+            running = successor
+
+    def test_container_that_overlaps_a_predecessor_with_an_aof_is_refused(self):
+        for command in "aikv", "redis-server --appendonly yes":
+            self.overlap(command=command)
+            self.assertRaisesRegex(AssertionError, "strategy: Recreate", self.up, "new")
+            self.compose("down", "--volumes")
+
     def test_backup_is_restored_by_the_commands_of_the_guide(self):
         service = {"command": "aikv", "volumes": ["data:/data", "./backups:/backups"]}
         for value in "old", "new":

@@ -388,31 +388,47 @@ pub fn lock_until_exit(path: &Path) -> io::Result<bool> {
 ///
 /// A directory can be opened only for reading, which permits only shared locks. `try_new` therefore takes a
 /// shared lock on one byte of the directory, at an offset that is a hash of the name. To make the lock
-/// exclusive, `try_new` then checks that there is no other lock on that byte.
+/// exclusive, `try_new` then checks that there is no other lock on that byte. The lock extends over as many
+/// further bytes as its owner's tag, so the same check reveals the tag of a competitor.
 #[derive(Debug)]
 pub struct NameLock {
     dir: File,
     name: String,
 }
 
+/// The result of [`NameLock::try_new`].
+#[derive(Debug)]
+pub enum LockAttempt {
+    /// The name was free.
+    Locked(NameLock),
+    /// The name is locked already, possibly by this process.
+    Busy {
+        /// The tag that the owner of the lock has passed.
+        tag: u16,
+    },
+}
+
 impl NameLock {
-    /// Returns `None` if the name is locked already, even by this process.
+    /// Locks `name`. Competitors can read `tag`.
     ///
     /// # Errors
     /// Fails if `dir` cannot be opened or does not support locks.
-    pub fn try_new(dir: &Path, name: &str) -> io::Result<Option<NameLock>> {
+    pub fn try_new(dir: &Path, name: &str, tag: u16) -> io::Result<LockAttempt> {
         let dir = File::open(dir)?;
         let l_start = (crate::util::checksum::crc64(name.as_bytes()) >> 2) as libc::off_t;
-        let fcntl = |command, l_type: libc::c_int| {
+        let fcntl = |command, l_type: libc::c_int, l_len| {
             let (l_type, l_whence) = (l_type as libc::c_short, libc::SEEK_SET as libc::c_short);
-            let mut lock = libc::flock { l_type, l_whence, l_start, l_len: 1, l_pid: 0 };
+            let mut lock = libc::flock { l_type, l_whence, l_start, l_len, l_pid: 0 };
             // SAFETY: the descriptor is open, and `lock` outlives the call.
             check(unsafe { libc::fcntl(dir.as_raw_fd(), command, &raw mut lock) })?;
-            io::Result::Ok(libc::c_int::from(lock.l_type))
+            io::Result::Ok(lock)
         };
-        fcntl(libc::F_OFD_SETLK, libc::F_RDLCK)?;
-        let is_only_owner = fcntl(libc::F_OFD_GETLK, libc::F_WRLCK)? == libc::F_UNLCK;
-        Ok(is_only_owner.then(|| NameLock { dir, name: name.to_owned() }))
+        fcntl(libc::F_OFD_SETLK, libc::F_RDLCK, 1 + libc::off_t::from(tag))?;
+        let other = fcntl(libc::F_OFD_GETLK, libc::F_WRLCK, 1)?;
+        if libc::c_int::from(other.l_type) != libc::F_UNLCK {
+            return Ok(LockAttempt::Busy { tag: (other.l_len - 1) as u16 });
+        }
+        Ok(LockAttempt::Locked(NameLock { dir, name: name.to_owned() }))
     }
 
     /// Returns true if this is the lock on `name` in `dir`.

@@ -6,6 +6,7 @@ mod directory;
 mod foreign;
 mod guide;
 mod last_backup;
+mod overlap;
 mod restore;
 mod resync;
 

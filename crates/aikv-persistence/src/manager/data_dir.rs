@@ -3,17 +3,36 @@
 //!
 //! Engine `aidb` locks the whole directory. With engine `memory`, servers may share a directory as they do in
 //! Redis, so each server locks only the names of its RDB file and its AOF.
+//!
+//! A rolling update starts a container while its *predecessor* still runs, on the same volume and with the
+//! same port. The new server then uses the RDB file without the lock, and takes the lock once it is free.
 
 use super::{AofState, PersistCtx, Persistence, aof_dir_in};
 use crate::manager::error::OptionError;
+use crate::manager::rdb::save::{remove_stale_temp_rdbs, temp_rdb_path};
 use crate::rdb::format::{MAGIC_MAX_LEN, has_rdb_signature};
 use aikv_config::{Config, Engine, LOCK_FILE};
-use aikv_sys::file::{self, NameLock};
+use aikv_sys::file::{self, LockAttempt, NameLock};
+use aikv_sys::fork::Pid;
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{log, process};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
+
+/// No process has this ID or a higher one (`PID_MAX_LIMIT` in Linux).
+const PID_LIMIT: Pid = 1 << 22;
+
+/// The server that holds the lock on a file name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockHolder {
+    /// The lock was free, or was held already.
+    ThisServer,
+    /// Another server with the same port.
+    Predecessor,
+    /// A server with another port.
+    OtherServer,
+}
 
 /// The locks that this server holds in its working directory. It is safe to request a lock that is already
 /// held.
@@ -22,6 +41,8 @@ pub struct DataLocks {
     dir: Option<File>,
     rdb: Option<NameLock>,
     aof: Option<NameLock>,
+    /// True while this server uses an RDB file that its predecessor has locked.
+    has_predecessor: bool,
 }
 
 impl DataLocks {
@@ -41,9 +62,22 @@ impl DataLocks {
         Ok(self.dir.is_some())
     }
 
-    /// Locks the name of the RDB file in `dir`. Returns false if another server uses that file.
-    pub fn lock_rdb(&mut self, dir: &Path, name: &str) -> bool {
-        lock_name(&mut self.rdb, dir, name)
+    /// Locks the name of the RDB file in `dir`, unless another server uses that file.
+    pub fn lock_rdb(&mut self, dir: &Path, config: &Config) -> LockHolder {
+        let holder = lock_name(&mut self.rdb, dir, &config.dbfilename, config.identifying_port());
+        self.has_predecessor &= holder != LockHolder::ThisServer;
+        holder
+    }
+
+    /// Makes [`Persistence::lock_cron`] take the lock on the RDB file once the predecessor has released it.
+    pub fn share_rdb_with_predecessor(&mut self) {
+        self.has_predecessor = true;
+    }
+
+    /// Returns the number that replaces the process ID in the name of a temporary RDB file, if any. The
+    /// predecessor may be saving too, and the servers of two containers usually have the same process ID.
+    pub(super) fn temp_file_id(&self) -> Option<Pid> {
+        self.has_predecessor.then(random_temp_file_id)
     }
 
     /// Locks the name of the AOF. The open incr file has a lock of its own, but that lock does not protect an
@@ -54,7 +88,8 @@ impl DataLocks {
     pub fn lock_aof(&mut self, config: &Config) -> Result<(), OptionError> {
         let aof_dir = aof_dir_in(PathBuf::new(), config);
         let manifest = aof_dir.manifest_path();
-        if !lock_name(&mut self.aof, Path::new("."), &manifest.to_string_lossy()) {
+        let (name, port) = (manifest.to_string_lossy(), config.identifying_port());
+        if lock_name(&mut self.aof, Path::new("."), &name, port) != LockHolder::ThisServer {
             return Err(OptionError::AofInUse(config.dir.join(manifest)));
         }
         Ok(())
@@ -68,25 +103,32 @@ impl DataLocks {
     /// new directory.
     fn relock(&mut self, config: &Config) -> Result<(), String> {
         let has_dir = self.lock_dir(config.storage_engine).map_err(|error| io_error_text(&error))?;
-        if !has_dir || (self.rdb.is_some() && !self.lock_rdb(Path::new("."), &config.dbfilename)) {
+        if !has_dir || (self.rdb.is_some() && self.lock_rdb(Path::new("."), config) != LockHolder::ThisServer)
+        {
             return Err("the directory is in use by another server".to_owned());
         }
         if self.aof.is_some() { self.lock_aof(config).map_err(|error| error.to_string()) } else { Ok(()) }
     }
 }
 
-/// Replaces the lock in `slot`. Returns false, and keeps the old lock, if another server holds the new one.
-fn lock_name(slot: &mut Option<NameLock>, dir: &Path, name: &str) -> bool {
+/// Replaces the lock in `slot`. Keeps the old lock if another server holds the new one.
+fn lock_name(slot: &mut Option<NameLock>, dir: &Path, name: &str, port: u16) -> LockHolder {
     if slot.as_ref().is_some_and(|lock| lock.is_for(dir, name)) {
-        return true;
+        return LockHolder::ThisServer;
     }
-    match NameLock::try_new(dir, name) {
-        Ok(None) => return false,
-        Ok(lock) => *slot = lock,
+    match NameLock::try_new(dir, name, port) {
+        Ok(LockAttempt::Busy { tag }) if tag == port => return LockHolder::Predecessor,
+        Ok(LockAttempt::Busy { .. }) => return LockHolder::OtherServer,
+        Ok(LockAttempt::Locked(lock)) => *slot = Some(lock),
         // Some file systems do not support locks.
         Err(_) => *slot = None,
     }
-    true
+    LockHolder::ThisServer
+}
+
+/// Returns a number that is the ID of no process, so that a later start removes a leftover file.
+fn random_temp_file_id() -> Pid {
+    PID_LIMIT + (process::os_random_u64() % (Pid::MAX - PID_LIMIT) as u64) as Pid
 }
 
 /// Checks that this process may create files in `dir`. A full disk is not an error here, because space may be
@@ -95,7 +137,7 @@ fn lock_name(slot: &mut Option<NameLock>, dir: &Path, name: &str) -> bool {
 /// # Errors
 /// Fails if a test file cannot be created or removed.
 pub fn check_writable(dir: &Path) -> io::Result<()> {
-    let probe = dir.join(format!("temp-{}.rdb", process::pid()));
+    let probe = dir.join(temp_rdb_path(random_temp_file_id()));
     match File::create(&probe).and_then(|_| fs::remove_file(&probe)) {
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(()),
         result => result,
@@ -146,7 +188,8 @@ impl Persistence {
         if is_other_than_rdb(&path) {
             return Err(OptionError::NotRdb(path));
         }
-        if self.locks.rdb.is_some() && !self.locks.lock_rdb(dir, &config.dbfilename) {
+        let needs_lock = self.locks.rdb.is_some() || self.locks.has_predecessor;
+        if needs_lock && self.locks.lock_rdb(dir, config) != LockHolder::ThisServer {
             return Err(OptionError::RdbInUse(path));
         }
         process::chdir(dir)?;
@@ -154,6 +197,36 @@ impl Persistence {
         // the data only at that path.
         self.rdb.scheduled |= self.has_save_points(config) && !self.rdb.own_files.is_own(&config.dbfilename);
         Ok(())
+    }
+
+    /// Takes the lock on the RDB file if the predecessor has exited. Waits for a running child first, whose
+    /// temporary file would look like a leftover.
+    pub fn lock_cron(&mut self, ctx: &mut PersistCtx<'_>) {
+        if !self.locks.has_predecessor
+            || self.has_child()
+            || self.locks.lock_rdb(Path::new("."), ctx.config) != LockHolder::ThisServer
+        {
+            return;
+        }
+        let name = &ctx.config.dbfilename;
+        log::info!("The previous server has exited, so this server has taken the lock on {name}");
+        if self.rdb.own_files.is_foreign(name) {
+            log::warn!(
+                "The previous server saved {name} during the overlap, so that file may have writes that this \
+                 server is missing. The next save moves the file aside. To avoid this, stop a server before \
+                 its replacement starts (in Kubernetes, strategy: Recreate)."
+            );
+        }
+        self.remove_stale_temp_files();
+    }
+
+    /// Deletes the temporary files of crashed servers. Does nothing while a predecessor runs, because its
+    /// process is not visible from another container.
+    pub(super) fn remove_stale_temp_files(&self) {
+        if !self.locks.has_predecessor {
+            remove_stale_temp_rdbs();
+            crate::manager::aof::rewrite::remove_stale_temp_bases();
+        }
     }
 
     /// Recreates and re-enters the data directory if it was deleted or moved while the server was running.

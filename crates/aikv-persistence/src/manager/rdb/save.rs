@@ -96,7 +96,7 @@ pub(crate) const MISCONF: &str = "MISCONF Redis is configured to save RDB snapsh
     option). Please check the Redis logs for details about the RDB error.";
 
 /// Returns the temporary name that the RDB file has while the process `pid` is writing it.
-fn temp_rdb_path(pid: Pid) -> PathBuf {
+pub(crate) fn temp_rdb_path(pid: Pid) -> PathBuf {
     PathBuf::from(format!("temp-{pid}.rdb"))
 }
 
@@ -104,6 +104,11 @@ fn temp_rdb_path(pid: Pid) -> PathBuf {
 /// name, because `DEBUG RELOAD` can save on the main thread at the same time.
 fn temp_thread_rdb_path(pid: Pid) -> PathBuf {
     PathBuf::from(format!("temp-bg-{pid}.rdb"))
+}
+
+pub(crate) fn remove_stale_temp_rdbs() {
+    remove_stale_temp_files(Path::new("."), |pid| temp_rdb_path(pid as Pid));
+    remove_stale_temp_files(Path::new("."), |pid| temp_thread_rdb_path(pid as Pid));
 }
 
 /// An observer that applies `rdb-key-save-delay` to a foreground save.
@@ -200,9 +205,7 @@ fn write_rdb_file(ctx: &PersistCtx<'_>, temp: &Path, observer: &mut dyn SaveObse
 impl Persistence {
     /// Enables automatic saves and deletes the temporary files of crashed servers. Called at startup.
     pub fn enable_saving(&mut self, ctx: &mut PersistCtx<'_>) {
-        remove_stale_temp_files(Path::new("."), |pid| temp_rdb_path(pid as Pid));
-        remove_stale_temp_files(Path::new("."), |pid| temp_thread_rdb_path(pid as Pid));
-        crate::manager::aof::rewrite::remove_stale_temp_bases();
+        self.remove_stale_temp_files();
         self.rdb.automatic = true;
         self.primary_ids = PrimaryIds::load(ctx.config);
         self.rdb.last_save_s = ctx.now.wall_ms / 1000;
@@ -225,7 +228,7 @@ impl Persistence {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn save_blocking(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
-        let temp = temp_rdb_path(process::pid() as Pid);
+        let temp = temp_rdb_path(self.locks.temp_file_id().unwrap_or(process::pid() as Pid));
         let mut observer = KeySaveDelay(ctx.config.rdb_key_save_delay);
         self.rdb.saves += 1;
         let written = self.reenter_data_dir(ctx).and_then(|()| write_rdb_file(ctx, &temp, &mut observer));
@@ -265,7 +268,8 @@ impl Persistence {
                 SnapshotMethod::Thread => temp_thread_rdb_path,
                 SnapshotMethod::Fork => temp_rdb_path,
             };
-            self.start_child(ctx, ChildKind::Rdb, temp_path, &[], work)
+            let id = self.locks.temp_file_id();
+            self.start_child(ctx, ChildKind::Rdb, |pid| temp_path(id.unwrap_or(pid)), &[], work)
         });
         match &started {
             Ok(()) => {
