@@ -4,21 +4,13 @@
 use super::StartupError;
 use aikv_config::{Config, Engine};
 use aikv_db::value::EncodingLimits;
-use aikv_persistence::aof::manifest::AofDir;
 use aikv_persistence::manager::aof_dir_in;
+use aikv_persistence::manager::choice::{Candidates, Choice, Purpose, RdbKind};
 use aikv_persistence::manager::kept::{KeptDir, restore_command};
-use aikv_persistence::manager::rdb::ownership::OwnRdbFiles;
-use aikv_persistence::rdb::check::{RdbCheckResult, check, has_live_key};
 use aikv_sys::clock::Clock;
 use aikv_sys::log;
 use aikv_sys::util::text::error_with_hint;
-use std::fs::{self, File};
-use std::io;
 use std::path::Path;
-use std::time::Duration;
-
-/// Copying a small data directory gives its files times that differ by less than this.
-const SAME_TIME: Duration = Duration::from_millis(100);
 
 /// Returns true if the server must choose between an AOF of AiKv and the RDB file.
 pub(super) fn applies(config: &Config) -> bool {
@@ -34,23 +26,18 @@ pub(super) fn applies(config: &Config) -> bool {
 /// Enables the AOF, or moves it aside. The caller must hold the lock on the AOF.
 pub(super) fn choose_dataset(config: &mut Config) -> Result<(), StartupError> {
     let (aof, rdb) = (aof_dir_in(config.dir.clone(), config), config.dir.join(&config.dbfilename));
-    let is_foreign = OwnRdbFiles::load(&aof.rdb_list_path()).is_foreign(&config.dbfilename);
-    if let Some(doubt) = if is_foreign { defect_of(&rdb, config) } else { later_copy(&rdb, &aof) } {
-        return Err(format!(
-            "The data directory has two datasets: an AOF of AiKv in {}, and {}, which {doubt}.\n\
-             To use the AOF, start with --appendonly yes. To use the RDB file and move the AOF aside, \
-             run:\n    {}",
-            aof.path().display(),
-            rdb.display(),
-            restore_command(config, &rdb)
-        ));
+    let (limits, now_ms) = (EncodingLimits::from_config(config), Clock::real().wall_ms());
+    match (Candidates { aof: &aof.manifest_path(), rdb: &rdb, limits, now_ms }).choose(Purpose::Autodetect) {
+        Choice::Aof(_) => {
+            let path = aof.path();
+            log::warn!("Continuing the AOF in {}. To stop using it, set appendonly no.", path.display());
+            config.appendonly = true;
+            return Ok(());
+        }
+        Choice::Neither(kind) => return Err(two_datasets_error(config, &aof.path(), &rdb, kind)),
+        Choice::Rdb => {}
     }
-    if !is_foreign {
-        log::warn!("Continuing the AOF in {}. To stop using it, set appendonly no.", aof.path().display());
-        config.appendonly = true;
-        return Ok(());
-    }
-    let mut kept = KeptDir::new(&config.dir, Clock::real().wall_ms() / 1000);
+    let mut kept = KeptDir::new(&config.dir, now_ms / 1000);
     let moved = kept.keep_aof(&aof);
     moved.map_err(|error| {
         format!("Cannot move {} aside: {}", aof.path().display(), error_with_hint(&error))
@@ -64,24 +51,17 @@ pub(super) fn choose_dataset(config: &mut Config) -> Result<(), StartupError> {
     Ok(())
 }
 
-/// Describes why a foreign RDB file must not replace the AOF.
-fn defect_of(rdb: &Path, config: &Config) -> Option<&'static str> {
-    let (limits, now_ms) = (EncodingLimits::from_config(config), Clock::real().wall_ms());
-    let verdict = File::open(rdb).and_then(|file| check(file, "", limits, now_ms, &mut io::sink()));
-    if !matches!(verdict, Ok(RdbCheckResult::Valid)) {
-        Some("cannot be loaded")
-    } else if !File::open(rdb).is_ok_and(|file| has_live_key(file, limits, now_ms)) {
-        Some("has no keys")
-    } else {
-        None
+fn two_datasets_error(config: &Config, aof: &Path, rdb: &Path, kind: RdbKind) -> StartupError {
+    let mut text = format!(
+        "The data directory has two datasets: an AOF of AiKv in {}, and {}, {}.\n\
+         To use the AOF, start with --appendonly yes.",
+        aof.display(),
+        rdb.display(),
+        kind.describe()
+    );
+    if kind.is_worth_restoring() {
+        let restore = restore_command(config, rdb);
+        text += &format!(" To use the RDB file and move the AOF aside, run:\n    {restore}");
     }
-}
-
-/// Detects that the server's own RDB file was written again after its save, which updates the AOF directory.
-/// That is either a restore or a copy of the whole volume.
-fn later_copy(rdb: &Path, aof: &AofDir) -> Option<&'static str> {
-    let modified = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
-    let aof_time =
-        fs::read_dir(aof.path()).ok()?.flatten().filter_map(|file| modified(&file.path())).max()?;
-    (modified(rdb)? > aof_time + SAME_TIME).then_some("is an earlier snapshot that was copied here later")
+    text
 }

@@ -11,8 +11,10 @@ use crate::server::exec::cold::check_tier_dir;
 use crate::startup::{data_dir, print};
 use aikv_cluster::node_file;
 use aikv_config::{CommandLine, Config, Engine};
+use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::manifest::{AofDir, Manifest};
 use aikv_persistence::manager::aof_dir_in;
+use aikv_persistence::manager::choice::{Candidates, Choice, Purpose};
 use aikv_persistence::manager::data_dir::has_data_files;
 use aikv_persistence::manager::kept::{KeptDir, restore_command};
 use aikv_sys::background::Background;
@@ -30,7 +32,6 @@ const SCRATCH_PREFIX: &str = "temp-restore-";
 struct Verified {
     rdb: PathBuf,
     keys: usize,
-    is_empty: bool,
 }
 
 /// Replaces the data in the configured directory with `backup`.
@@ -90,7 +91,7 @@ fn remove_stale_scratch_dirs() {
     }
 }
 
-/// Loads the AOF of the backup, or its RDB file if the AOF is missing or has no keys.
+/// Loads the dataset of the backup, and saves it in `scratch`.
 fn verify(config: &Config, backup: &Path, scratch: &Path) -> Result<Verified, String> {
     let extracted = scratch.join("archive");
     let found = fs::DirBuilder::new()
@@ -104,23 +105,42 @@ fn verify(config: &Config, backup: &Path, scratch: &Path) -> Result<Verified, St
     };
     let load = |index: usize| {
         print(&format!("Verifying {}\n", name(&datasets[index])));
-        load_and_save(config, &datasets[index], &scratch.join(index.to_string()))
+        load_copy(config, &datasets[index], &scratch.join(index.to_string()))
     };
-    let first = load(0)?;
-    let Some(rdb) = datasets.get(1) else { return Ok(first) };
-    if first.keys == 0 {
-        let second = load(1)?;
-        if second.keys > 0 || first.is_empty {
-            print(&format!("Not using {}, because the AOF has no keys\n", name(&datasets[0])));
-            return Ok(second);
+    let server = load(0)?;
+    let [aof, rdb] = &datasets[..] else { return save(server) };
+    let (limits, now_ms) = (EncodingLimits::from_config(config), server.time.now.wall_ms);
+    let candidates = Candidates { aof: aof.path(), rdb: rdb.path(), limits, now_ms };
+    match candidates.choose(Purpose::Restore(server.loaded_aof())) {
+        Choice::Aof(kind) => {
+            print(&format!("Not using {}, {}\n", name(rdb), kind.describe()));
+            save(server)
         }
+        Choice::Rdb => {
+            print(&format!("Not using {}, because the AOF has no keys\n", name(aof)));
+            drop(server);
+            save(load(1)?)
+        }
+        Choice::Neither(_) => Err(format!(
+            "the backup has two datasets, {} and {}, and either may be the newer one; pass one of these \
+             files, after extracting it if the backup is an archive",
+            name(aof),
+            name(rdb)
+        )),
     }
-    print(&format!("Not using {}, because the AOF takes precedence\n", name(rdb)));
-    Ok(first)
 }
 
-/// Loads a copy of `dataset` in the new directory `dir`, and saves it there as an RDB file.
-fn load_and_save(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Verified, String> {
+/// Saves the dataset as an RDB file in the directory in which `server` has loaded it.
+fn save(mut server: Server) -> Result<Verified, String> {
+    server.save_rdb().map_err(|error| format!("saving the data: {}", io_error_text(&error)))?;
+    Ok(Verified {
+        rdb: server.config.dir.join(&server.config.dbfilename),
+        keys: server.keyspace.total_keys(),
+    })
+}
+
+/// Loads a copy of `dataset` in the new directory `dir`.
+fn load_copy(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Server, String> {
     let config = Config {
         dir: dir.to_owned(),
         storage_engine: Engine::Memory,
@@ -172,8 +192,7 @@ fn load_and_save(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Verif
             server.merge_rdb().map_err(|error| format!("{}: {error}", shard.display()))?;
         }
     }
-    server.save_rdb().map_err(|error| format!("saving the data: {}", io_error_text(&error)))?;
-    Ok(Verified { rdb, keys: server.keyspace.total_keys(), is_empty: server.is_dataset_empty() })
+    Ok(server)
 }
 
 /// Copies `dataset` to `aof_dir`. The backup is not loaded in place, because loading can truncate an AOF. A

@@ -3,7 +3,6 @@
 //! effects: releasing held replies, unblocking or disconnecting clients, and rejecting writes after a disk
 //! error.
 
-mod foreign_aof;
 pub(super) mod load;
 pub(super) mod progress;
 pub(super) mod snapshot;

@@ -4,15 +4,18 @@
 
 use super::load::LoadFailure;
 use crate::server::Server;
-use aikv_config::{Appendfsync, Choice, Config, Engine};
+use aikv_config::{Appendfsync, Choice as _, Config, Engine};
 use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::manifest::Manifest;
+use aikv_persistence::manager::choice::{Candidates, Choice, LoadedAof, Purpose, RdbKind};
 use aikv_persistence::manager::data_dir::has_data_files;
 use aikv_persistence::manager::kept::{KeptDir, restore_command, shell_word};
 use aikv_persistence::manager::{AofState, Persistence, aof_dir_in};
 use aikv_persistence::rdb::check::has_live_key;
 use aikv_sys::log;
+use aikv_sys::util::sort::ColdSort;
 use aikv_sys::util::text::io_error_text;
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -41,18 +44,33 @@ impl Server {
             && !self.search.has_definitions()
     }
 
+    /// Describes the dataset after an AOF has been loaded.
+    pub(crate) fn loaded_aof(&self) -> LoadedAof<'_> {
+        LoadedAof { keyspace: &self.keyspace, is_empty: self.is_dataset_empty() }
+    }
+
     /// Decides between the AOF that was just loaded and the other data files in the directory.
     pub(super) fn choose_dataset_source(&mut self) -> Result<DatasetSource, LoadFailure> {
-        let name = self.config.dbfilename.clone();
-        let own_files = &mut self.persistence.rdb.own_files;
-        if own_files.is_own(&name) {
-            own_files.adopt(&name);
-            log::info!("Not loading {}, because the AOF is newer", self.config.dir.join(&name).display());
-            self.keep_rdb_if_only_copy(&name);
-        } else if own_files.is_foreign(&name) {
-            if self.is_superseded_by_foreign_aof(Path::new(&name)) {
-                self.keep_superseded_rdb(Path::new(&name))?;
-            } else if self.is_dataset_empty() || self.has_keys_only_in(&name) {
+        let (name, engine) = (self.config.dbfilename.clone(), self.config.storage_engine);
+        let candidates = Candidates {
+            aof: &self.persistence.aof.files().dir().manifest_path(),
+            rdb: Path::new(&name),
+            limits: EncodingLimits::from_config(&self.config),
+            now_ms: self.time.now.wall_ms,
+        };
+        match candidates.choose(Purpose::Start(engine, self.loaded_aof())) {
+            Choice::Aof(RdbKind::Missing) => {}
+            Choice::Aof(RdbKind::Own | RdbKind::CopiedLater) => {
+                self.persistence.rdb.own_files.adopt(&name);
+                log::info!("Not loading {}, because the AOF is newer", self.config.dir.join(&name).display());
+                if candidates.has_keys_only_in_rdb(&self.keyspace) {
+                    self.keep_only_copy(&name);
+                }
+            }
+            Choice::Aof(RdbKind::Superseded) => self.keep_superseded_rdb(Path::new(&name))?,
+            Choice::Aof(kind) => self.log_foreign_file(&name, kind),
+            Choice::Neither(kind) => return Err(self.two_datasets_error(&name, kind)),
+            Choice::Rdb => {
                 self.with_persistence(Persistence::discard_loaded_aof).map_err(|error| error.to_string())?;
                 // Drop the definitions of the AOF without a flush, which would save an empty RDB file.
                 self.with_persistence(|_, ctx| ctx.functions.clear());
@@ -60,30 +78,22 @@ impl Server {
                     self.search.remove(&mut self.keyspace, id);
                 }
                 return Ok(DatasetSource::Rdb);
-            } else {
-                self.report_foreign_file(&name)?;
             }
         }
-        if Path::new(&self.config.appendfilename).is_file() {
-            self.report_foreign_file(&self.config.appendfilename)?;
+        let legacy_aof = &self.config.appendfilename;
+        if Path::new(legacy_aof).is_file() {
+            if engine == Engine::Aidb {
+                return Err(self.two_datasets_error(legacy_aof, RdbKind::Foreign));
+            }
+            self.log_foreign_file(legacy_aof, RdbKind::Foreign);
         }
         Ok(DatasetSource::Aof)
     }
 
-    /// Returns true if the RDB file has keys and the loaded AOF has none. Definitions do not count: functions
-    /// and dictionaries survive a flush, and applications create their indexes again.
-    fn has_keys_only_in(&self, rdb_name: &str) -> bool {
-        let (limits, now_ms) = (EncodingLimits::from_config(&self.config), self.time.now.wall_ms);
-        !self.keyspace.has_keys() && File::open(rdb_name).is_ok_and(|file| has_live_key(file, limits, now_ms))
-    }
-
-    /// Moves the server's own RDB file aside if that file has keys and the newer AOF has none. After an
+    /// Moves the server's own RDB file aside, which has keys while the newer AOF has none. After an
     /// accidental FLUSHDB, the operator may have restored the RDB file from a backup. If the file stayed in
     /// place, the next save would overwrite it.
-    fn keep_rdb_if_only_copy(&self, name: &str) {
-        if !self.has_keys_only_in(name) {
-            return;
-        }
+    fn keep_only_copy(&self, name: &str) {
         let mut kept = KeptDir::new(&self.config.dir, self.time.now.wall_ms / 1000);
         match kept.keep_file(Path::new(name)) {
             Ok(()) => log::warn!("The keys in {name} were deleted after it was saved. Moved the file aside."),
@@ -112,28 +122,39 @@ impl Server {
         Ok(())
     }
 
-    /// Reports a data file that competes with the loaded AOF. With storage engine `aidb`, this is an error.
-    /// With `memory`, the server only logs a warning and uses the AOF, as Redis does.
-    fn report_foreign_file(&self, name: &str) -> Result<(), LoadFailure> {
+    /// Warns about a data file that competes with the loaded AOF.
+    fn log_foreign_file(&self, name: &str, kind: RdbKind) {
+        let (path, aof) = (self.config.dir.join(name), self.persistence.aof.files().dir().manifest_path());
+        let mut text = format!(
+            "Not loading {}, {}, because the AOF {} takes precedence. The file will not be overwritten.",
+            path.display(),
+            kind.describe(),
+            aof.display()
+        );
+        if kind.is_worth_restoring() {
+            text +=
+                &format!(" To load it, stop the server and run: {}", restore_command(&self.config, &path));
+        }
+        log::warn!("{text}");
+    }
+
+    fn two_datasets_error(&self, name: &str, kind: RdbKind) -> LoadFailure {
         let (path, aof) = (self.config.dir.join(name), self.persistence.aof.files().dir().manifest_path());
         let (file, aof, keys) = (path.display(), aof.display(), self.keyspace.total_keys());
-        let restore = restore_command(&self.config, &path);
-        if self.config.storage_engine != Engine::Aidb {
-            log::warn!(
-                "Not loading {file}, which this server did not write, because the AOF {aof} takes \
-                 precedence. The file will not be overwritten. To load it, stop the server and run: {restore}"
-            );
-            return Ok(());
-        }
         let unused = format!("{file}.unused-{}", self.time.now.wall_ms / 1000);
-        Err(format!(
-            "The data directory has two datasets: {file}, which this server did not write, and the AOF {aof} \
-             with {keys} keys. Run one of these commands, then start the server again.\n\
-             To use {name} and move the AOF aside:\n    {restore}\n\
+        let mut text = format!(
+            "The data directory has two datasets: {file}, {}, and the AOF {aof} with {keys} keys. Choose \
+             one, then start the server again.\n\
              To use the AOF:\n    mv {} {}",
+            kind.describe(),
             shell_word(&path),
             shell_word(Path::new(&unused))
-        ))
+        );
+        if kind.is_worth_restoring() {
+            let restore = restore_command(&self.config, &path);
+            text += &format!("\nTo use {name} and move the AOF aside:\n    {restore}");
+        }
+        text
     }
 
     /// Warns about the data that an operator may have expected the server to load.
@@ -166,7 +187,8 @@ impl Server {
             return;
         }
         let outcome = if is_empty { "starts empty" } else { "has loaded its own data" };
-        for path in unloaded_data(config, is_empty).into_iter().take(MAX_REPORTED_DIRS) {
+        for path in unloaded_data(config, is_empty, self.time.now.wall_ms).into_iter().take(MAX_REPORTED_DIRS)
+        {
             let content = if path.is_dir() { "has data files" } else { "is a data file" };
             log::warn!(
                 "This server {outcome}, but {} {content}. To load that data instead, stop the server and \
@@ -293,18 +315,32 @@ fn dir_next_to_config_file(config: &Config) -> Option<PathBuf> {
     Some(config.config_file.as_ref()?.parent()?.join(relative))
 }
 
+/// Sorts the newest backup first, because the log names only a few. Leaves out the snapshots without keys,
+/// unless there is nothing else.
+fn best_backups(mut backups: Vec<PathBuf>, config: &Config, now_ms: i64) -> Vec<PathBuf> {
+    backups.cold_sort_by_key(|path| Reverse(path.metadata().and_then(|file| file.modified()).ok()));
+    let limits = EncodingLimits::from_config(config);
+    let (empty, others): (Vec<_>, Vec<_>) = backups.into_iter().partition(|path| {
+        let rdb = if entries(path).count() == 1 { path.join(&config.dbfilename) } else { path.clone() };
+        rdb.extension() == Some("rdb".as_ref())
+            && File::open(rdb).is_ok_and(|file| !has_live_key(file, limits, now_ms))
+    });
+    if others.is_empty() { empty } else { others }
+}
+
 /// Returns the files and directories whose data an operator may have expected the server to load. An operator
 /// may store backups in the data directory on purpose, so backups are listed only if the server is empty.
-fn unloaded_data(config: &Config, is_empty: bool) -> Vec<PathBuf> {
+fn unloaded_data(config: &Config, is_empty: bool, now_ms: i64) -> Vec<PathBuf> {
     let mut found = other_manifests(config);
     let is_other_data = |dir: &PathBuf| {
         dir.canonicalize().ok() != config.dir.canonicalize().ok() && has_data_files(dir, config)
     };
     found.extend(parents_of_port_dir(config).map(Path::to_owned).filter(is_other_data));
     if is_empty {
-        let mut nested = nested_data_dirs(config);
-        nested.retain(|dir| found.iter().all(|path| path.parent() != Some(dir)));
-        found.extend(nested.into_iter().chain(backup_files(config)));
+        let mut backups = nested_data_dirs(config);
+        backups.retain(|dir| found.iter().all(|path| path.parent() != Some(dir)));
+        backups.extend(backup_files(config));
+        found.extend(best_backups(backups, config, now_ms));
         found.extend(dir_next_to_config_file(config).filter(is_other_data));
     }
     found

@@ -200,6 +200,7 @@ fn take_over_directory_of(program: &str) {
         let dir = TempDir::new().unwrap();
         run_other(dir.path(), &with_aof, &["MSET a 1 b 2", "SAVE", last_command]);
         shell(dir.path(), &format!("touch -t 202001010000 {older}"));
+        assert_eq!(keys_in_backup(dir.path()), 2);
         assert_eq!([keys_at_start(dir.path(), AIDB), keys_at_start(dir.path(), AIDB)], [keys; 2]);
         assert_eq!(kept_keys(dir.path()), 2);
     }
@@ -208,6 +209,7 @@ fn take_over_directory_of(program: &str) {
         run_other(dir.path(), &with_aof, &["MSET a 1 b 2", "SAVE"]);
         shell(dir.path(), "touch -t 202001010000 appendonlydir/*");
         run_other(dir.path(), &[], &[change, "SAVE"]);
+        assert_contains(&failure_of(dir.path(), &["--restore", "."]), "two datasets");
         assert_contains(&failure_of(dir.path(), AIDB), "two datasets");
     }
 }

@@ -198,6 +198,57 @@ fn definitions_in_an_aof_without_keys_do_not_hide_the_snapshot() {
     assert_eq!(keys_at_start(dir.path(), AIDB), 3);
 }
 
+#[test]
+fn aof_is_not_restored_silently_if_a_later_run_has_saved_other_data() {
+    let dir = data_dir_with(AIDB, "old", 3);
+    let mut server = ServerProcess::aikv(dir.path(), MEMORY);
+    fill(&mut server.connect(), "newer", 2);
+    server.shut_down(b"SAVE");
+    let error = failure_of(dir.path(), &["--dir", "scratch", "--restore", "."]);
+    for (name, keys) in [("dump.rdb", 5), ("appendonlydir/appendonly.aof.manifest", 3)] {
+        assert_contains(&error, name);
+        assert_eq!(keys_in_backup(&dir.path().join(name)), keys);
+    }
+}
+
+#[test]
+fn kept_aof_still_supersedes_its_own_snapshot() {
+    let (dir, backup) = (data_dir_with(AIDB, "saved", 3), data_dir_with(MEMORY, "backup", 10));
+    let mut server = ServerProcess::aikv(dir.path(), AIDB);
+    fill(&mut server.connect(), "newer", 1);
+    server.shut_down(b"NOSAVE");
+    // A background save can finish after the last write.
+    shell(dir.path(), "touch -t 202001010000 appendonlydir/*");
+    assert!(run_aikv(dir.path(), &["--restore", backup.path().to_str().unwrap()]).is_success);
+    assert_eq!(kept_keys(dir.path()), 4);
+}
+
+#[test]
+fn snapshot_without_keys_is_neither_restored_nor_suggested_instead_of_an_aof() {
+    let (dir, empty) = (data_dir_with(AIDB, "key", 3), data_dir_with(MEMORY, "none", 0));
+    fs::copy(empty.path().join("dump.rdb"), dir.path().join("dump.rdb")).unwrap();
+    assert_eq!(keys_in_backup(dir.path()), 3);
+    for text in [
+        failure_of(dir.path(), AIDB),
+        failure_of(dir.path(), &["--aof-autodetect", "yes"]),
+        ServerProcess::aikv(dir.path(), MEMORY_WITH_AOF).log(),
+    ] {
+        assert!(text.contains("dump.rdb, which has no keys") && !text.contains("--restore"), "{text}");
+    }
+}
+
+#[test]
+fn empty_server_suggests_its_newest_backup_with_keys_first() {
+    let (dir, source) = (TempDir::new().unwrap(), data_dir_with(MEMORY, "key", 1));
+    let copy = format!("cp {}/dump.rdb $n.rdb; touch -t 20${{n}}01010000 $n.rdb", source.path().display());
+    shell(dir.path(), &format!("for n in $(seq 10 17) 25 $(seq 18 24); do {copy}; done"));
+    let empty = data_dir_with(MEMORY, "none", 0);
+    shell(dir.path(), &format!("cp {}/dump.rdb empty.rdb", empty.path().display()));
+    shell(dir.path(), "mkdir kept-1; cp empty.rdb kept-1/dump.rdb");
+    let command = printed_command(&ServerProcess::aikv(dir.path(), MEMORY).log());
+    assert!(command.ends_with("/25.rdb"), "{command}");
+}
+
 /// Returns the first command that a server log suggests.
 #[track_caller]
 fn printed_command(log: &str) -> String {

@@ -13,6 +13,9 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
+/// Replaces the extension of the manifest in [`AofDir::rdb_list_path`].
+pub(crate) const RDB_LIST_EXTENSION: &str = "rdb-files";
+
 /// Line length limit, including the newline.
 const MAX_LINE_BYTES: usize = 1024;
 const SEALED_PREFIX: &str = "# sealed-bytes ";
@@ -397,7 +400,7 @@ impl AofDir {
 
     /// Returns the path of the list of RDB files that this AOF supersedes. Only AiKv writes this file.
     pub fn rdb_list_path(&self) -> PathBuf {
-        self.file(&format!("{}.rdb-files", self.aof_name))
+        self.manifest_path().with_extension(RDB_LIST_EXTENSION)
     }
 
     /// Returns the path of an empty marker file. The server creates the marker when the AOF breaks, as after

@@ -3,7 +3,7 @@
 //! it. The server never deletes a `kept-<Unix time>` directory. It does delete old `kept-resync-*`
 //! directories, which the `resync_copy` module creates.
 
-use crate::aof::manifest::{AofDir, Manifest};
+use crate::aof::manifest::{AofDir, Manifest, RDB_LIST_EXTENSION};
 use aikv_config::{Config, KEPT_DIR_PREFIX};
 use aikv_sys::{file, process};
 use std::fs::{self, File};
@@ -68,7 +68,12 @@ impl KeptDir {
         let listed = manifest.files().chain(&manifest.history).map(|entry| entry.name.clone());
         let paths = listed.chain(aof_dir.orphans(&manifest)).map(|name| dir.join(name));
         let (linked, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.link_file(path).is_ok());
-        self.keep_file(&dir.join(Manifest::file_name(&aof_dir.aof_name)))?;
+        let manifest_path = dir.join(Manifest::file_name(&aof_dir.aof_name));
+        if !manifest.is_empty() {
+            // Without the list, a restore can at worst ask which of the kept datasets is meant.
+            let _ = self.link_file(&manifest_path.with_extension(RDB_LIST_EXTENSION));
+        }
+        self.keep_file(&manifest_path)?;
         linked.iter().try_for_each(|path| file::remove(&self.data_dir.join(path)))?;
         others.iter().try_for_each(|path| self.keep_file(path))
     }

@@ -10,6 +10,7 @@
 //! - `snapshot_thread`: running the background job in a thread.
 //! - `spool`: buffering the output of that thread for slow replicas.
 //! - `backup`: the `BACKUP` command.
+//! - `choice`: deciding between an AOF and an RDB file.
 //! - `data_dir`: locks, and changes of the data directory.
 //! - `error`: the errors of these operations.
 //! - `kept`: moving files aside instead of overwriting them.
@@ -19,6 +20,7 @@
 pub mod aof;
 pub mod backup;
 pub mod child;
+pub mod choice;
 pub mod data_dir;
 pub mod error;
 pub mod kept;

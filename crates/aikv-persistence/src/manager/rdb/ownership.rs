@@ -91,7 +91,7 @@ impl OwnRdbFiles {
         self.is_own_at(Path::new(name), name)
     }
 
-    fn is_own_at(&self, path: &Path, name: &str) -> bool {
+    pub(crate) fn is_own_at(&self, path: &Path, name: &str) -> bool {
         let is_listed = |found| self.files.contains(&OwnFile::new(name, found));
         path.is_file() && Fingerprint::of(path).is_ok_and(is_listed)
     }

@@ -1,0 +1,252 @@
+//! Decides whether an AOF or the RDB file next to it holds the dataset. The start of a server,
+//! `aof-autodetect` and `aikv --restore` all call [`Candidates::choose`].
+
+use super::rdb::ownership::OwnRdbFiles;
+use crate::aof::manifest::{Manifest, RDB_LIST_EXTENSION};
+use crate::rdb::check::{RdbCheckResult, check, has_live_key};
+use crate::rdb::read::{ChecksumMode, RejectReason};
+use crate::rdb::{AccessInfo, RdbLoadStatus, RdbLoader, RdbVisitor};
+use aikv_config::Engine;
+use aikv_db::keyspace::{HashedKey, Keyspace};
+use aikv_db::value::digest::value_digest;
+use aikv_db::value::module_type::module_value;
+use aikv_db::value::{EncodingLimits, Entry};
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// Limits the comparison, which blocks the event loop. Keys are in hash order, so this is a random sample.
+const MAX_COMPARED_BYTES: u64 = 64 << 20;
+
+/// Copying a small data directory gives its files times that differ by less than this.
+const SAME_TIME: Duration = Duration::from_millis(100);
+
+/// The data that an AOF has produced.
+#[derive(Clone, Copy)]
+pub struct LoadedAof<'a> {
+    /// The keys.
+    pub keyspace: &'a Keyspace,
+    /// True if there are also no functions, search indexes or dictionaries.
+    pub is_empty: bool,
+}
+
+/// The reason for the choice.
+#[derive(Clone, Copy)]
+pub enum Purpose<'a> {
+    /// A server with this engine starts with the AOF enabled.
+    Start(Engine, LoadedAof<'a>),
+    /// A server starts with `aof-autodetect`. The AOF is not loaded yet, and is assumed to have keys.
+    Autodetect,
+    /// `aikv --restore` has found both in a backup.
+    Restore(LoadedAof<'a>),
+}
+
+/// How the RDB file relates to the AOF.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RdbKind {
+    /// The file does not exist, or has no bytes.
+    Missing,
+    /// The AOF lists the file as its latest snapshot.
+    Own,
+    /// Like `Own`, but the file was written again later. That is a restore, or a copy of the whole directory.
+    CopiedLater,
+    /// The AOF comes from Redis or Valkey, and the file is older or has the same keys.
+    Superseded,
+    /// The file has keys, and comes from a backup, from another server or from a run without the AOF.
+    Foreign,
+    /// Like `Foreign`, but the file has no keys, or only expired ones.
+    WithoutKeys,
+    /// Like `Foreign`, but the file is corrupt.
+    Damaged,
+}
+
+impl RdbKind {
+    /// Returns a relative clause about the file.
+    pub fn describe(self) -> &'static str {
+        match self {
+            RdbKind::Missing => "which is missing",
+            RdbKind::Own | RdbKind::Superseded => "which the AOF supersedes",
+            RdbKind::CopiedLater => "which is an earlier snapshot that was copied here later",
+            RdbKind::Foreign => "which this server did not write",
+            RdbKind::WithoutKeys => "which has no keys",
+            RdbKind::Damaged => "which cannot be loaded",
+        }
+    }
+
+    /// Returns false if a message must not suggest the file.
+    pub fn is_worth_restoring(self) -> bool {
+        !matches!(self, RdbKind::Missing | RdbKind::WithoutKeys | RdbKind::Damaged)
+    }
+}
+
+/// The file that holds the dataset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Choice {
+    /// The AOF, and not this RDB file.
+    Aof(RdbKind),
+    /// The RDB file.
+    Rdb,
+    /// The operator must choose between the AOF and this RDB file.
+    Neither(RdbKind),
+}
+
+/// An AOF and an RDB file.
+pub struct Candidates<'a> {
+    /// The manifest, or an AOF that is a single file.
+    pub aof: &'a Path,
+    /// The RDB file, which need not exist.
+    pub rdb: &'a Path,
+    /// Selects the encodings of temporary values.
+    pub limits: EncodingLimits,
+    /// The Unix time that determines which keys have expired.
+    pub now_ms: i64,
+}
+
+impl Candidates<'_> {
+    /// Chooses one of the files, and changes neither.
+    pub fn choose(&self, purpose: Purpose<'_>) -> Choice {
+        use RdbKind::{CopiedLater, Damaged, Foreign, Missing, Own, Superseded, WithoutKeys};
+        let loaded = match purpose {
+            Purpose::Start(_, loaded) | Purpose::Restore(loaded) => Some(loaded),
+            Purpose::Autodetect => None,
+        };
+        let kind = self.classify_rdb(loaded);
+        // Definitions count only if neither file has keys: functions and dictionaries survive a flush, and
+        // applications create their indexes again.
+        let has_aof_less = loaded.is_some_and(|aof| aof.is_empty || self.has_keys_only_in_rdb(aof.keyspace));
+        match (kind, purpose) {
+            (Missing, _) => Choice::Aof(kind),
+            // A flush must survive a restart, but is not what an operator wants to restore.
+            (Own | CopiedLater | Superseded, Purpose::Start(..)) => Choice::Aof(kind),
+            _ if has_aof_less => Choice::Rdb,
+            (Own | Superseded, _) => Choice::Aof(kind),
+            (CopiedLater | WithoutKeys | Damaged, Purpose::Restore(_)) => Choice::Aof(kind),
+            // A command line for Redis gets the file that Redis would load.
+            (_, Purpose::Start(Engine::Memory, _)) => Choice::Aof(kind),
+            (Foreign, Purpose::Autodetect) if self.is_rdb_valid() => Choice::Rdb,
+            (Foreign, Purpose::Autodetect) => Choice::Neither(Damaged),
+            _ => Choice::Neither(kind),
+        }
+    }
+
+    /// Returns true if the RDB file has keys and the loaded AOF has none.
+    pub fn has_keys_only_in_rdb(&self, loaded: &Keyspace) -> bool {
+        !loaded.has_keys() && self.has_rdb_keys()
+    }
+
+    fn classify_rdb(&self, loaded: Option<LoadedAof<'_>>) -> RdbKind {
+        if !self.rdb.metadata().is_ok_and(|file| file.is_file() && file.len() > 0) {
+            return RdbKind::Missing;
+        }
+        let list = self.aof.with_extension(RDB_LIST_EXTENSION);
+        // Each save updates the list, so the AOF's own snapshot is not the newest of these files.
+        let aof_time = self.aof_files().iter().chain([&list]).filter_map(|path| modified(path)).max();
+        let name = self.rdb.file_name().unwrap_or_default().to_string_lossy();
+        if OwnRdbFiles::load(&list).is_own_at(self.rdb, &name) {
+            let is_later = modified(self.rdb) > aof_time.map(|time| time + SAME_TIME);
+            return if is_later { RdbKind::CopiedLater } else { RdbKind::Own };
+        }
+        // Only AiKv writes the list. Redis saves an RDB file at shutdown, which is newer than its AOF.
+        if !list.exists()
+            && (aof_time > modified(self.rdb)
+                || loaded.is_some_and(|aof| self.has_same_keys_as(aof.keyspace)))
+        {
+            return RdbKind::Superseded;
+        }
+        if self.has_rdb_keys() {
+            RdbKind::Foreign
+        } else if self.is_rdb_valid() {
+            RdbKind::WithoutKeys
+        } else {
+            RdbKind::Damaged
+        }
+    }
+
+    fn aof_files(&self) -> Vec<PathBuf> {
+        if self.aof.extension() != Some("manifest".as_ref()) {
+            return vec![self.aof.to_owned()];
+        }
+        let manifest = Manifest::load(self.aof).ok().flatten().unwrap_or_default();
+        manifest.files().map(|file| self.aof.with_file_name(&file.name)).collect()
+    }
+
+    fn has_rdb_keys(&self) -> bool {
+        File::open(self.rdb).is_ok_and(|file| has_live_key(file, self.limits, self.now_ms))
+    }
+
+    fn is_rdb_valid(&self) -> bool {
+        let verdict =
+            File::open(self.rdb).and_then(|file| check(file, "", self.limits, self.now_ms, &mut io::sink()));
+        matches!(verdict, Ok(RdbCheckResult::Valid))
+    }
+
+    fn has_same_keys_as(&self, keyspace: &Keyspace) -> bool {
+        let Ok(rdb) = File::open(self.rdb) else { return false };
+        let mut comparison = Comparison { keyspace, now_ms: self.now_ms, db: 0, keys: 0 };
+        let mut loader = RdbLoader::new(rdb, self.limits, ChecksumMode::Skip);
+        while loader.position() < MAX_COMPARED_BYTES {
+            match loader.step(&mut comparison, 1) {
+                Ok(RdbLoadStatus::More) => {}
+                Ok(RdbLoadStatus::Done) => return comparison.keys >= keyspace.total_keys(),
+                Err(_) => return false,
+            }
+        }
+        true
+    }
+}
+
+/// Returns the Unix time of the last change.
+fn modified(path: &Path) -> Option<Duration> {
+    path.metadata().and_then(|file| file.modified()).ok()?.duration_since(UNIX_EPOCH).ok()
+}
+
+/// Rejects the first key of an RDB file that differs from the keyspace.
+struct Comparison<'a> {
+    keyspace: &'a Keyspace,
+    now_ms: i64,
+    db: usize,
+    /// The number of keys read, including expired ones.
+    keys: usize,
+}
+
+fn require(is_same: bool) -> Result<(), RejectReason> {
+    if is_same { Ok(()) } else { Err(RejectReason::other("the AOF has other data")) }
+}
+
+impl RdbVisitor for Comparison<'_> {
+    fn on_select_db(&mut self, db: u64) -> Result<(), RejectReason> {
+        self.db = db as usize;
+        require(self.db < self.keyspace.databases())
+    }
+
+    fn on_entry(&mut self, entry: Entry, _: AccessInfo) -> Result<(), RejectReason> {
+        self.keys += 1;
+        if entry.expiry().is_some_and(|at| at <= self.now_ms) {
+            return Ok(());
+        }
+        // Some module types are randomized, so replaying their commands gives a different value.
+        let is_same =
+            |loaded: &Entry| module_value(&entry).is_some() || value_digest(loaded) == value_digest(&entry);
+        require(
+            self.keyspace
+                .db(self.db)
+                .find(HashedKey::new(entry.key()))
+                .is_some_and(|loaded| is_same(&loaded)),
+        )
+    }
+
+    fn on_empty_key(&mut self, _: &[u8]) {}
+
+    fn on_function_library(&mut self, _: &[u8]) -> Result<(), RejectReason> {
+        Ok(())
+    }
+
+    fn on_module_aux(&mut self, _: &str) -> Result<(), RejectReason> {
+        Ok(())
+    }
+
+    fn on_unknown_module_value(&mut self, _: &str, _: &[u8]) -> Result<(), RejectReason> {
+        require(false)
+    }
+}
