@@ -218,11 +218,14 @@ impl Backup {
     }
 }
 
-/// Returns the newest backup, unless the operator may have meant another one.
+/// Returns the newest backup, unless the operator may have meant another one. Every error then suggests the
+/// newest backup that has keys, if there is one.
 fn newest_name(store: &dyn Store) -> ToolResult<String> {
     let (names, location) = (complete_names(store)?, store.describe(""));
     let newest = names.last().ok_or_else(|| format!("{location} has no complete backup"))?;
-    let (tag, path) = (|name| BackupName::parse(name).map(|name| name.source_tag), store.describe(newest));
+    let has_keys = |name: &&String| read_manifest(store, name).is_ok_and(|manifest| manifest.keys() > 0);
+    let best = names.iter().rev().find(has_keys).unwrap_or(newest);
+    let (tag, path) = (|name| BackupName::parse(name).map(|name| name.source_tag), store.describe(best));
     if names.iter().any(|name| tag(name) != tag(newest)) {
         return Err(format!(
             "{location} has backups of several sources. Name one from aikv --list-backups, such as {path}"
@@ -236,14 +239,11 @@ fn newest_name(store: &dyn Store) -> ToolResult<String> {
             store.describe(&altered)
         ));
     }
-    let has_keys = |name: &&String| read_manifest(store, name).is_ok_and(|manifest| manifest.keys() > 0);
-    if read_manifest(store, newest)?.keys() == 0
-        && let Some(earlier) = names.iter().rev().find(has_keys)
-    {
+    if best != newest && read_manifest(store, newest)?.keys() == 0 {
         return Err(format!(
-            "The newest backup has no keys. To restore the last one that has keys, name {}. To restore the \
-             empty one, name {path}",
-            store.describe(earlier)
+            "The newest backup has no keys. To restore the last one that has keys, name {path}. To restore \
+             the empty one, name {}",
+            store.describe(newest)
         ));
     }
     Ok(newest.clone())

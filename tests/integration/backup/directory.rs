@@ -82,6 +82,23 @@ fn restore_stops_before_an_empty_backup_or_an_unused_directory() {
 }
 
 #[test]
+fn restore_suggests_the_last_backup_with_keys_after_a_lost_volume() {
+    let (shell, lost, empty) = (Shell::new(), start(AIKV, &[]), start(AIKV, &[]));
+    send(&lost, "SET key value");
+    for server in [&lost, &lost, &empty] {
+        shell.run(&backup_line(server.port, "backups"));
+    }
+    let full = format!("backups/{}", shell.list("backups")[1]);
+    shell.fails("aikv --dir data --restore backups", &full);
+
+    for server in [&lost, &lost, &empty, &empty] {
+        shell.run(&backup_line(server.port, "named --name a"));
+    }
+    shell.run("gzip $(ls -d named/2* | tail -n 1)/*");
+    shell.fails("aikv --dir data --restore named", &format!("named/{}", shell.list("named")[1]));
+}
+
+#[test]
 fn interrupted_runs_leave_only_the_earlier_backup() {
     let (shell, server) = (Shell::new(), start(AIKV, &[]));
     let line = backup_line(server.port, "backups --keep 1");
