@@ -30,6 +30,8 @@ ENV AIKV_DEFAULT_ENGINE=aidb \
     AIKV_DEFAULT_PROTECTED_MODE=no \
     AIKV_DEFAULT_METRICS_HOST=0.0.0.0 \
     AIKV_DEFAULT_METRICS_PORT=8379
+# Makes the server honor REDIS_PASSWORD and its relatives, even if the entrypoint is bypassed.
+ENV AIKV_IN_IMAGE=yes
 # Only root can take over a bind mount that root owns. The entrypoint then switches to UID 999.
 # RUN_AS=999:999 builds an image that never runs as root.
 ARG RUN_AS=0:0

@@ -108,6 +108,7 @@ class Migration(ComposeTest):
         self.password = "secret"
         for command, environment in [
             ("aikv", {"REDIS_PASSWORD": "secret"}),
+            ("sh -c 'exec aikv'", {"REDIS_PASSWORD": "secret"}),
             ("valkey-server", {"VALKEY_PASSWORD": "secret"}),
             ("redis-server", {"REDIS_ARGS": '--save "" --requirepass secret'}),
             ("redis-server --requirepass secret", {"REDIS_PASSWORD": "overridden"}),
@@ -117,3 +118,5 @@ class Migration(ComposeTest):
             self.assertIn("NOAUTH", server.execute("redis-cli", "PING"), environment)
             self.assertNotRegex(server.log(), "WARN.*No password is set")
             self.assertIn("The password of the default user comes from", server.log())
+        server = self.start(entrypoint="aikv", environment={"REDIS_PASSWORD": "secret"})
+        self.assertIn("NOAUTH", server.execute("redis-cli", "PING"))

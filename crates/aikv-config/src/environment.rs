@@ -8,20 +8,26 @@
 //! Other programs use the same prefix. Kubernetes sets `AIKV_SERVICE_PORT` and `AIKV_PORT=tcp://...` in every
 //! pod of a namespace that has a Service named `aikv`. An unknown name, or a value such as `tcp://...`, is
 //! therefore not an error.
+//!
+//! The container image also honors the password variables of other Redis images, such as `REDIS_PASSWORD`.
+//! Elsewhere these are never read, because they usually configure a client.
 
 use super::error::{ConfigError, Location};
 use super::load::Loader;
 use super::spec::{OptionSpec, SENSITIVE};
 use super::{Config, OPTIONS, Secret, redis_conf};
-use aikv_sys::util::sort::ColdSort;
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::util::text::nearest;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
 const PREFIX: &str = "AIKV_";
 const DEFAULT_PREFIX: &str = "AIKV_DEFAULT_";
 const FILE_SUFFIX: &str = "_FILE";
+/// The container image sets this variable to `yes`.
+const IMAGE_MARKER: &str = "AIKV_IN_IMAGE";
+const IMAGE_PREFIXES: [&str; 2] = ["REDIS_", "VALKEY_"];
 /// The file of this option exists only during a rotation.
 const OPTIONAL_SECRET: &str = "second-password";
 
@@ -29,13 +35,16 @@ const OPTIONAL_SECRET: &str = "second-password";
 /// option.
 const MAX_TYPO_EDITS: usize = 2;
 
-/// The environment variables whose names start with `AIKV_`, sorted by name.
+/// The environment variables that may set options.
 #[derive(Default)]
 pub(super) struct Variables(Vec<Variable>);
 
 struct Variable {
     name: String,
     value: OsString,
+    /// Names the option, as `MAXMEMORY` does.
+    key: String,
+    precedence: Precedence,
 }
 
 /// Whether the configuration file overrides a variable, or the variable overrides the file.
@@ -47,9 +56,12 @@ pub(super) enum Precedence {
 
 impl Variables {
     pub(super) fn new(all: impl Iterator<Item = (OsString, OsString)>) -> Variables {
-        let named = all.filter_map(|(name, value)| Some(Variable { name: name.into_string().ok()?, value }));
-        let mut variables: Vec<Variable> = named
-            .filter(|variable| variable.name.starts_with(PREFIX) && !variable.is_service_link())
+        let all: BTreeMap<String, OsString> =
+            all.filter_map(|(name, value)| Some((name.into_string().ok()?, value))).collect();
+        let mut variables: Vec<Variable> = all
+            .iter()
+            .filter_map(|(name, value)| Variable::with_prefix(name, value))
+            .filter(|variable| !variable.is_service_link())
             .collect();
         // For a Service named `aikv`, Kubernetes sets `AIKV_SERVICE_HOST` and `AIKV_SERVICE_PORT`. Drop both,
         // so that the latter is not mistaken for the option `service-port`.
@@ -57,14 +69,23 @@ impl Variables {
             variables
                 .retain(|variable| !["AIKV_SERVICE_HOST", "AIKV_SERVICE_PORT"].contains(&&*variable.name));
         }
-        variables.cold_sort_by(|one, other| one.name.cmp(&other.name));
+        if all.get(IMAGE_MARKER).is_some_and(|value| value == "yes") {
+            let files = image_defaults(&all, "PASSWORD_FILE", "REQUIREPASS_FILE");
+            // A start script may export the contents of the file as well.
+            variables.extend(if files.is_empty() {
+                image_defaults(&all, "PASSWORD", "REQUIREPASS")
+            } else {
+                files
+            });
+            variables.extend(image_defaults(&all, "ACLFILE", "ACLFILE"));
+        }
         Variables(variables)
     }
 
     /// Reads the variables that have the given precedence, and sets the corresponding options.
     pub(super) fn read(&self, loader: &mut Loader, precedence: Precedence) -> Result<(), ConfigError> {
         let mut seen: Vec<(&OptionSpec, &str)> = Vec::new();
-        for variable in self.0.iter().filter(|variable| variable.precedence() == precedence) {
+        for variable in self.0.iter().filter(|variable| variable.precedence == precedence) {
             let location = Location::named(format!("environment variable {}", variable.name));
             let Some((option, value)) = variable.resolve(loader, &location)? else { continue };
             if let Some((_, other)) = seen.iter().find(|(other, _)| other.name == option.name) {
@@ -87,20 +108,34 @@ impl Variables {
     }
 }
 
+/// Returns the variables of other images that end in `suffix`, as defaults for `key`. Two variables remain
+/// only if their values differ, which [`Variables::read`] rejects.
+fn image_defaults(all: &BTreeMap<String, OsString>, suffix: &str, key: &str) -> Vec<Variable> {
+    let mut found: Vec<Variable> = Vec::new();
+    for prefix in IMAGE_PREFIXES {
+        let name = format!("{prefix}{suffix}");
+        if let Some(value) = all.get(&name).filter(|value| !value.is_empty()).cloned() {
+            found.push(Variable { name, value, key: key.to_owned(), precedence: Precedence::BelowFile });
+        }
+    }
+    found.dedup_by(|one, other| one.value == other.value);
+    found
+}
+
 impl Variable {
+    /// Returns `None` unless `name` starts with `AIKV_`.
+    fn with_prefix(name: &str, value: &OsString) -> Option<Variable> {
+        let (key, precedence) = match name.strip_prefix(DEFAULT_PREFIX) {
+            Some(key) => (key, Precedence::BelowFile),
+            None => (name.strip_prefix(PREFIX)?, Precedence::AboveFile),
+        };
+        Some(Variable { name: name.to_owned(), value: value.clone(), key: key.to_owned(), precedence })
+    }
+
     /// Returns true for the address of a Kubernetes Service or a linked Docker container.
     fn is_service_link(&self) -> bool {
         let has_scheme = |scheme: &&str| self.value.as_encoded_bytes().starts_with(scheme.as_bytes());
         self.name.ends_with("_PORT") && ["tcp://", "udp://", "sctp://"].iter().any(has_scheme)
-    }
-
-    fn precedence(&self) -> Precedence {
-        if self.name.starts_with(DEFAULT_PREFIX) { Precedence::BelowFile } else { Precedence::AboveFile }
-    }
-
-    /// Returns the name without its prefix.
-    fn key(&self) -> &str {
-        self.name.strip_prefix(DEFAULT_PREFIX).unwrap_or(&self.name[PREFIX.len()..])
     }
 
     /// Returns the option that this variable sets and the option's new value, or `None` if the variable is
@@ -110,8 +145,8 @@ impl Variable {
         loader: &mut Loader,
         location: &Location,
     ) -> Result<Option<(&'static OptionSpec, Vec<u8>)>, ConfigError> {
-        let file_of = || self.key().strip_suffix(FILE_SUFFIX).and_then(by_key);
-        let reason = match (by_key(self.key()), file_of()) {
+        let file_of = || self.key.strip_suffix(FILE_SUFFIX).and_then(by_key);
+        let reason = match (by_key(&self.key), file_of()) {
             // Ignore an empty secret, because it would remove the password that the configuration file sets.
             // A deployment template produces an empty value when one of its variables is undefined.
             (Some(option), _) | (_, Some(option)) if option.has(SENSITIVE) && self.value.is_empty() => {
@@ -129,7 +164,7 @@ impl Variable {
             (_, Some(option)) => {
                 format!("only secrets can be read from a file; set {}", variable_name(option))
             }
-            (None, None) => match intended_key(self.key()) {
+            (None, None) => match intended_key(&self.key) {
                 Some(key) => format!("unknown option, did you mean {PREFIX}{key}?"),
                 None => return Ok(None),
             },

@@ -52,6 +52,29 @@ fn foreign_variables_are_ignored_and_typos_are_reported() {
 }
 
 #[test]
+fn password_variables_of_other_images_count_only_inside_the_image() {
+    let acl = "user default on >acl ~* +@all\n";
+    let dir = dir_with(&[("a.conf", "requirepass conf\n"), ("secret", "file\n"), ("users.acl", acl)]);
+    let (image, redis) = (("AIKV_IN_IMAGE", "yes"), ("REDIS_PASSWORD", "redis"));
+    let (valkey, file) = (("VALKEY_PASSWORD", "valkey"), ("REDIS_PASSWORD_FILE", "secret"));
+    let assert_password = |args: &[&str], variables: &[(&str, &str)], password: &str| {
+        let server = start(dir.path(), aikv(args, variables));
+        assert!(can_log_in(&server, password) && !can_log_in(&server, "wrong"), "{variables:?}");
+    };
+    assert_password(&[], &[image, redis], "redis");
+    assert_password(&[], &[image, redis, ("VALKEY_PASSWORD", "redis")], "redis");
+    assert_password(&[], &[image, ("REDIS_PASSWORD", ""), valkey], "valkey");
+    assert_password(&[], &[image, redis, file], "file");
+    assert_password(&[], &[image, ("VALKEY_ACLFILE", "users.acl")], "acl");
+    assert_password(&["a.conf"], &[image, redis], "conf");
+    let errors = failure(dir.path(), aikv(&[], &[image, redis, valkey]));
+    assert!(errors.contains("VALKEY_PASSWORD: REDIS_PASSWORD sets the same option"), "{errors}");
+
+    let outside = start(dir.path(), aikv(&[], &[redis, valkey, file, ("REDIS_ACLFILE", "users.acl")]));
+    assert_eq!(outside.connect().inline("PING"), "+PONG");
+}
+
+#[test]
 fn invalid_variables_prevent_startup() {
     let dir = dir_with(&[("a.conf", ""), ("secret", "x"), ("empty", "\n")]);
     let cases: [(&[(&str, &str)], &str); 4] = [
