@@ -63,6 +63,17 @@ class Migration(ComposeTest):
         environment = {"REDIS_REPLICATION_MODE": "slave"}
         self.assertRaisesRegex(AssertionError, "use --replicaof", self.start, environment=environment)
 
+    def test_configuration_of_another_image_is_refused_unless_the_command_names_it_or_its_copy(self):
+        path = "/opt/bitnami/redis/mounted-etc/redis.conf"
+        (self.directory / "redis.conf").write_text("maxmemory 64m")
+        (self.directory / "redis.conf").chmod(0o644)
+        volumes = [f"./redis.conf:{path}:ro"]
+        self.assertRaisesRegex(AssertionError, path, self.start, command="--hz 20", volumes=volumes)
+        # Bitnami's chart starts the server in this way.
+        script = f"cp {path} /tmp && exec redis-server --port 6379 --include /tmp/redis.conf"
+        server = self.start(entrypoint=["bash", "-c", script], user="1001", volumes=volumes)
+        self.assertEqual(server.info()["maxmemory"], "64000000")
+
     def test_aof_in_a_volume(self):
         self.migrate(command="redis-server --appendonly yes", volumes=["data:/data"])
 
