@@ -29,9 +29,12 @@ done
 
 has_data() { [ -e "$1/dump.rdb" ] || [ -e "$1/appendonlydir" ] || [ -e "$1/cluster" ]; }
 
+# A tmpfs or a read-only mount cannot keep data.
+is_volume() { grep -E "^([^ ]+ ){4}$1 rw" /proc/self/mountinfo | grep -qvE ' - (tmpfs|ramfs) '; }
+
 # Other images keep their data elsewhere. In /data, it would be lost with the container.
 for mount in /bitnami/{redis,valkey}{/data,} /bitnami /var/lib/{redis,valkey}{/data,}; do
-    if [ "$PWD" != /data ] || ! grep -qE "^([^ ]+ ){4}$mount " /proc/self/mountinfo; then
+    if [ "$PWD" != /data ] || ! is_volume "$mount"; then
         continue
     fi
     case $mount in

@@ -59,6 +59,16 @@ class Migration(ComposeTest):
                 self.compose("down")
             self.compose("down", "--volumes")
 
+    def test_tmpfs_and_read_only_mount_do_not_replace_the_volume(self):
+        for mounts in (
+            {"volumes": ["data:/data"], "tmpfs": ["/var/lib/redis"]},
+            {"volumes": ["data:/data", ".:/var/lib/redis:ro"]},
+        ):
+            for count in "12":
+                self.assertEqual(self.start(**mounts).cli("INCR starts"), count)
+                self.compose("down")
+            self.compose("down", "--volumes")
+
     def test_role_that_is_meant_for_another_image_is_refused(self):
         environment = {"REDIS_REPLICATION_MODE": "slave"}
         self.assertRaisesRegex(AssertionError, "use --replicaof", self.start, environment=environment)
