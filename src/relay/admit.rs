@@ -70,12 +70,12 @@ pub enum Arrival<L> {
     },
 }
 
-/// What the caller of [`admit`] must do with the link.
+/// The next step for the caller of [`admit`].
 pub enum Admission<L> {
     /// Serve the client with this index on it.
     Serve(ClientIndex, L),
     /// Give it to [`Relay::take_back`](super::Relay::take_back), after the current [`MainThreadState`].
-    Return(ServiceConn<L>),
+    Return(Box<ServiceConn<L>>),
     /// Nothing. The link is closed.
     Closed,
 }
@@ -102,8 +102,8 @@ pub fn admit<L: Link>(server: &mut Server, arrival: Arrival<L>) -> Admission<L> 
     match (&conn.session.route, serving_term(server)) {
         // Relaying the connection again could create a loop.
         (Route::Dialed(_), None) => Admission::Closed,
-        (Route::Accepted(follower), Some(term)) if follower.term != term => Admission::Return(conn),
-        (_, None) => Admission::Return(conn),
+        (Route::Accepted(follower), Some(term)) if follower.term != term => Admission::Return(Box::new(conn)),
+        (_, None) => Admission::Return(Box::new(conn)),
         (_, Some(_)) => serve(server, conn),
     }
 }
@@ -116,7 +116,7 @@ fn serve<L: Link>(server: &mut Server, mut conn: ServiceConn<L>) -> Admission<L>
     let Some(client) = index.and_then(|index| server.clients.get(index)) else {
         let peer = if conn.is_direct() { Peer::Client } else { Peer::Follower };
         conn.session.route = Route::Closed(peer);
-        return Admission::Return(conn);
+        return Admission::Return(Box::new(conn));
     };
     let (index, id) = (client.index, client.id);
     if let Route::Dialed(node_id) | Route::Accepted(Follower { node_id, .. }) = conn.session.route {
@@ -169,8 +169,8 @@ impl<L: Link> ServiceConn<L> {
 }
 
 /// Removes the sessions that leave this leader, once they are due. The caller must return them to the relay
-/// before the Raft thread hears of the pause, because followers wait only a short time for their sessions
-/// once the term has changed.
+/// before it reports the pause to the Raft thread, because followers wait only a short time for their
+/// sessions once the term has changed.
 pub fn take_departures(server: &mut Server) -> Vec<(ClientIndex, DetachedSession)> {
     let Some(term) = server.cluster.node().and_then(|node| node.shard.term()) else { return Vec::new() };
     let departures = server.take_departures();

@@ -123,7 +123,7 @@ pub enum LinkId {
     Notice,
 }
 
-/// What an event reports about a link's input.
+/// The state of a link's input after an event.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Readiness {
     /// The link has only become writable.

@@ -36,7 +36,7 @@ impl ServicePort {
                     self.links.insert(index, link);
                     ready.push(index);
                 }
-                Admission::Return(conn) => self.returned.push(conn),
+                Admission::Return(conn) => self.returned.push(*conn),
                 Admission::Closed => {}
             }
         }

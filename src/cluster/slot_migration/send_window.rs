@@ -321,7 +321,9 @@ mod tests {
             let mut window = SendWindow::new(MonoMs::default());
             window.push_key(vec![0; 10 << 20].into());
             assert_eq!(exchange(&mut window, 900), WINDOW_BYTES);
-            pings_ms.iter().for_each(|ms| window.record_round_trip(*ms));
+            for ms in pings_ms {
+                window.record_round_trip(*ms);
+            }
             assert_eq!(exchange(&mut window, 1_800), factor * WINDOW_BYTES);
         }
     }

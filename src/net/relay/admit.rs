@@ -19,7 +19,7 @@ impl Reactor {
                     relay.duplicates.extend(duplicate.map(|duplicate| (index, duplicate)));
                     self.attach_client(index, stream);
                 }
-                Admission::Return(conn) => self.return_to_relay(conn),
+                Admission::Return(conn) => self.return_to_relay(*conn),
                 Admission::Closed => {}
             }
         }

@@ -34,7 +34,9 @@ impl Connection {
     /// Opens a connection, and sends requests that are separated by commas.
     fn with(idx: usize, lines: &str) -> Connection {
         let mut connection = Connection::open(idx).expect("the service port is open");
-        lines.split(", ").for_each(|line| connection.send(&line.split(' ').collect::<Vec<_>>()));
+        for line in lines.split(", ") {
+            connection.send(&line.split(' ').collect::<Vec<_>>());
+        }
         connection.exchange(0);
         connection
     }
@@ -327,7 +329,9 @@ fn sessions_survive_a_failed_handover_and_the_new_term_after_it() {
     run_seeds(2, 10_000, |seed| {
         run_service(seed, || {
             let mut clients = [0, 2].map(|idx| Connection::with(idx, &format!("MULTI, INCR n{idx}")));
-            clients.iter_mut().for_each(|client| client.expect(&["OK", "QUEUED"]));
+            for client in &mut clients {
+                client.expect(&["OK", "QUEUED"]);
+            }
             world(|world| world.stall_disk(1));
             send_command(1, &["CLUSTER", "FAILOVER"]);
             expect_within(1_000, "handover", || world(|world| world.lease_us(0)) == 0)?;
@@ -376,7 +380,9 @@ fn blocked_client_that_disconnects_during_a_handover_pops_nothing() {
                     n.checked_sub(10).map(|n| Connection::with(random(3), &format!("LPUSH jobs{n} 1"))),
                 );
             }
-            producers.iter_mut().for_each(|producer| producer.expect(&["Int(1)"]));
+            for producer in &mut producers {
+                producer.expect(&["Int(1)"]);
+            }
             assert!(world(|world| world.stats.moved_sessions) > 0);
             Connection::with(0, "DBSIZE").expect(&["Int(20)"]);
             Ok(())
@@ -398,7 +404,9 @@ fn unfinished_large_read_continues_on_the_next_leader() {
                 pause(4);
                 hand_over()?;
                 let sorted = r#"Array([Text("1"), Text("2"), Text("3")])"#;
-                readers.iter_mut().for_each(|reader| reader.expect(&[sorted; 100]));
+                for reader in &mut readers {
+                    reader.expect(&[sorted; 100]);
+                }
                 if world(|world| world.stats.moved_reads) > 0 {
                     return Ok(());
                 }
@@ -414,7 +422,9 @@ fn only_sessions_whose_scripts_or_record_are_too_large_are_closed() {
     run_seeds(1, 10, |seed| {
         run_service(seed, || {
             let mut clients = ["INCR n", "EVAL return(1) 0", "INCR m"].map(|line| Connection::with(0, line));
-            clients.iter_mut().for_each(|client| client.expect(&["Int(1)"]));
+            for client in &mut clients {
+                client.expect(&["Int(1)"]);
+            }
             let large = "x".repeat(16 << 20);
             call(0, &["EVAL", &format!("--{large}"), "0"])?;
             world(|world| world.rename_last_service_client(0, &large));

@@ -22,7 +22,7 @@ pub struct ServiceNetwork {
     pub max_delay_us: u64,
 }
 
-/// What a main thread has for its relay after an iteration.
+/// The output of a main thread's iteration for its relay.
 pub struct RelayInput {
     pub state: MainThreadState,
     pub returned: Vec<ServiceConn<TcpLink>>,
@@ -109,7 +109,9 @@ impl SimRelay {
     fn read_inbox(&mut self) {
         for RelayInput { state, returned } in self.inbox.drain(..) {
             self.relay.set_main_state(state);
-            returned.into_iter().for_each(|conn| self.relay.take_back(conn));
+            for conn in returned {
+                self.relay.take_back(conn);
+            }
         }
     }
 }
@@ -157,7 +159,9 @@ impl World {
     pub(super) fn run_relays(&mut self) {
         let network = self.service.as_ref().expect("the service ports are open");
         network.tcp.transmit(self.now, &mut self.rng, network.max_delay_us);
-        (0..self.nodes.len()).for_each(|idx| self.run_relay(idx));
+        for idx in 0..self.nodes.len() {
+            self.run_relay(idx);
+        }
         self.schedule(RELAY_TICK_US, SimEvent::RelayTick);
     }
 

@@ -11,7 +11,7 @@ use std::rc::Rc;
 /// The size of each send and receive buffer.
 const BUFFER_BYTES: usize = 4096;
 
-/// What a socket sends after its data.
+/// The packet that follows the data of a socket.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Ending {
     #[default]
@@ -63,10 +63,13 @@ impl Socket {
     }
 }
 
+/// The two sockets of a connection.
+type Ends = Rc<RefCell<[Socket; 2]>>;
+
 /// Refers to one end of a connection, without keeping it open.
 #[derive(Clone)]
 pub struct SocketRef {
-    ends: Rc<RefCell<[Socket; 2]>>,
+    ends: Ends,
     side: usize,
 }
 
@@ -163,7 +166,7 @@ impl Drop for TcpLink {
 
 /// All connections. Clones refer to the same ones.
 #[derive(Clone, Default)]
-pub struct Tcp(Rc<RefCell<Vec<Rc<RefCell<[Socket; 2]>>>>>);
+pub struct Tcp(Rc<RefCell<Vec<Ends>>>);
 
 impl Tcp {
     /// Returns the two ends of a new connection.

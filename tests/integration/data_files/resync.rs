@@ -127,11 +127,15 @@ fn full_resync_is_refused_while_data_cannot_be_kept() {
     // A directory in the place of the temporary file makes a save fail.
     let pid = client.info("process_id");
     let obstacles = ["temp", "temp-bg"].map(|prefix| dir.path().join(format!("{prefix}-{pid}.rdb")));
-    obstacles.iter().for_each(|obstacle| fs::create_dir(obstacle).unwrap());
+    for obstacle in &obstacles {
+        fs::create_dir(obstacle).unwrap();
+    }
     client.inline(&format!("REPLICAOF 127.0.0.1 {}", wrong.port));
     wait_until("the refusal", || server.log().contains("Refusing the full resync"));
     assert_eq!(key_count(&server), 7);
-    obstacles.iter().for_each(|obstacle| fs::remove_dir(obstacle).unwrap());
+    for obstacle in &obstacles {
+        fs::remove_dir(obstacle).unwrap();
+    }
     wait_for_link(&server);
     assert_eq!(kept_keys(dir.path()), 7);
 }

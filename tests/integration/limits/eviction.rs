@@ -125,7 +125,7 @@ fn value_that_cannot_move_evicts_idle_keys_on_disk_and_stays_near_the_limit() {
 }
 
 #[test]
-fn hot_set_stays_in_memory_beside_a_stream_of_writes() {
+fn hot_set_stays_in_memory_during_a_stream_of_writes() {
     for policy in ["allkeys-lfu", "noeviction"] {
         let server = start(&format!("{SMALL_CACHE} --maxmemory-policy {policy}"));
         let client = &mut server.connect();

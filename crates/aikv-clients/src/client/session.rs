@@ -44,10 +44,7 @@ pub struct SessionRecord {
     lib_name: Binary,
     lib_version: Binary,
     age_ms: u64,
-    no_evict: bool,
-    no_touch: bool,
-    readonly: bool,
-    has_sent_eval: bool,
+    flags: FlagsRecord,
     has_redirect_capability: bool,
     reply_mode: ReplyMode,
     user_name: Binary,
@@ -87,6 +84,15 @@ impl<'de> Deserialize<'de> for Binary {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Binary, D::Error> {
         BASE64_STANDARD.decode(String::deserialize(deserializer)?).map(Binary).map_err(D::Error::custom)
     }
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct FlagsRecord {
+    no_evict: bool,
+    no_touch: bool,
+    readonly: bool,
+    has_sent_eval: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -169,15 +175,7 @@ impl Client {
             db,
             reply,
             info: ClientInfo { name, lib_name, lib_version, created_at, last_active_at: _ },
-            flags:
-                ClientFlags {
-                    is_tracking: _,
-                    is_import_source: false,
-                    no_evict,
-                    no_touch,
-                    readonly,
-                    has_sent_eval,
-                },
+            flags,
             role: ClientRole::Normal,
             authenticated,
             user: Some(user),
@@ -221,10 +219,7 @@ impl Client {
             lib_name: Binary(lib_name.clone()),
             lib_version: Binary(lib_version.clone()),
             age_ms: now.ms_since(*created_at),
-            no_evict: *no_evict,
-            no_touch: *no_touch,
-            readonly: *readonly,
-            has_sent_eval: *has_sent_eval,
+            flags: FlagsRecord::new(*flags)?,
             has_redirect_capability: active_checks.contains(AdmissionFlags::REDIRECT),
             reply_mode: *reply_mode,
             user_name: Binary(user.name.clone()),
@@ -296,6 +291,20 @@ fn subscribed_names(subscriptions: &Subscriptions) -> [Vec<Binary>; 3] {
     SUBSCRIPTION_KINDS.map(|kind| subscriptions.iter(kind).map(|name| Binary(name.to_vec())).collect())
 }
 
+impl FlagsRecord {
+    /// Returns `None` for an import source, which relies on a mode of its leader.
+    fn new(flags: ClientFlags) -> Option<FlagsRecord> {
+        let ClientFlags { is_tracking: _, is_import_source, no_evict, no_touch, readonly, has_sent_eval } =
+            flags;
+        (!is_import_source).then_some(FlagsRecord { no_evict, no_touch, readonly, has_sent_eval })
+    }
+
+    fn restore(self) -> ClientFlags {
+        let FlagsRecord { no_evict, no_touch, readonly, has_sent_eval } = self;
+        ClientFlags { no_evict, no_touch, readonly, has_sent_eval, ..ClientFlags::default() }
+    }
+}
+
 impl MultiRecord {
     fn new(MultiState { queue, aborted }: &MultiState) -> MultiRecord {
         let requests =
@@ -358,10 +367,7 @@ impl SessionRecord {
         client.info.lib_name = self.lib_name.0;
         client.info.lib_version = self.lib_version.0;
         client.info.created_at = MonoMs::from_ms(ctx.now.as_ms().saturating_sub(self.age_ms));
-        client.flags.no_evict = self.no_evict;
-        client.flags.no_touch = self.no_touch;
-        client.flags.readonly = self.readonly;
-        client.flags.has_sent_eval = self.has_sent_eval;
+        client.flags = self.flags.restore();
         client.set_check(AdmissionFlags::REDIRECT, self.has_redirect_capability);
         client.reply_mode = self.reply_mode;
         client.commands = self.commands;

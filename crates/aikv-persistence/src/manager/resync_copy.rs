@@ -102,7 +102,7 @@ impl Persistence {
             return self.is_saving_rdb();
         }
         log::info!("Saving the data of this former primary before the full resync replaces it");
-        // The file of a running save would lack the latest writes.
+        // The file of a running save would miss the latest writes.
         if self.has_child() {
             self.kill_child_now();
         }

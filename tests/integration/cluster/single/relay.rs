@@ -155,7 +155,9 @@ fn short_connections_leave_no_port_of_the_follower_in_time_wait() {
         table.matches(&format!(":{port:04X} 06 ")).count()
     };
     let (follower, before) = ((leader + 1) % 3, count_time_wait());
-    (0..100).for_each(|_| drop(service.connect(follower)));
+    for _ in 0..100 {
+        drop(service.connect(follower));
+    }
     wait_until("the closes", || service.info(follower, "relay_connections") == "0");
     assert!(count_time_wait() < before + 20);
 }
@@ -180,7 +182,9 @@ fn failure_to_relay_is_reported_and_leaves_the_node_ready() {
 #[test]
 fn service_port_of_a_restarted_node_stays_closed_until_the_node_is_ready() {
     let mut service = ServiceCluster::start(&[]);
-    (0..3).for_each(|node| service.cluster.nodes[node].kill());
+    for node in 0..3 {
+        service.cluster.nodes[node].kill();
+    }
     service.restart(0, &[]);
     assert_eq!(service.info(0, "service_state"), "waiting");
     assert!(ServerProcess::try_connect(service.service_ports[0]).is_none());
