@@ -4,12 +4,16 @@ The cluster must have the image IMAGE and a default storage class. One Kubernete
 """
 
 import json
+import shutil
+import tempfile
 import unittest
 import uuid
+from pathlib import Path
 
 from harness import IMAGE, ROOT, run, wait_until
 
 REPOSITORY, TAG = IMAGE.rsplit(":", 1) if ":" in IMAGE.split("/")[-1] else (IMAGE, "latest")
+CHART = ROOT / "packaging/helm/aikv"
 PASSWORD = "first-password"
 # Prints each number whose write was acknowledged.
 WRITER = """for ((n = 0; ; n++)); do
@@ -40,7 +44,7 @@ class ChartTest(unittest.TestCase):
         """Installs or upgrades a release. An upgrade keeps the other values."""
         values = f"image.repository={REPOSITORY},image.tag={TAG},antiAffinity=preferred,{values}"
         flags = ["--install", "--reuse-values", "--set", values.rstrip(","), *(["--wait"] if wait else [])]
-        self.helm("upgrade", release, ROOT / "packaging/helm/aikv", *flags)
+        self.helm("upgrade", release, CHART, *flags)
 
     def start(self, values=""):
         """Installs the release "aikv", and starts a client that keeps writing."""
@@ -122,7 +126,7 @@ class ChartTest(unittest.TestCase):
             self.deploy("fullnameOverride=other")
         flags = ["--reuse-values", "--set", "image.tag=mistyped", "--timeout=5s"]
         with self.assertRaisesRegex(AssertionError, "pre-upgrade"):
-            self.helm("upgrade", "aikv", ROOT / "packaging/helm/aikv", *flags)
+            self.helm("upgrade", "aikv", CHART, *flags)
         self.helm("rollback", "aikv", "1", "--wait")
         self.assert_serves_and_lost_nothing()
 
@@ -147,6 +151,27 @@ class ChartTest(unittest.TestCase):
         self.deploy(f"mode=standalone,auth.password={PASSWORD},{source}", release="aikv2")
         self.run_job("aikv2-restore")
         self.assertEqual(saved - set(self.call("SMEMBERS", "numbers", host="aikv2").split()), set())
+
+    def test_two_aliases_in_a_parent_chart_each_get_their_own_traffic(self):
+        parent, aliases = Path(tempfile.mkdtemp()), ["cache", "queue"]
+        self.addCleanup(shutil.rmtree, parent)
+        shutil.copytree(CHART, parent / "charts/aikv")
+        dependencies = [{"name": "aikv", "version": "*", "alias": alias} for alias in aliases]
+        chart = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies}
+        instance = {"mode": "standalone", "image": {"repository": REPOSITORY, "tag": TAG}, "host": "its own"}
+        values = {"global": {"redis": {"password": PASSWORD}}, **dict.fromkeys(aliases, instance)}
+        (parent / "Chart.yaml").write_text(json.dumps(chart))
+        (parent / "values.yaml").write_text(json.dumps(values))
+        for action in ["install", "upgrade"]:
+            self.helm(action, "shop", parent, "--wait")
+
+        def shell(alias, script):
+            return self.kubectl("exec", f"shop-{alias}-0", "--", "bash", "-c", script)
+
+        cli = f"redis-cli -e -a {PASSWORD}"
+        wait_until("the Service", lambda: shell("cache", f"{cli} -h shop-queue PING"))
+        shell("cache", f"for n in {{1..20}}; do {cli} -h shop-queue RPUSH jobs $n; done")
+        self.assertEqual([shell(alias, f"{cli} LLEN jobs") for alias in aliases], ["0", "20"])
 
     def test_rollback_does_not_bring_back_a_former_password(self):
         self.deploy("mode=standalone")

@@ -1,24 +1,36 @@
-# See docs/guides/kubernetes.md in the AiKv repository.
+# README.md lists these values. See also docs/guides/kubernetes.md in the AiKv repository.
 
 # Shared with a parent chart.
 global:
-  # Replaces the registry in image.repository.
+  # Overrides image.registry.
   imageRegistry: ""
   imagePullSecrets: []
-  # Applies if persistence.storageClass is empty.
+  # These apply in this order if persistence.storageClass is empty.
   storageClass: ""
+  defaultStorageClass: ""
+  redis:
+    # Overrides auth.password.
+    password: ""
 
+# Replaces the chart's name or alias in names and labels. Cannot change after installation.
+nameOverride: ""
 # The name of the Service, the StatefulSet and the Secret. Cannot change after installation.
 fullnameOverride: ""
 # Labels for all objects, and for all pods.
 commonLabels: {}
 podLabels: {}
+# Annotations for all objects except the pods of nodes and jobs.
+commonAnnotations: {}
 
 image:
+  # Replaces the registry in repository.
+  registry: ""
   # Required. No image is published yet: build the repository's Dockerfile and push it to your registry.
   repository: ""
   # The default is the chart's appVersion.
   tag: ""
+  # Overrides tag.
+  digest: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
@@ -37,6 +49,8 @@ shards: 1
 config: {}
 #  maxmemory: 1gb
 #  appendfsync: always
+# Commands that no client can run, such as FLUSHALL.
+disableCommands: []
 
 auth:
   # With false, clients need no password.
@@ -46,6 +60,12 @@ auth:
   # A Secret that holds the password instead, and the password's key in that Secret or in existingSecret.
   existingSecret: ""
   existingSecretPasswordKey: password
+  acl:
+    # More users. A change restarts the pods. The example shows the defaults of the last three fields.
+    users: []
+    #  - {username: app, password: secret, keys: "~*", channels: "&*", commands: "+@all"}
+    # A Secret with an ACL file in the key users.acl instead. A server reads the file when it starts.
+    existingSecret: ""
 
 # A Secret with the keys metrics-password and cluster-secret and, without auth.existingSecret, the password.
 # If this is empty, the chart generates one and keeps it. Tools that use `helm template`, such as Argo CD,
@@ -70,6 +90,8 @@ persistence:
   size: 10Gi
   # Empty selects the default class.
   storageClass: ""
+  # A PersistentVolumeClaim for a standalone server, instead of a new one.
+  existingClaim: ""
 
 backup:
   # s3://BUCKET/PREFIX, or a directory below /backup. Setting this creates the backup and restore CronJobs.
@@ -114,6 +136,24 @@ podSecurityContext:
   runAsNonRoot: true
   seccompProfile: {type: RuntimeDefault}
 
+containerSecurityContext:
+  enabled: true
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+startupProbe: {enabled: true, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 150}
+livenessProbe: {enabled: true, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 3}
+# The threshold must outlast an election.
+readinessProbe: {enabled: true, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 3}
+
+# The PodDisruptionBudget of a cluster. A standalone server has none.
+pdb:
+  create: true
+  maxUnavailable: 1
+  # Overrides maxUnavailable.
+  minAvailable: ""
+
 # Half of limits.memory becomes maxmemory, unless config.maxmemory is set.
 resources:
   requests:
@@ -137,11 +177,12 @@ tolerations: []
 podAnnotations: {}
 priorityClassName: ""
 clusterDomain: cluster.local
-# Additions to the pods of nodes and jobs, for example for an ACL file.
+# Additions to the pods of nodes and jobs.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 # More containers for the pods of nodes.
+initContainers: []
 sidecars: []
 
 # For the pods of nodes, backups and restores, which need no permissions.

@@ -1,5 +1,27 @@
+{{/*
+A parent chart can keep keys of its own among these values, so the schema accepts unknown keys at the top.
+Without a parent, they are mistakes. So are the keys that shape the servers in Bitnami's chart.
+*/}}
+{{- define "aikv.checkKeys" -}}
+{{- $known := `affinity antiAffinity auth backup clusterDomain commonAnnotations commonLabels config
+    containerSecurityContext disableCommands enabled existingSecret extraEnv extraVolumeMounts extraVolumes
+    fullnameOverride global image initContainers livenessProbe mode nameOverride networkPolicy
+    nodeSelector pdb persistence podAnnotations podLabels podSecurityContext priorityClassName prometheusRule
+    readinessProbe replicas resources restore service serviceAccount serviceMonitor shards sidecars
+    startupProbe tls tolerations zones` -}}
+{{- $bitnami := list "architecture" "commonConfiguration" "existingConfigmap" "master" "replica" "sentinel" -}}
+{{- range $key, $_ := .Values -}}
+{{- if has $key $bitnami -}}
+{{- fail (printf `%s would be ignored. See "Move from the Bitnami chart" in docs/guides/kubernetes.md` $key) -}}
+{{- else if and $.Chart.IsRoot (not (has $key (regexSplit `\s+` $known -1))) -}}
+{{- fail (printf "%s is not a value of this chart; see its README.md" $key) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
 {{/* Checks combinations of values. values.schema.json checks each value by itself. */}}
 {{- define "aikv.validate" -}}
+{{- include "aikv.checkKeys" . -}}
 {{- $values := .Values -}}
 {{- $replicas := int (include "aikv.replicas" .) -}}
 {{- $hasDirectory := or (hasPrefix "/" $values.backup.to) (hasPrefix "/" $values.restore.from) -}}
@@ -18,6 +40,13 @@
 {{- fail "set backup.to, or no backups are made" -}}
 {{- else if and (not $values.persistence.enabled) (ne $values.mode "standalone") -}}
 {{- fail "persistence.enabled=false needs mode=standalone, because a cluster node must keep its log" -}}
+{{- else if and $values.persistence.existingClaim
+    (or (ne $values.mode "standalone") (not $values.persistence.enabled)) -}}
+{{- fail "persistence.existingClaim needs mode=standalone and persistence.enabled=true" -}}
+{{- else if and (not $values.readinessProbe.enabled) (ne $values.mode "standalone") -}}
+{{- fail "a cluster needs readinessProbe, or an upgrade would not wait for each node" -}}
+{{- else if and $values.auth.acl.users $values.auth.acl.existingSecret -}}
+{{- fail "auth.acl.users has no effect with auth.acl.existingSecret; remove one of them" -}}
 {{- else if and $values.tls.enabled (not $values.tls.existingSecret) -}}
 {{- fail "set tls.existingSecret to a Secret with the certificate, its key and the CA" -}}
 {{- else if and $values.auth.password
@@ -27,6 +56,11 @@
 {{- fail "auth.existingSecret has the name of the chart's own Secret; rename it, or use existingSecret" -}}
 {{- else if hasKey $values.config "requirepass" -}}
 {{- fail "config.requirepass would override the Secret; set auth.password instead" -}}
+{{- end -}}
+{{- range $values.auth.acl.users -}}
+{{- if eq .username "default" -}}
+{{- fail "auth.acl.users cannot change the user default, which the jobs need; set auth.password instead" -}}
+{{- end -}}
 {{- end -}}
 {{- end -}}
 
@@ -50,15 +84,21 @@
     $size $guide) -}}
 {{- end -}}
 {{- $class := .spec.storageClassName | default "" -}}
-{{- if ne $class ($values.persistence.storageClass | default $values.global.storageClass | default "") -}}
+{{- if ne $class (include "aikv.storageClass" $) -}}
 {{- fail (printf "the storage class is %q and cannot change. Restore a backup into a new release" $class) -}}
 {{- end -}}
 {{- end -}}
 {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items -}}
-{{- $isOwn := deepEqual .spec.selector.matchLabels (include "aikv.selector" $ | fromYaml) -}}
+{{- $isOwn := and (eq (dig "metadata" "annotations" "aikv/templates" "" .) $.Template.BasePath)
+    (eq (dig "spec" "selector" "matchLabels" "app.kubernetes.io/instance" "" .) $.Release.Name) -}}
 {{- if and $isOwn (ne .metadata.name $name) -}}
 {{- fail (printf "another name would start an empty server. Set fullnameOverride=%s" .metadata.name) -}}
 {{- end -}}
+{{- end -}}
+{{- $selector := include "aikv.selector" . | fromYaml -}}
+{{- if and $workload (not (deepEqual $workload.spec.selector.matchLabels $selector)) -}}
+{{- fail (printf "the selector of %s cannot change from %s. Restore nameOverride, or %s" $name
+    (toJson $workload.spec.selector.matchLabels) "uninstall and install again, which keeps the volumes") -}}
 {{- end -}}
 {{- $surplus := printf "data-%s-%d" $name $replicas -}}
 {{- $phase := lookup "v1" "PersistentVolumeClaim" .Release.Namespace $surplus | dig "status" "phase" "" -}}

@@ -1,7 +1,24 @@
-{{/* The limit leaves room for the suffixes of pod names and revision labels. */}}
+{{/* In a parent chart, .Chart.Name is the alias. */}}
+{{- define "aikv.appName" -}}
+{{- .Values.nameOverride | default .Chart.Name | lower | replace "_" "-" -}}
+{{- end -}}
+
+{{/* Takes a name and its greatest length. The hash keeps long names apart that differ only at the end. */}}
+{{- define "aikv.shorten" -}}
+{{- if le (len (first .)) (last .) }}{{ first . }}
+{{- else }}{{ first . | trunc (sub (last .) 7 | int) | trimSuffix "-" }}-{{ first . | sha256sum | trunc 6 }}
+{{- end -}}
+{{- end -}}
+
+{{/*
+An alias is appended even if the release's name contains it, because that name could contain two aliases.
+The limit leaves room for the suffixes of pod names and revision labels.
+*/}}
 {{- define "aikv.name" -}}
-{{- $name := ternary .Release.Name (printf "%s-aikv" .Release.Name) (contains "aikv" .Release.Name) -}}
-{{- .Values.fullnameOverride | default $name | trunc 52 | trimSuffix "-" -}}
+{{- $app := include "aikv.appName" . -}}
+{{- $isRedundant := and (eq $app "aikv") (contains $app .Release.Name) -}}
+{{- $name := ternary .Release.Name (printf "%s-%s" .Release.Name $app) $isRedundant -}}
+{{- include "aikv.shorten" (list (.Values.fullnameOverride | default $name) 52) -}}
 {{- end -}}
 
 {{- define "aikv.secretName" -}}
@@ -26,9 +43,11 @@
 {{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
+{{/* Only the full name is unique, because two dependencies of a parent chart can each contain this chart. */}}
 {{- define "aikv.selector" -}}
-app.kubernetes.io/name: aikv
+app.kubernetes.io/name: {{ include "aikv.appName" . | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
+aikv/fullname: {{ include "aikv.name" . | quote }}
 {{- end -}}
 
 {{- define "aikv.labels" -}}
@@ -42,6 +61,34 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- $root := first . -}}
 {{- merge (include (last .) $root | fromYaml) $root.Values.podLabels (include "aikv.labels" $root | fromYaml)
     | toYaml -}}
+{{- end -}}
+
+{{/* Takes the root context and any number of maps with annotations, which override commonAnnotations. */}}
+{{- define "aikv.annotations" -}}
+{{- $annotations := dict -}}
+{{- range append (rest .) (first .).Values.commonAnnotations -}}
+{{- $annotations = merge $annotations (. | default dict) -}}
+{{- end -}}
+{{- toJson $annotations -}}
+{{- end -}}
+
+{{- define "aikv.storageClass" -}}
+{{- $global := .Values.global -}}
+{{- coalesce .Values.persistence.storageClass $global.storageClass $global.defaultStorageClass | default "" -}}
+{{- end -}}
+
+{{/* The first password, unless it is a random one or comes from an existing Secret. */}}
+{{- define "aikv.chosenPassword" -}}
+{{- if and .Values.auth.enabled (not .Values.auth.existingSecret) -}}
+{{- dig "redis" "password" "" .Values.global | default .Values.auth.password -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "aikv.aclFile" -}}
+{{- range .Values.auth.acl.users -}}
+user {{ .username }} on #{{ sha256sum .password }} {{ dig "keys" "~*" . }} {{ dig "channels" "&*" . }}
+{{- printf " %s\n" (dig "commands" "+@all" .) }}
+{{- end -}}
 {{- end -}}
 
 {{/* The option `port`. Clients always use 6379, which is the service port in single mode. */}}
@@ -74,6 +121,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- define "aikv.jobLabels" -}}
 app.kubernetes.io/name: aikv-job
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
+aikv/fullname: {{ include "aikv.name" . | quote }}
 {{- end -}}
 
 {{- define "aikv.podSettings" -}}
@@ -100,15 +148,16 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{- define "aikv.containerSettings" -}}
 {{- $repository := required "set image.repository to your build of the Dockerfile"
     .Values.image.repository -}}
-{{- with .Values.global.imageRegistry -}}
+{{- with .Values.global.imageRegistry | default .Values.image.registry -}}
 {{- $repository = printf "%s/%s" . (regexReplaceAll "^([^/]*[.:][^/]*|localhost)/" $repository "") -}}
 {{- end -}}
-image: {{ printf "%s:%v" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+{{- $version := printf ":%v" (.Values.image.tag | default .Chart.AppVersion) -}}
+{{- with .Values.image.digest }}{{ $version = print "@" . }}{{ end -}}
+image: {{ print $repository $version | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+{{- if .Values.containerSecurityContext.enabled }}
+securityContext: {{- omit .Values.containerSecurityContext "enabled" | toYaml | nindent 2 }}
+{{- end }}
 {{- end -}}
 
 {{/* The password and the certificates, for a container that connects to the nodes. */}}

@@ -5,6 +5,7 @@ kind: ConfigMap
 metadata:
   name: {{ include "aikv.name" . }}
   labels: {{- include "aikv.labels" . | nindent 4 }}
+  annotations: {{ include "aikv.annotations" (list .) }}
 data:
   replicas: {{ include "aikv.replicas" . | quote }}
   shards: {{ .Values.shards | quote }}

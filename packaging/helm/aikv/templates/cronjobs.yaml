@@ -9,8 +9,9 @@ apiVersion: batch/v1
 kind: CronJob
 metadata:
   {{- /* The name of a CronJob has at most 52 characters. */}}
-  name: {{ $name | trunc 44 | trimSuffix "-" }}-{{ $job }}
+  name: {{ include "aikv.shorten" (list $name 44) }}-{{ $job }}
   labels: {{- include "aikv.labels" $ | nindent 4 }}
+  annotations: {{ include "aikv.annotations" (list $) }}
 spec:
   {{- if $isBackup }}
   schedule: {{ $backup.schedule | quote }}

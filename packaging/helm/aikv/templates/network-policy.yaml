@@ -4,6 +4,7 @@ kind: NetworkPolicy
 metadata:
   name: {{ include "aikv.name" . }}
   labels: {{- include "aikv.labels" . | nindent 4 }}
+  annotations: {{ include "aikv.annotations" (list .) }}
 spec:
   podSelector:
     matchLabels: {{- include "aikv.selector" . | nindent 6 }}

@@ -14,5 +14,6 @@ metadata:
   name: {{ $name }}
   labels:
     {{- merge dict .Values.prometheusRule.labels (include "aikv.labels" . | fromYaml) | toYaml | nindent 4 }}
+  annotations: {{ include "aikv.annotations" (list .) }}
 spec: {{- toYaml $alerts | nindent 2 }}
 {{- end }}

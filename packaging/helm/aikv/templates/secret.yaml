@@ -6,10 +6,10 @@ it, because the volumes outlive the release, nor brings back a former password i
 {{- $name := include "aikv.secretName" . -}}
 {{- $secret := lookup "v1" "Secret" .Release.Namespace $name -}}
 {{- $data := deepCopy ($secret.data | default dict) -}}
-{{- with .Values.auth.password -}}
+{{- with include "aikv.chosenPassword" . -}}
 {{- if ne (b64enc .) ($data.password | default (b64enc .)) -}}
-{{- fail (printf `auth.password differs from the Secret %s. See "%s" in docs/guides/kubernetes.md`
-    $name "Rotate the password") -}}
+{{- fail (printf `the password in the values differs from the Secret %s. See "%s" in %s`
+    $name "Rotate the password" "docs/guides/kubernetes.md") -}}
 {{- end -}}
 {{- $_ := set $data "password" (b64enc .) -}}
 {{- end -}}
@@ -18,7 +18,7 @@ it, because the volumes outlive the release, nor brings back a former password i
 {{- $_ := set $data . (get $data . | default (randAlphaNum 40 | b64enc)) -}}
 {{- end -}}
 {{- if not (deepEqual $data $secret.data) -}}
-{{- if and $secret (ne (dig "metadata" "labels" "app.kubernetes.io/name" "" $secret) "aikv") -}}
+{{- if and $secret (ne (dig "metadata" "labels" "aikv/fullname" "" $secret) $name) -}}
 {{- fail (printf "the Secret %s was not created by this chart; set existingSecret, or use another name"
     $name) -}}
 {{- end -}}
@@ -27,9 +27,8 @@ kind: Secret
 metadata:
   name: {{ $name }}
   labels: {{- include "aikv.labels" . | nindent 4 }}
-  annotations:
-    helm.sh/hook: pre-install,pre-upgrade
-    helm.sh/hook-weight: "-1"
+  {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-weight" "-1" }}
+  annotations: {{ include "aikv.annotations" (list . $hook) }}
 data: {{- toYaml $data | nindent 2 }}
 {{- end }}
 {{- end }}

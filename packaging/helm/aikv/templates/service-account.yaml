@@ -4,7 +4,5 @@ kind: ServiceAccount
 metadata:
   name: {{ include "aikv.serviceAccountName" . }}
   labels: {{- include "aikv.labels" . | nindent 4 }}
-  {{- with .Values.serviceAccount.annotations }}
-  annotations: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  annotations: {{ include "aikv.annotations" (list . .Values.serviceAccount.annotations) }}
 {{- end }}

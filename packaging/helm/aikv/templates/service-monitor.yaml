@@ -6,6 +6,7 @@ kind: Secret
 metadata:
   name: {{ $name }}-metrics-user
   labels: {{- include "aikv.labels" . | nindent 4 }}
+  annotations: {{ include "aikv.annotations" (list .) }}
 stringData:
   username: prometheus
 ---
@@ -15,6 +16,7 @@ metadata:
   name: {{ $name }}
   labels:
     {{- merge dict .Values.serviceMonitor.labels (include "aikv.labels" . | fromYaml) | toYaml | nindent 4 }}
+  annotations: {{ include "aikv.annotations" (list .) }}
 spec:
   selector:
     matchLabels:

@@ -4,9 +4,7 @@ kind: Service
 metadata:
   name: {{ include "aikv.name" . }}
   labels: {{- include "aikv.labels" . | nindent 4 }}
-  {{- with .Values.service.annotations }}
-  annotations: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  annotations: {{ include "aikv.annotations" (list . .Values.service.annotations) }}
 spec:
   type: {{ .Values.service.type }}
   selector: {{- include "aikv.selector" . | nindent 4 }}
@@ -21,6 +19,7 @@ metadata:
   labels:
     {{- include "aikv.labels" . | nindent 4 }}
     app.kubernetes.io/component: nodes
+  annotations: {{ include "aikv.annotations" (list .) }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true

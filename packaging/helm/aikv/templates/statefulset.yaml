@@ -4,12 +4,19 @@
 {{- $isCluster := ne .Values.mode "standalone" -}}
 {{- $tls := .Values.tls -}}
 {{- $portSuffix := ternary "tls-port" "port" $tls.enabled -}}
+{{- $acl := .Values.auth.acl -}}
+{{- $aclSecret := $acl.existingSecret | default (ternary "" (print $name "-acl") (empty $acl.users)) -}}
+{{- $podAnnotations := dict "kubectl.kubernetes.io/default-container" "aikv" -}}
+{{- with include "aikv.aclFile" . -}}
+{{- $_ := set $podAnnotations "aikv/acl-checksum" (sha256sum .) -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{- include "aikv.labels" . | nindent 4 }}
     aikv/mode: {{ .Values.mode }}
+  annotations: {{ include "aikv.annotations" (list . (dict "aikv/templates" .Template.BasePath)) }}
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ include "aikv.replicas" . }}
@@ -21,9 +28,7 @@ spec:
   template:
     metadata:
       labels: {{- include "aikv.podLabels" (list . "aikv.selector") | nindent 8 }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      annotations: {{ merge dict .Values.podAnnotations $podAnnotations | toJson }}
     spec:
       {{- include "aikv.podSettings" . | nindent 6 }}
       serviceAccountName: {{ include "aikv.serviceAccountName" . }}
@@ -55,6 +60,10 @@ spec:
           whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" (eq .Values.zones.spread "required") }}
           labelSelector:
             matchLabels: {{- include "aikv.selector" . | nindent 14 }}
+      initContainers:
+        {{- with .Values.initContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       containers:
         - name: aikv
           {{- include "aikv.containerSettings" . | nindent 10 }}
@@ -92,6 +101,13 @@ spec:
             {{- end }}
             - --cluster-seeds
             - {{ $name }}-nodes.{{ include "aikv.domain" . }}
+            {{- end }}
+            {{- if $aclSecret }}
+            - --aclfile
+            - /etc/aikv/acl/users.acl
+            {{- end }}
+            {{- range .Values.disableCommands }}
+            - {{ printf `--rename-command %s ""` . | quote }}
             {{- end }}
             {{- range $option, $value := .Values.config }}
             - --{{ $option }}
@@ -134,22 +150,15 @@ spec:
             {{- end }}
             - {name: metrics, containerPort: 8379}
           # /livez succeeds while a node loads data or waits for other nodes. A restart would help with neither.
-          startupProbe:
-            httpGet: {path: /livez, port: metrics}
-            periodSeconds: 2
-            timeoutSeconds: 2
-            failureThreshold: 150
-          livenessProbe:
-            httpGet: {path: /livez, port: metrics}
-            periodSeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 3
-          # Unlike /health, /readyz does not depend on other shards. The threshold outlasts an election.
-          readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
-            periodSeconds: 2
-            timeoutSeconds: 2
-            failureThreshold: 3
+          # Unlike /health, /readyz does not depend on other shards.
+          {{- range $probe, $path := dict "startup" "/livez" "liveness" "/livez" "readiness" "/readyz" }}
+          {{- $settings := get $.Values (print $probe "Probe") }}
+          {{- if $settings.enabled }}
+          {{ $probe }}Probe:
+            httpGet: {path: {{ $path }}, port: metrics}
+            {{- omit $settings "enabled" | toYaml | nindent 12 }}
+          {{- end }}
+          {{- end }}
           lifecycle:
             # Keep serving until the Service has stopped sending new connections to this pod.
             preStop:
@@ -158,6 +167,9 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: secrets, mountPath: /etc/aikv/secrets, readOnly: true}
+            {{- if $aclSecret }}
+            - {name: aikv-acl, mountPath: /etc/aikv/acl, readOnly: true}
+            {{- end }}
             {{- include "aikv.clientMounts" . | nindent 12 }}
         {{- with .Values.sidecars }}
         {{- toYaml . | nindent 8 }}
@@ -167,9 +179,16 @@ spec:
           secret:
             secretName: {{ include "aikv.secretName" . }}
             defaultMode: 0440
+        {{- with $aclSecret }}
+        - name: aikv-acl
+          secret: {secretName: {{ . }}, defaultMode: 0440, items: [{key: users.acl, path: users.acl}]}
+        {{- end }}
         {{- include "aikv.clientVolumes" (list . "node") | nindent 8 }}
   {{- if not .Values.persistence.enabled }}
         - {name: data, emptyDir: {}}
+  {{- else if .Values.persistence.existingClaim }}
+        - name: data
+          persistentVolumeClaim: {claimName: {{ .Values.persistence.existingClaim | quote }}}
   {{- else }}
   volumeClaimTemplates:
     - metadata:
@@ -178,7 +197,7 @@ spec:
         labels: {aikv/mode: {{ .Values.mode }}}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass | default .Values.global.storageClass }}
+        {{- with include "aikv.storageClass" . }}
         storageClassName: {{ . }}
         {{- end }}
         resources:
