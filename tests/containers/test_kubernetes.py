@@ -82,6 +82,9 @@ class ChartTest(unittest.TestCase):
         stored = wait_until("the data", lambda: self.call("SMEMBERS", "numbers"))
         self.assertEqual(before - set(stored.split()), set())
 
+    def set_key(self, secret, key, value):
+        self.kubectl("patch", "secret", secret, "--patch", json.dumps({"stringData": {key: value}}))
+
     def run_job(self, cronjob):
         job = self.kubectl("create", "job", cronjob, f"--from=cronjob/{cronjob}", "--output=name")
         self.kubectl("wait", job, "--for=condition=Complete", "--timeout=3m")
@@ -173,9 +176,32 @@ class ChartTest(unittest.TestCase):
         shell("cache", f"for n in {{1..20}}; do {cli} -h shop-queue RPUSH jobs $n; done")
         self.assertEqual([shell(alias, f"{cli} LLEN jobs") for alias in aliases], ["0", "20"])
 
+    def test_existing_secrets_are_used_or_their_missing_key_is_named(self):
+        self.kubectl("create", "secret", "generic", "mine", f"--from-literal=password={PASSWORD}")
+        with self.assertRaisesRegex(AssertionError, "mine has no key cluster-secret"):
+            self.deploy("auth.existingSecret=mine")
+        self.set_key("mine", "cluster-secret", "s" * 40)
+        with tempfile.TemporaryDirectory() as path:
+            request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=aikv -keyout key -out cert"
+            run(*request.split(), cwd=path)
+            self.kubectl("create", "secret", "tls", "certs", "--key=key", "--cert=cert", cwd=path)
+        values = "auth.existingSecret=mine,tls.enabled=true,tls.existingSecret=certs"
+        with self.assertRaisesRegex(AssertionError, "certs has no key ca.crt"):
+            self.deploy(values)
+        self.deploy(f"{values},tls.certCAFilename=tls.crt")
+        self.assertIn("Succeeded", self.helm("test", "aikv"))
+
+        def metrics_password():
+            return self.kubectl("exec", "aikv-0", "--", "cat", "/etc/aikv/secrets/metrics-password")
+
+        self.assertEqual(metrics_password(), PASSWORD)
+        self.set_key("mine", "metrics-password", "other")
+        self.kubectl("delete", "pod", "aikv-0")
+        self.assertEqual(wait_until("the new pod", metrics_password), "other")
+
     def test_rollback_does_not_bring_back_a_former_password(self):
         self.deploy("mode=standalone")
-        self.kubectl("patch", "secret", "aikv", "--patch", '{"data": {"password": "bmV3"}}')
+        self.set_key("aikv", "password", "new")
         self.deploy()
         self.helm("rollback", "aikv", "1")
         self.assertEqual(self.kubectl("get", "secret", "aikv", "--output=jsonpath={.data.password}"), "bmV3")

@@ -57,8 +57,11 @@ auth:
   enabled: true
   # The first password. The default is a random one. To change it later, see the guide.
   password: ""
-  # A Secret that holds the password instead, and the password's key in that Secret or in existingSecret.
+  # A Secret with the password, for a cluster also cluster-secret, and optionally metrics-password. Without an
+  # existing Secret, the chart generates one and keeps it. Tools that use `helm template`, such as Argo CD,
+  # need an existing one, because they would generate other values each time.
   existingSecret: ""
+  # The password's key in that Secret or in existingSecret.
   existingSecretPasswordKey: password
   acl:
     # More users. A change restarts the pods. The example shows the defaults of the last three fields.
@@ -67,9 +70,7 @@ auth:
     # A Secret with an ACL file in the key users.acl instead. A server reads the file when it starts.
     existingSecret: ""
 
-# A Secret with the keys metrics-password and cluster-secret and, without auth.existingSecret, the password.
-# If this is empty, the chart generates one and keeps it. Tools that use `helm template`, such as Argo CD,
-# must set it, because they would generate other values each time.
+# A separate Secret for cluster-secret and metrics-password. Without auth.existingSecret, also for the password.
 existingSecret: ""
 
 # Encrypts all connections except those to the metrics port. See the guide before changing it.
@@ -79,6 +80,7 @@ tls:
   existingSecret: ""
   certFilename: tls.crt
   certKeyFilename: tls.key
+  # For a Secret without a CA, repeat certFilename.
   certCAFilename: ca.crt
   # Whether clients need a certificate from that CA.
   authClients: false

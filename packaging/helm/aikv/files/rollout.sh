@@ -60,11 +60,11 @@ inspect() {
 
 # A new shard starts without slots.
 fill_new_shards() {
-    local host size tls=${TLS_ARGS:-}
+    local host size
     host=$(field "$(api GET pods "$NAME-0")" podIP)
     size=$(node "$host" CLUSTER INFO | sed -n 's/^cluster_size://p')
     # shellcheck disable=SC2086 # The variable holds several arguments.
-    ((size >= SHARDS)) || aikv --rebalance "$host:$NODE_PORT" ${tls#--tls}
+    ((size >= SHARDS)) || aikv --rebalance "$host:$NODE_PORT" ${TLS_ARGS:+--cacert ${TLS_ARGS#*--cacert }}
 }
 
 echo "Waiting until all $REPLICAS pods of $NAME are up to date and ready"

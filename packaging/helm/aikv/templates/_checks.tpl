@@ -52,8 +52,6 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
 {{- else if and $values.auth.password
     (or $values.auth.existingSecret $values.existingSecret (not $values.auth.enabled)) -}}
 {{- fail "auth.password has no effect with an existing Secret or auth.enabled=false; remove one of them" -}}
-{{- else if and (eq $values.auth.existingSecret (include "aikv.name" .)) (not $values.existingSecret) -}}
-{{- fail "auth.existingSecret has the name of the chart's own Secret; rename it, or use existingSecret" -}}
 {{- else if hasKey $values.config "requirepass" -}}
 {{- fail "config.requirepass would override the Secret; set auth.password instead" -}}
 {{- end -}}
@@ -111,5 +109,39 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
 {{- if and (gt $newShards 0) (lt (sub $replicas $workload.spec.replicas) (mul 2 $newShards)) -}}
 {{- fail (printf `each new shard needs two new nodes, so raise replicas too. See "Scale" %s` $guide) -}}
 {{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/*
+Takes the root context, a Secret's name, a key and advice. Accepts a Secret that does not exist yet, and one of
+a parent chart, which this upgrade may change.
+*/}}
+{{- define "aikv.checkKey" -}}
+{{- $release := (first .).Release -}}
+{{- $secret := lookup "v1" "Secret" $release.Namespace (index . 1) -}}
+{{- $owner := dig "metadata" "annotations" "meta.helm.sh/release-name" "" $secret -}}
+{{- if and $secret (ne $owner $release.Name) (not (dig "data" (index . 2) "" $secret)) -}}
+{{- fail (printf "the Secret %s has no key %s. %s" (index . 1) (index . 2) (last .)) -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "aikv.checkSecrets" -}}
+{{- $values := .Values -}}
+{{- $advice := `See "Secrets and GitOps" in docs/guides/kubernetes.md` -}}
+{{- with $values.existingSecret | default $values.auth.existingSecret -}}
+{{- if $values.auth.enabled -}}
+{{- include "aikv.checkKey"
+    (list $ (include "aikv.passwordSecretName" $) (include "aikv.passwordKey" $) $advice) -}}
+{{- end -}}
+{{- if ne $values.mode "standalone" -}}
+{{- include "aikv.checkKey" (list $ . "cluster-secret" $advice) -}}
+{{- end -}}
+{{- $key := ternary "metrics-password" (include "aikv.metricsKey" $) $values.serviceMonitor.enabled -}}
+{{- include "aikv.checkKey" (list $ . $key $advice) -}}
+{{- end -}}
+{{- if $values.tls.enabled -}}
+{{- $advice = printf "Add the CA, or set tls.certCAFilename=%s to trust the certificate's own chain"
+    $values.tls.certFilename -}}
+{{- include "aikv.checkKey" (list . $values.tls.existingSecret $values.tls.certCAFilename $advice) -}}
 {{- end -}}
 {{- end -}}

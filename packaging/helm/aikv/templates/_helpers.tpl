@@ -21,8 +21,9 @@ The limit leaves room for the suffixes of pod names and revision labels.
 {{- include "aikv.shorten" (list (.Values.fullnameOverride | default $name) 52) -}}
 {{- end -}}
 
+{{/* The Secret with the keys cluster-secret and metrics-password. */}}
 {{- define "aikv.secretName" -}}
-{{- .Values.existingSecret | default (include "aikv.name" .) -}}
+{{- coalesce .Values.existingSecret .Values.auth.existingSecret (include "aikv.name" .) -}}
 {{- end -}}
 
 {{- define "aikv.passwordSecretName" -}}
@@ -32,6 +33,12 @@ The limit leaves room for the suffixes of pod names and revision labels.
 {{- define "aikv.passwordKey" -}}
 {{- $isExisting := or .Values.auth.existingSecret .Values.existingSecret -}}
 {{- ternary .Values.auth.existingSecretPasswordKey "password" (not (empty $isExisting)) -}}
+{{- end -}}
+
+{{/* The key that the Secret must have for the metrics port. A Secret of clients can do with the password. */}}
+{{- define "aikv.metricsKey" -}}
+{{- $isShared := and .Values.auth.enabled .Values.auth.existingSecret (not .Values.existingSecret) -}}
+{{- ternary (include "aikv.passwordKey" .) "metrics-password" (not (empty $isShared)) -}}
 {{- end -}}
 
 {{- define "aikv.serviceAccountName" -}}
@@ -79,7 +86,7 @@ aikv/fullname: {{ include "aikv.name" . | quote }}
 
 {{/* The first password, unless it is a random one or comes from an existing Secret. */}}
 {{- define "aikv.chosenPassword" -}}
-{{- if and .Values.auth.enabled (not .Values.auth.existingSecret) -}}
+{{- if .Values.auth.enabled -}}
 {{- dig "redis" "password" "" .Values.global | default .Values.auth.password -}}
 {{- end -}}
 {{- end -}}
@@ -166,7 +173,10 @@ securityContext: {{- omit .Values.containerSecurityContext "enabled" | toYaml | 
 - {name: REDISCLI_AUTH_FILE, value: /etc/aikv/auth/{{ include "aikv.passwordKey" . }}}
 {{- end }}
 {{- if .Values.tls.enabled }}
-- {name: TLS_ARGS, value: {{ printf "--tls %s" (include "aikv.tlsArgs" (list . "")) | quote }}}
+{{- /* redis-cli needs the root certificate, which the chain from a public CA does not contain. */}}
+{{- $hasNoCA := eq .Values.tls.certCAFilename .Values.tls.certFilename }}
+{{- $switches := ternary "--tls --cacertdir /etc/ssl/certs" "--tls" $hasNoCA }}
+- {name: TLS_ARGS, value: {{ printf "%s %s" $switches (include "aikv.tlsArgs" (list . "")) | quote }}}
 {{- end }}
 {{- with .Values.extraEnv }}
 {{ toYaml . }}
@@ -209,9 +219,17 @@ before the Secrets exist, as a hook must.
     items: [{key: {{ include "aikv.passwordKey" $root }}, path: {{ include "aikv.passwordKey" $root }}}]
     {{- end }}
 {{- end }}
-{{- if $root.Values.tls.enabled }}
+{{- $tls := $root.Values.tls }}
+{{- if $tls.enabled }}
 - name: aikv-tls
-  secret: {secretName: {{ $root.Values.tls.existingSecret }}, defaultMode: 0440, optional: {{ $isJob }}}
+  secret:
+    secretName: {{ $tls.existingSecret }}
+    defaultMode: 0440
+    optional: {{ $isJob }}
+    items:
+      {{- range list $tls.certFilename $tls.certKeyFilename $tls.certCAFilename | uniq }}
+      - {key: {{ . }}, path: {{ . }}}
+      {{- end }}
 {{- end }}
 {{- with $root.Values.extraVolumes }}
 {{ toYaml . }}

@@ -2,7 +2,7 @@
 This Secret is a hook, and only exists in a revision that creates it or adds a key. Helm thus neither deletes
 it, because the volumes outlive the release, nor brings back a former password in a rollback.
 */ -}}
-{{- if not .Values.existingSecret -}}
+{{- if not (or .Values.existingSecret .Values.auth.existingSecret) -}}
 {{- $name := include "aikv.secretName" . -}}
 {{- $secret := lookup "v1" "Secret" .Release.Namespace $name -}}
 {{- $data := deepCopy ($secret.data | default dict) -}}
@@ -13,8 +13,7 @@ it, because the volumes outlive the release, nor brings back a former password i
 {{- end -}}
 {{- $_ := set $data "password" (b64enc .) -}}
 {{- end -}}
-{{- $keys := list "metrics-password" "cluster-secret" -}}
-{{- range ternary (append $keys "password") $keys (not .Values.auth.existingSecret) -}}
+{{- range list "password" "metrics-password" "cluster-secret" -}}
 {{- $_ := set $data . (get $data . | default (randAlphaNum 40 | b64enc)) -}}
 {{- end -}}
 {{- if not (deepEqual $data $secret.data) -}}

@@ -1,5 +1,6 @@
 {{- include "aikv.validate" . -}}
 {{- include "aikv.checkChange" . -}}
+{{- include "aikv.checkSecrets" . -}}
 {{- $name := include "aikv.name" . -}}
 {{- $isCluster := ne .Values.mode "standalone" -}}
 {{- $tls := .Values.tls -}}
@@ -176,9 +177,19 @@ spec:
         {{- end }}
       volumes:
         - name: secrets
-          secret:
-            secretName: {{ include "aikv.secretName" . }}
+          projected:
             defaultMode: 0440
+            sources:
+              # Without one of these keys, the pod does not start, and its events name the key.
+              - secret:
+                  name: {{ include "aikv.secretName" . }}
+                  items:
+                    - {key: {{ include "aikv.metricsKey" . }}, path: metrics-password}
+                    {{- if $isCluster }}
+                    - {key: cluster-secret, path: cluster-secret}
+                    {{- end }}
+              # The later source wins, so a key metrics-password applies whenever it exists.
+              - secret: {name: {{ include "aikv.secretName" . }}}
         {{- with $aclSecret }}
         - name: aikv-acl
           secret: {secretName: {{ . }}, defaultMode: 0440, items: [{key: users.acl, path: users.acl}]}
