@@ -40,15 +40,15 @@ class ChartTest(unittest.TestCase):
     def helm(self, *arguments):
         return run("helm", "--namespace", self.namespace, *arguments)
 
-    def deploy(self, values="", release="aikv", wait=True):
+    def deploy(self, values="", release="aikv", wait=True, flags=()):
         """Installs or upgrades a release. An upgrade keeps the other values."""
         values = f"image.repository={REPOSITORY},image.tag={TAG},antiAffinity=preferred,{values}"
-        flags = ["--install", "--reuse-values", "--set", values.rstrip(","), *(["--wait"] if wait else [])]
-        self.helm("upgrade", release, CHART, *flags)
+        flags = [*flags, "--set", values.rstrip(","), *(["--wait"] if wait else [])]
+        self.helm("upgrade", release, CHART, "--install", "--reuse-values", *flags)
 
-    def start(self, values=""):
+    def start(self, values="", **options):
         """Installs the release "aikv", and starts a client that keeps writing."""
-        self.deploy(f"auth.password={PASSWORD},{values}")
+        self.deploy(f"auth.password={PASSWORD},{values}", **options)
         image = ["--image", IMAGE, "--image-pull-policy=IfNotPresent", f"--env=REDISCLI_AUTH={PASSWORD}"]
         self.kubectl("run", "client", *image, "--command", "--", "bash", "-c", f"trap exit TERM; {WRITER}")
         wait_until("the first write", self.acknowledged)
@@ -82,6 +82,14 @@ class ChartTest(unittest.TestCase):
         stored = wait_until("the data", lambda: self.call("SMEMBERS", "numbers"))
         self.assertEqual(before - set(stored.split()), set())
 
+    def claims(self):
+        return self.kubectl("get", "pvc", "--output=jsonpath={.items[*].metadata.uid}").split()
+
+    def assert_voters(self, count):
+        """Both Raft groups must reach this number of voters, all of them available."""
+        expected = f"voters={count} voters_available={count}"
+        wait_until(expected, lambda: self.call_node("aikv-0", "CLUSTER", "RAFT").count(expected) == 2)
+
     def set_key(self, secret, key, value):
         self.kubectl("patch", "secret", secret, "--patch", json.dumps({"stringData": {key: value}}))
 
@@ -92,6 +100,7 @@ class ChartTest(unittest.TestCase):
     def test_installation_survives_the_loss_of_the_leader(self):
         self.start()
         self.assertIn("Succeeded", self.helm("test", "aikv"))
+        self.assertNotIn("aikv-test", self.kubectl("get", "pods", "--output=name"))
         (leader,) = [pod for pod in self.pods() if self.call_node(pod, "ROLE").startswith("master")]
         self.kubectl("delete", "pod", leader, "--force", "--grace-period=0")
         self.assert_serves_and_lost_nothing()
@@ -124,12 +133,13 @@ class ChartTest(unittest.TestCase):
         self.assert_serves_and_lost_nothing()
 
     def test_rollback_follows_an_upgrade_whose_hook_has_failed(self):
-        self.start()
+        self.start("replicas=4")
         with self.assertRaisesRegex(AssertionError, "Set fullnameOverride=aikv"):
             self.deploy("fullnameOverride=other")
-        flags = ["--reuse-values", "--set", "image.tag=mistyped", "--timeout=5s"]
+        with self.assertRaisesRegex(AssertionError, "selector of aikv cannot change"):
+            self.deploy("nameOverride=other,fullnameOverride=aikv")
         with self.assertRaisesRegex(AssertionError, "pre-upgrade"):
-            self.helm("upgrade", "aikv", CHART, *flags)
+            self.deploy("replicas=3,image.tag=mistyped", flags=["--timeout=5s"])
         self.helm("rollback", "aikv", "1", "--wait")
         self.assert_serves_and_lost_nothing()
 
@@ -141,8 +151,53 @@ class ChartTest(unittest.TestCase):
         self.deploy("replicas=3")
         groups = self.call_node("aikv-0", "CLUSTER", "RAFT")
         self.assertEqual(groups.count("voters=3 voters_available=3"), 2, groups)
-        wait_until("three claims", lambda: len(self.kubectl("get", "pvc", "-oname").split()) == 3)
+        wait_until("three claims", lambda: len(self.claims()) == 3)
         self.assertEqual(self.ready_pods(), original)
+        self.assert_serves_and_lost_nothing()
+
+    def test_failed_scale_in_keeps_the_volumes_and_can_be_rolled_back(self):
+        self.start("replicas=5")
+        claims = self.claims()
+        # Kubernetes rejects the StatefulSet, so the pods stay. Then it rejects the Service, so they go.
+        for count, mistake in enumerate(["podLabels.a=not valid", "service.annotations.not valid=a"], 1):
+            with self.assertRaisesRegex(AssertionError, "not valid"):
+                self.deploy(f"replicas=3,{mistake}")
+            self.assert_voters(3)
+            self.helm("rollback", "aikv", "1", "--wait")
+            self.assert_voters(5)
+            self.assertEqual(self.claims(), claims)
+            kept = self.kubectl("exec", "aikv-4", "--", "bash", "-c", "ls -d /data/kept-*/cluster")
+            self.assertEqual(len(kept.split()), count)
+        self.assert_serves_and_lost_nothing()
+
+    def test_upgrade_needs_no_job_unless_it_scales_in(self):
+        self.deploy()
+        self.kubectl("create", "quota", "no-more-pods", "--hard=pods=3")
+        self.deploy("service.port=6380", flags=["--timeout=1m"])
+        self.assertIn('"helm.sh/hook":"pre-rollback"', self.helm("get", "hooks", "aikv"))
+
+    def test_jobs_refuse_an_api_server_with_another_name(self):
+        alias = ["create", "service", "externalname", "api", "--external-name"]
+        self.kubectl(*alias, "kubernetes.default.svc.cluster.local")
+        self.deploy("extraEnv[0].name=KUBERNETES_SERVICE_HOST,extraEnv[0].value=api", wait=False)
+        logs = ["logs", "--selector=app.kubernetes.io/name=aikv-job"]
+        wait_until("the refusal", lambda: "hostname mismatch" in self.kubectl(*logs))
+
+    def test_role_edit_installs_and_scales_in_without_the_jobs(self):
+        self.kubectl("create", "rolebinding", "deployer", "--clusterrole=edit", "--user=deployer")
+        deployer = ["--kube-as-user=deployer"]
+        self.start("jobs.enabled=false,replicas=5", flags=deployer)
+        with self.assertRaisesRegex(AssertionError, "one node at a time"):
+            self.deploy("replicas=3", flags=deployer)
+        node_id = self.call_node("aikv-4", "CLUSTER", "MYID")
+        self.deploy("replicas=4", flags=deployer)
+        self.kubectl("wait", "--for=delete", "pod/aikv-4", "--timeout=2m")
+        # The jobs must not delete the volume of a node that is still a member.
+        self.deploy("jobs.enabled=true")
+        self.assertEqual(len(self.claims()), 5)
+        self.call_node("aikv-0", "CLUSTER", "FORGET", node_id)
+        self.deploy()
+        wait_until("four claims", lambda: len(self.claims()) == 4)
         self.assert_serves_and_lost_nothing()
 
     def test_backup_is_restored_into_a_new_release(self):

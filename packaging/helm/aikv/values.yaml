@@ -107,7 +107,6 @@ backup:
   keep: 14
   # More arguments for aikv --backup.
   extraArgs: []
-  # Also applies to the chart's other jobs.
   resources:
     requests:
       cpu: 100m
@@ -119,6 +118,18 @@ restore:
   from: ""
   # More arguments for aikv --import, for example --replace.
   extraArgs: []
+
+# The jobs that repair and scale a cluster. They need Roles and access to the Kubernetes API.
+jobs:
+  # With false, the role `edit` can install the chart. The guide has the manual steps.
+  enabled: true
+  annotations: {}
+  # Also for backups, restores and `helm test`. Turn off a mesh's sidecar here, or these pods never end.
+  podAnnotations: {}
+  # Also for `helm test`. A ResourceQuota can require the limits.
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+    limits: {cpu: 500m, memory: 128Mi}
 
 # Limits incoming connections. The nodes and jobs of this release can always connect.
 networkPolicy:

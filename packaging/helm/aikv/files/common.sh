@@ -33,29 +33,44 @@ probe() {
 }
 
 # Usage: api METHOD RESOURCE NAME. Prints the object as JSON, or nothing if it does not exist. The server's
-# certificate must come from the cluster's CA. As between nodes, its host name is not checked.
+# certificate must come from the cluster's CA, and be valid for KUBERNETES_SERVICE_HOST.
 api() {
     local account=/var/run/secrets/kubernetes.io/serviceaccount host=$KUBERNETES_SERVICE_HOST
-    local group=api/v1 reply
+    local group=api/v1 reply check=(-verify_hostname "$host")
+    if [[ $host =~ :|^[0-9.]+$ ]]; then check=(-verify_ip "$host" -noservername); fi
     if [ "$2" = statefulsets ]; then group=apis/apps/v1; fi
     if [ "$2" = jobs ]; then group=apis/batch/v1; fi
     if [[ $host == *:* ]]; then host=[$host]; fi
     reply=$(printf '%s\r\n' "$1 /$group/namespaces/$NAMESPACE/$2/$3 HTTP/1.0" "Host: $host" \
         "Authorization: Bearer $(<$account/token)" '' |
         timeout 20 openssl s_client -quiet -verify_quiet -verify_return_error -no-CApath -no-CAstore \
-            -CAfile $account/ca.crt -servername kubernetes.default.svc \
-            -connect "$host:$KUBERNETES_SERVICE_PORT") || true
+            -CAfile $account/ca.crt "${check[@]}" -connect "$host:$KUBERNETES_SERVICE_PORT") || true
     case $reply in
         HTTP/1.?\ 2*) echo "${reply#*$'\r\n\r\n'}" ;;
         HTTP/1.?\ 404*) ;;
-        *) fail "the Kubernetes API did not accept $*. Check the job's Role and network policies:" \
-            "$(field "$reply" message)" ;;
+        *) fail "the Kubernetes API did not accept $*. Check the job's Role and network policies, or" \
+            "set jobs.enabled=false. $(field "$reply" message)" ;;
     esac
 }
 
 # Usage: field JSON NAME. Prints the first string or number of that name, or nothing.
 field() {
     if [[ $1 =~ \"$2\":\"?([^\",{}]+) ]]; then echo "${BASH_REMATCH[1]}"; fi
+}
+
+# Usage: find_nodes COUNT. Sets `hosts` and `ids`, by ordinal, for those of the first COUNT pods that respond.
+# Counts the nodes that belong to a cluster in `members`.
+find_nodes() {
+    local n pod host id
+    hosts=() ids=() members=0
+    for ((n = 0; n < $1; n++)); do
+        pod=$(api GET pods "$NAME-$n")
+        host=$(field "$pod" podIP)
+        if [ -n "$host" ] && id=$(node "$host" CLUSTER MYID); then
+            hosts[n]=$host ids[n]=$id
+            is_empty "$host" || ((++members))
+        fi
+    done
 }
 
 # Usage: retry SECONDS COMMAND...

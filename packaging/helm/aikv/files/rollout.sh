@@ -3,12 +3,14 @@
 #
 # Kubernetes replaces one pod and waits until it is ready, which it never is without a quorum. This script
 # therefore replaces the outdated pods that are not ready either. It never touches a pod that is ready.
+# After a failed scale-in, it also replaces the pods of forgotten nodes, so that rejoin.sh runs.
 
 # Outlasts an election, and the time for which Kubernetes still shows its effect.
 UNREADY_SECONDS=20
 # Applies while a new pod is pending, which may be the fault of the new revision.
 UNPROVEN_UNREADY_SECONDS=120
 READY='"type":"Ready",[^}]*"status":"True"'
+FORGOTTEN='has forgotten this node'
 declare -A unready_since
 
 # A node that waits to found the cluster keeps the counts with which it started.
@@ -18,6 +20,15 @@ has_old_counts() {
         counts=$(for name in initial-nodes shards; do node "$1" CONFIG GET cluster-$name | sed 1d; done) &&
         [ "$counts" != "$REPLICAS"$'\n'"$SHARDS" ]
 }
+
+# While the shrink job of a later change runs, such a node must stay out.
+must_rejoin() {
+    local job
+    [[ -n $1 && $(probe "$1" /readyz) =~ $FORGOTTEN ]] &&
+        job=$(api GET jobs "$NAME-shrink") && [ -z "$(field "$job" active)" ]
+}
+
+needs_restart() { has_old_counts "$1" || must_rejoin "$1"; }
 
 # Sets `stuck` to the pods that need replacing, and `is_done`.
 inspect() {
@@ -39,7 +50,7 @@ inspect() {
         uid=$(field "$pod" uid)
         if [ "$(field "$pod" controller-revision-hash)" != "$revision" ]; then
             is_done=
-        elif [[ $pod =~ $READY ]] || ! has_old_counts "$(field "$pod" podIP)"; then
+        elif [[ $pod =~ $READY ]] || ! needs_restart "$(field "$pod" podIP)"; then
             # A revision that cannot start must not spread. Init containers do not count.
             case $pod in
                 *'"containerStatuses":'*'"started":false'*) can_start= ;;
@@ -70,7 +81,7 @@ fill_new_shards() {
 echo "Waiting until all $REPLICAS pods of $NAME are up to date and ready"
 while inspect; [ -z "$is_done" ]; do
     for pod in "${stuck[@]}"; do
-        echo "Replacing $pod, which is outdated and has not been ready for $UNREADY_SECONDS s"
+        echo "Replacing $pod, which is outdated or forgotten, and has not been ready for $UNREADY_SECONDS s"
         api DELETE pods "$pod" >/dev/null
     done
     sleep 5

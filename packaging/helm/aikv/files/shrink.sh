@@ -1,24 +1,9 @@
 # shellcheck shell=bash
 # Runs before an upgrade or a rollback. Takes the nodes out of the cluster whose pods Helm is about to remove.
 # A failure stops Helm. The script can be repeated after any interruption.
+# The volumes stay until cleanup.sh runs, because the change can still fail.
 
 GUIDE='See "Scale" in docs/guides/kubernetes.md'
-# The addresses and node IDs of the pods that respond, by ordinal.
-hosts=() ids=()
-
-# Sets `hosts` and `ids`, and counts the nodes that belong to a cluster in `members`.
-find_nodes() {
-    local n pod host id
-    hosts=() ids=() members=0
-    for ((n = 0; n < current; n++)); do
-        pod=$(api GET pods "$NAME-$n")
-        host=$(field "$pod" podIP)
-        if [ -n "$host" ] && id=$(node "$host" CLUSTER MYID); then
-            hosts[n]=$host ids[n]=$id
-            is_empty "$host" || ((++members))
-        fi
-    done
-}
 
 check_remaining_nodes() {
     local n reason shard
@@ -47,23 +32,13 @@ forget() {
     fi
 }
 
-# Usage: is_replaced ORDINAL UID
-is_replaced() {
-    local pod
-    pod=$(api GET pods "$NAME-$1")
-    [ "$(field "$pod" uid)" != "$2" ] && [ -n "$(field "$pod" nodeName)" ]
-}
-
 # A stopping node leaves the Service, hands over leadership and drains its clients. Its pod then returns as a
 # forgotten node, which is never ready.
 stop_and_forget() {
-    local pod
     echo "Stopping $NAME-$1"
-    pod=$(api DELETE pods "$NAME-$1")
+    api DELETE pods "$NAME-$1" >/dev/null
     retry 70 is_down "${hosts[$1]}" || fail "$NAME-$1 does not stop. Check its log, and repeat the upgrade"
     forget "${ids[$1]}"
-    # A scheduled pod holds on to its claim. A pending one would get a new claim, and join again.
-    retry 30 is_replaced "$1" "$(field "$pod" uid)" || true
 }
 
 remove_nodes() {
@@ -85,7 +60,7 @@ api DELETE jobs "$ROLLOUT_JOB?propagationPolicy=Background" >/dev/null
 workload=$(api GET statefulsets "$NAME")
 current=$(field "$workload" replicas)
 ((${current:-0} > REPLICAS)) || exit 0
-find_nodes
+find_nodes "$current"
 if ((${#ids[@]} > 0 && members == 0)); then
     echo "The cluster has not been founded yet, so there is no node to remove"
     exit 0
@@ -94,12 +69,8 @@ check_remaining_nodes
 remove_nodes
 # A pending pod can take the place of one that was stopped, and join.
 while ((${#ids[@]} < current || members < ${#ids[@]})) && retry 30 has_surplus_node; do
-    find_nodes
+    find_nodes "$current"
     check_remaining_nodes
     remove_nodes
-done
-# A forgotten node cannot join again, so its volume would break a later increase of `replicas`.
-for ((n = REPLICAS; n < current; n++)); do
-    api DELETE persistentvolumeclaims "data-$NAME-$n" >/dev/null
 done
 echo "The cluster has $REPLICAS nodes"

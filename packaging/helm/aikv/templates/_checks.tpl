@@ -5,7 +5,7 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
 {{- define "aikv.checkKeys" -}}
 {{- $known := `affinity antiAffinity auth backup clusterDomain commonAnnotations commonLabels config
     containerSecurityContext disableCommands enabled existingSecret extraEnv extraVolumeMounts extraVolumes
-    fullnameOverride global image initContainers livenessProbe mode nameOverride networkPolicy
+    fullnameOverride global image initContainers jobs livenessProbe mode nameOverride networkPolicy
     nodeSelector pdb persistence podAnnotations podLabels podSecurityContext priorityClassName prometheusRule
     readinessProbe replicas resources restore service serviceAccount serviceMonitor shards sidecars
     startupProbe tls tolerations zones` -}}
@@ -105,6 +105,9 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
     $surplus "or delete the claim if its node is not in the cluster") -}}
 {{- end -}}
 {{- with and (dig "status" "readyReplicas" 0 $workload) (lookup "v1" "ConfigMap" .Release.Namespace $name) -}}
+{{- if and (not $values.jobs.enabled) (gt (sub $workload.spec.replicas $replicas) 1) -}}
+{{- fail (printf `without the jobs, remove one node at a time. See "Run without the jobs" %s` $guide) -}}
+{{- end -}}
 {{- $newShards := sub $values.shards .data.shards -}}
 {{- if and (gt $newShards 0) (lt (sub $replicas $workload.spec.replicas) (mul 2 $newShards)) -}}
 {{- fail (printf `each new shard needs two new nodes, so raise replicas too. See "Scale" %s` $guide) -}}

@@ -262,7 +262,7 @@ containers:
       - {{ toJson . }}
       {{- end }}
       {{- include "aikv.clientEnv" $root | nindent 6 }}
-    resources: {{- toYaml $root.Values.backup.resources | nindent 6 }}
+    resources: {{- toYaml $root.Values.jobs.resources | nindent 6 }}
     volumeMounts: {{- include "aikv.clientMounts" $root | nindent 6 }}
 volumes: {{- include "aikv.clientVolumes" (list $root "job") | nindent 2 }}
 {{- end -}}

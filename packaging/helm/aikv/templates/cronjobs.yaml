@@ -29,6 +29,7 @@ spec:
       template:
         metadata:
           labels: {{- include "aikv.podLabels" (list $ "aikv.jobLabels") | nindent 12 }}
+          annotations: {{ $.Values.jobs.podAnnotations | default dict | toJson }}
         spec:
           {{- include "aikv.podSettings" $ | nindent 10 }}
           serviceAccountName: {{ include "aikv.serviceAccountName" $ }}

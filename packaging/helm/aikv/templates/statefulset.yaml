@@ -65,6 +65,13 @@ spec:
         {{- with .Values.initContainers }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+        {{- if $isCluster }}
+        - name: rejoin
+          {{- include "aikv.containerSettings" . | nindent 10 }}
+          command: [bash, -c, {{ .Files.Get "files/rejoin.sh" | toJson }}]
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts: [{name: data, mountPath: /data}]
+        {{- end }}
       containers:
         - name: aikv
           {{- include "aikv.containerSettings" . | nindent 10 }}
