@@ -105,6 +105,8 @@ backup:
   schedule: "0 3 * * *"
   suspend: false
   keep: 14
+  # Identifies these backups for keep and for a restore. The default is FULLNAME.NAMESPACE.
+  name: ""
   # More arguments for aikv --backup.
   extraArgs: []
   resources:

@@ -1,6 +1,8 @@
 {{- $backup := .Values.backup -}}
 {{- $name := include "aikv.name" . -}}
 {{- $server := printf "%s.%s:%v" $name (include "aikv.domain" .) .Values.service.port -}}
+{{- /* Unlike the server's own ID, this name survives the loss of the volumes. */ -}}
+{{- $source := $backup.name | default (printf "%s.%s" $name .Release.Namespace) -}}
 {{- range $job, $location := dict "backup" $backup.to "restore" (.Values.restore.from | default $backup.to) }}
 {{- if $location }}
 {{- $isBackup := eq $job "backup" }}
@@ -41,7 +43,7 @@ spec:
               command: [aikv]
               {{- $args := list "--import" $location "--to" $server }}
               {{- if $isBackup }}
-              {{- $args = list "--backup" $server "--to" $location "--keep" $backup.keep }}
+              {{- $args = list "--backup" $server "--to" $location "--keep" $backup.keep "--name" $source }}
               {{- end }}
               {{- if $.Values.tls.enabled }}
               {{- $tlsArgs := include "aikv.tlsArgs" (list $ (ternary "from-" "to-" $isBackup)) }}
