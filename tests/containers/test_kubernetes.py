@@ -159,9 +159,9 @@ class ChartTest(unittest.TestCase):
         self.start("replicas=5")
         claims = self.claims()
         # Kubernetes rejects the StatefulSet, so the pods stay. Then it rejects the Service, so they go.
-        for count, mistake in enumerate(["podLabels.a=not valid", "service.annotations.not valid=a"], 1):
+        for count, mistake in enumerate(["podAnnotations", "service.annotations"], 1):
             with self.assertRaisesRegex(AssertionError, "not valid"):
-                self.deploy(f"replicas=3,{mistake}")
+                self.deploy(f"replicas=3,{mistake}.not valid=a")
             self.assert_voters(3)
             self.helm("rollback", "aikv", "1", "--wait")
             self.assert_voters(5)

@@ -70,7 +70,7 @@ auth:
     # A Secret with an ACL file in the key users.acl instead. A server reads the file when it starts.
     existingSecret: ""
 
-# A separate Secret for cluster-secret and metrics-password. Without auth.existingSecret, also for the password.
+# A separate Secret for cluster-secret, metrics-password and, without auth.existingSecret, the password.
 existingSecret: ""
 
 # Encrypts all connections except those to the metrics port. See the guide before changing it.

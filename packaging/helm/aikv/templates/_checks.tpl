@@ -9,10 +9,11 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
     nodeSelector pdb persistence podAnnotations podLabels podSecurityContext priorityClassName prometheusRule
     readinessProbe replicas resources restore service serviceAccount serviceMonitor shards sidecars
     startupProbe tls tolerations zones` -}}
-{{- $bitnami := list "architecture" "commonConfiguration" "existingConfigmap" "master" "replica" "sentinel" -}}
+{{- $bitnami := splitList " " "architecture commonConfiguration existingConfigmap master replica sentinel" -}}
 {{- range $key, $_ := .Values -}}
 {{- if has $key $bitnami -}}
-{{- fail (printf `%s would be ignored. See "Move from the Bitnami chart" in docs/guides/kubernetes.md` $key) -}}
+{{- fail (printf `%s would be ignored. See "Move from the Bitnami chart" in docs/guides/kubernetes.md`
+    $key) -}}
 {{- else if and $.Chart.IsRoot (not (has $key (regexSplit `\s+` $known -1))) -}}
 {{- fail (printf "%s is not a value of this chart; see its README.md" $key) -}}
 {{- end -}}
@@ -116,8 +117,8 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
 {{- end -}}
 
 {{/*
-Takes the root context, a Secret's name, a key and advice. Accepts a Secret that does not exist yet, and one of
-a parent chart, which this upgrade may change.
+Takes the root context, a Secret's name, a key and advice. Accepts a Secret that does not exist yet, and one
+of a parent chart, which this upgrade may change.
 */}}
 {{- define "aikv.checkKey" -}}
 {{- $release := (first .).Release -}}

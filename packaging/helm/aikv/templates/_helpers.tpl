@@ -35,7 +35,7 @@ The limit leaves room for the suffixes of pod names and revision labels.
 {{- ternary .Values.auth.existingSecretPasswordKey "password" (not (empty $isExisting)) -}}
 {{- end -}}
 
-{{/* The key that the Secret must have for the metrics port. A Secret of clients can do with the password. */}}
+{{/* The key for the metrics port that must exist. In auth.existingSecret, the password is enough. */}}
 {{- define "aikv.metricsKey" -}}
 {{- $isShared := and .Values.auth.enabled .Values.auth.existingSecret (not .Values.existingSecret) -}}
 {{- ternary (include "aikv.passwordKey" .) "metrics-password" (not (empty $isShared)) -}}
@@ -50,7 +50,7 @@ The limit leaves room for the suffixes of pod names and revision labels.
 {{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
-{{/* Only the full name is unique, because two dependencies of a parent chart can each contain this chart. */}}
+{{/* Only the full name is unique, because two dependencies of a parent can each contain this chart. */}}
 {{- define "aikv.selector" -}}
 app.kubernetes.io/name: {{ include "aikv.appName" . | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -81,7 +81,8 @@ aikv/fullname: {{ include "aikv.name" . | quote }}
 
 {{- define "aikv.storageClass" -}}
 {{- $global := .Values.global -}}
-{{- coalesce .Values.persistence.storageClass $global.storageClass $global.defaultStorageClass | default "" -}}
+{{- coalesce .Values.persistence.storageClass $global.storageClass $global.defaultStorageClass
+    | default "" -}}
 {{- end -}}
 
 {{/* The first password, unless it is a random one or comes from an existing Secret. */}}

@@ -8,10 +8,11 @@ The second is no hook, because `helm upgrade --wait` would run that only after t
 {{- if and .Values.jobs.enabled (ne .Values.mode "standalone") }}
 {{- $name := include "aikv.name" . }}
 {{- $replicas := int (include "aikv.replicas" .) }}
-{{- $workload := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $isBlind := not (or $workload (lookup "v1" "ConfigMap" .Release.Namespace $name)) }}
+{{- $namespace := .Release.Namespace }}
+{{- $workload := lookup "apps/v1" "StatefulSet" $namespace $name }}
+{{- $isBlind := not (or $workload (lookup "v1" "ConfigMap" $namespace $name)) }}
 {{- $mayShrink := or $isBlind (gt (int (dig "spec" "replicas" 0 $workload)) $replicas) }}
-{{- $surplus := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-%d" $name $replicas) }}
+{{- $surplus := printf "data-%s-%d" $name $replicas | lookup "v1" "PersistentVolumeClaim" $namespace }}
 {{- $hooks := dict "shrink" (ternary "pre-upgrade,pre-rollback" "pre-rollback" $mayShrink)
     "cleanup" (ternary "post-upgrade,post-rollback" "post-rollback" (or $mayShrink (not (empty $surplus)))) }}
 {{- $labels := include "aikv.podLabels" (list $ "aikv.jobLabels") }}
@@ -19,6 +20,7 @@ The second is no hook, because `helm upgrade --wait` would run that only after t
 {{- $hash := list $.Release.Revision (include "aikv.scriptPod" (list $ "rollout")) $labels $.Values.jobs
     (include (print $.Template.BasePath "/statefulset.yaml") $) | toJson | sha256sum }}
 {{- $rolloutJob := printf "%s-rollout-%s" ($name | trunc 44 | trimSuffix "-") (trunc 8 $hash) }}
+{{- $variable := dict "name" "ROLLOUT_JOB" "value" $rolloutJob }}
 {{- /* A hook does not know the present number of pods, and can remove up to 100. */}}
 {{- $kept := list }}
 {{- $removed := list }}
@@ -72,7 +74,7 @@ kind: RoleBinding
 metadata: {{- toYaml $metadata | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $account }}}
 subjects:
-  - {kind: ServiceAccount, name: {{ $account }}, namespace: {{ $.Release.Namespace | quote }}}
+  - {kind: ServiceAccount, name: {{ $account }}, namespace: {{ $namespace | quote }}}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -95,6 +97,6 @@ spec:
       serviceAccountName: {{ $account }}
       # The script has nothing to finish, and must not outlive its revision.
       terminationGracePeriodSeconds: 1
-      {{- include "aikv.scriptPod" (list $ $job (dict "name" "ROLLOUT_JOB" "value" $rolloutJob)) | nindent 6 }}
+      {{- include "aikv.scriptPod" (list $ $job $variable) | nindent 6 }}
 {{- end }}
 {{- end }}
