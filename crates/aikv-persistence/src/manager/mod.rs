@@ -38,7 +38,7 @@ use aikv_config::Config;
 use aikv_db::client_id::ClientId;
 use aikv_db::keyspace::Keyspace;
 use aikv_db::keyspace::snapshot::Barrier;
-use aikv_db::propagation::{ReplOffset, ReplStream};
+use aikv_db::propagation::{ReplId, ReplOffset, ReplStream};
 use aikv_db::search::Catalog;
 use aikv_db::stats::Stats;
 use aikv_sys::background::Background;
@@ -177,7 +177,8 @@ pub struct Persistence {
     /// True if the data directory was recreated and `locks` still refers to the old one.
     must_relock: bool,
     primary_ids: PrimaryIds,
-    resync_save: Option<resync_copy::ResyncSave>,
+    /// The replication ID of the former primary whose data a background save has started to keep.
+    resync_save: Option<ReplId>,
     events: Vec<PersistEvent>,
 }
 

@@ -49,13 +49,6 @@ impl PrimaryIds {
     }
 }
 
-/// The background save of a former primary, which precedes its full resync.
-pub(crate) struct ResyncSave {
-    replid: ReplId,
-    /// The dirty counter when the save started.
-    dirty: u64,
-}
-
 impl Persistence {
     /// Records that the current replication ID came from a primary. Called after each successful resync.
     pub fn record_primary_id(&mut self, ctx: &mut PersistCtx<'_>) {
@@ -88,8 +81,8 @@ impl Persistence {
         !self.primary_ids.0.contains(&ctx.repl_stream.repl_ids().replid) && self.uses_data_files(ctx.config)
     }
 
-    fn current_resync_save(&self, ctx: &PersistCtx<'_>) -> Option<&ResyncSave> {
-        self.resync_save.as_ref().filter(|save| save.replid == ctx.repl_stream.repl_ids().replid)
+    fn has_started_resync_save(&self, ctx: &PersistCtx<'_>) -> bool {
+        self.resync_save.as_ref() == Some(&ctx.repl_stream.repl_ids().replid)
     }
 
     /// Starts to write the RDB file that [`Persistence::keep_data_of_former_primary`] will need. Returns true
@@ -98,7 +91,7 @@ impl Persistence {
         if !self.is_former_primary(ctx) || self.has_complete_aof(ctx.config) {
             return false;
         }
-        if self.current_resync_save(ctx).is_some() {
+        if self.has_started_resync_save(ctx) {
             return self.is_saving_rdb();
         }
         log::info!("Saving the data of this former primary before the full resync replaces it");
@@ -106,16 +99,15 @@ impl Persistence {
         if self.has_child() {
             self.kill_child_now();
         }
-        // No earlier save has this count.
+        // The dataset counts as unsaved until this save has succeeded.
         ctx.keyspace.changes.dirty += 1;
-        let (replid, dirty) = (ctx.repl_stream.repl_ids().replid.clone(), ctx.keyspace.changes.dirty);
-        self.resync_save = Some(ResyncSave { replid, dirty });
+        self.resync_save = Some(ctx.repl_stream.repl_ids().replid.clone());
         self.save_in_background(ctx).is_ok()
     }
 
     fn has_saved_former_primary(&self, ctx: &PersistCtx<'_>) -> bool {
-        let saved_dirty = ctx.keyspace.changes.dirty - self.unsaved_changes(ctx.keyspace);
-        self.current_resync_save(ctx).is_some_and(|save| save.dirty <= saved_dirty)
+        self.has_started_resync_save(ctx)
+            && self.unsaved_changes(ctx.keyspace) == 0
             && self.rdb.own_files.is_own(&ctx.config.dbfilename)
     }
 
@@ -134,7 +126,7 @@ impl Persistence {
         self.stop_for_full_resync(ctx);
         self.rdb.cancel_reload();
         if !is_saved {
-            // The background save or the AOF has failed.
+            // The background save or the AOF has failed, or a client has written to this replica.
             self.save_blocking(ctx)?;
         }
         let data_dir = std::env::current_dir()?;
