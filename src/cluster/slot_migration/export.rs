@@ -72,9 +72,13 @@ impl ClusterState {
             return;
         }
         self.send_export_chunks(ctx, &mut export);
-        let lag_bytes_max = scale_buffer(ctx.config, LAG_BYTES_MAX) as u64;
-        if export.window.lag_bytes() < lag_bytes_max || !export.state.is_streaming() {
+        // A target that responds gets the full limit, so that one large write does not restart the export.
+        let is_silent = export.window.is_target_silent(now, timing);
+        let lag_bytes_max = if is_silent { scale_buffer(ctx.config, LAG_BYTES_MAX) } else { LAG_BYTES_MAX };
+        if export.window.lag_bytes() < lag_bytes_max as u64 || !export.state.is_streaming() {
             self.slot_migrations.export = Some(export);
+        } else {
+            log::warn!("Restarting slot migration {:040x}, because its target is too far behind", export.id);
         }
     }
 
