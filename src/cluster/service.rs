@@ -14,7 +14,7 @@ use aikv_config::Config;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::CmdError;
 use aikv_sys::clock::MonoMs;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -111,6 +111,8 @@ pub(crate) struct ServiceState {
     /// The follower through which each relayed client is connected. Closed clients are removed lazily.
     relayed: HashMap<ClientId, RelayedBy>,
     pub moves: SessionMoves,
+    /// The closing clients whose remaining output the relay must send.
+    pub owed_replies: HashSet<ClientId>,
 }
 
 impl ServiceState {
@@ -186,11 +188,8 @@ impl Cluster {
     }
 
     /// Returns true if this node is a follower whose service port has clients.
-    pub(crate) fn is_relaying_clients(&self, clients: &Clients) -> bool {
-        // A former leader may still be sending the last replies of clients that did not move.
-        let has_clients = || clients.iter().any(|client| client.conn.is_service);
-        self.node.as_ref().is_some_and(|node| !node.is_primary())
-            && (self.service.relay_connections() > 0 || has_clients())
+    pub(crate) fn is_relaying_clients(&self) -> bool {
+        self.service.relay_connections() > 0 && self.node.as_ref().is_some_and(|node| !node.is_primary())
     }
 
     /// Returns why the service port can neither serve nor relay a client. Returns `None` if the port can do

@@ -319,7 +319,7 @@ impl Reactor {
             if self.server.clients.get(index).is_none_or(|c| c.close != Some(CloseMode::Now)) {
                 continue;
             }
-            if let Some(session) = crate::relay::closed_session(&self.server, index) {
+            if let Some(session) = crate::relay::closed_session(&mut self.server, index) {
                 self.detach_client(index, session);
             } else if let Some(connection) = self.connections.remove(index) {
                 connection.close(self.poll.registry());

@@ -2,6 +2,7 @@
 //! and returns them to the relay at a planned leader change, or to be closed.
 
 use super::origin::{ClientOrigin, Preamble};
+use super::pipe::Closing;
 use super::{DetachedSession, Follower, Link, Peer, Response, Route, ServiceConn};
 use crate::cluster::service::RelayedBy;
 use crate::server::Server;
@@ -10,7 +11,9 @@ use aikv_clients::client::CloseMode;
 use aikv_clients::client::session::FirstRequest;
 use aikv_cluster::ids::{NodeId, Term};
 use aikv_db::client_id::ClientIndex;
+use aikv_db::resp::reply::OutputPart;
 use aikv_sys::log;
+use bytes::Bytes;
 
 /// The part of the main thread's state that the relay needs.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -58,7 +61,7 @@ fn serving_term(server: &Server) -> Option<Term> {
 /// A connection that reaches the main thread.
 pub enum Arrival<L> {
     /// This node's relay has accepted the connection, or returns it.
-    FromRelay(ServiceConn<L>),
+    FromRelay(Box<ServiceConn<L>>),
     /// The Raft thread has authenticated the follower, and has not decoded the preamble, which can be large.
     FromFollower {
         /// The follower.
@@ -83,7 +86,7 @@ pub enum Admission<L> {
 /// Starts or continues the session of a connection, or handles its drain notice.
 pub fn admit<L: Link>(server: &mut Server, arrival: Arrival<L>) -> Admission<L> {
     let conn = match arrival {
-        Arrival::FromRelay(conn) => conn,
+        Arrival::FromRelay(conn) => *conn,
         Arrival::FromFollower { node_id, link, preamble } => match Preamble::decode(&preamble) {
             Some(Preamble::Client(origin)) => {
                 let (route, pending) = (Route::Dialed(node_id), PendingBytes::default());
@@ -115,7 +118,8 @@ fn serve<L: Link>(server: &mut Server, mut conn: ServiceConn<L>) -> Admission<L>
     };
     let Some(client) = index.and_then(|index| server.clients.get(index)) else {
         let peer = if conn.is_direct() { Peer::Client } else { Peer::Follower };
-        conn.session.route = Route::Closed(peer);
+        conn.session.route =
+            Route::Closed(Closing::new([std::mem::take(&mut conn.session.pending.output).into()], peer));
         return Admission::Return(Box::new(conn));
     };
     let (index, id) = (client.index, client.id);
@@ -188,9 +192,16 @@ pub fn take_departures(server: &mut Server) -> Vec<(ClientIndex, DetachedSession
 
 /// Returns the session with which the relay closes a client's connection, or `None` unless the client belongs
 /// to the service port.
-pub fn closed_session(server: &Server, index: ClientIndex) -> Option<DetachedSession> {
+pub fn closed_session(server: &mut Server, index: ClientIndex) -> Option<DetachedSession> {
     let client = server.clients.get(index).filter(|client| client.conn.is_service)?;
     let peer = server.cluster.service().relayed_by(client.id).map_or(Peer::Client, |_| Peer::Follower);
+    let mut replies = Vec::new();
+    if server.cluster.service_mut().owed_replies.remove(&client.id) {
+        client.reply.for_each_part(0..client.reply.pending_bytes(), |part| match part {
+            OutputPart::Shared(bytes) => replies.push(bytes),
+            OutputPart::Borrowed(bytes) => replies.push(Bytes::copy_from_slice(bytes)),
+        });
+    }
     let (origin, pending) = (ClientOrigin::default(), PendingBytes::default());
-    Some(DetachedSession { origin, route: Route::Closed(peer), pending })
+    Some(DetachedSession { origin, route: Route::Closed(Closing::new(replies, peer)), pending })
 }

@@ -1,7 +1,7 @@
 //! All sessions of a node's relay, with their deadlines and limits.
 
 use super::origin::{ClientOrigin, DrainNotice, Preamble};
-use super::pipe::{Closing, ParkedLink, PipeState, Socket};
+use super::pipe::{ParkedLink, PipeState, Socket};
 use super::session::{DialError, Session, Stage};
 use super::trailer::new_marker;
 use super::{
@@ -16,8 +16,10 @@ use aikv_clients::client::ConnInfo;
 use aikv_cluster::timing::Timing;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
+use aikv_sys::util::sort::ColdSort;
 use aikv_tls::describe_error;
 use slab::Slab;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -42,8 +44,10 @@ const SHUTDOWN_DRAIN_MS: u64 = 1_000;
 const SHUTDOWN_MS: u64 = 3_000;
 /// How long a closing connection discards input after its last reply has been delivered.
 const LINGER_MS: u64 = 1_000;
-/// How long a closing connection waits for a peer that takes none of its remaining replies.
+/// How long a draining or closing connection waits for a peer that takes none of its remaining replies.
 const STALLED_CLOSE_MS: u64 = 10_000;
+/// The number of connections that may be closing although `maxclients` is reached.
+const CLOSING_RESERVE: usize = 4;
 /// Interval between the drain notices of a stopping node.
 const NOTICE_INTERVAL_MS: u64 = 100;
 /// Interval at which deadlines are checked.
@@ -139,6 +143,7 @@ impl<N: Network> Relay<N> {
         if !self.closing.is_empty() && self.net.now() >= self.linger_at {
             self.linger();
         }
+        self.limit_closing();
         if self.main_state.is_draining {
             self.send_drain_notice();
         }
@@ -225,7 +230,7 @@ impl<N: Network> Relay<N> {
             Route::Direct => (Stage::Waiting, pending),
             Route::Dialed(_) => unreachable!("the main thread responds to a follower or disconnects it"),
             Route::Accepted(follower) => (Stage::Parked(ParkedLink::new(pending), follower), <_>::default()),
-            Route::Closed(peer) => (Stage::Closing(Closing::new(pending.output, peer)), <_>::default()),
+            Route::Closed(closing) => (Stage::Closing(closing), pending),
         };
         self.add_session(link, origin, stage, pending);
     }
@@ -298,7 +303,9 @@ impl<N: Network> Relay<N> {
 
     fn drain(&mut self, key: usize, limit_ms: u64) {
         let deadline = self.net.now().plus_ms(self.timing.scale(limit_ms));
-        self.sessions[key].drain(deadline, self.main_state.moved_bytes_max);
+        // All sessions drain at once, and share the limit.
+        let backlog_max = self.main_state.moved_bytes_max / self.sessions.len();
+        self.sessions[key].drain(deadline, backlog_max.max(1));
         self.unsettled.insert(key);
         self.enqueue(key);
     }
@@ -322,7 +329,7 @@ impl<N: Network> Relay<N> {
     fn serve(&mut self, key: usize) {
         let Some(session) = self.sessions.get_mut(key) else { return };
         session.is_queued = false;
-        let (is_draining, is_exiting) = (matches!(session.stage, Stage::Draining(_)), self.exit_at.is_some());
+        let is_draining = matches!(session.stage, Stage::Draining(_));
         let (client, buffer) = (&mut session.client, &mut self.buffer[..]);
         let state = match &mut session.stage {
             Stage::Relaying(pipe) | Stage::Draining(pipe) => {
@@ -330,8 +337,9 @@ impl<N: Network> Relay<N> {
                 let traffic = pipe.pump(client, buffer, marker);
                 self.status.input_bytes.fetch_add(traffic.request_bytes as u64, Relaxed);
                 self.status.output_bytes.fetch_add(traffic.reply_bytes as u64, Relaxed);
-                if is_draining && traffic.reply_bytes > 0 && !is_exiting {
+                if is_draining && traffic.reply_bytes > 0 {
                     self.drained_at = self.net.now();
+                    session.deadline = session.deadline.max(self.drained_at);
                 }
                 pipe.state(client, marker)
             }
@@ -450,7 +458,8 @@ impl<N: Network> Relay<N> {
             now.ms_since(self.drained_at) >= self.timing.scale(LEADER_CHANGE_DRAIN_MS);
         let serving_term = self.main_state.serving_term.filter(|_| self.is_serving());
         for key in keys {
-            let is_late = now >= self.sessions[key].deadline;
+            let deadline = self.sessions[key].deadline;
+            let (is_late, is_stalled) = (now >= deadline, now >= deadline.plus_ms(STALLED_CLOSE_MS));
             // A session that is past its deadline is refused only if no leader is reachable. A session that
             // is merely held back by `dials_max` keeps waiting.
             let has_no_leader = self.leader.is_none() || self.failed_dial.is_some();
@@ -470,6 +479,8 @@ impl<N: Network> Relay<N> {
                     self.on_dial_failed(key, DialError::Io(ErrorKind::TimedOut.into()))
                 }
                 Stage::Handshaking | Stage::Parked(..) if is_late => self.close(key),
+                // The leader only seems silent.
+                Stage::Draining(pipe) if pipe.is_waiting_for_client() && !is_stalled => {}
                 Stage::Draining(_) if is_late && is_former_leader_silent => self.close_unmoved(key),
                 _ => {}
             }
@@ -535,6 +546,23 @@ impl<N: Network> Relay<N> {
                 session.deadline = now.plus_ms(if undelivered == 0 { LINGER_MS } else { STALLED_CLOSE_MS });
                 self.enqueue(key);
             } else if now >= session.deadline {
+                drop(self.remove(key));
+            }
+        }
+    }
+
+    /// Closing sessions may use only the descriptors that `maxclients` reserves and no client uses, which are
+    /// two per client. Drops those that are nearest to their deadline.
+    fn limit_closing(&mut self) {
+        if self.closing.len() <= CLOSING_RESERVE {
+            return;
+        }
+        let limit = CLOSING_RESERVE + 2 * self.status.client_room().saturating_sub(self.connection_count());
+        if self.closing.len() > limit {
+            let mut keys: Vec<usize> = self.closing.iter().copied().collect();
+            keys.cold_sort_by_key(|key| Reverse(self.sessions[*key].deadline));
+            // Some more are dropped, so that not every close needs a sort.
+            for key in keys.split_off(limit - limit / 8) {
                 drop(self.remove(key));
             }
         }

@@ -25,6 +25,7 @@ use aikv_config::TlsAuthClientsUser;
 use aikv_sys::clock::MonoMs;
 pub use machine::Relay;
 use origin::ClientOrigin;
+use pipe::Closing;
 use std::io;
 use std::net::SocketAddr;
 
@@ -194,8 +195,8 @@ enum Route {
     Dialed(NodeId),
     /// The peer is a follower that has been accepted.
     Accepted(Follower),
-    /// The session is over. Only its pending output remains to be sent.
-    Closed(Peer),
+    /// The session is over, and only its last replies remain to be sent.
+    Closed(Closing),
 }
 
 /// A session on its way between the relay and the main thread, without its link.
@@ -204,6 +205,16 @@ pub struct DetachedSession {
     route: Route,
     /// Empty unless the session is moving.
     pub(crate) pending: PendingBytes,
+}
+
+impl DetachedSession {
+    /// Records that an I/O thread has sent the first `len` bytes of the output.
+    pub(crate) fn skip_output(&mut self, len: usize) {
+        match &mut self.route {
+            Route::Closed(closing) => closing.skip(len),
+            _ => drop(self.pending.output.drain(..len)),
+        }
+    }
 }
 
 /// A session on its way between the relay and the main thread. Any TLS handshake is complete.

@@ -8,6 +8,7 @@ use super::trailer::{Trailer, reply_len};
 use super::{Link, Peer, Readiness};
 use crate::server::cluster::sessions::PendingBytes;
 use bytes::{Buf, Bytes, BytesMut};
+use std::collections::VecDeque;
 use std::io::ErrorKind;
 
 /// A link and its read readiness. A spurious event only causes a read that would block.
@@ -211,7 +212,12 @@ impl<L: Link> Pipe<L> {
 
     fn can_read_replies(&self) -> bool {
         let is_open = self.replies.state == FlowState::Open && !self.has_leader_closed;
-        is_open && self.leader.is_readable && self.replies.unsent.len() < self.backlog_max
+        is_open && self.leader.is_readable && !self.is_waiting_for_client()
+    }
+
+    /// Returns true if no more replies are read until the client has taken some.
+    pub(super) fn is_waiting_for_client(&self) -> bool {
+        self.replies.unsent.len() >= self.backlog_max
     }
 
     /// Must be called after each [`Pipe::pump`].
@@ -238,7 +244,7 @@ impl<L: Link> Pipe<L> {
         if self.requests.state == FlowState::Open {
             self.requests.state = FlowState::Ending;
         }
-        // A slow reader must not delay its trailer. This node holds no more than the leader did.
+        // A slow reader should not delay its trailer.
         self.backlog_max = backlog_max;
     }
 
@@ -309,6 +315,8 @@ impl ParkedLink {
 /// closed socket has or receives input, the kernel resets it and drops the replies that it has not delivered.
 pub(super) struct Closing {
     replies: Flow,
+    /// The replies that follow those in `replies`. Large values are shared with the keyspace.
+    queued: VecDeque<Bytes>,
     peer: Peer,
     has_peer_closed: bool,
     /// The result of the last [`Closing::poll_progress`].
@@ -316,16 +324,40 @@ pub(super) struct Closing {
 }
 
 impl Closing {
-    pub(super) fn new(replies: Vec<u8>, peer: Peer) -> Closing {
-        let replies = Flow { state: FlowState::Ending, ..Flow::new(replies) };
-        Closing { replies, peer, has_peer_closed: false, undelivered: None }
+    pub(super) fn new(replies: impl Into<VecDeque<Bytes>>, peer: Peer) -> Closing {
+        Closing {
+            replies: Flow::default(),
+            queued: replies.into(),
+            peer,
+            has_peer_closed: false,
+            undelivered: None,
+        }
+    }
+
+    /// Drops up to `len` bytes from the start of the replies.
+    pub(super) fn skip(&mut self, len: usize) {
+        take_bytes(&mut self.queued, len, |_| {});
+    }
+
+    /// Sends at most one buffer. Returns true if more can be sent at once.
+    fn send(&mut self, socket: &mut Socket<impl Link>, buffer_len: usize) -> bool {
+        if self.replies.state == FlowState::Open && self.replies.unsent.is_empty() {
+            take_bytes(&mut self.queued, buffer_len, |part| self.replies.unsent.extend_from_slice(part));
+            if self.queued.is_empty() {
+                self.replies.state = FlowState::Ending;
+            }
+        }
+        self.replies.flush(socket);
+        self.replies.state == FlowState::Open && self.replies.unsent.is_empty()
     }
 
     pub(super) fn pump(&mut self, socket: &mut Socket<impl Link>, buffer: &mut [u8]) -> PipeState {
         if !self.has_peer_closed && socket.is_readable {
             self.has_peer_closed = socket.receive(buffer).is_none();
         }
-        self.replies.flush(socket);
+        if self.send(socket, buffer.len()) {
+            return PipeState::HasWork;
+        }
         // EOF would leave a follower that has closed first in `TIME_WAIT`, and it has one connection for each
         // of its clients. It would run out of ports at 470 connections per second.
         if self.has_peer_closed && self.peer == Peer::Follower && self.replies.state == FlowState::Ending {
@@ -348,7 +380,18 @@ impl Closing {
         if self.undelivered == Some(0) {
             return None;
         }
-        let undelivered = self.replies.unsent.len() + socket.link.undelivered_bytes();
+        let queued: usize = self.queued.iter().map(Bytes::len).sum();
+        let undelivered = queued + self.replies.unsent.len() + socket.link.undelivered_bytes();
         (self.undelivered.replace(undelivered) != Some(undelivered)).then_some(undelivered)
+    }
+}
+
+/// Removes up to `len` bytes from the front of `queue`, and passes them to `visit`.
+fn take_bytes(queue: &mut VecDeque<Bytes>, mut len: usize, mut visit: impl FnMut(&[u8])) {
+    while let Some(first) = queue.front_mut().filter(|_| len > 0) {
+        let part = first.split_to(len.min(first.len()));
+        len -= part.len();
+        visit(&part);
+        queue.pop_front_if(|first| first.is_empty());
     }
 }

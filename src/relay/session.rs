@@ -122,11 +122,12 @@ impl<N: Network> Session<N> {
     /// Removes the replies that the peer has not taken yet, and drops the requests that have not run.
     pub(super) fn take_last_replies(&mut self) -> Closing {
         let pending = std::mem::take(&mut self.pending);
-        match &mut self.stage {
-            Stage::Relaying(pipe) | Stage::Draining(pipe) => Closing::new(pipe.take_replies(), Peer::Client),
-            Stage::Parked(link, _) => Closing::new(link.take_pending().output, Peer::Follower),
-            _ => Closing::new(pending.output, Peer::Client),
-        }
+        let (replies, peer) = match &mut self.stage {
+            Stage::Relaying(pipe) | Stage::Draining(pipe) => (pipe.take_replies(), Peer::Client),
+            Stage::Parked(link, _) => (link.take_pending().output, Peer::Follower),
+            _ => (pending.output, Peer::Client),
+        };
+        Closing::new([replies.into()], peer)
     }
 
     /// Converts a waiting or parked session for the main thread.

@@ -89,10 +89,7 @@ impl Server {
     /// if there is no such connection or no time to wait.
     fn begin_drain(&mut self, flags: ShutdownFlags) -> bool {
         let wait_ms = DRAIN_MS.min(u64::from(self.config.shutdown_timeout) * 1000);
-        if wait_ms == 0
-            || flags.contains(ShutdownFlags::NOW)
-            || !self.cluster.is_relaying_clients(&self.clients)
-        {
+        if wait_ms == 0 || flags.contains(ShutdownFlags::NOW) || !self.cluster.is_relaying_clients() {
             return false;
         }
         let until = self.time.now.mono().plus_ms(wait_ms);
@@ -107,7 +104,7 @@ impl Server {
         let is_waiting = match pending.wait {
             ShutdownWait::CatchUp => self.replication.lagging_replicas(&self.repl_stream) > 0,
             ShutdownWait::Handover => self.continue_handover(),
-            ShutdownWait::Drain => self.cluster.is_relaying_clients(&self.clients),
+            ShutdownWait::Drain => self.cluster.is_relaying_clients(),
         };
         if is_waiting && self.time.now.mono() < pending.until {
             return;

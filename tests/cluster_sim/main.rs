@@ -70,7 +70,7 @@ fn single_mode_history_is_linearizable_in_several_databases() {
 
 #[test]
 fn single_mode_handover_replies_to_every_executed_write() {
-    run_seeds(1, 10_000, failures::run_single_mode_handovers);
+    run_seeds(1, u64::MAX, failures::run_single_mode_handovers);
 }
 
 #[test]

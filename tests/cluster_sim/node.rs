@@ -241,7 +241,7 @@ impl SimServer {
         for index in self.server.clients.take_closing() {
             if self.server.clients.get(index).is_some_and(|client| client.close == Some(CloseMode::Now)) {
                 if let Some(port) = &mut self.service_port {
-                    port.close(&self.server, index);
+                    port.close(&mut self.server, index);
                 }
                 self.server.on_connection_closed(index);
                 closed.extend(

@@ -86,7 +86,7 @@ impl ServicePort {
     }
 
     /// Must be called before the client is removed.
-    pub fn close(&mut self, server: &Server, index: ClientIndex) {
+    pub fn close(&mut self, server: &mut Server, index: ClientIndex) {
         if let Some(session) = relay::closed_session(server, index) {
             self.detach(index, session);
         }

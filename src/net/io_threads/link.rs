@@ -210,9 +210,7 @@ impl Reactor {
             Report::Released(connection) => {
                 let MovingLink { mut session, written } =
                     self.io_threads.moving.remove(&message.token).expect("the session is moving");
-                // A closed session has no output.
-                let output = &mut session.pending.output;
-                output.drain(..written.min(output.len()));
+                session.skip_output(written);
                 self.return_to_relay(ServiceConn { link: connection.into_stream(), session });
             }
             Report::Writable | Report::Peer(_) | Report::Handshake(_) => {}

@@ -90,7 +90,7 @@ impl Network for Sockets {
         let tcp = conn.link.tcp().filter(|_| conn.is_direct());
         let duplicate = tcp.and_then(|tcp| socket2::SockRef::from(tcp).try_clone().ok()).map(Arc::new);
         self.direct_clients.extend(duplicate.iter().map(Arc::downgrade));
-        self.main_thread.send(MainThreadMsg { arrival: Arrival::FromRelay(conn), duplicate });
+        self.main_thread.send(MainThreadMsg { arrival: Arrival::FromRelay(Box::new(conn)), duplicate });
     }
 }
 

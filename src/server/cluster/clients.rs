@@ -5,7 +5,7 @@ use crate::cluster::session_move::CloseReason;
 use crate::server::Server;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
-use aikv_db::client_id::ClientId;
+use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::CmdError;
 use aikv_persistence::manager::Persistence;
 
@@ -48,21 +48,9 @@ impl Server {
         };
         let mut indexes = self.clients.held_indexes();
         indexes.extend(self.clients.iter().filter(is_unfinished).map(|client| client.index));
-        let durable = self.repl_stream.durable_offset();
         for index in indexes {
-            let Some(mut client) = self.clients.check_out(index) else { continue };
-            // The library of a service client sends each request without a reply again.
-            let mode = if client.conn.is_service && client.close != Some(CloseMode::Now) {
-                self.clear_blocked_state(&mut client);
-                client.close_before_held_output(durable);
-                CloseMode::AfterReply
-            } else {
-                CloseMode::Now
-            };
-            self.clients.check_in(client);
-            self.close_client(index, mode);
+            self.close_after_released_replies(index);
         }
-        self.clients.release_held_replies(durable);
         self.close_replicas();
     }
 
@@ -79,8 +67,20 @@ impl Server {
             }
         }
         for index in indexes {
-            self.close_client(index, CloseMode::AfterReply);
+            self.close_after_released_replies(index);
         }
+    }
+
+    /// Closes a client at once. If it belongs to the service port, the relay still sends the replies that are
+    /// not held, because its library would send each request without a reply again.
+    pub(super) fn close_after_released_replies(&mut self, index: ClientIndex) {
+        let is_open = |client: &&mut Client| client.conn.is_service && client.close != Some(CloseMode::Now);
+        if let Some(client) = self.clients.get_mut(index).filter(is_open) {
+            let released = client.sendable_bytes(self.repl_stream.durable_offset());
+            client.reply.truncate(released);
+            self.cluster.service_mut().owed_replies.insert(client.id);
+        }
+        self.close_client(index, CloseMode::Now);
     }
 
     /// Disconnects the clients that this node can no longer serve or reach. Called once per second.

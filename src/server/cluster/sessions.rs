@@ -331,6 +331,6 @@ impl Server {
     /// A closing client pops no element, and still gets the replies that it has not read.
     fn close_service_client(&mut self, index: ClientIndex, reason: CloseReason) {
         self.cluster.service().relay_status().count_closed(reason);
-        self.close_client(index, CloseMode::AfterReply);
+        self.close_after_released_replies(index);
     }
 }

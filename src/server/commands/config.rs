@@ -385,7 +385,9 @@ fn tls_error(reason: String) -> String {
 /// additional I/O thread needs three descriptors: a poll instance, a waker and an io_uring instance.
 pub(crate) fn reserved_files(config: &Config) -> u64 {
     let tier_files = if config.tier_max_size > 0 { aikv_db::keyspace::cold::SEGMENTS as u64 } else { 0 };
-    32 + 3 * u64::from(config.io_threads - 1) + tier_files
+    // For the Raft logs, the other nodes, and connections that have not been admitted yet.
+    let node_files = if config.is_single_mode() { 128 } else { 0 };
+    32 + 3 * u64::from(config.io_threads - 1) + tier_files + node_files
 }
 
 impl Environment {

@@ -115,7 +115,7 @@ fn start_migration(key: &str, shards: usize) -> Result<usize, String> {
 
 #[test]
 fn migration_ends_although_writes_outrun_it() {
-    run_seeds(1, 10_000, |seed| {
+    run_seeds(1, u64::MAX, |seed| {
         run_in_world(seed, &layout(2, 1, true), &|config, size| {
             start_cluster(seed, config, size)?;
             // The snapshots of these values would not fit on the default disk.
@@ -143,7 +143,7 @@ fn migration_ends_although_writes_outrun_it() {
 /// The writes arrive while a thread serializes the hash, or soon after.
 #[test]
 fn large_key_moves_with_the_writes_that_follow_its_serialization() {
-    run_seeds(1, 10_000, |seed| {
+    run_seeds(1, u64::MAX, |seed| {
         run_in_world(seed, &layout(2, 1, true), &|config, size| {
             start_cluster(seed, config, size)?;
             let (source, key) = (owner_of_key("h").ok_or("no owner")?, "h");

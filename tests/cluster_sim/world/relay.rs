@@ -177,7 +177,7 @@ impl World {
         }
         let network = relay.relay.network();
         let dialed = std::mem::take(&mut network.dialed);
-        node.input.arrivals.extend(network.served.drain(..).map(Arrival::FromRelay));
+        node.input.arrivals.extend(network.served.drain(..).map(Box::new).map(Arrival::FromRelay));
         let (from, has_input) = (node.node_id.clone(), !node.input.arrivals.is_empty());
         if node.server.as_ref().is_some_and(|server| server.take_service_events()) || has_input {
             self.wake_main_thread(idx, 0);

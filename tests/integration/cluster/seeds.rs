@@ -200,8 +200,9 @@ fn three_identical_command_lines_serve_a_standalone_client() {
     let _nodes: Vec<ServerProcess> = fleet.ports.iter().zip(&service_ports).map(start).collect();
     for port in service_ports {
         wait_until("a write through the service port", || {
-            let mut client = ServerProcess::try_connect(port).expect("the service port is open");
-            client.try_call(&[b"MSET", b"a", b"1", b"b", b"2"]) == Some(Reply::Text("OK".into()))
+            let write =
+                |mut client: aikv_testkit::Client| client.try_call(&[b"MSET", b"a", b"1", b"b", b"2"]);
+            ServerProcess::try_connect(port).and_then(write) == Some(Reply::Text("OK".into()))
         });
     }
 }

@@ -639,14 +639,6 @@ impl Client {
         }
     }
 
-    /// Drops the output that is not durable up to `durable`, and closes the client after the rest.
-    pub fn close_before_held_output(&mut self, durable: ReplOffset) {
-        let released = self.sendable_bytes(durable);
-        self.reply.truncate(released);
-        self.held.clear();
-        self.close_after_reply();
-    }
-
     /// Holds the output that starts at `held.output_offset`. The new range absorbs an existing range if two
     /// conditions are met: the existing range starts at or after `held.output_offset`, and it waits for a
     /// replication offset of at most `held.repl_offset`.

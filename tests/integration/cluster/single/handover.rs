@@ -152,6 +152,27 @@ fn sessions_that_cannot_move_are_closed_and_counted() {
 }
 
 #[test]
+fn sessions_that_are_too_large_to_move_get_their_replies_however_late_they_read() {
+    const READS: usize = 48;
+    let service = start("--maxmemory 64mb");
+    let (old, value) = (service.leader(&[0, 1, 2]), "x".repeat(1 << 20));
+    let mut operator = session(&service, old, &[&format!("SET big {value}")]);
+    let mut clients = [old, (old + 2) % 3].map(|node| service.connect(node));
+    for client in &mut clients {
+        client.send_raw(format!("MULTI\r\n{}INCR n\r\nEXEC\r\n", "GET big\r\n".repeat(READS)).as_bytes());
+    }
+    wait_until("the transactions", || operator.line("GET n").text() == "2");
+    service.hand_over();
+    assert_eq!(operator.line("BLPOP nothing 1"), Reply::Nil);
+    // Like a library that sends its whole pipeline before it reads.
+    clients[0].send_raw(&encode_request(&["ECHO", &value]).repeat(16));
+    for client in &mut clients {
+        let exec = std::iter::from_fn(|| client.read()).nth(READS + 2);
+        assert!(matches!(exec, Some(Reply::Array(replies)) if replies.len() == READS + 1));
+    }
+}
+
+#[test]
 fn unauthenticated_client_stays_unauthenticated() {
     let service = start("");
     let mut clients = [0, 1, 2].map(|node| service.connect(node));

@@ -61,6 +61,9 @@ impl ServiceCluster {
             service.cluster.nodes.push(service.spawn(index, &[]));
         }
         service.wait_until_redundant();
+        let is_open =
+            |index| !text(service.cluster.run(index, "INFO cluster")).contains("service_state:waiting");
+        wait_until("the service ports", || (0..3).all(is_open));
         service
     }
 
