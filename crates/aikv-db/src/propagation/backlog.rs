@@ -93,6 +93,7 @@ impl ReplBuffer {
         self.end += bytes.len() as u64;
         if self.end - self.unit_ends.back().copied().unwrap_or(self.start()) >= UNIT_END_INTERVAL_BYTES {
             self.unit_ends.push_back(self.end);
+            self.count_memory();
         }
     }
 

@@ -104,6 +104,8 @@ pub struct Reply {
     /// field is set to 0 to mark the reply as full. Counting in KiB lets the field be a `u32`, which fits in
     /// the struct's padding.
     limit_kib: u32,
+    /// Buffers up to this size count as the fixed cost of a client, and not as unsent output.
+    fixed_bytes: u16,
     /// `None` except for [`Reply::in_chunks`].
     chunks: Option<Box<Chunks>>,
 }
@@ -131,6 +133,7 @@ impl Reply {
             memory: OutputMemory::default(),
             proto,
             limit_kib: u32::MAX,
+            fixed_bytes: FIXED_BYTES as u16,
             chunks: None,
         }
     }
@@ -155,6 +158,12 @@ impl Reply {
     /// Returns the heap usage in bytes, including shared values.
     pub fn memory_bytes(&self) -> usize {
         self.buf.capacity() + self.shared_bytes
+    }
+
+    /// Makes small buffers count as unsent output too, so that a replica causes no eviction.
+    pub fn count_all_as_output(&mut self) {
+        self.fixed_bytes = 0;
+        self.count_memory();
     }
 
     fn capacities(&self) -> [usize; 2] {
@@ -395,7 +404,7 @@ impl Reply {
 
     /// Must follow each change of a capacity.
     fn count_memory(&mut self) {
-        self.memory.set(self.capacities().into_iter().filter(|bytes| *bytes > FIXED_BYTES).sum());
+        self.memory.set(self.capacities().into_iter().filter(|bytes| *bytes > self.fixed_bytes.into()).sum());
     }
 
     fn push_shared(&mut self, bytes: Bytes) {

@@ -81,6 +81,7 @@ impl Server {
         self.end_tracking(client);
         self.blocked.unwatch(client.id);
         client.role = ClientRole::Replica;
+        client.reply.count_all_as_output();
         client.reply_mode = ReplyMode::Replica;
         client.set_check(AdmissionFlags::MONITORS, true);
         if self.config.repl_disable_tcp_nodelay {
