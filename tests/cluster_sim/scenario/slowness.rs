@@ -156,6 +156,7 @@ fn large_key_moves_with_the_writes_that_follow_its_serialization() {
             let sent = [send_command(source, &["HINCRBY", key, "7", "1"]), send_command(source, &undeclared)];
             sent.into_iter().try_for_each(|conn_id| wait_for_reply(conn_id, source, &[]).map(drop))?;
             expect_within(20_000, "cutover", || owner_of_key(key) == Some(target))?;
+            expect_within(2_000, "the target", || call(target, &["TYPE", key]).is_ok())?;
             let check = "return redis.call('HLEN', KEYS[1]) .. ' ' .. redis.call('HGET', KEYS[1], 7)";
             assert_eq!(call(target, &["EVAL", check, "1", key])?.text(), "20000 2");
             Ok(())
