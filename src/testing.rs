@@ -113,8 +113,9 @@ impl DerefMut for TestServer {
 
 pub mod relay {
     pub use crate::relay::{
-        Admission, Arrival, DetachedSession, Leader, Link, LinkId, MainThreadState, Network, Readiness,
-        Relay, ServiceConn, admit, closed_session, take_departures,
+        Admission, Arrival, BATCH_MAX, BUFFER_BYTES, DetachedSession, Forwarded, Leader, Link, LinkId,
+        MainThreadState, Network, Readiness, Relay, ServiceConn, Transfer, admit, closed_session,
+        take_departures,
     };
 }
 

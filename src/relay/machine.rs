@@ -1,11 +1,12 @@
 //! All sessions of a node's relay, with their deadlines and limits.
 
 use super::origin::{ClientOrigin, DrainNotice, Preamble};
-use super::pipe::{ParkedLink, PipeState, Socket};
+use super::pipe::{Direction, ParkedLink, PipeState, Socket};
 use super::session::{DialError, Session, Stage};
 use super::trailer::new_marker;
 use super::{
-    DetachedSession, Leader, Link, LinkId, MainThreadState, Network, Readiness, Response, Route, ServiceConn,
+    BATCH_MAX, BUFFER_BYTES, DetachedSession, Leader, Link, LinkId, MainThreadState, Network, Readiness,
+    Response, Route, ServiceConn,
 };
 use crate::cluster::service::RelayStatus;
 use crate::cluster::session_move::CloseReason;
@@ -25,8 +26,8 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Size of one read. A connection buffers at most this many bytes in each direction.
-const BUFFER_BYTES: usize = 32 * 1024;
+/// Fewer ready sessions than this are cheaper without a batch.
+const BATCH_MIN: usize = 3;
 /// How long a new connection waits for a leader.
 const LEADER_WAIT_MS: u64 = 2_000;
 /// How long a moving session waits for the next leader, whose election may depend on a slow disk.
@@ -133,6 +134,11 @@ impl<N: Network> Relay<N> {
     /// Does the work that is due. Reads no clock while all sessions are relaying.
     pub fn run(&mut self) {
         let mut ready = std::mem::replace(&mut self.ready, std::mem::take(&mut self.spare_ready));
+        if ready.len() >= BATCH_MIN && self.net.can_batch() {
+            for keys in ready.chunks(BATCH_MAX) {
+                self.forward_batch(keys);
+            }
+        }
         for key in ready.drain(..) {
             self.serve(key);
         }
@@ -325,6 +331,36 @@ impl<N: Network> Relay<N> {
     }
 
     // ---- serving ----
+
+    /// Forwards one read of each relaying session. [`Relay::serve`] must follow for each key.
+    fn forward_batch(&mut self, keys: &[usize]) {
+        let (mut flows, mut transfers) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
+        for key in keys {
+            let Some(Session { client, stage: Stage::Relaying(pipe), .. }) = self.sessions.get(*key) else {
+                continue;
+            };
+            let ready = |direction| Some((direction, pipe.transfer(client, direction)?));
+            // A closed session's key may have been reused, and so be in the list twice.
+            if let Some((direction, transfer)) = ready(Direction::Replies).or(ready(Direction::Requests))
+                && flows.iter().all(|(other, _)| other != key)
+            {
+                flows.push((*key, direction));
+                transfers.push(transfer);
+            }
+        }
+        let results = self.net.forward(&transfers);
+        for ((key, direction), result) in flows.into_iter().zip(results) {
+            let Session { client, stage: Stage::Relaying(pipe), .. } = &mut self.sessions[key] else {
+                unreachable!("the session is still relaying")
+            };
+            pipe.on_forwarded(client, direction, &result);
+            let counter = match direction {
+                Direction::Requests => &self.status.input_bytes,
+                Direction::Replies => &self.status.output_bytes,
+            };
+            counter.fetch_add(result.received.len() as u64, Relaxed);
+        }
+    }
 
     fn serve(&mut self, key: usize) {
         let Some(session) = self.sessions.get_mut(key) else { return };

@@ -29,6 +29,11 @@ use pipe::Closing;
 use std::io;
 use std::net::SocketAddr;
 
+/// Size of one read. A connection buffers at most this many bytes in each direction.
+pub const BUFFER_BYTES: usize = 32 * 1024;
+/// The number of transfers in one [`Network::forward`].
+pub const BATCH_MAX: usize = 32;
+
 /// A non-blocking TCP connection. The default methods are those of a connection without TLS.
 pub trait Link {
     /// # Errors
@@ -111,6 +116,33 @@ pub trait Network {
 
     /// Passes a connection to the main thread.
     fn serve(&mut self, conn: ServiceConn<Self::Link>);
+
+    /// Returns true if [`Network::forward`] is available.
+    fn can_batch(&self) -> bool {
+        false
+    }
+
+    /// Reads once from the source of each of up to [`BATCH_MAX`] plaintext transfers, and writes the bytes to
+    /// its sink, with two system calls in all. A failed read or write counts as one of zero bytes.
+    fn forward(&mut self, _transfers: &[Transfer<'_, Self::Link>]) -> Vec<Forwarded<'_>> {
+        Vec::new()
+    }
+}
+
+/// One direction of a relayed session.
+pub struct Transfer<'a, L> {
+    /// The link that has become readable.
+    pub source: &'a L,
+    /// The link that gets the bytes.
+    pub sink: &'a L,
+}
+
+/// The result of one [`Transfer`].
+pub struct Forwarded<'a> {
+    /// At most [`BUFFER_BYTES`].
+    pub received: &'a [u8],
+    /// The number of those bytes that the sink has accepted.
+    pub sent: usize,
 }
 
 /// Identifies a watched link. The number is the key of its session.

@@ -5,7 +5,7 @@
 
 use super::origin::ClientOrigin;
 use super::trailer::{Trailer, reply_len};
-use super::{Link, Peer, Readiness};
+use super::{BUFFER_BYTES, Forwarded, Link, Peer, Readiness, Transfer};
 use crate::server::cluster::sessions::PendingBytes;
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
@@ -30,14 +30,18 @@ impl<L: Link> Socket<L> {
         self.is_readable |= readiness == Readiness::Readable || self.is_read_closed;
     }
 
+    /// A short read means that the socket is drained. Clearing the flag then saves a read that would only
+    /// return `WouldBlock`.
+    fn on_read(&mut self, len: usize) {
+        self.is_readable = len == BUFFER_BYTES || self.is_read_closed || self.link.may_have_more();
+    }
+
     /// Reads once. Returns an empty slice if no bytes are available, and `None` at EOF or after an error.
     fn receive<'a>(&mut self, buffer: &'a mut [u8]) -> Option<&'a [u8]> {
         match self.link.read(buffer) {
             Ok(0) => None,
             Ok(n) => {
-                // A short read means that the socket is drained. Clearing the flag then saves a read that
-                // would only return `WouldBlock`.
-                self.is_readable = n == buffer.len() || self.is_read_closed || self.link.may_have_more();
+                self.on_read(n);
                 Some(&buffer[..n])
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -149,6 +153,13 @@ pub(super) struct Traffic {
     pub reply_bytes: usize,
 }
 
+/// Names one of the flows of a pipe.
+#[derive(Clone, Copy)]
+pub(super) enum Direction {
+    Requests,
+    Replies,
+}
+
 /// The state of a session after its bytes have been copied.
 pub(super) enum PipeState {
     /// Only a new event allows progress.
@@ -193,6 +204,29 @@ impl<L: Link> Pipe<L> {
             self.pump_last_replies(client, buffer, marker)
         };
         Traffic { request_bytes, reply_bytes }
+    }
+
+    /// Returns the links of a flow if its next read can be part of a batch.
+    pub(super) fn transfer<'a>(&'a self, client: &'a Socket<L>, of: Direction) -> Option<Transfer<'a, L>> {
+        let (flow, source, sink) = match of {
+            Direction::Requests => (&self.requests, client, &self.leader),
+            Direction::Replies => (&self.replies, &self.leader, client),
+        };
+        let is_plain = self.requests.state == FlowState::Open && !source.link.is_tls() && !sink.link.is_tls();
+        (is_plain && flow.can_read(source)).then_some(Transfer { source: &source.link, sink: &sink.link })
+    }
+
+    /// Completes a [`Pipe::transfer`]. The next [`Pipe::pump`] repeats what has failed, and so finds the
+    /// cause.
+    pub(super) fn on_forwarded(&mut self, client: &mut Socket<L>, of: Direction, result: &Forwarded<'_>) {
+        let (flow, source) = match of {
+            Direction::Requests => (&mut self.requests, client),
+            Direction::Replies => (&mut self.replies, &mut self.leader),
+        };
+        if !result.received.is_empty() {
+            source.on_read(result.received.len());
+            flow.unsent.extend_from_slice(&result.received[result.sent..]);
+        }
     }
 
     /// Forwards replies after the half-close, when a trailer may follow them.

@@ -7,15 +7,19 @@ use crate::net::cluster::{RelayDial, RelayTarget};
 use crate::net::connection::{Stream, set_keepalive};
 use crate::net::listener::Listeners;
 use crate::net::{EVENTS_MAX, FIRST_LISTENER_TOKEN, TLS_IS_OFF, WAKER};
-use crate::relay::{Arrival, LinkId, Network, Readiness, Relay, ServiceConn};
+use crate::relay::{
+    Arrival, BUFFER_BYTES, Forwarded, LinkId, Network, Readiness, Relay, ServiceConn, Transfer,
+};
 use crate::server::Server;
 use aikv_config::Config;
 use aikv_sys::clock::{MonoMs, boot_time_us};
+use aikv_sys::uring::UringBatch;
 use aikv_sys::{alloc, log};
 use aikv_tls::TlsContext;
 use mio::event::Event;
 use mio::{Events, Interest, Poll, Token};
 use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Weak};
@@ -44,6 +48,13 @@ struct Sockets {
     main_thread: MainThreadSender,
     /// The clients that were passed to the main thread; see [`MainThreadMsg::duplicate`].
     direct_clients: Vec<Weak<socket2::Socket>>,
+    uring: Option<UringBatch>,
+    /// One buffer for each transfer of the largest batch so far.
+    buffers: Vec<Box<[u8]>>,
+}
+
+fn socket_of(stream: &Stream) -> BorrowedFd<'_> {
+    stream.tcp().expect("the relay uses only TCP").as_fd()
 }
 
 impl Network for Sockets {
@@ -92,6 +103,21 @@ impl Network for Sockets {
         self.direct_clients.extend(duplicate.iter().map(Arc::downgrade));
         self.main_thread.send(MainThreadMsg { arrival: Arrival::FromRelay(Box::new(conn)), duplicate });
     }
+
+    fn can_batch(&self) -> bool {
+        self.uring.is_some()
+    }
+
+    fn forward(&mut self, transfers: &[Transfer<'_, Stream>]) -> Vec<Forwarded<'_>> {
+        let Some(uring) = self.uring.as_mut().filter(|_| !transfers.is_empty()) else { return Vec::new() };
+        self.buffers.resize_with(self.buffers.len().max(transfers.len()), || vec![0; BUFFER_BYTES].into());
+        let sources = transfers.iter().map(|transfer| socket_of(transfer.source));
+        let lengths = uring.receive(sources.zip(self.buffers.iter_mut().map(|buffer| &mut buffer[..])));
+        let received = |index: usize| &self.buffers[index][..lengths[index]];
+        let sinks = transfers.iter().map(|transfer| socket_of(transfer.sink));
+        let sent = uring.send(sinks.enumerate().map(|(index, sink)| (sink, received(index))));
+        (0..transfers.len()).map(|index| Forwarded { received: received(index), sent: sent[index] }).collect()
+    }
 }
 
 pub(super) struct RelayThread {
@@ -115,7 +141,16 @@ impl RelayThread {
         inbox: Receiver<RelayMsg>,
         main_thread: MainThreadSender,
     ) -> RelayThread {
-        let sockets = Sockets { poll, target: None, keepalive_s: 0, main_thread, direct_clients: Vec::new() };
+        let sockets = Sockets {
+            poll,
+            target: None,
+            keepalive_s: 0,
+            main_thread,
+            direct_clients: Vec::new(),
+            // The event loop logs why io_uring is not available.
+            uring: config.io_uring.then(UringBatch::new).and_then(Result::ok),
+            buffers: Vec::new(),
+        };
         let status = Arc::clone(server.cluster.service().relay_status());
         status.is_port_closed.store(true, Relaxed);
         RelayThread {

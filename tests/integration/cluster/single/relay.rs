@@ -244,3 +244,24 @@ fn handover_closes_the_connections_of_an_older_follower() {
     service.hand_over();
     assert_eq!(client.read_until_closed(), "");
 }
+
+/// With many ready sessions, the relay batches its system calls. Large values cause partial writes.
+#[test]
+fn concurrent_clients_of_a_follower_get_their_own_replies_in_order() {
+    let service = ServiceCluster::start(&[]);
+    let follower = (service.leader(&[0, 1, 2]) + 1) % 3;
+    let mut clients: Vec<Client> = (0..40).map(|_| service.connect(follower)).collect();
+    let payload = |client: usize, round: usize| {
+        format!("{client}:{round},").repeat(if (client + round).is_multiple_of(20) { 100_000 } else { 1 })
+    };
+    for round in 0..10 {
+        for (index, client) in clients.iter_mut().enumerate() {
+            client.send(&[b"ECHO", payload(index, round).as_bytes()]);
+        }
+    }
+    for (index, client) in clients.iter_mut().enumerate() {
+        for round in 0..10 {
+            assert!(client.read() == Some(Reply::Text(payload(index, round))), "{index}, {round}");
+        }
+    }
+}
