@@ -8,6 +8,7 @@ use aikv_cluster::raft_group::ApplyResult;
 use aikv_config::WriteAcks;
 use aikv_db::keyspace::Keyspace;
 use aikv_db::propagation::{ReplOffset, ReplStream};
+use aikv_sys::clock::MonoMs;
 use aikv_sys::util::hash_slot::SLOTS;
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
@@ -15,8 +16,20 @@ use std::sync::atomic::Ordering;
 /// Target size of a Raft entry. An entry can be larger, because an execution unit is never split across
 /// entries.
 const ENTRY_BYTES: usize = 1 << 20;
+/// How long a node counts as observed after its last observer, so that short connections read fresh data too.
+const OBSERVED_MS: u64 = 300_000;
 
 impl ClusterState {
+    /// Records that a client would notice if this node, as a replica, applied the log late.
+    pub(crate) fn note_observer(&mut self, now: MonoMs) {
+        self.observed_until = now.plus_ms(OBSERVED_MS);
+        self.expire_observers(now);
+    }
+
+    pub(crate) fn expire_observers(&self, now: MonoMs) {
+        self.raft_status.is_unobserved.store(now >= self.observed_until, Ordering::Relaxed);
+    }
+
     pub(crate) fn send_apply_result(&mut self, result: ApplyResult) {
         self.send(ClusterRequest::ApplyResult { member_id: self.shard.member_id(), result });
     }
@@ -27,8 +40,12 @@ impl ClusterState {
         let (Some(sink), Some(term)) = (self.shard.sink(), self.shard.term()) else { return };
         let mut entry = Vec::new();
         while let Some(chunk) = ctx.repl_stream.read_chunk(sink, usize::MAX) {
-            entry.extend_from_slice(&chunk.bytes);
             let offset = ctx.repl_stream.read_offset(sink);
+            if entry.is_empty() {
+                let unread = (ctx.repl_stream.end_offset().0 - offset.0) as usize;
+                entry.reserve_exact(chunk.bytes.len() + unread.min(ENTRY_BYTES));
+            }
+            entry.extend_from_slice(&chunk.bytes);
             if (chunk.ends_unit && entry.len() >= ENTRY_BYTES) || offset == ctx.repl_stream.end_offset() {
                 let commands = Bytes::from(std::mem::take(&mut entry));
                 self.track_writes_for_export(ctx, &commands);

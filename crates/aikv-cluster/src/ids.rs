@@ -9,6 +9,7 @@ use std::fmt;
 use std::num::{NonZeroU64, ParseIntError};
 use std::ops::{Add, Deref, RangeInclusive, Sub};
 use std::str::FromStr;
+use std::sync::Arc;
 
 /// Defines a newtype that is printed and parsed like the integer that it wraps.
 macro_rules! integer_newtype {
@@ -218,18 +219,24 @@ impl MemberId {
 
 /// Identifies a node: 40 hexadecimal digits, as in Redis Cluster.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct NodeId(String);
+#[serde(from = "String", into = "String")]
+pub struct NodeId(Arc<str>);
+
+impl From<NodeId> for String {
+    fn from(id: NodeId) -> String {
+        id.to_string()
+    }
+}
 
 impl From<String> for NodeId {
     fn from(id: String) -> NodeId {
-        NodeId(id)
+        NodeId(id.into())
     }
 }
 
 impl From<&str> for NodeId {
     fn from(id: &str) -> NodeId {
-        NodeId(id.to_owned())
+        NodeId(id.into())
     }
 }
 

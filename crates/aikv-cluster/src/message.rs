@@ -12,14 +12,14 @@ use aikv_sys::clock::MonoMs;
 use bytes::Bytes;
 use protobuf::wire_format::WireTypeLengthDelimited;
 use protobuf::{CodedOutputStream, Message as _};
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 use std::net::SocketAddr;
 
 /// Maximum size of an encoded message. The limit is large because a Raft entry must hold at least one whole
 /// command, transaction or script.
 pub const MAX_MESSAGE_BYTES: usize = MAX_ENTRY_BYTES + (1 << 20);
 /// Payloads of at least this many bytes are shared instead of copied when encoded or decoded.
-pub const ZERO_COPY_MIN_BYTES: usize = 64 * 1024;
+pub const ZERO_COPY_MIN_BYTES: usize = 4 * 1024;
 /// Protobuf field numbers of `Message::entries` and `Entry::data` in the `raft` crate.
 const ENTRIES_FIELD: u32 = 7;
 const DATA_FIELD: u32 = 4;
@@ -170,6 +170,25 @@ impl ClusterMessage {
         })
     }
 
+    /// Returns true for an append, with or without entries.
+    pub fn is_append(&self) -> bool {
+        self.raft_type() == Some(MessageType::MsgAppend)
+    }
+
+    /// Returns true for the response to an append.
+    pub fn is_acknowledgment(&self) -> bool {
+        self.raft_type() == Some(MessageType::MsgAppendResponse)
+    }
+
+    fn raft_type(&self) -> Option<MessageType> {
+        match self {
+            ClusterMessage::Raft {
+                envelope: RaftMessage { body: MessageBody::Raft(message), .. }, ..
+            } => Some(message.msg_type),
+            _ => None,
+        }
+    }
+
     /// Returns true if the message may be large. Bulk messages stay in order among themselves and use their
     /// own connection, so that they do not delay heartbeats.
     pub fn is_bulk(&self) -> bool {
@@ -284,12 +303,18 @@ impl ClusterMessage {
     /// Converts the message to its wire format.
     pub fn encode(&self) -> EncodedMessage {
         let mut encoded = EncodedMessage::default();
+        self.encode_into(&mut encoded);
+        encoded
+    }
+
+    /// Like [`ClusterMessage::encode`], for an empty `encoded` whose allocations are reused.
+    pub fn encode_into(&self, encoded: &mut EncodedMessage) {
         let bytes = &mut encoded.bytes;
         match self {
             ClusterMessage::Raft { group_id, envelope } => {
                 bytes.push(b'l');
                 push_u64s(bytes, &[group_id.0]);
-                encode_envelope(envelope, &mut encoded);
+                encode_envelope(envelope, encoded);
             }
             ClusterMessage::Propose(text) => bytes.extend(b"a".iter().chain(text.as_bytes())),
             ClusterMessage::LeaderProbe { node_id, proposal } => {
@@ -348,9 +373,8 @@ impl ClusterMessage {
             }
             ClusterMessage::Ping(sent) => push_json(bytes, b'e', &sent.as_ms()),
             ClusterMessage::Pong(sent) => push_json(bytes, b'E', &sent.as_ms()),
-            ClusterMessage::FanOut(message) => encode_fan_out(message, &mut encoded),
+            ClusterMessage::FanOut(message) => encode_fan_out(message, encoded),
         }
-        encoded
     }
 
     /// Decodes a message. Returns `None` if it is malformed or of an unknown type.
@@ -546,7 +570,7 @@ fn decode_envelope(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<RaftMessag
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft::eraftpb::{Entry, MessageType};
+    use raft::eraftpb::Entry;
 
     fn raft_messages() -> [ClusterMessage; 5] {
         let status = SenderStatus {

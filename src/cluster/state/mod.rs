@@ -16,6 +16,7 @@ use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId, Term};
 use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::{NodeAddress, Topology, TopologyChange};
+use aikv_sys::clock::MonoMs;
 use aikv_sys::util::rng::Rng;
 use proposals::PendingProposals;
 use replica_migration::ReplicaMigrationState;
@@ -49,6 +50,8 @@ pub struct ClusterState {
     pub fsync_always: Arc<AtomicBool>,
     /// The value of the last `ClusterEvent::OutOfSpace`.
     pub(crate) is_out_of_space: bool,
+    /// Until this time, the node counts as observed; see [`SharedRaftStatus::is_unobserved`].
+    pub(super) observed_until: MonoMs,
     pub(crate) stats: super::health::RaftStats,
     pub(super) wal_fsyncs: super::wal_fsync::WalFsyncs,
     my_id: NodeId,
@@ -99,6 +102,7 @@ impl ClusterState {
             raft_status: Arc::default(),
             fsync_always: Arc::default(),
             is_out_of_space: false,
+            observed_until: MonoMs::default(),
             stats: Default::default(),
             wal_fsyncs: Default::default(),
             my_id: identity.node_id.clone(),

@@ -18,7 +18,7 @@ use crate::net::connection::Stream;
 use crate::net::resolver::start_connect;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::meet::auth::tags_match;
-use aikv_cluster::message::{EncodedMessage, EntrySpan, MAX_MESSAGE_BYTES, ZERO_COPY_MIN_BYTES};
+use aikv_cluster::message::{EncodedMessage, EntrySpan, MAX_MESSAGE_BYTES};
 use aikv_cluster::version::{check_greeting, greeting};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::process::os_random;
@@ -26,7 +26,7 @@ use aikv_sys::util::digest::{hex, hmac_sha256_hex};
 use aikv_tls::{TlsContext, describe_error};
 use bytes::{Buf, Bytes, BytesMut};
 use mio::net::TcpStream;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -35,6 +35,8 @@ use std::time::Duration;
 pub(super) const LINE_MAX: usize = 1024;
 /// Maximum bytes read from one connection per iteration.
 const READ_MAX: usize = 1 << 20;
+/// A frame of at least this size gets a buffer of its own.
+const LARGE_FRAME_BYTES: usize = 64 << 10;
 /// The TLS record type of a handshake, which is the first byte of every TLS connection.
 const TLS_HANDSHAKE: u8 = 22;
 
@@ -87,7 +89,7 @@ pub(crate) struct NodeConn {
     pub created_us: u64,
     /// True if this node initiated the connection.
     pub dialed: bool,
-    /// True for an outgoing bulk connection, on which the other node sends no frames.
+    /// True for an outgoing bulk connection, on which the other node sends only acknowledgments.
     pub one_way: bool,
     pub state: ConnState,
     /// ID of the other node. Empty on an incoming connection until its first line arrives.
@@ -196,16 +198,16 @@ impl NodeConn {
     }
 
     /// Queues a frame. Large payloads are shared, not copied.
-    pub(crate) fn push_frame(&mut self, kind: u8, message: EncodedMessage) {
+    pub(crate) fn push_frame(&mut self, kind: u8, message: &EncodedMessage) {
         let EncodedMessage { bytes, large_payloads } = message;
         let length = bytes.len() + large_payloads.iter().map(|(_, value)| value.len()).sum::<usize>();
         self.output.push_copy(&(length as u32 + 1).to_le_bytes());
         self.output.push_copy(&[kind]);
         let mut copied = 0;
         for (offset, value) in large_payloads {
-            self.output.push_copy(&bytes[copied..offset]);
-            self.output.push_shared(value);
-            copied = offset;
+            self.output.push_copy(&bytes[copied..*offset]);
+            self.output.push_shared(value.clone());
+            copied = *offset;
         }
         self.output.push_copy(&bytes[copied..]);
     }
@@ -293,7 +295,11 @@ impl NodeConn {
 
     /// Sends queued data. Returns true if the write budget ran out and more could be sent.
     pub(crate) fn flush(&mut self) -> io::Result<bool> {
-        self.output.send(|bytes| self.stream.write(bytes)).map_err(explain_tls_error)
+        let write = |slices: &[IoSlice<'_>]| match slices {
+            [bytes] => self.stream.write(bytes),
+            _ => self.stream.write_vectored(slices),
+        };
+        self.output.send(write).map_err(explain_tls_error)
     }
 
     /// Makes [`NodeConn::read`] continue after a short read, until it reaches the EOF or the error.
@@ -334,7 +340,7 @@ impl NodeConn {
     fn prepare_read(&mut self) -> usize {
         let Some(length) = self
             .next_frame_length()
-            .filter(|length| (ZERO_COPY_MIN_BYTES..=MAX_MESSAGE_BYTES).contains(length))
+            .filter(|length| (LARGE_FRAME_BYTES..=MAX_MESSAGE_BYTES).contains(length))
         else {
             return usize::MAX;
         };
@@ -443,10 +449,10 @@ impl NodeConn {
         if self.input.len() < total_len {
             return Ok(None);
         }
-        let mut frame = if length >= ZERO_COPY_MIN_BYTES && self.input.len() == total_len {
+        let mut frame = if length >= LARGE_FRAME_BYTES && self.input.len() == total_len {
             std::mem::take(&mut self.input).freeze()
         } else {
-            Bytes::copy_from_slice(&self.input.split_to(total_len))
+            self.input.split_to(total_len).freeze()
         };
         let kind = frame[4];
         frame.advance(5);

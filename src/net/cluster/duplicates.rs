@@ -84,7 +84,7 @@ impl RaftThread {
         // Notify the duplicate only on an incoming connection. A connection that this node dialed has queued
         // messages, which the duplicate must not receive.
         if let Some(conn) = self.connections.get_mut(&id).filter(|conn| !conn.dialed) {
-            conn.push_frame(FRAME_DUPLICATE, EncodedMessage { bytes: host.into(), ..Default::default() });
+            conn.push_frame(FRAME_DUPLICATE, &EncodedMessage { bytes: host.into(), ..Default::default() });
             let _repeated_on_redial = conn.flush();
         }
         Err(error)

@@ -13,6 +13,16 @@ const AWAKE: u8 = 0;
 const SLEEPING: u8 = 1;
 /// A message was sent since [`Inbox::mark_awake`], so the Raft thread must not sleep.
 const NOTIFIED: u8 = 2;
+/// Like [`SLEEPING`], but progress reports can stay unread until something else wakes the Raft thread.
+const IGNORING_PROGRESS: u8 = 3;
+
+/// The messages that end a sleep.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WakeOn {
+    AnyMessage,
+    /// Any message but a [progress report](RaftThreadMsg::is_progress_report).
+    UrgentMessage,
+}
 
 struct Wakeup {
     waker: Waker,
@@ -36,10 +46,14 @@ impl RaftThreadSender {
     /// Queues the messages and wakes the Raft thread at most once.
     pub(super) fn send_all(&self, messages: impl IntoIterator<Item = RaftThreadMsg>) {
         // Sending and waking fail only if the thread has already exited.
+        let mut is_urgent = false;
         for message in messages {
+            is_urgent |= !message.is_progress_report();
             drop(self.sender.send(message));
         }
-        if self.wakeup.state.swap(NOTIFIED, Ordering::AcqRel) == SLEEPING {
+        let next = |state| if is_urgent || state != IGNORING_PROGRESS { NOTIFIED } else { state };
+        let old = self.wakeup.state.update(Ordering::AcqRel, Ordering::Acquire, next);
+        if old == SLEEPING || (old == IGNORING_PROGRESS && is_urgent) {
             let _gone = self.wakeup.waker.wake();
         }
     }
@@ -61,8 +75,9 @@ impl Inbox {
 
     /// Makes the next sender write the eventfd. Returns false if a message may be waiting, in which case the
     /// caller must not sleep.
-    pub(super) fn try_sleep(&self) -> bool {
-        self.wakeup.state.compare_exchange(AWAKE, SLEEPING, Ordering::AcqRel, Ordering::Acquire).is_ok()
+    pub(super) fn try_sleep(&self, wake_on: WakeOn) -> bool {
+        let state = if wake_on == WakeOn::AnyMessage { SLEEPING } else { IGNORING_PROGRESS };
+        self.wakeup.state.compare_exchange(AWAKE, state, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
     /// Lets senders skip the eventfd. The caller must drain [`Inbox::messages`] before it sleeps again.
@@ -86,17 +101,22 @@ mod tests {
     fn eventfd_is_written_only_for_a_sleeping_thread() {
         let mut poll = Poll::new().expect("epoll");
         let (sender, inbox) = Inbox::new(Waker::new(poll.registry(), Token(0)).expect("an eventfd"));
-        let mut send_wakes = || {
-            sender.send(RaftThreadMsg::Shutdown);
+        let mut send_wakes = |message| {
+            sender.send(message);
             let mut events = Events::with_capacity(1);
             poll.poll(&mut events, Some(Duration::ZERO)).expect("poll");
             !events.is_empty()
         };
-        assert!(!send_wakes() && !inbox.try_sleep());
+        let (urgent, report) = (|| RaftThreadMsg::Shutdown, || RaftThreadMsg::WalWritten(Vec::new()));
+        assert!(!send_wakes(report()) && !inbox.try_sleep(WakeOn::UrgentMessage));
         inbox.mark_awake();
         assert_eq!(inbox.messages().count(), 1);
-        assert!(inbox.try_sleep());
-        assert!(send_wakes());
-        assert!(!send_wakes(), "one write wakes the thread for both messages");
+        assert!(inbox.try_sleep(WakeOn::AnyMessage));
+        assert!(send_wakes(report()));
+        assert!(!send_wakes(urgent()), "one write wakes the thread for both messages");
+        inbox.mark_awake();
+        assert!(inbox.try_sleep(WakeOn::UrgentMessage));
+        assert_eq!([report(), urgent(), urgent()].map(send_wakes), [false, true, false]);
+        assert_eq!(inbox.messages().count(), 5);
     }
 }

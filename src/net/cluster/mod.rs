@@ -43,7 +43,7 @@ use crate::environment::RaftStartParams;
 use crate::net::relay::RelayLink;
 use aikv_cluster::address_book::{AddressChange, ProbeResult};
 use aikv_cluster::ids::{LogIndex, MemberId, NodeId};
-use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::message::{ClusterMessage, EncodedMessage};
 use aikv_cluster::multi_raft::{
     ClusterEvent, ClusterRequest, GroupMember, MemberBatch, MultiRaft, MultiRaftReady, SharedRaftStatus,
 };
@@ -56,14 +56,14 @@ pub(super) use connection::ClusterTls;
 use connection::NodeConn;
 use discovery::Discovery;
 use duplicates::Duplicates;
-use inbox::{Inbox, RaftThreadSender};
+use foldhash::{HashMap, HashSet};
+use inbox::{Inbox, RaftThreadSender, WakeOn};
 pub(super) use listener::{ClusterListener, PortChoice, reserve_port};
 pub(super) use meet::{MeetClient, MeetResult};
 use mio::{Events, Poll, Token, Waker};
 use relay_link::RelayFeed;
 pub(super) use relay_link::{RelayDial, RelayTarget};
 pub(super) use seeds::SeedProber;
-use std::collections::{HashMap, HashSet};
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -128,6 +128,17 @@ pub(super) enum RaftThreadMsg {
     Shutdown,
 }
 
+impl RaftThreadMsg {
+    /// Returns true if the message can stay unread unless [`MultiRaft::awaits_local_progress`].
+    fn is_progress_report(&self) -> bool {
+        match self {
+            RaftThreadMsg::Request(request) => request.is_progress_report(),
+            RaftThreadMsg::WalWritten(batches) => batches.iter().all(|batch| batch.is_plain_append),
+            _ => false,
+        }
+    }
+}
+
 /// The main thread's handle to the Raft thread. Dropping it stops and joins the thread.
 pub(super) struct RaftThreadHandle {
     sender: RaftThreadSender,
@@ -168,7 +179,10 @@ impl RaftThreadHandle {
             dir: params.dir,
             raft_status: params.raft_status,
             listener,
-            connections: HashMap::new(),
+            connections: HashMap::default(),
+            unflushed: Vec::new(),
+            encoded: EncodedMessage::default(),
+            spare_output: MultiRaftReady::default(),
             pending_conns: Vec::new(),
             read_buffer: vec![0; READ_BUFFER_BYTES].into_boxed_slice(),
             pools: [ConnPool::default(), ConnPool::default()],
@@ -214,6 +228,8 @@ struct ConnPool {
     /// Nodes for which the last connection attempt failed.
     unreachable: HashSet<NodeId>,
     dial_at_us: HashMap<NodeId, u64>,
+    /// The connection on which each node last sent an append. Used only in the [`BULK`] pool.
+    inbound: HashMap<NodeId, usize>,
 }
 
 /// Connection class for short messages: heartbeats, votes and responses. Both nodes share one connection.
@@ -241,6 +257,12 @@ struct RaftThread {
     connections: HashMap<usize, NodeConn>,
     /// Connections to serve again in the next iteration without waiting for an event.
     pending_conns: Vec<usize>,
+    /// Connections with messages that were queued in this iteration.
+    unflushed: Vec<usize>,
+    /// An empty message whose allocation the next one reuses.
+    encoded: EncodedMessage,
+    /// Empty lists whose allocations the next iteration reuses.
+    spare_output: MultiRaftReady,
     /// Receive buffer shared by all connections.
     read_buffer: Box<[u8]>,
     /// The connections used for sending, indexed by [`CONTROL`] and [`BULK`].
@@ -275,10 +297,14 @@ impl RaftThread {
 
     /// Waits for socket events or messages, at most until the next tick that must be on time.
     fn poll(&mut self, events: &mut Events) {
-        let until_tick_us =
-            self.ticker.plan_sleep(self.multi_raft.ticks_until_due(), boot_time_us()).max(100);
-        let may_sleep = self.pending_conns.is_empty() && self.inbox.try_sleep();
-        let wait = Duration::from_micros(if may_sleep { until_tick_us } else { 0 });
+        let now_us = boot_time_us();
+        let until_tick_us = self.ticker.plan_sleep(self.multi_raft.ticks_until_due(), now_us);
+        let until_appends_us = self.multi_raft.appends_due_us().map(|due_us| due_us.saturating_sub(now_us));
+        let sleep_us = until_tick_us.min(until_appends_us.unwrap_or(u64::MAX)).max(100);
+        let wake_on =
+            if self.multi_raft.awaits_local_progress() { WakeOn::AnyMessage } else { WakeOn::UrgentMessage };
+        let may_sleep = self.pending_conns.is_empty() && self.inbox.try_sleep(wake_on);
+        let wait = Duration::from_micros(if may_sleep { sleep_us } else { 0 });
         if let Err(error) = self.poll.poll(events, Some(wait))
             && error.kind() != ErrorKind::Interrupted
         {
@@ -293,18 +319,16 @@ impl RaftThread {
             return;
         }
         self.inbox.mark_awake();
-        let mut output = MultiRaftReady::default();
+        let mut output = std::mem::take(&mut self.spare_output);
         let (woken_us, mut is_tick) = (boot_time_us(), false);
         while let Some(tick_us) = self.ticker.take_skipped(woken_us) {
             self.multi_raft.tick(tick_us, &mut output);
             is_tick = true;
         }
         self.serve_connections(events, &mut output);
-        while let Some(message) = self.inbox.messages().next() {
-            if matches!(message, RaftThreadMsg::Shutdown) {
-                return self.shutdown();
-            }
-            self.handle_message(message, &mut output);
+        self.handle_inbox(&mut output);
+        if !self.is_running() {
+            return;
         }
         let now_us = boot_time_us();
         if let Some(previous_us) = self.ticker.take_due(now_us) {
@@ -319,7 +343,7 @@ impl RaftThread {
             self.publish_connection_count();
             self.reconcile_addresses(now_us);
         }
-        self.multi_raft.handle_ready(&mut output);
+        self.multi_raft.handle_ready(now_us, &mut output);
         self.complete_empty_batches(&mut output);
         let timing = self.multi_raft.timing();
         self.multi_raft.publish_status(&self.raft_status, &mut output);
@@ -328,7 +352,8 @@ impl RaftThread {
                 self.set_tcp_timeout(conn);
             }
         }
-        self.dispatch(output);
+        self.dispatch(&mut output);
+        self.spare_output = output;
         self.publish_relay_target(now_us);
         if is_tick && let Some(writer) = &mut self.writer {
             writer.expedite_deferred_jobs();
@@ -338,8 +363,20 @@ impl RaftThread {
         alloc::publish();
     }
 
-    /// Completes the batches of heartbeats without waking the WAL thread. If a write is pending, such batches
-    /// must queue behind it, which is how an idle group detects a stalled disk.
+    fn handle_inbox(&mut self, output: &mut MultiRaftReady) {
+        let mut next = self.inbox.messages().next();
+        while let Some(mut message) = next.filter(|_| self.is_running()) {
+            next = self.inbox.messages().find(|later| match (&mut message, later) {
+                (RaftThreadMsg::Request(request), RaftThreadMsg::Request(later)) => !request.try_merge(later),
+                _ => true,
+            });
+            self.handle_message(message, output);
+            next = next.or_else(|| self.inbox.messages().next());
+        }
+    }
+
+    /// Completes the batches of heartbeats and commits without waking the WAL thread. If a write is
+    /// pending, such batches must queue behind it, which is how an idle group detects a stalled disk.
     fn complete_empty_batches(&mut self, output: &mut MultiRaftReady) {
         if self.pending_batches == 0 && output.wal_batches.iter().all(|write| write.batch.is_empty()) {
             for MemberBatch { member_id, batch, .. } in std::mem::take(&mut output.wal_batches) {
@@ -353,8 +390,8 @@ impl RaftThread {
             self.connections.entry(event.token().0).and_modify(NodeConn::mark_read_closed);
         }
         // Serve the connections left over from the previous iteration first.
-        let mut ready: Vec<Token> = self.pending_conns.drain(..).map(Token).collect();
-        ready.extend(events.iter().map(mio::event::Event::token));
+        let left_over = std::mem::take(&mut self.pending_conns).into_iter().map(Token);
+        let ready = left_over.chain(events.iter().map(mio::event::Event::token));
         let mut handshake_deadline_us = None;
         let mut is_over_budget =
             || boot_time_us() > *handshake_deadline_us.get_or_insert(boot_time_us() + HANDSHAKE_BUDGET_US);
@@ -403,10 +440,10 @@ impl RaftThread {
             RaftThreadMsg::SetRelay(link) => self.relay = Some(RelayFeed::new(link)),
             RaftThreadMsg::WalWritten(results) => {
                 self.pending_batches -= results.len();
-                for WalCompletion { member_id, number, messages, offloaded } in results {
+                for WalCompletion { group_id, member_id, number, messages, offloaded, .. } in results {
                     self.multi_raft.offload(member_id, offloaded);
                     self.multi_raft.on_persisted(member_id, number, output);
-                    for (group_id, message) in messages {
+                    for message in messages {
                         self.multi_raft.route(group_id, message, output);
                     }
                 }
@@ -425,43 +462,42 @@ impl RaftThread {
             }
             RaftThreadMsg::HostResolved(host, ip) => self.on_host_resolved(host, ip),
             RaftThreadMsg::AddressProbed(change, result) => self.on_address_probed(&change, result),
-            RaftThreadMsg::Shutdown => {}
+            RaftThreadMsg::Shutdown => self.shutdown(),
         }
     }
 
-    fn dispatch(&mut self, output: MultiRaftReady) {
-        for (node_id, message) in output.messages {
+    /// Does the work in `output`, and leaves it empty.
+    fn dispatch(&mut self, output: &mut MultiRaftReady) {
+        for (node_id, message) in output.messages.drain(..) {
             self.send_when_read(node_id, message);
         }
         self.pending_batches += output.wal_batches.len();
-        for member in output.kept_members {
+        for member in output.kept_members.drain(..) {
             self.submit_wal_job(WalJob::KeepMember(member));
         }
-        for MemberBatch { group_id, member_id, kind, batch } in output.wal_batches {
+        for MemberBatch { group_id, member_id, kind, batch } in output.wal_batches.drain(..) {
             self.submit_wal_job(WalJob::Write { group_id, member_id, kind, batch: Box::new(batch) });
         }
-        for GroupMember { group_id, member_id } in output.dropped_members {
+        for GroupMember { group_id, member_id } in output.dropped_members.drain(..) {
             self.submit_wal_job(WalJob::RemoveMember { group_id, member_id });
         }
-        for path in output.obsolete_files {
+        for path in output.obsolete_files.drain(..) {
             self.submit_wal_job(WalJob::RemoveSnapshot(path));
         }
-        for line in &output.log_warnings {
+        for line in output.log_warnings.drain(..) {
             log::warn!("{line}");
         }
-        for line in &output.log_lines {
+        for line in output.log_lines.drain(..) {
             log::info!("{line}");
         }
         if !output.events.is_empty() {
             // Sending fails only if the main thread has exited.
-            for event in output.events {
+            for event in output.events.drain(..) {
                 drop(self.event_tx.send(event));
             }
             let _gone = self.main_waker.wake();
         }
-        let connections: Vec<usize> =
-            self.pools.iter().flat_map(|pool| pool.connections.values()).copied().collect();
-        for id in connections {
+        while let Some(id) = self.unflushed.pop() {
             self.flush(id);
         }
     }

@@ -41,7 +41,7 @@ impl RelayDial {
         let mut conn =
             NodeConn::dial(target.leader.address, None, target.leader.node_id.clone(), &target.tls)?;
         conn.one_way = true;
-        conn.push_frame(FRAME_RELAY, EncodedMessage { bytes: preamble, ..Default::default() });
+        conn.push_frame(FRAME_RELAY, &EncodedMessage { bytes: preamble, ..Default::default() });
         Ok(RelayDial(Box::new(conn)))
     }
 

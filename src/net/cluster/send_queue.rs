@@ -3,12 +3,14 @@
 
 use bytes::Bytes;
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IoSlice};
 
 /// Maximum bytes sent on one connection per iteration.
 const SEND_MAX: usize = 1 << 20;
+/// Maximum number of chunks in one system call.
+const SLICES_MAX: usize = 16;
 /// Maximum buffer capacity in bytes that an idle connection retains.
-const IDLE_CAPACITY_MAX: usize = 256 * 1024;
+pub(super) const IDLE_CAPACITY_MAX: usize = 256 * 1024;
 
 /// A FIFO of bytes waiting to be written to a socket.
 #[derive(Default)]
@@ -37,7 +39,7 @@ impl SendQueue {
         self.length += bytes.len();
     }
 
-    /// Appends `bytes` without copying.
+    /// Appends `bytes`, which must not be empty, without copying.
     pub(crate) fn push_shared(&mut self, bytes: Bytes) {
         self.seal_tail();
         self.length += bytes.len();
@@ -67,12 +69,15 @@ impl SendQueue {
 
     /// Writes until the queue is empty, the socket is full or [`SEND_MAX`] is reached. Returns true in the
     /// last case: the caller must call again without waiting for an event.
-    pub(super) fn send(&mut self, mut write: impl FnMut(&[u8]) -> io::Result<usize>) -> io::Result<bool> {
+    pub(super) fn send(
+        &mut self,
+        mut write: impl FnMut(&[IoSlice<'_>]) -> io::Result<usize>,
+    ) -> io::Result<bool> {
         let mut left = SEND_MAX;
         while left > 0 && self.length > 0 {
-            let first = self.chunks.front().map_or(&self.tail[..], |chunk| chunk);
-            let end = first.len().min(self.sent + left);
-            match write(&first[self.sent..end]) {
+            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+            let count = self.gather(&mut slices, left);
+            match write(&slices[..count]) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(n) => {
                     self.sent += n;
@@ -90,19 +95,29 @@ impl SendQueue {
         Ok(self.length > 0)
     }
 
+    /// Fills `slices` with the next unsent bytes, up to `max_bytes`. Returns the number of slices.
+    fn gather<'a>(&'a self, slices: &mut [IoSlice<'a>], mut max_bytes: usize) -> usize {
+        let (mut count, mut skip) = (0, self.sent);
+        for chunk in self.chunks.iter().map(|chunk| &chunk[..]).chain([&self.tail[..]]).take(slices.len()) {
+            let unsent = &chunk[std::mem::take(&mut skip)..];
+            let part = &unsent[..unsent.len().min(max_bytes)];
+            if part.is_empty() {
+                break;
+            }
+            slices[count] = IoSlice::new(part);
+            max_bytes -= part.len();
+            count += 1;
+        }
+        count
+    }
+
     fn discard_sent(&mut self) {
-        match self.chunks.front() {
-            Some(chunk) if self.sent == chunk.len() => {
-                self.chunks.pop_front();
-                self.sent = 0;
-            }
-            Some(_) => {}
-            // Discard the sent prefix. Otherwise a connection that never drains would keep everything it has
-            // sent.
-            None if self.sent > self.tail.len() / 2 => {
-                self.tail.drain(..std::mem::take(&mut self.sent));
-            }
-            None => {}
+        while let Some(chunk) = self.chunks.pop_front_if(|chunk| chunk.len() <= self.sent) {
+            self.sent -= chunk.len();
+        }
+        // Otherwise a connection that never drains would keep everything it has sent.
+        if self.chunks.is_empty() && self.sent > self.tail.len() / 2 {
+            self.tail.drain(..std::mem::take(&mut self.sent));
         }
         if self.tail.is_empty() && self.tail.capacity() > IDLE_CAPACITY_MAX {
             self.tail = Vec::new();
@@ -120,7 +135,7 @@ mod tests {
         let mut queue = SendQueue::default();
         queue.push_shared(vec![0; 10 * SEND_MAX].into());
         for left in (0..10).rev() {
-            assert!(queue.send(|bytes| Ok(bytes.len())).is_ok_and(|more| more == (left > 0)));
+            assert!(queue.send(|slices| Ok(slices[0].len())).is_ok_and(|more| more == (left > 0)));
             assert_eq!(queue.len(), left * SEND_MAX);
         }
     }
@@ -142,14 +157,14 @@ mod tests {
                 break;
             }
             let mut writes = 0;
-            let sent = queue.send(|bytes| {
+            let sent = queue.send(|slices| {
                 writes += 1;
                 if writes > 3 {
                     return Err(ErrorKind::WouldBlock.into());
                 }
-                let some = &bytes[..bytes.len().min(iteration * 97)];
-                received.extend_from_slice(some);
-                Ok(some.len())
+                let before = received.len();
+                received.extend(slices.iter().flat_map(|slice| slice.iter().copied()).take(iteration * 7));
+                Ok(received.len() - before)
             });
             assert!(sent.is_ok());
         }

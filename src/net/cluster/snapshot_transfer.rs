@@ -141,7 +141,7 @@ fn receive_snapshot(conn: &mut NodeConn, first: &[u8], path: &Path) -> io::Resul
                 };
                 file.sync_all()?;
                 fsync_dir(directory_of(path))?;
-                conn.push_frame(FRAME_SNAPSHOT_END, EncodedMessage::default());
+                conn.push_frame(FRAME_SNAPSHOT_END, &EncodedMessage::default());
                 conn.flush()?;
                 message.set_snapshot_data(path.to_string_lossy().into_owned().into_bytes().into());
                 return Ok(ClusterMessage::Raft { group_id, envelope: message });

@@ -2,6 +2,7 @@
 //! and receiving.
 
 use super::connection::{ConnState, NodeConn, sender_of_hello};
+use super::send_queue::IDLE_CAPACITY_MAX;
 use super::{
     BULK, CONTROL, ClusterTls, FRAME_DUPLICATE, FRAME_MESSAGE, FRAME_RELAY, FRAME_SNAPSHOT_CHUNK, RaftThread,
     RaftThreadMsg, WARNING_LOG_INTERVAL_US,
@@ -144,16 +145,26 @@ impl RaftThread {
     /// connection is usable. The fallback is needed on networks that block this node's outgoing connections.
     /// This node can send on a bulk connection only if it dialed that connection, but either node can dial
     /// the control connection.
+    ///
+    /// The acknowledgment of an append returns on the connection of the append, so that TCP needs no segments
+    /// of its own for either. Nothing large travels in that direction of a bulk connection.
     fn connection_for(&mut self, node_id: &NodeId, message: &ClusterMessage) -> Option<usize> {
-        let bulk = if message.is_bulk() { self.connection_to(node_id, BULK) } else { None };
-        let grace_cutoff_us =
-            boot_time_us().saturating_sub(self.multi_raft.timing().scale(BULK_CONNECT_GRACE_US));
-        let is_unreachable = self.pools[BULK].unreachable.contains(node_id);
-        let is_usable = |conn: &NodeConn| {
-            conn.state == ConnState::Open || (conn.created_us > grace_cutoff_us && !is_unreachable)
+        let preferred = if message.is_bulk() {
+            self.connection_to(node_id, BULK).filter(|id| self.is_usable_for_bulk(*id))
+        } else if message.is_acknowledgment() {
+            self.pools[BULK].inbound.get(node_id).copied()
+        } else {
+            None
         };
-        let bulk = bulk.filter(|id| self.connections.get(id).is_some_and(is_usable));
-        bulk.or_else(|| self.connection_to(node_id, CONTROL))
+        preferred.or_else(|| self.connection_to(node_id, CONTROL))
+    }
+
+    fn is_usable_for_bulk(&self, id: usize) -> bool {
+        let Some(conn) = self.connections.get(&id) else { return false };
+        let grace_us = self.multi_raft.timing().scale(BULK_CONNECT_GRACE_US);
+        conn.state == ConnState::Open
+            || (boot_time_us() < conn.created_us + grace_us
+                && !self.pools[BULK].unreachable.contains(&conn.node_id))
     }
 
     pub(super) fn send(&mut self, node_id: &NodeId, message: ClusterMessage) {
@@ -176,7 +187,18 @@ impl RaftThread {
         }
         if conn.queued_bytes() < SEND_QUEUE_MAX {
             conn.last_span = span;
-            conn.push_frame(FRAME_MESSAGE, message.encode());
+            message.encode_into(&mut self.encoded);
+            conn.push_frame(FRAME_MESSAGE, &self.encoded);
+            self.encoded.bytes.clear();
+            self.encoded.bytes.shrink_to(IDLE_CAPACITY_MAX);
+            self.encoded.large_payloads.clear();
+            self.flush_soon(id);
+        }
+    }
+
+    fn flush_soon(&mut self, id: usize) {
+        if !self.unflushed.contains(&id) {
+            self.unflushed.push(id);
         }
     }
 
@@ -211,6 +233,7 @@ impl RaftThread {
         let _closed_anyway = self.poll.registry().deregister(conn.stream.source());
         for pool in &mut self.pools {
             pool.connections.retain(|_, pooled| *pooled != id);
+            pool.inbound.retain(|_, pooled| *pooled != id);
         }
         if let Some((other, address)) = conn.unexpected_node.take().zip(conn.peer_addr()) {
             self.discovery.addresses.observe(other, address);
@@ -219,10 +242,11 @@ impl RaftThread {
             // The bulk connection never opened. Send its queued messages, and later bulk messages, over the
             // control connection.
             self.pools[BULK].unreachable.insert(conn.node_id.clone());
-            if let Some(control) =
-                self.pools[CONTROL].connections.get(&conn.node_id).and_then(|id| self.connections.get_mut(id))
+            if let Some(&control_id) = self.pools[CONTROL].connections.get(&conn.node_id)
+                && let Some(control) = self.connections.get_mut(&control_id)
             {
                 control.take_queue_from(&mut conn);
+                self.flush_soon(control_id);
             }
         }
         // Fall back to a connection that the other node dialed, if there is one.
@@ -334,6 +358,10 @@ impl RaftThread {
                         return Err(io::Error::other("a snapshot arrived without its file"));
                     }
                     Some(message) => {
+                        let inbound = &mut self.pools[BULK].inbound;
+                        if message.is_append() && inbound.get(&node_id) != Some(&id) {
+                            inbound.insert(node_id.clone(), id);
+                        }
                         self.discovery.addresses.on_message(&message);
                         self.multi_raft.handle_message(&node_id, message, output);
                     }

@@ -5,7 +5,7 @@ use super::{RaftThread, RaftThreadMsg, RaftThreadSender};
 use aikv_cluster::ids::{MemberId, NodeId};
 use aikv_cluster::message::ClusterMessage;
 use aikv_sys::background;
-use std::collections::HashMap;
+use foldhash::HashMap;
 use std::io;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
@@ -41,7 +41,7 @@ impl WalReader {
                 thread_sender.send(RaftThreadMsg::AppendRead(append));
             }
         })?;
-        Ok(WalReader { appends, delayed: HashMap::new() })
+        Ok(WalReader { appends, delayed: HashMap::default() })
     }
 }
 

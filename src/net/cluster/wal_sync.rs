@@ -7,7 +7,7 @@ use aikv_cluster::wal::{self, SnapshotJob, SyncTarget, Wal, WalPosition};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::mmap::AppendOnlyFile;
 use aikv_sys::{alloc, background, log};
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +22,7 @@ const MAX_UNSYNCED_US: u64 = 2_000_000;
 /// If more snapshots than this wait for the disk, the WAL thread waits too.
 const MAX_QUEUED_SNAPSHOTS: usize = 4;
 
-pub(super) type Wals = HashMap<MemberId, Wal>;
+pub(super) type Wals = BTreeMap<MemberId, Wal>;
 type Targets = Vec<SyncTarget<AppendOnlyFile>>;
 
 /// Repeats failed disk operations until shutdown.

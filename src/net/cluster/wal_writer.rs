@@ -14,7 +14,7 @@ use aikv_cluster::wal::{self, FsyncPolicy, Wal};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::{alloc, log};
 use bytes::Bytes;
-use std::collections::hash_map::Entry;
+use std::collections::btree_map::Entry;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,15 +29,18 @@ const BATCH_WINDOW_US: u64 = 10_000;
 
 /// Maximum payload bytes in a batch that the Raft thread writes itself. A larger write takes longer than the
 /// context switches that it would save.
-const DIRECT_WRITE_MAX_BYTES: usize = 64 << 10;
+const DIRECT_WRITE_MAX_BYTES: usize = 256 << 10;
 
 /// The completion of one WAL batch.
 pub(crate) struct WalCompletion {
     pub member_id: MemberId,
     /// See [`WalBatch::ready_number`].
     pub number: Option<u64>,
-    /// Messages that had to wait for this batch, each with its group ID.
-    pub messages: Vec<(GroupId, RaftMessage)>,
+    pub group_id: GroupId,
+    /// Messages that had to wait for this batch.
+    pub messages: Vec<RaftMessage>,
+    /// See [`WalBatch::is_plain_append`].
+    pub is_plain_append: bool,
     /// Entry payloads that point into the mapped WAL file. These payloads can replace the copies on the heap.
     pub offloaded: Vec<(LogId, Bytes)>,
 }
@@ -60,8 +63,7 @@ pub(super) enum WalJob {
 enum Scheduling {
     /// The WAL thread has been woken for all queued jobs.
     Done,
-    /// No entry or message depends on the jobs, so they can wait for another job or the next tick. Most such
-    /// jobs only advance the commit index.
+    /// No entry or message depends on the jobs, so they can wait for another job or the next tick.
     Deferred,
     /// A follower's acknowledgment waits for a small append that needs no fsync.
     Direct,
@@ -72,23 +74,9 @@ enum Scheduling {
 impl WalJob {
     fn scheduling(&self) -> Scheduling {
         let WalJob::Write { batch, .. } = self else { return Scheduling::WalThread };
-        let WalBatch {
-            ready_number: Some(_),
-            hard_state: _,
-            entries,
-            install_snapshot: None,
-            snapshot: None,
-            compact_index: _,
-            lost_tail: None,
-            promise: None,
-            must_sync: false,
-            messages,
-        } = &**batch
-        else {
-            return Scheduling::WalThread;
-        };
-        let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
-        match (entries.len(), messages.len()) {
+        let bytes: usize = batch.entries.iter().map(|entry| entry.data.len()).sum();
+        match (batch.entries.len(), batch.messages.len()) {
+            _ if !batch.is_quick() => Scheduling::WalThread,
             (0, 0) => Scheduling::Deferred,
             (1.., 1..) if bytes <= DIRECT_WRITE_MAX_BYTES => Scheduling::Direct,
             _ => Scheduling::WalThread,
@@ -322,11 +310,12 @@ impl JobRunner {
             self.snapshots.submit(member_id, job)?;
         }
         self.gauge.record_write(&batch);
-        let messages = batch.messages.into_iter().map(|message| (group_id, message)).collect();
         Some(WalCompletion {
             member_id,
             number: batch.ready_number,
-            messages,
+            group_id,
+            is_plain_append: batch.is_plain_append(),
+            messages: batch.messages,
             offloaded: wal.take_offloaded(),
         })
     }

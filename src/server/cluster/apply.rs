@@ -31,9 +31,7 @@ impl Server {
         {
             match task {
                 ApplyTask::Apply { payloads, last_index } => {
-                    for entry in &payloads {
-                        self.apply_entry(entry);
-                    }
+                    self.apply_entries(&payloads);
                     self.cluster.expect_node().shard.record_applied(last_index);
                     self.cluster.expect_node().send_apply_result(ApplyResult::Applied(last_index));
                 }
@@ -170,24 +168,47 @@ impl Server {
 
     // ---- replica ----
 
-    /// Applies the commands in a committed Raft entry and forwards them to this node's replication stream.
-    fn apply_entry(&mut self, entry: &Bytes) {
-        self.cluster.service_mut().moves.announced = None;
-        let mut client = Clients::internal(self.time.now.mono());
-        client.role = ClientRole::Primary;
-        // Continue in the database that the previous entry selected, because an entry need not start with a
-        // SELECT.
-        client.db = self.repl_stream.selected_db();
-        let mut input = QueryBuffer::new();
-        input.feed(entry);
-        loop {
-            self.apply_replicated_batch(&mut client, &mut input);
-            if client.close.is_some() || !input.has_more() {
-                break;
+    /// Applies the commands in committed Raft entries and forwards them to this node's replication stream.
+    fn apply_entries(&mut self, entries: &[Bytes]) {
+        let mut entries = entries.iter().peekable();
+        while entries.peek().is_some() {
+            let (mut client, mut input) = (Clients::internal(self.time.now.mono()), QueryBuffer::new());
+            client.role = ClientRole::Primary;
+            // Continue in the database that the previous entry selected, because an entry need not start with
+            // a SELECT.
+            client.db = self.repl_stream.selected_db();
+            // A failure in one entry must not affect the next one.
+            while client.close.is_none()
+                && client.multi.is_none()
+                && !input.needs_processing()
+                && let Some(entry) = entries.next()
+            {
+                self.cluster.service_mut().moves.announced = None;
+                input.feed(entry);
+                loop {
+                    self.apply_replicated_batch(&mut client, &mut input);
+                    if client.close.is_some() || !input.has_more() {
+                        break;
+                    }
+                }
+                self.repl_stream.forward(entry, client.db);
             }
         }
-        self.repl_stream.forward(entry, client.db);
         self.repl_stream.trim();
+    }
+
+    /// Reports to the Raft thread whether a client would notice if this node applied the log late.
+    pub(in crate::server) fn observers_cron(&mut self) {
+        let Some(node) = self.cluster.node_mut() else { return };
+        let has_observer = self.pubsub.client_count() > 0
+            || self.tracking.client_count() > 0
+            || !self.replication.replicas.is_empty()
+            || self.clients.iter().any(|client| client.flags.readonly);
+        if has_observer {
+            node.note_observer(self.time.now.mono());
+        } else {
+            node.expire_observers(self.time.now.mono());
+        }
     }
 
     // ---- snapshots ----

@@ -102,6 +102,7 @@ impl World {
                     stored.synced.hard_state.vote = state.vote;
                     stored.synced.lost_tail = stored.written.lost_tail;
                 }
+                let is_plain_append = batch.is_plain_append();
                 let (ready_number, messages) = (batch.ready_number, batch.messages);
                 let snapshot_index = batch.snapshot.map(|snapshot| snapshot.last_included.index);
                 node.written.push(WrittenBatch {
@@ -110,6 +111,7 @@ impl World {
                     ready_number,
                     messages,
                     snapshot_index,
+                    is_plain_append,
                 });
             }
         }

@@ -149,6 +149,7 @@ struct WrittenBatch {
     ready_number: Option<u64>,
     messages: Vec<RaftMessage>,
     snapshot_index: Option<LogIndex>,
+    is_plain_append: bool,
 }
 
 /// A simulated machine with one server process.

@@ -3,20 +3,49 @@
 use super::outages::DISK_BYTES;
 use super::relay::SimRelay;
 use super::{
-    ConnOwner, Connection, DiskJob, MAX_BUSY_ITERATIONS, MemberDisk, SimEvent, SnapshotReport, TICK_US,
-    World, WrittenBatch,
+    ConnOwner, Connection, DiskJob, MAX_BUSY_ITERATIONS, MemberDisk, SimEvent, SimNode, SnapshotReport,
+    TICK_US, World, WrittenBatch,
 };
 use crate::node::{LoopInput, LoopOutput, SimServer};
 use aikv::testing::server::cluster::NodeBootstrap;
 use aikv::testing::server::environment::NetOp;
-use aikv_cluster::multi_raft::{MultiRaftReady, RecoveredMember};
+use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest, MultiRaftReady, RecoveredMember};
 use aikv_cluster::node_file::NodeIdentity;
-use aikv_cluster::raft_group::RaftConfig;
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
+use aikv_cluster::raft_group::{ApplyTask, RaftConfig};
 use aikv_cluster::wal::ResetMode;
 use aikv_config::ClusterMode;
 use aikv_sys::file::DiskSpace;
 use aikv_sys::util::rng::random_hex;
+
+impl SimNode {
+    fn has_only_progress_reports(&self) -> bool {
+        self.inbox.is_empty()
+            && self.snapshot_reports.is_empty()
+            && !self.tick_due
+            && self.written.iter().all(|written| written.is_plain_append)
+            && self.cluster_requests.iter().all(ClusterRequest::is_progress_report)
+    }
+}
+
+/// Checks the output of a pass for which the real Raft thread would not have woken up.
+fn assert_nothing_delayed(ready: &MultiRaftReady) {
+    let is_awaited = |event: &ClusterEvent| {
+        matches!(
+            event,
+            ClusterEvent::ApplyTask { task: ApplyTask::Committed(_) | ApplyTask::Apply { .. }, .. }
+        )
+    };
+    let is_raft = |(_, message): &(_, ClusterMessage)| {
+        // The next topology proposal is sent in any pass after the previous one is applied.
+        matches!(message, ClusterMessage::Raft { group_id, .. } if !group_id.is_meta())
+    };
+    assert!(
+        !ready.messages.iter().any(is_raft) && !ready.events.iter().any(is_awaited),
+        "delayed: {ready:?}"
+    );
+}
 
 impl World {
     /// Starts a node's process, unless it is running.
@@ -61,6 +90,8 @@ impl World {
             max_witness_log_bytes: u64::MAX,
             max_pending_bytes: 4_000,
             max_apply_queue_bytes: 1_000,
+            max_idle_commits_per_tick: if seed.is_multiple_of(2) { 0 } else { 8 },
+            max_paced_commit_us: 5_000,
             ..RaftConfig::default()
         };
         let bootstrap = NodeBootstrap {
@@ -313,11 +344,14 @@ impl World {
         }
         let Some(mut raft) = node.raft.take() else { return };
         let mut ready = MultiRaftReady::default();
+        let could_skip = node.has_only_progress_reports()
+            && !raft.awaits_local_progress()
+            && raft.appends_due_us().is_none();
         for (from, message) in std::mem::take(&mut node.inbox) {
             raft.handle_message(&from, message, &mut ready);
         }
         for written in std::mem::take(&mut node.written) {
-            let WrittenBatch { group_id, member_id, ready_number, messages, snapshot_index } = written;
+            let WrittenBatch { group_id, member_id, ready_number, messages, snapshot_index, .. } = written;
             if let Some(index) = snapshot_index {
                 raft.on_snapshot_durable(member_id, index);
             }
@@ -326,7 +360,9 @@ impl World {
                 raft.route(group_id, envelope, &mut ready);
             }
         }
-        for cluster_request in std::mem::take(&mut node.cluster_requests) {
+        let mut requests = Vec::from_iter(std::mem::take(&mut node.cluster_requests));
+        requests.dedup_by(|later, request| request.try_merge(later));
+        for cluster_request in requests {
             raft.handle_request(cluster_request, &mut ready);
         }
         for SnapshotReport { from, to, succeeded } in std::mem::take(&mut node.snapshot_reports) {
@@ -339,9 +375,16 @@ impl World {
             node.status.vitals.report_fsync_time(if is_measured { node.fsync_us } else { 0 });
             raft.tick(now_us, &mut ready);
         }
-        raft.handle_ready(&mut ready);
+        raft.handle_ready(now_us, &mut ready);
+        if could_skip {
+            assert_nothing_delayed(&ready);
+        }
         raft.publish_status(&node.status, &mut ready);
-        node.raft = Some(raft);
+        if let Some(due_us) = raft.appends_due_us() {
+            let incarnation = node.incarnation;
+            self.schedule(due_us.saturating_sub(now_us), SimEvent::RaftThread(idx, incarnation));
+        }
+        self.nodes[idx].raft = Some(raft);
         self.deliver(idx, ready);
     }
 

@@ -117,6 +117,10 @@ pub struct NodeReport {
     /// The duration of the node's latest fsync. 0 from an older release.
     #[serde(default)]
     pub fsync_ms: u64,
+    /// See [`SharedRaftStatus::is_unobserved`](crate::multi_raft::SharedRaftStatus::is_unobserved). False
+    /// from an older release.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unobserved: bool,
 }
 
 /// One member of a group.

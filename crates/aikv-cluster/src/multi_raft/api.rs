@@ -80,6 +80,25 @@ pub enum ClusterRequest {
     },
 }
 
+impl ClusterRequest {
+    /// Returns true if the request can stay unread unless
+    /// [`MultiRaft::awaits_local_progress`](super::MultiRaft::awaits_local_progress).
+    pub fn is_progress_report(&self) -> bool {
+        matches!(self, ClusterRequest::ApplyResult { result: ApplyResult::Applied(_), .. })
+    }
+
+    /// Makes this request also stand for `next`, if both report writes that can share a log entry.
+    pub fn try_merge(&mut self, next: &ClusterRequest) -> bool {
+        match (self, next) {
+            (
+                ClusterRequest::ApplyResult { member_id, result },
+                ClusterRequest::ApplyResult { member_id: next_id, result: next },
+            ) => member_id == next_id && result.try_merge(next),
+            _ => false,
+        }
+    }
+}
+
 /// A message from the Raft thread to the main thread.
 #[derive(Clone, Debug)]
 pub enum ClusterEvent {
@@ -231,6 +250,9 @@ pub struct SharedRaftStatus {
     /// True while the node is loading its data. The node's health report includes this flag. Written by the
     /// main thread.
     pub is_loading: AtomicBool,
+    /// No client of this node has read from a replica lately, so the node may apply the log up to two ticks
+    /// late. Written by the main thread.
+    pub is_unobserved: AtomicBool,
     /// The address of the metrics port, for the node's report. Set by the main thread if the port is open.
     pub metrics_address: OnceLock<SocketAddr>,
     /// The ID of the shard whose data this node stores. After a restart, the topology may be outdated and

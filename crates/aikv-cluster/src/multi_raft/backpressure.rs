@@ -4,7 +4,7 @@
 use super::{ClusterEvent, MultiRaft, MultiRaftReady};
 use crate::ids::{LogIndex, MemberId, NodeId};
 use crate::message::{ClusterMessage, EntrySpan};
-use crate::raft_group::LogId;
+use crate::raft_group::{LogId, RaftGroup};
 use bytes::Bytes;
 
 /// Minimum interval between log messages about write stalls.
@@ -15,7 +15,7 @@ impl MultiRaft {
     /// resets the disk stall timer of every group.
     pub fn on_persisted(&mut self, member: MemberId, ready_number: Option<u64>, ready: &mut MultiRaftReady) {
         self.with_member(member, ready, |group, out| group.on_persisted(ready_number, out));
-        for (_, group) in self.groups.iter_mut() {
+        for group in self.groups.filter_mut(RaftGroup::has_pending_write) {
             group.reset_disk_stall_timer();
         }
         let unpersisted = self.groups.current().map(|(_, group)| group.unpersisted_bytes());
@@ -38,7 +38,9 @@ impl MultiRaft {
 
     /// Replaces a member's entry payloads on the heap with their memory-mapped copies in the WAL.
     pub fn offload(&mut self, member: MemberId, payloads: Vec<(LogId, Bytes)>) {
-        if let Some((_, group)) = self.groups.find_mut(member).filter(|_| !payloads.is_empty()) {
+        if !payloads.is_empty()
+            && let Some((_, group)) = self.groups.find_mut(member)
+        {
             group.offload(payloads);
         }
     }

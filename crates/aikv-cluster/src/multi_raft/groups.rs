@@ -1,5 +1,6 @@
 //! The set of this node's Raft members. There is always exactly one current metadata member and one data
-//! member.
+//! member. Every method that adds a member or returns one mutably marks it as dirty, so that no change can
+//! miss its [`RaftGroup::handle_ready`].
 
 use super::meta_group::{MetaGroup, current_meta_member};
 use super::{GroupMember, RecoveredMember};
@@ -80,15 +81,18 @@ impl Groups {
     }
 
     pub(super) fn meta_mut(&mut self) -> &mut MetaGroup {
+        self.meta.group.mark_dirty();
         &mut self.meta
     }
 
     pub(super) fn next_meta_mut(&mut self) -> Option<&mut MetaGroup> {
-        self.next_meta.as_mut()
+        let next_meta = self.next_meta.as_mut()?;
+        next_meta.group.mark_dirty();
+        Some(next_meta)
     }
 
     pub(super) fn set_next_meta(&mut self, next_meta: MetaGroup) {
-        self.next_meta = Some(next_meta);
+        self.next_meta.insert(next_meta).group.mark_dirty();
     }
 
     /// Makes the next metadata group the current one, and returns the member that it replaces.
@@ -101,7 +105,8 @@ impl Groups {
     }
 
     /// Makes `meta` the only metadata group, and returns the member that it replaces.
-    pub(super) fn replace_meta(&mut self, meta: MetaGroup) -> GroupMember {
+    pub(super) fn replace_meta(&mut self, mut meta: MetaGroup) -> GroupMember {
+        meta.group.mark_dirty();
         self.next_meta = None;
         std::mem::replace(&mut self.meta, meta).member()
     }
@@ -118,17 +123,18 @@ impl Groups {
     }
 
     pub(super) fn data_mut(&mut self) -> &mut RaftGroup {
-        &mut self.data.group
+        self.data.group.mark_dirty()
     }
 
     /// Makes `data` the data member. If the shard of the previous data member still exists, that member
     /// becomes a witness. Otherwise the previous member is returned, so that its files can be deleted.
-    pub(super) fn replace_data(&mut self, data: ShardGroup) -> Option<GroupMember> {
+    pub(super) fn replace_data(&mut self, mut data: ShardGroup) -> Option<GroupMember> {
+        data.group.mark_dirty();
         let mut old = std::mem::replace(&mut self.data, data);
         if !self.meta.topology().shards.contains_key(&old.shard_id) {
             return Some(old.member());
         }
-        old.group.demote_to_witness();
+        old.group.mark_dirty().demote_to_witness();
         self.others.push(old);
         None
     }
@@ -137,7 +143,7 @@ impl Groups {
     /// would wait forever for a state machine, and would never compact their logs.
     pub(super) fn demote_others(&mut self) {
         for other in &mut self.others {
-            other.group.demote_to_witness();
+            other.group.mark_dirty().demote_to_witness();
         }
     }
 
@@ -145,7 +151,8 @@ impl Groups {
         self.others.iter().any(|other| other.group.id() == id)
     }
 
-    pub(super) fn add_other(&mut self, other: ShardGroup) {
+    pub(super) fn add_other(&mut self, mut other: ShardGroup) {
+        other.group.mark_dirty();
         self.others.push(other);
     }
 
@@ -191,7 +198,10 @@ impl Groups {
     }
 
     pub(super) fn shards_mut(&mut self) -> impl Iterator<Item = &mut ShardGroup> {
-        self.others.iter_mut().chain([&mut self.data])
+        self.others.iter_mut().chain([&mut self.data]).map(|local| {
+            local.group.mark_dirty();
+            local
+        })
     }
 
     /// Returns all members except the next metadata member.
@@ -203,6 +213,23 @@ impl Groups {
 
     /// Returns all members, in the order in which they are driven.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (GroupId, &mut RaftGroup)> {
+        self.unmarked().map(|(id, group)| (id, group.mark_dirty()))
+    }
+
+    pub(super) fn filter_mut(
+        &mut self,
+        is_included: fn(&RaftGroup) -> bool,
+    ) -> impl Iterator<Item = &mut RaftGroup> {
+        self.unmarked().filter(move |(_, group)| is_included(group)).map(|(_, group)| group.mark_dirty())
+    }
+
+    pub(super) fn assert_nothing_skipped(&mut self) {
+        for (_, group) in self.unmarked() {
+            group.assert_nothing_skipped();
+        }
+    }
+
+    fn unmarked(&mut self) -> impl Iterator<Item = (GroupId, &mut RaftGroup)> {
         let metas = [&mut self.meta].into_iter().chain(&mut self.next_meta);
         let shards = [&mut self.data].into_iter().chain(&mut self.others);
         let shards = shards.map(|local| (local.shard_id.group_id(), &mut local.group));
@@ -210,12 +237,13 @@ impl Groups {
     }
 
     pub(super) fn find_mut(&mut self, id: MemberId) -> Option<(GroupId, &mut RaftGroup)> {
-        self.iter_mut().find(|(_, group)| group.id() == id)
+        let (group_id, group) = self.unmarked().find(|(_, group)| group.id() == id)?;
+        Some((group_id, group.mark_dirty()))
     }
 
     /// Returns the local shard member whose ID is `id`.
     pub(super) fn find_shard_member(&mut self, id: MemberId) -> Option<&mut RaftGroup> {
         let shards = [&mut self.data].into_iter().chain(&mut self.others);
-        shards.map(|local| &mut local.group).find(|group| group.id() == id)
+        shards.map(|local| &mut local.group).find(|group| group.id() == id).map(RaftGroup::mark_dirty)
     }
 }

@@ -48,6 +48,7 @@ fn has_role_changed(old: &NodeReport, new: &NodeReport) -> bool {
     };
     !old.members.iter().map(role).eq(new.members.iter().map(role))
         || old.election_timeout_ms != new.election_timeout_ms
+        || old.is_unobserved != new.is_unobserved
 }
 
 impl MultiRaft {
@@ -55,6 +56,7 @@ impl MultiRaft {
         let group_id = self.groups.shard_id().group_id();
         for member in report.members.iter().filter(|member| member.group_id == group_id) {
             self.groups.data_mut().set_member_full(member.member_id, member.is_disk_full);
+            self.groups.data_mut().set_member_observed(member.member_id, !report.is_unobserved);
         }
         if let Some((theirs, mine)) = report.wall_ms.zip(self.health.wall_ms(self.now_us)) {
             self.health.clock_skew.record(from, theirs.saturating_sub(mine), self.now_us);
@@ -73,7 +75,7 @@ impl MultiRaft {
 
     pub(super) fn publish_health(&mut self, status: &SharedRaftStatus, ready: &mut MultiRaftReady) {
         self.publish_shard_id(status);
-        let (topology, now_us) = (Arc::clone(self.topology()), self.now_us);
+        let (topology, now_us) = (self.groups.meta().topology(), self.now_us);
         let state = &mut self.health;
         let is_small = topology.nodes.len() <= SMALL_CLUSTER_NODES;
         let interval_us = if is_small { ASSESS_INTERVAL_US } else { REPORT_INTERVAL_US };
@@ -82,12 +84,16 @@ impl MultiRaft {
         {
             return;
         }
+        let topology = Arc::clone(topology);
+        let (own_id, is_unobserved) = (self.groups.data().id(), status.is_unobserved.load(Ordering::Relaxed));
+        self.groups.data_mut().set_member_observed(own_id, !is_unobserved);
         state.assessed_us = now_us;
         state.assessed_version = Some(topology.version);
         state.boot_wall_ms = Some(status.boot_wall_ms.load(Ordering::Relaxed)).filter(|ms| *ms != 0);
         let report = NodeReport {
             wall_ms: state.wall_ms(now_us),
             election_timeout_ms: self.own_timing.as_ms(),
+            is_unobserved,
             fsync_ms: status.vitals.fsync_us() / 1000,
             members: self.groups.current().map(|(id, group)| group.report(id)).collect(),
             repl_offset: status.repl_offset.load(Ordering::Relaxed),

@@ -176,6 +176,8 @@ pub struct MultiRaft {
     last_stall_log_us: u64,
     /// An upper bound for the size of the WAL write in progress, for which all groups wait.
     largest_write_bytes: u64,
+    /// Empty lists whose allocations the next output of a member reuses.
+    spare_output: GroupReady,
 }
 
 impl MultiRaft {
@@ -233,6 +235,7 @@ impl MultiRaft {
             writes_stalled: false,
             last_stall_log_us: 0,
             largest_write_bytes: 0,
+            spare_output: GroupReady::default(),
         }
     }
 
@@ -303,7 +306,8 @@ impl MultiRaft {
             group.set_timing(self.timing);
             group.allow_for_write(self.largest_write_bytes);
         }
-        self.for_each_member(ready, |group, out| group.tick(now_us, out));
+        // The loop above has made all members dirty.
+        self.for_each_dirty_member(ready, |group, out| group.tick(now_us, out));
         let data_group = self.groups.data();
         if !data_group.is_leader() && (data_group.leader_id().is_some() || self.last_replica_us.is_some()) {
             self.last_replica_us = Some(now_us);
@@ -342,6 +346,20 @@ impl MultiRaft {
             .min()
             .filter(|_| !is_busy)
             .unwrap_or(1)
+    }
+
+    /// Returns when the delayed appends must be sent, or `None` if there are none.
+    pub fn appends_due_us(&self) -> Option<u64> {
+        self.groups.data().appends_due_us()
+    }
+
+    /// Returns true if the caller must pass in progress reports at once: those for which
+    /// [`ClusterRequest::is_progress_report`] or [`WalBatch::is_plain_append`] holds. Otherwise they lead to
+    /// no message and no task, and need not wake the Raft thread.
+    ///
+    /// [`WalBatch::is_plain_append`]: crate::raft_group::WalBatch::is_plain_append
+    pub fn awaits_local_progress(&self) -> bool {
+        self.writes_stalled || self.groups.shards().any(|local| local.group.awaits_local_progress())
     }
 
     /// Handles a message from the node `from`.
@@ -433,7 +451,7 @@ impl MultiRaft {
         if topology.is_some_and(|data| Topology::decode(&String::from_utf8_lossy(data)).is_none()) {
             return Err(InvalidMessage::Snapshot);
         }
-        let member_id = envelope.to;
+        let (member_id, mut out) = (envelope.to, std::mem::take(&mut self.spare_output));
         let receiver = if group_id.is_meta() {
             self.meta_receiver(GroupMember { group_id, member_id })
         } else {
@@ -441,9 +459,8 @@ impl MultiRaft {
         };
         let Some(group) = receiver else { return Ok(()) };
         let kind = group.kind();
-        let mut out = GroupReady::default();
         group.step(envelope, &mut out);
-        let result = out.invalid_message.map_or(Ok(()), Err);
+        let result = out.invalid_message.take().map_or(Ok(()), Err);
         self.collect_output(group_id, member_id, kind, out, ready);
         result
     }
@@ -532,18 +549,19 @@ impl MultiRaft {
         action: impl FnOnce(&mut RaftGroup, &mut GroupReady),
     ) {
         let Some((group_id, group)) = self.groups.find_mut(id) else { return };
-        let mut out = GroupReady::default();
+        let mut out = std::mem::take(&mut self.spare_output);
         action(group, &mut out);
         let kind = group.kind();
         self.collect_output(group_id, id, kind, out, ready);
     }
 
-    fn for_each_member(
+    fn for_each_dirty_member(
         &mut self,
         ready: &mut MultiRaftReady,
         action: impl Fn(&mut RaftGroup, &mut GroupReady),
     ) {
-        let ids: Vec<MemberId> = self.groups.iter_mut().map(|(_, group)| group.id()).collect();
+        let ids: Vec<MemberId> =
+            self.groups.filter_mut(RaftGroup::is_dirty).map(|group| group.id()).collect();
         for id in ids {
             self.with_member(id, ready, |group, out| action(group, out));
         }
@@ -559,23 +577,25 @@ impl MultiRaft {
         mut out: GroupReady,
         ready: &mut MultiRaftReady,
     ) {
-        if group_id.is_meta() {
+        if group_id.is_meta() && !out.apply_tasks.is_empty() {
             self.apply_meta_output(member_id, &mut out, ready);
         }
-        for envelope in out.messages {
+        for envelope in out.messages.drain(..) {
             self.route(group_id, envelope, ready);
         }
         let entries = out.wal_batches.iter().flat_map(|batch| &batch.entries);
         let write_bytes = entries.map(|entry| entry.data.len() as u64).sum();
         self.largest_write_bytes = self.largest_write_bytes.max(write_bytes);
-        let batches = out.wal_batches.into_iter();
+        let batches = out.wal_batches.drain(..);
         ready.wal_batches.extend(batches.map(|batch| MemberBatch { group_id, member_id, kind, batch }));
         if member_id == self.data_member_id() {
-            ready
-                .events
-                .extend(out.apply_tasks.into_iter().map(|task| ClusterEvent::ApplyTask { member_id, task }));
+            let tasks = out.apply_tasks.drain(..);
+            ready.events.extend(tasks.map(|task| ClusterEvent::ApplyTask { member_id, task }));
         }
-        for event in out.events {
+        out.apply_tasks.clear();
+        let events = std::mem::take(&mut out.events);
+        self.spare_output = out;
+        for event in events {
             self.log_event(group_id, event, ready);
             match event {
                 GroupEvent::Elected { .. } if group_id.is_meta() => {
@@ -669,13 +689,26 @@ impl MultiRaft {
         }
     }
 
-    /// Collects the pending work of all groups into `ready`. Call this after each batch of inputs.
-    pub fn handle_ready(&mut self, ready: &mut MultiRaftReady) {
+    /// Collects the pending work of all groups into `ready`. Call this after each batch of inputs, and at
+    /// [`MultiRaft::appends_due_us`]. `now_us` is on the clock of [`MultiRaft::tick`].
+    pub fn handle_ready(&mut self, now_us: u64, ready: &mut MultiRaftReady) {
         self.announce_primary();
-        self.proposals.send(self.groups.meta_mut(), self.now_us, ready);
-        self.for_each_member(ready, RaftGroup::handle_ready);
-        // Run a second pass, because applied topology changes may have created work for any group.
-        self.for_each_member(ready, RaftGroup::handle_ready);
+        if !self.proposals.is_empty() {
+            self.proposals.send(self.groups.meta_mut(), self.now_us, ready);
+        }
+        if self.appends_due_us().is_some_and(|due_us| now_us >= due_us) {
+            self.groups.data_mut().mark_dirty();
+        }
+        // A second round, because applied topology changes may have created work for any group.
+        for _ in 0..2 {
+            self.for_each_dirty_member(ready, |group, out| {
+                group.handle_ready(out);
+                group.pace_appends(now_us, out);
+            });
+        }
+        if cfg!(debug_assertions) {
+            self.groups.assert_nothing_skipped();
+        }
         self.collect_obsolete_files(ready);
     }
 }

@@ -72,6 +72,10 @@ impl Proposals {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
     /// Returns true if a pending change satisfies `predicate`.
     pub(super) fn any(&self, predicate: impl Fn(&TopologyChange) -> bool) -> bool {
         self.in_flight.iter().any(|proposal| predicate(&proposal.change))

@@ -55,8 +55,7 @@ impl MultiRaft {
         status.lease_expiry_us.store(self.groups.data().lease_expiry_us().unwrap_or(0), Ordering::Release);
         let groups = self.groups.current().map(|(_, group)| group);
         self.log_memory.set(groups.map(|group| group.log().heap_bytes() as usize).sum());
-        self.groups.data_mut().set_snapshot_bytes(status.snapshot_bytes.load(Ordering::Relaxed));
-        self.check_vitals(&status.vitals, ready);
+        self.check_vitals(status, ready);
         self.update_write_stall(ready);
         self.report_fsyncs(ready);
         self.publish_health(status, ready);

@@ -97,7 +97,7 @@ impl TestNode {
     fn tick(&mut self) -> MultiRaftReady {
         self.now_us += 10_000;
         self.raft.tick(self.now_us, &mut self.ready);
-        self.raft.handle_ready(&mut self.ready);
+        self.raft.handle_ready(self.now_us, &mut self.ready);
         self.raft.publish_status(&SharedRaftStatus::default(), &mut self.ready);
         let ready = std::mem::take(&mut self.ready);
         self.unwritten
@@ -223,7 +223,7 @@ fn oversized_entry_causes_step_down_and_is_undone() {
     let mut node = TestNode::new();
     let (term, last) = (node.raft.groups.data().term(), node.raft.groups.data().log().last_id());
     node.execute(vec![0; MAX_ENTRY_BYTES + 1].into());
-    node.raft.handle_ready(&mut node.ready);
+    node.raft.handle_ready(node.now_us, &mut node.ready);
     assert!(!node.raft.groups.data().is_leader());
     node.run();
     let group = node.raft.groups.data();

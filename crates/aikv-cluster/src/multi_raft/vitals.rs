@@ -1,7 +1,7 @@
 //! Watches what a node needs in order to serve, apart from the network: a main thread that makes progress,
 //! and disk space.
 
-use super::{ClusterEvent, MultiRaft, MultiRaftReady};
+use super::{ClusterEvent, MultiRaft, MultiRaftReady, SharedRaftStatus};
 use crate::raft_group::{DiskUsage, MainThread};
 use aikv_sys::file::DiskSpace;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -74,10 +74,12 @@ impl MultiRaft {
     }
 
     /// Passes the measurements to the groups, once per tick.
-    pub(super) fn check_vitals(&mut self, vitals: &Vitals, ready: &mut MultiRaftReady) {
+    pub(super) fn check_vitals(&mut self, status: &SharedRaftStatus, ready: &mut MultiRaftReady) {
         let elapsed_us =
             self.now_us.saturating_sub(std::mem::replace(&mut self.vitals.checked_us, self.now_us));
         if elapsed_us > 0 {
+            let vitals = &status.vitals;
+            self.groups.data_mut().set_snapshot_bytes(status.snapshot_bytes.load(Relaxed));
             self.vitals.blocked_us += elapsed_us.min(MAX_CHECK_GAP_US);
             self.check_main_thread(vitals, ready);
             self.check_disk_space(vitals, ready);

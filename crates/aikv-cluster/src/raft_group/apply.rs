@@ -30,6 +30,10 @@ const MAX_APPLY_BATCH_BYTES: usize = 1 << 20;
 const DEFERRED_APPLY_ENTRIES: u64 = 16;
 /// The replica wakes its state machine sooner if this many bytes of entries are waiting.
 const DEFERRED_APPLY_BYTES: u64 = 64 << 10;
+/// The only limit besides the tick for a replica that no client observes.
+const UNOBSERVED_APPLY_BYTES: u64 = 256 << 10;
+/// Limit for an entry that [`ApplyResult::try_merge`] creates. Copying more costs more than an entry does.
+const MAX_MERGED_BYTES: usize = 16 << 10;
 
 /// Delay before retrying a failed snapshot. Each attempt starts a thread or forks a child process.
 const SNAPSHOT_RETRY_TICKS: u64 = 100;
@@ -103,6 +107,25 @@ pub enum ApplyResult {
         /// The value for [`GroupSnapshot::data`].
         data: Option<Bytes>,
     },
+}
+
+impl ApplyResult {
+    /// Appends the writes of `next` to those of this result, so that they share a log entry. Returns false,
+    /// and changes nothing, unless both results are small batches of writes from one term.
+    pub(crate) fn try_merge(&mut self, next: &ApplyResult) -> bool {
+        let ApplyResult::Executed { term, commands, end_offset } = self else { return false };
+        let ApplyResult::Executed { term: next_term, commands: more, end_offset: next_offset } = next else {
+            return false;
+        };
+        // A barrier must be at the end of its entry.
+        let can_merge = term == next_term
+            && commands.len() + more.len() <= MAX_MERGED_BYTES
+            && !commands.ends_with(super::FSYNC_BARRIER);
+        if can_merge {
+            (*commands, *end_offset) = ([&commands[..], more].concat().into(), *next_offset);
+        }
+        can_merge
+    }
 }
 
 /// Identifies the log position that a new snapshot captures.
@@ -248,6 +271,12 @@ impl ApplyState {
         } else {
             LogIndex::ZERO
         }
+    }
+
+    /// Returns true if committed entries may have to wait until the state machine has applied earlier ones.
+    pub(super) fn is_queue_full(&self, log: &MemberLog, max_queue_bytes: u64) -> bool {
+        (self.kind, self.phase) == (MemberKind::Data, ApplyPhase::Following)
+            && log.bytes_after(self.executed_index) >= max_queue_bytes
     }
 
     /// Returns the replication offset after this primary's writes up to `index`. Returns 0 if `index`
@@ -508,7 +537,8 @@ impl RaftGroup {
         if is_barrier {
             self.record_barrier(end_offset);
         }
-        let index = self.last_index();
+        let (index, committed) = (self.last_index(), self.commit_index());
+        self.leader_state.as_mut().expect("this member is the leader").notices.on_announced(committed);
         self.apply_state.applied_index = index;
         self.apply_state.uncommitted.push_back(EntryOffset { index, end_offset });
         if self.apply_state.recent_offsets.len() == MAX_TRACKED_OFFSETS {
@@ -567,18 +597,24 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if the committed entries can wait for a larger batch. The entries can wait only if the
-    /// log has uncommitted entries after them, and no client is waiting for this replica to apply them. The
-    /// last write of a burst has no successor in the log, so it is applied as soon as it commits.
+    /// Returns true if the committed entries can wait for a larger batch, at most until the next tick. An
+    /// observed replica applies the last write of a burst as soon as it commits. That write has no successor
+    /// in the log.
     fn can_defer_apply(&self) -> bool {
-        let (log, sent, committed) = (self.log(), self.apply_state.applied_index, self.commit_index());
-        self.kind == MemberKind::Data
+        let (sent, committed) = (self.apply_state.applied_index, self.commit_index());
+        let bytes = self.log().bytes_after(sent);
+        let is_small = if self.is_observed(self.id) {
+            committed < self.last_index()
+                && committed.entries_since(sent) < DEFERRED_APPLY_ENTRIES
+                && bytes < DEFERRED_APPLY_BYTES
+        } else {
+            bytes < UNOBSERVED_APPLY_BYTES
+        };
+        is_small
+            && self.kind == MemberKind::Data
             && !self.is_leader()
-            && committed < self.last_index()
             && self.apply_state.last_apply_tick == self.ticks
             && !self.notices.is_awaited_after(sent)
-            && committed.entries_since(sent) < DEFERRED_APPLY_ENTRIES
-            && log.bytes_after(sent) < DEFERRED_APPLY_BYTES
     }
 
     /// Promotes a new leader to primary once its first entry is committed and all earlier entries are applied

@@ -95,6 +95,10 @@ impl RaftGroup {
         self.disk_stall_tick = self.disk_stall_tick.max(deadline_tick);
     }
 
+    pub(crate) fn has_pending_write(&self) -> bool {
+        self.pending_write.is_some()
+    }
+
     pub(crate) fn unpersisted_bytes(&self) -> u64 {
         self.log().bytes_after(self.persisted_index())
     }

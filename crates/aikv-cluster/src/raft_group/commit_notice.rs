@@ -1,27 +1,32 @@
-//! Sends a shard's commit index to its replicas promptly. For `WAIT`, the replicas also report how far they
-//! have applied the log.
+//! Sends a shard's commit index to its replicas. For `WAIT`, the replicas also report how far they have
+//! applied the log.
 //!
-//! Under load, replicas learn from each append that the earlier entries are committed. No append follows the
-//! last write of a burst, so the leader sends a commit notice for that write. The notice names the committed
-//! entry by term and index. A replica that has this entry also has all earlier ones (Raft paper, section
-//! 5.3). The leader can therefore send the notice without waiting for that replica's acknowledgment. If a
-//! notice or report is lost, the next heartbeat exchange carries the same information.
+//! Replicas learn from each append that the earlier entries are committed. No append follows the last write
+//! of a burst, so the leader sends a commit notice for that write: at once if a client observes a replica,
+//! and otherwise within two ticks. The notice names the committed entry by term and index. A replica that has
+//! this entry also has all earlier ones (Raft paper, section 5.3). The leader can therefore send the notice
+//! without waiting for that replica's acknowledgment. If a notice or report is lost, the next heartbeat
+//! exchange carries the same information.
 
-use super::{GroupReady, LogId, MemberKind, MessageBody, RaftGroup};
-use crate::ids::LogIndex;
+use super::leader::LeaderState;
+use super::{GroupReady, LogId, MemberKind, MessageBody, RaftConfig, RaftGroup};
+use crate::ids::{LogIndex, MemberId};
+use std::collections::BTreeSet;
 
-/// A shard that commits more often than this in one tick counts as busy. A busy shard sends notices only when
-/// a client waits for the replicas.
-const MAX_IDLE_COMMITS_PER_TICK: u32 = 8;
+/// The members that have reported that no client would notice if they applied the log late.
+pub(crate) type Unobserved = BTreeSet<MemberId>;
 
 /// The leader's record of the notices in its term.
 #[derive(Default)]
 pub(crate) struct SentNotices {
     /// The value of the commit index at the last check.
     seen_commit: LogIndex,
-    /// The commit index that was last announced, either by a notice or by a heartbeat sent instead of a
-    /// notice.
+    /// The commit index in the last notice or append.
     announced_commit: LogIndex,
+    /// The commit index at the latest tick.
+    tick_commit: LogIndex,
+    /// The commit index at the tick before that one.
+    previous_tick_commit: LogIndex,
     commits_this_tick: u32,
     commits_last_tick: u32,
     /// A client waits until replicas have applied the log up to this index.
@@ -31,11 +36,18 @@ pub(crate) struct SentNotices {
 }
 
 impl SentNotices {
-    /// Starts a new tick. Returns true if `committed` was not announced yet, in which case a heartbeat must
-    /// announce it.
-    pub(crate) fn start_tick(&mut self, committed: LogIndex) -> bool {
+    pub(crate) fn start_tick(&mut self, committed: LogIndex) {
         self.commits_last_tick = std::mem::take(&mut self.commits_this_tick);
-        committed > std::mem::replace(&mut self.announced_commit, committed)
+        self.previous_tick_commit = std::mem::replace(&mut self.tick_commit, committed);
+    }
+
+    /// Records that all replicas are being sent this commit index.
+    pub(crate) fn on_announced(&mut self, committed: LogIndex) {
+        self.announced_commit = committed;
+    }
+
+    pub(super) fn is_busy(&self, config: &RaftConfig) -> bool {
+        self.commits_this_tick.max(self.commits_last_tick) > config.max_idle_commits_per_tick
     }
 }
 
@@ -66,23 +78,46 @@ impl RaftGroup {
         }
     }
 
-    /// Sends a notice to each replica if the shard has become idle or a client waits for the replicas.
+    /// Records whether a client of a member's node would notice if that member applied the log late.
+    pub(crate) fn set_member_observed(&mut self, id: MemberId, is_observed: bool) {
+        if is_observed {
+            self.unobserved.remove(&id);
+        } else {
+            self.unobserved.insert(id);
+        }
+    }
+
+    pub(super) fn is_observed(&self, id: MemberId) -> bool {
+        !self.unobserved.contains(&id) && !self.membership.is_witness(id)
+    }
+
+    /// Sends a notice to each replica if no other message has carried the commit index in time, or if a
+    /// client waits for the replicas.
     pub(super) fn send_commit_notices(&mut self, out: &mut GroupReady) {
         let (index, last_index) = (self.commit_index(), self.last_index());
-        let Some(leader_state) = &mut self.leader_state else { return };
-        if self.kind != MemberKind::Data || index < leader_state.first_index {
+        let is_committing = |state: &LeaderState| self.kind == MemberKind::Data && index >= state.first_index;
+        if !self.leader_state.as_ref().is_some_and(is_committing) {
             return;
         }
+        let mut members = self.raft.raft.prs().iter().map(|(id, _)| MemberId(*id));
+        let is_observed = members.any(|id| id != self.id && self.is_observed(id));
+        let leader_state = self.leader_state.as_mut().expect("this member is the leader");
         let sent = &mut leader_state.notices;
         sent.commits_this_tick += u32::from(index > std::mem::replace(&mut sent.seen_commit, index));
-        let is_loaded = sent.commits_this_tick.max(sent.commits_last_tick) > MAX_IDLE_COMMITS_PER_TICK;
+        let due_index = if !is_observed {
+            sent.previous_tick_commit
+        } else if sent.is_busy(&self.config) || index < last_index {
+            sent.tick_commit
+        } else {
+            index
+        };
         let wants_report = sent.requested_index < sent.awaited_index.min(index);
         if wants_report {
             sent.requested_index = index;
-        } else if is_loaded || index < last_index || index <= sent.announced_commit {
+        } else if due_index <= sent.announced_commit {
             return;
         }
-        sent.announced_commit = index;
+        sent.on_announced(index);
         let committed = LogId { term: leader_state.term, index };
         let others = self.membership.all_ids().into_iter().filter(|id| *id != self.id);
         for id in others.filter(|id| !self.membership.is_witness(*id)) {

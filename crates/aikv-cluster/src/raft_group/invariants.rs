@@ -2,9 +2,9 @@
 //! a group survives a member that stops, but not one that continues in a wrong state. Messages from other
 //! members cannot make them fail; see `validation`.
 
-use super::RaftGroup;
 use super::safety_rules::SafetyRule;
 use super::validation::is_valid_configuration;
+use super::{GroupReady, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
 use raft::StateRole;
 use raft::eraftpb::ConfState;
@@ -63,6 +63,19 @@ impl RaftGroup {
             let continues = old.role == new.role || old.role == StateRole::Candidate;
             assert!(is_new_term || continues, "second campaign in one term: {old:?}, {new:?}");
         }
+    }
+
+    /// Asserts that skipping [`RaftGroup::handle_ready`] for a clean member skips nothing. Only debug builds
+    /// call this.
+    pub(crate) fn assert_nothing_skipped(&mut self) {
+        if self.is_dirty() {
+            return;
+        }
+        let (before, mut out) = ((self.commit_index(), self.lease_expiry_us()), GroupReady::default());
+        self.handle_ready(&mut out);
+        let counts = [out.messages.len(), out.wal_batches.len(), out.apply_tasks.len(), out.events.len()];
+        assert!(counts == [0; 4], "a skipped pass had work: {out:?}");
+        assert_eq!(before, (self.commit_index(), self.lease_expiry_us()), "a skipped pass had an effect");
     }
 
     /// Asserts the order of the indexes. All `Ready`s must have been processed.

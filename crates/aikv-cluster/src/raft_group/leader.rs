@@ -1,5 +1,7 @@
 //! Leader duties: checking for a quorum and transferring leadership.
 
+mod pacing;
+
 use super::backpressure::FailoverCandidate;
 use super::commit_notice::SentNotices;
 use super::fsync_barrier::Barriers;
@@ -35,6 +37,7 @@ pub(crate) struct LeaderState {
     /// Send time of the newest heartbeat round.
     pub(crate) round_sent_us: u64,
     pub(crate) notices: SentNotices,
+    pacer: pacing::Pacer,
     /// Members outside the configuration that may need a removal notice. The value is `round_sent_us` at the
     /// time when the member contacted this leader.
     pub(crate) unknown_members: BTreeMap<MemberId, u64>,
@@ -120,6 +123,7 @@ impl RaftGroup {
                 quorum_check_tick: self.ticks,
                 round_sent_us: 0,
                 notices: SentNotices::default(),
+                pacer: pacing::Pacer::default(),
                 unknown_members: BTreeMap::new(),
                 latest_heartbeat_commit: None,
                 previous_heartbeat_commit: None,
@@ -159,9 +163,7 @@ impl RaftGroup {
         }
         let (committed, is_heartbeat_due) = (self.commit_index(), self.is_heartbeat_due());
         let Some(leader_state) = &mut self.leader_state else { return };
-        if leader_state.notices.start_tick(committed) && !is_heartbeat_due {
-            self.raft.ping();
-        }
+        leader_state.notices.start_tick(committed);
         if is_heartbeat_due {
             leader_state.previous_heartbeat_commit = leader_state.latest_heartbeat_commit;
             leader_state.latest_heartbeat_commit =
@@ -276,11 +278,14 @@ impl RaftGroup {
         }
     }
 
+    fn may_be_primary(&self, id: MemberId) -> bool {
+        !self.membership.is_witness(id) && !self.membership.is_no_failover(id)
+    }
+
     /// Returns the other voters that may become primary, most up to date first.
     pub(super) fn successors(&self) -> Vec<Successor> {
-        let may_be_primary =
-            |id: MemberId| !self.membership.is_witness(id) && !self.membership.is_no_failover(id);
-        let is_eligible = |id: MemberId| id != self.id && self.membership.is_voter(id) && may_be_primary(id);
+        let is_eligible =
+            |id: MemberId| id != self.id && self.membership.is_voter(id) && self.may_be_primary(id);
         let members =
             self.raft.raft.prs().iter().map(|(id, progress)| Successor {
                 match_index: LogIndex(progress.matched),

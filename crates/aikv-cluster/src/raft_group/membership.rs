@@ -155,13 +155,12 @@ impl Membership {
 
     /// Returns all members, including learners and outgoing voters.
     pub(crate) fn all_ids(&self) -> BTreeSet<MemberId> {
+        self.id_lists().into_iter().flat_map(member_ids).collect()
+    }
+
+    fn id_lists(&self) -> [&[u64]; 4] {
         let current = self.current();
         [&current.voters, &current.learners, &current.voters_outgoing, &current.learners_next]
-            .into_iter()
-            .flatten()
-            .copied()
-            .map(MemberId)
-            .collect()
     }
 
     /// Returns all members that the group should have. The result is empty until the topology is known.
@@ -170,7 +169,7 @@ impl Membership {
     }
 
     pub(crate) fn contains(&self, id: MemberId) -> bool {
-        self.all_ids().contains(&id)
+        self.id_lists().iter().any(|ids| ids.contains(&id.0))
     }
 
     pub(crate) fn is_voter(&self, id: MemberId) -> bool {

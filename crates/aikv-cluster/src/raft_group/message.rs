@@ -74,6 +74,25 @@ impl RaftMessage {
             if matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgSnapshot))
     }
 
+    /// Moves the entries of `earlier` to the front of this message, if both are appends and this one
+    /// continues the other. Otherwise returns false, and changes nothing.
+    pub(crate) fn try_prepend(&mut self, earlier: &mut RaftMessage) -> bool {
+        let (MessageBody::Raft(first), MessageBody::Raft(next)) = (&mut earlier.body, &mut self.body) else {
+            return false;
+        };
+        let continues = [first.msg_type, next.msg_type] == [MessageType::MsgAppend; 2]
+            && (first.from, first.to, first.term) == (next.from, next.to, next.term)
+            && first.index + first.entries.len() as u64 == next.index;
+        if continues {
+            for entry in next.take_entries().into_iter() {
+                first.entries.push(entry);
+            }
+            first.commit = next.commit;
+            std::mem::swap(first, next);
+        }
+        continues
+    }
+
     /// Returns the payloads of the entries in this message.
     pub fn payloads(&self) -> impl Iterator<Item = &Bytes> {
         let entries = if let MessageBody::Raft(message) = &self.body { message.get_entries() } else { &[] };

@@ -10,7 +10,7 @@
 //! - `apply`: keeps the state machine, which runs on another thread, consistent with the log.
 //! - `compaction`: the snapshot interval and log retention.
 //! - `commit_notice`: sends the commit index to replicas promptly, and collects their reports for `WAIT`.
-//! - `leader`, `lease`: leader duties, leadership transfer and the read lease.
+//! - `leader`, `lease`: leader duties, the pacing of appends, leadership transfer and the read lease.
 //! - `timers`: the election timer, and the pace of heartbeats.
 //! - `election`, `recovery`: voting and catch-up when members may have lost acknowledged entries.
 //! - `membership`: configuration changes.
@@ -45,7 +45,7 @@ use aikv_sys::util::rng::Rng;
 use apply::ApplyState;
 pub use apply::{ApplyResult, ApplyTask, SnapshotSource};
 use backpressure::StalenessProbe;
-use commit_notice::ReceivedNotices;
+use commit_notice::{ReceivedNotices, Unobserved};
 pub(crate) use disk_space::DiskUsage;
 use disk_space::SpaceGuard;
 use election::VoteTally;
@@ -98,6 +98,11 @@ pub struct RaftConfig {
     pub max_pending_bytes: u64,
     /// Maximum size of the entries that have been sent to a replica's state machine but are not applied yet.
     pub max_apply_queue_bytes: u64,
+    /// A shard that commits more often in one tick is busy. Its leader paces the appends, and sends at most
+    /// one commit notice per tick unless a client waits for the replicas.
+    pub max_idle_commits_per_tick: u32,
+    /// Appends are not paced while a commit takes longer than this.
+    pub max_paced_commit_us: u64,
 }
 
 impl Default for RaftConfig {
@@ -115,6 +120,8 @@ impl Default for RaftConfig {
             max_witness_log_bytes: 256 << 20,
             max_pending_bytes: 256 << 20,
             max_apply_queue_bytes: 8 << 20,
+            max_idle_commits_per_tick: 8,
+            max_paced_commit_us: 500,
         }
     }
 }
@@ -203,6 +210,7 @@ pub(crate) struct RaftGroup {
     /// have since answered a recovery request with `NotVoter`.
     known_non_voters: Option<BTreeSet<MemberId>>,
     notices: ReceivedNotices,
+    unobserved: Unobserved,
     tally: VoteTally,
     checked: invariants::CheckedState,
     timer: timers::ElectionTimer,
@@ -235,6 +243,8 @@ pub(crate) struct RaftGroup {
     snapshot_bytes: u64,
     /// The percentage by which the next snapshot comes early, so that the members take turns.
     snapshot_lead_percent: u64,
+    /// This member may have changed since [`RaftGroup::handle_ready`] last ran.
+    is_dirty: bool,
     ticks: u64,
 }
 
@@ -286,6 +296,7 @@ impl RaftGroup {
             recovery_backoff: RequestBackoff::default(),
             known_non_voters: None,
             notices: ReceivedNotices::default(),
+            unobserved: Unobserved::default(),
             tally: VoteTally::default(),
             checked: invariants::CheckedState::default(),
             pace: timers::HeartbeatPace::default(),
@@ -305,6 +316,7 @@ impl RaftGroup {
             is_caretaker: false,
             snapshot_bytes: 0,
             snapshot_lead_percent: 0,
+            is_dirty: true,
             ticks: 0,
         };
         if incarnation > 1 && rules.is_enabled(SafetyRule::VoteBlackout) {
@@ -445,6 +457,7 @@ impl RaftGroup {
             // A sole voter need not wait for an election timeout. Take the recovered entries from `raft`
             // first. Its campaign would copy all of them at once (raft-rs pull request 530).
             self.handle_ready(out);
+            self.mark_dirty();
             if self.membership.current().voters == [self.id.0] {
                 self.campaign();
             }
@@ -518,6 +531,9 @@ impl RaftGroup {
         let msg_type = message.get_msg_type();
         let (from, term) = (MemberId(message.from), Term(message.term));
         let is_vote_request = matches!(msg_type, MsgRequestVote | MsgRequestPreVote);
+        if msg_type == MsgRequestPreVote && status.last_id < self.last_log_id() {
+            self.on_outdated_pre_vote();
+        }
         if self.would_break_promise(&message)
             || self.would_abort_election(&message)
             || self.could_elect_too_early(&message)
@@ -654,6 +670,32 @@ impl RaftGroup {
 
     // ---- outputs ----
 
+    pub(crate) fn mark_dirty(&mut self) -> &mut RaftGroup {
+        self.is_dirty = true;
+        self
+    }
+
+    /// Returns false if [`RaftGroup::handle_ready`] would do nothing.
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.is_dirty
+    }
+
+    /// Returns true if the next completed append or [`ApplyResult::Applied`] may lead to a message or a task.
+    /// Otherwise such a report can stay unread until the next other input.
+    pub(crate) fn awaits_local_progress(&self) -> bool {
+        if self.is_leader() && self.persisted_index() < self.last_index() {
+            let committed = self.commit_index().0;
+            let mut members = self.raft.raft.prs().iter();
+            // With fewer than three voters, a leader may commit alone; see `commit_for_repair`.
+            return !self.is_serving()
+                || self.membership.current().voters.len() < 3
+                || self.raft.raft.has_pending_conf()
+                || members.any(|(id, progress)| *id != self.id.0 && progress.matched > committed);
+        }
+        self.notices.is_awaited_after(self.apply_state.readable_index())
+            || self.apply_state.is_queue_full(self.log(), self.config.max_apply_queue_bytes)
+    }
+
     /// Collects all pending work into `out`. Call this after each batch of inputs.
     pub(crate) fn handle_ready(&mut self, out: &mut GroupReady) {
         self.check_role_change(out);
@@ -673,8 +715,10 @@ impl RaftGroup {
         self.send_commit_notices(out);
         self.send_apply_report(out);
         self.assert_consistent();
+        // Any other batch marks a rare change, such as the end of a recovery, which may allow further work.
+        self.is_dirty = !out.wal_batches.iter().all(WalBatch::is_quick);
         if self.is_leader() && !self.membership.contains(self.id) {
-            self.step_down(out);
+            self.mark_dirty().step_down(out);
         }
     }
 
@@ -694,9 +738,10 @@ impl RaftGroup {
             assert!(batch.entries[0].index > self.applied_index.0, "applied entries are never overwritten");
             self.raft.mut_store().log.append(&batch.entries);
         }
+        let mut is_vote_changed = false;
         if let Some(state) = ready.hs() {
-            batch.hard_state = Some(state.clone());
-            self.raft.mut_store().log.hard_state = state.clone();
+            let old = std::mem::replace(&mut self.raft.mut_store().log.hard_state, state.clone());
+            is_vote_changed = (old.term, old.vote) != (state.term, state.vote);
         }
         for state in ready.take_read_states() {
             self.on_heartbeat_quorum(&state.request_ctx);
@@ -707,7 +752,6 @@ impl RaftGroup {
                 // member. A removed member may be deleted only after the remaining voters have made its
                 // removal durable in this way.
                 self.membership.mark_durable_after(ready_number);
-                batch.hard_state = Some(self.raft.raft.hard_state());
                 batch.must_sync = true;
             }
         }
@@ -724,6 +768,10 @@ impl RaftGroup {
         self.timer.on_queued(&messages, ready_number);
         for message in messages {
             self.send_or_hold(message, &mut batch, out);
+        }
+        // The WAL records a new commit index only together with something else.
+        if is_vote_changed || !batch.is_empty() {
+            batch.hard_state = Some(self.raft.raft.hard_state());
         }
         if self.pending_write.is_none() {
             self.pending_write = Some(ready_number);

@@ -98,14 +98,31 @@ pub struct WalBatch {
 impl WalBatch {
     /// Returns true if the batch stores nothing and holds up no message, as after a heartbeat.
     pub fn is_empty(&self) -> bool {
-        self.hard_state.is_none()
-            && self.entries.is_empty()
-            && self.install_snapshot.is_none()
-            && self.snapshot.is_none()
-            && self.lost_tail.is_none()
-            && self.promise.is_none()
-            && !self.must_sync
-            && self.messages.is_empty()
+        self.hard_state.is_none() && self.entries.is_empty() && self.is_plain_append()
+    }
+
+    /// Returns true if the batch holds up no message, and is [`WalBatch::is_quick`].
+    pub fn is_plain_append(&self) -> bool {
+        self.messages.is_empty() && self.is_quick()
+    }
+
+    /// Returns true if the batch stores nothing but entries and a hard state, and demands no fsync.
+    pub fn is_quick(&self) -> bool {
+        matches!(
+            self,
+            WalBatch {
+                ready_number: Some(_),
+                hard_state: _,
+                entries: _,
+                install_snapshot: None,
+                snapshot: None,
+                compact_index: _,
+                lost_tail: None,
+                promise: None,
+                must_sync: false,
+                messages: _,
+            }
+        )
     }
 }
 

@@ -184,6 +184,19 @@ impl RaftGroup {
         self.timer.favorite.get_or_insert((to, until_tick));
     }
 
+    /// Makes the election timer expire on the next tick if another member campaigns with an older log. That
+    /// member cannot get this one's vote, so waiting for the random part of the timeout would only delay the
+    /// failover.
+    pub(super) fn on_outdated_pre_vote(&mut self) {
+        // The last append may have arrived here a little later than at the other member.
+        let is_leader_silent = self.raft.raft.election_elapsed as u64 + 2 >= self.election_ticks();
+        let is_waiting = self.raft.raft.state == StateRole::Follower && !self.is_election_running();
+        if is_waiting && is_leader_silent && !self.cannot_serve() {
+            let timeout_ticks = self.election_timeout_ticks() as usize;
+            self.raft.raft.election_elapsed = self.raft.raft.election_elapsed.max(timeout_ticks);
+        }
+    }
+
     fn tick_election_timer(&mut self) {
         if self.timer.vote_ready_number.is_some() && self.leader_id().is_none() {
             self.timer.disk_ticks += 1;
@@ -253,10 +266,11 @@ impl RaftGroup {
 
     /// Returns the number of ticks up to and including the next one that must be on time.
     pub(crate) fn ticks_until_due(&self) -> u64 {
-        let interval = self.heartbeat_interval_ticks();
         if !self.is_idle() || self.pending_write.is_some() {
-            1
-        } else if self.is_leader() {
+            return 1;
+        }
+        let interval = self.heartbeat_interval_ticks();
+        if self.is_leader() {
             interval - self.pace.phase % interval
         } else {
             // The next heartbeat normally ends the sleep. If it is overdue, the election timer must be exact.

@@ -1,11 +1,11 @@
 //! Tests of the limits on a member's snapshots, queues and messages.
 
 use super::tests::{append, deliver, single_member, witness};
-use crate::ids::{LogIndex, MemberId};
+use crate::ids::{LogIndex, MemberId, Term};
 use crate::raft_group::safety_rules::SafetyRules;
 use crate::raft_group::{
-    ApplyResult, ApplyTask, GroupParams, GroupReady, LogId, MemberKind, MemberLog, MessageBody, RaftConfig,
-    RaftGroup, RaftMessage,
+    ApplyResult, ApplyTask, FSYNC_BARRIER, GroupParams, GroupReady, LogId, MemberKind, MemberLog,
+    MessageBody, RaftConfig, RaftGroup, RaftMessage,
 };
 
 /// A group in which messages, disk writes and apply tasks take no time. Member 1 is the primary.
@@ -20,6 +20,11 @@ struct InstantGroup {
     apply_tasks: usize,
     /// `Some` while member 2 runs a long command. Holds back the results from that member's state machine.
     delayed: Option<Vec<ApplyResult>>,
+    now_us: u64,
+    /// The number of appends so far.
+    appends: usize,
+    /// The member that receives nothing.
+    paused: Option<MemberId>,
 }
 
 pub(super) fn data_member(id: u64, log: MemberLog, config: RaftConfig) -> RaftGroup {
@@ -29,9 +34,13 @@ pub(super) fn data_member(id: u64, log: MemberLog, config: RaftConfig) -> RaftGr
 
 impl InstantGroup {
     fn new() -> InstantGroup {
-        let log = MemberLog::bootstrap(&[MemberId(1), MemberId(2)]);
-        let members = [1, 2].map(|id| data_member(id, log.clone(), RaftConfig::default())).into();
-        let applied = vec![LogIndex::ZERO; 2];
+        InstantGroup::of(2)
+    }
+
+    fn of(size: u64) -> InstantGroup {
+        let log = MemberLog::bootstrap(&(1..=size).map(MemberId).collect::<Vec<_>>());
+        let members = (1..=size).map(|id| data_member(id, log.clone(), RaftConfig::default())).collect();
+        let applied = vec![LogIndex::ZERO; size as usize];
         let mut group = InstantGroup {
             members,
             end_offset: 0,
@@ -39,8 +48,13 @@ impl InstantGroup {
             applied,
             apply_tasks: 0,
             delayed: None,
+            now_us: 0,
+            appends: 0,
+            paused: None,
         };
-        group.run(1, |_, _| {});
+        for idx in 1..size as usize {
+            group.run(idx, |_, _| {});
+        }
         group.run(0, |member, _| member.campaign());
         assert!(group.members[0].is_serving());
         group
@@ -51,6 +65,7 @@ impl InstantGroup {
         let mut out = GroupReady::default();
         action(&mut self.members[idx], &mut out);
         self.members[idx].handle_ready(&mut out);
+        self.members[idx].pace_appends(self.now_us, &mut out);
         self.dispatch(idx, out);
     }
 
@@ -85,7 +100,10 @@ impl InstantGroup {
     fn send(&mut self, message: RaftMessage) {
         let is_extra = matches!(message.body, MessageBody::CommitNotice { .. } | MessageBody::ApplyReport);
         self.extra_messages += usize::from(is_extra);
-        self.run(message.to.0 as usize - 1, |member, out| member.step(message, out));
+        self.appends += usize::from(message.has_log_data());
+        if self.paused != Some(message.to) {
+            self.run(message.to.0 as usize - 1, |member, out| member.step(message, out));
+        }
     }
 
     fn write(&mut self) {
@@ -99,13 +117,33 @@ impl InstantGroup {
         self.run(0, |member, out| member.tick(0, out));
     }
 
+    /// Advances the time without a tick.
+    fn wait(&mut self, us: u64) {
+        self.now_us += us;
+        self.run(0, |_, _| {});
+    }
+
+    /// Returns a group of three members whose leader has just started an interval of pacing.
+    fn paced() -> InstantGroup {
+        let mut group = InstantGroup::of(3);
+        for _ in 0..20 {
+            group.write();
+        }
+        group.wait(1_000);
+        group
+    }
+
+    fn last_indexes(&self) -> Vec<LogIndex> {
+        self.members.iter().map(|member| member.log().last_id().index).collect()
+    }
+
     fn acked_offset(&self) -> Option<u64> {
         self.members[0].followers()[0].acked_offset
     }
 }
 
 #[test]
-fn replica_applies_without_a_tick_when_idle_and_gets_no_notices_under_load() {
+fn replica_applies_without_a_tick_when_idle_and_gets_one_notice_per_tick_under_load() {
     let mut group = InstantGroup::new();
     group.write();
     assert_eq!(group.applied[1], group.members[0].commit_index());
@@ -119,7 +157,93 @@ fn replica_applies_without_a_tick_when_idle_and_gets_no_notices_under_load() {
             group.write();
         }
     }
-    assert_eq!(group.extra_messages, before_load);
+    assert!(group.extra_messages <= before_load + 10);
+}
+
+#[test]
+fn unobserved_replica_gets_a_notice_only_after_a_tick_without_appends() {
+    let mut group = InstantGroup::new();
+    for member in &mut group.members {
+        member.set_member_observed(MemberId(2), false);
+    }
+    let (notices, tasks) = (group.extra_messages, group.apply_tasks);
+    let tick_both = |group: &mut InstantGroup| {
+        group.tick();
+        group.run(1, |member, out| member.tick(0, out));
+    };
+    for _ in 0..10 {
+        for _ in 0..3 {
+            group.write();
+        }
+        tick_both(&mut group);
+    }
+    assert_eq!(group.extra_messages, notices);
+    assert!(group.apply_tasks <= tasks + 11, "one task per tick");
+    group.write();
+    assert!(group.applied[1] < group.members[0].commit_index());
+    tick_both(&mut group);
+    tick_both(&mut group);
+    assert_eq!(group.applied[1], group.members[0].commit_index());
+    group.write();
+    group.run(0, |member, _| member.request_apply_reports());
+    assert_eq!(group.acked_offset(), Some(group.end_offset), "WAIT needs no tick");
+}
+
+#[test]
+fn follower_outside_the_quorum_gets_one_append_per_millisecond() {
+    let mut group = InstantGroup::paced();
+    let (appends, first) = (group.appends, group.members[0].commit_index());
+    for _ in 0..10 {
+        group.write();
+    }
+    assert_eq!(group.members[0].commit_index(), first + 10);
+    assert_eq!(group.last_indexes(), [first + 10, first, first + 10]);
+    assert_eq!(group.members[0].appends_due_us(), Some(group.now_us + 1_000));
+    group.wait(1_000);
+    assert_eq!((group.last_indexes(), group.appends), (vec![first + 10; 3], appends + 11));
+}
+
+#[test]
+fn paused_follower_delays_one_commit_by_a_millisecond() {
+    let mut group = InstantGroup::paced();
+    let first = group.members[0].commit_index();
+    group.paused = Some(MemberId(3));
+    group.write();
+    assert_eq!(group.members[0].commit_index(), first);
+    group.wait(1_000);
+    for count in 1..10 {
+        assert_eq!(group.members[0].commit_index(), first + count);
+        group.write();
+    }
+}
+
+#[test]
+fn follower_with_the_newer_log_campaigns_once_the_other_has() {
+    let mut group = InstantGroup::paced();
+    group.write();
+    group.paused = Some(MemberId(1));
+    let mut ticks = 0;
+    while !group.members[2].is_leader() {
+        for idx in 1..3 {
+            group.run(idx, |member, out| member.tick(0, out));
+        }
+        ticks += 1;
+    }
+    // The timeouts of members 2 and 3 are at most 53 and at least 54 ticks.
+    assert!(ticks <= 53, "{ticks}");
+}
+
+#[test]
+fn writes_share_an_entry_unless_they_are_large_or_follow_a_barrier() {
+    let executed = |commands: &[u8], term, end_offset| ApplyResult::Executed {
+        term: Term(term),
+        commands: commands.to_vec().into(),
+        end_offset,
+    };
+    let mut first = executed(b"a", 1, 1);
+    assert!(!first.try_merge(&executed(b"b", 2, 2)) && !first.try_merge(&executed(&[0; 1 << 20], 1, 2)));
+    assert!(first.try_merge(&executed(FSYNC_BARRIER, 1, 2)) && !first.try_merge(&executed(b"c", 1, 3)));
+    assert_eq!(format!("{first:?}"), format!("{:?}", executed(&[b"a", FSYNC_BARRIER].concat(), 1, 2)));
 }
 
 #[test]

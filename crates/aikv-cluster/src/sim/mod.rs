@@ -430,11 +430,17 @@ impl Sim {
             group.tick(now_us, &mut out);
         }
         group.handle_ready(&mut out);
+        group.pace_appends(now_us, &mut out);
+        group.assert_nothing_skipped();
+        let (incarnation, appends_due_us) = (machine.incarnation, group.appends_due_us());
         machine.lease_expiry_us = group.lease_expiry_us();
         machine.writes_stalled = group.should_stall_writes(machine.writes_stalled);
         let has_log_conflict = group.has_log_conflict();
         let (applied, members) = (group.applied_index(), group.conf_state().clone());
         machine.group = Some(group);
+        if let Some(due_us) = appends_due_us {
+            self.schedule(due_us - now_us, SimEvent::RaftThread { idx, incarnation });
+        }
         self.check_membership(idx, applied, members)?;
         self.dispatch_output(idx, out)?;
         if has_log_conflict && !self.power_losses.iter().any(|(_, majority)| *majority) {

@@ -166,7 +166,7 @@ fn witness_without_old_entries_transfers_leadership_to_another_witness() {
     let (replica, witness) = (1 - primary, 2);
     sim.kill(replica);
     sim.kill(witness);
-    sim.run_for(2_000_000);
+    sim.run_for(4_000_000);
     sim.boot(witness);
     sim.run_for(1_000_000);
     sim.kill(primary);

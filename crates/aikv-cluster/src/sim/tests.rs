@@ -28,6 +28,8 @@ pub(super) fn sim_config(seed: u64, faults: FaultProfile, disabled: Option<Safet
         max_witness_log_bytes: u64::MAX,
         max_pending_bytes: u64::MAX,
         max_apply_queue_bytes: if seed % 7 < 3 { 300 } else { 1 << 20 },
+        max_idle_commits_per_tick: if seed % 4 >= 2 { 0 } else { 8 },
+        max_paced_commit_us: if seed % 4 >= 2 { 1_000_000 } else { 500 },
     };
     let everysec = matches!(faults, FaultProfile::PowerLoss | FaultProfile::Membership)
         || (faults == FaultProfile::All && seed / 3 % 2 == 1);

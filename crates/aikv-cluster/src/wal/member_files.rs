@@ -129,9 +129,18 @@ pub(super) fn corrupt(path: &Path, reason: impl Display) -> io::Error {
 }
 
 /// Appends the low 32 bits of the line's checksum, followed by CRLF.
-pub(super) fn add_checksum(line: String) -> String {
-    let end = format!(" {:x}\r\n", crc64(line.as_bytes()) as u32);
-    line + &end
+pub(super) fn add_checksum(mut line: String) -> String {
+    let checksum = crc64(line.as_bytes()) as u32;
+    push_hex_field(&mut line, checksum.into());
+    line + "\r\n"
+}
+
+/// Appends a space and `number` in hexadecimal. Each entry has two such fields, and `format!` is slow.
+pub(super) fn push_hex_field(line: &mut String, number: u64) {
+    line.push(' ');
+    for position in (0..=(number | 1).ilog2() / 4).rev() {
+        line.push(b"0123456789abcdef"[(number >> (4 * position) & 15) as usize].into());
+    }
 }
 
 /// The inverse of [`add_checksum`]. Returns `None` if the checksum does not match.

@@ -4,7 +4,7 @@
 //! #RAFT:<type> <commit index> <index> <term> <length> <fsynced size> <payload checksum> <line checksum>
 //! ```
 
-use super::member_files::{add_checksum, strip_checksum};
+use super::member_files::{add_checksum, push_hex_field, strip_checksum};
 use crate::ids::LogIndex;
 use crate::raft_group::LogId;
 use aikv_sys::util::checksum::crc64;
@@ -81,16 +81,16 @@ impl RecordHeader {
     }
 
     pub(crate) fn encode(&self) -> String {
-        let RecordHeader {
-            record_type,
-            commit,
-            log_id: LogId { term, index },
-            synced_size,
-            length,
-            checksum,
-        } = self;
-        let name = record_type.name();
-        add_checksum(format!("{PREFIX}{name} {commit} {index} {term} {length} {synced_size} {checksum:x}"))
+        let mut line = String::with_capacity(MAX_HEADER_BYTES / 2);
+        line.push_str(PREFIX);
+        line.push_str(self.record_type.name());
+        let LogId { term, index } = self.log_id;
+        for number in [self.commit.0, index.0, term.0, self.length as u64, self.synced_size] {
+            line.push(' ');
+            line.push_str(itoa::Buffer::new().format(number));
+        }
+        push_hex_field(&mut line, self.checksum);
+        add_checksum(line)
     }
 
     fn decode(line: &[u8]) -> Option<RecordHeader> {

@@ -577,6 +577,9 @@ fn set_replica_reads(ctx: &mut ServerCtx<'_>, enabled: bool) -> CmdResult {
     if !ctx.client.active_checks().contains(AdmissionFlags::REDIRECT) {
         cluster_state(ctx)?;
     }
+    if let Some(node) = ctx.server.cluster.node_mut().filter(|_| enabled) {
+        node.note_observer(ctx.server.time.now.mono());
+    }
     ctx.client.flags.readonly = enabled;
     ctx.client.reply.ok();
     Ok(Outcome::Done)

@@ -120,7 +120,7 @@ impl Member {
     pub(super) fn tick(&mut self, now_us: u64, files: &mut MemberFiles) -> Vec<(NodeId, ClusterMessage)> {
         self.run_disk_jobs(usize::MAX, files);
         self.raft.tick(now_us, &mut self.ready);
-        self.raft.handle_ready(&mut self.ready);
+        self.raft.handle_ready(now_us, &mut self.ready);
         self.raft.publish_status(&self.status, &mut self.ready);
         let ready = std::mem::take(&mut self.ready);
         self.disk_jobs.extend(ready.wal_batches.into_iter().map(|batch| DiskJob::Write(Box::new(batch))));
