@@ -72,7 +72,28 @@ fn drive(port: u16, groups: &[ClientGroup]) -> Vec<f64> {
 /// Sends SETs on 50 connections from one thread, with `pipeline` requests in flight on each. Returns the
 /// requests per second.
 pub fn drive_sets(port: u16, pipeline: usize) -> f64 {
-    const REPLY: &[u8] = b"+OK\r\n";
+    drive_requests(port, pipeline, SETS, b"+OK\r\n".len()).per_second()
+}
+
+/// The requests that [`drive_requests`] has completed.
+pub struct Completed {
+    pub count: usize,
+    elapsed: Duration,
+}
+
+impl Completed {
+    pub fn per_second(&self) -> f64 {
+        self.count as f64 / self.elapsed.as_secs_f64()
+    }
+}
+
+/// Like [`drive_sets`], for the requests that `make` encodes from random numbers.
+pub fn drive_requests(
+    port: u16,
+    pipeline: usize,
+    make: fn(&mut Vec<u8>, u64),
+    reply_len: usize,
+) -> Completed {
     let address = format!("127.0.0.1:{port}").parse().expect("valid address");
     let mut poll = Poll::new().expect("create epoll instance");
     let connect = |i| {
@@ -88,9 +109,9 @@ pub fn drive_sets(port: u16, pipeline: usize) -> f64 {
         request.clear();
         for _ in 0..pipeline {
             n = n.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            SETS(&mut request, n >> 33);
+            make(&mut request, n >> 33);
         }
-        *missing = pipeline * REPLY.len();
+        *missing = pipeline * reply_len;
         stream.write_all(&request).expect("a few requests fit in the socket buffer");
     };
     for connection in &mut connections {
@@ -115,7 +136,7 @@ pub fn drive_sets(port: u16, pipeline: usize) -> f64 {
             }
         }
     }
-    count as f64 / start.elapsed().as_secs_f64()
+    Completed { count, elapsed: start.elapsed() }
 }
 
 /// Returns the server options for an AOF with this fsync policy and without automatic rewrites.

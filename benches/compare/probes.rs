@@ -52,6 +52,7 @@ pub const PROBES: &[Probe] = &[
     probe("snapshots under load", &SNAPSHOTS, bgsave::under_load),
     probe("io-threads 2", &IO_THREADS, io_threads::cpu_per_request),
     probe("cluster writes", &CLUSTER, cluster::writes),
+    probe("cluster writes: counts", &CLUSTER, cluster::counts),
 ];
 
 /// Returns AiKv followed by the baselines.

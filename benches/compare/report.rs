@@ -42,9 +42,10 @@ scaling, so there is no throughput figure. Valkey is left out, because its threa
 pub const CLUSTER: Section = Section {
     title: "Cluster writes",
     configuration: "\
-A primary and two replicas share one core. AiKv replies once two of the three nodes have written the command
-to their Raft logs. The other servers write nothing to disk and do not wait for replicas, so in the row
-`replicated SET` their client sends `WAIT 1 0` after each reply. Latencies are medians.",
+A primary and two replicas share one core, and each writes a log with `appendfsync everysec`. CPU time is that
+of all three. AiKv replies once two nodes have the write. The others do not wait for replicas, except in the
+rows `replicated SET`, where `WAIT 1 0` follows each SET in the same packet. Their clients always connect
+to the primary. Latencies are medians. The counts need `perf` and the permission to use tracepoints.",
 };
 
 pub const MEMORY: Section = Section {

@@ -110,8 +110,8 @@ pub struct BenchServer {
 }
 
 /// Starts a server on `cores` and waits until it listens.
-fn launch(kind: ServerKind, extra: &[&str], cores: &str, dir: &Path) -> ServerProcess {
-    let (port, command_line) = (free_port(), kind.command_line());
+fn launch(kind: ServerKind, port: u16, extra: &[&str], cores: &str, dir: &Path) -> ServerProcess {
+    let command_line = kind.command_line();
     let mut command = Command::new(&command_line[0]);
     command.args(&command_line[1..]).args(["--port", &port.to_string(), "--save", ""]).args(extra);
     // A child inherits its parent's CPU affinity, so move this process to the server core while spawning.
@@ -128,24 +128,29 @@ fn launch(kind: ServerKind, extra: &[&str], cores: &str, dir: &Path) -> ServerPr
 impl BenchServer {
     /// Starts a server without persistence. `extra` holds options as `--name`, `value`.
     pub fn start(kind: ServerKind, extra: &[&str]) -> BenchServer {
-        BenchServer::start_on(SERVER_CORE, kind, extra)
+        BenchServer::start_at(free_port(), kind, extra)
+    }
+
+    /// Like [`BenchServer::start`], on the given port.
+    pub fn start_at(port: u16, kind: ServerKind, extra: &[&str]) -> BenchServer {
+        BenchServer::start_on(SERVER_CORE, port, kind, extra)
     }
 
     /// Like [`BenchServer::start`], but the server may also use the client's core.
     pub fn start_on_both_cores(kind: ServerKind, extra: &[&str]) -> BenchServer {
-        BenchServer::start_on(BOTH_CORES, kind, extra)
+        BenchServer::start_on(BOTH_CORES, free_port(), kind, extra)
     }
 
-    fn start_on(cores: &'static str, kind: ServerKind, extra: &[&str]) -> BenchServer {
+    fn start_on(cores: &'static str, port: u16, kind: ServerKind, extra: &[&str]) -> BenchServer {
         let dir = tempfile::tempdir().expect("create temp dir");
-        let process = launch(kind, extra, cores, dir.path());
+        let process = launch(kind, port, extra, cores, dir.path());
         BenchServer { port: process.port, process, kind, cores, dir }
     }
 
     /// Restarts the server on a new port, without extra options, and waits until it has loaded its files.
     pub fn restart(&mut self) {
         self.stop();
-        self.process = launch(self.kind, &[], self.cores, self.dir.path());
+        self.process = launch(self.kind, free_port(), &[], self.cores, self.dir.path());
         self.port = self.process.port;
         let mut client = connect(self.port);
         while info(&mut client, "persistence", "loading") != 0.0 {
@@ -184,6 +189,10 @@ impl BenchServer {
         proc_field_bytes(self.process.child.id(), "status", "VmRSS:").expect("the server is running")
     }
 
+    pub fn pid(&self) -> u32 {
+        self.process.child.id()
+    }
+
     pub fn child_pids(&self) -> Vec<u32> {
         child_pids(self.process.child.id())
     }
@@ -197,6 +206,15 @@ impl BenchServer {
     /// Like [`BenchServer::cpu_ns`], but includes threads that have exited. Redis starts one for each VSIM.
     pub fn lifetime_cpu_ns(&self) -> u64 {
         aikv_sys::process::cpu_time_ns(self.process.child.id()).expect("the server is running")
+    }
+
+    /// Like [`BenchServer::lifetime_cpu_ns`], plus the child processes that have exited.
+    pub fn total_cpu_ns(&self) -> u64 {
+        const NS_PER_CLOCK_TICK: u64 = 10_000_000;
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid())).expect("read /proc");
+        let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields).split_whitespace();
+        let child_ticks: u64 = fields.skip(13).take(2).flat_map(str::parse::<u64>).sum();
+        self.lifetime_cpu_ns() + child_ticks * NS_PER_CLOCK_TICK
     }
 
     /// Returns the CPU time of the main thread in nanoseconds.

@@ -1,130 +1,233 @@
-//! Writes to a shard of three nodes that share one core: the latency for one client, and the throughput for
-//! 50.
+//! Writes to three nodes that share one core. AiKv runs in single mode. The other servers run as a primary
+//! with two replicas, each with an AOF.
 
-use crate::aof::drive_sets;
-use crate::client::{LoadGenerator, connect, encode};
-use crate::load::{TURN, measure_alternating};
+use crate::aof::{Completed, drive_requests};
+use crate::client::{connect, encode, send_all};
+use crate::fixed_rate::FixedRate;
 use crate::probes::{all_servers, bench_result};
 use crate::server::{BenchServer, ServerKind};
 use crate::table::REQUESTS_PER_SECOND;
-use crate::{BenchResult, Goal, median, start};
+use crate::{BenchResult, Goal, median};
 use aikv_testkit::port::free_port;
-use aikv_testkit::{Client, Reply, wait_until};
-use std::time::Instant;
+use aikv_testkit::wait_until;
+use std::io::Write;
+use std::process::Command;
+use std::time::{Duration, Instant};
 
-const ROUNDS: usize = 3;
-const LARGE_WRITES: usize = 100_000;
+const ROUNDS: usize = 5;
+/// The duration of a turn with one client, or at a fixed rate.
+const TURN: Duration = Duration::from_millis(500);
+const OK_LEN: usize = b"+OK\r\n".len();
+const VALUE: &[u8] = &[b'v'; 64];
 
-/// A primary, two replicas and a client of the primary.
-struct Shard {
-    kind: ServerKind,
-    /// The primary comes first.
-    nodes: [BenchServer; 3],
-    client: Client,
-    writes: u64,
+type MakeRequest = fn(&mut Vec<u8>, u64);
+
+fn set(out: &mut Vec<u8>, n: u64) {
+    encode(out, &[b"SET", format!("key:{:012}", n % 100_000).as_bytes(), VALUE]);
 }
 
-/// The requests that make up one write.
+fn set_and_wait(out: &mut Vec<u8>, n: u64) {
+    set(out, n);
+    encode(out, &[b"WAIT", b"1", b"0"]);
+}
+
+fn set_large(out: &mut Vec<u8>, n: u64) {
+    encode(out, &[b"SET", format!("large:{}", n % 20_000).as_bytes(), &[b'v'; 4096]]);
+}
+
+/// Whether `WAIT 1 0` follows each SET.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Write {
-    Set,
-    SetAndWait,
+enum Wait {
+    Yes,
+    No,
+}
+
+struct Shard {
+    /// The primary comes first.
+    nodes: Vec<BenchServer>,
+    /// A follower's service port, or the primary's port if the server has no relay.
+    relay_port: u16,
+    /// The way in which a client waits until a second node has its write.
+    replicated: Wait,
+}
+
+fn has_two_replicas(node: &BenchServer) -> bool {
+    connect(node.port).inline("INFO replication").matches("state=online").count() == 2
 }
 
 impl Shard {
     fn start(kind: ServerKind) -> Shard {
-        let cluster_ports = [(); 3].map(|()| free_port().to_string());
-        let options = ["--cluster-enabled", "yes", "--repl-diskless-sync-delay", "0", "--cluster-port"];
-        let nodes = cluster_ports.each_ref().map(|port| start(kind, &[&options[..], &[port]].concat()));
-        let mut client = connect(nodes[0].port);
-        assert_eq!(client.inline("CLUSTER ADDSLOTSRANGE 0 16383"), "+OK");
-        let replicate = format!("CLUSTER REPLICATE {}", client.inline("CLUSTER MYID"));
-        for node in &nodes[1..] {
-            let mut replica = connect(node.port);
-            let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", nodes[0].port, cluster_ports[0]);
-            assert_eq!(replica.inline(&meet), "+OK");
-            wait_until("a node to become a replica", || replica.inline(&replicate) == "+OK");
-        }
-        wait_until("both replicas to come online", || {
-            client.inline("INFO replication").matches("state=online").count() == 2
-                && client.inline("CLUSTER INFO").contains("cluster_state:ok")
+        let shard =
+            if kind.name().starts_with("AiKv") { Shard::start_aikv(kind) } else { Shard::start_redis(kind) };
+        wait_until("the first write", || {
+            aikv_testkit::ServerProcess::try_connect(shard.relay_port)
+                .is_some_and(|mut client| client.try_call(&[b"SET", b"present", VALUE]).is_some())
         });
-        Shard { kind, nodes, client, writes: 0 }
+        shard
     }
 
-    /// Writes for one turn and returns the median latency in milliseconds.
-    fn latency_ms(&mut self, write: Write) -> f64 {
-        let (started, mut latencies) = (Instant::now(), Vec::new());
+    fn start_aikv(kind: ServerKind) -> Shard {
+        let mut secret = tempfile::NamedTempFile::new().expect("create a file");
+        secret.write_all(b"a secret of sufficient length").expect("write the secret");
+        let (ports, service_ports) = ([(); 3].map(|()| free_port()), [(); 3].map(|()| free_port()));
+        let seeds = ports.map(|port| format!("127.0.0.1:{port}")).join(",");
+        let start = |(port, service_port)| {
+            let options = format!(
+                "--host 127.0.0.1 --cluster-mode single --cluster-initial-nodes 3 --cluster-seeds {seeds} \
+                 --service-port {service_port} --cluster-port {} --cluster-secret-file {}",
+                free_port(),
+                secret.path().display()
+            );
+            BenchServer::start_at(port, kind, &options.split(' ').collect::<Vec<_>>())
+        };
+        let mut nodes: Vec<BenchServer> = ports.into_iter().zip(service_ports).map(start).collect();
+        wait_until("a leader with two followers", || nodes.iter().any(has_two_replicas));
+        let leader = nodes.iter().position(has_two_replicas).expect("the leader stays");
+        nodes.rotate_left(leader);
+        Shard { nodes, relay_port: service_ports[(leader + 1) % 3], replicated: Wait::No }
+    }
+
+    fn start_redis(kind: ServerKind) -> Shard {
+        let options = ["--appendonly", "yes", "--repl-diskless-sync-delay", "0"];
+        let nodes = Vec::from([(); 3].map(|()| BenchServer::start(kind, &options)));
+        let port = nodes[0].port;
+        assert_eq!(
+            connect(port).call(&[b"CONFIG", b"SET", b"client-output-buffer-limit", b"replica 0 0 0"]).text(),
+            "OK"
+        );
+        for node in &nodes[1..] {
+            assert_eq!(connect(node.port).inline(&format!("REPLICAOF 127.0.0.1 {port}")), "+OK");
+        }
+        wait_until("both replicas to come online", || has_two_replicas(&nodes[0]));
+        Shard { nodes, relay_port: port, replicated: Wait::Yes }
+    }
+
+    /// Writes with one client for a turn, and returns the latencies in milliseconds.
+    fn one_client(&self, wait: Wait) -> Vec<f64> {
+        let (make, replies) =
+            if wait == Wait::Yes { (set_and_wait as MakeRequest, 2) } else { (set as _, 1) };
+        let (mut client, started, mut latencies) = (connect(self.nodes[0].port), Instant::now(), Vec::new());
         while started.elapsed() < TURN {
-            self.writes += 1;
-            let (key, sent) = (format!("key:{:012}", self.writes % 100_000), Instant::now());
-            assert_eq!(self.client.call(&[b"SET", key.as_bytes(), &[b'v'; 64]]).text(), "OK");
-            if write == Write::SetAndWait {
-                assert!(matches!(self.client.line("WAIT 1 0"), Reply::Int(1 | 2)), "WAIT has failed");
-            }
+            let mut request = Vec::new();
+            make(&mut request, latencies.len() as u64);
+            let sent = Instant::now();
+            send_all(&mut client, &request, replies);
             latencies.push(sent.elapsed().as_secs_f64() * 1000.0);
         }
-        median(latencies)
+        latencies
     }
 
-    /// Returns the latency of a write that a second node has received. AiKv needs no WAIT for that.
-    fn replicated_latency_ms(&mut self) -> f64 {
-        self.latency_ms(if self.kind.name().starts_with("AiKv") { Write::Set } else { Write::SetAndWait })
+    /// Returns the number of writes.
+    fn paced(&self) -> usize {
+        let schedule = FixedRate { requests_per_second: 500, connections: 50, burst: 1, reply_len: OK_LEN };
+        let started = Instant::now();
+        schedule.run(self.nodes[0].port, set, || started.elapsed() > TURN).len()
     }
 
-    /// Sends SETs for one turn and returns the CPU time of all nodes per SET in microseconds.
-    fn cpu_us(&mut self) -> f64 {
-        let (cpu_before, writes_before) = (self.cpu_ns(), self.writes);
-        self.latency_ms(Write::Set);
-        (self.cpu_ns() - cpu_before) as f64 / 1000.0 / (self.writes - writes_before) as f64
-    }
-
-    /// Like [`Shard::cpu_us`], for 50 clients and values of 4 KiB. The writes fill enough of the Raft log that
-    /// the result includes its snapshots.
-    fn large_cpu_us(&mut self) -> f64 {
-        let mut clients = LoadGenerator::connect(self.nodes[0].port, 50);
-        let (cpu_before, mut writes) = (self.cpu_ns(), 0);
-        while writes < LARGE_WRITES {
-            clients.round(1, b"+OK\r\n".len(), &mut |out| {
-                writes += 1;
-                encode(out, &[b"SET", format!("large:{}", writes % 20_000).as_bytes(), &[b'v'; 4096]]);
-            });
+    fn many_clients(&self, pipeline: usize, wait: Wait) -> Completed {
+        match wait {
+            Wait::Yes => drive_requests(self.nodes[0].port, pipeline, set_and_wait, OK_LEN + b":1\r\n".len()),
+            Wait::No => drive_requests(self.nodes[0].port, pipeline, set, OK_LEN),
         }
-        (self.cpu_ns() - cpu_before) as f64 / 1000.0 / writes as f64
     }
 
-    fn cpu_ns(&self) -> u64 {
-        self.nodes.iter().map(BenchServer::cpu_ns).sum()
+    fn relayed_reads(&self) -> usize {
+        let get = |out: &mut Vec<u8>, _| encode(out, &[b"GET", b"present"]);
+        drive_requests(self.relay_port, 1, get, b"$64\r\n\r\n".len() + VALUE.len()).count
+    }
+
+    /// Returns the CPU time of all nodes in microseconds, divided by the number that `load` returns.
+    fn cpu_us(&self, load: fn(&Shard) -> usize) -> f64 {
+        let cpu_ns = || self.nodes.iter().map(BenchServer::total_cpu_ns).sum::<u64>();
+        let before = cpu_ns();
+        let count = load(self);
+        self.settle();
+        (cpu_ns() - before) as f64 / 1000.0 / count as f64
+    }
+
+    /// Waits for the work that a load has left behind.
+    fn settle(&self) {
+        let mut request = Vec::new();
+        set(&mut request, 0);
+        encode(&mut request, &[b"WAIT", b"2", b"0"]);
+        send_all(&mut connect(self.nodes[0].port), &request, 2);
+        wait_until("the rewrites to end", || self.nodes.iter().all(|node| node.child_pids().is_empty()));
+    }
+
+    fn allocations(&self) -> f64 {
+        let count = |node: &BenchServer| {
+            let text = connect(node.port).inline("MEMORY MALLOC-STATS");
+            text.lines().find_map(|line| line.strip_prefix("small allocations: ")?.parse::<f64>().ok())
+        };
+        self.nodes.iter().map(|node| count(node).expect("AiKv counts its allocations")).sum()
+    }
+
+    fn system_calls_per_write(&self) -> f64 {
+        let pids: Vec<String> = self.nodes.iter().map(|node| node.pid().to_string()).collect();
+        let mut perf = Command::new("perf");
+        perf.args(["stat", "-x,", "-e", "raw_syscalls:sys_enter", "-p", &pids.join(","), "sleep", "2"]);
+        let (output, writes) = std::thread::scope(|scope| {
+            let counter = scope.spawn(|| perf.output().expect("run perf"));
+            // The load must fall within the two seconds. Idle nodes add less than 1% to the count.
+            std::thread::sleep(TURN / 2);
+            let writes = self.one_client(Wait::No).len() + self.one_client(Wait::No).len();
+            (counter.join().expect("perf runs"), writes)
+        });
+        let text = String::from_utf8_lossy(&output.stderr);
+        let calls = text.lines().find_map(|line| line.split(',').next()?.parse::<f64>().ok());
+        calls.unwrap_or_else(|| panic!("perf counted nothing: {text}")) / writes as f64
     }
 }
 
 /// Measures all rows on one shard per server.
 pub fn writes(baselines: &[ServerKind]) -> Vec<BenchResult> {
-    let mut shards: Vec<Shard> = all_servers(baselines).map(Shard::start).collect();
-    let mut measure = |name, unit, goal, drive: fn(&mut Shard) -> f64| BenchResult {
-        unit,
-        goal,
-        ..measure_alternating(name, ROUNDS, &mut shards, drive)
+    let shards: Vec<Shard> = all_servers(baselines).map(Shard::start).collect();
+    let row = |name, unit, goal, measure: &dyn Fn(&Shard) -> f64| {
+        let mut samples = vec![Vec::new(); shards.len()];
+        for _ in 0..ROUNDS {
+            for (shard, samples) in shards.iter().zip(&mut samples) {
+                samples.push(measure(shard));
+                shard.settle();
+            }
+        }
+        bench_result(name, samples.into_iter().map(median).collect(), unit, goal)
     };
-    let mut results = vec![
-        measure("replicated SET, 1 client", "ms", Goal::RatioAtMost(1.5), Shard::replicated_latency_ms),
-        measure("SET + WAIT 1, 1 client", "ms", Goal::None, |shard| shard.latency_ms(Write::SetAndWait)),
-        measure("SET, 1 client, all three nodes", "µs CPU", Goal::None, Shard::cpu_us),
-    ];
-    let rates = medians(&mut shards, |shard| drive_sets(shard.nodes[0].port, 1));
-    results.push(bench_result("SET, 50 clients", rates, REQUESTS_PER_SECOND, Goal::RatioAtLeast(0.9)));
-    let cpu = medians(&mut shards, Shard::large_cpu_us);
-    results.push(bench_result("SET of 4 KiB, 50 clients, all three nodes", cpu, "µs CPU", Goal::None));
-    results
+    let cpu = |name, max, load| row(name, "µs CPU", Goal::RatioAtMost(max), &|shard| shard.cpu_us(load));
+    let rate = |name, goal, wait: fn(&Shard) -> Wait| {
+        row(name, REQUESTS_PER_SECOND, goal, &|shard| shard.many_clients(1, wait(shard)).per_second())
+    };
+    vec![
+        row("replicated SET, 1 client", "ms", Goal::RatioAtMost(1.3), &|shard| {
+            median(shard.one_client(shard.replicated))
+        }),
+        row("SET + WAIT 1, 1 client", "ms", Goal::None, &|shard| median(shard.one_client(Wait::Yes))),
+        rate("replicated SET, 50 clients", Goal::None, |shard| shard.replicated),
+        rate("SET, 50 clients", Goal::RatioAtLeast(0.95), |_| Wait::No),
+        cpu("SET, 1 client, all three nodes", 1.6, |shard| shard.one_client(Wait::No).len()),
+        cpu("SET, 500 per second, all three nodes", 1.8, Shard::paced),
+        cpu("SET, 50 clients, all three nodes", 1.05, |shard| shard.many_clients(1, Wait::No).count),
+        cpu("SET pipeline 16, all three nodes", 0.55, |shard| shard.many_clients(16, Wait::No).count),
+        cpu("GET through a follower, all three nodes", 1.8, Shard::relayed_reads),
+        // This row is last, so that its snapshots disturb no other.
+        cpu("SET of 4 KiB, 50 clients, all three nodes", 0.8, |shard| {
+            drive_requests(shard.nodes[0].port, 1, set_large, OK_LEN).count
+        }),
+    ]
 }
 
-/// Returns the median for each shard, for a measurement that takes longer than a turn.
-fn medians(shards: &mut [Shard], measure: fn(&mut Shard) -> f64) -> Vec<f64> {
-    let mut samples = vec![Vec::new(); shards.len()];
-    for _ in 0..ROUNDS {
-        for (shard, samples) in shards.iter_mut().zip(&mut samples) {
-            samples.push(measure(shard));
-        }
+/// Counts what one client's write costs all three nodes. The counts include the timers' work, but vary far less
+/// between machines than times do, so they are the regression limits.
+pub fn counts(_: &[ServerKind]) -> Vec<BenchResult> {
+    let shard = Shard::start(ServerKind::Aikv);
+    // A node reports that it has no observer after a second.
+    for _ in 0..3 {
+        shard.one_client(Wait::No);
     }
-    samples.into_iter().map(median).collect()
+    let (before, writes) = (shard.allocations(), shard.one_client(Wait::No).len());
+    let allocations = (shard.allocations() - before) / writes as f64;
+    let calls = shard.system_calls_per_write();
+    vec![
+        bench_result("allocations, 1 client", vec![allocations], "per SET", Goal::AtMost(55.0)),
+        bench_result("system calls, 1 client", vec![calls], "per SET", Goal::AtMost(24.0)),
+    ]
 }

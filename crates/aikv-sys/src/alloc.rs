@@ -262,6 +262,11 @@ pub fn stats() -> AllocStats {
     }
 }
 
+/// Returns the number of small allocations up to the last [`stats`], without each thread's latest ones.
+pub fn small_allocation_count() -> u64 {
+    read_ctl(c"stats.arenas.4096.small.nrequests").unwrap_or(0)
+}
+
 /// Advances jemalloc's epoch. jemalloc caches its statistics and updates them only when the epoch advances.
 pub(super) fn refresh_stats() {
     let _ = write_ctl(c"epoch", 1u64);

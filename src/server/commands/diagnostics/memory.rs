@@ -248,6 +248,7 @@ fn malloc_stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
         s.retained,
         s.fragmented
     );
+    text.push_str(&format!("small allocations: {}\n", alloc::small_allocation_count()));
     text.push_str("blocks of    slabs       used       free  free bytes\n");
     for bin in alloc::bin_usage() {
         let (free, bytes) = (bin.free(), bin.free() * bin.size);
