@@ -1,5 +1,6 @@
 //! Codes, which are the stored form of vectors, and the distances between them.
 
+use crate::axis::{Axes, Axis, Placement, Sample};
 use crate::rows::Rows;
 use crate::{Neighbor, NodeId};
 use aikv_sys::prefetch::{prefetch, prefetch_bytes};
@@ -12,6 +13,15 @@ const INT8_MAX: f32 = 127.0;
 const MIN_QUANTIZED_DIMENSIONS: usize = 32;
 /// Error bounds are widened by this fraction, to allow for the rounding of `f32` arithmetic.
 const ROUNDING: f32 = 1e-5;
+/// Like `ROUNDING`, for the few operations on a coordinate, which can be far larger than the residual.
+const COORDINATE_ROUNDING: f32 = 1e-6;
+/// A new axis helps or harms a code if it changes the code's error bound by this factor.
+const NOTABLE_FACTOR: f32 = 3.0;
+/// A residual below this fraction of its vector, as among duplicates, is no reason for another axis.
+const MIN_RESIDUAL: f32 = 1e-5;
+/// A new axis must help more than one in this many samples, plus two for each sample that it harms. The
+/// margin keeps two groups of similar size from taking the axis in turns.
+const SAMPLES_PER_GAIN: usize = 32;
 /// At most this many bytes of a code are prefetched. The hardware prefetcher loads the rest of a longer code.
 const PREFETCHED_BYTES: usize = 512;
 /// While comparing one node, `compare_each` prefetches the code of the node this many positions ahead.
@@ -46,7 +56,7 @@ impl Metric {
 
 /// Returns the sum of `term` over all pairs of components. Keeps eight independent partial sums, which lets
 /// the compiler vectorize the loop.
-fn sum(a: &[f32], b: &[f32], term: impl Fn(f64, f64) -> f64) -> f64 {
+pub(crate) fn sum(a: &[f32], b: &[f32], term: impl Fn(f64, f64) -> f64) -> f64 {
     let ((a_blocks, a_rest), (b_blocks, b_rest)) = (a.as_chunks::<8>(), b.as_chunks::<8>());
     let term = |x: f32, y: f32| term(f64::from(x), f64::from(y));
     let mut sums = simd::vectorized(|| {
@@ -98,8 +108,9 @@ impl Quantization {
 #[derive(Clone, Copy, Default)]
 struct Scale {
     range: f32,
+    /// With an axis, the length of the residual.
     norm: f32,
-    /// The Euclidean distance between the vector and its 8-bit code.
+    /// The Euclidean distance between the vector and its 8-bit code. Infinite if it is unknown.
     error: f32,
 }
 
@@ -108,12 +119,13 @@ struct Scale {
 pub struct Code<'a> {
     bytes: &'a [u8],
     scale: Scale,
+    placement: Placement,
 }
 
 impl<'a> Code<'a> {
     /// Reassembles a code from the values that `bytes`, `range` and `norm` returned.
     pub fn new(bytes: &'a [u8], range: f32, norm: f32) -> Self {
-        Code { bytes, scale: Scale { range, norm, error: 0.0 } }
+        Code { bytes, scale: Scale { range, norm, error: 0.0 }, placement: Placement::default() }
     }
 
     /// Returns the components in the format of the index's [`Quantization`].
@@ -130,18 +142,25 @@ impl<'a> Code<'a> {
     pub fn norm(self) -> f32 {
         self.scale.norm
     }
+
+    /// Returns the component value that 1 represents in an 8-bit code.
+    #[inline(always)]
+    fn unit(self) -> f32 {
+        self.scale.range / INT8_MAX
+    }
 }
 
 #[derive(Clone)]
 pub(crate) struct OwnedCode {
     bytes: Vec<u8>,
     scale: Scale,
+    placement: Placement,
 }
 
 impl OwnedCode {
     #[inline]
     pub(crate) fn as_code(&self) -> Code<'_> {
-        Code { bytes: &self.bytes, scale: self.scale }
+        Code { bytes: &self.bytes, scale: self.scale, placement: self.placement }
     }
 }
 
@@ -155,13 +174,17 @@ fn normalize(vector: &mut [f32]) -> f32 {
     if norm == 0.0 {
         return 1.0;
     }
-    for x in vector.iter_mut() {
-        *x = (f64::from(*x) / norm) as f32;
-    }
+    divide(vector, norm);
     (norm as f32).min(f32::MAX)
 }
 
-fn length(vector: &[f32]) -> f64 {
+pub(crate) fn divide(vector: &mut [f32], divisor: f64) {
+    for x in vector {
+        *x = (f64::from(*x) / divisor) as f32;
+    }
+}
+
+pub(crate) fn length(vector: &[f32]) -> f64 {
     sum(vector, vector, |x, y| x * y).sqrt()
 }
 
@@ -173,17 +196,21 @@ pub(crate) struct Codes {
     quantization: Quantization,
     components: Rows<u8>,
     scales: Rows<Scale>,
+    axes: Axes,
 }
 
 impl Codes {
     pub(crate) fn new(dim: usize, metric: Metric, quantization: Quantization) -> Codes {
         let components = Rows::new(quantization.code_bytes(dim));
-        Codes { dim, metric, quantization, components, scales: Rows::new(1) }
+        Codes { dim, metric, quantization, components, scales: Rows::new(1), axes: Axes::default() }
     }
 
     pub(crate) fn encode(&self, vector: &[f32]) -> OwnedCode {
         let mut vector = vector.to_vec();
         vector.resize(self.dim, 0.0);
+        if self.axes.current().is_set() {
+            return self.encode_on(self.axes.current(), vector);
+        }
         let norm =
             if self.metric == Metric::Cosine { normalize(&mut vector) } else { length(&vector) as f32 };
         let mut scale = Scale { range: 0.0, norm, error: 0.0 };
@@ -198,7 +225,64 @@ impl Codes {
                 bytes
             }
         };
-        OwnedCode { bytes, scale }
+        OwnedCode { bytes, scale, placement: Placement::default() }
+    }
+
+    fn encode_on(&self, axis: &Axis, mut vector: Vec<f32>) -> OwnedCode {
+        let norm = (self.metric == Metric::Cosine).then(|| length(&vector));
+        if let Some(norm) = norm.filter(|norm| *norm > 0.0) {
+            divide(&mut vector, norm);
+        }
+        let coordinate = axis.split(&mut vector);
+        // A length of 1 gives the zero vector a cosine distance of 1 from every vector.
+        let norm = if norm == Some(0.0) { 1.0 } else { length(&vector) as f32 };
+        let mut scale = Scale { range: 0.0, norm, error: 0.0 };
+        let bytes = self.quantize(&vector, &mut scale);
+        scale.error += COORDINATE_ROUNDING * coordinate.abs();
+        OwnedCode { bytes, scale, placement: Placement { coordinate, is_outdated: false } }
+    }
+
+    /// Moves a code to the current axis without the exact vector. The result has no error bound.
+    pub(crate) fn encode_unbounded(&self, code: Code<'_>) -> OwnedCode {
+        let mut code = self.encode(&self.decode(code));
+        code.scale.error = f32::INFINITY;
+        code
+    }
+
+    /// Returns the length of the part of a vector that its 8-bit components stand for.
+    #[inline]
+    fn residual_norm(&self, code: Code<'_>) -> f32 {
+        let is_unit = self.metric == Metric::Cosine && !self.axes.of(code.placement).is_set();
+        if is_unit { 1.0 } else { code.scale.norm }
+    }
+
+    /// Returns an axis that is worth encoding all vectors again, judging by the 8-bit codes of `ids`.
+    pub(crate) fn find_better_axis(&self, ids: impl Iterator<Item = NodeId>) -> Option<Axis> {
+        let sample = |code: Code<'_>| {
+            let mut direction = self.decode(code);
+            let (norm, looseness) = (length(&direction), looseness(code, self.residual_norm(code)));
+            divide(&mut direction, norm);
+            (norm.is_normal() && looseness.is_finite()).then_some(Sample { direction, looseness })
+        };
+        let samples: Vec<Sample> = ids.filter_map(|id| sample(self.get(id))).collect();
+        let axis = Axis::fit(&samples)?;
+        let (mut helped, mut harmed, margin) = (0, 0, samples.len().div_ceil(SAMPLES_PER_GAIN));
+        for Sample { direction, looseness: before } in samples {
+            let code = self.encode_on(&axis, direction);
+            let after = looseness(code.as_code(), code.scale.norm);
+            helped += usize::from(before > NOTABLE_FACTOR * after);
+            harmed += usize::from(after > NOTABLE_FACTOR * before);
+        }
+        (helped > margin + 2 * harmed).then_some(axis)
+    }
+
+    #[inline]
+    pub(crate) fn axes(&self) -> &Axes {
+        &self.axes
+    }
+
+    pub(crate) fn axes_mut(&mut self) -> &mut Axes {
+        &mut self.axes
     }
 
     fn quantize(&self, vector: &[f32], scale: &mut Scale) -> Vec<u8> {
@@ -223,8 +307,15 @@ impl Codes {
         bytes
     }
 
-    /// Returns an approximation of the original vector. Binary codes decode to 1 and -1.
+    /// Returns an approximation of the original vector. Binary codes decode to 1 and -1. With an axis,
+    /// the cosine metric does not keep the length.
     pub(crate) fn decode(&self, code: Code<'_>) -> Vec<f32> {
+        let axis = self.axes.of(code.placement);
+        if axis.is_set() {
+            let mut vector: Vec<f32> = dequantize(code.bytes, code.scale.range).collect();
+            axis.join(&mut vector, code.placement.coordinate);
+            return vector;
+        }
         let norm = if self.metric == Metric::Cosine { code.scale.norm } else { 1.0 };
         match self.quantization {
             Quantization::Float => {
@@ -245,18 +336,24 @@ impl Codes {
 
     #[inline(always)]
     pub(crate) fn get(&self, id: NodeId) -> Code<'_> {
-        Code { bytes: self.components.row(id), scale: self.scales.row(id)[0] }
+        Code {
+            bytes: self.components.row(id),
+            scale: self.scales.row(id)[0],
+            placement: self.axes.placement(id),
+        }
     }
 
     /// Overwrites a row, or appends one if `id` is the next ID.
     pub(crate) fn set(&mut self, id: NodeId, code: Code<'_>) {
         self.components.set(id, code.bytes);
         self.scales.set(id, &[code.scale]);
+        self.axes.set(id, code.placement);
     }
 
     pub(crate) fn swap_remove(&mut self, id: NodeId) {
         self.components.swap_remove(id);
         self.scales.swap_remove(id);
+        self.axes.swap_remove(id);
     }
 
     #[inline(always)]
@@ -298,11 +395,27 @@ impl Codes {
                 simd::hamming_distance(a.bytes, b.bytes) as f32 * 2.0 / self.dim as f32
             }
             (Quantization::Int8, metric) => {
-                let unit = (a.scale.range / INT8_MAX) * (b.scale.range / INT8_MAX);
-                let dot = simd::dot_i8(a.bytes, b.bytes) as f32 * unit;
-                if metric == Metric::L2 { squared_norms(a, b) - 2.0 * dot } else { 1.0 - dot }
+                let dot = simd::dot_i8(a.bytes, b.bytes) as f32 * (a.unit() * b.unit());
+                match metric {
+                    _ if a.placement.is_outdated != b.placement.is_outdated => self.across_axes(a, b, dot),
+                    Metric::L2 => squared_distance(a, b, dot),
+                    // This form keeps its precision if both unit vectors are very close to the axis.
+                    Metric::Cosine if self.axes.of(a.placement).is_set() => squared_distance(a, b, dot) / 2.0,
+                    _ => 1.0 - a.placement.coordinate * b.placement.coordinate - dot,
+                }
             }
         })
+    }
+
+    /// Estimates the distance between two codes on different axes. `dot` is that of their residuals.
+    #[inline(never)]
+    fn across_axes(&self, a: Code<'_>, b: Code<'_>, dot: f32) -> f32 {
+        let axis_with_residual = |a: Code<'_>, b: Code<'_>| {
+            a.placement.coordinate * self.axes.of(a.placement).dot_bytes(b.bytes) * b.unit()
+        };
+        let (x, y) = (a.placement.coordinate, b.placement.coordinate);
+        let dot = x * y * self.axes.alignment() + axis_with_residual(a, b) + axis_with_residual(b, a) + dot;
+        if self.metric == Metric::L2 { x * x + y * y + squared_norms(a, b) - 2.0 * dot } else { 1.0 - dot }
     }
 
     #[inline]
@@ -320,33 +433,60 @@ impl Codes {
         if self.quantization != Quantization::Int8 {
             return estimate;
         }
-        if !estimate.is_finite() {
+        let (a_error, b_error) = (a.scale.error, b.scale.error);
+        if !(estimate + a_error + b_error).is_finite() {
             return f32::NEG_INFINITY;
         }
-        let (a_error, b_error) = (a.scale.error, b.scale.error);
         // With a' and b' as the rounded vectors: |a.b - a'.b'| <= |a - a'| |b| + |a'| |b - b'|
         let dot_error = |a_norm: f32, b_norm: f32| {
-            a_error * b_norm + (a_norm + a_error) * b_error + ROUNDING * (1.0 + a_norm * b_norm)
+            a_error * b_norm + (a_norm + a_error) * b_error + ROUNDING * a_norm * b_norm
         };
+        let (a_norm, b_norm) = (self.residual_norm(a), self.residual_norm(b));
+        let (x, y) = (a.placement.coordinate, b.placement.coordinate);
         match self.metric {
-            Metric::Cosine => estimate - dot_error(1.0, 1.0),
-            Metric::InnerProduct => estimate - dot_error(a.scale.norm, b.scale.norm),
+            // A residual is not perpendicular to the other axis, so the errors apply to the whole vectors.
+            metric if a.placement.is_outdated != b.placement.is_outdated => {
+                let (a_norm, b_norm) = (a_norm.hypot(x) + a_error, b_norm.hypot(y) + b_error);
+                let square_error = |norm: f32, error: f32| (2.0 * error + ROUNDING * norm) * norm;
+                let squares_error = square_error(a_norm, a_error) + square_error(b_norm, b_error);
+                let dot_error = dot_error(a_norm, b_norm);
+                estimate - dot_error - if metric == Metric::L2 { dot_error + squares_error } else { ROUNDING }
+            }
             Metric::L2 => {
                 // The triangle inequality applies to the distance before it is squared.
-                let between_codes = (estimate - ROUNDING * squared_norms(a, b)).max(0.0).sqrt();
-                (between_codes - a_error - b_error).max(0.0).powi(2)
+                let rounding = ROUNDING * (squared_norms(a, b) + (x - y).powi(2));
+                ((estimate - rounding).max(0.0).sqrt() - a_error - b_error).max(0.0).powi(2)
             }
+            Metric::Cosine if self.axes.of(a.placement).is_set() => {
+                let rounding =
+                    ROUNDING * (squared_norms(a, b) + estimate) + COORDINATE_ROUNDING * (x - y).abs();
+                estimate - dot_error(a_norm, b_norm) - rounding
+            }
+            _ => estimate - dot_error(a_norm, b_norm) - ROUNDING - COORDINATE_ROUNDING * (x * y).abs(),
         }
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.components.memory_bytes() + self.scales.memory_bytes()
+        self.components.memory_bytes() + self.scales.memory_bytes() + self.axes.memory_bytes()
     }
 }
 
 #[inline]
 fn squared_norms(a: Code<'_>, b: Code<'_>) -> f32 {
     a.scale.norm * a.scale.norm + b.scale.norm * b.scale.norm
+}
+
+/// Returns the squared Euclidean distance between two codes on one axis. `dot` is that of their residuals.
+#[inline]
+fn squared_distance(a: Code<'_>, b: Code<'_>, dot: f32) -> f32 {
+    (a.placement.coordinate - b.placement.coordinate).powi(2) + squared_norms(a, b) - 2.0 * dot
+}
+
+/// Estimates the error bound of a code, relative to the size of its vector. Uses the range and not the actual
+/// error, because a decoded vector loses almost nothing when it is quantized a second time.
+fn looseness(code: Code<'_>, residual_norm: f32) -> f32 {
+    let norm = residual_norm.hypot(code.placement.coordinate);
+    (code.scale.range / norm + MIN_RESIDUAL) * (residual_norm / norm + MIN_RESIDUAL)
 }
 
 fn dequantize(bytes: &[u8], range: f32) -> impl Iterator<Item = f32> {

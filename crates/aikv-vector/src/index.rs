@@ -1,14 +1,19 @@
 //! [`VectorIndex`], which owns the codes, the graph and the node IDs.
 
+use crate::axis::Placement;
 use crate::code::{Code, Codes, Metric, Quantization};
 use crate::graph::{Graph, GraphOptions};
 use crate::saved::{self, GraphSnapshot, InvalidGraph, SavedNode};
-use crate::{MAX_DIMENSIONS, NodeId};
+use crate::{MAX_DIMENSIONS, NodeId, mix};
 use std::collections::BTreeSet;
 
 /// The unused rows are worth freeing if they are this fraction of all rows and have `MIN_UNUSED_BYTES`.
 const ROWS_PER_UNUSED_ROW: usize = 8;
 const MIN_UNUSED_BYTES: usize = 64 << 10;
+/// An axis is chosen from a sample with about this many components, which takes about a millisecond.
+const SAMPLE_COMPONENTS: usize = 100_000;
+const MIN_SAMPLE_LEN: usize = 16;
+const MAX_SAMPLE_LEN: usize = 128;
 
 /// The last row was dropped, after its contents were copied to another row.
 #[derive(Clone, Copy, Debug)]
@@ -132,6 +137,42 @@ impl VectorIndex {
         self.codes.set(id, code.as_code());
     }
 
+    /// Looks at a sample for a direction that many vectors share, such as a large component or a mean.
+    /// If such an axis makes the codes much more precise, all codes become *outdated*. Searches stay exact,
+    /// but are slower until the owner has passed each outdated vector to [`VectorIndex::encode_again`].
+    /// Does nothing while a code is outdated. Returns the work, in steps of about 10 ns.
+    pub fn review_axis(&mut self) -> usize {
+        if self.options.quantization != Quantization::Int8 || self.next_outdated().is_some() {
+            return 0;
+        }
+        let rows = self.codes.rows() as u64;
+        let count =
+            rows.min((SAMPLE_COMPONENTS / self.options.dim).clamp(MIN_SAMPLE_LEN, MAX_SAMPLE_LEN) as u64);
+        // Take one row from each of `count` equal ranges.
+        let ids = (0..count).map(|range| NodeId(((range * rows + mix(range) % rows) / count) as u32));
+        if let Some(axis) = self.codes.find_better_axis(ids.filter(|id| self.contains(*id))) {
+            self.codes.axes_mut().change(axis, &self.live, rows as usize);
+        }
+        count as usize * self.options.dim
+    }
+
+    /// Returns a vector whose code is outdated.
+    pub fn next_outdated(&self) -> Option<NodeId> {
+        self.codes.axes().last_outdated()
+    }
+
+    /// Replaces the code of an existing vector if that code is outdated. The links stay. `vector` must be the
+    /// one that was inserted. With `None`, every later scan needs the exact distance of the vector.
+    pub fn encode_again(&mut self, id: NodeId, vector: Option<&[f32]>) {
+        if self.codes.axes().placement(id).is_outdated {
+            let code = match vector {
+                Some(vector) => self.codes.encode(vector),
+                None => self.codes.encode_unbounded(self.code(id)),
+            };
+            self.codes.set(id, code.as_code());
+        }
+    }
+
     /// Returns the number of vectors that are waiting to be linked into the graph.
     pub fn unlinked_len(&self) -> usize {
         self.unlinked.len()
@@ -168,6 +209,7 @@ impl VectorIndex {
             graph.remove(&self.codes, id);
         }
         self.unlinked.remove(&id);
+        self.codes.axes_mut().set(id, Placement::default());
         self.toggle_live(id);
         self.free.insert(id);
     }

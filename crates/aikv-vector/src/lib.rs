@@ -8,6 +8,7 @@
 //! The crate has no I/O, clock or randomness: the same operations always produce the same graph.
 #![forbid(unsafe_code)]
 
+mod axis;
 mod code;
 mod graph;
 mod index;

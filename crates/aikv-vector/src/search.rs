@@ -5,6 +5,7 @@
 //! among the results. The search gets the exact distance of each contender from its [`Source`], so the
 //! results of a scan are exact.
 
+use crate::axis::Axis;
 use crate::code::OwnedCode;
 use crate::traversal::{Nearest, Packed, Traversal};
 use crate::{Metric, Neighbor, NodeId, Quantization, VectorIndex};
@@ -113,7 +114,10 @@ impl GraphWalk {
 
 /// A search in progress. The index may change between its steps.
 pub struct Search {
+    vector: Vec<f32>,
+    /// The code of `vector` on `axis`.
     query: OwnedCode,
+    axis: Axis,
     radius: f32,
     is_range: bool,
     phase: Phase,
@@ -133,7 +137,9 @@ impl Search {
     /// Starts a search for the neighbors of `query`, which must have the dimension of the index.
     pub fn new(index: &VectorIndex, query: &[f32], options: SearchOptions) -> Search {
         let mut search = Search {
+            vector: query.to_vec(),
             query: index.codes().encode(query),
+            axis: index.codes().axes().current().clone(),
             radius: options.radius.unwrap_or(f32::INFINITY),
             is_range: options.radius.is_some() && options.limit >= index.len(),
             phase: Phase::Scan { next: 0 },
@@ -181,7 +187,10 @@ impl Search {
     /// Continues the search until it is finished or `work` is used up, and returns true if it is finished.
     /// Each call makes progress. A unit of work is about 25 ns.
     pub fn step(&mut self, index: &VectorIndex, source: &mut dyn Source, work: &mut usize) -> bool {
-        let options = index.options();
+        let (options, axis) = (index.options(), index.codes().axes().current());
+        if !axis.is_same(&self.axis) {
+            (self.query, self.axis) = (index.codes().encode(&self.vector), axis.clone());
+        }
         let unit = options.quantization.code_bytes(options.dim).div_ceil(BYTES_PER_WORK_UNIT);
         loop {
             let comparisons = match &mut self.phase {

@@ -2,6 +2,7 @@
 
 use crate::*;
 use aikv_sys::util::rng::{Rng, test_seed};
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 const METRICS: [Metric; 3] = [Metric::L2, Metric::InnerProduct, Metric::Cosine];
@@ -13,6 +14,10 @@ struct Model {
     rng: Rng,
     /// The value that `random_vector` adds to every component of a vector.
     offset: f32,
+    /// The value that `random_vector` also adds to the first component.
+    peak: f32,
+    /// The exact distances that searches have computed.
+    reads: Cell<usize>,
 }
 
 /// Accepts the nodes whose ID is a multiple of `divisor`.
@@ -28,6 +33,7 @@ impl Source for Exact<'_> {
     }
 
     fn rescore(&mut self, id: NodeId, _: f32) -> Option<f32> {
+        self.model.reads.update(|reads| reads + 1);
         Some(self.model.index.options().metric.distance(self.query, &self.model.vectors[&id]))
     }
 }
@@ -41,8 +47,8 @@ impl Model {
         let graph = Some(GraphOptions { m, ef_construction: 64 });
         let index =
             VectorIndex::new(IndexOptions { dim: 32, metric, quantization: Quantization::Int8, graph });
-        let mut model =
-            Model { index, vectors: BTreeMap::new(), rng: Rng::from_seed(test_seed()), offset: 0.0 };
+        let (vectors, rng) = (BTreeMap::new(), Rng::from_seed(test_seed()));
+        let mut model = Model { index, vectors, rng, offset: 0.0, peak: 0.0, reads: Cell::new(0) };
         model.add_linked(len);
         model
     }
@@ -50,7 +56,10 @@ impl Model {
     /// Returns a vector from one of 20 overlapping clusters.
     fn random_vector(&mut self) -> Vec<f32> {
         let mut center = Rng::from_seed(self.rng.below(20));
-        (0..32).map(|_| (center.next_f64() + self.rng.next_f64() - 1.0) as f32 + self.offset).collect()
+        let component = |_| (center.next_f64() + self.rng.next_f64() - 1.0) as f32 + self.offset;
+        let mut vector: Vec<f32> = (0..32).map(component).collect();
+        vector[0] += self.peak;
+        vector
     }
 
     fn random_id(&mut self) -> NodeId {
@@ -91,6 +100,23 @@ impl Model {
         all.sort();
         all.truncate(limit);
         all
+    }
+
+    /// Checks 20 scans against brute force, and returns the average number of exact distances per scan.
+    fn reads_per_scan(&mut self) -> usize {
+        self.reads.set(0);
+        for _ in 0..20 {
+            let query = self.random_vector();
+            assert_eq!(self.search(&query, nearest(4, Strategy::Scan), 1).0, self.brute_force(&query, 4, 1));
+        }
+        self.reads.get() / 20
+    }
+
+    /// Returns false if no code was outdated.
+    fn encode_next(&mut self) -> bool {
+        let Some(id) = self.index.next_outdated() else { return false };
+        self.index.encode_again(id, Some(&self.vectors[&id]));
+        true
     }
 
     fn recall(&mut self, ef: usize, divisor: u32) -> f64 {
@@ -210,6 +236,102 @@ fn vectors_far_from_the_origin_are_found() {
         model.offset = 300.0;
         model.add_linked(300);
         assert!(model.recall(20, 1) >= 0.97);
+    }
+}
+
+#[test]
+fn axis_makes_scans_cheap_although_the_first_vectors_lack_the_shared_part() {
+    for metric in METRICS {
+        for (offset, peak) in [(300.0, 0.0), (0.0, -100.0)] {
+            let mut model = Model::new(metric, 16, 300);
+            (model.offset, model.peak) = (offset, peak);
+            for _ in 0..700 {
+                model.add();
+            }
+            let before = model.reads_per_scan();
+            model.index.review_axis();
+            while model.encode_next() {}
+            let after = model.reads_per_scan();
+            assert!(before > 300 && after < 20, "{metric:?}, {offset}, {peak}: {before} and {after}");
+            // The first axis comes from coarse codes, so the next review may refine it.
+            model.index.review_axis();
+            while model.encode_next() {}
+            model.index.review_axis();
+            assert_eq!(model.index.next_outdated(), None);
+            model.add_linked(0);
+            // By the inner product, the few longest vectors are the nearest neighbors of all others.
+            let has_useful_graph = metric != Metric::InnerProduct;
+            assert!(!has_useful_graph || model.recall(40, 1) >= 0.95, "{metric:?}, {offset}, {peak}");
+        }
+    }
+}
+
+#[test]
+fn vectors_without_a_shared_part_get_no_axis() {
+    let mut model = Model::new(Metric::Cosine, 8, 0);
+    let mut rng = model.rng.clone();
+    for _ in 0..500 {
+        model.index.insert(&Vec::from_iter((0..32).map(|_| rng.next_f64() as f32 - 0.5)));
+    }
+    let bytes = model.index.memory_bytes();
+    model.index.review_axis();
+    assert_eq!((model.index.next_outdated(), model.index.memory_bytes()), (None, bytes));
+}
+
+#[test]
+fn scans_stay_exact_while_the_axis_and_the_vectors_change() {
+    for metric in METRICS {
+        let mut model = Model::new(metric, 4, 0);
+        let mut changes = 0;
+        for (offset, peak) in [(0.0, 0.0), (3.0, 0.0), (0.0, 50.0), (-1e4, 0.0), (0.0, 1e6), (1.0, 9.0)] {
+            (model.offset, model.peak) = (offset, peak);
+            while model.vectors.len() > 20 {
+                let id = model.random_id();
+                model.remove(id);
+            }
+            model.add_linked(100);
+            for extreme in [0.0, 1e30] {
+                model.vectors.insert(model.index.insert(&[extreme; 32]), vec![extreme; 32]);
+            }
+            let query = model.random_vector();
+            let mut search = Search::new(&model.index, &query, nearest(4, Strategy::Scan));
+            model.index.review_axis();
+            changes += usize::from(model.index.next_outdated().is_some());
+            while !search.step(&model.index, &mut Exact { model: &model, query: &query, divisor: 1 }, &mut 0)
+            {
+            }
+            assert_eq!(search.into_neighbors(), model.brute_force(&query, 4, 1));
+            while let Some(outdated) = model.index.next_outdated() {
+                change_randomly(&mut model, outdated);
+                let (query, codes) = (model.random_vector(), model.index.codes());
+                let code = codes.encode(&query);
+                for (id, vector) in &model.vectors {
+                    let estimate = codes.neighbor(code.as_code(), *id).distance;
+                    let bound = codes.lower_bound(code.as_code(), codes.get(*id), estimate);
+                    assert!(bound <= metric.distance(&query, vector), "{metric:?}, {offset}, {peak}");
+                }
+            }
+            model.reads_per_scan();
+            check_graph(&model.index);
+        }
+        assert!(changes >= 4, "{metric:?}: {changes}");
+    }
+}
+
+fn change_randomly(model: &mut Model, outdated: NodeId) {
+    let id = model.random_id();
+    match model.rng.below(10) {
+        0 => model.add_linked(1),
+        1 => model.remove(id),
+        2 => model.index.encode_again(outdated, None),
+        3 => {
+            if let Some(MovedRow { from, to }) = model.index.compact_one()
+                && let Some(vector) = model.vectors.remove(&from)
+            {
+                model.vectors.insert(to, vector);
+            }
+        }
+        _ => assert!(model.encode_next()),
     }
 }
 

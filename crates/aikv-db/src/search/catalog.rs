@@ -539,11 +539,12 @@ impl Catalog {
     ) -> Result<Option<Readiness>, SearchError> {
         self.sync(ks);
         let work = self.work();
-        Ok(self
-            .entries
-            .get_mut(&id)
-            .map(|entry| entry.build(ks, goal, &mut self.throttle, &work))
-            .transpose()?)
+        let Some(entry) = self.entries.get_mut(&id) else { return Ok(None) };
+        // An earlier query may have found that the codes of a vector field are imprecise.
+        if entry.index().needs_encoding() {
+            self.busy.insert(id);
+        }
+        Ok(Some(entry.build(ks, goal, &mut self.throttle, &work)?))
     }
 
     /// Returns true if an index has a document for `key`, even an expired one. If the index may not have
@@ -577,7 +578,10 @@ impl Catalog {
         self.last_served = *next.or(self.busy.first())?;
         let entry = self.entries.get_mut(&self.last_served)?;
         with_activity(&entry.activity(), || {
-            // A rescan leaves garbage behind, so the two run side by side, each with a step of its own.
+            // A scan leaves garbage and outdated codes behind, so the three kinds of work run side by side,
+            // each with a step of its own.
+            entry.encode_vectors_again(ks, &mut self.throttle, &work);
+            work.reset_steps(self.step_work);
             while !work.is_exhausted() && entry.reclaim(ks, &mut self.throttle, &work) {}
             work.reset_steps(self.step_work);
             if entry.build(ks, Goal::Complete, &mut self.throttle, &work) != Ok(Readiness::Building) {

@@ -271,7 +271,19 @@ impl CatalogEntry {
     pub(super) fn has_background_work(&self, throttle: &Throttle) -> bool {
         self.backlog.has_removals()
             || self.index.needs_maintenance()
-            || ((self.backlog.has_updates() || self.index.has_misplaced()) && throttle.pause().is_none())
+            || (self.has_keys_to_read() && throttle.pause().is_none())
+    }
+
+    fn has_keys_to_read(&self) -> bool {
+        self.backlog.has_updates() || self.index.has_misplaced() || self.index.needs_encoding()
+    }
+
+    /// Continues to encode the vectors of a field whose axis has changed.
+    pub(super) fn encode_vectors_again(&mut self, ks: &Keyspace, throttle: &mut Throttle, work: &Budget) {
+        if self.index.needs_encoding() && throttle.pause().is_none() {
+            let keys = KeyDocuments { ks, db: self.db, key_type: self.schema().key_type, paths: &self.paths };
+            throttle.measure(|| self.index.encode_vectors_again(&keys, work));
+        }
     }
 
     /// Works on the backlog until the index has reached `goal` or `work` is used up.

@@ -6,10 +6,10 @@ use hashbrown::HashMap;
 use roaring::RoaringBitmap;
 
 use super::context::{Context, Step};
-use crate::document::{Attribute, DocumentSource};
-use crate::index::vector::{VectorField, decode_blob};
-use crate::index::{DocId, Index, record};
-use crate::schema::{FieldId, FieldKind};
+use crate::document::DocumentSource;
+use crate::index::vector::{VectorField, read_blobs};
+use crate::index::{DocId, Index};
+use crate::schema::FieldId;
 use crate::work::Progress;
 
 /// The vector index counts work in its own units. Each of those units costs this many search work units.
@@ -41,6 +41,8 @@ pub(super) struct VectorLeaf {
     search: Option<Search>,
     /// [`VectorField::moved_nodes`] at the start of `search`.
     moved_nodes: u64,
+    /// The keys that `search` has read.
+    reads: usize,
     /// The exact distances in documents with several vectors, so that each document is read only once.
     rescored: HashMap<(DocId, NodeId), f32>,
     distances: HashMap<DocId, f32>,
@@ -57,6 +59,7 @@ impl VectorLeaf {
             spare: 0,
             search: None,
             moved_nodes: 0,
+            reads: 0,
             rescored: HashMap::new(),
             distances: HashMap::new(),
         }
@@ -101,6 +104,7 @@ impl VectorLeaf {
                 continue;
             }
             let neighbors = search.into_neighbors();
+            vectors.record_search(std::mem::take(&mut self.reads), neighbors.len());
             cx.work.spend(4 * neighbors.len());
             cx.budget.allocate(4 * size_of_val(&neighbors[..]))?;
             self.collect(cx.index, &neighbors, within, wanted);
@@ -158,16 +162,12 @@ impl Source for Candidates<'_> {
         if let Some(distance) = self.leaf.rescored.get(&(id, node)) {
             return Some(*distance);
         }
-        let schema = self.index.schema();
-        let field = schema.field(self.leaf.field);
-        let FieldKind::Vector(options) = &field.kind else { return None };
         let document = self.keys.document(self.index.key(id))?;
-        let values = document.values(Attribute::Field(self.leaf.field), &field.path, self.work).ok()?;
-        let blobs = record::blobs(values, options, schema.key_type).ok()?;
+        let blobs = read_blobs(&*document, self.index.schema(), self.leaf.field, self.work)?;
+        self.leaf.reads += 1;
         let (metric, nodes) = (self.vectors.index().options().metric, self.vectors.nodes(id));
-        let mut distances = blobs
-            .iter()
-            .map(|blob| metric.distance(&self.leaf.query, &decode_blob(blob, options.element_type)));
+        let mut distances =
+            blobs.iter().map(|blob| metric.distance(&self.leaf.query, &self.vectors.decode(blob)));
         if nodes == [node] {
             return distances.next();
         }

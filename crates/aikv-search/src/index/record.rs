@@ -112,7 +112,7 @@ pub(crate) fn reading_steps(values: &[Value<'_>]) -> usize {
     values.iter().map(steps).sum()
 }
 
-pub(super) type Text<'a> = Cow<'a, [u8]>;
+pub(crate) type Text<'a> = Cow<'a, [u8]>;
 
 /// Replaces arrays with their elements, and drops nulls.
 fn flatten(values: Vec<Value<'_>>) -> impl Iterator<Item = Value<'_>> {

@@ -1,5 +1,5 @@
-//! Applies writes to an index, and does the deferred work: purging old documents, sweeping their postings and
-//! linking new vectors.
+//! Applies writes to an index, and does the deferred work: purging old documents, sweeping their postings,
+//! linking new vectors and encoding vectors again.
 //!
 //! Tags, numbers, shapes and vectors are updated in place. A document gets a new ID in two cases. One is a
 //! change of its text, because the old postings cannot be found without the old text. The other is a change
@@ -13,9 +13,9 @@ use super::documents::Metadata;
 use super::field::{Content, FieldIndex, FieldRecord};
 use super::record::{self, IndexingError};
 use super::text::{Analyzer, DocumentTerms, SweepCursor};
-use super::vector::VectorField;
+use super::vector::{VectorField, read_blobs};
 use super::{Change, DocId, Index};
-use crate::document::{Attribute, Document};
+use crate::document::{Attribute, Document, DocumentSource};
 use crate::schema::{FieldId, FieldKind};
 use crate::work::{Progress, within_document_limit};
 
@@ -254,6 +254,27 @@ impl Index {
             }
         }
         if self.needs_maintenance() { Progress::Pending } else { Progress::Done }
+    }
+
+    /// Returns true if [`Index::encode_vectors_again`] has work. A query can create such work.
+    pub fn needs_encoding(&self) -> bool {
+        self.fields.iter().filter_map(FieldIndex::vectors).any(VectorField::needs_encoding)
+    }
+
+    /// Reads the vectors whose codes refer to an earlier axis from their keys, and replaces those codes.
+    /// Queries return the same results even if this function never runs, but take longer.
+    pub fn encode_vectors_again(&mut self, source: &dyn DocumentSource, work: &Budget) {
+        for (number, field) in self.fields.iter_mut().enumerate() {
+            let Some(field) = field.vectors_mut() else { continue };
+            while !work.is_exhausted()
+                && let Some(node) = field.next_outdated(work)
+            {
+                let document = field.document(node).and_then(|id| source.document(self.documents.key(id)));
+                let blobs =
+                    document.as_deref().and_then(|it| read_blobs(it, &self.schema, FieldId(number), work));
+                field.encode_again(node, &blobs.unwrap_or_default(), work);
+            }
+        }
     }
 
     /// Does the part of the maintenance that frees memory.

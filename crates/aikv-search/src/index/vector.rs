@@ -5,12 +5,14 @@ use aikv_vector::{
     GraphOptions, IndexOptions, Metric, MovedRow, NodeId, Quantization, Rows, SharedRows, VectorIndex,
 };
 use half::{bf16, f16};
+use std::cell::Cell;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::DocId;
 use super::column::{Column, Values};
 use super::saved_graph::{CorruptGraph, PendingGraph, SavedGraph};
-use crate::schema::{DistanceMetric, VectorAlgorithm, VectorOptions, VectorType};
+use super::{DocId, record};
+use crate::document::{Attribute, Document};
+use crate::schema::{DistanceMetric, FieldId, FieldKind, Schema, VectorAlgorithm, VectorOptions, VectorType};
 use crate::work::Progress;
 
 /// A new vector is *unlinked* until it is added to the HNSW graph, and queries must scan the unlinked
@@ -20,6 +22,12 @@ const MAX_UNLINKED: usize = 1_024;
 const NO_DOCUMENT: u32 = u32::MAX;
 /// The work of giving a node another ID.
 const MOVE_WORK: usize = 300;
+/// The axis of the codes is reviewed after this many insertions, and whenever their number has doubled.
+const FIRST_REVIEW: u64 = 16;
+/// The axis is also reviewed once searches have wasted this many key reads, which cost several reviews.
+const MAX_WASTED_READS: usize = 2_048;
+/// With precise codes, a search reads at most this many keys, plus two for each result.
+const USUAL_READS: usize = 32;
 
 /// Converts a blob to the `f32` components that all distances are computed with.
 pub(crate) fn decode_blob(blob: &[u8], element_type: VectorType) -> Vec<f32> {
@@ -48,6 +56,19 @@ pub(super) fn push_component(blob: &mut Vec<u8>, number: f64, element_type: Vect
     }
 }
 
+/// Reads the vectors of a field in their binary form. Returns `None` if a value is invalid.
+pub(crate) fn read_blobs<'d>(
+    document: &'d dyn Document,
+    schema: &Schema,
+    id: FieldId,
+    work: &Budget,
+) -> Option<Vec<record::Text<'d>>> {
+    let field = schema.field(id);
+    let FieldKind::Vector(options) = &field.kind else { return None };
+    let values = document.values(Attribute::Field(id), &field.path, work).ok()?;
+    record::blobs(values, options, schema.key_type).ok()
+}
+
 /// A vector that was read from a document.
 pub(super) struct Vector {
     pub(super) components: Vec<f32>,
@@ -57,6 +78,7 @@ pub(super) struct Vector {
 /// The vectors of one field, with the mapping between documents and nodes.
 pub(crate) struct VectorField {
     index: VectorIndex,
+    element_type: VectorType,
     seed: u64,
     nodes: Column<Values<NodeId>>,
     /// `documents` holds the document ID of each node, and `fingerprints` holds a hash of each node's vector.
@@ -70,6 +92,11 @@ pub(crate) struct VectorField {
     orphans: Vec<NodeId>,
     is_compacting: bool,
     moved_nodes: u64,
+    /// The insertions since the field was last empty.
+    insertions: u64,
+    /// The keys that searches have read because of imprecise codes. `None` if no vector has been added or
+    /// removed since the last review of the axis, so that another review would have the same result.
+    wasted_reads: Cell<Option<usize>>,
 }
 
 impl VectorField {
@@ -88,6 +115,7 @@ impl VectorField {
         });
         VectorField {
             index,
+            element_type: options.element_type,
             seed,
             nodes: Column::default(),
             documents: Rows::new(1),
@@ -96,11 +124,17 @@ impl VectorField {
             orphans: Vec::new(),
             is_compacting: false,
             moved_nodes: 0,
+            insertions: 0,
+            wasted_reads: Cell::new(None),
         }
     }
 
     pub(crate) fn index(&self) -> &VectorIndex {
         &self.index
+    }
+
+    pub(crate) fn decode(&self, blob: &[u8]) -> Vec<f32> {
+        decode_blob(blob, self.element_type)
     }
 
     pub(crate) fn has_graph(&self) -> bool {
@@ -163,6 +197,11 @@ impl VectorField {
         if let Some(graph) = &mut self.pending_graph {
             graph.claim(node, vector.fingerprint);
         }
+        self.wasted_reads.get_mut().get_or_insert(0);
+        self.insertions += 1;
+        if self.insertions >= FIRST_REVIEW && self.insertions.is_power_of_two() {
+            self.review_axis(work);
+        }
         if self.index.unlinked_len() > MAX_UNLINKED && !work.is_exhausted() {
             self.link_next(work);
         }
@@ -180,8 +219,51 @@ impl VectorField {
         if let Some(graph) = &mut self.pending_graph {
             graph.release(node);
         }
+        self.wasted_reads.get_mut().get_or_insert(0);
         if self.index.is_empty() {
-            (self.documents, self.fingerprints) = (Rows::new(1), SharedRows::new(1));
+            (self.documents, self.fingerprints, self.insertions) = (Rows::new(1), SharedRows::new(1), 0);
+        }
+    }
+
+    /// Records that a search has read `reads` vectors from their keys to find `results` of them.
+    pub(crate) fn record_search(&self, reads: usize, results: usize) {
+        let wasted = reads.saturating_sub(USUAL_READS + 2 * results);
+        self.wasted_reads.set(self.wasted_reads.get().map(|total| total + wasted));
+    }
+
+    fn review_axis(&mut self, work: &Budget) {
+        if self.index.next_outdated().is_none() {
+            self.wasted_reads.set(None);
+            work.spend(self.index.review_axis());
+        }
+    }
+
+    fn is_review_due(&self) -> bool {
+        self.wasted_reads.get().is_some_and(|reads| reads >= MAX_WASTED_READS)
+    }
+
+    pub(super) fn needs_encoding(&self) -> bool {
+        self.index.next_outdated().is_some() || self.is_review_due()
+    }
+
+    /// Reviews the axis if that is due, and returns a node whose code refers to an earlier axis.
+    pub(super) fn next_outdated(&mut self, work: &Budget) -> Option<NodeId> {
+        if self.is_review_due() {
+            self.review_axis(work);
+        }
+        self.index.next_outdated()
+    }
+
+    /// Replaces the outdated codes of `node` and of the other nodes of its document. `blobs` are the vectors
+    /// that the key has now. They differ from the indexed ones if an update is still to come.
+    pub(super) fn encode_again(&mut self, node: NodeId, blobs: &[record::Text<'_>], work: &Budget) {
+        let nodes = self.document(node).map_or(vec![node], |id| self.nodes(id).to_vec());
+        work.spend(nodes.len() * self.index.options().dim);
+        for (position, node) in nodes.into_iter().enumerate() {
+            let is_indexed =
+                |blob: &&record::Text<'_>| self.fingerprint(blob) == self.fingerprints.row(node)[0];
+            let vector = blobs.get(position).filter(is_indexed).map(|blob| self.decode(blob));
+            self.index.encode_again(node, vector.as_deref());
         }
     }
 
