@@ -4,13 +4,17 @@
 //!
 //! The top byte is a tag. The other 56 bits hold a small integer, a short string, a decimal number (a 48-bit
 //! integer and a power of ten) or the address of the allocation.
+//!
+//! A long array of floats is *packed*: its elements have no nodes. [`Elements`] reads both kinds of array.
 
 use crate::defrag::defrag_box;
 use crate::dict::DictElement;
 use crate::element::SetMember;
+use crate::packed_floats::PackedFloats;
 use crate::size_class;
 use crate::thin_vec::ThinVec;
 use aikv_sys::defrag::Defragger;
+use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
 use std::mem::ManuallyDrop;
@@ -45,9 +49,62 @@ pub enum JsonNodeView<'a, K> {
     /// A string, without quotes or escapes.
     Text(&'a [u8]),
     /// The elements of an array.
-    Array(&'a [JsonNode<K>]),
+    Array(Elements<'a, K>),
     /// The names and values of an object.
     JsonObjectView(JsonObjectView<'a, K>),
+}
+
+/// A borrowed view of a JSON array.
+pub enum Elements<'a, K> {
+    /// An array with a node for each element.
+    Nodes(&'a [JsonNode<K>]),
+    /// An array of floats.
+    Packed(&'a PackedFloats),
+}
+
+impl<K> Clone for Elements<'_, K> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<K> Copy for Elements<'_, K> {}
+
+impl<'a, K: Clone> Elements<'a, K> {
+    /// Returns the number of elements.
+    #[inline]
+    pub fn len(self) -> usize {
+        match self {
+            Elements::Nodes(nodes) => nodes.len(),
+            Elements::Packed(floats) => floats.count(),
+        }
+    }
+
+    /// Returns true for `[]`.
+    pub fn is_empty(self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns `None` if `at` is out of range. Only the element of a packed array is owned.
+    #[inline]
+    pub fn get(self, at: usize) -> Option<Cow<'a, JsonNode<K>>> {
+        (at < self.len()).then(|| self.element(at))
+    }
+
+    /// Iterates over the elements, as [`Elements::get`] returns them.
+    #[inline]
+    pub fn iter(self) -> impl ExactSizeIterator<Item = Cow<'a, JsonNode<K>>> {
+        (0..self.len()).map(move |at| self.element(at))
+    }
+
+    #[inline]
+    fn element(self, at: usize) -> Cow<'a, JsonNode<K>> {
+        match self {
+            Elements::Nodes(nodes) => Cow::Borrowed(&nodes[at]),
+            // For a temporary node, an allocation is cheaper than the search for a decimal form.
+            Elements::Packed(floats) => Cow::Owned(JsonNode::boxed(WIDE_FLOAT, floats.get(at).to_bits())),
+        }
+    }
 }
 
 /// A borrowed view of a JSON object.
@@ -91,10 +148,14 @@ const WIDE_FLOAT: usize = 7;
 const TEXT: usize = 8;
 const ARRAY: usize = 9;
 const OBJECT: usize = 10;
+/// A boxed [`PackedFloats`].
+const PACKED: usize = 11;
 /// The tag of an inline string is this value plus the string's length.
 const INLINE_TEXT: usize = 16;
 /// Maximum length of an inline string.
 const MAX_INLINE_TEXT: usize = 7;
+/// The minimum length of an array that [`JsonNode::floats`] packs.
+pub const MIN_PACKED_LEN: usize = 32;
 
 /// The powers of ten by which a decimal's 48-bit integer is divided. The integer and the power are both exact
 /// as doubles, so the quotient is the double closest to the decimal. Parsing the decimal as text would give
@@ -178,6 +239,26 @@ impl<K> JsonNode<K> {
         JsonNode::from_block(ARRAY, elements.into_ptr())
     }
 
+    /// Creates an array of finite floats, which is packed if it is long.
+    pub fn floats(values: &[f64]) -> Self {
+        if values.len() >= MIN_PACKED_LEN {
+            return JsonNode::packed(PackedFloats::new(values));
+        }
+        JsonNode::collect_array(values.iter().copied().map(JsonNode::float))
+    }
+
+    fn packed(floats: PackedFloats) -> Self {
+        JsonNode::from_block(PACKED, NonNull::from(Box::leak(Box::new(floats))).cast())
+    }
+
+    fn collect_array(nodes: impl ExactSizeIterator<Item = Self>) -> Self {
+        let mut elements = ThinVec::with_capacity((), nodes.len());
+        for node in nodes {
+            elements.push(node);
+        }
+        JsonNode::array(elements)
+    }
+
     /// Creates an object that takes over the allocation of `members`.
     pub fn object(members: ObjectMembers<K>) -> Self {
         JsonNode::from_block(OBJECT, members.into_ptr())
@@ -217,8 +298,9 @@ impl<K> JsonNode<K> {
                 }
                 ARRAY => {
                     let elements = ManuallyDrop::new(ArrayElements::<K>::from_ptr(self.block()));
-                    JsonNodeView::Array(&*std::ptr::from_ref::<[JsonNode<K>]>(&elements))
+                    JsonNodeView::Array(Elements::Nodes(&*std::ptr::from_ref::<[JsonNode<K>]>(&elements)))
                 }
+                PACKED => JsonNodeView::Array(Elements::Packed(self.block().cast().as_ref())),
                 OBJECT => {
                     let members = ManuallyDrop::new(ObjectMembers::<K>::from_ptr(self.block()));
                     JsonNodeView::JsonObjectView(JsonObjectView {
@@ -234,11 +316,21 @@ impl<K> JsonNode<K> {
         }
     }
 
-    /// Returns the elements of an array or the values of an object, or an empty slice for a scalar.
+    /// Returns the number of elements or members, which is 0 for a scalar.
+    #[inline]
+    pub fn count(&self) -> usize {
+        match self.view() {
+            JsonNodeView::Array(Elements::Packed(floats)) => floats.count(),
+            _ => self.children().len(),
+        }
+    }
+
+    /// Returns the nodes that this node owns: the elements of an array or the values of an object. A packed
+    /// array has none.
     #[inline]
     pub fn children(&self) -> &[JsonNode<K>] {
         match self.view() {
-            JsonNodeView::Array(elements) => elements,
+            JsonNodeView::Array(Elements::Nodes(nodes)) => nodes,
             JsonNodeView::JsonObjectView(object) => object.values,
             _ => &[],
         }
@@ -262,8 +354,21 @@ impl<K> JsonNode<K> {
         }
     }
 
-    /// Returns a guard for adding and removing elements, or `None` if this is not an array.
+    /// Returns `None` if this is not an array or `at` is out of range. Otherwise, unpacks the array.
+    pub fn element_mut(&mut self, at: usize) -> Option<&mut JsonNode<K>> {
+        if at >= self.count() {
+            return None;
+        }
+        self.elements_mut()?;
+        self.children_mut().get_mut(at)
+    }
+
+    /// Unpacks an array, and returns a guard for adding and removing elements. Returns `None` for other
+    /// values.
     pub fn elements_mut(&mut self) -> Option<NodeMut<'_, K, ()>> {
+        if let JsonNodeView::Array(Elements::Packed(floats)) = self.view() {
+            *self = JsonNode::collect_array(floats.iter().map(JsonNode::float));
+        }
         (self.tag() == ARRAY).then(|| self.borrow_vec())
     }
 
@@ -288,6 +393,7 @@ impl<K> JsonNode<K> {
                 TEXT => ManuallyDrop::new(SetMember::from_ptr(self.block())).allocated_bytes(),
                 ARRAY => ManuallyDrop::new(ArrayElements::<K>::from_ptr(self.block())).allocated_bytes(),
                 OBJECT => ManuallyDrop::new(ObjectMembers::<K>::from_ptr(self.block())).allocated_bytes(),
+                PACKED => self.block().cast::<PackedFloats>().as_ref().allocated_bytes(),
                 _ => 0,
             }
         }
@@ -319,6 +425,12 @@ impl<K> JsonNode<K> {
                     members.defrag(defragger);
                     members.into_ptr()
                 }
+                PACKED => {
+                    let mut floats = Box::from_raw(self.block().cast::<PackedFloats>().as_ptr());
+                    floats.defrag(defragger);
+                    defrag_box(&mut floats, defragger);
+                    NonNull::from(Box::leak(floats)).cast()
+                }
                 _ => return,
             }
         };
@@ -338,6 +450,7 @@ impl<K> Drop for JsonNode<K> {
                 TEXT => drop(SetMember::from_ptr(self.block())),
                 ARRAY => drop(ArrayElements::<K>::from_ptr(self.block())),
                 OBJECT => drop(ObjectMembers::<K>::from_ptr(self.block())),
+                PACKED => drop(Box::from_raw(self.block().cast::<PackedFloats>().as_ptr())),
                 _ => {}
             }
         }
@@ -348,13 +461,8 @@ impl<K: Clone> Clone for JsonNode<K> {
     fn clone(&self) -> Self {
         match self.view() {
             JsonNodeView::Text(text) => JsonNode::text(text),
-            JsonNodeView::Array(elements) => {
-                let mut copy = ThinVec::with_capacity((), elements.len());
-                for element in elements {
-                    copy.push(element.clone());
-                }
-                JsonNode::array(copy)
-            }
+            JsonNodeView::Array(Elements::Nodes(nodes)) => JsonNode::collect_array(nodes.iter().cloned()),
+            JsonNodeView::Array(Elements::Packed(floats)) => JsonNode::packed(floats.clone()),
             JsonNodeView::JsonObjectView(object) => {
                 let mut copy = ThinVec::with_capacity(object.extra.clone(), object.values.len());
                 for value in object.values {

@@ -19,6 +19,7 @@ pub mod hash;
 pub mod intset;
 pub mod json_node;
 pub mod listpack;
+pub mod packed_floats;
 pub mod quicklist;
 pub mod sorted_set;
 pub mod thin_vec;

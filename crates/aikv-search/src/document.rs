@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use aikv_collections::packed_floats::PackedFloats;
 use aikv_sys::budget::{Budget, Exceeded};
 
 use crate::schema::FieldId;
@@ -19,6 +20,8 @@ pub enum Value<'a> {
     Null,
     /// A JSON array.
     Array(Vec<Value<'a>>),
+    /// A packed JSON array, which must have the same effect as an `Array` of its numbers.
+    Floats(&'a PackedFloats),
     /// A JSON object, which no field type accepts.
     Object,
 }

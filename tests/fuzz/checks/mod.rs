@@ -117,7 +117,9 @@ pub fn jsonpath(input: &[u8]) {
     let Ok(selected) = path.select(&root, &budget) else { return };
     for (location, _) in path.locate(&root, &budget, |_| true).unwrap_or_default() {
         let node = location.resolve(&root).expect("a located node exists");
-        assert!(selected.iter().any(|other| std::ptr::eq(*other, node)));
+        // The element of a packed array has no address.
+        let is_packed = matches!(node, std::borrow::Cow::Owned(_));
+        assert!(selected.iter().any(|other| std::ptr::eq(&**other, &*node) || (is_packed && *other == node)));
     }
 }
 

@@ -8,7 +8,7 @@ use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::CmdError;
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::value::json::NodeExt;
-use aikv_db::value::json::{self, DEPTH_MAX, JsonError, JsonPath, Node, NodeLocation};
+use aikv_db::value::json::{self, DEPTH_MAX, Found, JsonError, JsonPath, Node, NodeLocation};
 use aikv_db::value::{Entry, Object};
 use aikv_sys::util::sort::ColdSort;
 use std::borrow::Cow;
@@ -225,15 +225,15 @@ pub(super) fn modify_each<T>(
 
 /// Charges for modifying each of the nodes. A path can match the same node many times.
 fn charge_matches<'d>(
-    nodes: impl Iterator<Item = &'d Node>,
+    nodes: impl Iterator<Item = Found<'d>>,
     budget: &Budget,
     cost: CostFn<'_>,
 ) -> Result<(), Exceeded> {
     let mut estimate = Estimate::new(budget);
     let mut matches: HashMap<*const Node, usize, foldhash::fast::RandomState> = HashMap::default();
     for node in nodes {
-        let earlier = matches.entry(std::ptr::from_ref(node)).or_default();
-        cost(&mut estimate, node, *earlier)?;
+        let earlier = matches.entry(std::ptr::from_ref(&*node)).or_default();
+        cost(&mut estimate, &node, *earlier)?;
         *earlier += 1;
     }
     Ok(())

@@ -3,6 +3,7 @@
 
 mod common;
 mod modify;
+mod precision;
 mod read;
 mod write;
 

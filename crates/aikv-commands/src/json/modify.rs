@@ -219,11 +219,7 @@ pub(super) fn clear(ctx: &mut Ctx<'_>) -> CmdResult {
     }
     let path_arg = PathArg::or_root(ctx.args.try_get(2))?;
     let not_clear = |node: &Node| {
-        if node.is_container() {
-            !node.children().is_empty()
-        } else {
-            node.as_f64().is_some_and(|n| n != 0.0)
-        }
+        if node.is_container() { node.count() > 0 } else { node.as_f64().is_some_and(|n| n != 0.0) }
     };
     let update =
         Update { event: "json.clear", order: VisitOrder::MatchOrder, filter: &not_clear, cost: None };
@@ -242,7 +238,7 @@ const ELEMENTS_PER_STEP: usize = 4;
 
 /// Adds the cost of shifting all elements of an array.
 fn add_shift(estimate: &mut Estimate<'_>, array: &Node, _earlier: usize) -> Result<(), Exceeded> {
-    estimate.add(array.children().len() / ELEMENTS_PER_STEP, 0)
+    estimate.add(array.count() / ELEMENTS_PER_STEP, 0)
 }
 
 /// Returns the position of the element that JSON.ARRPOP removes from an array of `len` elements.
@@ -256,17 +252,17 @@ fn pop_position(index: i64, len: usize) -> usize {
 /// Adds the cost of popping from an array and of replying with the element. `earlier` is the number of
 /// elements that the command will already have popped from this array.
 fn add_pop(estimate: &mut Estimate<'_>, array: &Node, index: i64, earlier: usize) -> Result<(), Exceeded> {
-    let elements = array.children();
+    let JsonView::Array(elements) = array.view() else { return Ok(()) };
     let Some(len @ 1..) = elements.len().checked_sub(earlier) else { return Ok(()) };
     let at = pop_position(index, len);
     estimate.add((len - at) / ELEMENTS_PER_STEP, 0)?;
     // The cost is estimated before any pop runs, so `elements` still includes the elements that the earlier
     // pops will remove. This pop will return `elements[at + earlier]` if the earlier pops remove elements
     // before it, or `elements[at]` if they remove elements after it. Charge for both candidates.
-    for element in elements[at..=at + earlier].iter().step_by(earlier.max(1)) {
-        let steps = NODE_STEPS * CopyCost::of(std::slice::from_ref(element)).steps;
+    for element in (at..=at + earlier).step_by(earlier.max(1)).filter_map(|at| elements.get(at)) {
+        let steps = NODE_STEPS * CopyCost::of(std::slice::from_ref(&*element)).steps;
         // The text is printed first and then copied into the reply.
-        estimate.add(steps, 2 * text_bytes(element))?;
+        estimate.add(steps, 2 * text_bytes(&element))?;
     }
     Ok(())
 }
@@ -306,7 +302,7 @@ fn insert(
     drop((entry, locations));
     let copy = CopyCost::of(values);
     let cost = |estimate: &mut Estimate<'_>, node: &Node, earlier: usize| {
-        let moved = if at.is_some() { node.children().len() + earlier * values.len() } else { 0 };
+        let moved = if at.is_some() { node.count() + earlier * values.len() } else { 0 };
         estimate.add(copy.steps + moved / ELEMENTS_PER_STEP, copy.bytes + size_of_val(values))
     };
     let update =
@@ -385,7 +381,7 @@ pub(super) fn arrpop(ctx: &mut Ctx<'_>) -> CmdResult {
     if path_arg.legacy && format != ReplyFormat::Strings {
         return Err(CmdError::new("Legacy paths are supported only with FORMAT STRINGS"));
     }
-    let poppable = |node: &Node| node.is_array() && (path_arg.legacy || !node.children().is_empty());
+    let poppable = |node: &Node| node.is_array() && (path_arg.legacy || node.count() > 0);
     let cost =
         |estimate: &mut Estimate<'_>, node: &Node, earlier| add_pop(estimate, node, pop_index, earlier);
     let order = VisitOrder::InnermostFirst;

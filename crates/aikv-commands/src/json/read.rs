@@ -14,7 +14,7 @@ use aikv_db::resp::{Args, Proto, Reply};
 use aikv_db::value::Entry;
 use aikv_db::value::json::cost::{NODE_STEPS, charge_traversal, lookup_steps};
 use aikv_db::value::json::print::{print_key, print_list, to_json_text};
-use aikv_db::value::json::{JsonPath, JsonView, Node, PrintOptions, parse, print};
+use aikv_db::value::json::{Found, JsonPath, JsonView, Node, PrintOptions, parse, print};
 use aikv_db::value::json::{NodeExt, ObjectExt};
 use aikv_db::value::module_type::ModuleValue;
 use std::collections::HashSet;
@@ -35,13 +35,13 @@ fn select<'d>(
     path_arg: &PathArg<'_>,
     document: &'d Node,
     budget: &Budget,
-) -> Result<Vec<&'d Node>, CmdError> {
+) -> Result<Vec<Found<'d>>, CmdError> {
     Ok(path_arg.compile()?.select(document, budget)?)
 }
 
 /// Returns the first match, which is the value that a legacy path refers to.
-fn first<'d>(path_arg: &PathArg<'_>, document: &'d Node, budget: &Budget) -> Result<&'d Node, CmdError> {
-    select(path_arg, document, budget)?.first().copied().ok_or_else(|| path_arg.missing())
+fn first<'d>(path_arg: &PathArg<'_>, document: &'d Node, budget: &Budget) -> Result<Found<'d>, CmdError> {
+    select(path_arg, document, budget)?.into_iter().next().ok_or_else(|| path_arg.missing())
 }
 
 /// Charges for writing one value or object key whose length is `bytes`. Returns false once the budget is
@@ -60,7 +60,13 @@ fn text_len(node: &Node) -> usize {
 // ---- GET, MGET ----
 
 /// Serializes matches: only the first for a legacy path, or all of them as an array for JSONPath.
-fn print_found(found: &[&Node], legacy: bool, layout: &PrintOptions<'_>, level: usize, out: &mut Vec<u8>) {
+fn print_found(
+    found: &[Found<'_>],
+    legacy: bool,
+    layout: &PrintOptions<'_>,
+    level: usize,
+    out: &mut Vec<u8>,
+) {
     match found {
         [first, ..] if legacy => print(first, layout, level, out),
         _ => print_list(found.iter(), b'[', b']', layout, level, out, |node, out| {
@@ -182,7 +188,7 @@ fn print_paths(
     Ok(())
 }
 
-fn expand_all(found: &[&Node], format: ReplyFormat, layout: &PrintOptions<'_>, reply: &mut Reply) {
+fn expand_all(found: &[Found<'_>], format: ReplyFormat, layout: &PrintOptions<'_>, reply: &mut Reply) {
     for node in found {
         expand(node, format, layout, reply);
     }
@@ -203,7 +209,7 @@ pub(super) fn expand(node: &Node, format: ReplyFormat, layout: &PrintOptions<'_>
         JsonView::Array(elements) if format == ReplyFormat::Expand => {
             reply.array(elements.len());
             for element in elements.iter().take_while(|_| admit(layout.budget, 0)) {
-                expand(element, format, layout, reply);
+                expand(&element, format, layout, reply);
             }
         }
         JsonView::JsonObjectView(object) if format == ReplyFormat::Expand => {
@@ -281,7 +287,7 @@ pub(super) fn type_of(ctx: &mut Ctx<'_>) -> CmdResult {
 
 /// Replies with an array that has one element per match. The closure returns false for a value of the wrong
 /// type, which is written as null.
-fn reply_per_match(found: &[&Node], reply: &mut Reply, write_reply: impl Fn(&Node, &mut Reply) -> bool) {
+fn reply_per_match(found: &[Found<'_>], reply: &mut Reply, write_reply: impl Fn(&Node, &mut Reply) -> bool) {
     reply.array(found.len());
     for node in found {
         if !write_reply(node, reply) {
@@ -304,7 +310,7 @@ pub(super) fn strlen(ctx: &mut Ctx<'_>) -> CmdResult {
             None => return Err(NO_KEY),
             Some(document) if path_arg.legacy => {
                 let node = first(&path_arg, document, budget)?;
-                if !write_reply(node, reply) {
+                if !write_reply(&node, reply) {
                     return Err(expected("string", node.type_name()));
                 }
             }
@@ -357,7 +363,7 @@ pub(super) fn objlen(ctx: &mut Ctx<'_>) -> CmdResult {
             None if path_arg.legacy => reply.null(),
             None => return Err(path_arg.missing_or("not an object")),
             Some(document) if path_arg.legacy => match first(&path_arg, document, budget) {
-                Ok(node) if !write_reply(node, reply) => return Err(expected("object", node.type_name())),
+                Ok(node) if !write_reply(&node, reply) => return Err(expected("object", node.type_name())),
                 Ok(_) => {}
                 Err(_) => reply.null(),
             },
@@ -385,7 +391,7 @@ pub(super) fn objkeys(ctx: &mut Ctx<'_>) -> CmdResult {
             None if path_arg.legacy => reply.null(),
             None => return Err(NO_KEY),
             Some(document) if path_arg.legacy => match first(&path_arg, document, budget) {
-                Ok(node) if !write_reply(node, reply) => return Err(path_arg.missing_or("not an object")),
+                Ok(node) if !write_reply(&node, reply) => return Err(path_arg.missing_or("not an object")),
                 Ok(_) => {}
                 Err(_) => reply.null(),
             },
@@ -414,7 +420,9 @@ fn index_of(node: &Node, value: &Node, start: i64, end: i64, budget: &Budget) ->
         end => end.min(len),
     };
     let mut range = (from.max(0)..to).take_while(|_| budget.status().is_ok());
-    Some(range.find(|at| is_strictly_equal(&elements[*at as usize], value, budget)).unwrap_or(-1))
+    let is_match =
+        |at: &i64| elements.get(*at as usize).is_some_and(|it| is_strictly_equal(&it, value, budget));
+    Some(range.find(is_match).unwrap_or(-1))
 }
 
 /// Compares two values strictly, so that the integer 1 differs from the float 1.0. Returns false if the
@@ -427,7 +435,7 @@ fn is_strictly_equal(a: &Node, b: &Node, budget: &Budget) -> bool {
         (JsonView::Int(_), JsonView::Float(_) | JsonView::UInt(_))
         | (JsonView::Float(_) | JsonView::UInt(_), JsonView::Int(_)) => false,
         (JsonView::Array(a), JsonView::Array(b)) => {
-            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_strictly_equal(a, b, budget))
+            a.len() == b.len() && a.iter().zip(b.iter()).all(|(a, b)| is_strictly_equal(&a, &b, budget))
         }
         (JsonView::JsonObjectView(a), JsonView::JsonObjectView(b)) => {
             let same = |key: &[u8], a: &Node| {
@@ -454,7 +462,7 @@ pub(super) fn arrindex(ctx: &mut Ctx<'_>) -> CmdResult {
         let document = document.ok_or_else(|| missing(path_arg.raw))?;
         if path_arg.legacy {
             let node = first(&path_arg, document, budget)?;
-            let position = index_of(node, &value, start, end, budget);
+            let position = index_of(&node, &value, start, end, budget);
             reply.int(position.ok_or_else(|| expected("array", node.type_name()))?);
             return Ok(());
         }
@@ -487,7 +495,7 @@ fn as_resp(node: &Node, reply: &mut Reply, budget: &Budget) -> Result<(), Exceed
         JsonView::Array(elements) => {
             reply.array(elements.len() + 1);
             reply.simple("[");
-            elements.iter().try_for_each(|element| as_resp(element, reply, budget))?;
+            elements.iter().try_for_each(|element| as_resp(&element, reply, budget))?;
         }
         JsonView::JsonObjectView(object) => {
             reply.array(2 * object.len() + 1);
@@ -510,7 +518,7 @@ pub(super) fn resp(ctx: &mut Ctx<'_>) -> CmdResult {
             None => reply.null(),
             Some(document) if path_arg.legacy => {
                 let node = first(&path_arg, document, budget)?;
-                as_resp(node, reply, budget)?;
+                as_resp(&node, reply, budget)?;
             }
             Some(document) => {
                 let found = select(&path_arg, document, budget)?;
@@ -545,12 +553,12 @@ pub(super) fn debug(ctx: &mut Ctx<'_>) -> CmdResult {
         match document {
             None if path_arg.legacy => reply.int(0),
             None => reply.array(0),
-            Some(document) if path_arg.legacy => reply.len_int(bytes(first(&path_arg, document, budget)?)?),
+            Some(document) if path_arg.legacy => reply.len_int(bytes(&*first(&path_arg, document, budget)?)?),
             Some(document) => {
                 let found = select(&path_arg, document, budget)?;
                 reply.array(found.len());
                 for node in found {
-                    reply.len_int(bytes(node)?);
+                    reply.len_int(bytes(&node)?);
                 }
             }
         }

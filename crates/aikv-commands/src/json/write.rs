@@ -1,6 +1,7 @@
 //! JSON commands that add, replace and delete values: SET, MSET, MERGE and DEL.
 
 use super::common::{self, PathArg, check_depth, check_format, event, value};
+use super::precision::FloatType;
 use aikv_collections::entry::NewPayload;
 use aikv_db::budget::{Budget, Estimate, Exceeded};
 use aikv_db::command::args::is_keyword;
@@ -10,7 +11,7 @@ use aikv_db::keyspace::change_log::KeyspaceEvent;
 use aikv_db::keyspace::{DeleteReason, HashedKey, TtlUpdate};
 use aikv_db::value::json::NodeExt;
 use aikv_db::value::json::cost::{CopyCost, add_member_change, add_merge};
-use aikv_db::value::json::{JsonPath, JsonString, JsonView, Node, NodeLocation, PathSegment};
+use aikv_db::value::json::{Found, JsonPath, JsonString, Node, NodeLocation, PathSegment};
 use aikv_db::value::{Object, ValueType};
 use aikv_sys::util::sort::ColdSort;
 use std::cmp::Ordering;
@@ -111,12 +112,12 @@ fn check(
     }
     let Some(entry) = ctx.ks.peek(ctx.db, key) else { return Ok(()) };
     let document = common::of(&entry)?;
-    let root = matches!(target, Target::Root).then_some(document);
+    let root = matches!(target, Target::Root).then_some(Found::Borrowed(document));
     for node in locations.iter().filter_map(|location| location.resolve(document)).chain(root) {
         estimate.add(copy.steps, 0)?;
         match target {
-            Target::Members(_, name) => add_member_change(estimate, node, 0, name.bytes())?,
-            Target::Root | Target::Existing(_) => add_merge(estimate, node, value)?,
+            Target::Members(_, name) => add_member_change(estimate, &node, 0, name.bytes())?,
+            Target::Root | Target::Existing(_) => add_merge(estimate, &node, value)?,
         }
     }
     Ok(())
@@ -186,14 +187,20 @@ fn store(
     ctx: &mut Ctx<'_>,
     path_arg: &PathArg<'_>,
     condition: SetCondition,
-    event: KeyspaceEvent,
+    float_type: Option<&FloatType>,
     mode: WriteMode,
 ) -> CmdResult {
     let key = ctx.key(1);
     let entry = ctx.ks.write(ctx.db, key);
     entry.as_deref().map(common::of).transpose()?;
     drop(entry);
-    let value = value(ctx, 3)?;
+    let mut value = value(ctx, 3)?;
+    // A primary or an AOF may come from a version that accepted a number that is out of range.
+    if let Some(Err(error)) = float_type.map(|it| it.round_arrays(&mut value))
+        && !ctx.is_applying
+    {
+        return Err(error);
+    }
     let target = target(ctx, key, path_arg, condition)?;
     let has_no_target = matches!(&target, Target::Existing(locations) if locations.is_empty());
     check(ctx, key, &target, &value, mode, &mut Estimate::new(ctx.budget))?;
@@ -201,28 +208,9 @@ fn store(
         ctx.reply.null();
         return Ok(Outcome::Done);
     }
-    ctx.ks.record_write(ctx.db, key.bytes, event);
+    ctx.ks.record_write(ctx.db, key.bytes, if mode == WriteMode::Merge { MERGE } else { SET });
     ctx.reply.ok();
     Ok(Outcome::Done)
-}
-
-/// The types of the FPHA option, each with the smallest magnitude that it rounds to infinity.
-const FLOAT_TYPES: [(&str, f64); 4] = [
-    ("BF16", 3.396_177_529_230_46e38),
-    ("FP16", 65_520.0),
-    ("FP32", 3.402_823_567_797_336_6e38),
-    ("FP64", f64::INFINITY),
-];
-
-/// Returns true if `node` contains an array of numbers in which a float reaches `limit`.
-fn overflows(node: &Node, limit: f64) -> bool {
-    let children = node.children();
-    if matches!(node.view(), JsonView::Array(_)) && children.iter().all(|it| it.as_f64().is_some()) {
-        return children
-            .iter()
-            .any(|it| matches!(it.view(), JsonView::Float(number) if number.abs() >= limit));
-    }
-    children.iter().any(|child| overflows(child, limit))
 }
 
 pub(super) fn set(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -239,23 +227,13 @@ pub(super) fn set(ctx: &mut Ctx<'_>) -> CmdResult {
             check_format(ctx.args.try_get(at), ctx.name)?;
             at += 1;
         } else if is_keyword(arg, "FPHA") {
-            // In Redis 8.8, FPHA sets the floating-point precision with which numeric arrays are stored. AiKv
-            // validates the option but keeps full precision.
-            let kind = ctx.args.try_get(at).ok_or_else(|| wrong_arity(ctx.name))?;
-            let known = FLOAT_TYPES.iter().find(|(name, _)| is_keyword(kind, name));
-            float_type = Some(known.ok_or(CmdError::new("ERR invalid FPHA type"))?);
+            float_type = Some(FloatType::parse(ctx.args.try_get(at).ok_or_else(|| wrong_arity(ctx.name))?)?);
             at += 1;
         } else {
             return Err(error::SYNTAX);
         }
     }
-    if let Some((name, limit)) = float_type
-        && !ctx.is_applying
-        && overflows(&value(ctx, 3)?, *limit)
-    {
-        return Err(CmdError::text(format!("ERR value out of range for {name}")));
-    }
-    store(ctx, &path_arg, condition, SET, WriteMode::Replace)
+    store(ctx, &path_arg, condition, float_type, WriteMode::Replace)
 }
 
 pub(super) fn merge(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -268,7 +246,7 @@ pub(super) fn merge(ctx: &mut Ctx<'_>) -> CmdResult {
         check_format(ctx.args.try_get(at + 1), ctx.name)?;
         at += 2;
     }
-    store(ctx, &path_arg, SetCondition::Always, MERGE, WriteMode::Merge)
+    store(ctx, &path_arg, SetCondition::Always, None, WriteMode::Merge)
 }
 
 pub(super) fn mset(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -325,7 +303,7 @@ fn charge_deletion(document: &Node, locations: &[NodeLocation], budget: &Budget)
         if let Some(PathSegment::Key(key)) = location.0.last()
             && let Some(parent) = location.resolve_parent(document)
         {
-            add_member_change(&mut estimate, parent, 0, key.bytes())?;
+            add_member_change(&mut estimate, &parent, 0, key.bytes())?;
         }
     }
     Ok(())
@@ -393,7 +371,7 @@ pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
             let locations = find_locations(&path_arg.compile()?, document, ctx.budget)?;
             charge_deletion(document, &locations, ctx.budget)?;
             let count = delete_at(document, locations);
-            is_emptied = document.children().is_empty();
+            is_emptied = document.count() == 0;
             count
         }
     };

@@ -6,7 +6,7 @@ use crate::budget::{BYTES_PER_STEP, Budget, Exceeded};
 use crate::keyspace::{HashedKey, Keyspace};
 use crate::value::cold::StoredRef;
 use crate::value::hash::{self, HashView};
-use crate::value::json::{self, JsonPath, JsonView, Node, PrintOptions};
+use crate::value::json::{self, Elements, Found, JsonPath, JsonView, Node, NodeExt, PrintOptions};
 use crate::value::{Object, ValueType};
 use aikv_collections::entry::Payload;
 use aikv_collections::listpack::ListpackValue;
@@ -158,7 +158,7 @@ impl<'a> KeyDocument<'a> {
         view.iter().map(returned).collect()
     }
 
-    fn select<'n>(&self, path: &JsonPath, root: &'n Node) -> Result<Vec<&'n Node>, Exceeded> {
+    fn select<'n>(&self, path: &JsonPath, root: &'n Node) -> Result<Vec<Found<'n>>, Exceeded> {
         match self.budget {
             Some(budget) => path.select(root, budget),
             None => self.within_path_budget(root, &Budget::unlimited(), |budget| path.select(root, budget)),
@@ -177,7 +177,7 @@ impl<'a> KeyDocument<'a> {
         Some(out)
     }
 
-    fn format_array(&self, nodes: &[&Node]) -> Vec<u8> {
+    fn format_array(&self, nodes: &[Found<'_>]) -> Vec<u8> {
         let mut out = vec![b'['];
         for (position, node) in nodes.iter().enumerate() {
             out.extend((position > 0).then_some(b','));
@@ -232,8 +232,12 @@ impl<'a> KeyDocument<'a> {
         // Charge the budget for converting the matched values, not only for evaluating the path. A path such
         // as `$..*` matches nested values as well as their containers, so the same array or string can be
         // converted many times.
+        let value = |found: Found<'n>, budget: &Budget| match found {
+            Cow::Borrowed(node) => convert(node, budget),
+            Cow::Owned(element) => Ok(element.as_f64().map_or(Value::Null, Value::Number)),
+        };
         let read =
-            |budget: &Budget| path.select(root, budget)?.into_iter().map(|it| convert(it, budget)).collect();
+            |budget: &Budget| path.select(root, budget)?.into_iter().map(|it| value(it, budget)).collect();
         self.within_path_budget(root, work, read)
     }
 }
@@ -261,10 +265,14 @@ fn convert<'a>(node: &'a Node, budget: &Budget) -> Result<Value<'a>, Exceeded> {
             Value::String(Cow::Borrowed(text))
         }
         JsonView::Array(elements) => {
+            // A packed array has the same charge, because a replica may have unpacked it.
             budget.charge(elements.len() * STEPS_PER_ELEMENT)?;
             budget.allocate(elements.len() * size_of::<Value<'_>>())?;
+            if let Elements::Packed(floats) = elements {
+                return Ok(Value::Floats(floats));
+            }
             let mut values = Vec::with_capacity(elements.len());
-            for element in elements {
+            for element in node.children() {
                 values.push(convert(element, budget)?);
             }
             Value::Array(values)

@@ -404,6 +404,7 @@ fn filter_operand(value: &Value<'_>) -> Option<aggregate::Value> {
         Value::Number(number) => Some(aggregate::Value::Number(*number)),
         Value::Bool(value) => Some(aggregate::Value::Number(u8::from(*value).into())),
         Value::Array(values) => filter_operand(values.first()?),
+        Value::Floats(floats) => floats.iter().next().map(aggregate::Value::Number),
         Value::Null | Value::Object => None,
     }
 }

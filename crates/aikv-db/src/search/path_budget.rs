@@ -37,7 +37,8 @@ struct Size {
 impl Size {
     /// The recursion is limited by the maximum depth of a JSON document.
     fn add(&mut self, node: &Node) {
-        self.nodes += 1;
+        // The elements of a packed array count as nodes.
+        self.nodes += 1 + node.count() - node.children().len();
         if let JsonView::Text(text) = node.view() {
             self.text_bytes += text.len();
         }

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use aikv_collections::packed_floats::{FloatFormat, PackedFloats};
 use aikv_sys::budget::{Budget, Exceeded};
 use aikv_sys::util::geohash::{self, LATITUDE_MAX, LONGITUDE_MAX, Point};
 use aikv_sys::util::num::{parse_f64, parse_f64_lax};
@@ -12,7 +13,7 @@ use super::value_index::{Tag, encode_number};
 use super::vector::push_component;
 use crate::analysis::{Language, fold_case};
 use crate::document::{Attribute, Document, Value};
-use crate::schema::{Field, FieldFlags, FieldKind, KeyType, Schema, TagOptions, VectorOptions};
+use crate::schema::{Field, FieldFlags, FieldKind, KeyType, Schema, TagOptions, VectorOptions, VectorType};
 
 const MAX_GEO_BYTES: usize = 128;
 /// The most bytes of a value that an error message quotes.
@@ -107,6 +108,7 @@ pub(crate) fn reading_steps(values: &[Value<'_>]) -> usize {
     let steps = |value: &Value<'_>| match value {
         Value::String(text) => 4 + text.len() / if text.is_ascii() { 4 } else { 1 },
         Value::Array(elements) => reading_steps(elements),
+        Value::Floats(floats) => floats.count(),
         _ => 1,
     };
     values.iter().map(steps).sum()
@@ -119,6 +121,7 @@ fn flatten(values: Vec<Value<'_>>) -> impl Iterator<Item = Value<'_>> {
     let elements = values.into_iter().flat_map(|value| {
         let (scalar, array) = match value {
             Value::Array(elements) => (None, elements),
+            Value::Floats(floats) => (None, floats.iter().map(Value::Number).collect()),
             scalar => (Some(scalar), Vec::new()),
         };
         scalar.into_iter().chain(array)
@@ -132,7 +135,7 @@ fn wrong_type(value: &Value<'_>) -> IndexingError {
         Value::String(_) => "String type can represent only TEXT, TAG, GEO or GEOMETRY field",
         Value::Number(_) => "Numeric type can represent only NUMERIC field",
         Value::Bool(_) => "Boolean type can be represent only TAG field",
-        Value::Array(_) => "Array type cannot represent GEOMETRY field",
+        Value::Array(_) | Value::Floats(_) => "Array type cannot represent GEOMETRY field",
         Value::Object => "Object type can represent only GEOMETRY fields",
         Value::Null => "Null type is not supported",
     })
@@ -143,7 +146,7 @@ pub(crate) fn strings<'a>(values: Vec<Value<'a>>, field: &Field) -> Result<Vec<T
         return Ok(vec![Cow::Borrowed(if *value { &b"true"[..] } else { b"false" })]);
     }
     if let ([value @ (Value::Number(_) | Value::Bool(_) | Value::Object)], _)
-    | ([value @ Value::Array(_)], FieldKind::GeoShape(_)) = (&values[..], &field.kind)
+    | ([value @ (Value::Array(_) | Value::Floats(_))], FieldKind::GeoShape(_)) = (&values[..], &field.kind)
     {
         return Err(wrong_type(value));
     }
@@ -219,22 +222,37 @@ pub(crate) fn blobs<'a>(
             let (actual, expected) = (blob.len(), options.blob_bytes());
             if actual == expected { Ok(blob) } else { Err(IndexingError::BlobSize { actual, expected }) }
         }
-        Value::Array(elements) => array_to_blob(&elements, options).map(Cow::Owned),
+        Value::Array(elements) => {
+            let number = |it: &Value<'_>| if let Value::Number(number) = it { Some(*number) } else { None };
+            array_to_blob(elements.iter().map(number), options)
+        }
+        Value::Floats(floats) if is_blob(floats, options) => Ok(Cow::Borrowed(floats.bytes())),
+        Value::Floats(floats) => array_to_blob(floats.iter().map(Some), options),
         _ => Err(IndexingError::VectorComponent),
     };
     values.into_iter().filter(|value| !matches!(value, Value::Null)).map(blob).collect()
 }
 
-fn array_to_blob(elements: &[Value<'_>], options: &VectorOptions) -> Result<Vec<u8>, IndexingError> {
+/// Returns true if a packed array is stored exactly as the binary form of a field's vector.
+fn is_blob(floats: &PackedFloats, options: &VectorOptions) -> bool {
+    let stored =
+        if floats.format() == FloatFormat::Double { VectorType::Float64 } else { VectorType::Float32 };
+    stored == options.element_type && floats.count() == options.dimensions
+}
+
+/// An element that is not a number is `None`.
+fn array_to_blob(
+    elements: impl ExactSizeIterator<Item = Option<f64>>,
+    options: &VectorOptions,
+) -> Result<Text<'static>, IndexingError> {
     if elements.len() != options.dimensions {
         return Err(IndexingError::VectorLength { actual: elements.len(), expected: options.dimensions });
     }
     let mut blob = Vec::with_capacity(options.blob_bytes());
     for element in elements {
-        let Value::Number(number) = element else { return Err(IndexingError::VectorComponent) };
-        push_component(&mut blob, *number, options.element_type);
+        push_component(&mut blob, element.ok_or(IndexingError::VectorComponent)?, options.element_type);
     }
-    Ok(blob)
+    Ok(Cow::Owned(blob))
 }
 
 /// Reads the score, language and payload. As in Redis, an invalid value selects the default.

@@ -1,7 +1,7 @@
 //! The costs of operations on documents, in steps and bytes of the request budget (`crate::budget`). A write
 //! command adds up its costs before it changes anything.
 
-use super::{JsonView, Node, ObjectExt};
+use super::{Elements, JsonView, Node, ObjectExt};
 use crate::budget::{BYTES_PER_STEP, Budget, Estimate, Exceeded};
 
 /// The work of printing, measuring or copying one node.
@@ -54,6 +54,7 @@ pub fn text_bytes(node: &Node) -> usize {
     let own = match node.view() {
         JsonView::Text(text) => text.len(),
         JsonView::JsonObjectView(object) => object.keys().iter().map(|key| key.bytes().len()).sum(),
+        JsonView::Array(Elements::Packed(floats)) => floats.count() * SCALAR_TEXT_BYTES,
         _ => 0,
     };
     SCALAR_TEXT_BYTES + own + node.children().iter().map(text_bytes).sum::<usize>()

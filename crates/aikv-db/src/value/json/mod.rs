@@ -1,7 +1,7 @@
 //! The JSON type, compatible with RedisJSON. A document is a tree of 8-byte nodes (`json_node` in the
 //! collections). Numbers, short strings and other small values are stored in the node itself. Each array or
 //! object is one allocation, and objects with the same keys share their key list. An update touches only the
-//! affected node.
+//! affected node, unless it unpacks a packed array of floats.
 //!
 //! - `text`, `keys`: strings and object keys.
 //! - `parse`, `print`: conversion from and to JSON text.
@@ -25,6 +25,7 @@ mod regex;
 mod tests;
 pub mod text;
 
+pub use json_node::Elements;
 pub(crate) use module_type::TYPE;
 pub use parse::parse;
 pub use path::{JsonPath, NodeLocation, PathSegment};
@@ -62,6 +63,8 @@ impl From<Exceeded> for JsonError {
 
 /// A JSON value in a document.
 pub type Node = json_node::JsonNode<Arc<ObjectKeys>>;
+/// A value that a path has found. Only the element of a packed array is owned.
+pub type Found<'a> = Cow<'a, Node>;
 /// A borrowed view of a JSON value, for matching on its type.
 pub type JsonView<'a> = json_node::JsonNodeView<'a, Arc<ObjectKeys>>;
 /// A borrowed view of a JSON object, whose values are in the same order as its key list.
@@ -251,7 +254,7 @@ impl NodeExt for Node {
     }
 
     fn equals_within_budget(&self, other: &Node, budget: &mut usize) -> bool {
-        *budget = budget.saturating_sub(self.children().len() * cost::NODE_STEPS);
+        *budget = budget.saturating_sub(self.count() * cost::NODE_STEPS);
         match (self.view(), other.view()) {
             (JsonView::Null, JsonView::Null) => true,
             (JsonView::Bool(a), JsonView::Bool(b)) => a == b,
@@ -263,7 +266,7 @@ impl NodeExt for Node {
             }
             (JsonView::Array(a), JsonView::Array(b)) => {
                 a.len() == b.len()
-                    && a.iter().zip(b.iter()).all(|(a, b)| *budget > 0 && a.equals_within_budget(b, budget))
+                    && a.iter().zip(b.iter()).all(|(a, b)| *budget > 0 && a.equals_within_budget(&b, budget))
             }
             (JsonView::JsonObjectView(a), JsonView::JsonObjectView(b)) => {
                 let mut same = |key: &JsonString, value: &Node| {

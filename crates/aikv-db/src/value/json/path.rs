@@ -2,14 +2,16 @@
 //! many times fails instead of blocking the server.
 
 use super::cost::lookup_steps;
+use super::keys::ObjectKeys;
 use super::regex::FilterRegex;
 use super::text::JsonString;
-use super::{JsonError, JsonView, Node, path_parser};
+use super::{Elements, Found, JsonError, JsonView, Node, path_parser};
 use super::{NodeExt, ObjectExt};
 use crate::budget::{BYTES_PER_STEP, Budget, Exceeded};
 use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::cmp::Ordering;
+use std::sync::Arc;
 
 /// The work of applying a selector or a condition to a node.
 const VISIT_STEPS: usize = 4;
@@ -143,29 +145,30 @@ impl<'t, 'd> PathStack<'t, 'd> {
 }
 
 impl NodeLocation {
-    /// Mutable version of [`NodeLocation::resolve`].
+    /// Mutable version of [`NodeLocation::resolve`]. Unpacks the array that contains the node.
     pub fn resolve_mut<'d>(&self, root: &'d mut Node) -> Option<&'d mut Node> {
         self.0.iter().try_fold(root, |node, segment| match segment {
-            PathSegment::Index(index) if node.is_array() => node.children_mut().get_mut(*index as usize),
-            PathSegment::Index(_) => None,
+            PathSegment::Index(index) => node.element_mut(*index as usize),
             PathSegment::Key(key) => node.member_mut(key.bytes()),
         })
     }
 
     /// Returns the node at this location, or `None` if it no longer exists.
-    pub fn resolve<'d>(&self, root: &'d Node) -> Option<&'d Node> {
+    pub fn resolve<'d>(&self, root: &'d Node) -> Option<Found<'d>> {
         NodeLocation::follow(&self.0, root)
     }
 
     /// Returns the container of the node at this location.
-    pub fn resolve_parent<'d>(&self, root: &'d Node) -> Option<&'d Node> {
+    pub fn resolve_parent<'d>(&self, root: &'d Node) -> Option<Found<'d>> {
         NodeLocation::follow(self.0.split_last()?.1, root)
     }
 
-    fn follow<'d>(segments: &[PathSegment], root: &'d Node) -> Option<&'d Node> {
-        segments.iter().try_fold(root, |node, segment| match (segment, node.view()) {
+    fn follow<'d>(segments: &[PathSegment], root: &'d Node) -> Option<Found<'d>> {
+        segments.iter().try_fold(Cow::Borrowed(root), |node, segment| match (segment, view(&node)) {
             (PathSegment::Index(index), JsonView::Array(elements)) => elements.get(*index as usize),
-            (PathSegment::Key(key), JsonView::JsonObjectView(object)) => object.get(key.bytes()),
+            (PathSegment::Key(key), JsonView::JsonObjectView(object)) => {
+                object.get(key.bytes()).map(Cow::Borrowed)
+            }
             _ => None,
         })
     }
@@ -209,7 +212,7 @@ impl JsonPath {
     ///
     /// # Errors
     /// Fails if the evaluation exceeds its budget.
-    pub fn select<'d>(&self, root: &'d Node, budget: &Budget) -> Result<Vec<&'d Node>, Exceeded> {
+    pub fn select<'d>(&self, root: &'d Node, budget: &Budget) -> Result<Vec<Found<'d>>, Exceeded> {
         if let Some(found) = self.resolve_definite(root) {
             // Charge even for this simple lookup, because JSON.MGET repeats it for each of its keys.
             budget.charge(self.steps.iter().map(Selector::lookup_steps).sum())?;
@@ -235,10 +238,10 @@ impl JsonPath {
         predicate: impl Fn(&Node) -> bool,
     ) -> Result<Vec<(NodeLocation, bool)>, Exceeded> {
         let mut all = Vec::new();
-        let mut found = |node: &Node, stack: &PathStack<'_, '_>| {
+        let mut found = |node: Found<'_>, stack: &PathStack<'_, '_>| {
             let location = stack.location();
             budget.charge(LOCATION_STEPS + PASSES_PER_SEGMENT * location.steps())?;
-            all.push((location, predicate(node)));
+            all.push((location, predicate(&node)));
             Ok(())
         };
         Evaluator { root, budget, on_match: &mut found }.start(&self.steps, root)?;
@@ -270,11 +273,13 @@ impl JsonPath {
 
     /// Fast path for a definite path. Returns `None` if the path is not definite, and `Some(None)` if no node
     /// matches.
-    fn resolve_definite<'d>(&self, root: &'d Node) -> Option<Option<&'d Node>> {
-        let mut node = Some(root);
+    fn resolve_definite<'d>(&self, root: &'d Node) -> Option<Option<Found<'d>>> {
+        let mut node = Some(Cow::Borrowed(root));
         for step in &self.steps {
-            node = match (step, node.map(Node::view)) {
-                (Selector::Key(key), Some(JsonView::JsonObjectView(object))) => object.get(key.bytes()),
+            node = match (step, node.as_ref().map(view)) {
+                (Selector::Key(key), Some(JsonView::JsonObjectView(object))) => {
+                    object.get(key.bytes()).map(Cow::Borrowed)
+                }
                 (Selector::Indexes(all), Some(JsonView::Array(elements))) if all.len() == 1 => {
                     elements.get(normalize_index(all[0], elements.len()))
                 }
@@ -294,12 +299,18 @@ impl JsonPath {
         }
         Some(self.steps.iter().try_fold(root, |node, step| match step {
             Selector::Key(key) => node.member_mut(key.bytes()),
-            Selector::Indexes(all) if node.is_array() => {
-                let at = normalize_index(all[0], node.children().len());
-                node.children_mut().get_mut(at)
-            }
+            Selector::Indexes(all) => node.element_mut(normalize_index(all[0], node.count())),
             _ => None,
         }))
+    }
+}
+
+/// Returns a view that outlives `node`.
+#[inline]
+fn view<'d>(node: &Found<'d>) -> JsonView<'d> {
+    match node {
+        Cow::Borrowed(node) => node.view(),
+        Cow::Owned(element) => element.as_f64().map_or(JsonView::Null, JsonView::Float),
     }
 }
 
@@ -314,28 +325,28 @@ fn normalize_index(index: i64, len: usize) -> usize {
 struct Evaluator<'w, 'd> {
     root: &'d Node,
     budget: &'w Budget,
-    on_match: &'w mut dyn FnMut(&'d Node, &PathStack<'_, 'd>) -> Result<(), Exceeded>,
+    on_match: &'w mut dyn FnMut(Found<'d>, &PathStack<'_, 'd>) -> Result<(), Exceeded>,
 }
 
 impl<'d> Evaluator<'_, 'd> {
     fn start(&mut self, steps: &[Selector], from: &'d Node) -> Result<(), Exceeded> {
-        self.eval(steps, from, &PathStack { parent: None, last: BorrowedSegment::Root })
+        self.eval(steps, Cow::Borrowed(from), &PathStack { parent: None, last: BorrowedSegment::Root })
     }
 
     fn eval(
         &mut self,
         steps: &[Selector],
-        node: &'d Node,
+        node: Found<'d>,
         stack: &PathStack<'_, 'd>,
     ) -> Result<(), Exceeded> {
         self.budget.charge(VISIT_STEPS)?;
         let Some((step, rest)) = steps.split_first() else { return (self.on_match)(node, stack) };
-        match (step, node.view()) {
-            (Selector::Key(key), _) => self.member(rest, node, key, stack),
-            (Selector::Keys(keys), _) => {
+        match (step, view(&node)) {
+            (Selector::Key(key), value) => self.member(rest, &value, key, stack),
+            (Selector::Keys(keys), value) => {
                 // Charge for every key, because missing keys also cost a lookup.
                 self.budget.charge(keys.len())?;
-                keys.iter().try_for_each(|key| self.member(rest, node, key, stack))
+                keys.iter().try_for_each(|key| self.member(rest, &value, key, stack))
             }
             (Selector::Indexes(all), JsonView::Array(elements)) => {
                 self.budget.charge(all.len())?;
@@ -349,20 +360,17 @@ impl<'d> Evaluator<'_, 'd> {
                 self.elements(rest, elements, range.step_by(*stride), stack)
             }
             (Selector::Indexes(_) | Selector::Range { .. }, _) => Ok(()),
-            (Selector::Wildcard, _) => {
-                for_each_child(node, stack, &mut |child, stack| self.eval(rest, child, stack))
+            (Selector::Wildcard, value) => {
+                for_each_child(value, stack, &mut |child, stack| self.eval(rest, child, stack))
             }
-            (Selector::Descend, _) => {
-                self.eval(rest, node, stack)?;
-                self.descend(rest, node, stack)
-            }
-            (Selector::Filter(filter), _) if node.is_container() => {
-                for_each_child(node, stack, &mut |child, stack| {
-                    if self.eval_filter(filter, child)? { self.eval(rest, child, stack) } else { Ok(()) }
+            (Selector::Descend, _) => self.descend(rest, node, stack),
+            (Selector::Filter(filter), value) if node.is_container() => {
+                for_each_child(value, stack, &mut |child, stack| {
+                    if self.eval_filter(filter, &child)? { self.eval(rest, child, stack) } else { Ok(()) }
                 })
             }
             (Selector::Filter(filter), _) => {
-                if self.eval_filter(filter, node)? {
+                if self.eval_filter(filter, &node)? {
                     self.eval(rest, node, stack)
                 } else {
                     Ok(())
@@ -374,20 +382,24 @@ impl<'d> Evaluator<'_, 'd> {
     fn member(
         &mut self,
         rest: &[Selector],
-        node: &'d Node,
+        value: &JsonView<'d>,
         key: &JsonString,
         stack: &PathStack<'_, 'd>,
     ) -> Result<(), Exceeded> {
-        let JsonView::JsonObjectView(object) = node.view() else { return Ok(()) };
+        let JsonView::JsonObjectView(object) = *value else { return Ok(()) };
         self.budget.charge(object.extra.position_steps(key.bytes()))?;
         let Some(at) = object.extra.position(key.bytes()) else { return Ok(()) };
-        self.eval(rest, &object.values[at], &stack.child(BorrowedSegment::Key(&object.keys()[at])))
+        self.eval(
+            rest,
+            Cow::Borrowed(&object.values[at]),
+            &stack.child(BorrowedSegment::Key(&object.keys()[at])),
+        )
     }
 
     fn elements(
         &mut self,
         rest: &[Selector],
-        elements: &'d [Node],
+        elements: Elements<'d, Arc<ObjectKeys>>,
         mut indexes: impl Iterator<Item = usize>,
         stack: &PathStack<'_, 'd>,
     ) -> Result<(), Exceeded> {
@@ -397,21 +409,28 @@ impl<'d> Evaluator<'_, 'd> {
         })
     }
 
+    /// Applies `rest` to `node` and to all its descendants.
     fn descend(
         &mut self,
         rest: &[Selector],
-        node: &'d Node,
+        node: Found<'d>,
         stack: &PathStack<'_, 'd>,
     ) -> Result<(), Exceeded> {
-        for_each_child(node, stack, &mut |child, stack| {
-            self.eval(rest, child, stack)?;
-            self.descend(rest, child, stack)
-        })
+        let value = view(&node);
+        self.eval(rest, node, stack)?;
+        match (value, rest.first()) {
+            // A float has no members, so `$..name` need not decode an embedding. The charge stays the same,
+            // because the limits of indexing must not depend on how a document is stored.
+            (JsonView::Array(Elements::Packed(floats)), Some(Selector::Key(_))) => {
+                self.budget.charge(floats.count() * VISIT_STEPS)
+            }
+            (value, _) => for_each_child(value, stack, &mut |child, stack| self.descend(rest, child, stack)),
+        }
     }
 
     // ---- filters ----
 
-    fn eval_filter(&mut self, filter: &Filter, node: &'d Node) -> Result<bool, Exceeded> {
+    fn eval_filter(&self, filter: &Filter, node: &Node) -> Result<bool, Exceeded> {
         for all in &filter.0 {
             let mut holds = true;
             for condition in all {
@@ -427,7 +446,7 @@ impl<'d> Evaluator<'_, 'd> {
         Ok(false)
     }
 
-    fn condition(&mut self, condition: &Condition, node: &'d Node) -> Result<bool, Exceeded> {
+    fn condition(&self, condition: &Condition, node: &Node) -> Result<bool, Exceeded> {
         self.budget.charge(VISIT_STEPS)?;
         let (left, operator, right) = match condition {
             Condition::Nested(filter) => return self.eval_filter(filter, node),
@@ -470,11 +489,11 @@ impl<'d> Evaluator<'_, 'd> {
     }
 
     /// Evaluates an operand. A path must match exactly one node to produce a value.
-    fn eval_operand<'p>(
-        &mut self,
-        operand: &'p Operand,
-        node: &'d Node,
-    ) -> Result<OperandValue<'p, 'd>, Exceeded> {
+    fn eval_operand<'a>(
+        &'a self,
+        operand: &'a Operand,
+        node: &'a Node,
+    ) -> Result<OperandValue<'a>, Exceeded> {
         let (steps, from) = match operand {
             Operand::Int(n) => return Ok(OperandValue::Int(*n)),
             Operand::Float(n) => return Ok(OperandValue::Float(*n)),
@@ -486,7 +505,7 @@ impl<'d> Evaluator<'_, 'd> {
         };
         let mut one = None;
         let mut count = 0;
-        let mut found = |node: &'d Node, _: &PathStack<'_, 'd>| {
+        let mut found = |node: Found<'a>, _: &PathStack<'_, 'a>| {
             one = Some(node);
             count += 1;
             Ok(())
@@ -496,9 +515,9 @@ impl<'d> Evaluator<'_, 'd> {
     }
 
     fn matches(
-        &mut self,
-        text: &OperandValue<'_, 'd>,
-        regex: &OperandValue<'_, 'd>,
+        &self,
+        text: &OperandValue<'_>,
+        regex: &OperandValue<'_>,
         operand: &Operand,
     ) -> Result<bool, Exceeded> {
         let (OperandValue::Node(_), OperandValue::Text(text), OperandValue::Text(pattern)) =
@@ -520,37 +539,37 @@ impl<'d> Evaluator<'_, 'd> {
     }
 }
 
-/// Calls `visit` for each child of `node`.
+/// Calls `visit` for each element or member of `value`.
 fn for_each_child<'d>(
-    node: &'d Node,
+    value: JsonView<'d>,
     stack: &PathStack<'_, 'd>,
-    visit: &mut dyn FnMut(&'d Node, &PathStack<'_, 'd>) -> Result<(), Exceeded>,
+    visit: &mut dyn FnMut(Found<'d>, &PathStack<'_, 'd>) -> Result<(), Exceeded>,
 ) -> Result<(), Exceeded> {
-    match node.view() {
+    match value {
         JsonView::Array(elements) => {
             let mut all = elements.iter().enumerate();
             all.try_for_each(|(at, element)| visit(element, &stack.child(BorrowedSegment::Index(at))))
         }
-        JsonView::JsonObjectView(object) => object
-            .members()
-            .try_for_each(|(key, value)| visit(value, &stack.child(BorrowedSegment::Key(key)))),
+        JsonView::JsonObjectView(object) => object.members().try_for_each(|(key, value)| {
+            visit(Cow::Borrowed(value), &stack.child(BorrowedSegment::Key(key)))
+        }),
         _ => Ok(()),
     }
 }
 
 /// The value of a filter operand for one node.
-enum OperandValue<'p, 'd> {
+enum OperandValue<'a> {
     Int(i64),
     Float(f64),
-    Text(&'p [u8]),
+    Text(&'a [u8]),
     Bool(bool),
     Null,
-    Node(&'d Node),
+    Node(Found<'a>),
     Missing,
 }
 
-impl<'a> OperandValue<'a, 'a> {
-    fn compare(&self, other: &OperandValue<'a, 'a>) -> Option<Ordering> {
+impl OperandValue<'_> {
+    fn compare(&self, other: &OperandValue<'_>) -> Option<Ordering> {
         match (self, other) {
             (OperandValue::Int(a), OperandValue::Int(b)) => Some(a.cmp(b)),
             (OperandValue::Int(a), OperandValue::Float(b)) => (*a as f64).partial_cmp(b),
@@ -562,11 +581,9 @@ impl<'a> OperandValue<'a, 'a> {
             _ => None,
         }
     }
-}
 
-impl OperandValue<'_, '_> {
     /// Unwraps a scalar node. Containers become `Missing`.
-    fn to_scalar(&self) -> OperandValue<'_, '_> {
+    fn to_scalar(&self) -> OperandValue<'_> {
         match self {
             OperandValue::Int(n) => OperandValue::Int(*n),
             OperandValue::Float(n) => OperandValue::Float(*n),

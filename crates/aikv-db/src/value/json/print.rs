@@ -2,14 +2,18 @@
 
 use super::ObjectExt;
 use super::cost::NODE_STEPS;
-use super::{JsonView, Node};
+use super::{Elements, JsonView, Node};
 use crate::budget::Budget;
+use aikv_collections::packed_floats::{FloatFormat, PackedFloats, shortest_decimal};
 use aikv_sys::util::num;
+use std::ops::Range;
 
 /// Bytes of a string that are scanned and copied in one step of the budget.
 const TEXT_BYTES_PER_STEP: usize = 8;
 /// Maximum size of a number as text, including its separator.
 const NUMBER_BYTES_MAX: usize = 32;
+/// Magnitudes that are printed without an exponent, both as an `f32` and as an `f64`.
+const POSITIONAL: Range<f32> = 1e-4..1e7;
 
 /// The `INDENT`, `NEWLINE` and `SPACE` options of `JSON.GET`, and the budget for the text. The default is
 /// compact and unlimited.
@@ -82,7 +86,8 @@ pub fn print(node: &Node, layout: &PrintOptions<'_>, level: usize, out: &mut Vec
         JsonView::UInt(n) => out.extend_from_slice(itoa::Buffer::new().format(n).as_bytes()),
         JsonView::Float(n) => push_double(n, out),
         JsonView::Text(text) => layout.quote(text, out),
-        JsonView::Array(elements) => {
+        JsonView::Array(Elements::Packed(floats)) => print_packed(floats, layout, level, out),
+        JsonView::Array(Elements::Nodes(elements)) => {
             print_list(elements.iter(), b'[', b']', layout, level, out, |element, out| {
                 print(element, layout, level + 1, out);
             });
@@ -94,6 +99,21 @@ pub fn print(node: &Node, layout: &PrintOptions<'_>, level: usize, out: &mut Vec
             });
         }
     }
+}
+
+fn print_packed(floats: &PackedFloats, layout: &PrintOptions<'_>, level: usize, out: &mut Vec<u8>) {
+    if floats.format() != FloatFormat::ShortSingle {
+        return print_list(floats.iter(), b'[', b']', layout, level, out, push_double);
+    }
+    // The text of the `f32` has the digits of the double, so converting it is rarely necessary.
+    let singles = floats.bytes().as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes));
+    print_list(singles, b'[', b']', layout, level, out, |single, out| {
+        if POSITIONAL.contains(&single.abs()) {
+            out.extend_from_slice(zmij::Buffer::new().format_finite(single).as_bytes());
+        } else {
+            push_double(shortest_decimal(single), out);
+        }
+    });
 }
 
 /// Appends comma-separated elements between the given brackets.

@@ -18,6 +18,11 @@ pub fn random_text(rng: &mut Rng, depth: u32) -> String {
     match rng.below(if depth > 4 { 6 } else { 10 }) {
         0 => pick(rng, &["null", "true", "false", "18446744073709551615"]).to_owned(),
         1 => (rng.next_u64() as i64 >> rng.below(64)).to_string(),
+        2 if rng.below(8) == 0 => {
+            let floats =
+                [["1.5", "-0.0"], ["0.1", "1e30"], ["0.30000000000000004", "1E2"]][rng.below(3) as usize];
+            format!("[{}]", Vec::from_iter((0..30 + rng.below(5)).map(|_| pick(rng, &floats))).join(","))
+        }
         2 => pick(rng, &["1.5", "-0.0", "1e300", "0.30000000000000004", "2.50", "1E2"]).to_owned(),
         3..6 => {
             json!(pick(rng, &["", "short", "fourteen bytes", "a string that has a block", "\"\\\n\u{1}é"]))

@@ -6,6 +6,7 @@ use super::NodeExt;
 use super::parse::ParseStack;
 use super::{DEPTH_MAX, Node};
 use crate::value::module_type::ModuleField;
+use aikv_collections::packed_floats::shortest_decimal;
 
 /// Decodes a version 0 value. Returns `None` if the fields are invalid.
 pub(super) fn from_v0_fields(
@@ -170,9 +171,8 @@ fn decode_f16(bits: u16, exponent_bits: u32) -> f64 {
     if bits >> 15 == 1 { -value } else { value }
 }
 
-/// Widens an `f32` through its shortest decimal form, so that 1.1 stays 1.1.
 fn widened(value: f32) -> Node {
-    finite(value.to_string().parse().unwrap_or(f64::NAN))
+    finite(shortest_decimal(value))
 }
 
 /// Decodes a typed array whose element type is given by `tag`. Returns `None` if the tag or length is
@@ -220,6 +220,9 @@ mod tests {
             r#"{"a":[1,-2,1.5,1.1,null,true],"b":"text","c":9223372036854775808}"#
         );
         assert_eq!(text(b"\xd8\x55\x48\xcd\xcc\x8c\x3f\x00\x00\x20\xc0").unwrap(), "[1.1,-2.5]");
+        let typed =
+            from_cbor(&[&b"\xd8\x55\x58\x80"[..], &1.1f32.to_le_bytes().repeat(32)].concat()).unwrap();
+        assert_eq!((typed.count(), typed.children().len()), (32, 0), "packed");
         assert_eq!(text(b"\xd8\x48\x43\x01\xff\x80").unwrap(), "[1,-1,-128]");
         assert_eq!(text(b"\xda\x00\x01\x00\x00\x42\x80\x3f").unwrap(), "[1.0]");
         for invalid in

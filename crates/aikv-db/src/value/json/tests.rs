@@ -7,6 +7,7 @@ use super::random::{pick, random_text};
 use super::*;
 use crate::budget::{Budget, BudgetLimits};
 use crate::value::module_type::ModuleValue;
+use aikv_collections::packed_floats::shortest_decimal;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use aikv_sys::util::rng::{Rng, test_seed};
 use serde_json::{Value, json};
@@ -40,6 +41,31 @@ fn parse_print_and_defrag_preserve_document() {
     }
     assert_eq!(to_json_text(&read(r#"{"a":1,"b":2,"a":3}"#)), br#"{"a":3,"b":2}"#);
     assert_eq!(to_json_text(&read("[1e21,1E-7,1e16,100.0]")), b"[1e21,1e-7,1e16,100.0]");
+}
+
+#[test]
+fn packed_arrays_have_the_narrowest_width_and_read_back_exactly() {
+    let mut rng = rng();
+    let double: fn(f32) -> f64 = |single| f64::from(single).next_up();
+    for (widen, width) in [(double, 8), (f64::from, 4), (shortest_decimal, 4)] {
+        let any = Vec::from_iter((0..2_000).map(|_| f32::from_bits(rng.next_u64() as u32)));
+        let singles = [0.0, -0.0, 1e-4, 1e7, 16_777_216.0, 0.3, f32::MIN_POSITIVE].into_iter().chain(any);
+        let values = singles.map(widen).filter(|value| value.is_finite() && widen(*value as f32) == *value);
+        let values = Vec::from_iter(values.take(1_536));
+        let texts = values.iter().map(|value| String::from_utf8(to_json_text(&Node::float(*value))).unwrap());
+        let text = format!("[{}]", Vec::from_iter(texts).join(","));
+        let mut node = read(&text);
+        assert_eq!(node.memory_bytes(), 1_536 * width + 24);
+        assert_eq!(String::from_utf8(to_json_text(&node)).unwrap(), text);
+        assert!(node.element_mut(1_536).is_none() && node.children().is_empty());
+        assert!(node.element_mut(0).is_some() && node.children().len() == 1_536);
+        assert_eq!(String::from_utf8(to_json_text(&node)).unwrap(), text);
+    }
+    let floats = ["1.5"; 31].join(",");
+    for (text, nodes) in [("[F]", 31), ("[F,2.5]", 0), ("[F,2]", 32), ("[F,[F,2.5],F]", 63)] {
+        let text = text.replace('F', &floats);
+        assert_eq!((read(&text).children().len(), to_json_text(&read(&text))), (nodes, text.into()));
+    }
 }
 
 #[test]
@@ -160,7 +186,7 @@ fn path_results_match_model() {
             expected = expected.iter().flat_map(find).collect();
         }
         let found = JsonPath::parse(&path)
-            .and_then(|read| Ok(read.select(&node, &budget())?.into_iter().map(model).collect()));
+            .and_then(|read| Ok(read.select(&node, &budget())?.iter().map(|it| model(it)).collect()));
         let found: Vec<Value> = found.unwrap_or_else(|error| panic!("{path}: {error:?}"));
         count += found.len();
         let texts = |all: &[Value]| sorted(all.iter().map(Value::to_string).collect());

@@ -1,0 +1,90 @@
+//! [`PackedFloats`], a JSON array of floats, such as an embedding, in 4 or 8 bytes per element.
+
+use crate::defrag::defrag_slice;
+use crate::size_class;
+use aikv_sys::defrag::Defragger;
+
+/// How the elements of a packed array are stored. All formats are little-endian and lose nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FloatFormat {
+    /// Each element equals an `f32`, as `0.10000000149011612` does. Python prints an `f32` in this way.
+    Single,
+    /// Each element is the [`shortest_decimal`] of an `f32`, as `0.1` is.
+    ShortSingle,
+    /// Any finite `f64`.
+    Double,
+}
+
+/// Returns the double with the fewest decimal digits that rounds to `value`, so that 1.1 stays 1.1.
+pub fn shortest_decimal(value: f32) -> f64 {
+    zmij::Buffer::new().format(value).parse().unwrap_or(f64::NAN)
+}
+
+/// An immutable array of finite doubles. The elements have an allocation of their own: common dimensions
+/// fill a size class exactly, so a header would add a sixth to their memory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PackedFloats {
+    format: FloatFormat,
+    bytes: Box<[u8]>,
+}
+
+impl PackedFloats {
+    /// Uses the first [`FloatFormat`] that fits all values.
+    pub fn new(values: &[f64]) -> PackedFloats {
+        let fits = |widen: fn(f32) -> f64| values.iter().all(|value| widen(*value as f32) == *value);
+        let format = if fits(f64::from) {
+            FloatFormat::Single
+        } else if fits(shortest_decimal) {
+            FloatFormat::ShortSingle
+        } else {
+            FloatFormat::Double
+        };
+        let bytes = match format {
+            FloatFormat::Double => Vec::from_iter(values.iter().map(|it| it.to_le_bytes())).into_flattened(),
+            _ => Vec::from_iter(values.iter().map(|it| (*it as f32).to_le_bytes())).into_flattened(),
+        };
+        PackedFloats { format, bytes: bytes.into() }
+    }
+
+    /// Returns the format of [`PackedFloats::bytes`].
+    pub fn format(&self) -> FloatFormat {
+        self.format
+    }
+
+    /// Returns the stored elements.
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Returns the number of elements.
+    #[inline]
+    pub fn count(&self) -> usize {
+        if self.format == FloatFormat::Double { self.bytes.len() / 8 } else { self.bytes.len() / 4 }
+    }
+
+    /// # Panics
+    /// Panics if `at` is out of range.
+    #[inline]
+    pub fn get(&self, at: usize) -> f64 {
+        let single = || f32::from_le_bytes(self.bytes.as_chunks().0[at]);
+        match self.format {
+            FloatFormat::Single => single().into(),
+            FloatFormat::ShortSingle => shortest_decimal(single()),
+            FloatFormat::Double => f64::from_le_bytes(self.bytes.as_chunks().0[at]),
+        }
+    }
+
+    /// Iterates over the elements.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = f64> {
+        (0..self.count()).map(|at| self.get(at))
+    }
+
+    /// Returns the memory of a boxed array.
+    pub(crate) fn allocated_bytes(&self) -> usize {
+        size_class(size_of::<PackedFloats>()) + size_class(self.bytes.len())
+    }
+
+    pub(crate) fn defrag(&mut self, defragger: &mut Defragger) {
+        defrag_slice(&mut self.bytes, defragger);
+    }
+}
