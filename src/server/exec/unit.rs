@@ -113,7 +113,8 @@ impl Server {
             if let KeyspaceChange::Key { db, key, .. } = &change {
                 self.keyspace.note_forced_key(*db, key);
             }
-            if let KeyspaceChange::Key { db, key, kind: ChangeKind::Modified, .. } = &change
+            if let KeyspaceChange::Key { db, key, kind, .. } = &change
+                && matches!(kind, ChangeKind::Modified | ChangeKind::ExpireTime)
                 && self.keyspace.changes.subscriptions.contains(Subscribers::WRITABLE_REPLICA)
                 && !self.lifecycle.is_applying()
             {

@@ -206,7 +206,7 @@ fn expire(ctx: &mut Ctx<'_>, unit: Unit, base: Base) -> CmdResult {
         ctx.propagate_as(&[command, key.bytes]);
     } else {
         ctx.ks.set_expiry(db, key, Some(at));
-        ctx.ks.record_write(db, key.bytes, EXPIRE);
+        ctx.ks.record_expiry_write(db, key.bytes, EXPIRE);
         let mut digits = itoa::Buffer::new();
         let mut argv: Vec<&[u8]> = vec![b"PEXPIREAT", key.bytes, digits.format(at).as_bytes()];
         argv.extend(ctx.args.iter().skip(3));
@@ -221,7 +221,7 @@ fn persist(ctx: &mut Ctx<'_>) -> CmdResult {
     let volatile = ctx.ks.touch(db, key).is_some_and(|entry| entry.expiry().is_some());
     if volatile {
         ctx.ks.set_expiry(db, key, None);
-        ctx.ks.record_write(db, key.bytes, PERSIST);
+        ctx.ks.record_expiry_write(db, key.bytes, PERSIST);
     }
     ctx.reply.int(i64::from(volatile));
     Ok(Outcome::Done)

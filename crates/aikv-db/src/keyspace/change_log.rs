@@ -137,6 +137,8 @@ impl Subscribers {
 pub enum ChangeKind {
     /// The value or its expire time changed.
     Modified,
+    /// Only the expire time of the key changed.
+    ExpireTime,
     /// The key was deleted because it expired. Does not invalidate a WATCH that started after the key had
     /// expired.
     Expired,
@@ -214,7 +216,9 @@ impl ChangeLog {
         let subscribers = match kind {
             ChangeKind::EventOnly => Subscribers::empty(),
             ChangeKind::MetadataOnly => Subscribers::DURABILITY,
-            ChangeKind::Modified | ChangeKind::Expired | ChangeKind::Silent => Subscribers::MODIFIED,
+            ChangeKind::Modified | ChangeKind::ExpireTime | ChangeKind::Expired | ChangeKind::Silent => {
+                Subscribers::MODIFIED
+            }
         };
         if self.subscriptions.intersects(Subscribers::of_events(event.class) | subscribers) {
             self.entries.push(KeyspaceChange::Key { db, key: key.into(), event, kind });

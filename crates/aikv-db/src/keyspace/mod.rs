@@ -594,6 +594,12 @@ impl Keyspace {
         self.changes.record(db, key, event, ChangeKind::Modified);
     }
 
+    /// Like [`Keyspace::record_write`], for a write that has changed only the expire time of the key.
+    pub fn record_expiry_write(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
+        self.changes.dirty += 1;
+        self.changes.record(db, key, event, ChangeKind::ExpireTime);
+    }
+
     /// Records a write and adds `count` to the dirty counter. `count` may be 0. It is typically the number of
     /// elements that were changed.
     #[inline]

@@ -420,11 +420,12 @@ impl Catalog {
             match change {
                 KeyspaceChange::Key { kind: ChangeKind::EventOnly | ChangeKind::MetadataOnly, .. }
                 | KeyspaceChange::Fields { .. } => {}
-                KeyspaceChange::Key { db, key, .. } => {
-                    if previous.replace((db, key)) != Some((db, key))
-                        && self.deferred_bytes <= MAX_DEFERRED_BYTES
-                    {
-                        self.refresh_key(ks, *db, key);
+                KeyspaceChange::Key { db, key, kind, .. } => {
+                    if previous != Some((db, key)) && self.deferred_bytes <= MAX_DEFERRED_BYTES {
+                        self.refresh_key(ks, *db, key, *kind);
+                    }
+                    if *kind != ChangeKind::ExpireTime {
+                        previous = Some((db, key));
                     }
                 }
                 KeyspaceChange::Flush(db) => {
@@ -442,13 +443,18 @@ impl Catalog {
         }
     }
 
-    fn refresh_key(&mut self, ks: &Keyspace, db: usize, key: &[u8]) {
+    fn refresh_key(&mut self, ks: &Keyspace, db: usize, key: &[u8], kind: ChangeKind) {
         if !self.is_deferring() {
             self.unit_work.reset_steps(self.unit_work.steps_left() + UNIT_WORK_PER_KEY);
         }
         for id in self.prefixes.matches(key) {
             let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.db == db) else { continue };
-            let is_applied = entry.try_refresh(ks, key, &mut self.throttle, &self.unit_work);
+            let is_applied = match kind {
+                ChangeKind::ExpireTime => {
+                    entry.try_refresh_expiry(ks, key, &mut self.throttle, &self.unit_work)
+                }
+                _ => entry.try_refresh(ks, key, &mut self.throttle, &self.unit_work),
+            };
             if !is_applied {
                 self.deferred_bytes += queued_bytes(key);
                 match self.deferred_bytes {

@@ -1,6 +1,6 @@
 //! [`CatalogEntry`], one index together with the state that ties it to a database.
 //!
-//! Every update reads the current value of a key, whatever the change was. Updates are therefore idempotent,
+//! Every update reads the current value or expire time of a key. Updates are therefore idempotent,
 //! and the scan of the existing keys can overlap with writes in any order.
 
 use super::backlog::{Backlog, KEY_WORK, ScanReason};
@@ -9,7 +9,7 @@ use super::field_expiry::FieldExpiry;
 use super::throttle::Throttle;
 use super::{Definition, Goal, IndexId, Pause, Readiness, SearchError, definition};
 use crate::budget::{BYTES_PER_STEP, Budget, Exceeded, TemporaryMemory};
-use crate::keyspace::Keyspace;
+use crate::keyspace::{HashedKey, Keyspace};
 use aikv_search::aggregate;
 use aikv_search::document::{Attribute, Document, Value};
 use aikv_search::expr::Expr;
@@ -180,6 +180,26 @@ impl CatalogEntry {
             throttle.measure(|| self.refresh(ks, key, work));
         }
         is_allowed
+    }
+
+    /// Like [`CatalogEntry::try_refresh`], if only the expire time has changed. Does not read the value.
+    pub(super) fn try_refresh_expiry(
+        &mut self,
+        ks: &Keyspace,
+        key: &[u8],
+        throttle: &mut Throttle,
+        work: &Budget,
+    ) -> bool {
+        if work.is_exhausted() {
+            return false;
+        }
+        work.spend(KEY_WORK + key.len() / BYTES_PER_STEP);
+        let stored = ks.db(self.db).find(HashedKey::new(key));
+        if let (Some(stored), Some(id)) = (stored, self.index.doc_id(key)) {
+            self.usage.idle_since = None;
+            throttle.measure(|| self.index.set_expire_ms(id, stored.expiry()));
+        }
+        true
     }
 
     /// Leaves a change to `key` to the background task or the next query.

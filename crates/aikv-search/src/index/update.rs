@@ -72,6 +72,11 @@ impl Index {
         self.try_update(key, document, work).inspect_err(|error| self.reject(key, error, work))
     }
 
+    /// Sets the Unix time at which a live document expires.
+    pub fn set_expire_ms(&mut self, id: DocId, expire_ms: Option<i64>) {
+        self.documents.set_expire_ms(id, expire_ms);
+    }
+
     /// Leaves a key out of the index and counts an indexing failure.
     pub fn reject(&mut self, key: &[u8], error: &IndexingError, work: &Budget) {
         self.failures.record(key, error);
