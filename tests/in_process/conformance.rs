@@ -54,7 +54,6 @@ const REDISBLOOM_CORRECTIONS: &[(&str, &str, &str)] = &[
     ("BF.DEBUG", "arity", "2"),
     ("BF.DEBUG", "key_specs", READS_FIRST_KEY),
     ("BF.SCANDUMP", "key_specs", READS_FIRST_KEY),
-    ("CF.COMPACT", "acl", "write,cuckoo"),
     ("CF.COMPACT", "arity", "2"),
     ("CF.COMPACT", "flags", "write,module,fast"),
     ("CF.COMPACT", "key_specs", "index(index=1)>range(lastkey=0,keystep=1,limit=0):RW"),
@@ -154,11 +153,10 @@ fn fixtures() -> BTreeMap<String, BTreeMap<String, String>> {
     fixtures
 }
 
-/// In Redis, vector set commands have no ACL category, and all of them require write access to their key.
+/// In Redis, all vector set commands require write access to their key.
 fn override_vector_set_command(fields: &mut BTreeMap<String, String>) {
     let is_write = fields["flags"].contains("write");
     fields.insert("group".into(), "vector-set".into());
-    fields.insert("acl".into(), if is_write { "write" } else { "read" }.into());
     if !is_write {
         fields.insert("key_specs".into(), fields["key_specs"].replace("RW+access+update", "RO+access"));
     }
@@ -259,6 +257,46 @@ fn specs_match_redis_reference_data() {
         }
     }
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+}
+
+/// The ACL categories that the search and time series commands have in Redis 8.8, besides that of their
+/// module. Commands that are newer follow Redis 8.10. A subcommand has the permissions of its container.
+const MODULE_CATEGORIES: &[(&str, &str)] = &[
+    (
+        "",
+        "ft.create ft._createifnx ft.alter ft._alterifnx ft.aliasadd ft._aliasaddifnx ft.aliasupdate \
+         ft.aliasdel ft._aliasdelifx ft.aliaslist ft.dictadd ft.dictdel ft.dictdump ft.synupdate ft.syndump \
+         ft.explain ft.explaincli ft.info ft.spellcheck",
+    ),
+    (
+        "read",
+        "ft.search ft.aggregate ft.cursor ft.hybrid ft.profile ft.get ft.mget ft.sugget ft.suglen ts.range \
+         ts.revrange ts.nrange ts.nrevrange ts.read ts.mget ts.mrange ts.mrevrange ts.queryindex \
+         ts.querylabels",
+    ),
+    (
+        "write",
+        "ft.del ft.sugadd ft.sugdel ft._dropifx ts.alter ts.createrule ts.add ts.madd ts.incrby ts.decrby \
+         ts.del",
+    ),
+    ("read,fast", "ts.get ts.info"),
+    ("write,fast", "ts.create ts.deleterule"),
+    ("read,slow,dangerous", "ft.tagvals"),
+    ("write,slow,dangerous", "ft.drop ft.dropindex ft._dropindexifx"),
+    ("admin", "ft.config"),
+    ("admin,slow", "ft._list"),
+];
+
+#[test]
+fn search_and_time_series_commands_have_the_categories_of_redis() {
+    let table = table();
+    let specs = table.commands().iter().map(|command| command.spec);
+    for spec in specs.filter(|spec| ["search", "timeseries"].contains(&spec.group)) {
+        let name = spec.container().unwrap_or(spec.name);
+        let row = MODULE_CATEGORIES.iter().find(|(_, names)| names.split(' ').any(|it| it == name));
+        let expected = format!("{},{}", row.expect(name).0, spec.group);
+        assert_eq!(sorted(&categories_of(spec)), sorted(&expected), "{}", spec.name);
+    }
 }
 
 #[test]

@@ -8,13 +8,14 @@ use aikv_config::{IMMUTABLE, OPTIONS, OptionSpec, Section, TomlValue};
 use aikv_db::command::Outcome;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Deprecated, Flags, Scope, Spec};
+use aikv_db::command::spec::{Acl, Deprecated, Flags, Scope, Spec};
 use aikv_db::resp::{Proto, Reply};
 use aikv_sys::util::num::parse_i64;
 
 const ADMIN: Spec = Spec {
     scope: Some(Scope::Cluster),
     flags: SEARCH.flags.with(Flags::ADMIN).with(Flags::NOSCRIPT),
+    acl: Acl::SEARCH.with(Acl::ADMIN),
     ..SEARCH
 };
 const USE_CONFIG_GET: Option<Deprecated> = Some(Deprecated { since: "8.0.0", replaced_by: "`CONFIG GET`" });
@@ -27,7 +28,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             flags: SEARCH.flags.with(Flags::CONTAINER),
             summary: "A container for the commands that configure search.",
             complexity: "Depends on subcommand.",
-            ..SEARCH
+            ..ADMIN
         },
         ServerHandler::Container,
     ),

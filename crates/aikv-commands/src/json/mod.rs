@@ -14,7 +14,6 @@ use aikv_db::value::json::{Node, PrintOptions};
 
 const JSON: Spec = Spec {
     flags: Flags::MODULE,
-    acl: Acl::JSON,
     group: "json",
     complexity: "O(N) where N is the size of the values that the path visits and matches.",
     ..SPEC
@@ -27,9 +26,11 @@ const SET_ACCESS: u32 = access::RW | access::UPDATE;
 const DELETES: &[KeySpec] = &[key(1, DELETE_ACCESS)];
 const SETS: &[KeySpec] = &[key(1, SET_ACCESS)];
 /// Spec defaults for read-only commands.
-const READ: Spec = Spec { flags: JSON.flags.with(Flags::READONLY), keys: READS_KEY, ..JSON };
+const READ: Spec =
+    Spec { flags: JSON.flags.with(Flags::READONLY), acl: Acl::JSON.with(Acl::READ), keys: READS_KEY, ..JSON };
 /// Spec defaults for write commands.
-const WRITES: Spec = Spec { flags: JSON.flags.with(Flags::WRITE), keys: CHANGES, ..JSON };
+const WRITES: Spec =
+    Spec { flags: JSON.flags.with(Flags::WRITE), acl: Acl::JSON.with(Acl::WRITE), keys: CHANGES, ..JSON };
 /// Spec defaults for write commands that may allocate memory.
 const WRITES_DENYOOM: Spec = Spec { flags: WRITES.flags.with(Flags::DENYOOM), ..WRITES };
 

@@ -3,7 +3,7 @@
 use super::pipeline::{
     Completeness, LocalQuery, Page, PipelineRequest, new_aggregation, write_aggregate_row,
 };
-use super::{READS, READS_INDEX, allow_partial_result, find_index, index_entry};
+use super::{READ_ACL, READS, READS_INDEX, allow_partial_result, find_index, index_entry};
 use aikv_db::command::args;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::SYNTAX;
@@ -22,6 +22,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "ft.aggregate",
+            acl: READ_ACL,
             arity: -3,
             summary: "Groups, sorts and transforms the documents that match a query.",
             complexity: "O(N) where N is the number of matches, or O(N log M) to sort them and keep M.",
@@ -38,6 +39,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "ft.cursor",
+            acl: READ_ACL,
             arity: -2,
             flags: Flags::CONTAINER.with(Flags::MODULE),
             group: READS.group,
@@ -50,6 +52,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "ft.cursor|help",
+            acl: READ_ACL,
             arity: 2,
             summary: "Lists the subcommands.",
             complexity: "O(1)",
@@ -60,6 +63,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "ft.cursor|read",
+            acl: READ_ACL,
             arity: -4,
             summary: "Returns the next rows of an aggregation.",
             complexity: "O(N) where N is the number of rows that are read.",
@@ -72,6 +76,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "ft.cursor|del",
+            acl: READ_ACL,
             arity: 4,
             summary: "Closes the cursor of an aggregation.",
             complexity: "O(N) where N is the number of rows that the cursor holds.",
@@ -84,6 +89,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "ft.cursor|gc",
+            acl: READ_ACL,
             arity: -3,
             summary: "Closes the cursors that have been idle for too long, and returns their number.",
             complexity: "O(N) where N is the number of cursors.",

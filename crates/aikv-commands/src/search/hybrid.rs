@@ -5,7 +5,7 @@ use super::options::engine_error;
 use super::pipeline::{
     LocalQuery, Page, PipelineRequest, allocate_cursor_id, new_aggregation, store_cursor, write_cells,
 };
-use super::{READS_INDEX, TIMEOUT_WARNING, allow_partial_result, find_index, index_entry};
+use super::{READ_ACL, READS_INDEX, TIMEOUT_WARNING, allow_partial_result, find_index, index_entry};
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::spec::Spec;
 use aikv_db::command::task::{Progress, Task, continue_with};
@@ -21,6 +21,7 @@ use aikv_sys::clock;
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     Spec {
         name: "ft.hybrid",
+        acl: READ_ACL,
         arity: -7,
         summary: "Combines the results of a text query and a vector query.",
         complexity: "The sum of the complexities of both queries.",

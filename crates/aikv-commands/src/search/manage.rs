@@ -4,7 +4,7 @@
 //! is nothing to do, for example because the index already exists.
 
 use super::deletion::Deletion;
-use super::{READS, READS_INDEX, WRITES, WRITES_INDEX, build_index, find_index, index_entry};
+use super::{READS, READS_INDEX, WRITE_ACL, WRITES, WRITES_INDEX, build_index, find_index, index_entry};
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::wrong_arity;
@@ -40,7 +40,7 @@ const DROP_INDEX: Spec = Spec {
     name: "ft.dropindex",
     arity: -2,
     flags: WRITES_INDEX.flags.with(Flags::DELETES_DOCUMENTS),
-    acl: Acl::SEARCH.with(Acl::SLOW).with(Acl::DANGEROUS),
+    acl: WRITE_ACL.with(Acl::SLOW).with(Acl::DANGEROUS),
     since: "2.0.0",
     summary: "Drops an index and, with DD, deletes its documents.",
     complexity: "O(1), or O(N) with DD, where N is the number of documents.",
@@ -111,7 +111,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (replicated(DROP_INDEX, "ft._dropindexifx"), |ctx| {
         if has_index(ctx) || has_alias(ctx) { drop_index(ctx) } else { skip(ctx) }
     }),
-    (replicated(DROP, "ft._dropifx"), |ctx| {
+    (replicated(Spec { acl: WRITE_ACL, ..DROP }, "ft._dropifx"), |ctx| {
         if has_index(ctx) || has_alias(ctx) { legacy_drop(ctx) } else { skip(ctx) }
     }),
     (

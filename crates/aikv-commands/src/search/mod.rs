@@ -31,6 +31,9 @@ use aikv_search::args::quoted;
 
 /// Spec defaults for all search commands.
 pub const SEARCH: Spec = Spec { flags: Flags::MODULE, acl: Acl::SEARCH, group: "search", ..SPEC };
+/// The categories of the commands that Redis also puts in `@read` or `@write`. Most are only in `@search`.
+pub(crate) const READ_ACL: Acl = Acl::SEARCH.with(Acl::READ);
+pub(crate) const WRITE_ACL: Acl = Acl::SEARCH.with(Acl::WRITE);
 pub(crate) const READS: Spec = Spec { flags: SEARCH.flags.with(Flags::READONLY), ..SEARCH };
 /// Spec defaults for commands that change definitions, such as index schemas and aliases.
 pub(crate) const WRITES: Spec = Spec {

@@ -5,7 +5,9 @@
 use super::options::{ValueFormat, engine_error};
 use super::reply::{FOR_CLIENT, PageFormat, PageWriter};
 use super::request::{Content, SearchRequest};
-use super::{READS_INDEX, allow_partial_result, find_index, index_entry, prepare_index, timeout_ms};
+use super::{
+    READ_ACL, READS_INDEX, allow_partial_result, find_index, index_entry, prepare_index, timeout_ms,
+};
 use aikv_db::budget::BYTES_PER_STEP;
 use aikv_db::budget::Budget;
 use aikv_db::command::cluster_scope::ClusterScope;
@@ -26,6 +28,7 @@ use foldhash::HashMap;
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     Spec {
         name: "ft.search",
+        acl: READ_ACL,
         arity: -3,
         summary: "Returns the documents that match a query.",
         complexity: "O(N) where N is the number of documents that match a part of the query.",

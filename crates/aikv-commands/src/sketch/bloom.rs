@@ -19,8 +19,8 @@ use aikv_db::value::sketch::filter::{ChunkError, Filter, HEADER_CURSOR};
 use aikv_db::value::sketch::{Failure, Limits};
 use aikv_sys::util::num::{parse_f64, parse_i64};
 
-const READ: Spec = Spec { group: "bf", acl: Acl::BLOOM, ..super::READ_FAST };
-const WRITE: Spec = Spec { group: "bf", acl: Acl::BLOOM, ..super::WRITE };
+const READ: Spec = Spec { group: "bf", acl: Acl::BLOOM.with(Acl::READ), ..super::READ_FAST };
+const WRITE: Spec = Spec { group: "bf", acl: Acl::BLOOM.with(Acl::WRITE), ..super::WRITE };
 const PER_ITEM: &str = "O(K) for each item, where K is the number of hash functions of all sub-filters.";
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[

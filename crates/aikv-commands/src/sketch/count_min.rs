@@ -12,8 +12,8 @@ use aikv_db::value::sketch::Grid;
 use aikv_db::value::sketch::count_min::{CountMinSketch, Weighted};
 use aikv_sys::util::num::{parse_f64, parse_i64};
 
-const READ: Spec = Spec { group: "cms", acl: Acl::CMS, since: "2.0.0", ..super::READ };
-const WRITE: Spec = Spec { group: "cms", acl: Acl::CMS, since: "2.0.0", ..super::WRITE };
+const READ: Spec = Spec { group: "cms", acl: Acl::CMS.with(Acl::READ), since: "2.0.0", ..super::READ };
+const WRITE: Spec = Spec { group: "cms", acl: Acl::CMS.with(Acl::WRITE), since: "2.0.0", ..super::WRITE };
 const PER_ITEM: &str = "O(D) for each item, where D is the depth.";
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[

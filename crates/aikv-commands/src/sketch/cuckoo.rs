@@ -21,8 +21,8 @@ use aikv_sys::util::num::parse_i64;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
-const READ: Spec = Spec { group: "cf", acl: Acl::CUCKOO, ..super::READ_FAST };
-const WRITE: Spec = Spec { group: "cf", acl: Acl::CUCKOO, ..super::WRITE };
+const READ: Spec = Spec { group: "cf", acl: Acl::CUCKOO.with(Acl::READ), ..super::READ_FAST };
+const WRITE: Spec = Spec { group: "cf", acl: Acl::CUCKOO.with(Acl::WRITE), ..super::WRITE };
 const SHRINK: Spec = Spec { flags: Flags::MODULE.with(Flags::WRITE).with(Flags::FAST), ..WRITE };
 const PER_LOOKUP: &str = "O(K) for each item, where K is the number of sub-filters.";
 const PER_INSERTION: &str = "O(K+I) for each item, with K sub-filters and at most I iterations.";
@@ -131,6 +131,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "cf.compact",
+            acl: READ.acl,
             arity: 2,
             summary: "Moves the items of a cuckoo filter to its older sub-filters, and frees the others.",
             complexity: "O(N*K) for a capacity of N in K sub-filters.",

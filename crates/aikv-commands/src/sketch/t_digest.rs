@@ -15,8 +15,10 @@ use aikv_db::value::sketch::t_digest::{Distribution, TDigest};
 use aikv_sys::util::num::{parse_f64, parse_i64};
 use std::ops::Range;
 
-const READ: Spec = Spec { group: "tdigest", acl: Acl::TDIGEST, since: "2.4.0", ..super::READ };
-const WRITE: Spec = Spec { group: "tdigest", acl: Acl::TDIGEST, since: "2.4.0", ..super::WRITE };
+const READ: Spec =
+    Spec { group: "tdigest", acl: Acl::TDIGEST.with(Acl::READ), since: "2.4.0", ..super::READ };
+const WRITE: Spec =
+    Spec { group: "tdigest", acl: Acl::TDIGEST.with(Acl::WRITE), since: "2.4.0", ..super::WRITE };
 const QUERY: Spec = Spec {
     arity: -3,
     complexity: "O((C+N)*log(C)) for C centroids and N arguments.",

@@ -10,8 +10,8 @@ use aikv_db::value::sketch::Grid;
 use aikv_db::value::sketch::top_k::{MAX_INCREMENT, TopK};
 use aikv_sys::util::num::parse_f64;
 
-const READ: Spec = Spec { group: "topk", acl: Acl::TOPK, since: "2.0.0", ..super::READ };
-const WRITE: Spec = Spec { group: "topk", acl: Acl::TOPK, since: "2.0.0", ..super::WRITE };
+const READ: Spec = Spec { group: "topk", acl: Acl::TOPK.with(Acl::READ), since: "2.0.0", ..super::READ };
+const WRITE: Spec = Spec { group: "topk", acl: Acl::TOPK.with(Acl::WRITE), since: "2.0.0", ..super::WRITE };
 const PER_ITEM: &str = "O(K+D) for each item, where K is the size of the list and D is the depth.";
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[

@@ -32,13 +32,18 @@ const RULE_KEYS: &[KeySpec] = &[key(1, UPDATES | access::ACCESS), key(2, UPDATES
 
 const READ: Spec = Spec {
     flags: Flags::MODULE.with(Flags::READONLY),
-    acl: Acl::TIMESERIES,
+    acl: Acl::TIMESERIES.with(Acl::READ),
     keys: READS_KEY,
     group: "timeseries",
     since: "1.0.0",
     ..SPEC
 };
-const WRITE: Spec = Spec { flags: Flags::MODULE.with(Flags::WRITE), keys: &[key(1, UPDATES)], ..READ };
+const WRITE: Spec = Spec {
+    flags: Flags::MODULE.with(Flags::WRITE),
+    acl: Acl::TIMESERIES.with(Acl::WRITE),
+    keys: &[key(1, UPDATES)],
+    ..READ
+};
 const GROW: Spec = Spec { flags: WRITE.flags.with(Flags::DENYOOM), ..WRITE };
 const SELECT: Spec = Spec {
     flags: READ.flags.with(Flags::READS_OTHER_KEYS),
@@ -122,7 +127,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "ts.create",
             arity: -2,
-            acl: Acl::TIMESERIES.with(Acl::FAST),
+            acl: WRITE.acl.with(Acl::FAST),
             summary: "Creates a time series.",
             usage: with_settings!("key"),
             ..GROW
@@ -209,7 +214,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "ts.deleterule",
             arity: 3,
-            acl: Acl::TIMESERIES.with(Acl::FAST),
+            acl: WRITE.acl.with(Acl::FAST),
             keys: RULE_KEYS,
             summary: "Deletes a compaction rule.",
             usage: "source destination",
@@ -221,7 +226,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "ts.get",
             arity: -2,
-            acl: Acl::TIMESERIES.with(Acl::FAST),
+            acl: READ.acl.with(Acl::FAST),
             summary: "Returns the newest sample of a time series.",
             usage: "key [LATEST]",
             ..READ
@@ -232,7 +237,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "ts.info",
             arity: -2,
-            acl: Acl::TIMESERIES.with(Acl::FAST),
+            acl: READ.acl.with(Acl::FAST),
             summary: "Returns information about a time series.",
             complexity: "O(N) where N is the number of blocks.",
             usage: "key [DEBUG]",

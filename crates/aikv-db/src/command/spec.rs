@@ -333,10 +333,14 @@ bits! { Acl, ACL_NAMES, "The ACL categories and their names, in the order of ACL
 }
 
 impl Spec {
-    /// Returns the declared ACL categories plus those implied by the flags.
+    /// Returns the declared ACL categories plus those implied by the flags. As in Redis, the flags of a
+    /// module command imply none.
     pub const fn acl_categories(&self) -> Acl {
         let mut acl = self.acl;
         let f = self.flags;
+        if f.has(Flags::MODULE) {
+            return acl;
+        }
         if f.has(Flags::WRITE) {
             acl = acl.with(Acl::WRITE);
         }
@@ -352,11 +356,7 @@ impl Spec {
         if f.has(Flags::BLOCKING) {
             acl = acl.with(Acl::BLOCKING);
         }
-        match (f.has(Flags::MODULE), f.has(Flags::FAST)) {
-            (true, _) => acl,
-            (_, true) => acl.with(Acl::FAST),
-            _ => acl.with(Acl::SLOW),
-        }
+        acl.with(if f.has(Flags::FAST) { Acl::FAST } else { Acl::SLOW })
     }
 
     /// Returns true if the command accepts `argc` arguments, including its name.

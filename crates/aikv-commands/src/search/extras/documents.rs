@@ -1,7 +1,7 @@
 //! FT.GET, FT.MGET and FT.DEL, which date from RediSearch 1, where an index owned its documents. These
 //! commands take keys as arguments, so a cluster routes them by key, like ordinary commands.
 
-use crate::search::{READS_INDEX, WRITES_INDEX, find_index};
+use crate::search::{READ_ACL, READS_INDEX, WRITE_ACL, WRITES_INDEX, find_index};
 use aikv_db::budget::BYTES_PER_STEP;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::{CmdError, CmdResult, wrong_arity};
@@ -14,6 +14,7 @@ use aikv_search::schema::KeyType;
 
 const GET: Spec = Spec {
     name: "ft.get",
+    acl: READ_ACL,
     arity: 3,
     keys: &[key(2, access::RO | access::ACCESS)],
     summary: "Returns the fields of a hash, if the hash is a document of an index.",
@@ -40,6 +41,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "ft.del",
+            acl: WRITE_ACL,
             arity: -3,
             keys: &[key(2, access::RM | access::DELETE)],
             summary: "Deletes a key, which also removes it from all indexes.",

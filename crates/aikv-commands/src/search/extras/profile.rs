@@ -5,7 +5,7 @@
 
 use crate::search::options::{QueryOptions, engine_error};
 use crate::search::{
-    READS_INDEX, TIMEOUT_WARNING, aggregate, allow_partial_result, find_index, hybrid, index_entry,
+    READ_ACL, READS_INDEX, TIMEOUT_WARNING, aggregate, allow_partial_result, find_index, hybrid, index_entry,
     prepare_index, query,
 };
 use aikv_db::budget::{Budget, Exceeded};
@@ -24,6 +24,7 @@ use aikv_sys::clock::boot_time_us;
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
     Spec {
         name: "ft.profile",
+        acl: READ_ACL,
         arity: -5,
         since: "2.2.0",
         summary: "Runs a query, and also returns its duration and the matches of each clause.",

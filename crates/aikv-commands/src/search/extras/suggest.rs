@@ -1,7 +1,7 @@
 //! The autocompletion commands FT.SUGADD, FT.SUGGET, FT.SUGDEL and FT.SUGLEN. Their dictionaries are ordinary
 //! keys, and are independent of any index.
 
-use crate::search::{READS, WRITES};
+use crate::search::{READ_ACL, READS, WRITE_ACL, WRITES};
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::{CmdError, CmdResult, MAX_QUOTED_BYTES, clip};
@@ -19,6 +19,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "ft.sugadd",
+            acl: WRITE_ACL,
             arity: -4,
             flags: WRITES.flags.with(Flags::DENYOOM),
             keys: &[key(1, access::RW | access::UPDATE)],
@@ -33,6 +34,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "ft.sugget",
+            acl: READ_ACL,
             arity: -3,
             keys: READS_KEY,
             summary: "Returns the best completions of a prefix.",
@@ -45,6 +47,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "ft.sugdel",
+            acl: WRITE_ACL,
             arity: 3,
             keys: &[key(1, access::RW | access::DELETE)],
             summary: "Removes a string from a suggestion dictionary.",
@@ -58,6 +61,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
         Spec {
             name: "ft.suglen",
+            acl: READ_ACL,
             arity: 2,
             keys: &[key(1, access::RO)],
             summary: "Returns the number of strings in a suggestion dictionary.",

@@ -1,7 +1,9 @@
 //! The commands for the vocabulary of an index: FT.TAGVALS, FT.SYNUPDATE and FT.SYNDUMP.
 
 use crate::search::rows::EncodedRows;
-use crate::search::{READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, index_entry, prepare_index};
+use crate::search::{
+    READ_ACL, READS_INDEX, UNKNOWN_INDEX, WRITES_INDEX, find_index, index_entry, prepare_index,
+};
 use aikv_db::budget::{BYTES_PER_STEP, COPIES_OF_A_WRITE, Estimate};
 use aikv_db::command::cluster_scope::ClusterScope;
 use aikv_db::command::error::{CmdError, CmdResult};
@@ -18,7 +20,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
         Spec {
             name: "ft.tagvals",
             arity: 3,
-            acl: Acl::SEARCH.with(Acl::SLOW).with(Acl::DANGEROUS),
+            acl: READ_ACL.with(Acl::SLOW).with(Acl::DANGEROUS),
             summary: "Returns the distinct values of a tag field.",
             complexity: "O(N) where N is the number of distinct values",
             usage: "index field",
