@@ -227,3 +227,13 @@ fn promotion_restarts_the_idle_time_of_a_temporary_index() {
         assert_eq!(session.call("DBSIZE"), keys, "{request}");
     }
 }
+
+#[test]
+fn first_page_of_a_sorted_cursor_counts_all_matches() {
+    let mut session = Session::new(&["FT.CREATE i SCHEMA n NUMERIC"]);
+    for key in 0..5 {
+        session.call(&format!("HSET {key} n {key}"));
+    }
+    session.expect("FT.AGGREGATE i * SORTBY 2 @n DESC WITHCURSOR COUNT 2", "*2 *3 :5 ");
+    session.expect("FT.AGGREGATE i * WITHCURSOR COUNT 2", "*2 *3 :2 ");
+}

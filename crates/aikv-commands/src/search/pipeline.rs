@@ -249,7 +249,9 @@ impl Page {
             ctx.search.cursors.reserve(&mut self.aggregation, kept_bytes, ctx.budget)?;
         }
         ctx.reply.array(2);
-        self.write_rows(ctx.reply, self.rows.len(), completeness);
+        // A sort or a grouping has counted all its rows by the first page.
+        let total = if self.cursor_id.is_none() { self.aggregation.total() } else { self.rows.len() };
+        self.write_rows(ctx.reply, total, completeness);
         ctx.reply.int(id.map_or(0, |id| id.0));
         if let Some(id) = id {
             store_cursor(ctx, id, Cursor { aggregation: self.aggregation, options });

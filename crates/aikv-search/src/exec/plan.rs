@@ -426,6 +426,10 @@ impl<'a> Planner<'a> {
                 TagValue::Exact(tag) if tag.is_empty() && !field.flags.contains(FieldFlags::INDEX_EMPTY) => {
                     return Err(ExecError::EmptyNotIndexed);
                 }
+                TagValue::EmptyParameter => {
+                    estimate += tags.sets().get(&b""[..]).map_or(0, |ids| ids.len());
+                    queries.push(TagQuery::Exact(Vec::new()));
+                }
                 TagValue::Exact(tag) => {
                     let tag = normalize(tag);
                     estimate += tags.sets().get(&tag[..]).map_or(0, |ids| ids.len());

@@ -209,6 +209,8 @@ pub enum TagValue {
     /// If the tag consists of several unquoted words, they are joined with single spaces. An empty tag can be
     /// searched for only in a field with INDEXEMPTY.
     Exact(Vec<u8>),
+    /// A parameter whose value is empty. Unlike `""`, this is no error in a field without INDEXEMPTY.
+    EmptyParameter,
     /// Any tag that matches the pattern.
     Pattern(Pattern),
 }

@@ -171,6 +171,7 @@ fn quote_empty(text: &str) -> &str {
 
 fn tag_text(value: &TagValue) -> String {
     match value {
+        TagValue::EmptyParameter => quote_empty("").to_owned(),
         TagValue::Exact(value) => quote_empty(&lossy(value)).to_owned(),
         TagValue::Pattern(pattern) => pattern_text(pattern),
     }

@@ -82,7 +82,7 @@ impl Parser<'_> {
                     value.push(b' ');
                     value.extend(lexer::unescape(self.value()?));
                 }
-                Ok(TagValue::Exact(value))
+                Ok(if value.is_empty() { TagValue::EmptyParameter } else { TagValue::Exact(value) })
             }
         }
     }

@@ -46,8 +46,12 @@ pub fn parse(text: &[u8], options: &ParseOptions<'_>) -> Result<Query, ParseErro
     } else {
         parser.expression()?
     };
-    let root = root.unwrap_or(Node::new(NodeKind::Empty));
+    let mut root = root.unwrap_or(Node::new(NodeKind::Empty));
     let knn = parser.knn(&root)?;
+    // As in Redis, a filter that has only stop words does not restrict a KNN clause.
+    if knn.is_some() && root.kind == NodeKind::Empty {
+        root = Node::new(NodeKind::All);
+    }
     parser.expect(TokenKind::End)?;
     Ok(Query { root, knn })
 }

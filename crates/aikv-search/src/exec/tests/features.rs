@@ -96,6 +96,7 @@ fn empty_and_missing_values_need_their_options() {
     db.set("b", &[("g", "y")]);
     assert_eq!([db.find("@t:\"\""), db.find("@g:{\"\"}"), db.find("ismissing(@t)")], ["a", "a", "b"]);
     assert_eq!(db.error(db.request("@h:{\"\"}")), ExecError::EmptyNotIndexed);
+    assert_eq!([db.find("@g:{$p}"), db.find("@h:{$p}"), db.find("@g:{y} | @h:{$p}")], ["a", "", "b"]);
     assert_eq!(
         db.error(db.request("ismissing(@h)")),
         ExecError::MissingNotIndexed(crate::query::FieldName { name: "h".into(), offset: 10 })
@@ -234,4 +235,14 @@ fn queries_that_do_not_fit_the_schema_fail() {
     let mut execution = Execution::new(&db.index, db.request("*")).unwrap();
     db.index.clear();
     assert_eq!(execution.step(&db.index, &db, &Budget::with_steps(1)), Err(ExecError::IndexCleared));
+}
+
+#[test]
+fn filter_of_stop_words_does_not_restrict_knn() {
+    let mut db = Db::new(vec![text("t"), vector("v", VectorAlgorithm::Flat, 1)]);
+    db.put("a", Doc::new(&[("t", "word")]).with("v", vec![string(blob(&[1.0]))]));
+    for filter in ["~@t:(it)", "-@t:(the)", "to | be"] {
+        assert_eq!(db.ranked(db.request_with(&format!("({filter})=>[KNN 1 @v $p]"), &blob(&[0.0]))), "a");
+        assert_eq!(db.find(filter), "");
+    }
 }

@@ -99,6 +99,7 @@ impl Model {
                 words.any(|it| edit_distance(it, term, Transposition::TwoEdits) <= (*distance).into())
             }
             NodeKind::Tags { values, .. } => values.iter().any(|value| match value {
+                TagValue::EmptyParameter => unreachable!(),
                 TagValue::Exact(tag) => self.tags.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(tag)),
                 TagValue::Pattern(pattern) => self.tags.iter().any(|tag| matches_pattern(pattern, tag)),
             }),
