@@ -1,8 +1,10 @@
-//! The limits on the work of indexing and of single query steps, and the availability of an index.
+//! The limits on the work of indexing and of single query steps, the availability of an index, and the cost
+//! of embeddings.
 
 use aikv::testing::TestServer;
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
+use aikv_sys::util::rng::Rng;
 use aikv_testkit::encode_request;
 
 const COUNT: &str = "FT.SEARCH i * LIMIT 0 0";
@@ -17,13 +19,21 @@ struct Session {
 
 impl Session {
     fn new(requests: &[&str]) -> Session {
-        let mut server = TestServer::new(Config::default());
-        server.use_single_step_slices(10_000);
-        let mut session = Session { client: server.connect(), server, pauses: 0 };
+        let mut session = Session::with(Config::default());
         for request in requests {
             assert!(!session.call(request).starts_with('-'), "{request:.80}");
         }
         session
+    }
+
+    fn with(config: Config) -> Session {
+        let mut server = TestServer::new(config);
+        server.use_single_step_slices(10_000);
+        Session { client: server.connect(), server, pauses: 0 }
+    }
+
+    fn blocking_reads(&self) -> usize {
+        self.server.keyspace.cold_stats().tier_blocking_reads.get()
     }
 
     /// Returns the lines of the reply, separated by spaces. A `~` is a space within an argument.
@@ -236,4 +246,105 @@ fn first_page_of_a_sorted_cursor_counts_all_matches() {
     }
     session.expect("FT.AGGREGATE i * SORTBY 2 @n DESC WITHCURSOR COUNT 2", "*2 *3 :5 ");
     session.expect("FT.AGGREGATE i * WITHCURSOR COUNT 2", "*2 *3 :2 ");
+}
+
+/// Returns the printable components of an INT8 vector. All such vectors share a large mean.
+fn components(rng: &mut Rng) -> Vec<u8> {
+    (0..64).map(|_| b'p' + rng.below(4) as u8).collect()
+}
+
+#[test]
+fn flat_query_reads_few_keys_although_the_shared_part_appears_late() {
+    // All values are cold, and all reads of those on disk are counted.
+    let tier_dir = std::env::temp_dir().display().to_string();
+    let mut session = Session::with(Config { debug_cold_values: true, tier_dir, ..Config::default() });
+    session.call("FT.CREATE i ON JSON SCHEMA $ AS v VECTOR FLAT 6 TYPE INT8 DIM 64 DISTANCE_METRIC COSINE");
+    let mut rng = Rng::from_seed(1);
+    // The insertions do not reach the next power of two, so only the queries can ask for an axis.
+    for key in 0..1_000 {
+        let plain = Vec::from_iter((0..64).map(|_| rng.below(200) as i64 - 100));
+        let shared = Vec::from_iter(components(&mut rng).into_iter().map(i64::from));
+        let vector = if key < 512 { plain } else { shared };
+        session.expect(&format!("JSON.SET {key} $ [{}]", list(64, ",", |at| vector[at].to_string())), "OK");
+    }
+    let vector = String::from_utf8(components(&mut rng)).unwrap();
+    let query = format!("FT.SEARCH i *=>[KNN~4~@v~$v] NOCONTENT PARAMS 2 v {vector} DIALECT 2");
+    let run = |session: &mut Session| {
+        let before = session.blocking_reads();
+        (session.call(&query), session.blocking_reads() - before)
+    };
+    let (expected, reads) = run(&mut session);
+    assert!(reads > 100, "{reads}");
+    for _ in 0..20 {
+        assert_eq!(run(&mut session).0, expected);
+        session.iterate();
+    }
+    session.settle();
+    let (reply, reads) = run(&mut session);
+    assert!(reply == expected && reads <= 20, "{reads}: {reply}");
+}
+
+#[test]
+fn ttl_change_updates_the_index_without_reading_the_document() {
+    let mut session =
+        Session::new(&["FT.CREATE i SCHEMA n NUMERIC", "HSET bad n x", "HSET a n 1", "HSET b n 1"]);
+    for request in ["EXPIRE bad 5", "EXPIRE a 5", "EXPIRE b 5", "PERSIST b"] {
+        session.expect(request, ":1");
+    }
+    // Reading the invalid document again would count another failure.
+    session.expect("INFO indexes", "failures=1,");
+    for request in ["MULTI", "EXPIRE b 50", "HSET b n 2", "EXEC"] {
+        session.call(request);
+    }
+    session.server.advance_ms(6_000);
+    assert_eq!(session.call(COUNT), "*1 :1");
+    assert_eq!(session.call("FT.SEARCH i @n:[2~2] NOCONTENT"), "*2 :1 $1 b");
+    session.expect("PERSIST b", ":1");
+    session.server.advance_ms(60_000);
+    assert_eq!(session.call(COUNT), "*1 :1");
+}
+
+/// An array that was built by appending is not packed.
+#[test]
+fn packed_array_behaves_like_an_array_of_nodes() {
+    let elements = list(40, ",", |n| format!("{}.1", n % 30));
+    let vector = "A".repeat(4 * 40);
+    let knn = format!("FT.SEARCH i *=>[KNN~1~@v~$v~AS~d] RETURN 2 d first PARAMS 2 v {vector} DIALECT 2");
+    let requests = "JSON.GET k $[3] $[-1] $[38:] $..x $..* $[?(@>28)] $[*][?(@==1.1)] $..[0];JSON.RESP k;\
+        JSON.GET k INDENT > NEWLINE |;JSON.TYPE k $[0];JSON.ARRLEN k;JSON.ARRINDEX k $ 2.1 5;\
+        JSON.NUMINCRBY k $[1,2] 1;JSON.NUMMULTBY k $[0] 2;JSON.ARRPOP k;JSON.ARRPOP k $ 3;JSON.CLEAR k;\
+        JSON.CLEAR k $[4];JSON.ARRTRIM k $ 1 2;JSON.ARRINSERT k $ -1 true;JSON.DEL k $[0];JSON.DEL k $.x;\
+        JSON.SET k $[5] 7;JSON.MERGE k $[1,2] {};JSON.SET k $[0].x 1;FT.SEARCH i @n:[29~30] NOCONTENT;\
+        FT.SEARCH i @first:[0~1] NOCONTENT";
+    let create = "FT.CREATE i ON JSON SCHEMA $ AS n NUMERIC $[0] AS first NUMERIC \
+        $ AS v VECTOR FLAT 6 TYPE FLOAT32 DIM 40 DISTANCE_METRIC L2";
+    let append = format!("JSON.ARRAPPEND k $ {}", elements.replace(',', " "));
+    for request in requests.split(';').chain([knn.as_str()]) {
+        let mut packed = Session::new(&[create, &format!("JSON.SET k $ [{elements}]")]);
+        let mut nodes = Session::new(&[create, "JSON.SET k $ []", &append]);
+        packed.expect("JSON.DEBUG MEMORY k", ":192");
+        for request in [request, "JSON.GET k", COUNT] {
+            assert_eq!(packed.call(request), nodes.call(request), "{request}");
+        }
+    }
+}
+
+#[test]
+fn fpha_rounds_the_arrays_of_numbers_in_the_new_value() {
+    let mut session = Session::new(&[]);
+    let value = r#"{"a":[0.3,3.14159265358979,1],"b":[3.14159265358979,"x",[3.14159265358979]]}"#;
+    for (name, pi) in
+        [("FP64", "3.14159265358979"), ("FP32", "3.1415927"), ("FP16", "3.14"), ("BF16", "3.14")]
+    {
+        session.expect(&format!("JSON.SET k $ {value} FPHA {name}"), "OK");
+        session.expect("JSON.GET k", &format!(r#"{{"a":[0.3,{pi},1.0],"b":[3.14159265358979,"x",[{pi}]]}}"#));
+    }
+    session.expect("JSON.SET k $ [100000] FPHA FP16", "out of range for FP16");
+    session.expect("JSON.ARRAPPEND k $.a 0.123456789012", ":4");
+    session.expect("JSON.GET k $.a[3]", "0.123456789012");
+    let doubles = list(1_536, ",", |n| (1.0 / (n + 3) as f64).to_string());
+    for (option, bytes) in [("", ":12320"), ("FPHA FP32", ":6176"), ("FPHA BF16", ":6176")] {
+        session.call(&format!("JSON.SET k $ [{doubles}] {option}"));
+        session.expect("JSON.DEBUG MEMORY k", bytes);
+    }
 }
