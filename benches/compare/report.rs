@@ -79,11 +79,12 @@ AOF. A replica is the same kind of server as its primary, and shares its core. F
 
 pub const VECTORS: Section = Section {
     title: "Vectors",
-    configuration:
-        "\
+    configuration: "\
 The dataset has 50,000 WordNet definitions, embedded with `all-MiniLM-L6-v2` in 384 dimensions. Each of 500
 queries returns the 10 nearest vectors by cosine, with a pipeline of 50. The churn rows replace each of 8,000
-vectors five times and compare the graph with a new one. The goals came from a prototype with 14,000 vectors.",
+vectors five times and compare the graph with a new one. The goals came from a prototype with 14,000 vectors.
+The `ada-002` rows use generated vectors of 1,536 dimensions that share a large component and a mean, like
+those of that model. They search 2,000 hashes or 1,000 JSON documents for the 4 nearest vectors.",
 };
 
 pub const TEXT: Section = Section {

@@ -1,6 +1,7 @@
 //! `make bench-search`: the query engine and vector sets, on the datasets that `dataset.py` writes. Each
 //! workload runs on one new server after another, and the server may use both cores.
 
+mod ada;
 mod text;
 mod vectors;
 
@@ -33,6 +34,8 @@ pub const WORKLOADS: &[Workload] = &[
     Workload { name: "vectors.hnsw", section: &VECTORS, run: vectors::hnsw },
     Workload { name: "vectors.initial_scan", section: &VECTORS, run: vectors::initial_scan },
     Workload { name: "vectors.flat", section: &VECTORS, run: vectors::flat },
+    Workload { name: "vectors.ada_hashes", section: &VECTORS, run: ada::hashes },
+    Workload { name: "vectors.ada_json", section: &VECTORS, run: ada::json },
     Workload { name: "vectors.vector_set", section: &VECTORS, run: vectors::vector_set },
     Workload { name: "vectors.churn", section: &VECTORS, run: vectors::churn },
     Workload { name: "text.wordnet", section: &TEXT, run: text::wordnet },
@@ -138,6 +141,15 @@ impl Session {
     fn measure_queries(&mut self, name: &str, queries: &[Request], goal: Goal) {
         let best = (0..ROUNDS).map(|_| self.cpu_us_per_request(queries)).fold(f64::NAN, f64::min);
         self.record(name, best, "µs CPU", goal);
+    }
+
+    /// Records the CPU time per write, including the background work that the writes cause.
+    fn measure_writes(&mut self, name: &str, writes: &[Request], goal: Goal) {
+        let cpu_us = self.cpu_us(|session| {
+            session.pipeline(writes);
+            session.wait_until_idle();
+        });
+        self.record(name, cpu_us / writes.len() as f64, "µs CPU", goal);
     }
 
     /// Records the CPU time needed to save, start again and have the index complete.

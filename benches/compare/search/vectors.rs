@@ -110,15 +110,6 @@ impl Session {
         }
     }
 
-    /// Records the CPU time per write, including the background work that the writes cause.
-    fn measure_writes(&mut self, name: &str, writes: &[Request], goal: Goal) {
-        let cpu_us = self.cpu_us(|session| {
-            session.pipeline(writes);
-            session.wait_until_idle();
-        });
-        self.record(name, cpu_us / writes.len() as f64, "µs CPU", goal);
-    }
-
     /// Measures CPU time for most writes and PING for the last ones, because PINGs cost CPU time too.
     fn measure_load(&mut self, name: &str, writes: &[Request], goal: Goal) {
         let (most, last) = writes.split_at(writes.len() - writes.len() / CHANGE_STEP);
