@@ -295,16 +295,17 @@ impl Sim {
         if self.dead.is_some() {
             return;
         }
+        // A machine without power has no configuration to read.
+        let mut groups = vec![self.desired.voters()];
+        for members in self.machines.iter().filter_map(|machine| Some(machine.group.as_ref()?.conf_state())) {
+            groups.push(members.voters.iter().copied().map(MemberId).collect());
+            groups.push(members.voters_outgoing.iter().copied().map(MemberId).collect());
+        }
         for idx in victims {
             self.cut_power(*idx);
             self.witness_has_lost_entries |= self.machines[*idx].kind == MemberKind::Witness;
             let after = 20_000 + self.rng.below(300_000);
             self.schedule(after, SimEvent::Boot(*idx));
-        }
-        let mut groups = vec![self.desired.voters()];
-        for members in self.machines.iter().filter_map(|machine| Some(machine.group.as_ref()?.conf_state())) {
-            groups.push(members.voters.iter().copied().map(MemberId).collect());
-            groups.push(members.voters_outgoing.iter().copied().map(MemberId).collect());
         }
         let is_lost =
             |id: &MemberId| self.machines.iter().any(|m| m.id == Some(*id) && m.disk.written.lost_tail);
