@@ -142,8 +142,16 @@ pub const WRITERS: &[ActorKind] = &[
 ];
 
 /// Actors that do not use the dataset. Only random scenarios have them.
-pub const OTHERS: &[ActorKind] =
-    &[never_waits, large_values, sends_and_closes, short_connections, pub_sub, searches, index_churn];
+pub const OTHERS: &[ActorKind] = &[
+    never_waits,
+    large_values,
+    sends_and_closes,
+    short_connections,
+    pub_sub,
+    searches,
+    embeddings,
+    index_churn,
+];
 
 /// Returns the actors that every scenario has.
 pub fn bystanders(options: &Options) -> Vec<Actor> {
@@ -352,6 +360,23 @@ fn searches(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
     let mut actor = with_documents(stage, "doc:", Actor::sending("searches", lines));
     actor.preloads.insert(0, Preload::new(&format!("FT.CREATE docs PREFIX 1 doc: {SCHEMA}"), 1));
     Some(vec![Actor { rate: Some(stage.draw.within(10..=500)), ..actor }])
+}
+
+/// Replaces unrelated vectors with ones that share a large component, so that the index encodes all again.
+fn embeddings(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    const DIMENSIONS: usize = 64;
+    let indexes = stage.draw.within(500..=30_000);
+    let set =
+        |first: &str| format!("JSON.SET vector:{{i}} $ [{first},0.{{n}}{}]", ",0.5".repeat(DIMENSIONS - 2));
+    // The text is a valid vector. Tabs separate the words of the query, because spaces separate arguments.
+    let query = "?".repeat(4 * DIMENSIONS);
+    let lines =
+        format!("{}; FT.SEARCH vectors *=>[KNN\t4\t@v\t$q] PARAMS 2 q {query} DIALECT 2", set("900.5"));
+    let field = format!("$ AS v VECTOR FLAT 6 TYPE FLOAT32 DIM {DIMENSIONS} DISTANCE_METRIC L2");
+    let create = Preload::new(&format!("FT.CREATE vectors ON JSON PREFIX 1 vector: SCHEMA {field}"), 1);
+    let preloads = vec![create, Preload::new(&set("0.1").replace("{n}", "{i}"), indexes)];
+    let rate = Some(stage.draw.within(10..=500));
+    Some(vec![Actor { indexes, preloads, rate, needs_module: true, ..Actor::sending("embeddings", &lines) }])
 }
 
 fn index_churn(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
