@@ -184,16 +184,17 @@ impl RaftGroup {
         self.timer.favorite.get_or_insert((to, until_tick));
     }
 
-    /// Makes the election timer expire on the next tick if another member campaigns with an older log. That
-    /// member cannot get this one's vote, so waiting for the random part of the timeout would only delay the
-    /// failover.
+    /// Shortens the election timeout if another member campaigns with an older log. That member cannot get
+    /// this one's vote, so the random part of the timeout only has to separate this member from further ones.
     pub(super) fn on_outdated_pre_vote(&mut self) {
         // The last append may have arrived here a little later than at the other member.
         let is_leader_silent = self.raft.raft.election_elapsed as u64 + 2 >= self.election_ticks();
         let is_waiting = self.raft.raft.state == StateRole::Follower && !self.is_election_running();
         if is_waiting && is_leader_silent && !self.cannot_serve() {
-            let timeout_ticks = self.election_timeout_ticks() as usize;
-            self.raft.raft.election_elapsed = self.raft.raft.election_elapsed.max(timeout_ticks);
+            let has_rivals = self.membership.current().voters.len() > 3;
+            let wait_ticks = if has_rivals { self.timing.scale(self.timer.offset_ticks) / 2 } else { 0 };
+            let elapsed = (self.election_timeout_ticks() - wait_ticks) as usize;
+            self.raft.raft.election_elapsed = self.raft.raft.election_elapsed.max(elapsed);
         }
     }
 
