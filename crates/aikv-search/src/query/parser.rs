@@ -48,8 +48,9 @@ pub fn parse(text: &[u8], options: &ParseOptions<'_>) -> Result<Query, ParseErro
     };
     let mut root = root.unwrap_or(Node::new(NodeKind::Empty));
     let knn = parser.knn(&root)?;
-    // As in Redis, a filter that has only stop words does not restrict a KNN clause.
-    if knn.is_some() && root.kind == NodeKind::Empty {
+    // As in Redis, a filter that has only unquoted stop words does not restrict a KNN clause.
+    let has_phrase = || parser.tokens.iter().any(|token| token.kind == TokenKind::Quoted);
+    if knn.is_some() && root.kind == NodeKind::Empty && !has_phrase() {
         root = Node::new(NodeKind::All);
     }
     parser.expect(TokenKind::End)?;

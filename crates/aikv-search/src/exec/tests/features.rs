@@ -245,4 +245,5 @@ fn filter_of_stop_words_does_not_restrict_knn() {
         assert_eq!(db.ranked(db.request_with(&format!("({filter})=>[KNN 1 @v $p]"), &blob(&[0.0]))), "a");
         assert_eq!(db.find(filter), "");
     }
+    assert_eq!(db.ranked(db.request_with("(@t:\"it\")=>[KNN 1 @v $p]", &blob(&[0.0]))), "");
 }
