@@ -22,6 +22,25 @@ pub(super) const NO_SEARCH_THREADS: Option<&str> =
 pub(super) const NO_SEARCH_GC: Option<&str> =
     Some("indexes are updated in place and need no garbage collector");
 pub(super) const NO_SEARCH_TUNING: Option<&str> = Some("AiKv's indexes use other data structures");
+pub(super) const NO_TEMPLATES: Option<&str> = Some("AiKv shares the field names of small hashes by itself");
+pub(super) const NO_FORK_POLICY: Option<&str> = Some("snapshot-method selects how snapshots are taken");
+pub(super) const NO_REPL_COMPRESSION: Option<&str> = Some("the replication stream is not compressed");
+pub(super) const OWN_HOT_KEYS: Option<&str> = Some("use HOTKEYS START or INFO hotkeys");
+pub(super) const ONE_CERTIFICATE: Option<&str> = Some("every client gets the certificate in tls-cert-file");
+pub(super) const ONLY_EMPTY: Option<&str> =
+    Some("AiKv cannot do this, and refuses any value but the default");
+
+/// Accepts only the empty value, for an option that would be dangerous to ignore.
+pub(super) fn refuse(text: &str, reason: &'static str) -> Result<(), &'static str> {
+    if text.is_empty() { Ok(()) } else { Err(reason) }
+}
+
+pub(super) const NO_PEER_NAMES: &str = "AiKv does not check the names in certificates. Give the servers a \
+    CA of their own, so that no other certificate is trusted, and remove this option";
+pub(super) const NO_GROUPS: &str =
+    "AiKv always offers X25519 and P-256 for key exchange. Remove this option if you accept these";
+pub(super) const NO_PRELOAD: &str =
+    "AiKv would start with other data than this file. Run aikv --restore FILE once, and remove this option";
 
 /// Generates `Config` and `OPTIONS` from the given table followed by the ignored options.
 #[rustfmt::skip]
@@ -77,6 +96,9 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Minimum size in bytes of a string that I/O threads send without copying it.
         "min-string-size-avoid-copy-reply-threaded" min_string_size_avoid_copy_reply_threaded: u32 = 65536,
             int(0, INT_MAX), MODIFIABLE | HIDDEN, note: NO_IO_TUNING;
+        /// Interval in microseconds at which connections with priority are polled during heavy load.
+        "priority-preemptive-poll-interval-us" priority_preemptive_poll_interval_us: u32 = 2000,
+            int(0, INT_MAX), MODIFIABLE, note: Some("heartbeats between nodes have their own thread");
     }
     Clients(Scope::Cluster) {
         /// RESP version of new connections.
@@ -91,6 +113,15 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Maximum size in bytes of a corrupt AOF tail that is discarded at startup.
         "aof-load-corrupt-tail-max-size" aof_load_corrupt_tail_max_size: u64 = 0, int(0, LONG_MAX),
             MODIFIABLE, note: Some("repair a corrupt AOF with `aikv --check-aof --fix`");
+        /// Reserve the memory that snapshots without a fork need.
+        "forkless-infrastructure-enabled" forkless_infrastructure_enabled: bool = false, YesNo, MODIFIABLE,
+            note: NO_FORK_POLICY;
+        /// Whether snapshots use a fork.
+        "forkless-policy" forkless_policy: String = "require-fork".to_owned(), TEXT, MODIFIABLE,
+            note: NO_FORK_POLICY;
+        /// RDB file or AOF to load at startup, in place of the files in the data directory.
+        "preload-file" preload_file: String = String::new(),
+            checked("empty", |text| refuse(text, NO_PRELOAD)), MODIFIABLE, note: ONLY_EMPTY;
     }
     Logging(Scope::Node) {
         /// Run a memory test after a crash.
@@ -126,8 +157,31 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Delete the expired keys that SCAN and RANDOMKEY find in a transaction or script.
         "lazyexpire-nested-arbitrary-keys" lazyexpire_nested_arbitrary_keys: bool = true, YesNo,
             MODIFIABLE | HIDDEN, note: Some("AiKv always deletes keys when they expire");
+        /// Number of hot keys to detect (Valkey option).
+        "hotkeys-top-k" hotkeys_top_k: u32 = 0, int(0, INT_MAX), MODIFIABLE, note: OWN_HOT_KEYS;
+        /// Percentage of the accesses that are sampled to detect hot keys.
+        "hotkeys-sampling-percentage" hotkeys_sampling_percentage: u32 = 1, int(1, 100), MODIFIABLE,
+            note: OWN_HOT_KEYS;
+        /// Length in seconds of the period for which hot keys are reported.
+        "hotkeys-window-seconds" hotkeys_window_seconds: u32 = 1, int(1, INT_MAX), MODIFIABLE,
+            note: OWN_HOT_KEYS;
     }
     Types(Scope::Cluster) {
+        /// Minimum number of fields of a hash that is converted to a template. 0 converts none.
+        "hash-min-template-entries" hash_min_template_entries: u64 = 0, int(0, LONG_MAX), MODIFIABLE,
+            note: NO_TEMPLATES;
+        /// Maximum number of fields of a hash that is converted to a template. 0 means no limit.
+        "hash-max-template-entries" hash_max_template_entries: u64 = 0, int(0, LONG_MAX), MODIFIABLE,
+            note: NO_TEMPLATES;
+        /// Like `hash-min-template-entries`, while an RDB file is loaded.
+        "hash-rdb-load-min-template-entries" hash_rdb_load_min_template_entries: u64 = 0, int(0, LONG_MAX),
+            MODIFIABLE, note: NO_TEMPLATES;
+        /// Like `hash-max-template-entries`, while an RDB file is loaded.
+        "hash-rdb-load-max-template-entries" hash_rdb_load_max_template_entries: u64 = 0, int(0, LONG_MAX),
+            MODIFIABLE, note: NO_TEMPLATES;
+        /// Minimum number of keys that must share a template after an RDB file is loaded.
+        "hash-rdb-load-template-disassembly-threshold" hash_rdb_load_template_disassembly_threshold: u64 = 0,
+            int(0, LONG_MAX), MODIFIABLE, note: NO_TEMPLATES;
         /// Number of threads for time series queries that span shards.
         "ts-num-threads" ts_num_threads: u32 = 3, int(1, 16), MODIFIABLE,
             note: Some("time series queries run on the main thread, in time slices");
@@ -147,8 +201,20 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "repl-mptcp" repl_mptcp: bool = false, YesNo, MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
         /// Send the RDB to replicas over a separate connection (Redis option).
         "repl-rdb-channel" repl_rdb_channel: bool = true, YesNo, MODIFIABLE | HIDDEN, note: SINGLE_CONNECTION;
+        /// Compression of the replication stream.
+        "repl-compression" repl_compression: String = "no".to_owned(), TEXT, MODIFIABLE,
+            note: NO_REPL_COMPRESSION;
+        /// Maximum time in milliseconds for which compression delays the replication stream.
+        "repl-compression-max-latency" repl_compression_max_latency: u32 = 100, int(0, INT_MAX), MODIFIABLE,
+            note: NO_REPL_COMPRESSION;
+        /// Slow down writes while a replica falls behind.
+        "repl-throttling-enabled" repl_throttling_enabled: bool = false, YesNo, MODIFIABLE,
+            note: Some("a replica that exceeds its output buffer limit resyncs");
     }
     Cluster(Scope::Node) {
+        /// Rank of this replica in an automatic failover.
+        "cluster-replica-priority" cluster_replica_priority: u32 = 0, int(0, UINT_MAX), MODIFIABLE,
+            note: Some("any replica that has every committed write can be elected");
         /// File in which a node stores its cluster configuration.
         "cluster-config-file" cluster_config_file: String = "nodes.conf".to_owned(), TEXT, IMMUTABLE,
             note: Some("the topology is stored in the `cluster` directory inside the data directory");
@@ -339,6 +405,9 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Apply the restrictions of indexes on disk.
         "search-_simulate-in-flex" search_simulate_in_flex: bool = false, YesNo, MODIFIABLE,
             note: NO_SEARCH_TUNING;
+        /// Upper limit in milliseconds for the timeout of a query that runs on the main thread.
+        "search-_max-foreground-timeout-limit" search_max_foreground_timeout_limit: u64 = 60_000,
+            int(0, LONG_MAX), MODIFIABLE, note: NO_SEARCH_THREADS;
         /// Path of a library with scorers and query expanders.
         "search-ext-load" search_ext_load: String = String::new(), TEXT, IMMUTABLE | ALLOW_SAME_VALUE,
             note: NO_MODULES;
@@ -347,6 +416,20 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
             note: Some("Chinese text is indexed without a dictionary");
     }
     Tls(Scope::Node) {
+        /// Names of which the certificate of another server must have one.
+        "tls-expected-peer-name" tls_expected_peer_name: String = String::new(),
+            checked("empty", |text| refuse(text, NO_PEER_NAMES)), MODIFIABLE, note: ONLY_EMPTY;
+        /// Allowed groups for key exchange.
+        "tls-groups" tls_groups: String = String::new(), checked("empty", |text| refuse(text, NO_GROUPS)),
+            MODIFIABLE, note: ONLY_EMPTY;
+        /// Second server certificate, for clients that support its algorithm.
+        "tls-alt-cert-file" tls_alt_cert_file: String = String::new(), TEXT, MODIFIABLE,
+            note: ONE_CERTIFICATE;
+        /// Private key file for `tls-alt-cert-file`.
+        "tls-alt-key-file" tls_alt_key_file: String = String::new(), TEXT, MODIFIABLE, note: ONE_CERTIFICATE;
+        /// Passphrase for `tls-alt-key-file`.
+        "tls-alt-key-file-pass" tls_alt_key_file_pass: Secret = Secret::default(), TEXT,
+            MODIFIABLE | SENSITIVE, note: ONE_CERTIFICATE;
         /// File with Diffie-Hellman parameters.
         "tls-dh-params-file" tls_dh_params_file: String = String::new(), TEXT, MODIFIABLE | VOLATILE,
             apply: ApplyHook::Tls, note: NO_DH;
@@ -355,6 +438,9 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
             note: NO_SESSIONS;
     }
     Lua(Scope::Cluster) {
+        /// Memory limit for cached EVAL scripts. 0 means no limit.
+        "maxmemory-scripts" maxmemory_scripts: MemoryOrPercent = MemoryOrPercent::Bytes(0), SizeOrPercent,
+            MODIFIABLE, note: Some("the cache keeps a fixed number of EVAL scripts, within lua-memory-limit");
         /// Give scripts access to deprecated Lua functions.
         "lua-enable-deprecated-api" lua_enable_deprecated_api: bool = false, YesNo, MODIFIABLE | HIDDEN,
             aliases: &["lua-enable-insecure-api"],

@@ -158,6 +158,27 @@ impl Config {
         Ok(())
     }
 
+    /// Checks that `cluster-bus-port-protected-mode` lets this server be a cluster node.
+    ///
+    /// # Errors
+    /// Fails if the option is set without `tls-cluster`.
+    pub fn check_bus_protection(&self) -> Result<(), data_files::Conflict> {
+        if self.cluster_bus_port_protected_mode && !self.tls_cluster {
+            let reason = "with cluster-bus-port-protected-mode, a cluster node requires tls-cluster yes";
+            return Err(data_files::Conflict { option: "tls-cluster", reason: reason.to_owned() });
+        }
+        Ok(())
+    }
+
+    /// Checks the rules between options that both the start and CONFIG SET must keep.
+    fn check_combination(&self) -> Result<(), data_files::Conflict> {
+        if self.cluster_enabled {
+            self.check_bus_protection()?;
+        }
+        self.check_distinct_files()?;
+        self.check_tier()
+    }
+
     fn check_tier(&self) -> Result<(), data_files::Conflict> {
         const MIN_TIER_BYTES: u64 = 16 << 20;
         let reason = match self.tier_max_size {
@@ -271,11 +292,9 @@ impl Config {
             }
         }
         next.expand_dir();
-        next.check_distinct_files().and_then(|()| next.check_tier()).map_err(|conflict| {
-            SetError::Failed {
-                option: pairs.first().map_or_else(|| conflict.option.to_owned(), |(name, _)| lossy(name)),
-                reason: conflict.reason,
-            }
+        next.check_combination().map_err(|conflict| SetError::Failed {
+            option: pairs.first().map_or_else(|| conflict.option.to_owned(), |(name, _)| lossy(name)),
+            reason: conflict.reason,
         })?;
         *self = next;
         Ok(pending)

@@ -224,7 +224,6 @@ impl Loader {
             );
         }
         config.check_service_ports()?;
-        config.check_tier()?;
         if config.cluster_enabled && config.replicaof.is_some() {
             return reject("replicaof", "replicaof directive not allowed in cluster mode");
         }
@@ -235,7 +234,7 @@ impl Loader {
                  load an RDB file, run aikv --restore FILE",
             );
         }
-        config.check_distinct_files()
+        config.check_combination()
     }
 
     /// Checks `cluster-seeds` and the other options that let nodes form a cluster automatically.

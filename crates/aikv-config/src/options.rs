@@ -164,7 +164,8 @@ options_with_ignored! {
         "dbfilename" dbfilename: String = "dump.rdb".to_owned(), checked("a file name", db_file_name),
             MODIFIABLE | PROTECTED, apply: ApplyHook::Dir;
         /// Compress long strings in RDB files.
-        "rdbcompression" rdbcompression: bool = true, YesNo, MODIFIABLE;
+        /// Valkey's values `lzf`, `lz4` and `zstd` mean `yes`.
+        "rdbcompression" rdbcompression: bool = true, YesNoOr(&["lzf", "lz4", "zstd"], true), MODIFIABLE;
         /// Write a checksum at the end of RDB files and verify it when loading.
         "rdbchecksum" rdbchecksum: bool = true, YesNo, IMMUTABLE;
         /// RDB format version to write: 0 for automatic, or a fixed version.
@@ -738,6 +739,8 @@ options_with_ignored! {
         /// 0 uses the client port plus 43672, or plus 10000 if that would exceed 65535 or
         /// `cluster-announce-bus-port` is set.
         "cluster-port" cluster_port: u16 = 0, int(0, 65535), IMMUTABLE;
+        /// Refuse to run as a cluster node without `tls-cluster`.
+        "cluster-bus-port-protected-mode" cluster_bus_port_protected_mode: bool = false, YesNo, MODIFIABLE;
         /// IP address that this node announces to the cluster. Empty detects it automatically.
         "cluster-announce-ip" cluster_announce_ip: String = String::new(),
             checked("an address", address), MODIFIABLE, apply: ApplyHook::Cluster;
@@ -774,7 +777,9 @@ options_with_ignored! {
         /// Minimum number of replicas that a primary keeps during replica migration.
         "cluster-migration-barrier" cluster_migration_barrier: u32 = 1, int(0, INT_MAX), MODIFIABLE;
         /// Prevent this replica from failing over automatically.
-        "cluster-replica-no-failover" cluster_replica_no_failover: bool = false, YesNo, MODIFIABLE,
+        /// Valkey's value `if-empty` means `no`, because only a replica with all data can be elected.
+        "cluster-replica-no-failover" cluster_replica_no_failover: bool = false,
+            YesNoOr(&["if-empty"], false), MODIFIABLE,
             aliases: &["cluster-slave-no-failover"], apply: ApplyHook::Cluster;
         /// Time in milliseconds after which CLUSTER FAILOVER gives up and returns an error. The time grows
         /// in proportion to `cluster-election-timeout`.

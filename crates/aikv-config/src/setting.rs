@@ -203,6 +203,29 @@ impl Setting<bool> for YesNo {
     }
 }
 
+/// Like [`YesNo`], but also accepts some names that other servers use, which all stand for the given value.
+pub(super) struct YesNoOr(pub &'static [&'static str], pub bool);
+
+impl Setting<bool> for YesNoOr {
+    fn parse(&self, args: &[&[u8]], old: &bool, occurrence: Occurrence) -> Result<bool, ValueError> {
+        let arg = single(args)?;
+        let is_synonym = self.0.iter().any(|name| arg.eq_ignore_ascii_case(name.as_bytes()));
+        if is_synonym { Ok(self.1) } else { YesNo.parse(args, old, occurrence) }
+    }
+
+    fn show(&self, value: &bool) -> String {
+        YesNo.show(value)
+    }
+
+    fn literal(&self, value: &bool) -> TomlValue {
+        YesNo.literal(value)
+    }
+
+    fn describe(&self) -> String {
+        YesNo.describe()
+    }
+}
+
 /// C's `INT_MAX`, the upper bound of many options.
 pub(super) const INT_MAX: i128 = i32::MAX as i128;
 /// C's `UINT_MAX`.

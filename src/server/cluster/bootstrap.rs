@@ -52,6 +52,7 @@ impl Server {
         &mut self,
         source: ClusterModeSource,
     ) -> Result<NodeBootstrap, String> {
+        self.config.check_bus_protection().map_err(|conflict| conflict.reason)?;
         let is_configured = source == ClusterModeSource::Config;
         let was_node = node_file::has_node_file(identifying_port(&self.config, &self.env.process));
         let dir = node_file::lock_node_dir(identifying_port(&self.config, &self.env.process), is_configured);

@@ -74,6 +74,30 @@ fn acl_rules_of_peers_are_accepted_unless_they_cannot_be_enforced() {
     assert!(errors.contains("users.acl:1: AiKv cannot limit a user to some databases"), "{errors}");
 }
 
+/// These options of Redis 8.10 and Valkey 9.2 are taken from their documentation, not from a running server.
+#[test]
+fn options_of_newer_releases_are_accepted_unless_they_protect_something() {
+    let lines = "hash-min-template-entries 4\nforkless-policy prefer-forkless\nrepl-compression lz4\n\
+        rdbcompression zstd\ncluster-replica-no-failover if-empty\ncluster-bus-port-protected-mode yes\n\
+        tls-expected-peer-name \"\"\n";
+    let dir = dir_with(&[("a.conf", lines)]);
+    let server = start(dir.path(), aikv(&["a.conf"], &[]));
+    let mut client = server.connect();
+    assert!(server.log().contains("repl-compression: accepted but ignored"), "{}", server.log());
+    assert_eq!(get(&mut client, "rdbcompression"), "yes");
+    assert_eq!(get(&mut client, "cluster-replica-no-failover"), "no");
+    assert!(client.line("CLUSTER ADDSLOTS 1").text().contains("requires tls-cluster yes"));
+    for (option, value, reason) in [
+        ("--cluster-enabled", "yes", "requires tls-cluster yes"),
+        ("--tls-expected-peer-name", "node.example", "does not check the names"),
+        ("--tls-groups", "P-521", "always offers"),
+        ("--preload-file", "rdb:/backup.rdb", "aikv --restore"),
+    ] {
+        let errors = failure(dir.path(), aikv(&["a.conf", option, value], &[]));
+        assert!(errors.contains(reason), "{errors}");
+    }
+}
+
 #[test]
 fn only_built_in_modules_can_be_named() {
     let dir = dir_with(&[]);
