@@ -72,7 +72,7 @@ impl Fixture {
             assert_eq!(self.set("new", i, options), "+OK\r\n");
         }
         let used = aikv_sys::alloc::used_memory();
-        let limit = self.server.config.maxmemory as usize;
+        let limit = self.server.config.maxmemory.bytes() as usize;
         assert!(used < limit + 20 * VALUE_BYTES, "{used} of {limit}");
         assert!(self.server.keyspace.stats.evicted >= 350, "{}", self.server.keyspace.stats.evicted);
     }

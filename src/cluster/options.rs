@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// unknown command as a divergence.
 const RECORD_PREFIX: [&[u8]; 3] = [b"REPLCONF", b"ACK", b"aikv-options"];
 
-/// The values of options by name, as CONFIG GET returns them.
+/// The values of options by name, as CONFIG SET takes them.
 #[derive(Clone, Default)]
 pub(crate) struct OptionValues(BTreeMap<Vec<u8>, Vec<u8>>);
 
@@ -34,7 +34,7 @@ impl OptionValues {
 
     /// Records the value that `option` has in `config`.
     pub(crate) fn insert(&mut self, option: &OptionSpec, config: &Config) {
-        self.0.insert(option.name.into(), option.value(config).bytes());
+        self.0.insert(option.name.into(), option.value(config).text().into_bytes());
     }
 
     pub(crate) fn remove(&mut self, option: &OptionSpec) {
@@ -71,7 +71,7 @@ impl ClusterOptions {
                 log::warn!("Ignoring the replicated option {}. Upgrade this node", name.escape_ascii());
                 continue;
             };
-            let own = option.value(&self.configured).bytes();
+            let own = option.value(&self.configured).text().into_bytes();
             if own != *value && old.0.get(name) != Some(value) {
                 let (name, value, own) = (option.name, value.escape_ascii(), own.escape_ascii());
                 log::warn!(
@@ -95,5 +95,20 @@ impl ClusterOptions {
             values.insert(option, &self.configured);
         }
         values
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::config_with;
+
+    #[test]
+    fn percentage_of_memory_is_replicated_and_restored_as_a_percentage() {
+        let (mut options, mut values) = (ClusterOptions::default(), OptionValues::default());
+        options.set_configured(&config_with(&[("maxmemory", "50%")]));
+        values.insert(lookup(b"maxmemory").unwrap(), &config_with(&[("maxmemory", "75%")]));
+        assert_eq!(options.replace(values).0[&b"maxmemory"[..]], b"75%");
+        assert_eq!(options.replace(OptionValues::default()).0[&b"maxmemory"[..]], b"50%");
     }
 }

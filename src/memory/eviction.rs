@@ -133,7 +133,7 @@ impl EvictionState {
     /// Returns the excess up to which this round waits for the search indexes. A sweep can take seconds, in
     /// which writes would otherwise add any amount of data.
     fn update_tolerated_excess(&mut self, excess_bytes: usize, config: &Config) -> usize {
-        let max_bytes = config.maxmemory as usize;
+        let max_bytes = config.maxmemory.bytes() as usize;
         let lowest_bytes = self.lowest_bytes.unwrap_or(usize::MAX).min(max_bytes + excess_bytes);
         self.lowest_bytes = Some(lowest_bytes);
         (lowest_bytes + lowest_bytes / GROWTH_DIVISOR).saturating_sub(max_bytes)

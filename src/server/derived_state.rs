@@ -39,7 +39,7 @@ impl Server {
             (AdmissionFlags::NO_CLUSTER, self.cluster.is_waiting_for_cluster()),
             (AdmissionFlags::CLUSTER, self.cluster.is_enabled()),
             (AdmissionFlags::ASYNC_LOADING, self.lifecycle.is_async_loading()),
-            (AdmissionFlags::MEMORY, self.config.maxmemory > 0 && !self.ignores_maxmemory()),
+            (AdmissionFlags::MEMORY, self.config.maxmemory.bytes() > 0 && !self.ignores_maxmemory()),
             (AdmissionFlags::DISK, self.persistence.should_reject_writes(&self.config)),
             (AdmissionFlags::DISK, self.cluster.is_out_of_space()),
             (AdmissionFlags::PAUSE, self.lifecycle.current_pause().is_some()),

@@ -24,7 +24,7 @@ impl Server {
     #[inline]
     pub(super) fn perform_evictions(&mut self) -> MemoryStatus {
         self.keyspace.track_usage_between_commands();
-        if aikv_sys::alloc::used_memory() as u64 <= self.config.maxmemory {
+        if aikv_sys::alloc::used_memory() as u64 <= self.config.maxmemory.bytes() {
             self.memory.eviction.mark_within_limit(&self.time.clock);
             return MemoryStatus::Available;
         }
@@ -47,7 +47,7 @@ impl Server {
 
     /// Returns true if commands that need memory must wait for freezing or eviction.
     pub(super) fn is_making_room(&self) -> bool {
-        let max_excess_bytes = self.config.maxmemory as usize / MAX_EXCESS_DIVISOR;
+        let max_excess_bytes = self.config.maxmemory.bytes() as usize / MAX_EXCESS_DIVISOR;
         self.keyspace.is_making_room()
             || (self.is_evicting_in_background() && self.keyspace.excess_bytes(0) > max_excess_bytes)
     }

@@ -27,7 +27,7 @@ impl Server {
             }
         }
         self.leave_unit();
-        if self.config.maxmemory > 0 {
+        if self.config.maxmemory.bytes() > 0 {
             self.memory.eviction.schedule_eviction();
         }
     }

@@ -153,7 +153,7 @@ fn load_copy(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Server, S
         rdbcompression: config.rdbcompression,
         lua_memory_limit: config.lua_memory_limit,
         // The data may not fit in memory otherwise. Nothing is evicted, because the policy is the default.
-        maxmemory: if config.has_cold_values() { config.maxmemory } else { 0 },
+        maxmemory: if config.has_cold_values() { config.maxmemory } else { Default::default() },
         value_compression: config.value_compression,
         tier_max_size: config.tier_max_size,
         tier_dir: config.tier_path().to_string_lossy().into_owned(),

@@ -85,7 +85,7 @@ fn examples_in_shipped_configs_are_valid() {
     };
     for text in [SHIPPED, PACKAGED] {
         let config = load(&text.lines().map(uncomment).collect::<Vec<_>>().join("\n")).unwrap();
-        assert_eq!((config.maxmemory, config.tls_port), (2 << 30, 6380));
+        assert_eq!((config.maxmemory.bytes(), config.tls_port), (2 << 30, 6380));
     }
 }
 

@@ -265,7 +265,7 @@ AIKV_OPTION. Arguments override the environment, which overrides the file. Commo
   --data-dir DIR              Directory for RDB and AOF files
   --loglevel LEVEL            error, warn, info, debug or trace
   --requirepass SECRET        Password for the default user
-  --maxmemory SIZE            Memory limit, such as 512mb or 2gb
+  --maxmemory SIZE            Memory limit, such as 512mb, 2gb or 75%
   --maxmemory-policy POLICY   At the limit, noeviction rejects writes and allkeys-lru evicts keys
   --value-compression yes     Compress idle values
   --tier-max-size SIZE        Move the values that do not fit in maxmemory to disk, up to this size

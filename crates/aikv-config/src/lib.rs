@@ -44,7 +44,7 @@ pub use options::Config;
 pub use options::OPTIONS;
 pub use process::OomClass;
 pub use rewrite::RewriteScope;
-pub use setting::{Choice, MemoryOrPercent, Secret, TomlValue};
+pub use setting::{Choice, Maxmemory, MemoryOrPercent, Secret, TomlValue, host_memory_bytes};
 pub(crate) use setting::{Occurrence, ValueError};
 pub use spec::*;
 
@@ -183,7 +183,7 @@ impl Config {
         const MIN_TIER_BYTES: u64 = 16 << 20;
         let reason = match self.tier_max_size {
             1..MIN_TIER_BYTES => "the disk tier needs at least 16mb. Raise tier-max-size, or set it to 0",
-            1.. if self.maxmemory == 0 => {
+            1.. if self.maxmemory.bytes() == 0 => {
                 "the disk tier requires a memory limit. Set maxmemory, or set tier-max-size to 0"
             }
             _ => return Ok(()),
@@ -460,7 +460,7 @@ mod tests {
             applies,
             [(ApplyHook::Maxmemory, "maxmemory"), (ApplyHook::Save, "save"), (ApplyHook::Hz, "hz")]
         );
-        assert_eq!((config.maxmemory, config.hz, config.timeout), (1 << 20, 500, 5));
+        assert_eq!((config.maxmemory.bytes(), config.hz, config.timeout), (1 << 20, 500, 5));
         assert_eq!(value(&config, "save"), "3000 5");
         config.set(&[(b"save", b"")]).unwrap();
         assert_eq!(value(&config, "save"), "");

@@ -366,7 +366,7 @@ impl Config {
 
     /// Returns a warning if `maxmemory` is too small to be intended.
     pub fn maxmemory_warning(&self) -> Option<String> {
-        let bytes = self.maxmemory;
+        let bytes = self.maxmemory.bytes();
         (1..MIN_PLAUSIBLE_MAXMEMORY).contains(&bytes).then(|| {
             format!("a limit of {bytes} bytes leaves no room for keys. Use a unit, as in 512mb or 2gb")
         })

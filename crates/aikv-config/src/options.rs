@@ -361,7 +361,9 @@ options_with_ignored! {
     }
     Memory(Scope::Cluster) {
         /// Memory limit, enforced according to `maxmemory-policy`. 0 means no limit.
-        "maxmemory" maxmemory: u64 = 0, Memory { min: 0, max: u64::MAX }, MODIFIABLE,
+        /// A percentage refers to the container's limit, or else to the machine's memory. Each node of a
+        /// cluster computes its own size, which CONFIG GET returns.
+        "maxmemory" maxmemory: Maxmemory = Maxmemory::from_bytes(0), SizeOrHostPercent, MODIFIABLE,
             apply: ApplyHook::Maxmemory;
         /// Which keys to evict when `maxmemory` is reached.
         /// With `noeviction`, commands that need more memory are rejected instead.

@@ -3,10 +3,13 @@
 //! the `compound` module.
 
 use super::text;
+use aikv_sys::process::total_system_memory;
+use aikv_sys::util::cgroup;
 use aikv_sys::util::memsize::parse_memory;
 use aikv_sys::util::num::{parse_f64, parse_i64};
 use std::fmt::{self, Display};
 use std::path::{Component, Path, PathBuf};
+use std::sync::LazyLock;
 
 /// Parses and prints option values of type `V`. Each entry of the option table contains a `Setting` that
 /// carries the bounds, while the `Config` field holds the plain value.
@@ -26,11 +29,11 @@ pub(super) trait Setting<V> {
         Ok(std::mem::replace(value, new) != *value)
     }
 
-    /// Formats the value for CONFIG GET.
+    /// Formats the value as text that [`Setting::parse`] accepts.
     fn show(&self, value: &V) -> String;
 
-    /// Returns the exact bytes of the value. Unlike [`Setting::show`], this preserves bytes that are not
-    /// valid UTF-8.
+    /// Formats the value for CONFIG GET. Unlike [`Setting::show`], this preserves bytes that are not valid
+    /// UTF-8.
     fn bytes(&self, value: &V) -> Vec<u8> {
         self.show(value).into_bytes()
     }
@@ -58,7 +61,7 @@ pub(super) trait Setting<V> {
 pub trait OptionValue {
     /// Formats the value as text.
     fn text(&self) -> String;
-    /// Formats the value for CONFIG GET. The result differs from that of `text` only for a password.
+    /// Formats the value for CONFIG GET. This differs from `text` only for a password and `maxmemory`.
     fn bytes(&self) -> Vec<u8>;
     /// Converts the value for a TOML file.
     fn literal(&self) -> TomlValue;
@@ -460,6 +463,80 @@ impl Setting<MemoryOrPercent> for SizeOrPercent {
 
     fn describe(&self) -> String {
         "bytes with an optional unit, or a percentage of maxmemory such as 5%".to_owned()
+    }
+}
+
+/// Returns the memory of the machine or the limit of the container, whichever is lower. Reads them once.
+pub fn host_memory_bytes() -> u64 {
+    static BYTES: LazyLock<u64> = LazyLock::new(|| {
+        let limit = cgroup::memory_limit(|path| std::fs::read_to_string(path).ok());
+        total_system_memory().min(limit.unwrap_or(u64::MAX))
+    });
+    *BYTES
+}
+
+/// The value of `maxmemory`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Maxmemory {
+    bytes: u64,
+    /// The percentage of [`host_memory_bytes`] from which `bytes` was computed, if any.
+    percent: Option<u8>,
+}
+
+impl Maxmemory {
+    /// Creates a fixed limit.
+    pub const fn from_bytes(bytes: u64) -> Maxmemory {
+        Maxmemory { bytes, percent: None }
+    }
+
+    /// Returns the limit on this machine. 0 means no limit.
+    #[inline]
+    pub const fn bytes(self) -> u64 {
+        self.bytes
+    }
+}
+
+/// Parses a [`Maxmemory`]. Only CONFIG GET shows a percentage as bytes.
+pub(super) struct SizeOrHostPercent;
+
+const ANY_SIZE: Memory = Memory { min: 0, max: u64::MAX };
+
+impl Setting<Maxmemory> for SizeOrHostPercent {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        old: &Maxmemory,
+        occurrence: Occurrence,
+    ) -> Result<Maxmemory, ValueError> {
+        if !single(args)?.ends_with(b"%") {
+            return ANY_SIZE.parse(args, &old.bytes, occurrence).map(Maxmemory::from_bytes);
+        }
+        Ok(match SizeOrPercent.parse(args, &MemoryOrPercent::Bytes(0), occurrence)? {
+            MemoryOrPercent::Bytes(bytes) => Maxmemory::from_bytes(bytes),
+            MemoryOrPercent::Percent(percent) => {
+                Maxmemory { bytes: host_memory_bytes() * u64::from(percent) / 100, percent: Some(percent) }
+            }
+        })
+    }
+
+    fn show(&self, value: &Maxmemory) -> String {
+        value.percent.map_or_else(|| value.bytes.to_string(), |percent| format!("{percent}%"))
+    }
+
+    fn bytes(&self, value: &Maxmemory) -> Vec<u8> {
+        value.bytes.to_string().into_bytes()
+    }
+
+    fn literal(&self, value: &Maxmemory) -> TomlValue {
+        value.percent.map_or_else(|| bytes_literal(value.bytes), |_| TomlValue::Text(self.show(value)))
+    }
+
+    fn conf(&self, value: &Maxmemory) -> Vec<String> {
+        value.percent.map_or_else(|| ANY_SIZE.conf(&value.bytes), |_| vec![self.show(value)])
+    }
+
+    fn describe(&self) -> String {
+        "bytes with an optional unit (kb, mb, gb), or a percentage such as 75%".to_owned()
     }
 }
 

@@ -16,10 +16,7 @@
 //! reply with the budget error. So in a read-only command, a callback that has no way to return an error can
 //! simply stop when the budget is exceeded.
 
-use aikv_config::Config;
-use aikv_sys::process::total_system_memory;
-use aikv_sys::util::cgroup;
-use std::sync::LazyLock;
+use aikv_config::{Config, host_memory_bytes};
 
 pub use aikv_sys::alloc::ledger::TemporaryMemory;
 pub use aikv_sys::budget::{Budget, BudgetLimits, Exceeded};
@@ -30,20 +27,12 @@ pub const BYTES_PER_STEP: usize = 16;
 /// propagated command and in the replication stream.
 pub const COPIES_OF_A_WRITE: usize = 4;
 
-/// Returns the memory of the machine or the limit of the container, whichever is lower. Reads them once.
-pub fn host_memory_bytes() -> u64 {
-    static BYTES: LazyLock<u64> = LazyLock::new(|| {
-        let limit = cgroup::memory_limit(|path| std::fs::read_to_string(path).ok());
-        total_system_memory().min(limit.unwrap_or(u64::MAX))
-    });
-    *BYTES
-}
-
 /// Scales a buffer limit that suits 2 GiB of memory down to this server's memory, by up to 8 times. That
 /// memory is at most twice `maxmemory`, as the guides recommend.
 pub fn scale_buffer(config: &Config, bytes: usize) -> usize {
     const FULL_SIZE_MIB: u64 = 2048;
-    let allowed = if config.maxmemory == 0 { u64::MAX } else { config.maxmemory.saturating_mul(2) };
+    let allowed =
+        if config.maxmemory.bytes() == 0 { u64::MAX } else { config.maxmemory.bytes().saturating_mul(2) };
     let memory_mib = (host_memory_bytes().min(allowed) >> 20).clamp(FULL_SIZE_MIB / 8, FULL_SIZE_MIB);
     (bytes as u64 * memory_mib / FULL_SIZE_MIB) as usize
 }

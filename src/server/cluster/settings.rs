@@ -63,7 +63,7 @@ pub(crate) fn adopt_options(server: &mut Server, values: OptionValues) {
 /// Sets the options one by one, so that a value that this node rejects does not affect the others.
 fn put_into_effect(server: &mut Server, values: &OptionValues) {
     for (name, value) in values.iter() {
-        if lookup(name).is_some_and(|option| option.value(&server.config).bytes() != value)
+        if lookup(name).is_some_and(|option| option.value(&server.config).text().as_bytes() != value)
             && let Err(error) =
                 set_options(server, &[(name, value)], ConfigCaller { local: true, loading: false })
         {

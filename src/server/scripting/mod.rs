@@ -147,7 +147,7 @@ impl Server {
 
     /// Returns true if memory usage exceeded `maxmemory` when the current command started.
     fn is_out_of_memory(&self) -> bool {
-        self.config.maxmemory > 0 && self.memory.eviction.out_of_memory
+        self.config.maxmemory.bytes() > 0 && self.memory.eviction.out_of_memory
     }
 
     // ---- Execution ----

@@ -100,7 +100,7 @@ fn exec(server: &mut Server, lines: &[&str]) -> Result<(), Rejection> {
 #[test]
 fn only_primary_evicts_keys() {
     let mut server = node();
-    server.config.maxmemory = 1;
+    server.config.maxmemory = aikv_config::Maxmemory::from_bytes(1);
     server.config.replica_ignore_maxmemory = false;
     for is_replica in [false, true] {
         server.lifecycle.set_replica(is_replica);

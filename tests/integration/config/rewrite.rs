@@ -123,3 +123,25 @@ fn startup_removes_files_of_interrupted_rewrites() {
     let _server = start(dir.path(), aikv(&["a.conf"], &[]));
     assert_eq!(stale.map(|name| dir.path().join(name).exists()), [false, false]);
 }
+
+#[test]
+fn maxmemory_as_a_percentage_is_shown_in_bytes_and_rewritten_as_given() {
+    let share = |percent: u64| (aikv_config::host_memory_bytes() * percent / 100).to_string();
+    for (name, text) in [("a.conf", "maxmemory 50%\n"), ("a.toml", "[memory]\nmaxmemory = \"50%\"\n")] {
+        let dir = dir_with(&[(name, text)]);
+        let server = start(dir.path(), aikv(&[name], &[]));
+        let mut client = server.connect();
+        assert_eq!(get(&mut client, "maxmemory"), share(50));
+        assert_eq!(client.info("maxmemory"), share(50));
+        run_ok(&mut client, "CONFIG REWRITE");
+        assert!(read(&dir, name).contains(text), "{}", read(&dir, name));
+        assert!(client.line("CONFIG SET maxmemory 101%").text().contains("less or equal to 100"));
+        run_ok(&mut client, "CONFIG SET maxmemory 60%");
+        run_ok(&mut client, "CONFIG REWRITE");
+        assert!(read(&dir, name).contains(&text.replace("50", "60")), "{}", read(&dir, name));
+    }
+    for command in [aikv(&["--maxmemory", "70%"], &[]), aikv(&[], &[("AIKV_MAXMEMORY", "70%")])] {
+        let dir = dir_with(&[]);
+        assert_eq!(get(&mut start(dir.path(), command).connect(), "maxmemory"), share(70));
+    }
+}

@@ -46,7 +46,7 @@ impl BackpressureLimits {
     /// Returns `None` if an option asks for slow readers to be disconnected instead.
     pub fn from_config(config: &Config) -> Option<BackpressureLimits> {
         let BufferLimit { hard, soft, .. } = config.client_output_buffer_limit.normal;
-        let total_output_bytes = match config.maxmemory {
+        let total_output_bytes = match config.maxmemory.bytes() {
             0 => UNLIMITED_BYTES,
             max => (max / MAXMEMORY_DIVISOR) as usize,
         };

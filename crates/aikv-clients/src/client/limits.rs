@@ -177,7 +177,7 @@ pub fn client_memory_max(config: &Config) -> u64 {
     let max = match config.maxmemory_clients {
         MemoryOrPercent::Bytes(bytes) => bytes,
         MemoryOrPercent::Percent(percent) => {
-            (u128::from(config.maxmemory) * u128::from(percent) / 100) as u64
+            (u128::from(config.maxmemory.bytes()) * u128::from(percent) / 100) as u64
         }
     };
     if max == 0 { 0 } else { max.max(MIN_CLIENT_MEMORY_LIMIT) }

@@ -113,7 +113,7 @@ fn object_refcount(ctx: &mut Ctx<'_>) -> CmdResult {
     // A shared object has no access time of its own, so Redis shares nothing when it evicts by LRU or LFU.
     let is_lru_or_lfu =
         matches!(ctx.config.maxmemory_policy, AllkeysLfu | AllkeysLru | VolatileLfu | VolatileLru);
-    let shared = ctx.config.maxmemory == 0 || !is_lru_or_lfu;
+    let shared = ctx.config.maxmemory.bytes() == 0 || !is_lru_or_lfu;
     if let Some(count) =
         inspect(ctx, |entry| if shared && entry.hot().is_some_and(is_small) { SHARED_REFCOUNT } else { 1 })
     {

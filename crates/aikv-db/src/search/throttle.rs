@@ -4,8 +4,8 @@
 //! documents without passing that check. Indexing therefore pauses. Leaving documents out instead would make
 //! results depend on the memory of a node.
 
-use crate::budget::host_memory_bytes;
 use aikv_config::Config;
+use aikv_config::host_memory_bytes;
 use aikv_sys::alloc::used_memory;
 
 /// Indexing may exceed the limit by this fraction, but at least by `MIN_HEADROOM_BYTES`. A full server must
@@ -39,8 +39,11 @@ impl Throttle {
         Throttle { is_enabled: true, limit_bytes: usize::MAX, headroom_bytes: 0, overdraft_bytes: 0 };
 
     pub(super) fn configure(&mut self, config: &Config, uncounted_bytes: usize) {
-        let max_bytes =
-            if config.maxmemory == 0 { host_memory_bytes() / 3 * 2 } else { config.maxmemory } as usize;
+        let max_bytes = if config.maxmemory.bytes() == 0 {
+            host_memory_bytes() / 3 * 2
+        } else {
+            config.maxmemory.bytes()
+        } as usize;
         self.is_enabled = config.search_indexing;
         self.limit_bytes = max_bytes.saturating_add(uncounted_bytes);
         self.headroom_bytes = (max_bytes / HEADROOM_DIVISOR).max(MIN_HEADROOM_BYTES);

@@ -110,7 +110,7 @@ impl Server {
     /// Returns true if `more_bytes` of an import fit within `maxmemory`, and logs the reason if not.
     /// An import never evicts keys, and leaves some memory for the writes to this node's own slots.
     fn check_import_memory(&mut self, id: MigrationId, more_bytes: usize) -> bool {
-        let maxmemory = self.config.maxmemory as usize;
+        let maxmemory = self.config.maxmemory.bytes() as usize;
         let spare_bytes = maxmemory / 100 * (100 - IMPORT_MEMORY_PERCENT);
         let fits = self.keyspace.has_room(more_bytes + spare_bytes, Eviction::Forbidden);
         if !fits {

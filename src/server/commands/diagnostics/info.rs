@@ -266,7 +266,7 @@ fn memory(s: &Server, f: &mut Fields) {
     f.size("used_memory_vm_total", eval + functions);
     f.add("used_memory_functions", functions_bytes);
     f.size("used_memory_scripts", scripts_bytes + functions_bytes);
-    f.size("maxmemory", s.config.maxmemory);
+    f.size("maxmemory", s.config.maxmemory.bytes());
     f.add("maxmemory_policy", aikv_config::Choice::name(s.config.maxmemory_policy));
     let (fragmented, allocated) = (m.allocator.fragmented as u64, m.allocator.allocated as u64);
     ratios(allocated + fragmented, allocated, "allocator_frag", f);

@@ -200,9 +200,9 @@ impl Keyspace {
             is_enabled: config.has_cold_values(),
             compression: if is_forced { ValueCompression::Yes } else { config.value_compression },
             idle_ms: u64::from(config.cold_after_seconds) * 1000,
-            max_bytes: Some(config.maxmemory as usize).filter(|max| *max > 0),
+            max_bytes: Some(config.maxmemory.bytes() as usize).filter(|max| *max > 0),
             can_evict: config.maxmemory_policy != MaxmemoryPolicy::Noeviction,
-            hot_set_bytes: if config.tier_max_size > 0 { config.maxmemory as usize / 4 } else { 0 },
+            hot_set_bytes: if config.tier_max_size > 0 { config.maxmemory.bytes() as usize / 4 } else { 0 },
             is_forced,
         };
         let tier_bytes = match config.tier_max_size {
