@@ -2,6 +2,7 @@
 //! parameter, so tests can drive it directly. The `net` module, or a test, accepts clients, fills their query
 //! buffers, calls `Server::process_input`, and performs the I/O that [`Clients`] has queued.
 
+mod audit;
 pub(crate) mod cluster;
 pub(crate) mod commands;
 pub(crate) mod connections;
@@ -141,6 +142,7 @@ pub struct Server {
     /// Commands that take at least this long are passed to the slow log, the latency monitor and hot-key
     /// tracking.
     slow_threshold_ns: u64,
+    log_rates: audit::LogRates,
     cron: CronState,
     batch: Vec<ResolvedCommand>,
 }

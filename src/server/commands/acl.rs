@@ -1,5 +1,6 @@
 //! The ACL command. The `acl` module implements the rules, and `server::exec::auth` applies them to clients.
 
+use crate::server::audit::quoted_user;
 use crate::server::exec::auth::{DenialDetail, denial_message};
 use crate::server::search::find_index_denial;
 use crate::server::{ServerCtx, ServerHandler};
@@ -208,6 +209,7 @@ fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let rules: Vec<&[u8]> = ctx.args.iter().skip(3).collect();
     let all_channels = ctx.server.config.new_users_have_all_channels();
     let user = ctx.server.acl.user_with_rules(name, &rules, all_channels).map_err(rules_error)?;
+    ctx.log_change(&[&quoted_user(name)]);
     ctx.server.change_user(user, Some(ctx.client));
     ctx.server.replicate_user(ctx.client, name);
     ctx.client.reply.ok();
@@ -231,6 +233,11 @@ fn deluser(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new("ERR The 'default' user cannot be removed"));
     }
     let args = ctx.args;
+    for name in args.iter().skip(2) {
+        if ctx.server.acl.user(name).is_some() {
+            ctx.log_change(&[&quoted_user(name)]);
+        }
+    }
     let removed = args.iter().skip(2).filter(|name| ctx.server.remove_user(name, Some(ctx.client))).count();
     for name in args.iter().skip(2) {
         ctx.server.replicate_user(ctx.client, name);
@@ -320,6 +327,7 @@ fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(NO_ACL_FILE);
     }
     let users = ctx.server.read_acl_file().map_err(|error| CmdError::text(format!("ERR {error}")))?;
+    ctx.log_change(&[]);
     ctx.server.load_users_from_file(users, ctx.client);
     ctx.client.reply.ok();
     Ok(Outcome::Done)

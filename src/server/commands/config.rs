@@ -20,6 +20,7 @@ use aikv_persistence::manager::Persistence;
 use aikv_sys::log;
 use aikv_sys::process;
 use aikv_sys::util::sort::ColdSort;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::LOADING).with(Flags::STALE);
@@ -159,6 +160,7 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         loading: ctx.server.is_loading() || ctx.server.lifecycle.is_async_loading(),
     };
     let pending = set_options(ctx.server, &pairs, caller).map_err(|error| set_error(&error))?;
+    ctx.log_change(&options.iter().map(|option| option.name).collect::<Vec<_>>());
     replicate_options(ctx, &options);
     // On the service port, apply `requirepass` even if its value is unchanged. An earlier Raft leader may
     // have replicated another password for the default user, so this node's `requirepass` may not be the
@@ -219,13 +221,16 @@ fn config_unset(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Err(CmdError::new("ERR CONFIG UNSET is allowed only on the service port"));
     }
     let mut values = ctx.server.cluster.options().replicated().clone();
+    let mut names = BTreeSet::new();
     for name in ctx.args.iter().skip(2) {
         let Some(option) = lookup(name).filter(|option| option.is_replicated()) else {
             let name = clip(name, MAX_QUOTED_BYTES).escape_ascii();
             return Err(CmdError::text(format!("ERR '{name}' is not an option that can be unset")));
         };
         values.remove(option);
+        names.insert(option.name);
     }
+    ctx.log_change(&Vec::from_iter(names));
     propagate_options(ctx, values);
     ctx.client.reply.ok();
     Ok(Outcome::Done)

@@ -150,6 +150,7 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let from = ctx.client.conn.addr.clone();
     if is_keyword(host, "no") && is_keyword(port, "one") {
         if ctx.server.lifecycle.is_replica() {
+            ctx.log_change(&["NO ONE"]);
             ctx.server.promote_to_primary();
             log::info!("MASTER MODE enabled (user request from '{from}')");
         }
@@ -175,6 +176,7 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
         ctx.client.reply.simple("OK Already connected to specified master");
         return Ok(Outcome::Done);
     }
+    ctx.log_change(&[]);
     log::info!("REPLICAOF {}:{port} enabled (user request from '{from}')", primary.host);
     ctx.server.set_primary(primary);
     ctx.client.reply.ok();

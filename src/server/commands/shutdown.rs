@@ -67,6 +67,7 @@ fn shutdown(ctx: &mut ServerCtx<'_>) -> CmdResult {
     // If a script is busy, do not wait for replicas, because the script may never finish.
     let is_busy = ctx.server.scripting.scripts.is_busy();
     let flags = if is_busy { flags.with(ShutdownFlags::NOW).without(ShutdownFlags::FAILOVER) } else { flags };
+    ctx.log_change(&[]);
     match ctx.server.begin_shutdown(flags) {
         // SHUTDOWN has no reply on success; the connection is closed.
         ShutdownResult::Exiting => ctx.client.close_now(),
@@ -81,6 +82,7 @@ fn abort_shutdown(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !ctx.server.cancel_shutdown() && !had_signal {
         return Err(NO_SHUTDOWN);
     }
+    ctx.log_change(&["ABORT"]);
     log::warn!("Shutdown manually aborted.");
     ctx.client.reply.ok();
     Ok(Outcome::Done)

@@ -218,6 +218,7 @@ impl Server {
         }
         let context = if client.multi.is_some() { DenialContext::Multi } else { DenialContext::Toplevel };
         self.log_denial(client, &args, DenialReason::Auth, context, args.get(0).to_vec(), name.to_vec());
+        self.log_failed_login(client, name);
         Err(error::WRONG_PASSWORD)
     }
 

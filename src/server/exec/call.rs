@@ -72,6 +72,9 @@ impl Server {
             || matches!(propagate, Propagate::Always | Propagate::AlwaysAs(_));
         if changed {
             self.propagate_change(client.db, command, args, propagate);
+            if command.has_flag(Flags::LOGS_CALLER) {
+                self.log_change(client, command, &[]);
+            }
         }
         outcome
     }

@@ -41,3 +41,39 @@ fn syslog_receives_messages_and_cannot_block_the_server() {
     // Facility 19 with severity 5.
     assert!(message.starts_with(&format!("<157>kv[{}]: AiKv is starting", server.child.id())), "{message}");
 }
+
+#[test]
+fn log_names_the_user_and_address_of_changes_but_no_secret() {
+    let dir = dir_with(&[]);
+    let mut server = start(dir.path(), aikv(&["--appendonly", "yes"], &[]));
+    let mut client = server.connect();
+    let address = client.stream().local_addr().unwrap();
+    run_ok(&mut client, "ACL SETUSER admin on >hush1 ~* &* +@all");
+    for line in ["AUTH admin hush2", "AUTH hush3 hush4"] {
+        assert!(client.line(line).text().contains("WRONGPASS"));
+    }
+    run_ok(&mut client, "AUTH admin hush1");
+    for _ in 0..25 {
+        run_ok(&mut client, "EVAL return(redis.call('flushdb')) 0");
+    }
+    for line in ["FLUSHALL", "CONFIG SET masterauth hush5 hz 11", "ACL SETUSER app", "REPLICAOF 127.0.0.1 1"]
+    {
+        run_ok(&mut client, line);
+    }
+    client.line("ACL DELUSER app hush6");
+    client.line("REPLICAOF NO ONE");
+    client.send(&[b"SHUTDOWN"]);
+    server.wait_for_exit();
+    let log = server.log();
+    let changes = "FLUSHDB,FLUSHALL,CONFIG SET masterauth hz,ACL SETUSER 'app',ACL DELUSER 'app',REPLICAOF,\
+        REPLICAOF NO ONE,SHUTDOWN";
+    let changes = changes.split(',').map(|change| format!("{change} by user 'admin'"));
+    for event in
+        changes.chain(["user 'admin'", "an unknown user"].map(|user| format!("Failed login as {user}")))
+    {
+        assert!(log.contains(&format!("{event} from {address}\n")), "{event}: {log}");
+    }
+    assert!(log.contains("Suppressed 5 log lines about FLUSHDB") && !log.contains("hush"), "{log}");
+    let log = start(dir.path(), aikv(&["--appendonly", "yes"], &[])).log();
+    assert_eq!(log.matches("FLUSHALL by").count(), 1, "replaying the AOF logs nothing");
+}

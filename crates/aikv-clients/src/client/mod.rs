@@ -565,6 +565,8 @@ impl Client {
         self.asking_until = if caller.is_asking() { u64::MAX } else { 0 };
         // WAIT inside the script refers to the caller's writes.
         self.write_offset = caller.write_offset;
+        // The server log must name the calling client.
+        self.conn.addr.clone_from(&caller.conn.addr);
         let is_restricted = caller.active_checks.contains(AdmissionFlags::ACL);
         if is_restricted || self.active_checks.contains(AdmissionFlags::ACL) {
             self.set_check(AdmissionFlags::ACL, is_restricted);

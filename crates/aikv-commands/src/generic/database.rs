@@ -8,7 +8,7 @@ use aikv_db::keyspace::Db;
 
 const FLUSH: Spec = Spec {
     arity: -1,
-    flags: Flags::WRITE,
+    flags: Flags::WRITE.with(Flags::LOGS_CALLER),
     acl: Acl::KEYSPACE.with(Acl::DANGEROUS),
     group: "server",
     complexity: "O(N) where N is the number of keys. Runs in a background thread, except in MULTI.",
