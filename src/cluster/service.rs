@@ -38,7 +38,7 @@ struct DialFailure {
 /// otherwise.
 #[derive(Default)]
 pub(crate) struct RelayStatus {
-    /// `maxclients` minus the number of clients on the main thread. Written by the main thread.
+    /// The limit of the service port minus the number of clients on the main thread, which writes this field.
     client_room: AtomicUsize,
     /// The node has not been ready yet, or is draining.
     pub is_port_closed: AtomicBool,
@@ -50,6 +50,8 @@ pub(crate) struct RelayStatus {
     pub connections_total: AtomicU64,
     /// Connections that were closed because there was no leader or `maxclients` was reached.
     pub refused: AtomicU64,
+    /// The refusals by `maxclients` that the main thread has not logged yet.
+    limit_refusals: AtomicU64,
     /// Bytes relayed from clients.
     pub input_bytes: AtomicU64,
     /// Bytes relayed to clients.
@@ -67,6 +69,15 @@ impl RelayStatus {
 
     pub(crate) fn set_client_room(&self, room: usize) {
         self.client_room.store(room, Relaxed);
+    }
+
+    pub(crate) fn count_limit_refusal(&self) {
+        self.refused.fetch_add(1, Relaxed);
+        self.limit_refusals.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn take_limit_refusals(&self) -> u64 {
+        self.limit_refusals.swap(0, Relaxed)
     }
 
     /// Returns why the service port accepts no connections, or `None` if it does.

@@ -7,6 +7,7 @@ use super::{DetachedSession, Follower, Link, Peer, Response, Route, ServiceConn}
 use crate::cluster::service::RelayedBy;
 use crate::server::Server;
 use crate::server::cluster::sessions::{Departure, PendingBytes, moved_bytes_max};
+use crate::server::connections::service_client_limit;
 use aikv_clients::client::CloseMode;
 use aikv_clients::client::session::FirstRequest;
 use aikv_cluster::ids::{NodeId, Term};
@@ -34,7 +35,7 @@ impl MainThreadState {
     /// Returns the state that follows `self`. Also publishes the room for clients.
     #[must_use]
     pub fn update(self, server: &Server) -> MainThreadState {
-        let room = (server.config.maxclients as usize).saturating_sub(server.clients.len());
+        let room = service_client_limit(&server.config).saturating_sub(server.clients.len());
         server.cluster.service().relay_status().set_client_room(room);
         let serving_term = serving_term(server);
         let is_ready = || server.cluster.node().is_some() && server.unready_reason().is_none();

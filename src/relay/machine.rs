@@ -224,7 +224,7 @@ impl<N: Network> Relay<N> {
             let stage = if link.is_tls() { Stage::Handshaking } else { Stage::Waiting };
             self.add_session(link, origin, stage, PendingBytes::default());
         } else {
-            self.status.refused.fetch_add(1, Relaxed);
+            self.status.count_limit_refusal();
             let _best_effort = (!link.is_tls()).then(|| link.write(MAXCLIENTS_REACHED));
         }
     }

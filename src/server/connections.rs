@@ -6,11 +6,15 @@ use aikv_clients::client::{Client, ClientRole, CloseMode, ConnInfo};
 use aikv_config::{Config, TlsAuthClients};
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::log;
+use std::net::SocketAddr;
 
 /// The error reply to send before closing a rejected connection.
 pub(super) type RejectionReply = &'static [u8];
 
 pub(crate) const MAXCLIENTS_REACHED: &[u8] = b"-ERR max number of clients reached\r\n";
+
+/// Connections that the service port leaves to the node's own port, up to a tenth of `maxclients`.
+const OWN_PORT_CONNECTIONS: u32 = 32;
 
 /// Sent to a remote client when `protected-mode` is on and the default user has no password.
 const PROTECTED_MODE: &[u8] =
@@ -27,8 +31,9 @@ impl Server {
     /// Returns the reply to send if `maxclients` or protected mode rejects the connection.
     pub fn accept(&mut self, conn: ConnInfo) -> Result<ClientIndex, RejectionReply> {
         let clients = self.clients.len() + self.cluster.service().relay_connections();
-        if clients >= self.config.maxclients as usize && !self.close_lingering_client() {
+        if clients >= client_limit(&self.config, &conn) && !self.close_lingering_client() {
             self.stats.counters.rejected_connections += 1;
+            self.log_client_limit(&format!("a connection from {}", conn.addr));
             return Err(MAXCLIENTS_REACHED);
         }
         // A TLS client cannot receive a reply before its handshake, so `on_tls_established` checks protected
@@ -44,6 +49,23 @@ impl Server {
         self.set_default_user(&mut client);
         self.clients.check_in(client);
         Ok(index)
+    }
+
+    /// Logs the connections that the relay thread has refused since the last call.
+    pub(super) fn log_relay_refusals(&mut self) {
+        if let count @ 1.. = self.cluster.service().relay_status().take_limit_refusals() {
+            self.log_client_limit(&format!("{count} connections on the service port"));
+        }
+    }
+
+    fn log_client_limit(&mut self, refused: &str) {
+        if self.log_rates.admit("refused connections", self.time.now.mono()) {
+            log::warn!(
+                "Refused {refused}, because the unreserved part of maxclients ({}) is in use. Look for \
+                 leaked connections with CLIENT LIST, or raise maxclients",
+                self.config.maxclients
+            );
+        }
     }
 
     /// Makes room for a new connection by closing a lingering client: one that is marked for closing but
@@ -134,6 +156,67 @@ impl Server {
     }
 }
 
+/// Returns the number of connections at which the service port refuses all clients.
+pub(crate) fn service_client_limit(config: &Config) -> usize {
+    (config.maxclients - OWN_PORT_CONNECTIONS.min(config.maxclients / 10)) as usize
+}
+
+/// Returns the number of connections at which `conn` is refused.
+fn client_limit(config: &Config, conn: &ConnInfo) -> usize {
+    let limit = if conn.is_service { service_client_limit(config) } else { config.maxclients as usize };
+    let subnets = &config.priority_subnets;
+    let has_priority = |addr: SocketAddr| subnets.iter().any(|subnet| subnet.contains(addr.ip()));
+    if subnets.is_empty() || conn.addr.parse().is_ok_and(has_priority) {
+        limit
+    } else {
+        limit.saturating_sub(config.maxclients_reserved as usize)
+    }
+}
+
 fn is_denied_by_protected_mode(config: &Config, acl: &Acl, conn: &ConnInfo) -> bool {
     config.protected_mode && acl.default_user().nopass && !conn.is_local && !conn.is_unix
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{TestServer, config_with};
+
+    /// Connects from `addr` until the server refuses, and returns the number of accepted connections.
+    fn fill(server: &mut TestServer, addr: &str, is_service: bool) -> usize {
+        let conn = ConnInfo { addr: addr.to_owned(), is_local: true, is_service, ..ConnInfo::default() };
+        std::iter::repeat_with(|| server.accept(conn.clone())).take_while(Result::is_ok).count()
+    }
+
+    #[test]
+    fn reserved_connections_admit_only_priority_subnets() {
+        for priority in ["10.127.0.1:5", "[::ffff:10.0.0.1]:5", "[2001:db8::7]:5", "192.168.0.1:5"] {
+            let subnets = ("priority-subnets", "10.0.0.0/9,2001:db8::/32 192.168.0.1");
+            let mut server =
+                TestServer::new(config_with(&[("maxclients", "10"), ("maxclients-reserved", "3"), subnets]));
+            assert_eq!(fill(&mut server, "10.128.0.1:5", false), 7);
+            for other in ["192.168.0.2:5", "[2001:db9::7]:5", "/run/aikv.sock:0"] {
+                assert_eq!(fill(&mut server, other, false), 0, "{other}");
+            }
+            assert_eq!(fill(&mut server, priority, false), 3, "{priority}");
+            assert_eq!(server.unready_reason(), None);
+        }
+        let mut server = TestServer::new(config_with(&[("maxclients", "10"), ("maxclients-reserved", "3")]));
+        assert_eq!(fill(&mut server, "10.0.0.1:5", false), 10, "nothing is reserved without subnets");
+        for invalid in ["10.0.0.0/33", "10.0.0/8", "::/", "host"] {
+            assert!(
+                Config::default().set(&[(b"priority-subnets", invalid.as_bytes())]).is_err(),
+                "{invalid}"
+            );
+        }
+    }
+
+    #[test]
+    fn service_port_leaves_connections_to_the_own_port() {
+        for (maxclients, left) in [(9, 0), (100, 10), (400, 32)] {
+            let mut server = TestServer::new(Config { maxclients, ..Config::default() });
+            assert_eq!(fill(&mut server, "10.0.0.1:5", true), maxclients as usize - left);
+            assert_eq!(fill(&mut server, "10.0.0.1:5", false), left);
+        }
+    }
 }

@@ -38,6 +38,7 @@ const JOBS: &[CronJob] = &[
     (1000, |server| server.if_node(|node, ctx| node.replica_migration_cron(ctx))),
     (1000, |server| server.if_node(|node, ctx| node.stray_keys_cron(ctx.keyspace))),
     (1000, |server| server.log_rates.end_periods(server.time.now.mono())),
+    (1000, Server::log_relay_refusals),
     (1000, Server::service_cron),
     (1000, Server::observers_cron),
     (200, |server| server.memory.big_keys.schedule(&server.config, server.time.now.mono_ms())),

@@ -1,12 +1,13 @@
-//! [`Setting`] implementations for compound values: bind addresses, cluster seeds, save points, output buffer
-//! limits, keyspace event classes, shutdown flags, slot metrics, percentiles, OOM scores, `replicaof` and CPU
-//! lists.
+//! [`Setting`] implementations for compound values: bind addresses, cluster seeds, subnets, save points,
+//! output buffer limits, keyspace event classes, shutdown flags, slot metrics, percentiles, OOM scores,
+//! `replicaof` and CPU lists.
 
 use super::setting::{Occurrence, Setting, TomlValue, ValueError, not_one_of, single, utf8};
 use super::text;
 use aikv_sys::util::memsize::parse_memory;
 use aikv_sys::util::num::{parse_f64, parse_i64};
 use aikv_sys::util::quote::needs_quotes;
+use std::net::IpAddr;
 
 /// Parses a hostname or IP address. Text that needs quoting is rejected. Such text cannot be a host, and
 /// CONFIG REWRITE writes hosts without quotes.
@@ -93,6 +94,14 @@ impl std::fmt::Display for Seed {
     }
 }
 
+/// Parses entries that spaces or commas separate. `form` describes a valid entry.
+fn parse_list<T>(args: &[&[u8]], parse: fn(&str) -> Option<T>, form: &str) -> Result<Vec<T>, ValueError> {
+    let joined = args.join(&b' ');
+    let entries = utf8(&joined)?.split([' ', ',']).filter(|entry| !entry.is_empty());
+    let invalid = |entry| ValueError::new(format!("'{entry}' is not {form}"));
+    entries.map(|entry| parse(entry).ok_or_else(|| invalid(entry))).collect()
+}
+
 /// The `cluster-seeds` list.
 pub(super) struct Seeds;
 
@@ -103,11 +112,7 @@ impl Setting<Vec<Seed>> for Seeds {
         _old: &Vec<Seed>,
         _occurrence: Occurrence,
     ) -> Result<Vec<Seed>, ValueError> {
-        let joined = args.join(&b' ');
-        let entries = utf8(&joined)?.split([' ', ',']).filter(|entry| !entry.is_empty());
-        let invalid =
-            |entry| ValueError::new(format!("'{entry}' is not host, host:port or [IPv6 address]:port"));
-        entries.map(|entry| Seed::parse(entry).ok_or_else(|| invalid(entry))).collect()
+        parse_list(args, Seed::parse, "host, host:port or [IPv6 address]:port")
     }
 
     fn show(&self, value: &Vec<Seed>) -> String {
@@ -116,6 +121,56 @@ impl Setting<Vec<Seed>> for Seeds {
 
     fn describe(&self) -> String {
         "host or host:port entries, separated by spaces or commas".to_owned()
+    }
+}
+
+/// The IP addresses that have the same first `prefix_bits` bits as `address`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Subnet {
+    address: IpAddr,
+    prefix_bits: u32,
+}
+
+impl Subnet {
+    fn parse(text: &str) -> Option<Subnet> {
+        let (address, bits) = text.split_once('/').map_or((text, None), |(ip, bits)| (ip, Some(bits)));
+        let address: IpAddr = address.parse().ok()?;
+        let all_bits = if address.is_ipv4() { 32 } else { 128 };
+        let prefix_bits = bits.map_or(Some(all_bits), |bits| bits.parse().ok())?;
+        (prefix_bits <= all_bits).then_some(Subnet { address, prefix_bits })
+    }
+
+    /// Returns true if `address` is in this subnet.
+    pub fn contains(self, address: IpAddr) -> bool {
+        let common_bits = match (self.address, address.to_canonical()) {
+            (IpAddr::V4(own), IpAddr::V4(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),
+            (IpAddr::V6(own), IpAddr::V6(other)) => (own.to_bits() ^ other.to_bits()).leading_zeros(),
+            _ => return false,
+        };
+        common_bits >= self.prefix_bits
+    }
+}
+
+/// The `priority-subnets` list.
+pub(super) struct Subnets;
+
+impl Setting<Vec<Subnet>> for Subnets {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &Vec<Subnet>,
+        _occurrence: Occurrence,
+    ) -> Result<Vec<Subnet>, ValueError> {
+        parse_list(args, Subnet::parse, "an IP address, or a subnet such as 10.0.0.0/8")
+    }
+
+    fn show(&self, value: &Vec<Subnet>) -> String {
+        let show = |subnet: &Subnet| format!("{}/{}", subnet.address, subnet.prefix_bits);
+        value.iter().map(show).collect::<Vec<_>>().join(" ")
+    }
+
+    fn describe(&self) -> String {
+        "IP addresses or subnets such as 10.0.0.0/8, separated by spaces or commas".to_owned()
     }
 }
 

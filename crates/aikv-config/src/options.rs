@@ -102,6 +102,11 @@ options_with_ignored! {
         /// Maximum number of connected clients.
         "maxclients" maxclients: u32 = 10000, int(1, UINT_MAX), MODIFIABLE, apply: ApplyHook::Maxclients,
             scope: Scope::Node;
+        /// Number of connections within `maxclients` that only clients from `priority-subnets` can use.
+        "maxclients-reserved" maxclients_reserved: u32 = 0, int(0, UINT_MAX), MODIFIABLE, scope: Scope::Node;
+        /// Client addresses that can use `maxclients-reserved`. Empty reserves nothing.
+        "priority-subnets" priority_subnets: Vec<Subnet> = Vec::new(), Subnets, MODIFIABLE | MULTI_ARG,
+            scope: Scope::Node;
         /// Disconnect a client after it has been idle for this many seconds. 0 disables the timeout.
         "timeout" timeout: u32 = 0, int(0, INT_MAX), MODIFIABLE;
         /// Interval between TCP keepalive probes, in seconds. 0 disables keepalive.
