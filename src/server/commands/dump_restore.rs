@@ -73,7 +73,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
 ];
 
 const BUSY_KEY: CmdError = CmdError::new("BUSYKEY Target key name already exists.");
-/// The payload is corrupt, or its RDB version is too new.
+/// The payload is too short, or its checksum is wrong.
 const BAD_PAYLOAD: CmdError = CmdError::new("ERR DUMP payload version or checksum are wrong");
 /// The checksum is valid, but the value cannot be decoded.
 const BAD_FORMAT: CmdError = CmdError::new("ERR Bad data format");
@@ -200,6 +200,9 @@ fn read_payload(
     };
     if !dump::verify(payload, checksum) {
         return Err(BAD_PAYLOAD);
+    }
+    if let Some(reason) = dump::unsupported_type(payload) {
+        return Err(CmdError::text(format!("ERR {reason}")));
     }
     // Every payload is validated. `sanitize-dump-payload` and the user's `sanitize-payload` flag only decide
     // whether the validation is counted in INFO.

@@ -326,13 +326,17 @@ impl Server {
                 return Ok(());
             }
             log::error!("Unknown command '{name}' reading the append only file {path} at offset {at}");
-            return Err(format!("Corrupted data file {path}: unknown command '{name}' at offset {at}"));
+            return Err(format!(
+                "Cannot load {path}: unknown command '{name}' at offset {at}. If a newer server wrote the \
+                 file, run BGREWRITEAOF there. Otherwise look for damage with aikv --check-aof"
+            ));
         };
         if selects_missing_db(&self.keyspace, &args) {
             let (db, (path, at)) = (String::from_utf8_lossy(args.get(1)), loader.command_location());
             let databases = self.keyspace.databases();
             return Err(format!(
-                "Corrupted data file {path}: database {db} at offset {at}, but there are only {databases}"
+                "Cannot load {path}: database {db} at offset {at}, but there are only {databases}. Raise the \
+                 option databases"
             ));
         }
         if command.has_flag(Flags::PUBSUB) {

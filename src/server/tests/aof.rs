@@ -808,7 +808,9 @@ fn bit_flip_in_aof_is_detected_or_harmless() {
                 assert!(kept < corrupt.len() && at > original.len() - 90, "byte {at}: undetected corruption");
             }
             Err(failure) => {
-                assert!(failure.starts_with("Corrupted data file"), "byte {at}: {failure}");
+                // A damaged command name or database number could also come from another server.
+                let is_ambiguous = failure.contains("unknown command") || failure.contains("there are only");
+                assert!(failure.starts_with("Corrupted data file") || is_ambiguous, "byte {at}: {failure}");
                 assert!(failure.contains("1.incr.aof") && failure.contains("offset"), "{failure}");
             }
         }

@@ -226,3 +226,31 @@ fn aof_of_redis_or_valkey_is_loaded_unless_its_rdb_has_newer_data() {
         take_over_directory_of(&reference(name));
     }
 }
+
+/// The files are made by hand. Each has the signature of its server, and the first bytes of the feature.
+#[test]
+fn features_of_other_servers_are_named_and_not_called_corrupt() {
+    let files: [(&[u8], &str); 8] = [
+        (b"REDIS0015\xf2\x01\x01\x01a", "hash templates (Redis 8.10)"),
+        (b"REDIS0017\xf1\x00\x01k\x01v", "BLESS CLEAR"),
+        (b"REDIS0017\x23\x01k", "SPERSIST"),
+        (b"REDIS0018\x63\x01k", "type 99 of RDB version 18"),
+        (b"VALKEY081\x17\x01p", "a path hash"),
+        (b"VCS\x01\x01\x00\x01\x04\x22", "rdbcompression yes"),
+        (b"REDIS0009\xfa\x13keydb-subexpire-key\x01f", "EXPIREMEMBER"),
+        (b"REDIS0009\xfa\x06df-ver\x011\x1e\x01k", "type 30 of Dragonfly"),
+    ];
+    for (head, feature) in files {
+        let contents = [head, b"\xff", &[0; 8]].concat();
+        for (name, args) in [("dump.rdb", MEMORY), ("appendonly.aof", MEMORY_WITH_AOF)] {
+            let dir = TempDir::new().unwrap();
+            fs::write(dir.path().join(name), &contents).unwrap();
+            let check = if name == "dump.rdb" { "--check-rdb" } else { "--check-aof" };
+            let report = run(Command::new(AIKV).current_dir(dir.path()).args([check, name])).text;
+            for text in [report, failure_of(dir.path(), args)] {
+                assert_contains(&text, feature);
+                assert!(!text.to_lowercase().contains("corrupt"), "{text}");
+            }
+        }
+    }
+}

@@ -311,7 +311,7 @@ impl<'a> AofChecker<'a> {
                 Ok(rdb::RdbLoadStatus::More) => {}
                 Ok(rdb::RdbLoadStatus::Done) => break,
                 Err(error) => {
-                    writeln!(self.out, "Corrupted data file: {error}")?;
+                    writeln!(self.out, "{}: {error}", error.headline())?;
                     writeln!(self.out, "RDB preamble of AOF file is not sane, aborting.")?;
                     return Ok(None);
                 }

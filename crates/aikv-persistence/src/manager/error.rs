@@ -11,6 +11,9 @@ pub enum LoadError {
     /// The path of a damaged file, and a description of the damage.
     #[error("Corrupted data file {0}: {1}")]
     Corrupt(PathBuf, String),
+    /// The RDB base or preamble in this file cannot be loaded.
+    #[error("{headline} {0}: {1}", headline = .1.headline())]
+    RdbSection(PathBuf, RdbError),
     /// A base or incr file cannot be opened.
     #[error("Fatal error: can't open the append log file {0} for reading: {text}", text = io_error_text(.1))]
     OpenAof(PathBuf, io::Error),

@@ -3,7 +3,7 @@
 
 use super::decode::PartialValue;
 use super::encode::{rdb_type_for, write_value};
-use super::format::{RdbFlavor, RdbFormat, RdbType, VERSION_DEFAULT, kind, opcode};
+use super::format::{RdbFormat, RdbType, VERSION_DEFAULT, kind, opcode};
 use super::input::RdbInput;
 use super::output::{Compression, RdbOutput};
 use super::{RdbError, RdbErrorKind};
@@ -84,21 +84,22 @@ pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, RdbError> {
     Ok(sources)
 }
 
-/// Returns true if a payload has a supported version and a matching checksum. Redis: `verifyDumpPayload`.
+/// Returns true if a payload has a footer with a matching checksum, or with 0, which means none. The version
+/// may be newer than this build knows, because a changed encoding always gets a new type number.
 pub fn verify(payload: &[u8], checksum: PayloadChecksum) -> bool {
     let Some((body, sum)) = payload.split_last_chunk::<8>() else { return false };
-    let Some((_, version)) = body.split_last_chunk::<2>() else { return false };
-    // A newer version may contain encodings that this build cannot decode.
-    !RdbFormat::from_payload_version(u16::from_le_bytes(*version)).is_newer_than_known()
-        && (checksum == PayloadChecksum::Skip || u64::from_le_bytes(*sum) == crc64(body))
+    let sum = u64::from_le_bytes(*sum);
+    payload.len() >= FOOTER_BYTES && (checksum == PayloadChecksum::Skip || sum == 0 || sum == crc64(body))
 }
 
-/// Infers the flavor of a payload from its version.
-fn flavor_of(payload: &[u8]) -> RdbFlavor {
+fn format_of(payload: &[u8]) -> RdbFormat {
     let version = payload.len().checked_sub(FOOTER_BYTES).and_then(|at| payload[at..].first_chunk());
-    version.map_or(RdbFlavor::Redis, |version| {
-        RdbFormat::from_payload_version(u16::from_le_bytes(*version)).flavor
-    })
+    RdbFormat::from_payload_version(version.map_or(VERSION_DEFAULT, |version| u16::from_le_bytes(*version)))
+}
+
+/// Describes the type of a payload that has passed [`verify`], if only a newer server can load that type.
+pub fn unsupported_type(payload: &[u8]) -> Option<String> {
+    super::unsupported::describe(format_of(payload), *payload.first()?)
 }
 
 /// Decodes a payload that has passed [`verify`] into an entry for `key`. Returns `None` if the value is an
@@ -113,7 +114,7 @@ pub fn restore(
     limits: &EncodingLimits,
 ) -> Result<Option<Entry>, RdbError> {
     let mut input = RdbInput::from_payload(&payload[..payload.len().saturating_sub(FOOTER_BYTES)]);
-    let rdb_type = RdbType { number: input.byte()?, flavor: flavor_of(payload) };
+    let rdb_type = RdbType { number: input.byte()?, flavor: format_of(payload).flavor };
     let mut partial = PartialValue::start(&mut input, rdb_type, NewKey { key, expiry }, limits)?;
     let complete = partial.step(&mut input, limits, u64::MAX)?;
     debug_assert!(complete, "a step without a byte limit completes the value");

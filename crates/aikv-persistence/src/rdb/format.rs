@@ -26,14 +26,18 @@ const VERSION_KNOWN: u16 = 17;
 /// The first version that ends with a checksum.
 pub(crate) const VERSION_CHECKSUM: u16 = 5;
 
-/// The first Valkey-specific version (Valkey 9.0), which is also the newest one recognized.
+/// The first Valkey-specific version (Valkey 9.0).
 pub(crate) const VERSION_VALKEY: u16 = 80;
+/// The newest recognized version of Valkey (9.2).
+const VERSION_VALKEY_KNOWN: u16 = 81;
 
 /// The signature of Redis files and of the files that AiKv writes. Four version digits follow.
 pub(crate) const MAGIC: &[u8] = b"REDIS";
 /// The signature used since Valkey 9.0. Three version digits follow. Valkey 8.1 and earlier write the Redis
 /// 7.2 format.
 const VALKEY_MAGIC: &[u8] = b"VALKEY";
+/// The signature of an RDB that Valkey 9.2 has compressed as a whole.
+pub(super) const COMPRESSED_MAGIC: &[u8] = b"VCS";
 /// Number of leading bytes that [`has_rdb_signature`] needs.
 pub(crate) const MAGIC_MAX_LEN: usize = VALKEY_MAGIC.len();
 /// Size of the signature and the version digits, in bytes.
@@ -41,7 +45,7 @@ pub(crate) const HEADER_BYTES: usize = 9;
 
 /// Returns true if `head`, the first bytes of a file, starts with an RDB signature.
 pub fn has_rdb_signature(head: &[u8]) -> bool {
-    head.starts_with(MAGIC) || head.starts_with(VALKEY_MAGIC)
+    [MAGIC, VALKEY_MAGIC, COMPRESSED_MAGIC].iter().any(|magic| head.starts_with(magic))
 }
 
 /// The Redis or Valkey dialect of RDB. The two diverged after version 11 and assign different meanings to
@@ -87,7 +91,7 @@ impl RdbFormat {
     pub(crate) fn is_newer_than_known(self) -> bool {
         let newest = match self.flavor {
             RdbFlavor::Redis => VERSION_KNOWN,
-            RdbFlavor::Valkey => VERSION_VALKEY,
+            RdbFlavor::Valkey => VERSION_VALKEY_KNOWN,
         };
         self.version > newest
     }

@@ -375,9 +375,9 @@ fn loads_valkey_files_and_payloads() {
     assert!(dump::verify(&hash, dump::PayloadChecksum::Verify));
     let entry = dump::restore(&hash, b"k", None, &limits()).unwrap().unwrap();
     assert_eq!(elements(&entry), ["f", "v", "2000000000000", "g", "w"]);
-    for version in [18, 79, 81] {
-        assert!(!dump::verify(&payload(version, [1, 1]), dump::PayloadChecksum::Verify));
-    }
+    let newer = payload(82, [2_000_000_000_000, -1]);
+    assert!(dump::verify(&newer, dump::PayloadChecksum::Verify) && dump::unsupported_type(&newer).is_none());
+    assert!(dump::restore(&newer, b"k", None, &limits()).is_ok());
     // Version 12 selects Redis' format, in which type number 22 (`VALKEY_HASH_2`) means a different type.
     assert!(dump::restore(&payload(12, [1, 1]), b"k", None, &limits()).is_err());
     let distant = dump::restore(&payload(80, [1 << 48, -1]), b"k", None, &limits()).unwrap().unwrap();
@@ -403,9 +403,9 @@ fn unsupported_valkey_data_is_rejected_with_reason() {
     let error = |version, body: &dyn Fn(&mut Bytes)| load(&file(version, body)).unwrap_err();
     assert_eq!(error("011", &|_| ()), "Unknown RDB format version 011 of Valkey at offset 9");
     assert_eq!(error("08x", &|_| ()), "Unknown RDB format version 08x of Valkey at offset 9");
-    // Redis' types for field TTLs, and a type that a later Valkey might add.
+    // Redis' types for field TTLs, and a type that no server has.
     for number in [23, 24, 25, 60] {
-        let unknown = error("081", &|out| {
+        let unknown = error("080", &|out| {
             out.byte(number);
             out.string(b"key");
         });

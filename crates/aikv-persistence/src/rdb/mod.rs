@@ -7,6 +7,7 @@
 //!   module types. `legacy`: ziplists and zipmaps. `search_data`: the definitions of search indexes.
 //! - `write`, `read`: complete RDB files. `streaming_loader`: an RDB that arrives in chunks.
 //! - `dump`: `DUMP` and `RESTORE` payloads. `check`: the `--check-rdb` report.
+//! - `unsupported`: the messages for features of other servers.
 
 mod array;
 pub mod check;
@@ -27,6 +28,7 @@ mod stream;
 pub mod streaming_loader;
 #[cfg(test)]
 mod tests;
+mod unsupported;
 pub mod write;
 
 pub use output::Compression;
@@ -81,9 +83,23 @@ impl fmt::Display for RdbErrorKind {
     }
 }
 
+impl RdbError {
+    /// Returns the words that start a message about the file, which depend on whether the file is damaged.
+    pub(crate) fn headline(&self) -> &'static str {
+        match self.kind {
+            RdbErrorKind::Corrupt(_) | RdbErrorKind::UnexpectedEof => "Corrupted data file",
+            RdbErrorKind::Io(_) | RdbErrorKind::Rejected(_) => "Cannot load",
+        }
+    }
+}
+
 impl fmt::Display for RdbError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at offset {}", self.kind, self.offset)
+        match self.kind {
+            // The text can end with the operator's next step.
+            RdbErrorKind::Rejected(_) => write!(f, "{} (at offset {})", self.kind, self.offset),
+            _ => write!(f, "{} at offset {}", self.kind, self.offset),
+        }
     }
 }
 

@@ -4,11 +4,13 @@
 use super::RdbErrorKind;
 use super::decode::PartialValue;
 use super::format::{
-    HEADER_BYTES, RdbFlavor, RdbFormat, RdbType, VERSION_CHECKSUM, kind as types, module, opcode,
+    COMPRESSED_MAGIC, HEADER_BYTES, RdbFlavor, RdbFormat, RdbType, VERSION_CHECKSUM, kind as types, module,
+    opcode,
 };
 use super::input::{RdbInput, RdbResult};
 use super::module_value::{self, module_name};
 use super::search_data::SearchData;
+use super::unsupported;
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::search::saved::codec::AuxField;
 use aikv_db::value::{EncodingLimits, Entry, NewKey, is_empty};
@@ -145,6 +147,7 @@ pub struct RdbLoader<R: Read> {
     partial: Option<PartialValue>,
     key: Vec<u8>,
     has_checksum: bool,
+    is_from_dragonfly: bool,
     search: SearchData,
 }
 
@@ -164,6 +167,7 @@ impl<R: Read> RdbLoader<R> {
             partial: None,
             key: Vec::new(),
             has_checksum: false,
+            is_from_dragonfly: false,
             search: SearchData::default(),
         }
     }
@@ -207,11 +211,16 @@ impl<R: Read> RdbLoader<R> {
     fn read_header(&mut self) -> RdbResult<RdbFormat> {
         let header: [u8; HEADER_BYTES] = self.input.array()?;
         match RdbFormat::from_header(&header) {
+            None if header.starts_with(COMPRESSED_MAGIC) => Err(self.rejection(unsupported::COMPRESSED_FILE)),
             None => Err(self.input.corrupt("Wrong signature trying to load DB from file")),
             Some(format) => {
                 format.map_err(|digits| self.input.error(RdbErrorKind::unknown("format version", digits)))
             }
         }
+    }
+
+    fn rejection(&self, text: &str) -> super::RdbError {
+        self.input.error(RdbErrorKind::Rejected(text.to_owned()))
     }
 
     fn flavor(&self) -> RdbFlavor {
@@ -255,7 +264,7 @@ impl<R: Read> RdbLoader<R> {
             opcode::VALKEY_SLOT_IMPORT if self.flavor() == RdbFlavor::Valkey => {
                 let text = "The RDB was saved during a slot import and has incomplete slots; save a new one \
                             after the import completes";
-                return Err(self.input.error(RdbErrorKind::Rejected(text.to_string())));
+                return Err(self.rejection(text));
             }
             opcode::EOF => {
                 self.read_footer()?;
@@ -272,6 +281,13 @@ impl<R: Read> RdbLoader<R> {
     }
 
     fn start_key<V: RdbVisitor>(&mut self, visitor: &mut V, number: u8, until: u64) -> RdbResult<()> {
+        let feature = match self.format {
+            _ if self.is_from_dragonfly => unsupported::describe_dragonfly(number),
+            format => format.and_then(|format| unsupported::describe(format, number)),
+        };
+        if let Some(text) = feature {
+            return Err(self.rejection(&text));
+        }
         let rdb_type = RdbType { number, flavor: self.flavor() };
         let RdbLoader { input, key, limits, .. } = self;
         input.string_into(key)?;
@@ -306,8 +322,12 @@ impl<R: Read> RdbLoader<R> {
         (self.expiry.take(), std::mem::take(&mut self.access))
     }
 
-    fn read_aux_field(&mut self, visitor: &mut impl RdbVisitor) -> RdbResult<()> {
+    fn read_aux_field<V: RdbVisitor>(&mut self, visitor: &mut V) -> RdbResult<()> {
         self.input.string_into(&mut self.key)?;
+        if V::NEEDS_VALUES && self.key == unsupported::KEYDB_MEMBER_FIELD {
+            return Err(self.rejection(unsupported::KEYDB_MEMBER_TTLS));
+        }
+        self.is_from_dragonfly |= self.key == unsupported::DRAGONFLY_FIELD;
         let value = self.input.string()?.bytes().into_owned();
         match self.search.catalog.read_aux_field(&self.key, &value) {
             AuxField::Consumed => {}

@@ -245,7 +245,7 @@ impl Persistence {
             }
             Err(error) => {
                 log::error!("Bad file format reading the append only file {path}: RDB preamble: {error}");
-                Err(LoadError::Corrupt(source.path.clone(), error.to_string()))
+                Err(LoadError::RdbSection(source.path.clone(), error))
             }
         }
     }

@@ -7,7 +7,7 @@ use crate::manager::last_backup::{self, LastBackup};
 use crate::manager::{PersistCtx, Persistence, StoredReplPosition, child};
 use crate::rdb::format::RdbFormat;
 use crate::rdb::read::{ChecksumMode, RejectReason};
-use crate::rdb::{AccessInfo, RdbError, RdbErrorKind, RdbLoadStatus, RdbLoader, RdbVisitor, StreamingLoader};
+use crate::rdb::{AccessInfo, RdbError, RdbLoadStatus, RdbLoader, RdbVisitor, StreamingLoader};
 use aikv_collections::hash::hash_key;
 use aikv_db::keyspace::lru_lfu::AccessPolicy;
 use aikv_db::keyspace::{DeleteReason, HashedKey, Keyspace};
@@ -209,12 +209,7 @@ impl RdbLoad {
     pub fn log_failure(&self, error: &RdbError, dir: &Path) -> String {
         let path = dir.join(&self.path).display().to_string();
         log::error!("Loading {path}: {error}");
-        match &error.kind {
-            RdbErrorKind::Corrupt(_) | RdbErrorKind::UnexpectedEof => {
-                format!("Corrupted data file {path}: {error}")
-            }
-            RdbErrorKind::Io(_) | RdbErrorKind::Rejected(_) => format!("Cannot load {path}: {error}"),
-        }
+        format!("{} {path}: {error}", error.headline())
     }
 
     /// Returns the replication ID and offset from the aux fields. The ID is empty if the RDB has none.

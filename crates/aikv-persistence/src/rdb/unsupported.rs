@@ -1,0 +1,60 @@
+//! Names the features of newer releases and of other servers that AiKv cannot load, so that an intact file is
+//! not called corrupt. The numbers come from published sources, not from files of those servers.
+
+use super::decode::layout_of;
+use super::format::{RdbFlavor, RdbFormat, RdbType, VERSION_IDMP, VERSION_MAX, VERSION_VALKEY, kind};
+
+pub(super) const COMPRESSED_FILE: &str = "The file is compressed with LZ4 or Zstandard (Valkey 9.2), which \
+    AiKv cannot read. On Valkey, run CONFIG SET rdbcompression yes, and then SAVE or BGREWRITEAOF";
+
+/// The aux field with which KeyDB stores the name of a member that has a TTL.
+pub(super) const KEYDB_MEMBER_FIELD: &[u8] = b"keydb-subexpire-key";
+pub(super) const KEYDB_MEMBER_TTLS: &str = "The data has member TTLs of KeyDB (EXPIREMEMBER), which AiKv \
+    cannot load. On KeyDB, remove them with PERSIST key member, and save again. \
+    HEXPIRE can then set those of hashes";
+
+/// The aux field that identifies a file of Dragonfly.
+pub(super) const DRAGONFLY_FIELD: &[u8] = b"df-ver";
+
+const COPY_BY_COMMANDS: &str =
+    "Copy such keys with ordinary commands, delete them on the source, and save again";
+const USE_OTHER_TYPE: &str =
+    "On the source, move that data to another type, delete such keys, and save again";
+
+/// Returns the message for `number`, a value type or an opcode that the loader does not handle, if the server
+/// that wrote `format` can have meant something by it. Returns `None` if the type is known, or is damage.
+pub(super) fn describe(format: RdbFormat, number: u8) -> Option<String> {
+    let RdbFormat { flavor, version } = format;
+    if number <= kind::STREAM_LISTPACKS_3 || layout_of(RdbType { number, flavor }).is_some() {
+        return None;
+    }
+    let is_newer = version > if flavor == RdbFlavor::Redis { VERSION_MAX } else { VERSION_VALKEY };
+    let (feature, advice) = match (flavor, number) {
+        (RdbFlavor::Redis, 243) if version >= VERSION_IDMP => {
+            ("key metadata of a module (Redis 8.6)", COPY_BY_COMMANDS)
+        }
+        _ if !is_newer => return None,
+        (RdbFlavor::Redis, 29..=32 | 242) => ("hash templates (Redis 8.10)", COPY_BY_COMMANDS),
+        (RdbFlavor::Redis, 33) => ("a compressed bitmap (Redis 8.12)", COPY_BY_COMMANDS),
+        (RdbFlavor::Redis, 34 | 35) => {
+            ("set members with a TTL (Redis 8.12)", "On Redis, remove the TTLs with SPERSIST, and save again")
+        }
+        (RdbFlavor::Redis, 241) => (
+            "a key that may not be evicted (Redis 8.12)",
+            "On Redis, run BLESS CLEAR on such keys, and save again",
+        ),
+        (RdbFlavor::Valkey, 23) => ("a path hash (Valkey 9.2)", USE_OTHER_TYPE),
+        _ => return Some(message(&format!("type {number} of RDB version {format}"), USE_OTHER_TYPE)),
+    };
+    Some(message(feature, advice))
+}
+
+/// Like [`describe`], for a file of Dragonfly, which has its own meanings for the numbers after Redis 7.2.
+pub(super) fn describe_dragonfly(number: u8) -> Option<String> {
+    let feature = || format!("type {number} of Dragonfly, such as JSON, a Bloom filter or member TTLs");
+    (number > kind::STREAM_LISTPACKS_3).then(|| message(&feature(), COPY_BY_COMMANDS))
+}
+
+fn message(feature: &str, advice: &str) -> String {
+    format!("The data has {feature}, which AiKv cannot load. {advice}")
+}
