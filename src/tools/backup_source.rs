@@ -232,7 +232,7 @@ fn list_files(dir: &Path, depth: usize, files: &mut Vec<PathBuf>) -> io::Result<
         let entry = entry?;
         let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
         if path.is_file() {
-            if !name.starts_with('.') && !name.starts_with("temp-") {
+            if ![".", "temp-", KEPT_DIR_PREFIX].iter().any(|prefix| name.starts_with(prefix)) {
                 files.push(path);
             }
         } else if entry.file_type()?.is_dir() && depth > 0 {

@@ -110,9 +110,6 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         "rdb-version-check" rdb_version_check: String = "strict".to_owned(),
             checked("strict or relaxed", strict_or_relaxed), MODIFIABLE,
             note: Some("AiKv rejects RDB content that it does not support, regardless of the version");
-        /// Maximum size in bytes of a corrupt AOF tail that is discarded at startup.
-        "aof-load-corrupt-tail-max-size" aof_load_corrupt_tail_max_size: u64 = 0, int(0, LONG_MAX),
-            MODIFIABLE, note: Some("repair a corrupt AOF with `aikv --check-aof --fix`");
         /// Reserve the memory that snapshots without a fork need.
         "forkless-infrastructure-enabled" forkless_infrastructure_enabled: bool = false, YesNo, MODIFIABLE,
             note: NO_FORK_POLICY;

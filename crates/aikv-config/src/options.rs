@@ -226,6 +226,10 @@ options_with_ignored! {
             Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE;
         /// Start even if the AOF has a truncated tail, and discard the incomplete part.
         "aof-load-truncated" aof_load_truncated: bool = true, YesNo, MODIFIABLE;
+        /// Start even if the AOF is corrupt, provided that at most this many bytes at its end are lost.
+        /// They move to a `kept-*` file. Unless this is 0, each start reads the last AOF file twice.
+        "aof-load-corrupt-tail-max-size" aof_load_corrupt_tail_max_size: u64 = 0,
+            Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE;
         /// Use the RDB format for the base file when rewriting the AOF.
         "aof-use-rdb-preamble" aof_use_rdb_preamble: bool = true, YesNo, MODIFIABLE;
         /// Write timestamp annotations to the AOF.

@@ -219,3 +219,30 @@ fn replica_killed_before_its_aof_rewrite_has_all_acknowledged_data() {
     assert_eq!(keys_at_start(dir.path(), AIDB), 11, "the promotion must persist local writes");
     assert_eq!(kept_keys(dir.path()), 1, "only the key from before the full resync is kept");
 }
+
+#[test]
+fn corrupt_aof_tail_within_the_limit_is_kept_and_none_of_it_is_executed() {
+    let dir = data_dir_with(MEMORY_WITH_AOF, "key", 1000);
+    let path = dir.path().join("appendonlydir/appendonly.aof.1.incr.aof");
+    let mut damaged = fs::read(&path).unwrap();
+    // The damaged command is still valid, so only the next checksum reveals the damage.
+    let at = damaged.windows(7).position(|bytes| bytes == b"key:900").unwrap();
+    damaged[at] = b'X';
+    fs::write(&path, &damaged).unwrap();
+    let with_limit = |bytes| {
+        let step = ["--loading-process-events-interval-bytes", "1024"];
+        [MEMORY_WITH_AOF, &step, &["--aof-load-corrupt-tail-max-size", bytes]].concat()
+    };
+    assert_contains(&failure_of(dir.path(), &with_limit("100")), "more than aof-load-corrupt-tail-max-size");
+    assert!(fs::read(&path).unwrap() == damaged && kept_dirs(dir.path()).is_empty());
+
+    let mut server = ServerProcess::aikv(dir.path(), &with_limit("20kb"));
+    let (count, kept) = (key_count(&server), fs::read(&kept_dirs(dir.path())[0]).unwrap());
+    assert!((700..=900).contains(&count), "{count}");
+    assert_eq!(server.connect().line("EXISTS Xey:900"), Reply::Int(0));
+    let (head, tail) = damaged.split_at(damaged.len() - kept.len());
+    assert!(fs::read(&path).unwrap().starts_with(head) && kept == tail);
+    fill(&mut server.connect(), "later", 200);
+    server.shut_down(b"NOSAVE");
+    assert_eq!(keys_at_start(dir.path(), MEMORY_WITH_AOF), count + 200);
+}

@@ -255,7 +255,7 @@ impl<'a> AofChecker<'a> {
 
     /// Truncates a file to `length` bytes after saving a copy of the removed tail.
     fn truncate_with_backup(&mut self, path: &Path, length: u64) -> io::Result<()> {
-        let tail = save_tail(path, length)?;
+        let tail = save_tail(path, length, path)?;
         writeln!(self.out, "The removed bytes were saved to {}", tail.display())?;
         let file = File::options().write(true).open(path)?;
         file::truncate(&file, length)?;

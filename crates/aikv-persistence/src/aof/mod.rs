@@ -20,5 +20,5 @@ pub mod check;
 pub mod manifest;
 pub(crate) mod reader;
 pub(crate) mod rewrite;
-mod truncation_report;
+pub(crate) mod truncation_report;
 pub(crate) mod writer;

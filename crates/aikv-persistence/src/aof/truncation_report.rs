@@ -109,19 +109,20 @@ fn count_keys(path: &Path) -> Option<usize> {
     Some(counter.count())
 }
 
-/// Copies the tail of the file, starting at `offset`, to a new file `<path>.cut-<n>`. Returns the path of the
+/// Copies the tail of the file, starting at `offset`, to a new file `<stem>.cut-<n>`. Returns the path of the
 /// new file.
-pub(super) fn save_tail(path: &Path, offset: u64) -> io::Result<PathBuf> {
+pub(crate) fn save_tail(path: &Path, offset: u64, stem: &Path) -> io::Result<PathBuf> {
     let mut source = File::open(path)?;
     source.seek(SeekFrom::Start(offset))?;
     for number in 1.. {
-        let copy = PathBuf::from(format!("{}.cut-{number}", path.display()));
+        let copy = PathBuf::from(format!("{}.cut-{number}", stem.display()));
         match File::create_new(&copy) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
             Err(error) => return Err(error),
             Ok(mut target) => {
                 io::copy(&mut source, &mut target)?;
                 file::fsync(&target)?;
+                file::fsync_dir(file::directory_of(&copy))?;
                 return Ok(copy);
             }
         }

@@ -1,7 +1,8 @@
 //! Loads an AOF incrementally, file by file. RDB content is inserted directly into the keyspace, and commands
 //! are returned one at a time for the server to execute. A truncated tail is removed if `aof-load-truncated`
-//! allows it; corruption fails the load.
+//! allows it. Corruption fails the load, unless `corrupt_tail` has removed it.
 
+use super::corrupt_tail::{ScanStep, TailScan, remove_tail};
 use crate::aof::manifest::{AofFile, AofFileKind};
 use crate::aof::reader::{
     AofChecksumMode, AofError, AofErrorKind, AofItem, AofReader, ReplAnnotation, TailState, classify_tail,
@@ -37,6 +38,8 @@ pub struct AofSource {
 pub struct AofLoader {
     remaining: VecDeque<AofSource>,
     current: Option<OpenFile>,
+    /// The search for a corrupt tail in the next file.
+    scan: Option<Box<TailScan>>,
     args: OwnedArgs,
     /// File offset of the last command read.
     command_offset: u64,
@@ -97,6 +100,7 @@ impl AofLoader {
             total_bytes: sources.iter().map(|source| source.length).sum(),
             remaining: sources.into(),
             current: None,
+            scan: None,
             args: OwnedArgs::default(),
             command_offset: 0,
             in_transaction: false,
@@ -214,6 +218,9 @@ impl Persistence {
                 return Ok(AofLoadStep::Yield);
             }
             let Some(current) = &mut loader.current else {
+                if !scan_next(ctx, loader, until - loader.done_bytes)? {
+                    return Ok(AofLoadStep::Yield);
+                }
                 return Ok(if open_next(ctx, loader)? { AofLoadStep::NewFile } else { AofLoadStep::Done });
             };
             if let Section::Rdb(rdb_load) = &mut current.content {
@@ -352,6 +359,42 @@ impl Persistence {
     }
 }
 
+fn checksum_mode(ctx: &PersistCtx<'_>) -> AofChecksumMode {
+    if ctx.config.debug.skip_checksums || !ctx.config.aof_checksum {
+        AofChecksumMode::Skip
+    } else {
+        AofChecksumMode::Verify
+    }
+}
+
+/// Searches about `bytes` more of the next file for a corrupt tail that may be removed. Returns true once the
+/// file can be loaded.
+fn scan_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader, bytes: u64) -> Result<bool, LoadError> {
+    let is_enabled = ctx.config.aof_load_corrupt_tail_max_size > 0;
+    let Some(source) = loader.remaining.front_mut().filter(|source| is_enabled && source.may_be_truncated)
+    else {
+        loader.scan = None;
+        return Ok(true);
+    };
+    let cannot_read = |error| LoadError::OpenAof(source.path.clone(), error);
+    let mut scan = match loader.scan.take() {
+        Some(scan) => scan,
+        None => {
+            let file = File::open(&source.path).map_err(cannot_read)?;
+            if starts_with_rdb(&file).map_err(cannot_read)? {
+                return Ok(true);
+            }
+            Box::new(TailScan::new(file, source, checksum_mode(ctx)))
+        }
+    };
+    match scan.step(source, bytes).map_err(cannot_read)? {
+        ScanStep::More => loader.scan = Some(scan),
+        ScanStep::Done => {}
+        ScanStep::Corrupt(offset) => remove_tail(ctx.config, source, offset)?,
+    }
+    Ok(loader.scan.is_none())
+}
+
 /// Opens the next file. Returns false if there is none.
 fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadError> {
     let Some(source) = loader.remaining.pop_front() else { return Ok(false) };
@@ -359,15 +402,10 @@ fn open_next(ctx: &PersistCtx<'_>, loader: &mut AofLoader) -> Result<bool, LoadE
     let file = File::open(&source.path).map_err(cannot_open)?;
     file::mark_in_use(&file);
     log::info!("Loading AOF file {} ({} bytes)", source.path.display(), source.length);
-    let verify = if ctx.config.debug.skip_checksums || !ctx.config.aof_checksum {
-        AofChecksumMode::Skip
-    } else {
-        AofChecksumMode::Verify
-    };
     let content = if starts_with_rdb(&file).map_err(cannot_open)? {
         Section::Rdb(Box::new(RdbLoad::open(&source.path, ctx).map_err(cannot_open)?))
     } else {
-        Section::Commands(Box::new(AofReader::new(file, source.length, verify)))
+        Section::Commands(Box::new(AofReader::new(file, source.length, checksum_mode(ctx))))
     };
     loader.current = Some(OpenFile { source, content });
     loader.opened_any = true;
@@ -403,7 +441,7 @@ fn starts_with_rdb(mut file: &File) -> io::Result<bool> {
     Ok(has_rdb_signature(&head))
 }
 
-fn truncate_file(path: &Path, length: u64) -> io::Result<()> {
+pub(super) fn truncate_file(path: &Path, length: u64) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     file::truncate(&file, length)?;
     file::fsync(&file)

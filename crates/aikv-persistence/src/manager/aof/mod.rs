@@ -24,6 +24,7 @@
 //! - [`AofFailure::Broken`]: an fsync failed, so the disk may be missing written data. Repeating the fsync
 //!   would prove nothing. Only a rewrite, which is scheduled automatically, clears this state.
 
+mod corrupt_tail;
 pub mod failure;
 mod files;
 pub(super) mod foreign;
