@@ -9,6 +9,7 @@
 
 use super::TlsContext;
 use super::x509::Certificate;
+use crate::verify::UnusualLeaf;
 use aikv_config::TlsAuthClientsUser;
 use aikv_sys::util::text::io_error_text;
 use rustls::client::UnbufferedClientConnection;
@@ -617,13 +618,32 @@ pub fn describe_error(error: &io::Error) -> String {
     };
     let text = match error {
         Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {
-            "the peer's certificate has expired"
+            "the peer's certificate has expired. Renew it with: openssl x509 -in OLD.crt -CA ca.crt -CAkey \
+             ca.key -days 365"
         }
         Error::InvalidCertificate(
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
         ) => "the peer's certificate is not valid yet (check both clocks)",
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
-            "the peer's certificate is not signed by a CA in tls-ca-cert-file or tls-ca-cert-dir"
+            "the peer's certificate is not signed by a CA in tls-ca-cert-file or tls-ca-cert-dir. Add the CA \
+             that this command shows: openssl x509 -noout -issuer -in NAME.crt"
+        }
+        Error::InvalidCertificate(
+            CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
+        ) => {
+            "the key usage of the peer's certificate does not fit its role. Issue it again with: \
+             openssl x509 -req -in NAME.csr -CA ca.crt -CAkey ca.key \
+             -extfile <(echo extendedKeyUsage=serverAuth,clientAuth)"
+        }
+        Error::InvalidCertificate(
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        ) => {
+            "the peer's certificate has an unsupported signature, such as SHA-1. Sign it again with: \
+             openssl x509 -in OLD.crt -CA ca.crt -CAkey ca.key -sha256"
+        }
+        Error::InvalidCertificate(CertificateError::Other(cause)) if cause.0.is::<UnusualLeaf>() => {
+            return cause.to_string();
         }
         Error::NoCertificatesPresented => "the peer sent no certificate, but tls-auth-clients requires one",
         Error::AlertReceived(

@@ -1,7 +1,7 @@
 //! Certificate verification. A peer is trusted if its certificate chains to a configured CA or is itself one
 //! of the configured certificates. As in Redis, hostnames are not verified, so the address in `replicaof`
-//! need not appear in the primary's certificate. X.509 version 1 certificates are accepted if a CA signed
-//! them directly.
+//! need not appear in the primary's certificate. X.509 version 1 certificates, and certificates with
+//! `CA:TRUE`, are accepted if a configured CA signed them directly.
 
 use super::x509::{Certificate, Validity};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -14,10 +14,29 @@ use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, Tru
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
+    SignatureScheme,
 };
 use std::cmp::Ordering;
 use std::sync::Arc;
+use x509_cert::der::oid::ObjectIdentifier;
+use x509_cert::der::oid::db::rfc5280::{ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH};
+
+/// The refusal of a certificate that only WebPKI could check further, although WebPKI rejects its kind.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the peer's certificate {0}, and its CA is an intermediate or has name constraints. Issue it again with: \
+     openssl x509 -req -in NAME.csr -CA ca.crt -CAkey ca.key -extfile <(echo basicConstraints=CA:FALSE)"
+)]
+pub(super) struct UnusualLeaf(&'static str);
+
+/// The certificates that a peer has presented.
+struct Peer<'a> {
+    leaf: &'a CertificateDer<'a>,
+    has_intermediates: bool,
+    /// The extended key usage that the peer's role needs.
+    purpose: ObjectIdentifier,
+}
 
 /// The certificates from `tls-ca-cert-file` and `tls-ca-cert-dir`.
 #[derive(Clone, Debug)]
@@ -79,33 +98,52 @@ impl TrustStore {
         all.subjects()
     }
 
-    /// Accepts two kinds of certificate that rustls rejects: one that is itself in the store, and a version 1
-    /// certificate signed by a CA. Returns an error for all others. `rejection` is the error that rustls
-    /// reported.
-    fn verify_fallback(
-        &self,
-        der: &CertificateDer<'_>,
-        now: UnixTime,
-        rejection: Error,
-    ) -> Result<(), Error> {
-        let Some(certificate) = Certificate::parse(der) else { return Err(rejection) };
-        let signed = |root: &TrustAnchor<'_>| {
-            let key = &root.subject_public_key_info;
-            root.subject.as_ref() == certificate.issuer && certificate.is_signed_by(key, self.algorithms.all)
-        };
-        if !self.certificates.contains(der) {
-            if !certificate.is_v1 {
+    /// Accepts the certificates that rustls rejects and OpenSSL accepts: one that is itself in the store, and
+    /// those of [`TrustStore::verify_unusual_leaf`]. `rejection` is the error that rustls reported.
+    fn verify_fallback(&self, peer: &Peer<'_>, now: UnixTime, rejection: Error) -> Result<(), Error> {
+        let Some(certificate) = Certificate::parse(peer.leaf) else { return Err(rejection) };
+        if !self.certificates.contains(peer.leaf) {
+            // `ParsedCertificate` rejects unknown critical extensions.
+            let has_ca_flag =
+                certificate.has_ca_flag() == Ok(true) && ParsedCertificate::try_from(peer.leaf).is_ok();
+            if !certificate.is_v1 && !has_ca_flag {
                 return Err(rejection);
             }
-            if !self.roots(now).roots.iter().any(signed) {
-                return Err(CertificateError::UnknownIssuer.into());
-            }
+            self.verify_unusual_leaf(peer, &certificate, now)?;
         }
         match certificate.validity.compare(now.as_secs()) {
             Ordering::Less => Err(CertificateError::NotValidYet.into()),
             Ordering::Equal => Ok(()),
             Ordering::Greater => Err(CertificateError::Expired.into()),
         }
+    }
+
+    /// Checks that a configured CA has directly signed a certificate that is version 1 or has `CA:TRUE`, and
+    /// that the certificate fits the peer's role.
+    fn verify_unusual_leaf(
+        &self,
+        peer: &Peer<'_>,
+        certificate: &Certificate<'_>,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let has_signed = |root: &TrustAnchor<'_>| {
+            let key = &root.subject_public_key_info;
+            root.subject.as_ref() == certificate.issuer && certificate.is_signed_by(key, self.algorithms.all)
+        };
+        let error = match self.roots(now).roots.into_iter().find(has_signed) {
+            None if !peer.has_intermediates => CertificateError::UnknownIssuer,
+            Some(root) if certificate.is_v1 || root.name_constraints.is_none() => {
+                if certificate.is_usable_for(peer.purpose) == Ok(true) {
+                    return Ok(());
+                }
+                CertificateError::InvalidPurpose
+            }
+            _ => {
+                let kind = if certificate.is_v1 { "is version 1" } else { "has CA:TRUE" };
+                CertificateError::Other(OtherError(Arc::new(UnusualLeaf(kind))))
+            }
+        };
+        Err(error.into())
     }
 
     /// Verifies a TLS 1.2 handshake signature, including one made with a version 1 certificate.
@@ -197,7 +235,12 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let checked = self.verify_webpki(certificate, intermediates, now);
-        let checked = checked.or_else(|rejection| self.trust.verify_fallback(certificate, now, rejection));
+        let peer = Peer {
+            leaf: certificate,
+            has_intermediates: !intermediates.is_empty(),
+            purpose: ID_KP_CLIENT_AUTH,
+        };
+        let checked = checked.or_else(|rejection| self.trust.verify_fallback(&peer, now, rejection));
         checked.map(|()| ClientCertVerified::assertion())
     }
 
@@ -241,7 +284,12 @@ impl ServerCertVerifier for ServerVerifier {
         let standard = ParsedCertificate::try_from(certificate).and_then(|parsed| {
             verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms.all)
         });
-        let checked = standard.or_else(|rejection| self.0.verify_fallback(certificate, now, rejection));
+        let peer = Peer {
+            leaf: certificate,
+            has_intermediates: !intermediates.is_empty(),
+            purpose: ID_KP_SERVER_AUTH,
+        };
+        let checked = standard.or_else(|rejection| self.0.verify_fallback(&peer, now, rejection));
         checked.map(|()| ServerCertVerified::assertion())
     }
 
@@ -265,5 +313,94 @@ impl ServerCertVerifier for ServerVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rcgen::{
+        BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose,
+        GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints,
+    };
+    use std::time::Duration;
+
+    type Change = fn(&mut CertificateParams);
+
+    /// A certificate with `CA:TRUE`, and the means to sign others with it.
+    struct Issued {
+        der: CertificateDer<'static>,
+        issuer: Issuer<'static, KeyPair>,
+    }
+
+    fn issue(name: &str, parent: Option<&Issued>, change: Change) -> Issued {
+        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        change(&mut params);
+        let signed = match parent {
+            Some(parent) => params.signed_by(&key, &parent.issuer),
+            None => params.self_signed(&key),
+        };
+        Issued { der: signed.unwrap().der().clone(), issuer: Issuer::new(params, key) }
+    }
+
+    /// Returns the messages for `chain` as a server and as a client. A message is empty if `ca` is satisfied.
+    fn refusals(ca: &Issued, chain: &[&Issued]) -> [String; 2] {
+        let provider = Arc::new(crate::ciphers::provider("", "").unwrap());
+        let trust =
+            TrustStore::new(vec![ca.der.clone()], provider.signature_verification_algorithms).unwrap();
+        let chain: Vec<_> = chain.iter().map(|issued| issued.der.clone()).collect();
+        let (leaf, rest) = chain.split_first().unwrap();
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
+        let name = ServerName::try_from("host").unwrap();
+        let server = ServerVerifier(trust.clone()).verify_server_cert(leaf, rest, &name, &[], now).err();
+        let client = ClientVerifier::new(trust, &provider, true).verify_client_cert(leaf, rest, now).err();
+        let describe = |error| crate::describe_error(&std::io::Error::other::<Error>(error));
+        [server, client].map(|error| error.map(describe).unwrap_or_default())
+    }
+
+    #[track_caller]
+    fn assert_refused(ca: &Issued, chain: &[&Issued], cause: &str) {
+        let messages = refusals(ca, chain);
+        assert!(messages.iter().all(|text| text.contains(cause)), "{messages:?}");
+    }
+
+    #[test]
+    fn leaf_with_ca_flag_needs_the_direct_signature_of_a_configured_ca() {
+        let ca = issue("ca", None, |_| ());
+        let leaf = issue("leaf", Some(&ca), |_| ());
+        assert_eq!(refusals(&ca, &[&leaf]), ["", ""]);
+        assert_refused(&issue("ca", None, |_| ()), &[&leaf], "not signed by a CA");
+        assert_refused(&ca, &[&issue("below", Some(&leaf), |_| ()), &leaf], "has CA:TRUE");
+        let constrained = issue("ca", None, |params| {
+            let permitted_subtrees = vec![GeneralSubtree::DnsName("example".to_owned())];
+            params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: vec![] });
+        });
+        assert_refused(&constrained, &[&issue("leaf", Some(&constrained), |_| ())], "name constraints");
+    }
+
+    #[test]
+    fn leaf_with_ca_flag_must_be_current_and_fit_its_role() {
+        let ca = issue("ca", None, |_| ());
+        let leaf = |change: Change| issue("leaf", Some(&ca), change);
+        assert_refused(
+            &ca,
+            &[&leaf(|params| params.not_after = rcgen::date_time_ymd(2000, 1, 1))],
+            "expired",
+        );
+        assert_refused(
+            &ca,
+            &[&leaf(|params| params.key_usages = vec![KeyUsagePurpose::KeyCertSign])],
+            "key usage",
+        );
+        let server = leaf(|params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]);
+        let [as_server, as_client] = refusals(&ca, &[&server]);
+        assert!(as_server.is_empty() && as_client.contains("openssl x509"), "{as_server}; {as_client}");
+        let critical = leaf(|params| {
+            params.custom_extensions.push(CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]));
+            params.custom_extensions[0].set_criticality(true);
+        });
+        assert_refused(&ca, &[&critical], "invalid peer certificate");
     }
 }

@@ -19,7 +19,7 @@ use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::oid::{AssociatedOid, ObjectIdentifier};
 use x509_cert::der::{self, Decode, Reader, SliceReader, Tag, TagMode, TagNumber, Tagged};
 use x509_cert::ext::Extension;
-use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, SubjectAltName};
+use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, SubjectAltName};
 use x509_cert::time::Time;
 
 /// The string types that are accepted for a common name. All of them encode ASCII characters the same way as
@@ -127,20 +127,26 @@ impl<'a> Certificate<'a> {
     /// Returns the URIs among the subject alternative names, in order.
     pub(crate) fn uris(&self) -> der::Result<Vec<Vec<u8>>> {
         let uri_tag = Tag::ContextSpecific { constructed: false, number: TagNumber(6) };
-        let (mut extensions, mut uris) = (self.extensions()?, Vec::new());
-        while !extensions.is_finished() {
-            let extension = extensions.tlv_bytes()?;
-            if !is_oid(open_sequence(extension)?.decode()?, SubjectAltName::OID) {
-                continue;
-            }
-            let value = Extension::from_der(extension)?.extn_value;
-            let mut names = open_sequence(value.as_bytes())?;
-            while !names.is_finished() {
-                let name = names.decode::<AnyRef<'_>>()?;
-                uris.extend((name.tag() == uri_tag).then(|| name.value().to_vec()));
-            }
+        let mut uris = Vec::new();
+        let Some(value) = self.extension(SubjectAltName::OID)? else { return Ok(uris) };
+        let mut names = open_sequence(&value)?;
+        while !names.is_finished() {
+            let name = names.decode::<AnyRef<'_>>()?;
+            uris.extend((name.tag() == uri_tag).then(|| name.value().to_vec()));
         }
         Ok(uris)
+    }
+
+    /// Returns the encoded value of the extension `oid`, if the certificate has it.
+    fn extension(&self, oid: ObjectIdentifier) -> der::Result<Option<Vec<u8>>> {
+        let mut extensions = self.extensions()?;
+        while !extensions.is_finished() {
+            let extension = extensions.tlv_bytes()?;
+            if is_oid(open_sequence(extension)?.decode()?, oid) {
+                return Ok(Some(Extension::from_der(extension)?.extn_value.as_bytes().to_vec()));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns a reader over the extensions. The reader is empty if the certificate has no extensions.
@@ -162,23 +168,28 @@ impl<'a> Certificate<'a> {
     /// Returns true if the basic constraints mark this certificate as a CA. If there is a key usage
     /// extension, it must also allow certificate signing.
     fn has_ca_extensions(&self) -> der::Result<bool> {
-        let mut extensions = self.extensions()?;
-        let mut has_ca_flag = false;
-        let mut can_sign = true;
-        while !extensions.is_finished() {
-            let extension = extensions.tlv_bytes()?;
-            let id = open_sequence(extension)?.decode()?;
-            if is_oid(id, BasicConstraints::OID) {
-                // Decode only the CA flag. The `BasicConstraints` type rejects a path length above 255, but
-                // Java's keytool writes 2^31 - 1.
-                let constraints = Extension::from_der(extension)?.extn_value;
-                has_ca_flag = open_sequence(constraints.as_bytes())?.decode::<Option<bool>>()? == Some(true);
-            } else if is_oid(id, KeyUsage::OID) {
-                let usage = Extension::from_der(extension)?.extn_value;
-                can_sign = KeyUsage::from_der(usage.as_bytes())?.key_cert_sign();
-            }
-        }
-        Ok(has_ca_flag && can_sign)
+        Ok(self.has_ca_flag()? && self.key_usage()?.is_none_or(|usage| usage.key_cert_sign()))
+    }
+
+    /// Returns true if the basic constraints have `CA:TRUE`.
+    pub(super) fn has_ca_flag(&self) -> der::Result<bool> {
+        let Some(constraints) = self.extension(BasicConstraints::OID)? else { return Ok(false) };
+        // Decode only the CA flag. The `BasicConstraints` type rejects a path length above 255, but Java's
+        // keytool writes 2^31 - 1.
+        Ok(open_sequence(&constraints)?.decode::<Option<bool>>()? == Some(true))
+    }
+
+    fn key_usage(&self) -> der::Result<Option<KeyUsage>> {
+        self.extension(KeyUsage::OID)?.map(|usage| KeyUsage::from_der(&usage)).transpose()
+    }
+
+    /// Returns true unless the key usage forbids signing a handshake, or the extended key usage omits
+    /// `purpose`.
+    pub(super) fn is_usable_for(&self, purpose: ObjectIdentifier) -> der::Result<bool> {
+        let purposes = self.extension(ExtendedKeyUsage::OID)?;
+        let purposes = purposes.map(|purposes| ExtendedKeyUsage::from_der(&purposes)).transpose()?;
+        Ok(self.key_usage()?.is_none_or(|usage| usage.digital_signature())
+            && purposes.is_none_or(|purposes| purposes.0.contains(&purpose)))
     }
 
     /// Returns true if this certificate's signature verifies with `key`, the contents of a
