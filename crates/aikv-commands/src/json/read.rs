@@ -14,7 +14,7 @@ use aikv_db::resp::{Args, Proto, Reply};
 use aikv_db::value::Entry;
 use aikv_db::value::json::cost::{NODE_STEPS, charge_traversal, lookup_steps};
 use aikv_db::value::json::print::{print_key, print_list, to_json_text};
-use aikv_db::value::json::{Found, JsonPath, JsonView, Node, PrintOptions, parse, print};
+use aikv_db::value::json::{Found, JsonView, Node, PrintOptions, parse, print};
 use aikv_db::value::json::{NodeExt, ObjectExt};
 use aikv_db::value::module_type::ModuleValue;
 use std::collections::HashSet;
@@ -119,8 +119,7 @@ impl<'a> GetArgs<'a> {
         if reply.proto == Proto::Resp3 && self.format != ReplyFormat::String {
             reply.array(self.paths.len());
             for path_arg in &self.paths {
-                let found = JsonPath::parse(&path_arg.path)
-                    .map_or(Ok(vec![]), |path| path.select(document, budget))?;
+                let found = select(path_arg, document, budget)?;
                 reply.array(found.len());
                 expand_all(&found, self.format, &layout, reply);
             }
@@ -161,7 +160,7 @@ pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
     defer(ctx.ks, ctx.db, [key], ReplyKind::Unknown, write)
 }
 
-/// Serializes the result for multiple paths as an object keyed by path. Invalid paths are omitted.
+/// Serializes the result for multiple paths as an object keyed by path.
 fn print_paths(
     paths: &[PathArg<'_>],
     document: &Node,
@@ -172,8 +171,7 @@ fn print_paths(
     let legacy = paths.iter().all(|path_arg| path_arg.legacy);
     let (mut all, mut seen) = (Vec::with_capacity(paths.len()), HashSet::new());
     for path_arg in paths {
-        let Ok(path) = JsonPath::parse(&path_arg.path) else { continue };
-        let found = path.select(document, budget)?;
+        let found = select(path_arg, document, budget)?;
         if legacy && found.is_empty() {
             return Err(missing(path_arg.raw));
         }
@@ -232,17 +230,13 @@ pub(super) fn expand(node: &Node, format: ReplyFormat, layout: &PrintOptions<'_>
 pub(super) fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
     let last = ctx.args.len() - 1;
     let path_arg = PathArg::new(ctx.args.get(last))?;
-    let (path, budget) = (path_arg.compile(), ctx.budget);
+    let (path, budget) = (path_arg.compile()?, ctx.budget);
     let layout = PrintOptions { budget: Some(budget), ..PrintOptions::default() };
     ctx.reply.array(last - 1);
     for at in 1..last {
         let entry = ctx.ks.read(ctx.db, ctx.key(at));
         let document = entry.as_deref().and_then(|entry| common::of(entry).ok());
-        let found = match (&path, document) {
-            (Ok(path), Some(document)) => Some(path.select(document, budget)?),
-            _ => None,
-        };
-        match found {
+        match document.map(|document| path.select(document, budget)).transpose()? {
             Some(found) if !(path_arg.legacy && found.is_empty()) => {
                 let mut out = Vec::with_capacity(64);
                 print_found(&found, path_arg.legacy, &layout, 0, &mut out);

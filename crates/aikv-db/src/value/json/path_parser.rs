@@ -13,6 +13,10 @@ const NESTED_MAX: usize = 8;
 const STEPS_MAX: usize = 256;
 
 const TOO_LONG: JsonError = JsonError::new("ERR the path has too many steps or nested filters");
+const NEWER_OPERATOR: JsonError = JsonError::new(
+    "ERR JSONPath arithmetic and the ~ operator are not supported. \
+     If the sign is part of a name, write ['name']",
+);
 
 /// The grammar rules that appear in error messages, in the order in which they are listed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,15 +94,26 @@ impl Rule {
 
 /// Parses a path that starts with `$`.
 pub(super) fn parse(text: &str) -> Result<JsonPath, JsonError> {
-    let mut parser =
-        PathParser { text: text.as_bytes(), at: 0, farthest: 0, tried: vec![], nested: 0, steps: 0 };
+    let mut parser = PathParser { text: text.as_bytes(), ..PathParser::default() };
     let steps = parser.query();
     if parser.steps > STEPS_MAX || parser.nested > NESTED_MAX {
         return Err(TOO_LONG);
     }
-    steps.map(|steps| JsonPath { steps }).ok_or_else(|| parser.syntax_error(text))
+    match steps {
+        None => Err(parser.syntax_error(text)),
+        Some(_) if parser.has_newer_operator => Err(NEWER_OPERATOR),
+        Some(steps) => Ok(JsonPath { steps }),
+    }
 }
 
+/// Returns true if an unquoted name, such as `x+1`, is more likely an expression of Redis 8.10. Reading it as
+/// a name would match nothing. A hyphen does not count, because names such as `line-1` are common.
+fn is_expression(name: &[u8], is_in_filter: bool) -> bool {
+    let is_arithmetic = |pair: &[u8]| matches!(pair, [b'+' | b'/' | b'%', b'0'..=b'9' | b'$' | b'-']);
+    matches!(name, [_, .., b'~']) || (is_in_filter && name.windows(2).any(is_arithmetic))
+}
+
+#[derive(Default)]
 struct PathParser<'t> {
     text: &'t [u8],
     at: usize,
@@ -107,6 +122,7 @@ struct PathParser<'t> {
     tried: Vec<Rule>,
     nested: usize,
     steps: usize,
+    has_newer_operator: bool,
 }
 
 impl<'t> PathParser<'t> {
@@ -260,6 +276,7 @@ impl<'t> PathParser<'t> {
         let accepts = |byte: u8| byte.is_ascii_alphanumeric() || b"-_`~+#%$^/:".contains(&byte);
         self.rule(Rule::Literal, |r| {
             let name = r.take_while(accepts);
+            r.has_newer_operator |= is_expression(name, r.nested > 0);
             (!name.is_empty()).then(|| Selector::Key(JsonString::new(name)))
         })
     }
