@@ -267,6 +267,8 @@ pub(super) const INFO_METRICS: &[InfoMetric] = &[
         "Number of commands rejected because an ACL denies access to a channel."),
     counter("acl_access_denied_cmd", "acl_access_denied_cmd_total",
         "Number of commands rejected because an ACL denies the command."),
+    counter("acl_access_denied_db", "acl_access_denied_db_total",
+        "Number of commands rejected because an ACL denies access to a database."),
     counter("acl_access_denied_key", "acl_access_denied_key_total",
         "Number of commands rejected because an ACL denies access to a key."),
     counter("client_output_buffer_limit_disconnections", "client_output_buffer_limit_disconnections_total",

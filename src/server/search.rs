@@ -3,7 +3,7 @@
 //! are in `aikv_db::search`.
 
 use super::Server;
-use aikv_clients::acl::{Denial, DenialReason, User};
+use aikv_clients::acl::{AclRequest, Denial, DenialReason, User};
 use aikv_commands::drop_commands;
 use aikv_db::budget::TemporaryMemory;
 use aikv_db::command::spec::Flags;
@@ -99,15 +99,13 @@ pub(crate) fn named_index(
 pub(crate) fn find_index_denial(
     search: &Catalog,
     user: &User,
-    db: usize,
+    request: &AclRequest<'_>,
     command: &Command,
     args: &Args<'_>,
 ) -> Option<Denial> {
-    let position = index_position(command)?;
+    let (db, position) = (request.db(), index_position(command)?);
     let name = args.try_get(position)?;
-    let allows = |prefixes: &[Vec<u8>], may_delete| {
-        user.can_use_index(command.id, command.spec, args, prefixes, may_delete)
-    };
+    let allows = |prefixes: &[Vec<u8>], may_delete| user.can_use_index(request, prefixes, may_delete);
     let denial = |index: usize| Some(Denial { reason: DenialReason::Key, index });
     let may_delete = command.has_flag(Flags::DELETES_DOCUMENTS);
     let allows_index = |id: Option<IndexId>| {

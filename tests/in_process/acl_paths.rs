@@ -312,3 +312,102 @@ fn restore_and_move_cannot_revive_a_rule_with_a_forbidden_key() {
         assert!(fixture.send(client, restore).starts_with(reply), "{rule}");
     }
 }
+
+/// Limits `wide` to database 1.
+const ONE_DATABASE: &str = "ACL SETUSER wide db=1";
+
+#[test]
+fn no_command_reaches_into_a_forbidden_database() {
+    for request in [
+        "GET SECRET",
+        "KEYS *",
+        "SCAN 0",
+        "RANDOMKEY",
+        "SELECT 1\r\nSELECT 0\r\nGET SECRET",
+        "SELECT 1\r\nRESET\r\nAUTH wide x\r\nGET SECRET",
+        "SELECT 1\r\nMULTI\r\nSELECT 0\r\nGET SECRET\r\nEXEC",
+        "SELECT 1\r\nEVAL \"redis.pcall('select', 0) return redis.call('get', 'SECRET')\" 0",
+        "MOVE SECRET 1\r\nSELECT 1\r\nGET SECRET",
+        "COPY SECRET copy DB 1\r\nSELECT 1\r\nGET copy",
+        "SWAPDB 1 0\r\nSELECT 1\r\nGET SECRET",
+        "FT.SEARCH SECRET *",
+        "FT._LIST",
+        "TS.QUERYINDEX a=b",
+    ] {
+        for is_limited in [false, true] {
+            let mut fixture = Fixture::new();
+            fixture.admin("SET SECRET SECRET\r\nTS.CREATE SECRET:series LABELS a b");
+            fixture.admin("FT.CREATE SECRET SCHEMA field TEXT\r\nHSET SECRET:hash field x");
+            let client = fixture.login("wide");
+            if is_limited {
+                fixture.admin(ONE_DATABASE);
+            }
+            assert_eq!(fixture.send(client, request).contains("SECRET"), !is_limited, "{request}");
+        }
+    }
+}
+
+#[test]
+fn no_command_writes_into_a_forbidden_database() {
+    let mut fixture = Fixture::new();
+    fixture.admin(&format!("SET kept 1\r\n{ONE_DATABASE}"));
+    let client = fixture.login("wide");
+    assert!(fixture.send(client, "FLUSHDB").starts_with("-NOPERM"));
+    assert_eq!(fixture.send(client, "SELECT 1\r\nSET a 1"), "+OK\r\n+OK\r\n");
+    for request in [
+        "MOVE a 0",
+        "COPY a b REPLACE DB 0",
+        "COPY a b DB 1 DB 0",
+        "COPY db db db 0",
+        "SWAPDB 0 1",
+        "FLUSHALL",
+    ] {
+        assert_eq!(
+            fixture.send(client, request),
+            "-NOPERM No permissions to access database\r\n",
+            "{request}"
+        );
+    }
+    assert_eq!(fixture.admin("KEYS *"), "*1\r\n$4\r\nkept\r\n");
+    assert!(fixture.admin("INFO stats").contains("acl_access_denied_db:7\r\n"));
+}
+
+#[test]
+fn waiting_commands_are_checked_again_for_their_database() {
+    let mut fixture = Fixture::new();
+    let (blocked, transaction) = (fixture.login("wide"), fixture.login("wide"));
+    fixture.send(blocked, "BLPOP list 0");
+    fixture.send(transaction, "MULTI\r\nLRANGE list 0 -1");
+    fixture.admin(&format!("{ONE_DATABASE}\r\nRPUSH list SECRET"));
+    assert!(fixture.server.output(blocked).starts_with("-NOPERM"));
+    assert!(fixture.send(transaction, "EXEC").starts_with("*1\r\n-NOPERM"));
+}
+
+#[test]
+fn tracking_and_diagnostics_name_no_key_of_a_forbidden_database() {
+    let mut fixture = Fixture::new();
+    let [broadcast, tracker, monitor, wide] = [(); 4].map(|()| fixture.login("wide"));
+    fixture.send(broadcast, "CLIENT TRACKING ON BCAST");
+    fixture.send(tracker, "CLIENT TRACKING ON\r\nGET SECRET");
+    fixture.send(monitor, "MONITOR");
+    fixture.admin(&format!("CONFIG SET slowlog-log-slower-than 0\r\n{ONE_DATABASE}"));
+    fixture.admin("MSET SECRET 1 both 1\r\nSELECT 1\r\nSET both 1");
+    assert_eq!(fixture.server.output(broadcast), ">2\r\n$10\r\ninvalidate\r\n*1\r\n$4\r\nboth\r\n");
+    assert_eq!(fixture.server.output(tracker), FLUSH_CACHE);
+    for seen in [fixture.server.output(monitor), fixture.send(wide, "SLOWLOG GET -1")] {
+        assert!(seen.contains("MSET") && !seen.contains("SECRET"), "{seen}");
+    }
+}
+
+#[test]
+fn selector_of_another_database_grants_no_keys() {
+    let mut fixture = Fixture::new();
+    fixture.admin("SET other SECRET\r\nRPUSH mine:list other\r\nTS.CREATE SECRET LABELS a b");
+    fixture.admin("FT.CREATE index SCHEMA field TEXT\r\nHSET SECRET:hash field x");
+    fixture.admin("ACL SETUSER narrow (db=1 ~* +@all)");
+    let client = fixture.login("narrow");
+    for request in ["SORT mine:list BY nosort GET *", "FT.SEARCH index *", "TS.MGET FILTER a=b"] {
+        assert!(!fixture.send(client, request).contains("SECRET"), "{request}");
+        assert!(fixture.admin(request).contains("SECRET"), "{request}");
+    }
+}

@@ -252,7 +252,17 @@ fn getuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
         reply.null();
         return Ok(Outcome::Done);
     };
-    reply.map(6);
+    // Redis has no field `databases`, and some of its clients read the reply by position.
+    let has_databases = user.has_database_rules();
+    let selector_fields = 3 + usize::from(has_databases);
+    let push_selector = |reply: &mut Reply, selector: &Selector| {
+        push_permissions(reply, selector);
+        if has_databases {
+            reply.bulk_str("databases");
+            reply.bulk_str(&selector.databases_text());
+        }
+    };
+    reply.map(3 + selector_fields);
     reply.bulk_str("flags");
     reply.set(user.flags().count());
     for flag in user.flags() {
@@ -268,14 +278,14 @@ fn getuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     reply.bulk_str("selectors");
     reply.array(others.len());
     for selector in others {
-        reply.map(3);
+        reply.map(selector_fields);
         push_selector(reply, selector);
     }
     Ok(Outcome::Done)
 }
 
 /// Writes the `commands`, `keys` and `channels` fields of a selector.
-fn push_selector(reply: &mut Reply, selector: &Selector) {
+fn push_permissions(reply: &mut Reply, selector: &Selector) {
     reply.bulk_str("commands");
     reply.bulk_str(&selector.commands_text());
     reply.bulk_str("keys");
@@ -387,8 +397,9 @@ fn dryrun(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !command.spec.accepts_argc(args.len()) {
         return Err(wrong_arity(command.spec.name));
     }
-    let denied = user.check(command.id, command.spec, &args).err();
-    match denied.or_else(|| find_index_denial(&ctx.server.search, user, ctx.client.db, command, &args)) {
+    let request = ctx.client.acl_request(command, args, ctx.server.keyspace.databases());
+    let denied = user.check(&request).err();
+    match denied.or_else(|| find_index_denial(&ctx.server.search, user, &request, command, &args)) {
         None => ctx.client.reply.ok(),
         Some(denied) => {
             ctx.client.reply.bulk(&denial_message(user, command, &args, denied, DenialDetail::Full))

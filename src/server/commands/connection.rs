@@ -5,7 +5,7 @@ use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::{AdmissionFlags, ClientRole, ReplyMode};
 use aikv_db::command::args::{ArgCursor, int_in};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Spec};
+use aikv_db::command::spec::{Acl, DbAccess, Deprecated, Flags, SPEC, Spec};
 use aikv_db::command::{Outcome, error::wrong_arity};
 use aikv_db::resp::Proto;
 
@@ -77,6 +77,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             group: "connection",
             summary: "Selects the database of the connection.",
             usage: "index",
+            databases: DbAccess::Selects,
             ..SPEC
         },
         ServerHandler::Server(select),

@@ -179,7 +179,9 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// Checks the ACL for the keys that the payload names in compaction rules.
 fn check_links(server: &mut Server, client: &Client, args: &Args<'_>, entry: &Entry) -> Result<(), CmdError> {
-    let Some(user) = client.user().filter(|user| !user.can_create_links_of(entry)) else { return Ok(()) };
+    let Some(user) = client.user().filter(|user| !user.can_create_links_of(client.db, entry)) else {
+        return Ok(());
+    };
     let context =
         if client.role == ClientRole::Script { DenialContext::Lua } else { DenialContext::Toplevel };
     server.log_denial(client, args, DenialReason::Key, context, entry.key().to_vec(), user.name.clone());

@@ -4,7 +4,7 @@
 use crate::rejection::Rejection;
 use crate::server::Server;
 use crate::server::search::find_index_denial;
-use aikv_clients::acl::{Denial, DenialContext, DenialEvent, DenialReason, User, Users};
+use aikv_clients::acl::{AclRequest, Denial, DenialContext, DenialEvent, DenialReason, User, Users};
 use aikv_clients::client::info::{ClientInfoCtx, RunningCommand, flags, push_line};
 use aikv_clients::client::{Client, ClientRole, CloseMode};
 use aikv_db::command::error::{self, CmdError};
@@ -17,9 +17,9 @@ use std::sync::Arc;
 /// The level of detail of a permission error.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DenialDetail {
-    /// Omits the key or channel name.
+    /// Omits the name of the key, channel or database.
     Short,
-    /// Includes the key or channel name (ACL DRYRUN).
+    /// Includes that name (ACL DRYRUN).
     Full,
 }
 
@@ -34,6 +34,15 @@ pub(crate) fn denial_message(
     let kind = match denied.reason {
         DenialReason::Key => "key",
         DenialReason::Channel => "channel",
+        DenialReason::Database => {
+            return match detail {
+                DenialDetail::Short => b"No permissions to access database".to_vec(),
+                DenialDetail::Full => {
+                    let (user, name) = (user.name.as_slice(), args.get(denied.index));
+                    [b"User ", user, b" has no permissions to access database ", name].concat()
+                }
+            };
+        }
         DenialReason::Command | DenialReason::Auth => {
             let name = command.spec.name;
             let text = format!(" has no permissions to run the '{name}' command");
@@ -83,7 +92,7 @@ pub(crate) fn check_acl_in_exec(
         DenialReason::Command => "no permission to execute the command or subcommand",
         DenialReason::Key => "no permission to touch the specified keys",
         DenialReason::Channel => "no permission to access one of the channels used as arguments",
-        DenialReason::Auth => "no permission",
+        DenialReason::Database | DenialReason::Auth => "no permission",
     };
     Err(Rejection::Error(CmdError::text(format!(
         "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. \
@@ -125,16 +134,23 @@ impl Server {
             // An earlier command of the transaction may have swapped or flushed databases.
             self.search.sync(&mut self.keyspace);
         }
-        let denied = user.check(command.id, command.spec, args).err().or_else(|| {
+        let request = client.acl_request(command, *args, self.keyspace.databases());
+        let denied = user.check(&request).err().or_else(|| {
             let key = command.has_flag(Flags::CARRIES_LINKS).then(|| HashedKey::new(args.get(1)))?;
-            let entry = self.keyspace.peek(client.db, key)?;
-            (!user.can_create_links_of(entry.hot()?))
+            let entry = self.keyspace.peek(request.db(), key)?;
+            let entry = entry.hot()?;
+            request
+                .databases()
+                .any(|(_, db)| !user.can_create_links_of(db, entry))
                 .then_some(Denial { reason: DenialReason::Key, index: 1 })
         });
-        let denied = denied.or_else(|| find_index_denial(&self.search, user, client.db, command, args))?;
+        let denied = denied.or_else(|| find_index_denial(&self.search, user, &request, command, args))?;
         let object = match denied.reason {
             DenialReason::Key | DenialReason::Channel => args.get(denied.index),
-            DenialReason::Command | DenialReason::Auth => command.spec.name.as_bytes(),
+            DenialReason::Database if denied.index > 0 => args.get(denied.index),
+            DenialReason::Database | DenialReason::Command | DenialReason::Auth => {
+                command.spec.name.as_bytes()
+            }
         };
         let (object, user) = (object.to_vec(), user.name.clone());
         self.log_denial(client, args, denied.reason, context, object, user);
@@ -152,6 +168,7 @@ impl Server {
     ) {
         let counters = &mut self.stats.counters;
         *match reason {
+            DenialReason::Database => &mut counters.denied_db,
             DenialReason::Command => &mut counters.denied_command,
             DenialReason::Key => &mut counters.denied_key,
             DenialReason::Channel => &mut counters.denied_channel,
@@ -358,10 +375,10 @@ enum KeepClient {
     No,
 }
 
-/// Returns true if the user may run this request. The command is looked up by its original name, even if
-/// `rename-command` has renamed it.
+/// Returns true if the user may run this request in database 0. The command is looked up by its original
+/// name, even if `rename-command` has renamed it.
 pub(crate) fn may_run(table: &CommandTable, user: &User, argv: &[&[u8]]) -> bool {
     let args = OwnedArgs::from_slices(argv);
     let command = table.commands().iter().find(|command| command.spec.name.as_bytes() == argv[0]);
-    command.is_some_and(|command| user.check(command.id, command.spec, &args.as_args()).is_ok())
+    command.is_some_and(|command| user.check(&AclRequest::new(command, args.as_args(), 0, 1)).is_ok())
 }

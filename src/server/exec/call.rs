@@ -157,7 +157,8 @@ impl Server {
             Handler::Data(run) => {
                 let restricted = client.active_checks().contains(AdmissionFlags::ACL)
                     && command.has_flag(Flags::READS_OTHER_KEYS);
-                let reads_all_keys = !restricted || client.can_read_any_key(command, &args);
+                let reads_all_keys = !restricted
+                    || client.can_read_any_key(&client.acl_request(command, args, self.keyspace.databases()));
                 let mut ctx = Ctx::new(
                     &mut self.keyspace,
                     &mut self.search,

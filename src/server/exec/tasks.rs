@@ -8,6 +8,7 @@ use crate::server::Server;
 use crate::server::crash_report::{client_activity, command_activity};
 use crate::server::scheduler::SLICE_NS;
 use crate::server::search::named_index;
+use aikv_clients::acl::AclRequest;
 use aikv_clients::client::{BlockReason, BlockedTask, Client, ClientRole};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::cluster_scope::KeyFilter;
@@ -73,7 +74,8 @@ impl Task for Rejected {
 fn readable_keys(client: &Client, command: &Command) -> Option<KeyFilter> {
     let user = client.user().filter(|_| command.has_flag(Flags::READS_OTHER_KEYS))?;
     let user = Some(user).filter(|user| !user.can_read_all_keys())?.clone();
-    Some(Rc::new(move |key: &[u8]| user.can_read_key(key)))
+    let db = Some(client.db);
+    Some(Rc::new(move |key: &[u8]| user.can_read_key(db, key)))
 }
 
 /// Runs the admission checks of a new command before a later slice of a task.
@@ -91,7 +93,9 @@ fn admit_slice(server: &mut Server, client: &mut Client, blocked: &BlockedTask) 
     admitted?;
     let may_delete = command.has_flag(Flags::DELETES_DOCUMENTS);
     if let Some((user, entry)) = client.user().zip(blocked.index.and_then(|id| server.search.get(id)))
-        && !user.can_use_index(command.id, command.spec, &args, &entry.schema().prefixes, may_delete)
+        // SWAPDB may have moved the index to another database.
+        && let request = AclRequest::new(command, args, entry.db(), server.keyspace.databases())
+        && !user.can_use_index(&request, &entry.schema().prefixes, may_delete)
     {
         return Err(Rejection::Error(CmdError::new("NOPERM No permissions to access a key")));
     }

@@ -3,7 +3,7 @@
 use crate::server::Server;
 use aikv_clients::client::Client;
 use aikv_clients::client::push::{EncodedPush, Push};
-use aikv_clients::tracking::{Tracking, TrackingMode};
+use aikv_clients::tracking::{ChangedKey, Tracking, TrackingMode};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::key_specs::find_keys;
 use aikv_db::command::spec::{Flags, access};
@@ -55,15 +55,15 @@ impl Server {
     /// Sends the invalidations for one change.
     pub(crate) fn track_change(&mut self, change: &KeyspaceChange) {
         match change {
-            KeyspaceChange::Key { key, kind, event, .. }
+            KeyspaceChange::Key { db, key, kind, event }
                 if !matches!(kind, ChangeKind::EventOnly | ChangeKind::MetadataOnly) =>
             {
                 // An expiry is not attributed to any client, so NOLOOP does not suppress its invalidation.
                 let expired = *kind == ChangeKind::Expired || *event == event::FIELDS_EXPIRED;
                 let writer = (!expired).then_some(self.unit.client_id);
-                self.tracking.record_change(key, writer);
+                self.tracking.record_change(*db, key, writer);
                 let ids = self.tracking.take(key);
-                self.invalidate(key, ids, writer);
+                self.invalidate(Some(*db), key, ids, writer);
             }
             KeyspaceChange::Key { .. } | KeyspaceChange::Fields { .. } => {}
             KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => {
@@ -77,8 +77,14 @@ impl Server {
     }
 
     /// Invalidates a key for the listed clients, except those in BCAST mode. `writer` is the client that
-    /// changed the key, if any.
-    fn invalidate(&mut self, key: &[u8], ids: impl IntoIterator<Item = ClientId>, writer: Option<ClientId>) {
+    /// changed the key, if any. `db` is `None` if the key has not changed, but is no longer tracked.
+    fn invalidate(
+        &mut self,
+        db: Option<usize>,
+        key: &[u8],
+        ids: impl IntoIterator<Item = ClientId>,
+        writer: Option<ClientId>,
+    ) {
         let keys = [key];
         let mut message = Invalidation::new(Some(&keys));
         for id in ids {
@@ -88,7 +94,7 @@ impl Server {
                 // A NOLOOP client is not notified of its own write. Keep tracking the key, so that the client
                 // is notified of the next write.
                 Some(tracker) if tracker.noloop && Some(id) == writer => self.tracking.remember(id, key),
-                Some(_) if self.may_see_key(id, key) => self.send_invalidation(id, &mut message),
+                Some(_) if self.may_see_key(id, db, key) => self.send_invalidation(id, &mut message),
                 // The client has cached a key that its user may no longer read. Invalidate the client's whole
                 // cache instead of naming the key.
                 Some(_) => self.invalidate_cache(id),
@@ -102,10 +108,10 @@ impl Server {
     }
 
     /// Returns true if the tracking client and its REDIRECT target may both read the key.
-    fn may_see_key(&self, id: ClientId, key: &[u8]) -> bool {
+    fn may_see_key(&self, id: ClientId, db: Option<usize>, key: &[u8]) -> bool {
         let redirect = self.tracking.get(id).and_then(|tracker| tracker.redirect);
-        self.clients.can_read_key(id, key)
-            && redirect.is_none_or(|target| self.clients.can_read_key(target, key))
+        self.clients.can_read_key(id, db, key)
+            && redirect.is_none_or(|target| self.clients.can_read_key(target, db, key))
     }
 
     fn send_invalidation(&mut self, id: ClientId, message: &mut Invalidation<'_>) {
@@ -133,7 +139,7 @@ impl Server {
             return;
         }
         for broadcast in self.tracking.take_broadcasts() {
-            let all: Vec<&[u8]> = broadcast.keys.iter().map(|(key, _)| &**key).collect();
+            let all = names(broadcast.keys.iter().map(|(key, _)| key));
             let mut to_all = Invalidation::new(Some(&all));
             for id in broadcast.clients {
                 let Some(tracker) = self.tracking.get(id) else { continue };
@@ -143,12 +149,13 @@ impl Server {
                     continue;
                 }
                 let changed = broadcast.keys.iter().filter(|(_, by)| !tracker.noloop || *by != Some(id));
-                let keys: Vec<&[u8]> =
-                    changed.map(|(key, _)| &**key).filter(|key| self.clients.can_read_key(id, key)).collect();
+                let is_readable = |key: &&ChangedKey| self.clients.can_read_key(id, Some(key.db), &key.name);
+                let keys: Vec<&ChangedKey> = changed.map(|(key, _)| key).filter(is_readable).collect();
                 if !keys.is_empty() {
                     // If the REDIRECT target is not allowed to read one of these keys, invalidate its whole
                     // cache instead of naming the keys.
-                    let is_visible = keys.iter().all(|key| self.may_see_key(id, key));
+                    let is_visible = keys.iter().all(|key| self.may_see_key(id, Some(key.db), &key.name));
+                    let keys = names(keys.into_iter());
                     self.send_invalidation(id, &mut Invalidation::new(is_visible.then_some(&keys[..])));
                 }
             }
@@ -165,7 +172,7 @@ impl Server {
             return;
         }
         for (key, ids) in self.tracking.shrink(max, &mut self.keyspace.rng) {
-            self.invalidate(&key, ids, None);
+            self.invalidate(None, &key, ids, None);
         }
     }
 
@@ -177,6 +184,13 @@ impl Server {
             self.refresh_derived_state();
         }
     }
+}
+
+/// Returns the names of sorted keys. A name that has changed in several databases appears once.
+fn names<'a>(keys: impl Iterator<Item = &'a ChangedKey>) -> Vec<&'a [u8]> {
+    let mut names: Vec<&[u8]> = keys.map(|key| &*key.name).collect();
+    names.dedup();
+    names
 }
 
 /// Clears CLIENT CACHING, which applies to one command or one transaction.

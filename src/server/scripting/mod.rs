@@ -395,7 +395,8 @@ impl Server {
         let view = args.as_args();
         let command = if fits { self.table.resolve(&view) } else { None };
         let command = command.filter(|command| command.is_runnable(&view));
-        let may_run = command.map(|command| client.is_allowed_by_acl(command, &view));
+        let request = command.map(|command| client.acl_request(command, view, self.keyspace.databases()));
+        let may_run = request.map(|request| client.is_allowed_by_acl(&request));
         self.scripting.args = args;
         self.scripting.client = Some(client);
         self.scripting.scripts.vm().reply_acl_check(may_run)

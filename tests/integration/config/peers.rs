@@ -20,9 +20,6 @@ const ACL_RULES: &str = "on off nopass resetpass reset allkeys resetkeys allchan
     allcommands nocommands sanitize-payload skip-sanitize-payload clearselectors alldbs resetdbs db=0,1 \
     (alldbs) (db=0) %R~a %W~a %RW~a &a +select|0";
 
-/// The rules of Valkey that AiKv cannot enforce.
-const DATABASE_RULES: [&str; 3] = ["resetdbs", "db=0,1", "(db=0)"];
-
 /// The accepted values by option name.
 type Accepted = BTreeMap<String, BTreeSet<String>>;
 
@@ -60,18 +57,22 @@ fn options_and_values_of_peers_are_accepted() {
 }
 
 #[test]
-fn acl_rules_of_peers_are_accepted_unless_they_cannot_be_enforced() {
+fn acl_rules_of_peers_are_accepted() {
     let dir = dir_with(&[("users.acl", "user app on nopass ~* db=1 +@all\n")]);
-    let server = start(dir.path(), aikv(&[], &[]));
+    let server = start(dir.path(), aikv(&["--aclfile", "users.acl"], &[]));
     let mut client = server.connect();
     let rules = &read_fixture()[ACL_ROW];
     let rejected = rules.iter().filter(|rule| set_user(&mut client, rule) != Reply::Text("OK".into()));
-    assert_eq!(rejected.map(String::as_str).collect::<BTreeSet<_>>(), BTreeSet::from(DATABASE_RULES));
+    assert_eq!(rejected.map(String::as_str).collect::<BTreeSet<_>>(), BTreeSet::new());
     for typo in ["-flushal", "-@dangerus", "-cluster|forgett", "-jsn.set"] {
         assert!(matches!(set_user(&mut client, typo), Reply::Error(_)), "{typo}");
     }
-    let errors = failure(dir.path(), aikv(&["--aclfile", "users.acl", "--port", "0"], &[]));
-    assert!(errors.contains("users.acl:1: AiKv cannot limit a user to some databases"), "{errors}");
+    run_ok(&mut client, "ACL SAVE");
+    run_ok(&mut client, "ACL LOAD");
+    run_ok(&mut client, "AUTH app x");
+    assert!(client.inline("GET key").starts_with("-NOPERM"));
+    run_ok(&mut client, "SELECT 1");
+    assert_eq!(client.line("GET key"), Reply::Nil);
 }
 
 /// These options of Redis 8.10 and Valkey 9.2 are taken from their documentation, not from a running server.

@@ -9,6 +9,7 @@
 mod all_types;
 mod array;
 mod command_list;
+mod database_acls;
 mod json;
 mod multi_client;
 mod multi_script;

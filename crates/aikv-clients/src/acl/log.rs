@@ -7,6 +7,8 @@ use std::collections::VecDeque;
 /// the reason that comes last in this order is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DenialReason {
+    /// The user may not access one of the databases.
+    Database,
     /// The user may not run the command.
     Command,
     /// The user may not access one of the keys.
@@ -21,6 +23,7 @@ impl DenialReason {
     /// Returns the `reason` field of ACL LOG.
     pub fn name(self) -> &'static str {
         match self {
+            DenialReason::Database => "database",
             DenialReason::Command => "command",
             DenialReason::Key => "key",
             DenialReason::Auth => "auth",
@@ -58,7 +61,7 @@ pub struct DenialEvent {
     pub reason: DenialReason,
     /// Where the command was issued.
     pub context: DenialContext,
-    /// The denied command, key or channel. For a failed login, the command that was used (AUTH or HELLO).
+    /// The denied command, key, channel or database. For a failed login, the command (AUTH or HELLO).
     pub object: Vec<u8>,
     /// The name of the user who was denied.
     pub user: Vec<u8>,

@@ -2,9 +2,11 @@
 //! 7.4. The caller reads and writes ACL files; this module only parses and formats their text.
 
 mod catalog;
+mod databases;
 mod foreign;
 mod log;
 mod replicated;
+mod request;
 mod save;
 mod selector;
 #[cfg(test)]
@@ -14,6 +16,7 @@ mod user;
 pub use catalog::CommandCatalog;
 pub use log::{AclLog, DenialContext, DenialEvent, DenialReason};
 pub use replicated::{ReplicatedUsers, StoredUsers};
+pub use request::AclRequest;
 pub use selector::Selector;
 pub use user::{RuleContext, User};
 
@@ -32,7 +35,7 @@ pub const DEFAULT_USER: &[u8] = b"default";
 pub struct Denial {
     /// The check that failed.
     pub reason: DenialReason,
-    /// Argument index of the denied key or channel, or 0 if the command itself is denied.
+    /// Argument index of the denied key, channel or database, or 0 if no argument names what is denied.
     pub index: usize,
 }
 
@@ -53,8 +56,8 @@ pub enum RuleError {
     InvalidHash,
     /// A first-argument rule on a subcommand, such as `+config|get|x`.
     FirstArgOfSubcommand,
-    /// One of Valkey's rules that limit a user to some databases.
-    DatabaseRestriction,
+    /// A number in a `db=` rule is negative or too large.
+    DatabaseOutOfRange,
 }
 
 impl fmt::Display for RuleError {
@@ -76,10 +79,7 @@ impl fmt::Display for RuleError {
                  characters"
             }
             RuleError::FirstArgOfSubcommand => "Allowing first-arg of a subcommand is not supported",
-            RuleError::DatabaseRestriction => {
-                "AiKv cannot limit a user to some databases. Use key patterns instead, or replace the rule \
-                 with 'alldbs' to allow all databases"
-            }
+            RuleError::DatabaseOutOfRange => "The provided database ID is out of range",
         })
     }
 }

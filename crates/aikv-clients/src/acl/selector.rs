@@ -1,15 +1,16 @@
-//! ACL selectors. A selector is a set of allowed commands, key patterns and channel patterns. A user may run
-//! a command if a single selector allows the command and all of its keys and channels.
+//! ACL selectors. A selector is a set of allowed commands, databases, key patterns and channel patterns. A
+//! user may run a command if a single selector allows the command and everything that it accesses.
 
 use super::catalog::{CommandCatalog, CommandId};
+use super::databases::Databases;
 use super::foreign::is_foreign;
-use super::{Denial, DenialReason, RuleContext, RuleError};
+use super::{AclRequest, Denial, DenialReason, RuleContext, RuleError};
 use aikv_db::command::key_specs::find_keys;
 use aikv_db::command::spec::{ChannelArgs, Flags, Spec, access};
 use aikv_db::resp::Args;
 use aikv_sys::util::glob::{self, Case};
 use aikv_sys::util::quote::push_quoted;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 /// Key permission bit for `%R`.
 pub(super) const READ: u8 = 1;
@@ -23,7 +24,7 @@ struct KeyPattern {
     pattern: Vec<u8>,
 }
 
-/// One set of command, key and channel permissions of a user.
+/// One set of command, database, key and channel permissions of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector {
     /// Whether the rules start with `+@all` instead of `-@all`.
@@ -41,19 +42,28 @@ pub struct Selector {
     keys: Vec<KeyPattern>,
     all_channels: bool,
     channels: Vec<Vec<u8>>,
+    databases: Databases,
 }
 
 impl Selector {
-    /// Creates a selector that allows no commands and no keys. Depending on `acl-pubsub-default`, it allows
-    /// either all channels or none.
+    /// Creates a selector that allows all databases, but no commands and no keys. Depending on
+    /// `acl-pubsub-default`, it allows either all channels or none.
     pub(crate) fn new(rules: RuleContext<'_>) -> Selector {
         let allowed = vec![0; rules.catalog.len().div_ceil(64)];
         Selector { all_channels: rules.all_channels, allowed, ..Selector::default() }
     }
 
-    /// Returns true if all commands, keys and channels are allowed.
+    /// Returns true if all commands, databases, keys and channels are allowed.
     pub(crate) fn is_unrestricted(&self) -> bool {
-        self.all_commands && self.all_keys && self.all_channels
+        self.all_commands && self.all_keys && self.all_channels && self.has_all_databases()
+    }
+
+    pub(super) fn has_all_databases(&self) -> bool {
+        self.databases.is_all()
+    }
+
+    pub(super) fn allows_database(&self, db: usize) -> bool {
+        self.databases.contains(db)
     }
 
     pub(crate) fn has_all_channels(&self) -> bool {
@@ -75,10 +85,9 @@ impl Selector {
             b"resetchannels" => self.set_all_channels(false),
             b"allcommands" | b"+@all" => self.set_all_commands(true, catalog),
             b"nocommands" | b"-@all" => self.set_all_commands(false, catalog),
-            // Valkey writes this rule for every user. In AiKv, every user can access all databases, so the
-            // rule has no effect.
-            b"alldbs" => {}
-            b"resetdbs" | [b'd', b'b', b'=', ..] => return Err(RuleError::DatabaseRestriction),
+            b"alldbs" => self.databases = Databases::All,
+            b"resetdbs" => self.databases = Databases::Only(BTreeSet::new()),
+            [b'd', b'b', b'=', list @ ..] => self.databases = Databases::parse(list)?,
             [sign @ (b'+' | b'-'), name @ ..] if is_foreign(name, catalog) => {
                 self.record_rule(*sign == b'+', String::from_utf8_lossy(name).into_owned());
             }
@@ -219,8 +228,10 @@ impl Selector {
 
     // ---- Permission checks ----
 
-    /// Checks the command, then its keys, then its channels.
-    pub(crate) fn check(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> Result<(), Denial> {
+    /// Checks the databases, then the command, then its keys, then its channels.
+    pub(crate) fn check(&self, request: &AclRequest<'_>) -> Result<(), Denial> {
+        self.databases.check(request)?;
+        let (id, spec, args) = (request.id, request.spec, &request.args);
         if !self.all_commands && !spec.flags.has(Flags::NO_AUTH) && !self.allows_command(id, spec, args) {
             return Err(Denial { reason: DenialReason::Command, index: 0 });
         }
@@ -354,6 +365,11 @@ impl Selector {
         self.channels.iter().map(|c| [b"&", c.as_slice()].concat()).collect::<Vec<_>>().join(&b' ')
     }
 
+    /// Returns the `databases` field of ACL GETUSER.
+    pub fn databases_text(&self) -> String {
+        self.databases.text()
+    }
+
     /// Returns a line of rules that recreates this selector.
     pub(crate) fn describe(&self) -> Vec<u8> {
         let mut parts = vec![self.keys_text()];
@@ -361,6 +377,11 @@ impl Selector {
             parts.push(b"resetchannels".to_vec());
         }
         parts.push(self.channels_text());
+        // Leave out `alldbs`, which is the default, so that Redis can read the rules.
+        if !self.has_all_databases() {
+            let text = self.databases_text();
+            parts.push(if text.is_empty() { b"resetdbs".to_vec() } else { text.into_bytes() });
+        }
         parts.push(self.commands_text().into_bytes());
         parts.retain(|part| !part.is_empty());
         parts.join(&b' ')

@@ -37,7 +37,8 @@ fn denial(user: &User, request: &str) -> Option<(DenialReason, usize)> {
     let sub = argv.get(1).map(|sub| [argv[0], b"|", *sub].concat());
     let id = sub.and_then(|name| acl.catalog().find(&name)).or_else(|| acl.catalog().find(argv[0]));
     let id = id.unwrap();
-    user.check(id, acl.catalog().spec(id), &args.as_args()).err().map(|d| (d.reason, d.index))
+    let request = AclRequest { id, spec: acl.catalog().spec(id), args: args.as_args(), db: 0, db_count: 16 };
+    user.check(&request).err().map(|d| (d.reason, d.index))
 }
 
 #[test]

@@ -3,10 +3,9 @@
 
 use super::catalog::{CommandCatalog, CommandId};
 use super::selector::{ChannelMatch, READ, Selector, WRITE};
-use super::{Denial, RuleError};
+use super::{AclRequest, Denial, RuleError};
 use crate::pubsub::{SubscriptionKind, Subscriptions};
-use aikv_db::command::spec::{Spec, access};
-use aikv_db::resp::Args;
+use aikv_db::command::spec::access;
 use aikv_db::value::{Entry, timeseries};
 use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::quote::split_args;
@@ -101,10 +100,10 @@ impl User {
     ///
     /// # Errors
     /// If no selector does, returns the denial of the selector that passed the most checks.
-    pub fn check(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> Result<(), Denial> {
+    pub fn check(&self, request: &AclRequest<'_>) -> Result<(), Denial> {
         let mut closest: Option<Denial> = None;
         for selector in &self.selectors {
-            let Err(denied) = selector.check(id, spec, args) else { return Ok(()) };
+            let Err(denied) = selector.check(request) else { return Ok(()) };
             if closest.is_none_or(|old| (denied.reason, denied.index) > (old.reason, old.index)) {
                 closest = Some(denied);
             }
@@ -113,44 +112,45 @@ impl User {
     }
 
     /// Returns true if a selector allows reading the key, regardless of which commands that selector allows.
-    pub fn can_read_key(&self, key: &[u8]) -> bool {
-        self.selectors.iter().any(|selector| selector.can_read_key(key))
+    /// If the key's database is unknown, the selector must allow all databases.
+    pub fn can_read_key(&self, db: Option<usize>, key: &[u8]) -> bool {
+        let allows_db = |s: &Selector| db.map_or(s.has_all_databases(), |db| s.allows_database(db));
+        self.selectors.iter().any(|s| allows_db(s) && s.can_read_key(key))
     }
 
-    /// Returns true if a selector allows reading every key. Diagnostics show the key names and arguments of
-    /// other clients only to such a user.
+    /// Returns true if a selector allows reading every key in every database. Diagnostics show the key
+    /// names and arguments of other clients only to such a user.
     pub fn can_read_all_keys(&self) -> bool {
-        self.selectors.iter().any(Selector::can_read_all_keys)
+        self.selectors.iter().any(|s| s.has_all_databases() && s.can_read_all_keys())
     }
 
     /// Returns true if a single selector allows the command and also allows access to all keys of a search
     /// index. The index covers the keys that start with one of `prefixes`. `may_delete` is true if the
     /// command can cause those keys to be deleted.
-    pub fn can_use_index(
-        &self,
-        id: CommandId,
-        spec: &Spec,
-        args: &Args<'_>,
-        prefixes: &[Vec<u8>],
-        may_delete: bool,
-    ) -> bool {
+    pub fn can_use_index(&self, request: &AclRequest<'_>, prefixes: &[Vec<u8>], may_delete: bool) -> bool {
         let permissions = if may_delete { READ | WRITE } else { READ };
         let covers = |s: &Selector| prefixes.iter().all(|prefix| s.covers_prefix(prefix, permissions));
-        self.selectors.iter().any(|s| covers(s) && s.check(id, spec, args).is_ok())
+        self.selectors.iter().any(|s| covers(s) && s.check(request).is_ok())
     }
 
     /// Returns false if `entry` is a time series with a compaction rule whose keys the user could not pass to
-    /// TS.CREATERULE. Inactive rules count too, because they can become active later.
-    pub fn can_create_links_of(&self, entry: &Entry) -> bool {
+    /// TS.CREATERULE in database `db`. Inactive rules count too, because they can become active later.
+    pub fn can_create_links_of(&self, db: usize, entry: &Entry) -> bool {
         let Some(series) = timeseries::view(entry) else { return true };
         let can_link = |source: &[u8], destination: &[u8]| {
             self.selectors.iter().any(|s| {
-                s.allows_key(source, access::ACCESS | access::UPDATE)
+                s.allows_database(db)
+                    && s.allows_key(source, access::ACCESS | access::UPDATE)
                     && s.allows_key(destination, access::UPDATE)
             })
         };
         series.source().is_none_or(|source| can_link(source, entry.key()))
             && series.rules().iter().all(|rule| can_link(entry.key(), rule.destination()))
+    }
+
+    /// Returns true if a selector is limited to some databases.
+    pub fn has_database_rules(&self) -> bool {
+        !self.selectors.iter().all(Selector::has_all_databases)
     }
 
     /// Returns true if a selector allows every channel.
@@ -160,8 +160,8 @@ impl User {
 
     /// Returns true if a single selector allows the command and also allows reading every key. SORT with BY
     /// or GET requires this permission.
-    pub fn can_read_all_keys_in(&self, id: CommandId, spec: &Spec, args: &Args<'_>) -> bool {
-        self.selectors.iter().any(|s| s.can_read_all_keys() && s.check(id, spec, args).is_ok())
+    pub fn can_read_all_keys_in(&self, request: &AclRequest<'_>) -> bool {
+        self.selectors.iter().any(|s| s.can_read_all_keys() && s.check(request).is_ok())
     }
 
     /// Returns true if replacing this user with `new` revokes one of `subscriptions`. The client with that

@@ -30,7 +30,7 @@ use self::limits::{BufferStats, UNLIMITED_OUTPUT_BYTES};
 use self::multi::MultiQueue;
 use self::session::ResumedWait;
 use self::waiting::{Ticket, WaitHistory};
-use crate::acl::User;
+use crate::acl::{AclRequest, User};
 use crate::pubsub::Subscriptions;
 use aikv_config::{BufferLimit, BufferLimits};
 use aikv_db::client_id::{ClientId, ClientIndex};
@@ -658,15 +658,22 @@ impl Client {
         }
     }
 
+    /// Describes a command of this client for a permission check. A command that is being queued will run in
+    /// the database that its transaction has selected by then. EXEC checks again with the actual database.
+    pub fn acl_request<'a>(&self, command: &Command, args: Args<'a>, db_count: usize) -> AclRequest<'a> {
+        let multi = self.multi.as_ref().filter(|_| !command.has_flag(Flags::IMMEDIATE_IN_MULTI));
+        let selected = multi.and_then(|multi| multi.queue.selected_db()).filter(|db| *db < db_count);
+        AclRequest::new(command, args, selected.unwrap_or(self.db), db_count)
+    }
+
     /// Returns true if the client's user may run the command (`redis.acl_check_cmd`). A denial is not logged.
-    pub fn is_allowed_by_acl(&self, command: &Command, args: &Args<'_>) -> bool {
-        let user = self.user();
-        user.is_none_or(|user| user.check(command.id, command.spec, args).is_ok())
+    pub fn is_allowed_by_acl(&self, request: &AclRequest<'_>) -> bool {
+        self.user().is_none_or(|user| user.check(request).is_ok())
     }
 
     /// Returns true if the client's user may read all keys with this command, including keys that the
     /// arguments do not name.
-    pub fn can_read_any_key(&self, command: &Command, args: &Args<'_>) -> bool {
-        self.user().is_none_or(|user| user.can_read_all_keys_in(command.id, command.spec, args))
+    pub fn can_read_any_key(&self, request: &AclRequest<'_>) -> bool {
+        self.user().is_none_or(|user| user.can_read_all_keys_in(request))
     }
 }

@@ -1,6 +1,8 @@
 //! The command queue of a transaction.
 
 use aikv_db::command::KeyHashHint;
+use aikv_db::command::args::db_index;
+use aikv_db::command::spec::DbAccess;
 use aikv_db::command::table::Command;
 use aikv_db::resp::{Args, OwnedArgs};
 
@@ -15,6 +17,8 @@ pub struct MultiQueue {
     commands: Vec<QueuedCommand>,
     /// Index of the next command to run.
     next: usize,
+    /// The argument of the last SELECT.
+    selected_db: Option<usize>,
 }
 
 struct QueuedCommand {
@@ -29,6 +33,14 @@ impl MultiQueue {
     pub fn push(&mut self, command: &'static Command, args: &Args<'_>, hash_hint: KeyHashHint) {
         self.args.extend(args);
         self.commands.push(QueuedCommand { command, hash_hint, end: self.args.len() });
+        if command.spec.databases == DbAccess::Selects {
+            self.selected_db = db_index(args.get(1), usize::MAX).ok().or(self.selected_db);
+        }
+    }
+
+    /// Returns the database that the last SELECT in the queue names. That database may not exist.
+    pub(crate) fn selected_db(&self) -> Option<usize> {
+        self.selected_db
     }
 
     /// Returns the number of queued commands.
@@ -83,6 +95,7 @@ impl MultiQueue {
         self.args.clear();
         self.commands.clear();
         self.next = 0;
+        self.selected_db = None;
         self
     }
 }

@@ -263,8 +263,8 @@ impl Clients {
         client.set_user(user);
     }
 
-    /// Returns the client's ACL user if that user is restricted to certain keys. Returns `None` if the client
-    /// may read every key.
+    /// Returns the client's ACL user if that user is restricted to certain keys or databases. Returns `None`
+    /// if the client may read every key.
     #[inline]
     pub fn key_restriction(&self, id: ClientId) -> Option<&Arc<User>> {
         self.key_restrictions.get(&id)
@@ -474,8 +474,8 @@ impl Clients {
     }
 
     /// Returns true unless the client's ACL user is denied read access to the key.
-    pub fn can_read_key(&self, id: ClientId, key: &[u8]) -> bool {
-        self.key_restriction(id).is_none_or(|user| user.can_read_key(key))
+    pub fn can_read_key(&self, id: ClientId, db: Option<usize>, key: &[u8]) -> bool {
+        self.key_restriction(id).is_none_or(|user| user.can_read_key(db, key))
     }
 }
 

@@ -121,13 +121,22 @@ pub enum PrefixOverlap {
     },
 }
 
+/// A key that has changed.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ChangedKey {
+    /// The name, which is all that an invalidation contains.
+    pub name: Box<[u8]>,
+    /// The key's database, which the receiver must be allowed to access.
+    pub db: usize,
+}
+
 /// The subscribers and pending invalidations of one BCAST prefix.
 #[derive(Default)]
 struct PrefixState {
     clients: BTreeSet<ClientId>,
     /// Changed keys, each with the client that changed it. The client is `None` if several clients changed
     /// the key, or if no client caused the change.
-    keys: BTreeMap<Box<[u8]>, Option<ClientId>>,
+    keys: BTreeMap<ChangedKey, Option<ClientId>>,
 }
 
 /// The pending invalidations of one prefix, ready to send.
@@ -136,7 +145,7 @@ pub struct PrefixInvalidation {
     pub clients: Vec<ClientId>,
     /// The changed keys in sorted order, each with the client that changed it. The client is `None` unless a
     /// single client made all changes to the key.
-    pub keys: Vec<(Box<[u8]>, Option<ClientId>)>,
+    pub keys: Vec<(ChangedKey, Option<ClientId>)>,
 }
 
 /// An entry of the tracking table.
@@ -305,7 +314,7 @@ impl Tracking {
 
     /// Records a changed key under each BCAST prefix that it matches. `by` is the client that changed it, if
     /// any.
-    pub fn record_change(&mut self, key: &[u8], by: Option<ClientId>) {
+    pub fn record_change(&mut self, db: usize, key: &[u8], by: Option<ClientId>) {
         for (prefix, state) in &mut self.prefixes {
             if key.starts_with(prefix) {
                 if state.keys.is_empty() {
@@ -313,7 +322,7 @@ impl Tracking {
                 }
                 // If a key has several writers, record none of them. Each writer needs the invalidation for
                 // the other writes, so NOLOOP must not suppress it.
-                let writer = state.keys.entry(key.into()).or_insert(by);
+                let writer = state.keys.entry(ChangedKey { name: key.into(), db }).or_insert(by);
                 if *writer != by {
                     *writer = None;
                 }
@@ -479,13 +488,13 @@ mod tests {
             enable(&["x", "fo"]),
             Err(PrefixOverlap::Existing { new: (*b"fo").into(), existing: (*b"foo").into() })
         );
-        tracking.record_change(b"foo:1", Some(ClientId::new(7)));
-        tracking.record_change(b"none", Some(ClientId::new(7)));
-        tracking.record_change(b"foo:1", Some(ClientId::new(8)));
+        tracking.record_change(0, b"foo:1", Some(ClientId::new(7)));
+        tracking.record_change(0, b"none", Some(ClientId::new(7)));
+        tracking.record_change(0, b"foo:1", Some(ClientId::new(8)));
         let broadcasts = tracking.take_broadcasts();
         assert_eq!(broadcasts.len(), 1);
         assert_eq!(broadcasts[0].clients, [CLIENT]);
-        assert_eq!(broadcasts[0].keys, [((*b"foo:1").into(), None)]);
+        assert_eq!(broadcasts[0].keys, [(ChangedKey { name: (*b"foo:1").into(), db: 0 }, None)]);
         assert!(tracking.take_broadcasts().is_empty());
         tracking.disable(CLIENT);
         assert_eq!(tracking.prefix_count(), 0);

@@ -2,7 +2,7 @@
 
 use aikv_db::command::args::{self, db_index};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
+use aikv_db::command::spec::{Acl, DbAccess, Flags, SPEC, Spec};
 use aikv_db::command::{Ctx, DataFn, Garbage, Outcome, Propagate};
 use aikv_db::keyspace::Db;
 
@@ -46,12 +46,21 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Swaps the contents of two databases.",
             complexity: "O(N) where N is the number of clients watching or blocked on their keys.",
             usage: "index1 index2",
+            databases: DbAccess::Pair,
             ..SPEC
         },
         swapdb,
     ),
     (Spec { name: "flushdb", summary: "Deletes all keys in the current database.", ..FLUSH }, flushdb),
-    (Spec { name: "flushall", summary: "Deletes all keys in all databases.", ..FLUSH }, flushall),
+    (
+        Spec {
+            name: "flushall",
+            databases: DbAccess::All,
+            summary: "Deletes all keys in all databases.",
+            ..FLUSH
+        },
+        flushall,
+    ),
 ];
 
 const FIRST_INDEX: CmdError = CmdError::new("ERR invalid first DB index");

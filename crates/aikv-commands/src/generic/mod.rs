@@ -8,7 +8,7 @@ pub(crate) mod sort;
 
 use aikv_db::command::args::{ArgCursor, db_index, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Flags, READS_FAST, SPEC, Spec, access, key, range};
+use aikv_db::command::spec::{Acl, DbAccess, Flags, READS_FAST, SPEC, Spec, access, key, range};
 use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey};
@@ -143,6 +143,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Copies the value and TTL of a key to another key.",
             complexity: "O(N) for a value of N elements, O(1) for strings.",
             usage: "source destination [DB destination-db] [REPLACE]",
+            databases: DbAccess::DestinationOption,
             ..SPEC
         },
         copy,
@@ -157,6 +158,7 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             summary: "Transfers a key to a database that does not have it yet.",
             usage: "key db [REPLACE]",
             history: &[("valkey 9.2.0", "Added the `REPLACE` option.")],
+            databases: DbAccess::Destination,
             ..SPEC
         },
         move_to_db,

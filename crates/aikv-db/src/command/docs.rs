@@ -80,10 +80,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
         "BLESS (Redis 8.12)",
         "Eviction cannot be disabled per key. The `volatile-*` policies keep keys without a TTL.",
     ),
-    (
-        "ACL SETROLE, GETROLE, DELROLE, ROLES; per-database permissions (Valkey 9)",
-        "ACL rules are assigned to users directly.",
-    ),
+    ("ACL SETROLE, GETROLE, DELROLE, ROLES (Valkey 9.2)", "ACL rules are assigned to users directly."),
     ("HOTKEYS GET as in Valkey 9.2", "AiKv uses the reply format of Redis, which came first."),
     ("INCREX NX and XX (Valkey 9.2)", "AiKv implements the Redis syntax, with bounds and ENX."),
     ("COMMANDLOG ... MAGNITUDE (Valkey 9.2)", "Would add overhead to every command."),

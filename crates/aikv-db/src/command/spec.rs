@@ -27,6 +27,8 @@ pub struct Spec {
     pub member: usize,
     /// The arguments that are channel names, for ACL checks.
     pub channels: ChannelArgs,
+    /// The databases that the command accesses, for ACL checks.
+    pub databases: DbAccess,
     /// The command group in COMMAND DOCS.
     pub group: &'static str,
     /// The Redis version that introduced the command, or a Valkey version in the form `valkey 9.0.0`.
@@ -64,6 +66,7 @@ pub const SPEC: Spec = Spec {
     keys: &[],
     member: 0,
     channels: ChannelArgs::None,
+    databases: DbAccess::Implied,
     group: "generic",
     since: "1.0.0",
     summary: "",
@@ -88,6 +91,25 @@ pub enum ChannelArgs {
     All,
     /// All arguments are patterns, which an ACL rule must match literally.
     Patterns,
+}
+
+/// The databases that a user needs in order to run a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DbAccess {
+    /// The selected database if the flags, categories or keys show that the command accesses data.
+    Implied,
+    /// The selected database.
+    Selected,
+    /// The database in the first argument, which becomes the selected one (SELECT).
+    Selects,
+    /// The databases in the first two arguments (SWAPDB).
+    Pair,
+    /// The selected database and the one in the second argument (MOVE).
+    Destination,
+    /// The selected database and the one in the option `DB`, which follows two keys (COPY).
+    DestinationOption,
+    /// All databases.
+    All,
 }
 
 /// The deprecation notice of a command.

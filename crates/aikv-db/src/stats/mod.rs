@@ -98,6 +98,8 @@ pub struct Counters {
     pub denied_key: u64,
     /// ACL denials of a channel.
     pub denied_channel: u64,
+    /// ACL denials of a database.
+    pub denied_db: u64,
     /// The INFO field `total_forks`.
     pub forks: u64,
     /// RESTORE payloads validated while `sanitize-dump-payload` was enabled.

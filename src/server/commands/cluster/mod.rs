@@ -23,7 +23,7 @@ use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::client::AdmissionFlags;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
-use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Scope, Spec};
+use aikv_db::command::spec::{Acl, DbAccess, Deprecated, Flags, SPEC, Scope, Spec};
 
 const TOPOLOGY_WRITE: Flags = Flags::ADMIN.with(Flags::STALE).with(Flags::NO_ASYNC_LOADING);
 const TOPOLOGY_READ: Flags = Flags::LOADING.with(Flags::STALE);
@@ -133,6 +133,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             since: "valkey 9.0.0",
             usage: "",
             summary: "Cancels the atomic slot migrations from this shard.",
+            databases: DbAccess::All,
             ..CLUSTER
         },
         ServerHandler::Server(migration::cancel_migrations),
@@ -157,6 +158,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             flags: SLOT_KEYS_READ,
             usage: "slot",
             summary: "Counts the keys in a slot.",
+            databases: DbAccess::Selected,
             ..CLUSTER
         },
         ServerHandler::Server(info::count_keys_in_slot),
@@ -228,6 +230,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             summary: "Returns the names of keys in a hash slot.",
             complexity: "O(N) where N is the number of keys requested.",
             tips: NONDETERMINISTIC,
+            databases: DbAccess::Selected,
             ..CLUSTER
         },
         ServerHandler::Server(info::get_keys_in_slot),
@@ -331,6 +334,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             usage: "SLOTSRANGE start-slot end-slot [start-slot end-slot ...] NODE node-id",
             summary: "Atomically migrates hash slots to another shard.",
             complexity: O_SLOTS,
+            databases: DbAccess::All,
             ..CLUSTER
         },
         ServerHandler::Server(migration::migrate_slots),
@@ -345,6 +349,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
                  STATUS <ID task-id | ALL>>",
             summary: "Starts, cancels or lists atomic slot migrations.",
             complexity: O_SLOTS,
+            databases: DbAccess::All,
             ..CLUSTER
         },
         ServerHandler::Server(migration::migration_command),

@@ -518,6 +518,7 @@ fn denials(s: &Server, f: &mut Fields) {
     f.add("acl_access_denied_cmd", c.denied_command);
     f.add("acl_access_denied_key", c.denied_key);
     f.add("acl_access_denied_channel", c.denied_channel);
+    f.add("acl_access_denied_db", c.denied_db);
 }
 
 fn kilobytes(bytes: u64) -> InfoValue {

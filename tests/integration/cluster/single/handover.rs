@@ -111,6 +111,21 @@ fn every_kind_of_session_survives_a_round_of_handovers() {
 }
 
 #[test]
+fn moved_session_stays_limited_to_its_databases() {
+    let service = start("");
+    assert_eq!(service.connect(0).line("ACL SETUSER app on nopass +@all ~* db=1"), ok());
+    let has_user = |node| service.connect(node).line("AUTH app x") == ok();
+    wait_until("the user", || (0..3).all(has_user));
+    let mut clients = [0, 1, 2].map(|node| session(&service, node, &["AUTH app x", "MULTI", "SELECT 1"]));
+    service.hand_over();
+    for client in &mut clients {
+        assert_eq!(client.line("GET key").text(), "QUEUED");
+        assert_eq!(client.line("EXEC"), Reply::Array(vec![ok(), Reply::Nil]));
+        assert_error(client.line("SELECT 0"), "NOPERM");
+    }
+}
+
+#[test]
 fn large_transaction_moves_and_closes_no_other_connection() {
     let service = start("");
     // The timeout limits the handover, in which a debug build on a busy machine encodes for seconds.
