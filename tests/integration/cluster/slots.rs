@@ -90,6 +90,17 @@ fn atomic_slot_migration_preserves_concurrent_writes() {
     assert!(matches!(cluster.run(0, "TTL {bar}:1"), Reply::Int(1..=1000)));
 }
 
+#[test]
+fn migration_is_started_and_listed_as_valkey_cli_expects() {
+    let cluster = Cluster::start(2, &["--cluster-enabled", "yes"]);
+    cluster.meet();
+    cluster.assign_slots(2);
+    let to = text(cluster.run(1, "CLUSTER MYID"));
+    cluster.run_ok(0, &format!("CLUSTER MIGRATESLOTS SLOTSRANGE\0 5 5 7 9 NODE {to}"));
+    let list = format!("{:?}", cluster.run(0, "CLUSTER GETSLOTMIGRATIONS"));
+    assert!(list.contains("5-5 7-9"), "{list}");
+}
+
 /// Returns a two-node cluster in which slot 865 has two keys and is `MIGRATING` from the first node to the
 /// second.
 fn cluster_with_migrating_slot() -> Cluster {

@@ -73,7 +73,9 @@ pub(super) fn migrate_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     let (mut migrations, mut index) = (Vec::new(), 2);
     while index < ctx.args.len() {
-        if !is_keyword(ctx.args.get(index), "slotsrange") {
+        // `valkey-cli` 9.1 sends a NUL byte after the keyword.
+        let keyword = ctx.args.get(index);
+        if !is_keyword(keyword.strip_suffix(b"\0").unwrap_or(keyword), "slotsrange") {
             return Err(error::SYNTAX);
         }
         index += 1;
@@ -100,13 +102,9 @@ fn shard_migrations(ctx: &ServerCtx<'_>) -> Result<Vec<(SlotMigration, bool)>, C
     Ok(of_shard.map(|migration| (migration.clone(), migration.source.shard_id == shard_id)).collect())
 }
 
+/// Formats even a single slot as a range, because `valkey-cli` finds its migration by this text.
 fn ranges_text(migration: &SlotMigration) -> String {
-    let ranges =
-        migration.slots.iter().map(
-            |SlotRange { first, last }| {
-                if first == last { first.to_string() } else { format!("{first}-{last}") }
-            },
-        );
+    let ranges = migration.slots.iter().map(|SlotRange { first, last }| format!("{first}-{last}"));
     ranges.collect::<Vec<_>>().join(" ")
 }
 
