@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{HASH, HDEL, HSET, UPDATES, WRITE_DENYOOM_FAST, modify_existing, modify_or_create};
 use aikv_db::command::args::{ArgCursor, int, is_keyword};
-use aikv_db::command::error::{CmdError, CmdResult, invalid_expire, wrong_arity};
+use aikv_db::command::error::{self, CmdError, CmdResult, invalid_expire, wrong_arity};
 use aikv_db::command::spec::{Flags, KeySpec, READS_FAST, READS_KEY, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, REPEATED_KEY_BYTES_MAX, event};
@@ -163,8 +163,9 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
             flags: WRITE_DENYOOM_FAST,
             keys: UPDATES,
             summary: "Sets the values of fields and optionally their time to live.",
-            usage: "key [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
+            usage: "key [NX | XX] [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
                     PXAT unix-time-milliseconds | KEEPTTL] FIELDS numfields field value [field value ...]",
+            history: &[("valkey 9.1.0", "Added the `NX` and `XX` options.")],
             ..GET_AND_MODIFY
         },
         |ctx| with_options_first(ctx, 2, hsetex),
@@ -578,6 +579,8 @@ enum FieldCondition {
 
 /// The parsed arguments of HSETEX.
 struct SetExArgs {
+    /// Whether the key must exist (XX) or must not exist (NX).
+    key_must_exist: Option<bool>,
     condition: Option<FieldCondition>,
     keep_ttl: bool,
     expire_at: Option<i64>,
@@ -593,12 +596,20 @@ const BAD_COUNT: CmdError = CmdError::new("ERR invalid number of fields");
 
 impl SetExArgs {
     fn parse(ctx: &Ctx<'_>) -> Result<SetExArgs, CmdError> {
-        let mut set = SetExArgs { condition: None, keep_ttl: false, expire_at: None, first: 0 };
+        let mut set =
+            SetExArgs { key_must_exist: None, condition: None, keep_ttl: false, expire_at: None, first: 0 };
         let mut cursor = ArgCursor::new(ctx.args, 2);
         while let Some(keyword) = cursor.peek() {
             if cursor.take_keyword("fields") {
                 set.first = SetExArgs::parse_pairs(ctx, &mut cursor)?;
                 return Ok(set);
+            }
+            if cursor.take_keyword("nx") || cursor.take_keyword("xx") {
+                let must_exist = is_keyword(keyword, "xx");
+                if set.key_must_exist.replace(must_exist) == Some(!must_exist) {
+                    return Err(error::SYNTAX);
+                }
+                continue;
             }
             let exist = [("fnx", FieldCondition::None), ("fxx", FieldCondition::All)];
             if let Some((_, condition)) = exist.into_iter().find(|(name, _)| is_keyword(keyword, name)) {
@@ -650,11 +661,13 @@ fn hsetex(ctx: &mut Ctx<'_>) -> CmdResult {
     let entry = check_type(ctx.ks.write(ctx.db, key), ValueType::Hash)?;
     let hash = entry.as_ref().map(|entry| hash::view(entry, cutoff_ms));
     let exists = |field: &&[u8]| hash.is_some_and(|hash| hash.item(field).is_some());
-    let condition_met = match set.condition {
+    let fields_fit = match set.condition {
         None => true,
         Some(FieldCondition::None) => !fields.iter().any(exists),
         Some(FieldCondition::All) => fields.iter().all(exists),
     };
+    let key_fits = |must_exist| must_exist == hash.is_some_and(|hash| hash.live_len() > 0);
+    let condition_met = fields_fit && set.key_must_exist.is_none_or(key_fits);
     let has_expired = hash.is_some_and(|hash| hash.has_expired_fields());
     let expiry = |field: &&[u8]| hash.filter(|_| set.keep_ttl)?.item(field)?.expiry;
     let kept_expiries: BTreeSet<i64> = fields.iter().filter_map(expiry).collect();
