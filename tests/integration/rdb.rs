@@ -197,3 +197,22 @@ fn clients_get_replies_while_rdb_is_loading() {
     wait_for_info(&mut client, "loading", "0");
     assert_eq!(client.inline("DBSIZE"), ":3000");
 }
+
+#[test]
+fn canceled_save_writes_no_file_and_is_no_failure() {
+    let dir = TempDir::new().unwrap();
+    let server = ServerProcess::start(AIKV, dir.path(), &["--save", ""], Readiness::Serving);
+    let mut client = server.connect();
+    assert!(client.inline("BGSAVE CANCEL").contains("not in progress or scheduled"));
+    let replies = "+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n+Background saving scheduled\r\n\
+        +Scheduled background saving cancelled\r\n";
+    client.assert_reply(b"MULTI\r\nBGSAVE\r\nBGSAVE CANCEL\r\nEXEC\r\n", replies);
+    for line in ["MSET a 1 b 2", "CONFIG SET rdb-key-save-delay 5000000"] {
+        assert_eq!(client.inline(line), "+OK");
+    }
+    assert_eq!(client.inline("BGSAVE"), "+Background saving started");
+    assert_eq!(client.inline("BGSAVE CANCEL"), "+Background saving cancelled");
+    wait_for_info(&mut client, "rdb_bgsave_in_progress", "0");
+    assert_eq!(client.info("rdb_last_bgsave_status"), "ok");
+    assert!(!dir.path().join("dump.rdb").exists());
+}

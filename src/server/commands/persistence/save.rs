@@ -32,8 +32,11 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             flags: SAVE_FLAGS,
             group: "server",
             summary: "Saves all databases to the RDB file in the background.",
-            usage: "[SCHEDULE]",
-            history: &[("3.2.2", "Added the `SCHEDULE` option.")],
+            usage: "[SCHEDULE | CANCEL]",
+            history: &[
+                ("3.2.2", "Added the `SCHEDULE` option."),
+                ("valkey 8.1.0", "Added the `CANCEL` option."),
+            ],
             ..SPEC
         },
         ServerHandler::Server(bgsave),
@@ -82,6 +85,9 @@ fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 fn bgsave(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut cursor = ArgCursor::new(ctx.args, 1);
+    if ctx.args.len() == 2 && cursor.take_keyword("cancel") {
+        return cancel_bgsave(ctx);
+    }
     let scheduled = cursor.take_keyword("schedule");
     if !cursor.is_done() {
         return Err(error::SYNTAX);
@@ -102,6 +108,18 @@ fn bgsave(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     ctx.server.with_persistence(Persistence::save_in_background).map_err(|error| save_error(&error))?;
     ctx.client.reply.simple("Background saving started");
+    Ok(Outcome::Done)
+}
+
+fn cancel_bgsave(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    if child_kind(ctx) == Some(ChildKind::Rdb) {
+        ctx.server.persistence.kill_child(ChildKind::Rdb);
+        ctx.client.reply.simple("Background saving cancelled");
+    } else if std::mem::take(&mut ctx.server.persistence.rdb.scheduled) {
+        ctx.client.reply.simple("Scheduled background saving cancelled");
+    } else {
+        return Err(CmdError::new("ERR Background saving is currently not in progress or scheduled"));
+    }
     Ok(Outcome::Done)
 }
 
