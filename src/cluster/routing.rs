@@ -235,10 +235,11 @@ impl Router<'_> {
     fn route_in_single_mode(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
         let RoutedRequest { client, command, .. } = request;
         // The service port imitates a standalone server, so reject cluster commands. Client libraries use
-        // this error to detect standalone mode.
+        // this error to detect standalone mode. CLUSTER KEYSLOT has no scope, and works in that mode too.
         if client.conn.is_service
             && !matches!(command.handler, Handler::Data(_))
             && command.spec.group == "cluster"
+            && command.spec.scope.is_some()
         {
             return Err(Rejection::Error(DISABLED));
         }

@@ -70,8 +70,12 @@ const REDISBLOOM_CORRECTIONS: &[(&str, &str, &str)] = &[
 ];
 
 /// Values that follow Valkey 9.2 because it has additional options, as (command, column, value).
-const VALKEY_9_2: &[(&str, &str, &str)] =
-    &[("EXEC", "arity", "-1"), ("MOVE", "arity", "-3"), ("SISMEMBER", "arity", "-3")];
+const VALKEY_9_2: &[(&str, &str, &str)] = &[
+    ("CLUSTER REPLICATE", "arity", "-3"),
+    ("EXEC", "arity", "-1"),
+    ("MOVE", "arity", "-3"),
+    ("SISMEMBER", "arity", "-3"),
+];
 
 /// Values that differ because AiKv has additional options, as (command, column, value).
 const AIKV_OPTIONS: &[(&str, &str, &str)] = &[("CLUSTER FORGET", "arity", "-3")];

@@ -101,6 +101,42 @@ fn migration_is_started_and_listed_as_valkey_cli_expects() {
     assert!(list.contains("5-5 7-9"), "{list}");
 }
 
+#[test]
+fn flushslot_deletes_one_slot_on_the_primary_and_its_replica() {
+    let cluster = Cluster::with_replicas(1);
+    cluster.run_ok(0, "MSET {bar}1 a {bar}2 b");
+    cluster.run_ok(0, "SET alpha kept");
+    let count = |node, slot| cluster.run(node, &format!("CLUSTER COUNTKEYSINSLOT {slot}"));
+    wait_until("the keys on the replica", || count(1, 865) == Reply::Int(1));
+    let mut watcher = cluster.nodes[0].connect();
+    watcher.assert_reply(b"WATCH {bar}1\r\nMULTI\r\n", "+OK\r\n+OK\r\n");
+    for (node, line) in [(1, "CLUSTER FLUSHSLOT 5061"), (0, "CLUSTER FLUSHSLOT 5061 NOW")] {
+        assert!(matches!(cluster.run(node, line), Reply::Error(_)), "{line}");
+        assert_eq!(count(node, 5061), Reply::Int(2));
+    }
+    cluster.run_ok(0, "CLUSTER FLUSHSLOT 5061 ASYNC");
+    cluster.run_ok(0, "CLUSTER FLUSHSLOT 5061");
+    assert_eq!(watcher.line("EXEC"), Reply::Nil);
+    wait_until("the deletion", || [0, 1].map(|node| count(node, 5061)) == [Reply::Int(0), Reply::Int(0)]);
+    assert_eq!([0, 1].map(|node| count(node, 865)), [Reply::Int(1), Reply::Int(1)]);
+}
+
+#[test]
+fn arguments_that_valkey_has_added_are_understood() {
+    let cluster = Cluster::with_replicas(1);
+    cluster.run_ok(0, "CLUSTER SETSLOT 5 STABLE TIMEOUT 100");
+    cluster.run_ok(0, "CLUSTER REPLICATE NO ONE");
+    for (node, line, error) in [
+        (0, "CLUSTER SETSLOT 5 STABLE TIMEOUT", "Missing timeout value"),
+        (0, "CLUSTER SETSLOT 5 STABLE TIMEOUT -1", "timeout is negative"),
+        (0, "CLUSTER SETSLOT 5 STABLE TIMEOUT 1 2", "Invalid CLUSTER SETSLOT action"),
+        (0, "CLUSTER REPLICATE NO TWO", "syntax error"),
+        (1, "CLUSTER REPLICATE NO ONE", "CLUSTER RESET SOFT"),
+    ] {
+        super::single::assert_error(cluster.run(node, line), error);
+    }
+}
+
 /// Returns a two-node cluster in which slot 865 has two keys and is `MIGRATING` from the first node to the
 /// second.
 fn cluster_with_migrating_slot() -> Cluster {

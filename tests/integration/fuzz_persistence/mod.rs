@@ -34,7 +34,7 @@ const COMMANDS_PER_BATCH: usize = 100;
 const MAX_EXTRA_BATCHES: usize = 50;
 
 /// Write commands that a standalone server cannot run, or that do not concern the dataset.
-const EXCLUDED: &[&str] = &["cluster|trimslots", "backup|record"];
+const EXCLUDED: &[&str] = &["cluster|flushslot", "cluster|trimslots", "backup|record"];
 
 const COMMON_OPTIONS: &str = "--enable-debug-command yes --appendonly yes \
     --appendfsync no --auto-aof-rewrite-percentage 0 --repl-diskless-sync-delay 0 --repl-ping-replica-period 9999 \

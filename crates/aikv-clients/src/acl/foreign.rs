@@ -7,7 +7,7 @@
 
 use super::catalog::CommandCatalog;
 
-const COMMANDS: &str = "cluster|flushslot cluster|syncslots clusterscan trimslots";
+const COMMANDS: &str = "cluster|syncslots clusterscan trimslots";
 
 /// Prefixes of module commands, such as `ft` in `ft.search`. An unknown command with one of these prefixes
 /// counts as a command of another server.

@@ -2,7 +2,7 @@
 //! to this node's copy of the topology.
 
 use super::info::parse_slot;
-use super::{DISABLED, cluster_state, topology_error};
+use super::{DISABLED, cluster_state, sharded_state, topology_error};
 use crate::cluster::reset::ResetRequest;
 use crate::server::ServerCtx;
 use aikv_clients::client::BlockReason;
@@ -12,9 +12,12 @@ use aikv_cluster::multi_raft::{ClusterRequest, FailoverMode, FailoverWait};
 use aikv_cluster::topology::{SlotState, TopologyChange, TopologyError};
 use aikv_cluster::wal::ResetMode;
 use aikv_config::PrimaryAddress;
-use aikv_db::command::Outcome;
-use aikv_db::command::args::is_keyword;
+use aikv_db::command::args::{is_keyword, timeout_in_ms};
 use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::{Outcome, Propagate};
+use aikv_db::keyspace::change_log::event;
+use aikv_db::keyspace::{DeleteReason, HashedKey};
+use aikv_db::resp::OwnedArgs;
 use aikv_sys::util::num;
 
 /// Switches a standalone server to cluster mode.
@@ -120,10 +123,56 @@ pub(super) fn flush_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     propose(ctx, TopologyChange::DelSlots { shard_id, slots })
 }
 
+/// Number of keys in each command that propagates CLUSTER FLUSHSLOT.
+const FLUSH_BATCH_KEYS: usize = 1024;
+
+/// CLUSTER FLUSHSLOT: deletes the keys one by one, so that search indexes, WATCH and tracking see each of
+/// them. Propagates UNLINK, which older nodes know.
+pub(super) fn delete_slot_keys(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let (cluster, slot) = (sharded_state(ctx)?, parse_slot(ctx.args.get(2))?);
+    let reason = match (ctx.args.len(), ctx.args.get(ctx.args.len() - 1)) {
+        (3, _) => DeleteReason::User,
+        (4, mode) if is_keyword(mode, "sync") => DeleteReason::User,
+        (4, mode) if is_keyword(mode, "async") => DeleteReason::Unlink,
+        _ => return Err(error::SYNTAX),
+    };
+    let is_migrating = cluster.topology().active_migrations().any(|migration| migration.contains(slot));
+    let keyspace = &mut ctx.server.keyspace;
+    if is_migrating || keyspace.is_slot_invisible(slot) {
+        return Err(CmdError::text(format!("TRYAGAIN Slot {slot} is being migrated")));
+    }
+    let mut keys = keyspace.db(0).slot_keys(slot, usize::MAX);
+    keys.retain(|key| keyspace.remove(0, HashedKey::new(key), reason));
+    let mut commands = Vec::new();
+    for batch in keys.chunks(FLUSH_BATCH_KEYS) {
+        let mut command = OwnedArgs::from_slices(&[b"UNLINK"]);
+        for key in batch {
+            keyspace.record_write(0, key, event::DEL);
+            command.push(key);
+        }
+        commands.push(command);
+    }
+    ctx.propagate = Propagate::As(commands);
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
+}
+
+/// Returns the number of arguments of CLUSTER SETSLOT without Valkey's option TIMEOUT, which limits the wait
+/// for replicas. The option has no effect, because Raft has committed the change before the reply.
+fn count_without_timeout(ctx: &ServerCtx<'_>) -> Result<usize, CmdError> {
+    let count = ctx.args.len();
+    let Some(index) = (4..count).find(|index| is_keyword(ctx.args.get(*index), "timeout")) else {
+        return Ok(count);
+    };
+    let timeout = ctx.args.try_get(index + 1).ok_or(CmdError::new("ERR Missing timeout value"))?;
+    timeout_in_ms(timeout, ctx.server.time.now.wall_ms)?;
+    Ok(if index + 2 == count { index } else { count })
+}
+
 pub(super) fn set_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let name = cluster_state(ctx)?.my_id().clone();
     let (slot, arg) = (parse_slot(ctx.args.get(2))?, ctx.args.get(3));
-    let state = match (ctx.args.len(), arg) {
+    let state = match (count_without_timeout(ctx)?, arg) {
         (4, arg) if is_keyword(arg, "stable") => SlotState::Stable,
         (5, arg) if is_keyword(arg, "migrating") => SlotState::Migrating(node_id_arg(ctx, 4)),
         (5, arg) if is_keyword(arg, "importing") => SlotState::Importing(node_id_arg(ctx, 4)),
@@ -236,6 +285,9 @@ pub(super) fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 pub(super) fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
+    if ctx.args.len() > 3 {
+        return replicate_no_one(ctx);
+    }
     let (my_id, primary) = (cluster.my_id().clone(), node_id_arg(ctx, 2));
     if !cluster.topology().nodes.contains_key(&primary) {
         return Err(CmdError::text(format!("ERR Unknown node {primary}")));
@@ -257,6 +309,21 @@ pub(super) fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     let member_id = ctx.server.cluster.node_mut().ok_or(DISABLED)?.random_member_id();
     propose(ctx, TopologyChange::AddReplica { node_id: my_id, primary_id: primary, member_id })
+}
+
+/// CLUSTER REPLICATE NO ONE. A member of a Raft group cannot become the primary of a new shard in one step.
+fn replicate_no_one(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    if ctx.args.len() != 4 || !is_keyword(ctx.args.get(2), "no") || !is_keyword(ctx.args.get(3), "one") {
+        return Err(error::SYNTAX);
+    }
+    let cluster = cluster_state(ctx)?;
+    if !cluster.topology().is_primary(cluster.my_id()) {
+        let text = "ERR To turn a replica into an empty primary, send it CLUSTER RESET SOFT, and then add it \
+            again with CLUSTER MEET";
+        return Err(CmdError::new(text));
+    }
+    ctx.client.reply.ok();
+    Ok(Outcome::Done)
 }
 
 /// CLUSTER FAILOVER: blocks the client until this node is the primary or the attempt has failed.

@@ -36,6 +36,8 @@ const HELP: &[&str] = &[
     "    Unassign ranges of slots.",
     "FAILOVER [FORCE|TAKEOVER]",
     "    Promote this replica to primary of its shard.",
+    "FLUSHSLOT <slot> [ASYNC|SYNC]",
+    "    Delete all keys in a slot.",
     "FLUSHSLOTS",
     "    Unassign all slots of this node.",
     "FORGET <node> [FORCE]",
@@ -100,7 +102,6 @@ pub(crate) fn parse_slot(arg: &[u8]) -> Result<u16, CmdError> {
 }
 
 pub(super) fn key_slot(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    cluster_state(ctx)?;
     ctx.client.reply.int(i64::from(hash_slot::key_slot(ctx.args.get(2))));
     Ok(Outcome::Done)
 }

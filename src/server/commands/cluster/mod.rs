@@ -1,7 +1,7 @@
 //! The CLUSTER command, plus ASKING, READONLY and READWRITE. Outside cluster mode these commands return an
 //! error, which clients use to detect the mode. As in Redis, even CLUSTER HELP returns that error. However,
 //! CLUSTER MEET, INVITE, ADDSLOTS and ADDSLOTSRANGE can switch an empty standalone server to cluster mode
-//! instead of returning the error.
+//! instead of returning the error. As in Valkey, CLUSTER KEYSLOT works in every mode.
 //!
 //! - `info`: subcommands that report the cluster's state.
 //! - `admin`: subcommands that change the topology.
@@ -201,6 +201,20 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     ),
     (
         Spec {
+            name: "cluster|flushslot",
+            arity: -3,
+            flags: Flags::WRITE.with(Flags::ADMIN).with(Flags::NO_ASYNC_LOADING),
+            acl: Acl::KEYSPACE,
+            since: "valkey 9.0.0",
+            usage: "slot [ASYNC | SYNC]",
+            summary: "Deletes all keys in a hash slot.",
+            complexity: "O(N) where N is the number of keys in the slot.",
+            ..CLUSTER
+        },
+        ServerHandler::Server(admin::delete_slot_keys),
+    ),
+    (
+        Spec {
             name: "cluster|flushslots",
             arity: 2,
             flags: TOPOLOGY_WRITE,
@@ -291,6 +305,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "cluster|keyslot",
+            scope: None,
             arity: 3,
             flags: TOPOLOGY_READ,
             usage: "key",
@@ -421,9 +436,9 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "cluster|replicate",
-            arity: 3,
+            arity: -3,
             flags: TOPOLOGY_WRITE,
-            usage: "node-id",
+            usage: "<node-id | NO ONE>",
             summary: "Makes this node a replica of a primary.",
             ..CLUSTER
         },
@@ -468,7 +483,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
             name: "cluster|setslot",
             arity: -4,
             flags: TOPOLOGY_WRITE,
-            usage: "slot <IMPORTING node-id | MIGRATING node-id | NODE node-id | STABLE>",
+            usage: "slot <IMPORTING node-id | MIGRATING node-id | NODE node-id | STABLE> [TIMEOUT timeout]",
             summary: "Sets the state or the owner of a slot.",
             ..CLUSTER
         },

@@ -165,9 +165,9 @@ fn generator() -> Generator {
 
 /// Returns true for the commands that may succeed without a lease, because they reveal no replicated state.
 fn is_local(spec: &Spec, is_single_mode: bool) -> bool {
-    const NAMES: &str = "acl|cat acl|genpass acl|whoami command function|stats himport|discard \
-        himport|discardall himport|prepare info memory|doctor memory|malloc-stats memory|purge memory|stats \
-        multi script|debug time unwatch wait waitaof";
+    const NAMES: &str = "acl|cat acl|genpass acl|whoami cluster|keyslot command function|stats \
+        himport|discard himport|discardall himport|prepare info memory|doctor memory|malloc-stats \
+        memory|purge memory|stats multi script|debug time unwatch wait waitaof";
     NAMES.split(' ').any(|name| name == spec.name || Some(name) == spec.container())
         || ["connection", "pubsub"].contains(&spec.group)
         || spec.short_name() == "help"
@@ -185,8 +185,9 @@ fn no_command_reveals_data_without_a_lease() {
             let request = generator.request(spec, Timeouts::Short);
             let reply = leader.call(&request, 1000);
             // Even the error of a data command, such as WRONGTYPE, can reveal data.
-            let may_fail =
-                !spec.flags.any(Flags::READONLY | Flags::WRITE) || !spec.accepts_argc(request.len());
+            let may_fail = !spec.flags.any(Flags::READONLY | Flags::WRITE)
+                || spec.group == "cluster"
+                || !spec.accepts_argc(request.len());
             if !(reply.is_empty() || (may_fail && reply.starts_with('-'))) {
                 leaks.push(format!("{}: {reply}", spec.name));
             }
