@@ -95,6 +95,8 @@ impl Server {
         if let Some(user) = names.iter().filter_map(|name| self.acl.user(name)).find(|user| user.enabled) {
             self.clients.set_user(&mut client, user.clone());
             client.set_authenticated(true);
+        } else if !names.is_empty() {
+            self.stats.counters.denied_certificate += 1;
         }
         self.clients.check_in(client);
     }

@@ -112,7 +112,10 @@ impl Server {
         self.stats.recent.expiry_lag_ms = self.stats.recent.expiry_lag_ms.max(lag_ms);
         let start_ns = self.time.clock.mono_ns();
         self.enter_unit();
+        let (keys, fields) = (self.keyspace.stats.expired, self.keyspace.stats.expired_fields);
         let more = self.keyspace.active_expire_cycle();
+        self.stats.counters.expired_active += self.keyspace.stats.expired - keys;
+        self.stats.counters.expired_fields_active += self.keyspace.stats.expired_fields - fields;
         self.leave_unit();
         let took_us = (self.time.clock.mono_ns() - start_ns) / 1000;
         self.keyspace.stats.expire_us += took_us;

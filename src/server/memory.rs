@@ -86,7 +86,7 @@ impl Server {
     }
 
     pub(super) fn memory_cron(&mut self) {
-        self.stats.memory.sample();
+        self.stats.memory.sample(self.time.now.unix());
         headroom::expire(self.time.now.mono());
         self.scripting.count_garbage();
         self.keyspace.index_bytes = self.search.iter().map(|entry| entry.index().memory_bytes()).sum();

@@ -216,3 +216,22 @@ fn canceled_save_writes_no_file_and_is_no_failure() {
     assert_eq!(client.info("rdb_last_bgsave_status"), "ok");
     assert!(!dir.path().join("dump.rdb").exists());
 }
+
+#[test]
+fn info_counts_failed_saves_slow_commands_and_active_expiry() {
+    let args = ["--save", "", "--enable-debug-command", "yes", "--slowlog-log-slower-than", "0"];
+    let server = ServerProcess::start_in_temp_dir(AIKV, &args, Readiness::Serving);
+    let mut client = server.connect();
+    client.inline("SET key 1 PX 1");
+    client.inline("HSETEX hash PX 50 FIELDS 2 a 1 b 2");
+    wait_until("the expiry of the key", || client.info("expired_keys_active") != "0");
+    wait_until("the expiry of the fields", || client.info("expired_subkeys_active") == "2");
+    assert_ne!(client.info("slowlog_commands_count"), "0");
+    assert_ne!(client.info("used_memory_peak_time"), "0");
+    for (fault, failures) in [("CREATE ENOSPC", "1"), ("CREATE ENOSPC", "2"), ("NONE", "0")] {
+        assert_eq!(client.inline(&format!("DEBUG DISK-FAULT {fault}")), "+OK");
+        client.inline("BGSAVE");
+        wait_for_info(&mut client, "rdb_bgsave_in_progress", "0");
+        assert_eq!(client.info("rdb_saves_consecutive_failures"), failures);
+    }
+}

@@ -317,6 +317,10 @@ impl Server {
             }
             log::warn!("Slow command: {text} took {ms}ms");
         }
+        let counters = &mut self.stats.counters;
+        counters.slow_commands += 1;
+        counters.slow_command_us += us;
+        counters.slow_command_us_max = counters.slow_command_us_max.max(us);
         self.stats.slowlog.add(entry, self.config.slowlog_max_len);
     }
 

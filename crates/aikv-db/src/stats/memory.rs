@@ -1,5 +1,6 @@
 //! Process memory statistics for INFO and MEMORY STATS. They are sampled, because reading them is slow.
 
+use aikv_sys::clock::UnixMs;
 use aikv_sys::{alloc, process};
 
 /// The last sample of the process's memory usage, in bytes.
@@ -7,6 +8,8 @@ use aikv_sys::{alloc, process};
 pub struct MemoryStats {
     /// Peak used memory.
     pub peak: usize,
+    /// Unix time of the sample that found the peak.
+    pub peak_time_s: i64,
     /// Used memory after initialization, before any data was loaded.
     pub startup: usize,
     /// Resident set size.
@@ -17,8 +20,11 @@ pub struct MemoryStats {
 
 impl MemoryStats {
     /// Takes a new sample.
-    pub fn sample(&mut self) {
-        self.peak = self.peak.max(alloc::used_memory());
+    pub fn sample(&mut self, now: UnixMs) {
+        let used = alloc::used_memory();
+        if used > self.peak {
+            (self.peak, self.peak_time_s) = (used, now.as_ms() / 1000);
+        }
         self.rss = process::rss_bytes();
         self.allocator = alloc::stats();
     }

@@ -100,6 +100,18 @@ pub struct Counters {
     pub denied_channel: u64,
     /// ACL denials of a database.
     pub denied_db: u64,
+    /// Client certificates that name no enabled user, although `tls-auth-clients-user` is set.
+    pub denied_certificate: u64,
+    /// Expired keys that the server deleted before a command accessed them.
+    pub expired_active: u64,
+    /// Expired hash fields that the server deleted before a command accessed them.
+    pub expired_fields_active: u64,
+    /// Commands that were added to the slow log.
+    pub slow_commands: u64,
+    /// Total duration of those commands.
+    pub slow_command_us: u64,
+    /// Longest duration of those commands.
+    pub slow_command_us_max: u64,
     /// The INFO field `total_forks`.
     pub forks: u64,
     /// RESTORE payloads validated while `sanitize-dump-payload` was enabled.

@@ -118,7 +118,7 @@ fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
             name.clear();
         }
     }
-    ctx.server.stats.memory.sample();
+    ctx.server.stats.memory.sample(ctx.server.time.now.unix());
     let text = render(ctx.server, &requested, ctx.client.conn.is_service);
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
@@ -241,6 +241,7 @@ fn memory(s: &Server, f: &mut Fields) {
     f.size("used_memory", used);
     f.size("used_memory_rss", m.rss);
     f.size("used_memory_peak", peak);
+    f.add("used_memory_peak_time", m.peak_time_s);
     f.add("used_memory_peak_perc", format!("{:.2}%", percent(used, peak)));
     f.add("used_memory_overhead", overhead);
     f.add("used_memory_startup", m.startup);
@@ -346,10 +347,11 @@ fn persistence(s: &Server, f: &mut Fields) {
     f.add("rdb_changes_since_last_save", s.persistence.unsaved_changes(&s.keyspace));
     f.add("rdb_bgsave_in_progress", u8::from(matches!(job, Some(ChildKind::Rdb | ChildKind::RdbToReplicas))));
     f.add("rdb_last_save_time", saved.last_save_s);
-    f.add("rdb_last_bgsave_status", status(!saved.last_failed));
+    f.add("rdb_last_bgsave_status", status(saved.failures == 0));
     f.add("rdb_last_bgsave_time_sec", seconds(saved.last_duration_s));
     f.add("rdb_current_bgsave_time_sec", seconds(current));
     f.add("rdb_saves", saved.saves);
+    f.add("rdb_saves_consecutive_failures", saved.failures);
     f.add("rdb_last_cow_size", saved.last_cow_bytes);
     f.add("rdb_last_load_keys_expired", saved.loaded.expired);
     f.add("rdb_last_load_keys_loaded", saved.loaded.keys);
@@ -458,11 +460,7 @@ fn stats(s: &Server, f: &mut Fields) {
     f.add("sync_full", s.replication.stats.sync_full);
     f.add("sync_partial_ok", s.replication.stats.sync_partial_ok);
     f.add("sync_partial_err", s.replication.stats.sync_partial_err);
-    f.add("expired_keys", k.expired);
-    f.add("expired_subkeys", k.expired_fields);
-    f.add("expired_stale_perc", InfoValue::real(0.0, 2));
-    f.add("expired_time_cap_reached_count", k.expire_cap_reached);
-    f.add("expire_cycle_cpu_milliseconds", k.expire_us / 1000);
+    expiry(s, f);
     f.add("evicted_keys", k.evicted);
     f.add("evicted_clients", s.clients.limit_stats.evicted);
     f.add("evicted_scripts", c.evicted_scripts);
@@ -510,6 +508,18 @@ fn stats(s: &Server, f: &mut Fields) {
     let per_iteration = r.iteration_us.per_second() / r.iterations.per_second().max(1);
     f.add("instantaneous_eventloop_duration_usec", per_iteration);
     denials(s, f);
+    slow_commands(s, f);
+}
+
+fn expiry(s: &Server, f: &mut Fields) {
+    let (c, k) = (&s.stats.counters, &s.keyspace.stats);
+    f.add("expired_keys", k.expired);
+    f.add("expired_keys_active", c.expired_active);
+    f.add("expired_subkeys", k.expired_fields);
+    f.add("expired_subkeys_active", c.expired_fields_active);
+    f.add("expired_stale_perc", InfoValue::real(0.0, 2));
+    f.add("expired_time_cap_reached_count", k.expire_cap_reached);
+    f.add("expire_cycle_cpu_milliseconds", k.expire_us / 1000);
 }
 
 fn denials(s: &Server, f: &mut Fields) {
@@ -519,6 +529,14 @@ fn denials(s: &Server, f: &mut Fields) {
     f.add("acl_access_denied_key", c.denied_key);
     f.add("acl_access_denied_channel", c.denied_channel);
     f.add("acl_access_denied_db", c.denied_db);
+    f.add("acl_access_denied_tls_cert", c.denied_certificate);
+}
+
+fn slow_commands(s: &Server, f: &mut Fields) {
+    let c = &s.stats.counters;
+    f.add("slowlog_commands_count", c.slow_commands);
+    f.add("slowlog_commands_time_ms_max", InfoValue::real(c.slow_command_us_max as f64 / 1000.0, 2));
+    f.add("slowlog_commands_time_ms_sum", InfoValue::real(c.slow_command_us as f64 / 1000.0, 2));
 }
 
 fn kilobytes(bytes: u64) -> InfoValue {

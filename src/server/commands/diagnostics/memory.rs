@@ -163,7 +163,7 @@ fn collect_stats(server: &Server) -> Vec<(String, StatValue)> {
 }
 
 fn stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ctx.server.stats.memory.sample();
+    ctx.server.stats.memory.sample(ctx.server.time.now.unix());
     let values = collect_stats(ctx.server);
     let reply = &mut ctx.client.reply;
     reply.map(values.len());
@@ -185,7 +185,7 @@ fn stats(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn doctor(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    ctx.server.stats.memory.sample();
+    ctx.server.stats.memory.sample(ctx.server.time.now.unix());
     let text = diagnose(ctx.server);
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)

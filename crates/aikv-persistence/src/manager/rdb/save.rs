@@ -42,8 +42,8 @@ pub struct RdbState {
     pub scheduled: bool,
     /// Unix time of the last successful save, or of the server start.
     pub last_save_s: i64,
-    /// True if the last background save failed and no save has succeeded since.
-    pub last_failed: bool,
+    /// Number of background saves that have failed since the last successful save.
+    pub failures: u64,
     /// Duration of the last background save.
     pub last_duration_s: Option<u64>,
     /// Peak copy-on-write size of the last child, in bytes.
@@ -236,7 +236,7 @@ impl Persistence {
             Ok(()) => {
                 log::info!("DB saved on disk");
                 self.mark_saved(ctx, ctx.keyspace.changes.dirty);
-                self.rdb.last_failed = false;
+                self.rdb.failures = 0;
                 Ok(())
             }
             Err(error) => {
@@ -279,7 +279,7 @@ impl Persistence {
             }
             Err(error) => {
                 log::error!("Failed to persist data: can't start the background save: {}", error_text(error));
-                self.rdb.last_failed = true;
+                self.rdb.failures += 1;
             }
         }
         started
@@ -349,15 +349,15 @@ impl Persistence {
             ChildExit::Exited(0) => {
                 log::info!("Background saving terminated with success");
                 self.mark_saved(ctx, self.rdb.child_dirty);
-                self.rdb.last_failed = false;
+                self.rdb.failures = 0;
             }
             ChildExit::Exited(_) => {
                 log::error!("Background saving error");
-                self.rdb.last_failed = true;
+                self.rdb.failures += 1;
             }
             ChildExit::Killed(signal) => {
                 log::warn!("Background saving terminated by signal {signal}");
-                self.rdb.last_failed = true;
+                self.rdb.failures += 1;
             }
         }
     }
@@ -419,7 +419,7 @@ impl Persistence {
             return;
         }
         let now_s = ctx.now.wall_ms / 1000;
-        let can_try = !self.rdb.last_failed || now_s.abs_diff(self.rdb.last_try_s) > BGSAVE_RETRY_INTERVAL_S;
+        let can_try = self.rdb.failures == 0 || now_s.abs_diff(self.rdb.last_try_s) > BGSAVE_RETRY_INTERVAL_S;
         if !can_try {
             return;
         }
@@ -445,7 +445,7 @@ impl Persistence {
 
     /// Returns true if `stop-writes-on-bgsave-error` currently rejects writes.
     pub(crate) fn is_stopped_by_bgsave_error(&self, config: &Config) -> bool {
-        self.rdb.last_failed && config.stop_writes_on_bgsave_error && self.has_save_points(config)
+        self.rdb.failures > 0 && config.stop_writes_on_bgsave_error && self.has_save_points(config)
     }
 
     /// Handles `FLUSHALL`: kills any child that is saving the old dataset. If there are save points, also
