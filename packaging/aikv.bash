@@ -67,6 +67,7 @@ _aikv() {
         --cluster-enabled) words='yes no' ;;
         --cluster-mode) words='sharded single' ;;
         --cluster-ignore-replicated-acl) words='yes no' ;;
+        --cluster-bus-port-protected-mode) words='yes no' ;;
         --cluster-preferred-endpoint-type) words='ip hostname unknown-endpoint' ;;
         --cluster-write-acks) words='quorum local' ;;
         --cluster-require-full-coverage) words='yes no' ;;
@@ -84,6 +85,7 @@ _aikv() {
         --dynamic-hz) words='yes no' ;;
         --io-threads-do-reads) words='yes no' ;;
         --extended-redis-compatibility) words='yes no' ;;
+        --forkless-infrastructure-enabled) words='yes no' ;;
         --crash-memcheck-enabled) words='yes no' ;;
         --always-show-logo) words='yes no' ;;
         --enable-module-command) words='no yes local' ;;
@@ -92,6 +94,7 @@ _aikv() {
         --vset-force-single-threaded-execution) words='yes no' ;;
         --dual-channel-replication-enabled) words='yes no' ;;
         --repl-mptcp) words='yes no' ;;
+        --repl-throttling-enabled) words='yes no' ;;
         --search-no-gc) words='yes no' ;;
         --search-no-mem-pools) words='yes no' ;;
         --search-raw-docid-encoding) words='yes no' ;;
@@ -139,6 +142,8 @@ _aikv() {
             --bgsave-cpulist
             --announce-redis-version
             --maxclients
+            --maxclients-reserved
+            --priority-subnets
             --timeout
             --tcp-keepalive
             --client-output-buffer-limit
@@ -176,6 +181,7 @@ _aikv() {
             --auto-aof-rewrite-percentage
             --auto-aof-rewrite-min-size
             --aof-load-truncated
+            --aof-load-corrupt-tail-max-size
             --aof-use-rdb-preamble
             --aof-timestamp-enabled
             --aof-checksum
@@ -336,6 +342,7 @@ _aikv() {
             --cluster-stuck-timeout
             --cluster-disk-reserve
             --cluster-port
+            --cluster-bus-port-protected-mode
             --cluster-announce-ip
             --cluster-announce-port
             --cluster-announce-tls-port
@@ -386,8 +393,11 @@ _aikv() {
             --bio-cpulist
             --ignore-warnings
             --lookahead
+            --priority-preemptive-poll-interval-us
             --rdb-version-check
-            --aof-load-corrupt-tail-max-size
+            --forkless-infrastructure-enabled
+            --forkless-policy
+            --preload-file
             --crash-memcheck-enabled
             --always-show-logo
             --enable-module-command
@@ -396,11 +406,23 @@ _aikv() {
             --activerehashing
             --active-defrag-cycle-us
             --key-memory-histograms
+            --hotkeys-top-k
+            --hotkeys-sampling-percentage
+            --hotkeys-window-seconds
+            --hash-min-template-entries
+            --hash-max-template-entries
+            --hash-rdb-load-min-template-entries
+            --hash-rdb-load-max-template-entries
+            --hash-rdb-load-template-disassembly-threshold
             --ts-num-threads
             --vset-force-single-threaded-execution
             --dual-channel-replication-enabled
             --replica-full-sync-buffer-limit
             --repl-mptcp
+            --repl-compression
+            --repl-compression-max-latency
+            --repl-throttling-enabled
+            --cluster-replica-priority
             --cluster-config-file
             --cluster-announce-human-nodename
             --cluster-replica-validity-factor
@@ -459,10 +481,17 @@ _aikv() {
             --search-_print-profile-clock
             --search-_prioritize-intersect-union-children
             --search-_simulate-in-flex
+            --search-_max-foreground-timeout-limit
             --search-ext-load
             --search-friso-ini
+            --tls-expected-peer-name
+            --tls-groups
+            --tls-alt-cert-file
+            --tls-alt-key-file
+            --tls-alt-key-file-pass
             --tls-dh-params-file
-            --tls-session-cache-size' ;;
+            --tls-session-cache-size
+            --maxmemory-scripts' ;;
     esac
     if [ -n "$words" ] && [[ $prev != aikv || $cur == -* ]]; then
         COMPREPLY=($(compgen -W "$words" -- "$cur"))
