@@ -13,6 +13,7 @@ const MIN_RECOVERY_BATCHES: usize = 20;
 const RSS_FACTOR: f64 = 2.0;
 const MIN_RSS_MB: u64 = 50;
 const HIT_POINTS: f64 = 40.0;
+const FILL_FACTOR: f64 = 2.0;
 /// A finding that exceeds its threshold this many times is printed even if it does not repeat.
 const VERY_LARGE: f64 = 5.0;
 
@@ -110,6 +111,14 @@ impl Comparison<'_> {
             .all(|side| !side.evicted_dataset && !side.actors.iter().any(has_refused))
     }
 
+    /// Returns true if the control was too slow for the writes that evict keys, and so has kept more of them.
+    fn has_filled_faster(&self) -> bool {
+        let rate = |side: &Measurement| {
+            side.actors.iter().find(|actor| actor.name == "filler").map_or(0.0, |filler| filler.rate)
+        };
+        rate(self.subject) > FILL_FACTOR * rate(self.control)
+    }
+
     /// Returns true if the actor may wait for a snapshot of the value that it writes, or for cold values.
     fn may_wait(&self, actor: &ActorMeasurement) -> bool {
         let only_reads_small_key = actor.role == Role::Bystander && !actor.name.starts_with("writing");
@@ -177,7 +186,7 @@ impl Comparison<'_> {
     }
 
     fn check_speed(&mut self, ours: &ActorMeasurement, theirs: &ActorMeasurement) {
-        if ours.role == Role::HotReader && ours.rate_after > 0.0 {
+        if ours.role == Role::HotReader && ours.rate_after > 0.0 && !self.has_filled_faster() {
             let severity = (theirs.hit_percent - ours.hit_percent + ours.disk_percent) / HIT_POINTS;
             let text = |actor: &ActorMeasurement| {
                 format!("{:.0}% found, {:.0}% on disk", actor.hit_percent, actor.disk_percent)
