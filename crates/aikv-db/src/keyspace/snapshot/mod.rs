@@ -324,6 +324,10 @@ impl Keyspace {
 /// this also captures the value, so that the writer saves it ahead of the ordinary batches.
 fn must_wait(db: &mut Db, queue: &SnapshotQueue, key: HashedKey<'_>, change: KeyChange) -> bool {
     let Some(entry) = db.get(key).filter(|_| queue.is_draining()) else { return false };
+    // Classifying a large JSON document takes far longer than a write to it.
+    if !db.snapshot.needs(&entry) && !entry.is_shared() {
+        return false;
+    }
     let class = SizeClass::of(&entry);
     if db.snapshot.needs(&entry) && queue.should_postpone(class.into()) {
         return true;
