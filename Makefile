@@ -1,59 +1,48 @@
-# make            Build a release binary and link it as ./aikv.
-# make ha         Run three local nodes that clients use like one server, until Ctrl-C. Needs redis-cli.
-# make cluster    Run a local cluster of three primaries and three replicas until Ctrl-C. Needs redis-cli.
-# make check      Check formatting, run Clippy, and run the tests that need no server process.
-# make test       Run all tests, except for the long runs and the tests that need a reference server.
-# make test-compat [REDIS_SRC=DIR]
-#                 Run the tests that compare AiKv with Redis and Valkey (see scripts/install-references), and
-#                 the Tcl suite of the Redis source tree DIR.
-# make test-full  Like `make test`, with more seeds, and repeated with I/O threads, fork snapshots and cold values.
-# make check-packaging
-#                 Check the compose files, the Helm chart, the Grafana dashboard and the alert rules. Needs
-#                 python3, and uses docker-compose, helm and promtool if they are installed.
-# make image [IMAGE=aikv] [BINARY=FILE] [BASES=local]
-#                 Build the container image from source, or around FILE. BASES=local needs no image registry.
-# make test-containers [TESTS='-k NAME']
-#                 Run `make image`, then test the image and the compose files. Needs Docker Compose and python3.
-# make test-kubernetes [IMAGE=aikv] [TESTS='-k NAME']
-#                 Test the Helm chart in the current kubectl context, which must have IMAGE. Needs helm and python3.
-# make docs       Regenerate docs/reference/config.md, docs/reference/commands.md and the shell completions in packaging/.
-# make stress [MINUTES=10] [SEED=N] [PAIRS=none|'TAG...'] [MODE=single] [BINARY=FILE]
-#                 Run competing loads on AiKv and on Redis, and fail if AiKv is much worse. Runs all pairs of
-#                 readers and writers, and then random scenarios for MINUTES. See docs/development.md.
-# make test-partitions [AIKV_SECONDS=90]
-#                 Run real clusters under network partitions. Needs root, ip, nft, tc and redis-cli.
-# make fuzz [SEED=N|random]
-#                 Run the fuzzers: a million requests, half a million corrupt RDB files, 40,000 scripts, and
-#                 half a million commands whose results must survive replication and restarts. Then kill
-#                 servers and replicas hundreds of times under load.
-# make fuzz-guided [FUZZ_SECONDS=300]
-#                 Run each coverage-guided fuzz target in tests/fuzz under AddressSanitizer. Needs cargo-fuzz.
-# make sanitize   Run the tests of the crates that have unsafe code under AddressSanitizer.
-# make sim [SEED=N|random]
-#                 Run the Raft group simulator and the cluster simulator with up to $(SEEDS) seeds per scenario.
-# make bench      Compare with Redis and Valkey, and fail on a regression. See benches/compare/main.rs.
-# make bench-stalls
-#                 Send inflated requests, and print those that block other clients longest. Then measure the
-#                 delay that thousands of TLS handshakes cause.
-# make bench-search CACHE=DIR
-#                 Compare search and vector sets with Redis. See benches/compare/search/mod.rs.
-# make profile    Record a profile for profile-guided optimization, which takes about 20 minutes. Later builds
-#                 use it until `make clean` and need 5 to 15% less CPU. Installs llvm-tools with rustup.
-# make install    Install the binary, without symbols, in $(PREFIX)/bin.
-# make deb, make dist [BINARY=FILE]
-#                 Build a Debian package or a tarball in $(TARGET)/dist, with checksums and debug symbols. Both hold
-#                 the binary of `make portable`, which runs on glibc 2.28 and needs micromamba to build, or FILE.
-# make test-packages [BASES=local]
-#                 Install, upgrade and remove the package, and run the tarball on glibc 2.28. Needs Docker.
-# make test-readme [BASES=local]
-#                 Build, start and test the last commit as the README says, in a clean container. Needs Docker.
+# Everyday targets:
+#   make                  Build a release binary and link it as ./aikv
+#   make check            Check formatting, run Clippy, and run the tests that need no server process
+#   make test             Run all tests, except for the long runs and those that need a reference server
+#   make ha               Run three local nodes that clients use like one server, until Ctrl-C. Needs redis-cli
+#   make install          Install the binary, without symbols [PREFIX=/usr/local]
+#
+# Builds and packages:
+#   make cluster          Run three local primaries and three replicas, until Ctrl-C. Needs redis-cli
+#   make image            Build the container image [IMAGE=aikv] [BINARY=FILE] [BASES=local]
+#   make deb, make dist   Build a Debian package or a tarball in target/dist [BINARY=FILE]. Needs micromamba
+#   make portable         Build the binary of those packages, which runs on glibc 2.28. Needs micromamba
+#   make profile          Record a profile, which later builds use until `make clean`. Takes 20 minutes
+#   make docs             Regenerate the references of options and commands, and the shell completions
+#   make clean            Remove all build output
+#
+# Checks:
+#   make lint             Check formatting, and run Clippy
+#   make rustdoc          Check the links in doc comments
+#   make test-compat      Compare with Redis and Valkey [REDIS_SRC=DIR also runs the Tcl suite of Redis]
+#   make test-full        Run `make test` with more seeds, I/O threads, fork snapshots and cold values
+#   make check-packaging  Check the compose files, the Helm chart, the Grafana dashboard and the alert rules
+#   make test-containers  Test the image and the compose files [TESTS='-k NAME']. Needs Docker Compose
+#   make test-kubernetes  Test the Helm chart in the current kubectl context, which must have IMAGE
+#   make test-packages    Install, upgrade and remove the package, and run the tarball. Needs Docker
+#   make test-readme      Follow the README with the last commit, in a clean container. Needs Docker
+#
+# Long runs, which docs/development.md describes:
+#   make stress           Run competing loads on AiKv and on Redis, and fail if AiKv is much worse
+#                         [MINUTES=10] [SEED=N] [PAIRS=none|'TAG...'] [MODE=single] [BINARY=FILE]
+#   make sim              Simulate Raft groups and clusters [SEED=N|random] [SEEDS=10000]
+#   make test-partitions  Run real clusters under network partitions [AIKV_SECONDS=90]. Needs root
+#   make fuzz             Run the fuzzers, and kill servers under load [SEED=N|random]
+#   make fuzz-guided      Run the coverage-guided fuzzers [FUZZ_SECONDS=300]. Needs cargo-fuzz
+#   make sanitize         Test the crates that have unsafe code under AddressSanitizer
+#   make bench            Compare with Redis and Valkey, and fail on a regression [ROWS='--only GET']
+#   make bench-search     Compare search and vector sets with Redis [CACHE=DIR]
+#   make bench-stalls     Print the longest delays that inflated requests and TLS handshakes cause
 
 PREFIX ?= /usr/local
 CARGO ?= cargo
 DEV_CARGO = CARGO='$(CARGO)' scripts/dev-cargo
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: all toolchain ha cluster profile check check-packaging test test-compat test-full lint rustdoc docs bench bench-stalls bench-search install deb dist fuzz fuzz-guided sanitize sim clean
+.PHONY: all help toolchain ha cluster profile check check-packaging test test-compat test-full lint rustdoc docs bench bench-stalls bench-search install deb dist fuzz fuzz-guided sanitize sim clean
 
 PROFILE := $(abspath $(TARGET))/profile
 # A function that has changed since the profile was recorded is built without it. Do not warn about each one.
@@ -67,6 +56,10 @@ endif
 all: toolchain
 	$(CARGO) build --release -p aikv
 	ln -sf $(TARGET)/release/aikv aikv
+
+# Prints the comment at the top of this file.
+help:
+	@sed -n '/^#/!q; s/^# \{0,1\}//p' Makefile
 
 # Without this check, an outdated Cargo fails to parse the manifest, and a missing C compiler fails a build script.
 RUST_VERSION := $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
@@ -195,17 +188,17 @@ test-partitions:
 
 fuzz:
 	$(SEEDED) $(DEV_CARGO) test --test fuzz_frames --test fuzz_rdb -- --ignored --nocapture $(OR_SHOW_COMMAND)
-	$(SEEDED) $(DEV_CARGO) test --test integration -- --ignored --nocapture fuzz_ crash:: replicas_converge $(OR_SHOW_COMMAND)
+	$(SEEDED) $(DEV_CARGO) test --test integration -- --ignored --nocapture fuzz_persistence fuzz_scripts crash:: replicas_converge $(OR_SHOW_COMMAND)
 
 # Sanitizers are unstable options of rustc. RUSTC_BOOTSTRAP enables them on the stable toolchain.
 FUZZ_SECONDS ?= 300
-FUZZ_TARGETS ?= $(basename $(notdir $(wildcard tests/fuzz/targets/*.rs)))
+FUZZ_TARGETS ?= $(basename $(notdir $(wildcard tests/fuzz/guided/targets/*.rs)))
 FUZZ_DIR := $(abspath $(TARGET))/fuzz
 fuzz-guided:
 	AIKV_CORPUS=$(FUZZ_DIR)/corpus $(DEV_CARGO) test --test fuzz_rdb guided
-	cp Cargo.lock tests/fuzz
+	cp Cargo.lock tests/fuzz/guided
 	for target in $(FUZZ_TARGETS); do \
-		RUSTC_BOOTSTRAP=1 $(CARGO) fuzz run --fuzz-dir tests/fuzz --target-dir $(FUZZ_DIR) $$target \
+		RUSTC_BOOTSTRAP=1 $(CARGO) fuzz run --fuzz-dir tests/fuzz/guided --target-dir $(FUZZ_DIR) $$target \
 			$(FUZZ_DIR)/corpus/$$target -- -max_total_time=$(FUZZ_SECONDS) -max_len=4096 -timeout=60 || exit; \
 	done
 

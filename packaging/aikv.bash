@@ -1,4 +1,4 @@
-# bash completion for aikv, generated from src/config/options.rs
+# bash completion for aikv, generated from crates/aikv-config/src/options.rs
 _aikv() {
     local cur=${COMP_WORDS[COMP_CWORD]} prev=${COMP_WORDS[COMP_CWORD-1]} words=
     case $prev in

@@ -27,7 +27,7 @@ const MAX_DIRECTORY_FILES: usize = 20;
 const SOURCE_ROOTS: &[&str] = &["src", "crates"];
 
 /// The directories whose contents are not under version control.
-const SKIPPED: &[&str] = &[".git", "data", "packaging/compose/secrets", "target", "tests/fuzz/target"];
+const SKIPPED: &[&str] = &[".git", "data", "packaging/compose/secrets", "target", "tests/fuzz/guided/target"];
 
 pub(crate) struct File {
     /// The path relative to the repository root.
@@ -164,6 +164,10 @@ fn runs_ignored_test(recipe: &str, file: &File, name: &str) -> bool {
     };
     // The paths have the forms `tests/BINARY.rs`, `tests/BINARY/...`, `crates/PACKAGE/src/...` and `src/...`.
     let path = file.module_path("");
+    if let ["tests", "fuzz", fuzzer, ..] = path[..] {
+        // A fuzzer is a binary or a module with a name like `fuzz_rdb`.
+        return test_args.contains("-ignored") && recipe.contains(&format!(" fuzz_{fuzzer} "));
+    }
     let (owner, modules) = if path[0] == "src" { ("aikv", &path[1..]) } else { (path[1], &path[2..]) };
     let full_name = format!("{}::{name}", modules.join("::"));
     let cargo_args: Vec<&str> = cargo_args.split(' ').collect();
@@ -383,6 +387,7 @@ fn every_ignored_test_has_a_target() {
         |path, attribute| reported(check_ignored_tests, path, &format!("{attribute}\nfn slow() {{}}"));
     assert_eq!(unrun("tests/integration/tls.rs", "#[ignore = \"takes minutes; run with make fuzz\"]"), [2]);
     assert_eq!(unrun("tests/new_binary.rs", "#[ignore]"), [2]);
+    assert_eq!(unrun("tests/fuzz/new_fuzzer.rs", "#[ignore]"), [2]);
     assert_eq!(unrun("crates/aikv-cluster/src/sim/tests.rs", "#[ignore]"), [2]);
     assert_eq!(unrun("src/server/mod.rs", "#[ignore]"), [2]);
     assert_eq!(unrun("tests/integration/crash.rs", "#[ignore]"), NO_LINES);

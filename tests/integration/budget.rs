@@ -1,9 +1,9 @@
 //! Tests of the request budget: a small request that would produce many copies of stored data must fail and
 //! leave that data unchanged.
 
-use crate::AIKV;
+use crate::{AIKV, start};
 use aikv_testkit::port::free_port;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
+use aikv_testkit::{Client, Reply, ServerProcess, encode_request, wait_until};
 use std::process::Command;
 use tempfile::TempDir;
 
@@ -16,11 +16,6 @@ const LIMIT_BYTES: usize = 4 << 20;
 /// Limits that a debug build reaches quickly. The AOF makes the server build propagated commands.
 const SMALL_LIMITS: &str = "--request-memory-limit 4mb --request-work-limit 600000 --appendonly yes \
                             --appendfsync no --auto-aof-rewrite-percentage 0";
-
-pub fn start(options: &str) -> ServerProcess {
-    let args: Vec<&str> = ["--save", ""].into_iter().chain(options.split_whitespace()).collect();
-    ServerProcess::start_in_temp_dir(AIKV, &args, Readiness::Serving)
-}
 
 /// Expands each `«text»N` to N copies of the text.
 fn expand(template: &str) -> String {
@@ -43,12 +38,6 @@ pub fn run(client: &mut Client, template: &str) -> Reply {
         last = client.read().unwrap_or_else(|| panic!("no reply to {template}"));
     }
     last
-}
-
-#[track_caller]
-pub fn assert_error(reply: &Reply, text: &str, request: &str) {
-    let shown: String = format!("{reply:?}").chars().take(200).collect();
-    assert!(matches!(reply, Reply::Error(error) if error.contains(text)), "{request}: {shown}");
 }
 
 fn peak_rss_mb(server: &ServerProcess) -> usize {
@@ -78,7 +67,8 @@ fn assert_all_fail_cleanly(cases: &[Case]) {
         let state =
             |client: &mut Client| (client.line("DEBUG DIGEST"), client.info("rdb_changes_since_last_save"));
         let before = state(&mut client);
-        assert_error(&run(&mut client, request), error, request);
+        println!("{request}");
+        run(&mut client, request).assert_error(error);
         assert_eq!(state(&mut client), before, "{request} changed the dataset");
         assert!(peak_rss_mb(&server) < peak_before_mb + 100, "{request} used {} MB", peak_rss_mb(&server));
     }
@@ -232,7 +222,8 @@ fn work_limit_applies_without_a_memory_limit() {
         "PFADD k 1 ; PFDEBUG TODENSE k ; PFCOUNT« k»100",
         "TS.ADD k 1 1 ; TS.ADD k 1000000 1 ; TS.RANGE k - + AGGREGATION twa,twa 1 EMPTY",
     ] {
-        assert_error(&run(&mut client, &format!("FLUSHALL ; {request}")), WORK, request);
+        println!("{request}");
+        run(&mut client, &format!("FLUSHALL ; {request}")).assert_error(WORK);
     }
     // A result that repeats nothing is free.
     let reply = run(&mut client, "EVAL local~t={}~for~i=1,30000~do~t[i]={i}~end~return~t 0");
@@ -263,7 +254,7 @@ fn queries_and_cursors_evict_nothing_and_share_a_limit() {
     let open = format!("{SORT_ALL} WITHCURSOR COUNT 1");
     let cursors = (0..10).take_while(|_| matches!(client.line(&open), Reply::Array(_))).count();
     assert!((2..5).contains(&cursors), "{cursors}");
-    assert_error(&client.line(&open), MEMORY, &open);
+    client.line(&open).assert_error(MEMORY);
     assert!(matches!(client.line(&format!("{SORT_ALL} LIMIT 499 1")), Reply::Array(rows) if rows.len() == 2));
     assert_eq!(client.info("evicted_keys"), "0");
     client.line("FT.DROPINDEX i");
@@ -289,7 +280,7 @@ fn half_closed_client_gets_the_replies_during_and_after_a_task() {
 
 #[test]
 fn full_resync_waits_for_debug_loadaof() {
-    let primary = start("--repl-diskless-sync-delay 0");
+    let primary = start("");
     let replica =
         start("--appendonly yes --key-load-delay 1000 --loading-process-events-interval-bytes 1024");
     let mut client = replica.connect();
@@ -328,7 +319,7 @@ fn script_error_text_is_truncated() {
 fn library_code_is_limited_by_budget() {
     let server = start(SMALL_LIMITS);
     let code = b"#!lua name=big\nlocal s = 'x' for i = 1, 28 do s = s .. s end";
-    assert_error(&server.connect().call(&[b"FUNCTION", b"LOAD", code]), LUA_MEMORY, "FUNCTION LOAD");
+    server.connect().call(&[b"FUNCTION", b"LOAD", code]).assert_error(LUA_MEMORY);
 }
 
 /// Sends every data command with repeated arguments and huge counts, against a key of its own type.
@@ -389,7 +380,7 @@ fn successes_in_transaction(client: &mut Client, commands: &[String], error: &st
     let reply = run(client, &format!("MULTI ; {} ; EXEC", commands.join(" ; ")));
     let Reply::Array(replies) = reply else { panic!("{reply:?}") };
     assert_eq!(replies.len(), commands.len());
-    assert_error(replies.last().unwrap(), error, &commands[0]);
+    replies.last().unwrap().assert_error(error);
     replies.iter().take_while(|reply| !matches!(reply, Reply::Error(_))).count()
 }
 
@@ -413,12 +404,12 @@ fn commands_of_a_transaction_or_script_share_a_configured_memory_limit() {
     assert!((50..=80).contains(&served), "{served}");
     run(&mut client, "FLUSHALL");
     let fill = "EVAL for~i=1,1e6~do~redis.call('set',i,ARGV[1])~end 0 «x»60000";
-    assert_error(&run(&mut client, fill), MEMORY, fill);
+    run(&mut client, fill).assert_error(MEMORY);
     // Overwriting one key does not grow the dataset. Only the propagated commands need memory, and they are
     // copied once more. The queue has kept a buffer of 1 MiB.
     let overwrite =
         "EVAL for~i=1,1e6~do~redis.call('set','n',i)~redis.call('set','s',ARGV[1])~end 0 «x»60000";
-    assert_error(&run(&mut client, overwrite), MEMORY, overwrite);
+    run(&mut client, overwrite).assert_error(MEMORY);
     let rounds = client.inline("GET n").parse::<usize>().unwrap();
     assert!(rounds <= (LIMIT_BYTES + (1 << 20)) / 60_000 / 2, "{rounds}");
 }
@@ -439,7 +430,7 @@ fn restore_rejects_overstated_lzf_length() {
     client.line("DEBUG SET-SKIP-CHECKSUM-VALIDATION 1");
     // A string of two compressed bytes that claims to expand to 2 GiB.
     let payload = b"\x00\xc3\x02\x80\x7f\xff\xff\xff\x00x\x0c\x00\0\0\0\0\0\0\0\0";
-    assert_error(&client.call(&[b"RESTORE", b"k", b"0", payload]), "Bad data format", "RESTORE");
+    client.call(&[b"RESTORE", b"k", b"0", payload]).assert_error("Bad data format");
     assert!(peak_rss_mb(&server) < 200);
 }
 
@@ -473,7 +464,7 @@ fn ordinary_use_of_large_values_fits() {
         panic!("EXEC must return an array")
     };
     assert_eq!(replies.last(), Some(&Reply::Int(200)));
-    assert_error(&run(&mut client, "EVAL redis.call('get','s') 0"), MEMORY, "a script must copy the string");
+    run(&mut client, "EVAL redis.call('get','s') 0").assert_error(MEMORY);
     // Commands never add up to the work limit.
     let reply = run(&mut client, "JSON.SET k $ {\"a\":[1,2,3]} ; MULTI« ; JSON.GET k $..*»1000 ; EXEC");
     let Reply::Array(replies) = reply else { panic!("{reply:?}") };
@@ -483,7 +474,7 @@ fn ordinary_use_of_large_values_fits() {
 
 #[test]
 fn replica_and_aof_have_no_budget() {
-    let primary = start("--repl-diskless-sync-delay 0");
+    let primary = start("");
     let replica = start(&format!("{SMALL_LIMITS} --replicaof 127.0.0.1 {}", primary.port));
     let (mut client, mut reader) = (primary.connect(), replica.connect());
     wait_until("the full resync", || reader.info("master_link_status") == "up");
@@ -513,7 +504,7 @@ fn server_with_maxmemory_100mb_stays_within_2_gib() {
         "EVAL for~i=1,1200~do~redis.call('rpush','list',ARGV[1])~end 0 «x»57000 ; SADD k «x»57000",
     );
     assert!(matches!(client.line("LRANGE list 0 -1"), Reply::Array(all) if all.len() == 1200));
-    assert_error(&run(&mut client, "SRANDMEMBER k -100000000"), MEMORY, "SRANDMEMBER");
-    assert_error(&run(&mut client, "EVAL redis.call('srandmember','k',-1e8) 0"), MEMORY, "EVAL");
+    run(&mut client, "SRANDMEMBER k -100000000").assert_error(MEMORY);
+    run(&mut client, "EVAL redis.call('srandmember','k',-1e8) 0").assert_error(MEMORY);
     assert_eq!(client.line("DBSIZE"), Reply::Int(2));
 }

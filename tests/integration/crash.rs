@@ -215,7 +215,7 @@ fn run_kill_rounds(policy: &str, count: usize, seed: u64, workload: Workload) {
     let dir = tempfile::TempDir::new().expect("a directory");
     let mut rng = Lcg(seed);
     let mut all = vec![vec![History::default(); KEYS]; WORKERS];
-    let mut server = start(dir.path(), policy);
+    let mut server = start_with_fsync_policy(dir.path(), policy);
     let has_fillers = matches!(workload, Workload::DuringSnapshots(_));
     if has_fillers {
         server.connect().line(&format!("MSET {} 1", fillers().collect::<Vec<_>>().join(" 1 ")));
@@ -249,7 +249,7 @@ fn run_kill_rounds(policy: &str, count: usize, seed: u64, workload: Workload) {
         if let Some(disruptor) = disruptor {
             disruptor.join().expect("the disruptor must not panic");
         }
-        server = start(dir.path(), policy);
+        server = start_with_fsync_policy(dir.path(), policy);
         check(&mut server.connect(), &mut all, policy, killed, round);
         if has_fillers {
             let found = server.connect().line(&format!("EXISTS {}", fillers().collect::<Vec<_>>().join(" ")));
@@ -263,7 +263,7 @@ fn run_kill_rounds(policy: &str, count: usize, seed: u64, workload: Workload) {
     println!("{policy}: {count} kills survived, {sent} writes");
 }
 
-fn start(dir: &Path, policy: &str) -> ServerProcess {
+fn start_with_fsync_policy(dir: &Path, policy: &str) -> ServerProcess {
     let args =
         ["--engine", "aidb", "--appendfsync", policy, "--save", "", "--auto-aof-rewrite-min-size", "64kb"];
     ServerProcess::aikv(dir, &args)
@@ -310,7 +310,7 @@ fn acknowledged_writes_survive_200_kills_during_threaded_snapshots() {
 #[test]
 fn second_server_cannot_use_locked_data_dir() {
     let dir = tempfile::TempDir::new().expect("a directory");
-    let mut first = start(dir.path(), "always");
+    let mut first = start_with_fsync_policy(dir.path(), "always");
     let second = std::process::Command::new(crate::AIKV)
         .args(["--port", &aikv_testkit::port::free_port().to_string(), "--engine", "aidb"])
         .args(["--dir", dir.path().to_str().expect("a plain path")])
@@ -322,7 +322,7 @@ fn second_server_cannot_use_locked_data_dir() {
     assert!(matches!(client.line("CONFIG SET appendonly no"), Reply::Error(_)));
     assert_eq!(client.line("SET k v"), Reply::Text("OK".into()));
     first.shut_down(b"NOSAVE");
-    let second = start(dir.path(), "always");
+    let second = start_with_fsync_policy(dir.path(), "always");
     assert_eq!(second.connect().line("GET k"), Reply::Text("v".into()));
 }
 
@@ -383,7 +383,7 @@ fn wait_for_file(path: &std::path::Path) {
 #[test]
 fn truncated_aof_is_repaired_and_corrupt_aof_is_reported() {
     let dir = tempfile::TempDir::new().expect("a directory");
-    let mut server = start(dir.path(), "always");
+    let mut server = start_with_fsync_policy(dir.path(), "always");
     let mut client = server.connect();
     for i in 0..200 {
         client.line(&format!("SET key:{i} {}", "v".repeat(60)));
@@ -393,7 +393,7 @@ fn truncated_aof_is_repaired_and_corrupt_aof_is_reported() {
     let original = std::fs::read(&path).expect("read the incr file");
     // With a truncated tail, the server logs the repair and starts.
     std::fs::write(&path, &original[..original.len() - 50]).expect("writing");
-    let mut server = start(dir.path(), "always");
+    let mut server = start_with_fsync_policy(dir.path(), "always");
     assert_eq!(server.connect().line("DBSIZE"), Reply::Int(199));
     server.shut_down(b"NOSAVE");
     let log = std::fs::read_to_string(dir.path().join("server.log")).expect("read the server log");

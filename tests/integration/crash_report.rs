@@ -1,11 +1,9 @@
 //! Tests of the report that the server logs when it crashes.
 
-use crate::AIKV;
-use aikv_testkit::{Client, Readiness, ServerProcess, wait_until};
+use aikv_testkit::{Client, ServerProcess, wait_until};
 
-fn start() -> (ServerProcess, Client) {
-    let args = ["--enable-debug-command", "yes", "--save", "", "--masterauth", "SECRET"];
-    let server = ServerProcess::start_in_temp_dir(AIKV, &args, Readiness::Serving);
+fn start_with_named_client() -> (ServerProcess, Client) {
+    let server = crate::start("--masterauth SECRET");
     let mut client = server.connect();
     client.line("CLIENT SETNAME culprit");
     (server, client)
@@ -19,7 +17,7 @@ fn report_has_version_addresses_command_client_and_info() {
         ("OOM", "Out Of Memory allocating 9223372036854775807 bytes"),
     ];
     for (subcommand, cause) in causes {
-        let (mut server, mut client) = start();
+        let (mut server, mut client) = start_with_named_client();
         client.send_raw(format!("MULTI\r\nDEBUG {subcommand}\r\nEXEC\r\n").as_bytes());
         assert!(!server.wait_for_exit().success());
         let log = server.log();
@@ -59,7 +57,7 @@ fn interrupt(server: &ServerProcess, client: &mut Client, request: &str, part: &
 
 #[test]
 fn report_names_index_and_key_but_no_secrets() {
-    let (server, mut client) = start();
+    let (server, mut client) = start_with_named_client();
     client.line("FT.CREATE books SCHEMA t TEXT");
     let text: String = (0..300).map(|word| format!("w{word},")).collect();
     let indexing = "Key: \"book\"\nIndex: \"books\" db=0\nCommand: hset";
@@ -73,7 +71,7 @@ fn report_names_index_and_key_but_no_secrets() {
 
 #[test]
 fn slow_commands_are_logged_without_values() {
-    let (server, mut client) = start();
+    let (server, mut client) = start_with_named_client();
     client.line("DEBUG POPULATE 200000");
     let fields: Vec<String> = (0..100_000).map(|field| format!("SECRET{field}")).collect();
     let request =

@@ -1,6 +1,6 @@
 //! Tests of `io-threads`. Set `AIKV_IO_THREADS=3` to run the other tests with I/O threads (workers) too.
 
-use crate::tls::{TlsServer, certificate_dir, client_context, handshake, start};
+use crate::tls::{TlsServer, certificate_dir, client_context, handshake, start_tls};
 use aikv_sys::util::rng::{Rng, test_seed};
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Client, Reply, ServerProcess, encode_request, http_get, serial_guard, wait_until};
@@ -26,7 +26,7 @@ impl<T: Read + Write> Transport for T {}
 impl Fixture {
     fn new(options: &[&str]) -> Fixture {
         let (dir, _) = certificate_dir();
-        let server = start(dir.path(), &[&["--io-threads", "3", "--save", ""], options].concat());
+        let server = start_tls(dir.path(), &[&["--io-threads", "3", "--save", ""], options].concat());
         Fixture { server, context: client_context(dir.path(), "ca", "client"), _dir: dir }
     }
 

@@ -1,15 +1,13 @@
 //! Large reads with their thread, over sockets.
 
-use crate::AIKV;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
+use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
 use std::net::Shutdown;
 
 const FIELDS: usize = 50_000;
 
 /// Starts a server with the hash `h`, whose values are all 0.
-fn start(args: &[&str]) -> ServerProcess {
-    let server =
-        ServerProcess::start_in_temp_dir(AIKV, &[&["--save", ""], args].concat(), Readiness::Serving);
+fn start_with_large_hash(options: &str) -> ServerProcess {
+    let server = crate::start(options);
     let fill = format!("for i = 1, {FIELDS} do redis.call('hset', 'h', i, 0) end");
     server.connect().call(&[b"EVAL", fill.as_bytes(), b"0"]);
     server
@@ -25,7 +23,7 @@ fn read_sum(client: &mut Client) -> i64 {
 #[test]
 fn writers_make_progress_among_continuous_readers_and_no_read_sees_half_a_write() {
     const READS: usize = 12;
-    let server = start(&[]);
+    let server = start_with_large_hash("");
     let mut readers = [(); 3].map(|()| server.connect());
     for reader in &mut readers {
         reader.send_raw(&b"HVALS h\r\n".repeat(READS));
@@ -51,7 +49,7 @@ fn writers_make_progress_among_continuous_readers_and_no_read_sees_half_a_write(
 
 #[test]
 fn reader_that_never_reads_delays_no_writer_and_appears_in_the_slow_log() {
-    let server = start(&["--slowlog-log-slower-than", "0"]);
+    let server = start_with_large_hash("--slowlog-log-slower-than 0");
     let (mut idle, mut writer) = (server.connect(), server.connect());
     idle.send_raw(&b"HGETALL h\r\n".repeat(20));
     wait_until("the reads", || writer.inline("INFO commandstats").contains("cmdstat_hgetall:calls=20,"));
@@ -62,7 +60,7 @@ fn reader_that_never_reads_delays_no_writer_and_appears_in_the_slow_log() {
 #[test]
 fn half_closed_client_gets_its_reply_and_closed_client_cancels_its_read() {
     for io_threads in ["1", "2"] {
-        let server = start(&["--io-threads", io_threads]);
+        let server = start_with_large_hash(&format!("--io-threads {io_threads}"));
         let mut half_closed = server.connect();
         half_closed.send_raw(b"HVALS h\r\n");
         half_closed.stream().shutdown(Shutdown::Write).unwrap();

@@ -17,7 +17,9 @@ mod data_files;
 mod debugger;
 mod defrag;
 mod differential;
+#[path = "../fuzz/persistence/mod.rs"]
 mod fuzz_persistence;
+#[path = "../fuzz/scripts.rs"]
 mod fuzz_scripts;
 mod inflation;
 mod io_threads;
@@ -37,5 +39,21 @@ mod sketch_limits;
 mod snapshot;
 mod tls;
 
+use aikv_testkit::{Readiness, ServerProcess};
+
 /// The path of the binary under test.
 const AIKV: &str = env!("CARGO_BIN_EXE_aikv");
+
+/// Starts AiKv with [`start_program`].
+fn start(options: &str) -> ServerProcess {
+    start_program(AIKV, options)
+}
+
+/// Starts a server in a temporary directory, and waits until it serves. The server allows DEBUG, saves only on
+/// request, and starts a full resync at once. `options` are further arguments, separated by spaces.
+fn start_program(program: &str, options: &str) -> ServerProcess {
+    let options =
+        format!("--bind 127.0.0.1 --enable-debug-command yes --repl-diskless-sync-delay 0 {options}");
+    let args: Vec<&str> = ["--save", ""].into_iter().chain(options.split_whitespace()).collect();
+    ServerProcess::start_in_temp_dir(program, &args, Readiness::Serving)
+}

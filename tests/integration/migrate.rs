@@ -261,7 +261,7 @@ fn migrate_propagates_only_del_of_moved_keys() {
     assert_eq!(migrate(&mut a, target.port, "'' 0 5000 COPY KEYS c d"), ok());
     target.connect().line("DEL c d");
     let reply = migrate(&mut a, target.port, "'' 0 5000 KEYS a b nosuch c");
-    assert!(matches!(&reply, Reply::Error(text) if text.contains("BUSYKEY")), "{reply:?}");
+    reply.assert_error("BUSYKEY");
     let aof: Vec<u8> = std::fs::read_dir(one.path().join("appendonlydir"))
         .expect("read the AOF directory")
         .map(|file| file.expect("a file").path())

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 /// Starts a server and connects to it. The server may still be loading.
-fn start(dir: &Path, args: &[&str]) -> (ServerProcess, Client) {
+fn start_and_connect(dir: &Path, args: &[&str]) -> (ServerProcess, Client) {
     let base = ["--bind", "127.0.0.1", "--logfile", "log", "--enable-debug-command", "yes"];
     let server = ServerProcess::start(AIKV, dir, &[&base, args].concat(), Readiness::Listening);
     let client = server.connect();
@@ -46,14 +46,14 @@ fn log(dir: &TempDir) -> String {
 #[test]
 fn saved_data_survives_restart() {
     let dir = TempDir::new().expect("create a temporary directory");
-    let (server, mut client) = start(dir.path(), &["--save", ""]);
+    let (server, mut client) = start_and_connect(dir.path(), &["--save", ""]);
     client.inline("SET kept 1");
     assert_eq!(client.inline("SAVE"), "+OK");
     client.inline("SET background 2");
     bgsave(&mut client);
     client.inline("SET lost 3");
     drop(server);
-    let (mut server, mut client) = start(dir.path(), &["--save", "900 1"]);
+    let (mut server, mut client) = start_and_connect(dir.path(), &["--save", "900 1"]);
     wait_for_info(&mut client, "loading", "0");
     assert_eq!(["kept", "background"].map(|key| client.inline(&format!("GET {key}"))), ["1", "2"]);
     assert_eq!(
@@ -64,7 +64,7 @@ fn saved_data_survives_restart() {
     client.inline("SET late 4");
     client.send_raw(b"SHUTDOWN\r\n");
     assert!(server.wait_for_exit().success());
-    let (_server, mut client) = start(dir.path(), &[]);
+    let (_server, mut client) = start_and_connect(dir.path(), &[]);
     wait_for_info(&mut client, "loading", "0");
     assert_eq!(client.inline("GET late"), "4");
     assert_eq!(files(&dir), ["dump.rdb"]);
@@ -79,7 +79,8 @@ fn failed_bgsave_rejects_writes_until_next_successful_save() {
 
 fn check_failed_bgsaves(method: &str) {
     let dir = TempDir::new().expect("create a temporary directory");
-    let (_server, mut client) = start(dir.path(), &["--save", "900 100000", "--snapshot-method", method]);
+    let (_server, mut client) =
+        start_and_connect(dir.path(), &["--save", "900 100000", "--snapshot-method", method]);
     client.inline("DEBUG POPULATE 1000");
     bgsave(&mut client);
     let mut old = fs::read(dir.path().join("dump.rdb")).expect("read the RDB");
@@ -121,7 +122,8 @@ fn check_failed_bgsaves(method: &str) {
 #[test]
 fn killed_child_preserves_old_rdb_and_leaves_no_temp_file() {
     let dir = TempDir::new().expect("create a temporary directory");
-    let (_server, mut client) = start(dir.path(), &["--save", "900 100000", "--snapshot-method", "fork"]);
+    let (_server, mut client) =
+        start_and_connect(dir.path(), &["--save", "900 100000", "--snapshot-method", "fork"]);
     client.inline("SET k old");
     assert_eq!(client.inline("SAVE"), "+OK");
     let old = fs::read(dir.path().join("dump.rdb")).expect("read the RDB");
@@ -154,7 +156,7 @@ fn killed_child_preserves_old_rdb_and_leaves_no_temp_file() {
 #[test]
 fn corrupt_rdb_is_reported_and_aborts_startup() {
     let dir = TempDir::new().expect("create a temporary directory");
-    let (server, mut client) = start(dir.path(), &["--save", ""]);
+    let (server, mut client) = start_and_connect(dir.path(), &["--save", ""]);
     client.inline("DEBUG POPULATE 100");
     assert_eq!(client.inline("SAVE"), "+OK");
     drop(server);
@@ -181,13 +183,13 @@ fn corrupt_rdb_is_reported_and_aborts_startup() {
 fn clients_get_replies_while_rdb_is_loading() {
     let _serial = serial_guard();
     let dir = TempDir::new().expect("create a temporary directory");
-    let (server, mut client) = start(dir.path(), &["--save", ""]);
+    let (server, mut client) = start_and_connect(dir.path(), &["--save", ""]);
     client.inline("DEBUG POPULATE 3000 key 1000");
     client.inline("CONFIG SET rdbcompression no");
     assert_eq!(client.inline("SAVE"), "+OK");
     drop(server);
     let slow = ["--key-load-delay", "1000", "--loading-process-events-interval-bytes", "2048"];
-    let (_server, mut client) = start(dir.path(), &slow);
+    let (_server, mut client) = start_and_connect(dir.path(), &slow);
     assert_eq!(client.inline("GET key:1"), "-LOADING Redis is loading the dataset in memory");
     assert_eq!(client.info("loading"), "1");
     let loaded = client.info("loading_loaded_bytes").parse::<u64>().expect("the field is a number");

@@ -3,8 +3,8 @@
 //! `tests/fixtures/search-indexes.txt` has the commands that create the indexes. Redis Stack 7.4 saved
 //! `search-indexes-redis-stack.rdb` after running them.
 
-use crate::AIKV;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, reference, wait_until};
+use crate::{AIKV, start};
+use aikv_testkit::{Client, Reply, ServerProcess, reference, wait_until};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -15,10 +15,6 @@ const OPTIONS: &[&str] = &["--save", "", "--enable-debug-command", "yes", "--rep
 /// The options for a file that a test edits.
 const PLAIN_RDB: &[&str] = &["--rdbcompression", "no", "--rdbchecksum", "no"];
 const GRAPH_WARNING: &str = "is invalid and will be rebuilt";
-
-fn start(args: &[&str]) -> ServerProcess {
-    ServerProcess::start_in_temp_dir(AIKV, &[OPTIONS, args].concat(), Readiness::Serving)
-}
 
 fn start_in(dir: &Path, args: &[&str]) -> ServerProcess {
     ServerProcess::aikv(dir, &[OPTIONS, args].concat())
@@ -87,7 +83,7 @@ fn position(bytes: &[u8], part: &[u8]) -> Option<usize> {
 
 /// Returns an uncompressed RDB without a checksum that has the effects of [`create_indexes`].
 fn plain_rdb() -> Vec<u8> {
-    let server = start(PLAIN_RDB);
+    let server = start(&PLAIN_RDB.join(" "));
     create_indexes(&mut server.connect());
     run(&mut server.connect(), "SAVE");
     fs::read(server.dir().join("dump.rdb")).unwrap()
@@ -135,10 +131,10 @@ fn indexes_survive_both_kinds_of_aof_rewrite() {
 
 #[test]
 fn full_resync_replaces_the_indexes() {
-    let primary = start(&[]);
+    let primary = start("");
     fill(&primary);
     for mode in ["disabled", "swapdb", "flushdb"] {
-        let replica = start(&["--repl-diskless-load", mode]);
+        let replica = start(&format!("--repl-diskless-load {mode}"));
         let mut client = replica.connect();
         for line in
             ["FT.CREATE own SCHEMA n NUMERIC", "FT.CREATE books SCHEMA n NUMERIC", "FT.DICTADD words own"]
@@ -155,7 +151,7 @@ fn full_resync_replaces_the_indexes() {
 
 #[test]
 fn import_copies_the_indexes() {
-    let (source, target) = (start(&[]), start(&[]));
+    let (source, target) = (start(""), start(""));
     fill(&source);
     let address = |server: &ServerProcess| format!("127.0.0.1:{}", server.port);
     let output = Command::new(AIKV).args(["--import", &address(&source), "--to", &address(&target)]).output();

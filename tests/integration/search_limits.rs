@@ -1,7 +1,8 @@
 //! The memory of search indexes, which needs a process of its own, and a start without indexing.
 
-use crate::budget::{assert_error, run, start};
+use crate::budget::run;
 use crate::search_files::{assert_indexes, create_indexes};
+use crate::start;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Client, Reply, ServerProcess, http_get, wait_until};
 
@@ -69,7 +70,7 @@ fn indexing_pauses_above_maxmemory_on_every_path_and_resumes() {
     let assert_paused = |server: &ServerProcess| {
         let mut client = server.connect();
         wait_until("the pause", || client.info("search_indexing_paused") == "1");
-        assert_error(&client.line(COUNT), "more memory than maxmemory", COUNT);
+        client.line(COUNT).assert_error("more memory than maxmemory");
         assert!(used_bytes(&mut client) < 48 << 20);
     };
     let mut primary = start_primary();
@@ -88,7 +89,7 @@ fn indexing_pauses_above_maxmemory_on_every_path_and_resumes() {
     let primary = start_primary();
     assert_paused(&primary);
     let mut client = primary.connect();
-    assert_error(&client.line("FT.DROPINDEX i DD"), "maxmemory", "DD");
+    client.line("FT.DROPINDEX i DD").assert_error("maxmemory");
     client.line("CONFIG SET maxmemory-policy allkeys-random");
     wait_until("the index", || client.line(COUNT) == Reply::Array(vec![client.line("DBSIZE")]));
 }
@@ -107,7 +108,7 @@ fn start_without_indexing_keeps_the_definitions_and_can_drop_one() {
 
         let mut server = start("no");
         let mut client = server.connect();
-        assert_error(&client.line(COUNT), "search-indexing", COUNT);
+        client.line(COUNT).assert_error("search-indexing");
         assert_eq!(client.info("search_total_num_docs_in_indexes"), "0");
         run(&mut client, "FT.DROPINDEX i ; BGREWRITEAOF");
         wait_until("the rewrite", || client.info("aof_rewrite_in_progress") == "0");

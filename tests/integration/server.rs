@@ -13,7 +13,8 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 /// Starts a server and waits for it without connecting, because tests count connections and set limits.
-fn start(args: &[&str]) -> ServerProcess {
+/// Starts a server without connecting to it, so that it may have a password and its counters are zero.
+fn start_untouched(args: &[&str]) -> ServerProcess {
     let bind: &[&str] = if args.contains(&"--bind") { &[] } else { &["--bind", "127.0.0.1"] };
     ServerProcess::start_in_temp_dir(AIKV, &[args, bind].concat(), Readiness::Logged)
 }
@@ -46,7 +47,7 @@ fn field(text: &str, name: &str) -> String {
 #[test]
 fn sigterm_and_sigint_shut_down_cleanly() {
     for (signal, name) in [(libc::SIGTERM, "SIGTERM"), (libc::SIGINT, "SIGINT")] {
-        let mut server = start(&["--logfile", "log", "--log-console", "yes", "--pidfile", "pid"]);
+        let mut server = start_untouched(&["--logfile", "log", "--log-console", "yes", "--pidfile", "pid"]);
         server.connect().assert_reply(b"PING\r\n", "+PONG\r\n");
         let pid = std::fs::read_to_string(server.dir().join("pid")).expect("a pid file");
         assert_eq!(pid.trim(), server.child.id().to_string());
@@ -60,7 +61,7 @@ fn sigterm_and_sigint_shut_down_cleanly() {
 
 #[test]
 fn shutdown_exits_and_closes_connections() {
-    let mut server = start(&[]);
+    let mut server = start_untouched(&[]);
     let (mut one, mut other) = (server.connect(), server.connect());
     other.assert_reply(b"PING\r\n", "+PONG\r\n");
     one.send_raw(b"SHUTDOWN NOSAVE\r\n");
@@ -70,18 +71,18 @@ fn shutdown_exits_and_closes_connections() {
 
 #[test]
 fn killed_server_restarts_on_the_same_port() {
-    let mut server = start(&[]);
+    let mut server = start_untouched(&[]);
     let mut client = server.connect();
     client.assert_reply(b"SET k v\r\n", "+OK\r\n");
     server.signal(libc::SIGKILL);
     assert_eq!(server.wait_for_exit().code(), None);
-    let again = start(&["--port", &server.port.to_string()]);
+    let again = start_untouched(&["--port", &server.port.to_string()]);
     again.connect().assert_reply(b"GET k\r\n", "$-1\r\n");
 }
 
 #[test]
 fn port_in_use_is_reported() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let output = run(&["--port", &server.port.to_string(), "--bind", "127.0.0.1"]);
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1));
@@ -90,7 +91,7 @@ fn port_in_use_is_reported() {
 
 #[test]
 fn startup_failure_is_written_to_log_file() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let dir = TempDir::new().expect("a directory");
     for args in [&["--logfile", "a.log"][..], &["--logfile", "b.log", "--daemonize", "yes"]] {
         let started = command(&dir, server.port, args).output().expect("the binary runs");
@@ -167,7 +168,7 @@ fn version_and_check_config_flags() {
 
 #[test]
 fn sighup_reopens_rotated_log_file() {
-    let server = start(&["--logfile", "log", "--log-console", "yes", "--loglevel", "debug"]);
+    let server = start_untouched(&["--logfile", "log", "--log-console", "yes", "--loglevel", "debug"]);
     let (log, moved) = (server.dir().join("log"), server.dir().join("log.1"));
     std::fs::rename(&log, &moved).expect("there is a log");
     server.signal(libc::SIGHUP);
@@ -182,7 +183,7 @@ fn sighup_reopens_rotated_log_file() {
 
 #[test]
 fn client_reply_between_busy_scripts_takes_effect_after_exec() {
-    let server = start(&["--busy-reply-threshold", "1"]);
+    let server = start_untouched(&["--busy-reply-threshold", "1"]);
     let script = "EVAL \"for i = 1, 3000000 do end return 7\" 0\r\n";
     for mode in ["OFF", "SKIP"] {
         let mut client = server.connect();
@@ -196,7 +197,7 @@ fn client_reply_between_busy_scripts_takes_effect_after_exec() {
 
 #[test]
 fn sync_ends_monitoring() {
-    let server = start(&["--repl-diskless-sync", "no"]);
+    let server = start_untouched(&["--repl-diskless-sync", "no"]);
     let (mut replica, mut writer) = (server.connect(), server.connect());
     replica.assert_reply(b"MONITOR\r\n", "+OK\r\n");
     let header = replica.request_line(b"SYNC\r\n");
@@ -213,7 +214,7 @@ fn sync_ends_monitoring() {
 
 #[test]
 fn unix_socket_serves_and_is_removed_on_exit() {
-    let mut server = start(&["--unixsocket", "socket", "--unixsocketperm", "700"]);
+    let mut server = start_untouched(&["--unixsocket", "socket", "--unixsocketperm", "700"]);
     let path = server.dir().join("socket");
     let mut client = Client::new(UnixStream::connect(&path).expect("connect to the Unix socket"));
     client.assert_reply(b"PING\r\n", "+PONG\r\n");
@@ -230,7 +231,7 @@ fn unix_socket_serves_and_is_removed_on_exit() {
 
 #[test]
 fn listens_on_multiple_addresses() {
-    let server = start(&["--bind", "127.0.0.1 127.0.0.2 -::1"]);
+    let server = start_untouched(&["--bind", "127.0.0.1 127.0.0.2 -::1"]);
     for address in [IpAddr::from([127, 0, 0, 1]), IpAddr::from([127, 0, 0, 2])] {
         Client::connect(SocketAddr::new(address, server.port)).assert_reply(b"PING\r\n", "+PONG\r\n");
     }
@@ -238,7 +239,7 @@ fn listens_on_multiple_addresses() {
 
 #[test]
 fn config_set_port_rebinds_listener() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let (free, taken) = (free_port(), TcpListener::bind("127.0.0.1:0").expect("a port"));
     let taken = taken.local_addr().map(|address| (taken, address.port())).expect("a local address");
     let mut client = server.connect();
@@ -264,7 +265,7 @@ fn external_address() -> Option<IpAddr> {
 #[ignore = "needs default-route"]
 fn protected_mode_rejects_remote_clients() {
     let external = external_address().expect("this host has a default route");
-    let server = start(&["--bind", "*"]);
+    let server = start_untouched(&["--bind", "*"]);
     let at = SocketAddr::new(external, server.port);
     let rejection = Client::connect(at).read_until_closed();
     assert!(rejection.starts_with("-DENIED ") && rejection.ends_with("\r\n"), "{rejection}");
@@ -276,7 +277,7 @@ fn protected_mode_rejects_remote_clients() {
 
 #[test]
 fn server_warns_once_if_it_is_open_to_the_network_without_a_password() {
-    let server = start(&["--bind", "0.0.0.0", "--protected-mode", "no"]);
+    let server = start_untouched(&["--bind", "0.0.0.0", "--protected-mode", "no"]);
     let warnings = || server.log().matches("No password is set").count();
     let mut client = server.connect();
     wait_until("the warning", || warnings() == 1);
@@ -284,7 +285,8 @@ fn server_warns_once_if_it_is_open_to_the_network_without_a_password() {
     client.line("BLPOP missing 0.2");
     assert_eq!(warnings(), 1);
     for protection in [["--bind", "127.0.0.1"], ["--protected-mode", "yes"], ["--requirepass", "secret"]] {
-        let server = start(&[&["--bind", "0.0.0.0", "--protected-mode", "no"], &protection[..]].concat());
+        let server =
+            start_untouched(&[&["--bind", "0.0.0.0", "--protected-mode", "no"], &protection[..]].concat());
         let mut client = server.connect();
         client.line("AUTH secret");
         client.line("BLPOP missing 0.2");
@@ -296,7 +298,7 @@ fn server_warns_once_if_it_is_open_to_the_network_without_a_password() {
 
 #[test]
 fn requirepass_requires_auth() {
-    let server = start(&["--requirepass", "secret"]);
+    let server = start_untouched(&["--requirepass", "secret"]);
     let mut client = server.connect();
     assert!(client.request_line(b"GET k\r\n").starts_with("-NOAUTH "));
     assert!(client.request_line(b"AUTH wrong\r\n").starts_with("-WRONGPASS "));
@@ -318,7 +320,7 @@ fn requirepass_requires_auth() {
 
 #[test]
 fn maxclients_rejects_extra_connections() {
-    let server = start(&["--maxclients", "2"]);
+    let server = start_untouched(&["--maxclients", "2"]);
     let (mut one, mut two) = (server.connect(), server.connect());
     one.assert_reply(b"PING\r\n", "+PONG\r\n");
     two.assert_reply(b"PING\r\n", "+PONG\r\n");
@@ -333,7 +335,7 @@ fn maxclients_rejects_extra_connections() {
 
 #[test]
 fn idle_clients_are_closed() {
-    let server = start(&["--timeout", "1"]);
+    let server = start_untouched(&["--timeout", "1"]);
     let mut idle = server.connect();
     idle.assert_reply(b"PING\r\n", "+PONG\r\n");
     assert_eq!(idle.read_until_closed(), "");
@@ -343,7 +345,7 @@ fn idle_clients_are_closed() {
 #[test]
 fn slow_upload_of_big_argument_is_not_idle() {
     let _serial = serial_guard();
-    let server = start(&["--timeout", "1"]);
+    let server = start_untouched(&["--timeout", "1"]);
     let mut slow = server.connect();
     slow.send_raw(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000000\r\n");
     for _ in 0..50 {
@@ -356,7 +358,7 @@ fn slow_upload_of_big_argument_is_not_idle() {
 
 #[test]
 fn mass_expiry_is_recorded_as_latency_spike() {
-    let server = start(&["--latency-monitor-threshold", "1", "--save", ""]);
+    let server = start_untouched(&["--latency-monitor-threshold", "1", "--save", ""]);
     let mut client = server.connect();
     let script = "local fields = {} for i = 1, 2000 do fields[i] = i end \
                   for key = 1, 400 do redis.call('HSET', key, unpack(fields)) end \
@@ -367,7 +369,7 @@ fn mass_expiry_is_recorded_as_latency_spike() {
 
 #[test]
 fn non_reading_client_is_closed_at_output_limit() {
-    let server = start(&["--client-output-buffer-limit", "normal 3mb 0 0"]);
+    let server = start_untouched(&["--client-output-buffer-limit", "normal 3mb 0 0"]);
     let mut client = server.connect();
     let value = "v".repeat(1 << 20);
     client.assert_reply(
@@ -384,7 +386,7 @@ fn non_reading_client_is_closed_at_output_limit() {
 
 #[test]
 fn unbounded_replies_stop_at_output_limit() {
-    let server = start(&["--client-output-buffer-limit", "normal 1mb 0 0"]);
+    let server = start_untouched(&["--client-output-buffer-limit", "normal 1mb 0 0"]);
     let mut admin = server.connect();
     admin.assert_reply(b"HSET h f v\r\nSADD s a\r\nZADD z 1 a\r\n", ":1\r\n:1\r\n:1\r\n");
     for request in [
@@ -407,7 +409,7 @@ fn unbounded_replies_stop_at_output_limit() {
 
 #[test]
 fn transactions_and_pipelines_stop_at_the_output_limit() {
-    let server = start(&["--client-output-buffer-limit", "normal 1mb 0 0"]);
+    let server = start_untouched(&["--client-output-buffer-limit", "normal 1mb 0 0"]);
     let mut admin = server.connect();
     let value = "v".repeat(100_000);
     admin
@@ -428,7 +430,7 @@ fn transactions_and_pipelines_stop_at_the_output_limit() {
 
 #[test]
 fn a_client_sees_its_own_writes_to_watched_keys_within_a_pipeline() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let mut client = server.connect();
     client.assert_reply(b"WATCH h\r\nSET h 2\r\nMULTI\r\nEXEC\r\n", "+OK\r\n+OK\r\n+OK\r\n*-1\r\n");
     client.assert_reply(b"WATCH w\r\nSET w 7\r\nUNWATCH\r\nWATCH w\r\n", &"+OK\r\n".repeat(4));
@@ -437,7 +439,7 @@ fn a_client_sees_its_own_writes_to_watched_keys_within_a_pipeline() {
 
 #[test]
 fn oversized_requests_hit_query_buffer_limit() {
-    let server = start(&["--client-query-buffer-limit", "1mb"]);
+    let server = start_untouched(&["--client-query-buffer-limit", "1mb"]);
     let mut client = server.connect();
     let request = [&b"*1\r\n$20000000\r\n"[..], &vec![b'x'; 4 << 20]].concat();
     let _closed_in_between = client.try_send_raw(&request);
@@ -456,7 +458,7 @@ fn oversized_requests_hit_query_buffer_limit() {
 
 #[test]
 fn long_pipelines_get_all_replies() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let mut client = server.connect();
     for requests in [63, 64, 65, 100, 1_000, 100_000] {
         let mut writer = client.stream().try_clone().expect("a second handle");
@@ -477,7 +479,7 @@ fn long_pipelines_get_all_replies() {
 #[test]
 fn big_argument_is_read_in_few_calls() {
     let _serial = serial_guard();
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let (mut client, mut other) = (server.connect(), server.connect());
     let reads = |other: &mut Client| -> u32 {
         field(&other.request_bulk(b"INFO stats\r\n"), "total_reads_processed").parse().expect("a number")
@@ -502,7 +504,7 @@ fn big_argument_is_read_in_few_calls() {
 
 #[test]
 fn slow_reader_gets_all_replies_without_blocking_others() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let mut slow = server.connect();
     let value = "v".repeat(1 << 20);
     slow.assert_reply(
@@ -529,7 +531,7 @@ fn slow_reader_gets_all_replies_without_blocking_others() {
 
 #[test]
 fn info_counts_the_time_above_maxmemory() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let mut client = server.connect();
     client.assert_reply(b"CONFIG SET maxmemory 1\r\n", "+OK\r\n");
     for _ in 0..20 {
@@ -542,13 +544,13 @@ fn info_counts_the_time_above_maxmemory() {
 
 #[test]
 fn a_half_closed_connection_gets_its_replies() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let mut client = server.connect();
     client.send_raw(&b"PING\r\n".repeat(500));
     client.stream().shutdown(std::net::Shutdown::Write).expect("half a connection");
     assert_eq!(client.read_until_closed(), "+PONG\r\n".repeat(500));
     // A half-closed connection also gets a reply that has to wait for an fsync.
-    let server = start(&["--appendonly", "yes", "--appendfsync", "always"]);
+    let server = start_untouched(&["--appendonly", "yes", "--appendfsync", "always"]);
     for _ in 0..20 {
         let mut client = server.connect();
         client.send_raw(b"SET k v\r\n");
@@ -559,7 +561,7 @@ fn a_half_closed_connection_gets_its_replies() {
 
 #[test]
 fn disconnect_while_postponed_is_detected() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let mut client = server.connect();
     client.assert_reply(b"CLIENT PAUSE 1000000 WRITE\r\n", "+OK\r\n");
     for last in [&b"SET k v\r\n"[..], b"SET k v\r\nPING\r\nPING\r\nPI"] {
@@ -580,7 +582,7 @@ fn disconnect_while_postponed_is_detected() {
 #[test]
 fn disconnect_before_blocking_is_detected() {
     let _serial = serial_guard();
-    let server = start(&["--enable-debug-command", "yes"]);
+    let server = start_untouched(&["--enable-debug-command", "yes"]);
     let mut admin = server.connect();
     for (count, blocking) in (2..).zip(["BLPOP k 0", "XREAD BLOCK 0 STREAMS s $", "WAIT 1 0"]) {
         // The request and the disconnect arrive in one event, and no later event reports the disconnect.
@@ -601,13 +603,13 @@ fn disconnect_before_blocking_is_detected() {
 
 #[test]
 fn tiny_maxmemory_clients_still_allows_config_set() {
-    let server = start(&["--maxmemory-clients", "1"]);
+    let server = start_untouched(&["--maxmemory-clients", "1"]);
     server.connect().assert_reply(b"CONFIG SET maxmemory-clients 0\r\n", "+OK\r\n");
 }
 
 #[test]
 fn quit_and_protocol_errors_close_after_reply() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     for (sent, reply) in [
         (&b"PING\r\nQUIT\r\nPING\r\n"[..], "+PONG\r\n+OK\r\n"),
         (b"PING\r\n*1\r\n$-1\r\nPING\r\n", "+PONG\r\n-ERR Protocol error: invalid bulk length\r\n"),
@@ -628,7 +630,7 @@ fn two_thousand_connections() {
     // Leave descriptors for the other tests in this process.
     let files = aikv_sys::process::raise_open_files(3_000);
     let count = 2_000.min(files.saturating_sub(1_000)) as usize;
-    let server = start(&["--maxclients", "2100"]);
+    let server = start_untouched(&["--maxclients", "2100"]);
     let mut clients: Vec<_> = (0..count).map(|_| server.connect()).collect();
     for client in &mut clients {
         client.send_raw(b"PING\r\nPING\r\n");
@@ -652,7 +654,7 @@ fn ten_thousand_subscribers_get_a_message() {
     if count < WANTED {
         println!("only {count} subscribers: the limit on open files is {files}");
     }
-    let server = start(&["--maxclients", "10100"]);
+    let server = start_untouched(&["--maxclients", "10100"]);
     let mut subscribers: Vec<_> = (0..count).map(|_| server.connect()).collect();
     for client in &mut subscribers {
         client.send_raw(b"SUBSCRIBE news\r\n");
@@ -684,7 +686,7 @@ fn until_blocked(admin: &mut Client, count: &str) {
 
 #[test]
 fn killed_blocked_clients_consume_nothing() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let mut admin = server.connect();
     for (blocking, write, len) in [
         ("BLPOP k other 0", "RPUSH k a", "LLEN k"),
@@ -719,7 +721,7 @@ fn killed_blocked_clients_consume_nothing() {
 
 #[test]
 fn client_disconnects_during_its_busy_script() {
-    let server = start(&["--busy-reply-threshold", "20"]);
+    let server = start_untouched(&["--busy-reply-threshold", "20"]);
     let mut admin = server.connect();
     let script = |code: &str| format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{code}\r\n$1\r\n0\r\n", code.len());
     let endless = script("while true do end");
@@ -757,7 +759,7 @@ fn client_disconnects_during_its_busy_script() {
 
 #[test]
 fn pending_shutdown_does_not_wait_for_busy_script() {
-    let mut server = start(&["--busy-reply-threshold", "20", "--shutdown-timeout", "2"]);
+    let mut server = start_untouched(&["--busy-reply-threshold", "20", "--shutdown-timeout", "2"]);
     let (mut client, mut replica) = (server.connect(), server.connect());
     // This replica never sends an acknowledgment.
     assert!(replica.request_line(b"PSYNC ? -1\r\n").starts_with("+FULLRESYNC"));
@@ -772,7 +774,7 @@ fn pending_shutdown_does_not_wait_for_busy_script() {
 
 #[test]
 fn nothing_is_pushed_into_the_reply_of_a_busy_script() {
-    let server = start(&["--busy-reply-threshold", "20"]);
+    let server = start_untouched(&["--busy-reply-threshold", "20"]);
     let mut client = server.connect();
     client.assert_reply(b"HELLO 3\r\nSUBSCRIBE c\r\nCONFIG SET save ''\r\n", "%7\r\n");
     while client.request_line(b"") != "+OK" {}
@@ -786,7 +788,7 @@ fn nothing_is_pushed_into_the_reply_of_a_busy_script() {
 
 #[test]
 fn time_advances_inside_busy_script() {
-    let server = start(&["--busy-reply-threshold", "20"]);
+    let server = start_untouched(&["--busy-reply-threshold", "20"]);
     let mut client = server.connect();
     let code = "local function us() local t = redis.call('time') return t[1] * 1000000 + t[2] end \
                 local begin = us() while us() < begin + 100000 do end return 'late'";
@@ -796,7 +798,7 @@ fn time_advances_inside_busy_script() {
 #[test]
 fn script_time_is_not_attributed_to_its_commands() {
     let _serial = serial_guard();
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let mut client = server.connect();
     let code = "local s = string.rep('x', 200000000) redis.call('get', 'k') return 1";
     client.assert_reply(format!("EVAL \"{code}\" 0\r\n").as_bytes(), ":1\r\n");
@@ -814,14 +816,14 @@ fn script_time_is_not_attributed_to_its_commands() {
 /// binary.
 #[test]
 fn own_lua_string_table_is_linked() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let script = include_bytes!("../fixtures/lua-string-hash.lua");
     assert_eq!(server.connect().call(&[b"EVAL", script, b"0"]), Reply::Int(1));
 }
 
 #[test]
 fn monitors_see_other_connections() {
-    let server = start(&[]);
+    let server = start_untouched(&[]);
     let (mut monitor, mut client) = (server.connect(), server.connect());
     monitor.assert_reply(b"MONITOR\r\n", "+OK\r\n");
     client.assert_reply(b"SET k 'a b'\r\n", "+OK\r\n");

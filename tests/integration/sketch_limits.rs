@@ -1,20 +1,14 @@
 //! Checks that filters and sketches respect `maxmemory` and the request budget, and that a replica without
 //! those limits still ends with the same data.
 
-use crate::AIKV;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
+use crate::start;
+use aikv_testkit::{Client, Reply, wait_until};
 use std::io::Read;
-
-fn start(options: &str) -> ServerProcess {
-    let args: Vec<&str> =
-        options.split_whitespace().chain(["--save", "", "--enable-debug-command", "yes"]).collect();
-    ServerProcess::start_in_temp_dir(AIKV, &args, Readiness::Serving)
-}
 
 #[track_caller]
 fn assert_fails(client: &mut Client, line: &str, text: &str) {
     let reply = client.line(line);
-    assert!(matches!(&reply, Reply::Error(error) if error.contains(text)), "{reply:?}");
+    reply.assert_error(text);
 }
 
 #[test]
@@ -74,7 +68,7 @@ fn aof_rewrite_splits_large_filters_into_chunks() {
 
 #[test]
 fn refused_items_do_not_reach_a_replica() {
-    let primary = start("--request-memory-limit 50mb --request-work-limit 1000 --repl-diskless-sync-delay 0");
+    let primary = start("--request-memory-limit 50mb --request-work-limit 1000");
     let replica = start(&format!("--replicaof 127.0.0.1 {} --cf-max-expansions 1", primary.port));
     let (mut client, mut reader) = (primary.connect(), replica.connect());
     wait_until("the full resync", || reader.info("master_link_status") == "up");

@@ -14,7 +14,7 @@ const STALL_WRITER: &str = "CONFIG SET rdb-key-save-delay 1000000000";
 const POPULATE_BLOBS: &str = "DEBUG POPULATE 150 key 500000";
 const MEMORY_LIMIT: usize = 64 << 20;
 
-fn start(dir: &Path, method: &str) -> (ServerProcess, Client) {
+fn start_with_method(dir: &Path, method: &str) -> (ServerProcess, Client) {
     let args = ["--save", "", "--enable-debug-command", "yes", "--enable-protected-configs", "yes"];
     let more = ["--snapshot-method", method, "--repl-diskless-sync-delay", "0", "--rdbcompression", "no"];
     let server = ServerProcess::aikv(dir, &[&args[..], &more].concat());
@@ -52,7 +52,7 @@ fn wait_for_bgsave(client: &mut Client) -> String {
 fn reads_leave_access_counters_alone_only_while_a_process_shares_them() {
     for (method, expected_increase) in [("fork", 0), ("thread", 1)] {
         let dir = TempDir::new().unwrap();
-        let (_server, mut client) = start(dir.path(), method);
+        let (_server, mut client) = start_with_method(dir.path(), method);
         let increase = |client: &mut Client| {
             let (before, _, after) =
                 (client.line("OBJECT FREQ key"), client.line("GET key"), client.line("OBJECT FREQ key"));
@@ -71,7 +71,7 @@ fn reads_leave_access_counters_alone_only_while_a_process_shares_them() {
 #[test]
 fn only_in_place_writers_of_an_unwritten_large_value_wait() {
     let dir = TempDir::new().unwrap();
-    let (server, mut client) = start(dir.path(), "thread");
+    let (server, mut client) = start_with_method(dir.path(), "thread");
     for key in &["hot", "deleted", "replaced", "renamed"] {
         add_large_hash(&mut client, key);
     }
@@ -100,7 +100,7 @@ fn only_in_place_writers_of_an_unwritten_large_value_wait() {
 fn replicated_write_waits_for_the_snapshot_without_blocking_the_replica() {
     let dirs = [(); 2].map(|()| TempDir::new().unwrap());
     let [(primary, mut writer), (_replica, mut reader)] =
-        dirs.each_ref().map(|dir| start(dir.path(), "thread"));
+        dirs.each_ref().map(|dir| start_with_method(dir.path(), "thread"));
     add_large_hash(&mut writer, "hot");
     run(&mut reader, &[&format!("REPLICAOF 127.0.0.1 {}", primary.port)]);
     wait_until("the resync", || reader.info("master_link_status") == "up");
@@ -117,7 +117,7 @@ fn replicated_write_waits_for_the_snapshot_without_blocking_the_replica() {
 #[test]
 fn large_values_are_written_instead_of_copied() {
     let dir = TempDir::new().unwrap();
-    let (_server, mut client) = start(dir.path(), "thread");
+    let (_server, mut client) = start_with_method(dir.path(), "thread");
     add_large_hash(&mut client, "declared");
     let digest = client.line("DEBUG DIGEST");
     run(&mut client, &["DEBUG SNAPSHOT PAUSE", "BGSAVE", "HSET declared new 1", "DEBUG SNAPSHOT RESUME"]);
@@ -143,7 +143,7 @@ fn stalled_writer_aborts_within_the_memory_limit_and_keeps_the_old_file() {
     let blocking =
         |client: &mut Client| drop(eval(client, "for i = 0, 149 do redis.call('DEL', 'key:' .. i) end"));
     let dir = TempDir::new().unwrap();
-    let (server, mut client) = start(dir.path(), "thread");
+    let (server, mut client) = start_with_method(dir.path(), "thread");
     run(&mut client, &["SET old 1", "SAVE", STALL_WRITER, "CONFIG SET snapshot-stall-timeout 200"]);
     let old = fs::read(dir.path().join("dump.rdb")).unwrap();
     let cases: [fn(&mut Client); 2] = [postponed, blocking];
@@ -168,7 +168,7 @@ fn stalled_writer_aborts_within_the_memory_limit_and_keeps_the_old_file() {
 #[test]
 fn snapshot_is_complete_after_any_number_of_failed_ones() {
     let dir = TempDir::new().unwrap();
-    let (_server, mut client) = start(dir.path(), "thread");
+    let (_server, mut client) = start_with_method(dir.path(), "thread");
     run(&mut client, &["CONFIG SET hz 100", "DEBUG POPULATE 100"]);
     for failures in 1..=4 {
         run(&mut client, &["DEBUG SNAPSHOT PAUSE", "DEBUG DISK-FAULT CREATE ENOSPC"]);
@@ -187,7 +187,7 @@ fn snapshot_is_complete_after_any_number_of_failed_ones() {
 #[test]
 fn save_stays_in_its_directory_and_keeps_a_foreign_file() {
     let (dir, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let (server, mut client) = start(dir.path(), "thread");
+    let (server, mut client) = start_with_method(dir.path(), "thread");
     run(&mut client, &["SET key 1", "DEBUG SNAPSHOT PAUSE", "BGSAVE"]);
     fs::write(dir.path().join("dump.rdb"), "foreign").unwrap();
     run(&mut client, &[&format!("CONFIG SET dir {}", other.path().display()), "DEBUG SNAPSHOT RESUME"]);
@@ -201,7 +201,7 @@ fn save_stays_in_its_directory_and_keeps_a_foreign_file() {
 #[test]
 fn eviction_does_not_count_what_the_snapshot_holds() {
     let dir = TempDir::new().unwrap();
-    let (_server, mut client) = start(dir.path(), "thread");
+    let (_server, mut client) = start_with_method(dir.path(), "thread");
     run(&mut client, &["DEBUG POPULATE 100 key 100000", STALL_WRITER, "DEBUG SNAPSHOT PAUSE", "BGSAVE"]);
     let limit = number(&mut client, "used_memory") - 1_000_000;
     run(
@@ -215,7 +215,7 @@ fn eviction_does_not_count_what_the_snapshot_holds() {
 #[test]
 fn replica_that_does_not_read_delays_no_write() {
     let dir = TempDir::new().unwrap();
-    let (server, mut client) = start(dir.path(), "thread");
+    let (server, mut client) = start_with_method(dir.path(), "thread");
     run(&mut client, &["DEBUG POPULATE 100 key 500000"]);
     let mut replica = server.connect();
     run(&mut replica, &["REPLCONF capa eof", "REPLCONF rdb-only 1"]);
@@ -243,7 +243,7 @@ fn load_transfer(client: &mut Client, dir: &Path, mut transfer: impl Read) {
 #[test]
 fn writer_follows_a_slow_replica_after_its_disk_buffer_is_full() {
     let dir = TempDir::new().unwrap();
-    let (server, mut client) = start(dir.path(), "thread");
+    let (server, mut client) = start_with_method(dir.path(), "thread");
     run(&mut client, &["DEBUG POPULATE 110 key 500000", "DEBUG DISK-FAULT WRITE ENOSPC 32000000"]);
     let mut replica = server.connect();
     run(&mut replica, &["REPLCONF capa eof", "REPLCONF rdb-only 1"]);
@@ -285,7 +285,7 @@ fn postponed_write_runs_after_its_client_has_closed_the_connection() {
 fn older_background_save_does_not_replace_a_newer_file() {
     for method in ["thread", "fork"] {
         let dir = TempDir::new().unwrap();
-        let (_server, mut client) = start(dir.path(), method);
+        let (_server, mut client) = start_with_method(dir.path(), method);
         run(&mut client, &["SET old 1", STALL_WRITER, "BGSAVE", "CONFIG SET rdb-key-save-delay 0"]);
         run(&mut client, &["SET new 1", "DEBUG RELOAD"]);
         assert_eq!(client.info("rdb_bgsave_in_progress"), "0", "{method}");
@@ -317,7 +317,7 @@ fn other_servers_resync_from_a_snapshot_under_writes() {
 fn resync_under_writes(program: &str, diskless: &str) {
     println!("{program}, diskless: {diskless}");
     let (dir, replica_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let (primary, mut client) = start(dir.path(), "thread");
+    let (primary, mut client) = start_with_method(dir.path(), "thread");
     add_large_hash(&mut client, "hash");
     run(&mut client, &["DEBUG POPULATE 1100 key 300", "SELECT 1", "DEBUG POPULATE 1100 key 20"]);
     run(&mut client, &[&format!("CONFIG SET repl-diskless-sync {diskless}"), "DEBUG SNAPSHOT PAUSE"]);

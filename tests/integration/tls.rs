@@ -71,7 +71,7 @@ fn tls_options(port: u16) -> Vec<String> {
     options.iter().flat_map(|(name, value)| [(*name).to_owned(), (*value).to_owned()]).collect()
 }
 
-pub fn start(dir: &Path, more: &[&str]) -> TlsServer {
+pub fn start_tls(dir: &Path, more: &[&str]) -> TlsServer {
     let tls_port = free_port();
     let mut options = tls_options(tls_port);
     options.extend(more.iter().map(|option| (*option).to_owned()));
@@ -146,7 +146,7 @@ fn rejection_reason(port: u16, context: &TlsContext) -> String {
 fn tls_and_plaintext_ports_serve_and_appear_in_info() {
     let (dir, _) = certificate_dir();
     for protocols in ["TLSv1.2", "TLSv1.3"] {
-        let server = start(
+        let server = start_tls(
             dir.path(),
             &["--tls-protocols", protocols, "--appendfsync", "always", "--appendonly", "yes"],
         );
@@ -202,7 +202,7 @@ fn tls_only_server_can_swap_ports_at_runtime() {
 #[test]
 fn certificate_reload_keeps_connections_open() {
     let (dir, issuer) = certificate_dir();
-    let server = start(dir.path(), &[]);
+    let server = start_tls(dir.path(), &[]);
     let context = client_context(dir.path(), "ca", "client");
     let mut first = connect_tls(server.tls_port, &context);
     let name = |client: &TlsClient| {
@@ -259,7 +259,7 @@ fn mismatched_key_fails_startup_with_one_line_error() {
 #[test]
 fn invalid_client_certificates_are_rejected_and_logged() {
     let (dir, issuer) = certificate_dir();
-    let server = start(dir.path(), &[]);
+    let server = start_tls(dir.path(), &[]);
     let other = create_ca(dir.path(), "other");
     certificate(dir.path(), &other, "foreign", &params("client"));
     let mut old = params("client");
@@ -307,7 +307,7 @@ fn only_valid_cas_can_sign_client_certificates() {
     certificate(dir.path(), &old, "late", &params("client"));
     let trusted = std::fs::read_to_string(file("ca")).unwrap() + &alice.pem() + &old.pem();
     std::fs::write(file("trusted"), trusted).unwrap();
-    let server = start(dir.path(), &["--tls-ca-cert-file", "trusted.crt"]);
+    let server = start_tls(dir.path(), &["--tls-ca-cert-file", "trusted.crt"]);
     for certificate_name in ["client", "alice"] {
         connect_tls(server.tls_port, &client_context(dir.path(), "ca", certificate_name));
     }
@@ -319,7 +319,7 @@ fn only_valid_cas_can_sign_client_certificates() {
 #[test]
 fn certificate_common_name_selects_acl_user() {
     let (dir, issuer) = certificate_dir();
-    let server = start(dir.path(), &["--tls-auth-clients-user", "CN"]);
+    let server = start_tls(dir.path(), &["--tls-auth-clients-user", "CN"]);
     for (file, name) in [("alice", "alice"), ("unknown", "unknown"), ("zero", "alice\0x"), ("off", "off")] {
         certificate(dir.path(), &issuer, file, &params(name));
     }
@@ -342,7 +342,7 @@ fn certificate_common_name_selects_acl_user() {
 #[test]
 fn certificate_uri_selects_acl_user() {
     let (dir, issuer) = certificate_dir();
-    let server = start(dir.path(), &["--tls-auth-clients-user", "URI"]);
+    let server = start_tls(dir.path(), &["--tls-auth-clients-user", "URI"]);
     let mut with_uris = params("alice");
     let uris = ["spiffe://example/unknown", "spiffe://example/app"];
     with_uris.subject_alt_names.extend(uris.map(|uri| rcgen::SanType::URI(uri.try_into().unwrap())));
@@ -395,7 +395,7 @@ fn errors_for_unusable_keys_contain_a_working_command() {
 #[test]
 fn wrong_port_and_incomplete_handshakes_are_closed() {
     let (dir, _) = certificate_dir();
-    let server = start(dir.path(), &[]);
+    let server = start_tls(dir.path(), &[]);
     let context = client_context(dir.path(), "ca", "client");
     let open = |port: u16| {
         let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -432,7 +432,7 @@ fn replication_and_migrate_use_tls() {
         std::fs::copy(dir.path().join(file), other.path().join(file)).unwrap();
     }
     let secure = ["--tls-replication", "yes", "--tls-cluster", "yes", "--repl-diskless-sync-delay", "0"];
-    let (one, two) = (start(dir.path(), &secure), start(other.path(), &secure));
+    let (one, two) = (start_tls(dir.path(), &secure), start_tls(other.path(), &secure));
     let (mut first, mut second) = (one.process.connect(), two.process.connect());
     let big = vec![b'x'; 3_000_000];
     first.call(&[b"SET", b"big", &big]);
@@ -455,7 +455,7 @@ fn replication_and_migrate_use_tls() {
 #[ignore = "needs redis-8, redis-cli"]
 fn tls_interoperates_with_redis_server_and_cli() {
     let (dir, _) = certificate_dir();
-    let server = start(dir.path(), &["--tls-replication", "yes"]);
+    let server = start_tls(dir.path(), &["--tls-replication", "yes"]);
     let cli = |port: u16, args: &[&str]| {
         let mut command = Command::new("redis-cli");
         command.args(["-p", &port.to_string(), "--tls", "--cacert", "ca.crt", "--cert", "client.crt"]);
@@ -521,7 +521,7 @@ fn handshake_storm_does_not_delay_connected_clients() {
             std::fs::copy(dir.path().join(from), dir.path().join(to)).unwrap();
         }
     }
-    let server = start(dir.path(), &["--tls-auth-clients", "no", "--tcp-backlog", "5000"]);
+    let server = start_tls(dir.path(), &["--tls-auth-clients", "no", "--tcp-backlog", "5000"]);
     let context = client_context(dir.path(), "ca", "client");
     let mut connected: Vec<TlsClient> = (0..5).map(|_| connect_tls(server.tls_port, &context)).collect();
     let (before, _) = p99_latency(&mut connected, || false);
@@ -636,8 +636,8 @@ fn enabling_tls_cluster_keeps_cluster_port() {
 #[test]
 fn import_uses_tls_on_both_sides() {
     let (dir, _) = certificate_dir();
-    let source = start(dir.path(), &["--repl-diskless-sync-delay", "0", "--save", ""]);
-    let target = start(dir.path(), &["--tls-auth-clients", "no", "--save", ""]);
+    let source = start_tls(dir.path(), &["--repl-diskless-sync-delay", "0", "--save", ""]);
+    let target = start_tls(dir.path(), &["--tls-auth-clients", "no", "--save", ""]);
     source.process.connect().line("SET a 1");
     let import = |options: &str| {
         let (from, to) = (source.tls_port, target.tls_port);
@@ -653,7 +653,7 @@ fn import_uses_tls_on_both_sides() {
 #[test]
 fn certificate_expiry_is_exported_and_follows_reload() {
     let ((dir, issuer), port) = (certificate_dir(), free_port());
-    let server = start(dir.path(), &["--metrics-port", &port.to_string()]);
+    let server = start_tls(dir.path(), &["--metrics-port", &port.to_string()]);
     let mut renewed = params("server");
     renewed.not_after = date_time_ymd(2100, 1, 1);
     certificate(dir.path(), &issuer, "renewed", &renewed);

@@ -34,7 +34,7 @@ fn names(option: &OptionSpec) -> impl Iterator<Item = &'static str> {
 pub fn bash() -> String {
     let switches: Vec<String> = SWITCHES.iter().map(|(name, _)| format!("--{name}")).collect();
     let mut out = format!(
-        "# bash completion for aikv, generated from src/config/options.rs\n_aikv() {{\n    \
+        "# bash completion for aikv, generated from crates/aikv-config/src/options.rs\n_aikv() {{\n    \
          local cur=${{COMP_WORDS[COMP_CWORD]}} prev=${{COMP_WORDS[COMP_CWORD-1]}} words=\n    \
          case $prev in\n        {}) ;;\n",
         switches.join(" | ")
@@ -61,7 +61,8 @@ pub fn bash() -> String {
 
 /// Returns the zsh completion script. The first line of an option's description is its help text.
 pub fn zsh() -> String {
-    let mut out = "#compdef aikv\n# Generated from src/config/options.rs\n_arguments \\\n".to_owned();
+    let mut out =
+        "#compdef aikv\n# Generated from crates/aikv-config/src/options.rs\n_arguments \\\n".to_owned();
     for (name, about) in SWITCHES {
         out.push_str(&format!("  '--{name}[{about}]:file:_files' \\\n"));
     }

@@ -31,7 +31,7 @@ The `[security]` section also accepts `users = [\"name rules\", ...]` (ACL users
 Relative paths of the log file, the ACL file and the TLS files are resolved against the data directory, as in
 Redis. If `data_dir` contains `{port}`, they are resolved against the startup directory instead.
 
-This page is generated from `src/config/options.rs` and `src/config/ignored.rs`.
+This page is generated from `crates/aikv-config/src/options.rs` and `crates/aikv-config/src/ignored.rs`.
 
 ## Environment variables
 

@@ -117,6 +117,13 @@ pub enum Reply {
 }
 
 impl Reply {
+    /// Panics unless the reply is an error whose text contains `part`.
+    #[track_caller]
+    pub fn assert_error(&self, part: &str) {
+        let is_expected = matches!(self, Reply::Error(error) if error.contains(part));
+        assert!(is_expected, "expected an error with {part:?}, got {:.500}", format!("{self:?}"));
+    }
+
     /// Parses the reply at the start of `input` and advances past it. Returns `None` if it is incomplete.
     ///
     /// # Panics

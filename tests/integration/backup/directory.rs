@@ -1,11 +1,11 @@
 //! Backups to a directory and to standard output: retention, interrupted runs and damaged files.
 
-use super::{AIKV, OPTIONS, Shell, backup_line, send, start, start_with_large_key};
+use super::{OPTIONS, Shell, backup_line, send, start, start_with_large_key};
 use aikv_testkit::{Reply, ServerProcess, wait_until};
 
 #[test]
 fn retention_spares_other_sources_foreign_files_and_the_last_keys() {
-    let (shell, server, other) = (Shell::new(), start(AIKV, &[]), start(AIKV, &[]));
+    let (shell, server, other) = (Shell::new(), start(""), start(""));
     let back_up = || {
         shell.run(&backup_line(server.port, "backups --keep 2"));
         shell.list("backups").pop().unwrap()
@@ -29,7 +29,7 @@ fn retention_spares_other_sources_foreign_files_and_the_last_keys() {
 
 #[test]
 fn only_intact_backups_are_counted_or_deleted() {
-    let (shell, server) = (Shell::new(), start(AIKV, &[]));
+    let (shell, server) = (Shell::new(), start(""));
     send(&server, "SET key value");
     let changes = ["gzip *", "gzip manifest.json", "gzip shard-0.rdb", "truncate -s -1 shard-0.rdb", "true"];
     for change in changes {
@@ -49,7 +49,7 @@ fn only_intact_backups_are_counted_or_deleted() {
 
 #[test]
 fn source_keeps_its_identity_over_a_restart_but_does_not_pass_it_to_a_copy() {
-    let (shell, mut first) = (Shell::new(), start(AIKV, &[]));
+    let (shell, mut first) = (Shell::new(), start(""));
     let back_up = |port, options| {
         shell.run(&backup_line(port, &format!("backups --keep 1 {options}")));
         shell.list("backups").len()
@@ -69,7 +69,7 @@ fn source_keeps_its_identity_over_a_restart_but_does_not_pass_it_to_a_copy() {
 
 #[test]
 fn restore_stops_before_an_empty_backup_or_an_unused_directory() {
-    let (shell, server) = (Shell::new(), start(AIKV, &[]));
+    let (shell, server) = (Shell::new(), start(""));
     for command in ["SET key value", "FLUSHALL"] {
         send(&server, command);
         shell.run(&backup_line(server.port, "backups"));
@@ -83,7 +83,7 @@ fn restore_stops_before_an_empty_backup_or_an_unused_directory() {
 
 #[test]
 fn restore_suggests_the_last_backup_with_keys_after_a_lost_volume() {
-    let (shell, lost, empty) = (Shell::new(), start(AIKV, &[]), start(AIKV, &[]));
+    let (shell, lost, empty) = (Shell::new(), start(""), start(""));
     send(&lost, "SET key value");
     for server in [&lost, &lost, &empty] {
         shell.run(&backup_line(server.port, "backups"));
@@ -100,7 +100,7 @@ fn restore_suggests_the_last_backup_with_keys_after_a_lost_volume() {
 
 #[test]
 fn interrupted_runs_leave_only_the_earlier_backup() {
-    let (shell, server) = (Shell::new(), start(AIKV, &[]));
+    let (shell, server) = (Shell::new(), start(""));
     let line = backup_line(server.port, "backups --keep 1");
     send(&server, "DEBUG POPULATE 1000");
     shell.run(&line);
@@ -133,7 +133,7 @@ fn interrupted_runs_leave_only_the_earlier_backup() {
 
 #[test]
 fn damaged_backup_changes_nothing() {
-    let (shell, server) = (Shell::new(), start(AIKV, &[]));
+    let (shell, server) = (Shell::new(), start(""));
     send(&server, "SET key value");
     shell.run(&backup_line(server.port, "backups"));
     shell.assert_damage_changes_nothing("backups", "backups");

@@ -1,6 +1,6 @@
 //! Restores into a running server, and the ways to name a server.
 
-use super::{AIKV, Shell, backup_line, send, start};
+use super::{Shell, backup_line, send, start};
 use aikv_testkit::Reply;
 
 fn ok() -> Reply {
@@ -9,7 +9,7 @@ fn ok() -> Reply {
 
 #[test]
 fn password_of_the_target_changes_only_on_request() {
-    let (shell, old, new) = (Shell::new(), start(AIKV, &[]), start(AIKV, &[]));
+    let (shell, old, new) = (Shell::new(), start(""), start(""));
     send(&new, "CONFIG SET requirepass n@w");
     send(&old, "SET key value");
     send(&old, "ACL SETUSER app on >app ~* +@all");
@@ -31,8 +31,8 @@ fn password_of_the_target_changes_only_on_request() {
 
 #[test]
 fn import_fails_if_the_target_evicts() {
-    let (shell, source) = (Shell::new(), start(AIKV, &[]));
-    let target = start(AIKV, &["--maxmemory", "8mb", "--maxmemory-policy", "allkeys-hits"]);
+    let (shell, source) = (Shell::new(), start(""));
+    let target = start("--maxmemory 8mb --maxmemory-policy allkeys-hits");
     send(&source, "DEBUG POPULATE 1000 key 10000");
     target.connect().call(&[b"EVAL", b"for i = 1, 5000 do redis.call('SET', i, 1, 'EX', 99999) end", b"0"]);
     shell.fails(
@@ -43,7 +43,7 @@ fn import_fails_if_the_target_evicts() {
 
 #[test]
 fn import_and_restore_give_the_same_query_results() {
-    let (shell, source, target) = (Shell::new(), start(AIKV, &[]), start(AIKV, &[]));
+    let (shell, source, target) = (Shell::new(), start(""), start(""));
     send(&source, "FT.CREATE late SKIPINITIALSCAN SCHEMA t TEXT");
     send(&source, "FT.CREATE i SCHEMA t TEXT");
     source.connect().call(&[b"EVAL", b"for i = 1, 2000 do redis.call('HSET', i, 't', 'word') end", b"0"]);
@@ -67,6 +67,6 @@ fn import_and_restore_give_the_same_query_results() {
 
 #[test]
 fn backup_does_not_wait_for_other_replicas() {
-    let (shell, server) = (Shell::new(), start(AIKV, &["--repl-diskless-sync-delay", "100000"]));
+    let (shell, server) = (Shell::new(), start("--repl-diskless-sync-delay 100000"));
     shell.run(&backup_line(server.port, "backups --timeout 60"));
 }

@@ -7,18 +7,14 @@ mod s3;
 pub mod scripts;
 mod sources;
 
-use crate::AIKV;
-use aikv_testkit::{Readiness, Reply, ServerProcess};
+use crate::{AIKV, start};
+use aikv_testkit::{Reply, ServerProcess};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
 const OPTIONS: &[&str] = &["--save", "", "--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0"];
-
-fn start(program: &str, args: &[&str]) -> ServerProcess {
-    ServerProcess::start_in_temp_dir(program, &[OPTIONS, args].concat(), Readiness::Serving)
-}
 
 fn send(server: &ServerProcess, line: &str) -> Reply {
     let reply = server.connect().line(line);
@@ -32,7 +28,7 @@ fn digest(server: &ServerProcess) -> Reply {
 
 /// Returns a server whose snapshot needs two parts in S3 and in an archive.
 fn start_with_large_key() -> ServerProcess {
-    let server = start(AIKV, &["--rdbcompression", "no"]);
+    let server = start("--rdbcompression no");
     send(&server, "SETRANGE large 35000000 end");
     server
 }
@@ -97,7 +93,7 @@ impl Shell {
 
     /// Damages the only backup at `location`, whose files are in `dir`, in several ways.
     fn assert_damage_changes_nothing(&self, location: &str, dir: &str) {
-        let target = start(AIKV, &[]);
+        let target = start("");
         self.run(&format!("mkdir -p data; echo old > data/dump.rdb; cp -r {dir}/2* intact"));
         for (damage, reason) in [
             ("truncate -s -1 shard-0.rdb", "shard-0.rdb"),

@@ -1,6 +1,6 @@
 //! Backups to a real S3 server, `rclone serve s3`, behind a proxy that breaks connections.
 
-use super::{AIKV, Shell, backup_line, digest, send, start, start_with_large_key};
+use super::{Shell, backup_line, digest, send, start, start_with_large_key};
 use aikv_testkit::port::free_port;
 use aikv_testkit::{ServerProcess, reference, signal, wait_until};
 use std::io::{self, Read};
@@ -80,7 +80,7 @@ fn transfers_are_retried_and_a_dying_store_keeps_the_earlier_backup() {
 #[test]
 #[ignore = "needs rclone"]
 fn wrong_credentials_and_damaged_objects_are_reported() {
-    let (mut shell, server, target) = (Shell::new(), start(AIKV, &[]), start(AIKV, &[]));
+    let (mut shell, server, target) = (Shell::new(), start(""), start(""));
     let line = backup_line(server.port, &format!("{LOCATION} --keep 1"));
     shell.fails(&line, "needs AWS_ACCESS_KEY_ID");
     let _store = start_store(&mut shell, &Fault::default());

@@ -1,6 +1,6 @@
 //! Backs up and restores each kind of source.
 
-use super::{AIKV, OPTIONS, Shell, backup_line, digest, send, start};
+use super::{OPTIONS, Shell, backup_line, digest, send, start};
 use crate::cluster::harness::{Cluster, call, text};
 use crate::cluster::single::ServiceCluster;
 use aikv_testkit::{Reply, ServerProcess, reference, serial_guard, wait_until};
@@ -69,13 +69,13 @@ fn round_trip(shell: &Shell, port: u16) -> ServerProcess {
 
 #[test]
 fn primary_and_connected_replica_are_backed_up() {
-    let (shell, mut primary) = (Shell::new(), start(AIKV, &["--repl-diskless-sync", "no"]));
+    let (shell, mut primary) = (Shell::new(), start("--repl-diskless-sync no"));
     fill(&[primary.port]);
     for line in ["JSON.SET json $ [1]", "BF.ADD bloom a", "TS.ADD ts 1 1", "ARINSERT array a", "MOVE set1 5"]
     {
         send(&primary, line);
     }
-    let replica = start(AIKV, &["--replicaof", &format!("127.0.0.1:{}", primary.port)]);
+    let replica = start(&format!("--replicaof 127.0.0.1:{}", primary.port));
     wait_until("the link", || replica.connect().info("master_link_status") == "up");
     for server in [&replica, &primary] {
         assert_eq!(digest(&round_trip(&shell, server.port)), digest(&primary));
@@ -90,10 +90,10 @@ fn primary_and_connected_replica_are_backed_up() {
 #[test]
 #[ignore = "needs redis-8, valkey"]
 fn redis_and_valkey_are_backed_up_and_load_the_files() {
-    let aikv = start(AIKV, &[]);
+    let aikv = start("");
     fill(&[aikv.port]);
     for name in ["redis-8", "valkey"] {
-        let (shell, peer) = (Shell::new(), start(&reference(name), &[]));
+        let (shell, peer) = (Shell::new(), crate::start_program(&reference(name), ""));
         fill(&[peer.port]);
         assert_consistent_under_load(peer.port, &[peer.port]);
         assert_eq!(digest(&round_trip(&shell, peer.port)), digest(&aikv), "{name}");
@@ -128,7 +128,7 @@ fn service_port_is_backed_up_by_the_documented_user_and_settings_are_restored_on
         shell.run(&format!("{login} {} --from-user backup", backup_line(port, dir)));
         assert_eq!(digest(&shell.restore(dir)), digest(leader));
     }
-    let target = start(AIKV, &[]);
+    let target = start("");
     let import = format!("aikv --import service --to 127.0.0.1:{}", target.port);
     let are_equal = || {
         ["ACL GETUSER app", "CONFIG GET maxmemory-policy"]
@@ -155,7 +155,7 @@ fn start_shards(count: usize) -> Cluster {
 #[test]
 fn three_shards_are_restored_into_one_server_and_into_four_shards() {
     let _serial = serial_guard();
-    let (shell, three, expected) = (Shell::new(), start_shards(3), start(AIKV, &[]));
+    let (shell, three, expected) = (Shell::new(), start_shards(3), start(""));
     let port = three.nodes[0].port;
     fill(&three.ports());
     fill(&[expected.port]);
@@ -176,7 +176,7 @@ fn three_shards_are_restored_into_one_server_and_into_four_shards() {
 
     three.nodes[2].connect().call(&[b"FUNCTION", b"LOAD", b"REPLACE", &[LIBRARY, b" "].concat()]);
     shell.run(&backup_line(port, "mixed"));
-    let empty = start(AIKV, &[]);
+    let empty = start("");
     shell.fails(&format!("aikv --import mixed --to 127.0.0.1:{}", empty.port), "different function library");
     assert_eq!(send(&empty, "DBSIZE"), Reply::Int(0));
 

@@ -16,11 +16,6 @@ fn meet_line(port: u16) -> String {
     format!("CLUSTER MEET 127.0.0.1 {port}")
 }
 
-#[track_caller]
-fn assert_error(reply: Reply, expected: &str) {
-    assert!(matches!(&reply, Reply::Error(error) if error.contains(expected)), "{reply:?}");
-}
-
 impl Cluster {
     fn known_nodes(&self, index: usize) -> usize {
         text(self.run(index, "CLUSTER NODES")).lines().count()
@@ -63,27 +58,27 @@ fn invalid_invites_are_logged_and_limited_in_size() {
     let cluster = Cluster::start(1, &[]);
     let mut client = cluster.nodes[0].connect();
     for _ in 0..20 {
-        assert_error(client.line("CLUSTER INVITE PROVE nonce guess"), "WRONGPASS");
+        client.line("CLUSTER INVITE PROVE nonce guess").assert_error("WRONGPASS");
     }
     let warnings = || cluster.nodes[0].log().matches("Rejected CLUSTER MEET from 127.0.0.1:").count();
     wait_until("the warning", || warnings() > 0);
     assert!(warnings() < 20);
     let huge = vec![b'0'; 9 << 20];
-    assert_error(client.call(&[b"CLUSTER", b"INVITE", b"REQUEST", b"nonce", &huge]), "too long");
-    assert_error(client.call(&[b"CLUSTER", b"INVITE", b"PROVE", &huge[..1 << 20], b"guess"]), "too long");
+    client.call(&[b"CLUSTER", b"INVITE", b"REQUEST", b"nonce", &huge]).assert_error("too long");
+    client.call(&[b"CLUSTER", b"INVITE", b"PROVE", &huge[..1 << 20], b"guess"]).assert_error("too long");
 }
 
 #[test]
 fn failed_meet_leaves_both_servers_standalone() {
     let cluster = Cluster::start(2, &[]);
-    assert_error(cluster.run(0, &meet_line(free_port())), "Connection refused");
-    assert_error(cluster.run(0, "CLUSTER INVITE x y 1"), "syntax error");
-    assert_error(cluster.run(0, "CLUSTER INVITE REQUEST y 1"), "WRONGPASS");
-    assert_error(cluster.run(0, "CLUSTER MEET 127.0.0.1 1 2 3"), "wrong number of arguments");
+    cluster.run(0, &meet_line(free_port())).assert_error("Connection refused");
+    cluster.run(0, "CLUSTER INVITE x y 1").assert_error("syntax error");
+    cluster.run(0, "CLUSTER INVITE REQUEST y 1").assert_error("WRONGPASS");
+    cluster.run(0, "CLUSTER MEET 127.0.0.1 1 2 3").assert_error("wrong number of arguments");
     cluster.run_ok(0, &meet_line(cluster.nodes[0].port));
     cluster.run_ok(1, "SET key value");
-    assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "has keys");
-    assert_error(cluster.run(1, &meet_line(cluster.nodes[0].port)), "has keys");
+    cluster.run(0, &meet_line(cluster.nodes[1].port)).assert_error("has keys");
+    cluster.run(1, &meet_line(cluster.nodes[0].port)).assert_error("has keys");
     for index in 0..2 {
         cluster.assert_standalone(index);
     }
@@ -93,7 +88,7 @@ fn failed_meet_leaves_both_servers_standalone() {
 #[test]
 fn unreachable_cluster_port_fails_meet_before_any_change() {
     let cluster = Cluster::start(2, &["--cluster-announce-bus-port", "1"]);
-    assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "cannot connect to its cluster port 1:");
+    cluster.run(0, &meet_line(cluster.nodes[1].port)).assert_error("cannot connect to its cluster port 1:");
     for index in 0..2 {
         cluster.assert_standalone(index);
     }
@@ -105,7 +100,7 @@ fn conflicting_slots_fail_meet_and_both_clusters_keep_working() {
     for index in 0..2 {
         cluster.run_ok(index, "CLUSTER ADDSLOTS 7");
     }
-    assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "Slot 7 is assigned in both clusters");
+    cluster.run(0, &meet_line(cluster.nodes[1].port)).assert_error("Slot 7 is assigned in both clusters");
     assert_eq!([0, 1].map(|index| cluster.known_nodes(index)), [1, 1]);
     cluster.run_ok(1, "CLUSTER DELSLOTS 7");
     let mut client = cluster.nodes[0].connect();
@@ -139,7 +134,7 @@ fn functions_survive_the_switch_to_cluster_mode_and_a_reset() {
 fn replica_of_two_node_cluster_rejoins_after_reset() {
     let cluster = Cluster::with_replicas(1);
     cluster.run_ok(0, "SET key value");
-    assert_error(cluster.run(1, "CLUSTER RESET SOFT now"), "wrong number of arguments");
+    cluster.run(1, "CLUSTER RESET SOFT now").assert_error("wrong number of arguments");
     cluster.run_ok(1, "CLUSTER RESET SOFT");
     assert_eq!(cluster.known_nodes(1), 1);
     cluster.meet();
@@ -168,7 +163,7 @@ fn forgotten_primary_keeps_its_keys_on_reset() {
     let forget = format!("CLUSTER FORGET {}", text(cluster.run(1, "CLUSTER MYID")));
     cluster.run_ok(0, &forget);
     wait_until("the removal", || cluster.known_nodes(1) == 1);
-    assert_error(cluster.run(1, "CLUSTER RESET"), "containing keys");
+    cluster.run(1, "CLUSTER RESET").assert_error("containing keys");
     cluster.run_ok(1, "FLUSHALL");
     cluster.run_ok(1, "CLUSTER RESET");
 }
@@ -214,7 +209,7 @@ fn reset_copy_of_a_running_node_does_not_replace_it() {
     wait_until("the first write", || cluster.run(1, "SET key value") == ok());
     let copy = ServerProcess::aikv(copy_dir.path(), &ENABLED);
     assert_eq!(copy.connect().line("CLUSTER RESET SOFT"), ok());
-    assert_error(copy.connect().line(&meet_line(cluster.nodes[0].port)), "two running servers");
+    copy.connect().line(&meet_line(cluster.nodes[0].port)).assert_error("two running servers");
     assert_eq!(cluster.run(1, "GET key"), Reply::Text("value".into()));
 }
 
@@ -229,7 +224,7 @@ fn forgotten_node_owns_no_slots_and_needs_a_reset() {
     cluster.run_ok(0, &format!("CLUSTER FORGET {}", text(cluster.run(1, "CLUSTER MYID"))));
     wait_until("the removal", || cluster.known_nodes(1) == 1);
     assert_eq!(cluster.run(1, "CLUSTER SLOT-STATS SLOTSRANGE 0 9"), Reply::Array(Vec::new()));
-    assert_error(cluster.run(0, &meet_line(cluster.nodes[1].port)), "run CLUSTER RESET on it");
+    cluster.run(0, &meet_line(cluster.nodes[1].port)).assert_error("run CLUSTER RESET on it");
 }
 
 #[test]
@@ -272,8 +267,8 @@ fn server_with_password_does_not_join_a_stranger() {
     assert_eq!(app.line("AUTH app app-password"), ok());
     for password in ["\"\"", "app-password"] {
         stranger.run_ok(0, &format!("CONFIG SET masterauth {password}"));
-        assert_error(stranger.run(0, &meet_line(protected.nodes[0].port)), "no administrator password");
-        assert_error(app.line(&meet_line(stranger.nodes[0].port)), "no administrator password");
+        stranger.run(0, &meet_line(protected.nodes[0].port)).assert_error("no administrator password");
+        app.line(&meet_line(stranger.nodes[0].port)).assert_error("no administrator password");
     }
     assert_eq!(text(app.line("CLUSTER NODES")).lines().count(), 1);
     stranger.run_ok(0, "CONFIG SET masterauth replica-password");
@@ -325,7 +320,7 @@ fn meet_stops_reading_an_endless_reply() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || std::io::copy(&mut std::io::repeat(b'x'), &mut listener.accept().unwrap().0));
-    assert_error(cluster.run(0, &meet_line(port)), "too long");
+    cluster.run(0, &meet_line(port)).assert_error("too long");
 }
 
 #[test]

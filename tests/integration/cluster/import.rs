@@ -1,9 +1,9 @@
 //! Tests of `aikv --import`, and of nodes and standalone servers that find each other's files.
 
 use super::harness::{Cluster, text};
-use crate::AIKV;
+use crate::{AIKV, start};
 use aikv_testkit::port::free_port;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, reference, wait_until};
+use aikv_testkit::{Client, Reply, ServerProcess, reference, wait_until};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::Path;
@@ -13,10 +13,6 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 const OPTIONS: &[&str] = &["--bind", "127.0.0.1", "--save", "", "--enable-debug-command", "yes"];
 const NO_SYNC_DELAY: &[&str] = &["--repl-diskless-sync-delay", "0"];
 const LIBRARY: &[u8] = b"#!lua name=lib\nredis.register_function('f', function() return 1 end)";
-
-fn start(program: &str, args: &[&str]) -> ServerProcess {
-    ServerProcess::start_in_temp_dir(program, &[OPTIONS, NO_SYNC_DELAY, args].concat(), Readiness::Serving)
-}
 
 fn start_cluster(shards: usize) -> Cluster {
     let cluster = Cluster::start(shards, &[OPTIONS, NO_SYNC_DELAY, &["--cluster-enabled", "yes"]].concat());
@@ -105,7 +101,7 @@ impl Import {
 
 #[test]
 fn rdb_file_is_restored_into_cluster_without_overwriting() {
-    let (source, target) = ([start(AIKV, &[])], start_cluster(2));
+    let (source, target) = ([start("")], start_cluster(2));
     fill(&source);
     run(&source, &["HEXPIRE hash 9999 FIELDS 1 f", "JSON.SET json $ [1]", "SAVE"]);
     let path = source[0].dir().join("dump.rdb");
@@ -138,7 +134,7 @@ fn rdb_file_is_restored_into_cluster_without_overwriting() {
 
 #[test]
 fn server_is_copied_with_databases_and_passwords() {
-    let (source, target) = ([start(AIKV, &["--repl-diskless-sync", "no"])], [start(AIKV, &[])]);
+    let (source, target) = ([start("--repl-diskless-sync no")], [start("")]);
     fill(&source);
     source[0].connect().call(&[b"SET", b"\xff\r\n", b"\xfe"]);
     run(&source, &["MOVE ttl 3", "ACL SETUSER copier on >one ~* +@all"]);
@@ -182,7 +178,7 @@ fn fake_valkey() -> (String, Receiver<Vec<String>>) {
 /// Valkey 9.1 sends field TTLs only after `REPLCONF version`, and rejects payloads of RDB version 12.
 #[test]
 fn field_ttls_are_exchanged_in_the_way_of_valkey() {
-    let (server, (valkey, commands)) = ([start(AIKV, &[])], fake_valkey());
+    let (server, (valkey, commands)) = ([start("")], fake_valkey());
     Import::start(&valkey, &server[0], &[]).expect(false, "no snapshot");
     assert!(commands.try_iter().any(|args| args == ["REPLCONF", "version", "9.0.0"]));
 
@@ -196,7 +192,7 @@ fn field_ttls_are_exchanged_in_the_way_of_valkey() {
 #[test]
 fn import_fails_verification_if_target_evicts() {
     let options = ["--maxmemory-policy", "allkeys-random", "--debug-cold-values", "no"];
-    let (source, target) = ([start(AIKV, &[])], [start(AIKV, &options)]);
+    let (source, target) = ([start("")], [start(&options.join(" "))]);
     run(&source, &["DEBUG POPULATE 400 key 20000"]);
     let used: u64 = target[0].connect().info("used_memory").parse().unwrap();
     run(&target, &[&format!("CONFIG SET maxmemory {}", used + (4 << 20))]);
@@ -205,7 +201,7 @@ fn import_fails_verification_if_target_evicts() {
 
 #[test]
 fn follow_translates_cross_slot_commands_and_survives_lag() {
-    let (source, target) = ([start(AIKV, &[])], start_cluster(2));
+    let (source, target) = ([start("")], start_cluster(2));
     fill(&source);
     let import = Import::follow(&source[0], &target.nodes[0]);
     run(&source, &["MSET a 1 b 2 c 3", "DEL a key:1 key:2", "RENAME ttl renamed", "SMOVE set other a"]);
@@ -236,7 +232,7 @@ fn follow_translates_cross_slot_commands_and_survives_lag() {
 
 #[test]
 fn follow_limits_flush_to_its_shard_and_stops_on_resharding() {
-    let (source, target) = (start_cluster(2), [start(AIKV, &[])]);
+    let (source, target) = (start_cluster(2), [start("")]);
     fill(&source.nodes);
     let import = Import::follow(&source.nodes[1], &target[0]);
     source.run_ok(0, "FLUSHALL");
@@ -259,9 +255,10 @@ fn follow_limits_flush_to_its_shard_and_stops_on_resharding() {
 #[ignore = "needs redis-8"]
 fn follow_copies_redis_cluster_and_stops_when_primary_fails() {
     let buses = [free_port().to_string(), free_port().to_string()];
-    let node =
-        |bus: &String| start(&reference("redis-8"), &["--cluster-enabled", "yes", "--cluster-port", bus]);
-    let (mut source, target) = (buses.each_ref().map(node), [start(AIKV, &[])]);
+    let node = |bus: &String| {
+        crate::start_program(&reference("redis-8"), &format!("--cluster-enabled yes --cluster-port {bus}"))
+    };
+    let (mut source, target) = (buses.each_ref().map(node), [start("")]);
     run(&source[..1], &["CLUSTER ADDSLOTSRANGE 0 5000"]);
     let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", source[0].port, buses[0]);
     run(&source[1..], &["CLUSTER ADDSLOTSRANGE 5001 16383", &meet]);

@@ -317,7 +317,7 @@ fn transaction_returns_the_result_of_each_cluster_command() {
     let takeover = error("ERR CLUSTER FAILOVER is not allowed inside a transaction");
     assert_eq!(exec(&["CLUSTER FAILOVER TAKEOVER"]), Reply::Array(vec![takeover]));
     let reply = test.cluster.run(0, "EVAL return(redis.call('cluster','addslots',1)) 0");
-    assert!(matches!(&reply, Reply::Error(error) if error.contains("script")), "{reply:?}");
+    reply.assert_error("script");
 }
 
 #[test]

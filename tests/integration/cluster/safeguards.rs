@@ -1,7 +1,7 @@
 //! The safeguards of CLUSTER FORGET, RESET and FAILOVER TAKEOVER.
 
 use super::harness::{Cluster, text};
-use super::single::{ServiceCluster, assert_error, ok};
+use super::single::{ServiceCluster, ok};
 use crate::AIKV;
 use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::process::Command;
@@ -29,8 +29,8 @@ fn node_that_the_quorum_needs_leaves_only_by_force() {
     wait_until("the failure to be noticed", || (0..2).all(is_degraded));
     let (leader, cluster) = (service.leader(&[0, 1]), &service.cluster);
     let forget = format!("CLUSTER FORGET {}", text(cluster.run(1 - leader, "CLUSTER MYID")));
-    assert_error(cluster.run(leader, &forget), "would have no quorum");
-    assert_error(cluster.run(1 - leader, "CLUSTER RESET HARD"), "would have no quorum");
+    cluster.run(leader, &forget).assert_error("would have no quorum");
+    cluster.run(1 - leader, "CLUSTER RESET HARD").assert_error("would have no quorum");
     cluster.run_ok(leader, &format!("{forget} FORCE"));
     // The forgotten node keeps voting while it is needed.
     wait_for_reply(cluster, 1 - leader, "CLUSTER INFO", "cluster_known_nodes:2");
@@ -57,7 +57,7 @@ fn last_copy_is_reset_only_by_force_and_is_kept() {
     wait_for_reply(&cluster, 1, "DBSIZE", "Int(1)");
     cluster.nodes[0].kill();
     wait_for_reply(&cluster, 1, "CLUSTER INFO", "cluster_state:fail");
-    assert_error(cluster.run(1, "CLUSTER RESET"), "the only available copy");
+    cluster.run(1, "CLUSTER RESET").assert_error("the only available copy");
     cluster.run_ok(1, "CLUSTER RESET FORCE");
     assert_eq!(text(rescue(&cluster.nodes[1]).connect().line("GET key")), "value");
 }
@@ -66,7 +66,7 @@ fn last_copy_is_reset_only_by_force_and_is_kept() {
 fn failed_reset_is_an_error() {
     let cluster = Cluster::start(1, &["--cluster-enabled", "yes"]);
     std::fs::create_dir_all(cluster.dirs[0].path().join("cluster/obstacle/state")).unwrap();
-    assert_error(cluster.run(0, "CLUSTER RESET"), "CLUSTER RESET failed");
+    cluster.run(0, "CLUSTER RESET").assert_error("CLUSTER RESET failed");
 }
 
 #[test]

@@ -133,7 +133,7 @@ fn arguments_that_valkey_has_added_are_understood() {
         (0, "CLUSTER REPLICATE NO TWO", "syntax error"),
         (1, "CLUSTER REPLICATE NO ONE", "CLUSTER RESET SOFT"),
     ] {
-        super::single::assert_error(cluster.run(node, line), error);
+        cluster.run(node, line).assert_error(error);
     }
 }
 

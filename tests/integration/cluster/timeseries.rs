@@ -1,8 +1,7 @@
 //! Time series in a sharded cluster. A standalone server with the same series provides the expected replies.
 
 use super::harness::{Cluster, call, text};
-use crate::AIKV;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
+use aikv_testkit::{Reply, ServerProcess, wait_until};
 
 const SERIES: usize = 24;
 /// The slot of the hash tag `bar`. The first shard owns it.
@@ -29,7 +28,7 @@ impl Fixture {
         let cluster = Cluster::start(nodes, &["--cluster-enabled", "yes"]);
         cluster.meet();
         cluster.assign_slots(2);
-        let reference = ServerProcess::start_in_temp_dir(AIKV, &["--save", ""], Readiness::Serving);
+        let reference = crate::start("");
         let fixture = Fixture { cluster, reference };
         for n in 0..SERIES {
             let key = if n % 3 == 0 { format!("{{bar}}{n}") } else { format!("series:{n}") };
@@ -62,12 +61,6 @@ impl Fixture {
     }
 }
 
-#[track_caller]
-fn assert_error(client: &mut Client, line: &str, part: &str) {
-    let reply = client.line(line);
-    assert!(matches!(&reply, Reply::Error(error) if error.contains(part)), "{line}: {reply:?}");
-}
-
 #[test]
 fn every_node_queries_all_shards_with_the_permissions_of_the_user() {
     let fixture = Fixture::start(3);
@@ -75,13 +68,13 @@ fn every_node_queries_all_shards_with_the_permissions_of_the_user() {
         fixture.assert_same_replies(node);
     }
     let mut client = fixture.cluster.nodes[1].connect();
-    assert_error(&mut client, "TS.CREATERULE {bar}0 series:1 AGGREGATION sum 5", "CROSSSLOT");
+    client.line("TS.CREATERULE {bar}0 series:1 AGGREGATION sum 5").assert_error("CROSSSLOT");
     client.line("ACL SETUSER narrow on nopass +@all ~{bar}3");
     client.line("AUTH narrow x");
-    assert_error(&mut client, "TS.MGET FILTER all=1", "NOPERM");
+    client.line("TS.MGET FILTER all=1").assert_error("NOPERM");
     assert_eq!(client.line("TS.QUERYINDEX all=1"), Reply::Array(vec![Reply::Text("{bar}3".into())]));
     client.line("MULTI");
-    assert_error(&mut client, "TS.MGET FILTER all=1", "inside a transaction or script");
+    client.line("TS.MGET FILTER all=1").assert_error("inside a transaction or script");
 }
 
 #[test]
@@ -99,8 +92,8 @@ fn series_count_once_and_keep_their_rules_while_slots_move() {
     // A sample that closes a bucket must wait until both keys of the rule are on one shard.
     let mut target = cluster.nodes[1].connect();
     target.line("ASKING");
-    assert_error(&mut target, "TS.ADD {bar}0 50 1", "TRYAGAIN");
-    assert_error(&mut cluster.nodes[0].connect(), "TS.ADD {bar}0:sum 50 1", "TRYAGAIN");
+    target.line("TS.ADD {bar}0 50 1").assert_error("TRYAGAIN");
+    cluster.nodes[0].connect().line("TS.ADD {bar}0:sum 50 1").assert_error("TRYAGAIN");
     migrate("{bar}0:sum", "");
     migrate("{bar}3", "COPY");
     fixture.assert_same_replies(0);

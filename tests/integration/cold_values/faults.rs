@@ -96,7 +96,7 @@ fn invalid_options_are_refused_with_the_next_step() {
             );
         }
         let reply = server.connect().line(&format!("CONFIG SET {}", options.replace("--", "")));
-        assert!(matches!(&reply, Reply::Error(error) if error.contains(advice)), "{reply:?}");
+        reply.assert_error(advice);
         assert_eq!(server.connect().info("tier_max_size"), "0");
     }
 }

@@ -2,10 +2,10 @@
 
 mod faults;
 
-use crate::AIKV;
+use crate::{AIKV, start};
 use aikv_sys::util::rng::Rng;
 use aikv_testkit::resp::encode_request;
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
+use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
 use std::ops::Range;
 use std::sync::LazyLock;
 
@@ -17,10 +17,6 @@ pub const TIER: &str = "--maxmemory 6mb --tier-max-size 128mb --rdbcompression n
 
 pub fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
-}
-
-fn start(options: &str) -> ServerProcess {
-    ServerProcess::start_in_temp_dir(AIKV, &words(options), Readiness::Serving)
 }
 
 pub fn number(client: &mut Client, field: &str) -> usize {

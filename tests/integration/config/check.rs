@@ -1,6 +1,6 @@
 //! `--check-config`, and the texts of configuration errors.
 
-use super::{aikv, dir_with, failure, start};
+use super::{aikv, dir_with, failure, start_command};
 use crate::AIKV;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -68,7 +68,7 @@ fn check_reports_missing_permissions() {
 fn relative_paths_ignore_a_data_dir_with_port_placeholder() {
     let dir = dir_with(&[("a.conf", "dir data/{port}\naclfile users.acl"), ("users.acl", "user app on >x")]);
     assert!(aikv(&CHECK, &[]).current_dir(dir.path()).output().unwrap().status.success());
-    assert!(super::can_log_in(&start(dir.path(), aikv(&["a.conf"], &[])), "app x"));
+    assert!(super::can_log_in(&start_command(dir.path(), aikv(&["a.conf"], &[])), "app x"));
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! Options whose effect shows in the replies of other commands.
 
-use super::{aikv, dir_with, run_ok, start, texts};
+use super::{aikv, dir_with, run_ok, start_command, texts};
 use aikv_testkit::Reply;
 
 #[test]
 fn slow_log_entries_are_truncated_as_configured() {
     let dir = dir_with(&[("a.conf", "slowlog-entry-max-argc 3\nslowlog-entry-max-string-len 4\n")]);
-    let server = start(dir.path(), aikv(&["a.conf", "--slowlog-log-slower-than", "0"], &[]));
+    let server = start_command(dir.path(), aikv(&["a.conf", "--slowlog-log-slower-than", "0"], &[]));
     let mut client = server.connect();
     run_ok(&mut client, "MSET longer 1 b 2");
     let Reply::Array(entries) = client.line("SLOWLOG GET 1") else { panic!("expected entries") };
@@ -17,7 +17,7 @@ fn slow_log_entries_are_truncated_as_configured() {
 #[test]
 fn sanitize_flag_of_user_decides_whether_restore_is_counted() {
     let dir = dir_with(&[]);
-    let server = start(dir.path(), aikv(&["--sanitize-dump-payload", "clients"], &[]));
+    let server = start_command(dir.path(), aikv(&["--sanitize-dump-payload", "clients"], &[]));
     let mut client = server.connect();
     run_ok(&mut client, "SET a 1");
     let restore = "EVAL return(redis.call('RESTORE','b',0,redis.call('DUMP','a'),'REPLACE')) 0";

@@ -1,6 +1,6 @@
 //! Options and secrets from environment variables.
 
-use super::{aikv, can_log_in, dir_with, failure, get, read, run_ok, start};
+use super::{aikv, can_log_in, dir_with, failure, get, read, run_ok, start_command};
 use aikv_sys::util::digest::sha256_hex;
 
 #[test]
@@ -15,7 +15,7 @@ fn variables_rank_between_file_and_command_line() {
         ("AIKV_SAVE", "900 1 60 5"),
         ("AIKV_HOST", "127.0.0.1"),
     ];
-    let server = start(dir.path(), aikv(&["a.conf", "--maxclients", "33"], &variables));
+    let server = start_command(dir.path(), aikv(&["a.conf", "--maxclients", "33"], &variables));
     let values = ["hz", "databases", "timeout", "maxclients", "save", "bind"];
     let values = values.map(|option| get(&mut server.connect(), option));
     assert_eq!(values, ["11", "3", "200", "33", "900 1 60 5", "127.0.0.1"]);
@@ -25,7 +25,7 @@ fn variables_rank_between_file_and_command_line() {
 fn appendonly_no_overrides_a_default_engine() {
     for (text, expected) in [("", "yes"), ("appendonly no\n", "no")] {
         let dir = dir_with(&[("a.conf", text)]);
-        let server = start(dir.path(), aikv(&["a.conf"], &[("AIKV_DEFAULT_ENGINE", "aidb")]));
+        let server = start_command(dir.path(), aikv(&["a.conf"], &[("AIKV_DEFAULT_ENGINE", "aidb")]));
         assert_eq!(get(&mut server.connect(), "appendonly"), expected);
     }
 }
@@ -43,7 +43,7 @@ fn foreign_variables_are_ignored_and_typos_are_reported() {
         ("AIKV_REQUIREPASS", ""),
         ("AIKV_MAXMEMROY", "1gb"),
     ];
-    let server = start(dir.path(), aikv(&["a.conf"], &variables));
+    let server = start_command(dir.path(), aikv(&["a.conf"], &variables));
     assert!(can_log_in(&server, "kept"));
     let log = server.log();
     assert!(log.contains("AIKV_MAXMEMROY: ignored: unknown option, did you mean AIKV_MAXMEMORY?"), "{log}");
@@ -58,7 +58,7 @@ fn password_variables_of_other_images_count_only_inside_the_image() {
     let (image, redis) = (("AIKV_IN_IMAGE", "yes"), ("REDIS_PASSWORD", "redis"));
     let (valkey, file) = (("VALKEY_PASSWORD", "valkey"), ("REDIS_PASSWORD_FILE", "secret"));
     let assert_password = |args: &[&str], variables: &[(&str, &str)], password: &str| {
-        let server = start(dir.path(), aikv(args, variables));
+        let server = start_command(dir.path(), aikv(args, variables));
         assert!(can_log_in(&server, password) && !can_log_in(&server, "wrong"), "{variables:?}");
     };
     assert_password(&[], &[image, redis], "redis");
@@ -70,7 +70,8 @@ fn password_variables_of_other_images_count_only_inside_the_image() {
     let errors = failure(dir.path(), aikv(&[], &[image, redis, valkey]));
     assert!(errors.contains("VALKEY_PASSWORD: REDIS_PASSWORD sets the same option"), "{errors}");
 
-    let outside = start(dir.path(), aikv(&[], &[redis, valkey, file, ("REDIS_ACLFILE", "users.acl")]));
+    let outside =
+        start_command(dir.path(), aikv(&[], &[redis, valkey, file, ("REDIS_ACLFILE", "users.acl")]));
     assert_eq!(outside.connect().inline("PING"), "+PONG");
 }
 
@@ -96,7 +97,7 @@ fn rewrite_saves_no_secret_from_the_environment() {
     let toml = ("a.toml", "[security]\nusers = ['default on nopass ~* &* +@all']\n");
     for (name, text) in [conf, toml] {
         let dir = dir_with(&[(name, text), ("secret", "first\n")]);
-        let server = start(dir.path(), aikv(&[name], &variables));
+        let server = start_command(dir.path(), aikv(&[name], &variables));
         assert!(!can_log_in(&server, "default wrong"), "the variable overrides nopass");
         let mut client = server.connect();
         for line in ["AUTH first", "ACL SETUSER default -keys", "CONFIG SET masterauth upstream hz 77"] {
@@ -110,7 +111,7 @@ fn rewrite_saves_no_secret_from_the_environment() {
         }
         drop(server);
         std::fs::write(dir.path().join("secret"), "second").unwrap();
-        let server = start(dir.path(), aikv(&[name], &variables));
+        let server = start_command(dir.path(), aikv(&[name], &variables));
         assert!(can_log_in(&server, "second") && !can_log_in(&server, "first"));
     }
 }
@@ -119,7 +120,7 @@ fn rewrite_saves_no_secret_from_the_environment() {
 fn second_password_works_while_its_file_exists_and_is_never_saved() {
     let variables = [("AIKV_REQUIREPASS", "old"), ("AIKV_SECOND_PASSWORD_FILE", "second")];
     let dir = dir_with(&[("a.conf", ""), ("second", "new\n")]);
-    let server = start(dir.path(), aikv(&["a.conf"], &variables));
+    let server = start_command(dir.path(), aikv(&["a.conf"], &variables));
     assert_eq!(["old", "new", "other"].map(|password| can_log_in(&server, password)), [true, true, false]);
     let mut client = server.connect();
     for line in ["AUTH new", "ACL SETUSER default -keys", "CONFIG REWRITE"] {
@@ -132,14 +133,15 @@ fn second_password_works_while_its_file_exists_and_is_never_saved() {
     );
     drop(server);
     std::fs::remove_file(dir.path().join("second")).unwrap();
-    let server = start(dir.path(), aikv(&["a.conf"], &variables));
+    let server = start_command(dir.path(), aikv(&["a.conf"], &variables));
     assert_eq!(["old", "new"].map(|password| can_log_in(&server, password)), [true, false]);
 }
 
 #[test]
 fn password_variable_overrides_acl_file() {
     let dir = dir_with(&[("users.acl", "user default on nopass ~* &* +@all\n")]);
-    let server = start(dir.path(), aikv(&["--aclfile", "users.acl"], &[("AIKV_REQUIREPASS", "right")]));
+    let server =
+        start_command(dir.path(), aikv(&["--aclfile", "users.acl"], &[("AIKV_REQUIREPASS", "right")]));
     assert!(!can_log_in(&server, "default wrong"));
     let mut client = server.connect();
     run_ok(&mut client, "AUTH right");
@@ -150,7 +152,7 @@ fn password_variable_overrides_acl_file() {
 #[test]
 fn rewrite_saves_return_to_built_in_default() {
     let (dir, variables) = (dir_with(&[("a.conf", "")]), [("AIKV_DEFAULT_PROTECTED_MODE", "no")]);
-    let server = start(dir.path(), aikv(&["a.conf"], &variables));
+    let server = start_command(dir.path(), aikv(&["a.conf"], &variables));
     run_ok(&mut server.connect(), "CONFIG SET protected-mode yes");
     run_ok(&mut server.connect(), "CONFIG REWRITE");
     assert!(read(&dir, "a.conf").contains("protected-mode yes"));

@@ -1,6 +1,6 @@
 //! The formats and destinations of the server log.
 
-use super::{aikv, dir_with, run_ok, start};
+use super::{aikv, dir_with, run_ok, start_command};
 use aikv_testkit::{TEST_TIMEOUT, wait_until};
 use std::os::unix::net::UnixDatagram;
 
@@ -8,7 +8,7 @@ use std::os::unix::net::UnixDatagram;
 fn structured_log_reports_process_and_role() {
     let dir = dir_with(&[]);
     let args = ["--log-format", "json", "--log-timestamp-format", "milliseconds"];
-    let server = start(dir.path(), aikv(&args, &[]));
+    let server = start_command(dir.path(), aikv(&args, &[]));
     let log = server.log();
     // The server may be in the middle of writing a line.
     for line in log.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
@@ -29,7 +29,7 @@ fn syslog_receives_messages_and_cannot_block_the_server() {
     daemon.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let conf = "--syslog-enabled yes --syslog-socket syslog --syslog-ident kv --syslog-facility local3";
     let args: Vec<&str> = conf.split(' ').collect();
-    let server = start(dir.path(), aikv(&args, &[]));
+    let server = start_command(dir.path(), aikv(&args, &[]));
     let mut client = server.connect();
     // More messages than the socket's queue holds.
     for _ in 0..2_000 {
@@ -45,7 +45,7 @@ fn syslog_receives_messages_and_cannot_block_the_server() {
 #[test]
 fn log_names_the_user_and_address_of_changes_but_no_secret() {
     let dir = dir_with(&[]);
-    let mut server = start(dir.path(), aikv(&["--appendonly", "yes"], &[]));
+    let mut server = start_command(dir.path(), aikv(&["--appendonly", "yes"], &[]));
     let mut client = server.connect();
     let address = client.stream().local_addr().unwrap();
     run_ok(&mut client, "ACL SETUSER admin on >hush1 ~* &* +@all");
@@ -74,6 +74,6 @@ fn log_names_the_user_and_address_of_changes_but_no_secret() {
         assert!(log.contains(&format!("{event} from {address}\n")), "{event}: {log}");
     }
     assert!(log.contains("Suppressed 5 log lines about FLUSHDB") && !log.contains("hush"), "{log}");
-    let log = start(dir.path(), aikv(&["--appendonly", "yes"], &[])).log();
+    let log = start_command(dir.path(), aikv(&["--appendonly", "yes"], &[])).log();
     assert_eq!(log.matches("FLUSHALL by").count(), 1, "replaying the AOF logs nothing");
 }

@@ -35,7 +35,7 @@ fn aikv(args: &[&str], variables: &[(&str, &str)]) -> Command {
 }
 
 /// Runs `command` in `dir` on a free port, and waits until the server is ready.
-fn start(dir: &Path, mut command: Command) -> ServerProcess {
+fn start_command(dir: &Path, mut command: Command) -> ServerProcess {
     let (port, log_start) = (free_port(), read_log(dir).len());
     let mut server = ServerProcess::spawn(command.args(["--port", &port.to_string()]), dir, port);
     wait_until("the server to start", || {

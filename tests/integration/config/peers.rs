@@ -6,7 +6,7 @@
 //! and `AIKV_UPDATE_CASES=1` adds what is missing. No command lists hidden options, so add their names by
 //! hand.
 
-use super::{aikv, can_log_in, dir_with, failure, get, run_ok, start, texts};
+use super::{aikv, can_log_in, dir_with, failure, get, run_ok, start_command, texts};
 use aikv_config::Config;
 use aikv_testkit::{Client, Readiness, Reply, ServerProcess, reference};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +59,7 @@ fn options_and_values_of_peers_are_accepted() {
 #[test]
 fn acl_rules_of_peers_are_accepted() {
     let dir = dir_with(&[("users.acl", "user app on nopass ~* db=1 +@all\n")]);
-    let server = start(dir.path(), aikv(&["--aclfile", "users.acl"], &[]));
+    let server = start_command(dir.path(), aikv(&["--aclfile", "users.acl"], &[]));
     let mut client = server.connect();
     let rules = &read_fixture()[ACL_ROW];
     let rejected = rules.iter().filter(|rule| set_user(&mut client, rule) != Reply::Text("OK".into()));
@@ -82,7 +82,7 @@ fn options_of_newer_releases_are_accepted_unless_they_protect_something() {
         rdbcompression zstd\ncluster-replica-no-failover if-empty\ncluster-bus-port-protected-mode yes\n\
         tls-expected-peer-name \"\"\n";
     let dir = dir_with(&[("a.conf", lines)]);
-    let server = start(dir.path(), aikv(&["a.conf"], &[]));
+    let server = start_command(dir.path(), aikv(&["a.conf"], &[]));
     let mut client = server.connect();
     assert!(server.log().contains("repl-compression: accepted but ignored"), "{}", server.log());
     assert_eq!(get(&mut client, "rdbcompression"), "yes");
@@ -103,12 +103,12 @@ fn options_of_newer_releases_are_accepted_unless_they_protect_something() {
 fn only_built_in_modules_can_be_named() {
     let dir = dir_with(&[]);
     let args = ["--loadmodule", "/opt/lib/rejson.so", "--loadmodule", "libjson.so", "argument"];
-    let log = start(dir.path(), aikv(&args, &[])).log();
+    let log = start_command(dir.path(), aikv(&args, &[])).log();
     assert!(log.contains("/opt/lib/rejson.so is not loaded, because JSON is built in"), "{log}");
-    let log = start(dir.path(), aikv(&["--loadmodule", "redisearch.so"], &[])).log();
+    let log = start_command(dir.path(), aikv(&["--loadmodule", "redisearch.so"], &[])).log();
     assert!(log.contains("redisearch.so is not loaded, because search is built in"), "{log}");
     let args = ["--loadmodule", "redisbloom.so", "--loadmodule", "redistimeseries.so"];
-    let log = start(dir.path(), aikv(&args, &[])).log();
+    let log = start_command(dir.path(), aikv(&args, &[])).log();
     assert!(log.contains("RedisBloom is built in") && log.contains("RedisTimeSeries is built in"), "{log}");
     let errors = failure(dir.path(), aikv(&["--loadmodule", "json/redisgears.so"], &[]));
     assert!(errors.contains("redisgears.so cannot be loaded"), "{errors}");
@@ -196,17 +196,17 @@ fn start_from_files_of(program: &str, stock: &str) {
     for (text, save) in [(&local, "CONFIG REWRITE"), (&with_acl_file, "ACL SAVE")] {
         let text = text.lines().filter(|line| !line.starts_with("dir /")).collect::<Vec<_>>().join("\n");
         let dir = dir_with(&[("a.conf", &text), ("users.acl", "")]);
-        drop(start(dir.path(), aikv(&["a.conf"], &[])));
+        drop(start_command(dir.path(), aikv(&["a.conf"], &[])));
         let mut command = Command::new(program);
         command.arg("a.conf");
-        let peer = start(dir.path(), command);
+        let peer = start_command(dir.path(), command);
         let mut client = peer.connect();
         let set_user = "ACL SETUSER app on >x ~app:* +@read -keys (%W~log +xadd)";
         for line in [set_user, "CONFIG SET maxmemory 7mb", save, "DEBUG CONFIG-REWRITE-FORCE-ALL"] {
             run_ok(&mut client, line);
         }
         drop(peer);
-        let server = start(dir.path(), aikv(&["a.conf"], &[]));
+        let server = start_command(dir.path(), aikv(&["a.conf"], &[]));
         assert!(can_log_in(&server, "app x"), "{program}");
         assert_eq!(get(&mut server.connect(), "maxmemory"), (7 << 20).to_string());
     }

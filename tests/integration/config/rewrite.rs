@@ -1,6 +1,6 @@
 //! The files that CONFIG REWRITE and ACL SAVE write must start a server with the same settings.
 
-use super::{aikv, can_log_in, dir_with, get, read, run_ok, start, texts};
+use super::{aikv, can_log_in, dir_with, get, read, run_ok, start_command, texts};
 use crate::AIKV;
 use aikv_testkit::{Reply, ServerProcess};
 use std::process::Command;
@@ -13,7 +13,7 @@ fn rewrite_and_restart(server: ServerProcess, dir: &TempDir, lines: &[&str], arg
         assert!(!matches!(client.line(line), Reply::Error(_)), "{line}");
     }
     drop(server);
-    start(dir.path(), aikv(args, &[]))
+    start_command(dir.path(), aikv(args, &[]))
 }
 
 #[test]
@@ -21,7 +21,7 @@ fn rewrite_does_not_copy_included_directives() {
     let included = "user app on >x ~* +@all\nuser default on nopass ~* +@all\nsave 900 1\nhz 20\n";
     let dir = dir_with(&[("a.conf", "include b.conf\nloadmodule rejson.so\n"), ("b.conf", included)]);
     let args = ["a.conf", "--user", "cli", "on", ">y"];
-    let server = rewrite_and_restart(start(dir.path(), aikv(&args, &[])), &dir, &[], &args);
+    let server = rewrite_and_restart(start_command(dir.path(), aikv(&args, &[])), &dir, &[], &args);
     assert!(can_log_in(&server, "app x") && can_log_in(&server, "cli y"));
     assert_eq!(get(&mut server.connect(), "save"), "900 1");
     let saved = read(&dir, "a.conf");
@@ -34,7 +34,7 @@ fn rewrite_overrides_changed_included_directives() {
     let dir = dir_with(&[("a.conf", "hz 30\nuser own on >x\ninclude b.conf\n"), ("b.conf", included)]);
     let changes =
         ["ACL SETUSER app <x >y", "ACL DELUSER gone", "CONFIG SET hz 10", "REPLICAOF NO ONE"].as_slice();
-    let mut server = start(dir.path(), aikv(&["a.conf"], &[]));
+    let mut server = start_command(dir.path(), aikv(&["a.conf"], &[]));
     server.connect().assert_reply(b"CONFIG SET save \"5 5\"\r\n", "+OK\r\n");
     // The first rewrite adds lines that override the included file. The second rewrite must preserve their
     // effect.
@@ -51,13 +51,13 @@ fn rewrite_overrides_changed_included_directives() {
 fn rewrite_keeps_bytes_that_are_not_utf8() {
     let dir = dir_with(&[]);
     std::fs::write(dir.path().join("a.conf"), b"# caf\xe9\nrequirepass \xff\xfe\n").unwrap();
-    let server = start(dir.path(), aikv(&["a.conf"], &[]));
+    let server = start_command(dir.path(), aikv(&["a.conf"], &[]));
     let mut client = server.connect();
     client.assert_reply(b"AUTH \xff\xfe\r\nCONFIG SET requirepass \xfd\r\n", "+OK\r\n+OK\r\n");
     run_ok(&mut client, "CONFIG REWRITE");
     assert!(std::fs::read(dir.path().join("a.conf")).unwrap().starts_with(b"# caf\xe9\n"));
     drop(server);
-    let server = start(dir.path(), aikv(&["a.conf"], &[]));
+    let server = start_command(dir.path(), aikv(&["a.conf"], &[]));
     let mut client = server.connect();
     client.assert_reply(b"AUTH \xfd\r\n", "+OK\r\n");
     assert!(client.try_call_raw(&["CONFIG", "GET", "requirepass"]).unwrap().ends_with(b"$1\r\n\xfd\r\n"));
@@ -68,7 +68,7 @@ fn rewrite_keeps_maxclients_that_the_file_limit_lowered() {
     let dir = dir_with(&[("a.conf", "maxclients 5000\n")]);
     let mut command = Command::new("sh");
     command.args(["-c", r#"ulimit -n 200 && exec "$0" a.conf "$@""#, AIKV]);
-    let server = start(dir.path(), command);
+    let server = start_command(dir.path(), command);
     assert_ne!(get(&mut server.connect(), "maxclients"), "5000");
     run_ok(&mut server.connect(), "CONFIG REWRITE");
     assert!(read(&dir, "a.conf").starts_with("maxclients 5000\n"));
@@ -89,7 +89,7 @@ fn unusual_acl_rules_survive_a_restart() {
         ("a.conf", "aclfile users.acl", "ACL SAVE"),
     ] {
         let dir = dir_with(&[(name, text), ("users.acl", "# No users yet.\n")]);
-        let server = start(dir.path(), aikv(&[name], &[]));
+        let server = start_command(dir.path(), aikv(&[name], &[]));
         let mut client = server.connect();
         for (index, rules) in rules.iter().enumerate() {
             let user = format!("u{index}");
@@ -102,14 +102,14 @@ fn unusual_acl_rules_survive_a_restart() {
         assert!(users[5].ends_with("+@all -@array -vadd +cluster|syncslots -ft.search"), "{users:?}");
         run_ok(&mut client, save);
         drop(server);
-        assert_eq!(texts(start(dir.path(), aikv(&[name], &[])).connect().line("ACL LIST")), users);
+        assert_eq!(texts(start_command(dir.path(), aikv(&[name], &[])).connect().line("ACL LIST")), users);
     }
 }
 
 #[test]
 fn acl_save_rejects_users_that_would_not_load() {
     let dir = dir_with(&[("users.acl", "")]);
-    let server = start(dir.path(), aikv(&["--aclfile", "users.acl"], &[]));
+    let server = start_command(dir.path(), aikv(&["--aclfile", "users.acl"], &[]));
     server.connect().assert_reply(b"ACL SETUSER \"\" on\r\n", "+OK\r\n");
     assert!(matches!(server.connect().line("ACL SAVE"), Reply::Error(_)));
     assert_eq!(read(&dir, "users.acl"), "");
@@ -120,7 +120,7 @@ fn startup_removes_files_of_interrupted_rewrites() {
     // No process has this ID, because it is above the kernel's limit.
     let stale = [".a.conf.99999999.tmp", ".users.acl.99999999.tmp"];
     let dir = dir_with(&[("a.conf", "aclfile users.acl"), ("users.acl", ""), (stale[0], ""), (stale[1], "")]);
-    let _server = start(dir.path(), aikv(&["a.conf"], &[]));
+    let _server = start_command(dir.path(), aikv(&["a.conf"], &[]));
     assert_eq!(stale.map(|name| dir.path().join(name).exists()), [false, false]);
 }
 
@@ -129,7 +129,7 @@ fn maxmemory_as_a_percentage_is_shown_in_bytes_and_rewritten_as_given() {
     let share = |percent: u64| (aikv_config::host_memory_bytes() * percent / 100).to_string();
     for (name, text) in [("a.conf", "maxmemory 50%\n"), ("a.toml", "[memory]\nmaxmemory = \"50%\"\n")] {
         let dir = dir_with(&[(name, text)]);
-        let server = start(dir.path(), aikv(&[name], &[]));
+        let server = start_command(dir.path(), aikv(&[name], &[]));
         let mut client = server.connect();
         assert_eq!(get(&mut client, "maxmemory"), share(50));
         assert_eq!(client.info("maxmemory"), share(50));
@@ -142,6 +142,6 @@ fn maxmemory_as_a_percentage_is_shown_in_bytes_and_rewritten_as_given() {
     }
     for command in [aikv(&["--maxmemory", "70%"], &[]), aikv(&[], &[("AIKV_MAXMEMORY", "70%")])] {
         let dir = dir_with(&[]);
-        assert_eq!(get(&mut start(dir.path(), command).connect(), "maxmemory"), share(70));
+        assert_eq!(get(&mut start_command(dir.path(), command).connect(), "maxmemory"), share(70));
     }
 }

@@ -3,8 +3,7 @@
 //! Valkey does not check the selected database of MOVE and COPY, nor a `DB` option after `REPLACE`. AiKv
 //! does, and `tests/in_process/acl_paths.rs` covers those requests.
 
-use crate::AIKV;
-use aikv_testkit::{Client, Readiness, ServerProcess, reference};
+use aikv_testkit::{Client, ServerProcess, reference};
 
 const RULES: &str = "db=1 DB=2,1,2 db=+1,01,-0 db=99 db=2147483647 resetdbs db= db=1, db=,1 db=a db=1.0 \
     db=-1 db=2147483648 db=99999999999999999999 db";
@@ -44,15 +43,14 @@ impl Pair {
     }
 }
 
-fn start() -> [ServerProcess; 2] {
-    let valkey = ServerProcess::start_in_temp_dir(&reference("valkey"), &[], Readiness::Serving);
-    [valkey, ServerProcess::start_in_temp_dir(AIKV, &[], Readiness::Serving)]
+fn start_valkey_and_aikv() -> [ServerProcess; 2] {
+    [crate::start_program(&reference("valkey"), ""), crate::start("")]
 }
 
 #[test]
 #[ignore = "needs valkey"]
 fn rules_are_parsed_and_shown_as_in_valkey() {
-    let servers = start();
+    let servers = start_valkey_and_aikv();
     let mut admin = Pair::connect(&servers);
     for rule in RULES.split(' ') {
         admin.run(&format!("ACL SETUSER u reset db=3 (db=4) ();ACL SETUSER u {rule}"), rule);
@@ -69,7 +67,7 @@ fn rules_are_parsed_and_shown_as_in_valkey() {
 #[test]
 #[ignore = "needs valkey"]
 fn commands_are_allowed_and_denied_as_in_valkey() {
-    let servers = start();
+    let servers = start_valkey_and_aikv();
     let mut admin = Pair::connect(&servers);
     for rules in USERS {
         admin.run(&format!("ACL SETUSER u reset on nopass {rules}"), rules);

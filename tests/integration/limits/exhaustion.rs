@@ -2,7 +2,6 @@
 
 use super::{number, run};
 use crate::AIKV;
-use crate::budget::assert_error;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
 use std::process::Command;
@@ -29,7 +28,7 @@ fn script_is_stopped_only_to_save_the_process() {
         let write = "EVAL for~i=1,1e6~do~redis.call('set',i,ARGV[1])~end 0 «x»500000";
         for (count, script) in [(1, &copy(100_000)[..]), (2, write)] {
             run(client, "FLUSHALL ; SADD k «x»500000 «y»500000");
-            assert_error(&run(client, script), "request-memory-limit", script);
+            run(client, script).assert_error("request-memory-limit");
             assert_eq!(number(client, "interrupted_transactions"), count);
         }
         assert!(server.log().contains("was applied only in part"));
@@ -56,6 +55,6 @@ fn monitor_that_never_reads_is_disconnected_before_memory_runs_out() {
 #[test]
 fn more_references_to_a_value_than_can_be_counted_are_refused() {
     with_small_machine(|_, client| {
-        assert_error(&run(client, "SET k «x»1000000 ; MGET« k»540000"), "request-", "MGET");
+        run(client, "SET k «x»1000000 ; MGET« k»540000").assert_error("request-");
     });
 }

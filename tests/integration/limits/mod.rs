@@ -5,8 +5,9 @@ mod eviction;
 mod exhaustion;
 mod slow_readers;
 
-use crate::budget::{run, start};
+use crate::budget::run;
 use crate::cold_values::number;
+use crate::start;
 use aikv_testkit::{Client, Reply, encode_request};
 
 /// Stores `count` values of `bytes` each under the keys `k1`, `k2` and so on. They hardly compress.
@@ -40,11 +41,7 @@ fn command_with_many_items_adds_all_or_none() {
         ("CF.RESERVE k 256 EXPANSION 32768", "CF.INSERT k ITEMS"),
     ] {
         let digest = run(client, &format!("FLUSHALL ; {setup} ; DEBUG DIGEST"));
-        crate::budget::assert_error(
-            &client.line(&format!("{command}{items}")),
-            "request-memory-limit",
-            command,
-        );
+        client.line(&format!("{command}{items}")).assert_error("request-memory-limit");
         assert_eq!(client.line("DEBUG DIGEST"), digest, "{command}");
     }
 }
@@ -62,7 +59,7 @@ fn deleted_fields_of_a_long_key_are_propagated_without_repeating_it() {
 
 #[test]
 fn replica_reads_the_tier_ahead_of_a_long_transaction() {
-    let primary = start("--repl-diskless-sync-delay 0");
+    let primary = start("");
     let replica =
         start(&format!("--maxmemory 8mb --tier-max-size 64mb --replicaof 127.0.0.1 {}", primary.port));
     let (client, reader) = (&mut primary.connect(), &mut replica.connect());

@@ -5,7 +5,7 @@ mod model;
 use super::harness::{Cluster, call, text};
 use crate::AIKV;
 use crate::search_files::{assert_indexes, create_indexes};
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
+use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
 use std::process::Command;
 
 const DOCUMENTS: usize = 60;
@@ -32,7 +32,7 @@ const QUERIES: &[&str] = &[
 const HYBRID: &str = "FT.HYBRID,idx,SEARCH,word,SCORER,DISMAX,VSIM,@v,$v,KNN,2,K,3,\
     COMBINE,RRF,2,WINDOW,4,LOAD,1,@n,SORTBY,2,@n,ASC,PARAMS,2,v,aa!A";
 
-fn start(shards: usize, nodes: usize) -> Cluster {
+fn start_cluster(shards: usize, nodes: usize) -> Cluster {
     let cluster = Cluster::start(nodes, &["--cluster-enabled", "yes"]);
     cluster.meet();
     cluster.assign_slots(shards);
@@ -43,18 +43,13 @@ fn query(client: &mut Client, line: &str) -> Reply {
     client.call(&line.split(',').map(str::as_bytes).collect::<Vec<_>>())
 }
 
-#[track_caller]
-fn assert_error(reply: Reply, part: &str) {
-    assert!(matches!(&reply, Reply::Error(error) if error.contains(part)), "{reply:?} lacks {part:?}");
-}
-
 fn key(n: usize) -> String {
     if n.is_multiple_of(3) { format!("doc:{{bar}}{n}") } else { format!("doc:{n}") }
 }
 
 /// Writes the documents, and returns a standalone server that has them too.
 fn fill(cluster: &Cluster) -> ServerProcess {
-    let reference = ServerProcess::start_in_temp_dir(AIKV, &["--save", ""], Readiness::Serving);
+    let reference = crate::start("");
     let mut standalone = reference.connect();
     let mut clients: Vec<Client> = cluster.nodes.iter().map(ServerProcess::connect).collect();
     standalone.line(CREATE);
@@ -107,8 +102,8 @@ fn cluster_without_indexing_changes_definitions_and_builds_them_later() {
     cluster.run_ok(0, CREATE);
     cluster.run_ok(0, "FT.CREATE other SCHEMA n NUMERIC");
     let reference = fill(&cluster);
-    assert_error(cluster.run(0, "FT.SEARCH idx *"), "search-indexing");
-    assert_error(cluster.run(0, "FT.DROPINDEX other DD"), "search-indexing");
+    cluster.run(0, "FT.SEARCH idx *").assert_error("search-indexing");
+    cluster.run(0, "FT.DROPINDEX other DD").assert_error("search-indexing");
     cluster.run_ok(1, "FT.DROPINDEX other");
     for node in 0..2 {
         cluster.run_ok(node, "CONFIG SET search-indexing yes");
@@ -118,7 +113,7 @@ fn cluster_without_indexing_changes_definitions_and_builds_them_later() {
 
 #[test]
 fn every_node_queries_all_shards() {
-    let cluster = start(2, 3);
+    let cluster = start_cluster(2, 3);
     let reference = fill(&cluster);
     cluster.run_ok(1, CREATE);
     for node in &cluster.nodes {
@@ -139,16 +134,16 @@ fn every_node_queries_all_shards() {
     let [_, Reply::Int(cursor)] = first[..] else { panic!("{first:?}") };
     let Reply::Array(rest) = client.line(&format!("FT.CURSOR READ idx {cursor}")) else { panic!("a cursor") };
     assert!(matches!(&rest[..], [Reply::Array(rows), _] if rows.len() == 1 + DOCUMENTS - 50), "{rest:?}");
-    assert_error(client.line("FT.TAGVALS idx tag"), "not supported in a sharded cluster");
-    assert_error(client.line("FT.CREATE other TEMPORARY 5 SCHEMA n NUMERIC"), "not supported");
+    client.line("FT.TAGVALS idx tag").assert_error("not supported in a sharded cluster");
+    client.line("FT.CREATE other TEMPORARY 5 SCHEMA n NUMERIC").assert_error("not supported");
     let script = b"return redis.call('FT.SEARCH', 'idx', '*')";
-    assert_error(client.call(&[b"EVAL", script, b"0"]), "inside a transaction or script");
+    client.call(&[b"EVAL", script, b"0"]).assert_error("inside a transaction or script");
     client.line("MULTI");
-    assert_error(client.line("FT.SEARCH idx *"), "inside a transaction or script");
+    client.line("FT.SEARCH idx *").assert_error("inside a transaction or script");
     client.line("DISCARD");
 
     assert_eq!(cluster.run(0, "CLUSTER DELSLOTS 1"), Reply::Text("OK".into()));
-    assert_error(cluster.run(0, "FT.SEARCH idx *"), "slot 1 is not served");
+    cluster.run(0, "FT.SEARCH idx *").assert_error("slot 1 is not served");
 }
 
 #[test]
@@ -157,14 +152,13 @@ fn definitions_belong_to_the_whole_cluster() {
     let late = cluster.nodes.pop().expect("three nodes");
     cluster.meet();
     cluster.assign_slots(2);
-    let source =
-        ServerProcess::start_in_temp_dir(AIKV, &["--repl-diskless-sync-delay", "0"], Readiness::Serving);
+    let source = crate::start("");
     create_indexes(&mut source.connect());
     let [from, to] = [&source, &cluster.nodes[0]].map(|server| format!("127.0.0.1:{}", server.port));
     let output = Command::new(AIKV).args(["--import", &from, "--to", &to]).output();
     assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
     assert_indexes(&mut cluster.nodes[1].connect());
-    assert_error(cluster.run(1, "FT.CREATE books SCHEMA n NUMERIC"), "Index already exists");
+    cluster.run(1, "FT.CREATE books SCHEMA n NUMERIC").assert_error("Index already exists");
 
     // Concurrent changes from different nodes are all applied.
     let mut clients = [0, 1].map(|index| cluster.nodes[index].connect());
@@ -181,7 +175,7 @@ fn definitions_belong_to_the_whole_cluster() {
     assert_indexes(&mut late.connect());
 
     cluster.run_ok(1, "FT.DROPINDEX books DD");
-    assert_error(late.connect().line("FT.SEARCH shelf *"), "SEARCH_INDEX_NOT_FOUND");
+    late.connect().line("FT.SEARCH shelf *").assert_error("SEARCH_INDEX_NOT_FOUND");
     let mut keys = [0, 1].map(|index| cluster.run(index, "KEYS book:*"));
     keys.sort_by_key(|keys| *keys == Reply::Array(Vec::new()));
     assert_eq!(keys, [Reply::Array(vec![Reply::Text("book:3".into())]), Reply::Array(Vec::new())]);
@@ -194,7 +188,7 @@ fn definitions_belong_to_the_whole_cluster() {
 
 #[test]
 fn documents_count_once_while_slots_move() {
-    let cluster = start(2, 2);
+    let cluster = start_cluster(2, 2);
     cluster.run_ok(0, CREATE);
     let reference = fill(&cluster);
     let names = [0, 1].map(|index| text(cluster.run(index, "CLUSTER MYID")));

@@ -1,6 +1,6 @@
 //! Users and databases in the replicated state: the log, snapshots and restarts.
 
-use super::{ServiceCluster, assert_error, ok};
+use super::{ServiceCluster, ok};
 use crate::AIKV;
 use aikv_testkit::{Reply, ServerProcess, wait_until};
 use std::path::Path;
@@ -81,7 +81,7 @@ fn users_and_selected_database_survive_failover_snapshot_restart_and_an_empty_di
     }
     let mut client = service.connect(0);
     assert_eq!(client.line(&format!("EVALSHA {sha} 0")), Reply::Text("hashtable".into()));
-    assert_error(client.line("AUTH revoked any"), "WRONGPASS");
+    client.line("AUTH revoked any").assert_error("WRONGPASS");
     assert_eq!(client.line(&format!("AUTH app {PASSWORD}")), ok());
 }
 
@@ -132,7 +132,7 @@ fn requirepass_of_a_new_leader_does_not_describe_the_replicated_password() {
     let follower = (leader + 1) % 3;
     let mut client = service.connect(follower);
     assert_eq!((client.line(&format!("AUTH {PASSWORD}")), client.line("ACL LOAD")), (ok(), ok()));
-    assert_error(service.connect(follower).line("GET key"), "NOAUTH");
+    service.connect(follower).line("GET key").assert_error("NOAUTH");
     assert_eq!(client.call(&[b"CONFIG", b"SET", b"requirepass", b""]), ok());
     assert_eq!(service.connect(follower).line("SET key value"), ok());
 }
@@ -156,13 +156,13 @@ fn restart_does_not_bring_back_a_revoked_password() {
     // The node has missed the second change, and cannot catch up on its own.
     service.restart(node, &[]);
     let mut session = service.cluster.nodes[node].connect();
-    assert_error(session.line("AUTH revoked any"), "WRONGPASS");
+    session.line("AUTH revoked any").assert_error("WRONGPASS");
     assert_eq!(session.line("AUTH kept any"), ok());
     for index in &[leader, other] {
         service.restart(*index, &[]);
     }
     wait_until("the end of the session", || session.try_call(&[b"PING"]).is_none());
-    assert_error(service.cluster.run(node, "AUTH kept any"), "WRONGPASS");
+    service.cluster.run(node, "AUTH kept any").assert_error("WRONGPASS");
 }
 
 #[test]
@@ -185,13 +185,13 @@ fn password_from_the_environment_replaces_those_replicated_before_the_start() {
     let copy = dir.join("cluster/users");
     wait_until("the copy", || std::fs::read_to_string(&copy).is_ok_and(|text| text.contains("marker")));
     let mut session = service.cluster.nodes[node].connect();
-    assert_error(session.line("AUTH replicated"), "WRONGPASS");
+    session.line("AUTH replicated").assert_error("WRONGPASS");
     assert_eq!(session.line("AUTH external"), ok());
-    assert_error(session.line("KEYS *"), "NOPERM");
+    session.line("KEYS *").assert_error("NOPERM");
 
     assert_eq!(client.line("ACL SETUSER default resetpass >later"), ok());
     wait_for_reply(&service, node, "AUTH later", &ok());
-    assert_error(service.cluster.run(node, "AUTH external"), "WRONGPASS");
+    service.cluster.run(node, "AUTH external").assert_error("WRONGPASS");
 }
 
 #[test]

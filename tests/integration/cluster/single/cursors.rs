@@ -55,7 +55,7 @@ fn cursors_and_client_ids_of_the_previous_leader_do_no_harm() {
 
 #[test]
 fn scan_of_a_key_that_is_replaced_before_each_call_ends_with_all_elements() {
-    let server = crate::budget::start("");
+    let server = crate::start("");
     let client = &mut server.connect();
     client.line(&(0..ELEMENTS).fold("SADD source".to_owned(), |line, number| format!("{line} e{number}")));
     let mut scan = Scan { command: "SSCAN copy", cursor: "0".to_owned(), seen: BTreeSet::new() };

@@ -174,7 +174,7 @@ fn leader_without_room_for_new_data_stays_in_rotation() {
         wait_until("the checks", || {
             ["/readyz", "/health?role=primary"].into_iter().all(|path| get(path).contains(" 200 "))
         });
-        super::assert_error(service.connect(0).line("SET other value"), reason);
+        service.connect(0).line("SET other value").assert_error(reason);
         assert_eq!(service.connect(0).line("DEL key"), Reply::Int(1));
         set("0");
     }

@@ -1,7 +1,7 @@
 //! The sessions of the service port across planned leader changes, and on a node that stops.
 
 use super::failover::StopOnDrop;
-use super::{ServiceCluster, assert_error, ok};
+use super::{ServiceCluster, ok};
 use crate::AIKV;
 use aikv_sys::util::rng::{Rng, test_seed, test_size};
 use aikv_testkit::port::free_port;
@@ -14,7 +14,7 @@ use std::time::Duration;
 const INVALIDATE_ALL: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
 
 /// Starts a cluster that does not mistake a busy machine for a failure. One node uses I/O threads.
-fn start(args: &str) -> ServiceCluster {
+fn start_service(args: &str) -> ServiceCluster {
     ServiceCluster::start_with(|index| {
         let line = format!("--cluster-election-timeout 1200 --io-threads {} {args}", 1 + index % 2);
         line.split_whitespace().map(str::to_owned).collect()
@@ -83,7 +83,7 @@ impl Sessions {
         assert!(format!("{:?}", self.stream_reader.read()).contains("7-7"));
         self.stream_reader.assert_receives("+PONG\r\n");
         self.subscriber.assert_receives("*4\r\n$8\r\npmessage\r\n$2\r\nn*\r\n$4\r\nnews\r\n$1\r\nx\r\n");
-        assert_error(self.subscriber.line("GET key"), "only (P|S)SUBSCRIBE");
+        self.subscriber.line("GET key").assert_error("only (P|S)SUBSCRIBE");
         self.tracker.assert_receives(&INVALIDATE_ALL.repeat(handovers));
         self.tracker.assert_receives(">2\r\n$10\r\ninvalidate\r\n*1\r\n$6\r\ncached\r\n");
         assert!(format!("{:?}", self.redirect_target.read()).contains("__redis__:invalidate"));
@@ -92,7 +92,7 @@ impl Sessions {
 
 #[test]
 fn every_kind_of_session_survives_a_round_of_handovers() {
-    let (service, nodes) = (start(""), [0, 1, 2]);
+    let (service, nodes) = (start_service(""), [0, 1, 2]);
     let mut operator = service.connect(0);
     let mut sessions = nodes.map(|node| Sessions::open(&service, node));
     wait_until("the blocked clients", || operator.info("blocked_clients") == nodes.len().to_string());
@@ -112,7 +112,7 @@ fn every_kind_of_session_survives_a_round_of_handovers() {
 
 #[test]
 fn moved_session_stays_limited_to_its_databases() {
-    let service = start("");
+    let service = start_service("");
     assert_eq!(service.connect(0).line("ACL SETUSER app on nopass +@all ~* db=1"), ok());
     let has_user = |node| service.connect(node).line("AUTH app x") == ok();
     wait_until("the user", || (0..3).all(has_user));
@@ -121,13 +121,13 @@ fn moved_session_stays_limited_to_its_databases() {
     for client in &mut clients {
         assert_eq!(client.line("GET key").text(), "QUEUED");
         assert_eq!(client.line("EXEC"), Reply::Array(vec![ok(), Reply::Nil]));
-        assert_error(client.line("SELECT 0"), "NOPERM");
+        client.line("SELECT 0").assert_error("NOPERM");
     }
 }
 
 #[test]
 fn large_transaction_moves_and_closes_no_other_connection() {
-    let service = start("");
+    let service = start_service("");
     // The timeout limits the handover, in which a debug build on a busy machine encodes for seconds.
     service.cluster.run_ok(0, "CONFIG SET cluster-election-timeout 30000");
     let is_raised = |node| service.info(node, "raft_election_timeout_seconds") == "30";
@@ -144,7 +144,7 @@ fn large_transaction_moves_and_closes_no_other_connection() {
 
 #[test]
 fn sessions_that_cannot_move_are_closed_and_counted() {
-    let service = start("");
+    let service = start_service("");
     let old = service.leader(&[0, 1, 2]);
     let (new, relay) = ((old + 1) % 3, (old + 2) % 3);
     service.cluster.run_ok(old, "ACL SETUSER missing on nopass +@all");
@@ -169,7 +169,7 @@ fn sessions_that_cannot_move_are_closed_and_counted() {
 #[test]
 fn sessions_that_are_too_large_to_move_get_their_replies_however_late_they_read() {
     const READS: usize = 48;
-    let service = start("--maxmemory 64mb");
+    let service = start_service("--maxmemory 64mb");
     let (old, value) = (service.leader(&[0, 1, 2]), "x".repeat(1 << 20));
     let mut operator = session(&service, old, &[&format!("SET big {value}")]);
     let mut clients = [old, (old + 2) % 3].map(|node| service.connect(node));
@@ -189,7 +189,7 @@ fn sessions_that_are_too_large_to_move_get_their_replies_however_late_they_read(
 
 #[test]
 fn unauthenticated_client_stays_unauthenticated() {
-    let service = start("");
+    let service = start_service("");
     let mut clients = [0, 1, 2].map(|node| service.connect(node));
     let next = &service.cluster.nodes[(service.leader(&[0, 1, 2]) + 1) % 3];
     assert_eq!(clients[0].line("CONFIG SET requirepass secret"), ok());
@@ -200,7 +200,7 @@ fn unauthenticated_client_stays_unauthenticated() {
     wait_until("the handover", || operator.info("service_connections_moved") == "6");
     for (client, stranger) in clients.iter_mut().zip(&mut strangers) {
         assert_eq!(client.line("GET key"), Reply::Nil);
-        assert_error(stranger.line("GET key"), "NOAUTH");
+        stranger.line("GET key").assert_error("NOAUTH");
     }
 }
 
@@ -394,7 +394,7 @@ fn change_leaders(service: &mut ServiceCluster, run: &Run, rng: &mut Rng) {
 
 #[test]
 fn random_sessions_get_the_replies_of_a_standalone_server_or_are_closed_by_a_crash() {
-    let (mut service, seed, run) = (start(""), test_seed(), &Run::default());
+    let (mut service, seed, run) = (start_service(""), test_seed(), &Run::default());
     let standalone = &ServerProcess::start_in_temp_dir(AIKV, &[], Readiness::Logged);
     for mut client in [service.connect(0), standalone.connect()] {
         assert_eq!(client.line("ACL SETUSER limited on >word ~own* &* +@all"), ok());

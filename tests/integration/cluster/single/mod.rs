@@ -28,11 +28,6 @@ pub fn ok() -> Reply {
     Reply::Text("OK".into())
 }
 
-#[track_caller]
-pub fn assert_error(reply: Reply, part: &str) {
-    assert!(matches!(&reply, Reply::Error(error) if error.contains(part)), "{reply:?} lacks {part:?}");
-}
-
 impl ServiceCluster {
     /// Starts three nodes that create a cluster through `cluster-seeds`.
     pub fn start(args: &[&str]) -> ServiceCluster {

@@ -1,6 +1,6 @@
 //! Settings and commands that contradict the mode of a cluster.
 
-use super::{Cluster, ServiceCluster, assert_error, text};
+use super::{Cluster, ServiceCluster, text};
 use crate::AIKV;
 use aikv_testkit::Reply;
 use std::path::Path;
@@ -37,29 +37,26 @@ fn single_mode_refuses_second_shard_resharding_and_other_modes() {
     service.add_node(vec!["--databases".into(), "4".into()]);
     let cluster = &service.cluster;
     let meet = |port: u16| format!("CLUSTER MEET 127.0.0.1 {port}");
-    assert_error(cluster.run(0, "CLUSTER ADDSLOTSRANGE 0 100"), "one shard owns all slots");
+    cluster.run(0, "CLUSTER ADDSLOTSRANGE 0 100").assert_error("one shard owns all slots");
     assert_eq!(service.info(0, "service_state"), "waiting");
     for index in &[0, 2] {
         cluster.run_ok(*index, "CLUSTER ADDSLOTSRANGE 0 16383");
     }
     cluster.run_ok(1, &meet(cluster.nodes[0].port));
-    assert_error(cluster.run(1, "CLUSTER ADDSLOTSRANGE 0 16383"), "one shard owns all slots");
+    cluster.run(1, "CLUSTER ADDSLOTSRANGE 0 16383").assert_error("one shard owns all slots");
     let other = text(cluster.run(1, "CLUSTER MYID"));
     for line in ["DELSLOTS 1", "FLUSHSLOTS", "SETSLOT 1 NODE ID", "MIGRATESLOTS SLOTSRANGE 1 2 NODE ID"] {
-        assert_error(
-            cluster.run(0, &format!("CLUSTER {}", line.replace("ID", &other))),
-            "one shard owns all",
-        );
+        cluster.run(0, &format!("CLUSTER {}", line.replace("ID", &other))).assert_error("one shard owns all");
     }
-    assert_error(cluster.run(0, "CLUSTER COUNTKEYSINSLOT 1"), "not stored by slot");
-    assert_error(cluster.run(0, &meet(cluster.nodes[2].port)), "only an empty node can join");
-    assert_error(cluster.run(0, &meet(cluster.nodes[3].port)), "with databases 4");
+    cluster.run(0, "CLUSTER COUNTKEYSINSLOT 1").assert_error("not stored by slot");
+    cluster.run(0, &meet(cluster.nodes[2].port)).assert_error("only an empty node can join");
+    cluster.run(0, &meet(cluster.nodes[3].port)).assert_error("with databases 4");
     let (sharded, standalone) = (Cluster::start(1, &["--cluster-enabled", "yes"]), Cluster::start(1, &[]));
     for (other, reason) in
         [(&sharded, "cluster-mode sharded"), (&standalone, "a standalone server cannot join")]
     {
-        assert_error(cluster.run(0, &meet(other.nodes[0].port)), reason);
-        assert_error(other.run(0, &meet(cluster.nodes[0].port)), reason);
+        cluster.run(0, &meet(other.nodes[0].port)).assert_error(reason);
+        other.run(0, &meet(cluster.nodes[0].port)).assert_error(reason);
     }
     assert_eq!(standalone.nodes[0].connect().info("cluster_enabled"), "0");
 }
@@ -70,7 +67,7 @@ fn directory_of_another_mode_is_refused_and_keeps_its_data() {
     service.add_node(Vec::new());
     service.cluster.run_ok(0, "CLUSTER ADDSLOTSRANGE 0 16383");
     service.connect(0).assert_reply(b"SELECT 9\r\nSET key value\r\n", "+OK\r\n+OK\r\n");
-    assert_error(service.cluster.run(0, "CLUSTER RESET"), "containing keys");
+    service.cluster.run(0, "CLUSTER RESET").assert_error("containing keys");
     let mut sharded = Cluster::start(1, &["--cluster-enabled", "yes"]);
     sharded.assign_slots(1);
     for cluster in &mut [&mut service.cluster, &mut sharded] {

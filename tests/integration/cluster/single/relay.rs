@@ -1,6 +1,6 @@
 //! The service port while the leader stays the same.
 
-use super::{ServiceCluster, assert_error, ok, text};
+use super::{ServiceCluster, ok, text};
 use aikv_sys::util::digest::hmac_sha256_hex;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Client, Reply, ServerProcess, encode_request, http_get, wait_until};
@@ -18,7 +18,7 @@ fn check_identity(client: &mut Client) {
     assert!(["standalone", "master"].iter().all(|word| hello.contains(&Reply::Text((*word).into()))));
     assert!(matches!(client.line("ROLE"), Reply::Array(role) if role[0] == Reply::Text("master".into())));
     for line in ["CLUSTER SLOTS", "CLUSTER RESET", "READONLY"] {
-        assert_error(client.line(line), "cluster support disabled");
+        client.line(line).assert_error("cluster support disabled");
     }
     let address = client.stream().local_addr().expect("a connected socket");
     assert!(text(client.line("CLIENT INFO")).contains(&format!(" addr={address} ")));
@@ -65,10 +65,9 @@ fn every_service_port_acts_as_one_standalone_server() {
     assert_eq!(blocked.read(), Some(strings(&["jobs", "1"])));
     // The node's own port reaches the node itself.
     assert_eq!(["role", "service_state"].map(|field| service.info(first, field)), ["slave", "relaying"]);
-    assert_error(
-        cluster.run(first, "MGET a b"),
-        &format!("MOVED 15495 127.0.0.1:{}", cluster.nodes[leader].port),
-    );
+    cluster
+        .run(first, "MGET a b")
+        .assert_error(&format!("MOVED 15495 127.0.0.1:{}", cluster.nodes[leader].port));
     assert_eq!(cluster.run(leader, "MGET a b"), Reply::Array(vec![Reply::Nil, Reply::Nil]));
 }
 
@@ -233,7 +232,7 @@ fn leader_trusts_the_preamble_of_an_authenticated_node_and_never_its_socket() {
     assert!(connect(remote).read_until_closed().starts_with("-DENIED"));
     service.cluster.run_ok(leader, "CONFIG SET protected-mode no");
     let mut client = connect(remote);
-    assert_error(client.line("DEBUG SLEEP 0"), "DEBUG command not allowed");
+    client.line("DEBUG SLEEP 0").assert_error("DEBUG command not allowed");
     // The relaying node is not running, so the leader does not wait for TCP to notice.
     assert_eq!(client.try_call(&[b"BLPOP", b"jobs", b"0"]), None);
 }

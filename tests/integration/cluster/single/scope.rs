@@ -1,6 +1,6 @@
 //! Administration through the service port: replicated options and scripts, refused commands, and backups.
 
-use super::{ServiceCluster, assert_error, ok};
+use super::{ServiceCluster, ok};
 use crate::cluster::harness::text;
 use aikv_testkit::{Client, Reply, wait_until};
 
@@ -23,9 +23,9 @@ fn options_and_scripts_survive_a_failover_and_a_restart() {
     for line in
         ["SAVE", "BGSAVE", "LASTSAVE", "SHUTDOWN", "CONFIG REWRITE", "DEBUG PANIC", "CONFIG SET hz 5 port 1"]
     {
-        assert_error(client.line(line), "node's own port");
+        client.line(line).assert_error("node's own port");
     }
-    assert_error(client.line("CONFIG UNSET maxmemory port"), "'port' is not");
+    client.line("CONFIG UNSET maxmemory port").assert_error("'port' is not");
     let sha = text(client.line("SCRIPT LOAD return(7)"));
     service.cluster.nodes[leader].kill();
     let mut client = service.connect(service.leader(&[(leader + 1) % 3, (leader + 2) % 3]));

@@ -6,7 +6,7 @@
 
 use super::generator::{Generator, Request, Timeouts};
 use super::snapshot::{Activity, DATABASES, Inspector, assert_equal, call};
-use super::{PRIMARY_OPTIONS, assert_no_replay_errors, commands_with, run_ok, start};
+use super::{PRIMARY_OPTIONS, assert_no_replay_errors, commands_with, run_ok, start_with_aof};
 use aikv_config::Config;
 use aikv_db::command::spec::Flags;
 use aikv_db::value::{EncodingLimits, Entry, ListpackValue, ValueType, digest::value_digest, hash};
@@ -132,7 +132,8 @@ fn populate(client: &mut Client, generator: &mut Generator, round: usize) {
 }
 
 fn fuzz(rounds: usize) {
-    let (server, target) = (start(&format!("{PRIMARY_OPTIONS} --snapshot-method thread")), start(""));
+    let (server, target) =
+        (start_with_aof(&format!("{PRIMARY_OPTIONS} --snapshot-method thread")), start_with_aof(""));
     let (mut client, inspector) = (server.connect(), Inspector::new());
     let mut generator = Generator::new(test_seed(), target.port);
     let writes = commands_with(Flags::WRITE | Flags::MAY_REPLICATE);
@@ -201,7 +202,7 @@ const BARRIER_CASES: &[(&str, &str, usize)] = &[
 
 #[test]
 fn oracle_fails_without_any_one_barrier() {
-    let server = start("--snapshot-method thread --hz 100");
+    let server = start_with_aof("--snapshot-method thread --hz 100");
     let mut client = server.connect();
     for (barrier, command, keys) in BARRIER_CASES {
         for skipped in ["none", barrier] {
@@ -221,7 +222,7 @@ fn oracle_fails_without_any_one_barrier() {
 
 #[test]
 fn snapshot_follows_swapped_moved_and_flushed_keys() {
-    let server = start("--snapshot-method thread");
+    let server = start_with_aof("--snapshot-method thread");
     let mut client = server.connect();
     for line in ["SELECT 1", "DEBUG POPULATE 200 one", "SELECT 0", "DEBUG POPULATE 200 zero"] {
         run_ok(&mut client, line);

@@ -15,11 +15,10 @@ mod linked;
 mod oracle;
 mod snapshot;
 
-use crate::AIKV;
 use aikv::testing::server::command_table;
 use aikv_db::command::spec::{Flags, Spec};
 use aikv_sys::util::rng::{test_seed, test_size};
-use aikv_testkit::{Client, Readiness, Reply, ServerProcess, encode_request, wait_until};
+use aikv_testkit::{Client, Reply, ServerProcess, encode_request, wait_until};
 use generator::{Generator, Request, Timeouts};
 use snapshot::{Activity, DATABASES, Inspector, Snapshot, Value, assert_equal, call};
 use std::collections::BTreeSet;
@@ -36,8 +35,8 @@ const MAX_EXTRA_BATCHES: usize = 50;
 /// Write commands that a standalone server cannot run, or that do not concern the dataset.
 const EXCLUDED: &[&str] = &["cluster|flushslot", "cluster|trimslots", "backup|record"];
 
-const COMMON_OPTIONS: &str = "--enable-debug-command yes --appendonly yes \
-    --appendfsync no --auto-aof-rewrite-percentage 0 --repl-diskless-sync-delay 0 --repl-ping-replica-period 9999 \
+const COMMON_OPTIONS: &str = "--appendonly yes \
+    --appendfsync no --auto-aof-rewrite-percentage 0 --repl-ping-replica-period 9999 \
     --proto-max-bulk-len 1mb --stream-idmp-duration 86400";
 /// These options make the primary leave its compact encodings earlier than the replica, which checks that no
 /// result depends on the encoding. They also give the primary different defaults for Bloom and cuckoo
@@ -47,10 +46,8 @@ const PRIMARY_OPTIONS: &str = "--hash-max-listpack-entries 4 --set-max-listpack-
     --stream-node-max-entries 3 --bf-error-rate 0.1 --bf-initial-size 3 --bf-expansion-factor 1 \
     --cf-initial-size 8 --cf-bucket-size 1 --cf-max-iterations 3 --cf-expansion-factor 2 --cf-max-expansions 6";
 
-fn start(options: &str) -> ServerProcess {
-    let options = format!("{COMMON_OPTIONS} {options}");
-    let args: Vec<&str> = options.split_whitespace().chain(["--bind", "127.0.0.1", "--save", ""]).collect();
-    ServerProcess::start_in_temp_dir(AIKV, &args, Readiness::Serving)
+fn start_with_aof(options: &str) -> ServerProcess {
+    crate::start(&format!("{COMMON_OPTIONS} {options}"))
 }
 
 #[track_caller]
@@ -92,8 +89,8 @@ struct Run {
 
 impl Run {
     fn new(seed: u64, writes: &[&'static Spec]) -> Run {
-        let (primary, target) = (start(PRIMARY_OPTIONS), start(""));
-        let replica = start(&format!("--replicaof 127.0.0.1 {}", primary.port));
+        let (primary, target) = (start_with_aof(PRIMARY_OPTIONS), start_with_aof(""));
+        let replica = start_with_aof(&format!("--replicaof 127.0.0.1 {}", primary.port));
         let mut run = Run {
             client: primary.connect(),
             reader: replica.connect(),

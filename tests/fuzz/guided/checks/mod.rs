@@ -1,5 +1,5 @@
 //! The checks of the coverage-guided fuzz targets. Each takes arbitrary bytes, and panics on a defect.
-//! `tests/fuzz_rdb.rs` generates their seed corpus and runs them on it.
+//! `tests/fuzz/rdb.rs` generates their seed corpus and runs them on it.
 
 mod collections;
 

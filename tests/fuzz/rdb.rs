@@ -3,7 +3,7 @@
 //! `AIKV_SEED` to repeat a run and `AIKV_ROUNDS` to change its length. For the long run, use `cargo test
 //! --test fuzz_rdb -- --ignored`.
 
-#[path = "fuzz/checks/mod.rs"]
+#[path = "guided/checks/mod.rs"]
 mod checks;
 
 use aikv_collections::hash::seed_hashes;
@@ -392,7 +392,7 @@ fn guided_fuzz_targets_pass_on_their_seeds() {
         checks::jsonpath,
         second_args(b"JSON.").map(|path| [&path, DOCUMENT].join(&b'\n')),
     );
-    let indexes = include_bytes!("fixtures/search-indexes-redis-stack.rdb").to_vec();
+    let indexes = include_bytes!("../fixtures/search-indexes-redis-stack.rdb").to_vec();
     seed_target(
         "rdb",
         checks::rdb,

@@ -2,7 +2,7 @@
 //! sends what this replica cannot apply.
 
 use super::snapshot::{Value, call};
-use super::{rewrite_aof, run_ok, start};
+use super::{rewrite_aof, run_ok, start_with_aof};
 use crate::AIKV;
 use aikv_sys::util::checksum::Crc64;
 use aikv_testkit::port::free_port;
@@ -50,7 +50,7 @@ impl ScriptedPrimary {
     fn start(options: &str, rdb: &[u8]) -> ScriptedPrimary {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
         let port = listener.local_addr().expect("the listener has an address").port();
-        let replica = start(&format!("--replicaof 127.0.0.1 {port} {options}"));
+        let replica = start_with_aof(&format!("--replicaof 127.0.0.1 {port} {options}"));
         let stream = listener.accept().expect("the replica connects").0;
         stream.set_read_timeout(Some(aikv_testkit::TEST_TIMEOUT)).expect("set a timeout");
         let mut link = Client::new(stream);
@@ -155,7 +155,8 @@ fn internal_search_commands_of_redis_are_applied() {
 
 #[test]
 fn skipped_writes_are_reported_until_a_full_resync() {
-    let (primary, dir, web) = (start(""), tempfile::tempdir().expect("create a directory"), free_port());
+    let (primary, dir, web) =
+        (start_with_aof(""), tempfile::tempdir().expect("create a directory"), free_port());
     let options = format!("--appendonly yes --metrics-port {web} --replicaof 127.0.0.1 {}", primary.port);
     let start_replica = || ServerProcess::aikv(dir.path(), &options.split(' ').collect::<Vec<_>>());
     let wait_for = |path: &str, part: &str| wait_until(part, || http_get(web, path).contains(part));
@@ -240,7 +241,7 @@ fn primary_decides_which_messages_are_duplicates() {
 
 #[test]
 fn restore_accepts_only_json_that_loads_again() {
-    let server = start("");
+    let server = start_with_aof("");
     let mut client = server.connect();
     let cbor = |levels: usize, innermost: &[u8]| {
         let bytes = [&vec![0x81; levels - 1][..], innermost].concat();
@@ -260,7 +261,7 @@ fn restore_accepts_only_json_that_loads_again() {
 
 #[test]
 fn values_from_old_versions_load() {
-    let server = start("");
+    let server = start_with_aof("");
     let mut client = server.connect();
     // RedisJSON 1 stores integers with the opcode for unsigned numbers.
     let minus_one = [JSON_HEADER, b"\0\x02\x08\x02\x81", &[0xff; 8], &[0]].concat();
