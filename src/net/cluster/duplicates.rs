@@ -3,8 +3,7 @@
 //! term.
 //!
 //! A node accepts one process for each node ID. Another process can replace the accepted one only after the
-//! connections of the accepted process have closed or stopped delivering messages. See "Duplicate nodes" in
-//! `docs/design/cluster.md`.
+//! connections of the accepted process have closed or stopped delivering messages.
 
 use super::connection::{ConnState, NodeConn, ProcessId};
 use super::{FRAME_DUPLICATE, RaftThread};

@@ -1,6 +1,6 @@
 //! Generates documents and queries for the two indexes, which have the same field names.
 //!
-//! The generator avoids these differences, which `docs/compatibility.md` lists:
+//! The generator avoids these differences:
 //!
 //! - If a phrase repeats a word, RediSearch also matches a document that has the word only once.
 //! - In dialect 1, RediSearch continues a list of tags after its `}` if a `|` follows.
