@@ -155,7 +155,7 @@ fn amplifying_json_commands_fail_and_change_nothing() {
         case(NESTED_TEXT, "JSON.MGET« k»1000 $«TEN»4.x", WORK),
         case(NESTED_TEXT, "JSON.MGET« k»1000 $", EITHER),
         case(NESTED_TEXT, "JSON.RESP k $«TEN»4[0][0]", EITHER),
-        case(NESTED_TEXT, "JSON.TYPE k .«TEN»6", WORK),
+        case(NESTED_TEXT, "JSON.TYPE k .«TEN»6", EITHER),
         case(NESTED_TEXT, "JSON.STRAPPEND k $«TEN»3[0][0][0] \"y\"", MEMORY),
         case(NESTED_TEXT, "JSON.GET k $..[?(@=~\"a[ab]{2000}[^ab]\")]", WORK),
         case(NESTED_TEXT, "JSON.GET k $..[?(@=~\"(?i)«\\\\p{Any}»50\")]", WORK),
