@@ -201,9 +201,10 @@ fn json_commands_match_redisjson() {
         let (theirs, ours) =
             ((redis.call(&args), redis.call(&get_all)), (aikv.call(&args), aikv.call(&get_all)));
         differ = theirs != ours;
-        // RedisJSON gives null for a path that it cannot parse in JSON.MGET, and omits it in JSON.GET.
+        // Several reads of RedisJSON give null for a path that cannot be parsed, or omit that path.
+        let hiding: [&[u8]; 5] = [b"JSON.MGET", b"JSON.GET", b"JSON.TYPE", b"JSON.OBJLEN", b"JSON.OBJKEYS"];
         let is_hidden_error = ours.0.starts_with(b"-Error occurred on position")
-            && (args[0] == b"JSON.MGET" || (args[0] == b"JSON.GET" && args.len() > 3))
+            && hiding.iter().any(|name| args[0] == *name)
             && theirs.1 == ours.1;
         if differ && !is_hidden_error && !is_known_del_bug(&args, &theirs.0, &ours.0) {
             let text = |(reply, all): &(Vec<u8>, Vec<u8>)| {

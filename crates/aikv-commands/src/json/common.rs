@@ -18,6 +18,10 @@ use std::collections::HashMap;
 const OTHER_TYPE: CmdError = CmdError::new("Existing key has wrong Redis type");
 pub(super) const NO_KEY: CmdError =
     CmdError::new("ERR could not perform this operation on a key that doesn't exist");
+pub(super) const NEWER_OPERATOR: CmdError = CmdError::new(
+    "ERR JSONPath arithmetic and the ~ operator are not supported. \
+     If the sign is part of a name, write ['name']",
+);
 const NO_UTF8: CmdError = CmdError::new("Couldn't parse as UTF-8 string");
 const TOO_DEEP: CmdError = CmdError::new("ERR recursion limit exceeded");
 
@@ -67,6 +71,26 @@ impl<'a> PathArg<'a> {
 
     pub(crate) fn compile(&self) -> Result<JsonPath, CmdError> {
         Ok(JsonPath::parse(&self.path)?)
+    }
+
+    /// Like [`PathArg::compile`], but refuses a path that seems to use an operator of Redis 8.10. Such a path
+    /// is also valid in Redis 8.8, where the sign is part of a name, so it is accepted if it matches.
+    pub(super) fn compile_for(&self, document: &Node, budget: &Budget) -> Result<JsonPath, CmdError> {
+        let path = self.compile()?;
+        if path.has_newer_operator() && path.select(document, budget)?.is_empty() {
+            return Err(NEWER_OPERATOR);
+        }
+        Ok(path)
+    }
+
+    /// Like [`PathArg::compile_for`], except that a write from the AOF or the primary is never refused.
+    pub(super) fn compile_for_write(
+        &self,
+        document: &Node,
+        budget: &Budget,
+        is_applying: bool,
+    ) -> Result<JsonPath, CmdError> {
+        if is_applying { self.compile() } else { self.compile_for(document, budget) }
     }
 
     /// Returns the "does not exist" error, quoting the JSONPath form of the path.

@@ -29,7 +29,8 @@ fn modify_matches<T>(
     let key = ctx.key(1);
     let mut entry = ctx.ks.write(ctx.db, key);
     let document = entry.as_deref_mut().map(common::of_mut).transpose()?.ok_or(NO_KEY)?;
-    let results = modify_each(document, &path_arg.compile()?, ctx.budget, update, modify)?;
+    let path = path_arg.compile_for_write(document, ctx.budget, ctx.is_applying)?;
+    let results = modify_each(document, &path, ctx.budget, update, modify)?;
     drop(entry);
     if results.iter().any(Option::is_some) {
         ctx.ks.record_write(ctx.db, key.bytes, common::event(update.event));
@@ -290,7 +291,8 @@ fn insert(
     let entry = ctx.ks.write(ctx.db, ctx.key(1));
     let document = entry.as_deref().map(common::of).transpose()?.ok_or(NO_KEY)?;
     let outside = std::cell::Cell::new(false);
-    let locations = path_arg.compile()?.locate(document, ctx.budget, |node| {
+    let path = path_arg.compile_for_write(document, ctx.budget, ctx.is_applying)?;
+    let locations = path.locate(document, ctx.budget, |node| {
         let JsonView::Array(elements) = node.view() else { return false };
         outside.set(outside.get() || resolve_index(elements.len()).is_none());
         true

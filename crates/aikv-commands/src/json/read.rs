@@ -1,8 +1,8 @@
 //! Read-only JSON commands.
 
 use super::common::{
-    self, NO_KEY, NOT_ON_RESP2, PathArg, ReplyFormat, WRONG_FORMAT, expected, missing, missing_or, text,
-    with_code,
+    self, NEWER_OPERATOR, NO_KEY, NOT_ON_RESP2, PathArg, ReplyFormat, WRONG_FORMAT, expected, missing,
+    missing_or, text, with_code,
 };
 use aikv_db::budget::{BYTES_PER_STEP, Budget, Exceeded};
 use aikv_db::command::args::{ArgCursor, is_keyword};
@@ -36,7 +36,7 @@ fn select<'d>(
     document: &'d Node,
     budget: &Budget,
 ) -> Result<Vec<Found<'d>>, CmdError> {
-    Ok(path_arg.compile()?.select(document, budget)?)
+    Ok(path_arg.compile_for(document, budget)?.select(document, budget)?)
 }
 
 /// Returns the first match, which is the value that a legacy path refers to.
@@ -237,6 +237,7 @@ pub(super) fn mget(ctx: &mut Ctx<'_>) -> CmdResult {
         let entry = ctx.ks.read(ctx.db, ctx.key(at));
         let document = entry.as_deref().and_then(|entry| common::of(entry).ok());
         match document.map(|document| path.select(document, budget)).transpose()? {
+            Some(found) if found.is_empty() && path.has_newer_operator() => return Err(NEWER_OPERATOR),
             Some(found) if !(path_arg.legacy && found.is_empty()) => {
                 let mut out = Vec::with_capacity(64);
                 print_found(&found, path_arg.legacy, &layout, 0, &mut out);
@@ -263,9 +264,9 @@ pub(super) fn type_of(ctx: &mut Ctx<'_>) -> CmdResult {
             return Ok(());
         };
         if path_arg.legacy {
-            match first(&path_arg, document, budget) {
-                Ok(node) => reply.bulk_str(node.type_name()),
-                Err(_) => reply.null(),
+            match select(&path_arg, document, budget)?.first() {
+                Some(node) => reply.bulk_str(node.type_name()),
+                None => reply.null(),
             }
             return Ok(());
         }
@@ -356,10 +357,10 @@ pub(super) fn objlen(ctx: &mut Ctx<'_>) -> CmdResult {
         match document {
             None if path_arg.legacy => reply.null(),
             None => return Err(path_arg.missing_or("not an object")),
-            Some(document) if path_arg.legacy => match first(&path_arg, document, budget) {
-                Ok(node) if !write_reply(&node, reply) => return Err(expected("object", node.type_name())),
-                Ok(_) => {}
-                Err(_) => reply.null(),
+            Some(document) if path_arg.legacy => match select(&path_arg, document, budget)?.first() {
+                Some(node) if !write_reply(node, reply) => return Err(expected("object", node.type_name())),
+                Some(_) => {}
+                None => reply.null(),
             },
             Some(document) => reply_per_match(&select(&path_arg, document, budget)?, reply, write_reply),
         }
@@ -384,10 +385,10 @@ pub(super) fn objkeys(ctx: &mut Ctx<'_>) -> CmdResult {
         match document {
             None if path_arg.legacy => reply.null(),
             None => return Err(NO_KEY),
-            Some(document) if path_arg.legacy => match first(&path_arg, document, budget) {
-                Ok(node) if !write_reply(&node, reply) => return Err(path_arg.missing_or("not an object")),
-                Ok(_) => {}
-                Err(_) => reply.null(),
+            Some(document) if path_arg.legacy => match select(&path_arg, document, budget)?.first() {
+                Some(node) if !write_reply(node, reply) => return Err(path_arg.missing_or("not an object")),
+                Some(_) => {}
+                None => reply.null(),
             },
             Some(document) => reply_per_match(&select(&path_arg, document, budget)?, reply, write_reply),
         }

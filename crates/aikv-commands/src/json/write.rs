@@ -368,7 +368,8 @@ pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
         None => 0,
         Some(_) if path_arg.is_root() => 1,
         Some(document) => {
-            let locations = find_locations(&path_arg.compile()?, document, ctx.budget)?;
+            let path = path_arg.compile_for_write(document, ctx.budget, ctx.is_applying)?;
+            let locations = find_locations(&path, document, ctx.budget)?;
             charge_deletion(document, &locations, ctx.budget)?;
             let count = delete_at(document, locations);
             is_emptied = document.count() == 0;

@@ -25,6 +25,7 @@ const PASSES_PER_SEGMENT: usize = 3;
 #[derive(Debug)]
 pub struct JsonPath {
     pub(super) steps: Vec<Selector>,
+    pub(super) has_newer_operator: bool,
 }
 
 /// One selector of a JSONPath, which maps a node to zero or more nodes.
@@ -206,6 +207,11 @@ impl JsonPath {
     /// Fails if `text` is not a valid JSONPath.
     pub fn parse(text: &str) -> Result<JsonPath, JsonError> {
         path_parser::parse(text)
+    }
+
+    /// Returns true if Redis 8.10 could read a name in this path as an expression, as in `[?(@.x+1==2)]`.
+    pub fn has_newer_operator(&self) -> bool {
+        self.has_newer_operator
     }
 
     /// Returns the matching nodes.

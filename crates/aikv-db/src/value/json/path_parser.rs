@@ -13,10 +13,6 @@ const NESTED_MAX: usize = 8;
 const STEPS_MAX: usize = 256;
 
 const TOO_LONG: JsonError = JsonError::new("ERR the path has too many steps or nested filters");
-const NEWER_OPERATOR: JsonError = JsonError::new(
-    "ERR JSONPath arithmetic and the ~ operator are not supported. \
-     If the sign is part of a name, write ['name']",
-);
 
 /// The grammar rules that appear in error messages, in the order in which they are listed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,15 +95,12 @@ pub(super) fn parse(text: &str) -> Result<JsonPath, JsonError> {
     if parser.steps > STEPS_MAX || parser.nested > NESTED_MAX {
         return Err(TOO_LONG);
     }
-    match steps {
-        None => Err(parser.syntax_error(text)),
-        Some(_) if parser.has_newer_operator => Err(NEWER_OPERATOR),
-        Some(steps) => Ok(JsonPath { steps }),
-    }
+    let steps = steps.ok_or_else(|| parser.syntax_error(text))?;
+    Ok(JsonPath { steps, has_newer_operator: parser.has_newer_operator })
 }
 
-/// Returns true if an unquoted name, such as `x+1`, is more likely an expression of Redis 8.10. Reading it as
-/// a name would match nothing. A hyphen does not count, because names such as `line-1` are common.
+/// Returns true if an unquoted name, such as `x+1`, could be an expression of Redis 8.10. A hyphen does not
+/// count, because names such as `line-1` are common.
 fn is_expression(name: &[u8], is_in_filter: bool) -> bool {
     let is_arithmetic = |pair: &[u8]| matches!(pair, [b'+' | b'/' | b'%', b'0'..=b'9' | b'$' | b'-']);
     matches!(name, [_, .., b'~']) || (is_in_filter && name.windows(2).any(is_arithmetic))
