@@ -1,5 +1,6 @@
-//! Log lines that record who has changed the server, and who was turned away. Clients control how often these
-//! events occur, so each kind of event has its own rate limit.
+//! Log lines that record who has changed the server, and whose login failed. Clients control how often these
+//! events occur, so each kind of event has its own rate limit. The lines are warnings, so that the common
+//! `loglevel warning` does not hide them.
 
 use super::{Server, ServerCtx};
 use aikv_clients::client::{Client, ClientRole};
@@ -66,7 +67,7 @@ impl Server {
         let Some(user) = client.user().filter(|_| client.role != ClientRole::Primary) else { return };
         if self.log_rates.admit(command.spec.name, self.time.now.mono()) {
             let action = format!("{} {}", title(command.spec.name), subjects.join(" "));
-            log::info!("{} by user {} from {}", action.trim_end(), quoted_user(&user.name), client.conn.addr);
+            log::warn!("{} by user {} from {}", action.trim_end(), quoted_user(&user.name), client.conn.addr);
         }
     }
 
@@ -76,7 +77,7 @@ impl Server {
                 Some(user) => format!("user {}", quoted_user(&user.name)),
                 None => "an unknown user".to_owned(),
             };
-            log::info!("Failed login as {user} from {}", client.conn.addr);
+            log::warn!("Failed login as {user} from {}", client.conn.addr);
         }
     }
 }
