@@ -134,7 +134,8 @@ pub struct Subnet {
 impl Subnet {
     fn parse(text: &str) -> Option<Subnet> {
         let (address, bits) = text.split_once('/').map_or((text, None), |(ip, bits)| (ip, Some(bits)));
-        let address: IpAddr = address.parse().ok()?;
+        // Clients have canonical addresses, so an IPv4-mapped address would match none.
+        let address = address.parse().ok().filter(|address: &IpAddr| *address == address.to_canonical())?;
         let all_bits = if address.is_ipv4() { 32 } else { 128 };
         let prefix_bits = bits.map_or(Some(all_bits), |bits| bits.parse().ok())?;
         (prefix_bits <= all_bits).then_some(Subnet { address, prefix_bits })
