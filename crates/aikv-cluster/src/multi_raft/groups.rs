@@ -198,10 +198,10 @@ impl Groups {
     }
 
     pub(super) fn shards_mut(&mut self) -> impl Iterator<Item = &mut ShardGroup> {
-        self.others.iter_mut().chain([&mut self.data]).map(|local| {
+        for local in self.others.iter_mut().chain([&mut self.data]) {
             local.group.mark_dirty();
-            local
-        })
+        }
+        self.others.iter_mut().chain([&mut self.data])
     }
 
     /// Returns all members except the next metadata member.
