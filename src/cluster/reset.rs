@@ -7,7 +7,7 @@ use super::ClusterCtx;
 use super::data_files::standalone_data_files;
 use super::state::ClusterState;
 use crate::environment::NetOp;
-use aikv_cluster::health::{Departure, DepartureError, LeaveError};
+use aikv_cluster::health::{Departure, DepartureError, GroupHealth, LeaveError};
 use aikv_cluster::ids::{NodeId, ProposalId, ShardId};
 use aikv_cluster::multi_raft::GroupMember;
 use aikv_cluster::node_file::FORGOTTEN_FILE;
@@ -17,6 +17,7 @@ use aikv_config::Config;
 use aikv_db::keyspace::Keyspace;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::{file, log};
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 /// In a two-node cluster, a node keeps running for at least this long after `CLUSTER RESET`. The other node
@@ -27,6 +28,9 @@ const LEAVE_GRACE_MS: u64 = 1_000;
 const CHECK_TIMEOUT_MS: u64 = 2_000;
 /// The maximum time for which `CLUSTER RESET` waits for the other nodes to take over this node's votes.
 const LEAVE_TIMEOUT_MS: u64 = 10_000;
+/// The maximum time for which `CLUSTER FORGET` waits for the Raft groups to remove the node. A group that
+/// still needs the node's vote keeps it for longer.
+const FORGET_TIMEOUT_MS: u64 = 3_000;
 
 /// The arguments of `CLUSTER RESET`.
 #[derive(Clone, Copy)]
@@ -58,6 +62,9 @@ pub(crate) struct PendingReset {
 #[derive(Default)]
 pub(super) struct LeaveState {
     reset: Option<PendingReset>,
+    /// The proposals of `CLUSTER FORGET` whose reply waits for the Raft groups, with the time at which the
+    /// topology has applied them.
+    forgets: BTreeMap<ProposalId, Option<MonoMs>>,
     /// The removal of this node by an operator has been logged and stored.
     is_removal_recorded: bool,
 }
@@ -77,6 +84,34 @@ impl ClusterState {
             health.check_copies(topology, node_id)?;
         }
         Ok(())
+    }
+
+    /// Delays the reply to this `CLUSTER FORGET` until the node no longer counts toward any quorum. Before
+    /// that, a stopped node is a failed voter, and the operator's next step could stop the cluster.
+    pub(crate) fn begin_forget(&mut self, proposal_id: ProposalId) {
+        self.leave.forgets.insert(proposal_id, None);
+    }
+
+    /// Returns true if the reply to this proposal must wait for [`Self::take_due_forgets`].
+    pub(crate) fn on_forget_result(&mut self, proposal_id: ProposalId, is_ok: bool, now: MonoMs) -> bool {
+        let must_wait = self.leave.forgets.remove(&proposal_id).is_some() && is_ok;
+        if must_wait {
+            self.leave.forgets.insert(proposal_id, Some(now));
+        }
+        must_wait
+    }
+
+    /// Takes the proposals of `CLUSTER FORGET` that may be answered now.
+    pub(crate) fn take_due_forgets(&mut self, now: MonoMs) -> Vec<ProposalId> {
+        if self.leave.forgets.is_empty() {
+            return Vec::new();
+        }
+        let health = self.raft_status.health();
+        let mut voters = health.groups.values().flat_map(GroupHealth::voters);
+        let is_removed = voters.all(|voter| self.topology().nodes.contains_key(&voter.node_id));
+        let timeout_ms = self.raft_status.timing().scale(FORGET_TIMEOUT_MS);
+        let is_due = |since: MonoMs| is_removed || now.ms_since(since) >= timeout_ms;
+        self.leave.forgets.extract_if(.., |_, since| since.is_some_and(is_due)).map(|(id, _)| id).collect()
     }
 
     /// Checks that another available node has this node's keys, if there are any.

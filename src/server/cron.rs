@@ -33,6 +33,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.with_cluster(Cluster::formation_cron)),
     (100, |server| server.with_cluster(Cluster::cluster_health_cron)),
     (100, Server::reset_cron),
+    (100, Server::forget_cron),
     (100, Server::resume_postponed_clients),
     (100, Server::hold_cron),
     (1000, |server| server.if_node(|node, ctx| node.replica_migration_cron(ctx))),

@@ -85,6 +85,9 @@ impl Server {
         if let Some(term) = self.cluster.expect_node().on_promotion_result(proposal_id, result.is_ok()) {
             self.become_shard_primary(term);
         }
+        if self.cluster.expect_node().on_forget_result(proposal_id, result.is_ok(), self.time.now.mono()) {
+            return;
+        }
         self.cluster.expect_node().on_reset_barrier(proposal_id);
         self.trim_migrated_slots(proposal_id, result.is_ok());
         self.on_migration_proposal_result(proposal_id, result);
@@ -120,6 +123,14 @@ impl Server {
         }
         self.cluster.expect_node().shard.push_apply_task(task);
         self.run_apply_tasks();
+    }
+
+    /// Replies to `CLUSTER FORGET` once the Raft groups have removed the node.
+    pub(crate) fn forget_cron(&mut self) {
+        let Some(node) = self.cluster.node_mut() else { return };
+        for proposal_id in node.take_due_forgets(self.time.now.mono()) {
+            self.complete_proposal(proposal_id, &Ok(()));
+        }
     }
 
     /// Replies to the client that waits for the given proposal, if there is one.

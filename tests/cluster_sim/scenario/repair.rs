@@ -378,6 +378,23 @@ fn forgetting_a_lost_node_keeps_all_other_keys() {
     run_seeds(2, u64::MAX, |seed| run(seed, 1 + (seed % 2) as usize, forget_lost_node));
 }
 
+/// An operator takes the reply as the signal that the next node may be stopped.
+#[test]
+fn forgotten_node_counts_toward_no_quorum_after_the_reply() {
+    run_seeds(2, u64::MAX, |seed| {
+        run(seed, 2, |size| {
+            pause(3_000);
+            let (lost, survivor) = (SHARDS + random(size - SHARDS), random(SHARDS));
+            let id = node_id_of(lost);
+            world(|world| world.kill(lost));
+            retry(|| call(survivor, &["CLUSTER", "FORGET", &id]))?;
+            let groups = call(survivor, &["CLUSTER", "RAFT"])?.text();
+            assert!(groups.contains("failures_tolerated"), "{groups}");
+            if groups.contains(&id) || groups.contains("member-") { Err(groups) } else { Ok(()) }
+        })
+    });
+}
+
 /// Each commit costs an fsync on every node, so the number of commits determines how long a resharding takes.
 #[test]
 fn resharding_a_slot_takes_three_commits() {

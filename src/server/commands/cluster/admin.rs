@@ -6,7 +6,7 @@ use super::{DISABLED, cluster_state, sharded_state, topology_error};
 use crate::cluster::reset::ResetRequest;
 use crate::server::ServerCtx;
 use aikv_clients::client::BlockReason;
-use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
+use aikv_cluster::ids::{NodeId, ProposalId, ShardId, SlotRange};
 use aikv_cluster::meet::auth::{MAX_ARGUMENT_BYTES, MAX_REQUEST_BYTES};
 use aikv_cluster::multi_raft::{ClusterRequest, FailoverMode, FailoverWait};
 use aikv_cluster::topology::{SlotState, TopologyChange, TopologyError};
@@ -31,12 +31,18 @@ pub(super) fn propose(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> CmdRes
     let Some(cluster) = ctx.server.cluster.node_mut() else { return Err(DISABLED) };
     if ctx.server.unit.deny_blocking {
         cluster.transactions.record(change, &ctx.client.reply)?;
-        return Ok(Outcome::Done);
+    } else {
+        propose_and_block(ctx, change);
     }
-    let proposal_id = Some(cluster.proposals.add(ctx.client.id));
-    cluster.send(ClusterRequest::Propose { proposal_id, change });
-    ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
     Ok(Outcome::Done)
+}
+
+fn propose_and_block(ctx: &mut ServerCtx<'_>, change: TopologyChange) -> ProposalId {
+    let cluster = ctx.server.cluster.expect_node();
+    let proposal_id = cluster.proposals.add(ctx.client.id);
+    cluster.send(ClusterRequest::Propose { proposal_id: Some(proposal_id), change });
+    ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
+    proposal_id
 }
 
 /// Returns this node's shard. Fails if the node was removed with `CLUSTER FORGET`, because it then belongs to
@@ -280,7 +286,12 @@ pub(super) fn forget(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if !is_forced {
         cluster.check_can_forget(&name).map_err(|error| CmdError::text(error.to_string()))?;
     }
-    propose(ctx, TopologyChange::ForgetNode(name))
+    if is_forced || ctx.server.unit.deny_blocking || !cluster.topology().nodes.contains_key(&name) {
+        return propose(ctx, TopologyChange::ForgetNode(name));
+    }
+    let proposal_id = propose_and_block(ctx, TopologyChange::ForgetNode(name));
+    ctx.server.cluster.expect_node().begin_forget(proposal_id);
+    Ok(Outcome::Done)
 }
 
 pub(super) fn replicate(ctx: &mut ServerCtx<'_>) -> CmdResult {
