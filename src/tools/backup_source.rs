@@ -197,7 +197,15 @@ fn search(root: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Datase
     }
     let is_default = |path: &Path| path.ends_with(&config.dbfilename);
     let snapshots = matching(&|path| (has_suffix(path, ".rdb") || is_default(path)) && !is_aof_part(path));
-    let rdb = choose(snapshots, root, is_default)?.map(Dataset::Rdb);
+    // The files of `aikv --backup` are read only through their manifest, so their location stands for them.
+    let mut snapshots: Vec<PathBuf> =
+        snapshots.iter().map(|path| Backup::location_of(path).unwrap_or(path).to_owned()).collect();
+    snapshots.dedup();
+    let open = |path: PathBuf| match Backup::find(&path).map_err(io::Error::other)? {
+        Some(backup) => fetch(&backup, scratch),
+        None => Ok(Dataset::Rdb(path)),
+    };
+    let rdb = choose(snapshots, root, is_default)?.map(open).transpose()?;
     let datasets: Vec<Dataset> = aof.into_iter().chain(rdb).collect();
     if datasets.is_empty() {
         return Err(io::Error::other("the backup contains no RDB file and no AOF"));

@@ -189,6 +189,13 @@ pub(in crate::tools) struct Backup {
 }
 
 impl Backup {
+    /// Returns the directory to which `aikv --backup` has written `file`, or `None` for any other file.
+    pub(in crate::tools) fn location_of(file: &Path) -> Option<&Path> {
+        let backup = file.parent()?;
+        BackupName::parse(backup.file_name()?.to_str()?)?;
+        backup.parent()
+    }
+
     /// Returns the backup that `location` names, or the newest one in it. Returns `None` for a local path
     /// that `aikv --backup` has not written to.
     pub(in crate::tools) fn find(location: &Path) -> ToolResult<Option<Backup>> {

@@ -1,6 +1,6 @@
 //! Backups to a directory and to standard output: retention, interrupted runs and damaged files.
 
-use super::{OPTIONS, Shell, backup_line, send, start, start_with_large_key};
+use super::{OPTIONS, Shell, backup_line, digest, send, start, start_with_large_key};
 use aikv_testkit::{Reply, ServerProcess, wait_until};
 
 #[test]
@@ -137,6 +137,15 @@ fn damaged_backup_changes_nothing() {
     send(&server, "SET key value");
     shell.run(&backup_line(server.port, "backups"));
     shell.assert_damage_changes_nothing("backups", "backups");
+}
+
+#[test]
+fn parent_of_the_location_is_restored_through_the_manifest() {
+    let (shell, server) = (Shell::new(), start(""));
+    send(&server, "SET key value");
+    shell.run(&backup_line(server.port, "parent/backups"));
+    assert_eq!(digest(&shell.restore("parent")), digest(&server));
+    shell.fails("rm parent/backups/*/manifest.json; aikv --dir other --restore parent", "no complete backup");
 }
 
 #[test]
