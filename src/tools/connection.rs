@@ -171,7 +171,9 @@ impl Connection {
             Ok(Value::Error(error)) if access.login.is_empty() && !error.starts_with("NOAUTH") => {
                 Err(format!("{address} is not ready: {error}"))
             }
-            Ok(Value::Error(error)) => Err(format!("{address}: {error} Check --{password_option}")),
+            Ok(Value::Error(error)) => {
+                Err(format!("{address}: {error} Check --{password_option} or REDISCLI_AUTH"))
+            }
             Ok(_) => Ok(connection),
             Err(error) if access.tls.is_none() => {
                 Err(format!("{error}. For TLS, use --{tls_option} or rediss://"))
