@@ -98,7 +98,10 @@ class Server(ComposeTest):
     def test_container_that_overlaps_a_predecessor_with_an_aof_is_refused(self):
         for command in "aikv", "redis-server --appendonly yes":
             self.overlap(command=command)
-            self.assertRaisesRegex(AssertionError, "strategy: Recreate", self.up, "new")
+            self.compose("up", "-d", "--no-build", "new")
+            new = self.container("new")
+            wait_until("the refusal", lambda: new.health() == "exited")
+            self.assertIn("strategy: Recreate", new.log())
             self.compose("down", "--volumes")
 
     def test_backup_is_restored_by_the_commands_of_the_guide(self):
