@@ -69,6 +69,7 @@ impl fmt::Display for Finding {
 pub fn compare(subject: &Measurement, control: &Measurement) -> Vec<Finding> {
     let mut comparison = Comparison { subject, control, findings: vec![] };
     comparison.check_servers();
+    comparison.check_memory();
     for ours in &subject.actors {
         let theirs = control.actors.iter().find(|actor| actor.name == ours.name).expect("the same actors");
         comparison.check_results(ours, theirs);
@@ -142,11 +143,18 @@ impl Comparison<'_> {
             let text = |side| format!("{} full resyncs", unforced(side));
             self.report(Check::Resync, "server", 1.0, text(subject), text(control));
         }
+    }
+
+    fn check_memory(&mut self) {
+        let (subject, control) = (self.subject, self.control);
+        // With as many writes as the subject, the control would have grown up to `maxmemory` too.
+        let filled_mb = if self.has_filled_faster() { subject.maxmemory_mb } else { 0 };
         for (position, ours) in subject.memory.iter().enumerate() {
             let theirs = control.memory.get(position).unwrap_or(&control.memory[0]);
+            let expected_mb = theirs.peak_mb.max(filled_mb);
             // Memory that an earlier pair has left behind is not a finding of this one.
-            if ours.peak_mb > ours.start_mb.max(theirs.peak_mb) + MIN_RSS_MB {
-                let severity = ours.peak_mb as f64 / theirs.peak_mb.max(1) as f64 / RSS_FACTOR;
+            if ours.peak_mb > ours.start_mb.max(expected_mb) + MIN_RSS_MB {
+                let severity = ours.peak_mb as f64 / expected_mb.max(1) as f64 / RSS_FACTOR;
                 let text = format!(
                     "the RSS of server {position} grew from {} to {} MiB",
                     ours.start_mb, ours.peak_mb

@@ -57,6 +57,8 @@ pub struct Measurement {
     pub actors: Vec<ActorMeasurement>,
     /// The RSS of each server. The primary of a standalone deployment is first.
     pub memory: Vec<Memory>,
+    /// 0 if there is no limit.
+    pub maxmemory_mb: u64,
     /// True if the primary has started a snapshot.
     pub took_snapshot: bool,
     pub evicted_dataset: bool,
@@ -112,6 +114,7 @@ pub fn measure(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Dura
         forced_resyncs: (resync_jobs.sum::<usize>() + resync_faults.count()) as u64,
         actors,
         memory,
+        maxmemory_mb: scenario.options.memory_limit.map_or(0, |limit| limit.maxmemory as u64 >> 20),
         took_snapshot: sum(deployment, SNAPSHOT_COUNTERS) != snapshots,
         evicted_dataset: stored_len < Some(scenario.dataset.len / 2),
         full_resyncs: sum(deployment, &["sync_full"]).saturating_sub(resyncs),
