@@ -347,6 +347,12 @@ impl World {
         let could_skip = node.has_only_progress_reports()
             && !raft.awaits_local_progress()
             && raft.appends_due_us().is_none();
+        // `publish_status` can leave work for the next pass, as when a replica gets its first reader.
+        // That work waits for the next tick with or without the reports.
+        let mut leftover = MultiRaftReady::default();
+        if could_skip {
+            raft.handle_ready(now_us, &mut leftover);
+        }
         for (from, message) in std::mem::take(&mut node.inbox) {
             raft.handle_message(&from, message, &mut ready);
         }
@@ -385,6 +391,7 @@ impl World {
             self.schedule(due_us.saturating_sub(now_us), SimEvent::RaftThread(idx, incarnation));
         }
         self.nodes[idx].raft = Some(raft);
+        self.deliver(idx, leftover);
         self.deliver(idx, ready);
     }
 
