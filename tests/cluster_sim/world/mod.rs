@@ -209,6 +209,7 @@ pub struct Network {
 /// Counters of one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimStats {
+    /// The elections in shards, without those in the metadata group.
     pub elections: u64,
     pub succeeded: u64,
     pub unknown: u64,

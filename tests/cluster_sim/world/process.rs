@@ -401,7 +401,7 @@ impl World {
         }
         for line in ready.log_lines.iter().chain(&ready.log_warnings) {
             self.log_trace(|| format!("node {idx}: {line}"));
-            self.stats.elections += u64::from(line.starts_with("Elected"));
+            self.stats.elections += u64::from(line.starts_with("Elected leader of shard"));
             self.stats.replaced_members += u64::from(line.ends_with("resynchronizing"));
         }
         self.stats.kept_members += ready.kept_members.len() as u64;
