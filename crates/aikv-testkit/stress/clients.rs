@@ -154,7 +154,7 @@ impl<'a> ActorClient<'a> {
                 Reply::Error(error) => {
                     self.record
                         .errors
-                        .insert(error.chars().filter(|c| !c.is_ascii_digit()).take(60).collect());
+                        .insert(error.chars().filter(|c| !c.is_ascii_digit()).take(100).collect());
                 }
                 Reply::Nil => {}
                 _ => hits += 1,
