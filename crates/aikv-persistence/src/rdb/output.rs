@@ -15,6 +15,9 @@ const BUFFER_BYTES: usize = 64 << 10;
 const COMPRESS_MIN: usize = 20;
 /// Minimum number of bytes that compression must save.
 const COMPRESS_GAIN_MIN: usize = 4;
+/// A larger compression buffer is freed after its string. What a snapshot's thread keeps from one key to the
+/// next counts toward `maxmemory`.
+const COMPRESS_BUF_KEPT_MAX: usize = 256 << 10;
 /// Maximum length of a string that can use an integer encoding.
 const INTEGER_DIGITS_MAX: usize = 11;
 
@@ -200,7 +203,24 @@ impl<W: Write> RdbOutput<W> {
         if fits {
             self.lzf(&compress_buf, bytes.len());
         }
-        self.compress_buf = compress_buf;
+        if compress_buf.capacity() <= COMPRESS_BUF_KEPT_MAX {
+            self.compress_buf = compress_buf;
+        }
         fits
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_string_leaves_no_large_buffer() {
+        aikv_sys::alloc::ledger::isolate_thread();
+        let (value, mut output) = (vec![b'x'; 8 << 20], RdbOutput::new(io::sink(), Compression::Lzf));
+        let before = aikv_sys::alloc::used_memory();
+        output.string(&value);
+        assert!(output.position() < 1 << 20, "the string is compressed");
+        assert!(aikv_sys::alloc::used_memory() < before + (1 << 20));
     }
 }
