@@ -54,14 +54,12 @@ fn failover_during_a_slow_election_does_not_abort_it_or_suggest_a_takeover() {
             set_fsync_ms(1_000);
             begin_outage(0, Outage::Absent);
             expect_error(call(1, &["CLUSTER", "FAILOVER"]), "a majority is reachable")?;
-            // Either replica may win. A handover from node 2 would be a second election.
-            expect_within(20_000, "election", || {
-                call(1, &["CLUSTER", "FAILOVER"]).is_ok() || matches!(shard_primary_of(0), Some(1 | 2))
+            expect_within(20_000, "failover", || {
+                call(1, &["CLUSTER", "FAILOVER"]).is_ok() || shard_primary_of(0) == Some(1)
             })?;
-            let (primary, replica) = if shard_primary_of(0) == Some(2) { (2, 1) } else { (1, 2) };
-            begin_outage(primary, Outage::Absent);
+            begin_outage(1, Outage::Absent);
             sleep_ms(3_000);
-            expect_error(call(replica, &["CLUSTER", "FAILOVER"]), "TAKEOVER")
+            expect_error(call(2, &["CLUSTER", "FAILOVER"]), "TAKEOVER")
         })
     });
 }
