@@ -47,21 +47,29 @@ fn leader_is_elected_at_any_disk_speed() {
     });
 }
 
+fn fail_over_during_a_slow_election(seed: u64) -> Result<SimStats, String> {
+    run_in_trio(seed, || {
+        set_fsync_ms(1_000);
+        begin_outage(0, Outage::Absent);
+        expect_error(call(1, &["CLUSTER", "FAILOVER"]), "a majority is reachable")?;
+        expect_within(20_000, "failover", || {
+            call(1, &["CLUSTER", "FAILOVER"]).is_ok() || shard_primary_of(0) == Some(1)
+        })?;
+        begin_outage(1, Outage::Absent);
+        sleep_ms(3_000);
+        expect_error(call(2, &["CLUSTER", "FAILOVER"]), "TAKEOVER")
+    })
+}
+
 #[test]
 fn failover_during_a_slow_election_does_not_abort_it_or_suggest_a_takeover() {
-    run_seeds(2, 100, |seed| {
-        run_in_trio(seed, || {
-            set_fsync_ms(1_000);
-            begin_outage(0, Outage::Absent);
-            expect_error(call(1, &["CLUSTER", "FAILOVER"]), "a majority is reachable")?;
-            expect_within(20_000, "failover", || {
-                call(1, &["CLUSTER", "FAILOVER"]).is_ok() || shard_primary_of(0) == Some(1)
-            })?;
-            begin_outage(1, Outage::Absent);
-            sleep_ms(3_000);
-            expect_error(call(2, &["CLUSTER", "FAILOVER"]), "TAKEOVER")
-        })
-    });
+    run_seeds(2, 100, fail_over_during_a_slow_election);
+}
+
+/// With this seed, the other node wins first, and sends heartbeats while its successor persists its vote.
+#[test]
+fn handover_on_slow_disks_takes_one_election() {
+    run_seeds(1, 1, |_| fail_over_during_a_slow_election(1003));
 }
 
 #[test]

@@ -536,6 +536,7 @@ impl RaftGroup {
         }
         if self.would_break_promise(&message)
             || self.would_abort_election(&message)
+            || self.would_delay_vote(&message)
             || self.could_elect_too_early(&message)
         {
             return;

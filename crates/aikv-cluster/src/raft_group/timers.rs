@@ -8,7 +8,7 @@ use super::RaftGroup;
 use crate::ids::{MemberId, Term};
 use crate::timing::Timing;
 use raft::eraftpb::Message;
-use raft::eraftpb::MessageType::{MsgCheckQuorum, MsgHeartbeat, MsgHeartbeatResponse};
+use raft::eraftpb::MessageType::{MsgAppend, MsgCheckQuorum, MsgHeartbeat, MsgHeartbeatResponse};
 use raft::eraftpb::MessageType::{MsgRequestPreVote, MsgRequestVote, MsgRequestVoteResponse};
 use raft::{Ready, StateRole};
 
@@ -151,6 +151,15 @@ impl RaftGroup {
         }
         let is_rival = |(id, until_tick)| id != MemberId(message.from) && self.ticks < until_tick;
         self.is_election_running() || self.timer.favorite.is_some_and(is_rival)
+    }
+
+    /// Returns true if this candidate would answer the leader of an earlier term. The answer could overtake
+    /// the vote request. The leader would then persist the term and its vote separately, which takes twice as
+    /// long as the candidate expects.
+    pub(super) fn would_delay_vote(&self, message: &Message) -> bool {
+        self.raft.raft.state == StateRole::Candidate
+            && Term(message.term) < self.term()
+            && matches!(message.msg_type, MsgHeartbeat | MsgAppend)
     }
 
     /// Campaigns for CLUSTER FAILOVER, without the backoff of this member and of the voters. An election that
