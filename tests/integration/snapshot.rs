@@ -97,6 +97,25 @@ fn only_in_place_writers_of_an_unwritten_large_value_wait() {
 }
 
 #[test]
+fn push_waits_for_the_destination_of_the_move_that_it_unblocks() {
+    let dir = TempDir::new().unwrap();
+    let (server, mut client) = start_with_method(dir.path(), "thread");
+    let (mut consumer, mut producer) = (server.connect(), server.connect());
+    eval(&mut client, "for i = 1, 200000 do redis.call('RPUSH', 'large', 'element' .. i) end");
+    consumer.send_raw(b"BLMOVE inbox large LEFT RIGHT 0\r\n");
+    wait_until("the consumer to block", || number(&mut client, "blocked_clients") == 1);
+    run(&mut client, &[STALL_WRITER, "CONFIG SET snapshot-stall-timeout 1000000", "BGSAVE"]);
+    producer.send_raw(b"RPUSH inbox job\r\n");
+    wait_until("the push to be postponed", || number(&mut client, "snapshot_postponed_commands") == 1);
+    assert_eq!(client.line("RPUSH other job"), Reply::Int(1));
+    assert_eq!(number(&mut client, "snapshot_blocking_waits"), 0);
+    // FLUSHALL cancels the save.
+    run(&mut client, &["FLUSHALL"]);
+    producer.assert_receives(":1\r\n");
+    consumer.assert_receives("$3\r\njob\r\n");
+}
+
+#[test]
 fn replicated_write_waits_for_the_snapshot_without_blocking_the_replica() {
     let dirs = [(); 2].map(|()| TempDir::new().unwrap());
     let [(primary, mut writer), (_replica, mut reader)] =

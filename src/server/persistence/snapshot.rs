@@ -5,8 +5,9 @@
 use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
 use crate::server::scheduler::{BUSY_SHARE_DIVISOR, Due, SLICE_NS};
+use aikv_clients::client::blocked::BlockSeq;
 use aikv_clients::client::waiting::WaitCause;
-use aikv_clients::client::{Client, ClientRole};
+use aikv_clients::client::{BlockReason, BlockedClients, Client, ClientRole, Clients};
 use aikv_config::Config;
 use aikv_db::command::key_specs::{KeyRef, effective_access, find_keys};
 use aikv_db::command::spec::{Flags, access};
@@ -14,6 +15,7 @@ use aikv_db::command::table::Command;
 use aikv_db::keyspace::snapshot::KeyChange;
 use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::Args;
+use aikv_db::value::ValueType;
 
 /// The ratio of time spent on clients to time spent on the scan while the event loop is busy.
 const CLIENT_TIME_FACTOR: u64 = BUSY_SHARE_DIVISOR - 1;
@@ -117,8 +119,31 @@ pub(crate) fn check_snapshot(
     command: &Command,
     args: &Args<'_>,
 ) -> Result<(), Rejection> {
-    let must_wait = postpone_all(&mut server.keyspace, client.db, &changed_keys(client, command, args));
+    let mut keys = changed_keys(client, command, args);
+    if !server.blocked.has_no_blocked_keys() {
+        add_keys_of_unblocked_commands(&server.blocked, &server.clients, client.db, &mut keys);
+    }
+    let must_wait = postpone_all(&mut server.keyspace, client.db, &keys);
     if must_wait { Err(Rejection::Wait(WaitCause::Snapshot)) } else { Ok(()) }
+}
+
+/// Adds the keys that a push to one of `keys` changes through a blocked client, such as the destination of
+/// BLMOVE. The push must wait in that client's place, or others could take its element. Only the first client
+/// of each key counts, so that the cost does not grow with the number of consumers.
+fn add_keys_of_unblocked_commands<'a>(
+    blocked: &BlockedClients,
+    clients: &'a Clients,
+    db: usize,
+    keys: &mut Vec<ChangedKey<'a>>,
+) {
+    for position in 0..keys.len() {
+        let key = (db, keys[position].name.into());
+        let first = blocked.next_waiter(&key, Some(ValueType::List), BlockSeq::default());
+        let client = first.and_then(|(_, id)| clients.get(clients.index_of(id)?));
+        if let Some(BlockReason::Keys(stored)) = client.and_then(|client| client.blocked.as_deref()) {
+            add_changed_keys(stored.command, &stored.args.as_args(), keys);
+        }
+    }
 }
 
 /// Like [`check_snapshot`], for the parsed requests of the primary. A SELECT among them can only make the
