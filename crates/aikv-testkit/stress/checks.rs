@@ -38,6 +38,8 @@ pub struct Finding {
     pub check: Check,
     /// The name of an actor, or `server`.
     pub victim: String,
+    /// True if the subject has started a snapshot, for any reason.
+    pub took_snapshot: bool,
     /// The multiple of the threshold. Infinite for a wrong result, a hang or a crash.
     severity: f64,
     details: String,
@@ -95,7 +97,8 @@ impl Comparison<'_> {
     fn report(&mut self, check: Check, victim: &str, severity: f64, ours: String, theirs: String) {
         if severity >= 1.0 {
             let details = format!("{ours}; on {}, {theirs}", self.control.program);
-            self.findings.push(Finding { check, victim: victim.to_owned(), severity, details });
+            let (victim, took_snapshot) = (victim.to_owned(), self.subject.took_snapshot);
+            self.findings.push(Finding { check, victim, took_snapshot, severity, details });
         }
     }
 

@@ -31,15 +31,16 @@ impl KnownFinding {
     }
 
     pub fn covers(&self, finding: &Finding, scenario: &Scenario) -> bool {
+        let mut tags = scenario.tags();
+        tags.extend(finding.took_snapshot.then_some("took-snapshot"));
         matches(&self.check, &format!("{:?}", finding.check))
             && matches(&self.victim, &finding.victim)
-            && has_tags(scenario, &self.tags)
+            && has_tags(&tags, &self.tags)
     }
 }
 
-/// Returns true if each pattern matches one of the scenario's tags.
-pub fn has_tags(scenario: &Scenario, patterns: &[String]) -> bool {
-    let tags = scenario.tags();
+/// Returns true if each pattern matches one of the tags.
+pub fn has_tags(tags: &[&str], patterns: &[String]) -> bool {
     patterns.iter().all(|pattern| tags.iter().any(|tag| matches(pattern, tag)))
 }
 

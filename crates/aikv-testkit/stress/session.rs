@@ -123,7 +123,7 @@ impl<'a> Session<'a> {
         let datasets = DATA_TYPES.iter().map(|data_type| Dataset::draw(&mut Draw::Typical, data_type));
         let mut pairs: Vec<_> =
             datasets.flat_map(|dataset| Scenario::pairs(dataset, &self.commands)).collect();
-        pairs.retain(|pair| has_tags(pair, tags) && !self.lab.controls(pair).is_empty());
+        pairs.retain(|pair| has_tags(&pair.tags(), tags) && !self.lab.controls(pair).is_empty());
         if pairs.is_empty() {
             return Err(format!("no pair has the tags {tags:?}"));
         }
