@@ -153,9 +153,9 @@ impl RaftGroup {
         self.is_election_running() || self.timer.favorite.is_some_and(is_rival)
     }
 
-    /// Returns true if this candidate would answer the leader of an earlier term. The answer could overtake
-    /// the vote request. The leader would then persist the term and its vote separately, which takes twice as
-    /// long as the candidate expects.
+    /// Returns true if this candidate would respond to the leader of an earlier term. The response could
+    /// overtake the vote request. The leader would then persist the term and its vote separately, which takes
+    /// twice as long as the candidate expects.
     pub(super) fn would_delay_vote(&self, message: &Message) -> bool {
         self.raft.raft.state == StateRole::Candidate
             && Term(message.term) < self.term()
