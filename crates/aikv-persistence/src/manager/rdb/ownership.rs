@@ -149,13 +149,17 @@ impl RdbInstaller {
                 kept.display()
             );
         }
-        if let Some(path) = &self.list_path {
-            // List both the old and the new version of the file, because a crash around the rename can leave
-            // either one.
-            self.own_files.files.push(OwnFile::new(&self.name, fingerprint));
-            self.own_files.store(path)?;
-        }
-        file::rename_durably(temp, &target)
+        let Some(list_path) = &self.list_path else { return file::rename_durably(temp, &target) };
+        // List both the old and the new version of the file, because a crash around the rename can leave
+        // either one.
+        self.own_files.files.push(OwnFile::new(&self.name, fingerprint));
+        self.own_files.store(list_path)?;
+        file::rename_durably(temp, &target)?;
+        // Store the final list here, so that the main thread finds it unchanged and does not wait for its
+        // fsyncs. After a failure, the main thread tries again and logs the error.
+        self.own_files.set(&self.name, fingerprint);
+        let _ = self.own_files.store(list_path);
+        Ok(())
     }
 }
 
@@ -279,5 +283,31 @@ impl Persistence {
         let in_aof_dir =
             (ctx.config.appendonly && is_current).then(|| self.aof.files().dir().rdb_list_path());
         self.rdb.node_list_path.clone().or(in_aof_dir)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn installer_stores_the_list_that_the_main_thread_would_store() {
+        let dir = tempfile::tempdir().unwrap();
+        let (temp, list_path) = (dir.path().join("temp.rdb"), dir.path().join("list"));
+        let mut own_files = OwnRdbFiles::default();
+        for content in ["first", "second"] {
+            fs::write(&temp, content).unwrap();
+            let fingerprint = Fingerprint::of(&temp).unwrap();
+            let installer = RdbInstaller {
+                dir: dir.path().to_owned(),
+                name: "dump.rdb".to_owned(),
+                own_files: own_files.clone(),
+                list_path: Some(list_path.clone()),
+                kept: KeptDir::new(dir.path(), 0),
+            };
+            installer.install(&temp, fingerprint).unwrap();
+            own_files.set("dump.rdb", fingerprint);
+            assert!(OwnRdbFiles::load(&list_path).files == own_files.files, "after the {content} save");
+        }
     }
 }
