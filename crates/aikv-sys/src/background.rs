@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
 use crate::alloc::ledger::Ledger;
-use crate::{alloc, process, signals, throttle};
+use crate::{alloc, signals, throttle};
 
 /// Capacity of each job queue. Its memory (about 100 KiB) is allocated at startup.
 pub(crate) const QUEUE_LIMIT: usize = 2_048;
@@ -67,14 +67,6 @@ struct Shared {
     /// have finished.
     freed_tokens: Mutex<Vec<u64>>,
     wake: OwnedFd,
-}
-
-/// A worker's scheduling priority relative to the event loop.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Priority {
-    Normal,
-    /// For work that no client waits for.
-    Low,
 }
 
 enum Job {
@@ -127,17 +119,16 @@ impl Shared {
 }
 
 impl Worker {
-    fn start(name: &str, priority: Priority, shared: &Arc<Shared>) -> io::Result<Worker> {
+    /// The thread has the priority of the event loop. With less, a busy server would allocate faster than
+    /// this thread frees, and hold two datasets during a full resync.
+    fn start(name: &str, shared: &Arc<Shared>) -> io::Result<Worker> {
         let (sender, receiver): (SyncSender<Job>, Receiver<Job>) = sync_channel(QUEUE_LIMIT);
         let (shared, ledger) = (Arc::clone(shared), Ledger::current());
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             ledger.join();
             block_signals();
-            if priority == Priority::Low {
-                process::lower_thread_priority();
-                if std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1) {
-                    throttle::enable_throttling();
-                }
+            if std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1) {
+                throttle::enable_throttling();
             }
             while let Some(job) = next_job(&receiver) {
                 shared.run(job);
@@ -224,8 +215,8 @@ impl Background {
     pub fn start() -> io::Result<Background> {
         let shared = Arc::new(Shared::new()?);
         let workers = Workers {
-            free: Worker::start("aikv-free", Priority::Low, &shared)?,
-            sync: Worker::start("aikv-sync", Priority::Normal, &shared)?,
+            free: Worker::start("aikv-free", &shared)?,
+            sync: Worker::start("aikv-sync", &shared)?,
         };
         Ok(Background { shared, workers: Some(workers) })
     }

@@ -1,6 +1,6 @@
-//! Throttles long-running background work. On a single core, Linux lets even a low-priority thread finish its
-//! time slice of several milliseconds, which stalls the event loop. A throttled thread therefore sleeps
-//! briefly at regular intervals.
+//! Throttles long-running background work. On a single core, Linux lets a thread finish its time slice of
+//! several milliseconds, which stalls the event loop. A throttled thread therefore sleeps briefly at regular
+//! intervals.
 
 use std::cell::Cell;
 use std::time::Duration;
