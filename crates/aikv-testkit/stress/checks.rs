@@ -130,6 +130,12 @@ impl Comparison<'_> {
             || (self.subject.has_cold_values && !only_reads_small_key)
     }
 
+    /// Returns true if the actor's longest wait depends on whether a full resync happens to meet the slow
+    /// disk. As in Redis, the main thread of the replica then waits for several fsyncs.
+    fn may_wait_for_resync(&self, actor: &ActorMeasurement) -> bool {
+        actor.name == "replica-bystander" && self.subject.had_slow_disk && self.subject.unforced_resyncs() > 0
+    }
+
     fn check_servers(&mut self) {
         let (subject, control) = (self.subject, self.control);
         if let Some(log) = &subject.crash {
@@ -141,9 +147,8 @@ impl Comparison<'_> {
         if let (Some(fingerprints), None) = (&subject.divergence, &control.divergence) {
             self.report_failure(Check::Divergence, "server", f64::INFINITY, fingerprints.clone());
         }
-        let unforced = |side: &Measurement| side.full_resyncs.saturating_sub(side.forced_resyncs);
-        if unforced(subject) > 2 * unforced(control) {
-            let text = |side| format!("{} full resyncs", unforced(side));
+        if subject.unforced_resyncs() > 2 * control.unforced_resyncs() {
+            let text = |side: &Measurement| format!("{} full resyncs", side.unforced_resyncs());
             self.report(Check::Resync, "server", 1.0, text(subject), text(control));
         }
     }
@@ -154,7 +159,9 @@ impl Comparison<'_> {
         let filled_mb = if self.has_filled_faster() { subject.maxmemory_mb } else { 0 };
         for (position, ours) in subject.memory.iter().enumerate() {
             let theirs = control.memory.get(position).unwrap_or(&control.memory[0]);
-            let expected_mb = theirs.peak_mb.max(filled_mb);
+            // A replica that lags does not have the data of its primary yet.
+            let caught_up_mb = (theirs.peak_mb + control.replica_lag_mb).min(control.memory[0].peak_mb);
+            let expected_mb = theirs.peak_mb.max(caught_up_mb).max(filled_mb);
             // Memory that an earlier pair has left behind is not a finding of this one.
             if ours.peak_mb > ours.start_mb.max(expected_mb) + MIN_RSS_MB {
                 let severity = ours.peak_mb as f64 / expected_mb.max(1) as f64 / RSS_FACTOR;
@@ -207,7 +214,7 @@ impl Comparison<'_> {
         if self.may_wait(ours) {
             return;
         }
-        if ours.role == Role::Bystander {
+        if ours.role == Role::Bystander && !self.may_wait_for_resync(ours) {
             let severity = ours.longest_wait_ms / (WAIT_FACTOR * theirs.longest_wait_ms).max(MIN_WAIT_MS);
             let text = |actor: &ActorMeasurement| format!("waited {:.0} ms", actor.longest_wait_ms);
             self.report(Check::Wait, &ours.name, severity, text(ours), text(theirs));

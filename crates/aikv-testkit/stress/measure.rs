@@ -54,9 +54,12 @@ pub struct Measurement {
     pub is_cluster: bool,
     pub has_cold_values: bool,
     pub was_disturbed: bool,
+    pub had_slow_disk: bool,
     pub actors: Vec<ActorMeasurement>,
     /// The RSS of each server. The primary of a standalone deployment is first.
     pub memory: Vec<Memory>,
+    /// The part of the replication stream that the replica had not applied at the end.
+    pub replica_lag_mb: u64,
     /// 0 if there is no limit.
     pub maxmemory_mb: u64,
     /// True if the primary has started a snapshot.
@@ -75,6 +78,10 @@ impl Measurement {
     pub fn is_damaged(&self) -> bool {
         let has_timeout = self.actors.iter().any(|actor| actor.timeouts > 0);
         has_timeout || self.evicted_dataset || self.divergence.is_some() || self.crash.is_some()
+    }
+
+    pub fn unforced_resyncs(&self) -> u64 {
+        self.full_resyncs.saturating_sub(self.forced_resyncs)
     }
 }
 
@@ -95,6 +102,7 @@ pub fn measure(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Dura
     let (snapshots, resyncs) = (sum(deployment, SNAPSHOT_COUNTERS), sum(deployment, &["sync_full"]));
     let gauges: Vec<_> = deployment.servers().iter().map(MemoryGauge::start).collect();
     let (timeline, records) = run_actors(deployment, scenario, phase);
+    let replica_lag_mb = if scenario.options.has_replica() { replica_lag_mb(deployment) } else { 0 };
     let memory =
         gauges.into_iter().zip(deployment.servers()).map(|(gauge, server)| gauge.finish(server)).collect();
     let crash = deployment.servers_mut().iter_mut().find_map(Server::crash_log);
@@ -111,9 +119,11 @@ pub fn measure(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Dura
         is_cluster: deployment.is_cluster(),
         has_cold_values: scenario.options.has_cold_values(),
         was_disturbed: !scenario.disturbances.is_empty(),
+        had_slow_disk: scenario.parts().contains(&"slow-fsync"),
         forced_resyncs: (resync_jobs.sum::<usize>() + resync_faults.count()) as u64,
         actors,
         memory,
+        replica_lag_mb,
         maxmemory_mb: scenario.options.memory_limit.map_or(0, |limit| limit.maxmemory as u64 >> 20),
         took_snapshot: sum(deployment, SNAPSHOT_COUNTERS) != snapshots,
         evicted_dataset: stored_len < Some(scenario.dataset.len / 2),
@@ -121,6 +131,11 @@ pub fn measure(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Dura
         divergence,
         crash,
     }
+}
+
+fn replica_lag_mb(deployment: &Deployment<'_>) -> u64 {
+    let offset = |node| deployment.server(node).info_sum(&["master_repl_offset"]);
+    offset(Node::Primary).saturating_sub(offset(Node::Replica)) >> 20
 }
 
 fn prepare(deployment: &mut Deployment<'_>, scenario: &Scenario) {
