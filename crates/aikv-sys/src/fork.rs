@@ -11,6 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::process::{self, check};
 
+/// The most that Linux grants an unprivileged process by default (`fs.pipe-max-size`).
+const TRANSFER_PIPE_BYTES: i32 = 1 << 20;
+
 /// A child's process id.
 pub type Pid = i32;
 
@@ -82,6 +85,18 @@ pub fn report_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
     let (reader, writer) = io::pipe()?;
     // SAFETY: the descriptor is open, and the call takes no pointers.
     check(unsafe { libc::fcntl(reader.as_raw_fd(), libc::F_SETFL, libc::O_NONBLOCK) })?;
+    Ok((reader, writer))
+}
+
+/// Like [`report_pipe`], with room for 1 MiB instead of 64 KiB. The event loop may get no more than the
+/// pipe's content per iteration, so the capacity limits the transfer rate of a busy server.
+///
+/// # Errors
+/// Fails like [`report_pipe`]. If the kernel refuses the capacity, the pipe keeps its default.
+pub fn transfer_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
+    let (reader, writer) = report_pipe()?;
+    // SAFETY: the descriptor is open, and the call takes no pointers.
+    unsafe { libc::fcntl(reader.as_raw_fd(), libc::F_SETPIPE_SZ, TRANSFER_PIPE_BYTES) };
     Ok((reader, writer))
 }
 
@@ -170,6 +185,13 @@ pub fn kill(pid: Pid, signal: i32) -> io::Result<()> {
 mod tests {
     use super::*;
     use std::io::{Read, Write};
+
+    #[test]
+    fn transfer_pipe_holds_a_mebibyte() {
+        let (reader, _writer) = transfer_pipe().unwrap();
+        // SAFETY: the descriptor is open, and the call takes no pointers.
+        assert_eq!(unsafe { libc::fcntl(reader.as_raw_fd(), libc::F_GETPIPE_SZ) }, 1 << 20);
+    }
 
     #[test]
     fn child_sees_parent_memory_and_returns_status() {

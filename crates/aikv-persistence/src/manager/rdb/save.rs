@@ -373,7 +373,7 @@ impl Persistence {
         content: RdbContent,
         eof_mark: &str,
     ) -> io::Result<PipeReader> {
-        let (reader, mut writer) = fork::report_pipe()?;
+        let (reader, mut writer) = fork::transfer_pipe()?;
         let version = VersionPolicy::Pinned(streaming_rdb_version(ctx));
         let contents = rdb_file(ctx, RdbWriteOptions { content, version, ..self.transfer_options(ctx) });
         let (fd, eof_mark) = (writer.as_raw_fd(), eof_mark.to_owned());
