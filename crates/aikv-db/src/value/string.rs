@@ -125,10 +125,13 @@ pub fn set_int(entry: &mut Entry, n: i64) {
     set(entry, NewPayload::Int(n));
 }
 
-/// Writes a byte range as a bulk reply. A long range is shared with the reply instead of copied.
+/// Writes a byte range as a bulk reply. A long range is shared with the reply instead of copied, if it covers
+/// at least half of the string. A write must copy all of a shared string, which costs more than a small part.
 pub fn reply_range(entry: &Entry, range: std::ops::Range<usize>, reply: &mut Reply) {
     match entry.payload() {
-        Payload::Blob(blob) if range.len() >= SHARED_BYTES_MIN => reply_shared(blob, range, reply),
+        Payload::Blob(blob) if range.len() >= SHARED_BYTES_MIN.max(blob.len() / 2) => {
+            reply_shared(blob, range, reply)
+        }
         _ => reply.bulk(&bytes(entry, &mut Digits::default())[range]),
     }
 }
@@ -195,5 +198,23 @@ fn make_blob(entry: &mut Entry, capacity: usize) -> &mut Blob {
     match entry.payload_mut() {
         PayloadMut::Blob(blob) => blob,
         _ => unreachable!("the string was made a blob"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_copies_the_string_only_if_a_reply_holds_half_of_it() {
+        let len = 8 * SHARED_BYTES_MIN;
+        for (read_len, is_copied) in [(len / 2 - 1, false), (len / 2, true)] {
+            let payload = NewPayload::Blob(Blob::zeroed(len));
+            let mut entry = Entry::new(b"key", ValueType::String as u8, payload, None);
+            let before = change(&mut entry, 0, |bytes| bytes.as_ptr());
+            let mut reply = Reply::default();
+            reply_range(&entry, 0..read_len, &mut reply);
+            assert_eq!(change(&mut entry, 0, |bytes| bytes.as_ptr()) != before, is_copied, "{read_len}");
+        }
     }
 }
