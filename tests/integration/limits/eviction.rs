@@ -127,7 +127,8 @@ fn value_that_cannot_move_evicts_idle_keys_on_disk_and_stays_near_the_limit() {
 #[test]
 fn hot_set_stays_in_memory_during_a_stream_of_writes() {
     for policy in ["allkeys-lfu", "noeviction"] {
-        let server = start(&format!("{SMALL_CACHE} --maxmemory-policy {policy}"));
+        // The hot set is renewed once per `cold-after-seconds`, which must not happen during the test.
+        let server = start(&format!("{SMALL_CACHE} --maxmemory-policy {policy} --cold-after-seconds 3600"));
         let client = &mut server.connect();
         super::fill(client, 1000, 500);
         let read_hot_set = (1..=1000).fold("MGET".to_owned(), |line, key| format!("{line} k{key}"));
