@@ -56,7 +56,7 @@ impl Cache {
     }
 
     fn count_lost_bytes(&mut self) -> usize {
-        let Reply::Array(keys) = self.client.line("KEYS *") else { panic!("KEYS returns an array") };
+        let Reply::Array(keys) = self.client.line("KEYS [0-9]*") else { panic!("KEYS returns an array") };
         let keys: std::collections::HashSet<usize> =
             keys.iter().filter_map(|key| key.text().parse().ok()).collect();
         self.values.extract_if(.., |(key, _)| !keys.contains(key)).map(|(_, len)| len).sum()
@@ -106,6 +106,21 @@ fn write_unread_keys(client: &mut Client, keys: std::ops::Range<usize>) {
         let sets: String =
             (first..first + 1000).map(|key| format!("SET unread:{key} {key:0200}\r\n")).collect();
         client.assert_reply(sets.as_bytes(), &"+OK\r\n".repeat(1000));
+    }
+}
+
+/// This tier is refilled whenever it has 1 MiB of room, so no pass frees much of `maxmemory`.
+#[test]
+fn small_tier_is_refilled_instead_of_emptied() {
+    let mut cache = Cache::new("--maxmemory 4mb --tier-max-size 16mb", 14 << 20);
+    assert_eq!(cache.client.inline("CONFIG SET maxmemory 96mb maxmemory-policy volatile-lru"), "+OK");
+    assert_eq!(cache.client.line("SETRANGE immovable 94000000 x"), Reply::Int(94_000_001));
+    let (mut round, mut total_bytes) = (0, 0);
+    while total_bytes < 10 << 20 {
+        write_unread_keys(&mut cache.client, round * 1000..(round + 1) * 1000);
+        let lost = cache.count_lost_bytes();
+        assert!(lost <= 2 * TOLERANCE_BYTES, "{lost} bytes in round {round}");
+        (round, total_bytes) = (round + 1, total_bytes + lost);
     }
 }
 

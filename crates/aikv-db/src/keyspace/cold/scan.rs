@@ -68,6 +68,7 @@ struct Pass {
     db: usize,
     cursor: u64,
     has_visited_all: bool,
+    /// True if the room in the tier has limited what the pass could take.
     has_lacked_room: bool,
     /// True if `cold-after-seconds` had passed, so that the pass marks and compresses without pressure.
     is_aging: bool,
@@ -132,6 +133,11 @@ impl Scan {
 impl ColdState {
     pub(super) fn batch_bytes(&self) -> usize {
         (self.settings.slack_bytes() / 4).min(MAX_BATCH_BYTES)
+    }
+
+    /// Returns true if the tier has room for more than the values that are on their way.
+    fn can_write(&self) -> bool {
+        self.tier.has_room(self.in_flight_bytes + self.batch.bytes())
     }
 
     pub(super) fn must_wait_for_workers(&self, pressure: Pressure) -> bool {
@@ -244,7 +250,6 @@ impl Keyspace {
 
     fn visit_keys(&mut self, pass: &mut Pass, pressure: Pressure, is_indexed: IsIndexed<'_>) {
         let (db, cursor, has_room) = (pass.db, pass.cursor, self.cold.tier.has_room(0));
-        pass.has_lacked_room |= !has_room;
         let mut visitor = Visitor {
             is_aging: pressure != Pressure::None || (pass.is_aging && self.is_aging_due()),
             is_memory_short: pressure != Pressure::None || self.pressure() != Pressure::None,
@@ -265,6 +270,7 @@ impl Keyspace {
                 self.dbs[db].get_unchanged(HashedKey::new(&key)).expect("the key was just visited");
             self.cold.on_access(db, &mut entry);
         }
+        pass.has_lacked_room |= !self.cold.can_write();
         pass.cursor = next;
         pass.db += usize::from(next == 0);
     }
@@ -331,10 +337,6 @@ impl Visitor<'_> {
         !self.is_memory_short && (self.is_indexed)(self.pass.db, entry.key())
     }
 
-    fn can_write(&self) -> bool {
-        self.cold.tier.has_room(self.cold.in_flight_bytes + self.cold.batch.bytes())
-    }
-
     /// Returns true if the value belongs to the hot set, and that has room for it.
     fn add_to_hot_set(&mut self, entry: &Entry, bytes: usize) -> bool {
         let may_be_stale =
@@ -370,7 +372,7 @@ impl Visitor<'_> {
                 return;
             }
         }
-        let action = match (can_compress, self.pressure != Pressure::None && self.can_write()) {
+        let action = match (can_compress, self.pressure != Pressure::None && self.cold.can_write()) {
             (true, true) => Action::CompressOrWrite,
             (true, false) => Action::Compress,
             (false, true) => Action::Write,
@@ -385,7 +387,7 @@ impl Visitor<'_> {
     fn visit_cold(&mut self, entry: &Entry, value: ColdValue<'_>) {
         let is_outdated = self.cold.settings.compresses() && self.cold.dictionaries.is_outdated(&value);
         let goes_to_disk = if value.is_on_disk() {
-            (self.cold.is_compacting && value.must_move()) || (is_outdated && self.can_write())
+            (self.cold.is_compacting && value.must_move()) || (is_outdated && self.cold.can_write())
         } else if self.is_aging && self.should_be_hot(entry) {
             return self.keys_to_thaw.push(entry.key().into());
         } else {
@@ -411,7 +413,7 @@ impl Visitor<'_> {
         scan.idleness_sum = scan.idleness_sum - scan.idleness_sum / IDLENESS_WINDOW + idleness;
         let is_ripe = idleness >= scan.idleness_sum / IDLENESS_WINDOW
             && self.cold.tier.stats().memory_bytes.get() > 2 * scan.hot_bytes;
-        self.pressure != Pressure::None && (is_ripe || scan.futile_passes > 1) && self.can_write()
+        self.pressure != Pressure::None && (is_ripe || scan.futile_passes > 1) && self.cold.can_write()
     }
 
     fn take(&mut self, entry: &Entry, source: Source, action: Action) {
