@@ -85,7 +85,7 @@ impl Server {
                 break;
             }
             if client.multi.is_none() {
-                complete_len = input.taken_bytes().len();
+                complete_len = input.taken_len();
             }
             if client.close.is_some() {
                 break;

@@ -6,7 +6,7 @@
 mod tests;
 
 use super::args::{Arg, Args};
-use super::encode::{push_arg, push_header, push_line, push_request};
+use super::encode::{push_arg, push_header, push_line, push_request, request_len};
 use aikv_collections::blob::{Blob, zeroed};
 use aikv_sys::util::{num, quote};
 use std::borrow::Cow;
@@ -458,17 +458,30 @@ impl QueryBuffer {
     /// Returns the encoded bytes of the requests taken from the current batch, for forwarding to replicas and
     /// the AOF.
     pub fn taken_bytes(&self) -> Cow<'_, [u8]> {
-        let Some(last) = self.next.checked_sub(1) else { return Cow::Borrowed(&[]) };
-        let request = self.requests[last];
-        if self.big.is_empty() || last + 1 < self.requests.len() {
-            return Cow::Borrowed(&self.buf[self.front..request.end as usize]);
+        let mut bytes = Cow::Borrowed(self.taken_small_requests());
+        if let Some(args) = self.taken_big_request() {
+            push_request(bytes.to_mut(), args.iter());
         }
-        // Big arguments are not in `buf`, so re-encode the request that has them. That request is always the
-        // last one in the batch.
-        let before = last.checked_sub(1).map_or(self.front, |before| self.requests[before].end as usize);
-        let mut bytes = self.buf[self.front..before].to_vec();
-        push_request(&mut bytes, self.args(request).iter());
-        Cow::Owned(bytes)
+        bytes
+    }
+
+    /// Returns the length of [`QueryBuffer::taken_bytes`], without copying a big argument.
+    pub fn taken_len(&self) -> usize {
+        self.taken_small_requests().len()
+            + self.taken_big_request().map_or(0, |args| request_len(args.iter()))
+    }
+
+    fn taken_small_requests(&self) -> &[u8] {
+        let count = self.next - usize::from(self.taken_big_request().is_some());
+        let end = self.requests[..count].last().map_or(self.front, |request| request.end as usize);
+        &self.buf[self.front..end]
+    }
+
+    /// Big arguments are not in `buf`, so the request that has them must be encoded again. That request is
+    /// always the last one in the batch.
+    fn taken_big_request(&self) -> Option<Args<'_>> {
+        let last = self.requests.last().filter(|_| !self.big.is_empty() && self.next == self.requests.len());
+        last.map(|request| self.args(*request))
     }
 
     /// Returns the input that has not been taken, in a form that another parser can continue. The last

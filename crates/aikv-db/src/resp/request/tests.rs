@@ -400,6 +400,29 @@ fn pipeline_split_at_any_byte_parses_identically() {
 }
 
 #[test]
+fn taken_bytes_are_the_input_even_with_big_arguments() {
+    let big = vec![b'x'; BIG_ARG_BYTES + 5];
+    let bytes = [frame(&[b"GET", b"k"]), frame(&[b"MSET", &big, b"", &big])].concat().repeat(2);
+    for chunk_bytes in [7, 1000, bytes.len()] {
+        let (mut input, mut taken) = (QueryBuffer::new(), Vec::new());
+        for chunk in bytes.chunks(chunk_bytes) {
+            input.feed(chunk);
+            loop {
+                input.parse(AUTHENTICATED);
+                while input.next_request().is_some() {
+                    assert_eq!(input.taken_len(), input.taken_bytes().len());
+                }
+                taken.extend_from_slice(&input.taken_bytes());
+                if !input.has_more() {
+                    break;
+                }
+            }
+        }
+        assert!(taken == bytes, "chunks of {chunk_bytes} bytes");
+    }
+}
+
+#[test]
 fn another_parser_continues_with_the_untaken_bytes() {
     let big = vec![b'x'; BIG_ARG_BYTES + 5];
     let requests = [frame(&[b"GET", b"k"]), b"set 'a b' c\r\n".to_vec(), frame(&[b"MSET", &big, b"", &big])];
