@@ -194,7 +194,9 @@ impl Comparison<'_> {
     fn check_recovery(&mut self, ours: &ActorMeasurement, theirs: &ActorMeasurement) {
         let slowdown = |actor: &ActorMeasurement| actor.rate_before / actor.rate_after.max(0.5);
         let is_comparable = self.subject.was_disturbed && self.has_same_work() && !self.may_wait(ours);
-        if is_comparable && ours.batches_before >= MIN_RECOVERY_BATCHES {
+        // A control that was slow from the start has nothing to recover, but is no better for that.
+        let is_slower = ours.rate_after < theirs.rate_after;
+        if is_comparable && is_slower && ours.batches_before >= MIN_RECOVERY_BATCHES {
             let severity = slowdown(ours) / slowdown(theirs).max(1.0) / RECOVERY_FACTOR;
             let text = |actor: &ActorMeasurement| {
                 format!("{:.0}/s, then {:.1}/s", actor.rate_before, actor.rate_after)
