@@ -171,7 +171,15 @@ fn password_from_the_environment_replaces_those_replicated_before_the_start() {
     let leader = service.leader(&[0, 1, 2]);
     let node = (leader + 1) % 3;
     let mut client = service.connect(leader);
-    assert_eq!(client.line("ACL SETUSER default >replicated -keys"), ok());
+    let copy = service.cluster.dirs[node].path().join("cluster/users");
+    // The node writes its copy of the users only after it has caught up. Until then, it closes the sessions
+    // of a user who loses a password or `nopass`.
+    let mut wait_for_catch_up = |marker: &str| {
+        assert_eq!(client.line(&format!("ACL SETUSER {marker}")), ok());
+        wait_until("the copy", || std::fs::read_to_string(&copy).is_ok_and(|text| text.contains(marker)));
+    };
+    wait_for_catch_up("started");
+    assert_eq!(service.connect(leader).line("ACL SETUSER default >replicated -keys"), ok());
     wait_for_reply(&service, node, "AUTH replicated", &ok());
     service.cluster.nodes[node].kill();
     let mut command = Command::new(AIKV);
@@ -180,10 +188,7 @@ fn password_from_the_environment_replaces_those_replicated_before_the_start() {
     service.cluster.nodes[node] = ServerProcess::spawn(&mut command, dir, port);
     wait_until("the start", || ServerProcess::try_connect(port).is_some());
 
-    // The node writes its copy of the users only after it has caught up.
-    assert_eq!(client.line("ACL SETUSER marker"), ok());
-    let copy = dir.join("cluster/users");
-    wait_until("the copy", || std::fs::read_to_string(&copy).is_ok_and(|text| text.contains("marker")));
+    wait_for_catch_up("restarted");
     let mut session = service.cluster.nodes[node].connect();
     session.line("AUTH replicated").assert_error("WRONGPASS");
     assert_eq!(session.line("AUTH external"), ok());
