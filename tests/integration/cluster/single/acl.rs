@@ -173,7 +173,7 @@ fn password_from_the_environment_replaces_those_replicated_before_the_start() {
     let mut client = service.connect(leader);
     let copy = service.cluster.dirs[node].path().join("cluster/users");
     // The node writes its copy of the users only after it has caught up. Until then, it closes the sessions
-    // of a user who loses a password or `nopass`.
+    // of a user whose password or `nopass` is removed.
     let mut wait_for_catch_up = |marker: &str| {
         assert_eq!(client.line(&format!("ACL SETUSER {marker}")), ok());
         wait_until("the copy", || std::fs::read_to_string(&copy).is_ok_and(|text| text.contains(marker)));
