@@ -13,6 +13,9 @@ use std::time::{Duration, Instant};
 /// A client that never waits skips its turns while this many batches have no reply.
 const MAX_IN_FLIGHT: usize = 20_000;
 
+/// A job or a backlog of requests may take longer than one request, but not forever.
+const JOB_TIMEOUT: Duration = Duration::from_secs(30);
+
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A batch that got all its replies, or a message that a subscriber received.
@@ -184,7 +187,15 @@ impl<'a> ActorClient<'a> {
                 self.receive(connection, in_flight.pop_front().ok_or(ErrorKind::UnexpectedEof)?)?;
             }
         }
-        in_flight.into_iter().try_for_each(|batch| self.receive(connection, batch))
+        // After the eviction of its key, each blocking command in the backlog waits for its own timeout.
+        let stopped = Instant::now();
+        for batch in in_flight {
+            if stopped.elapsed() > JOB_TIMEOUT {
+                return Err(ErrorKind::TimedOut.into());
+            }
+            self.receive(connection, batch)?;
+        }
+        Ok(())
     }
 
     fn listen(&mut self, connection: &mut Connection) -> io::Result<()> {
@@ -200,9 +211,8 @@ impl<'a> ActorClient<'a> {
     }
 }
 
-/// Polls until INFO has all `lines`. A job may take longer than a request, but not forever.
+/// Polls until INFO has all `lines`.
 fn await_info(connection: &mut Connection, lines: &[&str]) -> io::Result<()> {
-    const JOB_TIMEOUT: Duration = Duration::from_secs(30);
     let started = Instant::now();
     while started.elapsed() < JOB_TIMEOUT {
         let info = connection.info()?;
