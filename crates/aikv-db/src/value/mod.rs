@@ -522,6 +522,22 @@ pub(crate) fn duplicate_object(object: &Object) -> Object {
     }
 }
 
+/// Returns the successor of an object that readers have borrowed. The keyspace goes on with the successor, and
+/// `object` becomes a *view*, which must never be changed or shared again. The two have their large parts in
+/// common until the successor changes them. Either may be dropped first, on any thread.
+pub(crate) fn share_object(object: &Object) -> Object {
+    match object {
+        Object::Set(_) => duplicate_object(object),
+        Object::Zset(_) => duplicate_object(object),
+        Object::Hash(_) => duplicate_object(object),
+        Object::Json(document) => document.duplicate(),
+        Object::Module(value) => value.share(),
+        Object::List(_) => duplicate_object(object),
+        Object::Stream(_) => duplicate_object(object),
+        Object::Array(_) => duplicate_object(object),
+    }
+}
+
 /// The error for serialized value data that fails validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CorruptValue;

@@ -33,6 +33,11 @@ pub trait ModuleValue: Any + Send + Sync {
     /// this can be much more than its memory usage.
     fn saved_bytes(&self) -> usize;
 
+    /// See `value::share_object`. A type that can be large must not copy its contents.
+    fn share(&self) -> Object {
+        self.duplicate()
+    }
+
     /// Returns the number of elements, or `None` if the type is not a collection.
     fn element_count(&self) -> Option<usize> {
         None

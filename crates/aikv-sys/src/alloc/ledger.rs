@@ -15,24 +15,30 @@ pub type TemporaryMemory = Uncounted<1>;
 /// Writes on their way to the AOF, a replica, a Raft log or another shard, and the garbage of scripts. Each
 /// eviction is propagated as a deletion, so evicting keys would only make these buffers grow.
 pub type BufferMemory = Uncounted<2>;
+/// Memory that the keyspace has let go of, and that a snapshot or a large read still keeps alive.
+pub type RetainedMemory = Uncounted<RETAINED>;
+
+const RETAINED: usize = 3;
+const ACCOUNTS: usize = 4;
 
 /// The counters that the threads of one server share.
 pub(crate) struct Ledger {
     /// The sum of the net allocations that threads have published, in bytes.
     pub(super) published: AtomicI64,
     /// Can be negative for a moment, because an I/O thread may release a value before its addition arrives.
-    accounts: [AtomicIsize; 3],
+    accounts: [AtomicIsize; ACCOUNTS],
 }
 
 static PROCESS: Ledger = Ledger::new();
 
 thread_local! {
     static CURRENT: Cell<&'static Ledger> = const { Cell::new(&PROCESS) };
+    static IS_BACKGROUND: Cell<bool> = const { Cell::new(false) };
 }
 
 impl Ledger {
     const fn new() -> Ledger {
-        Ledger { published: AtomicI64::new(0), accounts: [const { AtomicIsize::new(0) }; 3] }
+        Ledger { published: AtomicI64::new(0), accounts: [const { AtomicIsize::new(0) }; ACCOUNTS] }
     }
 
     #[inline]
@@ -43,6 +49,7 @@ impl Ledger {
     /// Makes a new thread use the ledger of the thread that has started it.
     pub(crate) fn join(&'static self) {
         CURRENT.set(self);
+        IS_BACKGROUND.set(true);
     }
 }
 
@@ -56,7 +63,8 @@ pub fn isolate_thread() {
 
 /// Returns the sum of all accounts.
 pub fn total_bytes() -> usize {
-    OutputMemory::total_bytes() + TemporaryMemory::total_bytes() + BufferMemory::total_bytes()
+    let buffers = OutputMemory::total_bytes() + TemporaryMemory::total_bytes() + BufferMemory::total_bytes();
+    buffers + RetainedMemory::total_bytes()
 }
 
 /// One owner's share of an account, which lasts until this value is dropped.
@@ -67,12 +75,24 @@ impl<const ACCOUNT: usize> Uncounted<ACCOUNT> {
     /// Returns the bytes of all owners in this account.
     #[inline]
     pub fn total_bytes() -> usize {
-        Ledger::current().accounts[ACCOUNT].load(Ordering::Relaxed).max(0) as usize
+        Ledger::current().accounts[ACCOUNT].load(Ordering::Acquire).max(0) as usize
+    }
+
+    /// Starts a share of `bytes`. Declare it after the memory that it stands for, so that it is dropped later.
+    pub fn new(bytes: usize) -> Self {
+        let mut share = Self::default();
+        share.set(bytes);
+        share
     }
 
     /// Changes the total, for an owner that has no room for a guard.
     pub fn adjust(bytes: isize) {
-        Ledger::current().accounts[ACCOUNT].fetch_add(bytes, Ordering::Relaxed);
+        // A reader can free a whole dataset. The main thread must see that in the used memory first, or it
+        // would evict keys for memory that is gone.
+        if ACCOUNT == RETAINED && bytes < 0 && IS_BACKGROUND.get() {
+            super::publish();
+        }
+        Ledger::current().accounts[ACCOUNT].fetch_add(bytes, Ordering::Release);
     }
 
     /// Returns the bytes of this owner.
@@ -90,9 +110,7 @@ impl<const ACCOUNT: usize> Uncounted<ACCOUNT> {
 
     /// Converts a buffer so that several owners can share it. `heap_bytes` count until the last one is done.
     pub fn share<T: AsRef<[u8]> + Send + 'static>(buffer: T, heap_bytes: usize) -> Bytes {
-        let mut shared = Shared(buffer, Self::default());
-        shared.1.set(heap_bytes);
-        Bytes::from_owner(shared)
+        Bytes::from_owner(Shared(buffer, Self::new(heap_bytes)))
     }
 }
 
@@ -102,7 +120,7 @@ impl<const ACCOUNT: usize> Drop for Uncounted<ACCOUNT> {
     }
 }
 
-struct Shared<T, const ACCOUNT: usize>(T, Uncounted<ACCOUNT>);
+struct Shared<T, const ACCOUNT: usize>(T, #[expect(dead_code, reason = "only dropped")] Uncounted<ACCOUNT>);
 
 impl<T: AsRef<[u8]>, const ACCOUNT: usize> AsRef<[u8]> for Shared<T, ACCOUNT> {
     fn as_ref(&self) -> &[u8] {

@@ -152,7 +152,7 @@ impl Borrower<Object> for Loans {
     }
 
     fn copy(&self, object: &Object) -> Object {
-        value::duplicate_object(object)
+        value::share_object(object)
     }
 }
 

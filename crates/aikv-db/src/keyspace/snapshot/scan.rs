@@ -203,6 +203,6 @@ impl Borrower<Object> for SnapshotBorrower {
 
     fn copy(&self, object: &Object) -> Object {
         self.queue.stats.copies.fetch_add(1, Relaxed);
-        value::duplicate_object(object)
+        value::share_object(object)
     }
 }
