@@ -6,7 +6,8 @@
 //! arguments.
 //!
 //! Suggested reading order: `hash`, `dict`, `entry`, `blob` and `timing_wheel`; then the compact encodings
-//! (`buffer`, `listpack`, `intset`); then the large ones (`element`, `sorted_set`, `quicklist`).
+//! (`buffer`, `listpack`, `intset`); then the large ones (`element`, `sorted_set`, `quicklist`), and
+//! `shared`, through which they have parts in common with their readers.
 
 pub mod append_block;
 pub mod blob;
@@ -21,6 +22,7 @@ pub mod json_node;
 pub mod listpack;
 pub mod packed_floats;
 pub mod quicklist;
+pub mod shared;
 pub mod sorted_set;
 pub mod thin_vec;
 pub mod timing_wheel;

@@ -1,0 +1,236 @@
+//! Containers that a value has in common with its readers, and that copy a small part on a write.
+//!
+//! [`Share::share`] returns the successor of a value, its *owner*. The original becomes a *view*, which is
+//! only read and dropped, on any thread. A [`Shared`] chunk that the owner has let go of counts as
+//! [`RetainedMemory`] for as long as a view keeps it alive. `Clone` is always a deep copy.
+
+mod bytes;
+pub mod map;
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+pub use bytes::SharedBytes;
+pub use map::{SharedMap, SharedSet};
+
+use crate::size_class;
+use aikv_sys::alloc::ledger::RetainedMemory;
+use aikv_sys::defrag::Defragger;
+use std::fmt;
+use std::mem::take;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicIsize, Ordering::Relaxed};
+
+/// A value, or a part of one, that readers can keep while the owner goes on. The default methods suit a type
+/// that owns no heap memory.
+pub trait Share: Clone {
+    /// Returns the successor, which takes over the [`Shared`] chunks in `self` and has a copy of the rest.
+    /// `self` must never be changed or shared again.
+    fn share(&self) -> Self {
+        self.clone()
+    }
+
+    /// Called on the contents of a chunk that only views will keep. Passes the call on to all fields, so that
+    /// nested chunks retire too. Returns the heap bytes outside of those chunks, which `share` would copy.
+    fn retire(&self) -> usize {
+        0
+    }
+}
+
+impl Share for () {}
+impl Share for u8 {}
+impl Share for u32 {}
+impl Share for u64 {}
+impl Share for i64 {}
+
+impl<A: Share, B: Share> Share for (A, B) {
+    fn share(&self) -> Self {
+        (self.0.share(), self.1.share())
+    }
+
+    fn retire(&self) -> usize {
+        self.0.retire() + self.1.retire()
+    }
+}
+
+impl<T: Share> Share for Option<T> {
+    fn share(&self) -> Self {
+        self.as_ref().map(T::share)
+    }
+
+    fn retire(&self) -> usize {
+        self.as_ref().map_or(0, T::retire)
+    }
+}
+
+impl<T: Share> Share for Box<T> {
+    fn share(&self) -> Self {
+        Box::new(T::share(self))
+    }
+
+    fn retire(&self) -> usize {
+        size_class(size_of::<T>()) + T::retire(self)
+    }
+}
+
+impl<T: Share> Share for Box<[T]> {
+    fn share(&self) -> Self {
+        self.iter().map(T::share).collect()
+    }
+
+    fn retire(&self) -> usize {
+        size_class(size_of_val::<[T]>(self)) + self.iter().map(T::retire).sum::<usize>()
+    }
+}
+
+impl<T: Share> Share for Vec<T> {
+    /// Keeps the capacity, so that the memory of a value does not depend on its readers.
+    fn share(&self) -> Self {
+        let mut successor = Vec::with_capacity(self.capacity());
+        successor.extend(self.iter().map(T::share));
+        successor
+    }
+
+    fn retire(&self) -> usize {
+        size_class(self.capacity() * size_of::<T>()) + self.iter().map(T::retire).sum::<usize>()
+    }
+}
+
+/// The generation of a handle that is known to be the only one.
+const EXCLUSIVE: isize = 0;
+
+/// The generation of the owner's handle. Once the chunk has retired, its negated size in bytes instead.
+struct Ownership(AtomicIsize);
+
+impl Drop for Ownership {
+    fn drop(&mut self) {
+        let state = *self.0.get_mut();
+        if state < 0 {
+            RetainedMemory::adjust(state);
+        }
+    }
+}
+
+struct Block<T> {
+    value: T,
+    /// Declared last, so that the value is freed before it leaves the account.
+    ownership: Ownership,
+}
+
+/// A reference-counted chunk that is copied by the first write after it was shared. The newest handle is the
+/// owner's. If that handle goes away before the others, the chunk *retires*: it enters [`RetainedMemory`].
+pub struct Shared<T: Share> {
+    block: Arc<Block<T>>,
+    generation: isize,
+}
+
+impl<T: Share> Shared<T> {
+    /// The size of the allocation that holds the reference counts and `T` itself.
+    pub const BLOCK_BYTES: usize = size_class(2 * size_of::<usize>() + size_of::<Block<T>>());
+
+    /// Moves `value` to a new chunk.
+    pub fn new(value: T) -> Self {
+        let ownership = Ownership(AtomicIsize::new(EXCLUSIVE));
+        Shared { block: Arc::new(Block { value, ownership }), generation: EXCLUSIVE }
+    }
+
+    /// Returns the value for writing. Copies it first if a view has it too.
+    #[inline]
+    pub fn make_mut(&mut self) -> &mut T {
+        if self.block.ownership.0.load(Relaxed) != EXCLUSIVE {
+            self.make_exclusive();
+        }
+        // SAFETY: no other handle exists, and `self` is borrowed mutably. Only `share` creates a second
+        // handle, and it ends the state `EXCLUSIVE`. Only `get_mut` restores that state, after `Arc::get_mut`
+        // has synchronized with the drop of all other handles. This saves a locked instruction per write.
+        unsafe { &mut (*Arc::as_ptr(&self.block).cast_mut()).value }
+    }
+
+    #[cold]
+    fn make_exclusive(&mut self) {
+        if self.get_mut().is_none() {
+            *self = Shared::new(self.block.value.share());
+        }
+    }
+
+    /// Returns the value for writing, or `None` if a view has it too.
+    pub fn get_mut(&mut self) -> Option<&mut T> {
+        let block = Arc::get_mut(&mut self.block)?;
+        block.ownership = Ownership(AtomicIsize::new(EXCLUSIVE));
+        self.generation = EXCLUSIVE;
+        Some(&mut block.value)
+    }
+
+    /// Moves the chunk if the defragger selects it, and returns the value so that the caller can move its
+    /// allocations. Returns `None` if a view has the chunk too.
+    pub fn defrag(&mut self, defragger: &mut Defragger) -> Option<&mut T>
+    where
+        T: Default,
+    {
+        self.get_mut()?;
+        // SAFETY: the address is inside the allocation of the `Arc`.
+        if unsafe { defragger.should_move(Arc::as_ptr(&self.block).cast()) } {
+            *self = Shared::new(take(self.make_mut()));
+            defragger.record_rebuild();
+        }
+        Some(self.make_mut())
+    }
+}
+
+impl<T: Share> Share for Shared<T> {
+    fn share(&self) -> Self {
+        let generation = self.generation + 1;
+        let handover = self.block.ownership.0.compare_exchange(self.generation, generation, Relaxed, Relaxed);
+        assert!(handover.is_ok(), "a view must not be shared");
+        Shared { block: Arc::clone(&self.block), generation }
+    }
+
+    /// Does nothing for the handle of a view, because the owner either still uses the chunk or has retired it.
+    fn retire(&self) -> usize {
+        let state = &self.block.ownership.0;
+        if state.load(Relaxed) == self.generation {
+            let bytes = (Self::BLOCK_BYTES + self.block.value.retire()) as isize;
+            RetainedMemory::adjust(bytes);
+            state.store(-bytes, Relaxed);
+        }
+        0
+    }
+}
+
+impl<T: Share> Drop for Shared<T> {
+    fn drop(&mut self) {
+        // If the last view ends right after this check, dropping `block` takes the chunk off the account.
+        if Arc::strong_count(&self.block) > 1 {
+            self.retire();
+        }
+    }
+}
+
+impl<T: Share> Clone for Shared<T> {
+    fn clone(&self) -> Self {
+        Shared::new(self.block.value.clone())
+    }
+}
+
+impl<T: Share + Default> Default for Shared<T> {
+    fn default() -> Self {
+        Shared::new(T::default())
+    }
+}
+
+impl<T: Share> Deref for Shared<T> {
+    type Target = T;
+
+    #[inline]
+    fn deref(&self) -> &T {
+        &self.block.value
+    }
+}
+
+impl<T: Share + fmt::Debug> fmt::Debug for Shared<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.block.value.fmt(f)
+    }
+}
