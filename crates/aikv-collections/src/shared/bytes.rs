@@ -1,6 +1,8 @@
 //! [`SharedBytes`], a byte string of any length inside a shared chunk.
 
 use super::{Share, Shared};
+use crate::defrag::defrag_slice;
+use aikv_sys::defrag::Defragger;
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::mem::take;
@@ -74,6 +76,15 @@ impl<B: Share + Default + Deref<Target = [u8]>> SharedBytes<B> {
     /// Returns the buffer, or a copy if a view has it too.
     pub fn into_buffer(mut self) -> B {
         take(self.make_mut())
+    }
+}
+
+impl SharedBytes {
+    /// Moves the string if the defragger selects it, unless a view has it too.
+    pub fn defrag(&mut self, defragger: &mut Defragger) {
+        if let Some(buffer) = self.get_mut() {
+            defrag_slice(buffer, defragger);
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! [`SharedMap`], an ordered map that is shared in constant time. It is a B+ tree of [`Shared`] pages, so a
 //! write copies at most the pages on one path and their siblings. Methods work like those of `BTreeMap`.
 
-use super::{Share, Shared};
+use super::{Share, Shared, reserve_one};
 use crate::defrag::defrag_vec;
 use crate::size_class;
 use aikv_sys::defrag::Defragger;
@@ -75,21 +75,23 @@ fn search<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Resu
 /// its level leaves that page full. Elsewhere, that would give each of a run of falling keys its own page.
 fn insert_or_split<T>(items: &mut Vec<T>, at: usize, item: T, is_last_page: bool) -> Option<Vec<T>> {
     if items.len() < PAGE_LEN {
-        // A clone has no spare capacity, so doubling it could exceed a page.
-        if items.len() == items.capacity() {
-            items.reserve_exact(items.len().clamp(1, PAGE_LEN - items.len()));
-        }
+        reserve_one(items, PAGE_LEN);
         items.insert(at, item);
         return None;
     }
     let kept = if is_last_page && at == PAGE_LEN { PAGE_LEN } else { PAGE_LEN / 2 };
-    let mut upper = Vec::with_capacity(PAGE_LEN);
+    let mut upper = Vec::with_capacity(PAGE_LEN - kept + 1);
     upper.extend(items.drain(kept..));
     match at.checked_sub(kept) {
         Some(at) => upper.insert(at, item),
         None => items.insert(at, item),
     }
     Some(upper)
+}
+
+fn append_exact<T>(lower: &mut Vec<T>, upper: &mut Vec<T>) {
+    lower.reserve_exact(upper.len());
+    lower.append(upper);
 }
 
 enum Insertion<K: Share, V: Share> {
@@ -208,10 +210,10 @@ impl<K: Share + Ord, V: Share> Page<K, V> {
         };
         let (bound, mut upper) = children.remove(upper_at);
         match (children[upper_at - 1].1.make_mut(), upper.make_mut()) {
-            (Page::Leaf(lower), Page::Leaf(upper)) => lower.append(upper),
+            (Page::Leaf(lower), Page::Leaf(upper)) => append_exact(lower, upper),
             (Page::Branch(lower), Page::Branch(upper)) => {
                 upper[0].0 = bound;
-                lower.append(upper);
+                append_exact(lower, upper);
             }
             _ => unreachable!("siblings are at the same depth"),
         }
@@ -278,8 +280,17 @@ impl<K: Share + Ord, V: Share> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
+        self.get_key_value(key).map(|(_, value)| value)
+    }
+
+    /// Like [`Self::get`], but also returns the stored key.
+    #[inline]
+    pub fn get_key_value<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
+    where
+        K: Borrow<Q>,
+    {
         let entries = self.root.as_ref()?.leaf(|children| child_index(children, key));
-        search(entries, key).ok().map(|at| &entries[at].1)
+        search(entries, key).ok().map(|at| (&entries[at].0, &entries[at].1))
     }
 
     /// Looks up a key for writing. Copies the shared pages on its path, even if the key is absent.
@@ -336,11 +347,16 @@ impl<K: Share + Ord, V: Share> SharedMap<K, V> {
         let root = self.root.as_mut()?.make_mut();
         let (_, value) = root.remove(key)?;
         self.len -= 1;
-        // An empty leaf stays as the root, so that a queue that is drained after each entry does not allocate.
         while let Page::Branch(children) = root
             && children.len() <= 1
         {
             *root = children.pop().map(|(_, mut child)| take(child.make_mut())).unwrap_or_default();
+        }
+        // A small leaf stays, so that a queue that is drained after every few entries does not allocate.
+        if let Page::Leaf(entries) = root
+            && entries.is_empty()
+        {
+            entries.shrink_to(MERGE_BELOW_LEN);
         }
         Some(value)
     }
@@ -376,8 +392,9 @@ impl<K: Share + Ord, V: Share> SharedMap<K, V> {
             None => 0,
             Some(Page::Leaf(entries)) => page_bytes(entries.capacity()),
             Some(root) => {
-                let sample_len = root.leaf(|children| (children.len() - 1) / 2).len().max(PAGE_LEN / 2);
-                self.len.div_ceil(sample_len) * (page_bytes(PAGE_LEN) + size_of::<Child<K, V>>())
+                let sample = root.leaf(|children| (children.len() - 1) / 2);
+                let pages = self.len as f64 / sample.len().max(PAGE_LEN / 2) as f64;
+                (pages * (page_bytes(PAGE_LEN) + size_of::<Child<K, V>>()) as f64) as usize
             }
         }
     }

@@ -10,15 +10,17 @@ pub mod map;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod vec;
 
 pub use bytes::SharedBytes;
 pub use map::{SharedMap, SharedSet};
+pub use vec::SharedVec;
 
 use crate::size_class;
 use aikv_sys::alloc::ledger::RetainedMemory;
 use aikv_sys::defrag::Defragger;
 use std::fmt;
-use std::mem::take;
+use std::mem::{needs_drop, take};
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering::Relaxed};
@@ -34,6 +36,7 @@ pub trait Share: Clone {
 
     /// Called on the contents of a chunk that only views will keep. Passes the call on to all fields, so that
     /// nested chunks retire too. Returns the heap bytes outside of those chunks, which `share` would copy.
+    /// A type that is never stored in a chunk need not implement this.
     fn retire(&self) -> usize {
         0
     }
@@ -44,6 +47,9 @@ impl Share for u8 {}
 impl Share for u32 {}
 impl Share for u64 {}
 impl Share for i64 {}
+
+/// For a name that a value has in several indexes. It counts as used memory until the last view lets go of it.
+impl Share for Arc<[u8]> {}
 
 impl<A: Share, B: Share> Share for (A, B) {
     fn share(&self) -> Self {
@@ -75,26 +81,47 @@ impl<T: Share> Share for Box<T> {
     }
 }
 
+fn share_items<T: Share>(items: &[T], capacity: usize) -> Vec<T> {
+    let mut successor = Vec::with_capacity(capacity);
+    if needs_drop::<T>() {
+        successor.extend(items.iter().map(T::share));
+    } else {
+        successor.extend_from_slice(items);
+    }
+    successor
+}
+
+fn retire_items<T: Share>(items: &[T], capacity: usize) -> usize {
+    let owned_bytes = if needs_drop::<T>() { items.iter().map(T::retire).sum() } else { 0 };
+    size_class(capacity * size_of::<T>()) + owned_bytes
+}
+
 impl<T: Share> Share for Box<[T]> {
     fn share(&self) -> Self {
-        self.iter().map(T::share).collect()
+        share_items(self, self.len()).into()
     }
 
     fn retire(&self) -> usize {
-        size_class(size_of_val::<[T]>(self)) + self.iter().map(T::retire).sum::<usize>()
+        retire_items(self, self.len())
     }
 }
 
 impl<T: Share> Share for Vec<T> {
     /// Keeps the capacity, so that the memory of a value does not depend on its readers.
     fn share(&self) -> Self {
-        let mut successor = Vec::with_capacity(self.capacity());
-        successor.extend(self.iter().map(T::share));
-        successor
+        share_items(self, self.capacity())
     }
 
     fn retire(&self) -> usize {
-        size_class(self.capacity() * size_of::<T>()) + self.iter().map(T::retire).sum::<usize>()
+        retire_items(self, self.capacity())
+    }
+}
+
+/// Makes room for one more item in a page. Grows by a quarter, because most values have few items.
+#[inline]
+fn reserve_one<T>(page: &mut Vec<T>, page_len: usize) {
+    if page.len() == page.capacity() {
+        page.reserve_exact((1 + page.len() / 4).min(page_len - page.len()));
     }
 }
 

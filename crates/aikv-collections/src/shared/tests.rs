@@ -67,6 +67,27 @@ fn map_pages_stay_filled_in_any_order_of_insertion() {
 }
 
 #[test]
+fn vec_matches_vec_beside_views() {
+    let mut random = Random::from_env();
+    let (mut items, mut model) = (SharedVec::<u64, 4>::filled(7, 9), vec![7; 9]);
+    let mut views = Views::new(|items: &SharedVec<u64, 4>| Vec::from_iter(items.iter().copied()));
+    for round in 0..if cfg!(miri) { 200 } else { 5_000 } {
+        views.step(&mut items, 20);
+        let index = random.below(model.len().max(1) as u64) as usize;
+        match random.below(8) {
+            0..3 if model.len() < 20 => {
+                items.push(round);
+                model.push(round);
+            }
+            3 if !model.is_empty() => (items[index], model[index]) = (round, round),
+            4 => items = model.clone().into(),
+            _ => assert_eq!(items.pop(), model.pop()),
+        }
+        assert!(items.len() == model.len() && items.iter().eq(&model));
+    }
+}
+
+#[test]
 fn chunks_are_retained_from_when_the_owner_lets_go_until_they_are_freed() {
     ledger::isolate_thread();
     let mut views = Vec::with_capacity(3);
