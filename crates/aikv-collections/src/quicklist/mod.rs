@@ -2,6 +2,9 @@
 //! Nodes are grouped into *chunks* that track their element counts, so a lookup by index can skip whole
 //! chunks. Both ends are accessible in constant time. Interior nodes can be compressed with LZF.
 //!
+//! Views share the chunks. A write copies a chunk with its nodes of up to 8 KiB, so at most 1 MiB. Larger nodes
+//! are shared by themselves.
+//!
 //! Elements are identified by index. Every operation that modifies the list takes the current
 //! [`QuicklistLimits`].
 
@@ -14,6 +17,7 @@ pub use node::{QuicklistLimits, QuicklistNode};
 use crate::buffer::Buffer;
 use crate::defrag::defrag_deque;
 use crate::listpack::{self, ListpackValue};
+use crate::shared::{Share, Shared};
 use crate::size_class;
 use crate::sorted_set::Direction;
 use aikv_sys::defrag::Defragger;
@@ -44,9 +48,21 @@ pub struct Quicklist {
 /// A group of consecutive nodes.
 #[derive(Clone, Debug, Default)]
 struct Chunk {
-    nodes: VecDeque<QuicklistNode>,
+    nodes: Shared<VecDeque<QuicklistNode>>,
     /// Total number of elements in the nodes.
     len: usize,
+}
+
+impl Share for Quicklist {
+    fn share(&self) -> Quicklist {
+        Quicklist { chunks: self.chunks.share(), ..*self }
+    }
+}
+
+impl Share for Chunk {
+    fn share(&self) -> Chunk {
+        Chunk { nodes: self.nodes.share(), len: self.len }
+    }
 }
 
 impl Drop for Chunk {
@@ -87,7 +103,7 @@ impl Quicklist {
 
     /// Iterates over the nodes from head to tail.
     pub fn nodes(&self) -> impl Iterator<Item = &QuicklistNode> {
-        self.chunks.iter().flat_map(|chunk| &chunk.nodes)
+        self.chunks.iter().flat_map(|chunk| chunk.nodes.iter())
     }
 
     /// Returns the allocated bytes. For very long lists, extrapolates from the first 50 chunks.
@@ -95,7 +111,8 @@ impl Quicklist {
         const MAX_SAMPLED_CHUNKS: usize = 50;
         let chunk = |chunk: &Chunk| {
             let data: usize = chunk.nodes.iter().map(QuicklistNode::allocated_bytes).sum();
-            data + size_class(chunk.nodes.capacity() * size_of::<QuicklistNode>())
+            let headers = size_class(chunk.nodes.capacity() * size_of::<QuicklistNode>());
+            data + headers + Shared::<VecDeque<QuicklistNode>>::BLOCK_BYTES
         };
         let measured = || self.chunks.iter().take(MAX_SAMPLED_CHUNKS);
         let bytes: usize = measured().map(chunk).sum();
@@ -145,8 +162,12 @@ impl Quicklist {
     /// Adds an element at the head or tail.
     pub fn push(&mut self, end: ListEnd, element: &[u8], limits: &QuicklistLimits) {
         let edge = match end {
-            ListEnd::Front => self.chunks.front_mut().map(|chunk| (&mut chunk.len, chunk.nodes.front_mut())),
-            ListEnd::Back => self.chunks.back_mut().map(|chunk| (&mut chunk.len, chunk.nodes.back_mut())),
+            ListEnd::Front => {
+                self.chunks.front_mut().map(|chunk| (&mut chunk.len, chunk.nodes.make_mut().front_mut()))
+            }
+            ListEnd::Back => {
+                self.chunks.back_mut().map(|chunk| (&mut chunk.len, chunk.nodes.make_mut().back_mut()))
+            }
         };
         if let Some((chunk_len, Some(node))) = edge
             && node.can_fit(element.len(), limits)
@@ -243,8 +264,10 @@ impl Quicklist {
         let mut remaining = count;
         while remaining > 0 {
             let node_len = self.node(pos).len();
-            let n = remaining.min(node_len - at);
-            if n == node_len {
+            let mut n = remaining.min(node_len - at);
+            if n == node_len && pos.node == 0 && remaining >= self.chunks[pos.chunk].len {
+                n = self.drop_chunk(pos.chunk);
+            } else if n == node_len {
                 self.drop_node(pos);
             } else {
                 let listpack = self.node_mut(pos).listpack_mut();
@@ -297,7 +320,7 @@ impl Quicklist {
     /// nodes.
     pub fn recompress_all(&mut self, limits: &QuicklistLimits) {
         let (depth, nodes) = (limits.compress_depth as usize, self.nodes);
-        let all = self.chunks.iter_mut().flat_map(|chunk| &mut chunk.nodes);
+        let all = self.chunks.iter_mut().flat_map(|chunk| chunk.nodes.make_mut());
         for (i, node) in all.enumerate() {
             if depth == 0 || i < depth || nodes - 1 - i < depth {
                 node.decompress();
@@ -313,10 +336,11 @@ impl Quicklist {
         if cursor == 0 {
             defrag_deque(&mut self.chunks, defragger);
         }
-        let chunk = self.chunks.get_mut(cursor)?;
-        defrag_deque(&mut chunk.nodes, defragger);
-        for node in &mut chunk.nodes {
-            node.defrag(defragger);
+        if let Some(nodes) = self.chunks.get_mut(cursor)?.nodes.defrag(defragger) {
+            defrag_deque(nodes, defragger);
+            for node in nodes {
+                node.defrag(defragger);
+            }
         }
         (cursor + 1 < self.chunks.len()).then_some(cursor + 1)
     }
@@ -334,7 +358,7 @@ impl Quicklist {
     }
 
     fn node_mut(&mut self, pos: NodePosition) -> &mut QuicklistNode {
-        &mut self.chunks[pos.chunk].nodes[pos.node]
+        &mut self.chunks[pos.chunk].nodes.make_mut()[pos.node]
     }
 
     /// Returns the node that holds the element at `index` and the index within that node. Searches from the
@@ -387,7 +411,7 @@ impl Quicklist {
                     self.chunks.push_front(Chunk::default());
                 }
                 let chunk = self.chunks.front_mut().expect("list must have a chunk");
-                chunk.nodes.push_front(node);
+                chunk.nodes.make_mut().push_front(node);
                 chunk
             }
             ListEnd::Back => {
@@ -395,7 +419,7 @@ impl Quicklist {
                     self.chunks.push_back(Chunk::default());
                 }
                 let chunk = self.chunks.back_mut().expect("list must have a chunk");
-                chunk.nodes.push_back(node);
+                chunk.nodes.make_mut().push_back(node);
                 chunk
             }
         };
@@ -418,18 +442,26 @@ impl Quicklist {
         chunk.len += node.len();
         self.len += node.len();
         self.nodes += 1;
-        chunk.nodes.insert(pos.node, node);
+        chunk.nodes.make_mut().insert(pos.node, node);
     }
 
     fn drop_node(&mut self, pos: NodePosition) {
         let chunk = &mut self.chunks[pos.chunk];
-        let node = chunk.nodes.remove(pos.node).expect("node must exist");
+        let node = chunk.nodes.make_mut().remove(pos.node).expect("node must exist");
         chunk.len -= node.len();
         self.len -= node.len();
         self.nodes -= 1;
         if chunk.nodes.is_empty() {
             self.chunks.remove(pos.chunk);
         }
+    }
+
+    /// Removes a whole chunk, which does not copy it if it is shared. Returns its number of elements.
+    fn drop_chunk(&mut self, index: usize) -> usize {
+        let chunk = self.chunks.remove(index).expect("chunk must exist");
+        self.len -= chunk.len;
+        self.nodes -= chunk.nodes.len();
+        chunk.len
     }
 
     fn decrease_count(&mut self, pos: NodePosition, n: usize) {
@@ -597,10 +629,10 @@ impl Quicklist {
 impl Chunk {
     /// Splits off the second half of a full chunk.
     fn split(&mut self) -> Chunk {
-        let nodes = self.nodes.split_off(MAX_CHUNK_NODES / 2);
+        let nodes = self.nodes.make_mut().split_off(MAX_CHUNK_NODES / 2);
         let len = nodes.iter().map(QuicklistNode::len).sum();
         self.len -= len;
-        Chunk { nodes, len }
+        Chunk { nodes: Shared::new(nodes), len }
     }
 }
 

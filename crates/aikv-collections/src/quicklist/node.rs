@@ -6,8 +6,8 @@
 //! and no further space is reserved.
 
 use crate::buffer::Buffer;
-use crate::defrag::defrag_slice;
 use crate::listpack::{self, ListpackValue};
+use crate::shared::{Share, SharedBytes};
 use crate::size_class;
 use aikv_sys::defrag::Defragger;
 use aikv_sys::util::lzf;
@@ -87,13 +87,23 @@ pub(super) enum Container {
 #[derive(Clone, Debug)]
 pub struct QuicklistNode {
     /// The plain element, the compressed data, or the allocation that contains the listpack.
-    data: Box<[u8]>,
+    data: SharedBytes,
     pub(super) count: u32,
     /// Offset of the listpack in `data`. The total size in the listpack's header determines where the
     /// listpack ends.
     start: u16,
     container: Container,
     compressed: bool,
+}
+
+impl Share for QuicklistNode {
+    fn share(&self) -> QuicklistNode {
+        QuicklistNode { data: self.data.share(), ..*self }
+    }
+
+    fn retire(&self) -> usize {
+        self.data.retire()
+    }
 }
 
 impl QuicklistNode {
@@ -104,7 +114,7 @@ impl QuicklistNode {
     }
 
     fn from_data(data: Box<[u8]>, container: Container) -> QuicklistNode {
-        QuicklistNode { data, count: 1, start: 0, container, compressed: false }
+        QuicklistNode { data: SharedBytes::new(data), count: 1, start: 0, container, compressed: false }
     }
 
     /// Creates a listpack or plain node for one element, depending on its size.
@@ -181,7 +191,7 @@ impl QuicklistNode {
         if self.compressed {
             let mut raw = Vec::new();
             self.contents(&mut raw);
-            self.data = raw.into_boxed_slice();
+            self.data = SharedBytes::new(raw.into_boxed_slice());
             self.start = 0;
             self.compressed = false;
         }
@@ -197,7 +207,7 @@ impl QuicklistNode {
             return;
         };
         if let Some(small) = lzf::compress(raw, raw.len() - MIN_COMPRESS_GAIN - RAW_LEN_BYTES) {
-            self.data = [&len.to_le_bytes()[..], &small].concat().into_boxed_slice();
+            self.data = SharedBytes::new([&len.to_le_bytes()[..], &small].concat().into_boxed_slice());
             self.compressed = true;
         }
     }
@@ -226,7 +236,7 @@ impl QuicklistNode {
 
     /// Moves the allocation for active defragmentation.
     pub(super) fn defrag(&mut self, defragger: &mut Defragger) {
-        defrag_slice(&mut self.data, defragger);
+        self.data.defrag(defragger);
     }
 
     /// Returns the size of the allocation in bytes.
@@ -246,7 +256,7 @@ impl Buffer for QuicklistNode {
 
     #[inline]
     fn bytes_mut(&mut self) -> &mut [u8] {
-        let listpack = &mut self.data[usize::from(self.start)..];
+        let listpack = &mut self.data.make_mut()[usize::from(self.start)..];
         let len = listpack::total_bytes(listpack);
         &mut listpack[..len]
     }
@@ -260,17 +270,17 @@ impl Buffer for QuicklistNode {
         let moved = (start + removed).checked_sub(inserted).and_then(|start| u16::try_from(start).ok());
         let offset = match moved.filter(|_| at < old - tail && !too_big) {
             Some(moved) => {
-                self.data.copy_within(start..start + at, usize::from(moved));
+                self.data.make_mut().copy_within(start..start + at, usize::from(moved));
                 self.start = moved;
                 usize::from(moved)
             }
             None if at >= old - tail && start + new <= self.data.len() && !too_big => {
-                self.data.copy_within(start + tail..start + old, start + at + inserted);
+                self.data.make_mut().copy_within(start + tail..start + old, start + at + inserted);
                 start
             }
             None => self.reallocate(at, removed, inserted, old),
         };
-        &mut self.data[offset..offset + new]
+        &mut self.data.make_mut()[offset..offset + new]
     }
 }
 
@@ -291,7 +301,7 @@ impl QuicklistNode {
         let bytes = self.uncompressed();
         block[start..start + at].copy_from_slice(&bytes[..at]);
         block[start + at + inserted..start + new].copy_from_slice(&bytes[at + removed..]);
-        self.data = block;
+        self.data = SharedBytes::new(block);
         self.start = u16::try_from(start).expect("start was clamped to u16");
         start
     }

@@ -19,6 +19,7 @@ pub use vec::SharedVec;
 use crate::size_class;
 use aikv_sys::alloc::ledger::RetainedMemory;
 use aikv_sys::defrag::Defragger;
+use std::collections::VecDeque;
 use std::fmt;
 use std::mem::{needs_drop, take};
 use std::ops::Deref;
@@ -114,6 +115,18 @@ impl<T: Share> Share for Vec<T> {
 
     fn retire(&self) -> usize {
         retire_items(self, self.capacity())
+    }
+}
+
+impl<T: Share> Share for VecDeque<T> {
+    fn share(&self) -> Self {
+        let mut successor = VecDeque::with_capacity(self.capacity());
+        successor.extend(self.iter().map(T::share));
+        successor
+    }
+
+    fn retire(&self) -> usize {
+        size_class(self.capacity() * size_of::<T>()) + self.iter().map(T::retire).sum::<usize>()
     }
 }
 

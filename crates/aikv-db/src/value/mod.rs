@@ -35,6 +35,7 @@ use aikv_collections::blob::Blob;
 use aikv_collections::dict::{Dict, DictElement};
 use aikv_collections::element::HashField;
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
+use aikv_collections::shared::Share;
 use aikv_collections::{listpack, prefetch, prefetch_bytes, size_class, sorted_set};
 use aikv_config::Config;
 use aikv_sys::util::rng::Rng;
@@ -532,8 +533,8 @@ pub(crate) fn share_object(object: &Object) -> Object {
         Object::Hash(_) => duplicate_object(object),
         Object::Json(document) => document.duplicate(),
         Object::Module(value) => value.share(),
-        Object::List(_) => duplicate_object(object),
-        Object::Stream(_) => duplicate_object(object),
+        Object::List(list) => Object::List(list.share()),
+        Object::Stream(stream) => Object::Stream(stream.share()),
         Object::Array(_) => duplicate_object(object),
     }
 }

@@ -84,11 +84,11 @@ fn write_idmp<W: Write>(out: &mut RdbOutput<W>, stream: &Stream) {
     let idmp = stream.idmp.as_deref().unwrap_or(&empty);
     out.length(idmp.retention.seconds);
     out.length(idmp.retention.messages);
-    out.length(idmp.producers().len() as u64);
+    out.length(idmp.producers_len() as u64);
     for (producer, messages) in idmp.producers() {
         out.string(producer);
         out.length(messages.len() as u64);
-        for (id, message) in messages {
+        for (id, message) in messages.keys() {
             out.string(message);
             write_id(out, *id);
         }

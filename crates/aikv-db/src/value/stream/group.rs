@@ -7,15 +7,17 @@
 use super::COUNTER_MAX;
 use super::id::StreamId;
 use crate::value::CorruptValue;
-use aikv_collections::defrag::{defrag_slice, defrag_vec, rebuild_map, rebuild_set};
+use aikv_collections::defrag::defrag_vec;
+use aikv_collections::shared::{Share, SharedBytes, SharedMap, SharedSet, SharedVec};
 use aikv_sys::defrag::Defragger;
 use aikv_sys::util::sort::ColdSort;
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 /// Identifies a consumer within its group. The ID may be reused after the consumer is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConsumerId(u32);
+
+impl Share for ConsumerId {}
 
 impl ConsumerId {
     /// Marks an entry without an owner: one that was nacked, or that was loaded but not yet assigned to a
@@ -26,12 +28,22 @@ impl ConsumerId {
 /// A consumer in a consumer group, with the IDs that are pending for it.
 #[derive(Clone, Debug)]
 pub struct Consumer {
-    name: Box<[u8]>,
+    name: SharedBytes,
     /// Unix time in ms of the last attempted read or claim.
     pub seen_ms: i64,
     /// Unix time in ms of the last successful read or claim, or `None` if there was none.
     pub active_ms: Option<i64>,
-    pending: BTreeSet<StreamId>,
+    pending: SharedSet<StreamId>,
+}
+
+impl Share for Consumer {
+    fn share(&self) -> Consumer {
+        Consumer { name: self.name.share(), pending: self.pending.share(), ..*self }
+    }
+
+    fn retire(&self) -> usize {
+        self.name.retire() + self.pending.retire()
+    }
 }
 
 impl Consumer {
@@ -47,7 +59,7 @@ impl Consumer {
 
     /// Iterates over the consumer's pending IDs, starting at `from`.
     pub fn pending(&self, from: StreamId) -> impl Iterator<Item = StreamId> + '_ {
-        self.pending.range(from..).copied()
+        self.pending.range(from..).map(|(id, ())| *id)
     }
 }
 
@@ -62,6 +74,8 @@ pub struct PendingEntry {
     /// Number of times the entry was delivered.
     pub deliveries: u64,
 }
+
+impl Share for PendingEntry {}
 
 impl PendingEntry {
     /// Returns the owner, or `None` if the entry was nacked.
@@ -98,22 +112,36 @@ pub enum DeliveryCountUpdate {
 /// A consumer group of a stream. Redis: `streamCG`.
 #[derive(Clone, Debug)]
 pub struct ConsumerGroup {
-    name: Box<[u8]>,
+    name: SharedBytes,
     /// The last delivered ID.
     pub last_id: StreamId,
     /// Number of entries ever added to the stream with an ID of at most `last_id`, including deleted entries.
     /// `None` if the number is unknown.
     pub entries_read: Option<u64>,
-    pending: BTreeMap<StreamId, PendingEntry>,
+    pending: SharedMap<StreamId, PendingEntry>,
     /// Pending IDs ordered by delivery time. Built on first use and maintained from then on.
-    by_time: Option<BTreeSet<(i64, StreamId)>>,
+    by_time: Option<SharedSet<(i64, StreamId)>>,
     /// Total number of nacks, used to order nacked entries.
     nack_count: i64,
-    slots: Vec<Option<Consumer>>,
+    slots: SharedVec<Option<Consumer>>,
     /// Consumer IDs, sorted by name.
     by_name: Vec<ConsumerId>,
     /// IDs of vacant slots.
     free: Vec<ConsumerId>,
+}
+
+impl Share for ConsumerGroup {
+    fn share(&self) -> ConsumerGroup {
+        ConsumerGroup {
+            name: self.name.share(),
+            pending: self.pending.share(),
+            by_time: self.by_time.share(),
+            slots: self.slots.share(),
+            by_name: self.by_name.share(),
+            free: self.free.share(),
+            ..*self
+        }
+    }
 }
 
 impl ConsumerGroup {
@@ -122,10 +150,10 @@ impl ConsumerGroup {
             name: name.into(),
             last_id,
             entries_read,
-            pending: BTreeMap::new(),
+            pending: SharedMap::new(),
             by_time: None,
             nack_count: 0,
-            slots: Vec::new(),
+            slots: SharedVec::default(),
             by_name: Vec::new(),
             free: Vec::new(),
         }
@@ -174,7 +202,7 @@ impl ConsumerGroup {
     /// Creates a consumer that has never been active. Returns `None` if the name is already in use.
     pub fn create_consumer(&mut self, name: &[u8], seen_ms: i64) -> Option<ConsumerId> {
         let at = self.name_index(name).err()?;
-        let consumer = Consumer { name: name.into(), seen_ms, active_ms: None, pending: BTreeSet::new() };
+        let consumer = Consumer { name: name.into(), seen_ms, active_ms: None, pending: SharedSet::new() };
         let id = match self.free.pop() {
             Some(id) => {
                 self.slots[id.0 as usize] = Some(consumer);
@@ -195,7 +223,7 @@ impl ConsumerGroup {
         self.by_name.remove(at);
         let consumer = self.slots[id.0 as usize].take().expect("the consumer ID is valid");
         self.free.push(id);
-        for entry in &consumer.pending {
+        for entry in consumer.pending.keys() {
             self.remove_pending(*entry);
         }
         consumer.pending.len()
@@ -220,7 +248,7 @@ impl ConsumerGroup {
 
     /// Returns the lowest and highest pending IDs.
     pub fn pending_bounds(&self) -> Option<(StreamId, StreamId)> {
-        Some((*self.pending.first_key_value()?.0, *self.pending.last_key_value()?.0))
+        Some((*self.pending.first()?.0, *self.pending.last()?.0))
     }
 
     /// Returns the first pending ID in the range that starts at `from`.
@@ -236,7 +264,7 @@ impl ConsumerGroup {
             if let Some(old) = &old {
                 by_time.remove(&(old.delivered_ms, id));
             }
-            by_time.insert((new.delivered_ms, id));
+            by_time.insert((new.delivered_ms, id), ());
         }
         if let Some(old) = old.filter(|old| old.consumer != new.consumer) {
             self.remove_from_owner(old, id);
@@ -272,8 +300,17 @@ impl ConsumerGroup {
     /// Iterates over the PEL in order of delivery time, with nacked entries first.
     pub(crate) fn pending_by_time(&mut self) -> impl Iterator<Item = (StreamId, &PendingEntry)> + '_ {
         let pending = &self.pending;
-        let build_index = || pending.iter().map(|(id, pending)| (pending.delivered_ms, *id)).collect();
-        self.by_time.get_or_insert_with(build_index).iter().map(|(_, id)| (*id, &pending[id]))
+        let by_time = self.by_time.get_or_insert_with(|| {
+            let mut times: Vec<_> = pending.iter().map(|(id, pending)| (pending.delivered_ms, *id)).collect();
+            // Inserting in order leaves the pages full.
+            times.cold_sort();
+            let mut by_time = SharedSet::new();
+            for time in times {
+                by_time.insert(time, ());
+            }
+            by_time
+        });
+        by_time.keys().map(|(_, id)| (*id, pending.get(id).expect("every indexed ID is pending")))
     }
 
     /// Releases an ID (`XNACK`). It stays pending without an owner until a consumer claims it.
@@ -302,7 +339,7 @@ impl ConsumerGroup {
         let new = PendingEntry { consumer, delivered_ms: now_ms, deliveries: 1 };
         self.upsert_pending(id, new);
         let consumer = self.consumer_mut(consumer);
-        consumer.pending.insert(id);
+        consumer.pending.insert(id, ());
         consumer.active_ms = Some(now_ms);
     }
 
@@ -340,7 +377,7 @@ impl ConsumerGroup {
         let new = PendingEntry { consumer, delivered_ms, deliveries };
         self.upsert_pending(id, new);
         let consumer = self.consumer_mut(consumer);
-        consumer.pending.insert(id);
+        consumer.pending.insert(id, ());
         consumer.active_ms = Some(now_ms);
         new
     }
@@ -380,7 +417,7 @@ impl ConsumerGroup {
             return Err(CorruptValue);
         }
         pending.consumer = consumer;
-        self.consumer_mut(consumer).pending.insert(id);
+        self.consumer_mut(consumer).pending.insert(id, ());
         Ok(())
     }
 
@@ -404,18 +441,18 @@ impl ConsumerGroup {
     }
 
     /// Defragments some consumers, starting at slot `from`. The first step also defragments the group's own
-    /// allocations. Small PEL trees are rebuilt, and large ones stay in place. Returns the slot at which to
+    /// allocations. Small PEL trees are moved, and large ones stay in place. Returns the slot at which to
     /// resume, or `None` when done.
     pub(super) fn defrag_step(&mut self, from: usize, defragger: &mut Defragger) -> Option<usize> {
         /// Number of consumers and pending IDs processed per step.
         const ELEMENTS_PER_STEP: usize = 256;
         if from == 0 {
-            defrag_slice(&mut self.name, defragger);
-            rebuild_map(&mut self.pending, defragger);
+            self.name.defrag(defragger);
+            self.pending.defrag(defragger);
             if let Some(by_time) = &mut self.by_time {
-                rebuild_set(by_time, defragger);
+                by_time.defrag(defragger);
             }
-            defrag_vec(&mut self.slots, defragger);
+            self.slots.defrag(defragger);
             defrag_vec(&mut self.by_name, defragger);
             defrag_vec(&mut self.free, defragger);
         }
@@ -425,9 +462,9 @@ impl ConsumerGroup {
                 return Some(slot);
             }
             elements += 1;
-            let Some(consumer) = &mut self.slots[slot] else { continue };
-            defrag_slice(&mut consumer.name, defragger);
-            rebuild_set(&mut consumer.pending, defragger);
+            let Some(Some(consumer)) = self.slots.get_unshared(slot) else { continue };
+            consumer.name.defrag(defragger);
+            consumer.pending.defrag(defragger);
             elements += consumer.pending.len();
         }
         None
@@ -442,16 +479,12 @@ impl ConsumerGroup {
 
     /// Returns the heap memory used by the group, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        let consumers = self
-            .consumers()
-            .map(|consumer| consumer.name.len() + super::tree_bytes::<StreamId, ()>(consumer.pending.len()));
+        let consumers =
+            self.consumers().map(|consumer| consumer.name.len() + consumer.pending.memory_bytes());
         self.name.len()
-            + super::tree_bytes::<StreamId, PendingEntry>(self.pending.len())
-            + self
-                .by_time
-                .as_ref()
-                .map_or(0, |by_time| super::tree_bytes::<(i64, StreamId), ()>(by_time.len()))
-            + self.slots.capacity() * size_of::<Option<Consumer>>()
+            + self.pending.memory_bytes()
+            + self.by_time.as_ref().map_or(0, SharedSet::memory_bytes)
+            + self.slots.memory_bytes()
             + (self.by_name.capacity() + self.free.capacity()) * size_of::<ConsumerId>()
             + consumers.sum::<usize>()
     }
@@ -461,12 +494,13 @@ impl ConsumerGroup {
     pub(super) fn assert_invariants(&self) {
         let of_consumers: usize = self.consumers().map(Consumer::pending_len).sum();
         assert_eq!(of_consumers + self.nacked_ids().len(), self.pending.len());
-        for (id, pending) in &self.pending {
-            assert!(pending.consumer().is_none_or(|consumer| self.slot(consumer).pending.contains(id)));
+        for (id, pending) in self.pending.iter() {
+            assert!(pending.consumer().is_none_or(|consumer| self.slot(consumer).pending.get(id).is_some()));
         }
         if let Some(by_time) = &self.by_time {
-            let times: BTreeSet<_> = self.pending.iter().map(|(id, p)| (p.delivered_ms, *id)).collect();
-            assert_eq!(*by_time, times);
+            let times: std::collections::BTreeSet<_> =
+                self.pending.iter().map(|(id, p)| (p.delivered_ms, *id)).collect();
+            assert!(by_time.keys().eq(&times));
         }
         assert!(self.by_name.is_sorted_by_key(|id| &self.slot(*id).name));
     }

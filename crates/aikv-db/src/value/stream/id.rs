@@ -1,5 +1,6 @@
 //! Stream entry IDs.
 
+use aikv_collections::shared::Share;
 use std::ops::Deref;
 
 /// The ID of a stream entry, `<ms>-<seq>`, ordered by `ms` and then by `seq`.
@@ -10,6 +11,8 @@ pub struct StreamId {
     /// Sequence number within the millisecond.
     pub seq: u64,
 }
+
+impl Share for StreamId {}
 
 impl StreamId {
     /// `0-0`, which no entry can have.

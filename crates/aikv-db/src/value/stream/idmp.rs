@@ -3,7 +3,7 @@
 //! derived from the timestamp in its entry ID.
 
 use super::id::StreamId;
-use std::collections::{BTreeMap, BTreeSet};
+use aikv_collections::shared::{Share, SharedMap, SharedSet};
 use std::sync::Arc;
 
 type Name = Arc<[u8]>;
@@ -26,9 +26,23 @@ impl Default for IdmpRetention {
 /// The idempotency records of one producer.
 #[derive(Clone, Debug, Default)]
 struct Producer {
-    entries: BTreeMap<Name, StreamId>,
+    entries: SharedMap<Name, StreamId>,
     /// The records of `entries`, oldest first.
-    order: BTreeSet<(StreamId, Name)>,
+    order: SharedSet<(StreamId, Name)>,
+}
+
+impl Share for Producer {
+    fn share(&self) -> Producer {
+        Producer { entries: self.entries.share(), order: self.order.share() }
+    }
+
+    fn retire(&self) -> usize {
+        self.entries.retire() + self.order.retire()
+    }
+}
+
+fn first_record(records: &SharedSet<(StreamId, Name)>) -> Option<&(StreamId, Name)> {
+    records.first().map(|(record, ())| record)
 }
 
 /// The idempotency records and counters of a stream.
@@ -36,9 +50,9 @@ struct Producer {
 pub struct IdmpState {
     /// The limits on the age and number of records.
     pub retention: IdmpRetention,
-    producers: BTreeMap<Name, Producer>,
+    producers: SharedMap<Name, Producer>,
     /// Each producer's name, keyed by the entry ID of its oldest record.
-    oldest: BTreeSet<(StreamId, Name)>,
+    oldest: SharedSet<(StreamId, Name)>,
     messages: usize,
     bytes: usize,
     /// Number of idempotent messages ever added.
@@ -47,13 +61,19 @@ pub struct IdmpState {
     pub duplicates: u64,
 }
 
+impl Share for IdmpState {
+    fn share(&self) -> IdmpState {
+        IdmpState { producers: self.producers.share(), oldest: self.oldest.share(), ..*self }
+    }
+}
+
 impl IdmpState {
     /// Creates a state without records.
     pub fn new(retention: IdmpRetention) -> IdmpState {
         IdmpState {
             retention,
-            producers: BTreeMap::new(),
-            oldest: BTreeSet::new(),
+            producers: SharedMap::new(),
+            oldest: SharedSet::new(),
             messages: 0,
             bytes: 0,
             added: 0,
@@ -75,7 +95,7 @@ impl IdmpState {
     /// Removes the records that are older than the retention period.
     pub fn expire(&mut self, now_ms: i64) {
         let cutoff = self.retention_cutoff(now_ms);
-        while let Some((_, name)) = self.oldest.first().filter(|(id, _)| *id < cutoff) {
+        while let Some((_, name)) = first_record(&self.oldest).filter(|(id, _)| *id < cutoff) {
             let name = name.clone();
             self.evict_oldest(&name);
         }
@@ -98,7 +118,7 @@ impl IdmpState {
             }
         };
         let records = self.producers.get_mut(&name).expect("the producer was just found or inserted");
-        let before = records.order.first().cloned();
+        let before = first_record(&records.order).cloned();
         let message = Name::from(message);
         if let Some(old) = records.entries.insert(message.clone(), id) {
             records.order.remove(&(old, message.clone()));
@@ -106,8 +126,8 @@ impl IdmpState {
             self.messages += 1;
             self.bytes += message.len();
         }
-        records.order.insert((id, message));
-        let (count, after) = (records.order.len() as u64, records.order.first().cloned());
+        records.order.insert((id, message), ());
+        let (count, after) = (records.order.len() as u64, first_record(&records.order).cloned());
         self.reindex_oldest(&name, before, after);
         for _ in self.retention.messages..count {
             self.evict_oldest(&name);
@@ -116,11 +136,12 @@ impl IdmpState {
 
     fn evict_oldest(&mut self, name: &Name) {
         let records = self.producers.get_mut(name).expect("the producer exists");
-        let before = records.order.pop_first().expect("every producer has at least one record");
+        let before = first_record(&records.order).cloned().expect("every producer has at least one record");
+        records.order.remove(&before);
         records.entries.remove(&before.1);
         self.messages -= 1;
         self.bytes -= before.1.len();
-        let after = records.order.first().cloned();
+        let after = first_record(&records.order).cloned();
         if after.is_none() {
             self.producers.remove(name);
         }
@@ -137,7 +158,7 @@ impl IdmpState {
             self.oldest.remove(&(id, name.clone()));
         }
         if let Some((id, _)) = after {
-            self.oldest.insert((id, name.clone()));
+            self.oldest.insert((id, name.clone()), ());
         }
     }
 
@@ -152,17 +173,22 @@ impl IdmpState {
     pub fn counts(&self, now_ms: i64) -> (usize, usize) {
         let cutoff = self.retention_cutoff(now_ms);
         let (mut producers, mut messages) = (self.producers.len(), self.messages);
-        for (_, name) in self.oldest.iter().take_while(|(id, _)| *id < cutoff) {
-            let order = &self.producers[name].order;
-            let old = order.iter().take_while(|(id, _)| *id < cutoff).count();
+        for (_, name) in self.oldest.keys().take_while(|(id, _)| *id < cutoff) {
+            let order = &self.producers.get(name).expect("the producer exists").order;
+            let old = order.keys().take_while(|(id, _)| *id < cutoff).count();
             producers -= usize::from(old == order.len());
             messages -= old;
         }
         (producers, messages)
     }
 
+    /// Returns the number of producers, including those whose records are all too old.
+    pub fn producers_len(&self) -> usize {
+        self.producers.len()
+    }
+
     /// Iterates over the producers. Each producer's records are ordered oldest first.
-    pub fn producers(&self) -> impl ExactSizeIterator<Item = (&[u8], &BTreeSet<(StreamId, Name)>)> {
+    pub fn producers(&self) -> impl Iterator<Item = (&[u8], &SharedSet<(StreamId, Name)>)> {
         self.producers.iter().map(|(name, producer)| (&**name, &producer.order))
     }
 

@@ -28,6 +28,7 @@ use super::{CorruptValue, DigitBuffer, Direction, Entry, ListpackValue, Object};
 use aikv_collections::defrag::defrag_vec;
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_collections::listpack;
+use aikv_collections::shared::Share;
 use aikv_config::Config;
 use aikv_sys::defrag::Defragger;
 use nodes::NodeTree;
@@ -184,6 +185,17 @@ pub struct Stream {
     pub idmp: Option<Box<IdmpState>>,
 }
 
+impl Share for Stream {
+    fn share(&self) -> Stream {
+        Stream {
+            nodes: self.nodes.share(),
+            meta: self.meta,
+            groups: self.groups.share(),
+            idmp: self.idmp.share(),
+        }
+    }
+}
+
 /// Returns the stream in `entry`, which must hold a stream.
 #[inline]
 pub fn view(entry: &Entry) -> &Stream {
@@ -273,7 +285,7 @@ impl Stream {
         debug_assert!(id > self.meta.last_id);
         let adding: usize = pairs.clone().map(|(field, value)| field.len() + value.len()).sum();
         match self.nodes.tail_mut().filter(|(_, lp)| !limits.is_full(lp, adding)) {
-            Some((master, lp)) => node::append(lp, master, id, pairs),
+            Some((master, lp)) => lp.grow(|lp| node::append(lp, master, id, pairs)),
             None => self.nodes.push(id, node::create(id, pairs, self.nodes.next_node_capacity())),
         }
         self.meta.len += 1;
@@ -656,14 +668,4 @@ impl Stream {
             group.assert_invariants();
         }
     }
-}
-
-/// Estimates the memory of a `BTreeMap`. Its nodes hold up to 11 pairs and are about half full after
-/// sequential inserts.
-fn tree_bytes<K, V>(len: usize) -> usize {
-    const FILL: usize = 6;
-    const CAPACITY: usize = 11;
-    /// Bytes per node for the parent link and lengths.
-    const LINKS: usize = 16;
-    len.div_ceil(FILL) * (CAPACITY * (size_of::<K>() + size_of::<V>()) + LINKS)
 }

@@ -5,9 +5,9 @@
 use super::id::StreamId;
 use super::node::{self, NodeCursor, StreamEntry};
 use crate::value::Direction;
-use aikv_collections::defrag::{defrag_slice, defrag_vec, rebuild_map};
+use aikv_collections::defrag::defrag_vec;
+use aikv_collections::shared::{Share, SharedBytes, SharedMap, map};
 use aikv_sys::defrag::Defragger;
-use std::collections::{BTreeMap, btree_map};
 
 /// Maximum capacity preallocated for a new node, in bytes. Full nodes are rarely larger.
 const PREALLOC_MAX: usize = 4096;
@@ -17,9 +17,15 @@ const NODES_PER_DEFRAG_STEP: usize = 64;
 /// The nodes of a stream, keyed by master ID. Every node has at least one live entry.
 #[derive(Clone, Default)]
 pub(super) struct NodeTree {
-    full: BTreeMap<StreamId, Box<[u8]>>,
+    full: SharedMap<StreamId, SharedBytes>,
     /// The last node. `None` only if there are no nodes at all.
-    tail: Option<(StreamId, Vec<u8>)>,
+    tail: Option<(StreamId, SharedBytes<Vec<u8>>)>,
+}
+
+impl Share for NodeTree {
+    fn share(&self) -> NodeTree {
+        NodeTree { full: self.full.share(), tail: self.tail.share() }
+    }
 }
 
 impl NodeTree {
@@ -29,11 +35,11 @@ impl NodeTree {
 
     #[inline]
     pub(crate) fn tail(&self) -> Option<(StreamId, &[u8])> {
-        self.tail.as_ref().map(|(id, lp)| (*id, lp.as_slice()))
+        self.tail.as_ref().map(|(id, lp)| (*id, &**lp))
     }
 
     #[inline]
-    pub(crate) fn tail_mut(&mut self) -> Option<(StreamId, &mut Vec<u8>)> {
+    pub(crate) fn tail_mut(&mut self) -> Option<(StreamId, &mut SharedBytes<Vec<u8>>)> {
         self.tail.as_mut().map(|(id, lp)| (*id, lp))
     }
 
@@ -45,51 +51,44 @@ impl NodeTree {
 
     /// Appends a node. The previous last node is shrunk to fit and moved into the tree.
     pub(super) fn push(&mut self, id: StreamId, lp: Vec<u8>) {
-        if let Some((id, lp)) = self.tail.replace((id, lp)) {
-            self.full.insert(id, lp.into_boxed_slice());
+        if let Some((id, lp)) = self.tail.replace((id, SharedBytes::new(lp))) {
+            self.full.insert(id, SharedBytes::new(lp.into_buffer().into_boxed_slice()));
         }
     }
 
     pub(super) fn first(&self) -> Option<(StreamId, &[u8])> {
-        self.iter(StreamId::MIN).next()
+        self.full.first().map(|(id, lp)| (*id, &**lp)).or_else(|| self.tail())
     }
 
     /// Removes the node with this master ID.
     pub(super) fn remove(&mut self, id: StreamId) {
         if self.tail.as_ref().is_some_and(|(tail, _)| *tail == id) {
-            self.tail = self.full.pop_last().map(|(id, lp)| (id, lp.into_vec()));
+            let last = self.full.last().map(|(id, _)| *id);
+            let lp = last.and_then(|id| self.full.remove(&id));
+            self.tail = last.zip(lp.map(|lp| SharedBytes::new(lp.into_buffer().into_vec())));
         } else {
             self.full.remove(&id);
         }
     }
 
-    /// Returns the master ID of the node whose range contains `id`.
-    fn master_id_for(&self, id: StreamId) -> Option<StreamId> {
-        match &self.tail {
-            Some((tail, _)) if *tail <= id => Some(*tail),
-            _ => self.full.range(..=id).next_back().map(|(node, _)| *node),
-        }
-    }
-
-    fn bytes(&self, node: StreamId) -> Option<&[u8]> {
-        match &self.tail {
-            Some((tail, lp)) if *tail == node => Some(lp),
-            _ => self.full.get(&node).map(|lp| &**lp),
-        }
+    /// Returns the node whose range contains `id`.
+    fn node_for(&self, id: StreamId) -> Option<(StreamId, &[u8])> {
+        let tail = self.tail().filter(|(master, _)| *master <= id);
+        tail.or_else(|| self.full.floor(&id).map(|(master, lp)| (*master, &**lp)))
     }
 
     /// Returns the live entry with this ID.
     pub(super) fn get(&self, id: StreamId) -> Option<StreamEntry<'_>> {
-        let master = self.master_id_for(id)?;
-        node::find(self.bytes(master)?, master, id)
+        let (master, lp) = self.node_for(id)?;
+        node::find(lp, master, id)
     }
 
     /// Deletes an entry. Returns false if it does not exist.
     pub(crate) fn delete(&mut self, id: StreamId) -> bool {
-        let Some(master) = self.master_id_for(id) else { return false };
+        let Some((master, _)) = self.node_for(id) else { return false };
         let left = match &mut self.tail {
-            Some((tail, lp)) if *tail == master => node::delete(lp, master, id),
-            _ => self.full.get_mut(&master).and_then(|lp| node::delete(lp, master, id)),
+            Some((tail, lp)) if *tail == master => node::delete(lp.make_mut(), master, id),
+            _ => self.full.get_mut(&master).and_then(|lp| node::delete(lp.make_mut(), master, id)),
         };
         if left == Some(0) {
             self.remove(master);
@@ -101,11 +100,11 @@ impl NodeTree {
     pub(crate) fn delete_front(&mut self, master: StreamId, stop: impl FnMut(StreamId, u64) -> bool) -> u64 {
         let (deleted, left) = match &mut self.tail {
             Some((tail, lp)) if *tail == master => {
-                (node::delete_front(lp, master, stop), node::header(lp).live)
+                (node::delete_front(lp.make_mut(), master, stop), node::header(lp).live)
             }
             _ => {
                 let lp = self.full.get_mut(&master).expect("the node exists");
-                (node::delete_front(lp, master, stop), node::header(lp).live)
+                (node::delete_front(lp.make_mut(), master, stop), node::header(lp).live)
             }
         };
         if left == 0 {
@@ -116,9 +115,10 @@ impl NodeTree {
 
     /// Iterates over the nodes, starting with the one whose range contains `start`.
     pub(super) fn iter(&self, start: StreamId) -> NodeIter<'_> {
-        let first = self.full.range(..=start).next_back().map_or(StreamId::MIN, |(id, _)| *id);
-        let only_tail = self.tail.as_ref().is_some_and(|(id, _)| *id <= start);
-        let full = if only_tail { self.full.range(StreamId::MAX..) } else { self.full.range(first..) };
+        let full = match &self.tail {
+            Some((master, _)) if *master <= start => map::Range::default(),
+            _ => self.full.range(self.full.floor(&start).map_or(start, |(master, _)| *master)..),
+        };
         NodeIter { full, tail: self.tail() }
     }
 
@@ -131,7 +131,7 @@ impl NodeTree {
     pub(super) fn range(&self, start: StreamId, end: StreamId, direction: Direction) -> EntryRange<'_> {
         let nodes = match direction {
             // An inverted range selects no nodes.
-            _ if start > end => NodeIter { full: self.full.range(StreamId::MAX..), tail: None },
+            _ if start > end => NodeIter { full: map::Range::default(), tail: None },
             Direction::Forward => self.iter(start),
             Direction::Backward => self.iter_back(end),
         };
@@ -139,19 +139,23 @@ impl NodeTree {
     }
 
     /// Defragments some nodes, starting at master ID `from`. The first step also defragments the last node
-    /// and, if the tree is small, rebuilds the tree. Returns the ID at which to resume, or `None` when done.
+    /// and, if the tree is small, its pages. Returns the ID at which to resume, or `None` when done.
     pub(super) fn defrag_step(&mut self, from: StreamId, defragger: &mut Defragger) -> Option<StreamId> {
         if from == StreamId::MIN {
-            rebuild_map(&mut self.full, defragger);
-            if let Some((_, lp)) = &mut self.tail {
+            self.full.defrag(defragger);
+            if let Some(lp) = self.tail.as_mut().and_then(|(_, lp)| lp.get_mut()) {
                 defrag_vec(lp, defragger);
             }
         }
-        let mut nodes = self.full.range_mut(from..);
-        for (_, lp) in nodes.by_ref().take(NODES_PER_DEFRAG_STEP) {
-            defrag_slice(lp, defragger);
+        let mut masters = self.full.range(from..).map(|(master, _)| *master);
+        let batch: Vec<StreamId> = masters.by_ref().take(NODES_PER_DEFRAG_STEP).collect();
+        let next = masters.next();
+        for master in &batch {
+            if let Some(lp) = self.full.get_unshared(master) {
+                lp.defrag(defragger);
+            }
         }
-        nodes.next().map(|(id, _)| *id)
+        next
     }
 
     /// Returns the memory used by the nodes, in bytes. Node sizes are extrapolated from the first `samples`
@@ -161,15 +165,14 @@ impl NodeTree {
         let taken = if samples == 0 { count } else { samples.min(count) };
         let sum: usize = self.full.values().take(taken).map(|lp| lp.len()).sum();
         let full = (sum as f64 / taken.max(1) as f64 * count as f64) as usize;
-        let tree = super::tree_bytes::<StreamId, Box<[u8]>>(count);
-        full + tree + self.tail.as_ref().map_or(0, |(_, lp)| lp.capacity())
+        full + self.full.memory_bytes() + self.tail.as_ref().map_or(0, |(_, lp)| lp.buffer().capacity())
     }
 }
 
 /// A double-ended iterator over the master ID and listpack of each node.
 #[derive(Clone)]
 pub(super) struct NodeIter<'a> {
-    full: btree_map::Range<'a, StreamId, Box<[u8]>>,
+    full: map::Range<'a, StreamId, SharedBytes>,
     tail: Option<(StreamId, &'a [u8])>,
 }
 

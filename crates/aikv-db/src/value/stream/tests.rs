@@ -1,6 +1,7 @@
 //! Model tests for streams, and a comparison with node bytes written by Redis.
 
 use super::*;
+use aikv_collections::shared::testing::Views;
 use aikv_collections::testing::Random;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use std::collections::BTreeMap;
@@ -89,7 +90,10 @@ fn entries_match_model() {
     let (mut stream, mut model) = (Stream::default(), BTreeMap::<StreamId, Pairs>::new());
     let mut added = 0;
     let (mut defragger, mut cursor) = (Defragger::new(DefragSelection::All), StreamId::MIN);
+    let mut views =
+        Views::new(|stream: &Stream| Vec::from_iter(stream.nodes().map(|(id, lp)| (id, lp.to_vec()))));
     for round in 0..6_000 {
+        views.step(&mut stream, 50);
         // Interleave defragmentation steps with the operations, as active defrag does.
         cursor = stream.defrag_nodes(cursor, &mut defragger).unwrap_or(StreamId::MIN);
         let limits = StreamLimits {
@@ -159,7 +163,9 @@ fn consumer_group_matches_model() {
     let mut model = BTreeMap::<StreamId, (Vec<u8>, i64, u64)>::new();
     let names: Vec<Vec<u8>> = (0..9).map(|i| format!("consumer{i}").into_bytes()).collect();
     let mut defragger = Defragger::new(DefragSelection::All);
+    let mut views = Views::new(|group: &ConsumerGroup| format!("{group:?}"));
     for round in 5..6_000i64 {
+        views.step(&mut group, 50);
         if round % 7 == 0 {
             let mut at = Some(0);
             while let Some(slot) = at {
