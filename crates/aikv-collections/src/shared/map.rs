@@ -49,8 +49,8 @@ impl<K: Share, V: Share> Share for Page<K, V> {
     }
 }
 
-/// Returns the number of leading items whose key `is_before` accepts. Streams and queues work at the two ends,
-/// so those are tried first.
+/// Returns the number of leading items whose key `is_before` accepts. Streams and queues work at the two
+/// ends, so those are tried first.
 #[inline]
 fn count_before<K, T>(items: &[(K, T)], is_before: impl Fn(&K) -> bool) -> usize {
     match items {
@@ -249,6 +249,11 @@ impl<K: Share + Ord, V: Share> SharedMap<K, V> {
         SharedMap { root: None, len: 0 }
     }
 
+    /// See [`Shared::view`].
+    pub fn view(&self) -> Self {
+        SharedMap { root: self.root.as_ref().map(Shared::view), len: self.len }
+    }
+
     /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.len
@@ -299,11 +304,6 @@ impl<K: Share + Ord, V: Share> SharedMap<K, V> {
         K: Borrow<Q>,
     {
         self.find_mut(key, |page| Some(page.make_mut()))
-    }
-
-    /// Like [`Self::get_mut`], but returns `None` instead of copying a page. For defragmentation.
-    pub fn get_unshared(&mut self, key: &K) -> Option<&mut V> {
-        self.find_mut(key, Shared::get_mut)
     }
 
     #[inline]
@@ -399,6 +399,18 @@ impl<K: Share + Ord, V: Share> SharedMap<K, V> {
         }
     }
 
+    /// Passes up to `count` values to `defrag`, starting at the key `from`, and skips those that a view has
+    /// too. Returns the key at which to resume, or `None` when done.
+    pub fn defrag_values(&mut self, from: K, count: usize, mut defrag: impl FnMut(&mut V)) -> Option<K> {
+        let keys: Vec<K> = self.range(from..).take(count + 1).map(|(key, _)| key.clone()).collect();
+        for key in keys.iter().take(count) {
+            if let Some(value) = self.find_mut(key, Shared::get_mut) {
+                defrag(value);
+            }
+        }
+        keys.get(count).cloned()
+    }
+
     /// Moves the pages of a small map, except those that a view has too.
     pub fn defrag(&mut self, defragger: &mut Defragger) {
         if let Some(root) = self.root.as_mut().filter(|_| self.len <= MAX_DEFRAG_LEN) {
@@ -429,7 +441,7 @@ impl<K: Share + Ord + fmt::Debug, V: Share + fmt::Debug> fmt::Debug for SharedMa
     }
 }
 
-/// An iterator over entries of a [`SharedMap`]. It finds each further leaf from the root, so it needs no stack.
+/// An iterator over entries of a [`SharedMap`]. It finds each leaf from the root, and needs no stack.
 #[derive(Clone)]
 pub struct Range<'a, K: Share, V: Share>(Option<Remaining<'a, K, V>>);
 

@@ -14,7 +14,7 @@ mod vec;
 
 pub use bytes::SharedBytes;
 pub use map::{SharedMap, SharedSet};
-pub use vec::SharedVec;
+pub use vec::{PagedBytes, SharedVec};
 
 use crate::size_class;
 use aikv_sys::alloc::ledger::RetainedMemory;
@@ -49,7 +49,7 @@ impl Share for u32 {}
 impl Share for u64 {}
 impl Share for i64 {}
 
-/// For a name that a value has in several indexes. It counts as used memory until the last view lets go of it.
+/// For a name that a value has in several indexes. It counts as used memory until its last view ends.
 impl Share for Arc<[u8]> {}
 
 impl<A: Share, B: Share> Share for (A, B) {
@@ -163,7 +163,8 @@ struct Block<T> {
 /// owner's. If that handle goes away before the others, the chunk *retires*: it enters [`RetainedMemory`].
 pub struct Shared<T: Share> {
     block: Arc<Block<T>>,
-    generation: isize,
+    /// Atomic only for [`Shared::view`].
+    generation: AtomicIsize,
 }
 
 impl<T: Share> Shared<T> {
@@ -173,7 +174,15 @@ impl<T: Share> Shared<T> {
     /// Moves `value` to a new chunk.
     pub fn new(value: T) -> Self {
         let ownership = Ownership(AtomicIsize::new(EXCLUSIVE));
-        Shared { block: Arc::new(Block { value, ownership }), generation: EXCLUSIVE }
+        Shared { block: Arc::new(Block { value, ownership }), generation: EXCLUSIVE.into() }
+    }
+
+    /// Like [`Share::share`], but `self` stays the owner, and the result is the view.
+    pub fn view(&self) -> Self {
+        let mut view = self.share();
+        let newest = view.generation.get_mut();
+        *newest = self.generation.swap(*newest, Relaxed);
+        view
     }
 
     /// Returns the value for writing. Copies it first if a view has it too.
@@ -199,7 +208,7 @@ impl<T: Share> Shared<T> {
     pub fn get_mut(&mut self) -> Option<&mut T> {
         let block = Arc::get_mut(&mut self.block)?;
         block.ownership = Ownership(AtomicIsize::new(EXCLUSIVE));
-        self.generation = EXCLUSIVE;
+        self.generation = EXCLUSIVE.into();
         Some(&mut block.value)
     }
 
@@ -221,16 +230,16 @@ impl<T: Share> Shared<T> {
 
 impl<T: Share> Share for Shared<T> {
     fn share(&self) -> Self {
-        let generation = self.generation + 1;
-        let handover = self.block.ownership.0.compare_exchange(self.generation, generation, Relaxed, Relaxed);
+        let generation = self.generation.load(Relaxed);
+        let handover = self.block.ownership.0.compare_exchange(generation, generation + 1, Relaxed, Relaxed);
         assert!(handover.is_ok(), "a view must not be shared");
-        Shared { block: Arc::clone(&self.block), generation }
+        Shared { block: Arc::clone(&self.block), generation: (generation + 1).into() }
     }
 
-    /// Does nothing for the handle of a view, because the owner either still uses the chunk or has retired it.
+    /// Does nothing for the handle of a view, because the owner still uses the chunk or has retired it.
     fn retire(&self) -> usize {
         let state = &self.block.ownership.0;
-        if state.load(Relaxed) == self.generation {
+        if state.load(Relaxed) == self.generation.load(Relaxed) {
             let bytes = (Self::BLOCK_BYTES + self.block.value.retire()) as isize;
             RetainedMemory::adjust(bytes);
             state.store(-bytes, Relaxed);

@@ -5,8 +5,8 @@ use super::*;
 use crate::testing::Random;
 use aikv_sys::alloc::{ledger, used_memory};
 use aikv_sys::defrag::DefragSelection;
+use aikv_sys::util::lzf;
 use std::collections::BTreeMap;
-use std::mem::replace;
 use std::ops::Bound;
 
 #[test]
@@ -88,6 +88,21 @@ fn vec_matches_vec_beside_views() {
 }
 
 #[test]
+fn paged_bytes_compress_like_contiguous_bytes() {
+    let mut random = Random::from_env();
+    for sparseness in [1, 10, 1_000] {
+        let byte = |_| if random.below(sparseness) == 0 { random.next() as u8 } else { 0 };
+        let bytes: Vec<u8> = (0..if cfg!(miri) { 100 } else { 200_003 }).map(byte).collect();
+        let mut paged = PagedBytes::filled(0, bytes.len());
+        paged.write_at(0, &bytes);
+        assert!(paged == bytes.clone().into() && paged.to_vec(5..bytes.len()) == bytes[5..]);
+        let mut compressed = Vec::new();
+        assert!(paged.compress(&mut lzf::Compressor::default(), usize::MAX, &mut compressed));
+        assert!(Some(compressed) == lzf::compress(&bytes, usize::MAX));
+    }
+}
+
+#[test]
 fn chunks_are_retained_from_when_the_owner_lets_go_until_they_are_freed() {
     ledger::isolate_thread();
     let mut views = Vec::with_capacity(3);
@@ -99,8 +114,7 @@ fn chunks_are_retained_from_when_the_owner_lets_go_until_they_are_freed() {
     }
     let alone = counted();
     for step in [700, 75, 50] {
-        let successor = map.share();
-        views.push(replace(&mut map, successor));
+        views.push(map.view());
         for key in (0..5_000).step_by(step) {
             map.get_mut(&key).unwrap().make_mut()[0] += 1;
         }

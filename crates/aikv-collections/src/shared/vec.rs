@@ -3,8 +3,9 @@
 use super::{Share, Shared};
 use crate::defrag::defrag_vec;
 use aikv_sys::defrag::Defragger;
+use aikv_sys::util::lzf::{Compressor, Input};
 use std::mem::take;
-use std::ops::{Index, IndexMut};
+use std::ops::{Index, IndexMut, Range};
 
 /// An array with `PAGE_LEN` items per page. The default suits items that own some heap memory.
 #[derive(Clone, Debug)]
@@ -142,6 +143,66 @@ impl<T: Share, const PAGE_LEN: usize> SharedVec<T, PAGE_LEN> {
     }
 }
 
+/// A large array of bytes. A write to ten random places, as in a Bloom filter, copies less than 1 MiB.
+pub type PagedBytes = SharedVec<u8, { 64 << 10 }>;
+
+impl PagedBytes {
+    /// Returns a copy of the bytes in `range`.
+    pub fn to_vec(&self, range: Range<usize>) -> Vec<u8> {
+        let mut bytes = vec![0; range.len()];
+        self.read_at(range.start, &mut bytes);
+        bytes
+    }
+
+    /// Overwrites the bytes at an offset, which must exist.
+    pub fn write_at(&mut self, mut at: usize, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let page = self.page_from_mut(at);
+            let (part, rest) = bytes.split_at(page.len().min(bytes.len()));
+            page[..part.len()].copy_from_slice(part);
+            (at, bytes) = (at + part.len(), rest);
+        }
+    }
+
+    /// See [`Compressor::compress`].
+    pub fn compress(&self, compressor: &mut Compressor, max: usize, out: &mut Vec<u8>) -> bool {
+        compressor.compress_input(self, max, out)
+    }
+}
+
+impl Input for PagedBytes {
+    fn total_bytes(&self) -> usize {
+        self.len()
+    }
+
+    #[inline]
+    fn array_at<const N: usize>(&self, at: usize) -> Option<[u8; N]> {
+        if at + N > self.len() {
+            return None;
+        }
+        self.page_from(at).first_chunk().copied().or_else(|| {
+            let mut array = [0; N];
+            self.read_at(at, &mut array);
+            Some(array)
+        })
+    }
+
+    fn read_at(&self, mut at: usize, mut out: &mut [u8]) {
+        while !out.is_empty() {
+            let page = self.page_from(at);
+            let (part, rest) = out.split_at_mut(page.len().min(out.len()));
+            part.copy_from_slice(&page[..part.len()]);
+            (at, out) = (at + part.len(), rest);
+        }
+    }
+}
+
+impl PartialEq for PagedBytes {
+    fn eq(&self, other: &Self) -> bool {
+        self.pages().eq(other.pages())
+    }
+}
+
 impl<T: Share, const PAGE_LEN: usize> From<Vec<T>> for SharedVec<T, PAGE_LEN> {
     /// Shrinks `items` while it takes pages off the end, so that a large array is never in memory twice.
     fn from(mut items: Vec<T>) -> Self {
@@ -151,7 +212,8 @@ impl<T: Share, const PAGE_LEN: usize> From<Vec<T>> for SharedVec<T, PAGE_LEN> {
         }
         let starts = (0..items.len()).step_by(PAGE_LEN).rev();
         let split_page = |start| {
-            let page = items.drain(start..).collect();
+            let page = items[start..].to_vec();
+            items.truncate(start);
             items.shrink_to_fit();
             Shared::new(page)
         };

@@ -147,15 +147,7 @@ impl NodeTree {
                 defrag_vec(lp, defragger);
             }
         }
-        let mut masters = self.full.range(from..).map(|(master, _)| *master);
-        let batch: Vec<StreamId> = masters.by_ref().take(NODES_PER_DEFRAG_STEP).collect();
-        let next = masters.next();
-        for master in &batch {
-            if let Some(lp) = self.full.get_unshared(master) {
-                lp.defrag(defragger);
-            }
-        }
-        next
+        self.full.defrag_values(from, NODES_PER_DEFRAG_STEP, |lp| lp.defrag(defragger))
     }
 
     /// Returns the memory used by the nodes, in bytes. Node sizes are extrapolated from the first `samples`
