@@ -3,6 +3,7 @@
 use crate::axis::{Axes, Axis, Placement, Sample};
 use crate::rows::Rows;
 use crate::{Neighbor, NodeId};
+use aikv_collections::shared::Share;
 use aikv_sys::prefetch::{prefetch, prefetch_bytes};
 use aikv_sys::simd;
 
@@ -114,6 +115,8 @@ struct Scale {
     error: f32,
 }
 
+impl Share for Scale {}
+
 /// A stored vector. With [`Metric::Cosine`], the components are those of the unit vector.
 #[derive(Clone, Copy)]
 pub struct Code<'a> {
@@ -197,6 +200,18 @@ pub(crate) struct Codes {
     components: Rows<u8>,
     scales: Rows<Scale>,
     axes: Axes,
+}
+
+/// Only search indexes have axes, and they are never shared.
+impl Share for Codes {
+    fn share(&self) -> Codes {
+        Codes {
+            components: self.components.share(),
+            scales: self.scales.share(),
+            axes: self.axes.clone(),
+            ..*self
+        }
+    }
 }
 
 impl Codes {

@@ -5,6 +5,7 @@ use crate::code::{Code, Codes, Metric, Quantization};
 use crate::graph::{Graph, GraphOptions};
 use crate::saved::{self, GraphSnapshot, InvalidGraph, SavedNode};
 use crate::{MAX_DIMENSIONS, NodeId, mix};
+use aikv_collections::shared::Share;
 use std::collections::BTreeSet;
 
 /// The unused rows are worth freeing if they are this fraction of all rows and have `MIN_UNUSED_BYTES`.
@@ -54,6 +55,20 @@ pub struct VectorIndex {
     /// The number of vectors that were linked or imported. `link_next` uses this counter as the seed that
     /// determines the level of a node.
     link_count: u64,
+}
+
+/// Copies one bit per vector, and the free and unlinked IDs, of which a vector set has none.
+impl Share for VectorIndex {
+    fn share(&self) -> VectorIndex {
+        VectorIndex {
+            codes: self.codes.share(),
+            graph: self.graph.share(),
+            live: self.live.share(),
+            free: self.free.clone(),
+            unlinked: self.unlinked.clone(),
+            ..*self
+        }
+    }
 }
 
 impl VectorIndex {
@@ -312,7 +327,7 @@ impl VectorIndex {
 
     /// Returns `None` for a flat index.
     pub fn graph_snapshot(&self) -> Option<GraphSnapshot> {
-        self.graph.clone().map(GraphSnapshot)
+        self.graph.as_ref().map(Graph::view).map(GraphSnapshot)
     }
 
     /// Restores the links of all vectors, in the order of their IDs.

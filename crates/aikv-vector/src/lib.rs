@@ -22,8 +22,7 @@ mod traversal;
 pub use code::{Code, Metric, Quantization};
 pub use graph::GraphOptions;
 pub use index::{IndexOptions, MovedRow, VectorIndex};
-pub use rows::Chunk;
-pub use rows::{Rows, SharedRows};
+pub use rows::Rows;
 pub use saved::{GraphImport, GraphSnapshot, ImportStep, InvalidGraph, SavedNode};
 pub use search::{SCAN_LIMIT, Search, SearchOptions, Source, Strategy};
 
@@ -35,6 +34,8 @@ pub const MAX_DIMENSIONS: usize = 65_536;
 /// Identifies a vector in a [`VectorIndex`]. IDs are dense, and are reused after a removal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(u32);
+
+impl aikv_collections::shared::Share for NodeId {}
 
 impl NodeId {
     /// Wraps a number without checking that the node exists.

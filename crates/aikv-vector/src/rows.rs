@@ -1,66 +1,40 @@
 //! [`Rows`], an arena with one fixed-size row per node. It grows in chunks, so that adding a node never
-//! copies more than one chunk.
+//! copies more than one chunk. The chunks are shared with views.
 
 use crate::NodeId;
-use std::marker::PhantomData;
-use std::sync::Arc;
+use aikv_collections::shared::{Share, Shared};
 
 /// Maximum size of a chunk, unless a single row is larger.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The storage of consecutive rows.
-pub trait Chunk<T>: Default {
-    /// Returns the items of all rows in the chunk.
-    fn items(&self) -> &Vec<T>;
-    /// Returns the items for writing. A shared chunk is copied first.
-    fn items_mut(&mut self) -> &mut Vec<T>;
-}
-
-impl<T> Chunk<T> for Vec<T> {
-    #[inline]
-    fn items(&self) -> &Vec<T> {
-        self
-    }
-
-    #[inline]
-    fn items_mut(&mut self) -> &mut Vec<T> {
-        self
-    }
-}
-
-impl<T: Clone> Chunk<T> for Arc<Vec<T>> {
-    #[inline]
-    fn items(&self) -> &Vec<T> {
-        self
-    }
-
-    #[inline]
-    fn items_mut(&mut self) -> &mut Vec<T> {
-        Arc::make_mut(self)
-    }
-}
-
-/// Rows that are cheap to clone, because a clone shares each chunk until one side writes to it.
-pub type SharedRows<T> = Rows<T, Arc<Vec<T>>>;
-
 /// An array of equally wide rows, indexed by [`NodeId`].
 #[derive(Clone)]
-pub struct Rows<T, C = Vec<T>> {
+pub struct Rows<T: Share> {
     /// All chunks except the last are full, and none is empty.
-    chunks: Vec<C>,
+    chunks: Vec<Shared<Vec<T>>>,
     /// Number of items in a row.
     width: usize,
     /// A full chunk has `1 << shift` rows.
     shift: u32,
     len: usize,
-    item: PhantomData<T>,
 }
 
-impl<T: Copy + Default, C: Chunk<T>> Rows<T, C> {
+impl<T: Share> Share for Rows<T> {
+    fn share(&self) -> Self {
+        Rows { chunks: self.chunks.share(), ..*self }
+    }
+}
+
+impl<T: Share + Copy + Default> Rows<T> {
     /// Creates an empty array with `width` items per row.
     pub fn new(width: usize) -> Self {
         let shift = (CHUNK_BYTES / (width * size_of::<T>()).max(1)).max(1).ilog2();
-        Rows { chunks: Vec::new(), width, shift, len: 0, item: PhantomData }
+        Rows { chunks: Vec::new(), width, shift, len: 0 }
+    }
+
+    /// Returns the rows as they are now, without copying them. See [`Shared::view`].
+    pub fn view(&self) -> Self {
+        Rows { chunks: self.chunks.iter().map(Shared::view).collect(), ..*self }
     }
 
     #[inline]
@@ -82,13 +56,13 @@ impl<T: Copy + Default, C: Chunk<T>> Rows<T, C> {
     /// Returns the row of `id`, which must exist.
     #[inline]
     pub fn row(&self, id: NodeId) -> &[T] {
-        &self.chunks[id.index() >> self.shift].items()[self.offset(id)..][..self.width]
+        &self.chunks[id.index() >> self.shift][self.offset(id)..][..self.width]
     }
 
     #[inline]
     pub(crate) fn row_mut(&mut self, id: NodeId) -> &mut [T] {
         let offset = self.offset(id);
-        &mut self.chunks[id.index() >> self.shift].items_mut()[offset..][..self.width]
+        &mut self.chunks[id.index() >> self.shift].make_mut()[offset..][..self.width]
     }
 
     /// Overwrites a row, or appends one if `id` is the next ID.
@@ -103,9 +77,9 @@ impl<T: Copy + Default, C: Chunk<T>> Rows<T, C> {
     pub(crate) fn push(&mut self) -> NodeId {
         let index = self.len >> self.shift;
         if index == self.chunks.len() {
-            self.chunks.push(C::default());
+            self.chunks.push(Shared::default());
         }
-        let chunk = self.chunks[index].items_mut();
+        let chunk = self.chunks[index].make_mut();
         if chunk.len() == chunk.capacity() {
             let missing = (self.width << self.shift) - chunk.len();
             chunk.reserve_exact(chunk.len().max(self.width).min(missing));
@@ -122,7 +96,7 @@ impl<T: Copy + Default, C: Chunk<T>> Rows<T, C> {
         self.row_mut(id).copy_from_slice(&moved);
         match self.offset(last) {
             0 => drop(self.chunks.pop()),
-            offset => self.chunks[last.index() >> self.shift].items_mut().truncate(offset),
+            offset => self.chunks[last.index() >> self.shift].make_mut().truncate(offset),
         }
         self.len -= 1;
     }
@@ -130,7 +104,9 @@ impl<T: Copy + Default, C: Chunk<T>> Rows<T, C> {
     /// Returns the heap size, including chunks that are shared.
     pub fn memory_bytes(&self) -> usize {
         let full_items = self.chunks.len().saturating_sub(1) * (self.width << self.shift);
-        let items = full_items + self.chunks.last().map_or(0, |chunk| chunk.items().capacity());
-        items * size_of::<T>() + self.chunks.capacity() * size_of::<Vec<T>>()
+        let items = full_items + self.chunks.last().map_or(0, |chunk| chunk.capacity());
+        items * size_of::<T>()
+            + self.chunks.capacity() * size_of::<Shared<Vec<T>>>()
+            + self.chunks.len() * Shared::<Vec<T>>::BLOCK_BYTES
     }
 }

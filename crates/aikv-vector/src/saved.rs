@@ -36,7 +36,6 @@ pub struct SavedNode {
 }
 
 /// The links of an index at one moment. Taking a snapshot copies no links, and any thread can encode it.
-#[derive(Clone)]
 pub struct GraphSnapshot(pub(crate) Graph);
 
 impl GraphSnapshot {

@@ -10,7 +10,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use aikv_sys::budget::Budget;
-use aikv_vector::{GraphImport, GraphSnapshot, ImportStep, NodeId, SharedRows, VectorIndex};
+use aikv_vector::{GraphImport, GraphSnapshot, ImportStep, NodeId, Rows, VectorIndex};
 use hashbrown::HashMap;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -33,12 +33,12 @@ pub struct SavedGraph(Form);
 #[derive(Clone)]
 enum Form {
     Encoded(Arc<Vec<u8>>),
-    Snapshot { seed: u64, fingerprints: SharedRows<u64>, links: Box<GraphSnapshot> },
+    Snapshot { seed: u64, fingerprints: Arc<Rows<u64>>, links: Arc<GraphSnapshot> },
 }
 
 impl SavedGraph {
-    pub(super) fn new(seed: u64, fingerprints: SharedRows<u64>, links: GraphSnapshot) -> SavedGraph {
-        SavedGraph(Form::Snapshot { seed, fingerprints, links: Box::new(links) })
+    pub(super) fn new(seed: u64, fingerprints: Rows<u64>, links: GraphSnapshot) -> SavedGraph {
+        SavedGraph(Form::Snapshot { seed, fingerprints: Arc::new(fingerprints), links: Arc::new(links) })
     }
 
     /// Appends a piece that was read from a file.

@@ -1,9 +1,7 @@
 //! VECTOR fields: the mapping between documents and the nodes of a vector index.
 
 use aikv_sys::budget::Budget;
-use aikv_vector::{
-    GraphOptions, IndexOptions, Metric, MovedRow, NodeId, Quantization, Rows, SharedRows, VectorIndex,
-};
+use aikv_vector::{GraphOptions, IndexOptions, Metric, MovedRow, NodeId, Quantization, Rows, VectorIndex};
 use half::{bf16, f16};
 use std::cell::Cell;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -84,7 +82,7 @@ pub(crate) struct VectorField {
     /// `documents` holds the document ID of each node, and `fingerprints` holds a hash of each node's vector.
     /// Both keep a stale row for a removed node.
     documents: Rows<u32>,
-    fingerprints: SharedRows<u64>,
+    fingerprints: Rows<u64>,
     /// A graph from a file that has not been applied yet. While this is set, new vectors are not linked.
     pending_graph: Option<PendingGraph>,
     /// The nodes that belong to no document and have yet to be removed. A removal repairs the graph, so
@@ -119,7 +117,7 @@ impl VectorField {
             seed,
             nodes: Column::default(),
             documents: Rows::new(1),
-            fingerprints: SharedRows::new(1),
+            fingerprints: Rows::new(1),
             pending_graph: None,
             orphans: Vec::new(),
             is_compacting: false,
@@ -221,7 +219,7 @@ impl VectorField {
         }
         self.wasted_reads.get_mut().get_or_insert(0);
         if self.index.is_empty() {
-            (self.documents, self.fingerprints, self.insertions) = (Rows::new(1), SharedRows::new(1), 0);
+            (self.documents, self.fingerprints, self.insertions) = (Rows::new(1), Rows::new(1), 0);
         }
     }
 
@@ -324,7 +322,7 @@ impl VectorField {
     pub(super) fn save_graph(&self) -> Option<SavedGraph> {
         match &self.pending_graph {
             Some(graph) => Some(graph.to_saved()),
-            None => Some(SavedGraph::new(self.seed, self.fingerprints.clone(), self.index.graph_snapshot()?)),
+            None => Some(SavedGraph::new(self.seed, self.fingerprints.view(), self.index.graph_snapshot()?)),
         }
     }
 

@@ -6,10 +6,10 @@
 mod linking;
 mod upper;
 
-use crate::rows::SharedRows;
+use crate::rows::Rows;
 use crate::{NodeId, mix};
+use aikv_collections::shared::Share;
 use aikv_sys::prefetch::prefetch;
-use std::collections::BTreeSet;
 use upper::UpperLevels;
 
 /// The highest level, as in Redis.
@@ -36,26 +36,40 @@ struct Node {
     degree: u16,
 }
 
-/// A clone shares its links with the original until they change.
+impl Share for Node {}
+
 #[derive(Clone)]
 pub(crate) struct Graph {
     m: usize,
-    nodes: SharedRows<Node>,
-    base_links: SharedRows<NodeId>,
+    nodes: Rows<Node>,
+    base_links: Rows<NodeId>,
     upper_links: UpperLevels,
-    /// The nodes in `upper_links`, ordered by their number of levels.
-    upper_nodes: BTreeSet<(u8, NodeId)>,
+}
+
+impl Share for Graph {
+    fn share(&self) -> Graph {
+        Graph {
+            m: self.m,
+            nodes: self.nodes.share(),
+            base_links: self.base_links.share(),
+            upper_links: self.upper_links.share(),
+        }
+    }
 }
 
 impl Graph {
     pub(crate) fn new(m: usize) -> Graph {
         let m = m.clamp(MIN_M, MAX_M);
+        Graph { m, nodes: Rows::new(1), base_links: Rows::new(2 * m), upper_links: UpperLevels::new(m) }
+    }
+
+    /// Returns the links as they are now, without copying them.
+    pub(crate) fn view(&self) -> Graph {
         Graph {
-            m,
-            nodes: SharedRows::new(1),
-            base_links: SharedRows::new(2 * m),
-            upper_links: UpperLevels::new(m),
-            upper_nodes: BTreeSet::new(),
+            m: self.m,
+            nodes: self.nodes.view(),
+            base_links: self.base_links.view(),
+            upper_links: self.upper_links.view(),
         }
     }
 
@@ -109,8 +123,7 @@ impl Graph {
     /// Returns the node at which searches start. The choice does not depend on the order of earlier
     /// operations, so a loaded graph behaves like the one that was saved.
     pub(crate) fn entry(&self) -> Option<NodeId> {
-        let highest = self.upper_nodes.last().map(|(_, id)| *id);
-        highest.or_else(|| self.ids().next())
+        self.upper_links.highest().or_else(|| self.ids().next())
     }
 
     /// Derives a number of levels from a seed. A node on one level also reaches the next level with a
@@ -123,22 +136,16 @@ impl Graph {
     /// Adds a node without links.
     pub(crate) fn add_node(&mut self, id: NodeId, levels: usize) {
         self.nodes.row_mut(id)[0] = Node { levels: levels as u8, degree: 0 };
-        if levels > 1 {
-            for level in 1..levels {
-                self.upper_links.add(id, level);
-            }
-            self.upper_nodes.insert((levels as u8, id));
+        for level in 1..levels {
+            self.upper_links.add(id, level);
         }
     }
 
     /// Removes a node, but not the links that point to it.
     fn remove_node(&mut self, id: NodeId) {
         let node = std::mem::take(&mut self.nodes.row_mut(id)[0]);
-        if node.levels > 1 {
-            for level in 1..usize::from(node.levels) {
-                self.upper_links.remove(id, level);
-            }
-            self.upper_nodes.remove(&(node.levels, id));
+        for level in 1..usize::from(node.levels) {
+            self.upper_links.remove(id, level);
         }
     }
 
@@ -192,21 +199,14 @@ impl Graph {
                 self.row_mut(neighbor, level).0[position] = hole;
             }
         }
-        let levels = self.node(last).levels;
-        if self.upper_nodes.remove(&(levels, last)) {
-            self.upper_nodes.insert((levels, hole));
-            for level in 1..usize::from(levels) {
-                self.upper_links.rename(last, hole, level);
-            }
+        for level in 1..self.levels(last) {
+            self.upper_links.rename(last, hole, level);
         }
         self.nodes.swap_remove(hole);
         self.base_links.swap_remove(hole);
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        // Count `upper_nodes` twice, because the nodes of a B-tree are about half full.
-        let upper_bytes =
-            self.upper_links.memory_bytes() + 2 * self.upper_nodes.len() * size_of::<(u8, NodeId)>();
-        self.nodes.memory_bytes() + self.base_links.memory_bytes() + upper_bytes
+        self.nodes.memory_bytes() + self.base_links.memory_bytes() + self.upper_links.memory_bytes()
     }
 }

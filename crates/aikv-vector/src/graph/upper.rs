@@ -1,20 +1,20 @@
 //! The links on level 1 and above. Only about one in M nodes reaches those levels, where M is
 //! `GraphOptions::m`. The links are stored in shared rows instead of one allocation per node, which makes it
-//! cheap to clone a graph for a snapshot.
+//! cheap to share a graph for a snapshot.
 
 use crate::NodeId;
-use crate::rows::SharedRows;
-use hashbrown::HashMap;
+use crate::rows::Rows;
+use aikv_collections::shared::{Share, SharedMap};
 
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct Key {
-    id: NodeId,
-    level: u32,
-}
+/// A level in the high half and a node ID in the low half, so that keys are compared in one step.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Key(u64);
+
+impl Share for Key {}
 
 impl Key {
     fn new(id: NodeId, level: usize) -> Key {
-        Key { id, level: level as u32 }
+        Key((level as u64) << 32 | u64::from(id.get()))
     }
 }
 
@@ -25,17 +25,34 @@ struct Slot {
     degree: u16,
 }
 
+impl Share for Slot {}
+
 #[derive(Clone)]
 pub(super) struct UpperLevels {
-    slots: HashMap<Key, Slot>,
-    links: SharedRows<NodeId>,
+    slots: SharedMap<Key, Slot>,
+    links: Rows<NodeId>,
     /// The key of each row of `links`.
-    keys: Vec<Key>,
+    keys: Rows<Key>,
+}
+
+impl Share for UpperLevels {
+    fn share(&self) -> UpperLevels {
+        UpperLevels { slots: self.slots.share(), links: self.links.share(), keys: self.keys.share() }
+    }
 }
 
 impl UpperLevels {
     pub(super) fn new(m: usize) -> UpperLevels {
-        UpperLevels { slots: HashMap::new(), links: SharedRows::new(m), keys: Vec::new() }
+        UpperLevels { slots: SharedMap::new(), links: Rows::new(m), keys: Rows::new(1) }
+    }
+
+    pub(super) fn view(&self) -> UpperLevels {
+        UpperLevels { slots: self.slots.view(), links: self.links.view(), keys: self.keys.view() }
+    }
+
+    /// Returns the node with the highest ID on the highest level.
+    pub(super) fn highest(&self) -> Option<NodeId> {
+        self.slots.last().map(|(key, _)| NodeId(key.0 as u32))
     }
 
     /// Returns no links if the node is not on this level.
@@ -52,20 +69,17 @@ impl UpperLevels {
     }
 
     pub(super) fn add(&mut self, id: NodeId, level: usize) {
-        self.slots.insert(Key::new(id, level), Slot { row: self.links.push(), degree: 0 });
-        self.keys.push(Key::new(id, level));
+        let row = self.links.push();
+        self.slots.insert(Key::new(id, level), Slot { row, degree: 0 });
+        self.keys.set(row, &[Key::new(id, level)]);
     }
 
     pub(super) fn remove(&mut self, id: NodeId, level: usize) {
         let Some(Slot { row, .. }) = self.slots.remove(&Key::new(id, level)) else { return };
         self.links.swap_remove(row);
-        self.keys.swap_remove(row.index());
-        if let Some(moved) = self.keys.get(row.index()).and_then(|key| self.slots.get_mut(key)) {
-            moved.row = row;
-        }
-        if self.keys.len() < self.keys.capacity() / 4 {
-            self.keys.shrink_to_fit();
-            self.slots.shrink_to_fit();
+        self.keys.swap_remove(row);
+        if self.keys.contains(row) {
+            self.slots.get_mut(&self.keys.row(row)[0]).expect("every row has a slot").row = row;
         }
     }
 
@@ -73,13 +87,10 @@ impl UpperLevels {
     pub(super) fn rename(&mut self, from: NodeId, to: NodeId, level: usize) {
         let Some(slot) = self.slots.remove(&Key::new(from, level)) else { return };
         self.slots.insert(Key::new(to, level), slot);
-        self.keys[slot.row.index()].id = to;
+        self.keys.set(slot.row, &[Key::new(to, level)]);
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        // Assume that the hash table is half full. Its real capacity is not reproducible, because it depends
-        // on the table's random seed.
-        let slot_bytes = 2 * (size_of::<Key>() + size_of::<Slot>());
-        self.keys.len() * (slot_bytes + size_of::<Key>()) + self.links.memory_bytes()
+        self.slots.memory_bytes() + self.keys.memory_bytes() + self.links.memory_bytes()
     }
 }

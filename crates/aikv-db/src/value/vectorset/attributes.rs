@@ -1,10 +1,12 @@
 //! The attributes of an element. They are parsed once, so that a filter does not have to scan JSON text.
 
 use aikv_collections::defrag::defrag_slice;
+use aikv_collections::shared::Share;
 use aikv_collections::size_class;
 use aikv_sys::defrag::Defragger;
 use aikv_sys::util::sort::ColdSort;
 use serde_json::Value as Json;
+use std::ops::Deref;
 
 /// The value of an attribute or of a literal in a filter. Booleans are the numbers 0 and 1.
 #[derive(Clone)]
@@ -50,11 +52,26 @@ struct Field {
     value: Value,
 }
 
-#[derive(Clone)]
+/// Dereferences to the JSON text.
+#[derive(Clone, Default)]
 pub(super) struct Attributes {
     text: Box<[u8]>,
     /// The top-level fields, sorted by name.
     fields: Box<[Field]>,
+}
+
+impl Deref for Attributes {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.text
+    }
+}
+
+impl Share for Attributes {
+    fn retire(&self) -> usize {
+        self.memory_bytes() - size_of::<Attributes>()
+    }
 }
 
 impl Attributes {
@@ -67,10 +84,6 @@ impl Attributes {
         let mut fields: Vec<Field> = object.into_iter().filter_map(field).collect();
         fields.cold_sort_by(|a, b| a.name.cmp(&b.name));
         Attributes { text: text.into(), fields: fields.into() }
-    }
-
-    pub(super) fn text(&self) -> &[u8] {
-        &self.text
     }
 
     pub(super) fn get(&self, name: &[u8]) -> Option<&Value> {

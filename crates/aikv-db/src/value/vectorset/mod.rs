@@ -15,12 +15,12 @@ pub mod search;
 
 pub(crate) use module_type::TYPE;
 
+use aikv_collections::shared::{Share, SharedBytes, SharedMap, SharedVec};
 use aikv_collections::size_class;
 use aikv_vector::{GraphOptions, IndexOptions, Metric, NodeId, Quantization, VectorIndex};
 use attributes::Attributes;
 use projection::Projection;
 use search::RecentChanges;
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -50,7 +50,17 @@ pub struct Shape {
 #[derive(Clone)]
 struct Element {
     name: Arc<[u8]>,
-    attributes: Option<Box<Attributes>>,
+    attributes: Option<Box<SharedBytes<Attributes>>>,
+}
+
+impl Share for Element {
+    fn share(&self) -> Element {
+        Element { name: self.name.share(), attributes: self.attributes.share() }
+    }
+
+    fn retire(&self) -> usize {
+        self.attributes.retire()
+    }
 }
 
 /// A set of named vectors. Node IDs have no gaps. When a command finishes, every vector has been linked into
@@ -61,8 +71,8 @@ pub struct VectorSet {
     projection: Option<Projection>,
     index: VectorIndex,
     /// The elements by node ID.
-    elements: Vec<Element>,
-    ids: BTreeMap<Arc<[u8]>, NodeId>,
+    elements: SharedVec<Element>,
+    ids: SharedMap<Arc<[u8]>, NodeId>,
     attributes_count: usize,
     /// The memory of all names and attributes.
     element_bytes: usize,
@@ -70,6 +80,20 @@ pub struct VectorSet {
     /// The number of vectors that were stored since the set was created or loaded, including updates.
     insertions: u64,
     changes: RecentChanges,
+}
+
+/// The successor keeps the `uid`, so that running searches go on.
+impl Share for VectorSet {
+    fn share(&self) -> VectorSet {
+        VectorSet {
+            projection: self.projection.share(),
+            index: self.index.share(),
+            elements: self.elements.share(),
+            ids: self.ids.share(),
+            changes: self.changes.clone(),
+            ..*self
+        }
+    }
 }
 
 fn next_uid() -> u64 {
@@ -96,8 +120,8 @@ impl VectorSet {
             shape,
             projection,
             index: VectorIndex::new(IndexOptions { dim, metric: Metric::Cosine, quantization, graph }),
-            elements: Vec::new(),
-            ids: BTreeMap::new(),
+            elements: SharedVec::default(),
+            ids: SharedMap::new(),
             attributes_count: 0,
             element_bytes: 0,
             uid: next_uid(),
@@ -158,7 +182,7 @@ impl VectorSet {
 
     /// Returns the JSON text of an element's attributes, if it has any.
     pub fn attributes(&self, id: NodeId) -> Option<&[u8]> {
-        self.elements[id.index()].attributes.as_deref().map(Attributes::text)
+        self.elements[id.index()].attributes.as_deref().map(|attributes| &**attributes)
     }
 
     /// Returns the names between two bounds in lexicographic order.
@@ -167,13 +191,7 @@ impl VectorSet {
         start: Bound<&[u8]>,
         end: Bound<&'a [u8]>,
     ) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        // `BTreeMap::range` panics if the end is before the start.
-        let names = self.ids.range::<[u8], _>((start, Bound::Unbounded)).map(|(name, _)| &**name);
-        names.take_while(move |name| match end {
-            Bound::Included(end) => *name <= end,
-            Bound::Excluded(end) => *name < end,
-            Bound::Unbounded => true,
-        })
+        self.ids.range::<[u8]>((start, end)).map(|(name, _)| &**name)
     }
 
     /// Adds an element, or replaces its vector and keeps its attributes.
@@ -202,11 +220,6 @@ impl VectorSet {
         self.element_bytes += name_bytes(name);
         let name: Arc<[u8]> = name.into();
         self.ids.insert(name.clone(), id);
-        if self.elements.len() == self.elements.capacity() {
-            // Grow by one eighth, because doubling the capacity would leave up to 24 bytes per element
-            // unused.
-            self.elements.reserve_exact(1 + self.elements.len() / 8);
-        }
         self.elements.push(Element { name, attributes: None });
     }
 
@@ -216,11 +229,12 @@ impl VectorSet {
         let slot = &mut self.elements[id.index()].attributes;
         if let Some(old) = slot.take() {
             self.attributes_count -= 1;
-            self.element_bytes -= old.memory_bytes();
+            self.element_bytes -= old.buffer().memory_bytes();
         }
         if !text.is_empty() {
             self.attributes_count += 1;
-            self.element_bytes += slot.insert(Box::new(Attributes::parse(text))).memory_bytes();
+            self.element_bytes +=
+                slot.insert(Box::new(SharedBytes::new(Attributes::parse(text)))).buffer().memory_bytes();
         }
     }
 
@@ -232,13 +246,11 @@ impl VectorSet {
         self.set_attributes(id, b"");
         self.element_bytes -= name_bytes(name);
         self.index.swap_remove(id);
-        self.elements.swap_remove(id.index());
+        let last = self.elements.pop().expect("the element exists");
         self.changes.record(NodeId::new(self.len() as u32), self.len());
-        if let Some(moved) = self.elements.get(id.index()) {
-            self.ids.insert(moved.name.clone(), id);
-        }
-        if self.elements.len() < self.elements.capacity() / 4 {
-            self.elements.shrink_to(2 * self.elements.len());
+        if id.index() < self.len() {
+            self.ids.insert(last.name.clone(), id);
+            self.elements[id.index()] = last;
         }
         true
     }

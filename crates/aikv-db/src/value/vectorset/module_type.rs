@@ -13,10 +13,11 @@
 //! AiKv writes version 0, for which Redis computes the longest links itself.
 
 use super::projection::Projection;
-use super::{DEFAULT_M, Element, MAX_M, Shape, VectorSet, next_uid};
+use super::{DEFAULT_M, MAX_M, Shape, VectorSet, next_uid};
 use crate::value::module_type::{FieldReader, ModuleField, ModuleType, ModuleValue};
 use crate::value::{Object, ValueType};
 use aikv_collections::defrag::defrag_box;
+use aikv_collections::shared::Share;
 use aikv_sys::defrag::Defragger;
 use aikv_vector::{Code, MAX_DIMENSIONS, NodeId, Quantization, SavedNode};
 use std::collections::HashMap;
@@ -163,9 +164,13 @@ impl ModuleValue for VectorSet {
         Object::Module(Box::new(VectorSet { uid: next_uid(), ..self.clone() }))
     }
 
+    fn share(&self) -> Object {
+        Object::Module(Box::new(Share::share(self)))
+    }
+
     fn memory_bytes(&self) -> usize {
         let matrix_bytes = self.projection.as_ref().map_or(0, |projection| projection.matrix().len());
-        let element_bytes = self.elements.capacity() * size_of::<Element>() + self.element_bytes;
+        let element_bytes = self.elements.memory_bytes() + self.element_bytes;
         size_of::<VectorSet>()
             + matrix_bytes
             + element_bytes
@@ -179,10 +184,13 @@ impl ModuleValue for VectorSet {
 
     /// Moves only attributes. Encoded vectors and links are stored in large chunks, which do not fragment.
     fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> Option<u64> {
-        let elements = self.elements.iter_mut().skip(cursor as usize).take(ELEMENTS_PER_DEFRAG_STEP);
-        for attributes in elements.filter_map(|element| element.attributes.as_mut()) {
+        for index in (cursor as usize..).take(ELEMENTS_PER_DEFRAG_STEP) {
+            let element = self.elements.get_unshared(index);
+            let Some(attributes) = element.and_then(|element| element.attributes.as_mut()) else { continue };
             defrag_box(attributes, defragger);
-            attributes.defrag(defragger);
+            if let Some(attributes) = attributes.get_mut() {
+                attributes.defrag(defragger);
+            }
         }
         Some(cursor + ELEMENTS_PER_DEFRAG_STEP as u64).filter(|next| *next < self.len() as u64)
     }
@@ -225,7 +233,7 @@ impl ModuleValue for VectorSet {
     fn digest(&self, emit: &mut dyn FnMut(&[u8])) {
         emit(&self.config().to_le_bytes());
         emit(self.projection.as_ref().map_or(&[], Projection::matrix));
-        for (name, id) in &self.ids {
+        for (name, id) in self.ids.iter() {
             let code = self.index.code(*id);
             emit(name);
             emit(code.bytes());

@@ -1,6 +1,7 @@
 //! The matrix with which `VADD ... REDUCE` lowers the dimension of vectors.
 
 use crate::budget::{Budget, Exceeded};
+use aikv_collections::shared::{Share, SharedBytes};
 use aikv_sys::simd::dot_f32;
 
 /// Applying a matrix is charged to the request budget only for the bytes beyond this size. A matrix of this
@@ -14,7 +15,13 @@ const APPLIED_BYTES_PER_STEP: usize = 64;
 pub struct Projection {
     input_dim: usize,
     /// One row per output component, as little-endian `f32`.
-    matrix: Box<[u8]>,
+    matrix: SharedBytes,
+}
+
+impl Share for Projection {
+    fn share(&self) -> Projection {
+        Projection { matrix: self.matrix.share(), ..*self }
+    }
 }
 
 impl Projection {
@@ -36,13 +43,13 @@ impl Projection {
         for row in 0..output_dim {
             matrix.extend((0..input_dim).map(|column| entries[(row & column).count_ones() as usize % 2]));
         }
-        Ok(Projection { input_dim, matrix: matrix.into_flattened().into() })
+        Ok(Projection { input_dim, matrix: SharedBytes::new(matrix.into_flattened().into()) })
     }
 
     /// Uses a saved matrix. Returns `None` if it has the wrong size.
     pub(super) fn from_matrix(input_dim: usize, output_dim: usize, matrix: Vec<u8>) -> Option<Projection> {
         let is_valid = matrix.len() == Self::matrix_bytes(input_dim, output_dim);
-        is_valid.then(|| Projection { input_dim, matrix: matrix.into() })
+        is_valid.then(|| Projection { input_dim, matrix: SharedBytes::new(matrix.into()) })
     }
 
     /// Returns the dimension of the vectors that clients send.

@@ -8,6 +8,7 @@
 use super::filter::{Evaluator, Filter};
 use super::{Element, VectorSet, score};
 use crate::budget::Budget;
+use aikv_collections::shared::SharedVec;
 use aikv_vector::{Neighbor, NodeId, Search, SearchOptions, Source, Strategy};
 use std::collections::{BTreeSet, VecDeque};
 
@@ -144,7 +145,7 @@ impl State {
 
 /// Applies the filter of a query.
 struct Matches<'a> {
-    elements: &'a [Element],
+    elements: &'a SharedVec<Element>,
     evaluator: Option<Evaluator<'a>>,
 }
 
@@ -161,7 +162,7 @@ impl Source for Matches<'_> {
         self.elements[id.index()]
             .attributes
             .as_deref()
-            .is_some_and(|attributes| evaluator.matches(attributes))
+            .is_some_and(|attributes| evaluator.matches(attributes.buffer()))
     }
 
     fn filter_work(&self) -> usize {
