@@ -8,6 +8,7 @@ use crate::bits::{BitReader, BitWriter};
 use crate::gorilla::ValueCodec;
 use crate::{Encoding, Sample, Span};
 use aikv_collections::defrag::defrag_slice;
+use aikv_collections::shared::Share;
 use aikv_sys::defrag::Defragger;
 
 /// Larger blocks would make out-of-order writes slower, and smaller ones would need more headers.
@@ -43,6 +44,12 @@ pub(crate) struct Block {
     words: Box<[u64]>,
     len: u16,
     format: ValueFormat,
+}
+
+impl Share for Block {
+    fn retire(&self) -> usize {
+        self.words.retire()
+    }
 }
 
 impl Block {

@@ -66,6 +66,8 @@ pub struct Span {
     pub to: u64,
 }
 
+impl aikv_collections::shared::Share for Sample {}
+
 impl Span {
     /// Every valid timestamp: `- +` in TS.RANGE.
     pub const ALL: Span = Span { from: 0, to: MAX_TIMESTAMP };

@@ -4,7 +4,7 @@ use crate::aggregate::Accumulator;
 use crate::block::Block;
 use crate::samples::Samples;
 use crate::{Aggregator, Direction, Sample, Span};
-use std::ops::{Range, RangeInclusive};
+use std::ops::RangeInclusive;
 
 /// The conditions of `FILTER_BY_TS` and `FILTER_BY_VALUE`. `None` accepts all samples.
 #[derive(Clone, Debug, Default)]
@@ -58,10 +58,14 @@ pub(crate) enum Summation {
     Reproducible,
 }
 
+/// Identifies the tail in the cache. No block starts at this timestamp, because the tail is newer.
+const TAIL: u64 = u64::MAX;
+
 /// A cache entry with the decoded samples of one segment.
 #[derive(Default)]
 struct Decoded {
-    segment: Option<usize>,
+    /// The first timestamp of the block, or [`TAIL`].
+    segment: Option<u64>,
     samples: Vec<Sample>,
 }
 
@@ -74,7 +78,7 @@ pub(crate) struct Reader<'a> {
     filter: &'a SampleFilter,
     /// An additional sample that is read after the stored ones, for the `LATEST` option.
     extra: Option<Sample>,
-    /// Holds two adjacent decoded segments, because a bucket can begin in one and end in the next.
+    /// Holds the two segments that were read last, because a bucket can begin in one and end in the next.
     cache: [Decoded; 2],
     /// The last result of [`Reader::neighbors`]. Without this cache, a query would scan a whole gap between
     /// two samples again for each empty bucket in that gap.
@@ -113,17 +117,23 @@ impl<'a> Reader<'a> {
         self.samples_read
     }
 
-    fn segments(&self, span: Span) -> Range<usize> {
-        let blocks = self.samples.overlapping(span.intersection(self.retained));
-        blocks.start..blocks.end + usize::from(blocks.end == self.samples.blocks().len())
+    /// Returns the segments that may have samples in `span`. `None` stands for the tail.
+    fn segments(&self, span: Span) -> impl DoubleEndedIterator<Item = Option<&'a Block>> + use<'a> {
+        let (samples, span) = (self.samples, span.intersection(self.retained));
+        let reaches_tail = samples.blocks().last().is_none_or(|(from, _)| *from <= span.to);
+        samples.overlapping(span).map(Some).chain(reaches_tail.then_some(None))
     }
 
     /// Returns the samples of a segment that are in `span` and pass the filter.
-    fn read(&mut self, segment: usize, span: Span) -> &[Sample] {
-        let Decoded { segment: cached, samples } = &mut self.cache[segment % 2];
+    fn read(&mut self, block: Option<&Block>, span: Span) -> &[Sample] {
+        let segment = block.map_or(TAIL, |block| block.span().from);
+        if self.cache[0].segment != Some(segment) {
+            self.cache.swap(0, 1);
+        }
+        let Decoded { segment: cached, samples } = &mut self.cache[0];
         if cached.replace(segment) != Some(segment) {
             samples.clear();
-            match self.samples.blocks().get(segment) {
+            match block {
                 _ if self.samples_read > self.max_samples => {}
                 Some(block) if self.filter.can_accept_any(block) => block.decode_into(samples),
                 Some(_) => {}
@@ -192,10 +202,10 @@ impl<'a> Reader<'a> {
             accumulator.start_after(self.neighbors(span.from).before, span.from);
         }
         let can_skip_samples = summation == Summation::Fast && !self.filter.is_active();
-        let (blocks, wanted) = (self.samples.blocks(), span.intersection(self.retained));
+        let wanted = span.intersection(self.retained);
         let is_inside = |block: &Block| can_skip_samples && wanted.intersection(block.span()) == block.span();
         for segment in self.segments(span) {
-            if blocks.get(segment).is_some_and(|block| is_inside(block) && accumulator.try_add_block(block)) {
+            if segment.is_some_and(|block| is_inside(block) && accumulator.try_add_block(block)) {
                 self.samples_read += SAMPLES_PER_VISIT;
             } else {
                 accumulator.add_all(self.read(segment, span));

@@ -2,11 +2,10 @@
 
 use crate::block::{Block, MAX_BLOCK_SAMPLES};
 use crate::{Encoding, Sample, Span};
-use aikv_collections::defrag::{defrag_deque, defrag_vec};
+use aikv_collections::defrag::defrag_vec;
+use aikv_collections::shared::{Share, SharedMap};
 use aikv_sys::alloc::size_class;
 use aikv_sys::defrag::Defragger;
-use std::collections::VecDeque;
-use std::ops::Range;
 
 /// The tail holds up to this many of the newest samples uncompressed. A full tail is merged into the last
 /// block, and that whole block is encoded again. Each sample is therefore encoded 4.5 times on average. A
@@ -29,9 +28,16 @@ pub struct BlockInfo {
 /// The samples of a series in ascending order: encoded blocks, followed by a plain tail.
 #[derive(Clone, Default)]
 pub(crate) struct Samples {
-    blocks: VecDeque<Block>,
+    /// The key is the first timestamp of the block.
+    blocks: SharedMap<u64, Block>,
     /// The newest samples. The tail holds at least one sample whenever the series has any.
     tail: Vec<Sample>,
+}
+
+impl Share for Samples {
+    fn share(&self) -> Samples {
+        Samples { blocks: self.blocks.share(), tail: self.tail.share() }
+    }
 }
 
 impl Samples {
@@ -40,7 +46,7 @@ impl Samples {
         self.tail.last().copied()
     }
 
-    pub(crate) fn blocks(&self) -> &VecDeque<Block> {
+    pub(crate) fn blocks(&self) -> &SharedMap<u64, Block> {
         &self.blocks
     }
 
@@ -48,10 +54,10 @@ impl Samples {
         &self.tail
     }
 
-    /// Returns the positions of the blocks that overlap `span`.
-    pub(crate) fn overlapping(&self, span: Span) -> Range<usize> {
-        let start = self.blocks.partition_point(|block| block.span().to < span.from);
-        start..self.blocks.partition_point(|block| block.span().from <= span.to).max(start)
+    /// Returns the blocks that overlap `span`.
+    pub(crate) fn overlapping(&self, span: Span) -> impl DoubleEndedIterator<Item = &Block> + use<'_> {
+        let first = self.blocks.floor(&span.from).filter(|(_, block)| block.span().to >= span.from);
+        self.blocks.range(first.map_or(span.from, |(from, _)| *from)..=span.to).map(|(_, block)| block)
     }
 
     /// Appends a sample that is newer than all others. Returns true if the blocks have changed.
@@ -98,35 +104,18 @@ impl Samples {
     /// Moves the samples of the tail into the last block, or into a new block if they do not fit.
     fn seal_tail(&mut self, encoding: Encoding) {
         let has_room = |last: &Block| last.len() + self.tail.len() <= MAX_BLOCK_SAMPLES;
-        let merged = self.blocks.back().filter(|last| has_room(last));
-        let mut samples = merged.map_or_else(Vec::new, Block::decode);
-        let replaced = self.blocks.len() - usize::from(merged.is_some())..self.blocks.len();
+        let merged = self.blocks.last().filter(|(_, last)| has_room(last));
+        let mut samples = merged.map_or_else(Vec::new, |(_, last)| last.decode());
         samples.append(&mut self.tail);
-        self.replace_blocks(replaced, &samples, encoding);
+        self.store_blocks(&samples, encoding);
     }
 
-    /// Replaces a range of blocks with new blocks that hold `samples`. Uses as few blocks as possible, all of
-    /// about equal size.
-    fn replace_blocks(&mut self, range: Range<usize>, samples: &[Sample], encoding: Encoding) {
+    /// Encodes `samples` in as few blocks as possible, all of about equal size. Replaces a block that starts
+    /// with the same timestamp.
+    fn store_blocks(&mut self, samples: &[Sample], encoding: Encoding) {
         let count = samples.len().div_ceil(MAX_BLOCK_SAMPLES);
-        let runs = samples.chunks(samples.len().div_ceil(count.max(1)).max(1));
-        for (at, run) in (range.start..).zip(runs) {
-            if at < range.end {
-                self.blocks[at] = Block::new(run, encoding);
-                continue;
-            }
-            if self.blocks.len() == self.blocks.capacity() {
-                self.blocks.reserve_exact(1 + self.blocks.len() / 8);
-            }
-            self.blocks.insert(at, Block::new(run, encoding));
-        }
-        self.remove_blocks(range.end.min(range.start + count)..range.end);
-    }
-
-    fn remove_blocks(&mut self, range: Range<usize>) {
-        self.blocks.drain(range);
-        if self.blocks.len() < self.blocks.capacity() / 4 {
-            self.blocks.shrink_to_fit();
+        for run in samples.chunks(samples.len().div_ceil(count.max(1)).max(1)) {
+            self.blocks.insert(run[0].timestamp, Block::new(run, encoding));
         }
     }
 
@@ -148,11 +137,14 @@ impl Samples {
             }
             Ok(())
         };
-        let at = self.blocks.partition_point(|block| block.span().to < sample.timestamp);
-        if let Some(block) = self.blocks.get(at) {
-            let mut run = block.decode();
+        let block = self.overlapping(Span { from: sample.timestamp, ..Span::ALL }).next();
+        if let Some(block) = block {
+            let (from, mut run) = (block.span().from, block.decode());
             upsert_into(&mut run)?;
-            self.replace_blocks(at..at + 1, &run, encoding);
+            if sample.timestamp < from {
+                self.blocks.remove(&from);
+            }
+            self.store_blocks(&run, encoding);
         } else {
             self.reserve_tail();
             upsert_into(&mut self.tail)?;
@@ -163,9 +155,9 @@ impl Samples {
 
     /// Deletes the samples in `span` and returns their number.
     pub(crate) fn delete(&mut self, span: Span, encoding: Encoding) -> usize {
-        let range = self.overlapping(span);
-        let (mut examined, mut kept) = (self.tail.len(), Vec::new());
-        for block in self.blocks.range(range.clone()) {
+        let (mut examined, mut kept, mut replaced) = (self.tail.len(), Vec::new(), Vec::new());
+        for block in self.overlapping(span) {
+            replaced.push(block.span().from);
             examined += block.len();
             if span.intersection(block.span()) != block.span() {
                 block.decode_into(&mut kept);
@@ -174,11 +166,15 @@ impl Samples {
         kept.retain(|sample| !span.contains(sample.timestamp));
         self.tail.retain(|sample| !span.contains(sample.timestamp));
         let deleted = examined - kept.len() - self.tail.len();
-        self.replace_blocks(range, &kept, encoding);
+        for from in &replaced {
+            self.blocks.remove(from);
+        }
+        self.store_blocks(&kept, encoding);
         if self.tail.is_empty()
-            && let Some(block) = self.blocks.pop_back()
+            && let Some((&from, block)) = self.blocks.last()
         {
             self.tail = block.decode();
+            self.blocks.remove(&from);
             self.finish_loading(encoding);
         }
         deleted
@@ -186,7 +182,9 @@ impl Samples {
 
     /// Frees the blocks that have only samples before `timestamp`.
     pub(crate) fn drop_blocks_before(&mut self, timestamp: u64) {
-        self.remove_blocks(0..self.blocks.partition_point(|block| block.span().to < timestamp));
+        while let Some((&from, _)) = self.blocks.first().filter(|(_, block)| block.span().to < timestamp) {
+            self.blocks.remove(&from);
+        }
     }
 
     pub(crate) fn describe_blocks(&self) -> impl Iterator<Item = BlockInfo> {
@@ -198,7 +196,7 @@ impl Samples {
         let ends = self.tail.first().zip(self.tail.last());
         let span = ends.map(|(first, last)| Span { from: first.timestamp, to: last.timestamp });
         let tail = BlockInfo { span, samples: self.tail.len(), bytes: self.tail_bytes() };
-        self.blocks.iter().map(describe).chain([tail])
+        self.blocks.values().map(describe).chain([tail])
     }
 
     fn tail_bytes(&self) -> usize {
@@ -206,22 +204,20 @@ impl Samples {
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        let headers = self.blocks.capacity() * size_of::<Block>();
-        let data = self.blocks.iter().map(Block::data_bytes);
-        data.chain([headers, self.tail_bytes()]).map(allocated_bytes).sum()
+        let data = self.blocks.values().map(Block::data_bytes);
+        self.blocks.memory_bytes() + data.chain([self.tail_bytes()]).map(allocated_bytes).sum::<usize>()
     }
 
-    /// Defragments some blocks, starting at `cursor`. Returns the next cursor, or `None` when done.
+    /// Defragments some blocks, starting at the timestamp `cursor`. Returns the next cursor, or `None` when
+    /// done.
     pub(crate) fn defrag_step(&mut self, cursor: usize, defragger: &mut Defragger) -> Option<usize> {
-        let blocks = self.blocks.iter_mut().skip(cursor).take(BLOCKS_PER_DEFRAG_STEP);
-        for block in blocks {
-            block.defrag(defragger);
+        if cursor == 0 {
+            defrag_vec(&mut self.tail, defragger);
+            self.blocks.defrag(defragger);
         }
-        defrag_vec(&mut self.tail, defragger);
-        if self.blocks.len() <= BLOCKS_PER_DEFRAG_STEP {
-            defrag_deque(&mut self.blocks, defragger);
-        }
-        Some(cursor + BLOCKS_PER_DEFRAG_STEP).filter(|next| *next < self.blocks.len())
+        let next =
+            self.blocks.defrag_values(cursor as u64, BLOCKS_PER_DEFRAG_STEP, |block| block.defrag(defragger));
+        next.map(|from| from as usize)
     }
 }
 

@@ -5,6 +5,7 @@ use crate::reader::Reader;
 use crate::samples::{Samples, allocated_bytes};
 use crate::{Aggregator, BlockInfo, Change, Compaction, Direction, Labels, Rule, Sample, Span};
 use aikv_collections::defrag::{defrag_box, defrag_slice};
+use aikv_collections::shared::Share;
 use aikv_sys::defrag::Defragger;
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
@@ -122,6 +123,17 @@ pub struct Series {
     labels: Labels,
     pub(crate) samples: Samples,
     links: Option<Box<Links>>,
+}
+
+impl Share for Series {
+    fn share(&self) -> Series {
+        Series {
+            settings: self.settings,
+            labels: self.labels.clone(),
+            samples: self.samples.share(),
+            links: self.links.clone(),
+        }
+    }
 }
 
 impl Series {

@@ -2,6 +2,7 @@
 
 use super::module_type::{self, FieldReader, ModuleField, ModuleType, ModuleValue};
 use super::{Entry, Object, ValueType};
+use aikv_collections::shared::Share;
 use aikv_sys::defrag::Defragger;
 use aikv_timeseries::Series;
 use aikv_timeseries::file::{self, FieldSink, FieldSource};
@@ -62,6 +63,10 @@ impl ModuleValue for Series {
 
     fn duplicate(&self) -> Object {
         Object::Module(Box::new(self.clone()))
+    }
+
+    fn share(&self) -> Object {
+        Object::Module(Box::new(Share::share(self)))
     }
 
     fn memory_bytes(&self) -> usize {
