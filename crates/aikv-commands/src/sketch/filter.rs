@@ -139,5 +139,5 @@ pub(super) fn reply_chunk(filter: &impl Filter, cursor: i64, reply: &mut Reply) 
         write(HEADER_CURSOR, &filter.header());
         return true;
     }
-    filter.chunk_after(cursor).map(|chunk| write(cursor + chunk.len() as i64, chunk)).is_some()
+    filter.chunk_after(cursor).map(|chunk| write(cursor + chunk.len() as i64, &chunk)).is_some()
 }

@@ -5,6 +5,7 @@
 
 use super::{Entry, Object, ValueType};
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
+use aikv_collections::shared::PagedBytes;
 use aikv_sys::defrag::Defragger;
 use std::any::Any;
 use std::borrow::Cow;
@@ -55,6 +56,11 @@ pub trait ModuleValue: Any + Send + Sync {
             ModuleField::Float(n) => emit(&n.to_le_bytes()),
             ModuleField::Double(n) => emit(&n.to_le_bytes()),
             ModuleField::String(bytes) => emit(&bytes),
+            ModuleField::PagedString(bytes) => {
+                for page in bytes.pages() {
+                    emit(page);
+                }
+            }
         });
     }
 }
@@ -72,6 +78,8 @@ pub enum ModuleField<'a> {
     Double(f64),
     /// Redis: `RedisModule_SaveStringBuffer`.
     String(Cow<'a, [u8]>),
+    /// Is saved like a [`ModuleField::String`], and is read back as one.
+    PagedString(&'a PagedBytes),
 }
 
 /// Reads the fields of a module value one at a time, so that loading needs no second copy of a large value.

@@ -64,6 +64,10 @@ fn write_fields<W: Write>(out: &mut RdbOutput<W>, save: impl FnOnce(&mut dyn FnM
             out.length(module::STRING);
             out.string(&bytes);
         }
+        ModuleField::PagedString(bytes) => {
+            out.length(module::STRING);
+            out.paged_string(bytes);
+        }
     });
     out.length(module::END);
 }

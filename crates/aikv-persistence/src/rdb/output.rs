@@ -4,6 +4,7 @@
 
 use super::format::{length, special};
 use aikv_collections::listpack::ListpackValue;
+use aikv_collections::shared::PagedBytes;
 use aikv_sys::util::checksum::Crc64;
 use aikv_sys::util::lzf::Compressor;
 use aikv_sys::util::num;
@@ -145,11 +146,26 @@ impl<W: Write> RdbOutput<W> {
         {
             return self.small_integer(n);
         }
-        if bytes.len() > COMPRESS_MIN && self.try_write_compressed(bytes) {
+        if bytes.len() > COMPRESS_MIN
+            && self.try_write_compressed(bytes.len(), |lzf, max, out| lzf.compress(bytes, max, out))
+        {
             return;
         }
         self.length(bytes.len() as u64);
         self.bytes(bytes);
+    }
+
+    /// Writes the same bytes as [`Self::string`] would for the concatenated pages.
+    pub(super) fn paged_string(&mut self, bytes: &PagedBytes) {
+        if bytes.pages().len() == 1 {
+            return self.string(bytes.page_from(0));
+        }
+        if !self.try_write_compressed(bytes.len(), |lzf, max, out| bytes.compress(lzf, max, out)) {
+            self.length(bytes.len() as u64);
+            for page in bytes.pages() {
+                self.bytes(page);
+            }
+        }
     }
 
     /// Writes an integer as an RDB string.
@@ -196,12 +212,16 @@ impl<W: Write> RdbOutput<W> {
         }
     }
 
-    fn try_write_compressed(&mut self, bytes: &[u8]) -> bool {
+    fn try_write_compressed(
+        &mut self,
+        len: usize,
+        compress: impl FnOnce(&mut Compressor, usize, &mut Vec<u8>) -> bool,
+    ) -> bool {
         let Some(compressor) = &mut self.compressor else { return false };
         let mut compress_buf = std::mem::take(&mut self.compress_buf);
-        let fits = compressor.compress(bytes, bytes.len() - COMPRESS_GAIN_MIN, &mut compress_buf);
+        let fits = compress(compressor, len - COMPRESS_GAIN_MIN, &mut compress_buf);
         if fits {
-            self.lzf(&compress_buf, bytes.len());
+            self.lzf(&compress_buf, len);
         }
         if compress_buf.capacity() <= COMPRESS_BUF_KEPT_MAX {
             self.compress_buf = compress_buf;

@@ -12,8 +12,9 @@ use super::{
 use crate::value::ValueType;
 use crate::value::module_type::{FieldReader, ModuleField, ModuleType};
 use crate::value::murmur::{murmur32, murmur64a};
-use aikv_collections::defrag::{defrag_slice, defrag_vec};
+use aikv_collections::defrag::defrag_vec;
 use aikv_collections::prefetch;
+use aikv_collections::shared::{PagedBytes, Share};
 use aikv_sys::defrag::Defragger;
 
 pub(crate) static TYPE: ModuleType =
@@ -125,11 +126,17 @@ pub struct SubFilter {
     shape: Shape,
     modulus: Modulus,
     items: u64,
-    array: Box<[u8]>,
+    array: PagedBytes,
+}
+
+impl Share for SubFilter {
+    fn share(&self) -> SubFilter {
+        SubFilter { array: self.array.share(), ..*self }
+    }
 }
 
 impl SubFilter {
-    fn new(shape: Shape, items: u64, array: Box<[u8]>) -> SubFilter {
+    fn new(shape: Shape, items: u64, array: PagedBytes) -> SubFilter {
         let modulus = if shape.modulus_log2 == 0 { shape.bits } else { 1 << shape.modulus_log2 };
         SubFilter { shape, modulus: Modulus::new(modulus), items, array }
     }
@@ -195,6 +202,12 @@ pub struct BloomFilter {
     expansion: u32,
 }
 
+impl Share for BloomFilter {
+    fn share(&self) -> BloomFilter {
+        BloomFilter { sub_filters: self.sub_filters.share(), ..*self }
+    }
+}
+
 impl BloomFilter {
     /// Creates a filter with one empty sub-filter.
     ///
@@ -248,7 +261,7 @@ impl BloomFilter {
     pub(crate) fn prefetch(&self, item: &[u8]) {
         if let Some(newest) = self.sub_filters.last().filter(|sub| sub.array.len() >= MIN_PREFETCHED_BYTES) {
             for bit in newest.positions(self.hash(item)) {
-                prefetch(newest.array.as_ptr().wrapping_add(bit / 8));
+                prefetch(&raw const newest.array[bit / 8]);
             }
         }
     }
@@ -334,7 +347,7 @@ impl Sketch for BloomFilter {
             emit(ModuleField::Unsigned(shape.hashes.into()));
             emit(ModuleField::Double(shape.bits_per_item));
             emit_numbers(emit, &[shape.bits, shape.modulus_log2.into()]);
-            emit(ModuleField::String(array[..].into()));
+            emit(ModuleField::PagedString(array));
             emit(ModuleField::Unsigned(*items));
         }
     }
@@ -351,7 +364,7 @@ impl Sketch for BloomFilter {
         if index == 0 {
             defrag_vec(&mut self.sub_filters, defragger);
         }
-        defrag_slice(&mut self.sub_filters[index].array, defragger);
+        self.sub_filters[index].array.defrag(defragger);
     }
 
     fn emit_commands(&self, key: &[u8], emit: &mut dyn FnMut(&[&[u8]])) {
@@ -440,11 +453,11 @@ impl Filter for BloomFilter {
         Ok(BloomFilter { sub_filters, options, expansion })
     }
 
-    fn arrays(&self) -> impl Iterator<Item = &[u8]> {
-        self.sub_filters.iter().map(|sub_filter| &*sub_filter.array)
+    fn arrays(&self) -> impl Iterator<Item = &PagedBytes> {
+        self.sub_filters.iter().map(|sub_filter| &sub_filter.array)
     }
 
-    fn arrays_mut(&mut self) -> impl Iterator<Item = &mut [u8]> {
-        self.sub_filters.iter_mut().map(|sub_filter| &mut *sub_filter.array)
+    fn arrays_mut(&mut self) -> impl Iterator<Item = &mut PagedBytes> {
+        self.sub_filters.iter_mut().map(|sub_filter| &mut sub_filter.array)
     }
 }

@@ -6,7 +6,7 @@
 use super::{Failure, Grid, Limits, Sketch, emit_numbers, load, read_array, zeroed_array};
 use crate::value::ValueType;
 use crate::value::module_type::{FieldReader, ModuleField, ModuleType};
-use aikv_collections::defrag::defrag_slice;
+use aikv_collections::shared::{PagedBytes, Share};
 use aikv_sys::defrag::Defragger;
 
 pub(crate) static TYPE: ModuleType =
@@ -20,8 +20,8 @@ pub struct CountMinSketch {
     grid: Grid,
     /// The sum of all increments. Wraps around, as in RedisBloom.
     total: u64,
-    /// Little-endian counters in row order. This is the saved form, so saving and loading need no copy.
-    counters: Box<[u8]>,
+    /// Little-endian counters in row order. This is the saved form, so saving needs no copy.
+    counters: PagedBytes,
 }
 
 /// A source of a merge.
@@ -30,6 +30,12 @@ pub struct Weighted<'a> {
     pub sketch: &'a CountMinSketch,
     /// The factor for each counter (`WEIGHTS`).
     pub weight: i64,
+}
+
+impl Share for CountMinSketch {
+    fn share(&self) -> CountMinSketch {
+        CountMinSketch { counters: self.counters.share(), ..*self }
+    }
 }
 
 impl CountMinSketch {
@@ -52,11 +58,11 @@ impl CountMinSketch {
     }
 
     fn counter(&self, cell: usize) -> u32 {
-        u32::from_le_bytes(self.counters.as_chunks().0[cell])
+        u32::from_le_bytes(self.counters.page_from(cell * COUNTER_BYTES).as_chunks().0[0])
     }
 
     fn set_counter(&mut self, cell: usize, count: u32) {
-        self.counters.as_chunks_mut().0[cell] = count.to_le_bytes();
+        self.counters.page_from_mut(cell * COUNTER_BYTES).as_chunks_mut().0[0] = count.to_le_bytes();
     }
 
     /// Estimates the count of `item`. Collisions can make the result too high.
@@ -81,7 +87,7 @@ impl CountMinSketch {
     /// or would overflow.
     pub fn sum(grid: Grid, sources: &[Weighted<'_>]) -> Option<CountMinSketch> {
         let total = weighted_sum(sources, |sketch| sketch.total)?.try_into().ok()?;
-        let counters = vec![0; grid.bytes(COUNTER_BYTES) as usize].into_boxed_slice();
+        let counters = PagedBytes::filled(0, grid.bytes(COUNTER_BYTES) as usize);
         let mut sum = CountMinSketch { grid, total, counters };
         for cell in 0..sum.counters.len() / COUNTER_BYTES {
             let count = weighted_sum(sources, |sketch| sketch.counter(cell).into())?;
@@ -109,7 +115,7 @@ impl Sketch for CountMinSketch {
 
     fn encode(&self, emit: &mut dyn FnMut(ModuleField<'_>)) {
         emit_numbers(emit, &[self.grid.width(), self.grid.depth(), self.total]);
-        emit(ModuleField::String(self.counters[..].into()));
+        emit(ModuleField::PagedString(&self.counters));
     }
 
     fn heap_bytes(&self) -> usize {
@@ -121,6 +127,6 @@ impl Sketch for CountMinSketch {
     }
 
     fn defrag_part(&mut self, _index: usize, defragger: &mut Defragger) {
-        defrag_slice(&mut self.counters, defragger);
+        self.counters.defrag(defragger);
     }
 }

@@ -10,7 +10,8 @@ use super::{Failure, Limits, Sketch, emit_numbers, load, read_array, read_number
 use crate::value::ValueType;
 use crate::value::module_type::{FieldReader, ModuleField, ModuleType};
 use crate::value::murmur::murmur64a;
-use aikv_collections::defrag::{defrag_slice, defrag_vec};
+use aikv_collections::defrag::defrag_vec;
+use aikv_collections::shared::{PagedBytes, Share};
 use aikv_sys::defrag::Defragger;
 use std::mem::swap;
 use std::ops::Range;
@@ -90,14 +91,20 @@ impl Placement {
 
 #[derive(Clone)]
 struct SubFilter {
-    slots: Box<[u8]>,
+    slots: PagedBytes,
     bucket_size: usize,
     /// The number of buckets minus 1.
     mask: u64,
 }
 
+impl Share for SubFilter {
+    fn share(&self) -> SubFilter {
+        SubFilter { slots: self.slots.share(), ..*self }
+    }
+}
+
 impl SubFilter {
-    fn new(shape: &Shape, slots: Box<[u8]>) -> SubFilter {
+    fn new(shape: &Shape, slots: PagedBytes) -> SubFilter {
         let bucket_size = usize::from(shape.bucket_size);
         SubFilter { mask: (slots.len() / bucket_size) as u64 - 1, bucket_size, slots }
     }
@@ -166,10 +173,14 @@ impl SubFilter {
     /// bucket number contains all the hash bits needed to place it there.
     fn drain_into(&mut self, older: &mut [SubFilter]) -> bool {
         let mut is_empty = true;
-        for (index, slot) in self.slots.iter_mut().enumerate().filter(|(_, slot)| **slot != FREE) {
-            let placement = Placement { fingerprint: *slot, bucket: (index / self.bucket_size) as u64 };
+        for index in 0..self.slots.len() {
+            let fingerprint = self.slots[index];
+            if fingerprint == FREE {
+                continue;
+            }
+            let placement = Placement { fingerprint, bucket: (index / self.bucket_size) as u64 };
             if older.iter_mut().any(|sub_filter| sub_filter.place(placement).is_some()) {
-                *slot = FREE;
+                self.slots[index] = FREE;
             } else {
                 is_empty = false;
             }
@@ -227,6 +238,12 @@ pub struct Addition {
     /// Number of fingerprints that were displaced.
     moves: usize,
     has_grown: bool,
+}
+
+impl Share for CuckooFilter {
+    fn share(&self) -> CuckooFilter {
+        CuckooFilter { sub_filters: self.sub_filters.share(), ..*self }
+    }
 }
 
 impl CuckooFilter {
@@ -412,7 +429,7 @@ impl Sketch for CuckooFilter {
         emit_numbers(emit, &[bucket_size.into(), max_iterations.into(), expansion.into()]);
         for sub_filter in &self.sub_filters {
             emit(ModuleField::Unsigned(sub_filter.mask + 1));
-            emit(ModuleField::String(sub_filter.slots[..].into()));
+            emit(ModuleField::PagedString(&sub_filter.slots));
         }
     }
 
@@ -428,7 +445,7 @@ impl Sketch for CuckooFilter {
         if index == 0 {
             defrag_vec(&mut self.sub_filters, defragger);
         }
-        defrag_slice(&mut self.sub_filters[index].slots, defragger);
+        self.sub_filters[index].slots.defrag(defragger);
     }
 
     fn emit_commands(&self, key: &[u8], emit: &mut dyn FnMut(&[&[u8]])) {
@@ -465,11 +482,11 @@ impl Filter for CuckooFilter {
         Ok(filter)
     }
 
-    fn arrays(&self) -> impl Iterator<Item = &[u8]> {
-        self.sub_filters.iter().map(|sub_filter| &*sub_filter.slots)
+    fn arrays(&self) -> impl Iterator<Item = &PagedBytes> {
+        self.sub_filters.iter().map(|sub_filter| &sub_filter.slots)
     }
 
-    fn arrays_mut(&mut self) -> impl Iterator<Item = &mut [u8]> {
-        self.sub_filters.iter_mut().map(|sub_filter| &mut *sub_filter.slots)
+    fn arrays_mut(&mut self) -> impl Iterator<Item = &mut PagedBytes> {
+        self.sub_filters.iter_mut().map(|sub_filter| &mut sub_filter.slots)
     }
 }

@@ -5,6 +5,8 @@
 //! cursor of a chunk is 1 plus the total size of that chunk and all earlier chunks.
 
 use super::{Failure, Limits, MAX_ARRAY_BYTES, Sketch};
+use aikv_collections::shared::PagedBytes;
+use std::ops::Deref;
 
 /// The cursor that marks the header in SCANDUMP and LOADCHUNK.
 pub const HEADER_CURSOR: i64 = 1;
@@ -38,14 +40,14 @@ pub trait Filter: Sketch {
     /// Fails if the header is invalid or the filter would exceed a limit.
     fn from_header(header: &[u8], limits: &dyn Limits) -> Result<Self, Failure>;
     /// Iterates over the arrays of the sub-filters, oldest first.
-    fn arrays(&self) -> impl Iterator<Item = &[u8]>;
+    fn arrays(&self) -> impl Iterator<Item = &PagedBytes>;
     /// Like [`Filter::arrays`], for loading chunks.
-    fn arrays_mut(&mut self) -> impl Iterator<Item = &mut [u8]>;
+    fn arrays_mut(&mut self) -> impl Iterator<Item = &mut PagedBytes>;
 
     /// Returns the chunk that follows the one with this cursor, or `None` at the end.
-    fn chunk_after(&self, cursor: i64) -> Option<&[u8]> {
+    fn chunk_after(&self, cursor: i64) -> Option<Vec<u8>> {
         let (array, offset) = locate(self.arrays(), cursor)?;
-        Some(&array[offset..array.len().min(offset + MAX_CHUNK_BYTES)])
+        Some(chunk_at(array, offset))
     }
 
     /// Copies a chunk from SCANDUMP to the position that its cursor gives.
@@ -58,7 +60,10 @@ pub trait Filter: Sketch {
         }
         let previous = cursor - chunk.len() as i64;
         let (array, offset) = locate(self.arrays_mut(), previous).ok_or(ChunkError::OutsideArrays)?;
-        array.get_mut(offset..offset + chunk.len()).ok_or(ChunkError::TooLong)?.copy_from_slice(chunk);
+        if offset + chunk.len() > array.len() {
+            return Err(ChunkError::TooLong);
+        }
+        array.write_at(offset, chunk);
         Ok(())
     }
 }
@@ -75,18 +80,25 @@ pub(super) fn emit_chunks<F: Filter>(filter: &F, key: &[u8], emit: &mut dyn FnMu
     };
     let mut cursor = HEADER_CURSOR;
     emit_chunk(cursor, &filter.header());
-    for chunk in filter.arrays().flat_map(|array| array.chunks(MAX_CHUNK_BYTES)) {
-        cursor += chunk.len() as i64;
-        emit_chunk(cursor, chunk);
+    for array in filter.arrays() {
+        for offset in (0..array.len()).step_by(MAX_CHUNK_BYTES) {
+            let chunk = chunk_at(array, offset);
+            cursor += chunk.len() as i64;
+            emit_chunk(cursor, &chunk);
+        }
     }
+}
+
+fn chunk_at(array: &PagedBytes, offset: usize) -> Vec<u8> {
+    array.to_vec(offset..array.len().min(offset + MAX_CHUNK_BYTES))
 }
 
 /// Finds the first byte after a cursor. Returns the array that contains the byte, and the byte's offset in
 /// that array.
-fn locate<A: AsRef<[u8]>>(arrays: impl Iterator<Item = A>, cursor: i64) -> Option<(A, usize)> {
+fn locate<A: Deref<Target = PagedBytes>>(arrays: impl Iterator<Item = A>, cursor: i64) -> Option<(A, usize)> {
     let mut offset = usize::try_from(cursor.checked_sub(HEADER_CURSOR)?).ok()?;
     for array in arrays {
-        match offset.checked_sub(array.as_ref().len()) {
+        match offset.checked_sub(array.len()) {
             Some(rest) => offset = rest,
             None => return Some((array, offset)),
         }

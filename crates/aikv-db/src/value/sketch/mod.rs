@@ -11,11 +11,12 @@ pub mod cuckoo;
 pub mod filter;
 pub mod t_digest;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 pub mod top_k;
 
 use super::Object;
 use super::module_type::{FieldReader, ModuleField, ModuleType, ModuleValue};
+use aikv_collections::shared::{PagedBytes, Share};
 use aikv_sys::defrag::Defragger;
 
 /// The size of the largest array that a command may allocate. This limit is fixed, so it also applies to the
@@ -24,7 +25,7 @@ const MAX_ARRAY_BYTES: u64 = u32::MAX as u64;
 const PARTS_PER_DEFRAG_STEP: usize = 100;
 
 /// The operations that every sketch provides. A blanket implementation builds [`ModuleValue`] on top of them.
-pub trait Sketch: Clone + Send + Sync + 'static {
+pub trait Sketch: Share + Send + Sync + 'static {
     /// The module type under which the sketch is saved.
     const TYPE: &'static ModuleType;
     /// The encoding version that [`Sketch::encode`] writes.
@@ -53,6 +54,10 @@ impl<T: Sketch> ModuleValue for T {
 
     fn duplicate(&self) -> Object {
         Object::Module(Box::new(self.clone()))
+    }
+
+    fn share(&self) -> Object {
+        Object::Module(Box::new(Share::share(self)))
     }
 
     fn memory_bytes(&self) -> usize {
@@ -101,8 +106,8 @@ fn read_number<N: TryFrom<u64>>(input: &mut dyn FieldReader) -> Option<N> {
 }
 
 /// Reads a string field that must have exactly this length.
-fn read_array(input: &mut dyn FieldReader, bytes: u64) -> Option<Box<[u8]>> {
-    input.string().filter(|array| array.len() as u64 == bytes).map(Vec::into_boxed_slice)
+fn read_array(input: &mut dyn FieldReader, bytes: u64) -> Option<PagedBytes> {
+    input.string().filter(|array| array.len() as u64 == bytes).map(PagedBytes::from)
 }
 
 fn emit_numbers(emit: &mut dyn FnMut(ModuleField<'_>), numbers: &[u64]) {
@@ -145,9 +150,9 @@ fn check_size(bytes: u64, limits: &dyn Limits) -> Result<(), Failure> {
     }
 }
 
-fn zeroed_array(bytes: u64, limits: &dyn Limits) -> Result<Box<[u8]>, Failure> {
+fn zeroed_array(bytes: u64, limits: &dyn Limits) -> Result<PagedBytes, Failure> {
     check_size(bytes, limits)?;
-    Ok(vec![0; bytes as usize].into_boxed_slice())
+    Ok(PagedBytes::filled(0, bytes as usize))
 }
 
 /// A divisor with its reciprocal, which replaces each division with two multiplications (Barrett reduction).

@@ -15,6 +15,7 @@ use super::{Failure, Limits, Sketch, check_size, emit_numbers, load, read_number
 use crate::value::ValueType;
 use crate::value::module_type::{FieldReader, ModuleField, ModuleType};
 use aikv_collections::defrag::defrag_vec;
+use aikv_collections::shared::Share;
 use aikv_sys::defrag::Defragger;
 use std::f64::consts::TAU;
 use std::sync::OnceLock;
@@ -386,6 +387,9 @@ impl Distribution {
         self.spans.iter().fold(0.0, |sum, span| sum + span.mean * overlap(span)) / (end - start)
     }
 }
+
+/// A digest is copied whole. Its size depends only on the compression, and is 10 KB by default.
+impl Share for TDigest {}
 
 impl Sketch for TDigest {
     const TYPE: &'static ModuleType = &TYPE;

@@ -8,12 +8,13 @@ use super::t_digest::{Overflow, TDigest};
 use super::top_k::TopK;
 use super::{Failure, Grid, Limits, Modulus, Sketch};
 use crate::value::module_type::{FieldReader, ModuleField};
+use aikv_collections::shared::testing::Views;
 use aikv_sys::util::rng::{Rng, test_seed};
 
 /// Allows allocations up to this size.
-struct MaxBytes(usize);
+pub(crate) struct MaxBytes(usize);
 
-const UNLIMITED: &MaxBytes = &MaxBytes(usize::MAX);
+pub(crate) const UNLIMITED: &MaxBytes = &MaxBytes(usize::MAX);
 
 impl Limits for MaxBytes {
     fn can_allocate(&self, bytes: usize) -> bool {
@@ -38,6 +39,7 @@ fn encode(sketch: &impl Sketch) -> Vec<ModuleField<'static>> {
             ModuleField::Unsigned(number) => ModuleField::Unsigned(number),
             ModuleField::Double(number) => ModuleField::Double(number),
             ModuleField::String(bytes) => ModuleField::String(bytes.into_owned().into()),
+            ModuleField::PagedString(bytes) => ModuleField::String(bytes.to_vec(0..bytes.len()).into()),
             other => panic!("unexpected field {other:?}"),
         });
     });
@@ -48,17 +50,17 @@ fn decode<T: Sketch>(fields: Vec<ModuleField<'static>>) -> Option<T> {
     T::decode(T::VERSION, &mut Fields(fields.into_iter()))
 }
 
-fn bloom(capacity: u64, expansion: u32) -> BloomFilter {
+pub(crate) fn bloom(capacity: u64, expansion: u32) -> BloomFilter {
     BloomFilter::new(BloomOptions { error_rate: 0.01, capacity, expansion, can_scale: true }, UNLIMITED)
         .unwrap()
 }
 
-fn cuckoo(capacity: u64, expansion: u16) -> CuckooFilter {
+pub(crate) fn cuckoo(capacity: u64, expansion: u16) -> CuckooFilter {
     let options = CuckooOptions { capacity, bucket_size: 2, max_iterations: 10, expansion };
     CuckooFilter::new(options, UNLIMITED).unwrap()
 }
 
-fn top_k(k: u32, width: u64, depth: u64, decay: f64) -> TopK {
+pub(crate) fn top_k(k: u32, width: u64, depth: u64, decay: f64) -> TopK {
     TopK::new(k, Grid::new(width, depth).unwrap(), decay, UNLIMITED).unwrap()
 }
 
@@ -76,7 +78,9 @@ fn modulus_matches_division() {
 /// Applies the same changes to a sketch and to a copy that is reloaded at random times.
 fn assert_reloads_are_invisible<T: Sketch>(mut sketch: T, change: impl Fn(&mut T, u64)) {
     let (mut copy, mut rng) = (sketch.clone(), Rng::from_seed(test_seed()));
+    let mut views = Views::new(|sketch: &T| encode(sketch));
     for _ in 0..1_000 {
+        views.step(&mut sketch, 50);
         let number = rng.below(300);
         change(&mut sketch, number);
         change(&mut copy, number);
@@ -114,7 +118,7 @@ fn assert_chunks_copy<F: Filter>(filter: &F) {
     let (mut copy, mut cursor) = (F::from_header(&filter.header(), UNLIMITED).unwrap(), HEADER_CURSOR);
     while let Some(chunk) = filter.chunk_after(cursor) {
         cursor += chunk.len() as i64;
-        copy.load_chunk(cursor, chunk).unwrap();
+        copy.load_chunk(cursor, &chunk).unwrap();
     }
     assert_eq!(encode(&copy), encode(filter));
     let bytes = cursor as usize - 1;

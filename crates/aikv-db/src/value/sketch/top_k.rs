@@ -15,6 +15,7 @@ use crate::value::ValueType;
 use crate::value::module_type::{FieldReader, ModuleField, ModuleType, read_terminated, terminated};
 use crate::value::murmur::murmur32;
 use aikv_collections::defrag::defrag_slice;
+use aikv_collections::shared::{PagedBytes, Share};
 use aikv_sys::defrag::Defragger;
 use aikv_sys::util::rng::Rng;
 use aikv_sys::util::sort::ColdSort;
@@ -89,9 +90,16 @@ pub struct TopK {
     /// numbers and change nothing either.
     sequence: u32,
     /// The little-endian fingerprint and count of each cell, in row order.
-    cells: Box<[u8]>,
+    cells: PagedBytes,
     /// Has k entries. As in RedisBloom, an entry whose count decreases does not move toward the root.
     heap: Box<[HeapEntry]>,
+}
+
+/// The heap is copied. An addition takes time in proportion to k too.
+impl Share for TopK {
+    fn share(&self) -> TopK {
+        TopK { cells: self.cells.share(), heap: self.heap.clone(), ..*self }
+    }
 }
 
 impl TopK {
@@ -140,13 +148,13 @@ impl TopK {
     }
 
     fn cell(&self, index: usize) -> Counter {
-        let bytes = &self.cells.as_chunks::<CELL_BYTES>().0[index];
+        let bytes = &self.cells.page_from(index * CELL_BYTES)[..CELL_BYTES];
         Counter { fingerprint: word(bytes, 0), count: word(bytes, 1) }
     }
 
     fn set_cell(&mut self, index: usize, cell: Counter) {
         let packed = u64::from(cell.count) << 32 | u64::from(cell.fingerprint);
-        self.cells.as_chunks_mut().0[index] = packed.to_le_bytes();
+        self.cells.page_from_mut(index * CELL_BYTES).as_chunks_mut().0[0] = packed.to_le_bytes();
     }
 
     /// Searches from the end, where the frequent items are.
@@ -270,7 +278,7 @@ impl Sketch for TopK {
         let grid = Grid::new(input.unsigned()?, input.unsigned()?)?;
         let decay = input.double().filter(|decay| TopK::is_valid_decay(*decay))?;
         let cells = read_array(input, grid.bytes(CELL_BYTES))?;
-        let saved_heap = read_array(input, u64::from(k) * ENTRY_BYTES as u64)?;
+        let saved_heap = input.string().filter(|heap| heap.len() == k as usize * ENTRY_BYTES)?;
         let entries = saved_heap.as_chunks().0.iter().map(|saved| HeapEntry::decode(saved, input));
         let (heap, sequence) = (entries.collect::<Option<_>>()?, word(&saved_heap, PADDING_WORD));
         Some(TopK { grid, decay, ln_decay: decay.ln(), sequence, cells, heap })
@@ -279,7 +287,7 @@ impl Sketch for TopK {
     fn encode(&self, emit: &mut dyn FnMut(ModuleField<'_>)) {
         emit_numbers(emit, &[self.k() as u64, self.grid.width(), self.grid.depth()]);
         emit(ModuleField::Double(self.decay));
-        emit(ModuleField::String(self.cells[..].into()));
+        emit(ModuleField::PagedString(&self.cells));
         let mut saved_heap = vec![0; self.k() * ENTRY_BYTES];
         for (saved, entry) in saved_heap.as_chunks_mut::<ENTRY_BYTES>().0.iter_mut().zip(&self.heap) {
             let words = saved.as_chunks_mut().0;
@@ -312,7 +320,7 @@ impl Sketch for TopK {
 
     fn defrag_part(&mut self, index: usize, defragger: &mut Defragger) {
         if index == 0 {
-            defrag_slice(&mut self.cells, defragger);
+            self.cells.defrag(defragger);
             defrag_slice(&mut self.heap, defragger);
         }
         if let Some(item) = &mut self.heap[index].item {
