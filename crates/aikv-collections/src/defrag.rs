@@ -8,7 +8,7 @@
 
 use aikv_sys::defrag::Defragger;
 use std::alloc::Layout;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::mem::{ManuallyDrop, take};
 use std::ptr::NonNull;
 
@@ -92,14 +92,6 @@ pub fn rebuild_set<K: Ord>(owner: &mut BTreeSet<K>, defragger: &mut Defragger) {
     }
 }
 
-/// Rebuilds a map under the same conditions as [`rebuild_set`].
-pub fn rebuild_map<K: Ord, V>(owner: &mut BTreeMap<K, V>, defragger: &mut Defragger) {
-    if should_rebuild(owner.len(), owner.keys().map(std::ptr::from_ref), defragger) {
-        *owner = take(owner).into_iter().collect();
-        defragger.record_rebuild();
-    }
-}
-
 fn should_rebuild<T>(
     len: usize,
     elements: impl Iterator<Item = *const T>,
@@ -138,19 +130,17 @@ mod tests {
                 deque.push_front(text.clone());
             }
             let mut set: BTreeSet<usize> = (0..len).collect();
-            let mut map: BTreeMap<usize, String> = (0..len).map(|i| (i, text(i))).collect();
             defrag_box(&mut boxed, &mut defragger);
             defrag_slice(&mut slice, &mut defragger);
             defrag_vec(&mut vec, &mut defragger);
             defrag_deque(&mut deque, &mut defragger);
             rebuild_set(&mut set, &mut defragger);
-            rebuild_map(&mut map, &mut defragger);
             assert_eq!((&*boxed, &*slice, &vec), (&model, &model[..], &model));
-            assert!(deque.iter().eq(&model) && set.iter().copied().eq(0..len) && map.values().eq(&model));
+            assert!(deque.iter().eq(&model) && set.iter().copied().eq(0..len));
             vec.push("one more".to_owned());
             deque.push_front("one more".to_owned());
         }
         defrag_box(&mut Box::new(()), &mut defragger);
-        assert_eq!(defragger.hits, 1 + 3 * 6);
+        assert_eq!(defragger.hits, 1 + 3 * 5);
     }
 }

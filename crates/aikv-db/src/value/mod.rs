@@ -14,6 +14,8 @@ pub mod module_type;
 mod murmur;
 mod packed;
 pub mod set;
+#[cfg(test)]
+mod share_tests;
 pub mod sketch;
 pub mod stream;
 pub mod string;
@@ -535,7 +537,7 @@ pub(crate) fn share_object(object: &Object) -> Object {
         Object::Module(value) => value.share(),
         Object::List(list) => Object::List(list.share()),
         Object::Stream(stream) => Object::Stream(stream.share()),
-        Object::Array(_) => duplicate_object(object),
+        Object::Array(array) => Object::Array(array.share()),
     }
 }
 

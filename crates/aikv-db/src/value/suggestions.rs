@@ -5,10 +5,11 @@
 
 use super::module_type::{FieldReader, ModuleField, ModuleType, ModuleValue, read_terminated, terminated};
 use super::{Object, ValueType};
+use aikv_collections::shared::{Share, SharedBytes, SharedMap};
+use aikv_collections::size_class;
 use aikv_sys::defrag::Defragger;
 use aikv_sys::util::sort::ColdSort;
 use aikv_sys::util::text::lowercase_chars;
-use std::collections::BTreeMap;
 
 /// The suggestion module type.
 pub(crate) static TYPE: ModuleType = ModuleType { kind: ValueType::Suggestions, name: "trietype0", load };
@@ -26,6 +27,12 @@ struct Key {
     text: Box<[u8]>,
 }
 
+impl Share for Key {
+    fn retire(&self) -> usize {
+        size_class(self.lowercase.len()) + self.text.retire()
+    }
+}
+
 impl Key {
     fn new(text: &[u8]) -> Key {
         Key { lowercase: lowercase(text).into(), text: text.into() }
@@ -41,16 +48,26 @@ impl Key {
     }
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone)]
 struct Details {
     weight: f32,
-    payload: Box<[u8]>,
+    payload: SharedBytes,
+}
+
+impl Share for Details {
+    fn share(&self) -> Details {
+        Details { weight: self.weight, payload: self.payload.share() }
+    }
+
+    fn retire(&self) -> usize {
+        self.payload.retire()
+    }
 }
 
 /// The value of a key that `FT.SUGADD` created.
 #[derive(Clone, Default)]
 pub struct Suggestions {
-    strings: BTreeMap<Key, Details>,
+    strings: SharedMap<Key, Details>,
     memory_bytes: usize,
 }
 
@@ -95,10 +112,12 @@ impl Suggestions {
 
     /// Adds a string or changes its weight. An empty `payload` keeps the previous one.
     pub fn insert(&mut self, text: &[u8], weight: f32, payload: &[u8]) {
-        let details = self.strings.entry(Key::new(text)).or_insert_with_key(|key| {
-            self.memory_bytes += key.memory_bytes();
-            Details::default()
-        });
+        let key = Key::new(text);
+        let Some(details) = self.strings.get_mut(&key) else {
+            self.memory_bytes += key.memory_bytes() + payload.len();
+            self.strings.insert(key, Details { weight, payload: payload.into() });
+            return;
+        };
         details.weight = weight;
         if !payload.is_empty() {
             self.memory_bytes = self.memory_bytes + payload.len() - details.payload.len();
@@ -108,7 +127,8 @@ impl Suggestions {
 
     /// Removes a string and returns true if it existed. The comparison is case-sensitive.
     pub fn remove(&mut self, text: &[u8]) -> bool {
-        let Some((key, details)) = self.strings.remove_entry(&Key::new(text)) else { return false };
+        let key = Key::new(text);
+        let Some(details) = self.strings.remove(&key) else { return false };
         self.memory_bytes -= key.memory_bytes() + details.payload.len();
         true
     }
@@ -200,6 +220,10 @@ impl ModuleValue for Suggestions {
         Object::Module(Box::new(self.clone()))
     }
 
+    fn share(&self) -> Object {
+        Object::Module(Box::new(Suggestions { strings: self.strings.share(), ..*self }))
+    }
+
     fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
@@ -208,7 +232,7 @@ impl ModuleValue for Suggestions {
         self.len() > threshold
     }
 
-    /// The nodes of a standard B-tree cannot be moved, so suggestions are not defragmented.
+    /// The keys of the map cannot be changed in place, so suggestions are not defragmented.
     fn defrag_step(&mut self, _cursor: u64, _defragger: &mut Defragger) -> Option<u64> {
         None
     }
@@ -219,7 +243,7 @@ impl ModuleValue for Suggestions {
 
     fn save(&self, _key: &[u8], emit: &mut dyn FnMut(ModuleField<'_>)) {
         emit(ModuleField::Unsigned(self.len() as u64));
-        for (key, details) in &self.strings {
+        for (key, details) in self.strings.iter() {
             emit(terminated(&key.text));
             emit(ModuleField::Double(details.weight.into()));
             emit(terminated(&details.payload));

@@ -4,7 +4,8 @@
 use super::{ArrayLimits, visit_all};
 use crate::value::{Direction, ListpackValue};
 use aikv_collections::defrag::defrag_vec;
-use aikv_collections::json_node::{JsonNode, JsonNodeView};
+use aikv_collections::json_node::{JsonNode, JsonNodeView, ObjectMembers};
+use aikv_collections::shared::{Share, Shared};
 use aikv_collections::size_class;
 use aikv_sys::defrag::Defragger;
 use std::mem::{replace, take};
@@ -15,11 +16,27 @@ const NEW_WINDOW_SPREAD_MAX: usize = 4;
 /// A dense slice becomes sparse if it has more than this many cells per element. This bounds the memory that
 /// one element can occupy.
 const WINDOW_SPREAD_MAX: usize = 16;
+/// A longer value is shared with views by itself, so that a write to its slice does not copy it. That takes
+/// 64 more bytes, which is too much for shorter values.
+const COPIED_BYTES_MAX: usize = 4 << 10;
+
+type LongValue = Shared<Box<[u8]>>;
 
 /// A value or a hole, in 8 bytes. A cell reuses the node type of JSON documents, which stores integers and
-/// short strings without an allocation. A cell only ever holds an integer, a string or null.
+/// short strings without an allocation. A cell holds an integer, a string, null, or an object without
+/// members that carries a [`LongValue`].
 #[derive(Clone)]
-pub(super) struct Cell(JsonNode<()>);
+pub(super) struct Cell(JsonNode<LongValue>);
+
+impl Share for Cell {
+    fn share(&self) -> Cell {
+        self.long_value().map_or_else(|| self.clone(), |value| Cell::long(value.share()))
+    }
+
+    fn retire(&self) -> usize {
+        self.0.block_bytes() + self.long_value().map_or(0, Share::retire)
+    }
+}
 
 impl Cell {
     const HOLE: Cell = Cell(JsonNode::NULL);
@@ -28,8 +45,19 @@ impl Cell {
     pub(super) fn new(value: ListpackValue<'_>) -> Cell {
         Cell(match value {
             ListpackValue::Int(number) => JsonNode::int(number),
-            ListpackValue::Str(bytes) => JsonNode::text(bytes),
+            ListpackValue::Str(bytes) if bytes.len() <= COPIED_BYTES_MAX => JsonNode::text(bytes),
+            ListpackValue::Str(bytes) => return Cell::long(Shared::new(bytes.into())),
         })
+    }
+
+    fn long(value: LongValue) -> Cell {
+        Cell(JsonNode::object(ObjectMembers::with_capacity(value, 0)))
+    }
+
+    #[inline]
+    fn long_value(&self) -> Option<&LongValue> {
+        let JsonNodeView::JsonObjectView(object) = self.0.view() else { return None };
+        Some(object.extra)
     }
 
     /// Returns `None` for a hole.
@@ -38,6 +66,7 @@ impl Cell {
         match self.0.view() {
             JsonNodeView::Int(number) => Some(ListpackValue::Int(number)),
             JsonNodeView::Text(bytes) => Some(ListpackValue::Str(bytes)),
+            JsonNodeView::JsonObjectView(object) => Some(ListpackValue::Str(object.extra)),
             _ => None,
         }
     }
@@ -50,7 +79,11 @@ impl Cell {
     /// Returns the size of the value's allocation, or 0 if the value is stored in the cell.
     #[inline]
     pub(super) fn allocated_bytes(&self) -> usize {
-        self.0.block_bytes()
+        let long_bytes = |value: &LongValue| LongValue::BLOCK_BYTES + size_class(value.len());
+        match self.0.block_bytes() {
+            0 => 0,
+            bytes => bytes + self.long_value().map_or(0, long_bytes),
+        }
     }
 }
 
@@ -58,6 +91,16 @@ impl Cell {
 pub(super) struct Element {
     offset: usize,
     cell: Cell,
+}
+
+impl Share for Element {
+    fn share(&self) -> Element {
+        Element { offset: self.offset, cell: self.cell.share() }
+    }
+
+    fn retire(&self) -> usize {
+        self.cell.retire()
+    }
 }
 
 /// The storage of a dense slice: cells for consecutive offsets. The last cell is never a hole.
@@ -131,6 +174,28 @@ pub(super) enum Slice {
     /// Elements sorted by offset.
     Sparse(Vec<Element>),
     Dense(Window),
+}
+
+impl Default for Slice {
+    fn default() -> Slice {
+        Slice::Sparse(Vec::new())
+    }
+}
+
+impl Share for Slice {
+    fn share(&self) -> Slice {
+        match self {
+            Slice::Sparse(elements) => Slice::Sparse(elements.share()),
+            Slice::Dense(window) => Slice::Dense(Window { cells: window.cells.share(), ..*window }),
+        }
+    }
+
+    fn retire(&self) -> usize {
+        match self {
+            Slice::Sparse(elements) => elements.retire(),
+            Slice::Dense(window) => window.cells.retire(),
+        }
+    }
 }
 
 /// Returns the positions of the elements that have one of these offsets.
@@ -279,6 +344,14 @@ impl Slice {
             Capacity::Sparse(elements) => elements * size_of::<Element>(),
             Capacity::Dense(cells) => cells * size_of::<Cell>(),
         })
+    }
+
+    /// Returns the size of the separate allocations of the values.
+    pub(super) fn value_bytes(&self) -> usize {
+        match self {
+            Slice::Sparse(elements) => elements.iter().map(|element| element.cell.allocated_bytes()).sum(),
+            Slice::Dense(window) => window.cells.iter().map(Cell::allocated_bytes).sum(),
+        }
     }
 
     pub(super) fn defrag(&mut self, defragger: &mut Defragger) {

@@ -3,15 +3,10 @@
 use super::slice::{Capacity, Cell, Slice};
 use super::{ArrayLimits, IndexRange, visit_all};
 use crate::value::ListpackValue;
-use aikv_collections::defrag::rebuild_map;
+use aikv_collections::shared::{Share, Shared, SharedMap};
 use aikv_collections::size_class;
 use aikv_sys::defrag::Defragger;
-use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
-
-/// Approximate memory that the `BTreeMap` uses per slice. The size is doubled because the map's nodes are
-/// only a little more than half full.
-const MAP_BYTES_PER_SLICE: usize = 2 * size_of::<(u64, Slice)>();
 
 /// The rule that splits an index into a slice number and an offset.
 #[derive(Clone, Copy)]
@@ -68,7 +63,7 @@ pub struct SliceStats {
 #[derive(Clone)]
 pub struct SlicedArray {
     /// No slice is empty.
-    slices: BTreeMap<u64, Slice>,
+    slices: SharedMap<u64, Shared<Slice>>,
     slicing: Slicing,
     count: usize,
     /// The total size of the values that have their own allocation.
@@ -76,10 +71,16 @@ pub struct SlicedArray {
     cursor: u64,
 }
 
+impl Share for SlicedArray {
+    fn share(&self) -> SlicedArray {
+        SlicedArray { slices: self.slices.share(), ..*self }
+    }
+}
+
 impl SlicedArray {
     pub(super) fn new(limits: &ArrayLimits) -> SlicedArray {
         let slicing = Slicing { offset_bits: limits.slice_size.ilog2() };
-        SlicedArray { slices: BTreeMap::new(), slicing, count: 0, value_bytes: 0, cursor: 0 }
+        SlicedArray { slices: SharedMap::new(), slicing, count: 0, value_bytes: 0, cursor: 0 }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -95,7 +96,7 @@ impl SlicedArray {
     }
 
     pub(super) fn last_index(&self) -> Option<u64> {
-        let (number, slice) = self.slices.last_key_value()?;
+        let (number, slice) = self.slices.last()?;
         Some(self.slicing.index(*number, slice.last_offset()?))
     }
 
@@ -121,8 +122,15 @@ impl SlicedArray {
     pub(super) fn set(&mut self, index: u64, value: ListpackValue<'_>, limits: &ArrayLimits) -> bool {
         let cell = Cell::new(value);
         self.value_bytes += cell.allocated_bytes();
-        let slice = self.slices.entry(self.slicing.number(index)).or_insert_with(Slice::new);
-        let old = slice.set(self.slicing.offset(index), cell, self.slicing.slice_size(), limits);
+        let number = self.slicing.number(index);
+        let slice = match self.slices.get_mut(&number) {
+            Some(slice) => slice,
+            None => {
+                self.slices.insert(number, Shared::new(Slice::new()));
+                self.slices.get_mut(&number).expect("the slice was just inserted")
+            }
+        };
+        let old = slice.make_mut().set(self.slicing.offset(index), cell, self.slicing.slice_size(), limits);
         match &old {
             Some(old) => self.value_bytes -= old.allocated_bytes(),
             None => self.count += 1,
@@ -132,18 +140,31 @@ impl SlicedArray {
 
     /// Returns the number of elements removed.
     pub(super) fn remove(&mut self, range: IndexRange, limits: &ArrayLimits) -> usize {
-        let (slicing, old_count) = (self.slicing, self.count);
-        let emptied = self.slices.extract_if(slicing.numbers(range), |number, slice| {
-            slice.remove(slicing.offsets(range, *number), limits, |cell| {
+        let (old_count, mut numbers) = (self.count, self.slicing.numbers(range));
+        while !numbers.is_empty()
+            && let Some((&number, _)) = self.slices.range(numbers.clone()).next()
+        {
+            self.remove_in_slice(number, self.slicing.offsets(range, number), limits);
+            numbers = number + 1..=*numbers.end();
+        }
+        old_count - self.count
+    }
+
+    fn remove_in_slice(&mut self, number: u64, offsets: Range<usize>, limits: &ArrayLimits) {
+        // A slice that is removed as a whole need not be copied first.
+        if offsets.len() < self.slicing.slice_size() {
+            let slice = self.slices.get_mut(&number).expect("the slice exists").make_mut();
+            slice.remove(offsets, limits, |cell| {
                 self.count -= 1;
                 self.value_bytes -= cell.allocated_bytes();
             });
-            slice.count() == 0
-        });
-        for slice in emptied {
-            drop(slice);
+            if slice.count() > 0 {
+                return;
+            }
         }
-        old_count - self.count
+        let slice = self.slices.remove(&number).expect("the slice exists");
+        self.count -= slice.count();
+        self.value_bytes -= slice.value_bytes();
     }
 
     pub(super) fn stats(&self) -> SliceStats {
@@ -169,9 +190,13 @@ impl SlicedArray {
     pub(crate) fn memory_bytes(&self, samples: usize) -> usize {
         let slices = self.slices.len();
         let samples = if samples == 0 { slices } else { samples.min(slices) };
-        let sampled_bytes: usize = self.slices.values().take(samples).map(Slice::allocated_bytes).sum();
-        let bytes_per_slice = MAP_BYTES_PER_SLICE + sampled_bytes / samples.max(1);
-        size_class(size_of::<SlicedArray>()) + slices * bytes_per_slice + self.value_bytes
+        let sampled_bytes: usize =
+            self.slices.values().take(samples).map(|slice| slice.allocated_bytes()).sum();
+        let bytes_per_slice = Shared::<Slice>::BLOCK_BYTES + sampled_bytes / samples.max(1);
+        size_class(size_of::<SlicedArray>())
+            + self.slices.memory_bytes()
+            + slices * bytes_per_slice
+            + self.value_bytes
     }
 
     /// Returns an upper bound of the number of allocations.
@@ -183,10 +208,12 @@ impl SlicedArray {
     /// or `None` after the last slice.
     pub(crate) fn defrag_step(&mut self, from: u64, defragger: &mut Defragger) -> Option<u64> {
         if from == 0 {
-            rebuild_map(&mut self.slices, defragger);
+            self.slices.defrag(defragger);
         }
-        let (number, slice) = self.slices.range_mut(from..).next()?;
-        slice.defrag(defragger);
-        Some(number + 1)
+        self.slices.defrag_values(from, 1, |slice| {
+            if let Some(slice) = slice.defrag(defragger) {
+                slice.defrag(defragger);
+            }
+        })
     }
 }
