@@ -34,6 +34,8 @@ pub enum PauseReason {
     Promotion,
     /// A new leader is waiting for the subscribers of the previous one.
     MovingSessions,
+    /// A snapshot or large reads keep so much memory alive that the process is about to run out.
+    RetainedMemory,
 }
 
 /// The scope and duration of a client pause.
@@ -72,7 +74,7 @@ pub struct Lifecycle {
     /// `None` while the server is serving normally.
     loading: Option<LoadSource>,
     /// Indexed by `PauseReason`.
-    pauses: [Option<Pause>; 6],
+    pauses: [Option<Pause>; 7],
     /// Whether a new dataset is loading while the old one is still served (`repl-diskless-load swapdb`).
     async_loading: bool,
     /// Whether this server is a replica.

@@ -336,7 +336,6 @@ fn list(ks: &mut Keyspace, scan: Option<ScanRange>, mut between: impl FnMut(&mut
         reply_bytes: usize::MAX,
         memory_bytes: usize::MAX,
         steps: usize::MAX,
-        request_bytes: 0,
         total_output_bytes: usize::MAX,
     };
     limits.start_listing(ks, 0, KeyQuery { pattern: None, kind: None, scan });

@@ -6,18 +6,17 @@
 //! client waits for gets as much time as the iteration's requests took, if that is more.
 
 use super::Server;
-use super::persistence::snapshot;
 use aikv_sys::clock::MonoMs;
 
 /// Default length of a time slice. Another client's request can be delayed by up to two slices: if it arrives
 /// during one slice, its reply is sent after the next slice.
 pub(super) const SLICE_NS: u64 = 400_000;
 /// If iterations are long, the budget grows from one slice to this fraction of an iteration.
-pub(super) const BUSY_SHARE_DIVISOR: u64 = 4;
+const BUSY_SHARE_DIVISOR: u64 = 4;
 /// The limit of that growth.
 const MAX_BUDGET_NS: u64 = 1_000_000;
 /// The limit of the budget for jobs that a client waits for.
-const MAX_AWAITED_BUDGET_NS: u64 = 25_000_000;
+pub(super) const MAX_AWAITED_BUDGET_NS: u64 = 25_000_000;
 
 /// When a job must run next.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,7 +56,7 @@ impl Due {
 enum Run {
     /// The job does at least one step, and continues until the given monotonic time in nanoseconds.
     Sliced(fn(&mut Server, u64)),
-    /// Like `Sliced`, for work that a client waits for.
+    /// Like `Sliced`, for work that a client waits for, or that must keep up with the requests.
     Awaited(fn(&mut Server, u64)),
     /// The job is outside the budget, because its work cannot wait or has a limit of its own.
     Whole(fn(&mut Server)),
@@ -197,8 +196,8 @@ const REPLICA_OUTPUT: Job = Job {
     during_script: DuringScript::Runs,
 };
 const SNAPSHOT: Job = Job {
-    run: Run::Sliced(Server::advance_snapshot),
-    next_due: |s| snapshot::next_due(&s.keyspace, &s.config),
+    run: Run::Awaited(Server::advance_snapshot),
+    next_due: |s| if s.keyspace.has_readers() { s.snapshot_due() } else { Due::Never },
     during_script: DuringScript::Runs,
 };
 
@@ -242,6 +241,10 @@ pub(super) struct Scheduler {
 impl Scheduler {
     pub(super) fn begin_iteration(&mut self, now_ns: u64) {
         self.iteration_start_ns = now_ns;
+    }
+
+    pub(super) fn iteration_start_ns(&self) -> u64 {
+        self.iteration_start_ns
     }
 
     pub(super) fn record_iteration(&mut self, duration_ns: u64) {

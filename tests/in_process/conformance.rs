@@ -436,7 +436,7 @@ fn specs_are_internally_consistent() {
     }
 }
 
-/// A write to a lent value must be postponed, which needs the names of the keys that it changes.
+/// A slot migration delays the writers of some keys, which needs the names of the keys that a write changes.
 #[test]
 fn each_write_command_with_keys_changes_one_of_them() {
     let mut undeclared = Vec::new();

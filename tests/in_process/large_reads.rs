@@ -6,7 +6,6 @@ use aikv::testing::TestServer;
 use aikv_clients::client::CloseMode;
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
-use aikv_db::keyspace::HashedKey;
 use aikv_db::keyspace::snapshot::{SnapshotOptions, SnapshotWriter};
 use aikv_sys::util::rng::{Rng, test_seed, test_size};
 use aikv_testkit::Reply;
@@ -159,7 +158,7 @@ fn deferred_reply_equals_the_inline_reply_at_its_start() {
         let request = pick(&mut rng, if round % 3 == 0 { LISTINGS } else { READS });
         let expected = test.inline(&request);
         test.server.send(reader, &request);
-        // A read that waits behind a writer takes effect later.
+        // A read that waits behind other reads takes effect later.
         let has_started = test.is_reading(reader);
         while test.is_blocked(reader) {
             for other in others {
@@ -223,92 +222,61 @@ fn with_lists() -> Fixture {
 }
 
 #[test]
-fn writer_waits_for_earlier_read_and_later_read_waits_for_writer() {
+fn no_write_waits_and_each_read_keeps_its_version() {
     let mut test = with_lists();
-    let clients = ["LRANGE a 0 -1", "RPUSH a 3", "LRANGE a 0 -1"].map(|request| test.start(request));
-    assert_eq!(clients.map(|client| test.is_blocked(client)), [true; 3]);
-    assert_eq!(clients.map(|client| test.is_reading(client)), [true, false, false]);
-    for request in ["LRANGE a 0 0", "RPUSH b 3", "EXPIRE a 100"] {
-        let client = test.start(request);
-        assert!(!test.is_blocked(client), "{request}");
-    }
-    assert_eq!(clients.map(|client| test.finish(client)[..4].to_owned()), ["*2\r\n", ":3\r\n", "*3\r\n"]);
-    assert_eq!(test.server.keyspace.stats.hits, 3);
-    assert!(test.inline("INFO commandstats").contains("cmdstat_lrange:calls=3,"));
+    let writes =
+        ["RPUSH a 3", "MULTI\r\nRPUSH a 4\r\nEXEC", "EVAL \"redis.call('rpush', 'a', 5)\" 0", "DEL a"];
+    let readers = writes.map(|write| {
+        let (reader, writer) = (test.start("LRANGE a 0 -1"), test.start(write));
+        assert!(test.is_reading(reader) && !test.is_blocked(writer), "{write}");
+        reader
+    });
+    assert_eq!(readers.map(|reader| test.finish(reader)[..2].to_owned()), ["*2", "*3", "*4", "*5"]);
+    test.iterate();
+    assert!(!test.server.keyspace.has_readers());
 }
 
 #[test]
-fn continuous_readers_of_two_keys_do_not_starve_a_transaction() {
+fn ninth_read_waits_before_it_takes_effect_and_info_shows_the_cause() {
     let mut test = with_lists();
-    let readers =
-        ["a", "b", "a", "b"].map(|key| test.start(&vec![format!("LRANGE {key} 0 -1"); 50].join("\r\n")));
-    let writer = test.start("MULTI\r\nRPUSH a 3\r\nRPUSH b 3\r\nEXEC");
-    assert!(test.is_blocked(writer));
-    assert!(test.finish(writer).ends_with("*2\r\n:3\r\n:3\r\n"));
-    for reader in readers {
-        let output = test.finish(reader);
-        assert_eq!((output.matches("*2\r").count(), output.matches("*3\r").count()), (1, 49));
-    }
-}
-
-#[test]
-fn writer_that_has_waited_runs_its_pipeline_for_as_long_before_the_next_read() {
-    for (batch_ms, expected_len) in [(1, 2 + 640), (40, 2 + 5 * 64)] {
-        let mut test = with_lists();
-        let (first, writer) = (test.start("LRANGE a 0 -1"), test.start(&["RPUSH a x"; 640].join("\r\n")));
-        let second = test.start("LRANGE a 0 -1");
-        test.server.advance_ms(100);
-        test.finish(first);
-        test.server.clients.take_woken();
-        while !test.is_reading(second) {
-            test.server.advance_ms(batch_ms);
-            test.server.begin_iteration();
-            test.server.process_input(writer);
-            test.server.before_sleep();
-        }
-        assert!(test.finish(second).starts_with(&format!("*{expected_len}\r\n")), "{batch_ms} ms per batch");
-    }
-}
-
-#[test]
-fn write_that_cannot_wait_finishes_the_queued_reads_instead_of_copying() {
-    let mut test = with_lists();
-    let readers = ["LRANGE a 0 -1"; 3].map(|request| test.start(request));
-    assert_eq!(test.inline("EVAL \"return redis.call('rpush', 'a', 3)\" 0"), ":3\r\n");
-    test.server.keyspace.forget_ended_loans();
-    assert!(!test.server.keyspace.has_loans(), "the reads still have the old list");
-    for reader in readers {
-        assert_eq!(test.finish(reader), "*2\r\n$1\r\n1\r\n$1\r\n2\r\n");
-    }
-}
-
-#[test]
-fn stream_consumer_waits_like_any_writer_and_info_shows_the_cause() {
-    let mut test = Fixture::new(2);
-    for request in ["XADD x 1 f v", "XADD x 2 f v", "XADD x 3 f v", "XGROUP CREATE x g 0"] {
-        test.inline(request);
-    }
-    let [reader, consumer] =
-        ["XRANGE x - +", "XREADGROUP GROUP g c COUNT 1 STREAMS x >"].map(|request| test.start(request));
-    assert!(test.is_reading(reader) && test.is_blocked(consumer));
+    let readers = ["LRANGE a 0 -1"; 11].map(|request| test.start(request));
+    assert_eq!(readers.map(|reader| test.is_reading(reader)), std::array::from_fn(|i| i < 8));
+    test.inline("RPUSH a 3");
+    test.server.close_client(readers[10], CloseMode::Now);
     test.server.advance_ms(7);
     test.server.begin_iteration();
-    let fields = "waiting_requests:1\r\n\
-        waiting_requests_by_cause:pause=0,throttle=0,routing=0,snapshot=0,large_read=1,memory=0,disk=0\r\n\
+    let fields = "waiting_requests:2\r\n\
+        waiting_requests_by_cause:pause=0,throttle=0,routing=0,listing=0,large_read=2,memory=0,disk=0\r\n\
         oldest_waiting_request_ms:7\r\n";
     assert!(test.inline("INFO clients").contains(fields));
-    test.server.close_client(consumer, CloseMode::Now);
-    assert!(test.inline("INFO clients").contains("waiting_requests:0\r\n"));
+    test.finish(readers[0]);
+    assert!(test.is_reading(readers[8]) && !test.is_reading(readers[9]), "the oldest gets the free place");
+    assert!(test.finish(readers[7]).starts_with("*2") && test.finish(readers[9]).starts_with("*3"));
+    assert_eq!(test.server.keyspace.stats.hits, 10);
+    assert!(test.inline("INFO commandstats").contains("cmdstat_lrange:calls=10,"));
+}
+
+#[test]
+fn read_of_a_document_is_deferred_only_if_it_costs_as_much_as_a_copy() {
+    let mut test = Fixture::new(10);
+    let array = |len| format!("[{}]", vec!["true"; len].join(","));
+    test.inline(&format!(r#"JSON.SET j $ '{{"part":{},"rest":{}}}'"#, array(200), array(10_000)));
+    for (path, is_deferred) in [("$.part", false), ("$.rest", true), ("$", true), ("$..none", true)] {
+        let request = format!("JSON.GET j {path}");
+        let (expected, reader) = (test.inline(&request), test.start(&request));
+        assert_eq!(test.is_reading(reader), is_deferred, "{path}");
+        assert!(test.finish(reader) == expected, "{path}");
+    }
 }
 
 #[test]
 #[cfg(debug_assertions)]
-#[should_panic(expected = "nothing will wake the requests that wait for Snapshot")]
+#[should_panic(expected = "nothing will wake the requests that wait for Disk")]
 fn forgotten_waiter_fails_an_assertion() {
     use aikv_clients::client::waiting::WaitCause;
     let mut test = Fixture::new(2);
     let mut client = test.server.clients.check_out(test.observer).unwrap();
-    test.server.blocked.wait(&mut client, WaitCause::Snapshot, Default::default());
+    test.server.blocked.wait(&mut client, WaitCause::Disk, Default::default());
     test.server.clients.check_in(client);
     test.server.end_iteration(0);
 }
@@ -336,8 +304,8 @@ fn closing_a_client_cancels_its_read_and_logs_it() {
         let logged = &test.server.stats.slowlog.iter().next().unwrap().args[0];
         assert!(request.as_bytes().starts_with(logged));
     }
-    let [writer, lister] = ["RPUSH a 3", "KEYS b*"].map(|request| test.start(request));
-    assert!(!test.is_blocked(writer) && test.is_reading(lister));
+    let lister = test.start("KEYS b*");
+    assert!(test.is_reading(lister));
     assert_eq!(test.finish(lister), "*1\r\n$1\r\nb\r\n");
 }
 
@@ -365,47 +333,22 @@ fn reads_of_a_redirect_target_are_inline() {
 }
 
 #[test]
-fn field_expiry_and_defragmentation_leave_a_lent_value_alone() {
+fn fields_expire_and_defragmentation_runs_beside_a_loan() {
     let mut test = Fixture::new(2);
     for request in ["CONFIG SET hash-max-listpack-entries 0", "HSET h a 1 b 2", "HPEXPIRE h 5 FIELDS 1 a"] {
         test.inline(request);
     }
-    let key = HashedKey::new(b"h");
-    let loan = test.server.keyspace.lend(0, key);
-    test.server.advance_ms(10);
-    test.iterate();
-    assert_eq!(test.inline("HGET h a"), "$-1\r\n");
-    assert_eq!(test.inline("HMGET h a"), "*1\r\n$-1\r\n");
-    assert_eq!(test.inline("HRANDFIELD h"), "$1\r\nb\r\n");
-    let mut defragger = aikv_sys::defrag::Defragger::new(aikv_sys::defrag::DefragSelection::All);
-    let mut pass = aikv_db::keyspace::defrag::KeyspaceDefrag::default();
-    while test.server.keyspace.defrag_step(&mut pass, 1, &mut defragger) {}
-    assert!(test.server.keyspace.is_lent(0, key));
-    drop(loan);
-    test.server.advance_ms(20);
-    test.iterate();
-    assert_eq!(test.inline("HLEN h"), ":1\r\n");
-}
-
-#[test]
-fn continuous_readers_do_not_starve_field_expiry() {
-    let mut test = Fixture::new(2);
-    for request in ["CONFIG SET hash-max-listpack-entries 0", "HSET h a 1 b 2 c 3", "HPEXPIRE h 5 FIELDS 1 a"]
-    {
-        test.inline(request);
-    }
-    let readers = [(); 4].map(|()| test.start(&["HVALS h"; 100].join("\r\n")));
-    for _ in 0..60 {
-        test.server.advance_ms(5);
+    let loan = test.server.keyspace.lend(0, aikv_db::keyspace::HashedKey::new(b"h")).unwrap();
+    for expected_len in [":2\r\n", ":1\r\n"] {
+        assert_eq!(test.inline("HLEN h"), expected_len);
+        let mut defragger = aikv_sys::defrag::Defragger::new(aikv_sys::defrag::DefragSelection::All);
+        let mut pass = aikv_db::keyspace::defrag::KeyspaceDefrag::default();
+        while test.server.keyspace.defrag_step(&mut pass, 1, &mut defragger) {}
+        test.server.advance_ms(10);
         test.iterate();
     }
-    assert_eq!(test.inline("HLEN h"), ":2\r\n");
-    for reader in readers {
-        assert!(test.is_blocked(reader));
-    }
-    for reader in readers {
-        assert_eq!(test.finish(reader).matches('*').count(), 100);
-    }
+    let hash = aikv_db::value::hash::view(loan.entry(), i64::MIN);
+    assert!(hash.get(b"a").is_some() && hash.get(b"b").is_some());
 }
 
 /// Returns a server with default options whose key `h` has 20 fields of 1 MB.

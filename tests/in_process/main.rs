@@ -12,5 +12,6 @@ mod docs;
 mod large_reads;
 mod search;
 mod search_cost;
+mod snapshot_memory;
 mod source_checks;
 mod transcripts;

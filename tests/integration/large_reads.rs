@@ -34,10 +34,8 @@ fn writers_make_progress_among_continuous_readers_and_no_read_sees_half_a_write(
         for reader in &mut readers {
             scope.spawn(|| assert_eq!([(); READS].map(|()| read_sum(reader)), [0; READS]));
         }
-        // A declared key postpones the script. Without one, the main thread waits for the readers.
         for round in 1..=10 {
-            let keys: &[u8] = if round % 2 == 0 { b"1" } else { b"0" };
-            assert_eq!(writer.call(&[b"EVAL", transfer, keys, b"h"]), Reply::Int(-round));
+            assert_eq!(writer.call(&[b"EVAL", transfer, b"0"]), Reply::Int(-round));
             if round == 5 {
                 writer.line("BGSAVE");
             }

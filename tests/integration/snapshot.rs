@@ -1,4 +1,4 @@
-//! Tests of `snapshot-method` against real servers: copy-on-write, waiting clients, the memory limit, a stalled
+//! Tests of `snapshot-method` against real servers: copy-on-write, the memory limit, a stalled
 //! writer, and slow or foreign replicas. `fuzz_persistence::oracle` checks the contents of snapshots.
 
 use aikv_testkit::{Client, Reply, ServerProcess, reference, wait_until};
@@ -10,9 +10,13 @@ use tempfile::TempDir;
 
 /// Stops the writer after its first key.
 const STALL_WRITER: &str = "CONFIG SET rdb-key-save-delay 1000000000";
-/// Creates 75 MB of values. Each is below the size at which a snapshot writes a value ahead of all others.
+/// Creates 75 MB of values.
 const POPULATE_BLOBS: &str = "DEBUG POPULATE 150 key 500000";
-const MEMORY_LIMIT: usize = 64 << 20;
+/// Leaves so little memory that the limit of 20 MiB applies.
+const LITTLE_HEADROOM: &str = "DEBUG SNAPSHOT HEADROOM 25000000";
+const MEMORY_LIMIT: usize = 32 << 20;
+/// Makes the snapshot keep 75 MB of old values.
+const OVERWRITE_BLOBS: &str = "for i = 0, 149 do redis.call('SETRANGE', 'key:' .. i, 0, 'x') end";
 
 fn start_with_method(dir: &Path, method: &str) -> (ServerProcess, Client) {
     let args = ["--save", "", "--enable-debug-command", "yes", "--enable-protected-configs", "yes"];
@@ -68,114 +72,110 @@ fn reads_leave_access_counters_alone_only_while_a_process_shares_them() {
     }
 }
 
-#[test]
-fn only_in_place_writers_of_an_unwritten_large_value_wait() {
-    let dir = TempDir::new().unwrap();
-    let (server, mut client) = start_with_method(dir.path(), "thread");
-    for key in &["hot", "deleted", "replaced", "renamed"] {
-        add_large_hash(&mut client, key);
-    }
-    run(&mut client, &["SETRANGE bitmap 2000000 x", "SET small 1", STALL_WRITER]);
-    run(&mut client, &["CONFIG SET snapshot-stall-timeout 1000000", "BGSAVE"]);
-    let requests = ["HSET hot new 1\r\n", "SETBIT bitmap 0 1\r\n", "MULTI\r\nHDEL hot 1\r\nEXEC\r\n"];
-    let mut writers = requests.map(|request| {
-        let mut writer = server.connect();
-        writer.send_raw(request.as_bytes());
-        writer
-    });
-    wait_until("the writers to be postponed", || number(&mut client, "snapshot_postponed_commands") == 3);
-    let others = ["DEL deleted", "SET replaced 1", "RENAME renamed new", "EXPIRE hot 9999", "INCR small"];
-    run(&mut client, &others);
-    assert_eq!((client.line("HLEN hot"), client.line("GETBIT bitmap 0")), (Reply::Int(2000), Reply::Int(0)));
-    assert_eq!(number(&mut client, "snapshot_postponed_commands"), 3);
-    assert_eq!(number(&mut client, "snapshot_blocking_waits"), 0);
-    // FLUSHALL cancels the save.
-    run(&mut client, &["FLUSHALL"]);
-    for (writer, reply) in writers.iter_mut().zip([":1\r\n", ":0\r\n", "+OK\r\n+QUEUED\r\n*1\r\n:0\r\n"]) {
-        writer.assert_receives(reply);
-    }
+/// Waits until the primary has one replica that has all its writes.
+fn start_with_replica(dirs: &[TempDir; 2]) -> [(ServerProcess, Client); 2] {
+    let mut servers = dirs.each_ref().map(|dir| start_with_method(dir.path(), "thread"));
+    let follow = format!("REPLICAOF 127.0.0.1 {}", servers[0].0.port);
+    run(&mut servers[1].1, &[&follow]);
+    wait_until("the resync", || servers[1].1.info("master_link_status") == "up");
+    servers
 }
 
 #[test]
-fn push_waits_for_the_destination_of_the_move_that_it_unblocks() {
-    let dir = TempDir::new().unwrap();
-    let (server, mut client) = start_with_method(dir.path(), "thread");
-    let (mut consumer, mut producer) = (server.connect(), server.connect());
-    eval(&mut client, "for i = 1, 200000 do redis.call('RPUSH', 'large', 'element' .. i) end");
-    consumer.send_raw(b"BLMOVE inbox large LEFT RIGHT 0\r\n");
-    wait_until("the consumer to block", || number(&mut client, "blocked_clients") == 1);
-    run(&mut client, &[STALL_WRITER, "CONFIG SET snapshot-stall-timeout 1000000", "BGSAVE"]);
-    producer.send_raw(b"RPUSH inbox job\r\n");
-    wait_until("the push to be postponed", || number(&mut client, "snapshot_postponed_commands") == 1);
-    assert_eq!(client.line("RPUSH other job"), Reply::Int(1));
-    assert_eq!(number(&mut client, "snapshot_blocking_waits"), 0);
-    // FLUSHALL cancels the save.
-    run(&mut client, &["FLUSHALL"]);
-    producer.assert_receives(":1\r\n");
-    consumer.assert_receives("$3\r\njob\r\n");
-}
-
-#[test]
-fn replicated_write_waits_for_the_snapshot_without_blocking_the_replica() {
+fn no_write_waits_for_a_stalled_snapshot_of_a_primary_or_a_replica() {
     let dirs = [(); 2].map(|()| TempDir::new().unwrap());
-    let [(primary, mut writer), (_replica, mut reader)] =
-        dirs.each_ref().map(|dir| start_with_method(dir.path(), "thread"));
+    let [(_primary, mut writer), (_replica, mut reader)] = start_with_replica(&dirs);
     add_large_hash(&mut writer, "hot");
-    run(&mut reader, &[&format!("REPLICAOF 127.0.0.1 {}", primary.port)]);
-    wait_until("the resync", || reader.info("master_link_status") == "up");
-    run(&mut reader, &[STALL_WRITER, "CONFIG SET snapshot-stall-timeout 1000000", "BGSAVE"]);
-    run(&mut writer, &["MULTI", "HSET hot new 1", "INCR small", "EXEC"]);
-    wait_until("the link to wait", || reader.info("waiting_requests_by_cause").contains("snapshot=1"));
-    assert_eq!(reader.line("HLEN hot"), Reply::Int(2000));
-    // FLUSHALL cancels the save.
-    run(&mut reader, &["CONFIG SET replica-read-only no", "FLUSHALL"]);
-    wait_until("the write", || reader.line("HLEN hot") == Reply::Int(1));
-    assert_eq!(number(&mut reader, "snapshot_blocking_waits"), 0);
+    eval(&mut writer, "for i = 0, 149 do redis.call('SETRANGE', 'key:' .. i, 500000, 'x') end");
+    assert_eq!(writer.line("WAIT 1 0"), Reply::Int(1));
+    for client in [&mut writer, &mut reader] {
+        run(client, &[STALL_WRITER, "BGSAVE"]);
+    }
+    run(&mut writer, &["HSET hot new 1", "MULTI", "HDEL hot 1", "EXEC"]);
+    eval(&mut writer, OVERWRITE_BLOBS);
+    assert_eq!(writer.line("WAIT 1 0"), Reply::Int(1));
+    for client in [&mut writer, &mut reader] {
+        let fields = ["snapshot_write_pauses", "snapshot_blocking_waits", "snapshot_copied_values"];
+        assert_eq!(fields.map(|field| number(client, field)), [0, 0, 150]);
+        assert!(number(client, "snapshot_buffer_bytes") > 75_000_000);
+        assert_eq!(client.info("rdb_bgsave_in_progress"), "1");
+    }
 }
 
 #[test]
-fn large_values_are_written_instead_of_copied() {
+fn writes_wait_for_a_slow_snapshot_before_memory_runs_out() {
+    let dirs = [(); 2].map(|()| TempDir::new().unwrap());
+    let [(_primary, mut writer), (_replica, mut reader)] = start_with_replica(&dirs);
+    eval(&mut writer, "for i = 0, 149 do redis.call('SETRANGE', 'key:' .. i, 500000, 'x') end");
+    assert_eq!(writer.line("WAIT 1 0"), Reply::Int(1));
+    run(
+        &mut reader,
+        &["CONFIG SET rdb-key-save-delay 5000", LITTLE_HEADROOM, "DEBUG SNAPSHOT PAUSE", "BGSAVE"],
+    );
+    eval(&mut writer, OVERWRITE_BLOBS);
+    assert_eq!(writer.line("WAIT 1 0"), Reply::Int(1));
+    run(&mut reader, &["DEBUG SNAPSHOT RESUME"]);
+    assert_eq!(wait_for_bgsave(&mut reader), "ok");
+    assert!(number(&mut reader, "snapshot_buffer_peak_bytes") <= MEMORY_LIMIT);
+    assert_eq!(reader.line("DEBUG DIGEST"), writer.line("DEBUG DIGEST"));
+}
+
+#[test]
+fn script_that_flushes_and_refills_a_database_makes_the_scan_release_it() {
     let dir = TempDir::new().unwrap();
     let (_server, mut client) = start_with_method(dir.path(), "thread");
-    add_large_hash(&mut client, "declared");
-    let digest = client.line("DEBUG DIGEST");
-    run(&mut client, &["DEBUG SNAPSHOT PAUSE", "BGSAVE", "HSET declared new 1", "DEBUG SNAPSHOT RESUME"]);
-    assert_eq!(wait_for_bgsave(&mut client), "ok");
-    assert_eq!(number(&mut client, "snapshot_copied_values"), 0);
-    run(&mut client, &["DEBUG RELOAD NOSAVE"]);
-    assert_eq!(client.line("DEBUG DIGEST"), digest);
-    // If a script writes to an undeclared key, the event loop waits for the snapshot writer to release the
-    // value. The writer is stalled here, so the event loop then copies the value.
-    run(&mut client, &[STALL_WRITER, "BGSAVE"]);
-    assert_eq!(eval(&mut client, "return redis.call('HSET', 'declared', 'new', 1)"), Reply::Int(1));
+    run(&mut client, &[POPULATE_BLOBS, "DEBUG SNAPSHOT HEADROOM 0", "DEBUG SNAPSHOT PAUSE", "BGSAVE"]);
+    assert_eq!(eval(&mut client, "redis.call('FLUSHDB') return redis.call('INCR', 'new')"), Reply::Int(1));
     assert_eq!(number(&mut client, "snapshot_blocking_waits"), 1);
-    assert_eq!(number(&mut client, "snapshot_copied_values"), 1);
+    run(&mut client, &["DEBUG SNAPSHOT RESUME"]);
+    assert_eq!(wait_for_bgsave(&mut client), "ok");
+}
+
+#[test]
+fn string_or_document_is_copied_only_if_the_copy_fits() {
+    let document =
+        format!("JSON.SET key $ [{}]", vec![format!("\"{}\"", "x".repeat(100_000)); 100].join(","));
+    for (create, change) in
+        [("SETRANGE key 10000000 x", "SETBIT key 0 1"), (&document, "JSON.SET key $[0] 1")]
+    {
+        let dir = TempDir::new().unwrap();
+        let (_server, mut client) = start_with_method(dir.path(), "thread");
+        run(&mut client, &[create, "CONFIG SET rdb-key-save-delay 300000"]);
+        for (headroom, expected) in [(100_000_000, [1, 0]), (15_000_000, [1, 1])] {
+            let limit = format!("DEBUG SNAPSHOT HEADROOM {headroom}");
+            run(&mut client, &[&limit, "DEBUG SNAPSHOT PAUSE", "BGSAVE", change, "DEBUG SNAPSHOT RESUME"]);
+            assert_eq!(wait_for_bgsave(&mut client), "ok");
+            let fields = ["snapshot_copied_values", "snapshot_blocking_waits"];
+            assert_eq!(fields.map(|field| number(&mut client, field)), expected, "{change}");
+        }
+    }
 }
 
 #[test]
 fn stalled_writer_aborts_within_the_memory_limit_and_keeps_the_old_file() {
-    let postponed = |client: &mut Client| {
+    let paused = |client: &mut Client| {
         for i in 0..150 {
-            run(client, &[&format!("DEL key:{i}")]);
+            run(client, &[&format!("SETRANGE key:{i} 0 x")]);
         }
     };
-    let blocking =
-        |client: &mut Client| drop(eval(client, "for i = 0, 149 do redis.call('DEL', 'key:' .. i) end"));
+    let blocking = |client: &mut Client| assert_eq!(eval(client, OVERWRITE_BLOBS), Reply::Nil);
     let dir = TempDir::new().unwrap();
     let (server, mut client) = start_with_method(dir.path(), "thread");
     run(&mut client, &["SET old 1", "SAVE", STALL_WRITER, "CONFIG SET snapshot-stall-timeout 200"]);
     let old = fs::read(dir.path().join("dump.rdb")).unwrap();
-    let cases: [fn(&mut Client); 2] = [postponed, blocking];
-    for (earlier, delete_all) in cases.into_iter().enumerate() {
-        run(&mut client, &[POPULATE_BLOBS, "BGSAVE"]);
-        delete_all(&mut client);
+    let cases: [fn(&mut Client); 2] = [paused, blocking];
+    for (earlier, overwrite_all) in cases.into_iter().enumerate() {
+        run(&mut client, &[POPULATE_BLOBS, LITTLE_HEADROOM, "BGSAVE"]);
+        overwrite_all(&mut client);
         assert_eq!(wait_for_bgsave(&mut client), "err");
-        assert_eq!(client.line("DBSIZE"), Reply::Int(1));
         assert_eq!(number(&mut client, "snapshot_stalls"), earlier + 1);
         assert_eq!(number(&mut client, "snapshot_blocking_waits"), earlier);
         assert!((1..=MEMORY_LIMIT).contains(&number(&mut client, "snapshot_buffer_peak_bytes")));
-        wait_until("the captured values to be freed", || number(&mut client, "used_memory") < 16 << 20);
+        wait_until("the captured values to be freed", || {
+            number(&mut client, "snapshot_buffer_bytes") < 2 << 20
+        });
     }
+    assert!(server.log().contains("Pausing writes: a snapshot"));
     assert!(server.log().contains("the snapshot was aborted because nothing was written for 200 ms"));
     assert_eq!(fs::read(dir.path().join("dump.rdb")).unwrap(), old);
     let names = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().file_name());
@@ -240,12 +240,14 @@ fn replica_that_does_not_read_delays_no_write() {
     run(&mut replica, &["REPLCONF capa eof", "REPLCONF rdb-only 1"]);
     replica.send_raw(b"SYNC\r\n");
     wait_until("the transfer", || client.info("rdb_bgsave_in_progress") == "1");
-    // The deleted values are too large to stay in memory buffers. The snapshot writer must therefore save
-    // them even though the replica is not reading.
+    // The deleted values do not fit in memory. The snapshot writer must therefore save them even though the
+    // replica is not reading.
+    run(&mut client, &["DEBUG SNAPSHOT HEADROOM 0"]);
     for i in 0..100 {
         run(&mut client, &[&format!("DEL key:{i}")]);
     }
     assert_eq!(number(&mut client, "snapshot_stalls"), 0);
+    run(&mut client, &["DEBUG SNAPSHOT HEADROOM 1000000000"]);
     load_transfer(&mut client, dir.path(), replica.into_stream());
     assert_eq!(client.line("DBSIZE"), Reply::Int(100));
 }
@@ -283,17 +285,21 @@ fn postponed_write_runs_after_its_client_has_closed_the_connection() {
         let args = ["--save", "", "--enable-debug-command", "yes", "--snapshot-method", "thread"];
         let server = ServerProcess::aikv(dir.path(), &[&args[..], &["--io-threads", io_threads]].concat());
         let (mut client, mut writer, mut resetter) = (server.connect(), server.connect(), server.connect());
-        add_large_hash(&mut client, "hash");
-        run(&mut client, &[STALL_WRITER, "CONFIG SET snapshot-stall-timeout 1000000", "BGSAVE"]);
+        run(
+            &mut client,
+            &[POPULATE_BLOBS, STALL_WRITER, "CONFIG SET snapshot-stall-timeout 1000000", "BGSAVE"],
+        );
+        eval(&mut client, OVERWRITE_BLOBS);
+        run(&mut client, &["DEBUG SNAPSHOT HEADROOM 0"]);
         writer.send_raw(b"HSET hash new 1\r\nSET later 1\r\n");
         resetter.send_raw(b"PING\r\nHSET hash other 1\r\n");
-        wait_until("the writes to be postponed", || number(&mut client, "snapshot_postponed_commands") == 2);
+        wait_until("the writes to be postponed", || number(&mut client, "waiting_requests") == 2);
         // Closing a socket that has unread input resets the connection.
         resetter.stream().peek(&mut [0]).unwrap();
         drop(resetter);
         writer.stream().shutdown(Shutdown::Write).unwrap();
-        // The round trips let the server see the end of the input before FLUSHALL cancels the save.
-        run(&mut client, &["PING", "PING", "PING", "FLUSHALL"]);
+        // The round trips let the server see the end of the input before the pause ends.
+        run(&mut client, &["PING", "PING", "GET key:1", "BGSAVE CANCEL"]);
         assert_eq!(writer.read_until_closed(), ":1\r\n+OK\r\n", "io-threads {io_threads}");
         wait_until("the other write", || client.line("HLEN hash") == Reply::Int(2));
         wait_until("both clients to be closed", || number(&mut client, "connected_clients") == 1);

@@ -5,13 +5,13 @@
 //! is exact unless the buffer has grown by appending.
 
 use crate::{prefetch, size_class};
-use aikv_sys::alloc::ledger::OutputMemory;
+use aikv_sys::alloc::ledger::{OutputMemory, RetainedMemory};
 use aikv_sys::defrag::Defragger;
 use std::alloc::{Layout, alloc, alloc_zeroed, dealloc, handle_alloc_error, realloc};
 use std::fmt;
 use std::mem::{ManuallyDrop, MaybeUninit};
 use std::ptr::NonNull;
-use std::sync::atomic::{AtomicU32, Ordering, fence};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 const HEADER_BYTES: usize = size_of::<Header>();
 const ALIGN: usize = 8;
@@ -20,11 +20,13 @@ const ALIGN: usize = 8;
 const MAX_PREALLOC: usize = 1 << 20;
 /// The header stores lengths in 48 bits.
 const MAX_LEN: usize = (1 << 48) - 1;
-/// The reference count has two fields: its low bits count each [`Blob`], and its high bits each
-/// [`OutputRef`].
+/// The reference count has three fields. From the lowest bits, they count each [`Blob`], each reader that has
+/// borrowed the value (see [`Blob::lend`]), and each [`OutputRef`].
+const OWNER_REF: u32 = 1;
+const READER_REF: u32 = 1 << 16;
 const OUTPUT_REF: u32 = 1 << 20;
-/// A field counts as full at half of its range, so that concurrent increments cannot overflow it.
-const MAX_OWNERS: u32 = OUTPUT_REF / 2;
+/// These two fields count as full early, so that concurrent increments cannot overflow them.
+const MAX_OWNERS: u32 = READER_REF - 1024;
 const MAX_OUTPUT_REFS: u32 = u32::MAX / OUTPUT_REF / 2;
 
 /// Zero-fills uninitialized memory, for readers that require a `&mut [u8]`.
@@ -136,6 +138,12 @@ impl Blob {
     /// Returns true if the bytes have another owner, so that a write would copy them.
     pub(crate) fn is_shared(&self) -> bool {
         !self.is_static() && self.header().refs.load(Ordering::Acquire) != 1
+    }
+
+    /// Returns true if a snapshot or a large read has borrowed the bytes.
+    #[inline]
+    pub fn has_readers(&self) -> bool {
+        self.header().refs.load(Ordering::Acquire) % OUTPUT_REF >= READER_REF
     }
 
     /// Returns the bytes for modification, copying them first if they are shared.
@@ -302,19 +310,64 @@ impl Blob {
         }
         let refs = self.header().refs.load(Ordering::Relaxed);
         if refs / OUTPUT_REF >= MAX_OUTPUT_REFS {
-            return (refs % OUTPUT_REF < MAX_OWNERS).then(|| bytes::Bytes::from_owner(self.clone()));
+            return (refs % READER_REF < MAX_OWNERS).then(|| bytes::Bytes::from_owner(self.clone()));
         }
-        self.header().refs.fetch_add(OUTPUT_REF, Ordering::Relaxed);
+        self.acquire(OUTPUT_REF);
         Some(bytes::Bytes::from_owner(OutputRef(ManuallyDrop::new(Blob { header: self.header }))))
     }
 
-    /// Frees the block.
+    /// Adds a reader's reference. Once only readers refer to the bytes, they count as [`RetainedMemory`].
+    /// Returns `None` if there are too many readers.
     ///
     /// # Safety
-    /// The caller must have given up the last reference, and must not use the blob again.
+    /// The result must not be changed or dropped, and must be passed to [`Blob::end_loan`].
+    pub(super) unsafe fn lend(&self) -> Option<Blob> {
+        if self.is_static() {
+            return None;
+        }
+        let add = |refs: u32| (refs % OUTPUT_REF + READER_REF < OUTPUT_REF).then(|| refs + READER_REF);
+        let before = self.header().refs.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        move_account(self.capacity(), before, before + READER_REF);
+        Some(Blob { header: self.header })
+    }
+
+    /// # Safety
+    /// `self` must be a result of [`Blob::lend`].
+    pub(super) unsafe fn end_loan(self) {
+        // SAFETY: the blob stands for one reader's reference, and is not dropped.
+        unsafe { ManuallyDrop::new(self).release(READER_REF) }
+    }
+
+    /// Adds a reference of the given kind. The blob must not be static.
+    #[inline]
+    fn acquire(&self, kind: u32) {
+        let before = self.header().refs.fetch_add(kind, Ordering::Relaxed);
+        if before.is_multiple_of(READER_REF) {
+            move_account(self.capacity(), before, before + kind);
+        }
+    }
+
+    /// Gives up a reference of the given kind, and frees the block if that was the last one.
+    ///
+    /// # Safety
+    /// The caller must hold such a reference, and must not use the blob again.
+    #[inline(never)]
+    unsafe fn release(&self, kind: u32) {
+        // Another thread can free the block right after the decrement.
+        let capacity = self.capacity();
+        let before = self.header().refs.fetch_sub(kind, Ordering::AcqRel);
+        if before == kind {
+            // SAFETY: this was the last reference.
+            unsafe { self.free() }
+        }
+        move_account(capacity, before, before - kind);
+    }
+
+    /// # Safety
+    /// The caller must have had the last reference, and must have read the count with `Acquire`, which orders
+    /// the accesses of all other owners before the deallocation.
+    #[inline]
     unsafe fn free(&self) {
-        // Orders all accesses by other owners before the deallocation.
-        fence(Ordering::Acquire);
         // SAFETY: no other reference exists, and the block was allocated with this layout.
         unsafe { dealloc(self.header.as_ptr().cast(), layout_of(self.capacity())) }
     }
@@ -400,6 +453,39 @@ impl Blob {
     }
 }
 
+/// The ledger's account for a blob that no owner refers to anymore.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Account {
+    Output,
+    Retained,
+}
+
+impl Account {
+    fn of(refs: u32) -> Option<Account> {
+        if refs == 0 || !refs.is_multiple_of(READER_REF) {
+            return None;
+        }
+        Some(if refs >= OUTPUT_REF { Account::Output } else { Account::Retained })
+    }
+}
+
+/// Updates the ledger after the reference count of a blob has changed.
+fn move_account(capacity: usize, refs_before: u32, refs_after: u32) {
+    let (before, after) = (Account::of(refs_before), Account::of(refs_after));
+    if before == after {
+        return;
+    }
+    for (account, sign) in [(after, 1), (before, -1)] {
+        match account {
+            Some(Account::Output) => OutputMemory::adjust(sign * capacity as isize),
+            Some(Account::Retained) => {
+                RetainedMemory::adjust(sign * size_class(HEADER_BYTES + capacity) as isize)
+            }
+            None => {}
+        }
+    }
+}
+
 fn new_header(len: usize, capacity: usize) -> Header {
     Header {
         refs: AtomicU32::new(1),
@@ -418,10 +504,10 @@ fn layout_of(capacity: usize) -> Layout {
 impl Clone for Blob {
     fn clone(&self) -> Self {
         if !self.is_static() {
-            if self.header().refs.load(Ordering::Relaxed) % OUTPUT_REF >= MAX_OWNERS {
+            if self.header().refs.load(Ordering::Relaxed) % READER_REF >= MAX_OWNERS {
                 return Blob::from_slice(self.as_slice());
             }
-            self.header().refs.fetch_add(1, Ordering::Relaxed);
+            self.acquire(OWNER_REF);
         }
         Blob { header: self.header }
     }
@@ -433,17 +519,13 @@ impl Drop for Blob {
             return;
         }
         // Read the reference count before decrementing it, so that a unique owner can skip the atomic write.
-        if self.header().refs.load(Ordering::Acquire) != 1 {
-            // Another thread can free the block right after the decrement.
-            let capacity = self.capacity();
-            match self.header().refs.fetch_sub(1, Ordering::Release) {
-                1 => {}
-                refs if refs % OUTPUT_REF == 1 => return OutputMemory::adjust(capacity as isize),
-                _ => return,
-            }
+        if self.header().refs.load(Ordering::Acquire) == OWNER_REF {
+            // SAFETY: this is the last reference.
+            unsafe { self.free() }
+        } else {
+            // SAFETY: each blob that is dropped holds an owner's reference.
+            unsafe { self.release(OWNER_REF) }
         }
-        // SAFETY: this was the last reference.
-        unsafe { self.free() }
     }
 }
 
@@ -458,11 +540,8 @@ impl AsRef<[u8]> for OutputRef {
 
 impl Drop for OutputRef {
     fn drop(&mut self) {
-        if self.0.header().refs.fetch_sub(OUTPUT_REF, Ordering::Release) == OUTPUT_REF {
-            OutputMemory::adjust(-(self.0.capacity() as isize));
-            // SAFETY: this was the last reference of either kind.
-            unsafe { self.0.free() }
-        }
+        // SAFETY: `to_output` has added this reference, and the inner blob is not dropped.
+        unsafe { self.0.release(OUTPUT_REF) }
     }
 }
 

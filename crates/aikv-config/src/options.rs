@@ -181,11 +181,12 @@ options_with_ignored! {
         "stop-writes-on-bgsave-error" stop_writes_on_bgsave_error: bool = true, YesNo, MODIFIABLE,
             apply: ApplyHook::Save;
         /// How BGSAVE, AOF rewrites, full resyncs and Raft snapshots read the dataset.
-        /// `thread` needs at most 64 MiB of extra memory. `fork` can need as much as the dataset, but never
-        /// delays a write to a large collection. A change applies from the next snapshot.
+        /// `thread` copies only the parts of a value that change, and pauses writes before it would run out
+        /// of memory. `fork` can need twice the memory, but never copies a whole string or JSON document.
+        /// A change applies from the next snapshot.
         "snapshot-method" snapshot_method: SnapshotMethod = SnapshotMethod::Thread, OneOf, MODIFIABLE;
-        /// Abort a snapshot if writes are waiting for its thread and it has written nothing for this many
-        /// milliseconds.
+        /// Abort a snapshot if writes are waiting for the memory that it holds, and it has written nothing
+        /// for this many milliseconds.
         "snapshot-stall-timeout" snapshot_stall_timeout: u64 = 10_000, int(1, INT_MAX), MODIFIABLE;
         /// Call fsync periodically while writing an RDB file, instead of only at the end.
         "rdb-save-incremental-fsync" rdb_save_incremental_fsync: bool = true, YesNo, MODIFIABLE;

@@ -539,7 +539,7 @@ fn trigger_ctl(name: &std::ffi::CStr) -> bool {
 
 /// Returns the calling thread's net allocated bytes, which other threads do not affect.
 #[inline]
-pub(super) fn thread_net_allocated() -> i64 {
+pub fn thread_net_allocated() -> i64 {
     counters().net_allocated()
 }
 

@@ -10,6 +10,7 @@
 //! because other requests allocate in between. Such work counts its own bytes against a quota.
 
 use crate::alloc::headroom::{self, GUARANTEED_BYTES};
+use crate::alloc::ledger::RetainedMemory;
 use crate::alloc::{thread_net_allocated, used_memory};
 use crate::util::glob::{self, Case};
 use std::cell::Cell;
@@ -378,7 +379,8 @@ impl Budget {
     #[inline]
     fn used_bytes(&self) -> usize {
         match self.other_threads_bytes {
-            None => used_memory(),
+            // A request must not pay for the copies that it makes because a reader has the originals.
+            None => used_memory().saturating_sub(RetainedMemory::total_bytes()),
             Some(bytes) => (bytes + thread_net_allocated()).max(0) as usize,
         }
     }

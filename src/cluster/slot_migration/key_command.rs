@@ -9,7 +9,6 @@ use aikv_db::value::Entry;
 use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::background;
 use bytes::Bytes;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 
 /// Upper bound on the size of a RESTORE command without its key and payload.
@@ -35,7 +34,7 @@ pub(super) struct LargeKey {
 }
 
 impl LargeKey {
-    pub(super) fn serialize(key: Arc<LentKey>) -> LargeKey {
+    pub(super) fn serialize(key: LentKey) -> LargeKey {
         let (name, (sender, command)) = (key.entry().key().to_vec(), channel());
         // If the thread cannot start, the channel closes, and `poll` reports that.
         let _started = background::spawn_thread("aikv-export", move || {

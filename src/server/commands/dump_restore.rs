@@ -7,12 +7,12 @@ use aikv_config::SanitizeDumpPayload;
 use aikv_db::budget::{Budget, Exceeded};
 use aikv_db::command::args::{self, ArgCursor};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::large_read::{InlineLimit, ReplyKind, defer, of_one_value};
+use aikv_db::command::large_read::{InlineLimit, ReadCtx, ReplyKind, is_large_value};
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec, access, key};
 use aikv_db::command::{Outcome, Propagate};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey};
-use aikv_db::resp::{Args, OwnedArgs, Reply};
+use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::value::module_type::module_value;
 use aikv_db::value::{EncodingLimits, Entry};
 use aikv_persistence::rdb::{Compression, dump};
@@ -86,20 +86,19 @@ const RESTORED: KeyspaceEvent = KeyspaceEvent::new(EventClass::GENERIC, "restore
 fn dump_value(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let compression = Compression::from_enabled(ctx.server.config.rdbcompression);
     let (db, key) = (ctx.client.db, HashedKey::new(ctx.args.get(1)));
-    let inline = InlineLimit::new(&ctx.server.config, !ctx.server.unit.deny_blocking);
-    let write = move |entry: &Entry, reply: &mut Reply, budget: &Budget| {
-        reserve_payload(budget, entry)?;
-        reply.bulk(&dump::dump(entry, compression));
+    let server = &mut *ctx.server;
+    let inline = InlineLimit::new(&server.config, !server.unit.deny_blocking, ctx.args, &server.budget);
+    let Some(entry) = server.keyspace.read(db, key) else {
+        ctx.client.reply.null();
+        return Ok(Outcome::Done);
+    };
+    let write = move |read: ReadCtx<'_>| {
+        reserve_payload(read.budget, read.value())?;
+        read.reply.bulk(&dump::dump(read.value(), compression));
         Ok(())
     };
-    match ctx.server.keyspace.read(db, key) {
-        Some(entry) if inline.excludes(&entry) => {
-            return defer(&mut ctx.server.keyspace, db, [key], ReplyKind::Bulk, of_one_value(write));
-        }
-        Some(entry) => write(&entry, &mut ctx.client.reply, &ctx.server.budget)?,
-        None => ctx.client.reply.null(),
-    }
-    Ok(Outcome::Done)
+    let is_large = |limit| is_large_value(&entry, limit);
+    inline.reply_from(&[Some(&entry)], ReplyKind::Bulk, &mut ctx.client.reply, is_large, write)
 }
 
 /// Checks that the serialized value fits in the command's memory budget. Only values of module types are

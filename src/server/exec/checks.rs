@@ -3,11 +3,10 @@
 //! check is active.
 
 use super::auth;
-use super::large_reads::check_loans;
 use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
 use crate::server::memory::MemoryStatus;
-use crate::server::persistence::snapshot::check_snapshot;
+use crate::server::persistence::snapshot::check_readers;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::Config;
@@ -38,9 +37,8 @@ const CHECKS: &[(AdmissionFlags, Check)] = &[
     (AdmissionFlags::ASYNC_LOADING, check_async_loading),
     (AdmissionFlags::BUSY, check_busy_script),
     (AdmissionFlags::MONITORS, check_monitor_or_replica),
+    (AdmissionFlags::READERS, check_readers),
     (AdmissionFlags::PAUSE, check_pause),
-    (AdmissionFlags::SNAPSHOT, check_snapshot),
-    (AdmissionFlags::LOANS, check_loans),
 ];
 
 impl Server {
@@ -105,8 +103,7 @@ impl Server {
         // The server's state was checked once for the whole transaction when EXEC was admitted.
         let checked_by_exec = AdmissionFlags::CLUSTER
             | AdmissionFlags::PAUSE
-            | AdmissionFlags::SNAPSHOT
-            | AdmissionFlags::LOANS
+            | AdmissionFlags::READERS
             | AdmissionFlags::MEMORY
             | AdmissionFlags::MONITORS
             | AdmissionFlags::TRACKING
@@ -454,7 +451,7 @@ fn check_monitor_or_replica(
 /// Redis treats monitors as replicas, so both get this error.
 const REPLICA_KEYSPACE_ACCESS: CmdError = CmdError::new("ERR Replica can't interact with the keyspace");
 
-fn check_pause(
+pub(in crate::server) fn check_pause(
     server: &mut Server,
     client: &Client,
     command: &Command,

@@ -1,19 +1,12 @@
 //! Runs the reads that return `Outcome::Defer`; see [`aikv_db::command::large_read`]. One thread writes the
 //! replies from lent values, in the order of arrival. The main thread lists keys in time slices, for one
-//! client at a time.
-//!
-//! A request that would change a lent value is postponed. So is a large read of a key that such a request
-//! waits for, because overlapping reads could otherwise keep the value lent forever. The writer then gets
-//! a [`Turn`].
+//! client at a time. No write waits for either.
 
 use super::request::RequestResult;
-use crate::rejection::Rejection;
 use crate::server::Server;
-use crate::server::persistence::snapshot::changed_keys;
 use crate::server::scheduler::Due;
-use aikv_clients::client::blocked::DbKey;
 use aikv_clients::client::large_read::{BlockedRead, FirstByte};
-use aikv_clients::client::waiting::{WaitCause, Waiter};
+use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, BlockReason, Client, ClientRole, ReplyMode};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::large_read::{
@@ -21,51 +14,31 @@ use aikv_db::command::large_read::{
 };
 use aikv_db::command::table::Command;
 use aikv_db::command::{KeyHashHint, Outcome};
-use aikv_db::keyspace::snapshot::KeyChange;
-use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::Args;
 use aikv_sys::alloc::headroom::{self, GUARANTEED_BYTES};
 use aikv_sys::alloc::ledger::OutputMemory;
 use aikv_sys::alloc::used_memory;
 use aikv_sys::background::{PoolHost, WorkerPool};
-use aikv_sys::clock::MonoMs;
 use bytes::Buf;
-use std::collections::{HashSet, VecDeque};
-use std::rc::Rc;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// Without a thread, a job runs after this many event-loop iterations on average.
 const SIMULATED_ITERATIONS: u64 = 4;
+/// Each job can keep its own old version of a value alive. More jobs would only wait for the thread, so
+/// further reads wait before they take effect.
+const MAX_JOBS: usize = 8;
 
-/// The large reads in progress, and the requests that wait for them.
+/// The large reads in progress.
 pub(in crate::server) struct LargeReads {
     /// A canceled job has no result.
     thread: WorkerPool<Option<FinishedRead>>,
     /// The jobs that tests and simulations have not run yet. `None` if there is a thread.
     simulated: Option<VecDeque<QueuedRead>>,
+    /// The number of jobs that are queued or running.
+    jobs: usize,
     /// The client of the keyspace's listing.
     lister: Option<ClientId>,
-    /// The keys that the postponed requests change in place.
-    wanted: HashSet<DbKey>,
-    turns: Vec<Turn>,
-    /// Set when a read or a turn has ended, until the postponed requests are retried.
-    must_retry: bool,
-}
-
-/// The time in which a writer that has waited runs its pipeline, while other clients are served. The turn
-/// ends when the writer has been idle for an iteration, or after as long as the writer had waited.
-struct Turn {
-    client_id: ClientId,
-    /// These keys are not lent during the turn.
-    keys: Rc<HashSet<DbKey>>,
-    /// The result of [`progress`] in the previous iteration.
-    progress: u64,
-    until: MonoMs,
-}
-
-/// Returns a number that grows whenever the client sends input or runs a request.
-fn progress(client: &Client) -> u64 {
-    client.bytes_in + client.commands
 }
 
 struct QueuedRead {
@@ -85,10 +58,8 @@ impl LargeReads {
         LargeReads {
             simulated: (!host.has_threads()).then(VecDeque::new),
             thread: WorkerPool::new("aikv-read", 1, host),
+            jobs: 0,
             lister: None,
-            turns: Vec::new(),
-            wanted: HashSet::new(),
-            must_retry: false,
         }
     }
 
@@ -96,45 +67,16 @@ impl LargeReads {
         self.simulated.as_ref().is_some_and(|jobs| !jobs.is_empty())
     }
 
-    /// Returns true if a job will end, which retries the postponed requests.
-    pub(in crate::server) fn has_jobs(&self) -> bool {
-        !self.thread.is_idle() || self.has_simulated_jobs()
-    }
-
     fn submit(&mut self, QueuedRead { client_id, job }: QueuedRead) {
         self.thread.submit(move || {
-            Some(FinishedRead { client_id, result: job.take_result()?, background_ns: job.duration_ns()? })
+            Some(FinishedRead { client_id, result: job.run()?, background_ns: job.duration_ns()? })
         });
     }
 
-    fn must_wait(&self, keyspace: &Keyspace, db: usize, read: &LargeRead) -> bool {
-        match &read.source {
-            ReadSource::Keys(_) => self.lister.is_some(),
-            ReadSource::Values(read) => read.keys().any(|key| {
-                let has_key = |keys: &HashSet<DbKey>| !keys.is_empty() && keys.contains(&(db, key.into()));
-                keyspace.is_reserved_for_expiry(db, key)
-                    || has_key(&self.wanted)
-                    || self.turns.iter().any(|turn| has_key(&turn.keys))
-            }),
-        }
+    /// Returns true if a read that would wait for `cause` can start.
+    fn has_room(&self, cause: WaitCause) -> bool {
+        if cause == WaitCause::Listing { self.lister.is_none() } else { self.jobs < MAX_JOBS }
     }
-}
-
-/// Postpones a request that would change a lent value in place.
-pub(super) fn check_loans(
-    server: &mut Server,
-    client: &Client,
-    command: &Command,
-    args: &Args<'_>,
-) -> Result<(), Rejection> {
-    let mut keys = changed_keys(client, command, args);
-    keys.retain(|key| key.change == KeyChange::InPlace);
-    if !keys.iter().any(|key| server.keyspace.is_lent(client.db, HashedKey::new(key.name))) {
-        return Ok(());
-    }
-    // Readers that take turns on two of the keys must not starve the request either.
-    server.large_reads.wanted.extend(keys.iter().map(|key| (client.db, key.name.into())));
-    Err(Rejection::Wait(WaitCause::LargeRead))
 }
 
 /// Returns false if a push could overtake the reply, such as an invalidation of its key, or if the reply is
@@ -164,18 +106,25 @@ impl Server {
             assert!(matches!(outcome, Outcome::Done), "a read that may not defer completes");
             return RequestResult::Consumed;
         }
-        if self.large_reads.must_wait(&self.keyspace, client.db, &read) {
+        let cause = match read.source {
+            ReadSource::Values(_) => WaitCause::LargeRead,
+            ReadSource::Keys(_) => WaitCause::Listing,
+        };
+        if !self.large_reads.has_room(cause) {
             read.withdraw(&mut self.keyspace.stats);
             client.commands -= 1;
-            return self.postpone(client, WaitCause::LargeRead);
+            return self.postpone(client, cause);
         }
         self.stats.counters.large_reads += 1;
         let first_byte = read.first_byte(client.reply.proto).map_or(FirstByte::Unknown, FirstByte::Known);
-        let (limits, mut job) = (self.read_limits(client, &args), None);
+        let (limits, mut job) = (self.read_limits(client), None);
         let (max_reply_bytes, busy_ns) = (limits.memory_bytes, self.time.now.mono_ns - self.unit.time_ns);
         match read.source {
             ReadSource::Values(read) => {
-                let job = Arc::clone(job.insert(ReadJob::new(read, limits, self.time.clock.clone())));
+                let clock = self.time.clock.clone();
+                let started =
+                    ReadJob::new(read, |key| self.keyspace.lend(client.db, key), args, limits, clock);
+                let job = Arc::clone(job.insert(started));
                 self.queue_read(QueuedRead { client_id: client.id, job });
             }
             ReadSource::Keys(query) => {
@@ -189,7 +138,7 @@ impl Server {
         RequestResult::Consumed
     }
 
-    fn read_limits(&self, client: &Client, args: &Args<'_>) -> ReadLimits {
+    fn read_limits(&self, client: &Client) -> ReadLimits {
         let memory_bytes = self.budget.memory_limit();
         ReadLimits {
             proto: client.reply.proto,
@@ -197,7 +146,6 @@ impl Server {
             memory_bytes,
             steps: self.budget.work_limit(),
             used_bytes: used_memory(),
-            request_bytes: args.bytes(),
             total_output_bytes: OutputMemory::total_bytes()
                 + headroom::available_bytes().max(GUARANTEED_BYTES),
         }
@@ -208,7 +156,8 @@ impl Server {
             Some(jobs) => jobs.push_back(read),
             None => self.large_reads.submit(read),
         }
-        self.active_checks.insert(AdmissionFlags::LOANS);
+        self.large_reads.jobs += 1;
+        self.active_checks.set(AdmissionFlags::READERS, self.keyspace.has_readers());
     }
 
     /// Stops the read of a client that is closing. The read is counted, so that the slow log shows a command
@@ -221,7 +170,6 @@ impl Server {
                 self.large_reads.lister = None;
             }
         }
-        self.large_reads.must_retry = true;
         self.stats.counters.large_reads_canceled += 1;
         let ns = read.busy_ns + read.job.as_ref().map_or(0, |job| job.elapsed_ns(self.time.clock.mono_ns()));
         self.count_call(client, read.command, read.args.as_args(), client.reply.mark(), ns);
@@ -230,18 +178,11 @@ impl Server {
     /// Returns when [`Server::advance_large_reads`] must run.
     pub(in crate::server) fn large_reads_due(&self) -> Due {
         let reads = &self.large_reads;
-        if reads.lister.is_some()
-            || reads.must_retry
-            || !reads.turns.is_empty()
-            || reads.has_simulated_jobs()
-            || reads.thread.has_inline_result()
-        {
+        let has_listing = reads.lister.is_some() || self.blocked.waiting().has(WaitCause::Listing);
+        let can_start = reads.jobs < MAX_JOBS && self.blocked.waiting().has(WaitCause::LargeRead);
+        if has_listing || can_start || reads.has_simulated_jobs() || reads.thread.has_inline_result() {
             Due::Now
-        } else if reads.has_jobs()
-            || self.keyspace.has_loans()
-            || self.keyspace.has_expiry_reservations()
-            || self.blocked.waiting().has(WaitCause::LargeRead)
-        {
+        } else if reads.jobs > 0 {
             Due::POLLED
         } else {
             Due::Never
@@ -261,31 +202,13 @@ impl Server {
             self.large_reads.submit(read);
         }
         while let Some(finished) = self.large_reads.thread.try_take() {
-            self.large_reads.must_retry = true;
+            self.large_reads.jobs -= 1;
             if let Some(finished) = finished {
                 self.finish_large_read(finished);
             }
         }
-        self.keyspace.forget_ended_loans();
-        self.active_checks.set(AdmissionFlags::LOANS, self.large_reads.has_jobs());
-        self.end_turns();
-        // No read ends to wake those that have waited for field expiry.
-        let reads = &mut self.large_reads;
-        let is_busy = reads.has_jobs() || reads.lister.is_some() || !reads.turns.is_empty();
-        if std::mem::take(&mut reads.must_retry) || !(is_busy || self.keyspace.has_expiry_reservations()) {
-            self.retry_waiting_requests();
-        }
-    }
-
-    fn end_turns(&mut self) {
-        let (clients, now, reads) = (&self.clients, self.time.now.mono(), &mut self.large_reads);
-        reads.turns.retain_mut(|turn| {
-            let client = clients.index_of(turn.client_id).and_then(|index| clients.get(index));
-            let before = std::mem::replace(&mut turn.progress, client.map_or(0, progress));
-            let continues = turn.progress > before && now <= turn.until;
-            reads.must_retry |= !continues;
-            continues
-        });
+        self.start_waiting_reads(WaitCause::Listing);
+        self.start_waiting_reads(WaitCause::LargeRead);
     }
 
     fn run_listing(&mut self, client_id: ClientId, deadline_ns: u64) {
@@ -301,7 +224,6 @@ impl Server {
         }
         if let Some(result) = result {
             self.large_reads.lister = None;
-            self.large_reads.must_retry = true;
             self.finish_large_read(FinishedRead { client_id, result, background_ns: 0 });
         }
     }
@@ -345,17 +267,13 @@ impl Server {
         }
     }
 
-    /// Runs the postponed requests here, in their order. If their clients were only woken, a new read could
-    /// take the value first.
-    fn retry_waiting_requests(&mut self) {
-        let (keys, now) = (Rc::new(std::mem::take(&mut self.large_reads.wanted)), self.time.now.mono());
-        for Waiter { client_id, since } in Vec::from_iter(self.blocked.waiting().of(WaitCause::LargeRead)) {
-            let Some(index) = self.wake_client(client_id, WaitCause::LargeRead) else { continue };
+    /// Runs postponed reads here, in their order. If their clients were only woken, a new read could take the
+    /// free place first.
+    fn start_waiting_reads(&mut self, cause: WaitCause) {
+        while self.large_reads.has_room(cause) && !self.scripting.is_suspended() {
+            let Some(waiter) = self.blocked.waiting().of(cause).next() else { return };
+            let Some(index) = self.wake_client(waiter.client_id, cause) else { return };
             self.process_input(index);
-            if let Some(client) = self.clients.get(index).filter(|client| client.blocked.is_none()) {
-                let (keys, until) = (Rc::clone(&keys), now.plus_ms(now.ms_since(since)));
-                self.large_reads.turns.push(Turn { client_id, keys, progress: progress(client), until });
-            }
         }
     }
 }

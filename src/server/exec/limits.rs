@@ -126,6 +126,7 @@ impl Server {
         args: &Args<'_>,
     ) -> Result<usize, Exceeded> {
         self.budget.set_exempt(self.is_applying_for(client));
+        self.wait_for_readers(command);
         self.keyspace.release_thawed_values();
         self.keyspace.track_usage_between_commands();
         let mut left = self.memory_left_for(client);
@@ -166,6 +167,10 @@ impl Server {
             if self.background.pending_objects() > 0 && !aikv_sys::fork::in_child() {
                 self.background.wait_freed();
             }
+            // A snapshot must not be the reason for which a unit is applied in part.
+            let later_bytes =
+                self.later_copies() * self.repl_stream.queued_bytes() + client.reply.buffered_bytes();
+            self.keyspace.wait_for_headroom(2 * needed_bytes.max(GUARANTEED_BYTES) + later_bytes);
         }
         if self.free_memory_for(client) > needed_bytes { self.memory_left_for(client) } else { 0 }
     }

@@ -42,8 +42,7 @@ impl Server {
             // The cron of a cluster node retries these.
             WaitCause::Throttle => self.lifecycle.current_pause().is_some() || self.cluster.is_enabled(),
             WaitCause::Routing => self.cluster.is_enabled(),
-            WaitCause::LargeRead => self.large_reads_due() != Due::Never,
-            WaitCause::Snapshot => self.keyspace.has_snapshot() && self.keyspace.has_snapshot_waiters(),
+            WaitCause::Listing | WaitCause::LargeRead => self.large_reads_due() != Due::Never,
             WaitCause::Memory => self.keyspace.uses_cold_values(),
             WaitCause::Disk => self.keyspace.has_cold_jobs() || self.keyspace.has_cold_handoffs(),
         }

@@ -75,7 +75,7 @@ impl Server {
         let rejects_writes = self.persistence.should_reject_writes(&self.config);
         self.keyspace.has_fork_child = self.persistence.has_fork_child();
         if rejects_writes != self.active_checks.contains(AdmissionFlags::DISK)
-            || self.keyspace.has_snapshot() != self.active_checks.contains(AdmissionFlags::SNAPSHOT)
+            || self.keyspace.has_readers() != self.active_checks.contains(AdmissionFlags::READERS)
         {
             self.refresh_derived_state();
         } else if (after.holding, after.has_sinks) != (before.holding, before.has_sinks) {

@@ -40,9 +40,7 @@ bitflags::bitflags! {
         const REDIRECT = 1 << 15;
         /// This node has `cluster-seeds`, but has not created or joined a cluster yet.
         const NO_CLUSTER = 1 << 16;
-        /// A snapshot thread is running, so writes may have to wait for it.
-        const SNAPSHOT = 1 << 20;
-        /// Values are lent to large reads, so writes may have to wait for them.
-        const LOANS = 1 << 21;
+        /// A snapshot or a large read is running, so writes can make it keep memory alive.
+        const READERS = 1 << 20;
     }
 }

@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 pub enum WaitCause {
     /// CLIENT PAUSE, FAILOVER or SHUTDOWN.
     Pause,
-    /// Work that Redis does not have must catch up: the Raft log, a slot migration, moving sessions, or the
-    /// AOF of a promoted replica.
+    /// Work that Redis does not have must catch up: the Raft log, a slot migration, moving sessions, the
+    /// AOF of a promoted replica, or a snapshot that has used up the memory.
     Throttle,
     /// An election, a handover or the cutover of a slot migration.
     Routing,
-    /// The thread that writes a snapshot.
-    Snapshot,
-    /// Another client's large read, or a writer that has waited for one.
+    /// The KEYS or SCAN of another client.
+    Listing,
+    /// The large reads of other clients, of which only a few are admitted at a time.
     LargeRead,
     /// Other values must become cold.
     Memory,
@@ -43,7 +43,7 @@ impl WaitCause {
         Self::Pause,
         Self::Throttle,
         Self::Routing,
-        Self::Snapshot,
+        Self::Listing,
         Self::LargeRead,
         Self::Memory,
         Self::Disk,
@@ -55,7 +55,7 @@ impl WaitCause {
             WaitCause::Pause => ("pause", false, true),
             WaitCause::Throttle => ("throttle", true, false),
             WaitCause::Routing => ("routing", false, false),
-            WaitCause::Snapshot => ("snapshot", true, false),
+            WaitCause::Listing => ("listing", true, false),
             WaitCause::LargeRead => ("large_read", true, false),
             WaitCause::Memory => ("memory", true, false),
             WaitCause::Disk => ("disk", true, false),

@@ -1,12 +1,15 @@
-//! Support for snapshots: the epoch of an entry, a scan that can update epochs, and loans of boxed objects.
+//! Support for snapshots: the epoch of an entry, a scan that can update epochs, and loans of values.
 //!
-//! A loan shares an object with another thread, which only reads it. The object moves into a [`Loan`], and
-//! the entry's payload word still points at the object, so reading a lent object costs nothing extra. The
-//! other thread gets a second entry that points to the same loan. The original entry, called the *owner*,
-//! takes the object back before modifying it.
+//! A loan shares a value with readers on other threads. An object moves into a [`Loan`], and the entry's
+//! payload word still points at the object, so reading a lent object costs nothing extra. Each reader gets a
+//! [`LentEntry`], which points to the same loan. **A lent object never changes.** Before a write, the original
+//! entry, called the *owner*, takes the object back if the readers are done. Otherwise it leaves the object
+//! to them, and goes on with a [successor](Lendable::successor).
 
-use super::{CLASS, EPOCH, Entry, IS_LENT, Mark, OBJECT, Payload, RawPayload, Word};
+use super::{EPOCH, Entry, IS_LENT, Mark, NewPayload, OBJECT, OwnedPayload, Payload, RawPayload, Word};
 use crate::dict::Dict;
+use aikv_sys::alloc::ledger::RetainedMemory;
+use aikv_sys::alloc::thread_net_allocated;
 use std::fmt;
 use std::marker::PhantomData;
 use std::mem::ManuallyDrop;
@@ -29,60 +32,115 @@ impl Epoch {
     }
 }
 
-/// Decides what happens when the owner modifies an object that is still borrowed.
-pub trait Borrower<V>: Send + Sync {
-    /// Waits for the borrower to return the object. An implementation may block until `is_returned` is true,
-    /// or may stop waiting earlier. If the object is still borrowed afterward, the owner calls `copy` to get
-    /// its own object.
-    fn wait(&self, object: &V, is_returned: &dyn Fn() -> bool);
+/// An object that can be lent to other threads.
+pub trait Lendable: Send + Sync + Sized {
+    /// Returns the object with which the owner goes on while readers still have `self`. Called at most once.
+    /// An implementation may instead wait until `is_returned` is true, and must then return `None`.
+    fn successor(&self, is_returned: &dyn Fn() -> bool) -> Option<Self>;
 
-    /// Returns a deep copy of `object`. The owner modifies the copy, and the borrower keeps the original.
-    fn copy(&self, object: &V) -> V;
+    /// Returns the memory that the object keeps alive. Runs in place of freeing the object, and may take as
+    /// long.
+    fn retained_bytes(&self) -> usize;
 }
 
-/// An object that several entries may share.
+type Successor<V> = fn(&V, &dyn Fn() -> bool) -> Option<V>;
+
+/// An object that its owner shares with readers. The functions of [`Lendable`] are stored here, so that the
+/// other methods of an entry need no such bound.
 #[repr(C)]
-pub struct Loan<V> {
+pub(super) struct Loan<V> {
     /// Must be the first field, so that a pointer to the loan is also a pointer to the object.
     object: V,
-    borrower: Arc<dyn Borrower<V>>,
-    /// Set if a snapshot and a read share the object. The owner does not wait for a third borrower.
-    second_borrower: OnceLock<Arc<dyn Borrower<V>>>,
+    successor: Successor<V>,
+    retained_bytes: fn(&V) -> usize,
+    /// Set when the owner lets go. Released after the object has been freed.
+    retained: OnceLock<RetainedMemory>,
 }
 
-impl<V> Loan<V> {
-    fn new(object: V, borrower: Arc<dyn Borrower<V>>) -> Self {
-        Loan { object, borrower, second_borrower: OnceLock::new() }
+/// The owner's reference to a loan. Dropping it leaves the whole object to the readers.
+pub struct LentObject<V>(Option<Arc<Loan<V>>>);
+
+impl<V> LentObject<V> {
+    pub(super) fn new(loan: Arc<Loan<V>>) -> Self {
+        LentObject(Some(loan))
     }
 
-    fn add_borrower(self: &mut Arc<Self>, borrower: Arc<dyn Borrower<V>>) {
-        if let Some(returned) = Arc::get_mut(self) {
-            returned.borrower = borrower;
-            returned.second_borrower.take();
-        } else if !Arc::ptr_eq(&self.borrower, &borrower) {
-            self.second_borrower.get_or_init(|| borrower);
+    /// Returns the object, or its successor if a reader still has it.
+    pub(super) fn into_object(mut self) -> Box<V> {
+        let loan = self.0.take().expect("the loan is taken only once");
+        let (is_returned, allocated_before) = (|| Arc::strong_count(&loan) == 1, thread_net_allocated());
+        if !is_returned()
+            && let Some(successor) = (loan.successor)(&loan.object, &is_returned)
+        {
+            // The readers keep as much as had to be copied. Each part that is still shared enters the ledger
+            // when the successor lets go of it.
+            let successor = Box::new(successor);
+            let copied_bytes = usize::try_from(thread_net_allocated() - allocated_before).unwrap_or(0);
+            loan.retained.get_or_init(|| RetainedMemory::new(copied_bytes));
+            return successor;
         }
-    }
-
-    /// Returns the object. If another entry still shares it, first calls `Borrower::wait`, which may block
-    /// until the loan ends. If the object is still shared after that, returns a copy.
-    pub(super) fn into_object(self: Arc<Self>) -> Box<V> {
-        let is_returned = || Arc::strong_count(&self) == 1;
-        for borrower in std::iter::once(&self.borrower).chain(self.second_borrower.get()) {
-            if !is_returned() {
-                borrower.wait(&self.object, &is_returned);
-            }
-        }
-        Box::new(match Arc::try_unwrap(self) {
-            Ok(loan) => loan.object,
-            Err(loan) => loan.borrower.copy(&loan.object),
-        })
+        Box::new(Arc::into_inner(loan).expect("only the owner can add readers").object)
     }
 }
 
-impl<V: fmt::Debug> fmt::Debug for Loan<V> {
+impl<V> Drop for LentObject<V> {
+    #[cold]
+    #[inline(never)]
+    fn drop(&mut self) {
+        if let Some(loan) = self.0.take().filter(|loan| Arc::strong_count(loan) > 1) {
+            loan.retained.get_or_init(|| RetainedMemory::new((loan.retained_bytes)(&loan.object)));
+        }
+    }
+}
+
+impl<V> fmt::Debug for LentObject<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.object.fmt(f)
+        f.write_str("LentObject")
+    }
+}
+
+/// A reader's version of an entry, which never changes.
+pub struct LentEntry<V> {
+    entry: Entry<V>,
+    /// True if the blob of `entry` is a result of `Blob::lend`.
+    has_lent_blob: bool,
+}
+
+impl<V> LentEntry<V> {
+    /// Wraps a copy, which belongs to the reader alone.
+    pub fn from_copy(entry: Entry<V>) -> Self {
+        assert!(!entry.is_lent(), "a copy has no other readers");
+        LentEntry { entry, has_lent_blob: false }
+    }
+
+    /// Ends the loan of an object. If nobody else has the object, returns it, so that the caller can choose
+    /// the thread that frees it.
+    pub fn return_object(&mut self) -> Option<impl Send + use<V>>
+    where
+        V: Lendable,
+    {
+        self.entry.is_lent().then(|| self.entry.take_loan()).and_then(Arc::into_inner)
+    }
+}
+
+impl<V> Deref for LentEntry<V> {
+    type Target = Entry<V>;
+
+    fn deref(&self) -> &Entry<V> {
+        &self.entry
+    }
+}
+
+impl<V> Drop for LentEntry<V> {
+    fn drop(&mut self) {
+        if self.entry.is_lent() {
+            drop(self.entry.take_loan());
+        } else if self.has_lent_blob
+            && let Some(OwnedPayload::Blob(blob)) = self.entry.take_word()
+        {
+            // SAFETY: `has_lent_blob` is set, and the entry was accessible only through shared references.
+            unsafe { blob.end_loan() }
+        }
     }
 }
 
@@ -104,7 +162,7 @@ impl<V> Entry<V> {
         self.header().get(IS_LENT) != 0
     }
 
-    /// Returns true if the blob or object has another owner, so that a change in place would wait or copy.
+    /// Returns true if the blob or object has another owner, so that a change in place would make a copy.
     #[inline]
     pub fn is_shared(&self) -> bool {
         if !self.is_lent() {
@@ -121,8 +179,8 @@ impl<V> Entry<V> {
     #[inline(never)]
     pub(super) fn end_loan(&mut self) {
         if self.is_lent() {
-            let object = self.take_loan().into_object();
-            self.put(self.kind(), RawPayload::new(super::NewPayload::Object(object)));
+            let object = LentObject::new(self.take_loan()).into_object();
+            self.put(self.kind(), RawPayload::new(NewPayload::Object(object)));
         }
     }
 
@@ -165,30 +223,48 @@ impl<'a, V> PinnedEntry<'a, V> {
         self.0.set_mark(mark);
     }
 
-    /// Returns a second entry that shares this entry's object and has the same key, kind and expire time. `V`
-    /// must be `Sync`, because the two entries may be on different threads.
+    /// Returns a version of the entry for a reader, without copying a blob or an object. All readers of an
+    /// unchanged object share one loan.
     ///
     /// # Panics
-    /// Panics if the value is not an object.
-    pub fn lend(&mut self, borrower: Arc<dyn Borrower<V>>) -> Entry<V>
+    /// Panics if the value is cold.
+    pub fn lend(&mut self) -> LentEntry<V>
     where
-        V: Send + Sync,
+        V: Lendable,
     {
-        let entry = &mut *self.0;
-        assert!(entry.header().get(CLASS) == OBJECT, "only an object can be lent");
-        let loan = match entry.take_word() {
-            Some(super::OwnedPayload::Object(object)) => Arc::new(Loan::new(*object, borrower)),
-            Some(super::OwnedPayload::Lent(mut loan)) => {
-                loan.add_borrower(borrower);
-                loan
+        let mut entry = Entry::new(self.key(), self.kind(), NewPayload::Int(0), self.expiry());
+        entry.set_clock(self.clock());
+        let mut has_lent_blob = false;
+        match self.payload() {
+            Payload::Inline(bytes) => entry.set_payload(self.kind(), NewPayload::Inline(bytes)),
+            Payload::Int(n) => entry.set_payload(self.kind(), NewPayload::Int(n)),
+            Payload::Blob(blob) => {
+                // SAFETY: a `LentEntry` never changes its blob, and ends the loan when it is dropped.
+                let lent = unsafe { blob.lend() };
+                has_lent_blob = lent.is_some();
+                entry.set_payload(self.kind(), NewPayload::Blob(lent.unwrap_or_else(|| blob.clone())));
             }
-            _ => unreachable!("the class is OBJECT"),
+            Payload::Object(_) => entry.put_loan(self.share_object()),
+        }
+        LentEntry { entry, has_lent_blob }
+    }
+
+    fn share_object(&mut self) -> Arc<Loan<V>>
+    where
+        V: Lendable,
+    {
+        let loan = if self.is_lent() {
+            self.0.take_loan()
+        } else {
+            let Some(OwnedPayload::Object(object)) = self.0.take_word() else {
+                unreachable!("the value is an object")
+            };
+            let (successor, retained_bytes) = (V::successor, V::retained_bytes);
+            Arc::new(Loan { object: *object, successor, retained_bytes, retained: OnceLock::new() })
         };
-        let mut shared = Entry::new(entry.key(), entry.kind(), super::NewPayload::Int(0), entry.expiry());
-        shared.put_loan(Arc::clone(&loan));
         // Both payloads use the payload word, so the block is not reallocated.
-        entry.put_loan(loan);
-        shared
+        self.0.put_loan(Arc::clone(&loan));
+        loan
     }
 }
 
@@ -220,81 +296,117 @@ impl<V> Dict<Entry<V>> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{NewPayload, PayloadMut};
+    use super::super::PayloadMut;
     use super::*;
+    use crate::blob::Blob;
+    use aikv_sys::alloc::ledger::{OutputMemory, isolate_thread};
 
-    struct Copying;
+    impl Lendable for Vec<u8> {
+        /// The owner waits for the readers of a value that starts with 0.
+        fn successor(&self, is_returned: &dyn Fn() -> bool) -> Option<Self> {
+            if self[0] != 0 {
+                return Some(self.clone());
+            }
+            while !is_returned() {
+                std::thread::yield_now();
+            }
+            None
+        }
 
-    impl Borrower<Vec<u8>> for Copying {
-        fn wait(&self, _: &Vec<u8>, _: &dyn Fn() -> bool) {}
-
-        fn copy(&self, object: &Vec<u8>) -> Vec<u8> {
-            object.clone()
+        fn retained_bytes(&self) -> usize {
+            self.len()
         }
     }
 
-    fn bytes(entry: &Entry<Vec<u8>>) -> &[u8] {
-        let Payload::Object(object) = entry.payload() else { panic!("the value is an object") };
-        object
+    fn object_entry(bytes: Vec<u8>) -> Entry<Vec<u8>> {
+        Entry::new(b"key", 1, NewPayload::Object(Box::new(bytes)), None)
     }
 
-    fn push(entry: &mut Entry<Vec<u8>>, byte: u8) {
-        let PayloadMut::Object(object) = entry.payload_mut() else { panic!("the value is an object") };
-        object.push(byte);
+    fn lend(owner: &mut Entry<Vec<u8>>) -> LentEntry<Vec<u8>> {
+        PinnedEntry::new(owner).lend()
+    }
+
+    fn bytes(entry: &Entry<Vec<u8>>) -> &[u8] {
+        match entry.payload() {
+            Payload::Object(object) => object,
+            Payload::Blob(blob) => blob.as_slice(),
+            _ => panic!("the value is an object or a blob"),
+        }
+    }
+
+    fn change(entry: &mut Entry<Vec<u8>>, byte: u8) {
+        match entry.payload_mut() {
+            PayloadMut::Object(object) => object[1] = byte,
+            PayloadMut::Blob(blob) => blob.make_mut()[1] = byte,
+            _ => panic!("the value is an object or a blob"),
+        }
     }
 
     #[test]
     fn borrowed_object_is_unaffected_by_its_owner() {
-        let mut owner = Entry::new(b"key", 1, NewPayload::Object(Box::new(vec![1])), None);
-        let first = PinnedEntry::new(&mut owner).lend(Arc::new(Copying));
+        let mut owner = object_entry(vec![1, 1]);
+        let first = lend(&mut owner);
         owner.set_expiry(Some(5));
         let mut owner = owner.renamed(b"other");
-        assert_eq!(bytes(&owner).as_ptr(), bytes(&first).as_ptr());
-        push(&mut owner, 2);
-        let second = PinnedEntry::new(&mut owner).lend(Arc::new(Copying));
+        assert_eq!(bytes(&lend(&mut owner)).as_ptr(), bytes(&first).as_ptr());
+        change(&mut owner, 2);
+        let second = lend(&mut owner);
         owner.set_payload(0, NewPayload::Inline(b"text"));
-        assert_eq!((bytes(&first), bytes(&second)), (&[1][..], &[1, 2][..]));
+        assert_eq!((bytes(&first), bytes(&second)), (&[1, 1][..], &[1, 2][..]));
         assert_eq!((second.key(), second.expiry()), (&b"other"[..], Some(5)));
     }
 
-    /// Returns its entry only when the owner waits.
-    #[derive(Default)]
-    struct Returning(std::sync::Mutex<Option<Entry<Vec<u8>>>>);
-
-    impl Borrower<Vec<u8>> for Returning {
-        fn wait(&self, _: &Vec<u8>, _: &dyn Fn() -> bool) {
-            let entry = self.0.lock().unwrap().take().unwrap();
-            std::thread::spawn(move || assert!(entry.is_shared() && bytes(&entry) == [1])).join().unwrap();
-        }
-
-        fn copy(&self, _: &Vec<u8>) -> Vec<u8> {
-            panic!("both borrowers have returned the object")
+    #[test]
+    fn object_that_is_returned_before_or_during_a_write_is_not_copied() {
+        for first_byte in [1, 0] {
+            let mut owner = object_entry(vec![first_byte, 1]);
+            let (address, borrowed) = (bytes(&owner).as_ptr(), lend(&mut owner));
+            let mut reader = Some(std::thread::spawn(move || assert_eq!(bytes(&borrowed)[1], 1)));
+            if let Some(reader) = reader.take_if(|_| first_byte == 1) {
+                reader.join().unwrap();
+            }
+            change(&mut owner, 2);
+            assert_eq!((bytes(&owner).as_ptr(), owner.is_shared()), (address, false));
         }
     }
 
     #[test]
-    fn owner_waits_for_both_borrowers() {
-        let mut owner = Entry::new(b"key", 1, NewPayload::Object(Box::new(vec![1])), None);
-        assert!(!owner.is_shared());
-        for borrower in [(); 2].map(|()| Arc::<Returning>::default()) {
-            *borrower.0.lock().unwrap() = Some(PinnedEntry::new(&mut owner).lend(Arc::clone(&borrower) as _));
+    fn value_is_retained_from_its_replacement_until_its_last_reader_ends() {
+        const LEN: usize = 100_000;
+        isolate_thread();
+        let blob_entry = || Entry::new(b"key", 0, NewPayload::Blob(Blob::zeroed(LEN)), None);
+        for (is_blob, is_deleted) in [(false, false), (false, true), (true, false), (true, true)] {
+            let mut owner = if is_blob { blob_entry() } else { object_entry(vec![1; LEN]) };
+            let (first, second) = (lend(&mut owner), lend(&mut owner));
+            drop(lend(&mut owner));
+            assert_eq!(RetainedMemory::total_bytes(), 0);
+            if is_deleted {
+                drop(owner);
+            } else {
+                change(&mut owner, 2);
+            }
+            drop(first);
+            assert!((LEN..LEN * 5 / 4).contains(&RetainedMemory::total_bytes()), "{is_blob} {is_deleted}");
+            drop(second);
+            assert_eq!(RetainedMemory::total_bytes(), 0);
         }
-        assert!(owner.is_shared());
-        push(&mut owner, 2);
-        assert_eq!((owner.is_shared(), bytes(&owner)), (false, &[1, 2][..]));
     }
 
     #[test]
-    fn returned_object_is_not_copied() {
-        let object = Vec::with_capacity(8);
-        let address = object.as_ptr();
-        let mut owner = Entry::new(b"key", 1, NewPayload::Object(Box::new(object)), None);
-        for _ in 0..2 {
-            let borrowed = PinnedEntry::new(&mut owner).lend(Arc::new(Copying));
-            let reader = std::thread::spawn(move || bytes(&borrowed).len());
-            assert_eq!(reader.join().unwrap(), 0);
-        }
-        push(&mut owner, 1);
-        assert_eq!(bytes(&owner).as_ptr(), address);
+    fn blob_of_many_readers_and_a_reply_is_in_one_account_at_a_time() {
+        isolate_thread();
+        let blob = Blob::zeroed(1008);
+        let reply = blob.to_output();
+        let mut owner = Entry::new(b"key", 0, NewPayload::Blob(blob), None);
+        let mut readers = Vec::from_iter((0..40).map(|_| lend(&mut owner)));
+        drop(owner);
+        let accounts = || (OutputMemory::total_bytes(), RetainedMemory::total_bytes());
+        assert_eq!(accounts(), (0, 0), "the last readers have become owners");
+        readers.truncate(2);
+        assert_eq!(accounts(), (1008, 0));
+        drop(reply);
+        assert_eq!(accounts(), (0, 1024));
+        drop(readers);
+        assert_eq!(accounts(), (0, 0));
     }
 }

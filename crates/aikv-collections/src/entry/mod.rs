@@ -16,7 +16,7 @@ mod cold;
 mod loan;
 
 pub use cold::{ColdOwner, ColdPayload, Mark, SharedOwner};
-pub use loan::{Borrower, Epoch, Loan, PinnedEntry};
+pub use loan::{Epoch, Lendable, LentEntry, LentObject, PinnedEntry};
 
 use crate::blob::Blob;
 use crate::dict::{DictElement, DictMut, DictRef};
@@ -28,7 +28,6 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::mem::ManuallyDrop;
 use std::ptr::NonNull;
-use std::sync::Arc;
 
 /// Maximum length of an inline value, in bytes.
 pub const MAX_INLINE: usize = 4095;
@@ -43,7 +42,7 @@ const HAS_EXPIRY: BitField = BitField { shift: 7, bits: 1 };
 const HAS_LONG_KEY: BitField = BitField { shift: 8, bits: 1 };
 const FLAGS: BitField = BitField { shift: 9, bits: 1 };
 const EPOCH: BitField = BitField { shift: 10, bits: 2 };
-/// Set if the payload word of an object points to a [`Loan`] instead of a box.
+/// Set if the payload word of an object points to a `Loan` instead of a box.
 const IS_LENT: BitField = BitField { shift: 12, bits: 1 };
 const MARK: BitField = BitField { shift: 13, bits: 2 };
 const CLOCK: BitField = BitField { shift: 15, bits: 24 };
@@ -117,7 +116,7 @@ pub enum OwnedPayload<V> {
     Object(Box<V>),
     /// An object that was lent to another thread and may still be shared with another entry.
     /// [`Entry::take_payload`] never returns this variant.
-    Lent(Arc<Loan<V>>),
+    Lent(LentObject<V>),
 }
 
 impl<V> OwnedPayload<V> {
@@ -590,7 +589,7 @@ impl<V> Entry<V> {
         }
         if self.is_lent() || self.is_cold() {
             return Some(if self.is_lent() {
-                OwnedPayload::Lent(self.take_loan())
+                OwnedPayload::Lent(LentObject::new(self.take_loan()))
             } else {
                 self.drop_cold()
             });

@@ -175,7 +175,7 @@ fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
         });
         (next, found)
     };
-    if inline.try_write(elements, ctx.reply, |reply| reply_scan(reply, &mut write_keys)) {
+    if inline.try_list(elements, ctx.reply, |reply| reply_scan(reply, &mut write_keys)) {
         return Ok(Outcome::Done);
     }
     let scan = Some(ScanRange { cursor, count: options.count });
@@ -207,7 +207,7 @@ fn keys(ctx: &mut Ctx<'_>) -> CmdResult {
         }
         reply.insert_header(mark, |head| head.array(found));
     };
-    if inline.try_write(ctx.ks.db(ctx.db).len(), ctx.reply, write) {
+    if inline.try_list(ctx.ks.db(ctx.db).len(), ctx.reply, write) {
         return Ok(Outcome::Done);
     }
     defer_listing(KeyQuery { pattern: pattern.map(Box::from), kind: None, scan: None })

@@ -6,7 +6,7 @@
 use aikv_db::budget::{BYTES_PER_STEP, Budget, COPIES_OF_A_WRITE, Exceeded};
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::large_read::{ReplyKind, defer, of_one_value};
+use aikv_db::command::large_read::{ReadCtx, ReplyKind, is_large_value};
 use aikv_db::command::spec::{Acl, BeginSearch, FindKeys, Flags, KeySpec, SPEC, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
@@ -501,8 +501,12 @@ fn run(ctx: &mut Ctx<'_>, store: Store) -> CmdResult {
         if !matches!(kind, ValueType::List | ValueType::Set | ValueType::Zset) {
             return Err(error::WRONG_TYPE);
         }
-        if plan.by.is_none() && plan.get.is_empty() && plan.store.is_none() && inline.excludes(&entry) {
-            return defer_sort(ctx, &plan);
+        if plan.by.is_none() && plan.get.is_empty() && plan.store.is_none() {
+            let kind = if plan.alpha { ReplyKind::Array } else { ReplyKind::Unknown };
+            let write = plain_sort(&plan, ctx.config.locale_collate.clone());
+            let is_large = |limit| is_large_value(&entry, limit);
+            let outcome = inline.reply_from(&[Some(&entry)], kind, ctx.reply, is_large, write)?;
+            return check_reply(ctx).map(|()| outcome);
         }
         // The iteration order of a set differs between servers and restarts, so sort to get a deterministic
         // result.
@@ -523,21 +527,25 @@ fn run(ctx: &mut Ctx<'_>, store: Store) -> CmdResult {
         Some(destination) => store_result(ctx, &plan, &elements, destination)?,
         None => {
             reply_result(&mut lookups, &plan, &elements, ctx.reply);
-            // Return the error for an oversized reply here. Otherwise the server would detect the oversized
-            // reply after the command returns. The server would then disconnect the client, because SORT
-            // counts as a write command even without STORE.
-            if ctx.reply.is_full() { Err(Exceeded::Memory) } else { ctx.budget.status() }?;
+            check_reply(ctx)?;
         }
     }
     Ok(Outcome::Done)
 }
 
-/// Sorts a large value on another thread. The plan must name no other key.
-fn defer_sort(ctx: &mut Ctx<'_>, plan: &Plan<'_>) -> CmdResult {
+/// Returns the error for an oversized reply. If the server found that reply after the command, it would
+/// disconnect the client, because SORT counts as a write command even without STORE.
+fn check_reply(ctx: &Ctx<'_>) -> Result<(), CmdError> {
+    Ok(if ctx.reply.is_full() { Err(Exceeded::Memory) } else { ctx.budget.status() }?)
+}
+
+/// Returns the function that sorts and replies for a plan that names no other key, and so can run on any
+/// thread.
+fn plain_sort(plan: &Plan<'_>, locale: String) -> impl Fn(ReadCtx<'_>) -> Result<(), CmdError> + use<> {
     let &Plan { offset, count, direction, alpha, .. } = plan;
     let plan = Plan { by: None, get: Vec::new(), store: None, offset, count, direction, alpha };
-    let locale = ctx.config.locale_collate.clone();
-    let write = of_one_value(move |entry, reply, budget| {
+    move |read| {
+        let (entry, ReadCtx { reply, budget, .. }) = (read.value(), read);
         let (mut elements, mut lookups) =
             (Elements::default(), Lookups { ks: None, db: 0, budget, name: Vec::new() });
         let range = load_elements(entry, &plan, budget, &mut elements)?.expect("a plan without BY sorts");
@@ -545,9 +553,7 @@ fn defer_sort(ctx: &mut Ctx<'_>, plan: &Plan<'_>) -> CmdResult {
         sort_elements(&mut elements, &plan, range);
         reply_result(&mut lookups, &plan, &elements, reply);
         Ok(())
-    });
-    let kind = if alpha { ReplyKind::Array } else { ReplyKind::Unknown };
-    defer(ctx.ks, ctx.db, [ctx.key(1)], kind, write)
+    }
 }
 
 /// Charges for looking up each of the patterns for each element.

@@ -10,7 +10,7 @@ pub(crate) mod random;
 pub(crate) mod scan;
 
 use aikv_db::command::error::{CmdError, CmdResult, wrong_arity};
-use aikv_db::command::large_read::ReplyKind;
+use aikv_db::command::large_read::{ReadCtx, ReplyKind};
 use aikv_db::command::spec::{
     Acl, Deprecated, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, access, key,
 };
@@ -375,7 +375,7 @@ fn with_field(
     let value = hash.get(field);
     let maybe_expired = value.is_none() && hash.has_expired_fields();
     write_reply(value, ctx.reply);
-    if maybe_expired && !ctx.ks.is_lent(ctx.db, key) {
+    if maybe_expired {
         ctx.ks.expire_fields(ctx.db, key, [field]);
     }
     Ok(Outcome::Done)
@@ -393,7 +393,7 @@ fn hmget(ctx: &mut Ctx<'_>) -> CmdResult {
         }
     }
     let has_expired = hash.is_some_and(|hash| hash.has_expired_fields());
-    if has_expired && !ctx.ks.is_lent(ctx.db, key) {
+    if has_expired {
         ctx.ks.expire_fields(ctx.db, key, args.iter().skip(2));
     }
     Ok(Outcome::Done)
@@ -412,18 +412,16 @@ fn hgetall(ctx: &mut Ctx<'_>) -> CmdResult {
         ctx.reply.map(0);
         return Ok(Outcome::Done);
     };
-    let write = move |entry: &Entry, reply: &mut Reply| {
-        let hash = hash::view(entry, cutoff_ms);
-        reply.map(hash.live_len());
+    let write = move |read: ReadCtx<'_>| {
+        let hash = hash::view(read.value(), cutoff_ms);
+        read.reply.map(hash.live_len());
         for item in hash.iter() {
-            value::reply(item.field, reply);
-            value::reply(item.value, reply);
+            value::reply(item.field, read.reply);
+            value::reply(item.value, read.reply);
         }
+        Ok(())
     };
-    if inline.try_write_value(&entry, || value::len(&entry), ctx.reply, write) {
-        return Ok(Outcome::Done);
-    }
-    ctx.defer_value(ReplyKind::Map, write)
+    inline.reply_from(&[Some(&entry)], ReplyKind::Map, ctx.reply, |limit| value::len(&entry) >= limit, write)
 }
 
 /// Implements HKEYS and HVALS.
@@ -436,15 +434,19 @@ fn reply_all(
         ctx.reply.array(0);
         return Ok(Outcome::Done);
     };
-    let write = move |entry: &Entry, reply: &mut Reply| {
-        let hash = hash::view(entry, cutoff_ms);
-        reply.array(hash.live_len());
+    let write = move |read: ReadCtx<'_>| {
+        let hash = hash::view(read.value(), cutoff_ms);
+        read.reply.array(hash.live_len());
         for item in hash.iter() {
-            value::reply(select(item), reply);
+            value::reply(select(item), read.reply);
         }
+        Ok(())
     };
-    if inline.try_write_value(&entry, || value::len(&entry), ctx.reply, &write) {
-        return Ok(Outcome::Done);
-    }
-    ctx.defer_value(ReplyKind::Array, write)
+    inline.reply_from(
+        &[Some(&entry)],
+        ReplyKind::Array,
+        ctx.reply,
+        |limit| value::len(&entry) >= limit,
+        write,
+    )
 }

@@ -55,7 +55,7 @@ fn hrandfield(ctx: &mut Ctx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     };
     let has_expired = hash::view(&entry, cutoff_ms).has_expired_fields();
-    let key_exists = !has_expired || ctx.ks.is_lent(ctx.db, key) || ctx.ks.expire_all_fields(ctx.db, key);
+    let key_exists = !has_expired || ctx.ks.expire_all_fields(ctx.db, key);
     let mut rng = ctx.ks.rng.clone();
     let entry = ctx.ks.peek(ctx.db, key).filter(|_| key_exists);
     let Some(hash) = entry.as_ref().map(|entry| hash::view(entry, cutoff_ms)) else {

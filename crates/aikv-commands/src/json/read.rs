@@ -7,7 +7,7 @@ use super::common::{
 use aikv_db::budget::{BYTES_PER_STEP, Budget, Exceeded};
 use aikv_db::command::args::{ArgCursor, is_keyword};
 use aikv_db::command::error::{CmdError, CmdResult, wrong_arity};
-use aikv_db::command::large_read::{ReplyKind, defer, of_one_value};
+use aikv_db::command::large_read::{ReadCtx, ReplyKind};
 use aikv_db::command::{Ctx, Outcome};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::resp::{Args, Proto, Reply};
@@ -139,25 +139,44 @@ impl<'a> GetArgs<'a> {
         reply.bulk(&out);
         Ok(())
     }
+
+    /// Returns true if the read costs about as much as a copy of the document. A write makes that copy while
+    /// another thread reads the document, so a cheaper read is not deferred.
+    fn costs_a_copy(&self, document: &Node) -> bool {
+        let document_bytes = document.memory_bytes();
+        let (budget, mut bytes) = (Budget::with_steps(document_bytes / COPIED_BYTES_PER_SEARCH_STEP), 0);
+        self.paths.iter().any(|path_arg| match select(path_arg, document, &budget) {
+            Ok(found) => found.iter().any(|node| {
+                bytes += size_of::<Node>() + node.memory_bytes();
+                bytes * COPIED_BYTES_PER_PRINTED_BYTE >= document_bytes
+            }),
+            Err(_) => true,
+        })
+    }
 }
 
+/// A copy takes 1 to 5 ms per MiB. These amounts of other work cost about a quarter of that, or more.
+const COPIED_BYTES_PER_SEARCH_STEP: usize = 32;
+const COPIED_BYTES_PER_PRINTED_BYTE: usize = 4;
+
 pub(super) fn get(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (name, key, inline, budget) = (ctx.name, ctx.key(1), ctx.inline_limit(), ctx.budget);
-    let request = GetArgs::parse(ctx.args, name, ctx.reply.proto)?;
+    let (name, key, inline) = (ctx.name, ctx.key(1), ctx.inline_limit());
     let Some(entry) = ctx.ks.read(ctx.db, key) else {
+        GetArgs::parse(ctx.args, name, ctx.reply.proto)?;
         ctx.reply.null();
         return Ok(Outcome::Done);
     };
-    if let Some(result) =
-        inline.try_write_metered(budget, ctx.reply, |reply| request.write(&entry, reply, budget))
-    {
-        return result.map(|()| Outcome::Done);
+    let write = move |read: ReadCtx<'_>| {
+        GetArgs::parse(read.args, name, read.reply.proto)?.write(read.value(), read.reply, read.budget)
+    };
+    let outcome = inline.reply_from(&[Some(&entry)], ReplyKind::Unknown, ctx.reply, |_| false, write)?;
+    if matches!(outcome, Outcome::Defer(_)) {
+        let request = GetArgs::parse(ctx.args, name, ctx.reply.proto)?;
+        if !request.costs_a_copy(common::of(&entry)?) {
+            return request.write(&entry, ctx.reply, ctx.budget).map(|()| Outcome::Done);
+        }
     }
-    let args = ctx.args.to_owned();
-    let write = of_one_value(move |entry, reply, budget| {
-        GetArgs::parse(args.as_args(), name, reply.proto)?.write(entry, reply, budget)
-    });
-    defer(ctx.ks, ctx.db, [key], ReplyKind::Unknown, write)
+    Ok(outcome)
 }
 
 /// Serializes the result for multiple paths as an object keyed by path.

@@ -7,7 +7,7 @@ pub(crate) mod lmovem;
 
 use aikv_db::command::args::{ArgCursor, int, int_in, is_keyword, non_negative};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::large_read::ReplyKind;
+use aikv_db::command::large_read::{ReadCtx, ReplyKind};
 use aikv_db::command::spec::{Acl, Flags, KeySpec, SPEC, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
@@ -466,14 +466,12 @@ fn lrange(ctx: &mut Ctx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     };
     let (first, count) = resolve_range(start, stop, list::view(&entry).len());
-    let write = move |entry: &Entry, reply: &mut Reply| {
-        reply.array(count);
-        reply_elements(list::view(entry), first, count, Direction::Forward, reply);
+    let write = move |read: ReadCtx<'_>| {
+        read.reply.array(count);
+        reply_elements(list::view(read.value()), first, count, Direction::Forward, read.reply);
+        Ok(())
     };
-    if inline.try_write_value(&entry, || count, ctx.reply, write) {
-        return Ok(Outcome::Done);
-    }
-    ctx.defer_value(ReplyKind::Array, write)
+    inline.reply_from(&[Some(&entry)], ReplyKind::Array, ctx.reply, |limit| count >= limit, write)
 }
 
 // ---- modifying ----

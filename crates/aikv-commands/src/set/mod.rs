@@ -5,14 +5,14 @@ pub(crate) mod ops;
 use crate::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_empty_scan, reply_scan};
 use aikv_db::command::args::{ArgCursor, PICK_STEPS, int, is_keyword, parse_random_count, repeated_count};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::large_read::ReplyKind;
+use aikv_db::command::large_read::{ReadCtx, ReplyKind};
 use aikv_db::command::spec::{
     Acl, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, WRITES_FAST, access, key,
 };
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey};
-use aikv_db::resp::{OwnedArgs, Reply};
+use aikv_db::resp::OwnedArgs;
 use aikv_db::value::set::{self, Probe};
 use aikv_db::value::{self, DigitBuffer, EncodingLimits, Entry, ListpackValue, ValueType};
 
@@ -391,17 +391,15 @@ fn smembers(ctx: &mut Ctx<'_>) -> CmdResult {
         ctx.reply.set(0);
         return Ok(Outcome::Done);
     };
-    let write = |entry: &Entry, reply: &mut Reply| {
-        let set = set::view(entry);
-        reply.set(set.len());
+    let write = |read: ReadCtx<'_>| {
+        let set = set::view(read.value());
+        read.reply.set(set.len());
         for member in set.iter() {
-            value::reply(member, reply);
+            value::reply(member, read.reply);
         }
+        Ok(())
     };
-    if inline.try_write_value(&entry, || set::view(&entry).len(), ctx.reply, write) {
-        return Ok(Outcome::Done);
-    }
-    ctx.defer_value(ReplyKind::Set, write)
+    inline.reply_from(&[Some(&entry)], ReplyKind::Set, ctx.reply, |limit| value::len(&entry) >= limit, write)
 }
 
 fn parse_count(ctx: &Ctx<'_>) -> Result<Option<i64>, CmdError> {

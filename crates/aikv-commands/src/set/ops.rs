@@ -7,7 +7,7 @@ use super::SET;
 use aikv_collections::element::SetMember;
 use aikv_db::command::args::{self, ArgCursor};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::large_read::ReplyKind;
+use aikv_db::command::large_read::{ReadCtx, ReplyKind};
 use aikv_db::command::spec::{Flags, KeySpec, Spec, access, key, keynum, range};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
@@ -168,7 +168,7 @@ fn touch(ctx: &mut Ctx<'_>, keys: std::ops::Range<usize>) -> Result<(), CmdError
 
 /// Looks up the entries of the keys without side effects. This needs only a shared borrow of the keyspace, so
 /// the caller can hold all the entries at once.
-fn entries<'k>(
+pub(crate) fn entries<'k>(
     ks: &'k Keyspace,
     db: usize,
     args: &Args<'_>,
@@ -185,20 +185,25 @@ fn reply_result(ctx: &mut Ctx<'_>, op: SetOp) -> CmdResult {
     let keys = 1..ctx.args.len();
     touch(ctx, keys.clone())?;
     let limits = EncodingLimits::from_config(ctx.config).set;
-    ctx.reply_from_values(
-        keys,
+    let write = move |ReadCtx { values, reply, .. }: ReadCtx<'_>| {
+        let sets = Vec::from_iter(values.iter().map(|entry| entry.map(set::view)));
+        let (mark, mut found) = (reply.mark(), 0);
+        compute(op, &sets, &limits, &mut |member| {
+            reply.bulk(member.bytes());
+            found += 1;
+            !reply.is_full()
+        });
+        reply.insert_header(mark, |head| head.set(found));
+        Ok(())
+    };
+    let stored = entries(ctx.ks, ctx.db, &ctx.args, keys);
+    let values = Vec::from_iter(stored.iter().map(Option::as_deref));
+    ctx.inline_limit().reply_from(
+        &values,
         ReplyKind::Set,
-        |entries| op.work(entries),
-        move |entries, reply| {
-            let sets = Vec::from_iter(entries.iter().map(|entry| entry.map(set::view)));
-            let (mark, mut found) = (reply.mark(), 0);
-            compute(op, &sets, &limits, &mut |member| {
-                reply.bulk(member.bytes());
-                found += 1;
-                !reply.is_full()
-            });
-            reply.insert_header(mark, |head| head.set(found));
-        },
+        ctx.reply,
+        |limit| op.work(&values) >= limit,
+        write,
     )
 }
 

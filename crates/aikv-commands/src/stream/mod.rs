@@ -11,14 +11,14 @@ pub(crate) mod refs;
 
 use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::large_read::ReplyKind;
+use aikv_db::command::large_read::{ReadCtx, ReplyKind};
 use aikv_db::command::spec::{Acl, Flags, KeySpec, READS_KEY, SPEC, Spec, WRITES_FAST, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::Keyspace;
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::resp::Reply;
 use aikv_db::value::stream::{self, StreamEntry, StreamId};
-use aikv_db::value::{self, Direction, Entry, ValueType};
+use aikv_db::value::{self, Direction, ValueType};
 
 pub(super) const XDEL: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xdel");
 const XSETID: KeyspaceEvent = KeyspaceEvent::new(EventClass::STREAM, "xsetid");
@@ -196,19 +196,17 @@ fn xrange(ctx: &mut Ctx<'_>, direction: Direction) -> CmdResult {
         return Ok(Outcome::Done);
     }
     let count = count.unwrap_or(usize::MAX);
-    let write = move |entry: &Entry, reply: &mut Reply| {
-        let (mark, mut found) = (reply.mark(), 0);
-        for item in stream::view(entry).range(start, end, direction).take(count) {
-            reply_entry(reply, &item);
+    let write = move |read: ReadCtx<'_>| {
+        let (mark, mut found) = (read.reply.mark(), 0);
+        for item in stream::view(read.value()).range(start, end, direction).take(count) {
+            reply_entry(read.reply, &item);
             found += 1;
         }
-        reply.insert_header(mark, |reply| reply.array(found));
+        read.reply.insert_header(mark, |reply| reply.array(found));
+        Ok(())
     };
-    let is_large = count >= inline.elements() && stream::view(&entry).spans(start, end, inline.elements());
-    if !is_large && inline.try_write(0, ctx.reply, |reply| write(&entry, reply)) {
-        return Ok(Outcome::Done);
-    }
-    ctx.defer_value(ReplyKind::Array, write)
+    let is_large = |limit| count >= limit && stream::view(&entry).spans(start, end, limit);
+    inline.reply_from(&[Some(&entry)], ReplyKind::Array, ctx.reply, is_large, write)
 }
 
 const NEGATIVE_ADDED: CmdError = CmdError::new("ERR entries_added must be positive");

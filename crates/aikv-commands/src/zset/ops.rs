@@ -5,7 +5,7 @@ use super::{Scores, ZSET, limits, propagate_stored, store};
 use crate::set::ops::SetOp;
 use aikv_db::command::args::{ArgCursor, int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::large_read::ReplyKind;
+use aikv_db::command::large_read::{ReadCtx, ReplyKind};
 use aikv_db::command::spec::{Flags, KeySpec, Spec, WRITE_DENYOOM, access, key, keynum};
 use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
@@ -372,15 +372,20 @@ fn combine<'a>(plan: &Plan, op: SetOp, sources: &[Input<'a>]) -> Vec<Scored<'a>>
 
 fn reply_result(ctx: &mut Ctx<'_>, operation: &Operation) -> CmdResult {
     let (op, plan) = (operation.op, Plan::parse(ctx, 1, operation.op, Purpose::Reply)?);
-    ctx.reply_from_values(
-        plan.keys.clone(),
+    let stored = crate::set::ops::entries(ctx.ks, ctx.db, &ctx.args, plan.keys.clone());
+    let values = Vec::from_iter(stored.iter().map(Option::as_deref));
+    let write = move |read: ReadCtx<'_>| {
+        let result = combine(&plan, op, &plan.sources(read.values.iter().copied(), op));
+        let members = result.iter().map(|(member, score)| (ListpackValue::Str(member), *score));
+        plan.scores.write_all(read.reply, result.len(), members);
+        Ok(())
+    };
+    ctx.inline_limit().reply_from(
+        &values,
         ReplyKind::Array,
-        |entries| op.work(entries),
-        move |entries, reply| {
-            let result = combine(&plan, op, &plan.sources(entries.iter().copied(), op));
-            let members = result.iter().map(|(member, score)| (ListpackValue::Str(member), *score));
-            plan.scores.write_all(reply, result.len(), members);
-        },
+        ctx.reply,
+        |limit| op.work(&values) >= limit,
+        write,
     )
 }
 

@@ -4,15 +4,14 @@
 use super::{REMOVES_FROM_KEY, Scores, ZSET, limits, report_removed, store};
 use aikv_db::command::args::{ArgCursor, int};
 use aikv_db::command::error::{self, CmdError, CmdResult};
-use aikv_db::command::large_read::ReplyKind;
+use aikv_db::command::large_read::{ReadCtx, ReplyKind};
 use aikv_db::command::spec::{
     Deprecated, Flags, KeySpec, READS_FAST, READS_KEY, Spec, WRITE_DENYOOM, access, key,
 };
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
-use aikv_db::resp::Reply;
 use aikv_db::value::zset::{self, BoundSide, SortedBound};
-use aikv_db::value::{DigitBuffer, Direction, Entry, ValueType, empty_entry};
+use aikv_db::value::{DigitBuffer, Direction, ValueType, empty_entry};
 use aikv_sys::util::num;
 use std::ops::Range;
 
@@ -374,13 +373,11 @@ fn range(ctx: &mut Ctx<'_>, by: Option<RangeType>, direction: Option<Direction>)
     };
     let (ranks, Query { scores, direction, .. }) = (query.ranks(zset::view(&entry)), query);
     let count = ranks.len();
-    let write = move |entry: &Entry, reply: &mut Reply| {
-        scores.write_all(reply, count, zset::view(entry).range(ranks.clone(), direction));
+    let write = move |read: ReadCtx<'_>| {
+        scores.write_all(read.reply, count, zset::view(read.value()).range(ranks.clone(), direction));
+        Ok(())
     };
-    if inline.try_write_value(&entry, || count, ctx.reply, &write) {
-        return Ok(Outcome::Done);
-    }
-    ctx.defer_value(ReplyKind::Array, write)
+    inline.reply_from(&[Some(&entry)], ReplyKind::Array, ctx.reply, |limit| count >= limit, write)
 }
 
 /// Returns the `start` and `stop` arguments that select `ranks`. A write with a lexicographic range is

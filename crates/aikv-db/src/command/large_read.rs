@@ -2,23 +2,22 @@
 //! `docs/design/request-handling.md`.
 //!
 //! A handler does its lookups and checks as usual, which is the moment at which the read takes effect. The
-//! handler writes its reply with one function, which it first offers to [`InlineLimit`]. If the work is too
-//! large, the handler returns [`Outcome::Defer`], and another thread calls the function on lent values.
+//! handler passes the function that writes its reply to [`InlineLimit::reply_from`]. If the work is too large,
+//! the result is [`Outcome::Defer`]. The server then lends the values, and another thread calls the function.
 
 use super::metering::pass_bytes;
 use super::{CmdError, CmdResult, Ctx, Outcome};
 use crate::budget::{Budget, BudgetLimits, Exceeded};
 use crate::keyspace::listing::KeyQuery;
-use crate::keyspace::snapshot::{LARGE_BYTES, LentKey, PendingRead};
+use crate::keyspace::snapshot::{LARGE_BYTES, LentKey};
 use crate::keyspace::{HashedKey, Keyspace, KeyspaceStats};
-use crate::resp::{Proto, Reply};
+use crate::resp::{Args, OwnedArgs, Proto, Reply};
 use crate::value::{self, Entry};
 use aikv_collections::entry::Payload;
 use aikv_config::Config;
 use aikv_sys::alloc::ledger::OutputMemory;
 use aikv_sys::clock::Clock;
 use bytes::Bytes;
-use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -27,85 +26,122 @@ const STEPS_PER_ELEMENT: usize = 10;
 /// Lending a value costs the main thread more than reading a small one, so a read of more keys is inline.
 const MAX_LENT_KEYS: usize = 256;
 
-/// The number of elements from which a read is deferred.
-#[derive(Clone, Copy)]
-pub struct InlineLimit(usize);
+/// The request for which a function writes the reply, on either thread.
+pub struct ReadCtx<'a> {
+    /// One value for each key. `None` stands for a missing key.
+    pub values: &'a [Option<&'a Entry>],
+    /// The arguments, including the command name.
+    pub args: Args<'a>,
+    /// The buffer for the reply.
+    pub reply: &'a mut Reply,
+    /// The memory and work that the read may still use.
+    pub budget: &'a Budget,
+}
 
-impl InlineLimit {
-    const NONE: InlineLimit = InlineLimit(usize::MAX);
-
-    /// `may_defer` is false in a transaction or script.
-    #[inline]
-    pub fn new(config: &Config, may_defer: bool) -> InlineLimit {
-        let elements = config.debug_large_read_elements;
-        if may_defer && elements < i32::MAX as usize { InlineLimit(elements) } else { InlineLimit::NONE }
-    }
-
-    /// Returns the limit, which is `usize::MAX` if there is none.
-    pub fn elements(self) -> usize {
-        self.0
-    }
-
-    /// Returns true if a command that processes the whole value must be deferred.
-    pub fn excludes(self, entry: &Entry) -> bool {
-        self.0 != usize::MAX && (value::len(entry) >= self.0 || value::memory_bytes(entry) > LARGE_BYTES)
-    }
-
-    /// Calls `write`, unless the read must be deferred. Returns false then, and leaves the reply unchanged.
+impl<'a> ReadCtx<'a> {
+    /// Returns the value of a read that has one key, which exists.
     #[inline(always)]
-    pub fn try_write(self, elements: usize, reply: &mut Reply, write: impl FnOnce(&mut Reply)) -> bool {
-        elements < self.0 && write_within(self.0 != usize::MAX, reply, write)
-    }
-
-    /// Like [`InlineLimit::try_write`], and cheaper for a value that is stored in its entry.
-    #[inline(always)]
-    pub fn try_write_value(
-        self,
-        entry: &Entry,
-        elements: impl FnOnce() -> usize,
-        reply: &mut Reply,
-        write: impl FnOnce(&Entry, &mut Reply),
-    ) -> bool {
-        let is_small = self.0 == usize::MAX || (self.0 > 0 && matches!(entry.payload(), Payload::Inline(_)));
-        (is_small || elements() < self.0) && write_within(!is_small, reply, |reply| write(entry, reply))
-    }
-
-    /// Like [`InlineLimit::try_write`], for a `write` that charges its work to `budget`. Returns `None` if
-    /// the read must be deferred.
-    #[inline(always)]
-    pub fn try_write_metered<T>(
-        self,
-        budget: &Budget,
-        reply: &mut Reply,
-        write: impl FnOnce(&mut Reply) -> T,
-    ) -> Option<T> {
-        let (mark, steps, steps_left) =
-            (reply.mark(), self.0.saturating_mul(STEPS_PER_ELEMENT), budget.steps_left());
-        if steps < steps_left {
-            budget.reset_steps(steps);
-        }
-        let result = write(reply);
-        if steps >= steps_left || (steps > 0 && budget.status() != Err(Exceeded::Work)) {
-            return Some(result);
-        }
-        budget.reset_steps(steps_left);
-        reply.discard_since(mark);
-        None
+    pub fn value(&self) -> &'a Entry {
+        self.values[0].expect("the key exists")
     }
 }
 
-/// A few elements can be large. Trying finds that out exactly, and costs nothing if they are not.
-#[inline(always)]
-fn write_within(is_limited: bool, reply: &mut Reply, write: impl FnOnce(&mut Reply)) -> bool {
-    let (mark, outer_limit) = (reply.mark(), if is_limited { reply.lower_limit(LARGE_BYTES) } else { None });
-    write(reply);
-    let Some(limit) = outer_limit else { return true };
-    let fits = !reply.is_full();
-    reply.restore_limit(limit);
-    if !fits {
-        reply.discard_since(mark);
+/// Decides whether a command writes its reply now.
+#[derive(Clone, Copy)]
+pub struct InlineLimit<'a> {
+    /// The number of elements from which a read is deferred. `usize::MAX` if it never is.
+    elements: usize,
+    args: Args<'a>,
+    budget: &'a Budget,
+}
+
+impl<'a> InlineLimit<'a> {
+    /// `may_defer` is false in a transaction or script.
+    #[inline(always)]
+    pub fn new(config: &Config, may_defer: bool, args: Args<'a>, budget: &'a Budget) -> InlineLimit<'a> {
+        let limit = config.debug_large_read_elements;
+        let elements = if may_defer && limit < i32::MAX as usize { limit } else { usize::MAX };
+        InlineLimit { elements, args, budget }
     }
-    fits
+
+    /// Replies from `values`, which the handler must have looked up once each. Defers `write` if `is_large`
+    /// says that it visits at least the given number of elements. Also does so if `write` turns out to need
+    /// as many steps of the budget, or to write over a megabyte.
+    ///
+    /// # Errors
+    /// Returns the error of `write`, if that runs now.
+    #[inline(always)]
+    pub fn reply_from(
+        self,
+        values: &[Option<&Entry>],
+        kind: ReplyKind,
+        reply: &mut Reply,
+        is_large: impl FnOnce(usize) -> bool,
+        write: impl Fn(ReadCtx<'_>) -> Result<(), CmdError> + Send + 'static,
+    ) -> CmdResult {
+        let is_tiny = matches!(values, [Some(entry)] if matches!(entry.payload(), Payload::Inline(_)));
+        let is_limited =
+            self.elements != usize::MAX && values.len() <= MAX_LENT_KEYS && !(is_tiny && self.elements > 0);
+        if is_limited && (self.elements == 0 || is_large(self.elements)) {
+            return Ok(defer(values, kind, Box::new(write)));
+        }
+        let (args, budget) = (self.args, self.budget);
+        match self.attempt(is_limited, reply, |reply| write(ReadCtx { values, args, reply, budget })) {
+            Some(result) => result.map(|()| Outcome::Done),
+            None => Ok(defer(values, kind, Box::new(write))),
+        }
+    }
+
+    /// Calls `write`, which lists `keys` keys, unless the handler must call [`defer_listing`]. Returns false
+    /// then, and leaves the reply unchanged.
+    #[inline(always)]
+    pub fn try_list(self, keys: usize, reply: &mut Reply, write: impl FnOnce(&mut Reply)) -> bool {
+        keys < self.elements && self.attempt(self.elements != usize::MAX, reply, write).is_some()
+    }
+
+    /// Returns `None`, and undoes `write`, if that was too much work. A few elements can be large. Trying
+    /// finds that out exactly, and costs nothing if they are not.
+    #[inline(always)]
+    fn attempt<T>(
+        self,
+        is_limited: bool,
+        reply: &mut Reply,
+        write: impl FnOnce(&mut Reply) -> T,
+    ) -> Option<T> {
+        let mark = reply.mark();
+        let (mut outer_limit, mut outer_steps) = (None, None);
+        if is_limited {
+            outer_limit = reply.lower_limit(LARGE_BYTES);
+            outer_steps = Some(self.budget.steps_left()).filter(|left| *left > self.steps());
+            if outer_steps.is_some() {
+                self.budget.reset_steps(self.steps());
+            }
+        }
+        let result = write(reply);
+        let is_too_large = (outer_limit.is_some() && reply.is_full())
+            || (outer_steps.is_some() && self.budget.status() == Err(Exceeded::Work));
+        if let Some(limit) = outer_limit {
+            reply.restore_limit(limit);
+        }
+        if !is_too_large {
+            return Some(result);
+        }
+        if let Some(steps) = outer_steps {
+            self.budget.reset_steps(steps);
+        }
+        reply.discard_since(mark);
+        None
+    }
+
+    #[inline(always)]
+    fn steps(self) -> usize {
+        self.elements * STEPS_PER_ELEMENT
+    }
+}
+
+/// The `is_large` of a read that processes a whole value before it writes anything.
+pub fn is_large_value(entry: &Entry, elements: usize) -> bool {
+    value::len(entry) >= elements || value::memory_bytes(entry) > LARGE_BYTES
 }
 
 /// The RESP type of a reply that is not written yet.
@@ -138,29 +174,19 @@ pub enum ReadSource {
     Keys(KeyQuery),
 }
 
-type WriteReply = dyn Fn(&[Option<&Entry>], &mut Reply, &Budget) -> Result<(), CmdError> + Send;
+type WriteReply = dyn Fn(ReadCtx<'_>) -> Result<(), CmdError> + Send;
 
-/// The values of a read, and the function that writes its reply.
+/// The keys of a read, and the function that writes its reply.
 pub struct ValueRead {
     /// `None` for a missing key.
-    values: Vec<Option<Arc<LentKey>>>,
+    keys: Vec<Option<Box<[u8]>>>,
     write: Box<WriteReply>,
 }
 
-/// Lends the values of `keys` to `write`. The handler must have looked up each key once.
-///
-/// # Errors
-/// Never fails. The return type is that of a handler.
 #[cold]
-pub fn defer<'k>(
-    ks: &mut Keyspace,
-    db: usize,
-    keys: impl IntoIterator<Item = HashedKey<'k>>,
-    kind: ReplyKind,
-    write: Box<WriteReply>,
-) -> CmdResult {
-    let values = keys.into_iter().map(|key| ks.lend(db, key)).collect();
-    Ok(Outcome::Defer(Box::new(LargeRead { kind, source: ReadSource::Values(ValueRead { values, write }) })))
+fn defer(values: &[Option<&Entry>], kind: ReplyKind, write: Box<WriteReply>) -> Outcome {
+    let keys = values.iter().map(|entry| entry.map(|entry| entry.key().into())).collect();
+    Outcome::Defer(Box::new(LargeRead { kind, source: ReadSource::Values(ValueRead { keys, write }) }))
 }
 
 /// Makes the server list the keys in time slices.
@@ -171,61 +197,11 @@ pub fn defer_listing(query: KeyQuery) -> CmdResult {
     Ok(Outcome::Defer(Box::new(LargeRead { kind: ReplyKind::Array, source: ReadSource::Keys(query) })))
 }
 
-/// Adapts a function of one value for [`defer`].
-pub fn of_one_value(
-    write: impl Fn(&Entry, &mut Reply, &Budget) -> Result<(), CmdError> + Send + 'static,
-) -> Box<WriteReply> {
-    Box::new(move |values, reply, budget| write(values[0].expect("the key exists"), reply, budget))
-}
-
-impl Ctx<'_> {
-    /// Returns the size from which this command defers its reply.
-    #[inline]
-    pub fn inline_limit(&self) -> InlineLimit {
-        InlineLimit::new(self.config, self.may_defer)
-    }
-
-    /// Like [`defer`], for the existing key in argument 1.
-    ///
-    /// # Errors
-    /// Never fails. The return type is that of a handler.
-    #[cold]
-    pub fn defer_value(
-        &mut self,
-        kind: ReplyKind,
-        write: impl Fn(&Entry, &mut Reply) + Send + 'static,
-    ) -> CmdResult {
-        let write = of_one_value(move |entry, reply, _| {
-            write(entry, reply);
-            Ok(())
-        });
-        defer(self.ks, self.db, [self.key(1)], kind, write)
-    }
-
-    /// Calls `write` now or defers it, depending on `elements`. The handler must have looked up each key.
-    ///
-    /// # Errors
-    /// Never fails. The return type is that of a handler.
-    pub fn reply_from_values(
-        &mut self,
-        keys: Range<usize>,
-        kind: ReplyKind,
-        elements: impl FnOnce(&[Option<&Entry>]) -> usize,
-        write: impl Fn(&[Option<&Entry>], &mut Reply) + Send + 'static,
-    ) -> CmdResult {
-        let limit = InlineLimit::new(self.config, self.may_defer && keys.len() <= MAX_LENT_KEYS);
-        let keys = keys.map(|at| HashedKey::new(self.args.get(at)));
-        let stored = Vec::from_iter(keys.clone().map(|key| self.ks.peek(self.db, key)));
-        let entries = Vec::from_iter(stored.iter().map(Option::as_deref));
-        if limit.try_write(elements(&entries), self.reply, |reply| write(&entries, reply)) {
-            return Ok(Outcome::Done);
-        }
-        drop(stored);
-        let write = move |entries: &[Option<&Entry>], reply: &mut Reply, _: &Budget| {
-            write(entries, reply);
-            Ok(())
-        };
-        defer(self.ks, self.db, keys, kind, Box::new(write))
+impl<'a> Ctx<'a> {
+    /// Returns the limit through which this command replies from a value that may be large.
+    #[inline(always)]
+    pub fn inline_limit(&self) -> InlineLimit<'a> {
+        InlineLimit::new(self.config, self.may_defer, self.args, self.budget)
     }
 }
 
@@ -244,24 +220,28 @@ impl LargeRead {
     /// Drops the read and uncounts its lookups, because the command will run again.
     pub fn withdraw(self, stats: &mut KeyspaceStats) {
         let ReadSource::Values(read) = self.source else { return };
-        let found = read.keys().count();
+        let found = read.keys.iter().flatten().count();
         stats.hits -= found as u64;
-        stats.misses -= (read.values.len() - found) as u64;
+        stats.misses -= (read.keys.len() - found) as u64;
     }
 }
 
-impl ValueRead {
-    /// Returns the names of the lent values.
-    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.values.iter().flatten().map(|lent| lent.entry().key())
-    }
+/// A [`ValueRead`] with all that another thread needs to run it.
+struct LentRead {
+    values: Vec<Option<LentKey>>,
+    args: OwnedArgs,
+    write: Box<WriteReply>,
+    clock: Clock,
+}
 
+impl LentRead {
     /// As in `Ctx::run`, linear work is measured only once the budget has run out.
     fn run(&self, limits: &ReadLimits, is_canceled: &Arc<AtomicBool>) -> ReadResult {
         let entries = Vec::from_iter(self.values.iter().map(|lent| lent.as_ref().map(|lent| lent.entry())));
         let attempt = |budget: &Budget| {
             let mut reply = limits.reply(Arc::clone(is_canceled));
-            let result = (self.write)(&entries, &mut reply, budget);
+            let args = self.args.as_args();
+            let result = (self.write)(ReadCtx { values: &entries, args, reply: &mut reply, budget });
             budget.status().map_err(CmdError::from).and(result).map_err(ReadFailure::Error)?;
             reply.into_chunks().ok_or(ReadFailure::TooLarge)
         };
@@ -271,9 +251,8 @@ impl ValueRead {
             return result;
         }
         let budget = limits.budget();
-        budget.allow_pass(
-            limits.request_bytes + entries.iter().copied().flatten().map(pass_bytes).sum::<usize>(),
-        );
+        budget
+            .allow_pass(self.args.bytes() + entries.iter().copied().flatten().map(pass_bytes).sum::<usize>());
         attempt(&budget)
     }
 }
@@ -290,8 +269,6 @@ pub struct ReadLimits {
     pub steps: usize,
     /// The used memory of the server.
     pub used_bytes: usize,
-    /// The size of the arguments.
-    pub request_bytes: usize,
     /// The unsent output of all clients that would use up the headroom. The replies that are built while the
     /// read is queued count toward it.
     pub total_output_bytes: usize,
@@ -331,64 +308,46 @@ pub fn advance_listing(ks: &mut Keyspace, must_pause: &mut dyn FnMut() -> bool) 
     Some(reply.and_then(|reply| reply.into_chunks().ok_or(ReadFailure::TooLarge)))
 }
 
-/// A [`ValueRead`] that the main thread shares with the thread that runs it. The main thread runs the job
-/// itself if it must change one of the values first.
+/// A read that the main thread shares with the thread that runs it.
 pub struct ReadJob {
-    /// Locked for as long as the job runs.
-    state: Mutex<JobState>,
+    /// `None` once the job has started or was canceled.
+    queued: Mutex<Option<LentRead>>,
     limits: ReadLimits,
     start_ns: OnceLock<u64>,
     duration_ns: OnceLock<u64>,
     is_canceled: Arc<AtomicBool>,
 }
 
-enum JobState {
-    Queued(ValueRead, Clock),
-    /// `None` if the job was canceled or its result was taken.
-    Finished(Option<ReadResult>),
-}
-
-impl PendingRead for ReadJob {
-    fn finish(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if let JobState::Queued(read, clock) = &*state {
-            let start_ns = *self.start_ns.get_or_init(|| clock.mono_ns());
-            let result = (!self.is_canceled()).then(|| read.run(&self.limits, &self.is_canceled));
-            self.duration_ns.get_or_init(|| clock.mono_ns().saturating_sub(start_ns));
-            *state = JobState::Finished(result);
-        }
-    }
-}
-
 impl ReadJob {
-    /// Creates a job that has not started.
-    pub fn new(read: ValueRead, limits: ReadLimits, clock: Clock) -> Arc<ReadJob> {
-        let values = read.values.clone();
-        let job = Arc::new(ReadJob {
-            state: Mutex::new(JobState::Queued(read, clock)),
+    /// Lends the values of `read`. Must be called in the execution unit of its command.
+    pub fn new(
+        read: ValueRead,
+        mut lend: impl FnMut(HashedKey<'_>) -> Option<LentKey>,
+        args: Args<'_>,
+        limits: ReadLimits,
+        clock: Clock,
+    ) -> Arc<ReadJob> {
+        let values = read.keys.iter().map(|key| lend(HashedKey::new(key.as_ref()?))).collect();
+        Arc::new(ReadJob {
+            queued: Mutex::new(Some(LentRead { values, args: args.to_owned(), write: read.write, clock })),
             limits,
             start_ns: OnceLock::new(),
             duration_ns: OnceLock::new(),
             is_canceled: Arc::default(),
-        });
-        for lent in values.iter().flatten() {
-            lent.add_read(Arc::<ReadJob>::downgrade(&job));
-        }
-        job
+        })
     }
 
-    fn is_canceled(&self) -> bool {
-        self.is_canceled.load(Ordering::Relaxed)
+    fn take_queued(&self) -> Option<LentRead> {
+        self.queued.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Writes the reply and returns the loans, unless that has been done. Returns `None` if the job is
-    /// canceled.
-    pub fn take_result(&self) -> Option<ReadResult> {
-        self.finish();
-        match &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner) {
-            JobState::Finished(result) => result.take().filter(|_| !self.is_canceled()),
-            JobState::Queued(..) => unreachable!("the job has finished"),
-        }
+    /// Writes the reply and returns the loans. Returns `None` if the job is canceled.
+    pub fn run(&self) -> Option<ReadResult> {
+        let read = self.take_queued()?;
+        let start_ns = *self.start_ns.get_or_init(|| read.clock.mono_ns());
+        let result = read.run(&self.limits, &self.is_canceled);
+        self.duration_ns.get_or_init(|| read.clock.mono_ns().saturating_sub(start_ns));
+        (!self.is_canceled.load(Ordering::Relaxed)).then_some(result)
     }
 
     /// Returns for how long the job has run, once it has finished.
@@ -405,8 +364,6 @@ impl ReadJob {
     /// A queued job returns its loans at once. A running job stops writing at the end of its chunk.
     pub fn cancel(&self) {
         self.is_canceled.store(true, Ordering::Relaxed);
-        if let Ok(mut state) = self.state.try_lock() {
-            *state = JobState::Finished(None);
-        }
+        drop(self.take_queued());
     }
 }

@@ -129,7 +129,7 @@ impl KeyspaceDefrag {
     /// Defragments an entry and its value. Defers the value if it has more than `max_fields` elements.
     fn defrag_entry(&mut self, entry: &mut Entry, max_fields: usize, defragger: &mut Defragger) {
         if entry.is_shared() {
-            // Moving the value would wait for the thread that reads it. The next pass tries again.
+            // Moving the value would copy it, because another thread reads it. The next pass tries again.
             return self.count_key(false);
         }
         let hits = defragger.hits;

@@ -13,9 +13,6 @@ use crate::value::{Entry, hash, next_field_expiry};
 /// import.
 pub(super) const INVISIBLE_RECHECK_MS: i64 = 1_000;
 
-/// Interval at which a hash is checked again while another thread is reading it.
-const SNAPSHOT_RECHECK_MS: i64 = 10;
-
 /// Maximum number of fields that one event loop iteration deletes per database. The limit keeps iterations
 /// short even for huge hashes.
 pub(super) const FIELD_EXPIRE_BUDGET: usize = 1000;
@@ -141,14 +138,6 @@ impl Keyspace {
         }
         let name = entry.key().to_vec();
         let key = HashedKey { bytes: &name, hash };
-        if self.is_lent(db, key) {
-            self.reserve_for_expiry(db, key);
-            return Some(now_ms + SNAPSHOT_RECHECK_MS);
-        }
-        self.expiry_reservations.remove(&(db, hash));
-        if self.is_held_by_snapshot(db, key) {
-            return Some(now_ms + SNAPSHOT_RECHECK_MS);
-        }
         let (removed, exists) = self.expire_some_fields(db, key, *field_budget);
         *field_budget -= removed;
         if !exists {

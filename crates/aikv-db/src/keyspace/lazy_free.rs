@@ -12,10 +12,10 @@ pub struct LazyFreeHandle(Arc<Background>);
 pub(super) struct WeakFreeHandle(Weak<Background>);
 
 impl WeakFreeHandle {
-    /// See [`LazyFreeHandle::drop_measured`].
-    pub(super) fn drop_measured(&self, value: Box<dyn Any + Send>, bytes: usize) {
+    /// Drops one object in the background.
+    pub(super) fn drop_later(&self, value: Box<dyn Any + Send>) {
         if let Some(background) = self.0.upgrade() {
-            background.drop_measured(value, bytes);
+            background.drop_later(value, 1);
         }
     }
 }

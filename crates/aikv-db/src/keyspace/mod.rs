@@ -35,9 +35,7 @@ pub use lazy_free::LazyFreeHandle;
 use listing::ListingState;
 use lru_lfu::{AccessClock, AccessPolicy};
 use reads::{Databases, ReadSet};
-use snapshot::{Barrier, Loans, Snapshots};
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use snapshot::{Barrier, Snapshots};
 
 /// A key with its precomputed hash.
 #[derive(Clone, Copy, Debug)]
@@ -165,11 +163,6 @@ pub struct Keyspace {
     free_thread: LazyFreeHandle,
     pool: evict::EvictionPool,
     snapshots: Snapshots,
-    loans: Arc<Loans>,
-    /// True if `loans` has records. Saves taking the lock.
-    has_loans: bool,
-    /// The end of each reservation in Unix milliseconds, by database and key hash.
-    expiry_reservations: BTreeMap<(usize, u64), i64>,
     listing: ListingState,
     cold: Box<cold::ColdState>,
     uses_cold_values: bool,
@@ -204,13 +197,10 @@ impl Keyspace {
             linked_writes: None,
             cold: cold::ColdState::new(free_thread.pool_host()),
             uses_cold_values: false,
-            loans: Loans::new(free_thread.pool_host().has_threads()),
-            has_loans: false,
-            expiry_reservations: BTreeMap::new(),
+            snapshots: Snapshots::new(free_thread.pool_host().has_threads()),
             listing: ListingState::default(),
             free_thread,
             pool: evict::EvictionPool::default(),
-            snapshots: Snapshots::default(),
             now_ms: 0,
         }
     }

@@ -14,11 +14,11 @@ pub enum Eviction {
 
 impl Keyspace {
     /// Returns the memory that does not count toward `maxmemory`: the [`ledger`], and what only a lazy free,
-    /// a snapshot, a large read or a cold value in transit still holds.
+    /// KEYS or a cold value in transit still holds.
     pub fn uncounted_bytes(&self) -> usize {
         // In this order, a lent value is not missed when it leaves the lazy-free thread.
-        let deleted = self.free_thread.pending_bytes() + self.orphan_bytes() + self.listing.detached_bytes();
-        ledger::total_bytes() + deleted + self.snapshot_bytes() + self.cold.buffer_bytes()
+        let deleted = self.free_thread.pending_bytes() + self.listing.detached_bytes();
+        deleted + ledger::total_bytes() + self.cold.buffer_bytes()
     }
 
     /// Returns the memory that counts toward `maxmemory`.

@@ -78,6 +78,8 @@ pub struct Counters {
     pub large_reads: u64,
     /// Large reads whose client disconnected before the reply was complete.
     pub large_reads_canceled: u64,
+    /// Times that writes were paused because a snapshot or a large read had used up the memory.
+    pub snapshot_write_pauses: u64,
     /// Event-loop iterations.
     pub loop_iterations: u64,
     /// Time spent in iterations, excluding the wait for events.

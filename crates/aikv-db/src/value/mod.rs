@@ -10,6 +10,7 @@ pub mod hash;
 pub mod hyperloglog;
 pub mod json;
 pub mod list;
+pub(crate) mod loan;
 pub mod module_type;
 mod murmur;
 mod packed;

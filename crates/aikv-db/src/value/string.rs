@@ -195,10 +195,11 @@ fn make_blob(entry: &mut Entry, capacity: usize) -> &mut Blob {
         entry.set_payload(ValueType::String as u8, NewPayload::Blob(blob));
     }
     entry.set_flag(MODIFIED_IN_PLACE, true);
-    match entry.payload_mut() {
-        PayloadMut::Blob(blob) => blob,
-        _ => unreachable!("the string was made a blob"),
+    let PayloadMut::Blob(blob) = entry.payload_mut() else { unreachable!("the string was made a blob") };
+    if blob.has_readers() {
+        super::loan::end_string_loan(blob, capacity);
     }
+    blob
 }
 
 #[cfg(test)]

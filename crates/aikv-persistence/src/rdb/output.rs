@@ -19,6 +19,10 @@ const COMPRESS_GAIN_MIN: usize = 4;
 /// A larger compression buffer is freed after its string. What a snapshot's thread keeps from one key to the
 /// next counts toward `maxmemory`.
 const COMPRESS_BUF_KEPT_MAX: usize = 256 << 10;
+/// A longer string is compressed in parts. The buffer is as large as its input, and a second copy of a huge
+/// string may not fit in memory.
+const COMPRESS_WHOLE_MAX: usize = 8 << 20;
+const COMPRESS_PART_BYTES: usize = 128 << 10;
 /// Maximum length of a string that can use an integer encoding.
 const INTEGER_DIGITS_MAX: usize = 11;
 
@@ -192,10 +196,14 @@ impl<W: Write> RdbOutput<W> {
 
     /// Writes a string that is already LZF-compressed. `len` is its uncompressed length.
     pub(crate) fn lzf(&mut self, data: &[u8], len: usize) {
-        self.byte(length::SPECIAL << 6 | special::LZF);
-        self.length(data.len() as u64);
-        self.length(len as u64);
+        self.lzf_header(data.len(), len);
         self.bytes(data);
+    }
+
+    fn lzf_header(&mut self, compressed_len: usize, len: usize) {
+        self.byte(length::SPECIAL << 6 | special::LZF);
+        self.length(compressed_len as u64);
+        self.length(len as u64);
     }
 
     fn small_integer(&mut self, n: i32) {
@@ -218,6 +226,9 @@ impl<W: Write> RdbOutput<W> {
         compress: impl FnOnce(&mut Compressor, usize, &mut Vec<u8>) -> bool,
     ) -> bool {
         let Some(compressor) = &mut self.compressor else { return false };
+        if bytes.len() > COMPRESS_WHOLE_MAX {
+            return self.try_write_compressed_parts(bytes);
+        }
         let mut compress_buf = std::mem::take(&mut self.compress_buf);
         let fits = compress(compressor, len - COMPRESS_GAIN_MIN, &mut compress_buf);
         if fits {
@@ -225,6 +236,26 @@ impl<W: Write> RdbOutput<W> {
         }
         if compress_buf.capacity() <= COMPRESS_BUF_KEPT_MAX {
             self.compress_buf = compress_buf;
+        }
+        fits
+    }
+
+    /// The concatenation of LZF streams is an LZF stream. Its length comes first, which takes a second pass.
+    #[cold]
+    fn try_write_compressed_parts(&mut self, bytes: &[u8]) -> bool {
+        let for_each_part = |visit: &mut dyn FnMut(&[u8])| {
+            let (mut compressor, mut compressed) = (Compressor::default(), Vec::new());
+            for part in bytes.chunks(COMPRESS_PART_BYTES) {
+                assert!(compressor.compress(part, usize::MAX, &mut compressed), "there is no limit");
+                visit(&compressed);
+            }
+        };
+        let mut compressed_len = 0;
+        for_each_part(&mut |part| compressed_len += part.len());
+        let fits = compressed_len <= bytes.len() - COMPRESS_GAIN_MIN;
+        if fits {
+            self.lzf_header(compressed_len, bytes.len());
+            for_each_part(&mut |part| self.bytes(part));
         }
         fits
     }
@@ -242,5 +273,18 @@ mod tests {
         output.string(&value);
         assert!(output.position() < 1 << 20, "the string is compressed");
         assert!(aikv_sys::alloc::used_memory() < before + (1 << 20));
+    }
+
+    #[test]
+    fn string_that_is_compressed_in_parts_is_one_lzf_stream() {
+        let value = Vec::from_iter((0..COMPRESS_WHOLE_MAX + 1).map(|i| (i / 5000) as u8));
+        let mut output = RdbOutput::new(Vec::new(), Compression::Lzf);
+        output.string(&value);
+        // The header has one byte for the encoding, and five for each length.
+        let (written, _) = output.finish().unwrap();
+        assert_eq!(written[2..6], (written.len() as u32 - 11).to_be_bytes());
+        let mut read = Vec::new();
+        aikv_sys::util::lzf::decompress_into(&written[11..], value.len(), &mut read).unwrap();
+        assert!(read == value);
     }
 }

@@ -31,6 +31,7 @@ thread_local! {
     static MEASURED_BYTES: Cell<usize> = const { Cell::new(0) };
     static STEP_BYTES: Cell<usize> = const { Cell::new(0) };
     static EXPIRED_AT: Cell<Option<MonoMs>> = const { Cell::new(None) };
+    static SIMULATED_CEILING_BYTES: Cell<usize> = const { Cell::new(usize::MAX) };
 }
 
 /// Returns the headroom in bytes.
@@ -51,6 +52,12 @@ pub fn expire(now: MonoMs) {
     }
 }
 
+/// Acts as if the process could allocate at most `bytes` more than it has now. Used by tests.
+pub fn simulate(bytes: usize) {
+    SIMULATED_CEILING_BYTES.set(used_memory().saturating_add(bytes));
+    STEP_BYTES.set(0);
+}
+
 #[cold]
 fn measure(used: usize) {
     refresh_stats();
@@ -64,7 +71,7 @@ fn measure(used: usize) {
     if dirty > MIN_STEP_BYTES.max(headroom / 4) && purge() {
         headroom = free();
     }
-    CEILING_BYTES.set(used.saturating_add(headroom));
+    CEILING_BYTES.set(used.saturating_add(headroom).min(SIMULATED_CEILING_BYTES.get()));
     MEASURED_BYTES.set(used);
     STEP_BYTES.set((headroom / 4).clamp(MIN_STEP_BYTES, MAX_STEP_BYTES));
 }

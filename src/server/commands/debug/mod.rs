@@ -164,8 +164,8 @@ const SUBCOMMANDS: &[Subcommand] = &[
         "SNAPSHOT",
         1..=2,
         persistence::snapshot,
-        "PAUSE | STEP | RESUME | SKIP-BARRIER <name>",
-        "Control the scan and the write barriers of threaded snapshots.",
+        "PAUSE | STEP | RESUME | SKIP-BARRIER <name> | HEADROOM <bytes>",
+        "Control the scan, the write barriers and the memory limit of threaded snapshots.",
     )
     .for_node(),
     sub(

@@ -9,6 +9,7 @@ use aikv_db::command::{Outcome, Propagate};
 use aikv_db::keyspace::snapshot::Barrier;
 use aikv_persistence::manager::Persistence;
 use aikv_persistence::manager::rdb::load::DuplicateKeyPolicy;
+use aikv_sys::alloc::headroom;
 use aikv_sys::file::{DiskFault, FileOperation};
 use aikv_sys::log;
 
@@ -102,15 +103,19 @@ const BARRIERS: &[(&str, Option<Barrier>)] = &[
     ("flush", Some(Barrier::Flush)),
 ];
 
-/// `DEBUG SNAPSHOT <PAUSE | STEP | RESUME | SKIP-BARRIER name>`: lets tests advance the scan of a snapshot
-/// one bucket at a time. A barrier captures an unsaved entry for the snapshot before the entry is changed.
-/// `SKIP-BARRIER` disables one kind of barrier, which deliberately makes later snapshots incorrect.
+/// `DEBUG SNAPSHOT <PAUSE | STEP | RESUME | SKIP-BARRIER name | HEADROOM bytes>`: lets tests advance the scan
+/// of a snapshot one bucket at a time. A barrier captures an unsaved entry for the snapshot before the entry is
+/// changed. `SKIP-BARRIER` disables one kind of barrier, which deliberately makes later snapshots incorrect.
+/// After `HEADROOM`, the server acts as if it could allocate only that much more.
 pub(crate) fn snapshot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (action, server) = (ctx.args.get(2), &mut *ctx.server);
     match ctx.args.try_get(3) {
         None if is_keyword(action, "pause") => server.config.debug.pause_snapshot_scan = true,
         None if is_keyword(action, "resume") => server.config.debug.pause_snapshot_scan = false,
         None if is_keyword(action, "step") => server.keyspace.scan_for_snapshot(1),
+        Some(bytes) if is_keyword(action, "headroom") => {
+            headroom::simulate(args::int(bytes)?.max(0) as usize)
+        }
         Some(wanted) if is_keyword(action, "skip-barrier") => {
             let found = BARRIERS.iter().find(|(name, _)| is_keyword(wanted, name));
             server.persistence.skipped_barrier = found.ok_or(error::SYNTAX)?.1;

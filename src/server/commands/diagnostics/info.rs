@@ -372,9 +372,9 @@ fn persistence(s: &Server, f: &mut Fields) {
 fn snapshot(s: &Server, f: &mut Fields) {
     use std::sync::atomic::Ordering::Relaxed;
     let stats = s.keyspace.snapshot_stats();
-    f.add("snapshot_buffer_bytes", s.keyspace.snapshot_bytes());
+    f.add("snapshot_buffer_bytes", aikv_sys::alloc::ledger::RetainedMemory::total_bytes());
     f.add("snapshot_buffer_peak_bytes", stats.peak_bytes.load(Relaxed));
-    f.add("snapshot_postponed_commands", stats.postponed.load(Relaxed));
+    f.add("snapshot_write_pauses", s.stats.counters.snapshot_write_pauses);
     f.add("snapshot_blocking_waits", stats.waits.load(Relaxed));
     f.add("snapshot_blocking_wait_usec", stats.wait_us.load(Relaxed));
     f.add("snapshot_copied_values", stats.copies.load(Relaxed));

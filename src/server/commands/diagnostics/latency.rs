@@ -199,6 +199,7 @@ const ADVICE: &[(&str, &str)] = &[
     ("expire-cycle", "Many keys expired at once. Add jitter to their TTLs."),
     ("aof-write", "Writing the AOF was slow. The disk is busy, possibly with other processes."),
     ("aof-fsync-always", "fsync was slow. Use a faster disk or 'appendfsync everysec'."),
+    ("snapshot-copy", "A write copied a large string or JSON document. Consider snapshot-method fork."),
     ("snapshot-scan", "The scan for a snapshot was slow. The host may be overloaded or swapping."),
     ("fork", "fork was slow. Add free memory to the host and disable transparent huge pages."),
 ];

@@ -7,9 +7,7 @@
 use super::input::LinkStep;
 use crate::server::Server;
 use crate::server::exec::state::ResolvedCommand;
-use crate::server::persistence::snapshot::must_postpone_replication;
 use crate::server::replication::replica::encode_replconf_ack;
-use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::PropagationErrorBehavior;
 use aikv_db::command::Outcome;
@@ -30,13 +28,6 @@ impl Server {
     /// Applies one batch of the primary's commands, forwards their bytes and replies to a pending `REPLCONF
     /// GETACK`.
     pub(super) fn apply_repl_stream(&mut self, client: &mut Client) -> LinkStep {
-        if self.keyspace.has_snapshot() {
-            client.query_buf.parse(NO_LIMITS);
-            if must_postpone_replication(self, client) {
-                self.postpone(client, WaitCause::Snapshot);
-                return LinkStep::Stop;
-            }
-        }
         let mut input = std::mem::take(&mut client.query_buf);
         let complete_len = self.apply_replicated_batch(client, &mut input);
         let taken = input.taken_bytes();
@@ -130,6 +121,7 @@ impl Server {
             }
             return db_exists;
         }
+        self.wait_for_readers(command);
         let (call_start, errors) = (self.begin_command(client), self.stats.counters.error_replies);
         let refused_blocks = self.budget.refused_blocks();
         // Replicated commands never block, so only the lazy-free outcome needs handling.

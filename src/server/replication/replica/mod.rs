@@ -270,7 +270,7 @@ impl Server {
             }
         }
         // Suspend the timeout while this server is not reading from the connection.
-        let is_reading = !link.stalled_on_disk && !is_paused && !self.keyspace.has_snapshot_waiters();
+        let is_reading = !link.stalled_on_disk && !is_paused;
         let timed_out = is_reading && now.ms_since(link.last_io_at) > timeout_ms;
         let message = match link.state() {
             LinkState::Down(at) if now >= *at => return self.connect_to_primary(),

@@ -3,7 +3,9 @@
 
 use crate::value::cold::ColdCopy;
 use crate::value::{self, Entry, Object};
-use aikv_collections::entry::{MAX_INLINE, NewPayload, Payload};
+use aikv_collections::entry::{LentEntry, MAX_INLINE, NewPayload, Payload, PinnedEntry};
+use aikv_sys::alloc::ledger::RetainedMemory;
+use aikv_sys::alloc::thread_net_allocated;
 use std::io;
 
 /// An object is copied if its free effort (roughly its number of allocations) is within this limit and its
@@ -12,75 +14,8 @@ use std::io;
 /// after the snapshot ends.
 const TINY_EFFORT: usize = 64;
 const TINY_BYTES: usize = 16 << 10;
-/// A value counts as large if its free effort exceeds this or its size exceeds `LARGE_BYTES`. Copying such a
-/// value would delay other clients noticeably.
-const LARGE_EFFORT: usize = 1000;
-const LARGE_BYTES: usize = 1 << 20;
 /// Assumed size of one key and its value. A batch uses it to estimate how many records to reserve.
 const BYTES_PER_RECORD: usize = 64;
-
-/// How a value is captured.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum SizeClass {
-    /// Copied, or shared if it is a blob.
-    Small,
-    /// An object that is shared with the writer. If a command modifies the object before the writer has saved
-    /// it, the command makes a copy.
-    Medium,
-    /// A value that is shared with the writer and saved ahead of the other batches. A command that would
-    /// modify the value waits until the writer has saved it.
-    Large,
-}
-
-impl SizeClass {
-    #[inline]
-    pub(super) fn of(entry: &Entry) -> SizeClass {
-        if entry.is_cold() || Batch::can_copy(entry) { SizeClass::Small } else { Weight::of(entry).class }
-    }
-}
-
-/// The size of an entry, as far as a snapshot is concerned.
-#[derive(Clone, Copy)]
-pub(super) struct Weight {
-    pub(crate) class: SizeClass,
-    /// Estimated memory usage.
-    pub(crate) bytes: usize,
-}
-
-impl Weight {
-    pub(super) fn of(entry: &Entry) -> Weight {
-        let has_few_parts = !value::free_effort_exceeds(entry, TINY_EFFORT);
-        let bytes =
-            if has_few_parts { value::memory_bytes_sampled(entry, 0) } else { value::memory_bytes(entry) };
-        let class = match entry.payload() {
-            Payload::Blob(blob) if blob.len() > LARGE_BYTES => SizeClass::Large,
-            Payload::Inline(_) | Payload::Int(_) | Payload::Blob(_) => SizeClass::Small,
-            Payload::Object(_) if has_few_parts && bytes <= TINY_BYTES => SizeClass::Small,
-            Payload::Object(_) if bytes > LARGE_BYTES => SizeClass::Large,
-            Payload::Object(_) if value::free_effort_exceeds(entry, LARGE_EFFORT) => SizeClass::Large,
-            Payload::Object(_) => SizeClass::Medium,
-        };
-        Weight { class, bytes }
-    }
-}
-
-/// The address of a blob or object. Entries that share a value have the same address.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct ValueAddress(usize);
-
-impl ValueAddress {
-    pub(super) fn of_object(object: &Object) -> ValueAddress {
-        ValueAddress(std::ptr::from_ref(object).addr())
-    }
-
-    pub(super) fn of(entry: &Entry) -> Option<ValueAddress> {
-        match entry.payload() {
-            Payload::Blob(blob) => Some(ValueAddress(blob.as_slice().as_ptr().addr())),
-            Payload::Object(object) => Some(ValueAddress::of_object(object)),
-            Payload::Inline(_) | Payload::Int(_) => None,
-        }
-    }
-}
 
 /// An entry whose key and value are in [`Batch::text`].
 struct Record {
@@ -104,16 +39,19 @@ pub(super) struct Batch {
     /// The keys and inline values of `records`. With a single buffer, the event loop does not have to
     /// allocate for each key.
     text: Vec<u8>,
-    entries: Vec<Entry>,
+    entries: Vec<LentEntry<Object>>,
     cold: Vec<ColdCopy>,
-    /// Estimated memory that this batch keeps alive.
+    /// Estimated size of the contents, including borrowed values.
     bytes: usize,
+    /// The memory that the batch has allocated. A borrowed value enters the ledger by itself.
+    memory: RetainedMemory,
 }
 
 impl Batch {
     /// Creates an empty batch without allocating.
     pub(super) fn new(db: usize) -> Batch {
-        Batch { db, records: Vec::new(), text: Vec::new(), entries: Vec::new(), cold: Vec::new(), bytes: 0 }
+        let (records, text, entries, cold) = Default::default();
+        Batch { db, records, text, entries, cold, bytes: 0, memory: RetainedMemory::default() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -134,8 +72,10 @@ impl Batch {
     #[inline]
     pub(super) fn reserve(&mut self, text_bytes: usize) {
         if self.records.capacity() == 0 {
-            self.text.reserve_exact(text_bytes);
-            self.records.reserve_exact(text_bytes / BYTES_PER_RECORD);
+            self.count_allocations(|batch| {
+                batch.text.reserve_exact(text_bytes);
+                batch.records.reserve_exact(text_bytes / BYTES_PER_RECORD);
+            });
             self.bytes += text_bytes + self.records.capacity() * size_of::<Record>();
         }
     }
@@ -164,25 +104,40 @@ impl Batch {
         self.records.push(Record { expiry, value, clock, key_len: key.len() as u16, kind });
     }
 
-    /// Adds an entry that keeps `bytes` of memory alive.
-    pub(super) fn push(&mut self, entry: Entry, bytes: usize) {
-        self.entries.push(entry);
-        self.bytes += bytes;
+    /// Adds an entry that [`Batch::copy`] does not accept.
+    pub(super) fn push(&mut self, mut entry: PinnedEntry<'_, Object>) {
+        self.count_allocations(|batch| {
+            if let Some(copy) = ColdCopy::of(batch.db, &entry) {
+                batch.bytes += copy.memory_bytes();
+                return batch.cold.push(copy);
+            }
+            let has_few_parts = !value::free_effort_exceeds(&entry, TINY_EFFORT);
+            let bytes = if has_few_parts {
+                value::memory_bytes_sampled(&entry, 0)
+            } else {
+                value::memory_bytes(&entry)
+            };
+            batch.bytes += bytes;
+            if entry.object().is_some() && has_few_parts && bytes <= TINY_BYTES {
+                let mut copy = value::duplicate(&entry, entry.key());
+                copy.set_clock(entry.clock());
+                batch.entries.push(LentEntry::from_copy(copy));
+            } else {
+                batch.entries.push(entry.lend());
+            }
+        });
     }
 
-    pub(super) fn push_cold(&mut self, copy: ColdCopy) {
-        self.bytes += copy.memory_bytes();
-        self.cold.push(copy);
+    fn count_allocations(&mut self, work: impl FnOnce(&mut Batch)) {
+        let before = thread_net_allocated();
+        work(self);
+        self.memory
+            .set(self.memory.bytes().saturating_add_signed((thread_net_allocated() - before) as isize));
     }
 
     /// Removes the cold entries, which [`Batch::for_each`] does not visit.
     pub(super) fn take_cold(&mut self) -> impl Iterator<Item = ColdCopy> {
         self.cold.drain(..)
-    }
-
-    /// Returns the address of the first blob or object.
-    pub(super) fn value_address(&self) -> Option<ValueAddress> {
-        self.entries.first().and_then(ValueAddress::of)
     }
 
     pub(super) fn for_each(&self, mut visit: impl FnMut(&Entry) -> io::Result<()>) -> io::Result<()> {
@@ -198,6 +153,6 @@ impl Batch {
             entry.set_clock(record.clock);
             visit(&entry)?;
         }
-        self.entries.iter().try_for_each(visit)
+        self.entries.iter().try_for_each(|entry| visit(entry))
     }
 }

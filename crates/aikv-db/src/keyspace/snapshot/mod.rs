@@ -8,27 +8,29 @@
 //!
 //! - `scan`: the epoch, cursor and barrier of one database.
 //! - `batch`: captured entries.
-//! - `queue`: the queue to the writer, its limits, and [`SnapshotReader`].
+//! - `queue`: the queue to the writer, and [`SnapshotReader`].
 //! - `loans`: snapshots of single values.
+//! - `readers`: the limit on the memory that both kinds of snapshot keep alive.
 
 mod batch;
 mod loans;
 mod queue;
+mod readers;
 mod scan;
 
+pub(crate) use loans::LARGE_BYTES;
 pub use loans::LentKey;
-pub(super) use loans::Loans;
-pub(crate) use loans::{LARGE_BYTES, PendingRead};
-pub use queue::SnapshotReader;
-pub use queue::{SnapshotQueue, SnapshotStats};
+pub use queue::{SnapshotQueue, SnapshotReader};
+pub use readers::SnapshotStats;
 pub(super) use scan::DbScan;
 
 use super::dataset::Dataset;
-use super::{Db, HashedKey, Keyspace};
+use super::{Db, Keyspace};
 use crate::value;
+use aikv_sys::alloc::ledger::RetainedMemory;
 use aikv_sys::util::rng::Rng;
-use batch::{SizeClass, ValueAddress};
 use queue::StallTimer;
+use readers::Readers;
 use scan::Capture;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -66,7 +68,7 @@ pub enum Barrier {
 pub enum SnapshotWriter {
     /// On another thread, while the scan runs.
     Thread,
-    /// On this thread, after the scan. The queue has no limit. Used by simulations.
+    /// On this thread, after the scan. The scan never pauses. Used by simulations.
     AfterScan,
 }
 
@@ -81,33 +83,24 @@ pub struct SnapshotOptions {
     pub skipped_barrier: Option<Barrier>,
 }
 
-/// The way in which a command changes a key.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum KeyChange {
-    /// Modifies the existing value.
-    InPlace,
-    /// Deletes, replaces or moves the value, or changes the TTL.
-    Other,
-}
-
 /// The snapshot state of a keyspace.
-#[derive(Default)]
 pub(super) struct Snapshots {
     current: Option<Snapshot>,
     /// The database number at which the search for an unfinished scan starts. `None` once all scans are
     /// finished.
     next_db: Option<usize>,
-    /// Set while commands are postponed.
-    waiters: Option<Waiters>,
-    stats: Arc<SnapshotStats>,
+    readers: Arc<Readers>,
+    has_readers: bool,
 }
 
 struct Snapshot {
     queue: Arc<SnapshotQueue>,
+    /// Set while writes are paused.
+    stall_timer: Option<StallTimer>,
     /// Flushed databases and dropped slots that still have unsaved entries.
     detached: Vec<DetachedDb>,
     /// The sum of the sizes of `detached`.
-    detached_bytes: usize,
+    detached_memory: RetainedMemory,
 }
 
 /// A database that has left the keyspace, and is still being scanned.
@@ -124,14 +117,8 @@ impl DetachedDb {
             sampled += 1;
             sum += value::memory_bytes(entry);
         });
-        DetachedDb { bytes: sum / sampled.max(1) * db.len(), db }
+        DetachedDb { bytes: sum / sampled.max(1) * db.len() + db.overhead_bytes(), db }
     }
-}
-
-struct Waiters {
-    /// The number of batches that had been written when the first command was postponed.
-    completed: u64,
-    timer: Option<StallTimer>,
 }
 
 impl Drop for Snapshot {
@@ -144,6 +131,11 @@ impl Drop for Snapshot {
 }
 
 impl Snapshots {
+    /// `has_threads` is false in simulations.
+    pub(super) fn new(has_threads: bool) -> Snapshots {
+        Snapshots { current: None, next_db: None, readers: Readers::new(has_threads), has_readers: false }
+    }
+
     pub(super) fn set_now(&self, now_ms: i64) {
         if let Some(snapshot) = &self.current {
             snapshot.queue.set_now(now_ms);
@@ -156,7 +148,9 @@ impl Keyspace {
     /// [`Keyspace::scan_for_snapshot`] until the scan is complete.
     pub fn start_snapshot(&mut self, options: SnapshotOptions) -> SnapshotReader {
         self.end_snapshot();
-        let queue = Arc::new(SnapshotQueue::new(options, Arc::clone(&self.snapshots.stats), self.now_ms));
+        let queue = Arc::new(SnapshotQueue::new(options, self.add_reader(), self.now_ms));
+        *self.snapshots.readers.queue() = Arc::downgrade(&queue);
+        self.snapshot_stats().peak_bytes.store(0, Relaxed);
         let used_dbs = self.dbs.iter().filter(|db| !db.is_empty()).count();
         let batch_bytes = (OPEN_BATCHES_BYTES / used_dbs.max(1)).clamp(MIN_BATCH_BYTES, MAX_BATCH_BYTES);
         for (number, db) in self.dbs.iter_mut().enumerate().filter(|(_, db)| !db.is_empty()) {
@@ -169,8 +163,12 @@ impl Keyspace {
             db.snapshot.start(Capture::new(&queue, number, batch_bytes));
         }
         self.snapshots.next_db = Some(0);
-        self.snapshots.current =
-            Some(Snapshot { queue: Arc::clone(&queue), detached: Vec::new(), detached_bytes: 0 });
+        self.snapshots.current = Some(Snapshot {
+            queue: Arc::clone(&queue),
+            stall_timer: None,
+            detached: Vec::new(),
+            detached_memory: RetainedMemory::default(),
+        });
         SnapshotReader { queue, sizes: self.sizes(), access: self.access }
     }
 
@@ -178,12 +176,6 @@ impl Keyspace {
     #[inline]
     pub fn has_snapshot(&self) -> bool {
         self.snapshots.current.is_some()
-    }
-
-    /// Returns true while a snapshot exists or the scan of a canceled one is unfinished.
-    #[inline]
-    pub fn has_snapshot_work(&self) -> bool {
-        self.has_snapshot() || self.is_scanning()
     }
 
     /// Returns true while a snapshot has databases left to scan.
@@ -206,7 +198,7 @@ impl Keyspace {
         {
             detached.db.scan_for_snapshot(count);
             if let Some(done) = snapshot.detached.pop_if(|detached| !detached.db.snapshot.is_pending()) {
-                snapshot.detached_bytes -= done.bytes;
+                snapshot.detached_memory.set(snapshot.detached_memory.bytes() - done.bytes);
                 self.free_thread.drop_measured(Box::new(done.db), done.bytes);
             }
             return;
@@ -222,68 +214,37 @@ impl Keyspace {
         }
     }
 
-    /// Cleans up after a snapshot that has ended, and aborts one that is stalled. Returns true if the
-    /// postponed commands should be retried.
-    pub fn poll_snapshot(&mut self, now_ns: u64) -> bool {
-        let Some(Snapshot { queue, .. }) = &self.snapshots.current else { return false };
-        if let Some(waiters) = &mut self.snapshots.waiters {
-            let timer = waiters.timer.get_or_insert_with(|| StallTimer::start(queue, now_ns));
-            if timer.idle_ms(queue, now_ns) >= queue.stall_timeout_ms() && !queue.is_closed() {
-                queue.abort_stalled();
-            }
+    /// Cleans up after the readers that have ended. Aborts a stalled snapshot if writes are paused for lack
+    /// of memory. Must be called in each iteration while [`Keyspace::has_readers`] is true.
+    pub fn poll_readers(&mut self, is_paused: bool, now_ns: u64) {
+        self.snapshot_stats().peak_bytes.fetch_max(RetainedMemory::total_bytes(), Relaxed);
+        match &mut self.snapshots.current {
+            Some(snapshot) if is_paused => snapshot.queue.abort_if_stalled(&mut snapshot.stall_timer, now_ns),
+            Some(snapshot) => snapshot.stall_timer = None,
+            None => {}
         }
-        let (is_closed, completed) = (queue.is_closed(), queue.completed());
-        if is_closed {
+        self.end_closed_snapshot();
+        let has_loans = Arc::strong_count(&self.snapshots.readers) > 1;
+        self.snapshots.has_readers = has_loans || self.is_scanning();
+    }
+
+    fn end_closed_snapshot(&mut self) {
+        if self.snapshots.current.as_ref().is_some_and(|snapshot| snapshot.queue.is_closed()) {
             self.end_snapshot();
         }
-        self.snapshots.waiters.take_if(|waiters| is_closed || waiters.completed != completed).is_some()
     }
 
     /// Stops capturing. An unfinished scan continues, but only to update the epochs of the entries. Later
     /// snapshots can then reuse the old epoch numbers.
     fn end_snapshot(&mut self) {
-        let bytes = self.snapshot_bytes();
         let Some(snapshot) = self.snapshots.current.take() else { return };
         snapshot.queue.close();
         for db in self.dbs.iter_mut() {
             db.snapshot.stop_capturing();
         }
-        if let Some(waiters) = &mut self.snapshots.waiters {
-            // Set a batch count that no later snapshot can reach. The next poll then sees a different count
-            // and retries the commands.
-            *waiters = Waiters { completed: u64::MAX, timer: None };
+        if snapshot.queue.queued_bytes() > 0 || !snapshot.detached.is_empty() {
+            self.free_thread.drop_later(Box::new(snapshot), 1);
         }
-        if bytes > 0 {
-            self.free_thread.drop_measured(Box::new(snapshot), bytes);
-        }
-    }
-
-    /// Returns true while commands are postponed.
-    pub fn has_snapshot_waiters(&self) -> bool {
-        self.snapshots.waiters.is_some()
-    }
-
-    /// Returns true if a change of this key would make the event loop wait for the writer or copy a large
-    /// value. The caller should then postpone the command until [`Keyspace::poll_snapshot`] returns true.
-    /// This only improves latency: running the command anyway is correct.
-    pub fn postpone_for_snapshot(&mut self, db: usize, key: HashedKey<'_>, change: KeyChange) -> bool {
-        let Some(Snapshot { queue, .. }) = &self.snapshots.current else { return false };
-        // Read the number of written batches before the check. If the writer finishes a batch during the
-        // check, the next poll then sees a different number and retries the command.
-        let completed = queue.completed();
-        let must_wait = must_wait(&mut self.dbs[db], queue, key, change);
-        if must_wait {
-            self.snapshots.stats.postponed.fetch_add(1, Relaxed);
-            self.snapshots.waiters.get_or_insert(Waiters { completed, timer: None });
-        }
-        must_wait
-    }
-
-    /// Returns true if modifying the value would have to wait for the snapshot's writer.
-    pub(super) fn is_held_by_snapshot(&mut self, db: usize, key: HashedKey<'_>) -> bool {
-        let snapshot = self.snapshots.current.as_ref();
-        snapshot
-            .is_some_and(|snapshot| must_wait(&mut self.dbs[db], &snapshot.queue, key, KeyChange::InPlace))
     }
 
     /// Releases a database that was removed from the keyspace. If the snapshot or a listing still
@@ -301,40 +262,8 @@ impl Keyspace {
         // The database can have only one owner.
         self.listing.finish_in(&mut db);
         let detached = DetachedDb::new(db, self.rng.clone());
-        snapshot.detached_bytes += detached.bytes;
+        snapshot.detached_memory.set(snapshot.detached_memory.bytes() + detached.bytes);
         snapshot.detached.push(detached);
         None
     }
-
-    /// Returns the estimated memory that the current snapshot holds. This memory does not count toward
-    /// `maxmemory`. Eviction could not reduce it, because the snapshot must capture each unsaved key that is
-    /// evicted.
-    pub fn snapshot_bytes(&self) -> usize {
-        let snapshot = self.snapshots.current.as_ref();
-        snapshot.map_or(0, |snapshot| snapshot.queue.held_bytes() + snapshot.detached_bytes)
-    }
-
-    /// Returns the counters of all snapshots so far.
-    pub fn snapshot_stats(&self) -> &SnapshotStats {
-        &self.snapshots.stats
-    }
-}
-
-/// Returns true if the change should wait for the writer. If the change would modify a large value in place,
-/// this also captures the value, so that the writer saves it ahead of the ordinary batches.
-fn must_wait(db: &mut Db, queue: &SnapshotQueue, key: HashedKey<'_>, change: KeyChange) -> bool {
-    let Some(entry) = db.get(key).filter(|_| queue.is_draining()) else { return false };
-    // Classifying a large JSON document takes far longer than a write to it.
-    if !db.snapshot.needs(&entry) && !entry.is_shared() {
-        return false;
-    }
-    let class = SizeClass::of(&entry);
-    if db.snapshot.needs(&entry) && queue.should_postpone(class.into()) {
-        return true;
-    }
-    if class != SizeClass::Large || change == KeyChange::Other {
-        return false;
-    }
-    db.before_change(key, Barrier::Write);
-    db.get(key).and_then(|entry| ValueAddress::of(&entry)).is_some_and(|address| queue.holds(address))
 }

@@ -2,17 +2,11 @@
 //! Because this state moves with the database, SWAPDB and FLUSHDB do not disturb a snapshot.
 
 use super::Barrier;
-use super::batch::{Batch, SizeClass, Weight};
-use super::queue::{Lane, SnapshotQueue};
-use crate::value::cold::ColdCopy;
-use crate::value::{self, Entry, Object};
-use aikv_collections::entry::{Borrower, Epoch, Payload, PinnedEntry};
+use super::batch::Batch;
+use super::queue::SnapshotQueue;
+use crate::value::{Entry, Object};
+use aikv_collections::entry::{Epoch, PinnedEntry};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-
-/// A command that modifies a large object waits until the snapshot has written the object. If the writer
-/// makes no progress for this long, the command copies the object instead.
-const LOAN_TIMEOUT_MS: u64 = 1000;
 
 /// The snapshot state of one database. An entry is *unsaved* if its epoch differs from that of the database.
 #[derive(Default)]
@@ -43,11 +37,6 @@ impl DbScan {
     #[inline(always)]
     pub(in crate::keyspace) fn is_capturing(&self) -> bool {
         self.capture.is_some()
-    }
-
-    /// Returns true if the snapshot still needs this entry.
-    pub(in crate::keyspace) fn needs(&self, entry: &Entry) -> bool {
-        self.is_capturing() && entry.epoch() != self.epoch
     }
 
     /// Returns true if the next epoch is one that no entry has.
@@ -93,11 +82,7 @@ impl DbScan {
     #[cold]
     #[inline(never)]
     pub(in crate::keyspace) fn before_change(&mut self, entry: &mut Entry, barrier: Barrier) {
-        if let Some(capture) = &self.capture
-            && self.needs(entry)
-            && self.has_barrier(barrier)
-        {
-            capture.queue.wait_for_space(SizeClass::of(entry).into());
+        if self.has_barrier(barrier) {
             self.save(PinnedEntry::new(entry));
         }
     }
@@ -129,52 +114,23 @@ impl Capture {
 
     #[inline]
     fn add(&mut self, entry: PinnedEntry<'_, Object>) {
-        if let Some(copy) = ColdCopy::of(self.batch.db, &entry) {
-            self.queue.add_held_bytes(copy.memory_bytes());
-            self.batch.push_cold(copy);
-            return self.submit_if_full();
-        }
-        if !Batch::can_copy(&entry) {
-            return self.share(entry);
+        if entry.is_cold() || !Batch::can_copy(&entry) {
+            self.batch.push(entry);
+            if self.batch.bytes() >= 2 * self.batch_bytes {
+                self.submit();
+            }
+            return;
         }
         if self.batch.is_too_full_for(&entry) {
             self.submit();
         }
-        let before = self.batch.bytes();
         self.batch.reserve(self.batch_bytes);
-        if self.batch.bytes() != before {
-            self.queue.add_held_bytes(self.batch.bytes() - before);
-        }
         self.batch.copy(&entry);
-    }
-
-    fn share(&mut self, mut entry: PinnedEntry<'_, Object>) {
-        let Weight { class, bytes } = Weight::of(&entry);
-        let mut shared = if class != SizeClass::Small && matches!(entry.payload(), Payload::Object(_)) {
-            entry.lend(Arc::new(SnapshotBorrower { queue: Arc::clone(&self.queue), class }))
-        } else {
-            value::duplicate(&entry, entry.key())
-        };
-        shared.set_clock(entry.clock());
-        self.queue.add_held_bytes(bytes);
-        if class == SizeClass::Large {
-            let mut batch = Batch::new(self.batch.db);
-            batch.push(shared, bytes);
-            return self.queue.submit(batch, Lane::Large);
-        }
-        self.batch.push(shared, bytes);
-        self.submit_if_full();
-    }
-
-    fn submit_if_full(&mut self) {
-        if self.batch.bytes() >= 2 * self.batch_bytes {
-            self.submit();
-        }
     }
 
     fn submit(&mut self) {
         let empty = Batch::new(self.batch.db);
-        self.queue.submit(std::mem::replace(&mut self.batch, empty), Lane::Batches);
+        self.queue.submit(std::mem::replace(&mut self.batch, empty));
     }
 }
 
@@ -183,26 +139,5 @@ impl Drop for Capture {
         if self.batch.len() > 0 {
             self.submit();
         }
-    }
-}
-
-/// Handles a write to an object that the snapshot has not written yet.
-struct SnapshotBorrower {
-    queue: Arc<SnapshotQueue>,
-    class: SizeClass,
-}
-
-impl Borrower<Object> for SnapshotBorrower {
-    fn wait(&self, _object: &Object, is_returned: &dyn Fn() -> bool) {
-        // Wait for the writer instead of copying a large object. Saving the object is much faster than
-        // copying it, and needs no extra memory.
-        if self.class == SizeClass::Large && self.queue.is_draining() {
-            self.queue.wait(is_returned, LOAN_TIMEOUT_MS);
-        }
-    }
-
-    fn copy(&self, object: &Object) -> Object {
-        self.queue.stats.copies.fetch_add(1, Relaxed);
-        value::share_object(object)
     }
 }

@@ -1,0 +1,159 @@
+//! The limit on the memory that snapshots and large reads keep alive, which is their [`RetainedMemory`]. A
+//! write waits for a reader only here, and only where the process would otherwise run out of memory.
+
+use super::queue::SnapshotQueue;
+use crate::keyspace::Keyspace;
+use crate::value::loan::{CopyPolicy, set_copy_policy};
+use aikv_sys::alloc::headroom::{self, GUARANTEED_BYTES};
+use aikv_sys::alloc::ledger::RetainedMemory;
+use aikv_sys::alloc::used_memory;
+use aikv_sys::clock::Clock;
+use aikv_sys::fork;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+/// Readers may keep this much however little memory is left, so that an ordinary snapshot pauses nobody.
+const FREE_RETAINED_BYTES: usize = 20 << 20;
+/// Beyond that, writes pause once the headroom is down to this part of the memory.
+const MARGIN_DIVISOR: usize = 20;
+const MIN_MARGIN_BYTES: usize = 16 << 20;
+/// Writes that cannot be paused go on for this many more bytes.
+const GRACE_BYTES: usize = 8 << 20;
+/// The interval at which a waiting event loop checks the readers.
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
+const ENTRIES_PER_STEP: usize = 64;
+
+/// Counters of all snapshots and large reads so far, for INFO.
+#[derive(Debug, Default)]
+pub struct SnapshotStats {
+    /// The most retained memory that was seen since the start of the last snapshot.
+    pub peak_bytes: AtomicUsize,
+    /// Number of times that the event loop itself waited for a reader.
+    pub waits: AtomicU64,
+    /// The total duration of the `waits`.
+    pub wait_us: AtomicU64,
+    /// Strings and JSON documents that were copied because a command modified them while they were lent.
+    pub copies: AtomicU64,
+    /// The duration of the slowest of these copies. The server resets it.
+    pub slowest_copy_ns: AtomicU64,
+    /// Snapshots that were aborted because the writer made no progress.
+    pub stalls: AtomicU64,
+}
+
+/// The state that a keyspace shares with its readers. Each reader holds one reference.
+pub(super) struct Readers {
+    pub(super) stats: SnapshotStats,
+    /// The latest snapshot, which a wait aborts if its writer is stalled.
+    queue: Mutex<Weak<SnapshotQueue>>,
+    /// False in simulations, where the readers run on the main thread, which therefore cannot wait for them.
+    has_threads: bool,
+}
+
+impl Readers {
+    pub(super) fn new(has_threads: bool) -> Arc<Readers> {
+        Arc::new(Readers { stats: SnapshotStats::default(), queue: Mutex::default(), has_threads })
+    }
+
+    pub(super) fn queue(&self) -> MutexGuard<'_, Weak<SnapshotQueue>> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Blocks the event loop until `is_done`.
+    fn wait(&self, is_done: &mut dyn FnMut() -> bool) {
+        if !self.has_threads || fork::in_child() {
+            return;
+        }
+        let (clock, queue, mut timer) = (Clock::real(), self.queue().upgrade(), None);
+        let start_ns = clock.mono_ns();
+        while !is_done() {
+            std::thread::sleep(POLL_INTERVAL);
+            if let Some(queue) = &queue {
+                queue.abort_if_stalled(&mut timer, clock.mono_ns());
+                if queue.is_closed() {
+                    queue.clear();
+                }
+            }
+        }
+        self.stats.waits.fetch_add(1, Relaxed);
+        self.stats.wait_us.fetch_add(clock.mono_ns().saturating_sub(start_ns) / 1000, Relaxed);
+    }
+}
+
+impl CopyPolicy for Readers {
+    fn wait_unless_it_fits(&self, bytes: usize, is_returned: &dyn Fn() -> bool) {
+        if bytes > GUARANTEED_BYTES && bytes > headroom::available_bytes() / 2 {
+            self.wait(&mut || is_returned());
+        }
+    }
+
+    fn record_copy(&self, ns: u64) {
+        self.stats.copies.fetch_add(1, Relaxed);
+        self.stats.slowest_copy_ns.fetch_max(ns, Relaxed);
+    }
+}
+
+/// Returns true if the retained memory is `grace_bytes` or more beyond its limit.
+#[inline]
+fn exceeds_limit(grace_bytes: usize) -> bool {
+    RetainedMemory::total_bytes() > FREE_RETAINED_BYTES + grace_bytes && {
+        let headroom_bytes = headroom::available_bytes();
+        let margin_bytes = ((used_memory() + headroom_bytes) / MARGIN_DIVISOR).max(MIN_MARGIN_BYTES);
+        headroom_bytes + grace_bytes <= margin_bytes
+    }
+}
+
+impl Keyspace {
+    /// Returns the reference that a new reader must hold.
+    pub(super) fn add_reader(&mut self) -> Arc<Readers> {
+        self.snapshots.has_readers = true;
+        set_copy_policy(&self.snapshots.readers);
+        Arc::clone(&self.snapshots.readers)
+    }
+
+    /// Returns true from the start of a snapshot or a loan until [`Keyspace::poll_readers`] has seen the end
+    /// of all of them, and of the scan.
+    #[inline]
+    pub fn has_readers(&self) -> bool {
+        self.snapshots.has_readers
+    }
+
+    /// Returns true while clients must not write, because readers keep too much memory alive.
+    #[inline]
+    pub fn must_pause_writes(&self) -> bool {
+        exceeds_limit(0)
+    }
+
+    /// Called before a write that cannot be paused. Blocks the event loop while readers keep far too much
+    /// memory alive.
+    #[inline(never)]
+    pub fn wait_before_write(&mut self) {
+        self.wait_for_readers(&|| exceeds_limit(GRACE_BYTES));
+    }
+
+    /// Blocks the event loop while the headroom is below `bytes`, and readers could give memory back.
+    pub fn wait_for_headroom(&mut self, bytes: usize) {
+        let has_retained = || RetainedMemory::total_bytes() > GUARANTEED_BYTES;
+        self.wait_for_readers(&|| has_retained() && headroom::available_bytes() < bytes);
+    }
+
+    fn wait_for_readers(&mut self, must_wait: &dyn Fn() -> bool) {
+        if !must_wait() {
+            return;
+        }
+        Arc::clone(&self.snapshots.readers).wait(&mut || {
+            // Only the scan releases a flushed database.
+            self.end_closed_snapshot();
+            while self.can_scan_for_snapshot() && must_wait() {
+                self.scan_for_snapshot(ENTRIES_PER_STEP);
+            }
+            !must_wait()
+        });
+    }
+
+    /// Returns the counters of all snapshots so far.
+    pub fn snapshot_stats(&self) -> &SnapshotStats {
+        &self.snapshots.readers.stats
+    }
+}
