@@ -5,7 +5,7 @@
 //! per field and 8 bytes for an expire time. Short members whose length is a multiple of 8 need no length
 //! byte.
 
-use crate::dict::{DictElement, DictRef};
+use crate::dict::{DictElement, DictRef, Sharing};
 use crate::size_class;
 use aikv_sys::defrag::Defragger;
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
@@ -95,6 +95,9 @@ unsafe impl Sync for SetMember {}
 // SAFETY: the type is a transparent wrapper around the pointer, the table does not rely on its alignment, and
 // the bytes never change.
 unsafe impl DictElement for SetMember {
+    const SHARING: Option<Sharing<Self>> =
+        Some(Sharing { copy: |member| Self::new(member.bytes()), allocated_bytes: Self::allocated_bytes });
+
     #[inline(always)]
     fn into_ptr(self) -> NonNull<u8> {
         ManuallyDrop::new(self).handle
@@ -222,6 +225,11 @@ unsafe impl Sync for HashField {}
 // SAFETY: the type is a transparent wrapper around the pointer, blocks are aligned to 8, and the field name
 // never changes.
 unsafe impl DictElement for HashField {
+    const SHARING: Option<Sharing<Self>> = Some(Sharing {
+        copy: |field| Self::new(field.name(), field.value(), field.expiry()),
+        allocated_bytes: Self::allocated_bytes,
+    });
+
     #[inline(always)]
     fn into_ptr(self) -> NonNull<u8> {
         ManuallyDrop::new(self).block

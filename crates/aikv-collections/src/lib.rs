@@ -54,6 +54,9 @@ pub fn keys_equal(a: &[u8], b: &[u8]) -> bool {
     }
 }
 
+#[cfg(test)]
+mod view_tests;
+
 /// Helpers shared by the unit tests of the collections.
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing {

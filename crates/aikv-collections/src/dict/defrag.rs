@@ -1,5 +1,5 @@
 //! Incremental active defragmentation of a table's directory, segments and elements. Only addresses change;
-//! every element keeps its position in the table.
+//! every element keeps its position in the table. A table that shares pieces with views is skipped.
 
 use super::handle::{DictElement, DictMut};
 use super::scan::{CURSOR_BITS, next_bucket_cursor, next_segment_cursor};
@@ -27,24 +27,28 @@ impl<E: DictElement> Dict<E> {
         defragger: &mut Defragger,
         each: &mut dyn FnMut(&mut E, &mut Defragger),
     ) -> u64 {
+        if self.is_shared() {
+            return 0;
+        }
         let at = cursor & ((1 << CURSOR_BITS) - 1);
         if at == 0 {
             defrag_vec(&mut self.directory, defragger);
         }
         let hash = at << (64 - CURSOR_BITS);
-        let Some(mut segment) = self.segment(hash) else { return 0 };
+        let Some(segment) = self.segment(hash) else { return 0 };
+        let mut segment = self.segment_mut(hash, segment);
         let index = home(window(hash, segment.depth), segment.depth, segment.length);
         if index == 0 && segment.defrag(defragger) {
-            self.update_directory(hash, segment);
+            self.update_directory(hash, *segment);
         }
-        self.prefetch_elements(segment, index + PREFETCH_DISTANCE);
+        self.prefetch_elements(*segment, index + PREFETCH_DISTANCE);
         for lane in segment.bucket(index).occupied() {
             let word_ptr = LanePosition { segment, bucket: index, lane }.word_ptr();
-            // SAFETY: the lane is occupied, and the table is mutably borrowed.
+            // SAFETY: the lane is occupied, and the table is mutably borrowed and has no views.
             let mut element = unsafe { DictMut::new(self, word_ptr) };
             each(&mut element, defragger);
         }
-        match next_bucket_cursor(segment, at) {
+        match next_bucket_cursor(*segment, at) {
             end if end == 1 << CURSOR_BITS => 0,
             next => next,
         }
@@ -52,12 +56,16 @@ impl<E: DictElement> Dict<E> {
 
     /// Moves one segment without touching its elements. Cursors work as in [`Dict::defrag_step`].
     pub fn defrag_segment(&mut self, cursor: u64, defragger: &mut Defragger) -> u64 {
-        let hash = cursor << (64 - CURSOR_BITS);
-        let Some(mut segment) = self.segment(hash) else { return 0 };
-        if segment.defrag(defragger) {
-            self.update_directory(hash, segment);
+        if self.is_shared() {
+            return 0;
         }
-        next_segment_cursor(segment, cursor) & ((1 << CURSOR_BITS) - 1)
+        let hash = cursor << (64 - CURSOR_BITS);
+        let Some(segment) = self.segment(hash) else { return 0 };
+        let mut segment = self.segment_mut(hash, segment);
+        if segment.defrag(defragger) {
+            self.update_directory(hash, *segment);
+        }
+        next_segment_cursor(*segment, cursor) & ((1 << CURSOR_BITS) - 1)
     }
 
     /// Prefetches the elements that an iteration reaches next. Elements are separate allocations and can be

@@ -16,7 +16,11 @@ use std::ptr::NonNull;
 ///   address as `&Self`.
 /// - The address must be below 2^48, as all user-space addresses on the supported platforms are.
 /// - `key` and `hash` must return the same results for as long as the element is in a table.
+/// - With `SHARING`, no two elements may have the same address.
 pub unsafe trait DictElement: Sized {
+    /// Allows [`Dict::share`], which costs each write a branch.
+    const SHARING: Option<Sharing<Self>> = None;
+
     /// Releases ownership of the element and returns its address.
     fn into_ptr(self) -> NonNull<u8>;
 
@@ -34,6 +38,13 @@ pub unsafe trait DictElement: Sized {
     fn hash(&self) -> u64 {
         hash_bytes(self.key())
     }
+}
+
+/// The operations on an element that a table with views needs.
+pub struct Sharing<E> {
+    /// Makes a deep copy.
+    pub(crate) copy: fn(&E) -> E,
+    pub(crate) allocated_bytes: fn(&E) -> usize,
 }
 
 /// Reinterprets a reference to an address as a reference to the element's handle.
@@ -101,6 +112,7 @@ impl<'a, E: DictElement> DictMut<'a, E> {
 
     /// # Safety
     /// `word` must point to the slot word of an occupied lane in `table`, which must not be partly drained.
+    /// No view may reach the lane or its element.
     #[inline(always)]
     pub(super) unsafe fn new(table: &'a mut Dict<E>, word: NonNull<u64>) -> Self {
         debug_assert_eq!(table.directory.len(), 1 << table.depth());

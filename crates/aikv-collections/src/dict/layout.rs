@@ -42,7 +42,7 @@ impl<E: DictElement> Dict<E> {
             let words = 1 << (max_depth - depth);
             assert!((1..=MAX_REGULAR_LENGTH).contains(&length) && directory.len().is_multiple_of(words));
             directory.resize(directory.len() + words, table.new_segment(length, depth).pack());
-            table.full_depth_segments += usize::from(depth == max_depth);
+            table.full_depth_segments += u32::from(depth == max_depth);
         }
         assert_eq!(directory.len(), 1 << max_depth);
         (table.directory, table.shift) = (directory, 63 - max_depth);

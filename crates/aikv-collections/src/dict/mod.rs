@@ -15,7 +15,9 @@
 //!   is rehashed with a random salt.
 //!
 //! Read `segment` first: it defines the bit layouts and the terms lane, slot word, window and home bucket.
+//! `views` and `barrier` let other threads read a frozen version of a table while its successor changes.
 
+mod barrier;
 mod cursor;
 mod defrag;
 mod handle;
@@ -25,22 +27,25 @@ mod scan;
 mod segment;
 #[cfg(test)]
 mod tests;
+mod views;
 
 pub use cursor::{CLIENT_CURSOR_BITS, ScanPosition};
-pub use handle::{DictElement, DictLookup, DictMut, DictRef};
+pub use handle::{DictElement, DictLookup, DictMut, DictRef, Sharing};
 pub use prefetch::PREFETCH_BATCH_SIZE;
 pub use scan::{DictIter, DictStats, ScanFrontier};
+pub(crate) use views::{Block, Generation, Link};
 
 use crate::hash::next_table_seed;
 use crate::{keys_equal, prefetch};
 use aikv_sys::throttle;
 use handle::borrow_element;
 use segment::{
-    MAX_DEPTH, MAX_REGULAR_LENGTH, Segment, home, length_for, next_length, slot_address, slot_window,
-    slot_word, window,
+    MAX_DEPTH, MAX_REGULAR_LENGTH, Segment, SegmentMut, home, length_for, next_length, slot_address,
+    slot_window, slot_word, window,
 };
 use std::marker::PhantomData;
 use std::ptr::NonNull;
+use views::LinkCell;
 
 /// Sibling segments merge when together they hold at most this many elements. This is about half the count at
 /// which a segment splits, so merges and splits cannot alternate.
@@ -65,18 +70,20 @@ pub struct Dict<E: DictElement> {
     len: usize,
     segments: usize,
     /// Number of segments whose depth equals the depth of the directory.
-    full_depth_segments: usize,
+    full_depth_segments: u32,
     segment_bytes: usize,
     /// Odd multiplier that remixes hashes for this table. 0 until the first allocation.
     seed: u64,
     /// Address of the slot word of the current [`DictMut`]. Keeps the guard within two registers.
     borrowed_word: usize,
+    /// Set in a view, and in its successor until the first write after the last view has ended.
+    link: LinkCell<E>,
     elements: PhantomData<E>,
 }
 
 /// The position of an element found by a lookup.
-struct LanePosition {
-    segment: Segment,
+struct LanePosition<S = Segment> {
+    segment: S,
     bucket: u32,
     lane: u32,
 }
@@ -86,12 +93,39 @@ impl LanePosition {
     fn word(&self) -> u64 {
         self.segment.bucket(self.bucket).words[self.lane as usize]
     }
+}
 
+impl LanePosition<SegmentMut> {
     #[inline(always)]
     fn word_ptr(&self) -> NonNull<u64> {
         let first = self.segment.bucket_ptr(self.bucket).cast::<u64>();
         // SAFETY: `words` is the only field of a bucket, and `lane` is an index into it.
         unsafe { first.add(self.lane as usize) }
+    }
+}
+
+/// Probes linearly from the home bucket. Stops at a matching element, or after the first bucket that has an
+/// empty lane.
+#[inline(always)]
+fn probe(
+    (segment, window, home): (Segment, u64, u32),
+    mut is_match: impl FnMut(NonNull<u8>) -> bool,
+) -> Option<LanePosition> {
+    let mut index = home;
+    loop {
+        let bucket = segment.bucket(index);
+        for lane in bucket.lanes_with(window) {
+            if is_match(slot_address(bucket.words[lane as usize])) {
+                return Some(LanePosition { segment, bucket: index, lane });
+            }
+        }
+        if !bucket.is_full() {
+            return None;
+        }
+        index = segment.next_bucket(index);
+        if index == home {
+            return None;
+        }
     }
 }
 
@@ -113,6 +147,7 @@ impl<E: DictElement> Dict<E> {
             segment_bytes: 0,
             seed: 0,
             borrowed_word: 0,
+            link: LinkCell::new(),
             elements: PhantomData,
         }
     }
@@ -145,8 +180,21 @@ impl<E: DictElement> Dict<E> {
     /// Like [`Dict::get`], but returns a handle through which the element can be changed.
     #[inline]
     pub fn get_mut(&mut self, hash: u64, key: &[u8]) -> Option<DictMut<'_, E>> {
+        self.get_mut_with(hash, key, Self::copy_element)
+    }
+
+    /// Like [`Dict::get_mut`]. If a view reaches the element, `copy` makes its replacement, which must have
+    /// the same key. The replacement can leave out what the caller is about to overwrite.
+    #[inline]
+    pub fn get_mut_with(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+        copy: impl FnOnce(&E) -> E,
+    ) -> Option<DictMut<'_, E>> {
         let found = self.find(hash, |element| keys_equal(element.key(), key))?;
-        // SAFETY: the lane is occupied, and the guard borrows the table mutably.
+        let found = self.lane_mut(self.seeded(hash), found, copy);
+        // SAFETY: the lane is occupied and has passed the barrier, and the guard borrows the table mutably.
         Some(unsafe { DictMut::new(self, found.word_ptr()) })
     }
 
@@ -168,16 +216,17 @@ impl<E: DictElement> Dict<E> {
     pub fn insert_new(&mut self, hash: u64, element: E) -> DictMut<'_, E> {
         debug_assert!(element.hash() == hash, "hash does not match the element's key");
         debug_assert!(!self.contains(hash, element.key()), "duplicate key");
-        let (mut segment, window, home) = match self.locate(hash) {
+        let (segment, window, home) = match self.locate(hash) {
             Some(location) if location.0.header().count < location.0.header().limit => location,
             _ => self.grow_for(hash),
         };
+        let mut segment = self.segment_mut(self.seeded(hash), segment);
         let word = slot_word(element.into_ptr(), window);
         let (mut word_ptr, distance) = segment.insert(home, word);
         segment.update_counts(1, distance);
         self.len += 1;
         if segment.is_clustered() {
-            word_ptr = self.rehash_and_find(self.seeded(hash), segment, word);
+            word_ptr = self.rehash_and_find(self.seeded(hash), *segment, word);
         }
         // SAFETY: the lane was just filled, and the guard borrows the table mutably.
         unsafe { DictMut::new(self, word_ptr) }
@@ -196,11 +245,13 @@ impl<E: DictElement> Dict<E> {
         if is_dead(unsafe { borrow_element::<E>(&address) }) {
             return DictLookup::Dead(self.take(hash, found));
         }
-        // SAFETY: the pointer refers to an occupied lane of this table, which the guard borrows mutably.
+        let found = self.lane_mut(self.seeded(hash), found, Self::copy_element);
+        // SAFETY: the lane is occupied and has passed the barrier, and the guard borrows the table mutably.
         DictLookup::Live(unsafe { DictMut::new(self, found.word_ptr()) })
     }
 
-    /// Removes and returns the element with this key.
+    /// Removes and returns the element with this key. If a view reaches the element, the result is a copy,
+    /// which [`Dict::delete`] avoids.
     #[inline]
     pub fn remove(&mut self, hash: u64, key: &[u8]) -> Option<E> {
         let found = self.find(hash, |element| keys_equal(element.key(), key))?;
@@ -213,6 +264,34 @@ impl<E: DictElement> Dict<E> {
         Some(self.take(hash, found))
     }
 
+    /// Passes the element with this key to `inspect`, and then removes and drops it.
+    #[inline]
+    pub fn delete<T>(&mut self, hash: u64, key: &[u8], inspect: impl FnOnce(&E) -> T) -> Option<T> {
+        self.delete_matching(hash, |element| keys_equal(element.key(), key), inspect)
+    }
+
+    /// Like [`Dict::delete`], for the first element with this hash that satisfies `is_match`. `is_match` is
+    /// also called for some elements that have other hashes.
+    #[inline]
+    pub fn delete_matching<T>(
+        &mut self,
+        hash: u64,
+        is_match: impl FnMut(&E) -> bool,
+        inspect: impl FnOnce(&E) -> T,
+    ) -> Option<T> {
+        let has_views = self.begin_write();
+        let found = self.find(hash, is_match)?;
+        let address = slot_address(found.word());
+        // SAFETY: a found lane holds the address of a live element.
+        let result = inspect(unsafe { borrow_element(&address) });
+        if has_views {
+            self.delete_shared(hash, found.bucket, found.lane);
+        } else {
+            drop(self.take(hash, found));
+        }
+        Some(result)
+    }
+
     /// Drops all elements. Use [`Dict::drain_some`] to do this incrementally.
     pub(crate) fn clear(&mut self) {
         const BATCH_SIZE: usize = 1000;
@@ -222,15 +301,22 @@ impl<E: DictElement> Dict<E> {
     }
 
     /// Drops up to `max` elements. Returns true once the table is empty and can be reused. Until then, do not
-    /// use the table except to drain it further or drop it.
+    /// use the table except to drain it further or drop it. `max` does not apply while the table has views.
     fn drain_some(&mut self, max: usize) -> bool {
+        self.begin_write();
         let mut remaining = max;
         while let Some(&word) = self.directory.last() {
             // SAFETY: every directory word refers to a live segment, and `self` is mutably borrowed.
             let segment = unsafe { Segment::unpack(word) };
-            remaining -= self.drain_segment(segment, remaining);
-            if segment.header().count > 0 {
-                return false;
+            if self.begin_write() {
+                // SAFETY: the segment is dropped below.
+                unsafe { self.drop_elements(segment) };
+            } else {
+                // SAFETY: the table is mutably borrowed and has no views.
+                remaining -= self.drain_segment(unsafe { SegmentMut::new(segment) }, remaining);
+                if segment.header().count > 0 {
+                    return false;
+                }
             }
             let words = 1 << (self.depth() - segment.depth);
             self.directory.truncate(self.directory.len() - words);
@@ -244,7 +330,7 @@ impl<E: DictElement> Dict<E> {
     }
 
     /// Drops up to `max` elements of one segment and returns how many were dropped.
-    fn drain_segment(&mut self, mut segment: Segment, max: usize) -> usize {
+    fn drain_segment(&mut self, mut segment: SegmentMut, max: usize) -> usize {
         let mut dropped = 0;
         for index in 0..segment.length {
             for lane in segment.bucket(index).occupied().rev() {
@@ -291,8 +377,7 @@ impl<E: DictElement> Dict<E> {
     #[inline(always)]
     fn segment(&self, seeded: u64) -> Option<Segment> {
         let word = *self.directory.get(self.index(seeded))?;
-        // SAFETY: every directory word refers to a live segment. The segment's `_mut` methods are used only
-        // where `self` is mutably borrowed.
+        // SAFETY: every directory word refers to a live segment.
         Some(unsafe { Segment::unpack(word) })
     }
 
@@ -305,33 +390,22 @@ impl<E: DictElement> Dict<E> {
         Some(unsafe { Segment::locate(word, seeded) })
     }
 
-    /// Probes linearly from the home bucket. Stops at a matching element, or after the first bucket that has
-    /// an empty lane.
     #[inline(always)]
     fn find(&self, hash: u64, mut is_match: impl FnMut(&E) -> bool) -> Option<LanePosition> {
-        let (segment, window, home) = self.locate(hash)?;
-        let mut index = home;
-        loop {
-            let bucket = segment.bucket(index);
-            for lane in bucket.lanes_with(window) {
-                let address = slot_address(bucket.words[lane as usize]);
-                // SAFETY: an occupied lane holds a live element, and the table is borrowed.
-                if is_match(unsafe { borrow_element(&address) }) {
-                    return Some(LanePosition { segment, bucket: index, lane });
-                }
-            }
-            if !bucket.is_full() {
-                return None;
-            }
-            index = segment.next_bucket(index);
-            if index == home {
-                return None;
-            }
-        }
+        // SAFETY: an occupied lane holds a live element, and the table is borrowed.
+        probe(self.locate(hash)?, |address| is_match(unsafe { borrow_element(&address) }))
     }
 
     #[inline(always)]
     fn take(&mut self, hash: u64, found: LanePosition) -> E {
+        let found = self.lane_mut(self.seeded(hash), found, Self::copy_element);
+        // SAFETY: the element has passed the barrier and is removed from its lane, so this is the only owner.
+        unsafe { E::from_ptr(self.vacate(hash, found)) }
+    }
+
+    /// Removes an element from its lane, and returns its address.
+    #[inline(always)]
+    fn vacate(&mut self, hash: u64, found: LanePosition<SegmentMut>) -> NonNull<u8> {
         let mut segment = found.segment;
         let word = segment.take(found.bucket, found.lane);
         let header = segment.header();
@@ -341,12 +415,11 @@ impl<E: DictElement> Dict<E> {
         if header.count < header.shrink_below
             || (header.count.is_multiple_of(8) && header.count <= MAX_MERGED_LEN / 2)
         {
-            self.shrink(self.seeded(hash), segment);
+            self.shrink(self.seeded(hash), *segment);
         } else if segment.is_clustered() {
-            self.rehash_with_salt(self.seeded(hash), segment);
+            self.rehash_with_salt(self.seeded(hash), *segment);
         }
-        // SAFETY: the element has been removed from its lane, so this is the only owner.
-        unsafe { E::from_ptr(slot_address(word)) }
+        slot_address(word)
     }
 
     /// Pre-sizes an unallocated table for `elements` elements, so that it need not grow step by step. Does
@@ -355,6 +428,7 @@ impl<E: DictElement> Dict<E> {
         if !self.directory.is_empty() || elements <= MAX_RESERVED_PER_SEGMENT as usize {
             return;
         }
+        self.begin_write();
         let depth = (elements / MAX_RESERVED_PER_SEGMENT as usize).ilog2() + 1;
         let length = length_for((elements >> depth) as u32);
         let segments = 1usize << depth;
@@ -365,7 +439,7 @@ impl<E: DictElement> Dict<E> {
             self.directory.push(segment.pack());
         }
         self.shift = 63 - depth;
-        self.full_depth_segments = segments;
+        self.full_depth_segments = segments as u32;
     }
 
     /// Returns the maximum segment depth. The limit lets the directory grow to eight times the size that it
@@ -385,6 +459,7 @@ impl<E: DictElement> Dict<E> {
     #[cold]
     #[inline(never)]
     fn grow_for(&mut self, hash: u64) -> (Segment, u64, u32) {
+        self.begin_write();
         if self.directory.is_empty() {
             self.init_seed();
             let first = self.new_segment(1, 0);
@@ -431,6 +506,7 @@ impl<E: DictElement> Dict<E> {
     fn rehash_and_find(&mut self, seeded: u64, segment: Segment, word: u64) -> NonNull<u64> {
         self.rehash_with_salt(seeded, segment);
         let segment = self.segment(seeded).expect("directory must cover every hash");
+        let segment = self.segment_mut(seeded, segment);
         let mut index = segment.home(segment.window(seeded));
         loop {
             let bucket = segment.bucket(index);
@@ -444,9 +520,10 @@ impl<E: DictElement> Dict<E> {
 
     /// Moves all elements of `segment` to `new` and replaces `segment` with `new` in the directory. Both
     /// segments must have the same depth.
-    fn replace(&mut self, seeded: u64, segment: Segment, mut new: Segment) {
+    fn replace(&mut self, seeded: u64, segment: Segment, mut new: SegmentMut) {
         let mut distance = 0;
         if segment.is_salted() || new.is_salted() {
+            self.check_positions(segment);
             segment.for_each(|word| distance += self.insert_rehashed(&mut new, word));
         } else {
             let (depth, length) = (new.depth, new.length);
@@ -462,20 +539,20 @@ impl<E: DictElement> Dict<E> {
     /// Inserts an element from another segment, recomputing its window from the key. Returns the probe
     /// distance.
     #[inline(always)]
-    fn insert_rehashed(&self, new: &mut Segment, word: u64) -> i64 {
+    fn insert_rehashed(&self, new: &mut SegmentMut, word: u64) -> i64 {
         let window = new.window(self.seeded_hash_of(word));
         new.insert(new.home(window), slot_word(slot_address(word), window)).1
     }
 
     /// Publishes a newly filled segment in the directory. A clustered segment is then rehashed with a salt.
     /// If the clustered segment already has a salt, its clustering threshold is raised instead.
-    fn install_segment(&mut self, seeded: u64, mut segment: Segment) {
-        self.update_directory(seeded, segment);
+    fn install_segment(&mut self, seeded: u64, mut segment: SegmentMut) {
+        self.update_directory(seeded, *segment);
         if segment.is_clustered() {
             if segment.is_salted() {
                 segment.raise_threshold();
             } else {
-                self.rehash_with_salt(seeded, segment);
+                self.rehash_with_salt(seeded, *segment);
             }
         }
     }
@@ -501,9 +578,10 @@ impl<E: DictElement> Dict<E> {
         segment.for_each(|word| counts[side_of(self, word)] += 1);
         let mut halves = counts.map(|count| self.new_segment(length_for(count), depth + 1));
         let mut distance = [0; 2];
-        let salted = segment.is_salted() || halves.iter().any(Segment::is_salted);
+        let salted = segment.is_salted() || halves.iter().any(|half| half.is_salted());
         if salted || (depth + 1).is_multiple_of(4) {
             self.split_rehashed(segment, &mut halves, &mut distance, |word| side_of(self, word));
+            self.check_positions(segment);
         } else {
             let lengths = [halves[0].length, halves[1].length];
             segment.for_each(|word| {
@@ -528,7 +606,7 @@ impl<E: DictElement> Dict<E> {
     fn split_rehashed(
         &self,
         segment: Segment,
-        halves: &mut [Segment; 2],
+        halves: &mut [SegmentMut; 2],
         distance: &mut [i64; 2],
         side_of: impl Fn(u64) -> usize,
     ) {
@@ -593,6 +671,7 @@ impl<E: DictElement> Dict<E> {
         let mut merged = self.new_segment(length_for(count), depth - 1);
         let mut distance = 0;
         for (half, half_seeded) in [(segment, seeded), (other, other_seeded)] {
+            self.check_positions(half);
             // If `depth` is a multiple of four, the window of the merged segment starts four hash bits
             // earlier than the window of the two siblings. The slot words do not contain those bits. Within
             // each of the two siblings, all elements have the same value in those bits, so take them from
@@ -650,39 +729,33 @@ impl<E: DictElement> Dict<E> {
         // SAFETY: every directory word refers to a live segment.
         let is_deepest = |&&word: &&u64| unsafe { Segment::unpack(word) }.depth == depth;
         // A segment at the depth of the directory has exactly one directory word.
-        self.full_depth_segments = self.directory.iter().filter(is_deepest).count();
+        self.full_depth_segments = self.directory.iter().filter(is_deepest).count() as u32;
     }
 
-    fn new_segment(&mut self, length: u32, depth: u32) -> Segment {
+    fn new_segment(&mut self, length: u32, depth: u32) -> SegmentMut {
         if length > MAX_REGULAR_LENGTH {
             return self.salted_segment(length, depth);
         }
-        self.track_segment(Segment::alloc(length, depth, 0))
+        self.track_segment(Segment::alloc(length, depth, 0, self.generation()))
     }
 
     /// Allocates a segment with a new salt.
-    fn salted_segment(&mut self, length: u32, depth: u32) -> Segment {
-        self.track_segment(Segment::alloc(length, depth, next_table_seed()))
+    fn salted_segment(&mut self, length: u32, depth: u32) -> SegmentMut {
+        self.track_segment(Segment::alloc(length, depth, next_table_seed(), self.generation()))
     }
 
-    fn track_segment(&mut self, segment: Segment) -> Segment {
+    fn track_segment(&mut self, segment: SegmentMut) -> SegmentMut {
         self.segments += 1;
         self.segment_bytes += segment.bytes();
         segment
-    }
-
-    /// Frees a segment that has been emptied and is no longer in the directory.
-    fn drop_segment(&mut self, segment: Segment) {
-        self.segments -= 1;
-        self.segment_bytes -= segment.bytes();
-        // SAFETY: callers pass the last copy of this `Segment` value, because the segment's directory words
-        // have been overwritten or removed.
-        unsafe { segment.free() }
     }
 }
 
 impl<E: DictElement> Drop for Dict<E> {
     fn drop(&mut self) {
-        self.clear();
+        match self.link.get() {
+            Some(link) if link.is_view() => link.end_view(),
+            _ => self.clear(),
+        }
     }
 }

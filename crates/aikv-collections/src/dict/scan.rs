@@ -293,7 +293,7 @@ impl<E: DictElement> Dict<E> {
 
     pub(super) fn segment_at(&self, index: usize) -> Option<Segment> {
         let word = *self.directory.get(index)?;
-        // SAFETY: every directory word refers to a live segment, and callers do not use the `_mut` methods.
+        // SAFETY: every directory word refers to a live segment.
         Some(unsafe { Segment::unpack(word) })
     }
 

@@ -21,9 +21,10 @@
 //! in hash order, so a scan visits it in one call. Segments above the regular maximum length are always
 //! salted.
 
+use super::views::{Block, Generation};
 use aikv_sys::defrag::Defragger;
-use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
-use std::ops::Range;
+use std::alloc::{Layout, alloc_zeroed, handle_alloc_error};
+use std::ops::{Deref, Range};
 use std::ptr::NonNull;
 
 /// Slot words per bucket.
@@ -204,6 +205,7 @@ pub(super) struct Header {
     pub(super) slack: i64,
     /// Multiplier for salted hashes, or 0 if the segment is in hash order.
     salt: u64,
+    pub(super) born: Generation,
 }
 
 /// Returns the element capacity of a segment: 29/32 of its lanes. In measurements, higher load factors made
@@ -229,7 +231,7 @@ pub(super) fn next_length(length: u32) -> u32 {
 }
 
 /// An unpacked directory word: the address, length in buckets and depth of a segment. This is a non-owning
-/// copy; the table owns the memory and releases it with `free`.
+/// copy; the table owns the memory and releases it with `into_block`.
 #[derive(Clone, Copy)]
 pub(super) struct Segment {
     base: NonNull<u8>,
@@ -241,35 +243,34 @@ pub(super) struct Segment {
 
 impl Segment {
     /// Allocates an empty segment, which is salted unless `salt` is 0.
-    pub(super) fn alloc(length: u32, depth: u32, salt: u64) -> Segment {
+    pub(super) fn alloc(length: u32, depth: u32, salt: u64, born: Generation) -> SegmentMut {
         let layout = Segment::layout(length);
         // SAFETY: the layout has a size of at least two lines.
         let base = unsafe { alloc_zeroed(layout) };
         let Some(base) = NonNull::new(base) else { handle_alloc_error(layout) };
-        let mut segment = Segment { base, length, depth, salt };
+        let mut segment = SegmentMut(Segment { base, length, depth, salt });
         let shrink_below = if length == 1 { 0 } else { length * LANES / 2 - 2 };
         let limit = limit_of(length);
-        *segment.header_mut() = Header { count: 0, limit, shrink_below, length, slack: 0, salt };
+        *segment.header_mut() = Header { count: 0, limit, shrink_below, length, slack: 0, salt, born };
         segment
     }
 
-    /// Frees the segment without dropping its elements.
+    /// Returns the allocation, which frees the segment without dropping its elements.
     ///
     /// # Safety
-    /// The segment must be alive, and no copy of this value may be used afterward.
-    pub(super) unsafe fn free(self) {
+    /// As for [`Block::new`]. No copy of this value may be used afterward.
+    pub(super) unsafe fn into_block(self) -> Block {
         // SAFETY: `alloc` allocated the block with the same layout.
-        unsafe { dealloc(self.base.as_ptr(), Segment::layout(self.length)) }
+        unsafe { Block::new(self.base, Segment::layout(self.length)) }
     }
 
-    /// Moves the segment for active defragmentation. Returns true if it moved, in which case the caller must
-    /// update the directory. Requires exclusive access to the table (see `unpack`).
-    pub(super) fn defrag(&mut self, defragger: &mut Defragger) -> bool {
-        // SAFETY: `alloc` allocated the block with this layout. The only other pointers to it are directory
-        // words, which the caller updates.
-        let moved = unsafe { defragger.maybe_move(self.base, Segment::layout(self.length)) };
-        self.base = moved.unwrap_or(self.base);
-        moved.is_some()
+    /// Allocates a segment that has the same elements in the same lanes.
+    pub(super) fn copy(self, born: Generation) -> SegmentMut {
+        let mut copy = Segment::alloc(self.length, self.depth, self.salt, born);
+        // SAFETY: these are two distinct live blocks with the same layout.
+        unsafe { copy.base.copy_from_nonoverlapping(self.base, Segment::layout(self.length).size()) };
+        copy.header_mut().born = born;
+        copy
     }
 
     fn layout(length: u32) -> Layout {
@@ -294,8 +295,7 @@ impl Segment {
     /// Decodes a directory word.
     ///
     /// # Safety
-    /// `word` must come from `pack`, and the segment must not have been freed. Calling `_mut` methods on the
-    /// result requires exclusive access to the table.
+    /// `word` must come from `pack`, and the segment must not have been freed.
     #[inline(always)]
     pub(super) unsafe fn unpack(word: u64) -> Segment {
         let address = std::ptr::with_exposed_provenance_mut((word & ADDRESS_MASK & !0x3f) as usize);
@@ -317,12 +317,6 @@ impl Segment {
     }
 
     #[inline(always)]
-    pub(super) fn header_mut(&mut self) -> &mut Header {
-        // SAFETY: as in `header`, and the caller has exclusive access to the table (see `unpack`).
-        unsafe { self.base.cast().as_mut() }
-    }
-
-    #[inline(always)]
     pub(super) fn bucket_ptr(&self, index: u32) -> NonNull<Bucket> {
         debug_assert!(index < self.length);
         // SAFETY: the block has `length` lines after the header, and `index < length`.
@@ -333,12 +327,6 @@ impl Segment {
     pub(super) fn bucket(&self, index: u32) -> &Bucket {
         // SAFETY: the line is inside a live segment and was zero-initialized, which is a valid bucket.
         unsafe { self.bucket_ptr(index).as_ref() }
-    }
-
-    #[inline(always)]
-    pub(super) fn bucket_mut(&mut self, index: u32) -> &mut Bucket {
-        // SAFETY: as in `bucket`, and the caller has exclusive access to the table (see `unpack`).
-        unsafe { self.bucket_ptr(index).as_mut() }
     }
 
     /// Returns the bucket after `index`, wrapping around at the end.
@@ -353,27 +341,10 @@ impl Segment {
         self.salt != 0
     }
 
-    /// Records an insertion or a removal in the header. `elements` is the change in the element count, and
-    /// `distance` is the change in the sum of the probe distances.
-    #[inline(always)]
-    pub(super) fn update_counts(&mut self, elements: i32, distance: i64) {
-        let header = self.header_mut();
-        header.count = header.count.wrapping_add_signed(elements);
-        header.slack += MAX_MEAN_PROBE_DISTANCE * i64::from(elements) - distance;
-    }
-
     /// Returns true if probe distances are so long that the segment must be rehashed with a new salt.
     #[inline(always)]
     pub(super) fn is_clustered(&self) -> bool {
         self.header().slack < 0
-    }
-
-    /// Accepts the current clustering until the total probe distance has at least doubled. Call this for a
-    /// segment that is still clustered after salting. Salting it again would not help, because no salt can
-    /// separate identical hashes.
-    pub(super) fn raise_threshold(&mut self) {
-        let header = self.header_mut();
-        header.slack = 2 * MAX_MEAN_PROBE_DISTANCE * i64::from(header.count) - header.slack;
     }
 
     /// Returns the 16 hash bits that a slot word stores in this segment.
@@ -423,46 +394,11 @@ impl Segment {
         self.home(slot_window(word))
     }
 
-    /// Stores `word` in the first empty lane at or after `home`. Returns a pointer to the lane and the probe
-    /// distance. The segment must have an empty lane, and the caller must call `update_counts`.
-    #[inline(always)]
-    pub(super) fn insert(&mut self, home: u32, word: u64) -> (NonNull<u64>, i64) {
-        let mut index = home;
-        let mut distance = 0;
-        loop {
-            let bucket = self.bucket_mut(index);
-            if !bucket.is_full() {
-                let lane = &mut bucket.words[bucket.first_free()];
-                *lane = word;
-                return (NonNull::from(lane), distance);
-            }
-            index = self.next_bucket(index);
-            distance += 1;
-        }
-    }
-
     /// Returns the number of buckets from the home of `word` to the bucket `index`.
     #[inline(always)]
     pub(super) fn probe_distance(&self, word: u64, index: u32) -> u32 {
         let home = self.home_of(word);
         index + if index < home { self.length } else { 0 } - home
-    }
-
-    /// Removes an element and returns its slot word. Elements that had overflowed into later buckets shift
-    /// back toward their home buckets, and the counts are updated.
-    #[inline]
-    pub(super) fn take(&mut self, mut index: u32, mut lane: u32) -> u64 {
-        let word = self.bucket(index).words[lane as usize];
-        let mut distance = i64::from(self.probe_distance(word, index));
-        while let Some((from, from_lane, shift)) = self.find_overflowed(index) {
-            self.bucket_mut(index).words[lane as usize] = self.bucket(from).words[from_lane as usize];
-            index = from;
-            lane = from_lane;
-            distance += i64::from(shift);
-        }
-        self.bucket_mut(index).vacate(lane);
-        self.update_counts(-1, -distance);
-        word
     }
 
     /// Finds the first element that overflowed past the bucket with index `passed`. Returns its bucket, its
@@ -489,6 +425,102 @@ impl Segment {
                 each(word);
             }
         }
+    }
+}
+
+/// A segment that may be written: a new one, or one that has passed the barrier.
+#[derive(Clone, Copy)]
+pub(super) struct SegmentMut(Segment);
+
+impl Deref for SegmentMut {
+    type Target = Segment;
+
+    #[inline(always)]
+    fn deref(&self) -> &Segment {
+        &self.0
+    }
+}
+
+impl SegmentMut {
+    /// # Safety
+    /// The table must be mutably borrowed while the result is used, and no view may reach the segment.
+    #[inline(always)]
+    pub(super) unsafe fn new(segment: Segment) -> SegmentMut {
+        SegmentMut(segment)
+    }
+
+    /// Moves the segment for active defragmentation. Returns true if it moved, in which case the caller must
+    /// update the directory.
+    pub(super) fn defrag(&mut self, defragger: &mut Defragger) -> bool {
+        // SAFETY: `alloc` allocated the block with this layout. The only other pointers to it are directory
+        // words, which the caller updates.
+        let moved = unsafe { defragger.maybe_move(self.base, Segment::layout(self.length)) };
+        self.0.base = moved.unwrap_or(self.base);
+        moved.is_some()
+    }
+
+    #[inline(always)]
+    pub(super) fn header_mut(&mut self) -> &mut Header {
+        // SAFETY: as in `header`, and access is exclusive (see `new`).
+        unsafe { self.base.cast().as_mut() }
+    }
+
+    #[inline(always)]
+    pub(super) fn bucket_mut(&mut self, index: u32) -> &mut Bucket {
+        // SAFETY: as in `bucket`, and access is exclusive (see `new`).
+        unsafe { self.bucket_ptr(index).as_mut() }
+    }
+
+    /// Records an insertion or a removal in the header. `elements` is the change in the element count, and
+    /// `distance` is the change in the sum of the probe distances.
+    #[inline(always)]
+    pub(super) fn update_counts(&mut self, elements: i32, distance: i64) {
+        let header = self.header_mut();
+        header.count = header.count.wrapping_add_signed(elements);
+        header.slack += MAX_MEAN_PROBE_DISTANCE * i64::from(elements) - distance;
+    }
+
+    /// Accepts the current clustering until the total probe distance has at least doubled. Call this for a
+    /// segment that is still clustered after salting. Salting it again would not help, because no salt can
+    /// separate identical hashes.
+    pub(super) fn raise_threshold(&mut self) {
+        let header = self.header_mut();
+        header.slack = 2 * MAX_MEAN_PROBE_DISTANCE * i64::from(header.count) - header.slack;
+    }
+
+    /// Stores `word` in the first empty lane at or after `home`. Returns a pointer to the lane and the probe
+    /// distance. The segment must have an empty lane, and the caller must call `update_counts`.
+    #[inline(always)]
+    pub(super) fn insert(&mut self, home: u32, word: u64) -> (NonNull<u64>, i64) {
+        let mut index = home;
+        let mut distance = 0;
+        loop {
+            let bucket = self.bucket_mut(index);
+            if !bucket.is_full() {
+                let lane = &mut bucket.words[bucket.first_free()];
+                *lane = word;
+                return (NonNull::from(lane), distance);
+            }
+            index = self.next_bucket(index);
+            distance += 1;
+        }
+    }
+
+    /// Removes an element and returns its slot word. Elements that had overflowed into later buckets shift
+    /// back toward their home buckets, and the counts are updated.
+    #[inline]
+    pub(super) fn take(&mut self, mut index: u32, mut lane: u32) -> u64 {
+        let word = self.bucket(index).words[lane as usize];
+        let mut distance = i64::from(self.probe_distance(word, index));
+        while let Some((from, from_lane, shift)) = self.find_overflowed(index) {
+            self.bucket_mut(index).words[lane as usize] = self.bucket(from).words[from_lane as usize];
+            index = from;
+            lane = from_lane;
+            distance += i64::from(shift);
+        }
+        self.bucket_mut(index).vacate(lane);
+        self.update_counts(-1, -distance);
+        word
     }
 }
 

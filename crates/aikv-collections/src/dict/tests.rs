@@ -4,6 +4,7 @@ use super::segment::MAX_DEPTH;
 use super::*;
 use crate::hash::hash_key;
 use crate::testing::Random;
+use crate::view_tests::Readers;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use std::collections::{HashMap, HashSet};
 
@@ -16,6 +17,9 @@ type HashedItem = Item<false>;
 // SAFETY: the type is a transparent wrapper around a box of an 8-aligned type. Tests replace an item in a
 // table only with one that has the same key.
 unsafe impl<const CRAFTED: bool> DictElement for Item<CRAFTED> {
+    const SHARING: Option<Sharing<Self>> =
+        Some(Sharing { copy: |item| Item(item.0.clone()), allocated_bytes: |_| 0 });
+
     fn into_ptr(self) -> NonNull<u8> {
         NonNull::from(Box::leak(self.0)).cast()
     }
@@ -95,7 +99,7 @@ fn check<const CRAFTED: bool>(dict: &Dict<Item<CRAFTED>>) {
         bytes += segment.bytes();
         elements += count as usize;
         segments += 1;
-        deepest += usize::from(segment.depth == dict.depth());
+        deepest += u32::from(segment.depth == dict.depth());
         index += words;
     }
     assert_eq!((elements, segments, deepest), (dict.len, dict.segments, dict.full_depth_segments));
@@ -119,13 +123,31 @@ fn defrag_all<const CRAFTED: bool>(
     }
 }
 
-/// Compares random operations on `keys` with a `HashMap`, in growing, steady and shrinking phases.
+/// Replaces `dict` with its successor. Returns a check that owns the view.
+fn take_view<const CRAFTED: bool>(
+    dict: &mut Dict<Item<CRAFTED>>,
+    model: &HashMap<Vec<u8>, u64>,
+) -> impl Fn() + Send + use<CRAFTED> {
+    let (view, model) = (std::mem::replace(dict, dict.share()), model.clone());
+    move || {
+        check(&view);
+        assert_eq!(view.len(), model.len());
+        assert!(view.iter().all(|item| model.get(item.key()) == Some(&item.0.0)));
+    }
+}
+
+/// Compares random operations on `keys` with a `HashMap`, in growing, steady and shrinking phases. Views come
+/// and go meanwhile.
 fn check_against_model<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>], operations: usize) {
     let mut dict = table::<CRAFTED>();
     let mut model = HashMap::<Vec<u8>, u64>::new();
     let (mut defragger, mut cursor) = (Defragger::new(DefragSelection::All), 0);
     let phase = operations / 5 + 1;
+    let mut readers = Readers::default();
     for operation in 0..operations {
+        if random.below(operations as u64 / 60) == 0 {
+            readers.step(random, || take_view(&mut dict, &model));
+        }
         // Interleave defrag steps with the operations, as the server does.
         cursor = dict.defrag_step(cursor, &mut defragger, &mut |item, defragger| {
             crate::defrag::defrag_box(&mut item.0, defragger);
@@ -140,17 +162,21 @@ fn check_against_model<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>
             if let Some(mut item) = dict.get_mut(hash, key) {
                 assert_eq!(Some(item.0.0), old);
                 // Reallocate the element, as happens with real entries.
-                *item = Item(Box::new((value, key.clone())));
+                if value.is_multiple_of(2) {
+                    *item = Item(Box::new((value, key.clone())));
+                }
+                item.0.0 = value;
             } else {
                 assert_eq!(old, None);
                 assert_eq!(dict.insert_new(hash, Item(Box::new((value, key.clone())))).0.0, value);
             }
         } else {
-            let removed = match random.below(2) {
-                0 => dict.remove(hash, key),
-                _ => dict.remove_by_hash(hash, |item| item.key() == key),
+            let removed = match random.below(4) {
+                0 => dict.remove(hash, key).map(|item| item.0.0),
+                1 => dict.remove_by_hash(hash, |item| item.key() == key).map(|item| item.0.0),
+                _ => dict.delete(hash, key, |item| item.0.0),
             };
-            assert_eq!(removed.map(|item| item.0.0), model.remove(key));
+            assert_eq!(removed, model.remove(key));
         }
         assert_eq!(dict.len(), model.len());
         let probe = &keys[random.below(keys.len() as u64) as usize];
@@ -162,6 +188,7 @@ fn check_against_model<const CRAFTED: bool>(random: &mut Random, keys: &[Vec<u8>
             check(&dict);
         }
     }
+    readers.end_all(random);
     check(&dict);
     let seen = defrag_all(&mut dict, &mut defragger);
     assert_eq!(seen.len(), dict.len(), "every element is seen once");
@@ -400,6 +427,24 @@ fn drain_some_and_clear_empty_the_table() {
     dict.insert_new(hash_key(b"a"), Item(Box::new((1, b"a".to_vec()))));
     dict.clear();
     assert!(dict.get(hash_key(b"a"), b"a").is_none() && dict.iter().next().is_none());
+}
+
+#[test]
+fn first_write_after_last_view_drops_the_link() {
+    let view = filled::<false>(&[key_of(1)]);
+    let mut dict = view.share();
+    drop(view);
+    assert!(dict.get_mut(hash_key(&key_of(1)), &key_of(1)).is_some());
+    assert!(!dict.link.is_set());
+}
+
+#[test]
+#[should_panic(expected = "hash does not match")]
+fn misplaced_element_is_not_freed_under_a_view() {
+    let (key, other) = ([0; 8], [0xff; 8]);
+    let mut view = filled::<true>(&[key.to_vec()]);
+    view.get_mut(0, &key).unwrap().0.1 = other.to_vec();
+    drop(view.share());
 }
 
 #[test]

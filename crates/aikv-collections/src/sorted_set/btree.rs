@@ -4,19 +4,22 @@
 //!
 //! Invariants, verified by `check`:
 //!
-//! - Leaves are linked in order, and no leaf is empty.
+//! - Leaves are in order, and no leaf is empty.
 //! - An inner node has at least two children. For each child, it stores the exact first member, first score
 //!   and member count.
 //!
 //! Insertion needs only one pass, because it makes space on the way down. A full child either passes members
 //! to a sibling or is split. Removal climbs back up to merge nodes.
 
-use super::member::MemberPtr;
+use super::barrier::NodeMut;
+use super::member::{MemberPtr, ScoredMember};
 use super::node::{ChildEntry, INNER_CAPACITY, Inner, LEAF_CAPACITY, Leaf, NodePtr};
 use super::{BoundSide, SortedBound};
-use aikv_sys::throttle;
+use crate::dict::Link;
+use crate::size_class;
 use std::cmp::Ordering;
 use std::ptr::NonNull;
+use std::sync::Arc;
 
 /// A full leaf moves members to a sibling only if the sibling has at most this many members. A fuller sibling
 /// would soon be full too. This limit is also the maximum size of a merged leaf.
@@ -28,19 +31,21 @@ const INNER_MIN: usize = INNER_CAPACITY / 3;
 /// Upper bound on the height of a tree with fewer than 2^32 members.
 const MAX_HEIGHT: usize = 12;
 
-/// A B+ tree with subtree counts. Owns its nodes but not the members.
+/// A B+ tree with subtree counts. Does not own the members. `SortedSet` drops the nodes, unless it is a view.
 #[derive(Default)]
 pub(super) struct BTree {
     pub(super) root: Option<NodePtr>,
     /// Number of levels above the leaves.
     pub(super) height: usize,
     pub(super) len: usize,
-    leaves: usize,
-    inners: usize,
+    pub(super) leaves: u32,
+    pub(super) inners: u32,
+    /// The table's link, for as long as views may reach nodes of this tree.
+    pub(super) link: Option<Arc<Link<ScoredMember>>>,
 }
 
-// SAFETY: the tree is the only owner of its nodes, and the members belong to the table in the same
-// `SortedSet`.
+// SAFETY: the tree writes only to nodes that no other tree reaches, and the members belong to the table in
+// the same `SortedSet`.
 unsafe impl Send for BTree {}
 // SAFETY: a shared tree is only read.
 unsafe impl Sync for BTree {}
@@ -62,23 +67,6 @@ pub(super) unsafe fn is_before(one: MemberPtr, other: MemberPtr) -> bool {
     bound.is_after(score, one)
 }
 
-/// # Safety
-/// `node` must be a live leaf of a tree that the caller has borrowed. To write to the leaf, the caller must
-/// have borrowed the tree mutably.
-unsafe fn leaf<'a>(node: NodePtr) -> &'a mut Leaf {
-    // SAFETY: the caller guarantees a live leaf and a suitable borrow of the tree.
-    unsafe { node.cast().as_mut() }
-}
-
-/// # Safety
-/// As for `leaf`, but `node` must be an inner node.
-unsafe fn inner<'a>(node: NodePtr) -> &'a mut Inner {
-    // SAFETY: the caller guarantees a live inner node and a suitable borrow of the tree.
-    unsafe { node.cast().as_mut() }
-}
-
-/// Like `leaf`, but for a shared tree, which another thread may be reading at the same time.
-///
 /// # Safety
 /// `node` must be a live leaf of a tree that the caller has borrowed.
 unsafe fn leaf_ref<'a>(node: NodePtr) -> &'a Leaf {
@@ -181,7 +169,8 @@ impl SortedBound<'_> {
 impl BTree {
     /// Returns the bytes allocated for the nodes.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.leaves * size_of::<Leaf>() + self.inners * crate::size_class(size_of::<Inner>())
+        self.leaves as usize * size_class(size_of::<Leaf>())
+            + self.inners as usize * size_class(size_of::<Inner>())
     }
 
     /// Returns the number of members before `bound`.
@@ -199,13 +188,15 @@ impl BTree {
         before + bound.slot_in(unsafe { leaf_ref(node) })
     }
 
-    /// Finds the leaf that contains `bound`. Returns the position of the first member in that leaf that is at
-    /// or after `bound`, or the end of the leaf if there is no such member.
-    fn locate(&self, bound: &SortedBound<'_>) -> Option<TreePosition> {
-        let mut pos = self.descend(|inner| bound.child_in(inner))?;
+    /// Returns the position of a member, which must be in the tree.
+    pub(super) fn locate(&self, member: &ScoredMember) -> TreePosition {
+        let bound = SortedBound::Member(member.score(), member.bytes());
+        let mut pos = self.descend(|inner| bound.child_in(inner)).expect("member must be in the tree");
         // SAFETY: the leaf belongs to this tree, which is borrowed.
-        pos.slot = bound.slot_in(unsafe { pos.leaf.as_ref() });
-        Some(pos)
+        let leaf = unsafe { pos.leaf.as_ref() };
+        pos.slot = bound.slot_in(leaf);
+        assert!(leaf.link(pos.slot) == member.link(), "tree position holds a different member");
+        pos
     }
 
     /// Returns the position of the member with this rank.
@@ -250,7 +241,7 @@ impl BTree {
         let mut node = self.ensure_root_capacity();
         for height in (0..self.height).rev() {
             // SAFETY: nodes above height 0 are inner nodes, and the tree is mutably borrowed.
-            let inner = unsafe { inner(node) };
+            let inner = unsafe { node.inner() };
             let mut at = bound.child_in(inner);
             if self.is_full(inner.node(at), height) {
                 self.make_space(inner, at, height, &bound, link);
@@ -261,10 +252,10 @@ impl BTree {
                 inner.entries.scores[0] = score;
                 inner.entries.firsts[0] = Some(link);
             }
-            node = inner.node(at);
+            node = self.child_mut(inner, at, height);
         }
         // SAFETY: nodes at height 0 are leaves, and the tree is mutably borrowed.
-        let leaf = unsafe { leaf(node) };
+        let leaf = unsafe { node.leaf() };
         leaf.insert(bound.slot_in(leaf), link, score);
     }
 
@@ -277,9 +268,10 @@ impl BTree {
     /// descending order.
     pub(super) fn prepend(&mut self, mut run: &[(MemberPtr, f64)]) {
         while let Some(&(last, score)) = run.first() {
-            let pos = self.locate_rank(0);
+            let mut pos = self.locate_rank(0);
+            let pos = pos.as_mut().map(|pos| self.position_mut(pos));
             // SAFETY: this is a live leaf of the tree, which is mutably borrowed.
-            let leaf = pos.as_ref().map(|pos| unsafe { leaf(pos.leaf.cast()) });
+            let leaf = pos.map(|pos| unsafe { pos.leaf().leaf() });
             let Some((pos, leaf)) = pos.zip(leaf).filter(|(_, leaf)| leaf.len() < LEAF_CAPACITY) else {
                 // SAFETY: callers pass links to live members.
                 self.insert(last, score, unsafe { last.bytes() });
@@ -290,9 +282,9 @@ impl BTree {
             leaf.prepend(now);
             self.len += now.len();
             let (first, score) = now[now.len() - 1];
-            for (node, _) in pos.path[..self.height].iter().flatten() {
+            for level in 0..self.height {
                 // SAFETY: the path consists of live inner nodes, and the tree is mutably borrowed.
-                let entries = &mut unsafe { inner(node.cast()) }.entries;
+                let entries = &mut unsafe { pos.step(level).0.inner() }.entries;
                 entries.counts[0] += now.len() as u32;
                 entries.scores[0] = score;
                 entries.firsts[0] = Some(first);
@@ -301,22 +293,22 @@ impl BTree {
         }
     }
 
-    fn ensure_root_capacity(&mut self) -> NodePtr {
-        let Some(root) = self.root else {
+    fn ensure_root_capacity(&mut self) -> NodeMut {
+        let Some(root) = self.root_mut() else {
             let first = self.new_leaf();
-            self.root = Some(first.cast());
-            return first.cast();
+            self.root = Some(first.as_ptr());
+            return first;
         };
-        if !self.is_full(root, self.height) {
+        if !self.is_full(root.as_ptr(), self.height) {
             return root;
         }
         assert!(self.height < MAX_HEIGHT, "tree exceeds the maximum height");
-        let child = self.child_entry(root, self.height);
+        let child = self.child_entry(root.as_ptr(), self.height);
         let above = self.new_inner();
         // SAFETY: the inner node was just allocated and has no other references.
-        unsafe { inner(above) }.insert(0, child);
+        unsafe { above.inner() }.insert(0, child);
         self.height += 1;
-        self.root = Some(above);
+        self.root = Some(above.as_ptr());
         above
     }
 
@@ -357,15 +349,16 @@ impl BTree {
         new: MemberPtr,
     ) {
         let last = at + 1 == parent.len();
+        let child = self.child_mut(parent, at, height);
         if height > 0 {
             // SAFETY: a child above height 0 is an inner node, and the tree is mutably borrowed.
-            let child = unsafe { inner(parent.node(at)) };
+            let child = unsafe { child.inner() };
             let at_end = last && bound.is_in_or_after_child(child, child.len() - 1);
-            self.split_inner(parent, at, if at_end { INNER_CAPACITY - 2 } else { INNER_CAPACITY / 2 });
+            self.split_inner(parent, at, child, if at_end { INNER_CAPACITY - 2 } else { INNER_CAPACITY / 2 });
             return;
         }
         // SAFETY: a child at height 0 is a leaf, and the tree is mutably borrowed.
-        let child = unsafe { leaf(parent.node(at)) };
+        let child = unsafe { child.leaf() };
         let slot = bound.slot_in(child);
         // If the new member goes before or after all members under `parent`, start a new leaf instead of
         // splitting. Insertion in sorted order then produces full leaves.
@@ -383,10 +376,9 @@ impl BTree {
             }
         }
         let right = self.new_leaf();
-        self.link_after(parent.node(at).cast(), right);
-        // SAFETY: these are two distinct live leaves, and the tree is mutably borrowed.
-        unsafe { leaf(right.cast()).take_back_of(leaf(parent.node(at)), LEAF_CAPACITY / 2) };
-        parent.insert(at + 1, self.child_entry(right.cast(), 0));
+        // SAFETY: the leaf was just allocated and has no other references.
+        unsafe { right.leaf() }.take_back_of(child, LEAF_CAPACITY / 2);
+        parent.insert(at + 1, self.child_entry(right.as_ptr(), 0));
         parent.entries.counts[at] = (LEAF_CAPACITY - LEAF_CAPACITY / 2) as u32;
     }
 
@@ -394,57 +386,43 @@ impl BTree {
     /// that is about to be inserted into that leaf.
     fn add_leaf(&mut self, parent: &mut Inner, at: usize, first: MemberPtr) {
         let new = self.new_leaf();
-        if at > 0 {
-            self.link_after(parent.node(at - 1).cast(), new);
-        } else {
-            self.link_before(parent.node(0).cast(), new);
-        }
         // SAFETY: the member that is about to be inserted is alive.
         let score = unsafe { first.score() };
-        parent.insert(at, ChildEntry { score, first, count: 0, node: new.cast() });
+        parent.insert(at, ChildEntry { score, first, count: 0, node: new.as_ptr() });
     }
 
-    fn split_inner(&mut self, parent: &mut Inner, at: usize, keep: usize) {
-        // SAFETY: callers pass the index of a child that is an inner node, and the tree is mutably borrowed.
-        let child = unsafe { inner(parent.node(at)) };
+    fn split_inner(&mut self, parent: &mut Inner, at: usize, child: &mut Inner, keep: usize) {
         let right = self.new_inner();
         // SAFETY: the inner node was just allocated and has no other references.
-        unsafe { inner(right) }.take_back_of(child, INNER_CAPACITY - keep);
-        let entry = self.child_entry(right, 1);
+        unsafe { right.inner() }.take_back_of(child, INNER_CAPACITY - keep);
+        let entry = self.child_entry(right.as_ptr(), 1);
         parent.entries.counts[at] -= entry.count;
         parent.insert(at + 1, entry);
     }
 
     // ---- removal ----
 
-    /// Removes a member, which must be in the tree.
-    pub(super) fn remove(&mut self, score: f64, bytes: &[u8], link: MemberPtr) {
-        let pos = self.locate(&SortedBound::Member(score, bytes)).expect("member must be in the tree");
-        self.remove_run(pos, 1, &mut |removed| {
-            assert!(removed == link, "tree position holds a different member")
-        });
-    }
-
-    /// Removes up to `max` members from `pos` onward within one leaf. Returns how many were removed.
+    /// Removes up to `max` members from `pos` onward within one leaf. Returns how many were removed. Afterward,
+    /// no node of this tree points to them. They must stay alive until then.
     pub(super) fn remove_run(
         &mut self,
-        pos: TreePosition,
+        pos: &mut TreePosition,
         max: usize,
         each: &mut dyn FnMut(MemberPtr),
     ) -> usize {
+        let pos = self.position_mut(pos);
         // SAFETY: the position was just located in this tree, which is mutably borrowed.
-        let node = unsafe { leaf(pos.leaf.cast()) };
-        let n = max.min(node.len() - pos.slot);
-        for link in node.links[pos.slot..pos.slot + n].iter().flatten() {
+        let node = unsafe { pos.leaf().leaf() };
+        let n = max.min(node.len() - pos.slot());
+        for link in node.links[pos.slot()..pos.slot() + n].iter().flatten() {
             each(*link);
         }
-        node.remove(pos.slot, n);
+        node.remove(pos.slot(), n);
         self.len -= n;
         for height in 0..self.height {
-            let step = pos.path[self.height - 1 - height];
-            let (parent, at) = step.expect("path must cover every level");
+            let (parent, at) = pos.step(self.height - 1 - height);
             // SAFETY: the path consists of live inner nodes, and the tree is mutably borrowed.
-            let parent = unsafe { inner(parent.cast()) };
+            let parent = unsafe { parent.inner() };
             parent.entries.counts[at] -= n as u32;
             self.rebalance(parent, at, height);
         }
@@ -458,7 +436,7 @@ impl BTree {
         // SAFETY: `height` is the height of this live child, and the tree is mutably borrowed.
         let len = unsafe {
             let node = parent.node(at);
-            if height == 0 { leaf(node).len() } else { inner(node).len() }
+            if height == 0 { leaf_ref(node).len() } else { inner_ref(node).len() }
         };
         if len > 0 {
             self.refresh_first(parent, at, height);
@@ -480,7 +458,7 @@ impl BTree {
         // SAFETY: `height` is the height of this live child, and the tree is mutably borrowed.
         let first = unsafe {
             let node = parent.node(at);
-            if height == 0 { leaf(node).link(0) } else { inner(node).first(0) }
+            if height == 0 { leaf_ref(node).link(0) } else { inner_ref(node).first(0) }
         };
         if first != parent.first(at) {
             // SAFETY: links in the tree point to live members.
@@ -492,24 +470,24 @@ impl BTree {
     /// Merges two siblings if the result has spare capacity. One of them may be empty. Returns true if they
     /// were merged.
     fn merge(&mut self, parent: &mut Inner, left: usize, right: usize, height: usize) -> bool {
-        let (left_node, right_node) = (parent.node(left), parent.node(right));
+        let (left_node, right_node) =
+            (self.child_mut(parent, left, height), self.child_mut(parent, right, height));
         if height == 0 {
             // SAFETY: these are two distinct live leaves, and the tree is mutably borrowed.
-            let (a, b) = unsafe { (leaf(left_node), leaf(right_node)) };
+            let (a, b) = unsafe { (left_node.leaf(), right_node.leaf()) };
             if a.len() + b.len() > LEAF_FILL_LIMIT {
                 return false;
             }
             a.take_front_of(b, b.len());
-            self.drop_leaf(right_node.cast());
         } else {
             // SAFETY: these are two distinct live inner nodes, and the tree is mutably borrowed.
-            let (a, b) = unsafe { (inner(left_node), inner(right_node)) };
+            let (a, b) = unsafe { (left_node.inner(), right_node.inner()) };
             if a.len() + b.len() > INNER_CAPACITY * 7 / 8 {
                 return false;
             }
             a.take_front_of(b, b.len());
-            self.drop_inner(right_node);
         }
+        self.drop_node(right_node.as_ptr(), height);
         parent.entries.counts[left] += parent.entries.counts[right];
         parent.remove(right);
         // The merged node can be empty only if the entire tree is empty. `collapse_root` handles that case.
@@ -522,10 +500,11 @@ impl BTree {
     /// Splits the entries of two siblings evenly. The siblings must have enough entries in total that neither
     /// ends up empty.
     fn redistribute(&mut self, parent: &mut Inner, left: usize, right: usize, height: usize) {
-        let (left_node, right_node) = (parent.node(left), parent.node(right));
+        let (left_node, right_node) =
+            (self.child_mut(parent, left, height), self.child_mut(parent, right, height));
         if height == 0 {
             // SAFETY: these are two distinct live leaves, and the tree is mutably borrowed.
-            let (a, b) = unsafe { (leaf(left_node), leaf(right_node)) };
+            let (a, b) = unsafe { (left_node.leaf(), right_node.leaf()) };
             let half = (a.len() + b.len()) / 2;
             if a.len() > half {
                 b.take_back_of(a, a.len() - half);
@@ -534,7 +513,7 @@ impl BTree {
             }
         } else {
             // SAFETY: these are two distinct live inner nodes, and the tree is mutably borrowed.
-            let (a, b) = unsafe { (inner(left_node), inner(right_node)) };
+            let (a, b) = unsafe { (left_node.inner(), right_node.inner()) };
             let half = (a.len() + b.len()) / 2;
             if a.len() > half {
                 b.take_back_of(a, a.len() - half);
@@ -542,8 +521,8 @@ impl BTree {
                 a.take_front_of(b, half - a.len());
             }
         }
-        parent.set(left, self.child_entry(left_node, height));
-        parent.set(right, self.child_entry(right_node, height));
+        parent.set(left, self.child_entry(left_node.as_ptr(), height));
+        parent.set(right, self.child_entry(right_node.as_ptr(), height));
     }
 
     /// Replaces the root with its child for as long as the root has only one child. If the tree is empty,
@@ -552,17 +531,17 @@ impl BTree {
         while let Some(root) = self.root {
             if self.height > 0 {
                 // SAFETY: a root above height 0 is an inner node, and the tree is mutably borrowed.
-                let top = unsafe { inner(root) };
+                let top = unsafe { inner_ref(root) };
                 if top.len() > 1 {
                     return;
                 }
                 self.root = Some(top.node(0));
+                self.drop_node(root, self.height);
                 self.height -= 1;
-                self.drop_inner(root);
             } else {
                 if self.len == 0 {
                     self.root = None;
-                    self.drop_leaf(root.cast());
+                    self.drop_node(root, 0);
                 }
                 return;
             }
@@ -572,98 +551,23 @@ impl BTree {
     /// Updates a member's score in its leaf, without moving the member. Returns false and changes nothing if
     /// the new score would change the order, or if the member is the first or last of its leaf. On success,
     /// the caller must also store the score in the member.
-    pub(super) fn rescore_in_place(&mut self, link: MemberPtr, bytes: &[u8], old: f64, new: f64) -> bool {
-        let pos = self.locate(&SortedBound::Member(old, bytes)).expect("member must be in the tree");
+    pub(super) fn rescore_in_place(&mut self, pos: &mut TreePosition, bytes: &[u8], new: f64) -> bool {
+        let pos = self.position_mut(pos);
         // SAFETY: the position was just located in this tree, which is mutably borrowed.
-        let leaf = unsafe { leaf(pos.leaf.cast()) };
-        assert!(leaf.link(pos.slot) == link, "tree position holds a different member");
+        let (leaf, slot) = (unsafe { pos.leaf().leaf() }, pos.slot());
         // Do not update the first or the last member of a leaf in place. One neighbor of such a member is in
         // another leaf, and inner nodes may hold a copy of the first member's score.
-        if pos.slot == 0 || pos.slot + 1 == leaf.len() {
+        if slot == 0 || slot + 1 == leaf.len() {
             return false;
         }
         let bound = SortedBound::Member(new, bytes);
-        let (before, after) = (leaf.link(pos.slot - 1), leaf.link(pos.slot + 1));
+        let (before, after) = (leaf.link(slot - 1), leaf.link(slot + 1));
         // SAFETY: links in the tree point to live members.
         let fits = unsafe { bound.is_after(before.score(), before) && !bound.is_after(after.score(), after) };
         if fits {
-            leaf.rounded_scores[pos.slot] = new as f32;
+            leaf.rounded_scores[slot] = new as f32;
         }
         fits
-    }
-
-    // ---- nodes ----
-
-    fn new_leaf(&mut self) -> NonNull<Leaf> {
-        self.leaves += 1;
-        NonNull::from(Box::leak(Leaf::new()))
-    }
-
-    fn new_inner(&mut self) -> NodePtr {
-        self.inners += 1;
-        NonNull::from(Box::leak(Inner::new())).cast()
-    }
-
-    /// Unlinks and frees a leaf that is being removed from its parent.
-    fn drop_leaf(&mut self, node: NonNull<Leaf>) {
-        self.leaves -= 1;
-        // SAFETY: every leaf is a leaked box, and the tree is its only owner.
-        let removed = unsafe { Box::from_raw(node.as_ptr()) };
-        // SAFETY: the neighbors are live leaves of this tree, which is mutably borrowed.
-        unsafe {
-            if let Some(mut prev) = removed.prev {
-                prev.as_mut().next = removed.next;
-            }
-            if let Some(mut next) = removed.next {
-                next.as_mut().prev = removed.prev;
-            }
-        }
-    }
-
-    fn drop_inner(&mut self, node: NodePtr) {
-        self.inners -= 1;
-        // SAFETY: every inner node is a leaked box, and the tree is its only owner.
-        drop(unsafe { Box::<Inner>::from_raw(node.cast().as_ptr()) });
-    }
-
-    fn link_after(&mut self, left: NonNull<Leaf>, new: NonNull<Leaf>) {
-        // SAFETY: all pointers refer to live leaves of this tree, which is mutably borrowed.
-        unsafe {
-            let next = (*left.as_ptr()).next;
-            (*new.as_ptr()).prev = Some(left);
-            (*new.as_ptr()).next = next;
-            (*left.as_ptr()).next = Some(new);
-            if let Some(next) = next {
-                (*next.as_ptr()).prev = Some(new);
-            }
-        }
-    }
-
-    fn link_before(&mut self, right: NonNull<Leaf>, new: NonNull<Leaf>) {
-        // SAFETY: all pointers refer to live leaves of this tree, which is mutably borrowed.
-        unsafe {
-            let prev = (*right.as_ptr()).prev;
-            (*new.as_ptr()).prev = prev;
-            (*new.as_ptr()).next = Some(right);
-            (*right.as_ptr()).prev = Some(new);
-            if let Some(prev) = prev {
-                (*prev.as_ptr()).next = Some(new);
-            }
-        }
-    }
-
-    fn free_subtree(&mut self, node: NodePtr, height: usize) {
-        if height == 0 {
-            // SAFETY: the tree is being dropped. Every leaf is a leaked box and is freed once.
-            drop(unsafe { Box::<Leaf>::from_raw(node.cast().as_ptr()) });
-            return;
-        }
-        // SAFETY: the tree is being dropped. Every inner node is a leaked box and is freed once.
-        let inner = unsafe { Box::<Inner>::from_raw(node.cast().as_ptr()) };
-        for at in 0..inner.len() {
-            self.free_subtree(inner.node(at), height - 1);
-        }
-        throttle::record_work(inner.len());
     }
 
     /// Checks all invariants.
@@ -674,13 +578,11 @@ impl BTree {
         };
         let mut leaves = vec![];
         let (count, inners) = self.check_subtree(root, self.height, &mut leaves);
-        assert_eq!((count, leaves.len(), inners), (self.len, self.leaves, self.inners));
+        assert_eq!((count, leaves.len(), inners), (self.len, self.leaves as usize, self.inners as usize));
         let mut before: Option<(f64, &[u8])> = None;
-        for (i, &node) in leaves.iter().enumerate() {
+        for node in leaves {
             // SAFETY: a live leaf of this tree.
             let leaf = unsafe { leaf_ref(node) };
-            assert_eq!(leaf.prev, i.checked_sub(1).map(|i| leaves[i].cast()));
-            assert_eq!(leaf.next, leaves.get(i + 1).map(|leaf| leaf.cast()));
             for slot in 0..leaf.len() {
                 // SAFETY: links in the tree point to live members.
                 let (score, bytes) = unsafe { (leaf.link(slot).score(), leaf.link(slot).bytes()) };
@@ -713,13 +615,5 @@ impl BTree {
             inners += below;
         }
         (total, inners)
-    }
-}
-
-impl Drop for BTree {
-    fn drop(&mut self) {
-        if let Some(root) = self.root.take() {
-            self.free_subtree(root, self.height);
-        }
     }
 }

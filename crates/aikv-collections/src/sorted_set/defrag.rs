@@ -2,8 +2,9 @@
 //! and then the hash table.
 //!
 //! A member's address is stored in the table and in a leaf. If the member is the first of a subtree, the
-//! parent's entry for that subtree also stores the address. A leaf's address is stored in its parent and its
-//! neighbors.
+//! parent's entry for that subtree also stores the address. A leaf's address is stored only in its parent.
+//!
+//! A set that shares pieces with views is skipped, so this module writes to nodes without the barrier.
 
 use super::SortedSet;
 use super::btree::BTree;
@@ -23,6 +24,9 @@ impl SortedSet {
     /// stored address is updated before the call returns. No iterator can exist while the set is mutably
     /// borrowed.
     pub fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> Option<u64> {
+        if self.members.is_shared() {
+            return None;
+        }
         if cursor < TABLE_CURSOR_BASE {
             let members = &mut self.members;
             let next = self.tree.defrag_leaf(cursor as usize, defragger, &mut |link, defragger| {
@@ -72,22 +76,11 @@ impl BTree {
                 pos.path[level] = Some((new.cast(), at));
             }
         }
-        // SAFETY: as above, for a leaf. Its neighbors also hold its address and are updated below.
+        // SAFETY: as above, for a leaf.
         let moved = unsafe { defragger.maybe_move(pos.leaf.cast(), Layout::new::<super::node::Leaf>()) };
         if let Some(new) = moved {
             self.replace_child(&pos, self.height, new);
             pos.leaf = new.cast();
-            // SAFETY: the moved leaf and its neighbors are live leaves of this tree, which is mutably
-            // borrowed.
-            unsafe {
-                let (prev, next) = ((*pos.leaf.as_ptr()).prev, (*pos.leaf.as_ptr()).next);
-                if let Some(prev) = prev {
-                    (*prev.as_ptr()).next = Some(pos.leaf);
-                }
-                if let Some(next) = next {
-                    (*next.as_ptr()).prev = Some(pos.leaf);
-                }
-            }
         }
         // SAFETY: the leaf is alive, and the tree is mutably borrowed.
         let leaf = unsafe { pos.leaf.as_mut() };

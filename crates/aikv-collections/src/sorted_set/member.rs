@@ -1,7 +1,7 @@
 //! A member of a large sorted set: score and bytes in one allocation. The hash table owns it through
 //! [`ScoredMember`], and the tree refers to it through [`MemberPtr`].
 
-use crate::dict::DictElement;
+use crate::dict::{DictElement, Sharing};
 use crate::element::{prefixed_size, read_prefixed, write_prefixed};
 use crate::size_class;
 use aikv_sys::defrag::Defragger;
@@ -30,6 +30,11 @@ unsafe impl Sync for ScoredMember {}
 // SAFETY: the type is a transparent wrapper around the pointer, blocks are aligned to 8, and the bytes never
 // change.
 unsafe impl DictElement for ScoredMember {
+    const SHARING: Option<Sharing<Self>> = Some(Sharing {
+        copy: |member| Self::new(member.bytes(), member.score()),
+        allocated_bytes: Self::allocated_bytes,
+    });
+
     #[inline(always)]
     fn into_ptr(self) -> NonNull<u8> {
         ManuallyDrop::new(self).link.0

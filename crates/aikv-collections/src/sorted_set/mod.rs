@@ -8,6 +8,7 @@
 //! Every range query becomes a range of ranks: a [`SortedBound`] is converted to the number of members before
 //! it.
 
+mod barrier;
 mod btree;
 mod defrag;
 mod member;
@@ -22,10 +23,8 @@ use crate::hash::hash_bytes;
 use crate::prefetch;
 use btree::BTree;
 use member::MemberPtr;
-use node::Leaf;
-use std::marker::PhantomData;
+use node::{Inner, Leaf};
 use std::ops::Range;
-use std::ptr::NonNull;
 
 /// Prefetch distance of an iteration, in members.
 const PREFETCH_DISTANCE: usize = 8;
@@ -63,16 +62,30 @@ pub enum Direction {
 /// `hash_bytes` of the member.
 #[derive(Default)]
 pub struct SortedSet {
-    /// The tree is dropped before `members`. The order does not matter, because dropping one of these fields
-    /// never accesses the other.
     tree: BTree,
     members: Dict<ScoredMember>,
+}
+
+impl Drop for SortedSet {
+    fn drop(&mut self) {
+        if let Some(root) = self.tree.root
+            && !self.members.is_view()
+        {
+            self.tree.drop_subtree(root, self.tree.height);
+        }
+    }
 }
 
 impl SortedSet {
     /// Creates an empty set.
     pub fn new() -> Self {
         SortedSet::default()
+    }
+
+    /// Returns a successor, and makes this set a view; see [`Dict::share`].
+    pub fn share(&self) -> SortedSet {
+        let (members, link) = self.members.share_with_link();
+        SortedSet { tree: BTree { link: Some(link), ..self.tree }, members }
     }
 
     /// Returns the number of members.
@@ -105,28 +118,53 @@ impl SortedSet {
     /// Adds a member or updates its score. Returns the previous score, or `None` if the member is new.
     pub fn insert(&mut self, hash: u64, bytes: &[u8], score: f64) -> Option<f64> {
         debug_assert!(!score.is_nan());
+        if self.members.begin_write() {
+            return self.insert_shared(hash, bytes, score);
+        }
         let Some(mut member) = self.members.get_mut(hash, bytes) else {
-            let member = self.members.insert_new(hash, ScoredMember::new(bytes, score));
-            self.tree.insert(member.link(), score, bytes);
+            self.insert_new(hash, bytes, score);
             return None;
         };
-        let (old, link) = (member.score(), member.link());
+        let old = member.score();
+        // 0.0 and -0.0 compare equal, so an existing zero score keeps its sign.
         if old == score {
-            // Nothing to update. 0.0 and -0.0 compare equal, so an existing zero score keeps its sign.
-        } else if self.tree.rescore_in_place(link, bytes, old, score) {
+            return Some(old);
+        }
+        let mut pos = self.tree.locate(&member);
+        if self.tree.rescore_in_place(&mut pos, bytes, score) {
             member.set_score(score);
         } else {
-            self.tree.remove(old, bytes, link);
+            self.tree.remove_run(&mut pos, 1, &mut |_| {});
             member.set_score(score);
-            self.tree.insert(link, score, bytes);
+            self.tree.insert(member.link(), score, bytes);
         }
         Some(old)
+    }
+
+    /// The trees of views point to the existing member, so a new score needs a new member. `Dict::get_mut`
+    /// must not make it, because that would retire the old member while this tree still points to it.
+    #[cold]
+    #[inline(never)]
+    fn insert_shared(&mut self, hash: u64, bytes: &[u8], score: f64) -> Option<f64> {
+        let old = self.score(hash, bytes);
+        if old != Some(score) {
+            self.remove(hash, bytes);
+            self.insert_new(hash, bytes, score);
+        }
+        old
+    }
+
+    #[inline(always)]
+    fn insert_new(&mut self, hash: u64, bytes: &[u8], score: f64) {
+        let member = self.members.insert_new(hash, ScoredMember::new(bytes, score));
+        self.tree.insert(member.link(), score, bytes);
     }
 
     /// Adds members from an RDB file. An RDB file normally lists the members in descending order, so each
     /// member can be prepended without a tree search. Any other order also works. Returns false at the first
     /// duplicate, without adding the rest.
     pub fn load<'a>(&mut self, members: impl Iterator<Item = (&'a [u8], f64)>) -> bool {
+        self.members.begin_write();
         let (mut run, mut first) =
             (Vec::with_capacity(members.size_hint().1.unwrap_or(0)), self.tree.first());
         let mut all_new = true;
@@ -153,13 +191,10 @@ impl SortedSet {
 
     /// Removes a member and returns its score.
     pub fn remove(&mut self, hash: u64, bytes: &[u8]) -> Option<f64> {
-        let (score, link) = {
-            let member = self.members.get(hash, bytes)?;
-            (member.score(), member.link())
-        };
-        self.tree.remove(score, bytes, link);
-        self.members.remove(hash, bytes);
-        Some(score)
+        self.members.delete(hash, bytes, |member| {
+            self.tree.remove_run(&mut self.tree.locate(member), 1, &mut |_| {});
+            member.score()
+        })
     }
 
     /// Returns the zero-based rank and the score of a member.
@@ -177,25 +212,22 @@ impl SortedSet {
     /// set.
     pub fn range(&self, ranks: Range<usize>, direction: Direction) -> SortedSetIter<'_> {
         let end = ranks.end.min(self.len());
-        let remaining = end.saturating_sub(ranks.start);
-        let first = match direction {
-            Direction::Forward => ranks.start,
-            Direction::Backward => end.wrapping_sub(1),
-        };
-        let pos = if remaining > 0 { self.tree.locate_rank(first) } else { None };
-        let (leaf, slot) = pos.map_or((None, 0), |pos| (Some(pos.leaf), pos.slot));
-        SortedSetIter { leaf, slot, remaining, direction, set: PhantomData }
+        let (tree, ranks) = (&self.tree, ranks.start..end);
+        let mut iter = SortedSetIter { tree, ranks, direction, parent: None, leaf: None, slot: 0 };
+        iter.seek();
+        iter
     }
 
     /// Removes the members with these ranks, and passes every member to `each` before freeing it. Returns how
     /// many were removed.
     pub fn remove_range(&mut self, ranks: Range<usize>, each: &mut dyn FnMut(&[u8], f64)) -> usize {
+        self.members.begin_write();
         let to_remove = ranks.end.min(self.len()).saturating_sub(ranks.start);
         let mut removed = 0;
         while removed < to_remove {
-            let pos = self.tree.locate_rank(ranks.start).expect("range was clamped to the set");
+            let mut pos = self.tree.locate_rank(ranks.start).expect("range was clamped to the set");
             let mut unlinked = Vec::with_capacity(node::LEAF_CAPACITY);
-            removed += self.tree.remove_run(pos, to_remove - removed, &mut |link| {
+            removed += self.tree.remove_run(&mut pos, to_remove - removed, &mut |link| {
                 prefetch(link.address());
                 unlinked.push((link, 0));
             });
@@ -205,11 +237,11 @@ impl SortedSet {
                 self.members.prefetch_insertion(*hash);
             }
             for (link, hash) in unlinked {
-                // SAFETY: the table still owns the member.
-                let (bytes, score) = unsafe { (link.bytes(), link.score()) };
-                each(bytes, score);
-                let member = self.members.remove(hash, bytes);
-                debug_assert!(member.is_some_and(|member| member.link() == link));
+                let is_match = |member: &ScoredMember| member.link() == link;
+                let deleted = self
+                    .members
+                    .delete_matching(hash, is_match, |member| each(member.bytes(), member.score()));
+                debug_assert!(deleted.is_some());
             }
         }
         removed
@@ -270,11 +302,51 @@ impl std::fmt::Debug for SortedSet {
 
 /// An iterator over members and their scores in rank order, ascending or descending.
 pub struct SortedSetIter<'a> {
-    leaf: Option<NonNull<Leaf>>,
-    slot: usize,
-    remaining: usize,
+    tree: &'a BTree,
+    /// The ranks that remain.
+    ranks: Range<usize>,
     direction: Direction,
-    set: PhantomData<&'a SortedSet>,
+    /// The parent of `leaf`, and the index of `leaf` in it.
+    parent: Option<(&'a Inner, usize)>,
+    leaf: Option<&'a Leaf>,
+    /// The slot of the next member. Out of range once `leaf` is exhausted.
+    slot: usize,
+}
+
+impl<'a> SortedSetIter<'a> {
+    /// Descends from the root to the next member.
+    #[inline]
+    fn seek(&mut self) -> Option<&'a Leaf> {
+        let rank = match self.direction {
+            Direction::Forward => self.ranks.clone().next(),
+            Direction::Backward => self.ranks.clone().next_back(),
+        };
+        let pos = self.tree.locate_rank(rank?)?;
+        let parent = self.tree.height.checked_sub(1).and_then(|level| pos.path[level]);
+        // SAFETY: nodes stay alive and unchanged as long as the tree is borrowed.
+        unsafe {
+            self.parent = parent.map(|(node, at)| (node.as_ref(), at));
+            self.leaf = Some(pos.leaf.as_ref());
+        }
+        self.slot = pos.slot;
+        self.leaf
+    }
+
+    /// Moves to the neighboring leaf, which usually has the same parent.
+    #[inline(never)]
+    fn next_leaf(&mut self) -> Option<&'a Leaf> {
+        let (parent, at) = self.parent?;
+        let is_forward = self.direction == Direction::Forward;
+        let at = if is_forward { at + 1 } else { at.wrapping_sub(1) };
+        if at >= parent.len() {
+            return self.seek();
+        }
+        // SAFETY: the children of this node are leaves, and the tree is borrowed.
+        let leaf: &Leaf = unsafe { parent.node(at).cast().as_ref() };
+        (self.parent, self.leaf) = (Some((parent, at)), Some(leaf));
+        self.slot = if is_forward { 0 } else { leaf.len() - 1 };
+        self.leaf
+    }
 }
 
 impl<'a> Iterator for SortedSetIter<'a> {
@@ -282,31 +354,24 @@ impl<'a> Iterator for SortedSetIter<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        if self.remaining == 0 {
+        if self.ranks.is_empty() {
             return None;
         }
-        self.remaining -= 1;
-        // SAFETY: leaves stay alive and unchanged as long as the set is borrowed.
-        let leaf = unsafe { self.leaf?.as_ref() };
+        let mut leaf = self.leaf?;
+        if self.slot >= leaf.len() {
+            leaf = self.next_leaf()?;
+        }
         let link = leaf.link(self.slot);
         match self.direction {
             Direction::Forward => {
                 prefetch_link(leaf, self.slot + PREFETCH_DISTANCE);
                 self.slot += 1;
-                if self.slot == leaf.len() {
-                    self.leaf = leaf.next;
-                    self.slot = 0;
-                }
+                self.ranks.start += 1;
             }
             Direction::Backward => {
                 prefetch_link(leaf, self.slot.wrapping_sub(PREFETCH_DISTANCE));
-                if self.slot == 0 {
-                    self.leaf = leaf.prev;
-                    // SAFETY: as above.
-                    self.slot = self.leaf.map_or(0, |prev| unsafe { prev.as_ref() }.len() - 1);
-                } else {
-                    self.slot -= 1;
-                }
+                self.slot = self.slot.wrapping_sub(1);
+                self.ranks.end -= 1;
             }
         }
         // SAFETY: links in the tree point to members of the table, which is borrowed for `'a`.
@@ -314,7 +379,7 @@ impl<'a> Iterator for SortedSetIter<'a> {
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.remaining, Some(self.remaining))
+        self.ranks.size_hint()
     }
 }
 

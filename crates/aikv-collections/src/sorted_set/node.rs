@@ -6,6 +6,7 @@
 //! subtree.
 
 use super::member::MemberPtr;
+use crate::dict::Generation;
 use std::ptr::NonNull;
 
 /// Maximum number of members in a leaf.
@@ -16,11 +17,10 @@ pub(super) const INNER_CAPACITY: usize = 36;
 /// A pointer to a leaf or an inner node. The node's height determines which.
 pub(super) type NodePtr = NonNull<u8>;
 
-/// A leaf: consecutive members, linked to the neighboring leaves.
+/// A leaf: consecutive members. Leaves do not point to each other, so that one can be copied by itself.
 pub(super) struct Leaf {
     pub(super) len: u32,
-    pub(super) prev: Option<NonNull<Leaf>>,
-    pub(super) next: Option<NonNull<Leaf>>,
+    pub(super) born: Generation,
     /// Scores rounded to `f32`. `a as f32 < b as f32` implies `a < b`.
     pub(super) rounded_scores: [f32; LEAF_CAPACITY],
     pub(super) links: [Option<MemberPtr>; LEAF_CAPACITY],
@@ -29,10 +29,12 @@ pub(super) struct Leaf {
 /// An inner node: consecutive children in order.
 pub(super) struct Inner {
     pub(super) len: u32,
+    pub(super) born: Generation,
     pub(super) entries: ChildEntries,
 }
 
 /// The child entries of an inner node, as parallel arrays because searches mostly read only the scores.
+#[derive(Clone, Copy)]
 pub(super) struct ChildEntries {
     /// Score of the first member in each subtree.
     pub(super) scores: [f64; INNER_CAPACITY],
@@ -62,14 +64,8 @@ fn close_gap<T: Copy>(items: &mut [T], len: usize, at: usize, n: usize) {
 }
 
 impl Leaf {
-    pub(super) fn new() -> Box<Leaf> {
-        Box::new(Leaf {
-            len: 0,
-            prev: None,
-            next: None,
-            rounded_scores: [0.0; LEAF_CAPACITY],
-            links: [None; LEAF_CAPACITY],
-        })
+    pub(super) fn new(born: Generation) -> Box<Leaf> {
+        Box::new(Leaf { len: 0, born, rounded_scores: [0.0; LEAF_CAPACITY], links: [None; LEAF_CAPACITY] })
     }
 
     pub(super) fn len(&self) -> usize {
@@ -154,9 +150,10 @@ impl ChildEntries {
 }
 
 impl Inner {
-    pub(super) fn new() -> Box<Inner> {
+    pub(super) fn new(born: Generation) -> Box<Inner> {
         Box::new(Inner {
             len: 0,
+            born,
             entries: ChildEntries {
                 scores: [0.0; INNER_CAPACITY],
                 firsts: [None; INNER_CAPACITY],
@@ -229,4 +226,4 @@ impl Inner {
     }
 }
 
-const _: () = assert!(size_of::<Leaf>() == 768 && size_of::<Inner>() <= 1024);
+const _: () = assert!(crate::size_class(size_of::<Leaf>()) == 768 && size_of::<Inner>() <= 1024);

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::testing::Random;
+use crate::view_tests::Readers;
 use aikv_sys::defrag::{DefragSelection, Defragger};
 use std::collections::{BTreeSet, HashMap};
 
@@ -74,11 +75,26 @@ fn compare(set: &SortedSet, model: &Model, random: &mut Random) {
     }
 }
 
+/// Replaces `set` with its successor. Returns a check that owns the view.
+fn take_view(set: &mut SortedSet, model: &Model) -> impl Fn() + Send + use<> {
+    let (view, all) = (std::mem::replace(set, set.share()), model.all());
+    move || {
+        view.check();
+        let expected = all.iter().rev().map(|(bytes, score)| (&bytes[..], *score));
+        assert!(view.range(0..usize::MAX, Direction::Backward).eq(expected));
+        assert!(all.iter().all(|(bytes, score)| view.score(hash_bytes(bytes), bytes) == Some(*score)));
+    }
+}
+
 fn run(random: &mut Random, style: u64, steps: u64) {
     let (mut set, mut model) = (SortedSet::new(), Model::default());
     let keys = 1 + random.below(6_000);
     let (mut defragger, mut cursor) = (Defragger::new(DefragSelection::All), 0);
+    let mut readers = Readers::default();
     for step in 0..steps {
+        if random.below(steps / 100) == 0 {
+            readers.step(random, || take_view(&mut set, &model));
+        }
         // Interleave defrag steps with the operations, as the server does.
         if random.below(3) == 0 {
             cursor = set.defrag_step(cursor, &mut defragger).unwrap_or(0);
@@ -116,6 +132,8 @@ fn run(random: &mut Random, style: u64, steps: u64) {
         }
     }
     compare(&set.duplicate(), &model, random);
+    drop(set);
+    readers.end_all(random);
 }
 
 #[test]
@@ -163,11 +181,17 @@ fn load_accepts_members_in_any_order() {
             all.swap(two[0], two[1]);
         }
         let mut rest = &all[..];
+        let (mut readers, mut loaded) = (Readers::default(), Model::default());
         while !rest.is_empty() {
+            readers.step(&mut random, || take_view(&mut set, &loaded));
             let (chunk, later) = rest.split_at(rest.len().min(1 + random.below(100) as usize));
             assert!(set.load(chunk.iter().map(|(bytes, score)| (&bytes[..], *score))));
+            for (bytes, score) in chunk {
+                loaded.insert(bytes, *score);
+            }
             rest = later;
         }
+        readers.end_all(&mut random);
         compare(&set, &model, &mut random);
         if let Some((bytes, score)) = all.first() {
             assert!(!set.load([(&b"new"[..], f64::NEG_INFINITY), (bytes, *score)].into_iter()));
