@@ -402,8 +402,8 @@ impl BTree {
 
     // ---- removal ----
 
-    /// Removes up to `max` members from `pos` onward within one leaf. Returns how many were removed. Afterward,
-    /// no node of this tree points to them. They must stay alive until then.
+    /// Removes up to `max` members from `pos` onward within one leaf. Returns how many were removed.
+    /// Afterward, no node of this tree points to them. They must stay alive until then.
     pub(super) fn remove_run(
         &mut self,
         pos: &mut TreePosition,
