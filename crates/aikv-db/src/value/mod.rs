@@ -531,9 +531,10 @@ pub(crate) fn duplicate_object(object: &Object) -> Object {
 /// common until the successor changes them. Either may be dropped first, on any thread.
 pub(crate) fn share_object(object: &Object) -> Object {
     match object {
-        Object::Set(_) => duplicate_object(object),
-        Object::Zset(_) => duplicate_object(object),
-        Object::Hash(_) => duplicate_object(object),
+        Object::Set(table) => Object::Set(table.share()),
+        Object::Zset(set) => Object::Zset(set.share()),
+        Object::Hash(hash::HashObject::Table(table)) => Object::Hash(hash::HashObject::Table(table.share())),
+        Object::Hash(hash::HashObject::ListpackEx(_)) => duplicate_object(object),
         Object::Json(document) => document.duplicate(),
         Object::Module(value) => value.share(),
         Object::List(list) => Object::List(list.share()),

@@ -353,7 +353,7 @@ pub fn remove(entry: &mut Entry, member: &Probe<'_>) -> bool {
             let found = find(bytes, member.value);
             found.inspect(|at| listpack::delete(&mut PackedBuffer(entry), *at, 1)).is_some()
         }
-        SetView::Table(_) => make_table(entry).remove(member.hash(), member.bytes).is_some(),
+        SetView::Table(_) => make_table(entry).delete(member.hash(), member.bytes, |_| ()).is_some(),
     }
 }
 

@@ -48,6 +48,54 @@ pub(super) fn rounds() -> u64 {
     if cfg!(miri) { 3 } else { 120 }
 }
 
+/// Changes a random member of a set, a sorted set or a hash.
+fn change_member(entry: &mut Entry, limits: &EncodingLimits, random: &mut Random) {
+    let (member, value) = (format!("m{}", random.below(2000)).into_bytes(), random_member(random));
+    let number = random.below(1000) as i64;
+    match (entry_type(entry), random.below(6)) {
+        (ValueType::Set, 0) => _ = set::remove(entry, &set::Probe::new(&member)),
+        (ValueType::Set, _) => _ = set::add(entry, &limits.set, &set::Probe::new(&member)),
+        (ValueType::Zset, 0) => _ = zset::remove(entry, &member),
+        (ValueType::Zset, _) => _ = zset::set(entry, &limits.zset, &member, number as f64),
+        (_, 0) => _ = hash::remove(entry, &member),
+        (_, 1) => _ = hash::remove_expired(entry, number, 1, &mut |_| {}),
+        (_, 2) => _ = hash::set_expiry(entry, &member, Some(number).filter(|at| at % 2 == 1)),
+        (_, 3) => _ = hash::set(entry, &limits.hash, &member, &value, hash::FieldTtl::Keep),
+        _ => _ = hash::set(entry, &limits.hash, &member, &value, hash::FieldTtl::At(number + 1)),
+    }
+    maybe_defrag(entry, random);
+}
+
+#[test]
+fn shared_tables_keep_their_contents_while_the_successor_changes() {
+    assert!(size_of::<Object>() <= 128, "an object must stay in its size class");
+    let mut random = Random::from_env();
+    let limits = tight_limits(&mut random);
+    let contents = |entry: &Entry| {
+        let live_fields = (entry_type(entry) == ValueType::Hash).then(|| hash::view(entry, 500).live_len());
+        (digest::value_digest(entry), next_field_expiry(entry), live_fields)
+    };
+    for kind in [ValueType::Set, ValueType::Zset, ValueType::Hash] {
+        let (mut entry, mut views) = (empty_entry(kind), Vec::new());
+        for _ in 0..4 {
+            for _ in 0..600 {
+                change_member(&mut entry, &limits, &mut random);
+            }
+            let expected = contents(&entry);
+            let Payload::Object(object) = entry.payload() else { panic!("{kind:?} must be a table") };
+            let payload = NewPayload::Object(Box::new(share_object(object)));
+            let view = std::mem::replace(&mut entry, Entry::new(b"", kind.tag(), payload, None));
+            assert_eq!(contents(&entry), expected, "{kind:?}");
+            views.push((view, expected));
+        }
+        drop(entry);
+        while !views.is_empty() {
+            let (view, expected) = views.swap_remove(random.below(views.len() as u64) as usize);
+            assert_eq!(contents(&view), expected, "{kind:?}");
+        }
+    }
+}
+
 #[test]
 fn list_matches_vecdeque_model() {
     let mut random = Random::from_env();

@@ -1,11 +1,10 @@
 //! The hash table encoding of a hash, with an ordered index of field expire times.
 
-use aikv_collections::defrag::rebuild_set;
-use aikv_collections::dict::Dict;
+use aikv_collections::dict::{Dict, DictElement};
 use aikv_collections::element::HashField;
 use aikv_collections::hash::hash_bytes;
+use aikv_collections::shared::{Share, SharedSet};
 use aikv_sys::defrag::Defragger;
-use std::collections::BTreeSet;
 
 /// The fields of a large hash, and an index of those with a TTL.
 #[derive(Default)]
@@ -13,13 +12,13 @@ pub struct FieldTable {
     fields: Dict<HashField>,
     /// One (expire time, hash code of the field name) pair for each field with a TTL. The time is Unix time
     /// in ms. If two fields have the same expire time and their hash codes collide, they share one pair.
-    expire_index: BTreeSet<(i64, u64)>,
+    expire_index: SharedSet<(i64, u64)>,
 }
 
 impl FieldTable {
     /// See [`Dict::with_layout`].
     pub(crate) fn with_layout(layout: &[u8]) -> FieldTable {
-        FieldTable { fields: Dict::with_layout(layout), expire_index: BTreeSet::new() }
+        FieldTable { fields: Dict::with_layout(layout), expire_index: SharedSet::new() }
     }
 
     /// Returns all stored fields, including expired ones.
@@ -36,20 +35,21 @@ impl FieldTable {
     /// Returns the earliest expire time of any field.
     #[inline]
     pub(crate) fn next_expiry(&self) -> Option<i64> {
-        self.expire_index.first().map(|(expire_ms, _)| *expire_ms)
+        self.expire_index.first().map(|(&(expire_ms, _), ())| expire_ms)
     }
 
     /// Returns the number of fields that are expired at `now_ms`.
     pub(crate) fn count_expired(&self, now_ms: i64) -> usize {
         let expired = self.expire_index.range(..=(now_ms, u64::MAX));
-        expired.map(|&(expire_ms, hash)| self.count_matching(expire_ms, hash)).sum()
+        expired.map(|(&(expire_ms, hash), ())| self.count_matching(expire_ms, hash)).sum()
     }
 
     /// Sets a field and returns true if it is new. If `expiry` is `None`, an existing field keeps its TTL.
     /// `Some(None)` removes the TTL, and `Some(Some(time))` sets the expire time.
     pub(crate) fn set(&mut self, name: &[u8], value: &[u8], expiry: Option<Option<i64>>) -> bool {
         let hash = hash_bytes(name);
-        let Some(mut field) = self.fields.get_mut(hash, name) else {
+        let without_value = |field: &HashField| HashField::new(name, b"", field.expiry());
+        let Some(mut field) = self.fields.get_mut_with(hash, name, without_value) else {
             self.insert_new(hash, name, value, expiry.flatten());
             return true;
         };
@@ -85,8 +85,8 @@ impl FieldTable {
     /// Removes a field. Returns false if it does not exist.
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
         let hash = hash_bytes(name);
-        let Some(field) = self.fields.remove(hash, name) else { return false };
-        self.reindex_expiry(hash, field.expiry(), None);
+        let Some(expiry) = self.fields.delete(hash, name, HashField::expiry) else { return false };
+        self.reindex_expiry(hash, expiry, None);
         true
     }
 
@@ -95,13 +95,14 @@ impl FieldTable {
     pub(crate) fn remove_expired(&mut self, now_ms: i64, max: usize, each: &mut dyn FnMut(&[u8])) -> usize {
         let mut removed = 0;
         while removed < max {
-            let Some(&(expire_ms, hash)) = self.expire_index.first().filter(|first| first.0 <= now_ms) else {
+            let Some((&(expire_ms, hash), ())) = self.expire_index.first() else { break };
+            if expire_ms > now_ms {
                 break;
-            };
-            let field = self.fields.remove_by_hash(hash, |field| field.expiry() == Some(expire_ms));
-            let field = field.expect("every indexed expire time belongs to a field");
+            }
+            let is_match = |field: &HashField| field.expiry() == Some(expire_ms) && field.hash() == hash;
+            let deleted = self.fields.delete_matching(hash, is_match, |field| each(field.name()));
+            deleted.expect("every indexed expire time belongs to a field");
             self.reindex_expiry(hash, Some(expire_ms), None);
-            each(field.name());
             removed += 1;
         }
         removed
@@ -109,18 +110,22 @@ impl FieldTable {
 
     /// Returns the memory used by the table and the expire index, excluding the fields themselves.
     pub(crate) fn memory_bytes(&self) -> usize {
-        // A `BTreeSet` is about three quarters full.
-        self.fields.memory_bytes() + self.expire_index.len() * size_of::<(i64, u64)>() * 4 / 3
+        self.fields.memory_bytes() + self.expire_index.memory_bytes()
     }
 
-    /// Defragments one bucket of fields; see `Dict::defrag_step`. If the expire index is small and
-    /// fragmented, the first step also rebuilds the index. The index refers to a field by the hash code of
-    /// its name, so the index stays valid when a field moves.
+    /// Defragments one bucket of fields; see `Dict::defrag_step`. If the expire index is small, the
+    /// first step also moves the index. The index refers to a field by the hash code of its name, so the
+    /// index stays valid when a field moves.
     pub(crate) fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> u64 {
         if cursor == 0 {
-            rebuild_set(&mut self.expire_index, defragger);
+            self.expire_index.defrag(defragger);
         }
         self.fields.defrag_step(cursor, defragger, &mut HashField::defrag)
+    }
+
+    /// Returns a successor, and makes this table a view; see [`Dict::share`].
+    pub(crate) fn share(&self) -> FieldTable {
+        FieldTable { fields: self.fields.share(), expire_index: self.expire_index.share() }
     }
 
     pub(crate) fn duplicate(&self) -> FieldTable {
@@ -139,7 +144,7 @@ impl FieldTable {
             self.expire_index.remove(&(old, hash));
         }
         if let Some(new) = new {
-            self.expire_index.insert((new, hash));
+            self.expire_index.insert((new, hash), ());
         }
     }
 
