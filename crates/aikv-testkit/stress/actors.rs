@@ -7,6 +7,7 @@ use crate::options::Options;
 use crate::requests::{Preload, Template};
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::time::Duration;
 
 /// The way in which a client sends its batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,10 +29,14 @@ pub enum Habit {
 /// Decides which checks apply to an actor.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// Uses a key of its own, so nothing should delay it.
+    /// Uses keys of its own, so nothing should delay it.
     Bystander,
-    /// Changes the dataset, and may therefore wait for a snapshot.
+    /// Waits until the replica has its write, so its wait is the replication lag.
+    LagProbe,
+    /// Changes the dataset, one batch at a time. Neither a snapshot nor a read should delay it.
     DatasetWriter,
+    /// Starts a snapshot, and waits for its end.
+    Job,
     /// Reads keys that should stay in a full cache.
     HotReader,
     Other,
@@ -63,6 +68,8 @@ pub struct Actor {
     pub value_bytes: usize,
     /// The key that each request increments.
     pub counter: Option<String>,
+    /// Set if each request creates a key that expires after this time.
+    pub ttl: Option<Duration>,
     pub preloads: Vec<Preload>,
     pub needs_module: bool,
     /// The actor without which this one has nothing to do.
@@ -83,6 +90,7 @@ impl Actor {
             indexes: 1,
             value_bytes: 0,
             counter: None,
+            ttl: None,
             preloads: vec![],
             needs_module: false,
             partner: None,
@@ -96,6 +104,16 @@ impl Actor {
     fn counting(name: &'static str, habit: Habit, rate: usize) -> Actor {
         let actor = Actor::sending(name, &format!("INCR {name}"));
         Actor { habit, rate: Some(rate), counter: Some(name.to_owned()), ..actor }
+    }
+
+    fn expiring(name: &'static str, ttl_ms: u64, value_bytes: usize) -> Actor {
+        let actor = Actor::sending(name, &format!("SET {name}:{{n}} {{value}} PX {ttl_ms}"));
+        Actor { ttl: Some(Duration::from_millis(ttl_ms)), value_bytes, ..actor }
+    }
+
+    /// Returns true for the actors that every scenario has.
+    pub fn is_bystander(&self) -> bool {
+        matches!(self.role, Role::Bystander | Role::LagProbe)
     }
 }
 
@@ -141,7 +159,7 @@ pub const WRITERS: &[ActorKind] = &[
     rebuild,
 ];
 
-/// Actors that do not use the dataset. Only random scenarios have them.
+/// Actors that do not use the dataset. Only random scenarios and the `pressure` pairs have them.
 pub const OTHERS: &[ActorKind] = &[
     never_waits,
     large_values,
@@ -151,17 +169,31 @@ pub const OTHERS: &[ActorKind] = &[
     searches,
     embeddings,
     index_churn,
+    busy_scripts,
+    small_writes,
+    short_lived_keys,
+    expiring_pages,
+    overwrites,
 ];
 
 /// Returns the actors that every scenario has.
 pub fn bystanders(options: &Options) -> Vec<Actor> {
-    let reader = |name, node| Actor { node, rate: Some(500), ..Actor::sending(name, "GET small") };
-    let mut actors = vec![reader("reading-bystander", Node::Primary)];
-    actors.push(Actor::counting("writing-bystander", Habit::Waits, 500));
+    // A snapshot saves a single key at its first write, and then never delays that key again.
+    const KEYS: usize = 5_000;
+    let bystander = |actor| Actor { role: Role::Bystander, rate: Some(500), indexes: KEYS, ..actor };
+    let reader = |name, node| bystander(Actor { node, ..Actor::sending(name, "GET small:{i}") });
+    let preloads = vec![Preload::new("SET small:{i} 0", KEYS)];
+    let mut actors = vec![
+        reader("reading-bystander", Node::Primary),
+        bystander(Actor::counting("writing-bystander", Habit::Waits, 500)),
+        bystander(Actor { preloads, ..Actor::sending("writing-many-bystander", "INCR small:{i}") }),
+    ];
     if options.has_replica() {
         actors.push(reader("replica-bystander", Node::Replica));
+        let probe = Actor::sending("lag-probe", "INCR lag-probe; WAIT 1 5000");
+        actors.push(Actor { role: Role::LagProbe, rate: Some(20), ..probe });
     }
-    actors.into_iter().map(|actor| Actor { role: Role::Bystander, ..actor }).collect()
+    actors
 }
 
 // ---- readers ----
@@ -185,7 +217,8 @@ impl Stage<'_> {
 
     fn job(&mut self, name: &'static str, lines: &str, done: &'static [&str]) -> Actor {
         let (habit, node) = (Habit::Awaits(done), self.reading_node());
-        Actor { habit, node, rate: Some(self.draw.size(4, 1..=4)), ..Actor::sending(name, lines) }
+        let rate = Some(self.draw.size(4, 1..=4));
+        Actor { role: Role::Job, habit, node, rate, ..Actor::sending(name, lines) }
     }
 }
 
@@ -199,7 +232,7 @@ fn large_page(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
     stage.page_reader("large-page", elements)
 }
 
-fn whole_value(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+pub fn whole_value(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
     stage.reader("whole-value", Template::list(stage.dataset.data_type.whole))
 }
 
@@ -215,7 +248,7 @@ fn every_read(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
 pub const NO_SNAPSHOT: &[&str] =
     &["rdb_bgsave_in_progress:0", "aof_rewrite_in_progress:0", "aof_rewrite_scheduled:0"];
 
-fn snapshot(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+pub fn snapshot(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
     Some(vec![stage.job("snapshot", "BGSAVE SCHEDULE", NO_SNAPSHOT)])
 }
 
@@ -236,9 +269,11 @@ fn full_resync(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
 impl Stage<'_> {
     fn writer(&mut self, name: &'static str, batch: Vec<Template>) -> Actor {
         let habit = if self.draw.chance(0.3) { Habit::NeverWaits } else { Habit::Waits };
+        // The wait of a client that never waits is mostly that for its own backlog.
+        let role = if habit == Habit::Waits { Role::DatasetWriter } else { Role::Other };
         // Some writers remove the last elements.
         let (rate, indexes) = (Some(self.draw.size(1_000, 50..=5_000)), self.dataset.len / 2);
-        Actor { role: Role::DatasetWriter, habit, rate, indexes, ..Actor::new(name, batch) }
+        Actor { role, habit, rate, indexes, ..Actor::new(name, batch) }
     }
 
     /// Returns a script that makes the dataset's writes, after `reads` reads of another key.
@@ -252,6 +287,10 @@ impl Stage<'_> {
         }
         Template::script(&source, &rest)
     }
+}
+
+pub fn plain_writer(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    Some(vec![stage.writer("plain-writer", stage.dataset.writes())])
 }
 
 fn every_write(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
@@ -385,16 +424,53 @@ fn index_churn(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
     Some(vec![Actor { rate: Some(stage.draw.within(3..=50)), ..actor }])
 }
 
+/// Saturates a server without writing, and makes each iteration of its event loop long.
+pub fn busy_scripts(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let reads = stage.draw.size(2_000, 100..=2_000);
+    let source = format!("for _ = 1, {reads} do redis.call('GET', KEYS[1]) end");
+    let actor = Actor::new("busy-scripts", vec![Template::script(&source, "1 small")]);
+    Some(vec![Actor { node: stage.reading_node(), clients: stage.draw.size(40, 5..=40), ..actor }])
+}
+
+pub fn small_writes(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let actor = Actor::counting("small-writes", Habit::Waits, 100);
+    Some(vec![Actor { depth: stage.draw.size(100, 10..=200), ..actor }])
+}
+
+pub fn short_lived_keys(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let actor = Actor::expiring("short-lived-keys", 200, 16);
+    Some(vec![Actor { clients: stage.draw.size(48, 1..=48), depth: 60, rate: Some(25), ..actor }])
+}
+
+const PAGE_BYTES: usize = 100_000;
+
+/// The pages would not fit into `maxmemory`, which leaves room only for the dataset.
+pub fn expiring_pages(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    let actor = Actor::expiring("expiring-pages", 1_200, PAGE_BYTES);
+    let rate = Some(stage.draw.size(600, 50..=600));
+    stage.options.memory_limit.is_none().then(|| vec![Actor { rate, ..actor }])
+}
+
+/// See [`expiring_pages`].
+pub fn overwrites(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
+    const REQUEST: &str = "SET page:{i} {value}";
+    let (indexes, rate) = (stage.draw.size(500, 50..=500), Some(stage.draw.size(600, 50..=600)));
+    let preloads = vec![Preload::new(REQUEST, indexes)];
+    let actor =
+        Actor { value_bytes: PAGE_BYTES, indexes, rate, preloads, ..Actor::sending("overwrites", REQUEST) };
+    stage.options.memory_limit.is_none().then(|| vec![actor])
+}
+
 /// Fills the memory with keys that are never read, beside a hot set of at most an eighth of it.
 pub fn full_cache(stage: &mut Stage<'_>) -> Option<Vec<Actor>> {
     let free_bytes = stage.options.memory_limit?.free_bytes;
-    let value_bytes = stage.draw.within(150..=20_000);
+    let value_bytes = stage.draw.size(4_000, 150..=20_000);
     let indexes = stage.draw.within(100..=5_000).min(free_bytes / 8 / (value_bytes + 100));
     let preloads = vec![Preload::new("SET hot:{i} {value} EX 9000", indexes)];
     let hot = Actor { role: Role::HotReader, depth: 200, ..Actor::sending("hot-set", "GET hot:{i}") };
     let filler = Actor::sending("filler", "SET a-page-that-is-never-read-back:{n} {value} EX 3000");
-    // The filler replaces the free memory up to four times per second.
-    let keys_per_second = free_bytes * stage.draw.within(50..=400) / 100 / (value_bytes + 100);
+    // The filler replaces the free memory up to six times per second.
+    let keys_per_second = free_bytes * stage.draw.size(600, 50..=400) / 100 / (value_bytes + 100);
     Some(vec![
         Actor { value_bytes, indexes, preloads, rate: Some(100), ..hot },
         Actor { value_bytes, depth: keys_per_second.min(150_000).div_ceil(100), rate: Some(100), ..filler },

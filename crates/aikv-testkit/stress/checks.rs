@@ -6,6 +6,14 @@ use std::fmt;
 
 const WAIT_FACTOR: f64 = 4.0;
 const MIN_WAIT_MS: f64 = 100.0;
+const MIN_LAG_MS: f64 = 250.0;
+const SNAPSHOT_FACTOR: f64 = 3.0;
+const MIN_SNAPSHOT_MS: f64 = 1_000.0;
+/// For the numbers of evicted and of expired keys.
+const KEYS_FACTOR: f64 = 4.0;
+const MIN_EVICTED_KEYS: f64 = 1_000.0;
+const MIN_EXPIRED_KEYS: f64 = 20_000.0;
+const MIN_OVERFILL_MB: f64 = 24.0;
 const RATE_FACTOR: f64 = 5.0;
 const RECOVERY_FACTOR: f64 = 3.0;
 /// A rate from fewer batches is too coarse to show a recovery.
@@ -14,15 +22,22 @@ const RSS_FACTOR: f64 = 2.0;
 const MIN_RSS_MB: u64 = 50;
 const HIT_POINTS: f64 = 40.0;
 const FILL_FACTOR: f64 = 2.0;
+/// Once the memory is full, each further write evicts, so the evictions are comparable only at the same rate.
+const EVICTION_FILL_FACTOR: f64 = 1.05;
 /// A finding that exceeds its threshold this many times is printed even if it does not repeat.
 const VERY_LARGE: f64 = 5.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
     Wait,
+    Lag,
+    Snapshot,
     Rate,
     Recovery,
     Memory,
+    Overfill,
+    Evictions,
+    Expiry,
     HotKeys,
     NoReply,
     Error,
@@ -72,6 +87,10 @@ pub fn compare(subject: &Measurement, control: &Measurement) -> Vec<Finding> {
     let mut comparison = Comparison { subject, control, findings: vec![] };
     comparison.check_servers();
     comparison.check_memory();
+    // The counters of a cluster start again after a fault.
+    if !subject.is_cluster {
+        comparison.check_keys();
+    }
     for ours in &subject.actors {
         let theirs = control.actors.iter().find(|actor| actor.name == ours.name).expect("the same actors");
         comparison.check_results(ours, theirs);
@@ -116,18 +135,17 @@ impl Comparison<'_> {
     }
 
     /// Returns true if the control was too slow for the writes that evict keys, and so has kept more of them.
-    fn has_filled_faster(&self) -> bool {
+    fn has_filled_faster(&self, factor: f64) -> bool {
         let rate = |side: &Measurement| {
             side.actors.iter().find(|actor| actor.name == "filler").map_or(0.0, |filler| filler.rate)
         };
-        rate(self.subject) > FILL_FACTOR * rate(self.control)
+        rate(self.subject) > factor * rate(self.control)
     }
 
-    /// Returns true if the actor may wait for a snapshot of the value that it writes, or for cold values.
+    /// Returns true if the actor may wait for cold values.
     fn may_wait(&self, actor: &ActorMeasurement) -> bool {
         let only_reads_small_key = actor.role == Role::Bystander && !actor.name.starts_with("writing");
-        (actor.role == Role::DatasetWriter && self.subject.took_snapshot)
-            || (self.subject.has_cold_values && !only_reads_small_key)
+        self.subject.has_cold_values && !only_reads_small_key
     }
 
     /// Returns true if the actor's longest wait depends on whether a full resync happens to meet the slow
@@ -156,7 +174,7 @@ impl Comparison<'_> {
     fn check_memory(&mut self) {
         let (subject, control) = (self.subject, self.control);
         // With as many writes as the subject, the control would have grown up to `maxmemory` too.
-        let filled_mb = if self.has_filled_faster() { subject.maxmemory_mb } else { 0 };
+        let filled_mb = if self.has_filled_faster(FILL_FACTOR) { subject.maxmemory_mb } else { 0 };
         for (position, ours) in subject.memory.iter().enumerate() {
             let theirs = control.memory.get(position).unwrap_or(&control.memory[0]);
             // A replica that lags does not have the data of its primary yet.
@@ -171,6 +189,26 @@ impl Comparison<'_> {
                 );
                 self.report(Check::Memory, "server", severity, text, format!("{} MiB", theirs.peak_mb));
             }
+        }
+    }
+
+    fn check_keys(&mut self) {
+        let (subject, control) = (self.subject, self.control);
+        let severity =
+            |ours: u64, theirs: u64, min: f64| ours as f64 / (KEYS_FACTOR * theirs as f64).max(min);
+
+        let text = |side: &Measurement| format!("{} expired keys were still stored", side.overdue_keys);
+        let expiry = severity(subject.overdue_keys, control.overdue_keys, MIN_EXPIRED_KEYS);
+        self.report(Check::Expiry, "server", expiry, text(subject), text(control));
+
+        let text = |side: &Measurement| format!("{} MiB above maxmemory", side.overfill_mb);
+        let overfill = severity(subject.overfill_mb, control.overfill_mb, MIN_OVERFILL_MB);
+        self.report(Check::Overfill, "server", overfill, text(subject), text(control));
+
+        if self.has_same_work() && !self.has_filled_faster(EVICTION_FILL_FACTOR) {
+            let text = |side: &Measurement| format!("{} evicted keys", side.evicted_keys);
+            let evictions = severity(subject.evicted_keys, control.evicted_keys, MIN_EVICTED_KEYS);
+            self.report(Check::Evictions, "server", evictions, text(subject), text(control));
         }
     }
 
@@ -196,7 +234,11 @@ impl Comparison<'_> {
         let is_comparable = self.subject.was_disturbed && self.has_same_work() && !self.may_wait(ours);
         // A control that was slow from the start has nothing to recover, but is no better for that.
         let is_slower = ours.rate_after < theirs.rate_after;
-        if is_comparable && is_slower && ours.batches_before >= MIN_RECOVERY_BATCHES {
+        if is_comparable
+            && is_slower
+            && ours.role != Role::LagProbe
+            && ours.batches_before >= MIN_RECOVERY_BATCHES
+        {
             let severity = slowdown(ours) / slowdown(theirs).max(1.0) / RECOVERY_FACTOR;
             let text = |actor: &ActorMeasurement| {
                 format!("{:.0}/s, then {:.1}/s", actor.rate_before, actor.rate_after)
@@ -206,7 +248,7 @@ impl Comparison<'_> {
     }
 
     fn check_speed(&mut self, ours: &ActorMeasurement, theirs: &ActorMeasurement) {
-        if ours.role == Role::HotReader && ours.rate_after > 0.0 && !self.has_filled_faster() {
+        if ours.role == Role::HotReader && ours.rate_after > 0.0 && !self.has_filled_faster(FILL_FACTOR) {
             let severity = (theirs.hit_percent - ours.hit_percent + ours.disk_percent) / HIT_POINTS;
             let text = |actor: &ActorMeasurement| {
                 format!("{:.0}% found, {:.0}% on disk", actor.hit_percent, actor.disk_percent)
@@ -216,17 +258,28 @@ impl Comparison<'_> {
         if self.may_wait(ours) {
             return;
         }
-        if ours.role == Role::Bystander && !self.may_wait_for_resync(ours) {
-            let severity = ours.longest_wait_ms / (WAIT_FACTOR * theirs.longest_wait_ms).max(MIN_WAIT_MS);
-            let text = |actor: &ActorMeasurement| format!("waited {:.0} ms", actor.longest_wait_ms);
-            self.report(Check::Wait, &ours.name, severity, text(ours), text(theirs));
-        }
+        self.check_wait(ours, theirs);
         // A control that does not keep up with a client gives no rate to compare with.
-        if self.has_same_work() && theirs.timeouts == 0 && theirs.closes == 0 && ours.timeouts == 0 {
+        let has_rates = theirs.timeouts == 0 && theirs.closes == 0 && ours.timeouts == 0;
+        if self.has_same_work() && has_rates && ours.role != Role::LagProbe {
             let severity = theirs.rate / ours.rate.max(0.01) / RATE_FACTOR;
             let text = |actor: &ActorMeasurement| format!("{:.1}/s", actor.rate);
             self.report(Check::Rate, &ours.name, severity, text(ours), text(theirs));
         }
+    }
+
+    fn check_wait(&mut self, ours: &ActorMeasurement, theirs: &ActorMeasurement) {
+        let (check, factor, min_ms) = match ours.role {
+            Role::Bystander if !self.may_wait_for_resync(ours) => (Check::Wait, WAIT_FACTOR, MIN_WAIT_MS),
+            Role::DatasetWriter if self.has_same_work() => (Check::Wait, WAIT_FACTOR, MIN_WAIT_MS),
+            Role::Job if self.has_same_work() => (Check::Snapshot, SNAPSHOT_FACTOR, MIN_SNAPSHOT_MS),
+            // After a full resync, the first acknowledgment depends on a timer of one second.
+            Role::LagProbe if self.subject.full_resyncs == 0 => (Check::Lag, WAIT_FACTOR, MIN_LAG_MS),
+            _ => return,
+        };
+        let severity = ours.longest_wait_ms / (factor * theirs.longest_wait_ms).max(min_ms);
+        let text = |actor: &ActorMeasurement| format!("waited {:.0} ms", actor.longest_wait_ms);
+        self.report(check, &ours.name, severity, text(ours), text(theirs));
     }
 
     fn check_failures(&mut self, ours: &ActorMeasurement, theirs: &ActorMeasurement) {

@@ -4,7 +4,7 @@ use crate::actors::{FORCE_RESYNC, Node};
 use crate::datasets::Dataset;
 use crate::options::{Options, Topology};
 use crate::requests::Connection;
-use crate::servers::{Deployment, USUAL_FSYNC, eventually};
+use crate::servers::{Deployment, Disk, USUAL_DISK, eventually};
 use aikv_testkit::Reply;
 use std::ops::RangeInclusive;
 use std::thread::sleep;
@@ -62,6 +62,20 @@ pub const DISTURBANCES: &[DisturbanceKind] = &[
         ..ANYWHERE
     },
     DisturbanceKind { name: "slow-fsync", millis: 300..=3_000, run: slow_fsync, ..ANYWHERE },
+    DisturbanceKind { name: "slow-snapshot", run: slow_primary_snapshot, ..ANYWHERE },
+    DisturbanceKind {
+        name: "slow-replica-snapshot",
+        fits: |options| options.has_replica() || is_single_mode(options),
+        run: slow_replica_snapshot,
+        ..ANYWHERE
+    },
+    DisturbanceKind {
+        name: "canceled-resync",
+        millis: 20..=2_000,
+        fits: |options| !is_single_mode(options),
+        run: cancel_resync,
+        ..ANYWHERE
+    },
     DisturbanceKind { name: "stops-reading", millis: 300..=2_500, run: stop_reading, ..ANYWHERE },
     DisturbanceKind { name: "resync", fits: Options::has_replica, run: resync, ..ANYWHERE },
     DisturbanceKind {
@@ -99,10 +113,36 @@ fn long_script(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) 
 
 /// `duration` is that of each fsync. The disk is slow for long enough to start two of them.
 fn slow_fsync(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
-    deployment.set_fsync_time(duration);
+    deployment.set_disk(Disk { fsync: duration, ..USUAL_DISK });
     sleep(duration + Duration::from_millis(1_200));
-    deployment.set_fsync_time(USUAL_FSYNC);
+    deployment.set_disk(USUAL_DISK);
     sleep(duration.saturating_sub(Duration::from_secs(1)));
+}
+
+/// Starts a snapshot on a disk that takes 5 MB per second for `duration`.
+fn slow_snapshot(deployment: &Deployment<'_>, node: Node, duration: Duration) {
+    let server = deployment.server(node);
+    deployment.set_disk(Disk { bytes_per_second: Some(5_000_000), ..USUAL_DISK });
+    server.call("BGSAVE SCHEDULE");
+    sleep(duration);
+    deployment.set_disk(USUAL_DISK);
+    eventually(|| server.info_sum(&["rdb_bgsave_in_progress"]) == 0);
+}
+
+fn slow_primary_snapshot(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    slow_snapshot(deployment, Node::Primary, duration);
+}
+
+fn slow_replica_snapshot(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    slow_snapshot(deployment, Node::Replica, duration);
+}
+
+/// A new replica requests a full resync, reads nothing for `duration`, and disconnects.
+fn cancel_resync(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    let Some(mut link) = deployment.data_client() else { return };
+    if link.try_inline("REPLCONF capa eof").is_ok() && link.try_send_raw(b"PSYNC ? -1\r\n").is_ok() {
+        sleep(duration);
+    }
 }
 
 /// One client requests the dataset and 64 MB of other replies, and a second one subscribes.

@@ -39,9 +39,13 @@ impl KnownFinding {
     }
 }
 
-/// Returns true if each pattern matches one of the tags.
+/// Returns true if each pattern matches one of the tags, or none of them if it starts with `!`.
 pub fn has_tags(tags: &[&str], patterns: &[String]) -> bool {
-    patterns.iter().all(|pattern| tags.iter().any(|tag| matches(pattern, tag)))
+    let has = |pattern: &str| tags.iter().any(|tag| matches(pattern, tag));
+    patterns.iter().all(|pattern| match pattern.strip_prefix('!') {
+        Some(excluded) => !has(excluded),
+        None => has(pattern),
+    })
 }
 
 fn matches(pattern: &str, word: &str) -> bool {

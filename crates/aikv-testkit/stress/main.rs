@@ -16,6 +16,7 @@ mod known;
 mod measure;
 mod memory;
 mod options;
+mod pressure;
 mod requests;
 mod scenario;
 mod servers;

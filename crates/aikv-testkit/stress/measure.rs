@@ -62,7 +62,12 @@ pub struct Measurement {
     pub replica_lag_mb: u64,
     /// 0 if there is no limit.
     pub maxmemory_mb: u64,
-    /// True if the primary has started a snapshot.
+    /// The memory above `maxmemory` that the primary still used after the run.
+    pub overfill_mb: u64,
+    pub evicted_keys: u64,
+    /// A lower bound for the expired keys that were still stored when the load ended.
+    pub overdue_keys: u64,
+    /// True if a server has started a snapshot.
     pub took_snapshot: bool,
     pub evicted_dataset: bool,
     pub full_resyncs: u64,
@@ -92,6 +97,8 @@ struct Timeline {
     /// Equal to `before` in a run without disturbances.
     after: Range<Instant>,
     tier_reads_after: u64,
+    /// The keys that the primary has expired or evicted, counted just after the last phase.
+    removed_keys: u64,
 }
 
 /// Runs the actors for `phase` before the disturbances, and again after them. The dataset must be loaded.
@@ -99,7 +106,8 @@ pub fn measure(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Dura
     prepare(deployment, scenario);
     let sum =
         |deployment: &Deployment<'_>, fields: &[&str]| deployment.server(Node::Primary).info_sum(fields);
-    let (snapshots, resyncs) = (sum(deployment, SNAPSHOT_COUNTERS), sum(deployment, &["sync_full"]));
+    let (snapshots, resyncs) = (count_snapshots(deployment), sum(deployment, &["sync_full"]));
+    let evicted_keys = sum(deployment, &["evicted_keys"]);
     let gauges: Vec<_> = deployment.servers().iter().map(MemoryGauge::start).collect();
     let (timeline, records) = run_actors(deployment, scenario, phase);
     let replica_lag_mb = if scenario.options.has_replica() { replica_lag_mb(deployment) } else { 0 };
@@ -113,7 +121,7 @@ pub fn measure(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Dura
         actors.push(summarize(actor, records, &timeline, count_lost_writes(deployment, actor, records)));
     }
     let resync_jobs = actors.iter().filter(|actor| actor.name == "full-resync").map(|actor| actor.batches);
-    let resync_faults = scenario.disturbances.iter().filter(|disturbance| disturbance.kind.name == "resync");
+    let resync_faults = scenario.disturbances.iter().filter(|fault| fault.kind.name.ends_with("resync"));
     Measurement {
         program: deployment.program().name().to_owned(),
         is_cluster: deployment.is_cluster(),
@@ -125,12 +133,41 @@ pub fn measure(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Dura
         memory,
         replica_lag_mb,
         maxmemory_mb: scenario.options.memory_limit.map_or(0, |limit| limit.maxmemory as u64 >> 20),
-        took_snapshot: sum(deployment, SNAPSHOT_COUNTERS) != snapshots,
+        overfill_mb: overfill_mb(deployment.server(Node::Primary)),
+        evicted_keys: sum(deployment, &["evicted_keys"]).saturating_sub(evicted_keys),
+        overdue_keys: count_overdue_keys(scenario, &records, &timeline),
+        took_snapshot: count_snapshots(deployment) != snapshots,
         evicted_dataset: stored_len < Some(scenario.dataset.len / 2),
         full_resyncs: sum(deployment, &["sync_full"]).saturating_sub(resyncs),
         divergence,
         crash,
     }
+}
+
+fn count_snapshots(deployment: &Deployment<'_>) -> u64 {
+    deployment.servers().iter().map(|server| server.info_sum(SNAPSHOT_COUNTERS)).sum()
+}
+
+fn overfill_mb(server: &Server) -> u64 {
+    if server.info_sum(&["maxmemory"]) == 0 {
+        return 0;
+    }
+    // A running snapshot may keep memory that does not count.
+    eventually(|| !server.info().contains("_in_progress:1"));
+    let allowed = server.info_sum(&["maxmemory", "mem_not_counted_for_evict"]);
+    server.info_sum(&["used_memory"]).saturating_sub(allowed) >> 20
+}
+
+/// Returns the actors' keys whose TTL had passed at the end, minus all keys that the server had removed.
+fn count_overdue_keys(scenario: &Scenario, records: &[Vec<Record>], timeline: &Timeline) -> u64 {
+    let mut due = 0;
+    for (actor, records) in scenario.actors.iter().zip(records) {
+        let Some(ttl) = actor.ttl else { continue };
+        let exchanges = records.iter().flat_map(|record| &record.exchanges);
+        let expired = exchanges.filter(|exchange| exchange.replied + ttl < timeline.after.end);
+        due += expired.map(|exchange| exchange.hits as u64).sum::<u64>();
+    }
+    due.saturating_sub(timeline.removed_keys)
 }
 
 fn replica_lag_mb(deployment: &Deployment<'_>) -> u64 {
@@ -204,9 +241,13 @@ fn timed(work: impl FnOnce()) -> Range<Instant> {
 }
 
 fn run_phases(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Duration) -> Timeline {
+    let removed = |deployment: &Deployment<'_>| {
+        deployment.server(Node::Primary).info_sum(&["expired_keys", "evicted_keys"])
+    };
     let before = timed(|| sleep(phase));
     if scenario.disturbances.is_empty() && scenario.options.memory_limit.is_none() {
-        return Timeline { after: before.clone(), before, pauses: vec![], tier_reads_after: 0 };
+        let removed_keys = removed(deployment);
+        return Timeline { after: before.clone(), before, pauses: vec![], tier_reads_after: 0, removed_keys };
     }
     let mut pauses = vec![];
     for disturbance in &scenario.disturbances {
@@ -223,7 +264,7 @@ fn run_phases(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Durat
         (counters(), timed(|| sleep(phase)), counters());
     // A snapshot also reads the tier, but thaws nothing.
     let tier_reads_after = reads.saturating_sub(reads_before).min(thaws.saturating_sub(thaws_before));
-    Timeline { before, pauses, after, tier_reads_after }
+    Timeline { before, pauses, after, tier_reads_after, removed_keys: removed(deployment) }
 }
 
 fn overlap(exchange: &Exchange, time: &Range<Instant>) -> Duration {

@@ -7,6 +7,7 @@ use crate::disturbances::{DISTURBANCES, Disturbance};
 use crate::draw::Draw;
 use crate::options::{Feature, Options, Topology};
 use std::fmt;
+use std::time::Duration;
 
 #[derive(Clone)]
 pub struct Scenario {
@@ -14,6 +15,8 @@ pub struct Scenario {
     pub options: Options,
     pub actors: Vec<Actor>,
     pub disturbances: Vec<Disturbance>,
+    /// The length of a phase, if this is a pair with the tag `pressure`.
+    pub pressure_phase: Option<Duration>,
 }
 
 impl Scenario {
@@ -29,7 +32,8 @@ impl Scenario {
             for reader in &readers {
                 for writer in &writers {
                     let actors = [reader.clone(), writer.clone(), actors::bystanders(&options)].concat();
-                    pairs.push(Scenario { dataset, options: options.clone(), actors, disturbances: vec![] });
+                    let (options, disturbances) = (options.clone(), vec![]);
+                    pairs.push(Scenario { dataset, options, actors, disturbances, pressure_phase: None });
                 }
             }
         }
@@ -57,7 +61,7 @@ impl Scenario {
             let kind = draw.pick(&kinds);
             disturbances.push(Disturbance { kind, duration: draw.millis(kind.millis.clone()) });
         }
-        Scenario { dataset, options, actors, disturbances }
+        Scenario { dataset, options, actors, disturbances, pressure_phase: None }
     }
 
     /// Returns true if Redis cannot run the scenario without a module.
@@ -67,14 +71,15 @@ impl Scenario {
 
     /// Returns the names of the actors, disturbances and options, which [`Scenario::without`] accepts.
     pub fn parts(&self) -> Vec<&'static str> {
-        let actors = self.actors.iter().filter(|actor| actor.role != Role::Bystander).map(|actor| actor.name);
+        let actors = self.actors.iter().filter(|actor| !actor.is_bystander()).map(|actor| actor.name);
         let disturbances = self.disturbances.iter().map(|disturbance| disturbance.kind.name);
         actors.chain(disturbances).chain(self.options.names()).collect()
     }
 
     /// Returns the words by which a filter or a known finding selects the scenario.
     pub fn tags(&self) -> Vec<&'static str> {
-        [vec![self.dataset.data_type.name], self.parts()].concat()
+        let pressure = self.pressure_phase.map(|_| "pressure");
+        pressure.into_iter().chain([self.dataset.data_type.name]).chain(self.parts()).collect()
     }
 
     /// Returns the scenario without one of its parts, or `None` if other parts depend on that one.
@@ -85,8 +90,9 @@ impl Scenario {
         smaller.options.features.retain(|feature| feature.name() != part);
         smaller.options.memory_limit.take_if(|_| part == "maxmemory");
         if !smaller.options.has_replica() {
-            let uses_replica = |actor: &Actor| actor.node == actors::Node::Replica;
-            smaller.actors.retain(|actor| !(uses_replica(actor) && actor.role == Role::Bystander));
+            let uses_replica =
+                |actor: &Actor| actor.node == actors::Node::Replica || actor.role == Role::LagProbe;
+            smaller.actors.retain(|actor| !(uses_replica(actor) && actor.is_bystander()));
             if smaller.actors.iter().any(uses_replica) {
                 return None;
             }
@@ -103,7 +109,7 @@ impl fmt::Display for Scenario {
         let Dataset { data_type, len, value_bytes } = self.dataset;
         writeln!(f, "    data: {} of {len} elements, values of {value_bytes} bytes", data_type.name)?;
         write!(f, "    options: {}", self.options)?;
-        for actor in self.actors.iter().filter(|actor| actor.role != Role::Bystander) {
+        for actor in self.actors.iter().filter(|actor| !actor.is_bystander()) {
             write!(f, "\n    {actor}")?;
         }
         for Disturbance { kind, duration } in &self.disturbances {

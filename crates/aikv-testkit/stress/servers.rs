@@ -6,15 +6,22 @@ use crate::requests::{Endpoint, REPLY_TIMEOUT};
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Client, Reply, ServerProcess};
 use rustls::{ClientConfig, RootCertStore};
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// The duration of an fsync on an undisturbed disk.
-pub const USUAL_FSYNC: Duration = Duration::from_millis(3);
+/// The behavior that `slow_disk.c` gives to the disk.
+pub struct Disk {
+    pub fsync: Duration,
+    /// The speed at which snapshots are written. `None` sets no limit.
+    pub bytes_per_second: Option<u64>,
+}
+
+pub const USUAL_DISK: Disk = Disk { fsync: Duration::from_millis(3), bytes_per_second: None };
 
 const SINGLE_MODE_NODES: usize = 3;
 
@@ -68,7 +75,7 @@ impl Program {
     }
 }
 
-/// The files that all servers share: the library that replaces fsync, and a certificate.
+/// The files that all servers share: the library that slows the disk, and a certificate.
 pub struct SharedFiles {
     dir: TempDir,
     tls: Arc<ClientConfig>,
@@ -180,7 +187,7 @@ impl<'a> Deployment<'a> {
     pub fn start(program: &'a Program, options: &Options, files: &'a SharedFiles) -> Deployment<'a> {
         let dir = TempDir::new().expect("create a directory");
         let mut deployment = Deployment { servers: vec![], program, options: options.clone(), files, dir };
-        deployment.set_fsync_time(USUAL_FSYNC);
+        deployment.set_disk(USUAL_DISK);
         if deployment.is_cluster() {
             deployment.spawn_cluster();
         } else {
@@ -223,7 +230,7 @@ impl<'a> Deployment<'a> {
         let mut command = Command::new(&self.program.path);
         command.args(args.split_whitespace());
         command.env("LD_PRELOAD", self.files.dir.path().join("slow_disk.so"));
-        command.env("FSYNC_DELAY_FILE", self.dir.path().join("fsync-delay"));
+        command.env("DISK_FILE", self.dir.path().join("disk"));
         self.servers.push(Server {
             process: ServerProcess::spawn(&mut command, &dir, port),
             command,
@@ -324,10 +331,13 @@ impl<'a> Deployment<'a> {
         }
     }
 
-    /// Sets the duration of each fsync that starts from now on.
-    pub fn set_fsync_time(&self, duration: Duration) {
-        let next = self.dir.path().join("next-fsync-delay");
-        fs::write(&next, duration.as_micros().to_string()).expect("write the delay");
-        fs::rename(next, self.dir.path().join("fsync-delay")).expect("replace the delay");
+    /// Applies to each fsync and write that starts from now on.
+    pub fn set_disk(&self, disk: Disk) {
+        let fields = [disk.fsync.as_micros() as u64, disk.bytes_per_second.unwrap_or(0)];
+        // The servers have mapped the file, so it must never be truncated or replaced.
+        let file =
+            File::options().write(true).create(true).truncate(false).open(self.dir.path().join("disk"));
+        let bytes = fields.map(u64::to_ne_bytes).concat();
+        file.and_then(|mut file| file.write_all(&bytes)).expect("write the disk file");
     }
 }

@@ -7,6 +7,7 @@ use crate::draw::Draw;
 use crate::known::{KnownFinding, has_tags};
 use crate::measure::{Measurement, measure};
 use crate::options::{Options, Topology};
+use crate::pressure;
 use crate::scenario::Scenario;
 use crate::servers::{Deployment, Flavor, Program, SharedFiles};
 use serde::{Deserialize, Serialize};
@@ -56,7 +57,7 @@ impl Lab {
     }
 
     fn measure_once(&self, program: &Program, scenario: &Scenario) -> Measurement {
-        measure(&mut self.deploy(program, scenario), scenario, PHASE_TIME)
+        measure(&mut self.deploy(program, scenario), scenario, scenario.pressure_phase.unwrap_or(PHASE_TIME))
     }
 
     pub fn discover_commands(&self) -> CommandTable {
@@ -123,39 +124,72 @@ impl<'a> Session<'a> {
         let datasets = DATA_TYPES.iter().map(|data_type| Dataset::draw(&mut Draw::Typical, data_type));
         let mut pairs: Vec<_> =
             datasets.flat_map(|dataset| Scenario::pairs(dataset, &self.commands)).collect();
+        pairs.extend(pressure::pairs(&self.commands));
         pairs.retain(|pair| has_tags(&pair.tags(), tags) && !self.lab.controls(pair).is_empty());
         if pairs.is_empty() {
             return Err(format!("no pair has the tags {tags:?}"));
         }
         let mut done = 0;
-        for group in pairs.chunk_by(|a, b| a.dataset.data_type.name == b.dataset.data_type.name) {
+        let shares_servers = |a: &Scenario, b: &Scenario| {
+            a.dataset.data_type.name == b.dataset.data_type.name && b.pressure_phase.is_none()
+        };
+        for group in pairs.chunk_by(shares_servers) {
             let mut subject = Loaded::new(&self.lab.subject);
             let mut controls: Vec<_> = self.lab.controls(&group[0]).into_iter().map(Loaded::new).collect();
             for pair in group {
                 done += 1;
                 self.show_progress(&format!("pair {done}/{}", pairs.len()), pair);
-                self.run_pair(pair, &mut subject, &mut controls);
+                let label = format!("MINUTES=0 PAIRS='{}'", pair.tags().join(" "));
+                if pair.pressure_phase.is_none() {
+                    self.run_pair(&label, pair, &mut subject, &mut controls);
+                } else if let Some((findings, _)) = self.run_twice(&label, pair, &self.lab.redis) {
+                    self.report(&label, pair, &findings);
+                }
             }
         }
         Ok(())
     }
 
-    fn run_pair(&mut self, pair: &Scenario, subject: &mut Loaded<'a>, controls: &mut [Loaded<'a>]) {
-        let (lab, label) = (self.lab, format!("MINUTES=0 PAIRS='{}'", pair.tags().join(" ")));
+    fn run_pair(
+        &mut self,
+        label: &str,
+        pair: &Scenario,
+        subject: &mut Loaded<'a>,
+        controls: &mut [Loaded<'a>],
+    ) {
+        let lab = self.lab;
         let ours = subject.measure(lab, pair, PAIR_TIME);
         for control in controls {
-            let first = self.compare(&label, pair, &ours, &control.measure(lab, pair, PAIR_CONTROL_TIME));
+            let first = self.compare(label, pair, &ours, &control.measure(lab, pair, PAIR_CONTROL_TIME));
             if !self.needs_confirmation(&first, pair) {
                 continue;
             }
             let again = subject.measure(lab, pair, PAIR_CONFIRMATION_TIME);
             let second =
-                self.compare(&label, pair, &again, &control.measure(lab, pair, PAIR_CONFIRMATION_TIME));
-            let findings = self.keep_repeated(&label, &first, &second);
+                self.compare(label, pair, &again, &control.measure(lab, pair, PAIR_CONFIRMATION_TIME));
+            let findings = self.keep_repeated(label, &first, &second);
             if !findings.is_empty() {
-                return self.report(&label, pair, &findings);
+                return self.report(label, pair, &findings);
             }
         }
+    }
+
+    /// Runs the scenario on new servers. If it needs confirmation, runs it again, and returns the findings
+    /// that count, with the last measurement of the control.
+    fn run_twice(
+        &mut self,
+        label: &str,
+        scenario: &Scenario,
+        control: &Program,
+    ) -> Option<(Vec<Finding>, Measurement)> {
+        let (lab, ours) = (self.lab, self.lab.measure_once(&self.lab.subject, scenario));
+        let first = self.compare(label, scenario, &ours, &lab.measure_once(control, scenario));
+        if !self.needs_confirmation(&first, scenario) {
+            return None;
+        }
+        let (ours, theirs) = (lab.measure_once(&lab.subject, scenario), lab.measure_once(control, scenario));
+        let second = self.compare(label, scenario, &ours, &theirs);
+        Some((self.keep_repeated(label, &first, &second), theirs))
     }
 
     pub fn run_seed(&mut self, seed: u64, topology: Topology) {
@@ -167,19 +201,11 @@ impl<'a> Session<'a> {
         let Some(control) = control else { return };
         self.show_progress(&format!("seed {seed}"), &scenario);
         let label = format!("SEED={seed}{}", if topology == Topology::Single { " MODE=single" } else { "" });
-        let (lab, ours) = (self.lab, self.lab.measure_once(&self.lab.subject, &scenario));
-        let first = self.compare(&label, &scenario, &ours, &lab.measure_once(control, &scenario));
-        if !self.needs_confirmation(&first, &scenario) {
-            return;
-        }
-        let (ours, theirs) =
-            (lab.measure_once(&lab.subject, &scenario), lab.measure_once(control, &scenario));
-        let second = self.compare(&label, &scenario, &ours, &theirs);
-        let findings = self.keep_repeated(&label, &first, &second);
+        let Some((findings, theirs)) = self.run_twice(&label, &scenario, control) else { return };
         let Some(worst) = findings.iter().find(|finding| !self.has_seen(finding, &scenario)) else {
             return self.report(&label, &scenario, &findings);
         };
-        let smaller = self.shrink(&scenario, worst, &theirs);
+        let (lab, smaller) = (self.lab, self.shrink(&scenario, worst, &theirs));
         let (ours, theirs) = (lab.measure_once(&lab.subject, &smaller), lab.measure_once(control, &smaller));
         let mut smaller_findings = self.compare(&label, &smaller, &ours, &theirs);
         smaller_findings.retain(|finding| findings.iter().any(|other| other.is_like(finding)));
