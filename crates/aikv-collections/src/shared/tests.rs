@@ -5,7 +5,6 @@ use super::*;
 use crate::testing::Random;
 use aikv_sys::alloc::{ledger, used_memory};
 use aikv_sys::defrag::DefragSelection;
-use aikv_sys::util::lzf;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -88,18 +87,12 @@ fn vec_matches_vec_beside_views() {
 }
 
 #[test]
-fn paged_bytes_compress_like_contiguous_bytes() {
+fn paged_bytes_are_read_and_written_across_pages() {
     let mut random = Random::from_env();
-    for sparseness in [1, 10, 1_000] {
-        let byte = |_| if random.below(sparseness) == 0 { random.next() as u8 } else { 0 };
-        let bytes: Vec<u8> = (0..if cfg!(miri) { 100 } else { 200_003 }).map(byte).collect();
-        let mut paged = PagedBytes::filled(0, bytes.len());
-        paged.write_at(0, &bytes);
-        assert!(paged == bytes.clone().into() && paged.to_vec(5..bytes.len()) == bytes[5..]);
-        let mut compressed = Vec::new();
-        assert!(paged.compress(&mut lzf::Compressor::default(), usize::MAX, &mut compressed));
-        assert!(Some(compressed) == lzf::compress(&bytes, usize::MAX));
-    }
+    let bytes = Vec::from_iter((0..if cfg!(miri) { 100 } else { 200_003 }).map(|_| random.next() as u8));
+    let mut paged = PagedBytes::filled(0, bytes.len());
+    paged.write_at(0, &bytes);
+    assert!(paged.to_vec(5..bytes.len()) == bytes[5..] && paged == bytes.into());
 }
 
 #[test]

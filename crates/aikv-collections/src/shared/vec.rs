@@ -3,7 +3,6 @@
 use super::{Share, Shared};
 use crate::defrag::defrag_vec;
 use aikv_sys::defrag::Defragger;
-use aikv_sys::util::lzf::{Compressor, Input};
 use std::mem::take;
 use std::ops::{Index, IndexMut, Range};
 
@@ -149,8 +148,11 @@ pub type PagedBytes = SharedVec<u8, { 64 << 10 }>;
 impl PagedBytes {
     /// Returns a copy of the bytes in `range`.
     pub fn to_vec(&self, range: Range<usize>) -> Vec<u8> {
-        let mut bytes = vec![0; range.len()];
-        self.read_at(range.start, &mut bytes);
+        let mut bytes = Vec::with_capacity(range.len());
+        while bytes.len() < range.len() {
+            let page = self.page_from(range.start + bytes.len());
+            bytes.extend_from_slice(&page[..page.len().min(range.len() - bytes.len())]);
+        }
         bytes
     }
 
@@ -161,38 +163,6 @@ impl PagedBytes {
             let (part, rest) = bytes.split_at(page.len().min(bytes.len()));
             page[..part.len()].copy_from_slice(part);
             (at, bytes) = (at + part.len(), rest);
-        }
-    }
-
-    /// See [`Compressor::compress`].
-    pub fn compress(&self, compressor: &mut Compressor, max: usize, out: &mut Vec<u8>) -> bool {
-        compressor.compress_input(self, max, out)
-    }
-}
-
-impl Input for PagedBytes {
-    fn total_bytes(&self) -> usize {
-        self.len()
-    }
-
-    #[inline]
-    fn array_at<const N: usize>(&self, at: usize) -> Option<[u8; N]> {
-        if at + N > self.len() {
-            return None;
-        }
-        self.page_from(at).first_chunk().copied().or_else(|| {
-            let mut array = [0; N];
-            self.read_at(at, &mut array);
-            Some(array)
-        })
-    }
-
-    fn read_at(&self, mut at: usize, mut out: &mut [u8]) {
-        while !out.is_empty() {
-            let page = self.page_from(at);
-            let (part, rest) = out.split_at_mut(page.len().min(out.len()));
-            part.copy_from_slice(&page[..part.len()]);
-            (at, out) = (at + part.len(), rest);
         }
     }
 }

@@ -150,25 +150,50 @@ impl<W: Write> RdbOutput<W> {
         {
             return self.small_integer(n);
         }
-        if bytes.len() > COMPRESS_MIN
-            && self.try_write_compressed(bytes.len(), |lzf, max, out| lzf.compress(bytes, max, out))
-        {
+        if bytes.len() > COMPRESS_WHOLE_MAX {
+            return self.string_in_parts(bytes.len(), &|| Box::new(bytes.chunks(COMPRESS_PART_BYTES)));
+        }
+        if bytes.len() > COMPRESS_MIN && self.try_write_compressed(bytes) {
             return;
         }
         self.length(bytes.len() as u64);
         self.bytes(bytes);
     }
 
-    /// Writes the same bytes as [`Self::string`] would for the concatenated pages.
+    /// Writes the concatenated pages as one string.
     pub(super) fn paged_string(&mut self, bytes: &PagedBytes) {
         if bytes.pages().len() == 1 {
             return self.string(bytes.page_from(0));
         }
-        if !self.try_write_compressed(bytes.len(), |lzf, max, out| bytes.compress(lzf, max, out)) {
-            self.length(bytes.len() as u64);
-            for page in bytes.pages() {
-                self.bytes(page);
+        self.string_in_parts(bytes.len(), &|| Box::new(bytes.pages()));
+    }
+
+    /// Writes a string of `len` bytes without a buffer of that size. The concatenation of LZF streams is an LZF
+    /// stream. Its length comes first, so the parts are compressed twice.
+    #[cold]
+    fn string_in_parts<'a>(
+        &mut self,
+        len: usize,
+        parts: &dyn Fn() -> Box<dyn Iterator<Item = &'a [u8]> + 'a>,
+    ) {
+        let compress_parts = |visit: &mut dyn FnMut(&[u8])| {
+            let (mut compressor, mut compressed) = (Compressor::default(), Vec::new());
+            for part in parts() {
+                assert!(compressor.compress(part, usize::MAX, &mut compressed), "there is no limit");
+                visit(&compressed);
             }
+        };
+        if self.compressor.is_some() {
+            let mut compressed_len = 0;
+            compress_parts(&mut |part| compressed_len += part.len());
+            if compressed_len <= len - COMPRESS_GAIN_MIN {
+                self.lzf_header(compressed_len, len);
+                return compress_parts(&mut |part| self.bytes(part));
+            }
+        }
+        self.length(len as u64);
+        for part in parts() {
+            self.bytes(part);
         }
     }
 
@@ -220,42 +245,15 @@ impl<W: Write> RdbOutput<W> {
         }
     }
 
-    fn try_write_compressed(
-        &mut self,
-        len: usize,
-        compress: impl FnOnce(&mut Compressor, usize, &mut Vec<u8>) -> bool,
-    ) -> bool {
+    fn try_write_compressed(&mut self, bytes: &[u8]) -> bool {
         let Some(compressor) = &mut self.compressor else { return false };
-        if bytes.len() > COMPRESS_WHOLE_MAX {
-            return self.try_write_compressed_parts(bytes);
-        }
         let mut compress_buf = std::mem::take(&mut self.compress_buf);
-        let fits = compress(compressor, len - COMPRESS_GAIN_MIN, &mut compress_buf);
+        let fits = compressor.compress(bytes, bytes.len() - COMPRESS_GAIN_MIN, &mut compress_buf);
         if fits {
-            self.lzf(&compress_buf, len);
+            self.lzf(&compress_buf, bytes.len());
         }
         if compress_buf.capacity() <= COMPRESS_BUF_KEPT_MAX {
             self.compress_buf = compress_buf;
-        }
-        fits
-    }
-
-    /// The concatenation of LZF streams is an LZF stream. Its length comes first, which takes a second pass.
-    #[cold]
-    fn try_write_compressed_parts(&mut self, bytes: &[u8]) -> bool {
-        let for_each_part = |visit: &mut dyn FnMut(&[u8])| {
-            let (mut compressor, mut compressed) = (Compressor::default(), Vec::new());
-            for part in bytes.chunks(COMPRESS_PART_BYTES) {
-                assert!(compressor.compress(part, usize::MAX, &mut compressed), "there is no limit");
-                visit(&compressed);
-            }
-        };
-        let mut compressed_len = 0;
-        for_each_part(&mut |part| compressed_len += part.len());
-        let fits = compressed_len <= bytes.len() - COMPRESS_GAIN_MIN;
-        if fits {
-            self.lzf_header(compressed_len, bytes.len());
-            for_each_part(&mut |part| self.bytes(part));
         }
         fits
     }
@@ -278,13 +276,19 @@ mod tests {
     #[test]
     fn string_that_is_compressed_in_parts_is_one_lzf_stream() {
         let value = Vec::from_iter((0..COMPRESS_WHOLE_MAX + 1).map(|i| (i / 5000) as u8));
-        let mut output = RdbOutput::new(Vec::new(), Compression::Lzf);
-        output.string(&value);
-        // The header has one byte for the encoding, and five for each length.
-        let (written, _) = output.finish().unwrap();
-        assert_eq!(written[2..6], (written.len() as u32 - 11).to_be_bytes());
-        let mut read = Vec::new();
-        aikv_sys::util::lzf::decompress_into(&written[11..], value.len(), &mut read).unwrap();
-        assert!(read == value);
+        let paged = PagedBytes::from(value.clone());
+        for is_paged in [false, true] {
+            let mut output = RdbOutput::new(Vec::new(), Compression::Lzf);
+            if is_paged {
+                output.paged_string(&paged)
+            } else {
+                output.string(&value)
+            }
+            // The header has one byte for the encoding, and five for each length.
+            let ((written, _), mut read) = (output.finish().unwrap(), Vec::new());
+            assert_eq!(written[2..6], (written.len() as u32 - 11).to_be_bytes());
+            aikv_sys::util::lzf::decompress_into(&written[11..], value.len(), &mut read).unwrap();
+            assert!(read == value);
+        }
     }
 }

@@ -26,33 +26,6 @@ pub fn compress(input: &[u8], max: usize) -> Option<Vec<u8>> {
     Compressor::default().compress(input, max, &mut out).then_some(out)
 }
 
-/// The bytes to compress, which need not be contiguous.
-pub trait Input {
-    /// Returns the length.
-    fn total_bytes(&self) -> usize;
-    /// Returns the `N` bytes at an offset, or `None` near the end.
-    fn array_at<const N: usize>(&self, at: usize) -> Option<[u8; N]>;
-    /// Fills `out` with the bytes at an offset, which must exist.
-    fn read_at(&self, at: usize, out: &mut [u8]);
-}
-
-impl Input for [u8] {
-    #[inline(always)]
-    fn total_bytes(&self) -> usize {
-        self.len()
-    }
-
-    #[inline(always)]
-    fn array_at<const N: usize>(&self, at: usize) -> Option<[u8; N]> {
-        self.get(at..)?.first_chunk().copied()
-    }
-
-    #[inline(always)]
-    fn read_at(&self, at: usize, out: &mut [u8]) {
-        out.copy_from_slice(&self[at..at + out.len()]);
-    }
-}
-
 /// Base-2 logarithm of the maximum number of hash table entries.
 const MAX_HASH_BITS: u32 = 14;
 
@@ -74,19 +47,14 @@ impl Compressor {
     /// Compresses `input` into `out`, replacing its contents. Returns false if the result would exceed `max`
     /// bytes; `out` is then unspecified.
     pub fn compress(&mut self, input: &[u8], max: usize, out: &mut Vec<u8>) -> bool {
-        self.compress_input(input, max, out)
-    }
-
-    /// Like [`Compressor::compress`], with the same result however the input is stored.
-    pub fn compress_input(&mut self, input: &(impl Input + ?Sized), max: usize, out: &mut Vec<u8>) -> bool {
-        let Ok(len) = u32::try_from(input.total_bytes()) else { return false };
+        let Ok(len) = u32::try_from(input.len()) else { return false };
         let bits = (u32::BITS - len.leading_zeros()).clamp(8, MAX_HASH_BITS);
         self.prepare_table(1 << bits, len);
         let base = self.base;
         let seen = &mut self.seen[..1 << bits];
         // Make the buffer longer than the input. Each literal run needs a control byte, and fixed-size copies
         // may write past the end of the data.
-        out.resize(input.total_bytes() + input.total_bytes() / MAX_LITERALS + 2 * MAX_LITERALS, 0);
+        out.resize(input.len() + input.len() / MAX_LITERALS + 2 * MAX_LITERALS, 0);
         let (mut at, mut literals, mut to) = (0, 0, 0);
         while let Some(word) = word_at(input, at) {
             let slot = (word.wrapping_mul(0x9e37_79b1) >> (32 - bits)) as usize;
@@ -109,7 +77,7 @@ impl Compressor {
                 break;
             }
         }
-        to = put_literals(out, to, input, literals..input.total_bytes());
+        to = put_literals(out, to, input, literals..input.len());
         out.truncate(to);
         self.base += len;
         to <= max
@@ -131,15 +99,16 @@ impl Compressor {
 
 /// Loads four bytes at an offset, or returns `None` near the end of the input.
 #[inline(always)]
-fn word_at(input: &(impl Input + ?Sized), at: usize) -> Option<u32> {
-    input.array_at(at).map(u32::from_le_bytes)
+fn word_at(input: &[u8], at: usize) -> Option<u32> {
+    let four = input.get(at..)?.first_chunk()?;
+    Some(u32::from_le_bytes(*four))
 }
 
 /// Returns the length of the match between two offsets whose first four bytes are known to be equal.
 #[inline]
-fn match_length(input: &(impl Input + ?Sized), start: usize, at: usize) -> usize {
-    let longest = MAX_MATCH.min(input.total_bytes() - at);
-    let eight = |at: usize| input.array_at(at).map(u64::from_le_bytes);
+fn match_length(input: &[u8], start: usize, at: usize) -> usize {
+    let longest = MAX_MATCH.min(input.len() - at);
+    let eight = |at: usize| input[at..].first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
     let mut length = MIN_MATCH;
     while let (Some(old), Some(new)) = (eight(start + length), eight(at + length)) {
         let differing: u64 = old ^ new;
@@ -151,7 +120,7 @@ fn match_length(input: &(impl Input + ?Sized), start: usize, at: usize) -> usize
             return longest;
         }
     }
-    while length < longest && input.array_at::<1>(start + length) == input.array_at(at + length) {
+    while length < longest && input[start + length] == input[at + length] {
         length += 1;
     }
     length
@@ -159,19 +128,14 @@ fn match_length(input: &(impl Input + ?Sized), start: usize, at: usize) -> usize
 
 /// Writes a range of the input as literal runs. Returns the new output offset.
 #[inline]
-fn put_literals(
-    out: &mut [u8],
-    mut to: usize,
-    input: &(impl Input + ?Sized),
-    part: std::ops::Range<usize>,
-) -> usize {
+fn put_literals(out: &mut [u8], mut to: usize, input: &[u8], part: std::ops::Range<usize>) -> usize {
     let mut from = part.start;
     while from < part.end {
         let count = MAX_LITERALS.min(part.end - from);
         out[to] = count as u8 - 1;
-        match input.array_at::<CHUNK>(from) {
-            Some(chunk) if count <= CHUNK => out[to + 1..to + 1 + CHUNK].copy_from_slice(&chunk),
-            _ => input.read_at(from, &mut out[to + 1..to + 1 + count]),
+        match input[from..].first_chunk::<CHUNK>() {
+            Some(chunk) if count <= CHUNK => out[to + 1..to + 1 + CHUNK].copy_from_slice(chunk),
+            _ => out[to + 1..to + 1 + count].copy_from_slice(&input[from..from + count]),
         }
         to += 1 + count;
         from += count;
