@@ -119,7 +119,7 @@ impl<K: Share + Ord, V: Share> Page<K, V> {
 
     /// Descends to a leaf. `choose` returns the index of a child.
     #[inline]
-    fn leaf(&self, choose: impl Fn(&[Child<K, V>]) -> usize) -> &[(K, V)] {
+    fn leaf(&self, choose: impl Fn(&[Child<K, V>]) -> usize) -> &Vec<(K, V)> {
         let mut page = self;
         loop {
             match page {
@@ -394,7 +394,8 @@ impl<K: Share + Ord, V: Share> SharedMap<K, V> {
             Some(root) => {
                 let sample = root.leaf(|children| (children.len() - 1) / 2);
                 let pages = self.len as f64 / sample.len().max(PAGE_LEN / 2) as f64;
-                (pages * (page_bytes(PAGE_LEN) + size_of::<Child<K, V>>()) as f64) as usize
+                let capacity = sample.capacity().max(PAGE_LEN / 2);
+                (pages * (page_bytes(capacity) + size_of::<Child<K, V>>()) as f64) as usize
             }
         }
     }

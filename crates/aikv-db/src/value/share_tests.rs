@@ -106,7 +106,11 @@ fn list_is_shared_in_chunks() {
         1_600,
         |entry, step| {
             let list = list::make_quicklist(entry);
-            list.push(ListEnd::Back, &vec![step as u8; if step % 400 == 0 { 600_000 } else { 900 }], &limits);
+            list.push(
+                ListEnd::Back,
+                &vec![step as u8; if step % 400 == 100 { 600_000 } else { 900 }],
+                &limits,
+            );
             if step % 4 == 3 && step > 1_600 {
                 list.remove_range(0, 1, &limits);
             }
