@@ -4,7 +4,7 @@
 //! A single allocation holds a 16-byte header (reference count, length, capacity) and the bytes. The capacity
 //! is exact unless the buffer has grown by appending.
 
-use crate::{prefetch, size_class};
+use crate::{allocation_bytes, prefetch, size_class};
 use aikv_sys::alloc::ledger::{OutputMemory, RetainedMemory};
 use aikv_sys::defrag::Defragger;
 use std::alloc::{Layout, alloc, alloc_zeroed, dealloc, handle_alloc_error, realloc};
@@ -271,7 +271,7 @@ impl Blob {
     /// Returns the size of the allocation in bytes, whether or not it is shared.
     #[inline]
     pub fn allocated_bytes(&self) -> usize {
-        if self.is_static() { 0 } else { size_class(layout_of(self.capacity()).size()) }
+        if self.is_static() { 0 } else { allocation_bytes(layout_of(self.capacity()).size()) }
     }
 
     /// Returns the spare capacity. If the blob is shared, its contents are copied first. Call
@@ -416,7 +416,7 @@ impl Blob {
     }
 
     /// Makes this blob the only owner of its bytes, with a capacity of at least `capacity`.
-    fn make_unique(&mut self, capacity: usize) {
+    pub fn make_unique(&mut self, capacity: usize) {
         if self.is_shared() || (self.is_static() && capacity > 0) {
             let mut copy = Blob::with_capacity(capacity.max(self.len()));
             copy.append(self.as_slice());
@@ -479,7 +479,7 @@ fn move_account(capacity: usize, refs_before: u32, refs_after: u32) {
         match account {
             Some(Account::Output) => OutputMemory::adjust(sign * capacity as isize),
             Some(Account::Retained) => {
-                RetainedMemory::adjust(sign * size_class(HEADER_BYTES + capacity) as isize)
+                RetainedMemory::adjust(sign * allocation_bytes(HEADER_BYTES + capacity) as isize)
             }
             None => {}
         }

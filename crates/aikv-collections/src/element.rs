@@ -5,8 +5,8 @@
 //! per field and 8 bytes for an expire time. Short members whose length is a multiple of 8 need no length
 //! byte.
 
+use crate::allocation_bytes;
 use crate::dict::{DictElement, DictRef, Sharing};
-use crate::size_class;
 use aikv_sys::defrag::Defragger;
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::fmt;
@@ -171,7 +171,7 @@ impl SetMember {
 
     /// Returns the size of the allocation in bytes.
     pub fn allocated_bytes(&self) -> usize {
-        size_class(self.size())
+        allocation_bytes(self.size())
     }
 
     fn size(&self) -> usize {
@@ -318,7 +318,7 @@ impl HashField {
 
     /// Returns the size of the allocation in bytes.
     pub fn allocated_bytes(&self) -> usize {
-        size_class(self.size())
+        allocation_bytes(self.size())
     }
 
     #[inline(always)]

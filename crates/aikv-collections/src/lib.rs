@@ -29,9 +29,17 @@ pub mod timing_wheel;
 
 pub use aikv_sys::prefetch::{prefetch, prefetch_bytes};
 
-/// Returns the number of bytes that jemalloc reserves for an allocation of `bytes`. Up to 64 bytes, size
-/// classes are 8 bytes apart. Above that, there are four classes per doubling of the size. Zero bytes need no
-/// allocation.
+/// Returns the number of bytes that jemalloc reserves for an allocation of `bytes`.
+#[inline]
+pub fn allocation_bytes(bytes: usize) -> usize {
+    /// jemalloc rounds a larger block only to whole pages.
+    const MAX_CLASS_BYTES: usize = 16 << 10;
+    if bytes <= MAX_CLASS_BYTES { size_class(bytes) } else { aikv_sys::alloc::size_class(bytes) }
+}
+
+/// Rounds `bytes` up to a size class of jemalloc, which wastes no memory as the size of a buffer. Up to 64
+/// bytes, size classes are 8 bytes apart. Above that, there are four classes per doubling of the size. Zero
+/// bytes need no allocation. See [`allocation_bytes`] for the size of a block that may be large.
 pub const fn size_class(bytes: usize) -> usize {
     if bytes <= 64 {
         return bytes.next_multiple_of(8);

@@ -151,7 +151,7 @@ impl<H, T> ThinVec<H, T> {
 
     /// Returns the size of the allocation in bytes.
     pub(crate) fn allocated_bytes(&self) -> usize {
-        size_class(Self::layout(self.capacity()).size())
+        crate::allocation_bytes(Self::layout(self.capacity()).size())
     }
 
     /// Moves the allocation for active defragmentation. Does not defragment the elements.

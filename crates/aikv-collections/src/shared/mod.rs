@@ -94,11 +94,7 @@ fn share_items<T: Share>(items: &[T], capacity: usize) -> Vec<T> {
 
 fn retire_items<T: Share>(items: &[T], capacity: usize) -> usize {
     let owned_bytes = if needs_drop::<T>() { items.iter().map(T::retire).sum() } else { 0 };
-    // Ask jemalloc, because it rounds a large block only to pages, which is less than `size_class` assumes.
-    match capacity * size_of::<T>() {
-        0 => owned_bytes,
-        bytes => aikv_sys::alloc::size_class(bytes) + owned_bytes,
-    }
+    crate::allocation_bytes(capacity * size_of::<T>()) + owned_bytes
 }
 
 impl<T: Share> Share for Box<[T]> {

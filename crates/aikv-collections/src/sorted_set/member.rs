@@ -1,9 +1,9 @@
 //! A member of a large sorted set: score and bytes in one allocation. The hash table owns it through
 //! [`ScoredMember`], and the tree refers to it through [`MemberPtr`].
 
+use crate::allocation_bytes;
 use crate::dict::{DictElement, Sharing};
 use crate::element::{prefixed_size, read_prefixed, write_prefixed};
-use crate::size_class;
 use aikv_sys::defrag::Defragger;
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::mem::ManuallyDrop;
@@ -80,7 +80,7 @@ impl ScoredMember {
 
     /// Returns the size of the allocation in bytes.
     pub fn allocated_bytes(&self) -> usize {
-        size_class(layout_of(self.bytes().len()).size())
+        allocation_bytes(layout_of(self.bytes().len()).size())
     }
 
     pub(super) fn set_score(&mut self, score: f64) {

@@ -72,6 +72,6 @@ impl Lendable for Object {
 #[cold]
 pub(super) fn end_string_loan(blob: &mut Blob, capacity: usize) {
     if let Some(_copy) = WholeCopy::start(capacity, &|| !blob.has_readers()) {
-        blob.reserve_size_class(capacity);
+        blob.make_unique(capacity);
     }
 }

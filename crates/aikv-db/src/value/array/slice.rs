@@ -6,7 +6,7 @@ use crate::value::{Direction, ListpackValue};
 use aikv_collections::defrag::defrag_vec;
 use aikv_collections::json_node::{JsonNode, JsonNodeView, ObjectMembers};
 use aikv_collections::shared::{Share, Shared};
-use aikv_collections::size_class;
+use aikv_collections::{allocation_bytes, size_class};
 use aikv_sys::defrag::Defragger;
 use std::mem::{replace, take};
 use std::ops::Range;
@@ -79,7 +79,7 @@ impl Cell {
     /// Returns the size of the value's allocation, or 0 if the value is stored in the cell.
     #[inline]
     pub(super) fn allocated_bytes(&self) -> usize {
-        let long_bytes = |value: &LongValue| LongValue::BLOCK_BYTES + size_class(value.len());
+        let long_bytes = |value: &LongValue| LongValue::BLOCK_BYTES + allocation_bytes(value.len());
         match self.0.block_bytes() {
             0 => 0,
             bytes => bytes + self.long_value().map_or(0, long_bytes),
