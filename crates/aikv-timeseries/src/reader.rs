@@ -80,6 +80,8 @@ pub(crate) struct Reader<'a> {
     extra: Option<Sample>,
     /// Holds the two segments that were read last, because a bucket can begin in one and end in the next.
     cache: [Decoded; 2],
+    /// The block that was read last. Most buckets lie within it, and so need no search.
+    last_block: Option<&'a Block>,
     /// The last result of [`Reader::neighbors`]. Without this cache, a query would scan a whole gap between
     /// two samples again for each empty bucket in that gap.
     gap: Option<Neighbors>,
@@ -97,6 +99,7 @@ impl<'a> Reader<'a> {
             filter: &NO_FILTER,
             extra: None,
             cache,
+            last_block: None,
             gap: None,
             samples_read: 0,
             max_samples: usize::MAX,
@@ -120,12 +123,17 @@ impl<'a> Reader<'a> {
     /// Returns the segments that may have samples in `span`. `None` stands for the tail.
     fn segments(&self, span: Span) -> impl DoubleEndedIterator<Item = Option<&'a Block>> + use<'a> {
         let (samples, span) = (self.samples, span.intersection(self.retained));
-        let reaches_tail = samples.blocks().last().is_none_or(|(from, _)| *from <= span.to);
-        samples.overlapping(span).map(Some).chain(reaches_tail.then_some(None))
+        let enclosing = self.last_block.filter(|block| block.span().intersection(span) == span);
+        let search = || {
+            let reaches_tail = samples.blocks().last().is_none_or(|(from, _)| *from <= span.to);
+            samples.overlapping(span).map(Some).chain(reaches_tail.then_some(None))
+        };
+        enclosing.map(Some).into_iter().chain(enclosing.is_none().then(search).into_iter().flatten())
     }
 
     /// Returns the samples of a segment that are in `span` and pass the filter.
-    fn read(&mut self, block: Option<&Block>, span: Span) -> &[Sample] {
+    fn read(&mut self, block: Option<&'a Block>, span: Span) -> &[Sample] {
+        self.last_block = block;
         let segment = block.map_or(TAIL, |block| block.span().from);
         if self.cache[0].segment != Some(segment) {
             self.cache.swap(0, 1);

@@ -39,6 +39,8 @@ pub(in crate::server) struct LargeReads {
     jobs: usize,
     /// The client of the keyspace's listing.
     lister: Option<ClientId>,
+    /// False only if no read is in progress or waiting. Saves an idle server from checking that.
+    is_active: bool,
 }
 
 struct QueuedRead {
@@ -60,6 +62,7 @@ impl LargeReads {
             thread: WorkerPool::new("aikv-read", 1, host),
             jobs: 0,
             lister: None,
+            is_active: false,
         }
     }
 
@@ -115,6 +118,7 @@ impl Server {
             client.commands -= 1;
             return self.postpone(client, cause);
         }
+        self.large_reads.is_active = true;
         self.stats.counters.large_reads += 1;
         let first_byte = read.first_byte(client.reply.proto).map_or(FirstByte::Unknown, FirstByte::Known);
         let (limits, mut job) = (self.read_limits(client), None);
@@ -176,7 +180,13 @@ impl Server {
     }
 
     /// Returns when [`Server::advance_large_reads`] must run.
+    #[inline]
     pub(in crate::server) fn large_reads_due(&self) -> Due {
+        if self.large_reads.is_active { self.active_reads_due() } else { Due::Never }
+    }
+
+    #[inline(never)]
+    fn active_reads_due(&self) -> Due {
         let reads = &self.large_reads;
         let has_listing = reads.lister.is_some() || self.blocked.waiting().has(WaitCause::Listing);
         let can_start = reads.jobs < MAX_JOBS && self.blocked.waiting().has(WaitCause::LargeRead);
@@ -209,6 +219,7 @@ impl Server {
         }
         self.start_waiting_reads(WaitCause::Listing);
         self.start_waiting_reads(WaitCause::LargeRead);
+        self.large_reads.is_active = self.active_reads_due() != Due::Never;
     }
 
     fn run_listing(&mut self, client_id: ClientId, deadline_ns: u64) {

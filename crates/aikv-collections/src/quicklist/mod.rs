@@ -357,6 +357,7 @@ impl Quicklist {
         &self.chunks[pos.chunk].nodes[pos.node]
     }
 
+    #[inline(always)]
     fn node_mut(&mut self, pos: NodePosition) -> &mut QuicklistNode {
         &mut self.chunks[pos.chunk].nodes.make_mut()[pos.node]
     }
@@ -464,6 +465,7 @@ impl Quicklist {
         chunk.len
     }
 
+    #[inline(always)]
     fn decrease_count(&mut self, pos: NodePosition, n: usize) {
         self.node_mut(pos).count -= n as u32;
         self.chunks[pos.chunk].len -= n;

@@ -175,7 +175,7 @@ impl QuicklistNode {
     }
 
     /// Returns the listpack or plain element of an uncompressed node.
-    #[inline]
+    #[inline(always)]
     fn uncompressed(&self) -> &[u8] {
         debug_assert!(!self.compressed);
         match self.container {
@@ -213,6 +213,7 @@ impl QuicklistNode {
     }
 
     /// Returns true if an element of `element` bytes fits in this node's listpack.
+    #[inline(always)]
     pub(super) fn can_fit(&self, element: usize, limits: &QuicklistLimits) -> bool {
         self.container == Container::Listpack
             && !limits.is_large(element)

@@ -63,7 +63,7 @@ impl<T: Share, const PAGE_LEN: usize> SharedVec<T, PAGE_LEN> {
     }
 
     /// Returns the items from `index`, which must exist, to the end of its page.
-    #[inline]
+    #[inline(always)]
     pub fn page_from(&self, index: usize) -> &[T] {
         match &self.0 {
             Storage::Flat(items) => &items[index..],
@@ -72,7 +72,7 @@ impl<T: Share, const PAGE_LEN: usize> SharedVec<T, PAGE_LEN> {
     }
 
     /// Like [`Self::page_from`], for writing.
-    #[inline]
+    #[inline(always)]
     pub fn page_from_mut(&mut self, index: usize) -> &mut [T] {
         match &mut self.0 {
             Storage::Flat(items) => &mut items[index..],
@@ -202,7 +202,7 @@ impl<T: Share, const PAGE_LEN: usize> Default for SharedVec<T, PAGE_LEN> {
 impl<T: Share, const PAGE_LEN: usize> Index<usize> for SharedVec<T, PAGE_LEN> {
     type Output = T;
 
-    #[inline]
+    #[inline(always)]
     fn index(&self, index: usize) -> &T {
         match &self.0 {
             Storage::Flat(items) => &items[index],
@@ -212,7 +212,7 @@ impl<T: Share, const PAGE_LEN: usize> Index<usize> for SharedVec<T, PAGE_LEN> {
 }
 
 impl<T: Share, const PAGE_LEN: usize> IndexMut<usize> for SharedVec<T, PAGE_LEN> {
-    #[inline]
+    #[inline(always)]
     fn index_mut(&mut self, index: usize) -> &mut T {
         match &mut self.0 {
             Storage::Flat(items) => &mut items[index],

@@ -352,7 +352,7 @@ impl<'a> SortedSetIter<'a> {
 impl<'a> Iterator for SortedSetIter<'a> {
     type Item = (&'a [u8], f64);
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.ranks.is_empty() {
             return None;

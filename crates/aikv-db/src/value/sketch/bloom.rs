@@ -168,6 +168,7 @@ impl SubFilter {
 
     /// Sets the item's bits and returns true if the item is new. The loop does not branch on the bits that it
     /// reads, so the CPU can overlap the cache misses.
+    #[inline(always)]
     fn insert(&mut self, hash: ItemHash) -> bool {
         let mut new_bits = 0;
         for bit in self.positions(hash) {

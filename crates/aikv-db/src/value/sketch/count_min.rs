@@ -57,12 +57,14 @@ impl CountMinSketch {
         self.total
     }
 
+    #[inline(always)]
     fn counter(&self, cell: usize) -> u32 {
         u32::from_le_bytes(self.counters.page_from(cell * COUNTER_BYTES).as_chunks().0[0])
     }
 
-    fn set_counter(&mut self, cell: usize, count: u32) {
-        self.counters.page_from_mut(cell * COUNTER_BYTES).as_chunks_mut().0[0] = count.to_le_bytes();
+    #[inline(always)]
+    fn counter_mut(&mut self, cell: usize) -> &mut [u8; COUNTER_BYTES] {
+        &mut self.counters.page_from_mut(cell * COUNTER_BYTES).as_chunks_mut().0[0]
     }
 
     /// Estimates the count of `item`. Collisions can make the result too high.
@@ -76,8 +78,9 @@ impl CountMinSketch {
         let increment = u32::try_from(increment).unwrap_or(u32::MAX);
         let mut smallest = u32::MAX;
         for cell in self.grid.cells(item) {
-            let count = self.counter(cell).saturating_add(increment);
-            self.set_counter(cell, count);
+            let counter = self.counter_mut(cell);
+            let count = u32::from_le_bytes(*counter).saturating_add(increment);
+            *counter = count.to_le_bytes();
             smallest = smallest.min(count);
         }
         smallest
@@ -91,7 +94,7 @@ impl CountMinSketch {
         let mut sum = CountMinSketch { grid, total, counters };
         for cell in 0..sum.counters.len() / COUNTER_BYTES {
             let count = weighted_sum(sources, |sketch| sketch.counter(cell).into())?;
-            sum.set_counter(cell, count.try_into().ok()?);
+            *sum.counter_mut(cell) = u32::to_le_bytes(count.try_into().ok()?);
         }
         Some(sum)
     }

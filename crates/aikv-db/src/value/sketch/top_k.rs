@@ -147,11 +147,13 @@ impl TopK {
         self.grid.depth() as usize * decrements + self.k() / ENTRIES_PER_PROBE
     }
 
+    #[inline(always)]
     fn cell(&self, index: usize) -> Counter {
         let bytes = &self.cells.page_from(index * CELL_BYTES)[..CELL_BYTES];
         Counter { fingerprint: word(bytes, 0), count: word(bytes, 1) }
     }
 
+    #[inline(always)]
     fn set_cell(&mut self, index: usize, cell: Counter) {
         let packed = u64::from(cell.count) << 32 | u64::from(cell.fingerprint);
         self.cells.page_from_mut(index * CELL_BYTES).as_chunks_mut().0[0] = packed.to_le_bytes();
