@@ -1,5 +1,5 @@
 //! A snapshot neither evicts keys nor lifts `maxmemory`. One workload runs on two servers, of which one has a
-//! snapshot that never advances, and their counted memory must agree.
+//! snapshot whose writer never advances, and their counted memory must agree.
 
 use aikv::testing::TestServer;
 use aikv_config::Config;
@@ -39,10 +39,13 @@ fn counted_bytes(seed: u64, has_snapshot: bool) -> Vec<usize> {
     run(&mut server, seed, ELEMENTS, FILL);
     run(&mut server, seed, 1, "call('setbit', 'bitmap', 3e7, 1) call('copy', 'hash', 'untouched')");
     let options =
-        SnapshotOptions { writer: SnapshotWriter::AfterScan, stall_timeout_ms: 1, skipped_barrier: None };
+        SnapshotOptions { writer: SnapshotWriter::Thread, stall_timeout_ms: 1, skipped_barrier: None };
     let snapshot = has_snapshot.then(|| server.keyspace.start_snapshot(options));
     let counted = Vec::from_iter(CHANGES.iter().map(|change| {
         run(&mut server, seed, ELEMENTS / 4, change);
+        while server.keyspace.can_scan_for_snapshot() {
+            server.keyspace.scan_for_snapshot(100);
+        }
         server.keyspace.counted_bytes().saturating_sub(empty_bytes)
     }));
     assert_eq!(RetainedMemory::total_bytes() > 10 << 20, has_snapshot);

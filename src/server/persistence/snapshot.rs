@@ -130,8 +130,8 @@ impl Server {
         if logged_at.is_none_or(|at| now.ms_since(at) >= PAUSE_WARNING_INTERVAL_MS) {
             *logged_at = Some(now);
             log::warn!(
-                "Pausing writes: a snapshot or a large read still needs {} MiB of old data, and the process is \
-                 running out of memory. Add memory, lower maxmemory or use a faster disk",
+                "Pausing writes: a snapshot or a large read still needs {} MiB of old data, and the process \
+                 is running out of memory. Add memory, lower maxmemory or use a faster disk",
                 RetainedMemory::total_bytes() >> 20
             );
         }

@@ -2,9 +2,9 @@
 //!
 //! A loan shares a value with readers on other threads. An object moves into a [`Loan`], and the entry's
 //! payload word still points at the object, so reading a lent object costs nothing extra. Each reader gets a
-//! [`LentEntry`], which points to the same loan. **A lent object never changes.** Before a write, the original
-//! entry, called the *owner*, takes the object back if the readers are done. Otherwise it leaves the object
-//! to them, and goes on with a [successor](Lendable::successor).
+//! [`LentEntry`], which points to the same loan. **A lent object never changes.** Before a write, the
+//! original entry, called the *owner*, takes the object back if the readers are done. Otherwise it leaves the
+//! object to them, and goes on with a [successor](Lendable::successor).
 
 use super::{EPOCH, Entry, IS_LENT, Mark, NewPayload, OBJECT, OwnedPayload, Payload, RawPayload, Word};
 use crate::dict::Dict;

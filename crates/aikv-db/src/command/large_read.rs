@@ -2,8 +2,9 @@
 //! `docs/design/request-handling.md`.
 //!
 //! A handler does its lookups and checks as usual, which is the moment at which the read takes effect. The
-//! handler passes the function that writes its reply to [`InlineLimit::reply_from`]. If the work is too large,
-//! the result is [`Outcome::Defer`]. The server then lends the values, and another thread calls the function.
+//! handler passes the function that writes its reply to [`InlineLimit::reply_from`]. If the work is too
+//! large, the result is [`Outcome::Defer`]. The server then lends the values to another thread, which calls
+//! the function.
 
 use super::metering::pass_bytes;
 use super::{CmdError, CmdResult, Ctx, Outcome};

@@ -1,5 +1,5 @@
-//! The first write to a value that a snapshot or a large read has borrowed. A collection shares its parts with
-//! the reader, so that write is cheap. A string or a JSON document must be copied whole.
+//! The first write to a value that a snapshot or a large read has borrowed. A collection shares its parts
+//! with the reader, so that write is cheap. A string or a JSON document must be copied whole.
 
 use super::{Object, object_bytes, share_object};
 use aikv_collections::blob::Blob;

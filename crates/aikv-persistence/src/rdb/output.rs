@@ -168,8 +168,8 @@ impl<W: Write> RdbOutput<W> {
         self.string_in_parts(bytes.len(), &|| Box::new(bytes.pages()));
     }
 
-    /// Writes a string of `len` bytes without a buffer of that size. The concatenation of LZF streams is an LZF
-    /// stream. Its length comes first, so the parts are compressed twice.
+    /// Writes a string of `len` bytes without a buffer of that size. The concatenation of LZF streams is an
+    /// LZF stream. Its length comes first, so the parts are compressed twice.
     #[cold]
     fn string_in_parts<'a>(
         &mut self,

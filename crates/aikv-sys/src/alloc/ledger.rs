@@ -78,7 +78,7 @@ impl<const ACCOUNT: usize> Uncounted<ACCOUNT> {
         Ledger::current().accounts[ACCOUNT].load(Ordering::Acquire).max(0) as usize
     }
 
-    /// Starts a share of `bytes`. Declare it after the memory that it stands for, so that it is dropped later.
+    /// Starts a share of `bytes`. Declare it after its memory, so that it is dropped later.
     pub fn new(bytes: usize) -> Self {
         let mut share = Self::default();
         share.set(bytes);

@@ -104,8 +104,8 @@ const BARRIERS: &[(&str, Option<Barrier>)] = &[
 ];
 
 /// `DEBUG SNAPSHOT <PAUSE | STEP | RESUME | SKIP-BARRIER name | HEADROOM bytes>`: lets tests advance the scan
-/// of a snapshot one bucket at a time. A barrier captures an unsaved entry for the snapshot before the entry is
-/// changed. `SKIP-BARRIER` disables one kind of barrier, which deliberately makes later snapshots incorrect.
+/// of a snapshot one bucket at a time. A barrier captures an unsaved entry before the entry is changed.
+/// `SKIP-BARRIER` disables one kind of barrier, which deliberately makes later snapshots incorrect.
 /// After `HEADROOM`, the server acts as if it could allocate only that much more.
 pub(crate) fn snapshot(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (action, server) = (ctx.args.get(2), &mut *ctx.server);

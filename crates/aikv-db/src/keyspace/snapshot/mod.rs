@@ -97,9 +97,11 @@ struct Snapshot {
     queue: Arc<SnapshotQueue>,
     /// Set while writes are paused.
     stall_timer: Option<StallTimer>,
+    /// Flushed databases and dropped slots whose size is still an estimate. They then move to `detached`.
+    unmeasured: Vec<Measurement>,
     /// Flushed databases and dropped slots that still have unsaved entries.
     detached: Vec<DetachedDb>,
-    /// The sum of the sizes of `detached`.
+    /// The sum of the sizes of `unmeasured` and `detached`.
     detached_memory: RetainedMemory,
 }
 
@@ -118,6 +120,29 @@ impl DetachedDb {
             sum += value::memory_bytes(entry);
         });
         DetachedDb { bytes: sum / sampled.max(1) * db.len() + db.overhead_bytes(), db }
+    }
+}
+
+/// A pass over a detached database that adds up its memory. A sample can miss a few huge values.
+struct Measurement {
+    estimated: DetachedDb,
+    cursor: u64,
+    bytes: usize,
+}
+
+impl Snapshot {
+    /// Measures about `count` entries. Returns false if there was nothing to measure.
+    fn measure_detached(&mut self, count: usize) -> bool {
+        let Some(Measurement { estimated, cursor, bytes }) = self.unmeasured.last_mut() else { return false };
+        *cursor = estimated.db.step_with(*cursor, |table, at| {
+            table.scan(at, count, &mut |entry| *bytes += value::memory_bytes(&entry))
+        });
+        if let Some(Measurement { estimated, bytes, .. }) = self.unmeasured.pop_if(|pass| pass.cursor == 0) {
+            let bytes = bytes + estimated.db.overhead_bytes();
+            self.detached_memory.set(self.detached_memory.bytes() + bytes - estimated.bytes);
+            self.detached.push(DetachedDb { db: estimated.db, bytes });
+        }
+        true
     }
 }
 
@@ -166,6 +191,7 @@ impl Keyspace {
         self.snapshots.current = Some(Snapshot {
             queue: Arc::clone(&queue),
             stall_timer: None,
+            unmeasured: Vec::new(),
             detached: Vec::new(),
             detached_memory: RetainedMemory::default(),
         });
@@ -186,13 +212,17 @@ impl Keyspace {
 
     /// Returns true if [`Keyspace::scan_for_snapshot`] would make progress.
     pub fn can_scan_for_snapshot(&self) -> bool {
-        self.is_scanning()
-            && !self.snapshots.current.as_ref().is_some_and(|snapshot| snapshot.queue.should_pause_scan())
+        let must_pause =
+            |snapshot: &Snapshot| snapshot.queue.should_pause_scan() && snapshot.unmeasured.is_empty();
+        self.is_scanning() && !self.snapshots.current.as_ref().is_some_and(must_pause)
     }
 
     /// Scans about `count` entries, or one bucket if that has more.
     pub fn scan_for_snapshot(&mut self, count: usize) {
         let Some(first) = self.snapshots.next_db else { return };
+        if self.snapshots.current.as_mut().is_some_and(|snapshot| snapshot.measure_detached(count)) {
+            return;
+        }
         if let Some(snapshot) = &mut self.snapshots.current
             && let Some(detached) = snapshot.detached.last_mut()
         {
@@ -242,7 +272,7 @@ impl Keyspace {
         for db in self.dbs.iter_mut() {
             db.snapshot.stop_capturing();
         }
-        if snapshot.queue.queued_bytes() > 0 || !snapshot.detached.is_empty() {
+        if snapshot.queue.queued_bytes() > 0 || snapshot.detached_memory.bytes() > 0 {
             self.free_thread.drop_later(Box::new(snapshot), 1);
         }
     }
@@ -263,7 +293,7 @@ impl Keyspace {
         self.listing.finish_in(&mut db);
         let detached = DetachedDb::new(db, self.rng.clone());
         snapshot.detached_memory.set(snapshot.detached_memory.bytes() + detached.bytes);
-        snapshot.detached.push(detached);
+        snapshot.unmeasured.push(Measurement { estimated: detached, cursor: 0, bytes: 0 });
         None
     }
 }
