@@ -152,6 +152,28 @@ fn string_or_document_is_copied_only_if_the_copy_fits() {
 }
 
 #[test]
+fn small_string_that_grows_beyond_the_headroom_does_not_wait() {
+    let dir = TempDir::new().unwrap();
+    let (_server, mut client) = start_with_method(dir.path(), "thread");
+    run(&mut client, &["SETRANGE key 6000 x", "CONFIG SET request-memory-limit 100mb", LITTLE_HEADROOM]);
+    run(&mut client, &["DEBUG SNAPSHOT PAUSE", "BGSAVE", "SETRANGE key 30000000 x"]);
+    assert_eq!(number(&mut client, "snapshot_blocking_waits"), 0);
+}
+
+#[test]
+fn wait_for_a_writer_that_needs_the_event_loop_ends_with_the_stall_timeout() {
+    let dir = TempDir::new().unwrap();
+    let (server, mut client) = start_with_method(dir.path(), "thread");
+    run(&mut client, &["SETRANGE key 40000000 x", "DEBUG DISK-FAULT CREATE ENOSPC", LITTLE_HEADROOM]);
+    let mut replica = server.connect();
+    run(&mut replica, &["CONFIG SET snapshot-stall-timeout 200", "REPLCONF capa eof"]);
+    replica.send_raw(b"SYNC\r\n");
+    wait_until("the failed buffer", || server.log().contains("Failed to buffer the RDB for a slow replica"));
+    run(&mut client, &["SETBIT key 0 1"]);
+    assert_eq!(number(&mut client, "snapshot_stalls"), 1);
+}
+
+#[test]
 fn stalled_writer_aborts_within_the_memory_limit_and_keeps_the_old_file() {
     let paused = |client: &mut Client| {
         for i in 0..150 {

@@ -241,7 +241,7 @@ impl QuicklistNode {
     }
 
     /// Returns the size of the allocation in bytes.
-    pub(super) fn allocated_bytes(&self) -> usize {
+    pub fn allocated_bytes(&self) -> usize {
         crate::allocation_bytes(self.data.len())
     }
 }

@@ -1,6 +1,7 @@
 //! The first write to a value that a snapshot or a large read has borrowed. A collection shares its parts
 //! with the reader, so that write is cheap. A string or a JSON document must be copied whole.
 
+use super::json::cost::CopyCost;
 use super::{Object, object_bytes, share_object};
 use aikv_collections::blob::Blob;
 use aikv_collections::entry::Lendable;
@@ -10,7 +11,7 @@ use std::sync::{Arc, Weak};
 
 /// Supervises the copies of whole values. The keyspace implements this.
 pub(crate) trait CopyPolicy {
-    /// Waits until `is_returned` is true if there is no room for a copy of `bytes`.
+    /// Waits until `is_returned` is true if there is no room for a copy of the lent value, which has `bytes`.
     fn wait_unless_it_fits(&self, bytes: usize, is_returned: &dyn Fn() -> bool);
 
     /// Records a copy that has delayed the event loop by `ns`.
@@ -57,21 +58,27 @@ impl Drop for WholeCopy {
 impl Lendable for Object {
     fn successor(&self, is_returned: &dyn Fn() -> bool) -> Option<Object> {
         let _copy = match self {
-            Object::Json(_) => Some(WholeCopy::start(object_bytes(self, 0), is_returned)?),
+            Object::Json(_) => Some(WholeCopy::start(self.retained_bytes(), is_returned)?),
             _ => None,
         };
         Some(share_object(self))
     }
 
     fn retained_bytes(&self) -> usize {
-        size_of::<Object>() + object_bytes(self, 0)
+        // `object_bytes` extrapolates for these two types.
+        let bytes = match self {
+            Object::Json(document) => CopyCost::of(std::slice::from_ref(document)).bytes,
+            Object::List(list) => list.nodes().map(|node| node.allocated_bytes() + size_of_val(node)).sum(),
+            _ => object_bytes(self, 0),
+        };
+        size_of::<Object>() + bytes
     }
 }
 
 /// Separates a string from its readers, before a write that needs `capacity` bytes.
 #[cold]
 pub(super) fn end_string_loan(blob: &mut Blob, capacity: usize) {
-    if let Some(_copy) = WholeCopy::start(capacity, &|| !blob.has_readers()) {
+    if let Some(_copy) = WholeCopy::start(blob.len(), &|| !blob.has_readers()) {
         blob.make_unique(capacity);
     }
 }

@@ -1,5 +1,5 @@
-//! Decouples a snapshot thread from the replicas of a diskless full resync. Clients may be waiting for the
-//! snapshot thread, so a slow replica must not slow that thread down. Output that the replicas cannot take
+//! Decouples a snapshot thread from the replicas of a diskless full resync. The snapshot keeps old data
+//! in memory, so a slow replica must not slow that thread down. Output that the replicas cannot take
 //! yet is buffered in an unlinked file. A second thread writes the output to the pipe that leads to the
 //! replicas.
 
@@ -13,11 +13,14 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender, TrySendError};
+use std::time::Duration;
 
 /// Size of the chunks in which output is queued.
 const CHUNK_BYTES: usize = 64 << 10;
 /// Number of chunks that the in-memory channel holds, 4 MiB in total.
 const MAX_CHUNKS: usize = 64;
+/// A full channel lasts for longer than this, even at several GB per second.
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Writes to a pipe, and buffers on disk what the pipe cannot take yet. A write waits for the pipe only if
 /// the disk buffer is full.
@@ -70,10 +73,18 @@ impl Spool {
         Ok(())
     }
 
-    /// Blocks until the channel has taken the chunk.
-    fn send(&self, chunk: Vec<u8>) -> io::Result<()> {
-        self.disk.control.check_canceled()?;
-        self.chunks.send(chunk).map_err(|_| io::ErrorKind::BrokenPipe)?;
+    /// Blocks until the channel has taken the chunk, or the snapshot is canceled. Only the event loop empties
+    /// the pipe, and it may be waiting for a value that this thread holds.
+    fn send(&self, mut chunk: Vec<u8>) -> io::Result<()> {
+        loop {
+            self.disk.control.check_canceled()?;
+            match self.chunks.try_send(chunk) {
+                Ok(()) => break,
+                Err(TrySendError::Full(refused)) => chunk = refused,
+                Err(TrySendError::Disconnected(_)) => return Err(io::ErrorKind::BrokenPipe.into()),
+            }
+            std::thread::sleep(RETRY_INTERVAL);
+        }
         aikv_sys::alloc::publish();
         Ok(())
     }

@@ -4,9 +4,15 @@
 use super::Barrier;
 use super::batch::Batch;
 use super::queue::SnapshotQueue;
-use crate::value::{Entry, Object};
+use crate::value::{self, Entry, Object};
 use aikv_collections::entry::{Epoch, PinnedEntry};
+use aikv_sys::alloc::headroom::GUARANTEED_BYTES;
 use std::sync::Arc;
+
+/// A write can wait for a value of over `GUARANTEED_BYTES`, so such a value must never stay in a batch that is
+/// still being filled. The estimated size of a value with more allocations than this is not reliable.
+const MAX_MEASURED_EFFORT: usize = 1000;
+const _: () = assert!(2 * super::MAX_BATCH_BYTES < GUARANTEED_BYTES);
 
 /// The snapshot state of one database. An entry is *unsaved* if its epoch differs from that of the database.
 #[derive(Default)]
@@ -115,8 +121,9 @@ impl Capture {
     #[inline]
     fn add(&mut self, entry: PinnedEntry<'_, Object>) {
         if entry.is_cold() || !Batch::can_copy(&entry) {
+            let is_size_unknown = value::free_effort_exceeds(&entry, MAX_MEASURED_EFFORT);
             self.batch.push(entry);
-            if self.batch.bytes() >= 2 * self.batch_bytes {
+            if is_size_unknown || self.batch.bytes() >= 2 * self.batch_bytes {
                 self.submit();
             }
             return;
