@@ -15,7 +15,7 @@ use std::io::{self, Read};
 const CHUNK_BYTES: usize = 64 << 10;
 /// A buffer that grew beyond this capacity for a large string is shrunk afterwards.
 const MAX_RETAINED_BUFFER: usize = 1 << 20;
-/// Uncompressed strings of at least this many bytes are read into their final [`Blob`] chunk by chunk.
+/// Strings of at least this many bytes are read into their final [`Blob`] chunk by chunk.
 pub(super) const BLOB_MIN_LEN: u64 = 1 << 20;
 
 /// A buffered reader of RDB primitives.
@@ -54,6 +54,15 @@ enum Length {
     Plain(u64),
     Special(u8),
 }
+
+/// The header of an LZF string.
+#[derive(Clone, Copy)]
+struct CompressedLengths {
+    compressed_len: usize,
+    len: usize,
+}
+
+const INVALID_LZF: &str = "Invalid LZF compressed string";
 
 pub(super) type RdbResult<T> = Result<T, RdbError>;
 
@@ -196,7 +205,10 @@ impl<R: Read> RdbInput<R> {
                 let n = usize::try_from(n).map_err(|_| self.error(RdbErrorKind::UnexpectedEof))?;
                 out.extend_from_slice(self.take(n)?);
             }
-            Length::Special(special::LZF) => self.decompress(out)?,
+            Length::Special(special::LZF) => {
+                let lengths = self.compressed_lengths()?;
+                self.decompress(lengths, out)?;
+            }
             Length::Special(encoding) => {
                 if let RdbString::Integer(n) = self.special_string(encoding)? {
                     aikv_sys::util::num::push_i64(out, n);
@@ -215,13 +227,17 @@ impl<R: Read> RdbInput<R> {
         })
     }
 
-    /// Reads a string. An uncompressed string of at least [`BLOB_MIN_LEN`] bytes is returned as the inner
-    /// `Err(blob)`, which is not a failure.
+    /// Reads a string. A string of at least [`BLOB_MIN_LEN`] bytes is returned as the inner `Err(blob)`, which
+    /// is not a failure.
     #[inline]
     pub(crate) fn string_or_blob(&mut self) -> RdbResult<Result<RdbString<'_>, Blob>> {
         match self.length_or_special()? {
             Length::Plain(n) if n >= BLOB_MIN_LEN => self.blob(n).map(Err),
             Length::Plain(n) => Ok(Ok(RdbString::Bytes(self.take(n as usize)?))),
+            Length::Special(special::LZF) => match self.compressed_lengths()? {
+                lengths if lengths.len as u64 >= BLOB_MIN_LEN => self.compressed_blob(lengths).map(Err),
+                lengths => self.compressed_string(lengths).map(Ok),
+            },
             Length::Special(encoding) => self.special_string(encoding).map(Ok),
         }
     }
@@ -248,24 +264,59 @@ impl<R: Read> RdbInput<R> {
             special::INT16 => RdbString::Integer(i64::from(i16::from_le_bytes(self.array()?))),
             special::INT32 => RdbString::Integer(i64::from(i32::from_le_bytes(self.array()?))),
             special::LZF => {
-                let mut decompressed = std::mem::take(&mut self.decompressed);
-                let result = self.decompress(&mut decompressed);
-                self.decompressed = decompressed;
-                result?;
-                RdbString::Bytes(&self.decompressed)
+                let lengths = self.compressed_lengths()?;
+                self.compressed_string(lengths)?
             }
             unknown => return Err(self.error(RdbErrorKind::unknown("string encoding", unknown))),
         })
     }
 
-    /// Decompresses an LZF string whose encoding byte has already been consumed.
-    fn decompress(&mut self, out: &mut Vec<u8>) -> RdbResult<()> {
+    /// Reads the header of an LZF string whose encoding byte has already been consumed.
+    fn compressed_lengths(&mut self) -> RdbResult<CompressedLengths> {
         let (compressed_len, len) = (self.length()?, self.length()?);
         let compressed_len =
             usize::try_from(compressed_len).map_err(|_| self.error(RdbErrorKind::UnexpectedEof))?;
-        let len = usize::try_from(len).unwrap_or(usize::MAX);
-        let result = lzf::decompress_into(self.take(compressed_len)?, len, out);
-        result.ok_or_else(|| self.corrupt("Invalid LZF compressed string"))
+        Ok(CompressedLengths { compressed_len, len: usize::try_from(len).unwrap_or(usize::MAX) })
+    }
+
+    fn compressed_string(&mut self, lengths: CompressedLengths) -> RdbResult<RdbString<'_>> {
+        let mut decompressed = std::mem::take(&mut self.decompressed);
+        let result = self.decompress(lengths, &mut decompressed);
+        self.decompressed = decompressed;
+        result.map(|()| RdbString::Bytes(&self.decompressed))
+    }
+
+    fn decompress(&mut self, lengths: CompressedLengths, out: &mut Vec<u8>) -> RdbResult<()> {
+        let result = lzf::decompress_into(self.take(lengths.compressed_len)?, lengths.len, out);
+        result.ok_or_else(|| self.corrupt(INVALID_LZF))
+    }
+
+    /// Decompresses straight into the blob. A server must be able to load a string that fills its memory.
+    #[cold]
+    fn compressed_blob(
+        &mut self,
+        CompressedLengths { compressed_len, len }: CompressedLengths,
+    ) -> RdbResult<Blob> {
+        // Allocate only once enough has arrived to explain the length.
+        let min_bytes = len.div_ceil(lzf::MAX_EXPANSION);
+        self.take(min_bytes.min(compressed_len))?;
+        if min_bytes > compressed_len {
+            return Err(self.corrupt(INVALID_LZF));
+        }
+        self.pos -= min_bytes;
+        let (mut blob, mut remaining, mut unpacked) = (Blob::zeroed(len + lzf::SLACK), compressed_len, 0);
+        while remaining > 0 {
+            let input = self.take(remaining.min(CHUNK_BYTES))?;
+            // An item that is cut off is read again with the next chunk.
+            let (taken, end) =
+                (input.len(), input.len() - lzf::MAX_ITEM_BYTES * usize::from(input.len() < remaining));
+            let used = lzf::unpack(input, end, blob.make_mut(), &mut unpacked);
+            let used = used.ok_or_else(|| self.corrupt(INVALID_LZF))?;
+            self.pos -= taken - used;
+            remaining -= used;
+        }
+        blob.truncate(len);
+        if unpacked == len { Ok(blob) } else { Err(self.corrupt(INVALID_LZF)) }
     }
 
     fn blob(&mut self, len: u64) -> RdbResult<Blob> {
@@ -273,6 +324,10 @@ impl<R: Read> RdbInput<R> {
         let mut remaining = len;
         while remaining > 0 {
             let chunk_len = remaining.min(CHUNK_BYTES as u64) as usize;
+            // Growing in steps could move the blob when it is nearly complete, which needs twice its memory.
+            if len / lzf::MAX_EXPANSION as u64 <= blob.len() as u64 {
+                blob.make_unique(len as usize);
+            }
             blob.extend_from_slice(self.take(chunk_len)?);
             remaining -= chunk_len as u64;
         }

@@ -262,6 +262,7 @@ impl<W: Write> RdbOutput<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rdb::input::RdbInput;
 
     #[test]
     fn large_string_leaves_no_large_buffer() {
@@ -284,11 +285,14 @@ mod tests {
             } else {
                 output.string(&value)
             }
-            // The header has one byte for the encoding, and five for each length.
-            let ((written, _), mut read) = (output.finish().unwrap(), Vec::new());
-            assert_eq!(written[2..6], (written.len() as u32 - 11).to_be_bytes());
-            aikv_sys::util::lzf::decompress_into(&written[11..], value.len(), &mut read).unwrap();
-            assert!(read == value);
+            let (written, _) = output.finish().unwrap();
+            assert!(written.len() < value.len() / 10, "the string is compressed");
+            assert!(RdbInput::new(&written[..]).with_string(|read| read == value).unwrap());
+            let before = aikv_sys::alloc::thread_net_allocated();
+            let mut input = RdbInput::new(&written[..]);
+            assert!(input.string_or_blob().unwrap().is_err_and(|blob| blob.as_slice() == value));
+            assert!(aikv_sys::alloc::thread_net_allocated() - before < 1 << 20, "no second copy remains");
+            assert!(RdbInput::new(&written[..written.len() - 1]).string_or_blob().is_err());
         }
     }
 }

@@ -18,7 +18,7 @@ const MIN_MATCH: usize = 4;
 /// Each time this many bytes pass without a match, the search stride grows by one.
 const SKIP_TRIGGER: usize = 64;
 /// Maximum expansion ratio: a 3-byte back reference produces at most 264 bytes.
-const MAX_EXPANSION: usize = MAX_MATCH / 3;
+pub const MAX_EXPANSION: usize = MAX_MATCH / 3;
 
 /// Compresses `input`. Returns `None` if the result would exceed `max` bytes.
 pub fn compress(input: &[u8], max: usize) -> Option<Vec<u8>> {
@@ -164,20 +164,28 @@ pub fn decompress_into(input: &[u8], len: usize, out: &mut Vec<u8>) -> Option<()
     }
     // The old contents are overwritten, so the buffer need not be cleared.
     out.resize(len + SLACK, 0);
-    let done = unpack(input, len, out);
+    let mut unpacked = 0;
+    let done = unpack(input, input.len(), out, &mut unpacked).filter(|_| unpacked == len).map(drop);
     out.truncate(if done.is_some() { len } else { 0 });
     done
 }
 
 /// Writable padding after the output. It allows fixed-size copies, which are faster than exact ones.
-const SLACK: usize = MAX_LITERALS;
+pub const SLACK: usize = MAX_LITERALS;
 /// The size of the fixed-size copies, in bytes.
 const CHUNK: usize = 16;
 
-/// Decompresses into the first `len` bytes of `out`, which must be at least `len + SLACK` bytes long.
-fn unpack(input: &[u8], len: usize, out: &mut [u8]) -> Option<()> {
-    let (mut from, mut to) = (0, 0);
-    while let Some(control) = input.get(from) {
+/// The longest item of compressed data, which is a run of literals with its control byte.
+pub const MAX_ITEM_BYTES: usize = 1 + MAX_LITERALS;
+
+/// Decompresses the items that start before `end` in `input`, and returns the offset after them. `out` has
+/// [`SLACK`] bytes of padding, and its first `unpacked` bytes are the output of earlier calls. Returns `None`
+/// if the input is corrupt, or `out` is too short.
+#[inline]
+pub fn unpack(input: &[u8], end: usize, out: &mut [u8], unpacked: &mut usize) -> Option<usize> {
+    let (len, starts) = (out.len() - SLACK, &input[..end]);
+    let (mut from, mut to) = (0, *unpacked);
+    while let Some(control) = starts.get(from) {
         let control = usize::from(*control);
         from += 1;
         if control < MAX_LITERALS {
@@ -206,7 +214,8 @@ fn unpack(input: &[u8], len: usize, out: &mut [u8]) -> Option<()> {
             to += length;
         }
     }
-    (to == len).then_some(())
+    *unpacked = to;
+    Some(from)
 }
 
 /// Copies `length` bytes from `start` to `to`. If the ranges overlap, the bytes in `start..to` are repeated
