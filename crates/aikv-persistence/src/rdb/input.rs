@@ -227,8 +227,8 @@ impl<R: Read> RdbInput<R> {
         })
     }
 
-    /// Reads a string. A string of at least [`BLOB_MIN_LEN`] bytes is returned as the inner `Err(blob)`, which
-    /// is not a failure.
+    /// Reads a string. A string of at least [`BLOB_MIN_LEN`] bytes is returned as the inner `Err(blob)`,
+    /// which is not a failure.
     #[inline]
     pub(crate) fn string_or_blob(&mut self) -> RdbResult<Result<RdbString<'_>, Blob>> {
         match self.length_or_special()? {

@@ -9,8 +9,8 @@ use aikv_collections::entry::{Epoch, PinnedEntry};
 use aikv_sys::alloc::headroom::GUARANTEED_BYTES;
 use std::sync::Arc;
 
-/// A write can wait for a value of over `GUARANTEED_BYTES`, so such a value must never stay in a batch that is
-/// still being filled. The estimated size of a value with more allocations than this is not reliable.
+/// A write can wait for a value of over `GUARANTEED_BYTES`, so such a value must never stay in a batch that
+/// is still being filled. The estimated size of a value with more allocations than this is not reliable.
 const MAX_MEASURED_EFFORT: usize = 1000;
 const _: () = assert!(2 * super::MAX_BATCH_BYTES < GUARANTEED_BYTES);
 
