@@ -13,6 +13,7 @@ const MIN_SNAPSHOT_MS: f64 = 1_000.0;
 const KEYS_FACTOR: f64 = 4.0;
 const MIN_EVICTED_KEYS: f64 = 1_000.0;
 const MIN_EXPIRED_KEYS: f64 = 20_000.0;
+const MIN_ERROR_BATCHES: usize = 100;
 const MIN_OVERFILL_MB: f64 = 24.0;
 const RATE_FACTOR: f64 = 5.0;
 const RECOVERY_FACTOR: f64 = 3.0;
@@ -285,6 +286,10 @@ impl Comparison<'_> {
     fn check_failures(&mut self, ours: &ActorMeasurement, theirs: &ActorMeasurement) {
         if ours.closes > 0 && theirs.closes == 0 {
             self.report_failure(Check::Close, &ours.name, 1.0, format!("{} closed connections", ours.closes));
+        }
+        // A control that starves the actor may never get the request that fails.
+        if theirs.batches < MIN_ERROR_BATCHES && theirs.batches < ours.batches / 10 {
+            return;
         }
         let is_new = |error: &&String| {
             let mut expected = self.control.actors.iter().flat_map(|actor| &actor.errors);
