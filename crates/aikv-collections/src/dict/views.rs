@@ -66,7 +66,7 @@ impl Drop for Block {
     }
 }
 
-/// What the owner needs for a lookup in a view.
+/// The parts of a view that the owner needs for a lookup in it.
 pub(super) struct ViewDirectory {
     pub(super) words: *const [u64],
     pub(super) shift: u32,

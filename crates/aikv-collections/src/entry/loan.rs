@@ -4,7 +4,7 @@
 //! payload word still points at the object, so reading a lent object costs nothing extra. Each reader gets a
 //! [`LentEntry`], which points to the same loan. **A lent object never changes.** Before a write, the
 //! original entry, called the *owner*, takes the object back if the readers are done. Otherwise it leaves the
-//! object to them, and goes on with a [successor](Lendable::successor).
+//! object to them, and continues with a [successor](Lendable::successor).
 
 use super::{EPOCH, Entry, IS_LENT, Mark, NewPayload, OBJECT, OwnedPayload, Payload, RawPayload, Word};
 use crate::dict::Dict;
@@ -34,7 +34,7 @@ impl Epoch {
 
 /// An object that can be lent to other threads.
 pub trait Lendable: Send + Sync + Sized {
-    /// Returns the object with which the owner goes on while readers still have `self`. Called at most once.
+    /// Returns the object with which the owner continues while readers have `self`. Called at most once.
     /// An implementation may instead wait until `is_returned` is true, and must then return `None`.
     fn successor(&self, is_returned: &dyn Fn() -> bool) -> Option<Self>;
 
@@ -113,8 +113,8 @@ impl<V> LentEntry<V> {
         LentEntry { entry, has_lent_blob: false }
     }
 
-    /// Ends the loan of an object. If nobody else has the object, returns it, so that the caller can choose
-    /// the thread that frees it.
+    /// Ends the loan of an object. If this was its last holder, returns the object, so that the caller can
+    /// choose the thread that frees it.
     pub fn return_object(&mut self) -> Option<impl Send + use<V>>
     where
         V: Lendable,

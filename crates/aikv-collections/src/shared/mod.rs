@@ -26,7 +26,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering::Relaxed};
 
-/// A value, or a part of one, that readers can keep while the owner goes on. The default methods suit a type
+/// A value, or a part of one, that readers can keep while the owner changes. The default methods suit a type
 /// that owns no heap memory.
 pub trait Share: Clone {
     /// Returns the successor, which takes over the [`Shared`] chunks in `self` and has a copy of the rest.
@@ -160,7 +160,7 @@ struct Block<T> {
 }
 
 /// A reference-counted chunk that is copied by the first write after it was shared. The newest handle is the
-/// owner's. If that handle goes away before the others, the chunk *retires*: it enters [`RetainedMemory`].
+/// owner's. If that handle is dropped before the others, the chunk *retires*: it enters [`RetainedMemory`].
 pub struct Shared<T: Share> {
     block: Arc<Block<T>>,
     /// Atomic only for [`Shared::view`].

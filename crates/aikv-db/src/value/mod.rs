@@ -526,7 +526,7 @@ pub(crate) fn duplicate_object(object: &Object) -> Object {
     }
 }
 
-/// Returns the successor of an object that readers have borrowed. The keyspace goes on with the successor,
+/// Returns the successor of an object that readers have borrowed. The keyspace keeps the successor,
 /// and `object` becomes a *view*, which must never be changed or shared again. The two have their large parts
 /// in common until the successor changes them. Either may be dropped first, on any thread.
 pub(crate) fn share_object(object: &Object) -> Object {

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-/// Readers may keep this much however little memory is left, so that an ordinary snapshot pauses nobody.
+/// Readers may keep this much however little memory is left, so an ordinary snapshot causes no pause.
 const FREE_RETAINED_BYTES: usize = 20 << 20;
 /// Beyond that, writes pause once the headroom is down to this part of the memory.
 const MARGIN_DIVISOR: usize = 20;
