@@ -236,6 +236,7 @@ impl Reactor {
             self.send_cluster_requests();
         }
         self.send_replies();
+        self.send_rdb_transfers();
         // Handshakes are expensive, so they run after the replies are sent.
         self.process_handshakes();
         self.close_clients();

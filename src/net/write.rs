@@ -25,6 +25,19 @@ impl Reactor {
         self.pending_write = pending;
     }
 
+    /// Gives the transfers of full resyncs time in proportion to the iteration. A replica's output buffer
+    /// holds 1 MiB, so a single refill would limit a transfer to 20 MB/s when iterations take 50 ms.
+    pub(super) fn send_rdb_transfers(&mut self) {
+        if !self.server.can_continue_rdb_transfers() {
+            return;
+        }
+        let deadline_ns = self.server.proportional_deadline_ns();
+        while self.server.can_continue_rdb_transfers() && self.server.time.clock.mono_ns() < deadline_ns {
+            self.server.continue_rdb_transfers();
+            self.send_replies();
+        }
+    }
+
     /// Sends the output of the first clients in `indexes` with one system call. Returns the number of clients
     /// handled, which is 0 if batching is not possible.
     fn batch_send(&mut self, indexes: &[ClientIndex]) -> usize {

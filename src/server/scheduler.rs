@@ -289,6 +289,12 @@ impl Server {
         }
     }
 
+    /// Returns the deadline of work that starts now and gets as much time as the iteration has taken so far.
+    pub(crate) fn proportional_deadline_ns(&self) -> u64 {
+        let now_ns = self.time.clock.mono_ns();
+        now_ns + now_ns.saturating_sub(self.cron.scheduler.iteration_start_ns).min(MAX_AWAITED_BUDGET_NS)
+    }
+
     /// Returns true if a job has work that waits for neither a timer nor an event.
     pub fn has_urgent_work(&self) -> bool {
         JOBS.iter().any(|job| job.due(self) == Due::Now)

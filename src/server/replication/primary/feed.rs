@@ -67,12 +67,33 @@ impl Server {
             }
             _ => false,
         };
-        let has_space = |replica: &Replica| {
-            let client = self.clients.get(replica.client_index);
-            client.is_some_and(|c| c.close.is_none() && c.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES)
-        };
-        self.replication.replicas.iter().any(|(_, replica)| has_unsent_data(replica) && has_space(replica))
+        self.replication.replicas.iter().any(|(_, r)| has_unsent_data(r) && self.has_output_space(r))
             || self.can_read_rdb_pipe()
+    }
+
+    fn has_output_space(&self, replica: &Replica) -> bool {
+        let client = self.clients.get(replica.client_index);
+        client.is_some_and(|c| c.close.is_none() && c.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES)
+    }
+
+    /// Returns a replica that receives the RDB file and has free output buffer space.
+    fn replica_ready_for_rdb_file(&self) -> Option<ClientId> {
+        let is_ready =
+            |r: &Replica| matches!(r.state, ReplicaState::SendBulk(..)) && self.has_output_space(r);
+        self.replication.replicas.iter().find(|(_, replica)| is_ready(replica)).map(|(id, _)| id)
+    }
+
+    /// Returns true if [`Server::continue_rdb_transfers`] can produce output now.
+    pub(crate) fn can_continue_rdb_transfers(&self) -> bool {
+        self.can_read_rdb_pipe() || self.replica_ready_for_rdb_file().is_some()
+    }
+
+    /// Refills the output buffers of replicas that receive an RDB. Sends nothing of the stream.
+    pub(crate) fn continue_rdb_transfers(&mut self) {
+        self.pump_rdb_pipe();
+        if let Some(id) = self.replica_ready_for_rdb_file() {
+            self.feed_replica(id);
+        }
     }
 
     pub(super) fn feed_replica(&mut self, id: ClientId) {

@@ -16,8 +16,8 @@ use aikv_sys::log;
 use std::fs::File;
 use std::io;
 
-/// Maximum number of reads from the diskless pipe per event-loop iteration.
-const MAX_PIPE_READS_PER_ITERATION: usize = 4;
+/// Maximum number of reads from the diskless pipe per refill of the output buffers.
+const MAX_PIPE_READS_PER_REFILL: usize = 4;
 
 /// How a diskless transfer ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -153,7 +153,7 @@ impl Server {
 
     /// Copies chunks from the diskless pipe to all receiving replicas, at the pace of the slowest one.
     pub(super) fn pump_rdb_pipe(&mut self) {
-        for _ in 0..MAX_PIPE_READS_PER_ITERATION {
+        for _ in 0..MAX_PIPE_READS_PER_REFILL {
             if !self.can_read_rdb_pipe() {
                 return;
             }
