@@ -156,16 +156,16 @@ fn merge_keys(ctx: &mut Ctx<'_>, first: usize, into: &mut Registers) -> Result<b
     for i in first..ctx.args.len() {
         let Some(entry) = check_type(ctx.ks.read(ctx.db, ctx.key(i)), ValueType::String)? else { continue };
         any_dense |= encoding(&entry)? == HllEncoding::Dense;
-        hll::merge(string::bytes(&entry, &mut Digits::default()), into)?;
+        into.merge(string::bytes(&entry, &mut Digits::default()))?;
     }
     Ok(any_dense)
 }
 
 fn pfcount(ctx: &mut Ctx<'_>) -> CmdResult {
     if ctx.args.len() > 2 {
-        let mut registers = [0; REGISTERS];
+        let mut registers = Registers::default();
         merge_keys(ctx, 1, &mut registers)?;
-        ctx.reply.int(hll::estimate_registers(&registers) as i64);
+        ctx.reply.int(registers.estimate() as i64);
         return Ok(Outcome::Done);
     }
     let (db, key) = (ctx.db, ctx.key(1));
@@ -193,7 +193,7 @@ fn pfcount(ctx: &mut Ctx<'_>) -> CmdResult {
 
 fn pfmerge(ctx: &mut Ctx<'_>) -> CmdResult {
     let (db, key, max) = (ctx.db, ctx.key(1), ctx.config.hll_sparse_max_bytes);
-    let mut registers = [0; REGISTERS];
+    let mut registers = Registers::default();
     let any_dense = merge_keys(ctx, 1, &mut registers)?;
     let found = ctx.ks.write(db, key);
     let mut bytes = found.as_ref().map_or_else(hll::empty, |entry| copy_of(entry));
@@ -201,9 +201,7 @@ fn pfmerge(ctx: &mut Ctx<'_>) -> CmdResult {
     if any_dense {
         hll::make_dense(&mut bytes)?;
     }
-    for (index, value) in registers.iter().enumerate().filter(|(_, value)| **value > 0) {
-        hll::raise(&mut bytes, max, index, *value)?;
-    }
+    registers.store(&mut bytes, max)?;
     hll::invalidate(&mut bytes);
     if let Some(mut entry) = ctx.ks.write(db, key) {
         string::replace_raw(&mut entry, &bytes);

@@ -299,12 +299,12 @@ fn count_union(sets: &[Option<SetView<'_>>], limits: &set::SetLimits, max: usize
 
 /// Estimates the size of the union with a HyperLogLog, in constant memory.
 fn estimate_union(sets: &[Option<SetView<'_>>]) -> usize {
-    let mut registers = Box::new([0; hyperloglog::REGISTERS]);
+    let mut registers = Box::<hyperloglog::Registers>::default();
     for member in sets.iter().flatten().flat_map(|set| set.iter()) {
         let (index, value) = hyperloglog::index_and_rank(member.bytes(&mut DigitBuffer::default()));
-        registers[index] = registers[index].max(value);
+        registers.raise(index, value);
     }
-    hyperloglog::estimate_registers(&registers) as usize
+    registers.estimate() as usize
 }
 
 // ---- algorithms ----

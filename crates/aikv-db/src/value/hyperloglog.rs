@@ -11,6 +11,7 @@
 //! - The estimator is from Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
 
 use super::murmur::murmur64a;
+use aikv_sys::simd::vectorized;
 
 /// Number of registers.
 pub const REGISTERS: usize = 1 << INDEX_BITS;
@@ -31,8 +32,14 @@ const ENCODING_BYTE: usize = 4;
 /// Total size of a dense HyperLogLog.
 pub const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
 
-/// Unpacked registers, one byte each, used for merging.
-pub type Registers = [u8; REGISTERS];
+/// The dense encoding stores this many registers in each group of three bytes.
+const GROUP_REGISTERS: usize = 4;
+const GROUPS: usize = REGISTERS / GROUP_REGISTERS;
+
+/// The union of several HyperLogLogs, with one byte per register. Row `i` holds register `i` of each group,
+/// which is the layout in which the compiler vectorizes packing and unpacking.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Registers([[u8; GROUPS]; GROUP_REGISTERS]);
 
 /// The representation of a HyperLogLog's registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -207,13 +214,13 @@ pub fn make_dense(bytes: &mut Vec<u8>) -> Result<(), CorruptHll> {
     let mut dense = vec![0; DENSE_BYTES];
     dense[..HEADER_BYTES].copy_from_slice(&bytes[..HEADER_BYTES]);
     dense[ENCODING_BYTE] = 0;
-    for_each_sparse_register(bytes, &mut |index, value| set_dense_register(&mut dense, index, value))?;
+    for_each_sparse_register(bytes, |index, value| set_dense_register(&mut dense, index, value))?;
     *bytes = dense;
     Ok(())
 }
 
 /// Calls `each` with the index and value of every nonzero register of a sparse HyperLogLog.
-fn for_each_sparse_register(bytes: &[u8], each: &mut dyn FnMut(usize, u8)) -> Result<(), CorruptHll> {
+fn for_each_sparse_register(bytes: &[u8], mut each: impl FnMut(usize, u8)) -> Result<(), CorruptHll> {
     let mut index = 0;
     for (run, _) in runs(bytes) {
         let end = index + run.len();
@@ -329,18 +336,91 @@ fn merge_runs(bytes: &mut Vec<u8>, mut at: usize) {
 
 // ---- estimating ----
 
-/// Sets each register in `into` to the maximum of itself and the corresponding register in `bytes`.
-///
-/// # Errors
-/// Fails if the sparse encoding does not cover exactly all registers.
-pub fn merge(bytes: &[u8], into: &mut Registers) -> Result<(), CorruptHll> {
-    if encoding(bytes) == Some(HllEncoding::Dense) {
-        for (index, register) in into.iter_mut().enumerate() {
-            *register = dense_register(bytes, index).max(*register);
-        }
-        return Ok(());
+impl Default for Registers {
+    fn default() -> Registers {
+        Registers([[0; GROUPS]; GROUP_REGISTERS])
     }
-    for_each_sparse_register(bytes, &mut |index, value| into[index] = into[index].max(value))
+}
+
+impl Registers {
+    fn get(&self, index: usize) -> u8 {
+        self.0[index % GROUP_REGISTERS][index / GROUP_REGISTERS]
+    }
+
+    /// Raises one register to `value`, which must fit in 6 bits.
+    #[inline]
+    pub fn raise(&mut self, index: usize, value: u8) {
+        let register = &mut self.0[index % GROUP_REGISTERS][index / GROUP_REGISTERS];
+        *register = value.max(*register);
+    }
+
+    /// Raises each register to the corresponding one in `bytes`.
+    ///
+    /// # Errors
+    /// Fails if the sparse encoding does not cover exactly all registers.
+    pub fn merge(&mut self, bytes: &[u8]) -> Result<(), CorruptHll> {
+        if encoding(bytes) != Some(HllEncoding::Dense) {
+            return for_each_sparse_register(bytes, |index, value| self.raise(index, value));
+        }
+        let groups =
+            bytes[HEADER_BYTES..].as_chunks().0.try_into().expect("the dense encoding has all groups");
+        vectorized(|| self.merge_groups(groups));
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn merge_groups(&mut self, groups: &[[u8; 3]; GROUPS]) {
+        let [first, second, third, fourth] = &mut self.0;
+        for (i, &[low, middle, high]) in groups.iter().enumerate() {
+            first[i] = first[i].max(low & REGISTER_MAX);
+            second[i] = second[i].max((low >> 6 | middle << 2) & REGISTER_MAX);
+            third[i] = third[i].max((middle >> 4 | high << 4) & REGISTER_MAX);
+            fourth[i] = fourth[i].max(high >> 2);
+        }
+    }
+
+    #[inline(always)]
+    fn pack_groups(&self, groups: &mut [[u8; 3]; GROUPS]) {
+        let [first, second, third, fourth] = &self.0;
+        for (i, group) in groups.iter_mut().enumerate() {
+            *group =
+                [first[i] | second[i] << 6, second[i] >> 2 | third[i] << 4, third[i] >> 4 | fourth[i] << 2];
+        }
+    }
+
+    /// Stores the registers in a HyperLogLog that was merged into them, or is empty. See [`raise`].
+    ///
+    /// # Errors
+    /// Fails if the sparse encoding is found to be corrupt.
+    pub fn store(&self, bytes: &mut Vec<u8>, sparse_max: usize) -> Result<(), CorruptHll> {
+        let mut index = 0;
+        while index < REGISTERS && encoding(bytes) != Some(HllEncoding::Dense) {
+            let mut values = (index..REGISTERS).map(|at| (at, self.get(at)));
+            let Some((at, value)) = values.find(|(_, value)| *value > 0) else { return Ok(()) };
+            raise(bytes, sparse_max, at, value)?;
+            index = at + 1;
+        }
+        if index < REGISTERS {
+            let groups = bytes[HEADER_BYTES..].as_chunks_mut().0;
+            let groups = groups.try_into().expect("the dense encoding has all groups");
+            vectorized(|| self.pack_groups(groups));
+        }
+        Ok(())
+    }
+
+    /// Computes the cardinality estimate.
+    pub fn estimate(&self) -> u64 {
+        // Most registers have similar values. With one histogram, each increment would wait for the last.
+        let mut histograms: [Histogram; GROUP_REGISTERS] = [[0; 64]; GROUP_REGISTERS];
+        for group in 0..GROUPS {
+            for (histogram, row) in histograms.iter_mut().zip(&self.0) {
+                histogram[usize::from(row[group] & REGISTER_MAX)] += 1;
+            }
+        }
+        estimate_from_histogram(&std::array::from_fn(|value| {
+            histograms.iter().map(|counts| counts[value]).sum()
+        }))
+    }
 }
 
 /// The number of registers with each value.
@@ -351,32 +431,18 @@ type Histogram = [u32; 64];
 /// # Errors
 /// Fails if the sparse encoding does not cover exactly all registers.
 pub fn estimate(bytes: &[u8]) -> Result<u64, CorruptHll> {
-    let mut histogram: Histogram = [0; 64];
     if encoding(bytes) == Some(HllEncoding::Dense) {
-        for triple in bytes[HEADER_BYTES..].as_chunks::<3>().0 {
-            let four = u32::from_le_bytes([triple[0], triple[1], triple[2], 0]);
-            for i in 0..4 {
-                histogram[(four >> (6 * i) & 63) as usize] += 1;
-            }
-        }
-        return Ok(estimate_from_histogram(&histogram));
+        let mut registers = Registers::default();
+        registers.merge(bytes)?;
+        return Ok(registers.estimate());
     }
-    let mut total = 0;
+    let (mut histogram, mut total): (Histogram, _) = ([0; 64], 0);
     for (run, _) in runs(bytes) {
         let value = if let SparseRun::Repeated(value, _) = run { value } else { 0 };
         histogram[usize::from(value)] += run.len() as u32;
         total += run.len();
     }
     if total == REGISTERS { Ok(estimate_from_histogram(&histogram)) } else { Err(CorruptHll) }
-}
-
-/// Computes the cardinality estimate of unpacked registers.
-pub fn estimate_registers(registers: &Registers) -> u64 {
-    let mut histogram: Histogram = [0; 64];
-    for value in registers {
-        histogram[usize::from(value & REGISTER_MAX)] += 1;
-    }
-    estimate_from_histogram(&histogram)
 }
 
 fn estimate_from_histogram(histogram: &Histogram) -> u64 {
@@ -478,12 +544,13 @@ mod tests {
                 model[index] = model[index].max(value);
                 assert_eq!(encoding(&sparse), Some(HllEncoding::Sparse));
             }
-            let (mut a, mut b) = ([0; REGISTERS], [0; REGISTERS]);
-            merge(&sparse, &mut a).unwrap();
-            merge(&dense, &mut b).unwrap();
-            assert!(a == model && b == model, "seed {seed}");
+            let (mut a, mut b) = (Registers::default(), Registers::default());
+            a.merge(&sparse).unwrap();
+            b.merge(&dense).unwrap();
+            let is_in_model = |index: usize| a.get(index) == model[index];
+            assert!(a == b && (0..REGISTERS).all(is_in_model), "seed {seed}");
             assert_eq!(estimate(&sparse), estimate(&dense));
-            assert_eq!(estimate(&sparse).unwrap(), estimate_registers(&model));
+            assert_eq!(estimate(&sparse).unwrap(), a.estimate());
             invalidate(&mut dense);
             make_dense(&mut sparse).unwrap();
             assert!(sparse == dense, "seed {seed}");
@@ -531,7 +598,7 @@ mod tests {
         for cut in HEADER_BYTES..bytes.len() {
             let mut corrupted = bytes[..cut].to_vec();
             assert_eq!(estimate(&corrupted), Err(CorruptHll));
-            assert_eq!(merge(&corrupted, &mut [0; REGISTERS]), Err(CorruptHll));
+            assert_eq!(Registers::default().merge(&corrupted), Err(CorruptHll));
             assert_eq!(make_dense(&mut corrupted), Err(CorruptHll));
         }
         let mut rng = Rng::from_seed(9);
@@ -542,10 +609,38 @@ mod tests {
             corrupted
                 .truncate(HEADER_BYTES + rng.below((corrupted.len() - HEADER_BYTES + 1) as u64) as usize);
             // The results do not matter, but no call may read out of bounds.
-            let _any = (estimate(&corrupted), merge(&corrupted, &mut [0; REGISTERS]));
+            let _any = (estimate(&corrupted), Registers::default().merge(&corrupted));
             let _any = raise(&mut corrupted, 3000, rng.below(REGISTERS as u64) as usize, 5);
         }
         assert_eq!(encoding(b"HYLL"), None);
         assert_eq!(encoding(&[0; 20]), None);
+    }
+
+    #[test]
+    fn merged_registers_are_stored_as_if_each_were_raised() {
+        let mut rng = Rng::from_seed(aikv_sys::util::rng::test_seed());
+        for (count, max_value) in [(0, 1), (50, 32), (3000, 32), (20, 63), (40_000, 63)] {
+            let (mut registers, mut model) = (Registers::default(), [0; REGISTERS]);
+            for _ in 0..3 {
+                let mut source = empty();
+                for _ in 0..count {
+                    let (index, value) =
+                        (rng.below(REGISTERS as u64) as usize, 1 + rng.below(max_value) as u8);
+                    raise(&mut source, 3000, index, value).unwrap();
+                    model[index] = value.max(model[index]);
+                }
+                registers.merge(&source).unwrap();
+            }
+            let (mut stored, mut raised, mut histogram) = (empty(), empty(), [0; 64]);
+            registers.store(&mut stored, 3000).unwrap();
+            for (index, value) in model.into_iter().enumerate() {
+                histogram[usize::from(value)] += 1;
+                if value > 0 {
+                    raise(&mut raised, 3000, index, value).unwrap();
+                }
+            }
+            assert!(stored == raised, "{count} registers");
+            assert_eq!(registers.estimate(), estimate_from_histogram(&histogram));
+        }
     }
 }
