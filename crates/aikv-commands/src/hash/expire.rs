@@ -449,8 +449,10 @@ fn reply_ttls(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
     let entry = check_type(ctx.ks.read(ctx.db, key), ValueType::Hash)?;
     let first = parse_fields(args, 2, BAD_NUMFIELDS)?;
     ctx.reply.array(args.len() - first);
-    for field in args.iter().skip(first) {
-        let item = entry.as_ref().and_then(|entry| hash::view(entry, cutoff_ms).item(field));
+    let mut items =
+        entry.as_ref().map(|entry| hash::view(entry, cutoff_ms).items_of(args.iter().skip(first)));
+    for _ in first..args.len() {
+        let item = items.as_mut().and_then(Iterator::next).flatten();
         ctx.reply.int(match item.map(|item| item.expiry) {
             None => NO_FIELD,
             Some(None) => NO_TTL,
@@ -537,7 +539,7 @@ fn hgetex(ctx: &mut Ctx<'_>) -> CmdResult {
         // Check that the reply fits in the budget before the first change. Repeating a field can make the
         // reply much larger than the hash.
         let view = hash::view(&entry, ctx.expiry_cutoff_ms());
-        let values = args.iter().skip(first).filter_map(|field| view.get(field));
+        let values = view.items_of(args.iter().skip(first)).flatten().map(|item| item.value);
         ctx.budget.reserve(values.map(value::reply_bytes).sum())?;
     }
     let (changed, empty) = get_and_modify(ctx, key, first, |entry, field| match &update {

@@ -30,7 +30,7 @@ pub(super) fn rdb_type_for(entry: &Entry, version: u16) -> u8 {
         ValueType::Hash => {
             let view = hash::view(entry, i64::MIN);
             match (view.repr(), view.next_expiry()) {
-                (hash::HashRepr::Table(_), None) => types::HASH,
+                (_, None) if view.is_table() => types::HASH,
                 (hash::HashRepr::Table(_), Some(_)) => types::HASH_METADATA,
                 (hash::HashRepr::ListpackEx(_), Some(_)) => types::HASH_LISTPACK_EX,
                 _ => types::HASH_LISTPACK,
@@ -121,7 +121,7 @@ fn write_zset<W: Write>(out: &mut RdbOutput<W>, zset: zset::ZsetView<'_>) {
 fn write_hash<W: Write>(out: &mut RdbOutput<W>, hash: hash::HashView<'_>) {
     match (hash.repr(), hash.next_expiry()) {
         (hash::HashRepr::Listpack(bytes), _) => out.string(bytes),
-        (hash::HashRepr::Shaped(shaped), _) => out.string(&shaped.to_listpack()),
+        (hash::HashRepr::Shaped(shaped), _) if !hash.is_table() => out.string(&shaped.to_listpack()),
         (hash::HashRepr::ListpackEx(bytes), Some(next)) => {
             out.fixed64(next as u64);
             out.string(bytes);
@@ -131,7 +131,7 @@ fn write_hash<W: Write>(out: &mut RdbOutput<W>, hash: hash::HashView<'_>) {
                 hash.iter().flat_map(|item| [item.field, item.value]).collect();
             out.string(&listpack::from_values(pairs));
         }
-        (hash::HashRepr::Table(_), next) => {
+        (hash::HashRepr::Table(_) | hash::HashRepr::Shaped(_), next) => {
             if let Some(next) = next {
                 out.fixed64(next as u64);
             }

@@ -80,9 +80,9 @@ fn serialized_len(entry: &Entry) -> usize {
             let hash = hash::view(entry, i64::MIN);
             match hash.repr() {
                 hash::HashRepr::Listpack(bytes) => string_len(bytes),
-                hash::HashRepr::Shaped(shaped) => string_len(&shaped.to_listpack()),
+                hash::HashRepr::Shaped(shaped) if !hash.is_table() => string_len(&shaped.to_listpack()),
                 hash::HashRepr::ListpackEx(bytes) => size_of::<i64>() + string_len(bytes),
-                hash::HashRepr::Table(_) => {
+                hash::HashRepr::Table(_) | hash::HashRepr::Shaped(_) => {
                     let fields = hash.iter().map(|item| value_len(item.field) + value_len(item.value));
                     length_len(hash.len()) + fields.sum::<usize>()
                 }
@@ -321,11 +321,11 @@ pub(crate) fn listpack(ctx: &mut ServerCtx<'_>) -> CmdResult {
         },
         ValueType::Hash => match hash::view(&entry, i64::MIN).repr() {
             hash::HashRepr::Listpack(bytes) | hash::HashRepr::ListpackEx(bytes) => bytes,
-            hash::HashRepr::Shaped(shaped) => {
+            hash::HashRepr::Shaped(shaped) if !hash::view(&entry, i64::MIN).is_table() => {
                 listpack = shaped.to_listpack();
                 &listpack
             }
-            hash::HashRepr::Table(_) => return Err(NO_LISTPACK),
+            hash::HashRepr::Table(_) | hash::HashRepr::Shaped(_) => return Err(NO_LISTPACK),
         },
         _ => return Err(NO_LISTPACK),
     };

@@ -75,29 +75,42 @@ pub(super) fn set(bytes: &mut Box<[u8]>, at: Option<usize>, field: &[u8], value:
 
 /// Sets or removes the expire time of the field at offset `at`, and moves the field to keep the order.
 pub(super) fn set_expiry(bytes: &mut Box<[u8]>, at: usize, expiry: Option<i64>) {
-    let old = item(bytes, at);
-    if old.expiry == expiry {
+    let expiry_at = listpack::advance(bytes, at, STRIDE - 1).0;
+    let old = decode_expiry(listpack::get(bytes, expiry_at));
+    if old == expiry {
         return;
     }
-    let (field, value) = (old.field.to_vec(), old.value.to_vec());
-    listpack::delete(bytes, at, STRIDE);
-    insert(bytes, ListpackValue::new(&field), ListpackValue::new(&value), expiry);
+    listpack::set_int(bytes, expiry_at, expiry.unwrap_or(NO_TTL));
+    let end = listpack::after(bytes, expiry_at);
+    if sort_key(expiry) < sort_key(old) {
+        let to = insertion_offset(bytes, at, expiry);
+        bytes[to..end].rotate_right(end - at);
+    } else {
+        // The search stops at this field at the latest.
+        let to = insertion_offset(bytes, listpack::end(bytes), expiry);
+        bytes[at..to].rotate_left(end - at);
+    }
+}
+
+fn sort_key(expiry: Option<i64>) -> i64 {
+    expiry.unwrap_or(i64::MAX)
+}
+
+/// Returns the end of the last field before the offset `before` that expires no later than `expiry`. The
+/// search runs backward, because a new expire time is usually the latest.
+fn insertion_offset(bytes: &[u8], mut before: usize, expiry: Option<i64>) -> usize {
+    while let Some(expiry_at) = listpack::prev(bytes, before)
+        && sort_key(decode_expiry(listpack::get(bytes, expiry_at))) > sort_key(expiry)
+    {
+        let field_at = listpack::prev(bytes, expiry_at).and_then(|value_at| listpack::prev(bytes, value_at));
+        before = field_at.expect("the listpack holds complete triples");
+    }
+    before
 }
 
 /// Inserts a field in expire time order, after fields with the same time.
 fn insert(bytes: &mut Box<[u8]>, field: ListpackValue<'_>, value: ListpackValue<'_>, expiry: Option<i64>) {
-    let mut at = listpack::end(bytes);
-    if let Some(new) = expiry {
-        let mut cursor = listpack::first(bytes);
-        while let Some(here) = cursor {
-            if item(bytes, here).expiry.is_none_or(|old| old > new) {
-                at = here;
-                break;
-            }
-            let (after, _) = listpack::advance(bytes, here, STRIDE);
-            cursor = (after < listpack::end(bytes)).then_some(after);
-        }
-    }
+    let at = insertion_offset(bytes, listpack::end(bytes), expiry);
     listpack::splice(bytes, at, 0, &[field, value, ListpackValue::Int(expiry.unwrap_or(NO_TTL))]);
 }
 

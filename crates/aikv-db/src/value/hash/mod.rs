@@ -2,13 +2,17 @@
 //! shaped hash stores only its values and shares its field names with other hashes. Setting a TTL on a field
 //! converts a small hash to `listpackex`. A larger hash uses a hash table and never converts back.
 //!
+//! A long value makes any hash a hash table in Redis, whose fixed cost would dwarf a few fields. A small
+//! shaped hash therefore only gets a flag, with which it is reported and saved as a hash table. Once it
+//! cannot stay small and shaped, it becomes a real one.
+//!
 //! Read hashes through [`view`], which hides fields that are expired at the given time; [`remove_expired`]
 //! deletes them. The functions that modify a hash treat expired fields like any other, so a write command
 //! must remove the expired fields first. The caller must delete a key whose hash has become empty.
 //!
 //! - `table`: the hash table encoding. `listpack_ex`: the listpack with field TTLs.
 //! - `shape`: shared lists of field names. `shaped`: the encoding that uses those lists. A shaped hash is
-//!   reported and saved as a listpack.
+//!   reported and saved as a listpack, unless it has that flag.
 
 mod listpack_ex;
 mod shape;
@@ -40,6 +44,9 @@ pub const EXPIRY_MAX: i64 = (1 << 48) - 1;
 /// Maximum number of attempts to pick an unexpired field at random. If every attempt hits an expired field,
 /// `HashView::random` falls back to a linear scan.
 const RANDOM_TRIES: u32 = 100;
+/// The limits of a shaped hash that stands for a hash table. They keep a change as fast as in a table.
+const FLAGGED_FIELDS_MAX: usize = 16;
+const FLAGGED_BYTES_MAX: usize = 1024;
 
 /// The thresholds at which a hash converts to a hash table (the `hash-max-listpack-*` options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +93,7 @@ pub struct FieldEntry<'a> {
 pub enum HashRepr<'a> {
     /// Alternating fields and values.
     Listpack(&'a [u8]),
-    /// Values only. Reported and saved as a listpack.
+    /// Values only. Reported and saved as a listpack, or as a table if [`HashView::is_table`].
     Shaped(ShapedHash<'a>),
     /// Triples of field, value and expire time. See [`HashObject::ListpackEx`].
     ListpackEx(&'a [u8]),
@@ -185,12 +192,23 @@ impl<'a> HashView<'a> {
         self.len() - expired
     }
 
+    /// Returns true if the hash is reported and saved as a hash table, as it would be in Redis.
+    #[inline]
+    pub fn is_table(self) -> bool {
+        matches!(self.repr, HashRepr::Table(_)) || self.is_flagged()
+    }
+
+    #[inline]
+    fn is_flagged(self) -> bool {
+        matches!(self.repr, HashRepr::Shaped(shaped) if shaped.is_flagged())
+    }
+
     /// Returns the name for `OBJECT ENCODING`.
     pub(crate) fn encoding(self) -> &'static str {
         match self.repr {
-            HashRepr::Listpack(_) | HashRepr::Shaped(_) => "listpack",
+            _ if self.is_table() => "hashtable",
             HashRepr::ListpackEx(_) => "listpackex",
-            HashRepr::Table(_) => "hashtable",
+            _ => "listpack",
         }
     }
 
@@ -240,6 +258,24 @@ impl<'a> HashView<'a> {
             }
         };
         (!self.is_expired(&item)).then_some(item)
+    }
+
+    /// Returns [`HashView::item`] of each field. Clients often name fields in the order in which they are
+    /// stored, so a lookup in a `listpackex` first tries the field after the previous one.
+    pub fn items_of<'f>(
+        self,
+        fields: impl Iterator<Item = &'f [u8]>,
+    ) -> impl Iterator<Item = Option<FieldEntry<'a>>> {
+        let mut next = None;
+        fields.map(move |field| {
+            let HashRepr::ListpackEx(bytes) = self.repr else { return self.item(field) };
+            let is_match = |at: &usize| {
+                *at < listpack::end(bytes) && listpack::get(bytes, *at) == ListpackValue::new(field)
+            };
+            let at = next.filter(is_match).or_else(|| find(bytes, field, 3))?;
+            next = Some(listpack::advance(bytes, at, 3).0);
+            Some(listpack_ex::item(bytes, at)).filter(|item| !self.is_expired(item))
+        })
     }
 
     /// Iterates over the unexpired fields.
@@ -348,27 +384,43 @@ pub fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&listpack::EMPTY)
 }
 
-/// Converts to a hash table in advance if the new fields would not fit in a listpack. `fields` is the number
-/// of new fields, and `strings` yields their names and values. Redis: `hashTypeTryConversion`.
+/// Converts to a hash table in advance if the new fields would not fit in a compact encoding. `fields` is the
+/// number of new fields, and `strings` yields their names and values. Returns true if one of those is too
+/// long for a listpack. Redis: `hashTypeTryConversion`.
 pub fn prepare<'a>(
     entry: &mut Entry,
     limits: &HashLimits,
     fields: usize,
-    mut strings: impl Iterator<Item = &'a [u8]>,
-) {
+    strings: impl Iterator<Item = &'a [u8]>,
+) -> bool {
     let packed = match view(entry, i64::MIN).repr {
         HashRepr::Listpack(bytes) | HashRepr::ListpackEx(bytes) => bytes,
         HashRepr::Shaped(shaped) => shaped.values(),
-        HashRepr::Table(_) => return,
+        HashRepr::Table(_) => return false,
     };
-    let mut sum = 0;
-    let long = fields > limits.max_listpack_entries
-        || strings.any(|string| {
-            sum += string.len();
-            string.len() > limits.max_listpack_value
-        });
-    if long || !listpack::can_grow_by(packed, sum) {
+    let (sum, longest) =
+        strings.fold((0, 0), |(sum, longest), text| (sum + text.len(), text.len().max(longest)));
+    let has_long = longest > limits.max_listpack_value;
+    if fields > limits.max_listpack_entries
+        || (has_long && (fields > FLAGGED_FIELDS_MAX || sum > FLAGGED_BYTES_MAX))
+        || !listpack::can_grow_by(packed, sum)
+    {
         make_table(entry);
+    }
+    has_long
+}
+
+/// Flags a small shaped hash, and converts any other to a hash table. Must follow each change that could have
+/// lost the flag, or made a flagged hash grow.
+fn keep_as_table(entry: &mut Entry) {
+    match view(entry, i64::MIN).repr {
+        HashRepr::Shaped(shaped)
+            if shaped.shape().len() <= FLAGGED_FIELDS_MAX
+                && shaped.shape().names().len() + shaped.values().len() <= FLAGGED_BYTES_MAX =>
+        {
+            shaped::set_flag(entry)
+        }
+        _ => _ = make_table(entry),
     }
 }
 
@@ -376,7 +428,7 @@ pub fn prepare<'a>(
 pub fn set_all(entry: &mut Entry, limits: &HashLimits, fields: Args<'_>) -> usize {
     let mut done = 0;
     if fields.len() > 2 {
-        prepare(entry, limits, fields.len() / 2, fields.iter());
+        let has_long = prepare(entry, limits, fields.len() / 2, fields.iter());
         if is_empty_listpack(entry) {
             let every_other = |first: usize| {
                 (first..fields.len()).step_by(2).map(move |i| ListpackValue::new(fields.get(i)))
@@ -385,10 +437,14 @@ pub fn set_all(entry: &mut Entry, limits: &HashLimits, fields: Args<'_>) -> usiz
                 shape::for_names(every_other(0)).and_then(|shape| shaped::pack(shape, every_other(1)))
             {
                 entry.set_payload(ValueType::Hash as u8, packed::payload(&bytes));
-                return fields.len() / 2;
+                done = fields.len() / 2;
+            } else {
+                append(entry, ListpackValue::new(fields.get(0)), ListpackValue::new(fields.get(1)));
+                done = 1;
             }
-            append(entry, ListpackValue::new(fields.get(0)), ListpackValue::new(fields.get(1)));
-            done = 1;
+            if has_long {
+                keep_as_table(entry);
+            }
         }
     }
     let set = |i: &usize| set(entry, limits, fields.get(*i), fields.get(i + 1), FieldTtl::Clear);
@@ -426,17 +482,35 @@ fn add_field_with_shape(
 
 /// Sets a field. Returns true if the field is new.
 pub fn set(entry: &mut Entry, limits: &HashLimits, field: &[u8], value: &[u8], ttl: FieldTtl) -> bool {
+    let hash = view(entry, i64::MIN);
     let longest = field.len().max(value.len());
-    if longest > limits.max_listpack_value {
+    let needs_flag = hash.is_flagged() || (longest > limits.max_listpack_value && !hash.is_table());
+    if !needs_flag {
+        return set_in_encoding(entry, limits, field, value, ttl);
+    }
+    if longest > FLAGGED_BYTES_MAX || hash.len() > FLAGGED_FIELDS_MAX || matches!(ttl, FieldTtl::At(_)) {
         make_table(entry);
     }
+    let created = set_in_encoding(entry, limits, field, value, ttl);
+    keep_as_table(entry);
+    created
+}
+
+/// Like [`set`], but ignores `hash-max-listpack-value` and the flag.
+fn set_in_encoding(
+    entry: &mut Entry,
+    limits: &HashLimits,
+    field: &[u8],
+    value: &[u8],
+    ttl: FieldTtl,
+) -> bool {
     if let FieldTtl::At(_) = ttl {
         make_listpack_ex(entry);
     }
     let created = match view(entry, i64::MIN).repr {
         HashRepr::Shaped(shaped) if !shaped.has_capacity(value.len()) => {
             shaped::make_listpack(entry);
-            return set(entry, limits, field, value, ttl);
+            return set_in_encoding(entry, limits, field, value, ttl);
         }
         HashRepr::Shaped(shaped) => match shaped.position(field) {
             Some(field_index) => {
@@ -457,7 +531,7 @@ pub fn set(entry: &mut Entry, limits: &HashLimits, field: &[u8], value: &[u8], t
             if !listpack::can_grow_by(bytes, field.len() + value.len()) =>
         {
             make_table(entry);
-            return set(entry, limits, field, value, ttl);
+            return set_in_encoding(entry, limits, field, value, ttl);
         }
         HashRepr::Listpack(bytes) if listpack::is_empty(bytes) => {
             add_field_with_shape(entry, None, ListpackValue::new(field), ListpackValue::new(value));
@@ -499,12 +573,17 @@ pub fn remove(entry: &mut Entry, field: &[u8]) -> bool {
         HashRepr::Listpack(bytes) => (bytes, 2),
         HashRepr::Shaped(shaped) => {
             let Some(field_index) = shaped.position(field) else { return false };
+            let is_flagged = shaped.is_flagged();
             if let Some(shape) = shape::without_name(shaped.shape(), field_index) {
                 shaped::remove(entry, field_index, shape);
-                return true;
+            } else {
+                shaped::make_listpack(entry);
+                remove(entry, field);
             }
-            shaped::make_listpack(entry);
-            return remove(entry, field);
+            if is_flagged {
+                keep_as_table(entry);
+            }
+            return true;
         }
         HashRepr::ListpackEx(bytes) => (bytes, 3),
         HashRepr::Table(_) => return make_table(entry).remove(field),
@@ -614,8 +693,11 @@ fn listpack_ex_mut(entry: &mut Entry) -> &mut Box<[u8]> {
     }
 }
 
-/// Converts a listpack or shaped hash to `listpackex`, so that it can hold field TTLs.
+/// Converts a listpack or shaped hash so that it can hold field TTLs: to `listpackex`, unless it is flagged.
 fn make_listpack_ex(entry: &mut Entry) {
+    if view(entry, i64::MIN).is_flagged() {
+        make_table(entry);
+    }
     shaped::make_listpack(entry);
     if let HashRepr::Listpack(bytes) = view(entry, i64::MIN).repr {
         let large = HashObject::ListpackEx(listpack_ex::from_pairs(bytes));

@@ -2,8 +2,8 @@
 //!
 //! 1. The values, as headerless listpack elements.
 //! 2. The offset of every eighth value (*marks*), so that a lookup touches only one or two cache lines.
-//! 3. The shape ID as a little-endian `u16`. The ID's last byte is never 0xff, whereas a listpack always ends
-//!    with 0xff. The last byte therefore distinguishes the two encodings.
+//! 3. The shape ID as a little-endian `u16`, with [`TABLE_FLAG`]. The last byte is never 0xff, whereas a
+//!    listpack always ends with 0xff. That byte therefore distinguishes the two encodings.
 
 use super::shape::{self, Shape};
 use crate::value::packed::{self, PackedBuffer};
@@ -21,6 +21,8 @@ const VALUES_MAX: usize = u16::MAX as usize;
 /// Number of bytes prefetched for a value.
 const PREFETCH_BYTES: usize = 128;
 const END_OF_LISTPACK: u8 = 0xff;
+/// Set in the last byte if the hash is reported and saved as a hash table. IDs need only 12 bits.
+const TABLE_FLAG: u8 = 0x40;
 
 /// A read-only view of a hash that stores only its values and shares its field names.
 #[derive(Clone, Copy)]
@@ -28,6 +30,7 @@ pub struct ShapedHash<'a> {
     shape: &'static Shape,
     values: &'a [u8],
     marks: &'a [u8],
+    is_flagged: bool,
 }
 
 /// Returns the number of marks for this many values.
@@ -43,9 +46,9 @@ impl<'a> ShapedHash<'a> {
         match bytes {
             [.., END_OF_LISTPACK] | [] => None,
             [rest @ .., low, high] => {
-                let shape = shape::by_id(u16::from_le_bytes([*low, *high]));
+                let shape = shape::by_id(u16::from_le_bytes([*low, *high & !TABLE_FLAG]));
                 let (values, marks) = rest.split_at(rest.len() - WORD * mark_count(shape.len()));
-                Some(ShapedHash { shape, values, marks })
+                Some(ShapedHash { shape, values, marks, is_flagged: high & TABLE_FLAG != 0 })
             }
             _ => unreachable!("a packed hash ends with a shape ID or a listpack terminator"),
         }
@@ -54,6 +57,11 @@ impl<'a> ShapedHash<'a> {
     #[inline]
     pub(super) fn shape(self) -> &'static Shape {
         self.shape
+    }
+
+    #[inline]
+    pub(super) fn is_flagged(self) -> bool {
+        self.is_flagged
     }
 
     /// Returns the index of a field.
@@ -119,6 +127,11 @@ impl<'a> ShapedHash<'a> {
 /// Returns the view of an entry that is known to hold a shaped hash.
 fn view(entry: &Entry) -> ShapedHash<'_> {
     packed::bytes(entry).and_then(ShapedHash::new).expect("the hash has a shape")
+}
+
+/// Sets [`TABLE_FLAG`]. A change of the shape clears it.
+pub(super) fn set_flag(entry: &mut Entry) {
+    *PackedBuffer(entry).bytes_mut().last_mut().expect("the hash has a shape") |= TABLE_FLAG;
 }
 
 fn set_shape(bytes: &mut [u8], shape: &Shape) {

@@ -22,6 +22,9 @@ fn check(entry: &Entry, model: &Model, now_ms: i64, random: &mut Random, rng: &m
         .map(|(name, item)| (name.clone(), item.clone()))
         .collect();
     assert_eq!(visible_fields(entry, now_ms), live);
+    let names = Vec::from_iter(view(entry, i64::MIN).iter().map(|item| item.field.to_vec()));
+    let names = || names.iter().chain(model.keys()).map(Vec::as_slice).chain([&b"missing"[..]]);
+    assert!(hash.items_of(names()).eq(names().map(|name| hash.item(name))));
     assert_eq!((hash.len(), hash.live_len()), (model.len(), live.len()));
     assert_eq!(hash.next_expiry(), model.values().filter_map(|(_, at)| *at).min());
     let mut seen = Model::new();
@@ -124,8 +127,47 @@ fn hash_encodings_match_redis() {
     set(&mut entry, &limits, b"a", b"123456", FieldTtl::Clear);
     assert_eq!(encoding(&entry), "hashtable");
     let mut prepared = empty_entry(ValueType::Hash);
-    prepare(&mut prepared, &limits, 1, [&b"f"[..], b"123456"].into_iter());
+    prepare(&mut prepared, &limits, 4, std::iter::empty());
     assert_eq!(encoding(&prepared), "hashtable");
+}
+
+/// Few field lists, which get shapes, and values on both sides of each limit.
+#[test]
+fn small_hash_with_a_long_value_stays_packed_and_is_a_hashtable_for_good() {
+    let (mut random, mut flagged) = (Random::from_env(), 0);
+    let limits = HashLimits { max_listpack_entries: 128, max_listpack_value: 64 };
+    for _ in 0..400 {
+        let (mut entry, mut model, mut has_had_long) = (empty_entry(ValueType::Hash), Model::new(), false);
+        for step in 0..8 {
+            let mut value = || vec![b'v'; [1, 1, 1, 1, 64, 65, 400, 1100][random.below(8) as usize]];
+            let values = [value(), value()];
+            let field = vec![b'p', b'0' + random.below(3) as u8];
+            let pairs: [&[u8]; 4] = [b"p0", &values[0], &field, &values[1]];
+            let pairs = match if step == 0 { 0 } else { random.below(12) } {
+                0..3 => &pairs[..],
+                3..9 => &pairs[2..],
+                9 => {
+                    set_expiry(&mut entry, &field, Some(9));
+                    model.entry(field.clone()).and_modify(|item| item.1 = Some(9));
+                    &[]
+                }
+                _ => {
+                    assert_eq!(remove(&mut entry, &field), model.remove(&field).is_some());
+                    &[]
+                }
+            };
+            let added = set_all(&mut entry, &limits, OwnedArgs::from_slices(pairs).as_args());
+            let insert = |pair: &&[&[u8]]| model.insert(pair[0].to_vec(), (pair[1].to_vec(), None)).is_none();
+            assert_eq!(added, pairs.chunks(2).filter(insert).count());
+            has_had_long |= pairs.iter().any(|text| text.len() > 64);
+            assert_eq!((encoding(&entry) == "hashtable", &visible_fields(&entry, 0)), (has_had_long, &model));
+            if view(&entry, 0).is_flagged() {
+                assert!(packed::bytes(&entry).unwrap().len() <= FLAGGED_BYTES_MAX + 4);
+                flagged += 1;
+            }
+        }
+    }
+    assert!(flagged > 200, "{flagged}");
 }
 
 #[test]
