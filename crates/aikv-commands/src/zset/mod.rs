@@ -682,19 +682,31 @@ fn zscan(ctx: &mut Ctx<'_>) -> CmdResult {
     reply_scan(ctx.reply, |reply| {
         let mut found = 0;
         let mut digits = value::DigitBuffer::default();
-        let mut text = Vec::new();
-        let next = zset::view(&entry).scan(cursor, options.count, &mut |member, score| {
-            if options.is_match(member.bytes(&mut digits)) {
+        let mut reply_member = |member: ListpackValue<'_>, reply: &mut Reply| {
+            let is_match = options.is_match(member.bytes(&mut digits));
+            if is_match {
                 value::reply(member, reply);
-                found += 1;
-                if !options.no_values {
+                found += if options.no_values { 1 } else { 2 };
+            }
+            is_match && !options.no_values
+        };
+        let (view, mut text) = (zset::view(&entry), Vec::new());
+        let next = if let Some(pairs) = view.stored_pairs() {
+            for (member, score) in pairs {
+                if reply_member(member, reply) {
+                    value::reply(score, reply);
+                }
+            }
+            0
+        } else {
+            view.scan(cursor, options.count, &mut |member, score| {
+                if reply_member(member, reply) {
                     text.clear();
                     num::push_f64(&mut text, score);
                     reply.bulk(&text);
-                    found += 1;
                 }
-            }
-        });
+            })
+        };
         (next, found)
     });
     Ok(Outcome::Done)

@@ -397,10 +397,7 @@ fn store_result(ctx: &mut Ctx<'_>, operation: &Operation) -> CmdResult {
         let entries = plan.entries(ctx.ks, ctx.db, ctx.args);
         let result =
             combine(&plan, operation.op, &plan.sources(entries.iter().map(Option::as_deref), operation.op));
-        zset::prepare(&mut built, &limits, result.len(), 0);
-        for (member, score) in &result {
-            zset::set(&mut built, &limits, member, *score);
-        }
+        zset::fill(&mut built, &limits, &result);
     }
     let stored = store(ctx, to, built, operation.event);
     if plan.aggregate == Aggregate::Count {

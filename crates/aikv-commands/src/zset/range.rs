@@ -11,8 +11,9 @@ use aikv_db::command::spec::{
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::value::zset::{self, BoundSide, SortedBound};
-use aikv_db::value::{DigitBuffer, Direction, ValueType, empty_entry};
+use aikv_db::value::{Direction, ListpackValue, ValueType, empty_entry};
 use aikv_sys::util::num;
+use std::borrow::Cow;
 use std::ops::Range;
 
 const LOG_N_M: &str = "O(log(N)+M) for a sorted set of N members and M of them in the range.";
@@ -374,7 +375,16 @@ fn range(ctx: &mut Ctx<'_>, by: Option<RangeType>, direction: Option<Direction>)
     let (ranks, Query { scores, direction, .. }) = (query.ranks(zset::view(&entry)), query);
     let count = ranks.len();
     let write = move |read: ReadCtx<'_>| {
-        scores.write_all(read.reply, count, zset::view(read.value()).range(ranks.clone(), direction));
+        let mut members = zset::view(read.value()).range(ranks.clone(), direction);
+        match scores {
+            Scores::With => scores.write_all(read.reply, count, members),
+            Scores::Without => {
+                read.reply.array(count);
+                while let Some(member) = members.next_member() {
+                    aikv_db::value::reply(member, read.reply);
+                }
+            }
+        }
         Ok(())
     };
     inline.reply_from(&[Some(&entry)], ReplyKind::Array, ctx.reply, |limit| count >= limit, write)
@@ -396,10 +406,11 @@ fn zrangestore(ctx: &mut Ctx<'_>) -> CmdResult {
     if let Some(entry) = check_type(ctx.ks.read(ctx.db, from), ValueType::Zset)? {
         let view = zset::view(&entry);
         ranks = query.ranks(view);
-        zset::prepare(&mut built, &limits, ranks.len(), 0);
-        for (member, score) in view.range(ranks.clone(), Direction::Forward) {
-            zset::set(&mut built, &limits, member.bytes(&mut DigitBuffer::default()), score);
-        }
+        let members = view.range(ranks.clone(), Direction::Forward).map(|(member, score)| match member {
+            ListpackValue::Str(bytes) => (Cow::Borrowed(bytes), score),
+            ListpackValue::Int(_) => (Cow::Owned(member.to_vec()), score),
+        });
+        zset::fill(&mut built, &limits, &Vec::from_iter(members));
     }
     if query.by == RangeType::Lex {
         let [first, last] = rank_arguments(&ranks);

@@ -57,6 +57,18 @@ pub enum ZsetIter<'a> {
     Skiplist(sorted_set::SortedSetIter<'a>),
 }
 
+impl<'a> ZsetIter<'a> {
+    /// Returns the next member without its score, which a listpack would have to parse.
+    #[inline(always)]
+    pub fn next_member(&mut self) -> Option<ListpackValue<'a>> {
+        match self {
+            ZsetIter::Listpack(values, Direction::Forward) => Some(values.next().zip(values.next())?.0),
+            ZsetIter::Listpack(values, Direction::Backward) => values.nth_back(1),
+            ZsetIter::Skiplist(members) => members.next().map(|(bytes, _)| ListpackValue::Str(bytes)),
+        }
+    }
+}
+
 impl<'a> Iterator for ZsetIter<'a> {
     type Item = (ListpackValue<'a>, f64);
 
@@ -151,6 +163,15 @@ impl<'a> ZsetView<'a> {
         self.range(0..self.len(), Direction::Forward)
     }
 
+    /// Iterates over the members of a listpack, each with its score in the form of a reply. Returns `None`
+    /// for a tree.
+    pub fn stored_pairs(self) -> Option<impl Iterator<Item = (ListpackValue<'a>, ListpackValue<'a>)>> {
+        match self {
+            ZsetView::Listpack(bytes) => Some(pairs::iter(bytes)),
+            ZsetView::Skiplist(_) => None,
+        }
+    }
+
     /// Returns a uniformly random member with its score.
     pub fn random(self, rng: &mut Rng) -> Option<(ListpackValue<'a>, f64)> {
         match self {
@@ -239,6 +260,21 @@ pub fn set(entry: &mut Entry, limits: &ZsetLimits, member: &[u8], score: f64) ->
         }
     }
     make_tree(entry).insert(hash_bytes(member), member, score)
+}
+
+/// Adds distinct members in ascending order to an empty sorted set.
+pub fn fill<M: AsRef<[u8]>>(entry: &mut Entry, limits: &ZsetLimits, members: &[(M, f64)]) {
+    if members.len() <= limits.max_listpack_entries {
+        for (member, score) in members {
+            set(entry, limits, member.as_ref(), *score);
+        }
+        return;
+    }
+    let tree = make_tree(entry);
+    tree.reserve(members.len());
+    // As in `set`, -0 becomes 0.
+    let are_distinct = tree.load(members.iter().rev().map(|(member, score)| (member.as_ref(), score + 0.0)));
+    assert!(are_distinct, "the members are distinct");
 }
 
 /// Removes a member and returns its score, or `None` if it does not exist.

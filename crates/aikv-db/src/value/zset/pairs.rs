@@ -49,25 +49,17 @@ pub(super) fn find(bytes: &[u8], member: &[u8]) -> Option<usize> {
     listpack::find(bytes, listpack::first(bytes)?, ListpackValue::new(member), STRIDE)
 }
 
-/// Iterates over the byte offset, member and score of each pair.
-fn iter_pairs(bytes: &[u8]) -> impl Iterator<Item = (usize, ListpackValue<'_>, f64)> {
-    let (mut at, end) = (listpack::first(bytes).unwrap_or(usize::MAX), listpack::end(bytes));
-    std::iter::from_fn(move || {
-        if at >= end {
-            return None;
-        }
-        let (member, middle) = listpack::get_with_end_offset(bytes, at);
-        let (value, after) = listpack::get_with_end_offset(bytes, middle);
-        let here = std::mem::replace(&mut at, after);
-        Some((here, member, score(value)))
-    })
+/// Iterates over the members and their stored scores.
+pub(super) fn iter(bytes: &[u8]) -> impl Iterator<Item = (ListpackValue<'_>, ListpackValue<'_>)> {
+    let mut values = listpack::iter(bytes);
+    std::iter::from_fn(move || values.next().zip(values.next()))
 }
 
 /// Returns a member's rank and score.
 pub(super) fn rank(bytes: &[u8], member: &[u8]) -> Option<(usize, f64)> {
     let wanted = ListpackValue::new(member);
-    let found = iter_pairs(bytes).enumerate().find(|(_, (_, member, _))| *member == wanted);
-    found.map(|(index, (_, _, score))| (index, score))
+    let found = iter(bytes).enumerate().find(|(_, (member, _))| *member == wanted);
+    found.map(|(index, (_, value))| (index, score(value)))
 }
 
 /// Returns true if a member sorts before `bound`.
@@ -87,7 +79,37 @@ pub(super) fn is_before(member: ListpackValue<'_>, score: f64, bound: &SortedBou
 
 /// Returns the number of members before `bound`.
 pub(super) fn count_before(bytes: &[u8], bound: &SortedBound<'_>) -> usize {
-    iter_pairs(bytes).take_while(|(_, member, score)| is_before(*member, *score, bound)).count()
+    match bound {
+        // If the scores differ, the members are not in lexicographic order, and the first mismatch decides.
+        SortedBound::Lex(..) => iter(bytes).take_while(|(member, _)| is_before(*member, 0.0, bound)).count(),
+        _ => locate(bytes, bound).rank,
+    }
+}
+
+/// The place of a pair, or the end of the listpack.
+struct Position {
+    rank: usize,
+    offset: usize,
+}
+
+/// Returns the first pair that is not before `bound`. Parsing a score costs as much as skipping several
+/// pairs, so the search tests only the last pair of each group, and then the pairs of one group.
+fn locate(bytes: &[u8], bound: &SortedBound<'_>) -> Position {
+    let end = listpack::end(bytes);
+    let mut position = Position { rank: 0, offset: listpack::first(bytes).unwrap_or(end) };
+    for group_len in [8, 1] {
+        while let (last, _) = listpack::advance(bytes, position.offset, (group_len - 1) * STRIDE)
+            && last < end
+        {
+            let (member, middle) = listpack::get_with_end_offset(bytes, last);
+            let (value, next) = listpack::get_with_end_offset(bytes, middle);
+            if !is_before(member, score(value), bound) {
+                break;
+            }
+            position = Position { rank: position.rank + group_len, offset: next };
+        }
+    }
+    position
 }
 
 /// Inserts a new member, or updates the score of the member at offset `old`.
@@ -130,18 +152,7 @@ fn insert_offset(bytes: &[u8], member: &[u8], new: f64) -> usize {
     if last(bytes).is_none_or(|(_, score)| score < new) {
         return end;
     }
-    let mut at = listpack::first(bytes).unwrap_or(end);
-    while at < end {
-        let (value, next) = listpack::get_with_end_offset(bytes, listpack::after(bytes, at));
-        let old = score(value);
-        if old > new
-            || (old == new && !is_before(listpack::get(bytes, at), old, &SortedBound::Member(new, member)))
-        {
-            return at;
-        }
-        at = next;
-    }
-    end
+    locate(bytes, &SortedBound::Member(new, member)).offset
 }
 
 fn last(bytes: &[u8]) -> Option<(ListpackValue<'_>, f64)> {

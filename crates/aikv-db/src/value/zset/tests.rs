@@ -144,3 +144,32 @@ fn lex_ranges_match_in_both_encodings() {
         );
     }
 }
+
+#[test]
+fn filled_set_and_search_in_groups_match_the_plain_versions() {
+    let mut random = Random::from_env();
+    for len in [0, 1, 7, 8, 9, 16, 17, 100, 129, 400] {
+        let limits = ZsetLimits { max_listpack_entries: 128, max_listpack_value: 64 };
+        let mut members = Vec::from_iter((0..len).map(|i| (i.to_string(), random_score(&mut random) + 0.0)));
+        let (mut added, mut filled) = (empty_entry(ValueType::Zset), empty_entry(ValueType::Zset));
+        for (member, score) in &members {
+            set(&mut added, &limits, member.as_bytes(), *score);
+        }
+        members.sort_by(|a, b| a.1.total_cmp(&b.1).then(a.0.cmp(&b.0)));
+        fill(&mut filled, &limits, &members);
+        assert_eq!(encoding(&added), encoding(&filled));
+        for zset in [view(&added), view(&filled)] {
+            assert_eq!(zset.len(), len);
+            for (rank, (member, score)) in members.iter().enumerate() {
+                assert_eq!(zset.rank(member.as_bytes()), Some((rank, *score)));
+                let before = members.iter().filter(|other| other.1 < *score).count();
+                assert_eq!(zset.count_before(SortedBound::Score(*score, BoundSide::Before)), before);
+            }
+        }
+        for ((_, text), (_, score)) in view(&added).stored_pairs().into_iter().flatten().zip(&members) {
+            let mut expected = Vec::new();
+            aikv_sys::util::num::push_f64(&mut expected, *score);
+            assert_eq!(text.to_vec(), expected);
+        }
+    }
+}
