@@ -241,14 +241,11 @@ impl Config {
     /// Like [`Config::get_all`], but returns the values as bytes, so that a password that is not valid UTF-8
     /// stays intact.
     pub fn get_bytes(&self, patterns: &[&[u8]]) -> Vec<(&'static str, Vec<u8>)> {
+        let is_glob = |pattern: &&[u8]| pattern.iter().any(|byte| b"*?[".contains(byte));
+        let (globs, names): (Vec<&[u8]>, Vec<&[u8]>) = patterns.iter().copied().partition(is_glob);
         let is_match = |name: &str, hidden: bool| {
-            patterns.iter().any(|pattern| {
-                if pattern.iter().any(|byte| b"*?[".contains(byte)) {
-                    !hidden && matches(pattern, name.as_bytes(), Case::Insensitive)
-                } else {
-                    pattern.eq_ignore_ascii_case(name.as_bytes())
-                }
-            })
+            names.iter().any(|wanted| wanted.eq_ignore_ascii_case(name.as_bytes()))
+                || !hidden && globs.iter().any(|glob| matches(glob, name.as_bytes(), Case::Insensitive))
         };
         let mut found = Vec::new();
         for option in OPTIONS {

@@ -8,6 +8,7 @@ use crate::state::{
 use mlua_sys as ffi;
 use std::ffi::{CStr, c_int};
 use std::mem::MaybeUninit;
+use std::ops::Range;
 
 /// Maximum number of captures in a pattern.
 const CAPTURES_MAX: usize = 32;
@@ -18,6 +19,8 @@ const DEPTH_MAX: u32 = 10_000;
 const STEP_BATCH: usize = 1000;
 /// In a plain search or a back reference, scanning this many bytes counts as one step.
 const BYTES_PER_STEP: usize = 32;
+/// Testing a character against a set costs as much as one more character for each this many bytes of the set.
+const SET_BYTES_PER_CHAR: usize = 16;
 /// Starts a character class or an escaped character.
 const ESCAPE: u8 = b'%';
 
@@ -153,11 +156,7 @@ impl<'a> Matcher<'a> {
 
     /// Matches a greedy repetition (`*`, `+`), backtracking until the rest of the pattern matches.
     unsafe fn match_greedy(&mut self, s: usize, p: usize, end: usize) -> Option<usize> {
-        let mut count = 0;
-        while self.matches_char(s + count, p, end) {
-            count += 1;
-        }
-        self.charge_steps(count / 4);
+        let mut count = self.count_chars(s, p, end, true);
         loop {
             if let Some(found) = self.run(s + count, end + 1) {
                 return Some(found);
@@ -179,7 +178,46 @@ impl<'a> Matcher<'a> {
         }
     }
 
+    /// Returns the first offset from `s` on at which a match could start. Call this only after a failed
+    /// match, which has raised any error in the part of the pattern that this function reads.
+    unsafe fn next_start(&mut self, s: usize) -> usize {
+        let p = self.pattern.iter().take(CAPTURES_MAX).take_while(|byte| **byte == b'(').count();
+        if matches!(
+            (self.item(p), self.item(p + 1)),
+            (0 | b')', _) | (b'$', 0) | (ESCAPE, b'b' | b'f' | b'0'..=b'9')
+        ) {
+            return s;
+        }
+        let end = self.item_end(p);
+        if matches!(self.item(end), b'*' | b'-' | b'?') { s } else { s + self.count_chars(s, p, end, false) }
+    }
+
+    /// Returns the start and the end of the first match that starts in `from..=last`.
+    unsafe fn find_match(&mut self, mut from: usize, last: usize) -> Option<Range<usize>> {
+        while from <= last {
+            if let Some(end) = self.match_at(from, 0) {
+                return Some(from..end);
+            }
+            from = if from < last { self.next_start(from + 1) } else { from + 1 };
+        }
+        None
+    }
+
     // ---- Single characters ----
+
+    /// Counts the characters from `s` on for which [`Matcher::matches_char`] is `wanted`, and charges for
+    /// them.
+    unsafe fn count_chars(&mut self, s: usize, p: usize, end: usize, wanted: bool) -> usize {
+        let (rest, class) = (self.text[s..].iter(), self.item(p + 1));
+        let count = match self.item(p) {
+            b'.' => rest.take_while(|_| wanted).count(),
+            ESCAPE => rest.take_while(|byte| is_in_class(**byte, class) == wanted).count(),
+            b'[' => rest.take_while(|byte| self.is_in_set(**byte, p, end - 1) == wanted).count(),
+            plain => rest.take_while(|byte| (**byte == plain) == wanted).count(),
+        };
+        self.charge_steps(count / 4 * (end - p).div_ceil(SET_BYTES_PER_CHAR));
+        count
+    }
 
     /// Returns the offset after the single-character item that starts at `p`.
     unsafe fn item_end(&self, p: usize) -> usize {
@@ -339,22 +377,46 @@ impl<'a> Matcher<'a> {
 
 /// Returns true if `byte` is in the class `%<class>`. An uppercase letter negates the class: `%D` matches
 /// every byte that `%d` does not. If `class` does not name a class, as in `%.`, only that character matches.
+#[inline]
 fn is_in_class(byte: u8, class: u8) -> bool {
-    let is = match class.to_ascii_lowercase() {
-        b'a' => byte.is_ascii_alphabetic(),
-        b'c' => byte.is_ascii_control(),
-        b'd' => byte.is_ascii_digit(),
-        b'l' => byte.is_ascii_lowercase(),
-        b'p' => byte.is_ascii_punctuation(),
-        b's' => matches!(byte, b' ' | b'\t'..=b'\r'),
-        b'u' => byte.is_ascii_uppercase(),
-        b'w' => byte.is_ascii_alphanumeric(),
-        b'x' => byte.is_ascii_hexdigit(),
-        b'z' => byte == 0,
-        _ => return byte == class,
-    };
-    is == class.is_ascii_lowercase()
+    match CLASS_BITS[usize::from(class)] {
+        0 => byte == class,
+        bit => (BYTE_CLASSES[usize::from(byte)] & bit != 0) == class.is_ascii_lowercase(),
+    }
 }
+
+/// The letters that name a class, in the order of their bits.
+const CLASS_LETTERS: &[u8; 10] = b"acdlpsuwxz";
+
+/// For each letter of a class, in either case, the bit of that class.
+static CLASS_BITS: [u16; 256] = {
+    let (mut bits, mut i) = ([0; 256], 0);
+    while i < CLASS_LETTERS.len() {
+        bits[CLASS_LETTERS[i] as usize] = 1 << i;
+        bits[CLASS_LETTERS[i].to_ascii_uppercase() as usize] = 1 << i;
+        i += 1;
+    }
+    bits
+};
+
+/// For each byte, the bits of the classes that contain it.
+static BYTE_CLASSES: [u16; 256] = {
+    let (mut classes, mut byte) = ([0; 256], 0u8);
+    while byte < 128 {
+        classes[byte as usize] = byte.is_ascii_alphabetic() as u16
+            | (byte.is_ascii_control() as u16) << 1
+            | (byte.is_ascii_digit() as u16) << 2
+            | (byte.is_ascii_lowercase() as u16) << 3
+            | (byte.is_ascii_punctuation() as u16) << 4
+            | (matches!(byte, b' ' | b'\t'..=b'\r') as u16) << 5
+            | (byte.is_ascii_uppercase() as u16) << 6
+            | (byte.is_ascii_alphanumeric() as u16) << 7
+            | (byte.is_ascii_hexdigit() as u16) << 8
+            | ((byte == 0) as u16) << 9;
+        byte += 1;
+    }
+    classes
+};
 
 /// Returns the pattern in argument `index`, up to its first NUL.
 unsafe fn pattern_at<'a>(l: LuaState, index: c_int) -> &'a [u8] {
@@ -401,17 +463,16 @@ unsafe fn search(l: LuaState, is_find: bool) -> c_int {
     let (pattern, anchored) = anchor(pattern);
     let mut matcher = Matcher::new(l, text, pattern);
     let last = if anchored { start } else { text.len() };
-    for from in start..=last {
-        let Some(end) = matcher.match_at(from, 0) else { continue };
-        if !is_find {
-            return matcher.push_captures(from, end);
-        }
-        ffi::lua_pushnumber(l, (from + 1) as f64);
-        ffi::lua_pushnumber(l, end as f64);
-        return if matcher.level == 0 { 2 } else { 2 + matcher.push_captures(from, end) };
+    let Some(Range { start: from, end }) = matcher.find_match(start, last) else {
+        ffi::lua_pushnil(l);
+        return 1;
+    };
+    if !is_find {
+        return matcher.push_captures(from, end);
     }
-    ffi::lua_pushnil(l);
-    1
+    ffi::lua_pushnumber(l, (from + 1) as f64);
+    ffi::lua_pushnumber(l, end as f64);
+    if matcher.level == 0 { 2 } else { 2 + matcher.push_captures(from, end) }
 }
 
 /// Searches for `needle` without interpreting it as a pattern.
@@ -447,14 +508,13 @@ unsafe extern "C-unwind" fn next_match(l: LuaState) -> c_int {
     let text = bytes_at(l, text_at);
     let pattern = CStr::from_ptr(ffi::lua_tolstring(l, pattern_at, std::ptr::null_mut())).to_bytes();
     let mut matcher = Matcher::new(l, text, pattern);
-    for from in ffi::lua_tonumber(l, next_at) as usize..=text.len() {
-        let Some(end) = matcher.match_at(from, 0) else { continue };
-        // Advance by one character after an empty match.
-        ffi::lua_pushnumber(l, (end + usize::from(end == from)) as f64);
-        ffi::lua_replace(l, next_at);
-        return matcher.push_captures(from, end);
-    }
-    0
+    let Some(found) = matcher.find_match(ffi::lua_tonumber(l, next_at) as usize, text.len()) else {
+        return 0;
+    };
+    // Advance by one character after an empty match.
+    ffi::lua_pushnumber(l, (found.end + usize::from(found.is_empty())) as f64);
+    ffi::lua_replace(l, next_at);
+    matcher.push_captures(found.start, found.end)
 }
 
 pub(super) unsafe extern "C-unwind" fn gsub(l: LuaState) -> c_int {
@@ -472,23 +532,16 @@ pub(super) unsafe extern "C-unwind" fn gsub(l: LuaState) -> c_int {
     let out = out.as_mut_ptr();
     ffi::luaL_buffinit(l, out);
     let (mut pos, mut count) = (0, 0);
-    while count < max {
-        let end = matcher.match_at(pos, 0);
-        if let Some(end) = end {
-            count += 1;
-            add_replacement(&matcher, out, kind, pos, end);
-        }
-        match end {
-            Some(end) if end > pos => pos = end,
-            _ if pos < text.len() => {
-                ffi::luaL_addchar(out, text[pos] as std::ffi::c_char);
-                pos += 1;
-            }
-            _ => break,
-        }
-        if anchored {
-            break;
-        }
+    // `pos` is the end of the copied text. After an empty match, the next one starts one character later.
+    let (mut from, last) = (0, if anchored { 0 } else { text.len() });
+    while count < max
+        && !(anchored && count > 0)
+        && let Some(found) = matcher.find_match(from, last)
+    {
+        count += 1;
+        add(out, &text[pos..found.start]);
+        add_replacement(&matcher, out, kind, found.start, found.end);
+        (pos, from) = (found.end, found.end + usize::from(found.is_empty()));
     }
     add(out, &text[pos..]);
     ffi::luaL_pushresult(out);

@@ -220,6 +220,7 @@ impl Budget {
 
     /// Matches a glob pattern and charges for excessive backtracking. Returns false once the budget is
     /// exceeded.
+    #[inline]
     pub fn matches_glob(&self, pattern: &[u8], text: &[u8]) -> bool {
         self.matches_glob_as(pattern, text, Case::Sensitive, FREE_COMPARISONS_PER_BYTE)
     }
@@ -232,8 +233,8 @@ impl Budget {
         let free = free_per_byte * (text.len() + 8);
         let max = self.steps_left().saturating_mul(COMPARISONS_PER_STEP).saturating_add(free);
         let (is_match, comparisons) = glob::matches_within(pattern, text, case, max);
-        let steps = comparisons.saturating_sub(free).div_ceil(COMPARISONS_PER_STEP);
-        self.charge(steps).is_ok() && is_match
+        (comparisons <= free || self.charge((comparisons - free).div_ceil(COMPARISONS_PER_STEP)).is_ok())
+            && is_match
     }
 
     /// Records that the running command has reached a limit.

@@ -127,8 +127,10 @@ fn decode_slow(entry: &[u8]) -> (ListpackValue<'_>, usize) {
         byte @ INT_16..=INT_64 => {
             let width = int_width(byte);
             let shift = 64 - 8 * width as u32;
-            let n = (little_endian(&entry[1..1 + width]) << shift) as i64 >> shift;
-            (ListpackValue::Int(n), 1 + width)
+            // One load is faster than a loop, and the shift drops the bytes of the next element.
+            let word = entry[1..].first_chunk().map(|word| u64::from_le_bytes(*word));
+            let word = word.unwrap_or_else(|| little_endian(&entry[1..1 + width]));
+            return (ListpackValue::Int((word << shift) as i64 >> shift), width + 2);
         }
         byte => panic!("invalid listpack encoding byte {byte:#x}"),
     };
@@ -144,6 +146,9 @@ pub(super) fn element_size(lp: &[u8], at: usize) -> usize {
     }
     if byte < STRING_6 {
         return 2;
+    }
+    if byte == INT_64 {
+        return 10;
     }
     element_size_slow(&lp[at..])
 }

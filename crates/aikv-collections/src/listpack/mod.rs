@@ -205,10 +205,12 @@ fn tail(bytes: &[u8], end: usize) -> u64 {
 fn find_any(lp: &[u8], from: usize, needle: ListpackValue<'_>, stride: usize) -> Option<usize> {
     let mut at = from;
     while lp[at] != END {
-        if get(lp, at) == needle {
+        let (value, size) = decode(lp, at);
+        if value == needle {
             return Some(at);
         }
-        for _ in 0..stride {
+        at += size;
+        for _ in 1..stride {
             at += element_size(lp, at);
         }
     }

@@ -213,8 +213,7 @@ fn sadd(ctx: &mut Ctx<'_>) -> CmdResult {
         if is_new || args.len() > 3 {
             set::prepare(entry, &limits, args.get(2), args.len() - 2);
         }
-        let add = |member: &&[u8]| set::add(entry, &limits, &Probe::new(member));
-        args.iter().skip(2).filter(add).count()
+        set::add_all(entry, &limits, (2..args.len()).map(|at| args.get(at)))
     };
     let added = modify_or_create(ctx, key, add_all)?;
     if added > 0 {

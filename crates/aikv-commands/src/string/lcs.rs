@@ -124,9 +124,10 @@ fn table_bytes(a: usize, b: usize) -> Result<u64, CmdError> {
 fn fill_row(above: &[u32], row: &mut [u32], a: u8, b: &[u8]) {
     row[0] = 0;
     let mut left = 0;
-    for (j, byte) in b.iter().enumerate() {
-        left = if *byte == a { above[j] + 1 } else { above[j + 1].max(left) };
-        row[j + 1] = left;
+    // A match is never shorter than its neighbors, so a maximum replaces the unpredictable branch.
+    for ((cell, byte), (diagonal, up)) in row[1..].iter_mut().zip(b).zip(above.iter().zip(&above[1..])) {
+        left = left.max((diagonal + u32::from(*byte == a)).max(*up));
+        *cell = left;
     }
 }
 

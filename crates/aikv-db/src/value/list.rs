@@ -126,24 +126,18 @@ pub fn push<'a>(
         return;
     }
     let mut lp = PackedBuffer(entry);
-    match end {
-        ListEnd::Back => {
-            for element in elements {
-                listpack::append(&mut lp, ListpackValue::new(element));
-            }
-        }
-        ListEnd::Front if count == 1 => {
-            for element in elements {
-                listpack::prepend(&mut lp, &[ListpackValue::new(element)]);
-            }
-        }
-        // Prepend all at once, because each separate prepend would move the entire listpack.
-        ListEnd::Front => {
-            let mut values: Vec<ListpackValue<'a>> = elements.map(ListpackValue::new).collect();
-            values.reverse();
-            listpack::prepend(&mut lp, &values);
-        }
+    let front = listpack::first(lp.bytes()).filter(|_| end == ListEnd::Front);
+    let at = front.unwrap_or(listpack::end(lp.bytes()));
+    let mut values = elements.map(ListpackValue::new);
+    if count == 1 {
+        return listpack::splice(&mut lp, at, 0, values.next().as_slice());
     }
+    // Insert all at once, because each separate insertion would resize the listpack.
+    let mut values = Vec::from_iter(values);
+    if end == ListEnd::Front {
+        values.reverse();
+    }
+    listpack::splice(&mut lp, at, 0, &values);
 }
 
 /// Inserts before the element at `index`, or at the tail if `index` equals the length.

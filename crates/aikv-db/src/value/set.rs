@@ -17,6 +17,9 @@ use std::collections::HashSet;
 
 /// Hard limit on the members of an intset, regardless of `set-max-intset-entries`.
 const INTSET_MAX: usize = 1 << 30;
+/// [`add_all`] copies an intset for at least this many members, and at most this many bytes per member.
+const INTSET_COPY_MIN_MEMBERS: usize = 4;
+const INTSET_COPY_BYTES_PER_MEMBER: usize = 256;
 /// From this many members, a table outgrows the first CPU cache, and work in batches pays off.
 const BATCHED_LEN: usize = 1024;
 
@@ -322,6 +325,31 @@ pub fn add(entry: &mut Entry, limits: &SetLimits, member: &Probe<'_>) -> bool {
     true
 }
 
+/// Adds members, and returns the number of new ones.
+pub fn add_all<'a>(
+    entry: &mut Entry,
+    limits: &SetLimits,
+    members: impl ExactSizeIterator<Item = &'a [u8]>,
+) -> usize {
+    let (mut members, mut added) = (members.map(Probe::new).peekable(), 0);
+    // An entry is reallocated for each integer that is inserted, so insert many into a copy.
+    if let SetView::Intset(bytes) = view(entry)
+        && members.len() >= INTSET_COPY_MIN_MEMBERS.max(bytes.len() / INTSET_COPY_BYTES_PER_MEMBER)
+        && intset::len(bytes) + members.len() <= limits.max_intset_entries.min(INTSET_MAX)
+    {
+        let mut copy = Vec::with_capacity(bytes.len() + size_of::<i64>() * members.len());
+        copy.extend_from_slice(bytes);
+        while let Some(n) = members.peek().and_then(|member| member.value.as_int()) {
+            added += usize::from(intset::insert(&mut copy, n));
+            members.next();
+        }
+        if added > 0 {
+            entry.set_payload(ValueType::Set as u8, packed::payload(&copy));
+        }
+    }
+    added + members.filter(|member| add(entry, limits, member)).count()
+}
+
 /// Adds members that differ from each other and from those of the set. Unless there are none, the set becomes
 /// a table.
 pub fn add_distinct(entry: &mut Entry, mut members: Vec<SetMember>) {
@@ -422,4 +450,29 @@ pub(super) fn duplicate(table: &SetTable) -> SetTable {
     let mut copy = SetTable::new();
     copy.extend_distinct(table.len(), table.iter().map(|member| SetMember::new(member.bytes())));
     copy
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn adding_many_members_stores_the_same_bytes_as_adding_each() {
+        let mut rng = Rng::from_seed(aikv_sys::util::rng::test_seed());
+        let limits = SetLimits { max_intset_entries: 60, max_listpack_entries: 500, max_listpack_value: 64 };
+        for _ in 0..200 {
+            let [mut at_once, mut each] = [(); 2].map(|()| crate::value::empty_entry(ValueType::Set));
+            for _ in 0..2 {
+                let members = Vec::from_iter((0..rng.below(30)).map(|_| match rng.below(40) {
+                    0 => "text".to_owned(),
+                    _ => (rng.next_u64() as i64 >> rng.below(64)).to_string(),
+                }));
+                let members = members.iter().map(String::as_bytes);
+                let added =
+                    members.clone().filter(|member| add(&mut each, &limits, &Probe::new(member))).count();
+                assert_eq!(add_all(&mut at_once, &limits, members), added);
+                assert_eq!(packed::bytes(&at_once), packed::bytes(&each));
+            }
+        }
+    }
 }

@@ -302,22 +302,24 @@ impl Selection<'_> {
     fn read_block<'a>(self, block: Entries<'a>, from: u32, out: &mut Vec<Entry<'a>>) -> Option<u32> {
         out.clear();
         let mut last_id = None;
-        out.extend(block.inspect(|entry| last_id = Some(entry.id)).filter(|entry| entry.id >= from));
-        let last_id = last_id.filter(|id| *id >= from)?;
-        let max_merged = MERGED_IDS_PER_ENTRY * out.len() as u64;
+        let entries = block.inspect(|entry| last_id = Some(entry.id)).filter(|entry| entry.id >= from);
         match self {
-            Selection::All => {}
-            Selection::Merge(ids) if ids.range_cardinality(from..=last_id) <= max_merged => {
+            Selection::All => out.extend(entries),
+            Selection::Lookup(ids) => out.extend(entries.filter(|entry| ids.contains(entry.id))),
+            Selection::Merge(ids) => {
                 let (mut member, mut later) = (from, ids.range(from + 1..));
-                out.retain(|entry| {
-                    while member < entry.id {
+                out.extend(entries.filter(|entry| {
+                    if member < entry.id {
+                        member = later.next().unwrap_or(u32::MAX);
+                    }
+                    if member < entry.id {
+                        later.advance_to(entry.id);
                         member = later.next().unwrap_or(u32::MAX);
                     }
                     member == entry.id
-                });
+                }));
             }
-            Selection::Lookup(ids) | Selection::Merge(ids) => out.retain(|entry| ids.contains(entry.id)),
         }
-        Some(last_id)
+        last_id.filter(|id| *id >= from)
     }
 }

@@ -2,6 +2,8 @@
 //! writing integers at any bit offset. Bit 0 is the most significant bit of the first byte. Long inputs are
 //! processed one machine word at a time.
 
+use crate::simd::vectorized;
+
 /// Maximum width in bits of an integer for [`get`] and [`put`].
 pub const MAX_WIDTH: u32 = 64;
 
@@ -20,7 +22,13 @@ pub fn count_range(bytes: &[u8], first: u64, last: u64) -> u64 {
 /// Counts the set bits.
 pub(crate) fn count(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<WORD>();
-    let ones: u64 = words.iter().map(|word| u64::from(u64::from_ne_bytes(*word).count_ones())).sum();
+    let ones = vectorized(|| {
+        let mut ones = 0;
+        for word in words {
+            ones += u64::from(u64::from_ne_bytes(*word).count_ones());
+        }
+        ones
+    });
     ones + rest.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>()
 }
 

@@ -86,7 +86,17 @@ fn spread(half: u32) -> u64 {
 
 /// The inverse of [`spread`].
 fn compact(bits: u64) -> u32 {
-    (0..32).fold(0, |half, i| half | ((bits >> (2 * i)) as u32 & 1) << i)
+    let mut half = bits & 0x5555_5555_5555_5555;
+    for (shift, mask) in [
+        (1, 0x3333_3333_3333_3333),
+        (2, 0x0f0f_0f0f_0f0f_0f0f),
+        (4, 0x00ff_00ff_00ff_00ff),
+        (8, 0x0000_ffff_0000_ffff),
+        (16, 0x0000_0000_ffff_ffff),
+    ] {
+        half = (half | half >> shift) & mask;
+    }
+    half as u32
 }
 
 impl Interval {
@@ -389,5 +399,13 @@ mod tests {
         let east = cell.neighbor(0, 1);
         assert_eq!(MERCATOR.area(east).0.min, -180.0);
         assert_eq!(east.neighbor(0, -1), cell);
+    }
+
+    #[test]
+    fn compact_takes_the_even_bits() {
+        let mut rng = Rng::from_seed(crate::util::rng::test_seed());
+        for bits in (0..1000).map(|_| rng.next_u64()) {
+            assert_eq!(compact(bits), (0..32).fold(0, |half, i| half | ((bits >> (2 * i)) as u32 & 1) << i));
+        }
     }
 }

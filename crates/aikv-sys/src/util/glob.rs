@@ -60,21 +60,36 @@ pub fn matches_within(pattern: &[u8], text: &[u8], case: Case, max: usize) -> (b
             retry = Some((p, t));
             continue;
         }
+        if case == Case::Sensitive && pattern.get(p) == Some(&text[t]) && is_literal(text[t]) {
+            let pairs = pattern[p..].iter().zip(&text[t..]);
+            let equal = pairs.take_while(|(wanted, byte)| wanted == byte && is_literal(**byte)).count();
+            (p, t, examined) = (p + equal, t + equal, examined + equal);
+            continue;
+        }
         let (is_match, length) = match_one(&pattern[p..], text[t], case);
         examined += length;
         if is_match {
             p += length;
             t += 1;
         } else if let Some((after_star, start)) = retry {
-            retry = Some((after_star, start + 1));
-            p = after_star;
-            t = start + 1;
+            // Skip the text that cannot start the part after the star.
+            let first = pattern[after_star];
+            let can_skip = case == Case::Sensitive && is_literal(first);
+            let skipped = text[start + 1..].iter().take_while(|byte| can_skip && **byte != first).count();
+            (p, t, examined) = (after_star, start + 1 + skipped, examined + skipped);
+            retry = Some((p, t));
         } else {
             return (false, examined);
         }
     }
     let trailing_stars = pattern[p..].iter().take_while(|byte| **byte == b'*').count();
     (p + trailing_stars == pattern.len(), examined + trailing_stars)
+}
+
+/// Returns true for a byte of a pattern that matches only itself.
+#[inline]
+fn is_literal(byte: u8) -> bool {
+    !matches!(byte, b'*' | b'?' | b'[' | b'\\')
 }
 
 /// Returns true if the pattern ends with a `*` that is neither escaped nor part of a character class.

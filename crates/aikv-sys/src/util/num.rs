@@ -44,13 +44,11 @@ fn digits_value(digits: &[u8]) -> Option<u64> {
     if digits.is_empty() {
         return None;
     }
-    digits.iter().try_fold(0u64, |value, byte| {
-        let digit = byte.wrapping_sub(b'0');
-        if digit > 9 {
-            return None;
-        }
-        value.checked_mul(10)?.checked_add(u64::from(digit))
-    })
+    let digit = |byte: &u8| Some(u64::from(byte.wrapping_sub(b'0'))).filter(|digit| *digit <= 9);
+    // Nineteen digits cannot overflow.
+    let (head, tail) = digits.split_at(digits.len().min(19));
+    let value = head.iter().try_fold(0u64, |value, byte| Some(value * 10 + digit(byte)?))?;
+    tail.iter().try_fold(value, |value, byte| value.checked_mul(10)?.checked_add(digit(byte)?))
 }
 
 /// Equivalent to `isspace` in the C locale. Rust's `is_ascii_whitespace` excludes the vertical tab.
@@ -97,8 +95,8 @@ pub fn parse_f64_lax(text: &[u8]) -> Option<f64> {
 
 fn parse_decimal(text: &[u8]) -> Option<f64> {
     let value: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
-    let mantissa = text.split(|byte| matches!(byte, b'e' | b'E')).next().unwrap_or_default();
-    let underflow = value == 0.0 && mantissa.iter().any(|byte| matches!(byte, b'1'..=b'9'));
+    let mut mantissa = text.iter().take_while(|byte| !matches!(byte, b'e' | b'E'));
+    let underflow = value == 0.0 && mantissa.any(|byte| matches!(byte, b'1'..=b'9'));
     (value.is_finite() && !underflow).then_some(value)
 }
 
@@ -213,17 +211,39 @@ pub fn push_fixed(out: &mut Vec<u8>, value: f64, decimals: u32) {
         out.push(b'-');
     }
     push_u64(out, scaled.unsigned_abs() / unit);
-    out.push(b'.');
-    let fraction = scaled.unsigned_abs() % unit;
-    out.extend_from_slice(format!("{fraction:0width$}", width = decimals as usize).as_bytes());
+    push_fraction(out, scaled.unsigned_abs() % unit, unit);
+}
+
+/// Appends a decimal point and `fraction / unit`, where `unit` is a power of ten.
+fn push_fraction(out: &mut Vec<u8>, fraction: u64, unit: u64) {
+    // The leading 1 keeps the zeros after it.
+    let point = out.len();
+    push_u64(out, unit + fraction);
+    out[point] = b'.';
 }
 
 /// Appends a double with at most 17 fractional digits and without trailing zeros or an exponent, like
 /// `LD_STR_HUMAN` in Redis.
+///
+/// # Panics
+/// Panics unless the magnitude is below 2^52. Coordinates are.
 pub fn push_human(out: &mut Vec<u8>, value: f64) {
-    let text = format!("{value:.17}");
-    let text = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
-    out.extend_from_slice(if text == "-0" { b"0" } else { text.as_bytes() });
+    const UNIT: u128 = 10u128.pow(17);
+    assert!(value.abs() < 2f64.powi(52), "the value has a fraction");
+    // The magnitude is `mantissa / 2^shift`. With a larger shift than 127, it rounds to 0 anyway.
+    let bits = value.abs().to_bits();
+    let (mantissa, shift) = (bits & ((1 << 52) - 1) | 1 << 52, (1075 - (bits >> 52)).min(127));
+    let product = u128::from(mantissa) * UNIT;
+    let is_odd = product >> shift & 1;
+    let scaled = (product + (1 << (shift - 1)) - 1 + is_odd) >> shift;
+    if value < 0.0 && scaled > 0 {
+        out.push(b'-');
+    }
+    push_u64(out, (scaled / UNIT) as u64);
+    if let fraction @ 1.. = (scaled % UNIT) as u64 {
+        push_fraction(out, fraction, UNIT as u64);
+        while out.pop_if(|digit| *digit == b'0').is_some() {}
+    }
 }
 
 /// Appends a finite non-zero double in its shortest round-trip form. An integer uses positional notation if
@@ -478,6 +498,20 @@ mod tests {
                 let written = text(value);
                 assert_eq!(parse_f64(written.as_bytes()), Some(value), "{written}");
             }
+        }
+    }
+
+    #[test]
+    fn human_form_matches_the_standard_formatter() {
+        let mut rng = Rng::from_seed(crate::util::rng::test_seed());
+        for _ in 0..20_000 {
+            // Short mantissas give exact ties.
+            let mantissa = (rng.next_u64() as i64 >> (12 + rng.below(52))) as f64;
+            let (value, mut out) = (mantissa / 2f64.powi(rng.below(140) as i32), Vec::new());
+            push_human(&mut out, value);
+            let text = format!("{value:.17}");
+            let text = text.trim_end_matches('0').trim_end_matches('.');
+            assert_eq!(String::from_utf8(out).unwrap(), if text == "-0" { "0" } else { text }, "{value:e}");
         }
     }
 }
