@@ -27,6 +27,13 @@ pub const BENCHMARKS: &[Benchmark] = &[
         make: |out, _| encode(out, &[b"JSON.NUMINCRBY", b"doc", PATH, b"1"]),
         reply_len: REPLY_LEN,
     },
+    Benchmark {
+        name: "JSON.SET over a document of 1 KiB, pipeline 16",
+        pipeline: 16,
+        prepare: create_document,
+        make: |out, n| encode(out, &[b"JSON.SET", b"doc", b"$", document(n % 1000).as_bytes()]),
+        reply_len: "+OK\r\n".len(),
+    },
 ];
 
 const PATH: &[u8] = b"$.counters.visits";

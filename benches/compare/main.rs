@@ -55,6 +55,7 @@ mod snapshots;
 mod table;
 mod train;
 mod watchdog;
+mod worst_cases;
 
 use report::{Report, Section};
 use server::{BenchServer, ServerKind};
@@ -122,7 +123,7 @@ fn run_general(options: BenchOptions) -> Run {
     let recorded = Report::read(&baselines);
     let (rounds, servers) = (options.rounds, baselines.iter().copied().chain(json).chain(kevy).collect());
     let mut run = Run { options, servers, recorded, measured: Report::new(&baselines), failures: Vec::new() };
-    for benchmark in load::BENCHMARKS {
+    for benchmark in load::BENCHMARKS.iter().chain(worst_cases::BENCHMARKS) {
         run.measure_confirmed(benchmark.name, || {
             let mut result = load::run(benchmark, &with_kevy, rounds);
             result.reference = kevy.and_then(|_| result.baselines.pop());
@@ -245,7 +246,11 @@ fn benchmark_names(options: &BenchOptions) -> Vec<&'static str> {
     if options.search.is_some() {
         return search::WORKLOADS.iter().map(|workload| workload.name).collect();
     }
-    let requests = load::BENCHMARKS.iter().chain(json::BENCHMARKS).map(|benchmark| benchmark.name);
+    let requests = load::BENCHMARKS
+        .iter()
+        .chain(worst_cases::BENCHMARKS)
+        .chain(json::BENCHMARKS)
+        .map(|benchmark| benchmark.name);
     requests.chain(probes::PROBES.iter().map(|probe| probe.name)).collect()
 }
 

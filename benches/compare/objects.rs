@@ -16,6 +16,7 @@ const WORKLOADS: &[(&str, MakeFields)] = &[
     ("hash of 5 fields, 9 B names, 16 B values", numbered::<5>),
     ("hash of 20 fields, 9 B names, 16 B values", numbered::<20>),
     ("hash of 100 fields, 9 B names, 16 B values", numbered::<100>),
+    ("hash of 5 fields, one value of 200 B", with_long_value),
     ("session hash", session),
     ("user hash", user),
     ("sensor hash", sensor),
@@ -36,6 +37,12 @@ fn tiny(n: u64) -> Vec<(String, String)> {
 
 fn numbered<const SIZE: u64>(n: u64) -> Vec<(String, String)> {
     (0..SIZE).map(|field| (format!("field:{}", 100 + field), format!("v{n:015}"))).collect()
+}
+
+fn with_long_value(n: u64) -> Vec<(String, String)> {
+    let mut fields = numbered::<5>(n);
+    fields[4].1 = format!("https://example.com/{n:0180}");
+    fields
 }
 
 fn session(n: u64) -> Vec<(String, String)> {

@@ -1,8 +1,10 @@
 //! `make bench-search`: the query engine and vector sets, on the datasets that `dataset.py` writes. Each
-//! workload runs on one new server after another, and the server may use both cores.
+//! workload runs on new servers, which may use both cores. They take turns for each measurement, so that a
+//! change in the machine's speed affects all of them.
 
 mod ada;
 mod text;
+mod turns;
 mod vectors;
 
 use crate::client::{connect, info, read_reply};
@@ -15,6 +17,7 @@ use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+use turns::Turn;
 
 const PIPELINE: usize = 50;
 /// Other processes can only add CPU time, by evicting caches, so a query's figure is its best round.
@@ -46,12 +49,14 @@ pub const WORKLOADS: &[Workload] = &[
 impl Workload {
     /// Measures AiKv and the given baselines.
     pub fn compare(&self, baselines: &[ServerKind], datasets: &Path) -> Vec<BenchResult> {
-        let mut runs = all_servers(baselines).map(|kind| {
-            let server = BenchServer::start_on_both_cores(kind, &[]);
-            let mut session = Session { client: connect(server.port), server, results: Vec::new() };
+        let kinds = Vec::from_iter(all_servers(baselines));
+        let runs = turns::run_in_turns(kinds.len(), |position, turn| {
+            let server = BenchServer::start_on_both_cores(kinds[position], &[]);
+            let mut session = Session { client: connect(server.port), server, turn, results: Vec::new() };
             (self.run)(&mut session, datasets);
             session.results
         });
+        let mut runs = runs.into_iter();
         let mut results = runs.next().expect("AiKv is always measured");
         for run in runs {
             for (result, other) in results.iter_mut().zip(run) {
@@ -76,6 +81,7 @@ fn request(template: &str, values: &[&[u8]]) -> Request {
 struct Session {
     server: BenchServer,
     client: Client,
+    turn: Turn,
     results: Vec<BenchResult>,
 }
 
@@ -105,7 +111,14 @@ impl Session {
         (self.server.lifetime_cpu_ns() - before) as f64 / 1000.0
     }
 
+    /// Lets each other server run its next measurement, once this one has finished its background work.
+    fn pass_turn(&mut self) {
+        self.wait_until_idle();
+        self.turn.pass();
+    }
+
     fn cpu_us_per_request(&mut self, requests: &[Request]) -> f64 {
+        self.pass_turn();
         self.cpu_us(|session| session.pipeline(requests)) / requests.len() as f64
     }
 
@@ -145,6 +158,7 @@ impl Session {
 
     /// Records the CPU time per write, including the background work that the writes cause.
     fn measure_writes(&mut self, name: &str, writes: &[Request], goal: Goal) {
+        self.pass_turn();
         let cpu_us = self.cpu_us(|session| {
             session.pipeline(writes);
             session.wait_until_idle();
@@ -154,6 +168,7 @@ impl Session {
 
     /// Records the CPU time needed to save, start again and have the index complete.
     fn measure_restart(&mut self, name: &str, goal: Goal) {
+        self.pass_turn();
         let saving_us = self.cpu_us(|session| session.call("SAVE"));
         self.server.restart();
         self.client = connect(self.server.port);
