@@ -325,6 +325,7 @@ _aikv() {
             --repl-diskless-sync-delay
             --repl-diskless-sync-max-replicas
             --repl-diskless-load
+            --replica-full-sync-buffer-limit
             --min-replicas-to-write
             --min-replicas-max-lag
             --propagation-error-behavior
@@ -417,7 +418,6 @@ _aikv() {
             --ts-num-threads
             --vset-force-single-threaded-execution
             --dual-channel-replication-enabled
-            --replica-full-sync-buffer-limit
             --repl-mptcp
             --repl-compression
             --repl-compression-max-latency

@@ -91,7 +91,7 @@ fn random_op(ks: &mut Keyspace, rng: &mut Rng) -> String {
         8 => {
             ks.begin(now_ms + (1 << rng.below(12)));
             while ks.next_expiry_ms().is_some_and(|at| at <= ks.now_ms()) {
-                ks.active_expire_cycle();
+                ks.active_expire_cycle(&|| false);
             }
             ks.stats.expired.to_string()
         }
@@ -226,7 +226,7 @@ fn slots_can_be_counted_listed_and_moved() {
     for ks in [&mut from, &mut to] {
         ks.begin(START_MS + 5_001);
         while ks.next_expiry_ms().is_some_and(|at| at <= ks.now_ms()) {
-            ks.active_expire_cycle();
+            ks.active_expire_cycle(&|| false);
         }
     }
     assert_eq!((from.stats.expired, to.stats.expired, to.db(0).len()), (0, 2_500, 2_500));

@@ -8,6 +8,7 @@ use aikv_cluster::raft_group::ApplyResult;
 use aikv_config::WriteAcks;
 use aikv_db::keyspace::Keyspace;
 use aikv_db::propagation::{ReplOffset, ReplStream};
+use aikv_sys::alloc::ledger::Buffer;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::hash_slot::SLOTS;
 use bytes::Bytes;
@@ -47,7 +48,8 @@ impl ClusterState {
             }
             entry.extend_from_slice(&chunk.bytes);
             if (chunk.ends_unit && entry.len() >= ENTRY_BYTES) || offset == ctx.repl_stream.end_offset() {
-                let commands = Bytes::from(std::mem::take(&mut entry));
+                entry.shrink_to_fit();
+                let commands = Bytes::from(Buffer::from(std::mem::take(&mut entry)));
                 self.track_writes_for_export(ctx, &commands);
                 self.stats.on_submitted(offset, ctx.time.now.mono_ns);
                 self.send_apply_result(ApplyResult::Executed { term, commands, end_offset: offset.0 });

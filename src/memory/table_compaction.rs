@@ -12,7 +12,8 @@ const MIN_KEY_CHANGE: usize = 50_000;
 const MIN_CHANGE_RATIO: usize = 16;
 /// The key count is stable if it changed by at most this much since the last call to `maybe_compact`.
 const MAX_STABLE_CHANGE: usize = 1000;
-/// Maximum number of segments moved per time slice. Moving this many takes about 0.2 ms.
+/// Maximum number of segments moved per time slice. Moving this many takes about 0.2 ms. Work cannot pile up,
+/// because a compaction starts only once the key count is stable.
 const MAX_MOVES_PER_SLICE: u64 = 200;
 /// Maximum number of segments examined per time slice. Examining this many also takes about 0.2 ms.
 const MAX_STEPS_PER_SLICE: usize = 1000;

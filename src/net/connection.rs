@@ -22,6 +22,7 @@ use std::time::Duration;
 /// Maximum number of slices per `writev` call.
 const SLICES_MAX: usize = 64;
 /// Maximum bytes written to one connection per iteration, so that a huge reply does not delay other clients.
+/// Output cannot pile up: a slow reader is paused, and replicas and subscribers have no such limit.
 pub(super) const WRITE_BUDGET: usize = 1024 * 1024;
 
 /// Returns true if a write has failed because the peer is gone. What the peer has sent can still be read.

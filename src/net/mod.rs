@@ -81,6 +81,10 @@ pub(crate) struct Reactor {
     ready: Vec<ClientIndex>,
     /// Indexes of the clients to serve in the next iteration.
     next_ready: Vec<ClientIndex>,
+    /// The clients that have received more requests than their turn in this iteration could run.
+    pipelines: Vec<ClientIndex>,
+    /// The time of those turns.
+    pipelines_ns: u64,
     /// Reusable allocation for the list of clients with pending output.
     pending_write: Vec<ClientIndex>,
     /// Batches the reads and writes of several clients into one system call. `None` without io_uring.
@@ -149,6 +153,8 @@ impl Reactor {
             signals,
             ready: Vec::new(),
             next_ready: Vec::new(),
+            pipelines: Vec::new(),
+            pipelines_ns: 0,
             pending_write: Vec::new(),
             shared_query_buffer: vec![0; read::READ_BUDGET],
             accept_retries: Vec::new(),
@@ -221,6 +227,7 @@ impl Reactor {
             self.process_worker_clients();
         }
         self.process_ready_clients();
+        self.continue_primary_link();
         self.retry_accepts();
         self.reset_low_water_marks();
         self.server.run_cron();

@@ -1,19 +1,22 @@
 //! The read half of an event loop iteration. Each ready client is read once and runs one batch of requests,
 //! in event order. When several clients have short requests, one system call reads from all of them, and
 //! their keys are prefetched together, as if the requests formed one pipeline. Replies are sent later, by
-//! `net::write`.
+//! `net::write`. After all clients have had their turn, long pipelines and the link to the primary continue
+//! in proportion to the time of those turns.
 
 use super::Reactor;
 use super::connection::{Connection, ReadResult};
+use crate::server::Server;
 use crate::server::exec::prefetch::PREFETCH_CLIENTS;
 use crate::server::exec::request::BatchResult;
 use aikv_clients::client::{BlockReason, Client, ClientRole, CloseMode};
 use aikv_db::client_id::ClientIndex;
 use std::os::fd::BorrowedFd;
 
-/// Maximum bytes read from one connection per iteration.
+/// Maximum bytes read from one connection per iteration, as in Redis. The rest waits in the socket, which
+/// slows down the sender.
 pub(super) const READ_BUDGET: usize = 16 * 1024;
-/// The read budget for the link to the primary, which sends in bulk.
+/// Maximum bytes per read from the primary, which sends in bulk. An iteration can have many such reads.
 const PRIMARY_READ_BUDGET: usize = 256 * 1024;
 /// Input of up to this many bytes counts as short. A short input holds too few requests to overlap their
 /// cache misses, so prefetching the keys of just one such input gains little.
@@ -39,12 +42,51 @@ fn must_stay_open(connection: &Connection, client: &Client) -> bool {
 
 impl Reactor {
     pub(super) fn process_ready_clients(&mut self) {
-        let mut ready = std::mem::take(&mut self.ready);
+        let (mut ready, start_ns) = (std::mem::take(&mut self.ready), self.server.time.now.mono_ns);
         for indexes in ready.chunks(PREFETCH_CLIENTS) {
             self.process_chunk(indexes);
         }
         ready.clear();
         self.ready = ready;
+        if !self.pipelines.is_empty() {
+            self.continue_pipelines(start_ns);
+        }
+    }
+
+    /// Runs more of the requests that pipelines have sent, for as long as the other clients have taken since
+    /// `start_ns`. With one batch per iteration, a few slow requests would slow a pipeline far more than in
+    /// Redis, which runs all that it has read. The clients are on the next ready list already.
+    fn continue_pipelines(&mut self, start_ns: u64) {
+        let (server, pipelines_ns) = (&mut self.server, std::mem::take(&mut self.pipelines_ns));
+        let others_ns = (server.time.now.mono_ns - start_ns).saturating_sub(pipelines_ns);
+        let deadline_ns = server.time.now.mono_ns + others_ns;
+        while !self.pipelines.is_empty() {
+            self.pipelines.retain(|index| {
+                server.time.clock.mono_ns() < deadline_ns
+                    && server.clients.get(*index).is_some_and(|client| !client.has_delayed_requests())
+                    && server.process_input(*index) == BatchResult::More
+            });
+        }
+    }
+
+    /// Reads and applies more of the primary's input, in proportion to the requests of this iteration. The
+    /// primary's commands create background work too, so their time counts as that of requests afterward.
+    pub(super) fn continue_primary_link(&mut self) {
+        // A link with input left is on the next ready list, and stays there.
+        let has_input = |index: &ClientIndex| self.connections.get(*index).is_some_and(Connection::is_queued);
+        let Some(index) = self.server.primary_link_index().filter(has_input) else { return };
+        let deadline_ns = self.server.proportional_deadline_ns();
+        let progress =
+            |server: &Server| server.stats.counters.net_input_bytes + server.replication.stats.input_bytes;
+        while self.server.time.clock.mono_ns() < deadline_ns {
+            let before = progress(&self.server);
+            self.server.continue_diskless_load(deadline_ns);
+            let has_more = self.read_client(index) && self.run_client(index);
+            if !has_more || progress(&self.server) == before {
+                break;
+            }
+        }
+        self.server.time.refresh();
     }
 
     fn process_chunk(&mut self, indexes: &[ClientIndex]) {
@@ -57,6 +99,7 @@ impl Reactor {
                 continue;
             }
             self.run_prefetch_batch();
+            let start_ns = self.server.time.now.mono_ns;
             let mut has_more_work = self.run_client(index);
             if was_read && let Some(client) = self.server.clients.get_mut(index) {
                 // A batched read fills the client's own buffer. Shrink that buffer to the size of the
@@ -70,9 +113,19 @@ impl Reactor {
             }
             if has_more_work {
                 self.enqueue_next(index);
+                self.note_pipeline(index, start_ns);
             }
         }
         self.run_prefetch_batch();
+    }
+
+    /// Notes a client for [`Reactor::continue_pipelines`] if its turn since `start_ns` has left requests.
+    fn note_pipeline(&mut self, index: ClientIndex, start_ns: u64) {
+        let is_pipeline = |client: &Client| client.role == ClientRole::Normal && client.query_buf.has_more();
+        if self.server.clients.get(index).is_some_and(is_pipeline) {
+            self.pipelines.push(index);
+            self.pipelines_ns += self.server.time.now.mono_ns - start_ns;
+        }
     }
 
     /// Uses one system call to read from all clients in `indexes` that have probably sent only a short
@@ -186,6 +239,7 @@ impl Reactor {
                 ReadResult::WouldBlock => {}
                 // The EOF is read again after the delayed requests have run.
                 ReadResult::Closed if client.is_paused() => self.server.clients.end_backpressure(index),
+                ReadResult::Closed if self.server.replication.has_buffered_stream(client.id) => {}
                 ReadResult::Closed => {
                     client.query_buf.return_shared(&mut self.shared_query_buffer);
                     if must_stay_open(connection, client) {

@@ -13,7 +13,8 @@ use aikv_tls::describe_error;
 use std::collections::VecDeque;
 use std::io;
 
-/// Time budget per iteration. No further handshake step starts once it is used up.
+/// The least time for handshakes per iteration. No further step starts once the time is used up. An I/O
+/// thread needs no more, because it runs no commands and its iterations stay short.
 pub(super) const HANDSHAKE_BUDGET_NS: u64 = 500_000;
 /// Time that a client has to complete its handshake.
 const HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
@@ -119,10 +120,11 @@ impl Reactor {
         if !self.handshakes.has_ready() {
             return;
         }
-        let start_ns = self.server.time.clock.mono_ns();
+        let min_deadline_ns = self.server.time.clock.mono_ns() + HANDSHAKE_BUDGET_NS;
+        let deadline_ns = self.server.proportional_deadline_ns().max(min_deadline_ns);
         while let Some(token) = self.handshakes.take_ready() {
             self.advance_handshake(token);
-            if self.server.time.clock.mono_ns() - start_ns >= HANDSHAKE_BUDGET_NS {
+            if self.server.time.clock.mono_ns() >= deadline_ns {
                 break;
             }
         }

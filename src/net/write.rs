@@ -81,7 +81,10 @@ impl Reactor {
         let budget = if is_fed { usize::MAX } else { WRITE_BUDGET };
         let result = connection.write(&mut client.reply, sendable, budget, already_sent);
         let has_input = || client.query_buf.has_more() || connection.is_readable();
-        if result.as_ref().is_err_and(is_reset) && client.runs_after_reset() && has_input() {
+        let has_stream = || self.server.replication.has_buffered_stream(client.id);
+        if result.as_ref().is_err_and(is_reset)
+            && ((client.runs_after_reset() && has_input()) || has_stream())
+        {
             // The connection is closed when reading fails too, after the remaining requests have run.
             client.discard_output();
             self.server.clients.end_backpressure(index);

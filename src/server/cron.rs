@@ -104,8 +104,9 @@ impl Server {
         self.stats.counters.cron_us += (self.time.clock.mono_ns() - start_ns) / 1000;
     }
 
-    /// Runs one active expire cycle. Returns true if expired keys remain.
-    pub(super) fn active_expire_cycle(&mut self) -> bool {
+    /// Runs one active expire cycle, in which hashes can take until `deadline_ns`. Returns true if expired
+    /// keys remain.
+    pub(super) fn active_expire_cycle(&mut self, deadline_ns: u64) -> bool {
         let next_ms = self.keyspace.next_expiry_ms();
         let Some(lag_ms) = next_ms.and_then(|at| (self.time.now.wall_ms - at).try_into().ok()) else {
             return false;
@@ -114,7 +115,7 @@ impl Server {
         let start_ns = self.time.clock.mono_ns();
         self.enter_unit();
         let (keys, fields) = (self.keyspace.stats.expired, self.keyspace.stats.expired_fields);
-        let more = self.keyspace.active_expire_cycle();
+        let more = self.keyspace.active_expire_cycle(&|| self.time.clock.mono_ns() < deadline_ns);
         self.stats.counters.expired_active += self.keyspace.stats.expired - keys;
         self.stats.counters.expired_fields_active += self.keyspace.stats.expired_fields - fields;
         self.leave_unit();

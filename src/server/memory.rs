@@ -89,7 +89,6 @@ impl Server {
         self.stats.memory.sample(self.time.now.unix());
         headroom::expire(self.time.now.mono());
         self.scripting.count_garbage();
-        self.keyspace.index_bytes = self.search.iter().map(|entry| entry.index().memory_bytes()).sum();
     }
 
     /// Disconnects the clients with the most unsent output if it would exhaust the memory of the process.

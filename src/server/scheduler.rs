@@ -1,9 +1,10 @@
 //! The background work of each event-loop iteration, like `beforeSleep` in Redis. One table, [`JOBS`],
 //! determines both what runs and how long the event loop may sleep. Jobs with a fixed period are in `cron`.
 //!
-//! Each iteration has one time budget, which is divided equally among the sliced jobs that have work. A job
-//! that overruns its deadline does not shorten the slices of the others, so no job can starve. A job that a
-//! client waits for gets as much time as the iteration's requests took, if that is more.
+//! **Work that requests create gets as much time as the iteration's requests took.** A fixed amount per
+//! iteration would fall behind when iterations get long. The jobs that have work divide that time equally.
+//! Each of them does at least one step, and an overrun does not shorten the shares of the others, so no job
+//! can starve. Work outside the table gets its share from [`Server::proportional_deadline_ns`].
 
 use super::Server;
 use aikv_sys::clock::MonoMs;
@@ -11,12 +12,15 @@ use aikv_sys::clock::MonoMs;
 /// Default length of a time slice. Another client's request can be delayed by up to two slices: if it arrives
 /// during one slice, its reply is sent after the next slice.
 pub(super) const SLICE_NS: u64 = 400_000;
-/// If iterations are long, the budget grows from one slice to this fraction of an iteration.
+/// If iterations are long, the slice grows to this fraction of an iteration.
 const BUSY_SHARE_DIVISOR: u64 = 4;
 /// The limit of that growth.
-const MAX_BUDGET_NS: u64 = 1_000_000;
-/// The limit of the budget for jobs that a client waits for.
-pub(super) const MAX_AWAITED_BUDGET_NS: u64 = 25_000_000;
+const MAX_SLICE_NS: u64 = 1_000_000;
+/// An iteration that takes more than this is long. One alone, as for a slow command, earns the jobs no more
+/// time than this, so that they do not double the stall. It is the limit of the expiry cycle in Redis.
+const LONG_ITERATION_NS: u64 = 25_000_000;
+/// Long iterations that follow each other within this time are a load, with which the jobs must keep up.
+const LOAD_WINDOW_NS: u64 = 1_000_000_000;
 
 /// When a job must run next.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,10 +58,14 @@ impl Due {
 
 /// How the work of a job is limited.
 enum Run {
-    /// The job does at least one step, and continues until the given monotonic time in nanoseconds.
+    /// The job does at least one step, and continues until the given monotonic time in nanoseconds. It gets
+    /// its share of one slice, which suits only work that does not grow with the requests.
     Sliced(fn(&mut Server, u64)),
-    /// Like `Sliced`, for work that a client waits for, or that must keep up with the requests.
-    Awaited(fn(&mut Server, u64)),
+    /// Like `Sliced`, with a share of the requests' time if that is more.
+    Proportional(fn(&mut Server, u64)),
+    /// The job does one step of a fixed size, and more while it is due and has a share of the requests' time.
+    /// The argument is the end of that share.
+    Repeated(fn(&mut Server, u64)),
     /// The job is outside the budget, because its work cannot wait or has a limit of its own.
     Whole(fn(&mut Server)),
 }
@@ -83,6 +91,10 @@ impl Job {
         let must_wait = self.during_script == DuringScript::Waits && server.scripting.is_suspended();
         if must_wait { Due::Never } else { (self.next_due)(server) }
     }
+
+    fn has_work(&self, server: &Server) -> bool {
+        self.due(server).sleep_ms() == 0
+    }
 }
 
 /// The jobs in the order in which they run. Jobs that can write must precede [`PROPAGATION`].
@@ -103,10 +115,12 @@ const JOBS: &[Job] = &[
     INVALIDATIONS,
     CLIENT_EVICTION,
     PROPAGATION,
+    FSYNC_REPORT,
     REPLICA_OUTPUT,
     SNAPSHOT,
 ];
 
+/// The requests of other clients are only rejected, and their time includes the first seconds of the script.
 const BUSY_SCRIPT: Job = Job {
     run: Run::Sliced(Server::continue_busy_script),
     next_due: |s| Due::now_if(s.scripting.is_suspended(), Due::Never),
@@ -115,13 +129,14 @@ const BUSY_SCRIPT: Job = Job {
 /// Limited by `active-defrag-cycle-min` and `active-defrag-cycle-max`.
 const DEFRAG: Job =
     Job { run: Run::Whole(Server::defragment), next_due: defrag_due, during_script: DuringScript::Waits };
+/// The next scan starts only when this one has ended.
 const BIG_KEY_SCAN: Job = Job {
     run: Run::Sliced(Server::scan_big_keys),
     next_due: |s| Due::now_if(s.memory.big_keys.is_due() && s.load.is_none(), Due::Never),
     during_script: DuringScript::Waits,
 };
 const LOAD: Job = Job {
-    run: Run::Sliced(Server::step_load),
+    run: Run::Repeated(|s, _| s.step_load(s.time.clock.mono_ns() + SLICE_NS)),
     next_due: |s| s.load.as_ref().map_or(Due::Never, |load| Due::now_if(!load.needs_input(), Due::POLLED)),
     during_script: DuringScript::Waits,
 };
@@ -136,40 +151,39 @@ const PAUSE_TIMEOUTS: Job = Job {
     during_script: DuringScript::Waits,
 };
 const TASKS: Job = Job {
-    run: Run::Awaited(Server::resume_next_task),
+    run: Run::Proportional(Server::resume_next_task),
     next_due: |s| Due::now_if(!s.tasks.is_empty(), Due::Never),
     during_script: DuringScript::Waits,
 };
 const LARGE_READS: Job = Job {
-    run: Run::Awaited(Server::advance_large_reads),
+    run: Run::Proportional(Server::advance_large_reads),
     next_due: Server::large_reads_due,
     during_script: DuringScript::Waits,
 };
 const FAN_OUT: Job = Job {
-    run: Run::Awaited(Server::advance_fan_out),
+    run: Run::Proportional(Server::advance_fan_out),
     next_due: fan_out_due,
     during_script: DuringScript::Waits,
 };
 /// The indexes are not notified of each loaded key. They scan the keys after the load has finished.
 const INDEXING: Job = Job {
-    run: Run::Sliced(Server::run_index_slice),
+    run: Run::Proportional(Server::run_index_slice),
     next_due: |s| Due::now_if(s.search.has_background_work() && !s.is_loading(), Due::Never),
     during_script: DuringScript::Waits,
 };
 const COLD_VALUES: Job = Job {
-    run: Run::Awaited(Server::advance_cold_values),
+    run: Run::Proportional(Server::advance_cold_values),
     next_due: |s| if s.keyspace.uses_cold_values() { s.cold_values_due() } else { Due::Never },
     during_script: DuringScript::Waits,
 };
-/// Each round is limited by `maxmemory-eviction-tenacity`.
+/// Each round is limited by `maxmemory-eviction-tenacity`. Each command runs a round too.
 const EVICTION: Job = Job {
-    run: Run::Awaited(Server::continue_evictions),
+    run: Run::Proportional(Server::continue_evictions),
     next_due: |s| Due::now_if(s.memory.eviction.is_evicting() && !s.keyspace.can_make_room(), Due::Never),
     during_script: DuringScript::Waits,
 };
-/// Limited by a number of keys.
 const EXPIRY: Job = Job {
-    run: Run::Whole(|s| s.cron.scheduler.has_expired_keys = s.active_expire_cycle()),
+    run: Run::Repeated(|s, end_ns| s.cron.scheduler.has_expired_keys = s.active_expire_cycle(end_ns)),
     next_due: expiry_due,
     during_script: DuringScript::Waits,
 };
@@ -188,6 +202,11 @@ const PROPAGATION: Job = Job {
     next_due: propagation_due,
     during_script: DuringScript::Runs,
 };
+const FSYNC_REPORT: Job = Job {
+    run: Run::Whole(Server::send_ack_to_primary),
+    next_due: |s| Due::now_if(s.has_unreported_fsync(), Due::Never),
+    during_script: DuringScript::Runs,
+};
 const REPLICA_OUTPUT: Job = Job {
     run: Run::Whole(Server::feed_replicas),
     next_due: |s| {
@@ -196,7 +215,7 @@ const REPLICA_OUTPUT: Job = Job {
     during_script: DuringScript::Runs,
 };
 const SNAPSHOT: Job = Job {
-    run: Run::Awaited(Server::advance_snapshot),
+    run: Run::Proportional(Server::advance_snapshot),
     next_due: |s| if s.keyspace.has_readers() { s.snapshot_due() } else { Due::Never },
     during_script: DuringScript::Runs,
 };
@@ -234,13 +253,17 @@ fn propagation_due(s: &Server) -> Due {
 #[derive(Default)]
 pub(super) struct Scheduler {
     iteration_start_ns: u64,
+    /// The part of this iteration that background work has taken. The rest counts as the requests' time.
+    background_ns: u64,
     last_iteration_ns: u64,
+    /// The end of the [`LOAD_WINDOW_NS`] after the last long iteration.
+    loaded_until_ns: u64,
     has_expired_keys: bool,
 }
 
 impl Scheduler {
     pub(super) fn begin_iteration(&mut self, now_ns: u64) {
-        self.iteration_start_ns = now_ns;
+        (self.iteration_start_ns, self.background_ns) = (now_ns, 0);
     }
 
     pub(super) fn iteration_start_ns(&self) -> u64 {
@@ -249,10 +272,27 @@ impl Scheduler {
 
     pub(super) fn record_iteration(&mut self, duration_ns: u64) {
         self.last_iteration_ns = duration_ns;
+        if duration_ns > LONG_ITERATION_NS {
+            self.loaded_until_ns = self.iteration_start_ns + duration_ns + LOAD_WINDOW_NS;
+        }
     }
 
-    fn budget_ns(&self, slice_ns: u64) -> u64 {
-        (self.last_iteration_ns / BUSY_SHARE_DIVISOR).clamp(slice_ns, MAX_BUDGET_NS)
+    /// Keeps background work from counting as the time of requests.
+    pub(super) fn record_background(&mut self, duration_ns: u64) {
+        self.background_ns += duration_ns;
+    }
+
+    fn requests_ns(&self, now_ns: u64) -> u64 {
+        let taken_ns = now_ns.saturating_sub(self.iteration_start_ns + self.background_ns);
+        if self.iteration_start_ns < self.loaded_until_ns {
+            taken_ns
+        } else {
+            taken_ns.min(LONG_ITERATION_NS)
+        }
+    }
+
+    fn slice_ns(&self, min_ns: u64) -> u64 {
+        (self.last_iteration_ns / BUSY_SHARE_DIVISOR).clamp(min_ns, MAX_SLICE_NS)
     }
 }
 
@@ -265,34 +305,51 @@ impl Server {
 
     #[inline]
     fn run_due_jobs(&mut self, jobs: &[Job]) {
-        let requests_ns = self.time.now.mono_ns.saturating_sub(self.cron.scheduler.iteration_start_ns);
+        let requests_ns = self.cron.scheduler.requests_ns(self.time.now.mono_ns);
         let mut busy_jobs = None;
         for job in jobs {
             match (job.due(self), &job.run) {
                 (Due::Never | Due::AfterMs(1..), _) => {}
                 (_, Run::Whole(run)) => run(self),
-                (due, Run::Sliced(run) | Run::Awaited(run)) => {
-                    let busy_jobs = *busy_jobs.get_or_insert_with(|| {
-                        let sliced = jobs.iter().filter(|job| !matches!(job.run, Run::Whole(_)));
-                        sliced.filter(|job| job.due(self).sleep_ms() == 0).count().max(1) as u64
-                    });
-                    let mut budget_ns = self.cron.scheduler.budget_ns(self.tasks.slice_ns());
-                    if matches!(job.run, Run::Awaited(_)) {
-                        budget_ns = budget_ns.max(requests_ns.min(MAX_AWAITED_BUDGET_NS));
-                    }
-                    // A job that only polls is not worth a clock read.
-                    let now_ns =
-                        if due.sleep_ms() == 0 { self.time.clock.mono_ns() } else { self.time.now.mono_ns };
-                    run(self, now_ns + budget_ns / busy_jobs);
+                _ => {
+                    let busy_jobs = *busy_jobs.get_or_insert_with(|| self.count_busy_jobs(jobs).max(1));
+                    let slice_ns = self.cron.scheduler.slice_ns(self.tasks.slice_ns());
+                    self.run_share(job, slice_ns / busy_jobs, requests_ns / busy_jobs);
                 }
             }
         }
     }
 
-    /// Returns the deadline of work that starts now and gets as much time as the iteration has taken so far.
+    fn count_busy_jobs(&self, jobs: &[Job]) -> u64 {
+        jobs.iter().filter(|job| !matches!(job.run, Run::Whole(_)) && job.has_work(self)).count() as u64
+    }
+
+    /// Runs a job with its shares of the slice and of the requests' time.
+    fn run_share(&mut self, job: &Job, slice_ns: u64, requests_ns: u64) {
+        // A job that only polls is not worth two clock reads.
+        let is_timed = job.has_work(self);
+        let start_ns = if is_timed { self.time.clock.mono_ns() } else { self.time.now.mono_ns };
+        match job.run {
+            Run::Whole(run) => run(self),
+            Run::Sliced(run) => run(self, start_ns + slice_ns),
+            Run::Proportional(run) => run(self, start_ns + slice_ns.max(requests_ns)),
+            Run::Repeated(step) => {
+                step(self, start_ns + requests_ns);
+                while job.has_work(self) && self.time.clock.mono_ns() < start_ns + requests_ns {
+                    step(self, start_ns + requests_ns);
+                }
+            }
+        }
+        if is_timed {
+            self.cron.scheduler.record_background(self.time.clock.mono_ns() - start_ns);
+        }
+    }
+
+    /// Returns the monotonic time in nanoseconds until which work may continue that keeps up with the
+    /// requests, starts now, and is not in [`JOBS`]. The caller does one step regardless.
     pub(crate) fn proportional_deadline_ns(&self) -> u64 {
         let now_ns = self.time.clock.mono_ns();
-        now_ns + now_ns.saturating_sub(self.cron.scheduler.iteration_start_ns).min(MAX_AWAITED_BUDGET_NS)
+        now_ns + self.cron.scheduler.requests_ns(now_ns) / (self.count_busy_jobs(JOBS) + 1)
     }
 
     /// Returns true if a job has work that waits for neither a timer nor an event.
@@ -341,7 +398,8 @@ mod tests {
     #[test]
     fn due_jobs_share_one_budget_that_grows_with_long_iterations() {
         let mut server = new_server();
-        for (iteration_ns, budget_ns) in [(0, SLICE_NS), (3_000_000, 750_000), (u64::MAX, MAX_BUDGET_NS)] {
+        for (iteration_ns, budget_ns) in [(0, SLICE_NS), (3_000_000, 750_000), (1_000_000_000, MAX_SLICE_NS)]
+        {
             server.cron.scheduler.record_iteration(iteration_ns);
             let later = job(Run::Sliced(|_, _| panic!("not due")), |_| Due::AfterMs(1));
             assert_eq!(elapsed_ns(&mut server, &[GREEDY]), budget_ns);
@@ -349,19 +407,64 @@ mod tests {
         }
     }
 
+    /// Starts an iteration whose requests take `requests_ns`.
+    fn serve_requests(server: &mut Server, requests_ns: u64) {
+        server.begin_iteration();
+        server.time.clock.advance(requests_ns);
+        server.time.refresh();
+    }
+
     #[test]
-    fn awaited_job_gets_as_much_time_as_the_requests_took() {
+    fn jobs_that_keep_up_share_as_much_time_as_the_requests_took() {
+        const STEP_NS: u64 = 100_000;
         let mut server = new_server();
         let Run::Sliced(greedy) = GREEDY.run else { unreachable!() };
-        for (requests_ns, budget_ns) in
-            [(0, SLICE_NS), (9_000_000, 9_000_000), (1 << 30, MAX_AWAITED_BUDGET_NS)]
-        {
-            server.begin_iteration();
-            server.time.clock.advance(requests_ns);
-            server.time.refresh();
-            assert_eq!(elapsed_ns(&mut server, &[job(Run::Awaited(greedy), |_| Due::Now)]), budget_ns);
-            assert_eq!(elapsed_ns(&mut server, &[GREEDY]), SLICE_NS);
+        let proportional = || job(Run::Proportional(greedy), |_| Due::Now);
+        let repeated = || job(Run::Repeated(|s, _| s.time.clock.advance(STEP_NS)), |_| Due::Now);
+        for (jobs, min_ns) in [
+            (vec![proportional()], SLICE_NS),
+            (vec![repeated()], STEP_NS),
+            (vec![proportional(), repeated()], SLICE_NS / 2 + STEP_NS),
+        ] {
+            for requests_ns in [0, 9_000_000, LONG_ITERATION_NS] {
+                serve_requests(&mut server, requests_ns);
+                assert_eq!(elapsed_ns(&mut server, &jobs), requests_ns.max(min_ns));
+                let share_ns = server.proportional_deadline_ns() - server.time.clock.mono_ns();
+                assert_eq!(share_ns, requests_ns, "the time of jobs is not that of requests");
+            }
         }
+        serve_requests(&mut server, 9_000_000);
+        assert_eq!(elapsed_ns(&mut server, &[GREEDY]), SLICE_NS);
+    }
+
+    #[test]
+    fn long_iteration_earns_its_full_share_only_soon_after_another() {
+        const REQUESTS_NS: u64 = 2_000_000_000;
+        let mut server = new_server();
+        for (pause_ns, share_ns) in
+            [(0, LONG_ITERATION_NS), (LOAD_WINDOW_NS / 2, REQUESTS_NS), (LOAD_WINDOW_NS, LONG_ITERATION_NS)]
+        {
+            server.time.clock.advance(pause_ns);
+            serve_requests(&mut server, REQUESTS_NS);
+            assert_eq!(server.proportional_deadline_ns() - server.time.clock.mono_ns(), share_ns);
+            server.cron.scheduler.record_iteration(REQUESTS_NS);
+        }
+    }
+
+    #[test]
+    fn expiry_takes_one_step_when_idle_and_keeps_up_with_long_iterations() {
+        let mut server = crate::testing::TestServer::new(Default::default());
+        let client = server.connect();
+        let fill = "for i=1,5000 do redis.call('set',i,1,'px',5) redis.call('hset','h',i,1) \
+            redis.call('hpexpire','h',5,'fields',1,i) end";
+        server.request(client, &format!("EVAL \"{fill}\" 0"));
+        server.advance_ms(10);
+        serve_requests(&mut server, 0);
+        server.before_sleep();
+        assert!((4500..5001).contains(&server.keyspace.db(0).len()));
+        serve_requests(&mut server, 50_000_000);
+        server.before_sleep();
+        assert!(server.keyspace.db(0).is_empty());
     }
 
     #[test]

@@ -10,6 +10,7 @@ use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::resp::Args;
 use aikv_db::search::{Catalog, IndexId, definition};
+use aikv_sys::alloc::ledger;
 
 impl Server {
     /// Runs the background work of the indexes: scanning keys, inserting vectors into the vector graph and
@@ -35,7 +36,7 @@ impl Server {
     pub(super) fn refresh_index_limits(&mut self) {
         // Indexing need not pause for memory that freezing is about to free.
         let freezable_bytes = if self.keyspace.can_make_room() { self.keyspace.excess_bytes(0) } else { 0 };
-        self.search.set_limits(&self.config, self.keyspace.uncounted_bytes() + freezable_bytes);
+        self.search.set_limits(&self.config, ledger::total_bytes() + freezable_bytes);
     }
 
     pub(super) fn search_cron(&mut self) {

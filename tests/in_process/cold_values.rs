@@ -1,5 +1,6 @@
 //! Cold values with a fake clock and without threads. A job's result is installed in the next iteration, so
-//! a test can run commands while the job is in flight. Tests with `maxmemory` are in `tests/integration`.
+//! a test can run commands while the job is in flight. Most tests with `maxmemory` are in
+//! `tests/integration`.
 
 use aikv::testing::TestServer;
 use aikv_config::{Config, ValueCompression};
@@ -234,5 +235,34 @@ fn thawed_values_do_not_count_toward_the_request_budget() {
         test.wait_seconds(200);
         assert!(test.stats().keys.get() >= 20, "{command}");
         assert!(test.run(command).contains("20\r\n"), "{command}");
+    }
+}
+
+/// Each iteration visits about 24 keys, so a pass takes 2,500 iterations.
+#[test]
+fn writer_does_not_wait_for_a_pass_over_all_keys() {
+    for policy in ["allkeys-lru", "noeviction"] {
+        let mut test = Fixture::new(Config::default());
+        test.run("EVAL \"for i=1,60000 do redis.call('set',i,1) end\" 0");
+        test.wait_seconds(2);
+        // The first pass only marks values that are this new.
+        test.run("EVAL \"for i=1,3000 do redis.call('set','v'..i,string.rep('v',500)) end\" 0");
+        test.server.use_single_step_slices(1);
+        let limit = test.server.keyspace.counted_bytes();
+        let options = format!("CONFIG SET maxmemory {limit} tier-max-size 1gb maxmemory-policy {policy}");
+        assert_eq!(test.run(&options), "+OK\r\n");
+        let mut waits = Vec::new();
+        while test.stats().tier_keys.get() == 0 {
+            let (mut reply, mut iterations) = (test.run(&format!("SET new{} {:0200}", waits.len(), 0)), 0);
+            while reply.is_empty() {
+                test.iterate(0);
+                (reply, iterations) = (test.server.output(test.client), iterations + 1);
+            }
+            assert_eq!(reply, "+OK\r\n");
+            waits.push(iterations);
+        }
+        let total: usize = waits.iter().sum();
+        assert!(total > 2000 && waits.iter().all(|wait| *wait < total / 4), "{policy}: {waits:?}");
+        assert_eq!(test.server.keyspace.stats.evicted, 0);
     }
 }

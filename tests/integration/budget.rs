@@ -424,6 +424,17 @@ fn unread_replies_do_not_count_toward_budget() {
 }
 
 #[test]
+fn append_does_not_keep_outgrown_buffers() {
+    let (server, part) = (start(""), vec![b'x'; 1 << 20]);
+    let (mut client, before_mb) = (server.connect(), peak_rss_mb(&server));
+    for _ in 0..120 {
+        client.call(&[b"APPEND", b"k", &part]);
+    }
+    // The last copy needs the old buffer and the new one.
+    assert!(peak_rss_mb(&server) < before_mb + 260, "{} MB", peak_rss_mb(&server));
+}
+
+#[test]
 fn restore_rejects_overstated_lzf_length() {
     let server = start("--request-memory-limit 4mb");
     let mut client = server.connect();

@@ -23,6 +23,7 @@ mod fuzz_persistence;
 mod fuzz_scripts;
 mod inflation;
 mod io_threads;
+mod keeping_up;
 mod large_reads;
 mod limits;
 mod metrics;
@@ -49,8 +50,8 @@ fn start(options: &str) -> ServerProcess {
     start_program(AIKV, options)
 }
 
-/// Starts a server in a temporary directory, and waits until it serves. The server allows DEBUG, saves only on
-/// request, and starts a full resync at once. `options` are further arguments, separated by spaces.
+/// Starts a server in a temporary directory, and waits until it serves. The server allows DEBUG, saves only
+/// on request, and starts a full resync at once. `options` are further arguments, separated by spaces.
 fn start_program(program: &str, options: &str) -> ServerProcess {
     let options =
         format!("--bind 127.0.0.1 --enable-debug-command yes --repl-diskless-sync-delay 0 {options}");

@@ -334,7 +334,7 @@ fn cluster_message_encodings_are_stable() {
             migration_id: MigrationId(1),
             stream_id: 2,
             offset: 7,
-            bytes,
+            bytes: bytes.into(),
             cutover,
         })
     };

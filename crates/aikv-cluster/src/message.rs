@@ -8,6 +8,7 @@ use crate::raft_group::message::{MessageBody, RaftMessage, SenderStatus};
 use crate::raft_group::storage::{LogId, MAX_ENTRY_BYTES};
 use crate::topology::Topology;
 use crate::topology::slot_migration::{Cutover, ImportStatus, MigrationChunk};
+use aikv_sys::alloc::ledger::Buffer;
 use aikv_sys::clock::MonoMs;
 use bytes::Bytes;
 use protobuf::wire_format::WireTypeLengthDelimited;
@@ -360,7 +361,8 @@ impl ClusterMessage {
                 bytes.extend([b'c', u8::from(cutover.is_some())]);
                 let Cutover { attempt, member, term } = cutover.unwrap_or_default();
                 push_u64s(bytes, &[migration_id.0, *stream_id, *offset, attempt, member.0, term.0]);
-                push_bytes(bytes, commands);
+                push_u64s(bytes, &[commands.len() as u64]);
+                encoded.push_payload(commands);
             }
             ClusterMessage::MigrationAck { migration_id, stream_id, status } => {
                 let offset = match status {
@@ -429,7 +431,7 @@ impl ClusterMessage {
                     migration_id,
                     stream_id,
                     offset,
-                    bytes: reader.read_bytes()?.to_vec(),
+                    bytes: bytes.slice_ref(reader.read_bytes()?),
                     cutover,
                 })
             }
@@ -537,12 +539,13 @@ fn decode_envelope(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<RaftMessag
     };
     let body = match reader.read_u8()? {
         b'r' => {
-            let message = if reader.0.len() >= ZERO_COPY_MIN_BYTES {
-                Message::parse_from_carllerche_bytes(&buffer.slice_ref(reader.0))
+            // A small entry must not keep the connection's whole input buffer alive.
+            let encoded = if reader.0.len() >= ZERO_COPY_MIN_BYTES {
+                buffer.slice_ref(reader.0)
             } else {
-                Message::parse_from_bytes(reader.0)
+                Buffer::from(reader.0.to_vec()).into()
             };
-            let message = message.ok()?;
+            let message = Message::parse_from_carllerche_bytes(&encoded).ok()?;
             // The `raft` crate trusts these IDs, so they must match the envelope.
             if (message.from, message.to) != (from, to) {
                 return None;
@@ -635,7 +638,7 @@ mod tests {
                 migration_id: MigrationId(1),
                 stream_id: 2,
                 offset: 3,
-                bytes: b"DEL".to_vec(),
+                bytes: "DEL".into(),
                 cutover: None,
             }),
             ClusterMessage::MigrationAck {

@@ -2,6 +2,8 @@
 //! Readers access a range of the block through a *view*, which needs no copy and no lock. Each byte is
 //! written before any view covers it, and the byte never changes while a view exists.
 
+use aikv_sys::alloc::ledger::BufferMemory;
+use aikv_sys::alloc::size_class;
 use std::cell::UnsafeCell;
 use std::fmt;
 use std::mem::MaybeUninit;
@@ -10,6 +12,7 @@ use std::sync::Arc;
 
 struct Block {
     bytes: Box<[MaybeUninit<UnsafeCell<u8>>]>,
+    memory: BufferMemory,
 }
 
 // SAFETY: only the block's single `AppendBlock` writes bytes, and it never writes a byte that a `BlockView`
@@ -23,7 +26,8 @@ impl Block {
     }
 }
 
-/// A fixed-capacity, append-only buffer whose written bytes can be shared as [`BlockView`]s.
+/// A fixed-capacity, append-only buffer whose written bytes can be shared as [`BlockView`]s. Its memory is in
+/// the ledger until the last view ends.
 pub struct AppendBlock {
     block: Arc<Block>,
     len: usize,
@@ -32,7 +36,13 @@ pub struct AppendBlock {
 impl AppendBlock {
     /// Creates an empty block with a fixed capacity in bytes.
     pub fn new(capacity: usize) -> AppendBlock {
-        AppendBlock { block: Arc::new(Block { bytes: Box::new_uninit_slice(capacity) }), len: 0 }
+        let memory = BufferMemory::new(size_class(capacity) + size_of::<(Block, [usize; 2])>());
+        AppendBlock { block: Arc::new(Block { bytes: Box::new_uninit_slice(capacity), memory }), len: 0 }
+    }
+
+    /// Returns the heap memory of the block in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.block.memory.bytes()
     }
 
     /// Returns the number of bytes appended so far.

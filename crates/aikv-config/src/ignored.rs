@@ -190,10 +190,6 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Send the RDB to replicas over a separate connection during a full resync.
         "dual-channel-replication-enabled" dual_channel_replication_enabled: bool = false, YesNo, MODIFIABLE,
             note: SINGLE_CONNECTION;
-        /// Maximum amount of replication data that a replica buffers while it loads the RDB.
-        /// 0 uses the output buffer limit for replicas.
-        "replica-full-sync-buffer-limit" replica_full_sync_buffer_limit: u64 = 0,
-            Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE, note: SINGLE_CONNECTION;
         /// Connect to the primary with Multipath TCP.
         "repl-mptcp" repl_mptcp: bool = false, YesNo, MODIFIABLE, note: UNSUPPORTED_TRANSPORT;
         /// Send the RDB to replicas over a separate connection (Redis option).

@@ -690,6 +690,10 @@ options_with_ignored! {
         /// `flushdb` deletes the old data and loads directly, so a failed transfer leaves the replica empty.
         "repl-diskless-load" repl_diskless_load: DisklessLoadMode = DisklessLoadMode::Disabled, OneOf,
             MODIFIABLE | DENY_LOADING;
+        /// Maximum amount of the primary's writes that a replica buffers while it loads the RDB of a full
+        /// resync. 0 uses the hard limit of `client-output-buffer-limit replica`.
+        "replica-full-sync-buffer-limit" replica_full_sync_buffer_limit: u64 = 0,
+            Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE;
         /// Reject writes if fewer than this many replicas are within `min-replicas-max-lag`.
         /// 0 disables the check.
         "min-replicas-to-write" min_replicas_to_write: u32 = 0, int(0, INT_MAX), MODIFIABLE,

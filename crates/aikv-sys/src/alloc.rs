@@ -94,7 +94,11 @@ unsafe impl GlobalAlloc for Jemalloc {
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         if layout.align() <= QUANTUM {
             // SAFETY: the caller guarantees a live block from this allocator and a nonzero new size.
-            return note_allocation(unsafe { tikv_jemalloc_sys::realloc(block.cast(), new_size) }, new_size);
+            let new_block = unsafe { tikv_jemalloc_sys::realloc(block.cast(), new_size) };
+            if layout.size() >= HUGE_BYTES && new_block.cast() != block {
+                purge_huge_blocks();
+            }
+            return note_allocation(new_block, new_size);
         }
         // SAFETY: the caller guarantees a live block from this allocator and a nonzero new size. The flags
         // preserve the alignment.
@@ -466,6 +470,17 @@ pub fn set_background_thread(on: bool) -> bool {
         write_ctl(c"background_thread", on)
     };
     std::thread::Builder::new().spawn(set).is_ok_and(|thread| thread.join().unwrap_or(false))
+}
+
+/// Blocks of this size or more have an arena of their own, with the index 1.
+const HUGE_BYTES: usize = 8 << 20;
+
+/// Returns the free huge blocks to the OS. With its background thread, jemalloc keeps them for 500 ms. That
+/// saves the page faults of the next block of the same size, but nothing reuses the buffers that a growing
+/// string leaves behind.
+#[cold]
+fn purge_huge_blocks() {
+    trigger_ctl(c"arena.1.purge");
 }
 
 /// Makes the C library return large blocks to the OS when they are freed. By default, glibc keeps megabytes

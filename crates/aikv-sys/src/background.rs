@@ -19,7 +19,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_cha
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
-use crate::alloc::ledger::Ledger;
+use crate::alloc::ledger::{DeletedMemory, Ledger};
 use crate::{alloc, signals, throttle};
 
 /// Capacity of each job queue. Its memory (about 100 KiB) is allocated at startup.
@@ -59,7 +59,6 @@ struct Worker {
 #[derive(Debug)]
 struct Shared {
     pending_objects: AtomicU64,
-    pending_bytes: AtomicU64,
     freed_objects: AtomicU64,
     pending_syncs: AtomicU64,
     completions: Mutex<Vec<Completion>>,
@@ -73,7 +72,7 @@ enum Job {
     Free {
         value: Box<dyn Any + Send>,
         weight: u64,
-        bytes: u64,
+        memory: DeletedMemory,
     },
     /// File I/O that produces a [`Completion`].
     Work {
@@ -89,10 +88,10 @@ enum Job {
 impl Shared {
     fn run(&self, job: Job) {
         match job {
-            Job::Free { value, weight, bytes } => {
+            Job::Free { value, weight, memory } => {
                 drop(value);
                 alloc::publish();
-                self.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
+                drop(memory);
                 self.pending_objects.fetch_sub(weight, Ordering::Relaxed);
                 self.freed_objects.fetch_add(weight, Ordering::Relaxed);
             }
@@ -235,18 +234,17 @@ impl Background {
     /// [`Background::pending_objects`], and moves to [`Background::freed_objects`] once the value has been
     /// dropped.
     pub fn drop_later(&self, value: Box<dyn Any + Send>, weight: usize) {
-        self.free(value, weight as u64, 0);
+        self.free(value, weight as u64, DeletedMemory::default());
     }
 
-    /// Drops one object in the background and counts its estimated size in [`Background::pending_bytes`].
+    /// Drops one object in the background and keeps its estimated size in the ledger until then.
     pub fn drop_measured(&self, value: Box<dyn Any + Send>, bytes: usize) {
-        self.free(value, 1, bytes as u64);
+        self.free(value, 1, DeletedMemory::new(bytes));
     }
 
-    fn free(&self, value: Box<dyn Any + Send>, weight: u64, bytes: u64) {
+    fn free(&self, value: Box<dyn Any + Send>, weight: u64, memory: DeletedMemory) {
         self.shared.pending_objects.fetch_add(weight, Ordering::Relaxed);
-        self.shared.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.submit_or_run(|workers| &workers.free, Job::Free { value, weight, bytes });
+        self.submit_or_run(|workers| &workers.free, Job::Free { value, weight, memory });
     }
 
     /// Makes [`Background::take_freed_tokens`] return `token` once all values submitted so far have been
@@ -264,11 +262,6 @@ impl Background {
     /// Returns the number of objects waiting to be freed (INFO `lazyfree_pending_objects`).
     pub fn pending_objects(&self) -> u64 {
         self.shared.pending_objects.load(Ordering::Relaxed)
-    }
-
-    /// Returns the estimated bytes waiting to be freed. Only [`Background::drop_measured`] contributes.
-    pub fn pending_bytes(&self) -> usize {
-        self.shared.pending_bytes.load(Ordering::Relaxed) as usize
     }
 
     /// Returns the number of objects freed so far (INFO `lazyfreed_objects`).
@@ -354,7 +347,6 @@ impl Shared {
     fn new() -> io::Result<Shared> {
         Ok(Shared {
             pending_objects: AtomicU64::new(0),
-            pending_bytes: AtomicU64::new(0),
             freed_objects: AtomicU64::new(0),
             pending_syncs: AtomicU64::new(0),
             completions: Mutex::new(Vec::new()),

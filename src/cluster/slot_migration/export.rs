@@ -23,7 +23,7 @@ use aikv_timeseries::Series;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Key data added to the stream per event loop iteration.
+/// Key data that each event loop iteration adds to the stream, regardless of its deadline.
 const BYTES_PER_ITERATION: usize = 128 * 1024;
 /// The export restarts if this many bytes of forwarded commands are unacknowledged. The target is then
 /// unreachable, because writers would otherwise have been slowed down.
@@ -46,8 +46,8 @@ fn linked_series(keyspace: &Keyspace, key: &[u8]) -> Vec<Vec<u8>> {
 
 impl ClusterState {
     /// Starts or advances the export. Called once per event loop iteration, after the iteration's writes have
-    /// been tracked.
-    pub(crate) fn advance_slot_export(&mut self, ctx: &mut ClusterCtx<'_>) {
+    /// been tracked. Adds keys to the stream until the monotonic time `deadline_ns`.
+    pub(crate) fn advance_slot_export(&mut self, ctx: &mut ClusterCtx<'_>, deadline_ns: u64) {
         if !self.is_primary() || self.topology().migrations.is_empty() {
             return ctx.keyspace.stop_linked_write_log();
         }
@@ -61,7 +61,7 @@ impl ClusterState {
             return ctx.keyspace.stop_linked_write_log();
         };
         ctx.keyspace.restart_linked_write_log();
-        export_next_keys(ctx.keyspace, &mut export);
+        export_next_keys(ctx.keyspace, &mut export, || ctx.time.clock.mono_ns() < deadline_ns);
         let (now, timing) = (ctx.time.now.mono(), self.raft_status.timing());
         let is_outrun = export.window.check_write_credit(export.has_keys_left(), now, timing);
         export.is_throttling =
@@ -169,7 +169,7 @@ impl ClusterState {
         assert!(export.window.is_released(), "the whole stream is committed");
         let Some(term) = self.shard.term() else { return };
         let cutover = Cutover { attempt: export.state.attempt(), member: self.shard.member_id(), term };
-        let chunk = export.chunk(export.window.end_offset(), Vec::new(), Some(cutover));
+        let chunk = export.chunk(export.window.end_offset(), Bytes::new(), Some(cutover));
         self.send(ClusterRequest::Send { to: to.clone(), message: chunk });
     }
 
@@ -246,13 +246,14 @@ impl ClusterState {
 }
 
 /// Adds keys to the stream, as far as the window and the budget of one iteration allow.
-fn export_next_keys(keyspace: &mut Keyspace, export: &mut SlotExport) {
+fn export_next_keys(keyspace: &mut Keyspace, export: &mut SlotExport, has_time: impl Fn() -> bool) {
     if let Some(command) = export.large_key.as_ref().and_then(LargeKey::poll) {
         export.large_key = None;
         push_key(export, command);
     }
-    let target_len = (export.window.len() + BYTES_PER_ITERATION).min(export.window.capacity());
-    while export.window.len() < target_len
+    let min_len = export.window.len() + BYTES_PER_ITERATION;
+    while export.window.has_space()
+        && (export.window.len() < min_len || has_time())
         && export.can_add_key()
         && let Some(key) = export.cursor.next_key(|slot| keyspace.db(0).slot_keys(slot, usize::MAX))
     {

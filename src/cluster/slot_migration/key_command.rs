@@ -1,12 +1,12 @@
 //! The command that recreates a key on the target. A thread serializes a large key, so that the source keeps
 //! serving meanwhile.
 
-use super::send_window::uncounted;
 use aikv_cluster::raft_group::storage::MAX_ENTRY_BYTES;
 use aikv_db::keyspace::snapshot::LentKey;
-use aikv_db::resp::push_request;
+use aikv_db::resp::{push_request, request_len};
 use aikv_db::value::Entry;
 use aikv_persistence::rdb::{Compression, dump};
+use aikv_sys::alloc::ledger::Buffer;
 use aikv_sys::background;
 use bytes::Bytes;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
@@ -17,14 +17,15 @@ const RESTORE_OVERHEAD_BYTES: usize = 4096;
 /// Encodes the RESTORE command for `entry`. The error completes the sentence "Cannot migrate slots:".
 pub(super) fn restore_command(entry: &Entry) -> Result<Bytes, String> {
     let (key, expiry) = (entry.key(), entry.expiry().unwrap_or(0).to_string());
-    let payload = dump::dump(entry, Compression::Off);
+    let mut payload = Buffer::default();
+    dump::dump_into(&mut payload, entry, Compression::Off);
     if payload.len() + key.len() > MAX_ENTRY_BYTES - RESTORE_OVERHEAD_BYTES {
         return Err(format!("key {} exceeds the Raft entry size limit", String::from_utf8_lossy(key)));
     }
     let args: [&[u8]; 6] = [b"RESTORE", key, expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
-    let mut command = Vec::new();
-    push_request(&mut command, args.into_iter());
-    Ok(uncounted(command))
+    let mut command = Buffer::with_capacity(request_len(args.into_iter()));
+    command.edit(|bytes| push_request(bytes, args.into_iter()));
+    Ok(command.into())
 }
 
 /// A large key that a thread is serializing.

@@ -3,14 +3,13 @@
 use aikv_cluster::timing::Timing;
 use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::push_request;
-use aikv_sys::alloc::ledger::BufferMemory;
-use aikv_sys::alloc::size_class;
+use aikv_sys::alloc::ledger::{Buffer, BufferMemory};
 use aikv_sys::clock::MonoMs;
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::Bytes;
 use std::collections::VecDeque;
 
 /// Maximum unacknowledged bytes in a stream to a nearby target, which may apply all of them in one event loop
-/// iteration.
+/// iteration. Writes to the slots cannot outrun the window, because they get half of what it lets through.
 pub(super) const WINDOW_BYTES: usize = 512 * 1024;
 /// The window grows by [`WINDOW_BYTES`] for each such part of the round trip, up to [`MAX_WINDOW_FACTOR`].
 const ROUND_TRIP_PER_WINDOW_MS: u64 = 10;
@@ -32,23 +31,17 @@ struct PendingRelease {
     repl_offset: ReplOffset,
 }
 
-/// Converts a part of the stream. It does not count toward `maxmemory`, so that an export evicts no key.
-pub(super) fn uncounted(bytes: Vec<u8>) -> Bytes {
-    let heap_bytes = size_class(bytes.capacity());
-    BufferMemory::share(bytes, heap_bytes)
-}
-
 /// The part of the stream that the target has not acknowledged.
 pub(crate) struct SendWindow {
     /// The stream from `acked_offset` on.
-    unacked: BytesMut,
+    unacked: VecDeque<u8>,
     /// The rest of the stream, which moves to `unacked` as the window allows. A large key is thus never
     /// copied in one step.
     queued: VecDeque<Bytes>,
     queued_bytes: u64,
     /// Forwarded writes that must follow a key that is still being serialized, if there is one.
-    held_writes: Option<Vec<u8>>,
-    /// The memory of `unacked` and `held_writes`, and of the chunks that are copied from `unacked`.
+    held_writes: Option<Buffer>,
+    /// The memory of `unacked`.
     memory: BufferMemory,
     /// Stream offset just past the last key's RESTORE or DEL command.
     last_key_offset: u64,
@@ -73,7 +66,7 @@ pub(crate) struct SendWindow {
 impl SendWindow {
     pub(super) fn new(now: MonoMs) -> SendWindow {
         SendWindow {
-            unacked: BytesMut::new(),
+            unacked: VecDeque::new(),
             queued: VecDeque::new(),
             queued_bytes: 0,
             held_writes: None,
@@ -94,8 +87,8 @@ impl SendWindow {
     }
 
     #[cfg(test)]
-    pub(crate) fn unacked(&self) -> &[u8] {
-        &self.unacked
+    pub(crate) fn unacked(&self) -> Vec<u8> {
+        self.unacked.clone().into()
     }
 
     /// Returns the number of bytes that the target has yet to acknowledge.
@@ -143,7 +136,7 @@ impl SendWindow {
     /// Returns the number of unacknowledged bytes after the last key's RESTORE or DEL command. These bytes
     /// are forwarded writes. Key data is excluded, so that one large value does not count as lag.
     pub(super) fn lag_bytes(&self) -> u64 {
-        let held_bytes = self.held_writes.as_ref().map_or(0, Vec::len) as u64;
+        let held_bytes = self.held_writes.as_ref().map_or(0, |held| held.len()) as u64;
         self.end_offset() - self.last_key_offset.max(self.acked_offset) + held_bytes
     }
 
@@ -158,21 +151,16 @@ impl SendWindow {
             && let Some(first) = self.queued.front_mut()
         {
             let part = first.split_to(room.min(first.len()));
-            self.unacked.extend_from_slice(&part);
+            self.unacked.extend(&part[..]);
             self.queued_bytes -= part.len() as u64;
             self.queued.pop_front_if(|first| first.is_empty());
         }
-        self.count_memory();
-    }
-
-    /// `unacked` keeps its allocation, which doubles as it grows, until the export ends.
-    fn count_memory(&mut self) {
-        self.memory.set(3 * self.capacity() + self.held_writes.as_ref().map_or(0, Vec::capacity));
+        self.memory.set_allocation(self.unacked.capacity());
     }
 
     /// Holds later writes back until the next [`SendWindow::push_key`].
     pub(super) fn reserve_key(&mut self) {
-        self.held_writes = Some(Vec::new());
+        self.held_writes = Some(Buffer::default());
     }
 
     /// Appends the RESTORE or DEL command for a key.
@@ -180,7 +168,7 @@ impl SendWindow {
         self.append(command);
         self.last_key_offset = self.end_offset();
         if let Some(writes) = self.held_writes.take() {
-            self.append(uncounted(writes));
+            self.append(writes.into());
         }
     }
 
@@ -190,10 +178,9 @@ impl SendWindow {
         push_request(&mut bytes, args);
         self.write_credit -= bytes.len() as i64;
         match &mut self.held_writes {
-            Some(held) => held.extend(bytes),
-            None => self.append(uncounted(bytes)),
+            Some(held) => held.extend_from_slice(&bytes),
+            None => self.append(Buffer::from(bytes).into()),
         }
-        self.count_memory();
     }
 
     pub(super) fn is_target_silent(&self, now: MonoMs, timing: Timing) -> bool {
@@ -250,7 +237,7 @@ impl SendWindow {
 
     /// Returns the offset and the bytes of the next chunk that the window allows, and marks the chunk as
     /// sent.
-    pub(super) fn next_chunk(&mut self) -> Option<(u64, Vec<u8>)> {
+    pub(super) fn next_chunk(&mut self) -> Option<(u64, Bytes)> {
         let offset = self.sent_offset;
         let start = (offset - self.acked_offset) as usize;
         let released =
@@ -258,9 +245,11 @@ impl SendWindow {
         if start >= released.min(if self.is_retransmitting { WINDOW_BYTES } else { self.capacity() }) {
             return None;
         }
-        let bytes = self.unacked[start..(start + CHUNK_BYTES).min(released)].to_vec();
+        let (front, back) = self.unacked.as_slices();
+        let unsent = if start < front.len() { &front[start..] } else { &back[start - front.len()..] };
+        let bytes = Buffer::from(unsent[..unsent.len().min(CHUNK_BYTES).min(released - start)].to_vec());
         self.sent_offset += bytes.len() as u64;
-        Some((offset, bytes))
+        Some((offset, bytes.into()))
     }
 
     /// Discards the stream up to `offset`. Ignores offsets that are stale or beyond the end.
@@ -270,7 +259,7 @@ impl SendWindow {
         if !(1..=self.unacked.len()).contains(&count) {
             return;
         }
-        self.unacked.advance(count);
+        self.unacked.drain(..count);
         self.acked_offset = offset;
         self.sent_offset = self.sent_offset.max(offset);
         (self.last_progress, self.is_retransmitting) = (now, false);

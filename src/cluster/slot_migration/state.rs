@@ -11,6 +11,7 @@ use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::topology::slot_migration::{Cutover, MigrationChunk, SlotMigration, ranges_contain};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::hash_slot::key_slot;
+use bytes::Bytes;
 
 /// The atomic slot migrations in progress on this primary: at most one export and one import.
 #[derive(Default)]
@@ -93,7 +94,7 @@ impl SlotExport {
     }
 
     /// Wraps part of the stream in a message for the target.
-    pub(super) fn chunk(&self, offset: u64, bytes: Vec<u8>, cutover: Option<Cutover>) -> ClusterMessage {
+    pub(super) fn chunk(&self, offset: u64, bytes: Bytes, cutover: Option<Cutover>) -> ClusterMessage {
         ClusterMessage::MigrationChunk(MigrationChunk {
             migration_id: self.id,
             stream_id: self.stream_id,

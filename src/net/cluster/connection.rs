@@ -18,8 +18,10 @@ use crate::net::connection::Stream;
 use crate::net::resolver::start_connect;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::meet::auth::tags_match;
-use aikv_cluster::message::{EncodedMessage, EntrySpan, MAX_MESSAGE_BYTES};
+use aikv_cluster::message::{EncodedMessage, EntrySpan, MAX_MESSAGE_BYTES, ZERO_COPY_MIN_BYTES};
 use aikv_cluster::version::{check_greeting, greeting};
+use aikv_sys::alloc::ledger::BufferMemory;
+use aikv_sys::alloc::size_class;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::process::os_random;
 use aikv_sys::util::digest::{hex, hmac_sha256_hex};
@@ -449,8 +451,12 @@ impl NodeConn {
         if self.input.len() < total_len {
             return Ok(None);
         }
+        // The payloads of a decoded message keep its frame alive, unless they are small enough to be copied.
         let mut frame = if length >= LARGE_FRAME_BYTES && self.input.len() == total_len {
-            std::mem::take(&mut self.input).freeze()
+            let heap_bytes = size_class(self.input.capacity());
+            BufferMemory::share(std::mem::take(&mut self.input), heap_bytes)
+        } else if length >= ZERO_COPY_MIN_BYTES {
+            BufferMemory::share(self.input.split_to(total_len), total_len)
         } else {
             self.input.split_to(total_len).freeze()
         };

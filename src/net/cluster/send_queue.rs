@@ -1,6 +1,7 @@
 //! The send queue of a node-to-node connection. Short writes are copied into one buffer. Large payloads are
 //! shared between all connections that send them.
 
+use aikv_sys::alloc::ledger::Buffer;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice};
@@ -17,7 +18,7 @@ pub(super) const IDLE_CAPACITY_MAX: usize = 256 * 1024;
 pub(super) struct SendQueue {
     chunks: VecDeque<Bytes>,
     /// Copied bytes that follow the last chunk.
-    tail: Vec<u8>,
+    tail: Buffer,
     /// Bytes already sent from the first chunk, or from `tail` if there are no chunks.
     sent: usize,
     length: usize,
@@ -117,10 +118,10 @@ impl SendQueue {
         }
         // Otherwise a connection that never drains would keep everything it has sent.
         if self.chunks.is_empty() && self.sent > self.tail.len() / 2 {
-            self.tail.drain(..std::mem::take(&mut self.sent));
+            self.tail.edit(|tail| drop(tail.drain(..std::mem::take(&mut self.sent))));
         }
         if self.tail.is_empty() && self.tail.capacity() > IDLE_CAPACITY_MAX {
-            self.tail = Vec::new();
+            self.tail = Buffer::default();
         }
     }
 }

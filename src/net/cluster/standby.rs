@@ -7,6 +7,7 @@
 //! the loop until the write returns.
 
 use super::{RaftThread, TICK_INTERVAL_US};
+use aikv_sys::alloc::ledger::mark_background_thread;
 use aikv_sys::log;
 use mio::Events;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,11 +32,15 @@ struct SharedLoop {
 
 /// Runs the Raft loop until shutdown.
 pub(super) fn run(state: RaftThread) {
+    mark_background_thread();
     let shared = &SharedLoop { state: Mutex::new(state), current_write: AtomicU64::new(NO_WRITE) };
     std::thread::scope(|scope| {
         let (standby, writes) = sync_channel(1);
         let builder = std::thread::Builder::new().name("aikv-standby".to_owned());
-        let started = builder.spawn_scoped(scope, move || shared.run_standby(&writes));
+        let started = builder.spawn_scoped(scope, move || {
+            mark_background_thread();
+            shared.run_standby(&writes);
+        });
         if let Err(error) = &started {
             log::warn!("Failed to start the standby thread: {error}. Replication will use more CPU time");
         }

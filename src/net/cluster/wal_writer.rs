@@ -179,8 +179,10 @@ pub(super) fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -
         has_failed: false,
     }));
     let shared = Arc::clone(&runner);
-    let thread =
-        std::thread::Builder::new().name("aikv-log".to_owned()).spawn(move || run_writer(&shared))?;
+    let thread = std::thread::Builder::new().name("aikv-log".to_owned()).spawn(move || {
+        alloc::ledger::mark_background_thread();
+        run_writer(&shared)
+    })?;
     Ok(WalWriter { jobs: sender, scheduling: Scheduling::Done, runner, thread, fsync_always, retrier })
 }
 

@@ -19,6 +19,7 @@ use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Deprecated, Flags, SPEC, Scope, Spec};
 use aikv_db::command::{Outcome, Propagate};
 use aikv_db::propagation::ReplOffset;
+use aikv_persistence::replication::AckRequest;
 use aikv_persistence::replication::primary_link::PrimaryLink;
 use aikv_persistence::replication::replicas::SyncFilter;
 use aikv_sys::clock::MonoMs;
@@ -358,6 +359,9 @@ fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
                     && let Some(link) = &mut ctx.server.replication.link
                 {
                     link.ack_requested = true;
+                    if is_keyword(value, AckRequest::Fsync.argument()) {
+                        ctx.server.request_aof_fsync();
+                    }
                 }
                 return Ok(Outcome::Done);
             }

@@ -17,6 +17,7 @@ use aikv_db::keyspace::HashedKey;
 use aikv_db::propagation::{Durability, DurabilityPolicy, ReplOffset};
 use aikv_db::resp::OwnedArgs;
 use aikv_persistence::manager::AofState;
+use aikv_persistence::replication::AckRequest;
 use aikv_sys::clock::MonoMs;
 
 /// The reply to a client unblocked by CLIENT UNBLOCK ... ERROR.
@@ -269,7 +270,12 @@ impl Server {
         if self.is_satisfied(wait) || self.unit.deny_blocking {
             self.write_acks(client, wait.kind);
         } else {
-            self.replication.getack_pending |= wait.replicas > 0;
+            if wait.replicas > 0 {
+                self.replication.request_acks(match wait.kind {
+                    AckWaitKind::Wait => AckRequest::Offset,
+                    AckWaitKind::WaitAof => AckRequest::Fsync,
+                });
+            }
             if wait.kind == AckWaitKind::WaitAof {
                 self.if_node(|node, _| node.request_wal_fsync());
             }
@@ -298,11 +304,18 @@ impl Server {
         self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced))
     }
 
+    /// Starts an fsync for a WAITAOF on this server or its primary. A client cannot force one if the operator
+    /// chose `appendfsync no`.
+    pub(crate) fn request_aof_fsync(&mut self) {
+        if self.config.appendfsync != Appendfsync::No {
+            self.persistence.aof.request_fsync();
+        }
+    }
+
     fn is_satisfied(&mut self, wait: AckWait) -> bool {
         let fsynced = wait.local_offset.is_none_or(|offset| self.is_fsynced(offset));
-        // A client cannot force an fsync if the operator chose `appendfsync no`.
-        if !fsynced && self.config.appendfsync != Appendfsync::No {
-            self.persistence.aof.request_fsync();
+        if !fsynced {
+            self.request_aof_fsync();
         }
         fsynced && self.count_replicas_at(wait.replica_offset, wait.kind.durability()) as u64 >= wait.replicas
     }

@@ -20,7 +20,8 @@ use aikv_db::resp::{Args, QueryBuffer};
 use aikv_sys::log;
 use aikv_sys::util::text::error_with_hint;
 
-/// The length and the interval of the slices while memory is not short.
+/// The length and the interval of the slices while memory is not short. If they fall behind, memory becomes
+/// short, and freezing gets time in proportion to the requests.
 const BACKGROUND_SLICE_NS: u64 = 200_000;
 const BACKGROUND_INTERVAL_MS: u64 = 1;
 /// The part of an AOF that is searched for keys to read ahead.

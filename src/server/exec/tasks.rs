@@ -1,7 +1,8 @@
 //! Runs commands that work in time slices; see [`aikv_db::command::task`]. Such a command is called a task.
 //! Between slices, the client is blocked and the task is stored in the client's [`BlockReason`], so the task
 //! is dropped if the client disconnects. One task runs per event-loop iteration, in round-robin order, so the
-//! latency of other clients does not grow with the number of tasks.
+//! latency of other clients does not grow with the number of tasks. Tasks cannot pile up, because a client
+//! has at most one.
 
 use crate::rejection::Rejection;
 use crate::server::Server;

@@ -128,7 +128,7 @@ impl Server {
         self.refresh_derived_state();
     }
 
-    /// Runs one step of the current load. Called once per event-loop iteration. The deadline applies to a
+    /// Runs one step of the current load. The deadline applies to a
     /// diskless load. A file is limited by `loading-process-events-interval-bytes` instead.
     pub(crate) fn step_load(&mut self, deadline_ns: u64) {
         let Some(mut load) = self.load.take() else { return };

@@ -10,7 +10,6 @@ mod startup;
 pub(super) mod state;
 
 use super::Server;
-use crate::cluster::state::ClusterState;
 use aikv_clients::client::{AdmissionFlags, BlockReason, CloseMode};
 use aikv_db::command::error::CmdError;
 use aikv_db::propagation::{ReplOffset, ReplStream};
@@ -122,7 +121,9 @@ impl Server {
     pub(super) fn flush_propagated(&mut self) {
         if self.cluster.is_enabled() {
             self.submit_executed_writes();
-            self.if_node(ClusterState::advance_slot_export);
+            let has_keys = self.cluster.expect_node().slot_migrations.has_work();
+            let deadline_ns = if has_keys { self.proportional_deadline_ns() } else { 0 };
+            self.if_node(|node, ctx| node.advance_slot_export(ctx, deadline_ns));
             if self.cluster.expect_node().slot_migrations.take_resumable_writers() {
                 self.resume_postponed_clients();
             }
@@ -130,7 +131,6 @@ impl Server {
         if self.persistence.aof.has_work(&self.repl_stream) {
             self.with_persistence(Persistence::flush_aof_before_sleep);
         }
-        self.persistence.aof.count_memory();
     }
 
     /// Saves the RDB file on this thread.

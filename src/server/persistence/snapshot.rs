@@ -6,7 +6,7 @@ use crate::lifecycle::{Pause, PauseReason};
 use crate::rejection::Rejection;
 use crate::server::Server;
 use crate::server::exec::checks::check_pause;
-use crate::server::scheduler::{Due, MAX_AWAITED_BUDGET_NS, SLICE_NS};
+use crate::server::scheduler::{Due, SLICE_NS};
 use aikv_clients::client::{AdmissionFlags, Client};
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
@@ -93,9 +93,10 @@ impl Server {
     /// its requests, for at most as long as these have taken.
     fn scan_between_requests(&mut self) {
         let since_ns = self.cron.snapshot_pacing.last_end_ns.max(self.cron.scheduler.iteration_start_ns());
-        let (now_ns, requests_ns) = (self.time.now.mono_ns, self.time.now.mono_ns.saturating_sub(since_ns));
-        if requests_ns >= SLICE_NS && self.can_scan() && !self.persistence.inline_child {
-            self.scan_until(now_ns, now_ns + requests_ns.min(MAX_AWAITED_BUDGET_NS));
+        let now_ns = self.time.now.mono_ns;
+        if now_ns >= since_ns + SLICE_NS && self.can_scan() && !self.persistence.inline_child {
+            self.scan_until(now_ns, now_ns + (now_ns - since_ns));
+            self.cron.scheduler.record_background(self.cron.snapshot_pacing.last_duration_ns);
             // The duration of the next command is measured from here.
             self.time.refresh();
         }

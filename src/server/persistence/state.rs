@@ -53,6 +53,15 @@ pub(crate) struct LoadingInfo {
     pub used_memory: u64,
 }
 
+impl LoadingInfo {
+    /// Estimates the memory that the rest of the input will take, in bytes.
+    pub(crate) fn expected_growth_bytes(&self) -> usize {
+        let unread_bytes = self.total_bytes.saturating_sub(self.loaded_bytes);
+        let expansion = self.used_memory as f64 / self.total_bytes.max(1) as f64;
+        (unread_bytes as f64 * expansion.max(1.0)) as usize
+    }
+}
+
 impl LoadJob {
     /// Returns true if a diskless load cannot progress until the primary sends more bytes.
     pub(crate) fn needs_input(&self) -> bool {

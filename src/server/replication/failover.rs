@@ -5,9 +5,9 @@ use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
 use aikv_config::PrimaryAddress;
 use aikv_db::command::error::{self, CmdError};
-use aikv_persistence::replication::Failover;
 use aikv_persistence::replication::failover::ReplicaAddress;
 use aikv_persistence::replication::replicas::Replica;
+use aikv_persistence::replication::{AckRequest, Failover};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
@@ -46,7 +46,7 @@ impl Server {
         log::info!("FAILOVER requested to {}.", target_name(target.as_ref()));
         let deadline = (timeout_ms > 0).then(|| self.time.now.mono().plus_ms(timeout_ms));
         self.replication.failover = Some(Failover { target, deadline, force, promoting: false });
-        self.replication.getack_pending = true;
+        self.replication.request_acks(AckRequest::Offset);
         self.begin_pause(PauseReason::Failover, Pause { all: false, until: MonoMs::MAX });
         Ok(())
     }
@@ -95,7 +95,7 @@ impl Server {
                 target
             }
             (None, true) => return self.cancel_failover("Replica never caught up before timeout"),
-            (None, false) => return self.replication.getack_pending = true,
+            (None, false) => return self.replication.request_acks(AckRequest::Offset),
         };
         let failover = self.replication.failover.as_mut().expect("a failover is in progress");
         failover.target = Some(target.clone());

@@ -979,7 +979,7 @@ fn slow_disk_applies_backpressure_without_eviction() {
     env.send(client, &[set]);
     assert!(env.server.persistence.aof.buffered_bytes() > 40_000_000);
     assert!(
-        env.server.keyspace.uncounted_bytes() > 40_000_000,
+        aikv_sys::alloc::ledger::total_bytes() > 40_000_000,
         "the AOF buffer must not count toward maxmemory"
     );
     env.send(client, &[set]);

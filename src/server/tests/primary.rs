@@ -184,3 +184,38 @@ fn unrecorded_writes_force_full_resync() {
     env.send(replica, &[&format!("PSYNC {id} {}", offset + 1)]);
     assert_eq!(env.server.replication.stats.sync_full, 1);
 }
+
+#[test]
+fn only_waitaof_asks_replicas_for_an_fsync() {
+    let mut env = TestEnv::new(&[]);
+    env.server.repl_stream.set_backlog_size(16384);
+    let id = env.server.repl_stream.repl_ids().replid.clone();
+    let (replica, _) = partial_resync(&mut env, &id, 0);
+    for (waits, argument) in [(&["WAIT 1 0"][..], "*"), (&["WAITAOF 0 1 0", "WAIT 1 0"], "fsync")] {
+        for wait in waits {
+            let client = env.client();
+            env.server.send(client, &format!("SET k v\r\n{wait}"));
+        }
+        let stream = String::from_utf8(read(&mut env, replica)).unwrap();
+        assert!(stream.ends_with(&format!("GETACK\r\n${}\r\n{argument}\r\n", argument.len())), "{stream}");
+    }
+}
+
+#[test]
+fn rdb_transfer_continues_within_an_iteration_whenever_the_output_was_sent() {
+    let mut env = TestEnv::new(&[("repl-diskless-sync", "no"), ("rdbcompression", "no")]);
+    let (writer, replica) = (env.client(), env.client());
+    env.send(writer, &["SETRANGE big 5000000 x"]);
+    env.send(replica, &["PSYNC ? -1"]);
+    aikv_testkit::wait_until("the RDB file", || {
+        env.advance_time(100);
+        env.server.clients.get(replica).unwrap().reply.pending_bytes() > 1 << 20
+    });
+    assert!(!env.server.can_continue_rdb_transfers());
+    let mut sent_bytes = env.take_output(replica).len();
+    while env.server.can_continue_rdb_transfers() {
+        env.server.continue_rdb_transfers();
+        sent_bytes += env.take_output(replica).len();
+    }
+    assert!(sent_bytes > 5_000_000, "{sent_bytes}");
+}

@@ -302,3 +302,70 @@ fn failed_full_resync_delays_reconnect() {
     env.advance_time(3000);
     assert!(env.server.env.take_net_requests().iter().any(|op| matches!(op, NetOp::Connect(..))));
 }
+
+/// Returns the last `REPLCONF ACK` of the replica since the previous call, with spaces between its arguments.
+fn last_ack(env: &mut TestEnv, index: ClientIndex) -> Option<String> {
+    let output = env.server.output(index);
+    let (_, ack) = output.rsplit_once("REPLCONF\r\n")?;
+    Some(Vec::from_iter(ack.lines().filter(|line| !line.starts_with('$'))).join(" "))
+}
+
+#[test]
+fn replica_fsyncs_only_for_waitaof_and_reports_each_fsync() {
+    for (policy, argument, fsyncs) in
+        [("everysec", "fsync", true), ("everysec", "*", false), ("no", "fsync", false)]
+    {
+        let (mut env, index) = replica(&[("appendfsync", policy)]);
+        // With `everysec`, this write is fsynced at once, and the next one after a second.
+        env.advance_time(1000);
+        feed_from_primary(&mut env.server, index, &encode(&["SET a 1"]));
+        env.drain_background();
+        let old = env.server.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced)).0;
+        assert_eq!(old == env.server.repl_stream.end_offset().0, policy == "everysec");
+        assert!(last_ack(&mut env, index).unwrap().ends_with(&format!("FACK {old}")));
+        feed_from_primary(
+            &mut env.server,
+            index,
+            &encode(&["SET a 2", &format!("REPLCONF GETACK {argument}")]),
+        );
+        env.drain_background();
+        let end = env.server.repl_stream.end_offset().0;
+        let expected = format!("ACK {end} FACK {}", if fsyncs { end } else { old });
+        assert_eq!(last_ack(&mut env, index), Some(expected), "{policy} {argument}");
+    }
+}
+
+#[test]
+fn loading_replica_stops_reading_at_its_limit_and_applies_all_that_it_has_read() {
+    const LIMIT_BYTES: usize = 200_000;
+    let limit = LIMIT_BYTES.to_string();
+    let output_limit = format!("replica {limit} 0 0");
+    for option in
+        [("replica-full-sync-buffer-limit", &*limit), ("client-output-buffer-limit", &*output_limit)]
+    {
+        let mut env = TestEnv::new(&[option]);
+        query(&mut env.server, "REPLICAOF primary 1");
+        let index = connect(&mut env.server);
+        let rdb = b"REDIS0011\xff\0\0\0\0\0\0\0\0";
+        let header = format!("+FULLRESYNC {REPLID} {START_OFFSET}\r\n${}\r\n", rdb.len());
+        env.server.send_raw(index, &[header.as_bytes(), rdb].concat());
+        assert_eq!(last_ack(&mut env, index).as_deref(), Some("ACK 0"));
+        env.server.send_raw(index, b"");
+        let large = format!("SET large {}", "v".repeat(70_000));
+        let stream = encode(&["MULTI", "INCR n", &large, "EXEC", "INCR n"]).repeat(5);
+        let mut parts = stream.chunks(7001);
+        while env.server.clients.get(index).unwrap().wants_input() {
+            env.server.send_raw(index, parts.next().expect("the buffer becomes full"));
+        }
+        let buffered = env.server.replication.link.as_ref().unwrap().buffered_bytes();
+        assert!(env.server.is_loading() && (LIMIT_BYTES..LIMIT_BYTES + 7001).contains(&buffered));
+        for part in parts {
+            env.server.before_sleep();
+            env.server.send_raw(index, part);
+        }
+        feed_from_primary(&mut env.server, index, b"");
+        assert_eq!(query(&mut env.server, "GET n"), "$2\r\n10\r\n");
+        assert_eq!(env.server.repl_stream.end_offset().0, START_OFFSET + stream.len() as u64);
+        assert!(!env.server.replication.link.as_ref().unwrap().is_catching_up());
+    }
+}

@@ -295,3 +295,16 @@ fn slot_larger_than_maxmemory_migrates_between_disk_tiers() {
     verify(&mut cluster.nodes[1].connect(), 0..KEYS);
     wait_until("the source to free its disk", || cluster.nodes[0].connect().info("tier_disk_bytes") == "0");
 }
+
+#[test]
+fn migration_does_not_change_the_counted_memory() {
+    let cluster = Cluster::start(3, &["--cluster-enabled", "yes"]);
+    cluster.meet();
+    cluster.assign_slots(1);
+    let mut data = crate::limits::ledger::Baseline::new(&cluster.nodes[0]);
+    let target = text(cluster.run(1, "CLUSTER MYID"));
+    cluster.run_ok(0, &format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 16383 NODE {target}"));
+    cluster.nodes[1].signal(libc::SIGSTOP);
+    data.assert_unchanged("the export", 512 << 10);
+    cluster.nodes[1].signal(libc::SIGCONT);
+}

@@ -3,6 +3,7 @@
 mod differential;
 mod eviction;
 mod exhaustion;
+pub mod ledger;
 mod slow_readers;
 
 use crate::budget::run;

@@ -129,7 +129,7 @@ pub struct MultiRaft {
     rules: SafetyRules,
     rng: Rng,
     groups: Groups,
-    /// The heap memory of the Raft logs of all groups.
+    /// The lists of entries of all groups. Each payload is in the ledger by itself.
     log_memory: BufferMemory,
     proposals: Proposals,
     detector: FailureDetector,

@@ -54,7 +54,7 @@ impl MultiRaft {
     pub fn publish_status(&mut self, status: &SharedRaftStatus, ready: &mut MultiRaftReady) {
         status.lease_expiry_us.store(self.groups.data().lease_expiry_us().unwrap_or(0), Ordering::Release);
         let groups = self.groups.current().map(|(_, group)| group);
-        self.log_memory.set(groups.map(|group| group.log().heap_bytes() as usize).sum());
+        self.log_memory.set(groups.map(|group| group.log().list_bytes()).sum());
         self.check_vitals(status, ready);
         self.update_write_stall(ready);
         self.report_fsyncs(ready);

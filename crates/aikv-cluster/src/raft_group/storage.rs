@@ -180,7 +180,13 @@ impl MemberLog {
         }
     }
 
+    /// Returns the heap memory of the entries without their payloads.
+    pub(crate) fn list_bytes(&self) -> usize {
+        self.entries.capacity() * size_of::<Entry>()
+    }
+
     /// Returns the heap memory used by the entries, excluding offloaded payloads.
+    #[cfg(test)]
     pub(crate) fn heap_bytes(&self) -> u64 {
         let mapped_count = self.mapped_index.entries_since(self.base.index).min(self.entries.len() as u64);
         self.bytes_after(self.mapped_index) + mapped_count * size_of::<Entry>() as u64

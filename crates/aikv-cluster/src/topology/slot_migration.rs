@@ -6,6 +6,7 @@
 use super::{Topology, TopologyError, codec, slots_in};
 use crate::ids::{MemberId, MigrationId, NodeId, ShardId, SlotRange, Term};
 use aikv_sys::clock::UnixMs;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// Number of finished migrations that the topology keeps for status queries.
@@ -92,7 +93,7 @@ pub struct MigrationChunk {
     /// Offset of the first byte within the stream.
     pub offset: u64,
     /// RESP commands, split at arbitrary byte boundaries.
-    pub bytes: Vec<u8>,
+    pub bytes: Bytes,
     /// Set on the last chunk. The source has paused all commands on the slots.
     pub cutover: Option<Cutover>,
 }

@@ -10,6 +10,7 @@ use super::record::{Record, RecordError, RecordType, read_record, scan_records};
 use super::{OFFLOAD_BATCH_BYTES, Segment, list_segments, resolve_rdb_path};
 use crate::node_file::DiskIntegrity;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog};
+use aikv_sys::alloc::ledger::Buffer;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
 use std::io;
@@ -152,7 +153,7 @@ impl SegmentData {
         if let Some(bytes) = files.map(path, OFFLOAD_BATCH_BYTES) {
             return Ok(SegmentData { bytes, is_mapped: true });
         }
-        Ok(SegmentData { bytes: files.read(path)?.into(), is_mapped: false })
+        Ok(SegmentData { bytes: Buffer::from(files.read(path)?).into(), is_mapped: false })
     }
 
     fn has_invalid_record(&self) -> bool {

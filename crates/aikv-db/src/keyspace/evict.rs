@@ -8,6 +8,7 @@ use super::{Db, HashedKey, Keyspace, free_entry, removal_command};
 use crate::value::cold::ColdValue;
 use crate::value::{self, Entry};
 use aikv_collections::hash::hash_key;
+use aikv_sys::alloc::ledger::DeletedMemory;
 use aikv_sys::alloc::used_memory;
 use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::rng::Rng;
@@ -96,11 +97,11 @@ impl Keyspace {
         self.stats.evicted += 1;
         self.changes.record_removal(db, entry.key(), removal_command(self.lazy_free.eviction));
         self.changes.record(db, entry.key(), event::EVICTED, ChangeKind::Modified);
-        let lazy = self.lazy_free.eviction && self.free_thread.pending_bytes() <= MAX_LAZY_FREE_BACKLOG;
+        let lazy = self.lazy_free.eviction && DeletedMemory::total_bytes() <= MAX_LAZY_FREE_BACKLOG;
         let disk_bytes = ColdValue::of(&entry).map_or(0, |value| value.disk_bytes());
         freed.measure(|| free_entry(&self.free_thread, entry, lazy));
         if self.uses_cold_values {
-            self.on_evicted(db, disk_bytes, freed.bytes);
+            self.on_evicted(disk_bytes, freed.bytes);
         }
         Some(freed.bytes)
     }

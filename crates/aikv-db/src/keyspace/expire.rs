@@ -6,11 +6,10 @@ use super::field_expire::{FIELD_EXPIRE_BUDGET, INVISIBLE_RECHECK_MS, earliest_ex
 use super::{Db, ExpirePolicy, Keyspace};
 use aikv_collections::timing_wheel::WheelProgress;
 
-/// Maximum number of keys that one event loop iteration deletes or reschedules per database. The limit keeps
-/// iterations short.
+/// Maximum number of keys that one cycle deletes or reschedules per database. An idle server runs one cycle
+/// per iteration, and a busy server more.
 const EXPIRE_BUDGET: usize = 400;
-/// Wheel items swept per iteration when active expiry is off. This exceeds `EXPIRE_BUDGET`, because a replica
-/// can receive many writes from its primary in one iteration.
+/// Wheel items swept per cycle when active expiry is off. That deletes nothing, so it costs less per item.
 const SWEEP_BUDGET: usize = 4000;
 /// Allowance for stale wheel items. A sweep discards stale items once the size of a wheel exceeds two items
 /// per volatile key plus this allowance.
@@ -45,8 +44,9 @@ impl Keyspace {
     }
 
     /// Runs one budgeted cycle of wheel maintenance and, under `ExpirePolicy::Active`, deletes expired keys
-    /// and fields. Returns true if the budget ran out before the work was done.
-    pub fn active_expire_cycle(&mut self) -> bool {
+    /// and fields. Returns true if the budget ran out before the work was done. The budget for fields is
+    /// renewed while `has_time`, because a hash that exceeds it is not due again in this millisecond.
+    pub fn active_expire_cycle(&mut self, has_time: &dyn Fn() -> bool) -> bool {
         for database in self.dbs.iter_mut() {
             database.maybe_refill_wheel(self.now_ms);
         }
@@ -56,7 +56,7 @@ impl Keyspace {
         let mut more = false;
         for db in 0..self.dbs.len() {
             if self.dbs[db].wheel.is_some() {
-                more |= self.active_expire_db(db);
+                more |= self.active_expire_db(db, has_time);
             }
         }
         self.stats.expire_cap_reached += u64::from(more);
@@ -81,7 +81,7 @@ impl Keyspace {
         more
     }
 
-    fn active_expire_db(&mut self, db: usize) -> bool {
+    fn active_expire_db(&mut self, db: usize, has_time: &dyn Fn() -> bool) -> bool {
         let now_ms = self.now_ms;
         let Some(mut wheel) = self.dbs[db].wheel.take() else { return false };
         let stale = wheel.len() > sweep_threshold(&self.dbs[db]);
@@ -91,7 +91,14 @@ impl Keyspace {
         // expire times that lie beyond the previous end of the window.
         let window = self.dbs[db].expire_window();
         let should_keep = |at: &i64| window.covers(*at) || *at <= now_ms + INVISIBLE_RECHECK_MS;
-        let mut resolve = |hash| self.resolve_due(db, hash, &mut field_budget).filter(should_keep);
+        let mut resolve = |hash| {
+            let mut next_ms = self.resolve_due(db, hash, &mut field_budget);
+            while field_budget == 0 && next_ms.is_some_and(|at| at <= now_ms) && has_time() {
+                field_budget = FIELD_EXPIRE_BUDGET;
+                next_ms = self.resolve_due(db, hash, &mut field_budget);
+            }
+            next_ms.filter(should_keep)
+        };
         let mut progress = wheel.advance(now_ms, EXPIRE_BUDGET, &mut resolve);
         if stale {
             progress = wheel.compact(EXPIRE_BUDGET, &mut resolve);
@@ -132,7 +139,7 @@ pub(super) mod tests {
     pub(crate) fn run_expire_cycles(ks: &mut Keyspace) -> usize {
         let mut cycles = 0;
         while ks.next_expiry_ms().is_some_and(|t| t <= ks.now_ms()) {
-            ks.active_expire_cycle();
+            ks.active_expire_cycle(&|| false);
             cycles += 1;
             assert!(cycles < 10_000, "active expiry must terminate");
         }
@@ -163,7 +170,7 @@ pub(super) mod tests {
     fn sleep_until(ks: &mut Keyspace, until_ms: i64) {
         while let Some(at) = ks.next_expiry_ms().filter(|at| *at <= until_ms) {
             ks.begin(at.max(ks.now_ms()));
-            ks.active_expire_cycle();
+            ks.active_expire_cycle(&|| false);
         }
         ks.begin(until_ms);
     }

@@ -12,7 +12,8 @@ use super::slot_tables::KeyCounts;
 pub(super) const WINDOW_MS: i64 = 15 * 60_000;
 /// A refill scan starts this long before the window ends, which is enough time to scan 600 million keys.
 const REFILL_LEAD_MS: i64 = 5 * 60_000;
-/// Entries visited per scan step. One step runs per millisecond.
+/// Entries visited per scan step. One step runs per millisecond, or per iteration if that is longer. A scan
+/// that is late runs continuously, and then gets time in proportion to the requests.
 pub(super) const REFILL_STEP_ENTRIES: usize = 2000;
 /// Minimum number of volatile keys for which a bounded window is worthwhile.
 pub(super) const MIN_VOLATILE_KEYS: usize = 4096;

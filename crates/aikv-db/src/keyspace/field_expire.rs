@@ -13,7 +13,7 @@ use crate::value::{Entry, hash, next_field_expiry};
 /// import.
 pub(super) const INVISIBLE_RECHECK_MS: i64 = 1_000;
 
-/// Maximum number of fields that one event loop iteration deletes per database. The limit keeps iterations
+/// Maximum number of fields that one expire cycle deletes per database. The limit keeps cycles
 /// short even for huge hashes.
 pub(super) const FIELD_EXPIRE_BUDGET: usize = 1000;
 

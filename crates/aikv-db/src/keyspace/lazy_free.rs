@@ -37,7 +37,7 @@ impl LazyFreeHandle {
         self.0.drop_later(value, weight);
     }
 
-    /// Drops one object in the background and counts its estimated size in [`Self::pending_bytes`].
+    /// Drops one object in the background and keeps its estimated size in the ledger until then.
     pub(super) fn drop_measured(&self, value: Box<dyn Any + Send>, bytes: usize) {
         self.0.drop_measured(value, bytes);
     }
@@ -53,10 +53,5 @@ impl LazyFreeHandle {
     /// Returns the number of objects waiting to be freed.
     pub fn pending_objects(&self) -> u64 {
         self.0.pending_objects()
-    }
-
-    /// Returns the estimated bytes waiting to be freed.
-    pub fn pending_bytes(&self) -> usize {
-        self.0.pending_bytes()
     }
 }

@@ -14,7 +14,7 @@ use crate::value::{Entry, ValueType, entry_type};
 use aikv_collections::dict::{Dict, ScanPosition};
 use aikv_collections::element::SetMember;
 use aikv_collections::hash::{hash_bytes, hash_key};
-use aikv_sys::alloc::ledger::OutputMemory;
+use aikv_sys::alloc::ledger::{DeletedMemory, OutputMemory};
 
 /// Number of entries between two checks of the clock.
 const ENTRIES_PER_STEP: usize = 256;
@@ -69,7 +69,7 @@ pub(super) enum ListingState {
     #[default]
     InKeyspace,
     /// The listing's database was flushed or replaced.
-    Detached(Box<DetachedDb>),
+    Detached(Box<Db>, DeletedMemory),
     Finished(Box<ListingResult>),
 }
 
@@ -197,10 +197,6 @@ impl ListingState {
             *self = ListingState::Finished(Box::new(result));
         }
     }
-
-    pub(super) fn detached_bytes(&self) -> usize {
-        if let ListingState::Detached(detached) = self { detached.bytes } else { 0 }
-    }
 }
 
 fn advance(db: &mut Db, must_pause: &mut dyn FnMut() -> bool) -> Option<ListingResult> {
@@ -244,7 +240,7 @@ impl Keyspace {
     pub(crate) fn advance_listing(&mut self, must_pause: &mut dyn FnMut() -> bool) -> Option<ListingResult> {
         let result = match &mut self.listing {
             ListingState::InKeyspace => self.dbs.iter_mut().find_map(|db| advance(db, must_pause))?,
-            ListingState::Detached(detached) => advance(&mut detached.db, must_pause)?,
+            ListingState::Detached(db, _) => advance(db, must_pause)?,
             ListingState::Finished(result) => std::mem::replace(&mut **result, Ok(Reply::default())),
         };
         self.end_listing();
@@ -253,8 +249,8 @@ impl Keyspace {
 
     /// Cancels the listing, and frees its memory in the background.
     pub fn end_listing(&mut self) {
-        if let ListingState::Detached(detached) = std::mem::take(&mut self.listing) {
-            self.free_thread.drop_measured(Box::new(detached.db), detached.bytes);
+        if let ListingState::Detached(db, memory) = std::mem::take(&mut self.listing) {
+            self.free_thread.drop_measured(db, memory.bytes());
         } else if let Some(listing) = self.dbs.iter_mut().find_map(Db::take_listing) {
             self.free_thread.drop_later(listing, 0);
         }
@@ -272,7 +268,8 @@ impl Keyspace {
         if db.listing_and_tables().is_none() {
             return Some(db);
         }
-        self.listing = ListingState::Detached(Box::new(DetachedDb::new(db, self.rng.clone())));
+        let DetachedDb { db, bytes } = DetachedDb::new(db, self.rng.clone());
+        self.listing = ListingState::Detached(Box::new(db), DeletedMemory::new(bytes));
         None
     }
 }

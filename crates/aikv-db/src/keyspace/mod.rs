@@ -153,8 +153,6 @@ pub struct Keyspace {
     /// List elements of at least this many bytes get a plain node (for tests). If the value is 0, only
     /// elements above the node size limit get a plain node.
     pub list_plain_threshold: usize,
-    /// The memory of the search indexes, which shrink when keys are evicted. The server reports it.
-    pub index_bytes: usize,
     /// Hash slots whose keys are stored but invisible to clients. Such a slot is being imported or already
     /// belongs to another shard. Its keys are neither actively expired nor evicted.
     invisible_slots: Option<Box<[bool]>>,
@@ -192,7 +190,6 @@ impl Keyspace {
             has_fork_child: false,
             lazy_free: LazyFreeOptions::default(),
             list_plain_threshold: 0,
-            index_bytes: 0,
             invisible_slots: None,
             linked_writes: None,
             cold: cold::ColdState::new(free_thread.pool_host()),
@@ -451,7 +448,7 @@ impl Keyspace {
                 if new_kind == ValueType::String && old_kind == ValueType::String && !is_huge_blob(&entry) {
                     crate::value::string::set(&mut entry, take_payload());
                 } else {
-                    let is_big = free_effort_exceeds(&entry, LAZY_FREE_THRESHOLD) || is_huge_blob(&entry);
+                    let is_big = is_freed_in_background(&entry, self.lazy_free.server_del);
                     let bytes = if is_big { memory_bytes(&entry) } else { 0 };
                     field_expiry.0 = next_field_expiry(&entry);
                     old_labels = series::copy_labels(&entry);
@@ -741,11 +738,15 @@ fn is_huge_blob(entry: &Entry) -> bool {
     !entry.is_cold() && matches!(entry.payload(), Payload::Blob(blob) if blob.len() > MAX_SYNC_FREE_BYTES)
 }
 
-/// Frees an entry. Uses the background thread if `lazy` is set and the value is large enough to benefit. Even
-/// without `lazy`, uses that thread if freeing the value would take long enough to block clients.
-fn free_entry(free_thread: &LazyFreeHandle, entry: Entry, lazy: bool) {
+/// Returns true if `lazy` is set and the value is large enough to benefit from the background thread. Even
+/// without `lazy`, returns true if freeing the value would take long enough to block clients.
+fn is_freed_in_background(entry: &Entry, lazy: bool) -> bool {
     let max_effort = if lazy { LAZY_FREE_THRESHOLD } else { MAX_SYNC_FREE_EFFORT };
-    if free_effort_exceeds(&entry, max_effort) || is_huge_blob(&entry) {
+    free_effort_exceeds(entry, max_effort) || is_huge_blob(entry)
+}
+
+fn free_entry(free_thread: &LazyFreeHandle, entry: Entry, lazy: bool) {
+    if is_freed_in_background(&entry, lazy) {
         let bytes = memory_bytes(&entry);
         free_thread.drop_measured(Box::new(entry), bytes);
     }

@@ -1,7 +1,8 @@
 //! The one measure of memory against `maxmemory`. Eviction, freezing, imports and commands all ask here.
 
 use super::Keyspace;
-use aikv_sys::alloc::{ledger, used_memory};
+use aikv_sys::alloc::ledger::{self, TransitMemory};
+use aikv_sys::alloc::used_memory;
 
 /// Whether keys may be evicted to make room.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -13,24 +14,16 @@ pub enum Eviction {
 }
 
 impl Keyspace {
-    /// Returns the memory that does not count toward `maxmemory`: the [`ledger`], and what only a lazy free,
-    /// KEYS or a cold value in transit still holds.
-    pub fn uncounted_bytes(&self) -> usize {
-        // In this order, a lent value is not missed when it leaves the lazy-free thread.
-        let deleted = self.free_thread.pending_bytes() + self.listing.detached_bytes();
-        deleted + ledger::total_bytes() + self.cold.buffer_bytes()
-    }
-
     /// Returns the memory that counts toward `maxmemory`.
     pub fn counted_bytes(&self) -> usize {
-        let uncounted_bytes = self.uncounted_bytes();
+        let uncounted_bytes = ledger::total_bytes();
         used_memory().saturating_sub(uncounted_bytes)
     }
 
     /// Returns by how much the used memory may exceed `maxmemory` (`mem_not_counted_for_evict` in INFO).
     /// Values that were just thawed are tolerated, so that reading them evicts nothing.
     pub fn tolerated_bytes(&self) -> usize {
-        self.uncounted_bytes() + self.cold.thawed_allowance_bytes()
+        ledger::total_bytes() + self.cold.thawed_allowance_bytes()
     }
 
     /// Returns by how much the counted memory would exceed `maxmemory` after an allocation of `more_bytes`.
@@ -48,7 +41,7 @@ impl Keyspace {
 
     /// Returns what must be added to the used memory to get its size as if no value were cold.
     pub fn cold_offset_bytes(&self) -> isize {
-        self.cold_stats().saved_bytes() as isize - self.cold.buffer_bytes() as isize
+        self.cold_stats().saved_bytes() as isize - TransitMemory::total_bytes() as isize
     }
 
     /// Returns an upper bound of the size of all values, wherever they are stored.

@@ -3,13 +3,11 @@
 
 use super::ReplOffset;
 use aikv_collections::append_block::{AppendBlock, BlockView};
-use aikv_sys::alloc::ledger::BufferMemory;
+use aikv_sys::alloc::ledger::{BacklogMemory, BufferMemory};
 use std::collections::VecDeque;
 
 /// Default block size. A block is larger if one execution unit needs more.
 const BLOCK_BYTES: usize = 64 * 1024;
-/// Estimated memory overhead of a block.
-const BLOCK_OVERHEAD_BYTES: usize = 32;
 const MIN_BLOCK_BYTES: usize = 16 * 1024;
 /// Maximum number of released blocks kept for reuse.
 const MAX_SPARE_BLOCKS: usize = 2;
@@ -31,16 +29,14 @@ pub(super) struct ReplBuffer {
     blocks_bytes: usize,
     /// The size of the backlog, which counts toward `maxmemory`.
     backlog_bytes: usize,
-    beyond_backlog: BufferMemory,
+    backlog_memory: BacklogMemory,
+    /// The memory of the two lists. Each block is in the ledger by itself.
+    list_memory: BufferMemory,
 }
 
 struct Block {
     start: ReplOffset,
     writer: AppendBlock,
-}
-
-fn memory_of(writer: &AppendBlock) -> usize {
-    writer.capacity() + BLOCK_OVERHEAD_BYTES
 }
 
 impl Block {
@@ -105,7 +101,7 @@ impl ReplBuffer {
         };
         let rest = writer.append(bytes);
         assert!(rest.is_empty(), "the new block must fit the bytes");
-        self.blocks_bytes += memory_of(&writer);
+        self.blocks_bytes += writer.memory_bytes();
         self.blocks.push_back(Block { start, writer });
         self.count_memory();
     }
@@ -128,7 +124,7 @@ impl ReplBuffer {
         let (normal_size, old_bytes) = (self.block_bytes(), self.blocks_bytes);
         while self.blocks.len() > 1 && self.blocks[0].end() <= before {
             let block = self.blocks.pop_front().expect("length was checked");
-            self.blocks_bytes -= memory_of(&block.writer);
+            self.blocks_bytes -= block.writer.memory_bytes();
             if self.spares.len() < MAX_SPARE_BLOCKS && block.writer.capacity() == normal_size {
                 self.spares.push(block.writer);
             }
@@ -149,12 +145,13 @@ impl ReplBuffer {
 
     /// Returns the memory used, including spare blocks.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let lists = self.blocks.capacity() * size_of::<Block>() + self.unit_ends.capacity() * 8;
-        self.blocks_bytes + self.spares.iter().map(memory_of).sum::<usize>() + lists
+        let spare_bytes: usize = self.spares.iter().map(AppendBlock::memory_bytes).sum();
+        self.blocks_bytes + spare_bytes + self.list_memory.bytes()
     }
 
     fn count_memory(&mut self) {
-        self.beyond_backlog.set(self.memory_bytes().saturating_sub(self.backlog_bytes));
+        self.list_memory.set(self.blocks.capacity() * size_of::<Block>() + self.unit_ends.capacity() * 8);
+        self.backlog_memory.set(self.memory_bytes().min(self.backlog_bytes));
     }
 }
 

@@ -7,7 +7,7 @@ use crate::command::spec::Flags;
 use crate::command::table::Command;
 use crate::keyspace::change_log::ChangeLog;
 use crate::resp::{Args, push_request};
-use aikv_sys::alloc::ledger::BufferMemory;
+use aikv_sys::alloc::ledger::Buffer;
 
 /// Buffer capacity retained between execution units.
 const MAX_RETAINED_CAPACITY: usize = 1 << 20;
@@ -27,9 +27,7 @@ pub enum Atomicity {
 #[derive(Default)]
 pub(super) struct PendingCommands {
     /// The commands in RESP. A leading `MULTI` or `SELECT` is inserted only when the unit ends.
-    buffer: Vec<u8>,
-    /// The capacity of `buffer` during a large unit.
-    memory: BufferMemory,
+    buffer: Buffer,
     /// Number of commands in `buffer`.
     count: usize,
     /// The databases of the first and the last command.
@@ -73,12 +71,9 @@ impl PendingCommands {
         if self.is_empty() {
             self.first_db = db;
         } else if db != self.last_db {
-            push_select(&mut self.buffer, db);
+            self.buffer.edit(|buffer| push_select(buffer, db));
         }
-        push_request(&mut self.buffer, args.iter());
-        if self.buffer.capacity() > MAX_RETAINED_CAPACITY {
-            self.memory.set(self.buffer.capacity());
-        }
+        self.buffer.edit(|buffer| push_request(buffer, args.iter()));
         self.count += 1;
         self.last_db = db;
     }
@@ -122,21 +117,18 @@ impl PendingCommands {
         let mut prefix = Vec::new();
         if std::mem::take(&mut self.count) > 1 && !individual {
             push_request(&mut prefix, [&b"MULTI"[..]].into_iter());
-            push_request(&mut self.buffer, [&b"EXEC"[..]].into_iter());
+            self.buffer.edit(|buffer| push_request(buffer, [&b"EXEC"[..]].into_iter()));
         }
         if self.selected_db.replace(self.last_db) != Some(self.first_db) {
             push_select(&mut prefix, self.first_db);
         }
         if !prefix.is_empty() {
-            self.buffer.splice(..0, prefix);
+            self.buffer.edit(|buffer| drop(buffer.splice(..0, prefix)));
         }
         emit(&self.buffer, self.last_db);
-        // Shrink immediately: the capacity left by a large unit counts as used memory and could cause the
-        // next write to be rejected under `maxmemory`.
-        self.buffer.clear();
+        self.buffer.truncate(0);
         if self.buffer.capacity() > MAX_RETAINED_CAPACITY {
-            self.buffer.shrink_to(MAX_RETAINED_CAPACITY);
-            self.memory.set(0);
+            self.buffer.edit(|buffer| buffer.shrink_to(MAX_RETAINED_CAPACITY));
         }
     }
 }

@@ -7,6 +7,7 @@
 
 use super::reader::{CHECKSUM_PREFIX, TIMESTAMP_PREFIX};
 use aikv_collections::append_block::BlockView;
+use aikv_sys::alloc::ledger::{Buffer, BufferMemory};
 use aikv_sys::file;
 use aikv_sys::util::checksum::Crc64;
 use aikv_sys::util::num;
@@ -192,12 +193,14 @@ fn broken_error() -> io::Error {
 pub(crate) struct AofBuffer {
     chunks: Vec<Chunk>,
     bytes: usize,
+    /// The memory of the list. Each chunk is in the ledger by itself.
+    list_memory: BufferMemory,
 }
 
 #[derive(Debug)]
 enum Chunk {
     Commands(BlockView),
-    Annotation(Vec<u8>),
+    Annotation(Buffer),
 }
 
 impl Chunk {
@@ -212,20 +215,31 @@ impl Chunk {
 impl AofBuffer {
     /// Appends a view of the replication stream without copying it.
     pub(crate) fn push_commands(&mut self, view: BlockView) {
-        self.bytes += view.len();
-        self.chunks.push(Chunk::Commands(view));
+        self.push(Chunk::Commands(view));
+    }
+
+    fn push(&mut self, chunk: Chunk) {
+        self.bytes += chunk.bytes().len();
+        self.chunks.push(chunk);
+        self.count_memory();
+    }
+
+    fn count_memory(&mut self) {
+        self.list_memory.set(self.chunks.capacity() * size_of::<Chunk>());
     }
 
     /// Appends an annotation, unless it is `None` or empty.
     pub(crate) fn push_annotation(&mut self, line: Option<Vec<u8>>) {
-        self.bytes += line.as_ref().map_or(0, Vec::len);
-        self.chunks.extend(line.filter(|line| !line.is_empty()).map(Chunk::Annotation));
+        if let Some(line) = line.filter(|line| !line.is_empty()) {
+            self.push(Chunk::Annotation(line.into()));
+        }
     }
 
     /// Moves the contents of `other` to the end of this buffer.
     pub(crate) fn append(&mut self, other: &mut AofBuffer) {
         self.bytes += std::mem::take(&mut other.bytes);
         self.chunks.append(&mut other.chunks);
+        self.count_memory();
     }
 
     /// Returns the number of chunks in the buffer. Each push adds at most one chunk. The number can later be
@@ -236,10 +250,12 @@ impl AofBuffer {
 
     /// Removes and returns the first `count` chunks.
     pub(crate) fn split_front(&mut self, count: usize) -> AofBuffer {
-        let chunks: Vec<Chunk> = self.chunks.drain(..count).collect();
-        let bytes = chunks.iter().map(|chunk| chunk.bytes().len()).sum();
-        self.bytes -= bytes;
-        AofBuffer { chunks, bytes }
+        let mut front = AofBuffer::default();
+        for chunk in self.chunks.drain(..count) {
+            front.push(chunk);
+        }
+        self.bytes -= front.bytes;
+        front
     }
 
     pub(crate) fn clear(&mut self) {

@@ -5,6 +5,7 @@
 
 use super::child::error_text;
 use super::snapshot_thread::JobControl;
+use aikv_sys::alloc::ledger::Buffer;
 use aikv_sys::{background, file, log};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -25,30 +26,33 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 /// Writes to a pipe, and buffers on disk what the pipe cannot take yet. A write waits for the pipe only if
 /// the disk buffer is full.
 pub(super) struct Spool {
-    chunks: SyncSender<Vec<u8>>,
+    chunks: SyncSender<Buffer>,
     /// Receives the result of the thread that writes to the pipe.
     result: Receiver<io::Result<()>>,
     /// A chunk that did not fit in the channel. It precedes the chunks on disk. Between calls to `write`,
     /// `None` means that there are no chunks on disk either.
-    next: Option<Vec<u8>>,
+    next: Option<Buffer>,
     disk: DiskQueue,
     /// The newest output, which does not fill a chunk yet.
-    partial: Vec<u8>,
+    partial: Buffer,
 }
 
 impl Spool {
     pub(super) fn start(mut pipe: PipeWriter, path: PathBuf, control: Arc<JobControl>) -> io::Result<Spool> {
-        let (chunks, receiver) = mpsc::sync_channel::<Vec<u8>>(MAX_CHUNKS);
+        let (chunks, receiver) = mpsc::sync_channel::<Buffer>(MAX_CHUNKS);
         let (report, result) = mpsc::channel();
         background::spawn_thread("aikv-spool", move || {
-            let sent = receiver.into_iter().try_for_each(|chunk| {
-                aikv_sys::alloc::publish();
-                pipe.write_all(&chunk)
-            });
+            let sent = receiver.into_iter().try_for_each(|chunk| pipe.write_all(&chunk));
             // The receiver is gone if the snapshot has failed.
             drop(report.send(sent));
         })?;
-        Ok(Spool { chunks, result, next: None, disk: DiskQueue::new(path, control), partial: Vec::new() })
+        Ok(Spool {
+            chunks,
+            result,
+            next: None,
+            disk: DiskQueue::new(path, control),
+            partial: Buffer::default(),
+        })
     }
 
     /// Blocks until all output is in the pipe.
@@ -75,24 +79,22 @@ impl Spool {
 
     /// Blocks until the channel has taken the chunk, or the snapshot is canceled. Only the event loop empties
     /// the pipe, and it may be waiting for a value that this thread holds.
-    fn send(&self, mut chunk: Vec<u8>) -> io::Result<()> {
+    fn send(&self, mut chunk: Buffer) -> io::Result<()> {
         loop {
             self.disk.control.check_canceled()?;
             match self.chunks.try_send(chunk) {
-                Ok(()) => break,
+                Ok(()) => return Ok(()),
                 Err(TrySendError::Full(refused)) => chunk = refused,
                 Err(TrySendError::Disconnected(_)) => return Err(io::ErrorKind::BrokenPipe.into()),
             }
             std::thread::sleep(RETRY_INTERVAL);
         }
-        aikv_sys::alloc::publish();
-        Ok(())
     }
 
     /// Queues a full chunk. If the disk queue has no space, waits until the replicas have taken just enough
     /// older chunks to make room for the new one. Waiting for the whole disk queue to drain could exceed
     /// `snapshot-stall-timeout`.
-    fn push(&mut self, chunk: Vec<u8>) -> io::Result<()> {
+    fn push(&mut self, chunk: Buffer) -> io::Result<()> {
         self.send_available()?;
         while let Some(oldest) = self.next.take() {
             if self.disk.try_push(&chunk)? {
@@ -111,7 +113,7 @@ impl Write for Spool {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let space = CHUNK_BYTES - self.partial.len();
         let bytes = &bytes[..bytes.len().min(space)];
-        self.partial.reserve_exact(space);
+        self.partial.edit(|partial| partial.reserve_exact(space));
         self.partial.extend_from_slice(bytes);
         if self.partial.len() == CHUNK_BYTES {
             let chunk = std::mem::take(&mut self.partial);
@@ -151,9 +153,9 @@ impl DiskQueue {
         DiskQueue { path, control, file: None, file_bytes: 0, can_grow: true, used, free }
     }
 
-    fn pop(&mut self) -> io::Result<Option<Vec<u8>>> {
+    fn pop(&mut self) -> io::Result<Option<Buffer>> {
         let (Some(file), Some(offset)) = (&self.file, self.used.pop_front()) else { return Ok(None) };
-        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut chunk = Buffer::zeroed(CHUNK_BYTES);
         file.read_exact_at(&mut chunk, offset)?;
         self.free.push(offset);
         Ok(Some(chunk))

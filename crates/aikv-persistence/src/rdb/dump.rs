@@ -10,6 +10,7 @@ use super::{RdbError, RdbErrorKind};
 use aikv_db::value::hash::HashView;
 use aikv_db::value::{EncodingLimits, Entry, NewKey, is_empty};
 use aikv_sys::util::checksum::crc64;
+use std::io::Write;
 
 /// Size of the version and the checksum, in bytes.
 const FOOTER_BYTES: usize = 10;
@@ -24,11 +25,18 @@ pub enum PayloadChecksum {
 
 /// Serializes an entry's value, using the lowest RDB version that can represent it.
 pub fn dump(entry: &Entry, compression: Compression) -> Vec<u8> {
-    let mut out = RdbOutput::new(Vec::new(), compression);
+    let mut payload = Vec::new();
+    dump_into(&mut payload, entry, compression);
+    payload
+}
+
+/// Like [`dump`], but appends to `buffer`, which must be in memory.
+pub fn dump_into(buffer: &mut dyn Write, entry: &Entry, compression: Compression) {
+    let mut out = RdbOutput::new(buffer, compression);
     let rdb_type = rdb_type_for(entry, VERSION_DEFAULT);
     out.byte(rdb_type);
     write_value(&mut out, entry, rdb_type);
-    finish_payload(out, rdb_type)
+    finish_payload(out, rdb_type);
 }
 
 /// Serializes a hash without the TTLs of its fields, for a server that encodes field TTLs differently.
@@ -43,10 +51,10 @@ pub fn dump_without_field_ttls(hash: HashView<'_>) -> Vec<u8> {
     finish_payload(out, kind::HASH)
 }
 
-fn finish_payload(mut out: RdbOutput<Vec<u8>>, rdb_type: u8) -> Vec<u8> {
+fn finish_payload<W: Write>(mut out: RdbOutput<W>, rdb_type: u8) -> W {
     out.bytes(&kind::min_version(rdb_type).to_le_bytes());
-    let (mut payload, checksum) = out.finish().expect("writing to a Vec cannot fail");
-    payload.extend_from_slice(&checksum.value().to_le_bytes());
+    let (mut payload, checksum) = out.finish().expect("writing to memory cannot fail");
+    payload.write_all(&checksum.value().to_le_bytes()).expect("writing to memory cannot fail");
     payload
 }
 

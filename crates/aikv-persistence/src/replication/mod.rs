@@ -5,7 +5,7 @@
 //! the replica's [`ReplOffset`].
 //!
 //! - `primary`, `replicas` and `rdb_pipe`: the primary's side.
-//! - `primary_link`, `handshake` and `rdb_receiver`: the replica's side.
+//! - `primary_link`, `handshake`, `rdb_receiver` and `stream_buffer`: the replica's side.
 //! - `failover`: the `FAILOVER` command.
 
 pub mod failover;
@@ -15,7 +15,9 @@ pub mod primary_link;
 pub mod rdb_pipe;
 pub mod rdb_receiver;
 pub mod replicas;
+pub mod stream_buffer;
 
+use aikv_db::client_id::ClientId;
 use aikv_db::keyspace::Keyspace;
 use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_sys::clock::MonoMs;
@@ -44,6 +46,25 @@ pub struct ReplStats {
     pub output_bytes: u64,
 }
 
+/// What a primary asks for with `REPLCONF GETACK`. The later variant includes the earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AckRequest {
+    /// The replica's offsets.
+    Offset,
+    /// An fsync of the replica's AOF too, for `WAITAOF`.
+    Fsync,
+}
+
+impl AckRequest {
+    /// Returns the argument of `REPLCONF GETACK`. Redis and Valkey ignore it.
+    pub fn argument(self) -> &'static str {
+        match self {
+            AckRequest::Offset => "*",
+            AckRequest::Fsync => "fsync",
+        }
+    }
+}
+
 /// The replication state of a server, which can be a replica and have replicas at the same time.
 #[derive(Default)]
 pub struct Replication {
@@ -62,8 +83,8 @@ pub struct Replication {
     pub local_expires: BTreeSet<(i64, usize, Box<[u8]>)>,
     /// True if clients wrote to this server while it was a replica. Those writes are not in the AOF.
     pub has_local_writes: bool,
-    /// True if `REPLCONF GETACK` should be sent to the replicas.
-    pub getack_pending: bool,
+    /// The `REPLCONF GETACK` that should be sent to the replicas.
+    pub pending_getack: Option<AckRequest>,
     /// The end of the replication stream when the replicas were last fed.
     pub fed_offset: ReplOffset,
     /// True if the RDB file was created only for replication, so that `rdb-del-sync-files` applies to it.
@@ -78,6 +99,17 @@ impl Replication {
     /// Returns true on a primary, and on a replica whose link is up.
     pub fn is_primary_or_connected(&self) -> bool {
         self.link.as_ref().is_none_or(PrimaryLink::is_up)
+    }
+
+    /// Makes the replicas receive a `REPLCONF GETACK` at the end of the iteration.
+    pub fn request_acks(&mut self, request: AckRequest) {
+        self.pending_getack = self.pending_getack.max(Some(request));
+    }
+
+    /// Returns true if `client` is the link to the primary, and has buffered writes to apply. Those are
+    /// applied even if the connection has ended, so that a partial resync can follow.
+    pub fn has_buffered_stream(&self, client: ClientId) -> bool {
+        self.link.as_ref().is_some_and(|link| link.client == Some(client) && link.buffered_bytes() > 0)
     }
 
     /// Delays the next reconnect, because the primary will send the same failing command again.

@@ -9,8 +9,10 @@
 
 use super::handshake::HandshakeStep;
 use super::rdb_receiver::RdbReceiver;
+use super::stream_buffer::StreamBuffer;
 use aikv_db::client_id::ClientId;
 use aikv_db::propagation::{ReplId, ReplOffset};
+use aikv_sys::alloc::ledger::Buffer;
 use aikv_sys::clock::MonoMs;
 
 /// The state of a replica's link to its primary (`repl_state` in Redis).
@@ -44,7 +46,11 @@ pub struct PrimaryLink {
     pub(super) full_resync_point: Option<(ReplId, ReplOffset)>,
     /// The received bytes of an incomplete transaction. These bytes are appended to this server's own
     /// replication stream once the transaction's `EXEC` arrives.
-    pub partial_unit: Vec<u8>,
+    pub partial_unit: Buffer,
+    /// Receives the primary's stream from the start of `Loading` until the replica has caught up with it.
+    pub buffer: Option<Box<StreamBuffer>>,
+    /// The largest size of that buffer in the last full resync.
+    pub peak_buffered_bytes: usize,
     /// True while a local disk error keeps the replica from applying the replication stream, or while a
     /// former primary saves its data before a full resync.
     pub stalled_on_disk: bool,
@@ -52,6 +58,8 @@ pub struct PrimaryLink {
     pub ack_requested: bool,
     /// Time of the last periodic `REPLCONF ACK` or keepalive.
     pub last_ack_at: MonoMs,
+    /// The fsynced offset in the last `REPLCONF ACK`. `None` if the AOF was not on.
+    pub acked_fsync: Option<ReplOffset>,
     /// Number of consecutive failures to receive, load or apply the primary's data.
     failures: u32,
     /// Delay between the end of this connection and the next attempt.
@@ -71,10 +79,13 @@ impl PrimaryLink {
             down_since_s: Some(now_s),
             resume_from,
             full_resync_point: None,
-            partial_unit: Vec::new(),
+            partial_unit: Buffer::default(),
+            buffer: None,
+            peak_buffered_bytes: 0,
             stalled_on_disk: false,
             ack_requested: false,
             last_ack_at: MonoMs::default(),
+            acked_fsync: None,
             failures: 0,
             backoff_ms: 0,
         }
@@ -118,6 +129,7 @@ impl PrimaryLink {
 
     /// Enters `Loading`. Returns the RDB receiver if the link was in the `Receiving` state.
     pub fn start_loading(&mut self) -> Option<Box<RdbReceiver>> {
+        (self.buffer, self.peak_buffered_bytes) = (Some(Box::default()), 0);
         match std::mem::replace(&mut self.state, LinkState::Loading) {
             LinkState::Receiving(receiver) => Some(receiver),
             _ => None,
@@ -144,6 +156,7 @@ impl PrimaryLink {
     /// Enters `Down` and returns the previous state. The next attempt is due after the delay set by
     /// [`PrimaryLink::back_off`], or immediately if no delay was set.
     pub fn mark_down(&mut self, now: MonoMs) -> LinkState {
+        self.buffer = None;
         let retry_at = now.plus_ms(std::mem::take(&mut self.backoff_ms));
         std::mem::replace(&mut self.state, LinkState::Down(retry_at))
     }
@@ -176,6 +189,16 @@ impl PrimaryLink {
     #[inline]
     pub fn is_up(&self) -> bool {
         matches!(self.state, LinkState::Up)
+    }
+
+    /// Returns true while the replica applies the writes that it has buffered during the load.
+    pub fn is_catching_up(&self) -> bool {
+        self.is_up() && self.buffer.is_some()
+    }
+
+    /// Returns the size of the writes in [`PrimaryLink::buffer`].
+    pub fn buffered_bytes(&self) -> usize {
+        self.buffer.as_ref().map_or(0, |buffer| buffer.pending_bytes())
     }
 
     /// Returns true during a full resync.

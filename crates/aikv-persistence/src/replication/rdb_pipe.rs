@@ -1,6 +1,7 @@
 //! The parent's end of the pipe for a diskless full resync. The fork child writes the RDB to the pipe, and
 //! the event loop copies each chunk to all participating replicas, at the pace of the slowest one.
 
+use aikv_sys::alloc::ledger::Buffer;
 use bytes::Bytes;
 use std::io::{self, PipeReader, Read};
 use std::os::fd::{AsRawFd, RawFd};
@@ -56,11 +57,14 @@ impl RdbPipe {
     /// # Errors
     /// Fails if the pipe cannot be read. An empty or closed pipe is not an error.
     pub fn read(&mut self) -> io::Result<PipeRead> {
-        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut chunk = Buffer::zeroed(CHUNK_BYTES);
         match self.pipe.read(&mut chunk) {
             Ok(0) => Ok(PipeRead::Closed),
             Ok(n) => {
                 chunk.truncate(n);
+                // The output buffers are limited by length, so many short reads must not each keep a whole
+                // chunk.
+                chunk.edit(Vec::shrink_to_fit);
                 self.tail.extend_from_slice(&chunk[n.saturating_sub(self.eof_mark.len())..]);
                 self.tail.drain(..self.tail.len().saturating_sub(self.eof_mark.len()));
                 Ok(PipeRead::Data(chunk.into()))

@@ -4,7 +4,6 @@ use crate::cluster::bootstrap::NodeBootstrap;
 use crate::cluster::slot_migration::export_state::CUTOVER_TIMEOUT_MS;
 use crate::cluster::slot_migration::key_cursor::KeyCursor;
 use crate::cluster::slot_migration::state::SlotExport;
-use crate::cluster::state::ClusterState;
 use crate::server::Server;
 use crate::testing::TestServer;
 use aikv_clients::client::{ClientRole, Clients};
@@ -113,7 +112,7 @@ fn import_waits_for_begin_import_in_topology() {
         migration_id: MigrationId(1),
         stream_id: 1,
         offset: from as u64,
-        bytes: bytes[from..upto].to_vec(),
+        bytes: bytes[from..upto].to_vec().into(),
         cutover: None,
     };
     server.handle_import_chunk(&"b".into(), chunk(10, bytes.len()));
@@ -147,7 +146,7 @@ fn begin_import_is_proposed_again_after_cluster_merge() {
             migration_id: MigrationId(1),
             stream_id: 1,
             offset: 0,
-            bytes: requests(&["SET a 1"]),
+            bytes: requests(&["SET a 1"]).into(),
             cutover: None,
         },
     );
@@ -180,7 +179,7 @@ fn cutover_is_proposed_only_after_keys_are_committed() {
             migration_id: MigrationId(1),
             stream_id: 1,
             offset: 0,
-            bytes: Vec::new(),
+            bytes: Vec::new().into(),
             cutover: None,
         },
     );
@@ -222,7 +221,7 @@ fn rejected_key_cancels_migration() {
                 migration_id: MigrationId(1),
                 stream_id,
                 offset: 0,
-                bytes,
+                bytes: bytes.into(),
                 cutover: Some(Cutover::default()),
             },
         );
@@ -251,7 +250,7 @@ fn rejected_key_cancels_migration() {
         2,
         ImportStatus::Restart,
     );
-    server.with_node(ClusterState::advance_slot_export);
+    server.with_node(|node, ctx| node.advance_slot_export(ctx, 0));
     let outbox = server.cluster.expect_node().take_outbox();
     assert!(
         outbox.iter().any(|request| matches!(
@@ -318,7 +317,7 @@ fn destination_of_a_rule_is_resent_if_its_unsent_source_is_written_and_deleted()
         execute(&mut server, &requests(&setup));
         let migration = prepare_import(&mut server);
         *export_of(&mut server) = Some(Box::new(SlotExport::new(&migration, 1, MonoMs::default())));
-        server.with_node(ClusterState::advance_slot_export);
+        server.with_node(|node, ctx| node.advance_slot_export(ctx, 0));
         // This keyspace cannot list the keys of a slot, so the test positions the cursor itself.
         let mut cursor = KeyCursor::new([key_slot(b"x")].into_iter());
         let sent = cursor.next_key(|_| vec![b"{x}destination"[..].into(), b"{x}source"[..].into()]);

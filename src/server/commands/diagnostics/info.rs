@@ -279,6 +279,10 @@ fn memory(s: &Server, f: &mut Fields) {
     let buffered = s.repl_stream.end_offset() - s.repl_stream.start_offset();
     f.add("mem_replication_backlog", backlog_bytes(s));
     f.add("mem_total_replication_buffers", if s.repl_stream.backlog_size() > 0 { buffered } else { 0 });
+    f.add(
+        "mem_replica_full_sync_buffer",
+        s.replication.link.as_ref().map_or(0, |link| link.buffered_bytes()),
+    );
     f.add("mem_clients_slaves", replica_bytes(s));
     f.add("mem_clients_normal", s.clients.memory.bytes);
     f.add("mem_cluster_links", 0);
@@ -288,6 +292,10 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("active_defrag_running", s.memory.defrag.cpu_percent);
     f.add("lazyfree_pending_objects", s.background.pending_objects());
     f.add("lazyfreed_objects", s.background.freed_objects());
+    cold_values(s, f);
+}
+
+fn cold_values(s: &Server, f: &mut Fields) {
     let cold = s.keyspace.cold_stats();
     f.add("cold_keys", cold.keys.get());
     f.add("cold_original_bytes", cold.original_bytes.get());
@@ -642,7 +650,8 @@ fn primary_link(s: &Server, f: &mut Fields) {
     f.add("master_last_io_seconds_ago", if link.is_up() { idle_s as i64 } else { -1 });
     f.add("master_sync_in_progress", u8::from(link.is_syncing()));
     let client = link.client.and_then(|id| s.clients.get(s.clients.index_of(id)?));
-    let read = link.partial_unit.len() + client.map_or(0, |client| client.query_buf.pending_bytes());
+    let unapplied = link.partial_unit.len() + link.buffered_bytes();
+    let read = unapplied + client.map_or(0, |client| client.query_buf.pending_bytes());
     f.add(
         "slave_read_repl_offset",
         s.repl_stream.end_offset().0 + if link.is_up() { read as u64 } else { 0 },
@@ -651,6 +660,8 @@ fn primary_link(s: &Server, f: &mut Fields) {
     // therefore reports offset 1, so that Sentinel prefers other replicas.
     let has_data = link.is_up() || (link.resume_from().is_some() && !link.is_syncing());
     f.add("slave_repl_offset", if has_data { s.repl_stream.end_offset().0 } else { 1 });
+    f.add("replica_full_sync_buffer_size", link.buffered_bytes());
+    f.add("replica_full_sync_buffer_peak", link.peak_buffered_bytes);
     if let LinkState::Receiving(incoming) = link.state() {
         let (total, received) = (incoming.total, incoming.received);
         f.add("master_sync_total_bytes", total);

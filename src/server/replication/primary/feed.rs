@@ -10,9 +10,11 @@ use aikv_clients::client::{Client, HeldReply};
 use aikv_config::Appendfsync;
 use aikv_db::client_id::ClientId;
 use aikv_db::propagation::{Durability, ReplOffset, SinkAck};
+use aikv_persistence::replication::AckRequest;
 use aikv_persistence::replication::replicas::{Replica, ReplicaState};
-use aikv_sys::alloc::ledger::BufferMemory;
+use aikv_sys::alloc::ledger::Buffer;
 use aikv_sys::log;
+use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, Read};
 
@@ -30,7 +32,7 @@ impl Server {
         if self.repl_stream.backlog_size() == 0 {
             return;
         }
-        if self.replication.getack_pending {
+        if self.replication.pending_getack.is_some() {
             self.request_replica_acks();
         }
         self.maybe_start_full_resync();
@@ -42,15 +44,15 @@ impl Server {
         self.repl_stream.trim();
     }
 
-    /// Propagates `REPLCONF GETACK *`, so that replicas acknowledge immediately. Does nothing on a replica or
+    /// Propagates `REPLCONF GETACK`, so that replicas acknowledge immediately. Does nothing on a replica or
     /// while clients are paused.
     pub(crate) fn request_replica_acks(&mut self) {
         if !self.lifecycle.is_replica()
             && self.lifecycle.current_pause().is_none()
             && !self.replication.replicas.is_empty()
         {
-            self.replication.getack_pending = false;
-            self.repl_stream.append_control_command(&[b"REPLCONF", b"GETACK", b"*"]);
+            let request = self.replication.pending_getack.take().unwrap_or(AckRequest::Offset);
+            self.repl_stream.append_control_command(&[b"REPLCONF", b"GETACK", request.argument().as_bytes()]);
             // The command is part of the stream, so the AOF must receive it too.
             self.flush_propagated();
         }
@@ -129,9 +131,7 @@ impl Server {
                     if chunk.bytes.len() < MIN_SHARED_CHUNK_BYTES {
                         client.reply.raw(&chunk.bytes);
                     } else {
-                        // The view can outlive the block's place in the stream.
-                        let bytes = chunk.bytes.len();
-                        client.reply.encoded(&BufferMemory::share(chunk.bytes, bytes));
+                        client.reply.encoded(&Bytes::from_owner(chunk.bytes));
                     }
                 }
             }
@@ -225,7 +225,7 @@ impl Server {
 /// Fills a replica's output buffer from the RDB file.
 fn fill_from_file(client: &mut Client, file: &mut File, left: &mut u64) -> io::Result<()> {
     while *left > 0 && client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES {
-        let mut chunk = vec![0; CHUNK_BYTES.min(usize::try_from(*left).unwrap_or(CHUNK_BYTES))];
+        let mut chunk = Buffer::zeroed(CHUNK_BYTES.min(usize::try_from(*left).unwrap_or(CHUNK_BYTES)));
         let n = file.read(&mut chunk)?;
         if n == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());

@@ -7,7 +7,6 @@
 use super::input::LinkStep;
 use crate::server::Server;
 use crate::server::exec::state::ResolvedCommand;
-use crate::server::replication::replica::encode_replconf_ack;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::PropagationErrorBehavior;
 use aikv_db::command::Outcome;
@@ -25,11 +24,18 @@ pub(crate) const OVERSIZED_VALUE: &str = "creates a value that is larger than th
 const NO_LIMITS: RequestLimits = RequestLimits { bulk_bytes_max: i64::MAX as u64, unauthenticated: false };
 
 impl Server {
-    /// Applies one batch of the primary's commands, forwards their bytes and replies to a pending `REPLCONF
-    /// GETACK`.
+    /// Applies one batch from the link's query buffer.
     pub(super) fn apply_repl_stream(&mut self, client: &mut Client) -> LinkStep {
         let mut input = std::mem::take(&mut client.query_buf);
-        let complete_len = self.apply_replicated_batch(client, &mut input);
+        self.apply_repl_batch(client, &mut input);
+        client.query_buf = input;
+        LinkStep::Stop
+    }
+
+    /// Applies one batch of the primary's commands, forwards their bytes and replies to a pending `REPLCONF
+    /// GETACK`.
+    pub(super) fn apply_repl_batch(&mut self, client: &mut Client, input: &mut QueryBuffer) {
+        let complete_len = self.apply_replicated_batch(client, input);
         let taken = input.taken_bytes();
         self.replication.stats.input_bytes += taken.len() as u64;
         self.replication.forward_repl_bytes(
@@ -42,14 +48,9 @@ impl Server {
             log::warn!("Protocol error from the primary: {error}");
             client.close_now();
         }
-        client.query_buf = input;
         if self.replication.link.as_ref().is_some_and(|link| link.ack_requested) {
-            client.reply.raw(&encode_replconf_ack(&self.repl_stream, &self.persistence));
-            if let Some(link) = &mut self.replication.link {
-                link.ack_requested = false;
-            }
+            client.reply.raw(&self.take_ack());
         }
-        LinkStep::Stop
     }
 
     /// Applies one batch of replicated commands. Returns the number of input bytes up to the end of the last

@@ -25,7 +25,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// Query buffer capacity during an RDB transfer.
-const TRANSFER_BUFFER_BYTES: usize = 256 * 1024;
+pub(super) const TRANSFER_BUFFER_BYTES: usize = 256 * 1024;
 /// In a diskless load, reading from the socket pauses while more than this many bytes await parsing.
 const MAX_UNPARSED_BYTES: usize = 4 << 20;
 
@@ -122,6 +122,7 @@ impl Server {
             }
             Ok(ReceiveProgress::Complete(length)) => {
                 client.query_buf.consume(length);
+                // The next step then runs without new input, and buffers what follows the RDB.
                 client.query_buf.set_read_paused(true);
                 self.load_received_rdb(client)
             }
@@ -162,6 +163,7 @@ impl Server {
                     requester: LoadRequester::FullResync,
                 };
                 self.start_load(LoadSource::FullResync, load);
+                client.reply.raw(&self.take_ack());
             }
             Err(error) => self.fail_before_load(client, &error),
         }
@@ -228,6 +230,15 @@ impl Server {
         client.query_buf.set_read_paused(matches!(receiver.framing, Some(RdbFraming::Length(0))));
         client.query_buf.reserve(TRANSFER_BUFFER_BYTES);
         LinkStep::Stop
+    }
+
+    /// Loads what has arrived of a diskless RDB, so that the link can take more. Does nothing during any
+    /// other load.
+    pub(crate) fn continue_diskless_load(&mut self, deadline_ns: u64) {
+        let is_diskless = self.load.as_ref().is_some_and(|load| matches!(load.input, LoadInput::Diskless(_)));
+        if is_diskless && !self.scripting.is_suspended() {
+            self.step_load(deadline_ns);
+        }
     }
 
     /// Runs one step of a diskless load. Returns true once the RDB is loaded and its EOF mark or length is

@@ -7,7 +7,7 @@ use aikv_clients::client::{AdmissionFlags, Client};
 use aikv_db::propagation::{ReplId, ReplIds};
 use aikv_persistence::manager::Persistence;
 use aikv_persistence::replication::handshake::HandshakeEvent;
-use aikv_persistence::replication::primary_link::LinkState;
+use aikv_persistence::replication::primary_link::{LinkState, PrimaryLink};
 use aikv_sys::log;
 
 /// Length limit for a handshake reply or RDB header.
@@ -38,7 +38,8 @@ impl Server {
         {}
         let is_stalled = self.replication.link.as_ref().is_some_and(|link| link.stalled_on_disk);
         let can_continue = client.close.is_none() && client.blocked.is_none() && !is_stalled;
-        let more = can_continue && client.query_buf.has_more();
+        let is_catching_up = self.replication.link.as_ref().is_some_and(PrimaryLink::is_catching_up);
+        let more = can_continue && (client.query_buf.has_more() || is_catching_up);
         self.clients.check_in(client);
         if more { BatchResult::More } else { BatchResult::Done }
     }
@@ -73,9 +74,13 @@ impl Server {
                 client.query_buf.set_read_paused(true);
                 LinkStep::Stop
             }
+            LinkState::Up if link.is_catching_up() => self.apply_buffered_stream(client),
             LinkState::Up => self.apply_repl_stream(client),
-            // Any input after the RDB stays buffered until loading has finished.
-            LinkState::Loading | LinkState::Down(_) | LinkState::Connecting => {
+            LinkState::Loading => {
+                self.buffer_repl_stream(client);
+                LinkStep::Stop
+            }
+            LinkState::Down(_) | LinkState::Connecting => {
                 client.query_buf.set_read_paused(true);
                 LinkStep::Stop
             }

@@ -1,8 +1,9 @@
 //! The replica's side of replication: role changes through `REPLICAOF`, the connection to the primary,
 //! acknowledgments, and the expiry of keys written locally. `process_primary_input` in `input` passes the
-//! primary's data to `full_resync` or `apply`.
+//! primary's data to `full_resync`, `buffer` or `apply`.
 
 pub(crate) mod apply;
+mod buffer;
 pub(crate) mod full_resync;
 mod input;
 
@@ -14,7 +15,7 @@ use aikv_clients::client::{BlockReason, Client, ClientRole, CloseMode, ConnInfo}
 use aikv_config::PrimaryAddress;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::error::CmdError;
-use aikv_db::propagation::{Durability, DurabilityPolicy, ReplId, ReplIds, ReplOffset, ReplStream};
+use aikv_db::propagation::{Durability, DurabilityPolicy, ReplId, ReplIds, ReplOffset};
 use aikv_persistence::manager::{AofState, Persistence};
 use aikv_persistence::replication::PrimaryLink;
 use aikv_persistence::replication::handshake::HandshakeParams;
@@ -225,7 +226,7 @@ impl Server {
         }
         let now = self.time.now;
         link.client = None;
-        link.partial_unit.clear();
+        (link.partial_unit, link.buffer) = Default::default();
         if matches!(link.state(), LinkState::Loading) && self.load.is_some() {
             // The complete RDB is on disk and may be the only remaining copy of the data, so finish loading
             // it.
@@ -244,6 +245,9 @@ impl Server {
 
     /// Closes a link's connection and aborts any full resync in progress.
     fn close_primary_link(&mut self, mut link: PrimaryLink) {
+        if let bytes @ 1.. = link.buffered_bytes() {
+            log::warn!("Discarding {bytes} bytes of the primary's writes that were buffered and not applied");
+        }
         if link.is_syncing() {
             self.abort_full_resync();
         }
@@ -282,9 +286,11 @@ impl Server {
                  'repl-timeout' parameter to a larger value."
             }
             LinkState::Up if timed_out => "MASTER timeout: no data nor PING received...",
-            LinkState::Up | LinkState::Loading if now.ms_since(link.last_ack_at) >= ACK_INTERVAL_MS => {
+            LinkState::Up if now.ms_since(link.last_ack_at) >= ACK_INTERVAL_MS => {
                 return self.send_ack_to_primary();
             }
+            // Redis overlooks an acknowledgment that arrives before its child process has exited.
+            LinkState::Loading => return self.send_ack_to_primary(),
             _ => return,
         };
         log::warn!("{message}");
@@ -293,17 +299,48 @@ impl Server {
         }
     }
 
-    /// Sends `REPLCONF ACK` to the primary, or a newline as a keepalive if the link is not up yet.
-    fn send_ack_to_primary(&mut self) {
-        let Some(link) = &mut self.replication.link else { return };
-        link.last_ack_at = self.time.now.mono();
-        link.ack_requested = false;
-        let Some(index) = link.client.and_then(|id| self.clients.index_of(id)) else { return };
-        let ack = match link.state() {
-            LinkState::Up => encode_replconf_ack(&self.repl_stream, &self.persistence),
-            _ => b"\n".to_vec(),
-        };
-        self.clients.send(index, &ack);
+    /// Returns the client that represents the primary.
+    pub(crate) fn primary_link_index(&self) -> Option<ClientIndex> {
+        self.clients.index_of(self.replication.link.as_ref()?.client?)
+    }
+
+    /// Returns the offset that the AOF has fsynced, or `None` if the AOF is not on.
+    fn aof_fsynced_offset(&self) -> Option<ReplOffset> {
+        let is_on = self.persistence.aof.state() == AofState::On;
+        is_on.then(|| self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced)))
+    }
+
+    /// Returns true if an fsync has ended that a `WAITAOF` on the primary may be waiting for.
+    #[inline]
+    pub(crate) fn has_unreported_fsync(&self) -> bool {
+        let link = self.replication.link.as_ref();
+        link.is_some_and(|link| link.is_up() && link.acked_fsync != self.aof_fsynced_offset())
+    }
+
+    pub(crate) fn send_ack_to_primary(&mut self) {
+        let ack = self.take_ack();
+        if let Some(index) = self.primary_link_index() {
+            self.clients.send(index, &ack);
+        }
+    }
+
+    /// Encodes `REPLCONF ACK <offset>`, followed by `FACK <fsynced offset>` if the AOF is on. The caller must
+    /// send the result. During the load, the offset is 0: that makes the primary start the stream after a
+    /// diskless transfer, and satisfies no `WAIT`.
+    fn take_ack(&mut self) -> Vec<u8> {
+        let fsynced = self.aof_fsynced_offset();
+        let mut bytes = Vec::new();
+        let Some(link) = &mut self.replication.link else { return bytes };
+        let (written, fsynced) =
+            if link.is_up() { (self.repl_stream.end_offset(), fsynced) } else { (ReplOffset(0), None) };
+        (link.last_ack_at, link.ack_requested, link.acked_fsync) = (self.time.now.mono(), false, fsynced);
+        let (written, fsynced) = (written.0.to_string(), fsynced.map(|offset| offset.0.to_string()));
+        let mut args = vec!["REPLCONF", "ACK", &written];
+        if let Some(fsynced) = &fsynced {
+            args.extend(["FACK", fsynced]);
+        }
+        aikv_db::resp::push_request(&mut bytes, args.into_iter().map(str::as_bytes));
+        bytes
     }
 
     /// Restarts the AOF from the current dataset if a full resync stopped it.
@@ -341,17 +378,4 @@ impl Server {
         }
         self.leave_unit();
     }
-}
-
-/// Encodes `REPLCONF ACK <offset>`, followed by `FACK <fsynced offset>` if the AOF is on.
-fn encode_replconf_ack(repl_stream: &ReplStream, persistence: &Persistence) -> Vec<u8> {
-    let written = repl_stream.end_offset().0.to_string();
-    let mut args: Vec<&[u8]> = vec![b"REPLCONF", b"ACK", written.as_bytes()];
-    let synced = repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced)).0.to_string();
-    if persistence.aof.state() == AofState::On {
-        args.extend([&b"FACK"[..], synced.as_bytes()]);
-    }
-    let mut bytes = Vec::new();
-    aikv_db::resp::push_request(&mut bytes, args.into_iter());
-    bytes
 }

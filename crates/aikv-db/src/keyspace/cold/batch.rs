@@ -169,7 +169,7 @@ impl ColdState {
         }
         batch.is_final =
             self.settings.compression != ValueCompression::Yes || self.dictionaries.has_trained();
-        self.in_flight_bytes += batch.bytes;
+        self.in_flight.add(batch.bytes);
         let (dictionary, tier) = (self.dictionaries.active(), Arc::clone(&self.tier));
         self.workers.submit(move || {
             batch.run(dictionary.as_deref(), &tier, saves_an_eighth);
@@ -185,7 +185,7 @@ impl Keyspace {
         match finished {
             Finished::Training(trained) => self.cold.dictionaries.install(trained, self.cold.now),
             Finished::Batch(batch) => {
-                self.cold.in_flight_bytes -= batch.bytes;
+                self.cold.in_flight.set(self.cold.in_flight.bytes() - batch.bytes);
                 self.install_batch(batch);
                 if !self.cold.is_compacting && !self.cold.tier.has_room(0) {
                     // Do not wait for the cron, because commands would be rejected until then.
@@ -196,7 +196,7 @@ impl Keyspace {
     }
 
     fn install_batch(&mut self, batch: Batch) {
-        let mut freed_bytes = 0;
+        let (mut freed_bytes, mut hot_bytes) = (0, 0);
         let is_wanted = |entry: &Entry| batch.is_mandatory || entry.is_cold() || entry.mark().is_idle();
         for (item, result) in batch.items.into_iter().zip(batch.results) {
             let entry = self.dbs.get_mut(item.db).and_then(|db| db.get_unchanged(HashedKey::new(&item.key)));
@@ -206,6 +206,7 @@ impl Keyspace {
             match result {
                 Some(value) => {
                     freed_bytes += item.source.memory_bytes().saturating_sub(value.memory_bytes());
+                    hot_bytes += if entry.is_cold() { 0 } else { item.source.memory_bytes() };
                     value.store_in(&mut entry);
                 }
                 None if batch.is_final && item.action != Action::Write => {
@@ -215,6 +216,7 @@ impl Keyspace {
             }
         }
         self.cold.scan.record_freed(freed_bytes);
+        self.cold.control.record_freed(hot_bytes);
         self.cold.thaws.record_freed(freed_bytes);
     }
 

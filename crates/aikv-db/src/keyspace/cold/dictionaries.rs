@@ -3,6 +3,7 @@
 
 use crate::value::cold::ColdValue;
 use crate::value::cold::codec::{ActiveDictionary, Compressor, Dictionary};
+use aikv_sys::alloc::ledger::TransitMemory;
 use aikv_sys::clock::MonoMs;
 use std::sync::{Arc, Weak};
 
@@ -37,6 +38,8 @@ pub(super) struct Dictionaries {
     /// All dictionaries, oldest first. The values that use one keep it alive.
     all: Vec<Weak<Dictionary>>,
     samples: Samples,
+    /// The samples, while they are collected and while a job trains on them.
+    sample_memory: TransitMemory,
     state: TrainingState,
     trained_at: Option<MonoMs>,
 }
@@ -92,10 +95,6 @@ impl Dictionaries {
         self.state == TrainingState::Running && !self.has_trained()
     }
 
-    pub(super) fn sample_bytes(&self) -> usize {
-        if self.state == TrainingState::Idle { self.samples.bytes.capacity() } else { SAMPLE_BYTES }
-    }
-
     /// Returns true if the value should be compressed again.
     pub(super) fn is_outdated(&self, value: &ColdValue<'_>) -> bool {
         match value.dictionary() {
@@ -115,6 +114,7 @@ impl Dictionaries {
         bytes.reserve_exact((bytes.len() + len).next_power_of_two() - bytes.len());
         bytes.extend_from_slice(&value[..len]);
         lengths.push(len);
+        self.sample_memory.set(bytes.capacity());
         if bytes.len() < SAMPLE_BYTES {
             return None;
         }
@@ -123,6 +123,7 @@ impl Dictionaries {
     }
 
     pub(super) fn install(&mut self, Trained(better): Trained, now: MonoMs) {
+        self.sample_memory.set(0);
         if std::mem::take(&mut self.state) == TrainingState::Canceled {
             return;
         }
@@ -144,7 +145,9 @@ impl Dictionaries {
             dictionary.retire();
         }
         (self.active, self.samples, self.trained_at) = Default::default();
-        if self.state == TrainingState::Running {
+        if self.state == TrainingState::Idle {
+            self.sample_memory.set(0);
+        } else {
             self.state = TrainingState::Canceled;
         }
     }

@@ -1,15 +1,15 @@
 //! Decides when values become cold (*freezing*) and hot again (*thawing*). Neither counts as a change: the
 //! snapshot epoch, the LRU or LFU field and the change log are not touched. See `docs/design/cold-values.md`.
 //!
-//! - `scan`: finds idle values, and decides whether freezing can still free memory.
+//! - `scan`: finds idle values.
+//! - `control`: when the scan runs, and whether writers wait for it or `maxmemory-policy` applies.
 //! - `batch`: the work of the `aikv-cold` threads, and the installation of its results.
 //! - `dictionaries`: training and retirement.
-//! - `eviction`: whether a cache moves values or evicts keys.
 //! - `thaw`: thawing, and reading ahead of commands.
 
 mod batch;
+mod control;
 mod dictionaries;
-mod eviction;
 mod scan;
 mod thaw;
 
@@ -21,12 +21,13 @@ use super::{HashedKey, Keyspace};
 use crate::value::cold::ColdStats;
 use crate::value::cold::tier::Tier;
 use aikv_config::{Config, MaxmemoryPolicy, ValueCompression};
+use aikv_sys::alloc::ledger::TransitMemory;
 use aikv_sys::background::{PoolHost, WorkerPool};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::{alloc, fork};
 use batch::{Batch, Finished};
+use control::{Control, TierRoom};
 use dictionaries::Dictionaries;
-use eviction::DiskKeys;
 use scan::Scan;
 use std::os::fd::RawFd;
 use std::sync::Arc;
@@ -76,7 +77,7 @@ impl Settings {
         self.max_bytes.map(|max| max / 10 * 9)
     }
 
-    /// Returns the amount of memory that is worth a pass over all keys.
+    /// Returns the *slack*: the least amount of memory that is worth a pass over all keys.
     fn slack_bytes(&self) -> usize {
         (self.max_bytes.unwrap_or(UNLIMITED_LOAD_BYTES) / 64).max(64 << 10)
     }
@@ -110,13 +111,13 @@ pub(super) struct ColdState {
     tier: Arc<Tier>,
     dictionaries: Dictionaries,
     scan: Scan,
+    control: Control,
     thaws: ThawState,
     workers: WorkerPool<Finished>,
     /// The values that have not been submitted yet.
     batch: Batch,
     /// The size of the batches that have been submitted but not installed.
-    in_flight_bytes: usize,
-    disk_keys: DiskKeys,
+    in_flight: TransitMemory,
     /// The counted memory after the last [`Keyspace::make_room`].
     tolerated_bytes: usize,
     /// The time of the last [`Keyspace::cold_cron`].
@@ -135,13 +136,13 @@ impl ColdState {
             tier: Arc::default(),
             dictionaries: Dictionaries::default(),
             scan: Scan::default(),
+            control: Control::default(),
             thaws: ThawState::new(host.clone()),
             // Training must not hold up the batches, even on one core.
             workers: WorkerPool::new("aikv-cold", cores.clamp(2, MAX_THREADS), host.clone()),
             host,
             batch: Batch::default(),
-            in_flight_bytes: 0,
-            disk_keys: DiskKeys::default(),
+            in_flight: TransitMemory::default(),
             tolerated_bytes: usize::MAX,
             now: MonoMs::default(),
             tier_retried_at: MonoMs::default(),
@@ -168,17 +169,12 @@ impl ColdState {
             self.dictionaries.reset();
         }
         self.batch = Batch::default();
+        self.restart_scan();
+    }
+
+    fn restart_scan(&mut self) {
         self.scan.restart();
-    }
-
-    /// Returns true if the tier has no room now, but will have once compaction is done.
-    fn awaits_compaction(&self) -> bool {
-        self.is_compacting && !self.tier.has_room(0) && !self.tier.is_full()
-    }
-
-    /// Returns the memory that is needed only until the work in progress is done.
-    pub(super) fn buffer_bytes(&self) -> usize {
-        self.in_flight_bytes + self.dictionaries.sample_bytes() + self.thaws.buffer_bytes()
+        self.control = Control::default();
     }
 
     /// Returns `maxmemory`, if it is set.
@@ -215,7 +211,7 @@ impl Keyspace {
             cold.dictionaries.reset();
         }
         if std::mem::replace(&mut cold.settings, settings) != settings {
-            cold.scan.restart();
+            cold.restart_scan();
             cold.tolerated_bytes = usize::MAX;
         }
         self.uses_cold_values |= settings.is_enabled || is_forced;
@@ -249,19 +245,16 @@ impl Keyspace {
 
     fn pressure(&self) -> Pressure {
         let settings = &self.cold.settings;
-        // The first comparison is cheaper, and usually decides.
-        let exceeds = |limit| alloc::used_memory() > limit && self.counted_bytes() > limit;
         match settings.max_bytes.zip(settings.target_bytes()) {
-            Some((max, _)) if exceeds(max) => Pressure::Critical,
-            Some((_, target)) if exceeds(target) => Pressure::High,
+            Some((max, _)) if self.exceeds(max) => Pressure::Critical,
+            Some((_, target)) if self.exceeds(target) => Pressure::High,
             _ => Pressure::None,
         }
     }
 
-    /// Returns true if memory is above `maxmemory`, and freezing is expected to change that. Commands that
-    /// need memory should then wait.
-    pub fn is_making_room(&self) -> bool {
-        self.cold.settings.is_enabled && self.pressure() == Pressure::Critical && self.can_make_room()
+    fn exceeds(&self, limit_bytes: usize) -> bool {
+        // The first comparison is cheaper, and usually decides.
+        alloc::used_memory() > limit_bytes && self.counted_bytes() > limit_bytes
     }
 
     /// Blocks while [`Keyspace::is_making_room`]. For replicated commands, which cannot be postponed. Waits
@@ -291,7 +284,7 @@ impl Keyspace {
         }
         self.undo_transient_thaws();
         let target_bytes = self.cold.settings.target_bytes().unwrap_or(UNLIMITED_LOAD_BYTES);
-        while self.counted_bytes() > target_bytes && self.can_free_memory() {
+        while self.counted_bytes() > target_bytes && self.can_make_room() {
             self.freeze_and_wait();
         }
     }
@@ -338,26 +331,25 @@ impl Keyspace {
 
     /// Advances the timers and maintains the tier. Call this about ten times per second.
     pub fn cold_cron(&mut self, now: MonoMs) {
-        self.sample_disk_keys();
         self.cold.now = now;
         if !self.cold.tier.is_suspended() || now.ms_since(self.cold.tier_retried_at) >= TIER_RETRY_MS {
             self.cold.tier_retried_at = now;
             self.cold.tier.resume();
         }
         self.maintain_tier();
-        self.track_lowest_usage();
+        self.track_usage();
     }
 
     fn maintain_tier(&mut self) {
-        let was_blocked = self.cold.awaits_compaction();
+        let was_blocked = self.cold.tier_room(0) == TierRoom::AfterCompaction;
         let unused = self.cold.tier.take_unused();
         if !unused.is_empty() {
             if was_blocked {
-                self.cold.scan.record_progress();
+                self.cold.control.record_compaction();
             }
             self.drop_later(Box::new(unused), 0);
         }
-        self.cold.is_compacting = self.cold.tier.plan_compaction(self.cold.in_flight_bytes);
+        self.cold.is_compacting = self.cold.tier.plan_compaction(self.cold.in_flight.bytes());
     }
 
     /// With `debug-cold-values`, notes that a key may be hot.

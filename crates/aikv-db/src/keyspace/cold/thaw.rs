@@ -9,6 +9,7 @@ use crate::value::Entry;
 use crate::value::cold::plain::Plain;
 use crate::value::cold::{ColdCopy, ColdValue, load_all};
 use aikv_collections::entry::Mark;
+use aikv_sys::alloc::ledger::TransitMemory;
 use aikv_sys::background::{PoolHost, WorkerPool};
 use aikv_sys::file::direct::MAX_READS;
 use std::collections::HashSet;
@@ -101,9 +102,9 @@ pub(super) struct ThawState {
     readers: WorkerPool<FetchGroup>,
     /// The fetches that have not been submitted yet.
     group: FetchGroup,
-    fetching_bytes: usize,
+    fetching_memory: TransitMemory,
     transient: Vec<TransientThaw>,
-    transient_bytes: usize,
+    transient_memory: TransitMemory,
     /// True from [`Keyspace::release_thawed_values`] until the event loop continues.
     is_in_long_request: bool,
     /// The memory that thawing has taken and freezing has not freed again.
@@ -119,9 +120,9 @@ impl ThawState {
         ThawState {
             readers,
             group,
-            fetching_bytes: 0,
+            fetching_memory: TransitMemory::default(),
             transient,
-            transient_bytes: 0,
+            transient_memory: TransitMemory::default(),
             is_in_long_request: false,
             thawed_bytes: 0,
             recent_bytes: 0,
@@ -129,7 +130,7 @@ impl ThawState {
     }
 
     pub(super) fn buffer_bytes(&self) -> usize {
-        self.fetching_bytes + self.transient_bytes
+        self.fetching_memory.bytes() + self.transient_memory.bytes()
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -143,11 +144,13 @@ impl ThawState {
         self.thawed_bytes = self.thawed_bytes.saturating_sub(bytes);
     }
 
-    /// Writes off thawed values that must have been deleted, since a pass found only `hot_bytes`. Returns
-    /// the size of the others.
-    pub(super) fn settle(&mut self, hot_bytes: usize) -> usize {
+    /// Writes off thawed values that must have been deleted, since a pass found only `hot_bytes`.
+    pub(super) fn settle(&mut self, hot_bytes: usize) {
         // The pass does not count the overhead of allocations.
         self.thawed_bytes = self.thawed_bytes.min(2 * hot_bytes + std::mem::take(&mut self.recent_bytes));
+    }
+
+    pub(super) fn thawed_bytes(&self) -> usize {
         self.thawed_bytes
     }
 }
@@ -188,7 +191,7 @@ impl ColdState {
             self.thaws.thawed_bytes += added_bytes;
             self.thaws.recent_bytes += added_bytes;
         } else if let Some(cold) = ColdCopy::of(db, entry) {
-            self.thaws.transient_bytes += added_bytes + cold.memory_bytes() + plain.bytes().len();
+            self.thaws.transient_memory.add(added_bytes + cold.memory_bytes() + plain.bytes().len());
             self.thaws.transient.push(TransientThaw { cold, plain: plain.clone() });
         }
         plain.store_in(entry);
@@ -223,7 +226,7 @@ impl Keyspace {
     /// Reads values in the background. [`Keyspace::exchange_fetches`] returns `client` once they are hot.
     pub fn start_fetch(&mut self, client: ClientId, fetch: Fetch) {
         let thaws = &mut self.cold.thaws;
-        thaws.fetching_bytes += fetch.hot_bytes;
+        thaws.fetching_memory.add(fetch.hot_bytes);
         thaws.group.hot_bytes += fetch.hot_bytes;
         thaws.group.clients.push(client);
         thaws.group.copies.extend(fetch.copies);
@@ -237,7 +240,8 @@ impl Keyspace {
     pub fn exchange_fetches(&mut self) -> Vec<ClientId> {
         let mut clients = Vec::new();
         while let Some(mut group) = self.cold.thaws.readers.try_take() {
-            self.cold.thaws.fetching_bytes -= group.hot_bytes;
+            let memory = &mut self.cold.thaws.fetching_memory;
+            memory.set(memory.bytes() - group.hot_bytes);
             clients.append(&mut group.clients);
             self.thaw_fetched(group);
         }
@@ -268,7 +272,7 @@ impl Keyspace {
         if self.uses_cold_values {
             let max_bytes =
                 self.cold.max_bytes().map_or(UNLIMITED_LOAD_BYTES, |_| self.cold.max_thawed_bytes());
-            if self.cold.thaws.transient_bytes > max_bytes {
+            if self.cold.thaws.transient_memory.bytes() > max_bytes {
                 self.undo_transient_thaws();
             }
             self.cold.thaws.is_in_long_request = true;
@@ -277,7 +281,7 @@ impl Keyspace {
 
     pub(super) fn undo_transient_thaws(&mut self) {
         self.cold.thaws.is_in_long_request = false;
-        let bytes = std::mem::take(&mut self.cold.thaws.transient_bytes);
+        let bytes = std::mem::take(&mut self.cold.thaws.transient_memory).bytes();
         if bytes == 0 {
             return;
         }

@@ -41,7 +41,6 @@ use crate::aof::writer::AofWriter;
 use aikv_config::Appendfsync;
 use aikv_db::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkId};
 use aikv_db::stats::histogram::Durations;
-use aikv_sys::alloc::ledger::BufferMemory;
 pub use files::AofFiles;
 use fsync_state::FsyncState;
 use rewrite::AofRewrite;
@@ -92,7 +91,6 @@ pub struct Aof {
     files: AofFiles,
     queue: WriteQueue,
     fsync: FsyncState,
-    memory: BufferMemory,
     /// The running or scheduled rewrite.
     pub rewrite: AofRewrite,
     /// Counters for `INFO persistence`.
@@ -144,17 +142,6 @@ impl Aof {
     /// Returns the number of buffered bytes, excluding the batches submitted to the fsync thread.
     pub fn buffered_bytes(&self) -> usize {
         self.queue.buffer().len()
-    }
-
-    /// Returns the number of bytes not yet in the file, including submitted batches.
-    pub fn unwritten_bytes(&self) -> usize {
-        self.queue.buffer().len() + self.fsync.bytes_in_flight()
-    }
-
-    /// Records [`Aof::unwritten_bytes`] in the ledger. Call this once per iteration, after the flush.
-    #[inline]
-    pub fn count_memory(&mut self) {
-        self.memory.set(self.unwritten_bytes());
     }
 
     /// Returns true if the files on disk are missing data that only a rewrite can add. That is the case if
