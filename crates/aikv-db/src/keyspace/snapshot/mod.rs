@@ -247,7 +247,7 @@ impl Keyspace {
     /// Cleans up after the readers that have ended. Aborts a stalled snapshot if writes are paused for lack
     /// of memory. Must be called in each iteration while [`Keyspace::has_readers`] is true.
     pub fn poll_readers(&mut self, is_paused: bool, now_ns: u64) {
-        self.snapshot_stats().peak_bytes.fetch_max(RetainedMemory::total_bytes(), Relaxed);
+        self.snapshot_stats().record_peak();
         match &mut self.snapshots.current {
             Some(snapshot) if is_paused => snapshot.queue.abort_if_stalled(&mut snapshot.stall_timer, now_ns),
             Some(snapshot) => snapshot.stall_timer = None,

@@ -42,6 +42,12 @@ pub struct SnapshotStats {
     pub stalls: AtomicU64,
 }
 
+impl SnapshotStats {
+    pub(super) fn record_peak(&self) {
+        self.peak_bytes.fetch_max(RetainedMemory::total_bytes(), Relaxed);
+    }
+}
+
 /// The state that a keyspace shares with its readers. Each reader holds one reference.
 pub(super) struct Readers {
     pub(super) stats: SnapshotStats,
@@ -142,6 +148,8 @@ impl Keyspace {
         if !must_wait() {
             return;
         }
+        // The memory can be gone by the end of the iteration.
+        self.snapshot_stats().record_peak();
         Arc::clone(&self.snapshots.readers).wait(&mut || {
             // Only the scan releases a flushed database.
             self.end_closed_snapshot();
