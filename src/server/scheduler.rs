@@ -283,7 +283,11 @@ impl Scheduler {
     }
 
     fn requests_ns(&self, now_ns: u64) -> u64 {
-        let taken_ns = now_ns.saturating_sub(self.iteration_start_ns + self.background_ns);
+        self.earned_ns(now_ns.saturating_sub(self.iteration_start_ns + self.background_ns))
+    }
+
+    /// Returns the time that background work gets for requests that have taken `taken_ns`.
+    pub(super) fn earned_ns(&self, taken_ns: u64) -> u64 {
         if self.iteration_start_ns < self.loaded_until_ns {
             taken_ns
         } else {
