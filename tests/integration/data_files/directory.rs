@@ -246,3 +246,19 @@ fn corrupt_aof_tail_within_the_limit_is_kept_and_none_of_it_is_executed() {
     server.shut_down(b"NOSAVE");
     assert_eq!(keys_at_start(dir.path(), MEMORY_WITH_AOF), count + 200);
 }
+
+#[test]
+fn repair_of_garbage_keeps_the_writes_after_the_last_checksum() {
+    let dir = data_dir_with(MEMORY_WITH_AOF, "checked", 3);
+    let unchecked = ["--appendfsync", "always", "--aof-checksum", "no"];
+    let mut server = ServerProcess::aikv(dir.path(), &[MEMORY_WITH_AOF, &unchecked].concat());
+    fill(&mut server.connect(), "unchecked", 10);
+    server.kill();
+    let open_transaction = r"*1\r\n$5\r\nMULTI\r\n*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n";
+    let damage = format!("printf '{open_transaction}garbage\\r\\n' >> appendonlydir/appendonly.aof.1.incr.aof");
+    shell(dir.path(), &damage);
+    let limit = ["--aof-load-corrupt-tail-max-size", "1mb", "--aof-load-truncated", "no"];
+    assert_eq!(keys_at_start(dir.path(), &[MEMORY_WITH_AOF, &limit].concat()), 13);
+    shell(dir.path(), &format!("{damage}; echo y | {AIKV} --check-aof --fix appendonlydir"));
+    assert_eq!(keys_at_start(dir.path(), MEMORY_WITH_AOF), 13);
+}

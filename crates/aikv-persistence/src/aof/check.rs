@@ -352,7 +352,7 @@ impl<'a> AofChecker<'a> {
             let item = match reader.read(&mut args) {
                 Ok(item) => item,
                 Err(error) => {
-                    let valid_end = reader.repair_point(&error, classify_tail(File::open(path)?, &error)?);
+                    let valid_end = reader.repair_point(File::open(path)?, &error)?;
                     let end = multi.map_or(valid_end, |start| start.min(valid_end));
                     scan.valid_up_to = end.offset;
                     scan.line = end.line;

@@ -194,19 +194,19 @@ impl<R: Read> AofReader<R> {
         self.line
     }
 
-    /// Returns the file offset and line number at which a repair should truncate. A corrupt file with
-    /// checksums is truncated after the last checksum that matched. The commands after that checksum may be
-    /// corrupt even if they parse.
-    pub(crate) fn repair_point(&self, error: &AofError, tail: TailState) -> FilePosition {
-        let has_checksums = match error.kind {
-            AofErrorKind::Checksum | AofErrorKind::UnexpectedEof => true,
-            AofErrorKind::Format(_) => self.verified.offset > 0,
-            AofErrorKind::Io(_) => false,
+    /// Returns where a repair should truncate `file`, in which this reader has found `error`. That is the
+    /// damage itself, unless a failed checksum covers earlier commands, which may then be corrupt even though
+    /// they parse. A checksum that the reader could not reach counts as failed, because it covers the damage.
+    pub(crate) fn repair_point(&self, file: impl Read + Seek, error: &AofError) -> io::Result<FilePosition> {
+        let start = self.verified.offset;
+        // The damage may have moved the annotation away from the offset that it records.
+        let covers_damage = |found: FoundChecksum| found.recorded_offset > start;
+        let has_failed_checksum = match error.kind {
+            AofErrorKind::Checksum => true,
+            _ => self.verify == AofChecksumMode::Verify && has_checksum_after(file, start, covers_damage)?,
         };
-        match tail {
-            TailState::Corrupt if self.crc.is_some() && has_checksums => self.verified,
-            _ => FilePosition { offset: error.valid_up_to, line: error.line },
-        }
+        let damage = FilePosition { offset: error.valid_up_to, line: error.line };
+        Ok(if has_failed_checksum { self.verified } else { damage })
     }
 
     /// Returns the checksum of all bytes consumed, or `None` if reading did not start at offset 0.
@@ -419,12 +419,9 @@ pub(crate) enum TailState {
 pub(crate) fn classify_tail(mut file: impl Read + Seek, error: &AofError) -> io::Result<TailState> {
     match error.kind {
         AofErrorKind::UnexpectedEof => {
-            file.seek(SeekFrom::Start(error.valid_up_to))?;
-            Ok(if has_later_checksum(file, error.valid_up_to)? {
-                TailState::Corrupt
-            } else {
-                TailState::Truncated
-            })
+            let is_in_place = |found: FoundChecksum| found.recorded_offset == found.offset;
+            let was_complete = has_checksum_after(file, error.valid_up_to, is_in_place)?;
+            Ok(if was_complete { TailState::Corrupt } else { TailState::Truncated })
         }
         AofErrorKind::Format(_) => {
             file.seek(SeekFrom::Start(error.valid_up_to))?;
@@ -453,11 +450,21 @@ fn trailing_zeros(mut file: impl Read, mut offset: u64) -> io::Result<(u64, u64)
     }
 }
 
-/// Returns true if a checksum annotation that records its own offset occurs after `from`. `file` must be
-/// positioned at `from`.
-fn has_later_checksum(mut file: impl Read, from: u64) -> io::Result<bool> {
+/// A checksum annotation that was found without parsing, so it may also be part of a value.
+struct FoundChecksum {
+    offset: u64,
+    recorded_offset: u64,
+}
+
+/// Returns true if a checksum annotation that satisfies `is_match` occurs after the offset `from`.
+fn has_checksum_after(
+    mut file: impl Read + Seek,
+    from: u64,
+    is_match: impl Fn(FoundChecksum) -> bool,
+) -> io::Result<bool> {
     /// Maximum length of the annotation: prefix, checksum, `@`, offset and CRLF.
     const MAX_ANNOTATION_BYTES: usize = 5 + 16 + 1 + 20 + 2;
+    file.seek(SeekFrom::Start(from))?;
     let mut window: Vec<u8> = Vec::new();
     let mut window_offset = from;
     loop {
@@ -469,10 +476,10 @@ fn has_later_checksum(mut file: impl Read, from: u64) -> io::Result<bool> {
         for (at, _) in found {
             let rest = &window[at + CHECKSUM_PREFIX.len()..];
             let end = rest.iter().take(MAX_ANNOTATION_BYTES).position(|byte| *byte == b'\r');
-            let annotation = end.and_then(|end| parse_checksum(&rest[..end]));
+            let Some((_, recorded_offset)) = end.and_then(|end| parse_checksum(&rest[..end])) else { continue };
             // Ignore a match at `from`: that line may be the truncated one.
-            let here = window_offset + at as u64;
-            if here > from && annotation.is_some_and(|(_, offset)| offset == here) {
+            let offset = window_offset + at as u64;
+            if offset > from && is_match(FoundChecksum { offset, recorded_offset }) {
                 return Ok(true);
             }
         }

@@ -454,30 +454,42 @@ mod tests {
         }
     }
 
+    /// Returns the commands that remain after a repair.
+    fn repair(bytes: &[u8]) -> Vec<Vec<u8>> {
+        let mut reader = AofReader::new(bytes, bytes.len() as u64, AofChecksumMode::Verify);
+        let length = loop {
+            match reader.read(&mut OwnedArgs::default()) {
+                Ok(AofItem::Eof) => break bytes.len(),
+                Ok(_) => {}
+                Err(error) => break reader.repair_point(Cursor::new(bytes), &error).unwrap().offset as usize,
+            }
+        };
+        let (commands, error) = read_all(&bytes[..length], AofChecksumMode::Verify);
+        assert!(error.is_none(), "{error:?}");
+        commands
+    }
+
     #[test]
     fn repair_after_bit_flip_keeps_only_original_commands() {
         let bytes = sample();
-        let (expected, _) = read_all(&bytes, AofChecksumMode::Verify);
-        // Before the first checksum annotation, the reader cannot know that the file has checksums.
-        let first = bytes.windows(5).position(|window| window == CHECKSUM_PREFIX).unwrap() + 50;
-        for (at, bit) in (first..bytes.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
+        let expected = repair(&bytes);
+        for (at, bit) in (0..bytes.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
             let mut corrupt = bytes.clone();
             corrupt[at] ^= 1 << bit;
-            let mut reader = AofReader::new(&corrupt[..], corrupt.len() as u64, AofChecksumMode::Verify);
-            let mut args = OwnedArgs::default();
-            let error = loop {
-                match reader.read(&mut args) {
-                    Ok(AofItem::Eof) => break None,
-                    Ok(_) => {}
-                    Err(error) => break Some(error),
-                }
-            };
-            let Some(error) = error else { continue };
-            let tail = classify_tail(Cursor::new(&corrupt), &error).unwrap();
-            let keep = reader.repair_point(&error, tail).offset;
-            let (kept, more) = read_all(&corrupt[..keep as usize], AofChecksumMode::Verify);
-            assert!(more.is_none() && expected.starts_with(&kept), "byte {at} bit {bit}: {error}, {keep}");
+            assert!(expected.starts_with(&repair(&corrupt)), "byte {at} bit {bit}");
         }
+    }
+
+    #[test]
+    fn repair_keeps_the_commands_that_no_failed_checksum_covers() {
+        const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
+        let mut annotator = Annotator::new(0, Some(0));
+        let head = [&sample(), PING].concat();
+        annotator.update(&[&head, PING].concat());
+        let checksum = annotator.checksum_line().unwrap();
+        let damaged = [&head, &b"garbage\r\n"[..], PING].concat();
+        assert_eq!(repair(&damaged).len(), 7);
+        assert_eq!(repair(&[damaged, checksum].concat()).len(), 6);
     }
 
     #[test]

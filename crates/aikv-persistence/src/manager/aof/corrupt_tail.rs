@@ -56,7 +56,7 @@ impl TailScan {
             if tail == TailState::Truncated || matches!(error.kind, AofErrorKind::Io(_)) {
                 return Ok(ScanStep::Done);
             }
-            let offset = self.reader.repair_point(&error, tail).offset;
+            let offset = self.reader.repair_point(File::open(&source.path)?, &error)?.offset;
             return Ok(ScanStep::Corrupt(self.multi_offset.map_or(offset, |multi| multi.min(offset))));
         }
         Ok(ScanStep::More)
