@@ -263,7 +263,7 @@ fn install(config: &Config, verified: &Verified) -> io::Result<()> {
     let _ = chown(&verified.rdb, Some(dir.uid()), Some(dir.gid()));
     let mut kept = KeptDir::new(&config.dir, Clock::real().wall_ms() / 1000);
     let installed = kept
-        .keep_file(Path::new(&config.dbfilename))
+        .keep_until_replaced(Path::new(&config.dbfilename))
         .and_then(|()| file::rename_durably(&verified.rdb, &target))
         .and_then(|()| kept.keep_aof(&aof_dir))
         .and_then(|()| kept.keep_file(Path::new(&config.appendfilename)));

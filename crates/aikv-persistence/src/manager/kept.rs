@@ -47,13 +47,28 @@ impl KeptDir {
         match file::rename_durably(&from, &to) {
             // The AOF directory can be a mount point or a link to another disk.
             Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-                fs::copy(&from, &to)?;
-                file::fsync(&File::open(&to)?)?;
-                file::fsync_dir(file::directory_of(&to))?;
-                file::remove(&from)
+                copy_durably(&from, &to).and_then(|()| file::remove(&from))
             }
             renamed => renamed,
         }
+    }
+
+    /// Like [`KeptDir::keep_file`], for a file that the caller replaces with a rename. The file also stays in
+    /// place, so that a crash leaves the old or the new one. It is moved only if it can be neither linked nor
+    /// copied. Linux refuses to link a file of another user, such as a backup that root has copied.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be created or the file cannot be moved.
+    pub fn keep_until_replaced(&mut self, name: &Path) -> io::Result<()> {
+        let from = self.data_dir.join(name);
+        if !from.is_file() {
+            return Ok(());
+        }
+        let to = self.create()?.join(name);
+        if fs::hard_link(&from, &to).is_ok() {
+            return file::fsync_dir(file::directory_of(&to));
+        }
+        copy_durably(&from, &to).or_else(|_| self.keep_file(name))
     }
 
     /// Moves the manifest and all files of a multi-part AOF. All files are hard-linked into the new directory
@@ -110,6 +125,12 @@ impl KeptDir {
             }
         }
     }
+}
+
+fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
+    fs::copy(from, to)?;
+    file::fsync(&File::open(to)?)?;
+    file::fsync_dir(file::directory_of(to))
 }
 
 /// Returns the shell command that restores `backup` into the data directory of a server with `config`.

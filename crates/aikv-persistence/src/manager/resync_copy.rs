@@ -132,15 +132,17 @@ impl Persistence {
         let data_dir = std::env::current_dir()?;
         let prefix = format!("{KEPT_DIR_PREFIX}resync-{}-", ctx.config.identifying_port());
         let mut kept = KeptDir::with_prefix(&data_dir, &prefix, ctx.now.wall_ms / 1000);
-        // The files are about to be moved away, so the next save point must write the dataset again.
+        // The files may be moved away, so the next save point must write the dataset again.
         ctx.keyspace.changes.dirty += 1;
-        // Move the AOF last. Otherwise a crash could leave only the RDB file, and the next start would load
-        // that older data.
-        if self.rdb.own_files.is_own(&ctx.config.dbfilename) {
-            kept.keep_file(Path::new(&ctx.config.dbfilename))?;
-        }
+        let rdb = Some(Path::new(&ctx.config.dbfilename));
+        let own_rdb = rdb.filter(|_| self.rdb.own_files.is_own(&ctx.config.dbfilename));
         if has_complete_aof {
+            // Move the AOF last. Otherwise a crash could leave only the RDB file, and the next start would load
+            // that older data.
+            own_rdb.map(|rdb| kept.keep_file(rdb)).transpose()?;
             kept.keep_aof(self.aof.files().dir())?;
+        } else if let Some(rdb) = own_rdb {
+            kept.keep_until_replaced(rdb)?;
         }
         // Add the ID to the list, so that a retry of the resync makes no second copy. Read the ID again,
         // because stopping the AOF can have changed it.

@@ -135,11 +135,25 @@ pub(super) struct RdbInstaller {
 }
 
 impl RdbInstaller {
-    /// Renames the complete file `temp` to `dbfilename`. A foreign file of that name is moved aside first.
+    /// Renames the complete file `temp` to `dbfilename`. A foreign file of that name is kept.
     pub(super) fn install(mut self, temp: &Path, fingerprint: Fingerprint) -> io::Result<()> {
+        let Some(list_path) = self.list_path.take() else { return self.replace_file(temp) };
+        // List both the old and the new version of the file, because a crash around the rename can leave
+        // either one.
+        self.own_files.files.push(OwnFile::new(&self.name, fingerprint));
+        self.own_files.store(&list_path)?;
+        self.replace_file(temp)?;
+        // Store the final list here, so that the main thread finds it unchanged and does not wait for its
+        // fsyncs. After a failure, the main thread tries again and logs the error.
+        self.own_files.set(&self.name, fingerprint);
+        let _ = self.own_files.store(&list_path);
+        Ok(())
+    }
+
+    fn replace_file(&mut self, temp: &Path) -> io::Result<()> {
         let target = self.dir.join(&self.name);
         if self.own_files.is_foreign_at(&target, &self.name) {
-            self.kept.keep_file(Path::new(&self.name))?;
+            self.kept.keep_until_replaced(Path::new(&self.name))?;
         }
         if let Some(kept) = self.kept.path() {
             log::warn!(
@@ -149,17 +163,7 @@ impl RdbInstaller {
                 kept.display()
             );
         }
-        let Some(list_path) = &self.list_path else { return file::rename_durably(temp, &target) };
-        // List both the old and the new version of the file, because a crash around the rename can leave
-        // either one.
-        self.own_files.files.push(OwnFile::new(&self.name, fingerprint));
-        self.own_files.store(list_path)?;
-        file::rename_durably(temp, &target)?;
-        // Store the final list here, so that the main thread finds it unchanged and does not wait for its
-        // fsyncs. After a failure, the main thread tries again and logs the error.
-        self.own_files.set(&self.name, fingerprint);
-        let _ = self.own_files.store(list_path);
-        Ok(())
+        file::rename_durably(temp, &target)
     }
 }
 
@@ -308,6 +312,25 @@ mod tests {
             installer.install(&temp, fingerprint).unwrap();
             own_files.set("dump.rdb", fingerprint);
             assert!(OwnRdbFiles::load(&list_path).files == own_files.files, "after the {content} save");
+        }
+    }
+
+    #[test]
+    fn foreign_file_stays_in_place_until_it_is_replaced() {
+        let _guard = file::exclusive();
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("dump.rdb"), "foreign").unwrap();
+        let installer = RdbInstaller {
+            dir: dir.path().to_owned(),
+            name: "dump.rdb".to_owned(),
+            own_files: OwnRdbFiles::default(),
+            list_path: None,
+            kept: KeptDir::new(dir.path(), 0),
+        };
+        // The failed rename leaves the state that a crash before it would leave.
+        assert!(installer.install(&dir.path().join("missing"), Fingerprint(NonZeroU64::MIN)).is_err());
+        for path in ["dump.rdb", "kept-0/dump.rdb"] {
+            assert_eq!(fs::read_to_string(dir.path().join(path)).unwrap(), "foreign");
         }
     }
 }
