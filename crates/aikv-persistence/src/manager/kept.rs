@@ -1,7 +1,7 @@
 //! Moves data files out of the way instead of overwriting or deleting them. The files go to a new directory
 //! named `kept-<Unix time>`. That directory has the layout of a data directory, so `aikv --restore` accepts
 //! it. The server never deletes a `kept-<Unix time>` directory. It does delete old `kept-resync-*`
-//! directories, which the `resync_copy` module creates.
+//! directories, which the `resync_copy` module creates, and one directory of [`OverlapCopies`].
 
 use crate::aof::manifest::{AofDir, Manifest, RDB_LIST_EXTENSION};
 use aikv_config::{Config, KEPT_DIR_PREFIX};
@@ -124,6 +124,31 @@ impl KeptDir {
                 }
             }
         }
+    }
+}
+
+/// The two directories for the RDB files that this process displaces while another server saves under the same
+/// name. Every save then finds a foreign file, so only the first and the newest are kept. The names are fixed
+/// in advance, because a fork child cannot report which directory it has created.
+#[derive(Clone)]
+pub(super) struct OverlapCopies {
+    /// Has a random part, so that no other process uses or deletes these directories.
+    stem: String,
+}
+
+impl OverlapCopies {
+    pub(super) fn new(now_s: i64) -> OverlapCopies {
+        OverlapCopies { stem: format!("{KEPT_DIR_PREFIX}{now_s}-{:08x}", process::os_random_u64() as u32) }
+    }
+
+    /// Returns the directory for the next file, after deleting the copy that this file supersedes.
+    pub(super) fn make_room(&self, data_dir: &Path) -> io::Result<KeptDir> {
+        let [first, newest] = ["first", "newest"].map(|suffix| format!("{}-{suffix}", self.stem));
+        if data_dir.join(&newest).exists() {
+            fs::remove_dir_all(data_dir.join(&newest))?;
+        }
+        let name = if data_dir.join(&first).exists() { newest } else { first };
+        Ok(KeptDir { data_dir: data_dir.to_owned(), name, path: None })
     }
 }
 

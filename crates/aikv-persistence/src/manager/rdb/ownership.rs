@@ -7,7 +7,7 @@
 //! to the AOF manifest. That list identifies the RDB files that the AOF supersedes.
 
 use crate::manager::child::ChildKind;
-use crate::manager::kept::KeptDir;
+use crate::manager::kept::{KeptDir, OverlapCopies};
 use crate::manager::{AofState, PersistCtx, Persistence};
 use aikv_config::Engine;
 use aikv_sys::util::text::io_error_text;
@@ -131,7 +131,9 @@ pub(super) struct RdbInstaller {
     own_files: OwnRdbFiles,
     /// The path at which the list of own files is stored. `None` if no AOF supersedes the new file.
     list_path: Option<PathBuf>,
-    kept: KeptDir,
+    now_s: i64,
+    /// Set while another server saves under the same name.
+    overlap_copies: Option<OverlapCopies>,
 }
 
 impl RdbInstaller {
@@ -150,17 +152,19 @@ impl RdbInstaller {
         Ok(())
     }
 
-    fn replace_file(&mut self, temp: &Path) -> io::Result<()> {
+    fn replace_file(&self, temp: &Path) -> io::Result<()> {
         let target = self.dir.join(&self.name);
         if self.own_files.is_foreign_at(&target, &self.name) {
-            self.kept.keep_until_replaced(Path::new(&self.name))?;
-        }
-        if let Some(kept) = self.kept.path() {
+            let mut kept = match &self.overlap_copies {
+                Some(copies) => copies.make_room(&self.dir)?,
+                None => KeptDir::new(&self.dir, self.now_s),
+            };
+            kept.keep_until_replaced(Path::new(&self.name))?;
             log::warn!(
                 "This server did not write or load {}, so the file was moved to {} before saving. To load \
                  it, stop the server and run aikv --restore with that directory.",
                 self.name,
-                kept.display()
+                kept.path().unwrap_or(&self.dir).display()
             );
         }
         file::rename_durably(temp, &target)
@@ -168,13 +172,18 @@ impl RdbInstaller {
 }
 
 impl Persistence {
-    pub(super) fn rdb_installer(&self, ctx: &PersistCtx<'_>) -> RdbInstaller {
-        let dir = std::env::current_dir().unwrap_or_default();
+    pub(super) fn rdb_installer(&mut self, ctx: &PersistCtx<'_>) -> RdbInstaller {
+        let (dir, now_s) = (std::env::current_dir().unwrap_or_default(), ctx.now.wall_ms / 1000);
+        let earlier = self.rdb.overlap_copies.take();
+        if self.locks.is_rdb_shared(ctx.config) {
+            self.rdb.overlap_copies = earlier.or_else(|| Some(OverlapCopies::new(now_s)));
+        }
         RdbInstaller {
             name: ctx.config.dbfilename.clone(),
             own_files: self.rdb.own_files.clone(),
             list_path: self.rdb_list_path(ctx).map(|path| dir.join(path)),
-            kept: KeptDir::new(&dir, ctx.now.wall_ms / 1000),
+            now_s,
+            overlap_copies: self.rdb.overlap_copies.clone(),
             dir,
         }
     }
@@ -307,7 +316,7 @@ mod tests {
                 name: "dump.rdb".to_owned(),
                 own_files: own_files.clone(),
                 list_path: Some(list_path.clone()),
-                kept: KeptDir::new(dir.path(), 0),
+                now_s: 0, overlap_copies: None,
             };
             installer.install(&temp, fingerprint).unwrap();
             own_files.set("dump.rdb", fingerprint);
@@ -325,7 +334,7 @@ mod tests {
             name: "dump.rdb".to_owned(),
             own_files: OwnRdbFiles::default(),
             list_path: None,
-            kept: KeptDir::new(dir.path(), 0),
+            now_s: 0, overlap_copies: None,
         };
         // The failed rename leaves the state that a crash before it would leave.
         assert!(installer.install(&dir.path().join("missing"), Fingerprint(NonZeroU64::MIN)).is_err());
