@@ -167,6 +167,38 @@ fn search(root: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Datase
     if let Some(backup) = Backup::find(root).map_err(io::Error::other)? {
         return Ok(vec![fetch(&backup, scratch)?]);
     }
+    let (datasets, mut candidates) = (find_data_files(root, config)?, find_locations(root, MAX_DEPTH));
+    if !candidates.is_empty() {
+        // Nothing shows whether another dataset is newer than the backups of a location.
+        candidates.extend(datasets.iter().map(|dataset| dataset.path().to_owned()));
+    }
+    match choose(candidates, root, |_| false)? {
+        Some(location) => search(&location, scratch, config),
+        None if datasets.is_empty() => Err(io::Error::other("the backup contains no RDB file and no AOF")),
+        None => Ok(datasets),
+    }
+}
+
+/// Returns the directories below `dir` to which `aikv --backup` has written. Skips unreadable ones, because
+/// `dir` can be a data directory with any other content.
+fn find_locations(dir: &Path, depth: usize) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    let dirs: Vec<PathBuf> = dirs.map(|entry| entry.path()).collect();
+    if dirs.iter().any(|path| Backup::has_backup_name(path)) {
+        return vec![dir.to_owned()];
+    }
+    let is_scratch = |path: &Path| path.file_name().is_some_and(|name| is_scratch_dir(&name.to_string_lossy()));
+    let searched = dirs.iter().filter(|path| depth > 0 && !is_scratch(path));
+    searched.flat_map(|path| find_locations(path, depth - 1)).collect()
+}
+
+fn is_scratch_dir(name: &str) -> bool {
+    name.starts_with(super::restore::SCRATCH_PREFIX)
+}
+
+/// Returns the AOF and the RDB file under `root`, apart from those of `aikv --backup`.
+fn find_data_files(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     let mut files = Vec::new();
     if has_data_files(root, config) {
         // `root` is a data directory, so take only its own files and its AOF. A subdirectory, such as
@@ -197,20 +229,8 @@ fn search(root: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Datase
     }
     let is_default = |path: &Path| path.ends_with(&config.dbfilename);
     let snapshots = matching(&|path| (has_suffix(path, ".rdb") || is_default(path)) && !is_aof_part(path));
-    // The files of `aikv --backup` are read only through their manifest, so their location stands for them.
-    let mut snapshots: Vec<PathBuf> =
-        snapshots.iter().map(|path| Backup::location_of(path).unwrap_or(path).to_owned()).collect();
-    snapshots.dedup();
-    let open = |path: PathBuf| match Backup::find(&path).map_err(io::Error::other)? {
-        Some(backup) => fetch(&backup, scratch),
-        None => Ok(Dataset::Rdb(path)),
-    };
-    let rdb = choose(snapshots, root, is_default)?.map(open).transpose()?;
-    let datasets: Vec<Dataset> = aof.into_iter().chain(rdb).collect();
-    if datasets.is_empty() {
-        return Err(io::Error::other("the backup contains no RDB file and no AOF"));
-    }
-    Ok(datasets)
+    let rdb = choose(snapshots, root, is_default)?.map(Dataset::Rdb);
+    Ok(aof.into_iter().chain(rdb).collect())
 }
 
 /// Returns the only candidate, or `None` if there is none. Among several candidates, exactly one must satisfy
@@ -227,14 +247,15 @@ fn choose(
         let name = |path: &PathBuf| path.strip_prefix(root).unwrap_or(path).display().to_string();
         let names = candidates.iter().map(name).collect::<Vec<_>>().join(", ");
         return Err(io::Error::other(format!(
-            "the backup contains several datasets ({names}); pass one of these files, after extracting it if \
-             the backup is an archive"
+            "the backup contains several datasets ({names}); pass one of these, after extracting it if the \
+             backup is an archive"
         )));
     }
     Ok(candidates.pop())
 }
 
-/// Lists the files under `dir`. Skips hidden files, temporary files and `kept-*` directories.
+/// Lists the files under `dir`. Skips hidden files, temporary files, `kept-*` directories, and the
+/// directories of `aikv --backup`, which are read only through their manifest.
 fn list_files(dir: &Path, depth: usize, files: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -247,7 +268,7 @@ fn list_files(dir: &Path, depth: usize, files: &mut Vec<PathBuf>) -> io::Result<
             // A `kept-*` directory holds data files that were set aside earlier, so it is normally skipped.
             // If it is the only entry in `dir`, it is the backup to restore.
             let is_aside = name.starts_with(KEPT_DIR_PREFIX) && fs::read_dir(dir)?.count() > 1;
-            if !is_aside && !name.starts_with("temp-restore-") && name != "lost+found" {
+            if !is_aside && !is_scratch_dir(&name) && name != "lost+found" && !Backup::has_backup_name(&path) {
                 list_files(&path, depth - 1, files)?;
             }
         }

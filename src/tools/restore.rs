@@ -26,7 +26,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
-const SCRATCH_PREFIX: &str = "temp-restore-";
+pub(super) const SCRATCH_PREFIX: &str = "temp-restore-";
 
 /// A verified dataset, saved in the scratch directory.
 struct Verified {

@@ -8,13 +8,15 @@ use super::manifest::{
 use super::store::{self, Listed, Store, is_remote, join, write_file};
 use crate::tools::{ToolResult, warn};
 use aikv_sys::util::sort::ColdSort;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use std::fmt;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
 const MAX_MANIFEST_BYTES: u64 = 16 << 20;
+/// How far the clock of the machine that made a backup may be ahead of the one that restores it.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(1);
 
 fn list_with_sizes(store: &dyn Store, dir: &str) -> ToolResult<Vec<Listed>> {
     store.list(dir).map_err(|error| store.error("list", dir, &error))
@@ -189,11 +191,9 @@ pub(in crate::tools) struct Backup {
 }
 
 impl Backup {
-    /// Returns the directory to which `aikv --backup` has written `file`, or `None` for any other file.
-    pub(in crate::tools) fn location_of(file: &Path) -> Option<&Path> {
-        let backup = file.parent()?;
-        BackupName::parse(backup.file_name()?.to_str()?)?;
-        backup.parent()
+    /// Returns true if `path` is named like the directory of one backup.
+    pub(in crate::tools) fn has_backup_name(path: &Path) -> bool {
+        path.file_name().and_then(|name| BackupName::parse(name.to_str()?)).is_some()
     }
 
     /// Returns the backup that `location` names, or the newest one in it. Returns `None` for a local path
@@ -225,8 +225,8 @@ impl Backup {
     }
 }
 
-/// Returns the newest backup, unless the operator may have meant another one. Every error then suggests the
-/// newest backup that has keys, if there is one.
+/// Returns the newest backup, unless the operator may have meant another one. Every error then names the
+/// likely candidates.
 fn newest_name(store: &dyn Store) -> ToolResult<String> {
     let (names, location) = (complete_names(store)?, store.describe(""));
     let newest = names.last().ok_or_else(|| format!("{location} has no complete backup"))?;
@@ -236,6 +236,18 @@ fn newest_name(store: &dyn Store) -> ToolResult<String> {
     if names.iter().any(|name| tag(name) != tag(newest)) {
         return Err(format!(
             "{location} has backups of several sources. Name one from aikv --list-backups, such as {path}"
+        ));
+    }
+    let latest_time = Timestamp::now() + MAX_CLOCK_SKEW;
+    let is_past = |name: &&String| BackupName::parse(name).is_some_and(|name| name.started <= latest_time);
+    if !is_past(&newest)
+        && let [.., previous, _] = &names[..]
+    {
+        return Err(format!(
+            "The backup {} is dated in the future, so it may be older than {}. Check the clocks, and name the \
+             backup to restore",
+            store.describe(newest),
+            store.describe(names.iter().rfind(is_past).unwrap_or(previous))
         ));
     }
     let later = backup_names(store)?.into_iter().filter(|name| name > newest);

@@ -99,6 +99,21 @@ fn restore_suggests_the_last_backup_with_keys_after_a_lost_volume() {
 }
 
 #[test]
+fn restore_stops_before_a_backup_that_is_dated_in_the_future() {
+    let (shell, server) = (Shell::new(), start(""));
+    send(&server, "SET old value");
+    shell.run(&backup_line(server.port, "backups"));
+    shell.run("cd backups; name=$(ls -d 2*); mv $name 2999${name:4}");
+    assert_eq!(send(&shell.restore("backups"), "DBSIZE"), Reply::Int(1), "one backup leaves no doubt");
+    send(&server, "SET new value");
+    shell.run(&backup_line(server.port, "backups"));
+    for name in shell.list("backups") {
+        shell.fails("aikv --dir data --restore backups", &name);
+        shell.fails(&format!("aikv --import backups --to 127.0.0.1:{} --replace", server.port), &name);
+    }
+}
+
+#[test]
 fn interrupted_runs_leave_only_the_earlier_backup() {
     let (shell, server) = (Shell::new(), start(""));
     let line = backup_line(server.port, "backups --keep 1");
@@ -145,6 +160,11 @@ fn parent_of_the_location_is_restored_through_the_manifest() {
     send(&server, "SET key value");
     shell.run(&backup_line(server.port, "parent/backups"));
     assert_eq!(digest(&shell.restore("parent")), digest(&server));
+    for stray in ["parent/dump.rdb", "parent/old/dump.rdb"] {
+        shell.run(&format!("mkdir -p parent/old; cp data/dump.rdb {stray}"));
+        shell.fails("aikv --dir data --restore parent", &format!("(backups, {})", &stray["parent/".len()..]));
+        shell.run(&format!("rm {stray}"));
+    }
     shell.fails("rm parent/backups/*/manifest.json; aikv --dir other --restore parent", "no complete backup");
 }
 
