@@ -38,7 +38,7 @@ struct Verified {
 pub(crate) fn restore(mut config: Config, line: &CommandLine, backup: &Path) -> ToolResult<()> {
     // The option is on by default, for the tail that a crash leaves. A backup can lack any amount of data, so
     // the operator must ask for that.
-    config.aof_load_truncated &= line.options.lines().any(|option| option.starts_with("aof-load-truncated "));
+    config.aof_load_truncated &= has_option(line, "aof-load-truncated");
     let failed = |reason: String| format!("Cannot restore {}: {reason}", backup.display());
     let mut backup = backup.to_owned();
     if backup_source::is_local(&backup) {
@@ -48,13 +48,7 @@ pub(crate) fn restore(mut config: Config, line: &CommandLine, backup: &Path) -> 
     check_destination(&config).map_err(failed)?;
     data_dir::enter(&config)?;
     let _locks = data_dir::lock_for_restore(&mut config)?;
-    if config.cluster_enabled || node_file::has_node_file(config.identifying_port()) {
-        return Err(failed(
-            "a cluster node keeps its data in the Raft log. Use aikv --import, as described in \
-             docs/guides/backup.md"
-                .to_owned(),
-        ));
-    }
+    check_not_node(&config, line).map_err(failed)?;
     remove_stale_scratch_dirs();
     // The scratch directory is in the data directory, so that the result can be renamed into place.
     let scratch = config.dir.join(format!("{SCRATCH_PREFIX}{}", process::pid()));
@@ -64,6 +58,31 @@ pub(crate) fn restore(mut config: Config, line: &CommandLine, backup: &Path) -> 
     // Ignore an error here, because the next restore removes whatever remains.
     let _ = fs::remove_dir_all(&scratch);
     restored
+}
+
+fn has_option(line: &CommandLine, name: &str) -> bool {
+    line.options.lines().any(|option| option.split(' ').next() == Some(name))
+}
+
+/// Fails if the working directory belongs to a cluster node, which would ignore the restored file. A
+/// standalone server can share its directory with the node of another port, but only `--port` shows that.
+fn check_not_node(config: &Config, line: &CommandLine) -> ToolResult<()> {
+    const USE_IMPORT: &str = "a cluster node keeps its data in the Raft log. Use aikv --import, as described \
+        in docs/guides/backup.md";
+    let nodes = node_file::find_node_dirs();
+    if config.cluster_enabled
+        || node_file::has_node_file(config.identifying_port())
+        || nodes.iter().any(|node| node.port.is_none())
+    {
+        return Err(USE_IMPORT.to_owned());
+    }
+    match nodes.first() {
+        Some(node) if !has_option(line, "port") => Err(format!(
+            "{} exists, and {USE_IMPORT}. If a standalone server shares the directory, pass its --port",
+            config.dir.join(&node.path).display()
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Fails if the data directory is merely derived from where the operator happens to be.

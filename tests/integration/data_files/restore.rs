@@ -119,6 +119,21 @@ fn restore_is_rejected_while_a_server_runs_and_on_a_cluster_node() {
 }
 
 #[test]
+fn restore_is_rejected_in_the_directory_of_a_stopped_node() {
+    let (backup, dir) = (data_dir_with(MEMORY, "backup", 3), TempDir::new().unwrap());
+    let mut node = ServerProcess::aikv(dir.path(), &["--cluster-enabled", "yes", "--save", ""]);
+    node.connect().line("CLUSTER ADDSLOTSRANGE 0 16383");
+    node.shut_down(b"NOSAVE");
+    let args = ["--data-dir", ".", "--restore", backup.path().to_str().unwrap()];
+    assert_contains(&failure_of(dir.path(), &args), "Use aikv --import");
+    // A server that became a node at run time has its port in the name.
+    fs::rename(dir.path().join("cluster"), dir.path().join("cluster-1")).unwrap();
+    assert_contains(&run(Command::new(AIKV).current_dir(&dir).args(args)).text, "pass its --port");
+    assert!(!dir.path().join("dump.rdb").exists());
+    assert_contains(&run_aikv(dir.path(), &args).text, "Restored 3 keys");
+}
+
+#[test]
 fn aof_that_lost_its_manifest_is_restored_from_its_base_file() {
     let dir = data_dir_with(AIDB, "key", 3);
     shell(dir.path(), "rm dump.rdb appendonlydir/*.manifest");
