@@ -494,6 +494,11 @@ impl Maxmemory {
     pub const fn bytes(self) -> u64 {
         self.bytes
     }
+
+    /// Returns the percentage as which the limit was given, or `None` for a fixed limit.
+    pub const fn percent(self) -> Option<u8> {
+        self.percent
+    }
 }
 
 /// Parses a [`Maxmemory`]. Only CONFIG GET shows a percentage as bytes.

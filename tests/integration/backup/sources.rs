@@ -115,7 +115,7 @@ fn service_port_is_backed_up_by_the_documented_user_and_settings_are_restored_on
     let guide = include_str!("../../../docs/guides/backup.md");
     route(&[port], guide.lines().find(|line| line.starts_with("ACL SETUSER backup")).unwrap());
     route(&[port], "ACL SETUSER app on >app +get ~a* (+set ~b*)");
-    route(&[port], "CONFIG SET maxmemory-policy allkeys-lfu");
+    route(&[port], "CONFIG SET maxmemory-policy allkeys-lfu maxmemory 40%");
     fill(&[port]);
     assert_consistent_under_load(port, &[port]);
     let leader = &service.cluster.nodes[service.leader(&[0, 1, 2])];
@@ -140,6 +140,7 @@ fn service_port_is_backed_up_by_the_documented_user_and_settings_are_restored_on
     assert_eq!(are_equal(), [true, false]);
     shell.run(&format!("{import} --parts options"));
     assert_eq!(are_equal(), [true, true]);
+    assert_eq!(target.connect().info("maxmemory_percent"), "40");
     send(&target, "DEL list1");
     shell.fails(&import, "--replace");
     assert_eq!(send(&target, "EXISTS list1"), Reply::Int(0));

@@ -268,6 +268,9 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("used_memory_functions", functions_bytes);
     f.size("used_memory_scripts", scripts_bytes + functions_bytes);
     f.size("maxmemory", s.config.maxmemory.bytes());
+    if let Some(percent) = s.config.maxmemory.percent() {
+        f.add("maxmemory_percent", percent);
+    }
     f.add("maxmemory_policy", aikv_config::Choice::name(s.config.maxmemory_policy));
     let (fragmented, allocated) = (m.allocator.fragmented as u64, m.allocator.allocated as u64);
     ratios(allocated + fragmented, allocated, "allocator_frag", f);
