@@ -125,6 +125,23 @@ fn documented_backup_scripts_time_out_and_never_replace_a_backup() {
 
 #[test]
 #[ignore = "needs redis-cli"]
+fn snapshot_script_fails_after_a_canceled_save() {
+    let server = crate::start("");
+    let (mut client, backup) = (server.connect(), server.dir().join("backup"));
+    for line in ["SET k v", "SAVE", "CONFIG SET rdb-key-save-delay 100000000"] {
+        client.line(line);
+    }
+    let output = std::thread::scope(|scope| {
+        let script = scope.spawn(|| output("backup-snapshot", server.port, &backup, 60));
+        aikv_testkit::wait_until("the save", || client.info("rdb_bgsave_in_progress") == "1");
+        client.line("BGSAVE CANCEL");
+        script.join().unwrap()
+    });
+    assert!(String::from_utf8_lossy(&output.stderr).contains("canceled") && !backup.exists(), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs redis-cli"]
 fn snapshot_script_waits_for_a_transfer_to_a_replica() {
     let data = tempfile::TempDir::new().unwrap();
     let slow = ["--repl-diskless-sync-delay", "0", "--rdb-key-save-delay", "100000000"];
