@@ -165,10 +165,12 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
             server.keyspace.record_write(db, key.bytes, event::DEL);
         }
     } else {
-        assert!(server.keyspace.insert_restored(db, entry).is_ok(), "the key is absent");
-        if expiry.is_some() && !options.absolute {
-            ctx.propagate = Propagate::As(vec![with_absolute_ttl(&ctx.args, expiry)]);
+        if server.keyspace.is_propagating() {
+            let compression = Compression::from_enabled(server.config.rdbcompression);
+            let portable = dump::portable(payload, &entry, compression);
+            ctx.propagate = propagation(&ctx.args, portable, expiry.filter(|_| !options.absolute));
         }
+        assert!(server.keyspace.insert_restored(db, entry).is_ok(), "the key is absent");
         server.keyspace.record_write(db, key.bytes, RESTORED);
         server.keyspace.record_overwrite(db, key, old_kind);
     }
@@ -235,11 +237,20 @@ fn access_clock(server: &Server, options: &RestoreOptions) -> u32 {
     }
 }
 
-/// Rewrites the command with an absolute expire time, for propagation.
-fn with_absolute_ttl(args: &Args<'_>, expiry: Option<i64>) -> OwnedArgs {
-    let at = expiry.unwrap_or(0).to_string();
+/// Returns the command with another payload, and with an absolute expire time instead of its TTL, as far as
+/// these are given.
+fn propagation(args: &Args<'_>, payload: Option<Vec<u8>>, expiry: Option<i64>) -> Propagate {
+    if payload.is_none() && expiry.is_none() {
+        return Propagate::Verbatim;
+    }
+    let expiry = expiry.map(|at| at.to_string());
     let mut rewritten: Vec<&[u8]> = args.iter().collect();
-    rewritten[2] = at.as_bytes();
-    rewritten.push(b"ABSTTL");
-    OwnedArgs::from_slices(&rewritten)
+    if let Some(payload) = &payload {
+        rewritten[3] = payload;
+    }
+    if let Some(at) = &expiry {
+        rewritten[2] = at.as_bytes();
+        rewritten.push(b"ABSTTL");
+    }
+    Propagate::As(vec![OwnedArgs::from_slices(&rewritten)])
 }

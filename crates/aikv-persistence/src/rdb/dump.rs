@@ -3,7 +3,7 @@
 
 use super::decode::PartialValue;
 use super::encode::{rdb_type_for, write_value};
-use super::format::{RdbFormat, RdbType, VERSION_DEFAULT, kind, opcode};
+use super::format::{RdbFlavor, RdbFormat, RdbType, VERSION_DEFAULT, kind, opcode};
 use super::input::RdbInput;
 use super::output::{Compression, RdbOutput};
 use super::{RdbError, RdbErrorKind};
@@ -103,6 +103,34 @@ pub fn verify(payload: &[u8], checksum: PayloadChecksum) -> bool {
 fn format_of(payload: &[u8]) -> RdbFormat {
     let version = payload.len().checked_sub(FOOTER_BYTES).and_then(|at| payload[at..].first_chunk());
     RdbFormat::from_payload_version(version.map_or(VERSION_DEFAULT, |version| u16::from_le_bytes(*version)))
+}
+
+/// Returns the payload that replicas get for a `RESTORE` of `payload` that has produced `entry`, or `None` if
+/// that is `payload` itself. Redis checks the footer more strictly than [`verify`], and a replica silently
+/// skips a command that fails.
+pub fn portable(payload: &[u8], entry: &Entry, compression: Compression) -> Option<Vec<u8>> {
+    let rdb_type = *payload.first()?;
+    if format_of(payload).flavor == RdbFlavor::Valkey && rdb_type >= kind::VALKEY_FIRST_DIVERGENT {
+        return Some(dump(entry, compression));
+    }
+    with_portable_footer(payload, kind::min_version(rdb_type))
+}
+
+/// Like [`portable`], for `FUNCTION RESTORE`.
+pub fn portable_libraries(payload: &[u8]) -> Option<Vec<u8>> {
+    with_portable_footer(payload, VERSION_DEFAULT)
+}
+
+/// Returns `None` if the payload already has a checksum, and no newer version than it needs.
+fn with_portable_footer(payload: &[u8], needed_version: u16) -> Option<Vec<u8>> {
+    if format_of(payload).version <= needed_version && !payload.ends_with(&[0; 8]) {
+        return None;
+    }
+    let mut portable = payload.to_vec();
+    portable.truncate(payload.len().checked_sub(FOOTER_BYTES)?);
+    portable.extend_from_slice(&needed_version.to_le_bytes());
+    portable.extend_from_slice(&crc64(&portable).to_le_bytes());
+    Some(portable)
 }
 
 /// Describes the type of a payload that has passed [`verify`], if only a newer server can load that type.

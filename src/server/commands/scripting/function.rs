@@ -14,7 +14,7 @@ use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
 use aikv_db::command::table::ScriptSource;
 use aikv_db::command::{Outcome, Propagate};
 use aikv_db::keyspace::Keyspace;
-use aikv_db::resp::Reply;
+use aikv_db::resp::{OwnedArgs, Reply};
 use aikv_persistence::rdb::{Compression, dump};
 use aikv_sys::clock::Clock;
 use aikv_sys::util::glob::{self, Case};
@@ -290,6 +290,11 @@ fn restore(ctx: &mut ServerCtx<'_>) -> CmdResult {
     ctx.server.scripting.load_libraries(&ctx.server.time.clock, ctx.client, |functions, start_timer| {
         functions.restore(payload, policy, start_timer)
     })?;
+    if let Some(portable) = dump::portable_libraries(payload) {
+        let mut rewritten: Vec<&[u8]> = ctx.args.iter().collect();
+        rewritten[2] = &portable;
+        ctx.propagate = Propagate::As(vec![OwnedArgs::from_slices(&rewritten)]);
+    }
     libraries_changed(&mut ctx.server.keyspace);
     ctx.client.reply.ok();
     Ok(Outcome::Done)
