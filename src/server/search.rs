@@ -8,7 +8,7 @@ use aikv_commands::drop_commands;
 use aikv_db::budget::TemporaryMemory;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
-use aikv_db::resp::Args;
+use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::search::{Catalog, IndexId, definition};
 use aikv_sys::alloc::ledger;
 
@@ -96,15 +96,15 @@ pub(crate) fn named_index(
 }
 
 /// Returns a denial if the command names an index whose prefixes can match keys that `user` may not
-/// access.
+/// access, or creates an index that would delete keys on behalf of a user who may not.
 pub(crate) fn find_index_denial(
-    search: &Catalog,
+    server: &Server,
     user: &User,
     request: &AclRequest<'_>,
     command: &Command,
     args: &Args<'_>,
 ) -> Option<Denial> {
-    let (db, position) = (request.db(), index_position(command)?);
+    let (search, db, position) = (&server.search, request.db(), index_position(command)?);
     let name = args.try_get(position)?;
     let allows = |prefixes: &[Vec<u8>], may_delete| user.can_use_index(request, prefixes, may_delete);
     let denial = |index: usize| Some(Denial { reason: DenialReason::Key, index });
@@ -128,10 +128,22 @@ pub(crate) fn find_index_denial(
         let words: Vec<Vec<u8>> = (position + 1..args.len()).map(|at| args.get(at).to_vec()).collect();
         // The command itself reports an invalid definition.
         let schema = definition::parse(&words).ok()?;
-        // A TEMPORARY index deletes its documents when it expires.
-        if !allows(&schema.prefixes, schema.idle_timeout_s.is_some()) {
+        let is_temporary = schema.idle_timeout_s.is_some();
+        if !allows(&schema.prefixes, is_temporary) {
             return denial(position);
+        }
+        if is_temporary && !can_drop_with_documents(server, user, db, name, &schema.prefixes) {
+            return Some(Denial { reason: DenialReason::Command, index: 0 });
         }
     }
     None
+}
+
+/// Returns true if `user` may do what the expiry of a TEMPORARY index does.
+fn can_drop_with_documents(server: &Server, user: &User, db: usize, name: &[u8], prefixes: &[Vec<u8>]) -> bool {
+    let args = OwnedArgs::from_slices(&[b"FT.DROPINDEX", name, b"DD"]);
+    server.table.resolve_original(&args.as_args()).is_some_and(|command| {
+        let request = AclRequest::new(command, args.as_args(), db, server.keyspace.databases());
+        user.can_use_index(&request, prefixes, true)
+    })
 }

@@ -484,6 +484,23 @@ fn user_needs_access_to_every_key_that_an_index_can_cover() {
 }
 
 #[test]
+fn temporary_index_needs_the_right_to_drop_it_with_its_documents() {
+    let mut fixture = Fixture::with_index();
+    for (rules, is_allowed) in [
+        ("-@write", false),
+        ("-@write (+ft.dropindex ~other:*)", false),
+        ("-@write (+ft.dropindex ~d:*)", true),
+    ] {
+        assert_eq!(fixture.call(&format!("ACL SETUSER u reset on nopass +@all ~* {rules}")), "+OK");
+        assert_eq!(fixture.call("ACL DRYRUN u FT.CREATE lasting PREFIX 1 d: SCHEMA t TAG"), "+OK");
+        fixture.server.send(fixture.slow, "AUTH u x");
+        fixture.finish();
+        fixture.server.send(fixture.slow, "FT.CREATE scratch TEMPORARY 1 PREFIX 1 d: SCHEMA t TAG");
+        assert_eq!(!fixture.finish().starts_with("-NOPERM"), is_allowed, "{rules}");
+    }
+}
+
+#[test]
 fn every_command_that_names_a_forbidden_index_is_denied() {
     let mut fixture = Fixture::with_index();
     fixture.call("FT.ALIASADD alias i\r\nACL SETUSER u on nopass +@all ~other");

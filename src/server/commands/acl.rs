@@ -399,7 +399,7 @@ fn dryrun(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     let request = ctx.client.acl_request(command, args, ctx.server.keyspace.databases());
     let denied = user.check(&request).err();
-    match denied.or_else(|| find_index_denial(&ctx.server.search, user, &request, command, &args)) {
+    match denied.or_else(|| find_index_denial(ctx.server, user, &request, command, &args)) {
         None => ctx.client.reply.ok(),
         Some(denied) => {
             ctx.client.reply.bulk(&denial_message(user, command, &args, denied, DenialDetail::Full))

@@ -144,7 +144,7 @@ impl Server {
                 .any(|(_, db)| !user.can_create_links_of(db, entry))
                 .then_some(Denial { reason: DenialReason::Key, index: 1 })
         });
-        let denied = denied.or_else(|| find_index_denial(&self.search, user, &request, command, args))?;
+        let denied = denied.or_else(|| find_index_denial(self, user, &request, command, args))?;
         let object = match denied.reason {
             DenialReason::Key | DenialReason::Channel => args.get(denied.index),
             DenialReason::Database if denied.index > 0 => args.get(denied.index),
