@@ -5,6 +5,7 @@
 //! This crate knows no socket, client or command, so that the certificate code can be audited alone.
 #![forbid(unsafe_code)]
 
+mod authority;
 mod ciphers;
 mod client_only;
 mod error;

@@ -9,7 +9,7 @@
 
 use super::TlsContext;
 use super::x509::Certificate;
-use crate::verify::UnusualLeaf;
+use crate::authority::Refusal;
 use aikv_config::TlsAuthClientsUser;
 use aikv_sys::util::text::io_error_text;
 use rustls::client::UnbufferedClientConnection;
@@ -642,7 +642,7 @@ pub fn describe_error(error: &io::Error) -> String {
             "the peer's certificate has an unsupported signature, such as SHA-1. Sign it again with: \
              openssl x509 -in OLD.crt -CA ca.crt -CAkey ca.key -sha256"
         }
-        Error::InvalidCertificate(CertificateError::Other(cause)) if cause.0.is::<UnusualLeaf>() => {
+        Error::InvalidCertificate(CertificateError::Other(cause)) if cause.0.is::<Refusal>() => {
             return cause.to_string();
         }
         Error::NoCertificatesPresented => "the peer sent no certificate, but tls-auth-clients requires one",

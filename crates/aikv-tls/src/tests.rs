@@ -21,7 +21,7 @@ ulJ5gl0OQEOx8coXfiMRL+1wDFYujSRfaAIhALW7E+MYbWTETOeN/n4cUmEK+d6d
 vw3b/ccXrEb4znzm
 -----END CERTIFICATE-----
 ";
-const CA_KEY: &str = "\
+pub(crate) const CA_KEY: &str = "\
 -----BEGIN PRIVATE KEY-----
 MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQg4PZEtcSSW7u46Odg
 eU/B941QK4v4Hv8hH3DyBH5dukShRANCAAQ1DbQXb90JArqB20CK8Hv6vPgr3ZH1
@@ -29,7 +29,7 @@ qn8sFrjFSB7qhMIhltVdTnTR4n5dxAnuK8n2HSnQp2Qefx70q4x3/S53
 -----END PRIVATE KEY-----
 ";
 /// An X.509 version 1 certificate signed by the CA.
-const V1_CERT: &str = "\
+pub(crate) const V1_CERT: &str = "\
 -----BEGIN CERTIFICATE-----
 MIIBMDCB2AIUJmAUmXERdQczGINa5i5tuBB7pDowCgYIKoZIzj0EAwIwGDEWMBQG
 A1UEAwwNT2xkIGF1dGhvcml0eTAgFw0yNjEyMTcxNzM1MjhaGA8yMTI2MTEyMzE3

@@ -1,58 +1,35 @@
 //! Certificate verification. A peer is trusted if its certificate chains to a configured CA or is itself one
 //! of the configured certificates. As in Redis, hostnames are not verified, so the address in `replicaof`
 //! need not appear in the primary's certificate. X.509 version 1 certificates, and certificates with
-//! `CA:TRUE`, are accepted if a configured CA signed them directly.
+//! `CA:TRUE`, are accepted if a configured CA without name constraints signed them directly.
 
-use super::x509::{Certificate, Validity};
+use super::authority::{Authority, ConfiguredCa, Peer, Refusal};
+use super::x509::Certificate;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
     verify_tls13_signature_with_raw_key,
 };
-use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, TrustAnchor, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
     SignatureScheme,
 };
 use std::cmp::Ordering;
 use std::sync::Arc;
-use x509_cert::der::oid::ObjectIdentifier;
 use x509_cert::der::oid::db::rfc5280::{ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH};
-
-/// The refusal of a certificate that only WebPKI could check further, although WebPKI rejects its kind.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the peer's certificate {0}, and its CA is an intermediate or has name constraints. Issue it again with: \
-     openssl x509 -req -in NAME.csr -CA ca.crt -CAkey ca.key -extfile <(echo basicConstraints=CA:FALSE)"
-)]
-pub(super) struct UnusualLeaf(&'static str);
-
-/// The certificates that a peer has presented.
-struct Peer<'a> {
-    leaf: &'a CertificateDer<'a>,
-    has_intermediates: bool,
-    /// The extended key usage that the peer's role needs.
-    purpose: ObjectIdentifier,
-}
 
 /// The certificates from `tls-ca-cert-file` and `tls-ca-cert-dir`.
 #[derive(Clone, Debug)]
 pub(super) struct TrustStore {
     /// The certificates that may sign others.
-    authorities: Arc<Vec<TrustedCa>>,
+    authorities: Arc<Vec<Authority>>,
     /// All configured certificates. A peer that presents one of them is trusted directly.
     certificates: Arc<Vec<CertificateDer<'static>>>,
     algorithms: WebPkiSupportedAlgorithms,
-}
-
-/// A trust anchor and its validity period.
-#[derive(Debug)]
-struct TrustedCa {
-    anchor: TrustAnchor<'static>,
-    validity: Validity,
 }
 
 impl TrustStore {
@@ -65,17 +42,14 @@ impl TrustStore {
         certificates: Vec<CertificateDer<'static>>,
         algorithms: WebPkiSupportedAlgorithms,
     ) -> Result<TrustStore, (usize, Error)> {
-        let mut authorities = Vec::new();
+        let mut cas = Vec::new();
         for (i, der) in certificates.iter().enumerate() {
             let mut store = RootCertStore::empty();
             store.add(der.clone()).map_err(|error| (i, error))?;
-            let parsed = Certificate::parse(der).filter(Certificate::is_ca);
-            authorities.extend(
-                parsed
-                    .zip(store.roots.pop())
-                    .map(|(parsed, anchor)| TrustedCa { anchor, validity: parsed.validity }),
-            );
+            let parsed = Certificate::parse(der).filter(Certificate::is_ca).zip(store.roots.pop());
+            cas.extend(parsed.map(|(certificate, anchor)| ConfiguredCa { certificate, anchor }));
         }
+        let authorities = cas.iter().filter_map(|ca| Authority::new(ca, &cas, algorithms)).collect();
         Ok(TrustStore {
             authorities: Arc::new(authorities),
             certificates: Arc::new(certificates),
@@ -83,11 +57,31 @@ impl TrustStore {
         })
     }
 
-    /// Returns the CAs that are valid at `now`.
-    fn roots(&self, now: UnixTime) -> RootCertStore {
-        let valid =
-            self.authorities.iter().filter(|authority| authority.validity.compare(now.as_secs()).is_eq());
-        RootCertStore { roots: valid.map(|authority| authority.anchor.clone()).collect() }
+    fn valid_authorities(&self, now: UnixTime) -> impl Iterator<Item = &Authority> {
+        self.authorities.iter().filter(move |authority| authority.is_valid_at(now.as_secs()))
+    }
+
+    /// Accepts a peer that any CA accepts with `webpki`; see [`Authority::verify_chain`].
+    fn verify(
+        &self,
+        peer: &Peer<'_>,
+        now: UnixTime,
+        webpki: impl Fn(RootCertStore, &[CertificateDer<'_>]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        // Many peers also send the configured CAs, which must not use up a path length.
+        let mut intermediates = peer.intermediates.to_vec();
+        intermediates.retain(|der| !self.certificates.contains(der));
+        let peer = Peer { intermediates: &intermediates, ..*peer };
+        let chain = [peer.leaf].into_iter().chain(peer.intermediates);
+        let chain: Vec<_> = chain.filter_map(|der| Certificate::parse(der)).collect();
+        let mut rejection = CertificateError::UnknownIssuer.into();
+        for ca in self.valid_authorities(now).filter(|ca| chain.iter().any(|it| ca.is_named_as_issuer(it))) {
+            match ca.verify_chain(&peer, &webpki) {
+                Ok(()) => return Ok(()),
+                Err(error) => rejection = error,
+            }
+        }
+        self.verify_fallback(&peer, now, rejection)
     }
 
     /// Returns the subjects of all configured certificates. The server sends these subjects to a client to
@@ -126,24 +120,14 @@ impl TrustStore {
         certificate: &Certificate<'_>,
         now: UnixTime,
     ) -> Result<(), Error> {
-        let has_signed = |root: &TrustAnchor<'_>| {
-            let key = &root.subject_public_key_info;
-            root.subject.as_ref() == certificate.issuer && certificate.is_signed_by(key, self.algorithms.all)
-        };
-        let error = match self.roots(now).roots.into_iter().find(has_signed) {
-            None if !peer.has_intermediates => CertificateError::UnknownIssuer,
-            Some(root) if certificate.is_v1 || root.name_constraints.is_none() => {
-                if certificate.is_usable_for(peer.purpose) == Ok(true) {
-                    return Ok(());
-                }
-                CertificateError::InvalidPurpose
-            }
-            _ => {
-                let kind = if certificate.is_v1 { "is version 1" } else { "has CA:TRUE" };
-                CertificateError::Other(OtherError(Arc::new(UnusualLeaf(kind))))
-            }
-        };
-        Err(error.into())
+        match self.valid_authorities(now).find(|ca| ca.has_signed(certificate, self.algorithms)) {
+            None if peer.intermediates.is_empty() => Err(CertificateError::UnknownIssuer.into()),
+            Some(ca) if !ca.has_name_constraints() => match certificate.is_usable_for(peer.purpose) {
+                Ok(true) => ca.check_purpose(peer.purpose),
+                _ => Err(CertificateError::InvalidPurpose.into()),
+            },
+            _ => Err(Refusal::UnusualLeaf(if certificate.is_v1 { "is version 1" } else { "has CA:TRUE" }).into()),
+        }
     }
 
     /// Verifies a TLS 1.2 handshake signature, including one made with a version 1 certificate.
@@ -201,22 +185,6 @@ impl ClientVerifier {
         let subjects = trust.subjects();
         ClientVerifier { trust, provider: provider.clone(), is_mandatory, subjects }
     }
-
-    /// Runs the standard WebPKI verification against the currently valid CAs.
-    fn verify_webpki(
-        &self,
-        der: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), Error> {
-        let roots = Arc::new(self.trust.roots(now));
-        let Ok(verifier) = WebPkiClientVerifier::builder_with_provider(roots, self.provider.clone()).build()
-        else {
-            // No CA is currently valid.
-            return Err(CertificateError::UnknownIssuer.into());
-        };
-        verifier.verify_client_cert(der, intermediates, now).map(drop)
-    }
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -234,13 +202,11 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let checked = self.verify_webpki(certificate, intermediates, now);
-        let peer = Peer {
-            leaf: certificate,
-            has_intermediates: !intermediates.is_empty(),
-            purpose: ID_KP_CLIENT_AUTH,
-        };
-        let checked = checked.or_else(|rejection| self.trust.verify_fallback(&peer, now, rejection));
+        let peer = Peer { leaf: certificate, intermediates, purpose: ID_KP_CLIENT_AUTH };
+        let checked = self.trust.verify(&peer, now, |roots, intermediates| {
+            let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), self.provider.clone()).build();
+            verifier.expect("there is a root").verify_client_cert(certificate, intermediates, now).map(drop)
+        });
         checked.map(|()| ClientCertVerified::assertion())
     }
 
@@ -280,16 +246,11 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let (roots, algorithms) = (self.0.roots(now), &self.0.algorithms);
-        let standard = ParsedCertificate::try_from(certificate).and_then(|parsed| {
-            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms.all)
+        let peer = Peer { leaf: certificate, intermediates, purpose: ID_KP_SERVER_AUTH };
+        let checked = self.0.verify(&peer, now, |roots, intermediates| {
+            let (parsed, algorithms) = (ParsedCertificate::try_from(certificate)?, self.0.algorithms.all);
+            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms)
         });
-        let peer = Peer {
-            leaf: certificate,
-            has_intermediates: !intermediates.is_empty(),
-            purpose: ID_KP_SERVER_AUTH,
-        };
-        let checked = standard.or_else(|rejection| self.0.verify_fallback(&peer, now, rejection));
         checked.map(|()| ServerCertVerified::assertion())
     }
 
@@ -334,7 +295,11 @@ mod tests {
     }
 
     fn issue(name: &str, parent: Option<&Issued>, change: Change) -> Issued {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        issue_with_key(name, KeyPair::generate().unwrap(), parent, change)
+    }
+
+    fn issue_with_key(name: &str, key: KeyPair, parent: Option<&Issued>, change: Change) -> Issued {
+        let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         change(&mut params);
@@ -347,10 +312,16 @@ mod tests {
 
     /// Returns the messages for `chain` as a server and as a client. A message is empty if `ca` is satisfied.
     fn refusals(ca: &Issued, chain: &[&Issued]) -> [String; 2] {
+        refusals_of_store(&[ca], &certificates_of(chain))
+    }
+
+    fn certificates_of(issued: &[&Issued]) -> Vec<CertificateDer<'static>> {
+        issued.iter().map(|issued| issued.der.clone()).collect()
+    }
+
+    fn refusals_of_store(cas: &[&Issued], chain: &[CertificateDer<'_>]) -> [String; 2] {
         let provider = Arc::new(crate::ciphers::provider("", "").unwrap());
-        let trust =
-            TrustStore::new(vec![ca.der.clone()], provider.signature_verification_algorithms).unwrap();
-        let chain: Vec<_> = chain.iter().map(|issued| issued.der.clone()).collect();
+        let trust = TrustStore::new(certificates_of(cas), provider.signature_verification_algorithms).unwrap();
         let (leaf, rest) = chain.split_first().unwrap();
         let now = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
         let name = ServerName::try_from("host").unwrap();
@@ -366,6 +337,73 @@ mod tests {
         assert!(messages.iter().all(|text| text.contains(cause)), "{messages:?}");
     }
 
+    fn constrain_names(params: &mut CertificateParams) {
+        let permitted_subtrees = vec![GeneralSubtree::DnsName("example".to_owned())];
+        params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: vec![] });
+    }
+
+    fn ordinary(params: &mut CertificateParams) {
+        params.is_ca = IsCa::ExplicitNoCa;
+    }
+
+    #[test]
+    fn path_length_of_a_configured_ca_applies_to_all_cas_below_it() {
+        let root = issue("root", None, |params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1)));
+        let first = issue("first", Some(&root), |_| ());
+        let second = issue("second", Some(&first), |_| ());
+        let [near, far] = [&first, &second].map(|ca| issue("leaf", Some(ca), ordinary));
+        assert_eq!(refusals(&root, &[&near, &root, &first]), ["", ""]);
+        assert_refused(&root, &[&far, &second, &first], "pathlen");
+        for store in [&[&root, &first][..], &[&root, &first, &second]] {
+            assert_eq!(refusals_of_store(store, &certificates_of(&[&near])), ["", ""]);
+            assert!(!refusals_of_store(store, &certificates_of(&[&far, &second])).contains(&String::new()));
+        }
+    }
+
+    #[test]
+    fn name_constraints_of_a_configured_ca_apply_to_all_cas_below_it() {
+        let root = issue("root", None, constrain_names);
+        let middle = issue("middle", Some(&root), |_| ());
+        fn named(params: &mut CertificateParams, name: &str) {
+            ordinary(params);
+            params.subject_alt_names.push(rcgen::SanType::DnsName(name.try_into().unwrap()));
+        }
+        let cases: [(&str, Change, bool); 4] = [
+            ("app", ordinary, true),
+            ("app.example", |params| named(params, "app.example"), true),
+            ("app.other", |params| named(params, "app.other"), false),
+            ("app.other", ordinary, false),
+        ];
+        for (name, change, is_accepted) in cases {
+            let chain = certificates_of(&[&issue(name, Some(&middle), change), &middle]);
+            for store in [&[&root][..], &[&root, &middle]] {
+                assert_eq!(refusals_of_store(store, &chain).map(|text| text.is_empty()), [is_accepted; 2], "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn version_1_leaf_is_refused_under_name_constraints() {
+        use crate::tests::{CA_KEY, V1_CERT};
+        use rustls::pki_types::pem::PemObject;
+        let leaf = [CertificateDer::from_pem_slice(V1_CERT.as_bytes()).unwrap()];
+        let ca = |change| {
+            let key = rustls::pki_types::PrivatePkcs8KeyDer::from_pem_slice(CA_KEY.as_bytes()).unwrap();
+            issue_with_key("Old authority", KeyPair::try_from(&key).unwrap(), None, change)
+        };
+        assert_eq!(refusals_of_store(&[&ca(|_| ())], &leaf), ["", ""]);
+        assert!(refusals_of_store(&[&ca(constrain_names)], &leaf).iter().all(|text| text.contains("version 1")));
+    }
+
+    #[test]
+    fn extended_key_usage_of_a_configured_ca_applies() {
+        let ca = issue("ca", None, |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]);
+        for leaf in [issue("leaf", Some(&ca), ordinary), issue("leaf", Some(&ca), |_| ())] {
+            let [as_server, as_client] = refusals(&ca, &[&leaf]);
+            assert!(as_server.is_empty() && as_client.contains("configured CA"), "{as_server}; {as_client}");
+        }
+    }
+
     #[test]
     fn leaf_with_ca_flag_needs_the_direct_signature_of_a_configured_ca() {
         let ca = issue("ca", None, |_| ());
@@ -373,10 +411,7 @@ mod tests {
         assert_eq!(refusals(&ca, &[&leaf]), ["", ""]);
         assert_refused(&issue("ca", None, |_| ()), &[&leaf], "not signed by a CA");
         assert_refused(&ca, &[&issue("below", Some(&leaf), |_| ()), &leaf], "has CA:TRUE");
-        let constrained = issue("ca", None, |params| {
-            let permitted_subtrees = vec![GeneralSubtree::DnsName("example".to_owned())];
-            params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: vec![] });
-        });
+        let constrained = issue("ca", None, constrain_names);
         assert_refused(&constrained, &[&issue("leaf", Some(&constrained), |_| ())], "name constraints");
     }
 

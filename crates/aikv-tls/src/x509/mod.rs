@@ -19,12 +19,16 @@ use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::oid::{AssociatedOid, ObjectIdentifier};
 use x509_cert::der::{self, Decode, Reader, SliceReader, Tag, TagMode, TagNumber, Tagged};
 use x509_cert::ext::Extension;
-use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, SubjectAltName};
+use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, NameConstraints, SubjectAltName};
 use x509_cert::time::Time;
 
 /// The string types that are accepted for a common name. All of them encode ASCII characters the same way as
 /// UTF-8.
 const STRING_TAGS: [Tag; 4] = [Tag::Utf8String, Tag::PrintableString, Tag::TeletexString, Tag::Ia5String];
+
+/// The tags of a DNS name and of a URI among the subject alternative names.
+const DNS_NAME: TagNumber = TagNumber(2);
+const URI: TagNumber = TagNumber(6);
 
 /// The fields of an X.509 certificate (RFC 5280, section 4.1), borrowed from its DER encoding.
 pub(super) struct Certificate<'a> {
@@ -45,7 +49,7 @@ pub(super) struct Certificate<'a> {
 }
 
 /// A validity period in Unix seconds. Both bounds are inclusive, and -1 stands for any time before 1970.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Validity {
     not_before_s: i64,
     not_after_s: i64,
@@ -126,15 +130,30 @@ impl<'a> Certificate<'a> {
 
     /// Returns the URIs among the subject alternative names, in order.
     pub(crate) fn uris(&self) -> der::Result<Vec<Vec<u8>>> {
-        let uri_tag = Tag::ContextSpecific { constructed: false, number: TagNumber(6) };
-        let mut uris = Vec::new();
-        let Some(value) = self.extension(SubjectAltName::OID)? else { return Ok(uris) };
+        self.alternative_names(URI)
+    }
+
+    fn alternative_names(&self, number: TagNumber) -> der::Result<Vec<Vec<u8>>> {
+        let tag = Tag::ContextSpecific { constructed: false, number };
+        let mut found = Vec::new();
+        let Some(value) = self.extension(SubjectAltName::OID)? else { return Ok(found) };
         let mut names = open_sequence(&value)?;
         while !names.is_finished() {
             let name = names.decode::<AnyRef<'_>>()?;
-            uris.extend((name.tag() == uri_tag).then(|| name.value().to_vec()));
+            found.extend((name.tag() == tag).then(|| name.value().to_vec()));
         }
-        Ok(uris)
+        Ok(found)
+    }
+
+    /// Returns true if OpenSSL would check the common name against DNS name constraints, which WebPKI never
+    /// does.
+    pub(super) fn has_hostname_only_in_cn(&self) -> bool {
+        self.common_name().is_some_and(|name| name.contains(&b'.'))
+            && self.alternative_names(DNS_NAME).unwrap_or_default().is_empty()
+    }
+
+    pub(super) fn has_name_constraints(&self) -> bool {
+        self.extension(NameConstraints::OID) != Ok(None)
     }
 
     /// Returns the encoded value of the extension `oid`, if the certificate has it.
@@ -179,6 +198,14 @@ impl<'a> Certificate<'a> {
         Ok(open_sequence(&constraints)?.decode::<Option<bool>>()? == Some(true))
     }
 
+    /// Returns how many intermediate CAs may follow this one in a chain, or `None` for any number.
+    pub(super) fn path_length(&self) -> der::Result<Option<u64>> {
+        let Some(constraints) = self.extension(BasicConstraints::OID)? else { return Ok(None) };
+        let mut fields = open_sequence(&constraints)?;
+        let _is_ca = fields.decode::<Option<bool>>()?;
+        fields.decode()
+    }
+
     fn key_usage(&self) -> der::Result<Option<KeyUsage>> {
         self.extension(KeyUsage::OID)?.map(|usage| KeyUsage::from_der(&usage)).transpose()
     }
@@ -186,10 +213,13 @@ impl<'a> Certificate<'a> {
     /// Returns true unless the key usage forbids signing a handshake, or the extended key usage omits
     /// `purpose`.
     pub(super) fn is_usable_for(&self, purpose: ObjectIdentifier) -> der::Result<bool> {
-        let purposes = self.extension(ExtendedKeyUsage::OID)?;
-        let purposes = purposes.map(|purposes| ExtendedKeyUsage::from_der(&purposes)).transpose()?;
-        Ok(self.key_usage()?.is_none_or(|usage| usage.digital_signature())
-            && purposes.is_none_or(|purposes| purposes.0.contains(&purpose)))
+        Ok(self.key_usage()?.is_none_or(|usage| usage.digital_signature()) && self.has_purpose(purpose)?)
+    }
+
+    /// Returns true unless the extended key usage omits `purpose`.
+    pub(super) fn has_purpose(&self, purpose: ObjectIdentifier) -> der::Result<bool> {
+        let Some(purposes) = self.extension(ExtendedKeyUsage::OID)? else { return Ok(true) };
+        Ok(ExtendedKeyUsage::from_der(&purposes)?.0.contains(&purpose))
     }
 
     /// Returns true if this certificate's signature verifies with `key`, the contents of a
