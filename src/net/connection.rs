@@ -86,7 +86,7 @@ impl Stream {
         {
             let peer =
                 tls.stream().peer_addr().map_or_else(|_| "a client".to_owned(), |peer| peer.to_string());
-            log::info!("TLS connection with {peer} failed: {}", describe_error(error));
+            log::limited!(Info, "TLS errors", "TLS connection with {peer} failed: {}", describe_error(error));
         }
     }
 

@@ -356,7 +356,7 @@ impl Reactor {
                 Ok(Some((stream, conn_info))) => self.admit(stream, conn_info),
                 Ok(None) => return,
                 Err(error) => {
-                    log::warn!("Accepting client connection: {error}");
+                    log::limited!(Warn, "failed accepts", "Accepting client connection: {error}");
                     // The process is probably out of file descriptors or memory. Retry shortly.
                     if !self.accept_retries.contains(&listener) {
                         self.accept_retries.push(listener);
@@ -429,7 +429,7 @@ impl Reactor {
                 self.enqueue_next(index);
             }
             Err(error) => {
-                log::warn!("Failed to register client connection: {error}");
+                log::limited!(Warn, "failed accepts", "Failed to register client connection: {error}");
                 self.server.close_client(index, CloseMode::Now);
             }
         }

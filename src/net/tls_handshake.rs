@@ -18,8 +18,6 @@ use std::io;
 pub(super) const HANDSHAKE_BUDGET_NS: u64 = 500_000;
 /// Time that a client has to complete its handshake.
 const HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
-/// Maximum number of failures logged per second. Thousands of handshakes can fail in one second.
-const LOGGED_FAILURES_MAX: u32 = 10;
 
 /// One thread's TLS handshakes in progress, identified by their connection tokens.
 #[derive(Default)]
@@ -28,10 +26,6 @@ pub(super) struct TlsHandshakes {
     ready: VecDeque<usize>,
     /// Incoming handshakes, oldest first, each with the start of its timeout.
     incoming: VecDeque<(usize, MonoMs)>,
-    /// The time of the last failure, in whole seconds on the monotonic clock.
-    failure_second: u64,
-    /// Number of failures in that second.
-    failures: u32,
 }
 
 impl TlsHandshakes {
@@ -84,20 +78,6 @@ impl TlsHandshakes {
             }
         }
         None
-    }
-
-    /// Counts a failure and returns true if it is within the logging rate limit.
-    fn should_log_failure(&mut self, now: MonoMs) -> bool {
-        let second = now.as_ms() / 1000;
-        if self.failure_second != second {
-            if self.failures > LOGGED_FAILURES_MAX {
-                log::info!("{} more TLS handshakes failed", self.failures - LOGGED_FAILURES_MAX);
-            }
-            self.failure_second = second;
-            self.failures = 0;
-        }
-        self.failures += 1;
-        self.failures <= LOGGED_FAILURES_MAX
     }
 }
 
@@ -173,10 +153,9 @@ impl Reactor {
                 &format!("TLS handshake failed: {}", describe_error(error)),
             );
         }
-        if error.kind() != io::ErrorKind::ConnectionAborted
-            && self.handshakes.should_log_failure(self.server.time.now.mono())
-        {
-            log::info!("TLS handshake with {} failed: {}", client.conn.addr, describe_error(error));
+        if error.kind() != io::ErrorKind::ConnectionAborted {
+            let addr = &client.conn.addr;
+            log::limited!(Info, "TLS handshakes", "TLS handshake with {addr} failed: {}", describe_error(error));
         }
         self.server.close_client(index, CloseMode::Now);
     }

@@ -43,7 +43,7 @@ impl Server {
             return Err(PROTECTED_MODE);
         }
         self.stats.counters.connections += u64::from(!conn.is_tls);
-        log::debug!("New connection from {}", conn.addr);
+        log::limited!(Debug, "new connections", "New connection from {}", conn.addr);
         let index = self.clients.add(conn, self.time.now.mono());
         let mut client = self.clients.check_out(index).expect("just added");
         self.set_default_user(&mut client);
@@ -58,14 +58,14 @@ impl Server {
         }
     }
 
-    fn log_client_limit(&mut self, refused: &str) {
-        if self.log_rates.admit("refused connections", self.time.now.mono()) {
-            log::warn!(
-                "Refused {refused}, because the unreserved part of maxclients ({}) is in use. Look for \
-                 leaked connections with CLIENT LIST, or raise maxclients",
-                self.config.maxclients
-            );
-        }
+    fn log_client_limit(&self, refused: &str) {
+        log::limited!(
+            Warn,
+            "refused connections",
+            "Refused {refused}, because the unreserved part of maxclients ({}) is in use. Look for leaked \
+             connections with CLIENT LIST, or raise maxclients",
+            self.config.maxclients
+        );
     }
 
     /// Makes room for a new connection by closing a lingering client: one that is marked for closing but
@@ -120,7 +120,7 @@ impl Server {
     /// Removes a client, and every reference to it, after its connection has been closed.
     pub fn on_connection_closed(&mut self, index: ClientIndex) {
         let Some(mut client) = self.clients.check_out(index) else { return };
-        log::debug!("Closed connection from {}", client.conn.addr);
+        log::limited!(Debug, "closed connections", "Closed connection from {}", client.conn.addr);
         self.clear_blocked_state(&mut client);
         self.blocked.unwatch(client.id);
         self.end_monitoring(&mut client);

@@ -38,7 +38,7 @@ const JOBS: &[CronJob] = &[
     (100, Server::hold_cron),
     (1000, |server| server.if_node(|node, ctx| node.replica_migration_cron(ctx))),
     (1000, |server| server.if_node(|node, ctx| node.stray_keys_cron(ctx.keyspace))),
-    (1000, |server| server.log_rates.end_periods(server.time.now.mono())),
+    (1000, |_| aikv_sys::logging::rate_limit::tick()),
     (1000, Server::log_relay_refusals),
     (1000, Server::service_cron),
     (1000, Server::observers_cron),

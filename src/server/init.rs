@@ -71,7 +71,6 @@ impl Server {
             env: Environment::default(),
             active_checks: AdmissionFlags::empty(),
             slow_threshold_ns: u64::MAX,
-            log_rates: Default::default(),
             cron: CronState::default(),
             batch: Vec::new(),
         };

@@ -142,7 +142,6 @@ pub struct Server {
     /// Commands that take at least this long are passed to the slow log, the latency monitor and hot-key
     /// tracking.
     slow_threshold_ns: u64,
-    log_rates: audit::LogRates,
     cron: CronState,
     batch: Vec<ResolvedCommand>,
 }

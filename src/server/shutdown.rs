@@ -187,7 +187,7 @@ impl Server {
             signals::set_mode(SignalMode::Normal);
             return false;
         }
-        self.log_rates.end_all_periods(self.time.now.mono());
+        aikv_sys::logging::rate_limit::flush();
         log::warn!("AiKv is now ready to exit, bye bye...");
         // Pause all clients. Otherwise, commands later in this iteration would be acknowledged but not
         // persisted.

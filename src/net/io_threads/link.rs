@@ -331,7 +331,7 @@ impl Reactor {
             client.query_buf.set_read_paused(true);
         }
         if let Err(error) = connection.attach(self.poll.registry()) {
-            log::warn!("Failed to register client connection: {error}");
+            log::limited!(Warn, "failed accepts", "Failed to register client connection: {error}");
             self.server.close_client(index, CloseMode::Now);
         }
         self.connections.insert(index, connection);

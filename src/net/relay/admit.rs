@@ -34,7 +34,7 @@ impl Reactor {
         match Connection::register(stream, token, &self.server.config, self.poll.registry()) {
             Ok(connection) => self.connections.insert(index, connection),
             Err(error) => {
-                log::warn!("Failed to register client connection: {error}");
+                log::limited!(Warn, "failed accepts", "Failed to register client connection: {error}");
                 return self.server.close_client(index, CloseMode::Now);
             }
         }

@@ -26,7 +26,9 @@ impl Server {
         args: Args<'_>,
     ) -> RequestResult {
         if looks_like_http(&args) {
-            log::warn!(
+            log::limited!(
+                Warn,
+                "HTTP requests",
                 "Possible SECURITY ATTACK detected. Closing the connection from {}: it sent a POST or Host: \
                  command, which indicates a cross-protocol attack over HTTP.",
                 client.conn.addr
@@ -98,11 +100,15 @@ impl Server {
 
     /// Replies with a protocol error and closes the connection after the reply.
     pub(super) fn protocol_error(&mut self, client: &mut Client, error: &ProtocolError) {
-        let level = match error {
-            ProtocolError::UnexpectedTls => log::Level::Info,
-            ProtocolError::Invalid(_) => log::Level::Debug,
-        };
-        log::log!(level, "Protocol error from {}: {error}", client.conn.addr);
+        let addr = &client.conn.addr;
+        match error {
+            ProtocolError::UnexpectedTls => {
+                log::limited!(Info, "TLS on a plaintext port", "Protocol error from {addr}: {error}");
+            }
+            ProtocolError::Invalid(_) => {
+                log::limited!(Debug, "protocol errors", "Protocol error from {addr}: {error}");
+            }
+        }
         let mark = client.reply.mark();
         self.reply_error(client, &CmdError::text(format!("ERR {error}")));
         if client.reply_mode != ReplyMode::On {

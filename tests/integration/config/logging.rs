@@ -77,3 +77,26 @@ fn log_names_the_user_and_address_of_changes_but_no_secret() {
     let log = start_command(dir.path(), aikv(&["--appendonly", "yes"], &[])).log();
     assert_eq!(log.matches("FLUSHALL by").count(), 1, "replaying the AOF logs nothing");
 }
+
+#[test]
+fn client_without_a_password_cannot_flood_the_log() {
+    const ROUNDS: usize = 100;
+    let dir = dir_with(&[]);
+    let mut server = start_command(dir.path(), aikv(&["--requirepass", "hush", "--loglevel", "debug"], &[]));
+    let (unread, tls) = (b"?\r\n".repeat(10_000), b"\x16\x03\x01\x02\x00\x01\x00\r\n");
+    let requests: [&[u8]; 5] = [b"POST /\r\n", b"*x\r\n", b"AUTH wrong\r\nQUIT\r\n", tls, &unread];
+    for request in requests.repeat(ROUNDS) {
+        let mut client = server.connect();
+        let _may_be_closed = client.try_send_raw(request);
+        while client.read_frame().is_ok() {}
+    }
+    server.signal(libc::SIGTERM);
+    server.wait_for_exit();
+    let log = server.log();
+    let kinds = "HTTP requests,protocol errors,failed logins,TLS on a plaintext port,output buffer limits,\
+        new connections,closed connections";
+    for kind in kinds.split(',') {
+        assert!(log.contains(&format!("log lines about {kind}")), "{kind}: {log}");
+    }
+    assert!(log.matches("SECURITY ATTACK").count() < ROUNDS, "{log}");
+}

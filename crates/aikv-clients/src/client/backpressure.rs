@@ -200,7 +200,9 @@ impl Clients {
             let is_lost = !client.reply.is_empty() && client.close != Some(CloseMode::Now);
             client.reply.release();
             if is_lost {
-                log::warn!(
+                log::limited!(
+                    Warn,
+                    "unsent output",
                     "Closing client id={} addr={}: its {bytes} bytes of unsent output would exhaust the \
                      memory of this machine or container. Make the client read its replies sooner.",
                     client.id,

@@ -234,7 +234,9 @@ impl Clients {
     /// Marks a client for closing because its output is too large.
     pub fn close_for_output(&mut self, client: &mut Client) {
         if client.close != Some(CloseMode::Now) {
-            log::warn!(
+            log::limited!(
+                Warn,
+                "output buffer limits",
                 "Client id={} addr={} closed for overcoming of output buffer limits.",
                 client.id,
                 client.conn.addr
@@ -287,7 +289,7 @@ impl Clients {
         }
         if let Some(mut client) = self.check_out(index) {
             let addr = &client.conn.addr;
-            log::warn!("Closing client {addr} that reached max query buffer length");
+            log::limited!(Warn, "query buffer limits", "Closing client {addr} that reached max query buffer length");
             self.limit_stats.query_limit_disconnects += 1;
             client.close_now();
             self.check_in(client);
@@ -313,7 +315,7 @@ impl Clients {
                 self.set_backpressure(&mut client, Backpressure::Ended);
                 client.wake();
             } else if is_timed_out {
-                log::debug!("Closing idle client {}", client.conn.addr);
+                log::limited!(Debug, "idle clients", "Closing idle client {}", client.conn.addr);
                 client.close_now();
             }
             self.peaks.record(client.query_buf.pending_bytes(), client.reply.pending_bytes());

@@ -44,4 +44,16 @@ macro_rules! log_debug {
     ($($arg:tt)+) => { $crate::log_at!($crate::log::Level::Debug, $($arg)+) };
 }
 
-pub use crate::{log_at as log, log_debug as debug, log_error as error, log_info as info, log_warn as warn};
+/// Writes a line at the named [`Level`], unless its kind has reached the [rate limit](super::rate_limit).
+/// Every line that a client can cause without logging in needs a limit.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! log_limited {
+    ($level:ident, $kind:expr, $($arg:tt)+) => {
+        if $crate::logging::rate_limit::admit($crate::log::Level::$level, $kind) {
+            $crate::log_at!($crate::log::Level::$level, $($arg)+);
+        }
+    };
+}
+
+pub use crate::{log_at as log, log_debug as debug, log_error as error, log_info as info, log_limited as limited, log_warn as warn};

@@ -11,6 +11,7 @@
 
 mod format;
 pub mod macros;
+pub mod rate_limit;
 mod syslog;
 
 pub use format::{LineFormat, LogFormat, TimeFormat, set_replica};

@@ -240,7 +240,7 @@ impl Worker {
             Socket { connection, received: 0, window, written: 0, peer: PeerState::Open, user_field };
         socket.connection.set_tcp_options(keepalive_s);
         if let Err(error) = socket.connection.attach(self.poll.registry()) {
-            log::warn!("Failed to register client connection: {error}");
+            log::limited!(Warn, "failed accepts", "Failed to register client connection: {error}");
             socket.report_peer(PeerState::Broken, &mut self.outgoing);
         } else if socket.connection.needs_handshake() {
             socket.connection.await_handshake();
