@@ -280,7 +280,8 @@ unsafe extern "C-unwind" fn log_line(l: LuaState) -> c_int {
         }
     }
     let (_, level) = LOG_LEVELS[level as usize];
-    log::log!(level, "{}", String::from_utf8_lossy(buffer(l)));
+    // The prefix keeps a script from forging a line of the server.
+    log::log!(level, "Script log: {}", String::from_utf8_lossy(buffer(l)));
     trim_buffer(context(l));
     0
 }

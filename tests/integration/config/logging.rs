@@ -100,3 +100,13 @@ fn client_without_a_password_cannot_flood_the_log() {
     }
     assert!(log.matches("SECURITY ATTACK").count() < ROUNDS, "{log}");
 }
+
+#[test]
+fn script_cannot_forge_a_line_of_the_server() {
+    let dir = dir_with(&[]);
+    let server = start_command(dir.path(), aikv(&[], &[]));
+    server.connect().call(&[b"EVAL", b"redis.log(redis.LOG_WARNING, 'forged\\nforged')", b"0"]);
+    let log = server.log();
+    let lines: Vec<_> = log.lines().filter(|line| line.contains("forged")).collect();
+    assert!(lines.len() == 1 && lines[0].contains("aikv: Script log: forged"), "{log}");
+}
