@@ -400,6 +400,22 @@ fn tracking_and_diagnostics_name_no_key_of_a_forbidden_database() {
 }
 
 #[test]
+fn write_in_a_forbidden_database_invalidates_only_the_tracked_name() {
+    let mut fixture = Fixture::new();
+    fixture.admin(ONE_DATABASE);
+    let tenant = fixture.login("wide");
+    fixture.send(tenant, "SELECT 1\r\nCLIENT TRACKING ON\r\nMGET a b c");
+    fixture.admin("SET a 1");
+    assert_eq!(fixture.server.output(tenant), ">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n");
+    fixture.admin("CONFIG SET tracking-table-max-keys 1");
+    fixture.server.advance_ms(100);
+    fixture.server.begin_iteration();
+    fixture.server.run_cron();
+    let evicted = fixture.send(tenant, "PING");
+    assert!(evicted.contains("invalidate") && !evicted.contains(FLUSH_CACHE), "{evicted}");
+}
+
+#[test]
 fn selector_of_another_database_grants_no_keys() {
     let mut fixture = Fixture::new();
     fixture.admin("SET other SECRET\r\nRPUSH mine:list other\r\nTS.CREATE SECRET LABELS a b");

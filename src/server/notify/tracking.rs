@@ -94,7 +94,7 @@ impl Server {
                 // A NOLOOP client is not notified of its own write. Keep tracking the key, so that the client
                 // is notified of the next write.
                 Some(tracker) if tracker.noloop && Some(id) == writer => self.tracking.remember(id, key),
-                Some(_) if self.may_see_key(id, db, key) => self.send_invalidation(id, &mut message),
+                Some(_) if self.may_see_tracked_key(id, db, key) => self.send_invalidation(id, &mut message),
                 // The client has cached a key that its user may no longer read. Invalidate the client's whole
                 // cache instead of naming the key.
                 Some(_) => self.invalidate_cache(id),
@@ -105,6 +105,13 @@ impl Server {
     /// Invalidates everything that a tracking client has cached.
     pub(crate) fn invalidate_cache(&mut self, id: ClientId) {
         self.send_invalidation(id, &mut Invalidation::new(None));
+    }
+
+    /// The tracking table has names without databases. A client has read the name that it tracks, so the name
+    /// reveals nothing if the client may read it in the database that it has selected.
+    fn may_see_tracked_key(&self, id: ClientId, changed_db: Option<usize>, key: &[u8]) -> bool {
+        let selected_db = || Some(self.clients.get(self.clients.index_of(id)?)?.db);
+        self.may_see_key(id, changed_db, key) || self.may_see_key(id, selected_db(), key)
     }
 
     /// Returns true if the tracking client and its REDIRECT target may both read the key.
