@@ -63,6 +63,25 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'redis_memory_used_rss_bytes{job="aikv",instance="bad"}', values: 91x30}
+      - {series: 'aikv_process_memory_limit_bytes{job="aikv",instance="bad"}', values: 100x30}
+      - {series: 'aikv_memory_uncovered_bytes{job="aikv",instance="bad",part="fragmentation"}', values: 12x30}
+      - {series: 'aikv_memory_uncovered_bytes{job="aikv",instance="bad",part="other"}', values: 4x30}
+      - {series: 'redis_memory_used_rss_bytes{job="aikv",instance="good"}', values: 89x30}
+      - {series: 'aikv_process_memory_limit_bytes{job="aikv",instance="good"}', values: 100x30}
+      - {series: 'aikv_memory_uncovered_bytes{job="aikv",instance="good",part="other"}', values: 14x30}
+    alert_rule_test:
+      - alertname: AiKvOutOfMemorySoon
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: bad, part: fragmentation}
+            exp_annotations:
+              summary: >-
+                bad uses over 90% of the memory of its machine or container. The largest part outside
+                maxmemory is fragmentation. Lower maxmemory, or add memory.
+
+  - interval: 1m
+    input_series:
       - {series: 'aikv_ready{job="aikv",instance="bad"}', values: 1x30}
       - {series: 'aikv_ready{job="aikv",instance="good"}', values: 1x30}
       - {series: 'redis_rejected_connections_total{job="aikv",instance="bad"}', values: 0+1x30}

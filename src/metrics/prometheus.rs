@@ -169,6 +169,7 @@ pub(crate) fn render(
 ) -> String {
     let mut text = MetricsWriter::default();
     add_info(&mut text, &snapshot.info);
+    add_resources(&mut text, &snapshot.info);
     if names == IndexNames::Shown {
         for index in snapshot.info.section("Indexes") {
             add_index(&mut text, &index.value);
@@ -218,6 +219,25 @@ fn add_info(text: &mut MetricsWriter, info: &Info) {
         "aikv_copied_on_write_bytes",
         "Memory copied on write since the running child process was forked, in bytes.",
     );
+}
+
+/// Adds the limits of the machine or container.
+fn add_resources(text: &mut MetricsWriter, info: &Info) {
+    for (field, name, help) in [
+        ("process_memory_limit", "aikv_process_memory_limit_bytes", "Memory of the machine or container, in bytes."),
+        ("data_dir_free_bytes", "aikv_data_dir_free_bytes", "Free space in the data directory, in bytes."),
+        ("data_dir_total_bytes", "aikv_data_dir_total_bytes", "Size of the data directory's disk, in bytes."),
+    ] {
+        if let Some(value) = info.get(field) {
+            text.add_value(name, MetricType::Gauge, help, &[], Some(value));
+        }
+    }
+    if let Some(InfoValue::Parts(parts)) = info.get("mem_uncovered") {
+        let help = "Resident memory that does not count toward maxmemory, in bytes.";
+        for InfoField { name, value } in parts {
+            text.add_value("aikv_memory_uncovered_bytes", MetricType::Gauge, help, &[("part", name)], Some(value));
+        }
+    }
 }
 
 /// Returns the value of a label, which is empty if INFO lacks it.

@@ -18,6 +18,8 @@ type CronJob = (u64, fn(&mut Server));
 const JOBS: &[CronJob] = &[
     (100, |server| server.stats.sample_rates(server.time.now, server.keyspace.cold_stats())),
     (100, Server::memory_cron),
+    (1000, Server::measure_resources),
+    (100, |server| server.resources.collect_disk_space()),
     (100, Server::clients_cron),
     (100, Server::warn_if_exposed),
     (100, |server| server.with_persistence(Persistence::check_child)),

@@ -22,6 +22,7 @@ use aikv_db::propagation::{ReplIds, ReplOffset, ReplStream};
 use aikv_db::stats::Stats;
 use aikv_persistence::manager::Persistence;
 use aikv_persistence::replication::Replication;
+use super::resources::Resources;
 use aikv_sys::background::Background;
 use aikv_sys::clock::{CachedClock, Clock};
 use std::sync::Arc;
@@ -46,6 +47,7 @@ impl Server {
             keyspace,
             search: Default::default(),
             large_reads: LargeReads::new(background.pool_host()),
+            resources: Resources::new(background.pool_host()),
             background,
             clients: Clients::default(),
             table,

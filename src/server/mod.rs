@@ -18,6 +18,7 @@ mod persistence;
 mod process;
 mod readiness;
 pub(crate) mod replication;
+mod resources;
 mod scheduler;
 pub(crate) mod scripting;
 pub(crate) mod search;
@@ -142,6 +143,7 @@ pub struct Server {
     /// Commands that take at least this long are passed to the slow log, the latency monitor and hot-key
     /// tracking.
     slow_threshold_ns: u64,
+    resources: resources::Resources,
     cron: CronState,
     batch: Vec<ResolvedCommand>,
 }
@@ -175,6 +177,7 @@ impl Server {
         counters.loop_commands_max = counters.loop_commands_max.max(commands);
         counters.loop_command_us += std::mem::take(&mut self.unit.command_ns) / 1000;
         self.update_hot_key_sampling();
+        self.watch_resident_memory();
         if cfg!(debug_assertions) {
             self.assert_no_forgotten_waiter();
             self.check_derived_state();

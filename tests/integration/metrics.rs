@@ -99,6 +99,9 @@ const REQUIRED_METRICS: &[&str] = &[
     "aikv_fsync_seconds_bucket",
     "aikv_held_clients",
     "aikv_last_backup_timestamp_seconds",
+    "aikv_process_memory_limit_bytes",
+    "aikv_memory_uncovered_bytes",
+    "aikv_data_dir_free_bytes",
 ];
 
 #[test]
@@ -109,6 +112,7 @@ fn exposition_has_metrics_required_by_dashboards() {
     client.line("SET a 1");
     client.line("GET a");
     client.line("REPLICAOF 127.0.0.1 1");
+    fixture.wait_for("/metrics", "aikv_data_dir_free_bytes");
     let text = fixture.wait_for("/metrics", "redis_master_link_up{");
     for name in REQUIRED_METRICS {
         let has = |line: &str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with([' ', '{']));
@@ -274,6 +278,7 @@ fn dashboard_renders_and_recovers_after_restart() {
     page.wait_for("document.getElementById('errors').innerText.includes('PLANTED')");
     page.wait_for("rows.some(row => row.errors > 0) && !document.querySelector('main img')");
     page.wait_for("document.getElementById('persistence').innerText.includes('Last save')");
+    page.wait_for("/of the limit.*largest part.* free of /.test(document.getElementById('resources').textContent)");
     client.line("FT.CREATE catalog PREFIX 1 item: SCHEMA price NUMERIC");
     page.wait_for("document.getElementById('indexes').innerText.includes('catalog')");
     for line in ["HSET item:ä price cheap", "BF.RESERVE filter 0.01 10000", "BACKUP RECORD"] {

@@ -3,8 +3,7 @@
 //! the `compound` module.
 
 use super::text;
-use aikv_sys::process::total_system_memory;
-use aikv_sys::util::cgroup;
+use aikv_sys::process::memory_limit_bytes;
 use aikv_sys::util::memsize::parse_memory;
 use aikv_sys::util::num::{parse_f64, parse_i64};
 use std::fmt::{self, Display};
@@ -468,10 +467,7 @@ impl Setting<MemoryOrPercent> for SizeOrPercent {
 
 /// Returns the memory of the machine or the limit of the container, whichever is lower. Reads them once.
 pub fn host_memory_bytes() -> u64 {
-    static BYTES: LazyLock<u64> = LazyLock::new(|| {
-        let limit = cgroup::memory_limit(|path| std::fs::read_to_string(path).ok());
-        total_system_memory().min(limit.unwrap_or(u64::MAX))
-    });
+    static BYTES: LazyLock<u64> = LazyLock::new(memory_limit_bytes);
     *BYTES
 }
 

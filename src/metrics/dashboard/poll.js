@@ -14,7 +14,8 @@ function drawHeader(data) {
     "version " + info.aikv_version, "up " + uptime(+info.uptime_in_seconds)];
   document.title = `${data.hostname}:${info.tcp_port} · AiKv`;
   document.getElementById("about").textContent = parts.filter(Boolean).join(" · ");
-  const warning = clusterWarning(data.cluster);
+  const warning = isMemoryLow() ? `resident memory is at ${percent(residentPercent())} of the limit`
+    : clusterWarning(data.cluster);
   if (data.unhealthy_reason) setState("bad", data.unhealthy_reason);
   else if (warning) setState("warning", "ready, but " + warning);
   else setState("good", "ready");

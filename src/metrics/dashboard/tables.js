@@ -121,6 +121,23 @@ function persistenceRows(data) {
     ["Last backup", backup]];
 }
 
+/** Equals the threshold of the server's log warning and of the alert AiKvOutOfMemorySoon. */
+const MEMORY_WARNING_PERCENT = 90;
+const residentPercent = () => 100 * info.used_memory_rss / info.process_memory_limit;
+const isMemoryLow = () => residentPercent() > MEMORY_WARNING_PERCENT;
+
+function resourceRows() {
+  const [part, partBytes] = Object.entries(subfields(info.mem_uncovered)).sort((a, b) => b[1] - a[1])[0];
+  const resident = `${bytes(+info.used_memory_rss)}, ${percent(residentPercent())} of the limit`;
+  return [
+    ["Memory limit", bytes(+info.process_memory_limit)],
+    ["Resident (RSS)", { text: resident, css: isMemoryLow() && "is-warning" }],
+    ["Outside maxmemory", `largest part: ${part.replace("_", " ")}, ${bytes(+partBytes)}`],
+    ["Data directory", info.data_dir_total_bytes
+      ? `${bytes(+info.data_dir_free_bytes)} free of ${bytes(+info.data_dir_total_bytes)}` : "–"],
+  ];
+}
+
 /** Readable names for the replies of TYPE. */
 const TYPE_NAMES = { "zset": "sorted set", "ReJSON-RL": "JSON", "TSDB-TYPE": "time series",
   "vectorset": "vector set", "MBbloom--": "Bloom filter", "MBbloomCF": "cuckoo filter", "TopK-TYPE": "top-k",
@@ -129,6 +146,8 @@ const TYPE_NAMES = { "zset": "sorted set", "ReJSON-RL": "JSON", "TSDB-TYPE": "ti
 const FACTS = [["", "label"], ["", "text"]];
 const TABLES = [
   { id: "persistence", title: "Persistence", columns: FACTS, rows: persistenceRows },
+  { id: "resources", title: "Resources", note: "of the machine or container", columns: FACTS,
+    rows: resourceRows },
   { id: "relay", title: "Relay", note: "the primary lists these clients and their commands", columns: FACTS,
     rows: () => info.service_state !== "relaying" ? [] : [
       ["Clients", `${info.relay_connections} now, ${count(+info.relay_connections_total)} since the start`],

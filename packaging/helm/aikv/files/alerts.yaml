@@ -40,6 +40,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses over 90% of maxmemory and evicts no keys."
 
+      # Fires at once, because the kernel may not wait.
+      - alert: AiKvOutOfMemorySoon
+        expr: |
+          topk without (part) (1, aikv_memory_uncovered_bytes)
+          and on (job, instance) redis_memory_used_rss_bytes > 0.9 * aikv_process_memory_limit_bytes
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            {{ $labels.instance }} uses over 90% of the memory of its machine or container. The largest part outside
+            maxmemory is {{ $labels.part }}. Lower maxmemory, or add memory.
+
       - alert: AiKvConnectionsRejected
         expr: increase(redis_rejected_connections_total[5m]) > 0 and on (job, instance) aikv_ready
         labels: {severity: warning}

@@ -253,6 +253,7 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("allocator_resident", m.allocator.resident);
     f.add("allocator_muzzy", m.allocator.muzzy);
     f.size("total_system_memory", process::total_system_memory());
+    f.size("process_memory_limit", s.resources.memory_limit_bytes());
     let scripts = &s.scripting.scripts;
     let (eval, functions) = (scripts.cache.vm.used_bytes() as u64, scripts.functions.vm.used_bytes() as u64);
     let (scripts_bytes, functions_bytes) =
@@ -279,6 +280,7 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("mem_fragmentation_ratio", InfoValue::real(m.rss as f64 / used.max(1) as f64, 2));
     f.add("mem_fragmentation_bytes", m.rss as i64 - used as i64);
     f.add("mem_not_counted_for_evict", s.keyspace.tolerated_bytes());
+    f.add("mem_uncovered", InfoValue::Parts(s.uncovered_memory().map(|it| field(it.name, it.bytes)).into()));
     let buffered = s.repl_stream.end_offset() - s.repl_stream.start_offset();
     f.add("mem_replication_backlog", backlog_bytes(s));
     f.add("mem_total_replication_buffers", if s.repl_stream.backlog_size() > 0 { buffered } else { 0 });
@@ -374,6 +376,10 @@ fn persistence(s: &Server, f: &mut Fields) {
     );
     f.add("last_backup_time", backup_s.unwrap_or(0));
     f.add("last_backup_age_seconds", backup_s.map_or(-1, |at| (s.time.now.unix().as_secs() - at).max(0)));
+    if let Some(space) = s.resources.disk_space() {
+        f.add("data_dir_free_bytes", space.available_bytes);
+        f.add("data_dir_total_bytes", space.total_bytes);
+    }
     aof(s, f);
     snapshot(s, f);
     loading(s, f);

@@ -1,0 +1,178 @@
+//! Watches the limits that the machine or container sets: the memory of the process and the space in the data
+//! directory. `maxmemory` covers only a part of the resident memory, so the kernel can kill a server that
+//! stays within it. This module only reports that, and has no effect on eviction.
+
+use super::Server;
+use aikv_sys::alloc::ledger::{self, BacklogMemory, BufferMemory, OutputMemory, RetainedMemory, TemporaryMemory};
+use aikv_sys::background::{PoolHost, WorkerPool};
+use aikv_sys::clock::MonoMs;
+use aikv_sys::file::{self, DiskSpace};
+use aikv_sys::util::memsize::human_bytes;
+use aikv_sys::{alloc, log, process};
+use std::fs::File;
+
+/// The share of the memory limit above which the log warns. The alert `AiKvOutOfMemorySoon` and the dashboard
+/// use the same one.
+const WARNING_PERCENT: u64 = 90;
+const WARNING_INTERVAL_MS: u64 = 60_000;
+/// The next check is due when growth at this rate would reach the threshold. Clients can fill the last tenth
+/// of a small container between two cron runs.
+const FAST_GROWTH_BYTES_PER_MS: u64 = 2 << 20;
+/// A check takes about 10 µs.
+const MIN_CHECK_INTERVAL_MS: u64 = 2;
+const MAX_CHECK_INTERVAL_MS: u64 = 1000;
+
+pub(crate) struct Resources {
+    memory_limit_bytes: u64,
+    memory_check_due: MonoMs,
+    disk_space: Option<DiskSpace>,
+    /// Measures the disk, because that system call can block like a write.
+    disk_gauge: WorkerPool<Option<DiskSpace>>,
+}
+
+/// A part of the resident memory that does not count toward `maxmemory`.
+#[derive(Clone, Copy)]
+pub(crate) struct UncoveredMemory {
+    pub name: &'static str,
+    pub bytes: u64,
+}
+
+impl Resources {
+    pub(super) fn new(host: PoolHost) -> Resources {
+        Resources {
+            memory_limit_bytes: process::memory_limit_bytes(),
+            memory_check_due: MonoMs::default(),
+            disk_space: None,
+            disk_gauge: WorkerPool::new("aikv-disk", 1, host),
+        }
+    }
+
+    pub(crate) fn memory_limit_bytes(&self) -> u64 {
+        self.memory_limit_bytes
+    }
+
+    /// Returns `None` before the first measurement, and if the data directory cannot be measured.
+    pub(crate) fn disk_space(&self) -> Option<DiskSpace> {
+        self.disk_space
+    }
+
+    pub(super) fn collect_disk_space(&mut self) {
+        if let Some(space) = self.disk_gauge.try_take() {
+            self.disk_space = space.filter(|space| space.total_bytes > 0);
+        }
+    }
+
+    /// Schedules the next check, and returns true if `rss_bytes` calls for a warning.
+    fn check_memory(&mut self, rss_bytes: u64, now: MonoMs) -> bool {
+        let room_bytes = (self.memory_limit_bytes / 100 * WARNING_PERCENT).checked_sub(rss_bytes);
+        self.memory_check_due = now.plus_ms(room_bytes.map_or(WARNING_INTERVAL_MS, |bytes| {
+            (bytes / FAST_GROWTH_BYTES_PER_MS).clamp(MIN_CHECK_INTERVAL_MS, MAX_CHECK_INTERVAL_MS)
+        }));
+        room_bytes.is_none()
+    }
+}
+
+impl Server {
+    pub(super) fn measure_resources(&mut self) {
+        self.resources.memory_limit_bytes = process::memory_limit_bytes();
+        if self.resources.disk_gauge.is_idle() {
+            let dir = self.config.dir.clone();
+            self.resources.disk_gauge.submit(move || file::disk_space(&File::open(dir).ok()?).ok());
+        }
+    }
+
+    /// Runs after each iteration, also while the dataset is loading.
+    #[inline]
+    pub(super) fn watch_resident_memory(&mut self) {
+        let now = self.time.now.mono();
+        if now >= self.resources.memory_check_due && self.resources.check_memory(process::rss_bytes(), now) {
+            self.stats.memory.sample(self.time.now.unix());
+            log::warn!("{}", self.memory_warning());
+        }
+    }
+
+    #[cold]
+    fn memory_warning(&self) -> String {
+        let largest = self.uncovered_memory().into_iter().max_by_key(|part| part.bytes).expect("there are parts");
+        let (maxmemory, advice) = match self.config.maxmemory.bytes() {
+            0 => ("not set".to_owned(), "Set"),
+            bytes => (human_bytes(bytes), "Lower"),
+        };
+        format!(
+            "Resident memory is {}, over {WARNING_PERCENT}% of the {} of this machine or container, so the \
+             kernel may kill the server. maxmemory is {maxmemory}, and {} count toward it. The largest part that \
+             it does not cover is {}, with {}. {advice} maxmemory, or add memory",
+            human_bytes(self.stats.memory.rss),
+            human_bytes(self.resources.memory_limit_bytes),
+            human_bytes(covered_bytes()),
+            largest.name.replace('_', " "),
+            human_bytes(largest.bytes)
+        )
+    }
+
+    /// Divides the resident memory of the last sample, as far as `maxmemory` does not cover it. The parts are
+    /// estimates, because a page that was allocated need not be resident.
+    pub(crate) fn uncovered_memory(&self) -> [UncoveredMemory; 5] {
+        let (rss, allocator) = (self.stats.memory.rss, self.stats.memory.allocator);
+        let mut rest_bytes = rss.saturating_sub(covered_bytes());
+        let mut take = |name, bytes: usize| {
+            let bytes = rest_bytes.min(bytes as u64);
+            rest_bytes -= bytes;
+            UncoveredMemory { name, bytes }
+        };
+        [
+            take("client_buffers", OutputMemory::total_bytes() + TemporaryMemory::total_bytes()),
+            take("write_buffers", BufferMemory::total_bytes().saturating_sub(BacklogMemory::total_bytes())),
+            take("snapshot_buffers", RetainedMemory::total_bytes()),
+            take("fragmentation", allocator.resident.saturating_sub(allocator.allocated)),
+            take("other", usize::MAX),
+        ]
+    }
+}
+
+fn covered_bytes() -> u64 {
+    alloc::used_memory().saturating_sub(ledger::total_bytes()) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{TestServer, config_with};
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn fast_growth_is_noticed_before_the_limit_and_the_warning_is_not_repeated_at_once() {
+        let resources = &mut TestServer::new(config_with(&[])).resources;
+        resources.memory_limit_bytes = 256 * MIB;
+        let rss_bytes = |ms: u64| (10 + ms).min(256) * MIB;
+        let mut is_warned_at = |ms: &u64| {
+            let now = MonoMs::from_ms(*ms);
+            now >= resources.memory_check_due && resources.check_memory(rss_bytes(*ms), now)
+        };
+        let warnings: Vec<u64> = (0..WARNING_INTERVAL_MS).filter(&mut is_warned_at).map(rss_bytes).collect();
+        assert!(matches!(warnings[..], [bytes] if (230 * MIB..235 * MIB).contains(&bytes)), "{warnings:?}");
+        assert!(is_warned_at(&(2 * WARNING_INTERVAL_MS)));
+    }
+
+    #[test]
+    fn iteration_checks_the_resident_memory() {
+        let mut server = TestServer::new(config_with(&[]));
+        server.resources.memory_limit_bytes = MIB;
+        let now = server.time.now;
+        server.end_iteration(now.mono_ns);
+        assert!(server.resources.memory_check_due == now.mono().plus_ms(WARNING_INTERVAL_MS));
+    }
+
+    #[test]
+    fn warning_names_the_largest_part_that_maxmemory_does_not_cover() {
+        let mut server = TestServer::new(config_with(&[("maxmemory", "192mb")]));
+        server.stats.memory.rss = covered_bytes() + 50 * MIB;
+        server.stats.memory.allocator.resident = 30 << 20;
+        let warning = server.memory_warning();
+        assert!(warning.contains("is 192.00M") && warning.contains("is fragmentation, with 30.00M"), "{warning}");
+        // Unlike the ledger entry, the allocation is part of the used memory.
+        let _output = (std::hint::black_box(vec![0_u8; 40 << 20]), OutputMemory::new(40 << 20));
+        assert!(server.memory_warning().contains("is client buffers, with 40.00M"));
+    }
+}
