@@ -6,10 +6,11 @@ use super::command_line::CommandLine;
 use super::data_files::Conflict;
 use super::environment::{Precedence, Variables};
 use super::error::{ConfigError, ConfigWarning, Location, redact_value};
-use super::setting::{Occurrence, ValueError};
+use super::setting::{Occurrence, ValueError, host_memory_bytes};
 use super::spec::OptionSpec;
 use super::{Config, Engine, OPTIONS, Secret, ShutdownFlags, redis_conf, toml_file};
 use aikv_sys::util::digest::sha256_hex;
+use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::util::quote::split_args;
 use aikv_sys::util::text::io_error_text;
 use std::io::Read;
@@ -364,9 +365,17 @@ impl Config {
         loader.finish()
     }
 
-    /// Returns a warning if `maxmemory` is too small to be intended.
+    /// Returns a warning if `maxmemory` is too small or too large to be intended.
     pub fn maxmemory_warning(&self) -> Option<String> {
-        let bytes = self.maxmemory.bytes();
+        let (bytes, host_bytes) = (self.maxmemory.bytes(), host_memory_bytes());
+        if bytes > host_bytes {
+            return Some(format!(
+                "a limit of {} exceeds the {} of this machine or container, so the kernel may kill the server \
+                 before the limit applies. Use a percentage, as in 75%",
+                human_bytes(bytes),
+                human_bytes(host_bytes)
+            ));
+        }
         (1..MIN_PLAUSIBLE_MAXMEMORY).contains(&bytes).then(|| {
             format!("a limit of {bytes} bytes leaves no room for keys. Use a unit, as in 512mb or 2gb")
         })

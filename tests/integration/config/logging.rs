@@ -110,3 +110,13 @@ fn script_cannot_forge_a_line_of_the_server() {
     let lines: Vec<_> = log.lines().filter(|line| line.contains("forged")).collect();
     assert!(lines.len() == 1 && lines[0].contains("aikv: Script log: forged"), "{log}");
 }
+
+#[test]
+fn maxmemory_above_the_memory_of_the_machine_is_reported() {
+    let dir = dir_with(&[]);
+    let server = start_command(dir.path(), aikv(&["--maxmemory", "900000gb"], &[]));
+    for value in ["100%", "800000gb"] {
+        run_ok(&mut server.connect(), &format!("CONFIG SET maxmemory {value}"));
+    }
+    assert_eq!(server.log().matches("of this machine or container").count(), 2, "{}", server.log());
+}
