@@ -6,6 +6,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use tempfile::TempDir;
 
 const CHECK: [&str; 2] = ["--check-config", "a.conf"];
 
@@ -36,9 +37,32 @@ fn check_creates_nothing() {
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
+/// Runs the binary as a user other than root, and returns its errors.
+fn unprivileged_failure(dir: &TempDir, args: &[&str]) -> String {
+    const UNPRIVILEGED: u32 = 65_534;
+    // Run the binary through an inherited file descriptor, because an unprivileged user may have no access to
+    // the build directory.
+    let mut command = Command::new("/proc/self/fd/0");
+    command.stdin(fs::File::open(AIKV).unwrap()).args(args);
+    if dir.path().metadata().unwrap().uid() == 0 {
+        command.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
+    }
+    failure(dir.path(), command)
+}
+
+#[test]
+fn start_with_an_aof_of_another_user_names_the_path_and_the_next_step() {
+    let dir = dir_with(&[]);
+    let mut server = start_command(dir.path(), aikv(&["--appendonly", "yes"], &[]));
+    server.shut_down(b"NOSAVE");
+    let chmod = "chmod -R a+rwX .; chmod a-w appendonlydir/*.incr.aof";
+    assert!(Command::new("sh").current_dir(&dir).args(["-ec", chmod]).status().unwrap().success());
+    let errors = unprivileged_failure(&dir, &["--appendonly", "yes", "--port", &server.port.to_string()]);
+    assert!(errors.contains("/appendonlydir: Permission denied") && errors.contains("chown -R"), "{errors}");
+}
+
 #[test]
 fn check_reports_missing_permissions() {
-    const UNPRIVILEGED: u32 = 65_534;
     let dir = dir_with(&[("a.conf", "dir locked/new"), ("b.conf", "dir open")]);
     let set_mode =
         |name: &str, mode| fs::set_permissions(dir.path().join(name), Permissions::from_mode(mode));
@@ -50,16 +74,7 @@ fn check_reports_missing_permissions() {
     for (name, mode) in readable.iter().chain(&aof) {
         set_mode(name, *mode).unwrap();
     }
-    // Run the binary through an inherited file descriptor, because an unprivileged user may have no access to
-    // the build directory.
-    let check = |file: &str| {
-        let mut command = Command::new("/proc/self/fd/0");
-        command.stdin(fs::File::open(AIKV).unwrap()).args(["--check-config", file]);
-        if dir.path().metadata().unwrap().uid() == 0 {
-            command.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
-        }
-        failure(dir.path(), command)
-    };
+    let check = |file: &str| unprivileged_failure(&dir, &["--check-config", file]);
     assert!(check("a.conf").contains("locked/new: Permission denied"));
     assert!(check("b.conf").contains("a.aof: Permission denied"));
 }

@@ -15,26 +15,37 @@ pub enum LoadError {
     #[error("{headline} {0}: {1}", headline = .1.headline())]
     RdbSection(PathBuf, RdbError),
     /// A base or incr file cannot be opened.
-    #[error("Fatal error: can't open the append log file {0} for reading: {text}", text = io_error_text(.1))]
+    #[error("Fatal error: can't open the append log file {0} for reading: {text}", text = describe(.1))]
     OpenAof(PathBuf, io::Error),
     /// The manifest exists but cannot be read.
-    #[error("Fatal error: can't open the AOF manifest file {0} for reading: {e}", e = io_error_text(.1))]
+    #[error("Fatal error: can't open the AOF manifest file {0} for reading: {e}", e = describe(.1))]
     OpenManifest(PathBuf, io::Error),
     /// The RDB file cannot be opened.
-    #[error("{0}: {1}")]
+    #[error("{0}: {text}", text = describe(.1))]
     OpenRdb(PathBuf, io::Error),
     /// The RDB file cannot be loaded.
     #[error(transparent)]
     Rdb(#[from] RdbError),
     /// A file with an incomplete tail cannot be truncated to this length.
-    #[error("truncating {0} to {1} bytes: {2}")]
+    #[error("truncating {0} to {1} bytes: {text}", text = describe(.2))]
     Truncate(PathBuf, u64, io::Error),
     /// The temporary AOF of an interrupted `BACKUP` cannot be removed.
-    #[error("{}", io_error_text(.0))]
+    #[error("{}", describe(.0))]
     StaleBackup(io::Error),
     /// The description of another file operation, and its error.
-    #[error("{0}: {text}", text = io_error_text(.1))]
+    #[error("{0}: {text}", text = describe(.1))]
     Io(String, io::Error),
+}
+
+fn describe(error: &io::Error) -> String {
+    let advice = match error.kind() {
+        io::ErrorKind::PermissionDenied => {
+            ". A start as root leaves files that the server's user cannot use. Make that user the owner of the \
+             data directory and its contents, with chown -R"
+        }
+        _ => "",
+    };
+    format!("{}{advice}", io_error_text(error))
 }
 
 /// The reason why a value of `appendonly`, `dir` or `dbfilename` cannot take effect.

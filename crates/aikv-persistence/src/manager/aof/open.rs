@@ -192,7 +192,8 @@ impl Persistence {
         if self.aof.state != AofState::On {
             return Ok(());
         }
-        let failed = |e| LoadError::Io("Failed to persist data: opening the AOF".into(), e);
+        let path = self.aof.files.dir().path();
+        let failed = |e| LoadError::Io(format!("Failed to persist data: opening the AOF in {}", path.display()), e);
         let loaded = self.aof.files.manifest().clone();
         if loaded.is_empty() {
             self.aof.files.dir().create().map_err(failed)?;
