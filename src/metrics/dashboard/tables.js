@@ -171,7 +171,7 @@ const TABLES = [
     columns: [["Command", "key"], ["Calls/s", "number"], ["p50", "number wide"], ["p99", "number"],
       ["Time", "number"]],
     rows: commandRows },
-  { id: "hot-keys", title: "Hot keys", note: "sampled recently", empty: "No keys sampled yet.",
+  { id: "hot-keys", title: "Hot keys", note: "sampled recently", empty: "No key was sampled often.",
     hiddenText: "key names", columns: [["Key", "key"], ["Accesses", "number"]],
     rows: () => numbered("hotkey")
       .map(k => [{ text: keyLabel(k), share: +k.percent }, percent(+k.percent)]) },

@@ -20,6 +20,22 @@ fn hot_keys_favor_neither_slow_commands_nor_a_position_in_a_cycle() {
 }
 
 #[test]
+fn keys_that_were_sampled_once_are_not_hot() {
+    let mut server = TestServer::new(config_with(&[]));
+    let client = server.connect();
+    server.metrics_snapshot(true);
+    // The later keys take over counters, whose weights keep growing.
+    for i in 0..3000 {
+        let now_ns = server.time.now.mono_ns;
+        server.end_iteration(now_ns);
+        let keys: String = (0..20).map(|j| format!(" {i}:{j}")).collect();
+        server.request(client, &format!("EXISTS hot{keys}"));
+        assert!(server.stats.hot_keys.hottest().iter().all(|(hot, _)| *hot.key == *b"hot"), "after {i} rounds");
+    }
+    assert_eq!(server.stats.hot_keys.hottest().len(), 1);
+}
+
+#[test]
 fn big_keys_have_the_length_of_their_type() {
     let mut server = TestServer::new(config_with(&[]));
     let client = server.connect();

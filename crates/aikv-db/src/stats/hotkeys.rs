@@ -15,6 +15,8 @@ const COUNTERS_PER_KEY: usize = 8;
 const SAMPLE_COUNTERS: usize = 128;
 /// Number of keys reported to the dashboard.
 const SAMPLE_TOP_KEYS: usize = 10;
+/// A key with fewer recent samples than this may have been picked by chance, and is not reported.
+const MIN_SAMPLES: u64 = 5;
 /// On average, the dashboard samples one in this many event-loop iterations.
 const SAMPLE_INTERVAL_ITERATIONS: u64 = 32;
 /// Interval at which the dashboard's weights are halved.
@@ -329,7 +331,8 @@ impl HotKeys {
             let percent = entry.weight as f64 * 100.0 / samples.total().max(1) as f64;
             (entry, percent)
         };
-        samples.top(SAMPLE_TOP_KEYS).into_iter().map(share).collect()
+        let is_hot = |entry: &WeightedKey| entry.weight - entry.inherited >= MIN_SAMPLES * SAMPLE_WEIGHT;
+        samples.top(SAMPLE_TOP_KEYS).into_iter().filter(is_hot).map(share).collect()
     }
 }
 

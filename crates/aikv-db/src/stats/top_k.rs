@@ -18,6 +18,8 @@ pub struct WeightedKey {
     pub key: Box<[u8]>,
     /// The estimated sum of the weights that were added for the key.
     pub weight: u64,
+    /// The part of `weight` that the key took over with its counter, and that may belong to other keys.
+    pub(crate) inherited: u64,
 }
 
 /// The key that owns a counter.
@@ -27,6 +29,8 @@ struct KeyName {
     hash: u64,
     db: usize,
     key: Box<[u8]>,
+    /// See [`WeightedKey::inherited`].
+    inherited: u64,
 }
 
 /// Estimates the keys with the highest total weight in bounded memory.
@@ -59,14 +63,15 @@ impl TopK {
             self.weights[*index] += weight;
             return;
         }
-        let name = KeyName { hash, db, key: key[..key.len().min(NAME_MAX)].into() };
+        let name = KeyName { hash, db, key: key[..key.len().min(NAME_MAX)].into(), inherited: 0 };
         let index = if self.weights.len() < self.capacity {
             self.weights.push(weight);
             self.names.push(name);
             self.weights.len() - 1
         } else {
             let smallest = self.weights.iter().enumerate().min_by_key(|(_, weight)| **weight);
-            let Some((index, _)) = smallest else { return };
+            let Some((index, &inherited)) = smallest else { return };
+            let name = KeyName { inherited, ..name };
             self.weights[index] += weight;
             self.indexes.remove(&std::mem::replace(&mut self.names[index], name).hash);
             index
@@ -80,16 +85,17 @@ impl TopK {
             (0..self.weights.len()).filter(|index| self.weights[*index] > 0).collect();
         order.cold_sort_by_key(|index| std::cmp::Reverse(self.weights[*index]));
         let to_entry = |index: usize| {
-            let KeyName { db, key, .. } = &self.names[index];
-            WeightedKey { db: *db, key: key.clone(), weight: self.weights[index] }
+            let KeyName { db, key, inherited, .. } = &self.names[index];
+            WeightedKey { db: *db, key: key.clone(), weight: self.weights[index], inherited: *inherited }
         };
         order.into_iter().take(count).map(to_entry).collect()
     }
 
     /// Halves all weights, so that recent activity dominates.
     pub(crate) fn decay(&mut self) {
-        for weight in &mut self.weights {
+        for (weight, name) in self.weights.iter_mut().zip(&mut self.names) {
             *weight /= 2;
+            name.inherited /= 2;
         }
         self.total /= 2;
     }
