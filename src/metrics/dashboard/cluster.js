@@ -3,7 +3,6 @@ const MEMBER_COLUMNS = [["Node", "key"], ["Role", "word"], ["Zone", "text wide"]
   ["Lag", "number wide"]];
 const SLOT_RANGES_SHOWN = 4;
 
-const isSingleMode = () => info.cluster_mode === "single";
 const isLoopback = host => /^(127\.|\[?::1\]?$|localhost$)/.test(host);
 
 /** Returns the URL of a node's dashboard, or null if this browser cannot reach it. */
@@ -42,7 +41,7 @@ function lagText({ role, lag_entries: lag }) {
 
 function memberCells(member) {
   const stateCss = { online: "is-good", loading: "is-warning", recovering: "is-warning" }[member.state];
-  return ["", { text: member.role, css: member.role }, member.zone || "–",
+  return ["", { text: roleName(member.role), css: member.role }, member.zone || "–",
     { text: member.state, css: stateCss || "is-bad" }, lagText(member) || "–"];
 }
 

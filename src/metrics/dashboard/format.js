@@ -27,3 +27,7 @@ const addElement = (tag, parent, text, css) => {
 // The rows of the history and the INFO fields, which `poll` updates.
 let rows = [], info = {};
 
+const isSingleMode = () => info.cluster_mode === "single";
+/** Returns a role in the terms of the guide for this mode. */
+const roleName = role => isSingleMode() && { primary: "leader", replica: "follower" }[role] || role;
+

@@ -164,7 +164,8 @@ function drawPlot(plot, shown, selected, time) {
     element.parentNode.hidden = fields[i] === "relayed_clients" && !info.service_state;
     element.textContent = plot.log && !value ? "–" : plot.unit(value);
   });
-  const note = plot === plots[0] && failovers.length ? "┆ new primary at " + timeOfDay(failovers.at(-1))
+  const note = plot === plots[0] && failovers.length
+    ? `┆ new ${roleName("primary")} at ${timeOfDay(failovers.at(-1))}`
     : info.service_state === "relaying" && plot.relayNote || plot.note || "";
   plot.caption.textContent = hover === null ? note : timeOfDay(selected.timestamp_ms);
 }

@@ -9,7 +9,7 @@ function setState(css, text) {
 
 function drawHeader(data) {
   const isPrimary = data.cluster ? info.raft_role === "leader" : info.role !== "slave";
-  const parts = [data.hostname, "port " + info.tcp_port, isPrimary ? "primary" : "replica",
+  const parts = [data.hostname, "port " + info.tcp_port, roleName(isPrimary ? "primary" : "replica"),
     +info.service_port && `service port ${info.service_port} ${info.service_state}`,
     "version " + info.aikv_version, "up " + uptime(+info.uptime_in_seconds)];
   document.title = `${data.hostname}:${info.tcp_port} · AiKv`;

@@ -148,7 +148,7 @@ const TABLES = [
   { id: "persistence", title: "Persistence", columns: FACTS, rows: persistenceRows },
   { id: "resources", title: "Resources", note: "of the machine or container", columns: FACTS,
     rows: resourceRows },
-  { id: "relay", title: "Relay", note: "the primary lists these clients and their commands", columns: FACTS,
+  { id: "relay", title: "Relay", note: "the leader lists these clients and their commands", columns: FACTS,
     rows: () => info.service_state !== "relaying" ? [] : [
       ["Clients", `${info.relay_connections} now, ${count(+info.relay_connections_total)} since the start`],
       ["Traffic", `${bytes(+info.relay_input_bytes)} in, ${bytes(+info.relay_output_bytes)} out`],

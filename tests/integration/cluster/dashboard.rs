@@ -132,3 +132,17 @@ fn page_follows_failover_links_to_other_nodes_and_reports_lost_quorum() {
     page.wait_for(&badge("bad", "waiting for a quorum, with 1 of 3 voters available"));
     page.assert_fits_phone();
 }
+
+#[test]
+#[ignore = "needs chromium"]
+fn page_says_leader_and_follower_in_single_mode() {
+    let _serial = serial_guard();
+    let metrics = |_| vec!["--metrics-port".to_owned(), free_port().to_string()];
+    let (service, profile) = (ServiceCluster::start_with(metrics), tempfile::tempdir().unwrap());
+    let url = format!("http://127.0.0.1:{}/", metrics_port(&service.cluster, 0));
+    let mut page = Browser::open(&url, profile.path());
+    page.wait_for("/leader|follower/.test(document.getElementById('about').innerText)");
+    page.wait_for("document.querySelector('td.primary').innerText === 'leader'");
+    page.wait_for("document.querySelector('td.replica').innerText === 'follower'");
+    assert_eq!(page.evaluate("/primary|replica\\b/.test(document.body.innerText)"), "false");
+}
