@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Extracts the shell script with this name from the guide.
-fn script(name: &str) -> String {
+pub(super) fn script(name: &str) -> String {
     let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guides/backup.md");
     let text = std::fs::read_to_string(guide).expect("read docs/guides/backup.md");
     let rest = text.split(&format!("```sh {name}\n")).nth(1).expect("the guide must contain the script");

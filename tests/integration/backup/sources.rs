@@ -191,3 +191,57 @@ fn three_shards_are_restored_into_one_server_and_into_four_shards() {
     shell.run(&format!("aikv --import {port} --to 127.0.0.1:{}", four.nodes[0].port));
     check(round_trip(&shell, four.nodes[0].port));
 }
+
+#[test]
+fn documented_backup_user_survives_a_restart() {
+    let shell = Shell::new();
+    shell.run("touch aikv.conf");
+    let start = || {
+        let port = aikv_testkit::port::free_port();
+        let mut command = shell.command(&format!("exec aikv aikv.conf --port {port}"));
+        let server = ServerProcess::spawn(&mut command, shell.dir.path(), port);
+        wait_until("the server", || server.log().contains(&format!(":{port}")));
+        wait_until("the data", || server.connect().line("DBSIZE") == Reply::Int(0));
+        server
+    };
+    let server = start();
+    let lines = include_str!("../../../docs/guides/backup.md").lines();
+    for line in lines.skip_while(|line| !line.starts_with("ACL SETUSER")).take_while(|line| *line != "```") {
+        send(&server, line);
+    }
+    drop(server);
+    let server = start();
+    shell.run(&backup_line(server.port, "backups --user backup -a SECRET"));
+}
+
+/// Changes the data after a backup, and runs the guide's rollback. `ports` reach all primaries.
+fn assert_documented_rollback_works(ports: &[u16]) {
+    let (shell, port) = (Shell::new(), ports[0]);
+    fill(ports);
+    route(ports, "FT.CREATE kept SCHEMA f TAG");
+    shell.run(&backup_line(port, "backups"));
+    for line in ["SET {a}late 1", "SET {b}late 1", "SET {c}late 1", "DEL list1", "FT.CREATE late SCHEMA f TAG"] {
+        route(ports, line);
+    }
+    for port in ports {
+        ServerProcess::try_connect(*port).unwrap().call(&[b"FUNCTION", b"LOAD", LIBRARY]);
+    }
+    let script = super::scripts::script("cluster-rollback");
+    let output = shell.run(&format!("NODE=127.0.0.1:{port} BACKUP=backups UNDO=undo\n{script}"));
+    assert!(output.contains("Verified"), "{output}");
+    for port in ports {
+        assert_eq!(route(&[*port], "FUNCTION LIST"), Reply::Array(Vec::new()));
+        assert_eq!(route(&[*port], "FT._LIST"), Reply::Array(vec![Reply::Text("kept".into())]));
+    }
+    let after = digest(&round_trip(&shell, port));
+    assert_eq!(after, digest(&shell.restore("backups")));
+    assert_eq!(send(&shell.restore("undo"), "EXISTS {a}late {b}late {c}late"), Reply::Int(3));
+}
+
+#[test]
+#[ignore = "needs redis-cli"]
+fn documented_rollback_removes_later_changes_in_both_cluster_modes() {
+    let _serial = serial_guard();
+    assert_documented_rollback_works(&start_shards(3).ports());
+    assert_documented_rollback_works(&ServiceCluster::start(&OPTIONS[2..]).service_ports[..1]);
+}
