@@ -2,7 +2,7 @@
 //! expired keys are treated.
 
 use aikv_clients::client::waiting::WaitCause;
-use aikv_config::ShutdownFlags;
+use aikv_config::{Config, ShutdownFlags};
 use aikv_db::keyspace::ExpirePolicy;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::signals::Signal;
@@ -47,6 +47,9 @@ pub struct Pause {
     pub until: MonoMs,
 }
 
+/// The part of `shutdown-timeout` that a handover and a drain leave for the exit.
+const EXIT_MS: u64 = 500;
+
 /// The event for which a shutdown waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ShutdownWait {
@@ -83,6 +86,8 @@ pub struct Lifecycle {
     is_applying: bool,
     /// A shutdown signal that has not been acted on yet.
     shutdown_signal: Option<Signal>,
+    /// When the latest shutdown was requested.
+    shutdown_requested_at: MonoMs,
     is_exiting: bool,
 }
 
@@ -172,6 +177,24 @@ impl Lifecycle {
         let requested = [PauseReason::Client, PauseReason::Shutdown, PauseReason::Failover];
         let is_requested = requested.into_iter().any(|reason| self.is_paused_for(reason));
         if is_requested { WaitCause::Pause } else { WaitCause::Throttle }
+    }
+
+    /// Starts `shutdown-timeout`, unless a shutdown is already in progress.
+    pub(crate) fn start_shutdown_timer(&mut self, now: MonoMs) {
+        if !self.is_shutting_down() {
+            self.shutdown_requested_at = now;
+        }
+    }
+
+    /// Returns how long the shutdown may still wait for other nodes, or `None` if `shutdown-timeout` is 0.
+    pub(crate) fn shutdown_wait_ms(&self, config: &Config, now: MonoMs) -> Option<u64> {
+        let timeout_ms = (u64::from(config.shutdown_timeout) * 1000).checked_sub(EXIT_MS)?;
+        Some(timeout_ms.saturating_sub(now.ms_since(self.shutdown_requested_at)))
+    }
+
+    /// Returns how long an exiting process may still deliver replies, if `shutdown-timeout` limits that.
+    pub(crate) fn exit_within_ms(&self, config: &Config, now: MonoMs) -> Option<u64> {
+        self.shutdown_wait_ms(config, now).filter(|_| self.is_exiting).map(|ms| ms + EXIT_MS / 2)
     }
 
     /// Records a shutdown signal.

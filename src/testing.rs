@@ -113,7 +113,7 @@ impl DerefMut for TestServer {
 
 pub mod relay {
     pub use crate::relay::{
-        Admission, Arrival, BATCH_MAX, BUFFER_BYTES, DetachedSession, Forwarded, Leader, Link, LinkId,
+        Admission, Arrival, BATCH_MAX, BUFFER_BYTES, DetachedSession, Forwarded, Leader, LeaderChange, Link, LinkId,
         MainThreadState, Network, Readiness, Relay, ServiceConn, Transfer, admit, closed_session,
         take_departures,
     };

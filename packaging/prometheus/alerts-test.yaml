@@ -284,6 +284,26 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'aikv_cluster_unfit_nodes{job="bad",instance="a"}', values: 1x30}
+      - {series: 'aikv_cluster_unfit_nodes{job="good",instance="b"}', values: 0x30}
+      - {series: 'aikv_cluster_setting_differs{job="bad",instance="a",node="c",setting="users"}', values: 1x30}
+      - {series: 'aikv_cluster_setting_differs{job="bad",instance="c",node="a",setting="users"}', values: 1x30}
+    alert_rule_test:
+      - alertname: AiKvUnfitNode
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bad}
+            exp_annotations:
+              summary: "A node of bad has a wrong clock or lacks the password. CLUSTER RAFT names it."
+      - alertname: AiKvSettingDiffers
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bad, setting: users}
+            exp_annotations:
+              summary: "The nodes of bad differ in users. CLUSTER RAFT names them."
+
+  - interval: 1m
+    input_series:
       - {series: 'aikv_raft_disk_stalled{job="aikv",instance="bad"}', values: 1x30}
       - {series: 'aikv_raft_disk_stalled{job="aikv",instance="good"}', values: 0x30}
     alert_rule_test:

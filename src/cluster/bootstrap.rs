@@ -107,7 +107,7 @@ pub(crate) fn load_node_dir(
     wal::remove_orphan_snapshots(&dir, &recovered)?;
     if integrity.may_have_lost_writes() && recovered.iter().any(|member| member.log.lost_tail) {
         log::warn!(
-            "Detected a power loss, a failed fsync or a copied data directory. This node will recover \
+            "Detected a power loss, a disk error or a copied data directory. This node will recover \
              committed entries from other nodes before it votes again"
         );
     }

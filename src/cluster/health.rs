@@ -16,6 +16,10 @@ use std::sync::atomic::Ordering;
 
 const FORGOTTEN: &str = "the cluster has forgotten this node";
 const FSYNC_WARNING_INTERVAL_MS: u64 = 60_000;
+/// The part of a shutdown's wait that a running command leaves for the election of a successor.
+const ELECTION_RESERVE_MS: u64 = 2_000;
+/// A stopping node's main thread is not taken for stuck after less than this.
+const MIN_BLOCKED_MS: u64 = 400;
 
 #[derive(Default)]
 pub(crate) struct RaftStats {
@@ -68,11 +72,14 @@ impl RaftStats {
 }
 
 impl ClusterState {
-    /// Shows the Raft thread that the main thread is not stuck. Work in time slices, such as loading, is
-    /// progress. A busy script is not, because no other client is served meanwhile.
-    pub(crate) fn report_progress(&self, config: &Config) {
+    /// Shows the Raft thread that the main thread made progress `blocked_ms` ago. If a shutdown may wait for
+    /// another `shutdown_ms`, no command may block it so long that the successor's election would not fit.
+    pub(crate) fn report_progress(&self, config: &Config, blocked_ms: u64, shutdown_ms: Option<u64>) {
         let (timeout_ms, sleep_ms) = (config.cluster_stuck_timeout, u64::from(1000 / config.hz.max(1)));
-        self.raft_status.vitals.report_progress((timeout_ms > 0).then_some((timeout_ms + sleep_ms) * 1000));
+        let stuck_ms = (timeout_ms > 0).then(|| timeout_ms.saturating_sub(blocked_ms));
+        let shutdown_ms = shutdown_ms.map(|ms| ms.saturating_sub(ELECTION_RESERVE_MS).max(MIN_BLOCKED_MS));
+        let limit_ms = stuck_ms.into_iter().chain(shutdown_ms).min();
+        self.raft_status.vitals.report_progress(limit_ms.map(|ms| (ms + sleep_ms) * 1000));
     }
 
     /// Returns true if this node's own disk has no room for new data.

@@ -21,12 +21,14 @@
 //! - `health`: `cluster_state`, readiness and the Raft statistics.
 //! - `data_files`: checks at startup for data files from the other mode (standalone or cluster).
 //! - `options`: the options that were set on the service port.
+//! - `drift`: reports the settings in which the nodes of a shard differ.
 //! - `wal_fsync`: WAITAOF.
 //! - `stray_keys`: reports keys in slots that this node does not serve.
 
 pub(crate) mod address;
 pub(crate) mod bootstrap;
 pub(crate) mod data_files;
+pub(crate) mod drift;
 pub(crate) mod fan_out;
 pub(crate) mod formation;
 mod health;

@@ -235,11 +235,11 @@ impl Router<'_> {
     fn route_in_single_mode(&mut self, request: RoutedRequest<'_>) -> Result<(), Rejection> {
         let RoutedRequest { client, command, .. } = request;
         // The service port imitates a standalone server, so reject cluster commands. Client libraries use
-        // this error to detect standalone mode. CLUSTER KEYSLOT has no scope, and works in that mode too.
+        // this error to detect standalone mode. They do not send CLUSTER KEYSLOT or CLUSTER RAFT for that.
         if client.conn.is_service
             && !matches!(command.handler, Handler::Data(_))
             && command.spec.group == "cluster"
-            && command.spec.scope.is_some()
+            && command.spec.scope == Some(Scope::Node)
         {
             return Err(Rejection::Error(DISABLED));
         }

@@ -1,6 +1,7 @@
 //! The state of a planned leader change in single mode, during which the sessions of the service port move to
 //! the next leader. The steps are in `server::cluster::sessions`.
 
+use aikv_cluster::timing::Timing;
 use aikv_db::resp::Args;
 use aikv_sys::clock::MonoMs;
 use serde::{Deserialize, Serialize};
@@ -12,6 +13,10 @@ const RECORD_PREFIX: [&[u8]; 3] = [b"REPLCONF", b"ACK", b"aikv-handover"];
 const SCRIPTS_PREFIX: [&[u8]; 3] = [b"REPLCONF", b"ACK", b"aikv-scripts"];
 /// The number of handovers whose scripts a node remembers. A session may wait through several.
 const REMEMBERED_HANDOVERS: usize = 8;
+/// How long a session may take to reach the next leader, whose election may depend on a slow disk.
+pub(crate) const MOVE_WAIT_MS: u64 = 10_000;
+/// A node stops waiting for moving sessions once none has made progress for this long.
+pub(crate) const MOVE_SILENCE_MS: u64 = 2_000;
 
 /// A random number that identifies one attempt to transfer leadership.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,8 +78,16 @@ fn number(digits: &[u8]) -> Option<u64> {
 /// A leader's wait for the sessions of an [`Announcement`].
 pub(crate) struct Hold {
     pub announcement: Announcement,
+    pub started_at: MonoMs,
     /// When the hold began, or when the last session arrived.
     pub progress_at: MonoMs,
+}
+
+impl Hold {
+    pub(crate) fn is_overdue(&self, now: MonoMs, timing: Timing) -> bool {
+        now.ms_since(self.progress_at) >= timing.scale(MOVE_SILENCE_MS)
+            || now.ms_since(self.started_at) >= timing.scale(MOVE_WAIT_MS)
+    }
 }
 
 #[derive(Default)]

@@ -61,6 +61,8 @@ const RAFT_METRICS: &[RaftMetric] = &[
         "Number of zones and hosts whose loss would stop a shard or the metadata group."),
     metric("raft_nodes_without_zone", "aikv_cluster_nodes_without_zone", Gauge,
         "Number of nodes on which cluster-zone is not set."),
+    metric("raft_unfit_nodes", "aikv_cluster_unfit_nodes", Gauge,
+        "Number of nodes that should not lead, because of their clock or a missing password."),
     metric("service_state", "aikv_service_up", Gauge,
         "1 if the service port serves or relays clients, otherwise 0."),
     metric("service_clients", "aikv_service_clients", Gauge,
@@ -109,6 +111,10 @@ pub(super) fn add_raft_field(text: &mut MetricsWriter, name: &str, value: &InfoV
                 Some(count),
             );
         }
+    } else if let Some((node, setting)) = value.part("node").zip(value.part("setting")) {
+        let help = "1 for each setting in which another node of the shard has differed from this one for minutes.";
+        let labels = [("node", &node.to_string()[..]), ("setting", &setting.to_string())];
+        text.add_value("aikv_cluster_setting_differs", Gauge, help, &labels, Some(&InfoValue::from(1u8)));
     } else if let Some(group) = value.part("group").map(InfoValue::to_string) {
         for metric in GROUP_METRICS {
             text.add_value(

@@ -239,7 +239,8 @@ impl Reactor {
         if self.relay.is_some() {
             self.move_sessions();
         }
-        if self.server.cluster.is_enabled() {
+        // The report of the pause waits for the sessions; see `relay::take_departures`.
+        if self.server.cluster.is_enabled() && !self.relay.as_ref().is_some_and(|r| r.is_moving_sessions) {
             self.send_cluster_requests();
         }
         self.send_replies();

@@ -25,6 +25,8 @@ pub struct MainThreadState {
     has_started: bool,
     /// The node is shutting down, and its clients must go to other nodes.
     pub(super) is_draining: bool,
+    /// What remains of `shutdown-timeout`. `None` until the process exits, or without such a timeout.
+    pub(super) exit_within_ms: Option<u64>,
     /// The limit of the bytes that a moving session may buffer.
     pub(super) moved_bytes_max: usize,
     /// The value of `tcp-keepalive`.
@@ -43,6 +45,7 @@ impl MainThreadState {
             serving_term,
             has_started: self.has_started || serving_term.is_some() || is_ready(),
             is_draining: server.lifecycle.is_draining(),
+            exit_within_ms: server.lifecycle.exit_within_ms(&server.config, server.time.now.mono()),
             moved_bytes_max: moved_bytes_max(&server.config),
             keepalive_s: server.config.tcp_keepalive,
         }
@@ -173,17 +176,17 @@ impl<L: Link> ServiceConn<L> {
     }
 }
 
-/// Removes the sessions that leave this leader, once they are due. The caller must return them to the relay
-/// before it reports the pause to the Raft thread, because followers wait only a short time for their
-/// sessions once the term has changed.
+/// Removes the sessions that leave this leader, once they are due. The relay must have them before the
+/// Raft thread gets the report of the pause, because the followers do not wait for a silent former leader.
 pub fn take_departures(server: &mut Server) -> Vec<(ClientIndex, DetachedSession)> {
     let Some(term) = server.cluster.node().and_then(|node| node.shard.term()) else { return Vec::new() };
     let departures = server.take_departures();
-    let detach = |Departure { index, session, pending }| {
+    let detach = |Departure { index, session, is_awaited, pending }| {
         let client = server.clients.get(index).expect("the client has not been removed yet");
         let by = server.cluster.service().relayed_by(client.id);
         let mut origin = ClientOrigin::new(client.conn.clone());
         origin.session = Some(session);
+        origin.is_awaited = is_awaited;
         origin.marker = by.and_then(|by| by.marker.clone());
         let follower = by.map(|by| Follower { node_id: by.node_id.clone(), term });
         (index, DetachedSession { origin, route: follower.map_or(Route::Direct, Route::Accepted), pending })

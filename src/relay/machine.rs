@@ -3,13 +3,13 @@
 use super::origin::{ClientOrigin, DrainNotice, Preamble};
 use super::pipe::{Direction, ParkedLink, PipeState, Socket};
 use super::session::{DialError, Session, Stage};
-use super::trailer::new_marker;
+use super::trailer::{Trailer, new_marker};
 use super::{
-    BATCH_MAX, BUFFER_BYTES, DetachedSession, Leader, Link, LinkId, MainThreadState, Network, Readiness,
+    BATCH_MAX, BUFFER_BYTES, DetachedSession, Leader, LeaderChange, Link, LinkId, MainThreadState, Network, Readiness,
     Response, Route, ServiceConn,
 };
 use crate::cluster::service::RelayStatus;
-use crate::cluster::session_move::CloseReason;
+use crate::cluster::session_move::{CloseReason, MOVE_SILENCE_MS, MOVE_WAIT_MS};
 use crate::server::Server;
 use crate::server::cluster::sessions::PendingBytes;
 use crate::server::connections::MAXCLIENTS_REACHED;
@@ -30,14 +30,13 @@ use std::sync::atomic::Ordering::Relaxed;
 const BATCH_MIN: usize = 3;
 /// How long a new connection waits for a leader.
 const LEADER_WAIT_MS: u64 = 2_000;
-/// How long a moving session waits for the next leader, whose election may depend on a slow disk.
-const MOVE_WAIT_MS: u64 = 10_000;
 const TLS_HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
 /// Time limit for connecting to the leader and completing the node handshake.
 const DIAL_TIMEOUT_MS: u64 = 2_000;
 /// Pause after a failed dial. A new leader refuses clients until it has applied its log.
 const REDIAL_INTERVAL_MS: u64 = 10;
-/// The connections to a former leader are closed once it has sent nothing for this long.
+/// After an unplanned change, the connections to the former leader are closed once it has sent nothing for
+/// this long.
 const LEADER_CHANGE_DRAIN_MS: u64 = 250;
 /// Maximum time that shutdown waits for the replies to relayed requests.
 const SHUTDOWN_DRAIN_MS: u64 = 1_000;
@@ -83,6 +82,8 @@ pub struct Relay<N: Network> {
     drain: Option<Drain<N::Dial>>,
     /// When a former leader last sent bytes.
     drained_at: MonoMs,
+    /// How long that leader may send nothing, for the default timing.
+    silence_limit_ms: u64,
     /// When the remaining connections are abandoned. Set by [`Relay::shut_down`].
     exit_at: Option<MonoMs>,
     sessions: Slab<Session<N>>,
@@ -113,6 +114,7 @@ impl<N: Network> Relay<N> {
             failed_dial: None,
             drain: None,
             drained_at: MonoMs::default(),
+            silence_limit_ms: LEADER_CHANGE_DRAIN_MS,
             exit_at: None,
             sessions: Slab::new(),
             unsettled: BTreeSet::new(),
@@ -193,22 +195,28 @@ impl<N: Network> Relay<N> {
     }
 
     /// Switches to another leader, or to none, and requests the sessions from the former leader. A request is
-    /// sent again only if that leader returns it. The other connections are closed after a short time,
-    /// because TCP is slow to notice a network partition.
-    pub fn set_leader(&mut self, leader: Option<Leader>) {
+    /// sent again only if that leader returns it. The other connections are closed once that leader is
+    /// silent, because TCP is slow to notice a network partition.
+    pub fn set_leader(&mut self, leader: Option<Leader>, change: LeaderChange) {
         let is_same = leader.as_ref().zip(self.leader.as_ref()).is_some_and(|(new, old)| new.continues(old));
         self.status.has_leader.store(leader.is_some(), Relaxed);
         self.timing = leader.as_ref().map_or(self.timing, |leader| leader.timing);
-        self.leader = leader;
+        let former = std::mem::replace(&mut self.leader, leader);
         self.settle_soon();
         if is_same {
             return;
         }
         self.failed_dial = None;
+        if former.is_some() {
+            self.silence_limit_ms = match change {
+                LeaderChange::Planned => MOVE_SILENCE_MS,
+                LeaderChange::Unplanned => LEADER_CHANGE_DRAIN_MS,
+            };
+        }
         for key in self.keys() {
             match self.sessions[key].stage {
                 Stage::Dialing(..) | Stage::Confirming(_) => self.disconnect_leader(key),
-                Stage::Relaying(_) => self.drain(key, LEADER_CHANGE_DRAIN_MS),
+                Stage::Relaying(_) => self.drain(key, self.silence_limit_ms),
                 _ => {}
             }
         }
@@ -243,7 +251,9 @@ impl<N: Network> Relay<N> {
 
     /// Lets the relayed requests finish, and closes all connections.
     pub fn shut_down(&mut self) {
-        self.exit_at = Some(self.net.now().plus_ms(self.timing.scale(SHUTDOWN_MS)));
+        let limit_ms = self.timing.scale(SHUTDOWN_MS).min(self.main_state.exit_within_ms.unwrap_or(u64::MAX));
+        self.exit_at = Some(self.net.now().plus_ms(limit_ms));
+        self.silence_limit_ms = LEADER_CHANGE_DRAIN_MS;
         for key in self.keys() {
             match self.sessions[key].stage {
                 Stage::Relaying(_) => self.drain(key, SHUTDOWN_DRAIN_MS),
@@ -390,18 +400,19 @@ impl<N: Network> Relay<N> {
         match state {
             PipeState::Idle => {}
             PipeState::HasWork => self.enqueue(key),
-            PipeState::Returned { session, pending } => self.on_session_returned(key, session, pending),
+            PipeState::Returned { trailer, output } => self.on_session_returned(key, trailer, output),
             PipeState::Finished if is_draining => self.close_unmoved(key),
             PipeState::Finished => self.close(key),
             PipeState::Closed => drop(self.remove(key)),
         }
     }
 
-    fn on_session_returned(&mut self, key: usize, record: String, pending: PendingBytes) {
+    fn on_session_returned(&mut self, key: usize, trailer: Trailer, output: Vec<u8>) {
         self.disconnect_leader(key);
         let session = &mut self.sessions[key];
-        session.origin.session = Some(record);
-        session.pending = pending;
+        session.origin.session = Some(trailer.session);
+        session.origin.is_awaited = trailer.is_awaited;
+        session.pending = PendingBytes { input: trailer.input, output };
         if self.exit_at.is_some() {
             return self.close_unmoved(key);
         }
@@ -486,12 +497,15 @@ impl<N: Network> Relay<N> {
     fn settle(&mut self) {
         let now = self.net.now();
         self.settle_at = now.plus_ms(TIMER_INTERVAL_MS);
-        let keys: Vec<usize> = self.unsettled.iter().copied().collect();
+        // The next leader holds all commands until the awaited sessions have arrived, so they go first.
+        let (mut keys, others): (Vec<usize>, Vec<usize>) =
+            self.unsettled.iter().partition(|key| self.sessions[**key].origin.is_awaited);
+        keys.extend(others);
         let mut dials =
             keys.iter().filter(|key| matches!(self.sessions[**key].stage, Stage::Dialing(..))).count();
         let dials_max = self.leader.as_ref().map_or(0, |leader| leader.dials_max);
         let is_former_leader_silent =
-            now.ms_since(self.drained_at) >= self.timing.scale(LEADER_CHANGE_DRAIN_MS);
+            now.ms_since(self.drained_at) >= self.timing.scale(self.silence_limit_ms);
         let serving_term = self.main_state.serving_term.filter(|_| self.is_serving());
         for key in keys {
             let deadline = self.sessions[key].deadline;

@@ -20,6 +20,7 @@ mod trailer;
 use crate::server::cluster::sessions::PendingBytes;
 pub use admit::{Admission, Arrival, MainThreadState, admit, closed_session, take_departures};
 use aikv_cluster::ids::{NodeId, Term};
+use aikv_cluster::multi_raft::MultiRaft;
 use aikv_cluster::timing::Timing;
 use aikv_config::TlsAuthClientsUser;
 use aikv_sys::clock::MonoMs;
@@ -188,6 +189,23 @@ impl Leader {
     /// Returns true if the connections to `earlier` may stay open now that `self` replaces it.
     fn continues(&self, earlier: &Leader) -> bool {
         self.term == earlier.term && self.node_id == earlier.node_id && (earlier.is_tls || !self.is_tls)
+    }
+}
+
+/// How the term of a follower's former leader has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum LeaderChange {
+    /// That leader has announced a handover, so it will return the sessions, even if it is slow.
+    Planned,
+    /// That leader may be down, stuck or cut off.
+    Unplanned,
+}
+
+impl LeaderChange {
+    /// Returns how the leader of `term` is replaced, if the relay has had a leader.
+    pub fn after(term: Option<Term>, raft: &MultiRaft) -> LeaderChange {
+        let is_planned = term.is_some_and(|term| raft.is_handover_announced(term));
+        if is_planned { LeaderChange::Planned } else { LeaderChange::Unplanned }
     }
 }
 

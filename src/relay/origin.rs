@@ -22,6 +22,9 @@ pub(super) struct ClientOrigin {
     pub(super) marker: Option<String>,
     /// The session that the previous leader has returned, if the client is not new.
     pub(super) session: Option<String>,
+    /// The next leader holds all commands until that session has arrived.
+    #[serde(skip)]
+    pub(super) is_awaited: bool,
 }
 
 /// The only frame of a connection that a follower opens for the relay.

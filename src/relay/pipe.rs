@@ -170,10 +170,10 @@ pub(super) enum PipeState {
     Finished,
     /// The connection can be dropped without losing a reply.
     Closed,
-    /// The leader has returned the session.
+    /// The leader has returned the session. The client has not received `output` yet.
     Returned {
-        session: String,
-        pending: PendingBytes,
+        trailer: Trailer,
+        output: Vec<u8>,
     },
 }
 
@@ -258,10 +258,9 @@ impl<L: Link> Pipe<L> {
     pub(super) fn state(&mut self, client: &Socket<L>, marker: &str) -> PipeState {
         if self.has_leader_closed
             && self.replies.state == FlowState::Open
-            && let Some(Trailer { session, input }) = Trailer::decode(&self.tail, marker)
+            && let Some(trailer) = Trailer::decode(&self.tail, marker)
         {
-            let output = self.take_replies();
-            return PipeState::Returned { session, pending: PendingBytes { input, output } };
+            return PipeState::Returned { trailer, output: self.take_replies() };
         }
         if self.has_leader_closed || self.replies.state != FlowState::Open {
             PipeState::Finished
@@ -329,7 +328,7 @@ impl ParkedLink {
     fn push_trailer(&mut self, origin: &mut ClientOrigin) {
         let session = origin.session.take().expect("a parked link has a session");
         let marker = origin.marker.as_ref().expect("only a follower with a marker gets its sessions back");
-        let trailer = Trailer { session, input: std::mem::take(&mut self.input) };
+        let trailer = Trailer { session, is_awaited: origin.is_awaited, input: std::mem::take(&mut self.input) };
         self.replies.unsent.extend_from_slice(&trailer.encode(marker));
         self.replies.state = FlowState::Ending;
     }

@@ -2,7 +2,7 @@
 //! when it sees the new term. The old leader then sends the remaining replies, this trailer, and EOF:
 //!
 //! ```text
-//! <marker> <session length: u64> <input length: u64> <session> <unexecuted input>
+//! <marker> <is awaited: u8> <session length: u64> <input length: u64> <session> <unexecuted input>
 //! ```
 //!
 //! The connection has no other framing, so the follower searches for the marker, but only after its
@@ -14,6 +14,8 @@ use aikv_sys::util::digest::hex;
 /// The content of a trailer.
 pub(super) struct Trailer {
     pub session: String,
+    /// See [`Departure::is_awaited`](crate::server::cluster::sessions::Departure::is_awaited).
+    pub is_awaited: bool,
     pub input: Vec<u8>,
 }
 
@@ -40,17 +42,19 @@ impl Trailer {
     pub(super) fn encode(&self, marker: &str) -> Vec<u8> {
         let [session_len, input_len] =
             [self.session.len(), self.input.len()].map(|n| (n as u64).to_le_bytes());
-        [marker.as_bytes(), &session_len, &input_len, self.session.as_bytes(), &self.input].concat()
+        let is_awaited = [u8::from(self.is_awaited)];
+        [marker.as_bytes(), &is_awaited, &session_len, &input_len, self.session.as_bytes(), &self.input].concat()
     }
 
     /// Returns `None` unless `bytes` is exactly one complete trailer.
     pub(super) fn decode(bytes: &[u8], marker: &str) -> Option<Trailer> {
-        let (session_len, rest) = bytes.strip_prefix(marker.as_bytes())?.split_first_chunk()?;
+        let (is_awaited, rest) = bytes.strip_prefix(marker.as_bytes())?.split_first()?;
+        let (session_len, rest) = rest.split_first_chunk()?;
         let (input_len, rest) = rest.split_first_chunk()?;
         let (session, input) = rest.split_at_checked(u64::from_le_bytes(*session_len) as usize)?;
         let session = String::from_utf8(session.to_vec()).ok()?;
         (input.len() as u64 == u64::from_le_bytes(*input_len))
-            .then(|| Trailer { session, input: input.into() })
+            .then(|| Trailer { session, is_awaited: *is_awaited != 0, input: input.into() })
     }
 }
 
@@ -61,7 +65,7 @@ mod tests {
     #[test]
     fn no_part_of_a_truncated_trailer_is_forwarded_or_decoded() {
         let (marker, replies) = (new_marker(), b"$2\r\n\x01a\r\n");
-        let trailer = Trailer { session: "session".into(), input: b"PING".to_vec() }.encode(&marker);
+        let trailer = Trailer { session: "session".into(), is_awaited: true, input: b"PING".to_vec() }.encode(&marker);
         for len in 0..=trailer.len() {
             assert_eq!(reply_len(&[replies, &trailer[..len]].concat(), &marker), replies.len());
             assert_eq!(Trailer::decode(&trailer[..len], &marker).is_some(), len == trailer.len());

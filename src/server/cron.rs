@@ -38,6 +38,7 @@ const JOBS: &[CronJob] = &[
     (100, Server::forget_cron),
     (100, Server::resume_postponed_clients),
     (100, Server::hold_cron),
+    (100, |server| server.if_node(|node, ctx| node.settings_cron(ctx))),
     (1000, |server| server.if_node(|node, ctx| node.replica_migration_cron(ctx))),
     (1000, |server| server.if_node(|node, ctx| node.stray_keys_cron(ctx.keyspace))),
     (1000, |_| aikv_sys::logging::rate_limit::tick()),
@@ -73,9 +74,9 @@ pub(crate) struct CronState {
 impl Server {
     /// Runs the jobs that are due.
     pub fn run_cron(&mut self) {
-        if let Some(node) = self.cluster.node().filter(|_| !self.scripting.is_suspended()) {
-            node.report_progress(&self.config);
+        if self.cluster.is_enabled() && !self.scripting.is_suspended() {
             self.cron.progress_at = self.time.now.mono();
+            self.report_progress();
         }
         // Run no jobs during a busy script, because a snapshot, eviction or expiry would observe the script's
         // partial writes.
@@ -104,6 +105,17 @@ impl Server {
             }
         }
         self.stats.counters.cron_us += (self.time.clock.mono_ns() - start_ns) / 1000;
+    }
+
+    /// Sets the time after which the Raft thread takes this thread for stuck. Work in time slices, such as
+    /// loading, is progress. A busy script is not, because no other client is served meanwhile.
+    pub(super) fn report_progress(&self) {
+        if let Some(node) = self.cluster.node() {
+            let now = self.time.now.mono();
+            let shutdown_ms = self.lifecycle.shutdown_wait_ms(&self.config, now);
+            let shutdown_ms = shutdown_ms.filter(|_| self.lifecycle.is_shutting_down());
+            node.report_progress(&self.config, now.ms_since(self.cron.progress_at), shutdown_ms);
+        }
     }
 
     /// Runs one active expire cycle, in which hashes can take until `deadline_ns`. Returns true if expired

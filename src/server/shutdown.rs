@@ -32,7 +32,10 @@ impl Server {
     /// Records a shutdown signal. The next cron run acts on it.
     pub(crate) fn shutdown_by_signal(&mut self, signal: Signal) {
         log::warn!("Received {} scheduling shutdown...", signal_name(signal));
+        self.lifecycle.start_shutdown_timer(self.time.now.mono());
         self.lifecycle.request_shutdown(signal);
+        // A suspended script keeps the cron from running, and must not outlast the shutdown timeout.
+        self.report_progress();
     }
 
     /// Starts the shutdown that a signal requested, or continues one that is waiting for replicas.
@@ -63,7 +66,7 @@ impl Server {
         log::warn!("User requested shutdown...");
         let wait_ms = u64::from(self.config.shutdown_timeout) * 1000;
         if flags.contains(ShutdownFlags::FAILOVER)
-            && (self.begin_handover(flags, wait_ms) || self.begin_drain(flags))
+            && (self.begin_handover(flags) || self.begin_drain(flags))
         {
             return ShutdownResult::Waiting;
         }
@@ -88,7 +91,7 @@ impl Server {
     /// Defers the shutdown until the leader has closed the connections that this node relays. Returns false
     /// if there is no such connection or no time to wait.
     fn begin_drain(&mut self, flags: ShutdownFlags) -> bool {
-        let wait_ms = DRAIN_MS.min(u64::from(self.config.shutdown_timeout) * 1000);
+        let wait_ms = DRAIN_MS.min(self.lifecycle.shutdown_wait_ms(&self.config, self.time.now.mono()).unwrap_or(0));
         if wait_ms == 0 || flags.contains(ShutdownFlags::NOW) || !self.cluster.is_relaying_clients() {
             return false;
         }

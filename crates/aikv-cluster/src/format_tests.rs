@@ -301,10 +301,19 @@ fn cluster_message_encodings_are_stable() {
     assert_message(ClusterMessage::Propose("a 1 take 7".to_owned()), &[b"aa 1 take 7"]);
     let probe = ClusterMessage::LeaderProbe { node_id: node("a"), proposal: "bc".to_owned() };
     assert_message(probe, &[b"h", &u64s(&[1]), b"a", &u64s(&[2]), b"bc"]);
+    let transfer = |failover| ClusterMessage::TransferLeadership {
+        shard_id: ShardId::new(1),
+        member_id: MemberId(2),
+        failover,
+    };
+    assert_message(transfer(None), &[b"t", &u64s(&[1, 2])]);
     assert_message(
-        ClusterMessage::TransferLeadership { shard_id: ShardId::new(1), member_id: MemberId(2) },
-        &[b"t", &u64s(&[1, 2])],
+        transfer(Some(crate::raft_group::ManualFailover { id: 3, timeout_us: 4, is_forced: true })),
+        &[b"t", &u64s(&[1, 2]), br#"m{"id":3,"timeout_us":4,"is_forced":true}"#],
     );
+    assert_message(ClusterMessage::TransferFailed(3), &[b"T3"]);
+    assert_message(ClusterMessage::HandoverStarted(Term(3)), &[b"H3"]);
+    assert_message(ClusterMessage::Settings([("users".to_owned(), 3)].into()), &[br#"S{"users":3}"#]);
     let position = MetaPosition { group_id: GroupId(2), term: Term(3), index: LogIndex(4) };
     assert_message(ClusterMessage::TakeoverIntent(position), &[b"o", &u64s(&[2, 3, 4])]);
     let offer = ClusterMessage::TopologyOffer { position, topology: "{}".to_owned() };

@@ -2,8 +2,9 @@
 //! Decoding still treats the bytes as untrusted and rejects malformed input.
 
 use crate::fan_out::FanOutMessage;
-use crate::health::NodeReport;
+use crate::health::{NodeReport, SettingDigests};
 use crate::ids::{GroupId, LogIndex, MemberId, MergeId, MigrationId, NodeId, ShardId, Term};
+use crate::raft_group::ManualFailover;
 use crate::raft_group::message::{MessageBody, RaftMessage, SenderStatus};
 use crate::raft_group::storage::{LogId, MAX_ENTRY_BYTES};
 use crate::topology::Topology;
@@ -58,7 +59,15 @@ pub enum ClusterMessage {
         shard_id: ShardId,
         /// The intended leader.
         member_id: MemberId,
+        /// `None` unless `CLUSTER FAILOVER` has caused the request.
+        failover: Option<ManualFailover>,
     },
+    /// The leader has tried the transfer for the [`ManualFailover`] with this ID, and will not try again.
+    TransferFailed(u64),
+    /// The leader of this term of a single-mode cluster has paused, and will return the relayed sessions.
+    HandoverStarted(Term),
+    /// The settings with which the sender would serve its shard.
+    Settings(SettingDigests),
     /// The sender is about to force a takeover. If the receiver is about to force one too and has a higher
     /// node ID, the receiver postpones its own takeover. The position identifies the newest topology that the
     /// sender has.
@@ -200,7 +209,10 @@ impl ClusterMessage {
             | ClusterMessage::FanOut(_) => true,
             ClusterMessage::Propose(_)
             | ClusterMessage::LeaderProbe { .. }
-            | ClusterMessage::TransferLeadership { .. } => false,
+            | ClusterMessage::TransferLeadership { .. }
+            | ClusterMessage::TransferFailed(_)
+            | ClusterMessage::HandoverStarted(_)
+            | ClusterMessage::Settings(_) => false,
             ClusterMessage::TakeoverIntent(_)
             | ClusterMessage::TopologyOffer { .. }
             | ClusterMessage::MetaLeaderAlive(_)
@@ -323,10 +335,16 @@ impl ClusterMessage {
                 push_bytes(bytes, node_id.as_bytes());
                 push_bytes(bytes, proposal.as_bytes());
             }
-            ClusterMessage::TransferLeadership { shard_id, member_id } => {
+            ClusterMessage::TransferLeadership { shard_id, member_id, failover } => {
                 bytes.push(b't');
                 push_u64s(bytes, &[shard_id.get(), member_id.0]);
+                if let Some(failover) = failover {
+                    push_json(bytes, b'm', failover);
+                }
             }
+            ClusterMessage::TransferFailed(id) => push_json(bytes, b'T', id),
+            ClusterMessage::HandoverStarted(term) => push_json(bytes, b'H', term),
+            ClusterMessage::Settings(digests) => push_json(bytes, b'S', digests),
             ClusterMessage::TakeoverIntent(position) => position.encode(b'o', bytes),
             ClusterMessage::TopologyOffer { position, topology } => {
                 position.encode(b'O', bytes);
@@ -395,7 +413,11 @@ impl ClusterMessage {
             b't' => ClusterMessage::TransferLeadership {
                 shard_id: ShardId::from_raw(reader.read_u64()?)?,
                 member_id: MemberId(reader.read_u64()?),
+                failover: reader.0.strip_prefix(b"m").map(serde_json::from_slice).transpose().ok()?,
             },
+            b'T' => ClusterMessage::TransferFailed(serde_json::from_slice(reader.0).ok()?),
+            b'H' => ClusterMessage::HandoverStarted(serde_json::from_slice(reader.0).ok()?),
+            b'S' => ClusterMessage::Settings(serde_json::from_slice(reader.0).ok()?),
             b'o' => ClusterMessage::TakeoverIntent(MetaPosition::decode(&mut reader)?),
             b'O' => ClusterMessage::TopologyOffer {
                 position: MetaPosition::decode(&mut reader)?,
@@ -618,7 +640,7 @@ mod tests {
                 node_id: ("a".to_owned()).into(),
                 proposal: "a 1 forget b".to_owned(),
             },
-            ClusterMessage::TransferLeadership { shard_id: ShardId::new(1), member_id: MemberId(2) },
+            ClusterMessage::TransferLeadership { shard_id: ShardId::new(1), member_id: MemberId(2), failover: None },
             ClusterMessage::TakeoverIntent(MetaPosition {
                 group_id: GroupId(2),
                 term: Term(3),

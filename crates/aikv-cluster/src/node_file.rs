@@ -19,7 +19,7 @@ pub(crate) const LOCK_FILE: &str = "lock";
 const LOST_MARKER: &str = "lost";
 /// Like [`LOST_MARKER`], for a node directory that was copied or restored from a backup.
 const COPIED_MARKER: &str = "copied";
-/// An empty file that records a failed fsync until the next start.
+/// An empty file that records a failed fsync, or `EIO` from a write, until the next start.
 const FAILED_FSYNC_FILE: &str = "fsync-failed";
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// File in the default directory. Holds the client port of the server that owns the directory.
@@ -337,7 +337,10 @@ fn read_boot_id(path: &Path) -> String {
 
 /// Makes the next start assume that unsynced data was lost. The disk has just failed, so this needs no data
 /// block, and takes effect even if its own fsync fails.
-pub(crate) fn mark_possible_loss(dir: &Path) -> io::Result<()> {
+///
+/// # Errors
+/// Fails if the marker cannot be created.
+pub fn mark_possible_loss(dir: &Path) -> io::Result<()> {
     File::create(dir.join(FAILED_FSYNC_FILE))?;
     let _best_effort = file::fsync_dir(dir);
     Ok(())

@@ -39,6 +39,7 @@ pub struct ClusterState {
     pub(crate) transactions: Transactions,
     pub(super) definitions: DefinitionState,
     pub(super) leave: LeaveState,
+    pub(super) drift: super::drift::SettingDrift,
     pub snapshots: SnapshotState,
     pub replica_migration: ReplicaMigrationState,
     /// Atomic slot migrations to and from this shard.
@@ -96,6 +97,7 @@ impl ClusterState {
             transactions: Transactions::default(),
             definitions: DefinitionState::default(),
             leave: LeaveState::default(),
+            drift: Default::default(),
             snapshots: SnapshotState::default(),
             replica_migration: ReplicaMigrationState::default(),
             slot_migrations: SlotMigrationState::default(),

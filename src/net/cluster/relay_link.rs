@@ -7,7 +7,7 @@ use super::transport::UNAUTHENTICATED_MAX;
 use super::{ClusterTls, FRAME_RELAY, RaftThread};
 use crate::net::connection::Stream;
 use crate::net::relay::RelayLink;
-use crate::relay::Leader;
+use crate::relay::{Leader, LeaderChange};
 use aikv_cluster::ids::{NodeId, Term};
 use aikv_cluster::message::EncodedMessage;
 use std::io;
@@ -84,7 +84,7 @@ impl RelayFeed {
     pub(super) fn new(link: RelayLink) -> RelayFeed {
         // Clear the target, because the previous Raft thread may have published a leader before a CLUSTER
         // RESET.
-        link.set_target(None);
+        link.set_target(None, LeaderChange::Unplanned);
         RelayFeed { link, leader: None, refresh_at_us: 0 }
     }
 }
@@ -101,10 +101,11 @@ impl RaftThread {
         }
         // Wait for one refresh. A suspended script ends in that time, and its caller gets the error.
         let disconnects = leader == published && self.multi_raft.is_stuck();
+        let change = LeaderChange::after(published.map(|(term, _)| term), &self.multi_raft);
         feed.leader = leader.map(|(term, node_id)| (term, node_id.clone()));
         feed.refresh_at_us = now_us + REFRESH_INTERVAL_US;
         let (link, leader) = (feed.link.clone(), feed.leader.clone());
-        link.set_target(leader.and_then(|(term, node_id)| self.relay_target(term, node_id)));
+        link.set_target(leader.and_then(|(term, node_id)| self.relay_target(term, node_id)), change);
         if disconnects {
             link.disconnect_direct_clients();
         }

@@ -9,6 +9,7 @@ use super::{RaftThreadMsg, RaftThreadSender};
 use crate::environment::RaftStartParams;
 use aikv_cluster::ids::{GroupId, MemberId};
 use aikv_cluster::multi_raft::{GroupMember, RecoveredMember, SharedRaftStatus};
+use aikv_cluster::node_file;
 use aikv_cluster::raft_group::{LogId, MemberKind, MemberLog, RaftMessage, WalBatch};
 use aikv_cluster::wal::{self, FsyncPolicy, Wal};
 use aikv_sys::clock::boot_time_us;
@@ -16,7 +17,7 @@ use aikv_sys::{alloc, log};
 use bytes::Bytes;
 use std::collections::btree_map::Entry;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::sync::{Arc, Mutex};
@@ -266,7 +267,7 @@ impl JobRunner {
         let always = self.fsync_always.load(Ordering::Relaxed);
         let policy = if always { FsyncPolicy::Always } else { FsyncPolicy::EverySecond };
         for wal in self.files.values_mut() {
-            self.retrier.run("Failed to write the WAL", || wal.prepare_acks(policy))?;
+            write_or_retry(&self.retrier, &self.dir, || wal.prepare_acks(policy))?;
         }
         self.fsyncer.wait_if_behind(&mut self.files, boot_time_us)?;
         super::warn_if_stalled("A WAL write", start_us, boot_time_us(), self.status.timing());
@@ -308,7 +309,7 @@ impl JobRunner {
                 vacant.insert(self.retrier.run("Failed to create WAL files", open)?)
             }
         };
-        if let Some(job) = self.retrier.run("Failed to write the WAL", || wal.write(&batch))? {
+        if let Some(job) = write_or_retry(&self.retrier, &self.dir, || wal.write(&batch))? {
             self.snapshots.submit(member_id, job)?;
         }
         self.gauge.record_write(&batch);
@@ -328,6 +329,19 @@ impl JobRunner {
         self.snapshots.wait_until_idle()?;
         self.files.values_mut().try_for_each(|wal| self.retrier.run("Failed to fsync the WAL", || wal.sync()))
     }
+}
+
+/// Repeats a write to a WAL. After `EIO`, the volume may return without the unsynced entries and without a
+/// reboot, so the next start must assume that loss. The marker is on the same volume, and may fail too.
+fn write_or_retry<T>(retrier: &Retrier, dir: &Path, mut write: impl FnMut() -> io::Result<T>) -> Option<T> {
+    let mark_failed_volume = |error: &io::Error| {
+        if error.raw_os_error() == Some(libc::EIO)
+            && let Err(error) = node_file::mark_possible_loss(dir)
+        {
+            log::error!("Failed to record the write failure in {}: {error}", dir.display());
+        }
+    };
+    retrier.run("Failed to write the WAL", || write().inspect_err(mark_failed_volume))
 }
 
 #[cfg(test)]

@@ -96,6 +96,10 @@ impl IoThreads {
         !self.workers.is_empty()
     }
 
+    pub(super) fn has_moving_sessions(&self) -> bool {
+        !self.moving.is_empty()
+    }
+
     /// Returns true if the main thread may sleep in its next poll. The workers then wake it when necessary.
     #[inline]
     pub(super) fn try_sleep(&self) -> bool {

@@ -41,12 +41,20 @@ impl Reactor {
         self.enqueue_next(index);
     }
 
-    /// Passes the sessions that leave this leader to the relay thread.
+    /// Passes the sessions that leave this leader to the relay thread. That takes several iterations if I/O
+    /// threads have their sockets.
     pub(in crate::net) fn move_sessions(&mut self) {
-        if self.server.are_departures_due() {
+        let are_due = self.server.are_departures_due();
+        if are_due {
             self.send_replies();
             for (index, session) in relay::take_departures(&mut self.server) {
                 self.detach_client(index, session);
+            }
+        }
+        if let Some(relay) = self.relay.as_mut().filter(|relay| are_due || relay.is_moving_sessions) {
+            relay.is_moving_sessions = self.io_threads.has_moving_sessions();
+            if !relay.is_moving_sessions {
+                relay.wait_until_received();
             }
         }
     }

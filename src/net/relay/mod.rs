@@ -12,7 +12,7 @@ mod thread;
 use super::cluster::RelayTarget;
 use super::connection::Stream;
 use super::{WAKER, listener};
-use crate::relay::{Arrival, Link, MainThreadState, ServiceConn};
+use crate::relay::{Arrival, LeaderChange, Link, MainThreadState, ServiceConn};
 use crate::server::Server;
 use aikv_cluster::ids::NodeId;
 use aikv_config::TlsAuthClientsUser;
@@ -95,11 +95,13 @@ enum RelayMsg {
     Tls(Option<TlsContext>),
     /// From the Raft thread: the leader to relay to. `None` if there is no leader or if this node is the
     /// leader.
-    Target(Option<RelayTarget>),
+    Target(Option<RelayTarget>, LeaderChange),
     /// A connection that the main thread does not serve any more.
     Returned(Box<ServiceConn<Stream>>),
     /// From the Raft thread: the main thread is stuck, and another node leads.
     DisconnectDirectClients,
+    /// Is dropped once all earlier messages have been handled.
+    Barrier(Sender<()>),
     Shutdown,
 }
 
@@ -133,8 +135,8 @@ impl RelayLink {
         }
     }
 
-    pub(super) fn set_target(&self, target: Option<RelayTarget>) {
-        self.send(RelayMsg::Target(target));
+    pub(super) fn set_target(&self, target: Option<RelayTarget>, change: LeaderChange) {
+        self.send(RelayMsg::Target(target, change));
     }
 
     pub(super) fn disconnect_direct_clients(&self) {
@@ -156,6 +158,8 @@ pub(super) struct RelayHandle {
     published: MainThreadState,
     /// See [`MainThreadMsg::duplicate`].
     duplicates: BTreeMap<ClientIndex, Arc<Socket>>,
+    /// The sessions have left for a handover, and the relay thread does not have all of their sockets yet.
+    pub(super) is_moving_sessions: bool,
     /// Disconnects when the thread has exited.
     exited: Receiver<()>,
 }
@@ -188,6 +192,7 @@ impl RelayHandle {
             incoming,
             published: MainThreadState::default(),
             duplicates: BTreeMap::new(),
+            is_moving_sessions: false,
             exited,
         };
         handle.publish(server);
@@ -208,6 +213,13 @@ impl RelayHandle {
 
     pub(super) fn set_tls(&self, tls: Option<TlsContext>) {
         self.link.send(RelayMsg::Tls(tls));
+    }
+
+    /// Blocks until the relay thread has handled all messages. That thread never waits for this one.
+    fn wait_until_received(&self) {
+        let (sender, receiver) = channel();
+        self.link.send(RelayMsg::Barrier(sender));
+        let _disconnected = receiver.recv();
     }
 
     /// Publishes the server's state to the relay thread. Called once per event loop iteration.

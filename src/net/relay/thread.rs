@@ -220,8 +220,8 @@ impl RelayThread {
                 self.relay.set_main_state(state);
             }
             RelayMsg::Tls(tls) => self.tls = tls,
-            RelayMsg::Target(target) => {
-                self.relay.set_leader(target.as_ref().map(|target| target.leader().clone()));
+            RelayMsg::Target(target, change) => {
+                self.relay.set_leader(target.as_ref().map(|target| target.leader().clone()), change);
                 self.relay.network().target = target;
             }
             RelayMsg::Returned(conn) => self.relay.take_back(*conn),
@@ -231,6 +231,7 @@ impl RelayThread {
                     let _already_closed = socket.shutdown(std::net::Shutdown::Both);
                 }
             }
+            RelayMsg::Barrier(sender) => drop(sender),
             RelayMsg::Shutdown => {
                 self.listeners = None;
                 self.relay.shut_down();

@@ -20,8 +20,6 @@ use std::collections::HashSet;
 const RECORD_COPIES: usize = 4;
 /// Limit of the scripts that move with the leadership.
 const MOVED_SCRIPT_BYTES_MAX: usize = 16 << 20;
-/// A new leader stops waiting for subscribers once no session has arrived for this long.
-const HOLD_MS: u64 = 500;
 /// How long a stopping node keeps relaying. Docker kills a container 10 s after SIGTERM.
 pub(in crate::server) const DRAIN_MS: u64 = 4_000;
 /// A connection that has been silent for this long is quiet.
@@ -60,6 +58,8 @@ pub(crate) struct Departure {
     pub index: ClientIndex,
     /// The argument for [`Server::resume_session`].
     pub session: String,
+    /// The session receives pushes, so the next leader holds all commands until it has arrived.
+    pub is_awaited: bool,
     pub pending: PendingBytes,
 }
 
@@ -155,7 +155,7 @@ impl Server {
             OutputPart::Borrowed(bytes) => pending.output.extend_from_slice(bytes),
         });
         let session = serde_json::to_string(&session).expect("a record has no maps");
-        Some(Departure { index: client.index, session, pending })
+        Some(Departure { index: client.index, session, is_awaited: awaited_in.is_some(), pending })
     }
 
     fn record_of(&self, client: &Client, id: HandoverId) -> Option<SessionRecord> {
@@ -197,7 +197,8 @@ impl Server {
     pub(super) fn begin_hold(&mut self) {
         let moves = &mut self.cluster.service_mut().moves;
         let Some(announcement) = moves.announced.take() else { return };
-        moves.hold = Some(Hold { announcement, progress_at: self.time.now.mono() });
+        let now = self.time.now.mono();
+        moves.hold = Some(Hold { announcement, started_at: now, progress_at: now });
         self.begin_pause(PauseReason::MovingSessions, Pause { all: true, until: MonoMs::MAX });
         // Any later entry makes the other nodes forget the announcement.
         self.with_node(|node, ctx| node.append_lease_probe(ctx.repl_stream));
@@ -276,7 +277,7 @@ impl Server {
         let Some((hold, node)) = self.cluster.service().moves.hold.as_ref().zip(self.cluster.node()) else {
             return;
         };
-        if self.time.now.mono().ms_since(hold.progress_at) >= node.raft_status.timing().scale(HOLD_MS) {
+        if hold.is_overdue(self.time.now.mono(), node.raft_status.timing()) {
             self.end_hold();
         }
     }

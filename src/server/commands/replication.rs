@@ -35,7 +35,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "failover",
-            scope: Some(Scope::Node),
+            scope: Some(Scope::Leader),
             arity: -1,
             flags: ADMIN.with(Flags::STALE),
             since: "6.2.0",
@@ -73,7 +73,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "replicaof",
-            scope: Some(Scope::Node),
+            scope: Some(Scope::Leader),
             arity: 3,
             flags: REPLICAOF_FLAGS,
             since: "5.0.0",
@@ -99,7 +99,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "slaveof",
-            scope: Some(Scope::Node),
+            scope: Some(Scope::Leader),
             arity: 3,
             flags: REPLICAOF_FLAGS,
             summary: "Makes the server a replica of another server, or promotes it to primary.",
@@ -142,6 +142,12 @@ fn replicaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     const FAILING_OVER: CmdError = CmdError::new("ERR REPLICAOF not allowed while failing over.");
     const CLIENT_IS_REPLICA: CmdError = CmdError::new("ERR Command is not valid when client is a replica.");
     let (host, port) = (ctx.args.get(1), ctx.args.get(2));
+    if ctx.server.config.is_single_mode() {
+        return Err(CmdError::new(
+            "ERR REPLICAOF not allowed in cluster mode. To copy the data of another server, use aikv --import \
+             with --follow",
+        ));
+    }
     if ctx.server.cluster.is_enabled() {
         return Err(CmdError::new("ERR REPLICAOF not allowed in cluster mode."));
     }

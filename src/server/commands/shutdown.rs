@@ -68,6 +68,7 @@ fn shutdown(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let is_busy = ctx.server.scripting.scripts.is_busy();
     let flags = if is_busy { flags.with(ShutdownFlags::NOW).without(ShutdownFlags::FAILOVER) } else { flags };
     ctx.log_change(&[]);
+    ctx.server.lifecycle.start_shutdown_timer(ctx.server.time.now.mono());
     match ctx.server.begin_shutdown(flags) {
         // SHUTDOWN has no reply on success; the connection is closed.
         ShutdownResult::Exiting => ctx.client.close_now(),

@@ -9,14 +9,13 @@ use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use std::sync::atomic::Ordering;
 
-/// Minimum time allowed for a handover. This minimum applies even if the shutdown is configured not to wait
-/// for replicas.
+/// The time allowed for a handover if the shutdown is configured not to wait for replicas.
 const MIN_HANDOVER_MS: u64 = 2_000;
 
 impl Server {
-    /// Starts the handover and defers the shutdown for up to `wait_ms`. Returns false if this server is
+    /// Starts the handover and defers the shutdown within its timeout. Returns false if this server is
     /// loading, is not a primary, or has no replica that could take over.
-    pub(in crate::server) fn begin_handover(&mut self, flags: ShutdownFlags, wait_ms: u64) -> bool {
+    pub(in crate::server) fn begin_handover(&mut self, flags: ShutdownFlags) -> bool {
         if self.is_loading() || !self.is_recorded_as_primary() {
             return false;
         }
@@ -25,8 +24,9 @@ impl Server {
             return false;
         }
         let timing = self.cluster.node().map(|node| node.raft_status.timing()).unwrap_or_default();
-        let wait_ms = if flags.contains(ShutdownFlags::NOW) { 0 } else { wait_ms };
-        let wait_ms = wait_ms.max(timing.scale(MIN_HANDOVER_MS));
+        let wait_ms = self.lifecycle.shutdown_wait_ms(&self.config, self.time.now.mono());
+        let wait_ms = wait_ms.filter(|_| !flags.contains(ShutdownFlags::NOW));
+        let wait_ms = wait_ms.unwrap_or(timing.scale(MIN_HANDOVER_MS));
         if !self.cluster.is_enabled() {
             // This fails only if a FAILOVER is already in progress, which serves the same purpose.
             let _ = self.start_failover(None, 0, false);

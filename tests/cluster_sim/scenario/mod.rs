@@ -3,6 +3,7 @@
 mod checks;
 mod disasters;
 pub mod failures;
+mod fitness;
 mod forming;
 mod liveness;
 mod operator;

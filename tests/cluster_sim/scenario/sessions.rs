@@ -2,17 +2,19 @@
 
 use super::disasters::{layout, pause, random, wait_for_placement};
 use super::liveness::{expect_within, run_for_minutes, sleep_ms};
-use super::operator::{call, make_cluster, send_command, shard_primary_of};
+use super::operator::{call, make_cluster, send_command, shard_primary_of, wait_for_reply};
+use super::promises::expect_error;
 use super::run_in_world;
 use crate::client::{RespReply, numbers};
 use crate::run_seeds;
 use crate::world::tcp::TcpLink;
-use crate::world::{SimStats, World, world};
+use crate::world::{SimStats, World, step_until, world};
 use aikv::testing::relay::Link;
 use aikv_sys::util::digest::sha1_hex;
 use aikv_testkit::encode_request;
 use std::collections::{BTreeSet, VecDeque};
 use std::io::ErrorKind;
+use std::time::Duration;
 
 /// The length of the large reply, which fills the buffers of a connection.
 const PAGE_BYTES: usize = 3_000;
@@ -336,11 +338,133 @@ fn sessions_survive_a_failed_handover_and_the_new_term_after_it() {
             send_command(1, &["CLUSTER", "FAILOVER"]);
             expect_within(1_000, "handover", || world(|world| world.lease_us(0)) == 0)?;
             expect_within(3_000, "lease", || world(|world| world.lease_us(0)) > 0)?;
-            assert!(world(|world| world.stats.moved_sessions) >= 4);
+            sleep_ms(2_000);
+            assert_eq!(moved_sessions(), 2, "the clients are paused once");
             for client in &mut clients {
                 client.send(&["EXEC"]);
                 client.expect(&["Array([Int(1)])"]);
             }
+            Ok(())
+        })
+    });
+}
+
+fn moved_sessions() -> u64 {
+    world(|world| world.stats.moved_sessions)
+}
+
+/// What delays a handover.
+#[derive(Clone, Copy, Debug)]
+enum Delay {
+    SuccessorDisk,
+    SuccessorProcess,
+    RunningCommand,
+    /// The old leader gets no CPU time for a while, after it has paused.
+    LeaderProcess,
+    /// The old leader gets 15 ms of CPU time in every 100 ms.
+    LeaderQuota,
+}
+
+/// Sends CLUSTER FAILOVER to `successor`, and returns the reply.
+fn hand_over_slowly(successor: usize, delay: Delay) -> Result<RespReply, String> {
+    let (old, moved, delay_us) = (leader(), moved_sessions(), 1_000 * (300 + random(1_300) as u64));
+    let stop = |idx: usize, us: u64| world(|world| world.nodes[idx].paused_until = world.now + us);
+    world(|world| match delay {
+        Delay::SuccessorDisk => world.nodes[successor].fsync_us = delay_us / 2,
+        Delay::RunningCommand => world.nodes[old].busy_until = world.now + delay_us,
+        Delay::SuccessorProcess | Delay::LeaderProcess | Delay::LeaderQuota => {}
+    });
+    let request = send_command(successor, &["CLUSTER", "FAILOVER"]);
+    assert!(step_until(Duration::from_secs(2), || moved_sessions() > moved), "no pause with {delay:?}");
+    match delay {
+        Delay::SuccessorProcess => stop(successor, delay_us * 3 / 2),
+        Delay::LeaderProcess => {
+            sleep_ms(1);
+            stop(old, delay_us);
+        }
+        Delay::LeaderQuota => {
+            for _ in 0..20 {
+                stop(old, 85_000);
+                sleep_ms(100);
+            }
+        }
+        Delay::SuccessorDisk | Delay::RunningCommand => {}
+    }
+    let reply = wait_for_reply(request, successor, &[]);
+    sleep_ms(1_500);
+    world(|world| world.nodes[successor].fsync_us = 0);
+    reply
+}
+
+#[test]
+fn slow_handover_closes_no_connection_and_pauses_once() {
+    use Delay::*;
+    run_for_minutes(10, |seed| {
+        run_service(seed, || {
+            let mut counters: Vec<_> = (0..30).map(|n| Connection::with(n % 3, &format!("INCR n{n}"))).collect();
+            let mut subscribers = [0, 1, 2].map(|idx| Connection::with(idx, "SUBSCRIBE news"));
+            for subscriber in &mut subscribers {
+                assert!(subscriber.receive(1_000).is_some());
+            }
+            let delays = [SuccessorDisk, SuccessorProcess, RunningCommand, LeaderProcess, LeaderQuota];
+            for (round, delay) in (1..).zip(delays) {
+                expect_within(10_000, "lease", || world(World::is_service_healthy))?;
+                sleep_ms(1_000);
+                let (successor, moved) = ((leader() + 1 + random(2)) % 3, moved_sessions());
+                for (n, counter) in counters.iter_mut().enumerate() {
+                    counter.expect(&[&format!("Int({round})")]);
+                    counter.send(&["INCR", &format!("n{n}")]);
+                    counter.exchange(0);
+                }
+                if hand_over_slowly(successor, delay).is_ok() {
+                    assert_eq!(leader(), successor, "{delay:?}");
+                }
+                assert_eq!(moved_sessions() - moved, 33, "{delay:?}");
+                Connection::with(0, "PUBLISH news text").expect(&["Int(3)"]);
+            }
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn failover_reports_a_failed_transfer_before_its_timeout() {
+    run_seeds(2, 10_000, |seed| {
+        run_service(seed, || {
+            call(1, &["CONFIG", "SET", "cluster-manual-failover-timeout", "11000"])?;
+            let mut client = Connection::with(2, "INCR n");
+            client.expect(&["Int(1)"]);
+            let request = send_command(1, &["CLUSTER", "FAILOVER"]);
+            step_until(Duration::from_secs(1), || moved_sessions() > 0);
+            world(|world| world.nodes[1].paused_until = world.now + 2_500_000);
+            expect_error(wait_for_reply(request, 1, &[]), "not elected in time")?;
+            sleep_ms(3_000);
+            client.send(&["INCR", "n"]);
+            client.expect(&["Int(2)"]);
+            assert_eq!((leader(), moved_sessions()), (0, 1));
+            Ok(())
+        })
+    });
+}
+
+/// The main thread finds two pauses in its queue, with a resume between them.
+#[test]
+fn failover_that_times_out_behind_a_command_changes_nothing_and_can_be_repeated() {
+    run_seeds(2, 10_000, |seed| {
+        run_service(seed, || {
+            call(0, &["CONFIG", "SET", "cluster-stuck-timeout", "60000"])?;
+            let mut client = Connection::with(2, "INCR n");
+            client.expect(&["Int(1)"]);
+            let block_leader = |us: u64| world(|world| world.nodes[0].busy_until = world.now + us);
+            block_leader(3_000_000);
+            expect_error(call(1, &["CLUSTER", "FAILOVER"]), "add FORCE")?;
+            sleep_ms(2_000);
+            assert_eq!(leader(), 0);
+            block_leader(3_500_000);
+            expect_error(call(1, &["CLUSTER", "FAILOVER"]), "add FORCE")?;
+            hand_over()?;
+            client.send(&["INCR", "n"]);
+            client.expect(&["Int(2)"]);
             Ok(())
         })
     });

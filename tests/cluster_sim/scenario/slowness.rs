@@ -112,6 +112,26 @@ fn timeout_can_be_raised_on_one_node_while_there_is_no_leader() {
     });
 }
 
+/// The two survivors time out within a round trip of each other in many runs.
+#[test]
+fn election_at_the_longest_supported_round_trip_does_not_split_the_vote() {
+    run_seeds(20, 10_000, |seed| {
+        run_in_trio(seed, || {
+            (0..3).try_for_each(|idx| set_timeout(idx, 4_000))?;
+            sleep_ms(1_000);
+            set_fsync_ms(400);
+            world(|world| world.distance_us = 500_000);
+            sleep_ms(10_000);
+            pause(1_000);
+            let (start_us, elections) = world(|world| (world.now, world.stats.elections));
+            begin_outage(0, Outage::Absent);
+            expect_within(90_000, "election", || world(|world| world.stats.elections) > elections)?;
+            println!("ELECTION {}", (world(|world| world.now) - start_us) / 1000);
+            Ok(())
+        })
+    });
+}
+
 /// Starts to move the slot of `key` to the next shard, and returns a node of that shard.
 fn start_migration(key: &str, shards: usize) -> Result<usize, String> {
     let source = owner_of_key(key).ok_or("no owner")?;

@@ -2,7 +2,7 @@
 
 use super::tcp::{SocketRef, Tcp, TcpLink};
 use super::{SimEvent, World};
-use aikv::testing::relay::{Arrival, Leader, LinkId, MainThreadState, Network, Relay, ServiceConn};
+use aikv::testing::relay::{Arrival, Leader, LeaderChange, LinkId, MainThreadState, Network, Relay, ServiceConn};
 use aikv::testing::server::Server;
 use aikv_clients::client::ConnInfo;
 use aikv_cluster::ids::{NodeId, Term};
@@ -88,7 +88,7 @@ impl SimRelay {
         SimRelay { relay: Relay::new(net, server), leader: None, inbox: Vec::new() }
     }
 
-    fn run(&mut self, now: MonoMs, leader: Option<(Term, NodeId)>) {
+    fn run(&mut self, now: MonoMs, leader: Option<(Term, NodeId)>, change: LeaderChange) {
         self.relay.network().now = now;
         self.read_inbox();
         if leader != self.leader {
@@ -96,7 +96,7 @@ impl SimRelay {
             let (address, timing) = (([10, 0, 0, 0], 0).into(), Timing::default());
             let describe =
                 |(term, node_id)| Leader { term, node_id, address, is_tls: false, timing, dials_max: 8 };
-            self.relay.set_leader(leader.map(describe));
+            self.relay.set_leader(leader.map(describe), change);
         }
         let watched = self.relay.network().watched.iter();
         let events: Vec<_> = watched.filter_map(|(id, socket)| Some((*id, socket.take_event()?))).collect();
@@ -171,7 +171,9 @@ impl World {
         let Some(relay) = node.relay.as_mut().filter(|_| node.paused_until <= self.now) else { return };
         let leader = node.raft.as_ref().and_then(|raft| raft.remote_shard_leader());
         let leader = leader.map(|(term, node_id)| (term, node_id.clone()));
-        relay.run(now, leader.clone());
+        let former_term = relay.leader.as_ref().map(|(term, _)| *term);
+        let change = node.raft.as_ref().map(|raft| LeaderChange::after(former_term, raft));
+        relay.run(now, leader.clone(), change.unwrap_or(LeaderChange::Unplanned));
         if relay.relay.has_stopped() {
             return self.kill(idx);
         }

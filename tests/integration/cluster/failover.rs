@@ -76,14 +76,14 @@ fn restarted_cluster_recovers_its_data() {
 }
 
 #[test]
-fn failover_aborts_endless_script() {
+fn forced_failover_aborts_endless_script() {
     let cluster = Cluster::with_replicas(1);
     let ports = cluster.ports();
     let mut client = cluster.nodes[0].connect();
     let script = b"while true do redis.call('INCR', KEYS[1]) end";
     let runs = std::thread::spawn(move || client.try_call(&[b"EVAL", script, b"1", b"count"]));
     std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(cluster.run(1, "CLUSTER FAILOVER"), Reply::Text("OK".into()));
+    assert_eq!(cluster.run(1, "CLUSTER FAILOVER FORCE"), Reply::Text("OK".into()));
     // The first attempt can reach the old primary just before it steps down. That node then disconnects the
     // client, because it cannot know whether the write will commit.
     let set = || call(&ports, &mut ports[1].clone(), &[b"SET", b"key", b"value"]);

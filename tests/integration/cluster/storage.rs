@@ -284,3 +284,21 @@ fn replica_writes_on_its_raft_thread_and_stays_in_contact_while_a_write_is_block
     cluster.restart(2);
     wait_until("the restarted replica to catch up", || has_keys(&cluster, 2, 3));
 }
+
+#[test]
+fn only_an_io_error_of_a_wal_write_marks_the_log_as_incomplete() {
+    let mut cluster = shard_of_three();
+    let (ports, mut port) = (cluster.ports(), cluster.nodes[0].port);
+    let marker = cluster.dirs[2].path().join("cluster/fsync-failed");
+    for (keys, (error, text)) in (1..).zip([("ENOSPC", "No space left"), ("EIO", "Input/output error")]) {
+        cluster.run_ok(2, &format!("DEBUG DISK-FAULT WRITE {error}"));
+        wait_until("the write", || call(&ports, &mut port, &[b"SET", error.as_bytes(), b"1"]).is_some());
+        wait_until("the failure", || cluster.nodes[2].log().contains(&format!("write the WAL: {text}")));
+        cluster.run_ok(2, "DEBUG DISK-FAULT NONE");
+        wait_until("the retry", || has_keys(&cluster, 2, keys));
+        assert_eq!(marker.exists(), error == "EIO");
+    }
+    cluster.nodes[2].kill();
+    cluster.restart(2);
+    assert!(cluster.nodes[2].log().contains("This node will recover"), "{}", cluster.nodes[2].log());
+}

@@ -2,22 +2,27 @@
 //!
 //! A node is a member of only a few groups, and the topology cannot record an outage of the metadata group.
 //! Every node therefore sends a [`NodeReport`] to all others, outside of Raft. The reports serve monitoring,
-//! show a leader which disks are full, and carry `cluster-election-timeout`. Safety never depends on them.
+//! show a leader which disks are full and which nodes are unfit, and carry `cluster-election-timeout`. Safety
+//! never depends on them.
 //!
 //! - `assess`: derives a group's state from the reports.
 //! - `clock_skew`: compares the wall clocks.
 //! - `departure`: checks whether a node may leave.
+//! - `fitness`: finds the nodes that should not lead.
 //! - `monitor`: keeps the reports and logs the changes.
 
 mod assess;
 mod clock_skew;
 mod departure;
+mod fitness;
 mod monitor;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use clock_skew::ClockSkew;
 pub use departure::{Departure, DepartureError, LeaveError};
+pub(crate) use fitness::Fitness;
+pub use fitness::{DefaultUser, Unfitness};
 pub(crate) use monitor::{HealthLog, HealthMonitor};
 
 use crate::ids::{GroupId, LogIndex, MemberId, NodeId, Term};
@@ -28,6 +33,9 @@ use std::net::SocketAddr;
 
 /// An fsync that takes this long delays elections noticeably, and is reported.
 pub const SLOW_FSYNC_MS: u64 = 100;
+
+/// A checksum of each setting that does not have its default value, by name.
+pub type SettingDigests = BTreeMap<String, u64>;
 
 /// The role of a member in its Raft group (Raft paper, section 5.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,6 +129,9 @@ pub struct NodeReport {
     /// from an older release.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unobserved: bool,
+    /// `None` in a sharded cluster, whose clients choose their node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_user: Option<DefaultUser>,
 }
 
 /// One member of a group.
@@ -235,6 +246,8 @@ pub struct ClusterHealth {
     pub groups: BTreeMap<GroupId, GroupHealth>,
     /// The last report of each node, including this one.
     pub nodes: BTreeMap<NodeId, NodeReport>,
+    /// The running nodes that have been unfit for a moment.
+    pub unfit_nodes: BTreeMap<NodeId, Unfitness>,
     /// Number of leaders that this node's shard has had since this node started. The next field is the same
     /// count for the metadata group.
     pub shard_leader_changes: u64,

@@ -117,6 +117,7 @@ impl HealthMonitor {
         ClusterHealth {
             groups,
             nodes: self.reports.iter().map(|(id, received)| (id.clone(), received.report.clone())).collect(),
+            unfit_nodes: BTreeMap::new(),
             shard_leader_changes: self.shard_leader_changes,
             meta_leader_changes: self.meta_leader_changes,
         }

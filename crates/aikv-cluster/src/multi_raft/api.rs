@@ -2,7 +2,7 @@
 //! events for the main thread, the work for the Raft thread, and the status that both threads share.
 
 use crate::fan_out::FanOutMessage;
-use crate::health::ClusterHealth;
+use crate::health::{ClusterHealth, DefaultUser, SettingDigests};
 use crate::ids::{GroupId, MemberId, MigrationId, NodeId, ProposalId};
 use crate::message::ClusterMessage;
 use crate::raft_group::{ApplyResult, ApplyTask, Follower, MemberKind, WalBatch};
@@ -33,6 +33,20 @@ pub struct FailoverWait {
     pub proposal_id: ProposalId,
     /// The duration after which the failover is abandoned.
     pub timeout_us: u64,
+    /// The safeguards that the operator has turned off.
+    pub overrides: FailoverOverride,
+}
+
+/// What does not keep a failover from proceeding. Each variant includes the earlier ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FailoverOverride {
+    /// All safeguards apply.
+    #[default]
+    Nothing,
+    /// This node is unfit; see [`crate::health::Unfitness`].
+    Unfitness,
+    /// The primary is running a command (`FORCE`).
+    RunningCommand,
 }
 
 /// A message from the main thread to the Raft thread.
@@ -146,6 +160,13 @@ pub enum ClusterEvent {
         stream_id: u64,
         /// The state of the import on the target.
         status: ImportStatus,
+    },
+    /// Another node of this shard has reported its settings.
+    Settings {
+        /// The sending node.
+        from: NodeId,
+        /// Its settings.
+        digests: SettingDigests,
     },
     /// The response to the ping that was sent at this time.
     Pong(MonoMs),
@@ -267,6 +288,7 @@ pub struct SharedRaftStatus {
     /// Written by the main thread and the WAL thread.
     pub vitals: super::Vitals,
     pub(super) election_timeout_ms: AtomicU64,
+    pub(super) default_user: Mutex<Option<DefaultUser>>,
     pub(super) health: Mutex<Arc<ClusterHealth>>,
 }
 
@@ -274,6 +296,11 @@ impl SharedRaftStatus {
     /// Returns the latest assessment of the cluster, which is refreshed several times per second.
     pub fn health(&self) -> Arc<ClusterHealth> {
         self.health.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+    }
+
+    /// Passes on the state of the default user for the node's report. Only for single mode.
+    pub fn set_default_user(&self, user: DefaultUser) {
+        *self.default_user.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(user);
     }
 
     /// See [`MultiRaft::timing`](super::MultiRaft::timing).

@@ -72,21 +72,22 @@ impl MultiRaft {
         let node_of = |member| self.groups.meta().topology().shards.get(&shard_id)?.node_of(member);
         let targets = members.into_iter().filter_map(|member| Some((node_of(member)?.clone(), member)));
         ready.messages.extend(targets.map(|(node_id, member_id)| {
-            (node_id, ClusterMessage::TransferLeadership { shard_id, member_id })
+            (node_id, ClusterMessage::TransferLeadership { shard_id, member_id, failover: None })
         }));
     }
 
     /// Accepts the primary's invitation to take over, if this replica is ready to serve.
-    pub(super) fn on_failover_invitation(&self, primary: &NodeId, ready: &mut MultiRaftReady) {
-        let (shard_id, group) = (self.groups.shard_id(), self.groups.data());
+    pub(super) fn on_failover_invitation(&mut self, primary: &NodeId, ready: &mut MultiRaftReady) {
+        let (shard_id, group) = (self.groups.shard_id(), self.groups.data_mut());
         if group.is_ready_to_lead() {
+            group.accept_leadership();
             ready.log_lines.push(
                 "Requesting a failover because the primary is shutting down or has a slow or full disk"
                     .to_owned(),
             );
             ready.messages.push((
                 primary.clone(),
-                ClusterMessage::TransferLeadership { shard_id, member_id: group.id() },
+                ClusterMessage::TransferLeadership { shard_id, member_id: group.id(), failover: None },
             ));
         }
     }

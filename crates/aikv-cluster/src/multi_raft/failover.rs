@@ -1,14 +1,15 @@
 //! `CLUSTER FAILOVER`: makes this replica the primary of its shard, or reports why that was impossible.
 //!
 //! One attempt is not enough, because the request can be lost and another member can win the election. The
-//! node therefore repeats the attempt with each new leader until the node is the primary or the failover
-//! times out.
+//! node therefore repeats the attempt with each new leader until the node is the primary, a leader reports
+//! that its transfer has failed, or the failover times out.
 
-use super::{ClusterEvent, FailoverMode, FailoverWait, MultiRaft, MultiRaftReady};
+use super::{ClusterEvent, FailoverMode, FailoverOverride, FailoverWait, MultiRaft, MultiRaftReady};
 use crate::health::group_name;
-use crate::ids::{GroupId, MemberId, ProposalId};
+use crate::ids::{GroupId, MemberId, ProposalId, Term};
 use crate::message::ClusterMessage;
-use crate::topology::TopologyError;
+use crate::raft_group::ManualFailover;
+use crate::topology::{TopologyError, TopologyMode};
 
 /// Interval between attempts while the shard's leader stays the same.
 const RETRY_INTERVAL_US: u64 = 500_000;
@@ -21,7 +22,10 @@ const TAKEOVER_ATTEMPT_US: u64 = 2_000_000;
 pub(super) struct PendingFailover {
     /// The requests that wait for the result.
     proposal_ids: Vec<ProposalId>,
+    /// The time of the last request. It serves as [`ManualFailover::id`].
+    started_us: u64,
     deadline_us: u64,
+    overrides: FailoverOverride,
     /// The failover is part of a takeover. A takeover can replace a metadata group that has no quorum, so the
     /// failover need not wait for a metadata leader.
     is_takeover: bool,
@@ -30,16 +34,31 @@ pub(super) struct PendingFailover {
     retry_us: u64,
 }
 
+impl PendingFailover {
+    fn finish(self, result: &Result<(), TopologyError>, ready: &mut MultiRaftReady) {
+        if let Err(error) = result.as_ref().map_err(ToString::to_string)
+            && !self.is_takeover
+        {
+            ready.log_lines.push(error.trim_start_matches("ERR ").to_owned());
+        }
+        let report = |proposal_id| ClusterEvent::ProposalResult { proposal_id, result: result.clone() };
+        ready.events.extend(self.proposal_ids.into_iter().map(report));
+    }
+}
+
 impl MultiRaft {
     pub(super) fn start_failover(&mut self, mode: FailoverMode, ready: &mut MultiRaftReady) {
         let (timing, failover) = (self.timing, self.pending_failover.get_or_insert_default());
+        failover.started_us = self.now_us;
         let timeout_us = match mode {
-            FailoverMode::Elect(FailoverWait { proposal_id, timeout_us }) => {
+            FailoverMode::Elect(FailoverWait { proposal_id, timeout_us, overrides }) => {
                 failover.proposal_ids.push(proposal_id);
+                failover.overrides = failover.overrides.max(overrides);
                 timeout_us
             }
             FailoverMode::Takeover(_) => {
                 failover.is_takeover = true;
+                failover.overrides = FailoverOverride::RunningCommand;
                 timing.scale(TAKEOVER_ATTEMPT_US)
             }
         };
@@ -56,36 +75,59 @@ impl MultiRaft {
         let Some(mut failover) = self.pending_failover.take() else { return };
         let (group, obstacle) = (self.groups.data(), self.failover_obstacle(&failover));
         let leader = group.live_leader_id();
-        if group.is_serving() || self.now_us >= failover.deadline_us {
+        if group.is_serving() {
+            return failover.finish(&Ok(()), ready);
+        }
+        let is_refused = matches!(obstacle, Some(TopologyError::Unfit(_)))
+            && self.health.latest.unfit_nodes.contains_key(&self.node_id);
+        if is_refused || self.now_us >= failover.deadline_us {
             let timeout = if leader.is_some() && !group.is_leader() {
                 TopologyError::PrimaryReachable
             } else {
                 self.explain_outage(self.groups.shard_id().group_id(), TopologyError::NoShardQuorum)
             };
-            let result = if group.is_serving() { Ok(()) } else { Err(obstacle.unwrap_or(timeout)) };
-            if let Err(error) = result.as_ref().map_err(ToString::to_string)
-                && !failover.is_takeover
-            {
-                ready.log_lines.push(error.trim_start_matches("ERR ").to_owned());
-            }
-            let report = |proposal_id| ClusterEvent::ProposalResult { proposal_id, result: result.clone() };
-            return ready.events.extend(failover.proposal_ids.into_iter().map(report));
+            return failover.finish(&Err(obstacle.unwrap_or(timeout)), ready);
         }
         let is_due = self.now_us >= failover.retry_us || (leader.is_some() && leader != failover.last_leader);
         if is_due && obstacle.is_none() {
             failover.last_leader = leader;
             failover.retry_us = self.now_us + RETRY_INTERVAL_US;
-            self.attempt_failover(leader, ready);
+            self.attempt_failover(&failover, ready);
         }
         self.pending_failover = Some(failover);
     }
 
-    /// Returns the reason, if any, why this node could not serve now even if it won an election. While there
-    /// is such a reason, an attempt would only interrupt the current primary.
+    pub(super) fn on_transfer_failed(&mut self, id: u64, ready: &mut MultiRaftReady) {
+        if let Some(failover) = self.pending_failover.take_if(|failover| failover.started_us == id) {
+            failover.finish(&Err(TopologyError::TransferFailed), ready);
+        }
+    }
+
+    /// Lets the followers know that they will get their relayed sessions back, so that they wait for them.
+    pub(super) fn announce_handover(&self, term: Term, ready: &mut MultiRaftReady) {
+        if self.topology().mode != TopologyMode::Sharded {
+            let others = self.topology().nodes.keys().filter(|id| **id != self.node_id);
+            ready.messages.extend(others.map(|id| (id.clone(), ClusterMessage::HandoverStarted(term))));
+        }
+    }
+
+    /// Returns true if the leader of `term` has announced that it returns the relayed sessions.
+    pub fn is_handover_announced(&self, term: Term) -> bool {
+        self.handover_term == Some(term)
+    }
+
+    /// Returns the reason, if any, why this node could not or should not serve now even if it won an
+    /// election. While there is such a reason, an attempt would only interrupt the current primary.
     fn failover_obstacle(&self, failover: &PendingFailover) -> Option<TopologyError> {
         let group = self.groups.data();
         if !failover.is_takeover && !self.groups.meta().group.has_leader() {
             return Some(self.explain_outage(self.groups.meta().id, TopologyError::NoMetaQuorum));
+        }
+        if let Some(reason) = self.health.fitness.suspicion(&self.node_id)
+            && failover.overrides < FailoverOverride::Unfitness
+            && !group.is_leader()
+        {
+            return Some(TopologyError::Unfit(reason.to_string()));
         }
         // If the shard has no leader, do not check whether this member is up to date. The election decides
         // that.
@@ -102,13 +144,19 @@ impl MultiRaft {
         TopologyError::NotServingYet(format!("{} is waiting for {cause}", group_name(group_id)))
     }
 
-    fn attempt_failover(&mut self, leader: Option<MemberId>, ready: &mut MultiRaftReady) {
+    fn attempt_failover(&mut self, failover: &PendingFailover, ready: &mut MultiRaftReady) {
         // Campaign only if there is no leader. Otherwise, ask the leader to transfer leadership. Doing both
         // would not work, because a candidate ignores a leadership transfer.
-        let Some(leader) = leader else { return self.groups.data_mut().campaign_manually() };
+        let Some(leader) = failover.last_leader else { return self.groups.data_mut().campaign_manually() };
+        self.groups.data_mut().accept_leadership();
         let (shard_id, member_id) = (self.groups.shard_id(), self.data_member_id());
         let node_id = self.topology().shards.get(&shard_id).and_then(|shard| shard.node_of(leader));
-        let request = ClusterMessage::TransferLeadership { shard_id, member_id };
+        let failover = Some(ManualFailover {
+            id: failover.started_us,
+            timeout_us: failover.deadline_us - self.now_us,
+            is_forced: failover.overrides == FailoverOverride::RunningCommand,
+        });
+        let request = ClusterMessage::TransferLeadership { shard_id, member_id, failover };
         ready.messages.extend(node_id.or(self.routes.get(&leader)).map(|node_id| (node_id.clone(), request)));
     }
 }

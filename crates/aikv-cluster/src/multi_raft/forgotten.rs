@@ -22,7 +22,7 @@ impl MultiRaft {
     pub(super) fn hand_over_if_forgotten(&mut self, ready: &mut MultiRaftReady) {
         if self.is_forgotten
             && self.is_shard_leader()
-            && let Some(successor) = self.groups.data().electable_successor()
+            && let Some(successor) = self.groups.data().best_successor()
         {
             self.with_data_group(ready, |group, out| group.transfer_leadership(successor, out));
         }

@@ -2,7 +2,7 @@
 
 use super::{MultiRaft, MultiRaftReady, SharedRaftStatus};
 use crate::health::{
-    ClockSkew, ClusterHealth, HealthLog, HealthMonitor, MemberReport, NodeReport, SLOW_FSYNC_MS,
+    ClockSkew, ClusterHealth, Fitness, HealthLog, HealthMonitor, MemberHealth, MemberReport, MemberState, NodeReport, SLOW_FSYNC_MS,
 };
 use crate::ids::NodeId;
 use crate::message::ClusterMessage;
@@ -31,6 +31,7 @@ pub(super) struct HealthState {
     sent: NodeReport,
     sent_us: u64,
     clock_skew: ClockSkew,
+    pub(crate) fitness: Fitness,
     /// See [`SharedRaftStatus::boot_wall_ms`].
     boot_wall_ms: Option<i64>,
 }
@@ -49,6 +50,8 @@ fn has_role_changed(old: &NodeReport, new: &NodeReport) -> bool {
     !old.members.iter().map(role).eq(new.members.iter().map(role))
         || old.election_timeout_ms != new.election_timeout_ms
         || old.is_unobserved != new.is_unobserved
+        || old.default_user != new.default_user
+        || old.wall_ms.is_none() != new.wall_ms.is_none()
 }
 
 impl MultiRaft {
@@ -94,6 +97,7 @@ impl MultiRaft {
             wall_ms: state.wall_ms(now_us),
             election_timeout_ms: self.own_timing.as_ms(),
             is_unobserved,
+            default_user: *status.default_user.lock().unwrap_or_else(PoisonError::into_inner),
             fsync_ms: status.vitals.fsync_us() / 1000,
             members: self.groups.current().map(|(id, group)| group.report(id)).collect(),
             repl_offset: status.repl_offset.load(Ordering::Relaxed),
@@ -114,17 +118,37 @@ impl MultiRaft {
         if self.topology_is_current {
             state.monitor.log_topology(&topology, &mut log);
         }
-        state.latest = Arc::new(state.monitor.assess(&topology, &self.node_id, now_us, &mut log));
+        let health = state.monitor.assess(&topology, &self.node_id, now_us, &mut log);
+        state.fitness.update(&health, &state.clock_skew.skewed_nodes(&topology, &self.node_id), now_us);
+        let unfit_nodes = state.fitness.assess(&topology, now_us, &mut log);
+        state.latest = Arc::new(ClusterHealth { unfit_nodes, ..health });
         *status.health.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&state.latest);
         status.clock_skew_ms.store(state.clock_skew.assess(&topology, now_us, &mut log), Ordering::Relaxed);
         self.adopt_largest_timing(status, ready);
         self.allow_for_slowest_disk();
+        self.rank_members();
         if self.is_forgotten {
             // A forgotten node receives no reports, so all groups appear to be down.
             return;
         }
         ready.log_lines.append(&mut log.notices);
         ready.log_warnings.append(&mut log.warnings);
+    }
+
+    /// Passes the last choices to the local members of shards. A member that is not working counts as one
+    /// too, so that no leader waits for it while an unfit member could serve.
+    fn rank_members(&mut self) {
+        let state = &self.health;
+        let is_last_choice = |member: &&MemberHealth| {
+            state.fitness.suspicion(&member.node_id).is_some()
+                || (member.state != MemberState::Online && member.node_id != self.node_id)
+        };
+        for local in self.groups.shards_mut() {
+            let health = state.latest.groups.get(&local.shard_id.group_id());
+            let members = health.iter().flat_map(|health| &health.members).filter(is_last_choice);
+            let ids = members.filter_map(|member| Some(member.report.as_ref()?.member_id));
+            local.group.set_last_choices(ids.collect());
+        }
     }
 
     fn allow_for_slowest_disk(&mut self) {

@@ -50,7 +50,7 @@ use crate::topology::{ClusterNode, Topology, TopologyChange};
 use aikv_sys::alloc::ledger::BufferMemory;
 use aikv_sys::util::rng::Rng;
 pub use api::{
-    ClusterEvent, ClusterRequest, FailoverMode, FailoverWait, GroupMember, MemberBatch, MultiRaftReady,
+    ClusterEvent, ClusterRequest, FailoverMode, FailoverOverride, FailoverWait, GroupMember, MemberBatch, MultiRaftReady,
     SharedRaftStatus,
 };
 use bytes::Bytes;
@@ -154,6 +154,8 @@ pub struct MultiRaft {
     next_merge_request_us: u64,
     pending_failover: Option<PendingFailover>,
     pending_takeover: Option<PendingTakeover>,
+    /// The term of the last [`ClusterMessage::HandoverStarted`].
+    handover_term: Option<Term>,
     /// The node started from a copy of its directory, such as a backup. The copy lacks any members that the
     /// node created after the copy was taken.
     is_restored: bool,
@@ -222,6 +224,7 @@ impl MultiRaft {
             next_merge_request_us: 0,
             pending_failover: None,
             pending_takeover: None,
+            handover_term: None,
             is_restored,
             meta_replacement_us: None,
             last_cron_us: 0,
@@ -368,7 +371,9 @@ impl MultiRaft {
         // be marked as failed. The same goes for the heartbeat responses of that node.
         let is_stalled =
             matches!(&message, ClusterMessage::Raft { envelope, .. } if envelope.is_from_stalled_disk());
-        if !is_stalled && !matches!(message, ClusterMessage::NodeReport(_) | ClusterMessage::Pong(_)) {
+        let is_report =
+            matches!(message, ClusterMessage::NodeReport(_) | ClusterMessage::Pong(_) | ClusterMessage::Settings(_));
+        if !is_stalled && !is_report {
             self.detector.record_message(from, self.now_us);
         }
         self.track_file_in_message(&message);
@@ -387,15 +392,23 @@ impl MultiRaft {
             ClusterMessage::TransferLeadership { member_id, .. } if member_id == self.groups.data().id() => {
                 self.on_failover_invitation(from, ready)
             }
-            ClusterMessage::TransferLeadership { shard_id, member_id } => {
-                let local = self
-                    .groups
-                    .shards()
-                    .filter(|local| local.shard_id == shard_id)
-                    .map(|local| local.group.id());
-                for id in local.collect::<Vec<_>>() {
-                    self.with_member(id, ready, |group, out| group.transfer_leadership(member_id, out));
+            ClusterMessage::TransferLeadership { shard_id, member_id, failover } => {
+                let local = self.groups.shards().filter(|local| local.shard_id == shard_id);
+                for id in local.map(|local| local.group.id()).collect::<Vec<_>>() {
+                    self.with_member(id, ready, |group, out| match failover {
+                        Some(failover) => group.transfer_manually(member_id, failover, out),
+                        None => group.transfer_leadership(member_id, out),
+                    });
                 }
+                let has_failed = |failover: &_| self.groups.data().has_failed_to_transfer(member_id, *failover);
+                if let Some(failover) = failover.filter(has_failed) {
+                    ready.messages.push((from.clone(), ClusterMessage::TransferFailed(failover.id)));
+                }
+            }
+            ClusterMessage::TransferFailed(id) => self.on_transfer_failed(id, ready),
+            ClusterMessage::HandoverStarted(term) => self.handover_term = Some(term),
+            ClusterMessage::Settings(digests) => {
+                ready.events.push(ClusterEvent::Settings { from: from.clone(), digests })
             }
             ClusterMessage::LeaderProbe { node_id, proposal } => {
                 self.on_leader_probe(from, node_id, proposal, ready)
@@ -613,6 +626,7 @@ impl MultiRaft {
                     self.groups.remove_other(member_id);
                     ready.dropped_members.push(GroupMember { group_id, member_id });
                 }
+                GroupEvent::Paused { term } => self.announce_handover(term, ready),
                 GroupEvent::Elected { .. } | GroupEvent::SteppedDown { .. } | GroupEvent::SeeksReelection => {
                 }
             }
@@ -635,9 +649,9 @@ impl MultiRaft {
                 format!("Stepped down as leader of {group_name} in term {term}")
             }
             GroupEvent::SeeksReelection => {
-                format!("A handover of {group_name} has failed. Starting a new term to regain the lease")
+                format!("A handover of {group_name} has failed. Starting a new term as its leader")
             }
-            GroupEvent::Removed => return,
+            GroupEvent::Paused { .. } | GroupEvent::Removed => return,
         };
         ready.log_lines.push(line);
     }

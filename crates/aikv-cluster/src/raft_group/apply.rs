@@ -178,6 +178,9 @@ pub(crate) struct ApplyState {
     tail_term: Option<Term>,
     /// The state machine executed writes that never became a log entry, so it must be reloaded.
     diverged: bool,
+    /// The number of times that this primary was told to resume and has not confirmed that. Until it has, an
+    /// [`ApplyResult::Paused`] belongs to an abandoned transfer, and further writes can follow it.
+    unconfirmed_resumes: u32,
     /// This primary's uncommitted entries.
     uncommitted: VecDeque<EntryOffset>,
     /// This primary's most recent entries, committed or not.
@@ -213,6 +216,7 @@ impl ApplyState {
             verified_index: snapshot_index,
             tail_term: None,
             diverged: false,
+            unconfirmed_resumes: 0,
             uncommitted: VecDeque::new(),
             recent_offsets: VecDeque::new(),
             pending_snapshot: None,
@@ -243,6 +247,11 @@ impl ApplyState {
     /// Returns true if the state machine has confirmed that it is serving as primary.
     pub(crate) fn is_primary(&self) -> bool {
         matches!(self.phase, ApplyPhase::Leading { confirmed: true, .. })
+    }
+
+    /// Like [`ApplyState::is_primary`], but also true while the confirmation is outstanding.
+    pub(super) fn has_been_promoted(&self) -> bool {
+        matches!(self.phase, ApplyPhase::Leading { .. })
     }
 
     /// Returns true if the state machine matches the committed log up to `index`, once it has run its tasks.
@@ -325,6 +334,7 @@ impl ApplyState {
     /// Resumes execution after [`ApplyState::pause`].
     pub(crate) fn resume(&mut self, out: &mut GroupReady) {
         if let ApplyPhase::Leading { term, .. } = self.phase {
+            self.unconfirmed_resumes += 1;
             out.apply_tasks.push(ApplyTask::BecomePrimary(term));
         }
     }
@@ -447,8 +457,10 @@ impl RaftGroup {
                     && *term == result_term
                 {
                     *confirmed = true;
+                    self.apply_state.unconfirmed_resumes = self.apply_state.unconfirmed_resumes.saturating_sub(1);
                 }
             }
+            ApplyResult::Paused(_) if self.apply_state.unconfirmed_resumes > 0 => {}
             ApplyResult::Paused(term) => self.on_paused(term, out),
             ApplyResult::SteppedDown(term) => {
                 if self.apply_state.phase == ApplyPhase::Stopping(term) {
@@ -626,10 +638,14 @@ impl RaftGroup {
             && self.apply_state.tail_term.is_none();
         if self.kind == MemberKind::Data
             && !self.is_caretaker
+            // `raft` drops writes during a transfer.
+            && !self.is_transferring()
+            && !self.should_yield_to_fit_member()
             && self.apply_state.phase == ApplyPhase::Following
             && (up_to_date || !self.rules.is_enabled(SafetyRule::ApplyBeforeServing))
         {
             self.apply_state.phase = ApplyPhase::Leading { term: leader_state.term, confirmed: false };
+            self.apply_state.unconfirmed_resumes = 0;
             self.apply_state.uncommitted.clear();
             self.apply_state.recent_offsets.clear();
             out.apply_tasks.push(ApplyTask::BecomePrimary(leader_state.term));

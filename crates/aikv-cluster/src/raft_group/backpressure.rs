@@ -168,16 +168,21 @@ impl RaftGroup {
     }
 
     /// Returns the members that this primary can transfer leadership to. A successor must be nearly up to
-    /// date, because writes are paused while it catches up.
+    /// date, because writes are paused while it catches up. A last choice qualifies only without alternatives.
     pub(crate) fn caught_up_successors(&self) -> Vec<MemberId> {
-        let is_close = |matched| self.log().bytes_after(matched) <= self.config.max_pending_bytes / 32;
-        let successors = self.successors().into_iter();
-        successors
-            .filter(|successor| {
-                successor.match_index >= self.commit_index() && is_close(successor.match_index)
-            })
-            .map(|successor| successor.id)
-            .collect()
+        let is_close = |successor: &Successor| {
+            self.log().bytes_after(successor.match_index) <= self.config.max_pending_bytes / 32
+        };
+        let is_current = |successor: &Successor| successor.match_index >= self.commit_index();
+        let mut successors: Vec<_> = self.successors().into_iter().filter(is_close).filter(is_current).collect();
+        if successors.iter().any(|successor| !successor.is_preferred) {
+            // Under load, a paced follower is rarely current.
+            let preferred: Vec<_> = self.preferred_successors().into_iter().filter(is_close).collect();
+            if !preferred.is_empty() {
+                successors = preferred;
+            }
+        }
+        successors.into_iter().map(|successor| successor.id).collect()
     }
 
     // ---- backpressure ----
@@ -208,7 +213,7 @@ impl RaftGroup {
         let (now, stall_timeout_ticks, followers) =
             (self.ticks, self.stall_timeout_ticks(), self.followers());
         let timeout_us = self.election_ticks() * self.config.tick_us;
-        let candidate = |Successor { match_index, id }| {
+        let candidate = |Successor { match_index, id, .. }| {
             let is_reachable = |follower: &&Follower| follower.id == id && follower.idle_us <= timeout_us;
             let follower = followers.iter().find(is_reachable)?;
             let previous = leader_state.failover_candidates.iter().find(|candidate| candidate.id == id);

@@ -1,6 +1,7 @@
-//! Leader duties: checking for a quorum and transferring leadership.
+//! Leader duties: checking for a quorum and choosing a successor.
 
 mod pacing;
+mod transfer;
 
 use super::backpressure::FailoverCandidate;
 use super::commit_notice::SentNotices;
@@ -13,6 +14,8 @@ use aikv_sys::util::sort::ColdSort;
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::BTreeMap;
+use transfer::LeaderTransfer;
+pub use transfer::ManualFailover;
 
 /// Interval at which the leader compares the current membership with the desired one.
 const MEMBERSHIP_CHECK_TICKS: u64 = 5;
@@ -24,7 +27,7 @@ pub(crate) struct LeaderState {
     /// terms.
     pub(crate) first_index: LogIndex,
     /// The tick at which this member was elected.
-    elected_tick: u64,
+    pub(super) elected_tick: u64,
     /// Send time of the newest heartbeat round that a quorum acknowledged.
     pub(crate) confirmed_round_us: Option<u64>,
     pub(crate) promises: BTreeMap<MemberId, ReceivedPromise>,
@@ -60,24 +63,6 @@ pub(crate) struct LeaderState {
     pub(crate) repair_commit: LogIndex,
 }
 
-/// A leadership transfer in progress (Raft dissertation, section 3.10).
-#[derive(Clone, Copy, Debug)]
-struct LeaderTransfer {
-    to: MemberId,
-    started_tick: u64,
-    stage: TransferStage,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TransferStage {
-    /// The state machine has not reported its pause yet.
-    Pausing,
-    /// The state machine is paused, and all of its writes are in the log.
-    Paused,
-    /// This leader serves no clients, so there is nothing to pause.
-    WithoutPause,
-}
-
 /// Whether the thread that runs a data member's state machine makes progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MainThread {
@@ -88,10 +73,12 @@ pub(crate) enum MainThread {
     Stuck,
 }
 
-/// Another voter that may become primary. The derived order compares the match index first.
+/// Another voter that may become primary. The derived order compares the fields from the top.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Successor {
     pub(crate) match_index: LogIndex,
+    /// See [`RaftGroup::set_last_choices`].
+    pub(crate) is_preferred: bool,
     pub(crate) id: MemberId,
 }
 
@@ -105,6 +92,7 @@ impl RaftGroup {
             && (!is_leader || leader_state.term != term)
         {
             let term = leader_state.term;
+            self.record_yield();
             self.leader_state = None;
             out.events.push(GroupEvent::SteppedDown { term });
             self.apply_state.step_down(out);
@@ -180,6 +168,9 @@ impl RaftGroup {
         self.maybe_transfer_to_self(out);
         if self.cannot_serve() && self.rules.is_enabled(SafetyRule::WitnessTransfers) {
             return self.transfer_to_data_member();
+        }
+        if self.should_yield_to_fit_member() {
+            return self.transfer_to_next_of(&self.preferred_successors());
         }
         if self.ticks.is_multiple_of(MEMBERSHIP_CHECK_TICKS) {
             self.reconcile_membership(out);
@@ -289,171 +280,12 @@ impl RaftGroup {
         let members =
             self.raft.raft.prs().iter().map(|(id, progress)| Successor {
                 match_index: LogIndex(progress.matched),
+                is_preferred: !self.is_last_choice(MemberId(*id)),
                 id: MemberId(*id),
             });
         let mut candidates: Vec<Successor> = members.filter(|member| is_eligible(member.id)).collect();
         candidates.cold_sort_by(|a, b| b.cmp(a));
         candidates
-    }
-
-    // ---- leadership transfer ----
-
-    /// Starts transferring leadership to the voter `to`. A primary first pauses execution, so that all of its
-    /// writes are in the log.
-    ///
-    /// Does nothing if this member is not the leader or a transfer is in progress. Also does nothing if this
-    /// member's disk is stalled and the election would need this member's vote, because a stalled disk cannot
-    /// persist a vote.
-    pub(crate) fn transfer_leadership(&mut self, to: MemberId, out: &mut GroupReady) {
-        if self.is_disk_stalled() && !self.has_quorum_without_self() {
-            return;
-        }
-        let Some(state) = self.leader_state.as_ref().filter(|state| state.transfer.is_none()) else { return };
-        if to == self.id || !self.membership.is_voter(to) {
-            return;
-        }
-        // A new leader is about to execute writes, which `raft` would drop during a transfer.
-        let is_starting = self.kind == MemberKind::Data
-            && !self.cannot_serve()
-            && self.ticks < state.elected_tick + self.election_ticks() + self.vote_allowance_ticks();
-        if !self.apply_state.is_primary() {
-            if !is_starting {
-                self.set_transfer(to, TransferStage::WithoutPause);
-            }
-        } else if self.ticks >= state.next_pause_tick && self.apply_state.pause(out) {
-            self.set_transfer(to, TransferStage::Pausing);
-        }
-    }
-
-    /// Starts a transfer or advances it to `stage`. From then on, `raft` sends `MsgTimeoutNow` as soon as the
-    /// target has the whole log, unless the stage is [`TransferStage::Pausing`].
-    fn set_transfer(&mut self, to: MemberId, stage: TransferStage) {
-        let Some(state) = &mut self.leader_state else { return };
-        let started_tick = state.transfer.map_or(self.ticks, |transfer| transfer.started_tick);
-        state.transfer = Some(LeaderTransfer { to, started_tick, stage });
-        if stage != TransferStage::Pausing {
-            self.raft.transfer_leader(to.0);
-        }
-    }
-
-    fn transfer(&self) -> Option<LeaderTransfer> {
-        self.leader_state.as_ref()?.transfer
-    }
-
-    pub(super) fn on_paused(&mut self, term: Term, out: &mut GroupReady) {
-        let transfer = self.transfer().filter(|_| term == self.term());
-        let Some(LeaderTransfer { to, stage: TransferStage::Pausing, .. }) = transfer else { return };
-        if to != self.id {
-            self.set_transfer(to, TransferStage::Paused);
-        } else if self.can_win_reelection() {
-            self.step_down(out);
-            self.step_raft(self.timeout_now(to));
-            self.check_role_change(out);
-        }
-    }
-
-    /// After a failed transfer, this leader has no lease for the rest of its term. It starts a new term in
-    /// the same way as a transfer does, so its clients keep their sessions.
-    fn maybe_transfer_to_self(&mut self, out: &mut GroupReady) {
-        let is_due = |state: &LeaderState| {
-            let has_failed = state.has_sent_timeout_now && state.transfer.is_none();
-            has_failed && !state.has_tried_reelection && self.ticks >= state.next_pause_tick
-        };
-        if self.leader_state.as_ref().is_some_and(is_due)
-            && self.can_win_reelection()
-            && self.apply_state.pause(out)
-        {
-            self.leader_state.as_mut().expect("this member is the leader").has_tried_reelection = true;
-            self.set_transfer(self.id, TransferStage::Pausing);
-            out.events.push(GroupEvent::SeeksReelection);
-        }
-    }
-
-    /// Returns true if this leader would very likely win a new election at once, and could then serve.
-    fn can_win_reelection(&self) -> bool {
-        let has_whole_log = |id| self.membership.status_of(id).is_some_and(|status| !status.lost_tail);
-        let would_vote = |id| {
-            self.can_store_entries(id) && !self.has_stalled_disk(id) && (id == self.id || has_whole_log(id))
-        };
-        self.has_meta_leader
-            && would_vote(self.id)
-            && self.is_quorum(would_vote)
-            && !self.raft.raft.has_pending_conf()
-    }
-
-    /// Records whether the metadata group has a leader, without which a new primary cannot serve.
-    pub(crate) fn set_has_meta_leader(&mut self, has_meta_leader: bool) {
-        self.has_meta_leader = has_meta_leader;
-    }
-
-    /// Abandons a transfer that takes too long, and resumes serving. The target must persist its vote first.
-    fn check_transfer_timeout(&mut self, out: &mut GroupReady) {
-        let timeout_ticks = self.election_ticks() + self.vote_allowance_ticks();
-        let is_overdue = |transfer: &LeaderTransfer| self.ticks >= transfer.started_tick + timeout_ticks;
-        let Some(LeaderTransfer { to, stage, .. }) = self.transfer().filter(is_overdue) else { return };
-        if stage == TransferStage::Pausing && to != self.id && self.match_index(to) == Some(self.last_index())
-        {
-            // The pause waits for no commit, so the state machine is blocked and could not serve.
-            return self.step_down_for(Some(to), out);
-        }
-        self.raft.raft.abort_leader_transfer();
-        let state = self.leader_state.as_mut().expect("this member is the leader");
-        state.transfer = None;
-        if stage != TransferStage::WithoutPause {
-            state.next_pause_tick = self.ticks + timeout_ticks;
-            self.apply_state.resume(out);
-        }
-    }
-
-    /// Transfers leadership away from a leader that cannot serve. Tries the most up-to-date reachable member
-    /// first, then the others in turn. If this leader is a witness whose log starts too late for every data
-    /// member, it transfers leadership to a witness with older entries instead.
-    fn transfer_to_data_member(&mut self) {
-        let is_new = self
-            .leader_state
-            .as_ref()
-            .is_some_and(|leader_state| self.ticks < leader_state.elected_tick + self.election_ticks());
-        if self.transfer().is_some() || (self.kind != MemberKind::Witness && is_new) {
-            // Wait for the current transfer. Also wait for one election timeout if this is a new leader that
-            // is still loading its data. The other members may be loading too, and would then transfer
-            // leadership right back.
-            return;
-        }
-        let mut candidates = self.successors();
-        candidates.retain(|candidate| self.is_active(candidate.id));
-        // A new leader does not know the match indexes yet.
-        let is_stuck = self.kind == MemberKind::Witness
-            && !is_new
-            && candidates.first().is_some_and(|best| best.match_index < self.log().base.index);
-        if is_stuck && let Some(witness) = self.witness_with_older_entries() {
-            return self.set_transfer(witness, TransferStage::WithoutPause);
-        }
-        if let Some(leader_state) = &mut self.leader_state
-            && !candidates.is_empty()
-        {
-            let to = candidates[leader_state.transfer_attempts % candidates.len()].id;
-            leader_state.transfer_attempts += 1;
-            self.set_transfer(to, TransferStage::WithoutPause);
-        }
-    }
-
-    /// Returns true if the member has responded to this leader since `raft` last checked for a quorum.
-    fn is_active(&self, id: MemberId) -> bool {
-        self.raft.raft.prs().get(id.0).is_some_and(|progress| progress.recent_active)
-            && !self.has_stalled_disk(id)
-    }
-
-    /// Returns the reachable witness whose log starts earliest, if that log starts before this member's. A
-    /// witness that has caught up from a snapshot can be missing entries that other witnesses still have.
-    fn witness_with_older_entries(&self) -> Option<MemberId> {
-        let log_base = |id: MemberId| {
-            let status = self.membership.status_of(id).filter(|status| !status.lost_tail)?;
-            status.witness_base.map(|base| base.index)
-        };
-        let is_reachable_voter = |id: &MemberId| self.membership.is_voter(*id) && self.is_active(*id);
-        let voters = self.membership.all_ids().into_iter().filter(is_reachable_voter);
-        let (base, id) = voters.filter_map(|id| Some((log_base(id)?, id))).min()?;
-        (base < self.log().base.index).then_some(id)
     }
 
     /// Turns a data member into a witness, after its node has moved to another shard. The member keeps voting

@@ -364,8 +364,9 @@ impl RaftGroup {
             return;
         }
         if change.changes.is_empty() {
-            let mut successors = self.membership.desired.data_voters.iter().filter(responds);
-            if let Some(&to) = successors.find(|id| self.membership.is_voter(**id)) {
+            let successors = self.membership.desired.data_voters.iter().filter(responds);
+            let successors = successors.filter(|id| self.membership.is_voter(**id));
+            if let Some(&to) = successors.min_by_key(|id| self.is_last_choice(**id)) {
                 self.transfer_leadership(to, out);
             }
             return;

@@ -11,6 +11,7 @@
 //! - `compaction`: the snapshot interval and log retention.
 //! - `commit_notice`: sends the commit index to replicas promptly, and collects their reports for `WAIT`.
 //! - `leader`, `lease`: leader duties, the pacing of appends, leadership transfer and the read lease.
+//! - `preference`: makes an unfit member the last choice as the leader.
 //! - `timers`: the election timer, and the pace of heartbeats.
 //! - `election`, `recovery`: voting and catch-up when members may have lost acknowledged entries.
 //! - `membership`: configuration changes.
@@ -32,6 +33,7 @@ mod lease;
 mod logger;
 mod membership;
 pub mod message;
+mod preference;
 mod recovery;
 mod report;
 pub mod safety_rules;
@@ -53,6 +55,7 @@ pub(crate) use fsync_barrier::FSYNC_BARRIER;
 pub use fsync_barrier::FsyncedOffsets;
 use leader::LeaderState;
 pub(crate) use leader::MainThread;
+pub use leader::ManualFailover;
 pub(crate) use membership::DesiredMembership;
 pub use membership::Follower;
 use membership::Membership;
@@ -175,7 +178,9 @@ pub(crate) enum GroupEvent {
         /// The term in which it was the leader.
         term: Term,
     },
-    /// This leader has lost its lease in a failed transfer, and starts a transfer to itself.
+    /// This primary has paused for a transfer, and has stopped serving its sessions.
+    Paused { term: Term },
+    /// A transfer has failed after `MsgTimeoutNow`, so this leader starts an election itself.
     SeeksReelection,
     /// This member was removed, and all remaining voters have persisted the removal. The member's files can
     /// be deleted.
@@ -239,6 +244,9 @@ pub(crate) struct RaftGroup {
     has_meta_leader: bool,
     /// This `no_failover` member campaigns or leads only to pass on its log.
     is_caretaker: bool,
+    preference: preference::LeaderPreference,
+    /// The target and the ID of the last [`ManualFailover`] for which this member has paused.
+    last_failover: Option<(MemberId, u64)>,
     /// Size of the newest snapshot's data, or 0 if unknown.
     snapshot_bytes: u64,
     /// The percentage by which the next snapshot comes early, so that the members take turns.
@@ -314,6 +322,8 @@ impl RaftGroup {
             main_thread: MainThread::Running,
             has_meta_leader: true,
             is_caretaker: false,
+            preference: preference::LeaderPreference::default(),
+            last_failover: None,
             snapshot_bytes: 0,
             snapshot_lead_percent: 0,
             is_dirty: true,
@@ -536,6 +546,7 @@ impl RaftGroup {
         }
         if self.would_break_promise(&message)
             || self.would_abort_election(&message)
+            || self.would_split_vote(&message, status)
             || self.would_delay_vote(&message)
             || self.could_elect_too_early(&message)
         {

@@ -4,7 +4,7 @@
 //! A group is *idle* if it has exchanged nothing but heartbeats, and served no request, for an election
 //! timeout. An idle group sends half as many heartbeats, and lets the Raft thread sleep between them.
 
-use super::RaftGroup;
+use super::{RaftGroup, SenderStatus};
 use crate::ids::{MemberId, Term};
 use crate::timing::Timing;
 use raft::eraftpb::Message;
@@ -114,14 +114,15 @@ impl RaftGroup {
         (self.config.max_election_ticks - self.config.election_ticks) as u64
     }
 
-    /// Members that cannot serve, such as witnesses, time out after all others.
+    /// Members that cannot serve, such as witnesses, and unfit members time out after all others.
     ///
     /// A member that has voted waits for the votes of the others. It allows for the slowest disk, and doubles
     /// the timeout with each term that fails. PreVote rounds do not back off: they abort nothing, and a long
     /// partition must not delay the election that follows it.
     fn election_timeout_ticks(&self) -> u64 {
         let timer = &self.timer;
-        let handicap = if self.cannot_serve() { self.election_spread_ticks() } else { 0 };
+        let is_last = self.cannot_serve() || self.is_last_choice(self.id);
+        let handicap = if is_last { self.election_spread_ticks() } else { 0 };
         let ticks = self.timing.scale(self.config.election_ticks as u64 + timer.offset_ticks + handicap);
         if !self.is_election_running() {
             return ticks;
@@ -153,6 +154,17 @@ impl RaftGroup {
         self.is_election_running() || self.timer.favorite.is_some_and(is_rival)
     }
 
+    /// Returns true for a PreVote request that has crossed this member's own, and has to give way. If both
+    /// members got their PreVote, they would split the vote. Requests cross only within a round trip, which
+    /// is at most a third of the timeout, so this member cannot block the other one for long.
+    pub(super) fn would_split_vote(&self, message: &Message, sender: SenderStatus) -> bool {
+        message.msg_type == MsgRequestPreVote
+            && self.raft.raft.state == StateRole::PreCandidate
+            && self.raft.raft.election_elapsed as u64 <= self.election_ticks() / 3
+            && sender.last_id == self.last_log_id()
+            && self.id.0 < message.from
+    }
+
     /// Returns true if this candidate would respond to the leader of an earlier term. The response could
     /// overtake the vote request. The leader would then persist the term and its vote separately, which takes
     /// twice as long as the candidate expects.
@@ -167,6 +179,7 @@ impl RaftGroup {
     pub(crate) fn campaign_manually(&mut self) {
         self.timer.manual_until_tick = self.ticks + 2 * self.election_ticks();
         self.reset_backoff();
+        self.accept_leadership();
         if !self.is_election_running() {
             self.campaign();
         }

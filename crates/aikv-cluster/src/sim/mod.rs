@@ -484,7 +484,7 @@ impl Sim {
                         return Err(format!("lossy election in term {term} without a majority power loss"));
                     }
                 }
-                GroupEvent::SteppedDown { .. } | GroupEvent::SeeksReelection => {}
+                GroupEvent::SteppedDown { .. } | GroupEvent::Paused { .. } | GroupEvent::SeeksReelection => {}
                 GroupEvent::Removed => {
                     self.machines[idx].group = None;
                     self.machines[idx].id = None;

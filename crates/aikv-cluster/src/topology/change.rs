@@ -332,8 +332,20 @@ pub enum TopologyError {
     #[error("ERR You should send CLUSTER FAILOVER to a replica")]
     AlreadyPrimary,
     /// A failover was requested, but another member remains the leader.
-    #[error("ERR Failover rejected: the primary is reachable and did not transfer leadership")]
+    #[error(
+        "ERR Failover rejected: the primary is reachable and did not transfer leadership. If a command \
+         blocks the primary, wait for that command or add FORCE"
+    )]
     PrimaryReachable,
+    /// The primary has paused for a failover, and then kept the leadership.
+    #[error(
+        "ERR Failover failed: this replica was not elected in time, so the primary continues. Check this \
+         node's disk and server log"
+    )]
+    TransferFailed,
+    /// A failover was requested on an unfit node. The text is that of [`crate::health::Unfitness`].
+    #[error("ERR Failover rejected: this node is unfit to lead, because {0}. Correct that, or add FORCE")]
+    Unfit(String),
     /// A failover cannot reach a majority of the shard.
     #[error(
         "ERR Failover failed: a majority of the shard is unreachable; restart its nodes, or run CLUSTER \

@@ -8,7 +8,7 @@ use crate::server::ServerCtx;
 use aikv_clients::client::BlockReason;
 use aikv_cluster::ids::{NodeId, ProposalId, ShardId, SlotRange};
 use aikv_cluster::meet::auth::{MAX_ARGUMENT_BYTES, MAX_REQUEST_BYTES};
-use aikv_cluster::multi_raft::{ClusterRequest, FailoverMode, FailoverWait};
+use aikv_cluster::multi_raft::{ClusterRequest, FailoverMode, FailoverOverride, FailoverWait};
 use aikv_cluster::topology::{SlotState, TopologyChange, TopologyError};
 use aikv_cluster::wal::ResetMode;
 use aikv_config::PrimaryAddress;
@@ -363,10 +363,17 @@ pub(super) fn failover(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let proposal_id = cluster.proposals.add(ctx.client.id);
     let timing = cluster.raft_status.timing();
     let timeout_us = timing.scale(u64::from(ctx.server.config.cluster_manual_failover_timeout) * 1000);
+    let overrides = if is_forced {
+        FailoverOverride::RunningCommand
+    } else if ctx.server.config.cluster_ignore_replicated_acl {
+        FailoverOverride::Unfitness
+    } else {
+        FailoverOverride::Nothing
+    };
     cluster.send(ClusterRequest::Failover(if is_takeover {
         FailoverMode::Takeover(proposal_id)
     } else {
-        FailoverMode::Elect(FailoverWait { proposal_id, timeout_us })
+        FailoverMode::Elect(FailoverWait { proposal_id, timeout_us, overrides })
     }));
     ctx.server.blocked.block(ctx.client, BlockReason::Cluster);
     Ok(Outcome::Done)

@@ -409,6 +409,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "cluster|raft",
+            scope: Some(Scope::Leader),
             arity: 2,
             flags: TOPOLOGY_READ,
             since: "7.4.0",

@@ -83,6 +83,12 @@ pub(super) fn raft(ctx: &mut ServerCtx<'_>) -> CmdResult {
         text.extend(group.members.iter().map(|member| member_line(topology, member)));
     }
     text.extend(risk_lines(topology));
+    for (node_id, reason) in &health.unfit_nodes {
+        text += &format!("risk: node {} is unfit to lead, because {reason}\n", node_name(topology, node_id));
+    }
+    for difference in cluster.setting_differences() {
+        text += &format!("risk: {}\n", cluster.describe_difference(difference));
+    }
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
 }
@@ -128,6 +134,11 @@ pub(crate) fn info_fields(cluster: &ClusterState, info: &mut Info) {
     info.add("raft_election_timeout_seconds", cluster.raft_status.timing().as_ms() as f64 / 1000.0);
     info.add("raft_critical_domains", cluster.topology().failure_risks().len());
     info.add("raft_nodes_without_zone", cluster.topology().nodes_without_zone());
+    info.add("raft_unfit_nodes", health.unfit_nodes.len());
+    for (index, difference) in cluster.setting_differences().iter().enumerate() {
+        let node = field("node", node_name(cluster.topology(), &difference.node_id));
+        info.add(format!("raft_difference{index}"), [node, field("setting", difference.setting.clone())]);
+    }
     for (index, (id, group)) in groups(&health).enumerate() {
         info.add(format!("raft_group{index}"), group_summary(cluster.topology(), id, group));
     }

@@ -167,3 +167,26 @@ fn single_mode_grows_shrinks_recovers_and_rotates_as_written() {
     operator.rotate(3, "6381");
     operator.check_keys();
 }
+
+#[test]
+#[ignore = "needs redis-8, redis-cli, curl"]
+fn data_moves_from_redis_into_single_mode_and_back_as_written() {
+    let (_serial, mut operator) = (serial_guard(), Operator::start("Quick start", 1000));
+    let start_redis = format!(
+        "rm -f dump.rdb; ('{}' --port 6389 --repl-diskless-sync-delay 0 > redis.log &)
+         until redis-cli -p 6389 PING 2>&1 | grep -q PONG; do sleep 0.1; done",
+        aikv_testkit::reference("redis-8")
+    );
+    let redis = vec![operator.sandbox.port(9) + 1000];
+    operator.run(&format!("redis-cli -p 6381 FLUSHALL\n{start_redis}\nredis-cli -p 6389 -n 5 SET other 1"));
+    let service = std::mem::replace(&mut operator.ports, redis.clone());
+    operator.follow("Move from Redis");
+    operator.ports = service;
+    operator.check_keys();
+
+    operator.run(&start_redis);
+    operator.follow("Go back to Redis");
+    operator.ports = redis;
+    operator.check_keys();
+    assert_eq!(operator.run("redis-cli -p 6389 -n 5 INCR other").trim(), "2");
+}

@@ -425,3 +425,16 @@ fn random_sessions_get_the_replies_of_a_standalone_server_or_are_closed_by_a_cra
         assert!(total(&mut client, &key) <= total(&mut reference, &key), "a request has run twice");
     }
 }
+
+#[test]
+fn endless_script_does_not_keep_a_stopping_leader_beyond_the_shutdown_timeout() {
+    let mut service = ServiceCluster::start(&["--cluster-stuck-timeout", "0", "--shutdown-timeout", "3"]);
+    let old = service.leader(&[0, 1, 2]);
+    assert_eq!(service.cluster.run(old, "CONFIG SET busy-reply-threshold 10"), ok());
+    let mut client = service.connect(old);
+    client.send_raw(b"EVAL \"while true do redis.call('INCR', 'count') end\" 0\r\n");
+    wait_until("the script", || format!("{:?}", service.cluster.run(old, "PING")).contains("BUSY"));
+    service.cluster.nodes[old].signal(libc::SIGTERM);
+    assert!(service.cluster.nodes[old].wait_for_exit().success());
+    assert_eq!(service.connect((old + 1) % 3).line("EXISTS count"), Reply::Int(0));
+}

@@ -6,6 +6,7 @@ mod cursors;
 mod failover;
 mod handover;
 mod mode;
+mod password;
 mod quorum;
 mod relay;
 mod scope;

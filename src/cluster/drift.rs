@@ -1,0 +1,122 @@
+//! Compares the settings of a shard's nodes, so that an operator sees a difference before a failover puts it
+//! into effect. The nodes exchange checksums, and report only the names of the settings.
+
+use super::ClusterCtx;
+use super::state::ClusterState;
+use aikv_clients::acl::{Acl, StoredUsers};
+use aikv_cluster::health::{DefaultUser, SettingDigests, node_name};
+use aikv_cluster::ids::NodeId;
+use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::multi_raft::ClusterRequest;
+use aikv_config::{Config, OPTIONS, OptionSpec, Section};
+use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
+use aikv_sys::util::checksum::crc64;
+use std::collections::BTreeMap;
+
+const SEND_INTERVAL_MS: u64 = 10_000;
+/// A node that has sent no settings for this long is down, and is not compared.
+const EXPIRY_MS: u64 = 3 * SEND_INTERVAL_MS;
+/// A difference is reported after this time, which a rolling restart with new settings normally stays below.
+const GRACE_MS: u64 = 180_000;
+/// The name under which all ACL users are compared together.
+const USERS: &str = "users";
+
+struct PeerSettings {
+    received_at: MonoMs,
+    /// For each setting that differs from this node's, the time since when it does.
+    differences: BTreeMap<String, MonoMs>,
+}
+
+/// A setting in which another node has differed from this one for minutes.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Difference {
+    pub node_id: NodeId,
+    pub setting: String,
+}
+
+#[derive(Default)]
+pub(super) struct SettingDrift {
+    /// This node's settings as last sent. `None` while it has not caught up with the replicated ones.
+    own: Option<SettingDigests>,
+    send_at: MonoMs,
+    peers: BTreeMap<NodeId, PeerSettings>,
+    lasting: Vec<Difference>,
+}
+
+/// Returns the settings that decide how a leader serves clients. Only the server log depends on the others.
+fn digests(config: &Config, acl: &Acl) -> SettingDigests {
+    let defaults = Config::default();
+    let changed = |option: &OptionSpec| {
+        let value = option.value(config).text();
+        (value != option.value(&defaults).text()).then(|| (option.name.to_owned(), crc64(value.as_bytes())))
+    };
+    let options = OPTIONS.iter().filter(|option| option.is_replicated() && option.section != Section::Logging);
+    let users = crc64(&acl.lines().join(&b'\n'));
+    options.filter_map(changed).chain([(USERS.to_owned(), users)]).collect()
+}
+
+impl ClusterState {
+    /// Returns the lasting differences between this node and the other nodes of its shard.
+    pub(crate) fn setting_differences(&self) -> &[Difference] {
+        &self.drift.lasting
+    }
+
+    /// Returns "maxmemory differs between A and B".
+    pub(crate) fn describe_difference(&self, Difference { node_id, setting }: &Difference) -> String {
+        let [own, other] = [self.my_id(), node_id].map(|id| node_name(self.topology(), id));
+        format!("the setting '{setting}' differs between the nodes {own} and {other}")
+    }
+
+    /// Compares the settings that another node has sent with this node's.
+    pub(crate) fn on_settings(&mut self, from: NodeId, theirs: &SettingDigests, now: MonoMs) {
+        let Some(own) = &self.drift.own else { return };
+        let earlier = self.drift.peers.remove(&from).map(|peer| peer.differences).unwrap_or_default();
+        let names = own.keys().chain(theirs.keys()).filter(|name| own.get(*name) != theirs.get(*name));
+        let differences = names.map(|name| (name.clone(), *earlier.get(name).unwrap_or(&now))).collect();
+        self.drift.peers.insert(from, PeerSettings { received_at: now, differences });
+    }
+
+    /// Reports the default user to the Raft thread, and exchanges the other settings when that is due.
+    pub(crate) fn settings_cron(&mut self, ctx: &ClusterCtx<'_>) {
+        let is_current = self.has_applied_log() && !ctx.lifecycle.is_loading();
+        if ctx.config.is_single_mode() {
+            let is_current = is_current && !matches!(ctx.acl.stored, StoredUsers::Recovering(_));
+            let needs_password = ctx.acl.must_authenticate();
+            self.raft_status.set_default_user(DefaultUser { needs_password, is_current });
+        }
+        let now = ctx.time.now.mono();
+        if now >= self.drift.send_at {
+            self.drift.send_at = now.plus_ms(SEND_INTERVAL_MS);
+            self.drift.own = is_current.then(|| digests(ctx.config, ctx.acl));
+            self.send_settings();
+            self.update_differences(now);
+        }
+    }
+
+    fn send_settings(&mut self) {
+        let (Some(digests), topology) = (self.drift.own.clone(), self.topology()) else { return };
+        let members = topology.shard_of(self.my_id()).into_iter().flat_map(|(_, shard)| shard.members.values());
+        for to in members.filter(|id| *id != self.my_id()).cloned().collect::<Vec<_>>() {
+            self.send(ClusterRequest::Send { to, message: ClusterMessage::Settings(digests.clone()) });
+        }
+    }
+
+    fn update_differences(&mut self, now: MonoMs) {
+        self.drift.peers.retain(|_, peer| now.ms_since(peer.received_at) < EXPIRY_MS);
+        let mut lasting = Vec::new();
+        for (node_id, peer) in &self.drift.peers {
+            let settings = peer.differences.iter().filter(|(_, since)| now.ms_since(**since) >= GRACE_MS);
+            let difference = |(name, _): (&String, _)| Difference { node_id: node_id.clone(), setting: name.clone() };
+            lasting.extend(settings.map(difference));
+        }
+        for difference in lasting.iter().filter(|difference| !self.drift.lasting.contains(difference)) {
+            let command = if difference.setting == USERS { "ACL LIST" } else { "CONFIG GET" };
+            log::warn!(
+                "A failover would change how clients are served: {}. Compare {command} on both nodes",
+                self.describe_difference(difference)
+            );
+        }
+        self.drift.lasting = lasting;
+    }
+}

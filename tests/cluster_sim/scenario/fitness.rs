@@ -1,0 +1,110 @@
+//! Nodes that should not lead, and settings that differ between nodes.
+
+use super::liveness::{begin_outage, expect_within, run_in_trio, sleep_ms};
+use super::operator::{call, send_command, shard_primary_of};
+use super::promises::expect_error;
+use crate::run_seeds;
+use crate::world::faults::Direction;
+use crate::world::outages::Outage;
+use crate::world::world;
+
+fn has_risk(idx: usize, text: &str) -> bool {
+    let is_risk = |line: &str| line.starts_with("risk:") && line.contains(text);
+    call(idx, &["CLUSTER", "RAFT"]).is_ok_and(|raft| raft.text().lines().any(is_risk))
+}
+
+/// Sets node 1 two hours ahead, which would expire the key `session`.
+fn skew_node_1() -> Result<(), String> {
+    call(0, &["SET", "session", "1", "EX", "3600"])?;
+    world(|world| world.nodes[1].jump_clock(7_200_000));
+    expect_within(10_000, "warning", || (0..3).all(|idx| has_risk(idx, "10.0.0.2:7000 is unfit")))
+}
+
+fn expect_session_on(idx: usize, bound_ms: u64) -> Result<(), String> {
+    expect_within(bound_ms, "successor", || shard_primary_of(idx) == Some(idx))?;
+    assert_eq!(call(idx, &["GET", "session"])?.text(), "1");
+    Ok(())
+}
+
+#[test]
+fn stopping_leader_chooses_the_node_with_the_right_time() {
+    run_seeds(8, 1_000, |seed| {
+        run_in_trio(seed, || {
+            skew_node_1()?;
+            // Node 1 would otherwise accept the invitation first.
+            world(|world| world.nodes[2].paused_until = world.now + 150_000);
+            send_command(0, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
+            expect_session_on(2, 2_000)
+        })
+    });
+}
+
+#[test]
+fn unfit_node_with_the_newest_log_hands_over_before_it_serves() {
+    run_seeds(8, 1_000, |seed| {
+        run_in_trio(seed, || {
+            skew_node_1()?;
+            world(|world| world.isolate(2, Direction::Both));
+            call(0, &["SET", "last", "value"])?;
+            world(|world| {
+                world.kill(0);
+                world.network.cut_links.clear();
+            });
+            expect_session_on(2, 3_000)?;
+            assert_eq!(call(2, &["GET", "last"])?.text(), "value");
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn unfit_node_serves_if_no_other_can() {
+    run_seeds(8, 1_000, |seed| {
+        run_in_trio(seed, || {
+            skew_node_1()?;
+            begin_outage(2, Outage::StuckMainThread);
+            sleep_ms(3_500);
+            world(|world| world.kill(0));
+            expect_within(3_000, "write", || call(1, &["SET", "new", "1"]).is_ok())
+        })
+    });
+}
+
+#[test]
+fn unfit_node_takes_over_only_by_force_and_then_stays() {
+    run_seeds(2, 1_000, |seed| {
+        run_in_trio(seed, || {
+            skew_node_1()?;
+            expect_error(call(1, &["CLUSTER", "FAILOVER"]), "its clock disagrees")?;
+            call(1, &["CLUSTER", "FAILOVER", "FORCE"])?;
+            sleep_ms(6_000);
+            assert_eq!(shard_primary_of(0), Some(1));
+            world(|world| world.nodes[1].jump_clock(-7_200_000));
+            expect_within(2_000, "correction", || (0..3).all(|idx| !has_risk(idx, "unfit")))
+        })
+    });
+}
+
+#[test]
+fn settings_that_differ_for_minutes_are_reported_without_their_values() {
+    run_seeds(1, 10, |seed| {
+        run_in_trio(seed, || {
+            call(2, &["CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "loglevel", "debug"])?;
+            call(2, &["ACL", "SETUSER", "app", ">secret"])?;
+            sleep_ms(150_000);
+            assert!(!has_risk(0, "differs"));
+            sleep_ms(70_000);
+            let info = call(0, &["INFO", "raft"])?.text();
+            let reported: Vec<_> = info.lines().filter(|line| line.starts_with("raft_difference")).collect();
+            let expected = [
+                "raft_difference0:node=10.0.0.3:7000,setting=maxmemory-policy",
+                "raft_difference1:node=10.0.0.3:7000,setting=users",
+            ];
+            assert_eq!(reported, expected);
+            assert!(has_risk(2, "'users' differs between the nodes 10.0.0.3:7000 and 10.0.0.1:7000"));
+            call(2, &["CONFIG", "SET", "maxmemory-policy", "noeviction"])?;
+            call(2, &["ACL", "DELUSER", "app"])?;
+            expect_within(35_000, "agreement", || !has_risk(0, "differs") && !has_risk(2, "differs"))
+        })
+    });
+}
