@@ -45,7 +45,8 @@ impl<E: DictElement> Dict<E> {
             table.full_depth_segments += u32::from(depth == max_depth);
         }
         assert_eq!(directory.len(), 1 << max_depth);
-        (table.directory, table.shift) = (directory, 63 - max_depth);
+        table.directory = directory;
+        table.set_depth(max_depth);
         table
     }
 }

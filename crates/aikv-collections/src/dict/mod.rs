@@ -29,7 +29,7 @@ mod segment;
 mod tests;
 mod views;
 
-pub use cursor::{CLIENT_CURSOR_BITS, ScanPosition};
+pub use cursor::{CursorScope, ScanPosition};
 pub use handle::{DictElement, DictLookup, DictMut, DictRef, Sharing};
 pub use prefetch::PREFETCH_BATCH_SIZE;
 pub use scan::{DictIter, DictStats, ScanFrontier};
@@ -66,7 +66,9 @@ pub struct Dict<E: DictElement> {
     /// 2^depth directory words, each made by `Segment::pack`. Empty until the first insertion.
     directory: Vec<u64>,
     /// `63 - depth`; see `index`.
-    shift: u32,
+    shift: u8,
+    /// The greatest depth that the table has had with this seed.
+    peak_depth: u8,
     len: usize,
     segments: usize,
     /// Number of segments whose depth equals the depth of the directory.
@@ -141,6 +143,7 @@ impl<E: DictElement> Dict<E> {
         Dict {
             directory: Vec::new(),
             shift: 63,
+            peak_depth: 0,
             len: 0,
             segments: 0,
             full_depth_segments: 0,
@@ -324,7 +327,7 @@ impl<E: DictElement> Dict<E> {
         }
         debug_assert!(self.len == 0 && self.segments == 0);
         self.directory = Vec::new();
-        self.shift = 63;
+        self.set_depth(0);
         self.full_depth_segments = 0;
         true
     }
@@ -350,7 +353,12 @@ impl<E: DictElement> Dict<E> {
 
     #[inline(always)]
     fn depth(&self) -> u32 {
-        63 - self.shift
+        63 - u32::from(self.shift)
+    }
+
+    fn set_depth(&mut self, depth: u32) {
+        self.shift = 63 - depth as u8;
+        self.peak_depth = self.peak_depth.max(depth as u8);
     }
 
     /// Remixes a hash with this table's seed. Parameters named `seeded` take the result.
@@ -438,7 +446,7 @@ impl<E: DictElement> Dict<E> {
             let segment = self.new_segment(length, depth);
             self.directory.push(segment.pack());
         }
-        self.shift = 63 - depth;
+        self.set_depth(depth);
         self.full_depth_segments = segments as u32;
     }
 
@@ -464,7 +472,7 @@ impl<E: DictElement> Dict<E> {
             self.init_seed();
             let first = self.new_segment(1, 0);
             self.directory.push(first.pack());
-            self.shift = 63;
+            self.set_depth(0);
             self.full_depth_segments = 1;
         }
         assert!(
@@ -713,7 +721,7 @@ impl<E: DictElement> Dict<E> {
             let word = self.directory[i];
             self.directory[2 * i..2 * i + 2].fill(word);
         }
-        self.shift -= 1;
+        self.set_depth(self.depth() + 1);
         self.full_depth_segments = 0;
     }
 
@@ -724,7 +732,7 @@ impl<E: DictElement> Dict<E> {
         }
         self.directory.truncate(half);
         self.directory.shrink_to_fit();
-        self.shift += 1;
+        self.set_depth(self.depth() - 1);
         let depth = self.depth();
         // SAFETY: every directory word refers to a live segment.
         let is_deepest = |&&word: &&u64| unsafe { Segment::unpack(word) }.depth == depth;

@@ -359,6 +359,74 @@ fn scan_visits_stable_elements_exactly_once() {
     }
 }
 
+fn table_of(count: usize) -> Dict<HashedItem> {
+    filled::<false>(&(0..count as u64).map(key_of).collect::<Vec<_>>())
+}
+
+/// Deletes what it has visited, so that the table shrinks while its remaining segments stay full.
+#[test]
+fn client_cursors_are_small_and_survive_a_shrinking_table() {
+    for (scope, count, limit) in [
+        (CursorScope::Table, 30, 1 << 31),
+        (CursorScope::Table, 100_000, 1 << 31),
+        (CursorScope::Slot(16_383), 120, 1 << 31),
+        (CursorScope::Slot(1), 20_000, 100_000_000_000_000),
+    ] {
+        let (mut dict, mut cursor) = (table_of(scaled(count)), 0);
+        loop {
+            let mut keys = Vec::new();
+            cursor = dict.scan_checked(cursor, scope, 10, &mut |item| keys.push(item.key().to_vec()));
+            assert!(cursor < limit && keys.len() < 70, "{scope:?}: {} keys up to {cursor}", keys.len());
+            for key in keys {
+                assert!(dict.remove(hash_key(&key), &key).is_some());
+            }
+            if cursor == 0 {
+                break;
+            }
+            assert_ne!(dict.decode_cursor(cursor, scope).cursor, 0, "the scan has started again");
+        }
+        assert!(dict.is_empty());
+    }
+}
+
+#[test]
+#[cfg_attr(miri, ignore)]
+fn client_cursors_are_short_up_to_a_million_elements() {
+    let mut dict = Dict::<HashedItem>::new();
+    let mut largest_cursor = |count| {
+        dict.clear();
+        dict.reserve(count);
+        let cursors = std::iter::successors(Some(0), |cursor| {
+            Some(dict.scan_checked(*cursor, CursorScope::Table, 1, &mut |_| {}))
+        });
+        cursors.take(100).max().expect("a cursor")
+    };
+    assert!(largest_cursor(1_000_000) < 1 << 31);
+    assert!((1 << 31..100_000_000_000_000).contains(&largest_cursor(4_000_000)));
+}
+
+#[test]
+#[cfg_attr(miri, ignore)]
+fn foreign_cursor_starts_again_and_only_a_small_table_is_finished_in_one_call() {
+    for scope in [CursorScope::Table, CursorScope::Slot(7)] {
+        for (count, is_finished) in [(10_000, true), (10_001, false)] {
+            let tables = [table_of(count), table_of(count)];
+            let (mut cursor, mut steps) = (0, Vec::new());
+            while steps.len() < 8 && (steps.is_empty() || cursor != 0) {
+                let (table, mut visited) = (&tables[steps.len() % 2], 0);
+                assert_eq!(table.decode_cursor(cursor, scope).cursor, 0);
+                cursor = table.scan_checked(cursor, scope, 10, &mut |_| visited += 1);
+                steps.push(visited);
+            }
+            assert_eq!((steps.len(), cursor == 0), (if is_finished { 4 } else { 8 }, is_finished));
+            assert!(steps.iter().filter(|visited| **visited >= 70).eq(is_finished.then_some(&count)));
+        }
+    }
+    // Redis' cursors, and those of a server without slots, name no slot.
+    let standalone = table_of(100).scan_checked(0, CursorScope::Table, 10, &mut |_| {});
+    assert_eq!([22, standalone, u64::MAX].map(CursorScope::slot_of), [0; 3]);
+}
+
 #[test]
 fn scan_accepts_any_cursor_and_respects_count() {
     let mut dict = Dict::<HashedItem>::new();

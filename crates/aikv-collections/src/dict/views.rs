@@ -69,7 +69,7 @@ impl Drop for Block {
 /// The parts of a view that the owner needs for a lookup in it.
 pub(super) struct ViewDirectory {
     pub(super) words: *const [u64],
-    pub(super) shift: u32,
+    pub(super) shift: u8,
     pub(super) seed: u64,
 }
 

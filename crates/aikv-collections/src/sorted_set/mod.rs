@@ -18,7 +18,7 @@ mod tests;
 
 pub use member::ScoredMember;
 
-use crate::dict::{CLIENT_CURSOR_BITS, Dict, DictRef};
+use crate::dict::{CursorScope, Dict, DictRef};
 use crate::hash::hash_bytes;
 use crate::prefetch;
 use btree::BTree;
@@ -249,7 +249,7 @@ impl SortedSet {
 
     /// Visits members incrementally in hash table order; see [`Dict::scan_checked`].
     pub fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&[u8], f64)) -> u64 {
-        self.members.scan_checked(cursor, CLIENT_CURSOR_BITS, count, &mut |member| {
+        self.members.scan_checked(cursor, CursorScope::Table, count, &mut |member| {
             visit(member.bytes(), member.score())
         })
     }

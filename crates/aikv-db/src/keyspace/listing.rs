@@ -83,8 +83,9 @@ impl Listing {
             return;
         }
         let (count, mut visited) = (ENTRIES_PER_STEP.min(self.remaining), 0);
+        let scope = tables.scope_at(self.position.cursor);
         let cursor = tables.step_with(self.position.cursor, |table, at| {
-            table.scan(at, count, &mut |entry| {
+            table.scan_coarsely(at, scope, count, &mut |entry| {
                 visited += 1;
                 if self.is_unchanged_match(entry.key()) {
                     self.add_if_selected(&entry);

@@ -3,7 +3,7 @@
 //! identifies its table (see `slot_of_hash`). Only `Db` uses these tables, and it adds expiry on top.
 
 use crate::value::{Entry, next_field_expiry};
-use aikv_collections::dict::{CLIENT_CURSOR_BITS, Dict, DictRef, DictStats, ScanFrontier, ScanPosition};
+use aikv_collections::dict::{CursorScope, Dict, DictRef, DictStats, ScanFrontier, ScanPosition};
 use aikv_collections::hash::slot_of_hash;
 use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::rng::Rng;
@@ -12,10 +12,6 @@ const SLOT_COUNT: usize = SLOTS as usize;
 /// Number of consecutive slots in a group. Each group has a total key count, so that a scan can skip empty
 /// groups quickly.
 const SLOTS_PER_GROUP: usize = 128;
-/// Marks a cursor that contains a slot, unlike one from a standalone server or from Redis.
-const HAS_SLOT: u64 = 1 << CLIENT_CURSOR_BITS;
-/// The bits of a client's cursor that are left for the position within a slot.
-const SLOT_CURSOR_BITS: u32 = CLIENT_CURSOR_BITS - SLOT_COUNT.ilog2();
 
 /// Key counts of a database or a hash slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -209,55 +205,62 @@ impl DbTables {
         self.all().iter().filter(|table| !table.is_empty()).flat_map(|table| table.iter())
     }
 
-    /// Like [`Dict::scan_checked`]. With per-slot tables, the low 14 bits of the cursor hold the slot. All
-    /// nodes visit the slots in the same order, so a cursor from another node repeats only its slot.
+    /// Like [`Dict::scan_checked`]. With per-slot tables, the cursor also holds the slot. All nodes visit the
+    /// slots in the same order, so a cursor from another node repeats only its slot.
     pub(super) fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(&Entry)) -> u64 {
         let slots = match self {
             DbTables::Single(table) => {
-                return table.scan_checked(cursor, CLIENT_CURSOR_BITS, count, &mut |entry| visit(&entry));
+                return table.scan_checked(cursor, CursorScope::Table, count, &mut |entry| visit(&entry));
             }
             DbTables::BySlot(slots) => slots,
         };
-        let (mut at, mut slot) = split_client_cursor(cursor);
-        let mut visited = 0;
+        let (mut at, mut visited) = (cursor, 0);
         loop {
-            let remaining = count.max(1) - visited;
-            at = slots.tables[slot].scan_checked(at, SLOT_CURSOR_BITS, remaining, &mut |entry| {
+            let (slot, remaining) = (CursorScope::slot_of(at), count.max(1) - visited);
+            let table = &slots.tables[usize::from(slot)];
+            at = table.scan_checked(at, CursorScope::Slot(slot), remaining, &mut |entry| {
                 visited += 1;
                 visit(&entry);
             });
-            if at == 0 {
-                let Some(next) = slots.next_nonempty_slot(slot + 1) else { return 0 };
-                slot = next;
+            if at != 0 {
+                return at;
             }
-            if at != 0 || visited >= count {
-                return HAS_SLOT + join_cursor(at, slot);
+            let Some(next) = slots.next_nonempty_slot(usize::from(slot) + 1) else { return 0 };
+            at = CursorScope::start_of(next as u16);
+            if visited >= count {
+                return at;
             }
+        }
+    }
+
+    /// Returns the scope of the table that a cursor of [`DbTables::step_with`] refers to.
+    pub(super) fn scope_at(&self, cursor: u64) -> CursorScope {
+        match self {
+            DbTables::Single(_) => CursorScope::Table,
+            DbTables::BySlot(_) => CursorScope::Slot(split_cursor(cursor).1 as u16),
         }
     }
 
     /// Converts a cursor of [`DbTables::scan`] to one of [`DbTables::step_with`].
     pub(super) fn decode_cursor(&self, cursor: u64) -> ScanPosition {
         match self {
-            DbTables::Single(table) => table.decode_cursor(cursor, CLIENT_CURSOR_BITS),
+            DbTables::Single(table) => table.decode_cursor(cursor, CursorScope::Table),
             DbTables::BySlot(slots) => {
-                let (at, slot) = split_client_cursor(cursor);
-                let position = slots.tables[slot].decode_cursor(at, SLOT_CURSOR_BITS);
-                position.at(join_cursor(position.cursor, slot))
+                let slot = CursorScope::slot_of(cursor);
+                let position = slots.tables[usize::from(slot)].decode_cursor(cursor, CursorScope::Slot(slot));
+                position.at(join_cursor(position.cursor, slot.into()))
             }
         }
     }
 
     /// The inverse of [`DbTables::decode_cursor`].
     pub(super) fn encode_cursor(&self, position: ScanPosition) -> u64 {
-        match self {
-            DbTables::Single(table) => table.encode_cursor(position, CLIENT_CURSOR_BITS),
-            DbTables::BySlot(_) if position.cursor == 0 => 0,
-            DbTables::BySlot(slots) => {
-                let (at, slot) = split_cursor(position.cursor);
-                HAS_SLOT
-                    + join_cursor(slots.tables[slot].encode_cursor(position.at(at), SLOT_CURSOR_BITS), slot)
-            }
+        let scope = self.scope_at(position.cursor);
+        match (self, split_cursor(position.cursor)) {
+            (DbTables::Single(table), _) => table.encode_cursor(position, scope),
+            (DbTables::BySlot(_), (0, 0)) => 0,
+            (DbTables::BySlot(_), (0, slot)) => CursorScope::start_of(slot as u16),
+            (DbTables::BySlot(slots), (at, slot)) => slots.tables[slot].encode_cursor(position.at(at), scope),
         }
     }
 
@@ -388,8 +391,4 @@ fn join_cursor(at: u64, slot: usize) -> u64 {
 
 fn split_cursor(cursor: u64) -> (u64, usize) {
     (cursor / SLOT_COUNT as u64, (cursor % SLOT_COUNT as u64) as usize)
-}
-
-fn split_client_cursor(cursor: u64) -> (u64, usize) {
-    split_cursor(if cursor / HAS_SLOT == 1 { cursor - HAS_SLOT } else { 0 })
 }

@@ -4,7 +4,7 @@
 
 use super::packed::{self, DuplicateChecker, PackedBuffer};
 use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
-use aikv_collections::dict::CLIENT_CURSOR_BITS;
+use aikv_collections::dict::CursorScope;
 use aikv_collections::dict::{Dict, PREFETCH_BATCH_SIZE};
 use aikv_collections::element::SetMember;
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
@@ -235,7 +235,7 @@ impl<'a> SetView<'a> {
     /// an intset or a listpack, one call visits all members.
     pub fn scan(self, cursor: u64, count: usize, each: &mut dyn FnMut(ListpackValue<'_>)) -> u64 {
         match self {
-            SetView::Table(table) => table.scan_checked(cursor, CLIENT_CURSOR_BITS, count, &mut |member| {
+            SetView::Table(table) => table.scan_checked(cursor, CursorScope::Table, count, &mut |member| {
                 each(ListpackValue::Str(member.bytes()))
             }),
             _ => {

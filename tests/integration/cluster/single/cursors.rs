@@ -19,7 +19,7 @@ impl Scan {
         let [cursor, Reply::Array(elements)] = &parts[..] else { panic!("{parts:?}") };
         self.seen.extend(elements.iter().map(|e| e.text().to_owned()).filter(|name| name.starts_with('e')));
         self.cursor = cursor.text().to_owned();
-        assert!(self.cursor.parse::<u64>().unwrap() < 1 << 53, "a double must hold the cursor");
+        assert!(self.cursor.parse::<i32>().is_ok(), "a 32-bit integer must hold the cursor");
         self.cursor == "0"
     }
 }

@@ -28,7 +28,7 @@ use super::packed::{self, DuplicateChecker, PackedBuffer};
 use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
 use crate::resp::Args;
 use aikv_collections::dict;
-use aikv_collections::dict::CLIENT_CURSOR_BITS;
+use aikv_collections::dict::CursorScope;
 use aikv_collections::element::HashField;
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_collections::hash::hash_bytes;
@@ -324,7 +324,7 @@ impl<'a> HashView<'a> {
             }
             return 0;
         };
-        table.fields().scan_checked(cursor, CLIENT_CURSOR_BITS, count, &mut |field| {
+        table.fields().scan_checked(cursor, CursorScope::Table, count, &mut |field| {
             let (name, value) = (ListpackValue::Str(field.name()), ListpackValue::Str(field.value()));
             let item = FieldEntry { field: name, value, expiry: field.expiry() };
             if !self.is_expired(&item) {
