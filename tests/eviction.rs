@@ -91,6 +91,9 @@ fn eviction_policies_select_expected_keys() {
         volatile_policy_keeps_persistent_keys(policy);
     }
     eviction_spreads_across_databases();
+    for policy in ["allkeys-lru", "allkeys-hits", "allkeys-random", "volatile-random", "volatile-ttl"] {
+        exempt_database_keeps_its_keys(policy);
+    }
     invalidation_messages_do_not_cause_evictions();
     lazy_free_does_not_cause_extra_evictions();
     replica_evicts_unless_it_ignores_maxmemory();
@@ -250,6 +253,31 @@ fn eviction_spreads_across_databases() {
         let left = node.count_existing("old", 0..KEYS / 4);
         assert!((300..480).contains(&left), "{left} of 500 in database {db}");
     }
+}
+
+fn exempt_database_keeps_its_keys(policy: &str) {
+    let mut node = Fixture::new(&[("maxmemory-exempt-databases", "2,0")]);
+    assert!(node.request("CONFIG SET maxmemory-exempt-databases 16").contains("does not exist"));
+    for i in 0..KEYS {
+        node.set("job", i, "EX 1000");
+    }
+    node.limit(policy);
+    node.advance_s(10);
+    node.request("SELECT 1");
+    node.write_new("EX 100000");
+    let evicted = format!("evicted_keys_db1:{}\r\n", node.server.keyspace.stats.evicted);
+    assert!(node.request("INFO stats").contains(&evicted));
+
+    node.request("SELECT 0");
+    let accepted = (KEYS..KEYS + 500).take_while(|i| node.set("job", *i, "EX 1000") == "+OK\r\n").count();
+    assert!((10..150).contains(&accepted) && node.set("job", 0, "").starts_with("-OOM "), "{accepted}");
+    assert_eq!(node.count_existing("job", 0..KEYS + accepted), KEYS + accepted);
+    node.request("DEL job:1 job:2 job:3 job:4 job:5 job:6 job:7 job:8 job:9");
+    assert!(node.request("SETRANGE large 1500000 x").starts_with("-OOM "));
+
+    // The exemption belongs to the number.
+    node.request("SWAPDB 0 1");
+    node.write_new("");
 }
 
 /// Evicting a tracked key sends invalidation messages, which use more memory than the eviction frees.

@@ -7,11 +7,14 @@ use aikv_db::keyspace::Keyspace;
 use aikv_db::keyspace::evict::{EvictionOrder, EvictionScope};
 use aikv_db::search::Catalog;
 use aikv_sys::clock::Clock;
+use aikv_sys::log;
 
 /// Evictions between clock reads.
 const EVICTIONS_PER_TIME_CHECK: usize = 16;
 /// Used memory may grow by this fraction while eviction waits for the search indexes to free memory.
 const GROWTH_DIVISOR: usize = 8;
+/// The warning that only exempt keys are left is repeated only if that has not happened for this long.
+const EXEMPT_EPISODE_GAP_NS: u64 = 600_000_000_000;
 
 /// Returns the longest time that one round of eviction may delay a command. `tenacity` is the value of
 /// `maxmemory-eviction-tenacity`. As in Redis, the time grows linearly up to a tenacity of 10 and by 15% per
@@ -39,6 +42,12 @@ fn scope_and_order(policy: MaxmemoryPolicy) -> Option<(EvictionScope, EvictionOr
         P::VolatileRandom => (EvictionScope::Volatile, EvictionOrder::Random),
         P::VolatileTtl => (EvictionScope::Volatile, EvictionOrder::Ttl),
     })
+}
+
+/// Passes the options that decide which keys can be evicted to the keyspace.
+pub(crate) fn configure(keyspace: &mut Keyspace, config: &Config) {
+    let scope = scope_and_order(config.maxmemory_policy).map(|(scope, _)| scope);
+    keyspace.configure_eviction(scope, &config.maxmemory_exempt_databases);
 }
 
 /// The outcome of a round of eviction.
@@ -71,6 +80,8 @@ pub struct EvictionState {
     exceeded_us: u64,
     /// The lowest counted memory at the start of a round, in the current period above the limit.
     lowest_bytes: Option<usize>,
+    /// Monotonic time before which it is no news that only exempt keys are left.
+    exempt_warning_ns: u64,
 }
 
 impl EvictionState {
@@ -81,7 +92,7 @@ impl EvictionState {
     /// Returns true if a write would be rejected with OOM. The field `out_of_memory` is updated only by
     /// commands, so it can be stale on an idle server. This function also checks the current memory usage.
     pub(crate) fn is_out_of_memory(&self, keyspace: &Keyspace, config: &Config) -> bool {
-        let cannot_evict = self.out_of_memory || scope_and_order(config.maxmemory_policy).is_none();
+        let cannot_evict = self.out_of_memory || scope_and_order(config.maxmemory_policy).is_none() || keyspace.has_only_exempt_keys();
         cannot_evict && self.excess_bytes(keyspace) > 0 && !keyspace.can_make_room()
     }
 
@@ -127,7 +138,20 @@ impl EvictionState {
             None => EvictionResult::NothingLeft,
         };
         self.evicting = result == EvictionResult::OutOfTime;
+        if result == EvictionResult::NothingLeft && keyspace.has_only_exempt_keys() {
+            self.warn_of_exempt_keys();
+        }
         result != EvictionResult::NothingLeft
+    }
+
+    fn warn_of_exempt_keys(&mut self) {
+        let now_ns = self.round_started_ns;
+        if now_ns >= std::mem::replace(&mut self.exempt_warning_ns, now_ns + EXEMPT_EPISODE_GAP_NS) {
+            log::warn!(
+                "Rejecting writes: maxmemory is reached, and nothing is left to evict outside of \
+                 maxmemory-exempt-databases. Raise maxmemory, or delete keys from those databases"
+            );
+        }
     }
 
     /// Returns the excess up to which this round waits for the search indexes. A sweep can take seconds, in
@@ -166,8 +190,9 @@ impl EvictionState {
             let evicted_bytes =
                 if has_reclaimed { Some(0) } else { keyspace.evict_one(scope, order, samples) };
             let Some(bytes) = evicted_bytes else {
-                // Pending lazy frees may still bring memory below the limit.
-                let pending = keyspace.free_thread().pending_objects() > 0;
+                // Pending lazy frees may still bring memory below the limit, and so may freezing the values
+                // that were spared in favor of eviction.
+                let pending = keyspace.free_thread().pending_objects() > 0 || keyspace.can_make_room();
                 return if pending { EvictionResult::WithinLimit } else { EvictionResult::NothingLeft };
             };
             freed += bytes;

@@ -186,9 +186,10 @@ pub(crate) fn render(
 
 fn add_info(text: &mut MetricsWriter, info: &Info) {
     type AddField = fn(&mut MetricsWriter, &str, &InfoValue);
-    const LABELED: [(&str, AddField); 8] = [
+    const LABELED: [(&str, AddField); 9] = [
         ("Server", add_certificate_expiry),
         ("Threads", add_io_thread),
+        ("Stats", add_database_evictions),
         ("Replication", add_replica),
         ("Commandstats", add_command_stats),
         ("Errorstats", add_error_stats),
@@ -338,6 +339,13 @@ fn add_error_stats(text: &mut MetricsWriter, name: &str, value: &InfoValue) {
     let Some(code) = name.strip_prefix("errorstat_") else { return };
     let help = "Number of error replies per error code.";
     text.add_value("redis_errors_total", MetricType::Counter, help, &[("err", code)], value.part("count"));
+}
+
+fn add_database_evictions(text: &mut MetricsWriter, name: &str, value: &InfoValue) {
+    if let Some(db) = name.strip_prefix("evicted_keys_") {
+        let help = "Number of keys evicted from a database because of maxmemory.";
+        text.add_value("aikv_db_evicted_keys_total", MetricType::Counter, help, &[("db", db)], Some(value));
+    }
 }
 
 fn add_database(text: &mut MetricsWriter, db: &str, value: &InfoValue) {

@@ -152,6 +152,24 @@ impl Subnet {
     }
 }
 
+/// The `maxmemory-exempt-databases` list, in ascending order.
+pub(super) struct DatabaseNumbers;
+
+impl Setting<Vec<usize>> for DatabaseNumbers {
+    fn parse(&self, args: &[&[u8]], _old: &Vec<usize>, _occurrence: Occurrence) -> Result<Vec<usize>, ValueError> {
+        let numbers = parse_list(args, |entry| entry.parse().ok(), "the number of a database")?;
+        Ok(std::collections::BTreeSet::from_iter(numbers).into_iter().collect())
+    }
+
+    fn show(&self, value: &Vec<usize>) -> String {
+        value.iter().map(usize::to_string).collect::<Vec<_>>().join(" ")
+    }
+
+    fn describe(&self) -> String {
+        "database numbers, separated by spaces or commas".to_owned()
+    }
+}
+
 /// The `priority-subnets` list.
 pub(super) struct Subnets;
 

@@ -176,7 +176,15 @@ impl Config {
             self.check_bus_protection()?;
         }
         self.check_distinct_files()?;
+        self.check_exempt_databases()?;
         self.check_tier()
+    }
+
+    fn check_exempt_databases(&self) -> Result<(), data_files::Conflict> {
+        let count = if self.cluster_enabled && !self.is_single_mode() { 1 } else { self.databases as usize };
+        let Some(db) = self.maxmemory_exempt_databases.iter().find(|db| **db >= count) else { return Ok(()) };
+        let reason = format!("the exempt database {db} does not exist. The highest number is {}", count - 1);
+        Err(data_files::Conflict { option: "maxmemory-exempt-databases", reason })
     }
 
     fn check_tier(&self) -> Result<(), data_files::Conflict> {

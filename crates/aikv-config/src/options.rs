@@ -379,6 +379,10 @@ options_with_ignored! {
         /// With `noeviction`, commands that need more memory are rejected instead.
         "maxmemory-policy" maxmemory_policy: MaxmemoryPolicy = MaxmemoryPolicy::Noeviction, OneOf, MODIFIABLE,
             apply: ApplyHook::Maxmemory;
+        /// Numbers of the databases whose keys no `maxmemory-policy` evicts.
+        /// When nothing else is left to evict, commands that need more memory are rejected.
+        "maxmemory-exempt-databases" maxmemory_exempt_databases: Vec<usize> = Vec::new(), DatabaseNumbers,
+            MODIFIABLE | MULTI_ARG, apply: ApplyHook::Maxmemory;
         /// Number of keys sampled for each eviction.
         /// Higher values approximate true LRU, LFU or TTL order better but use more CPU.
         "maxmemory-samples" maxmemory_samples: u32 = 5, int(1, 64), MODIFIABLE;

@@ -307,6 +307,7 @@ impl Server {
     /// SET.
     pub(crate) fn apply_all(&mut self) {
         self.keyspace.access.set_policy(AccessPolicy::from_config(&self.config));
+        crate::memory::eviction::configure(&mut self.keyspace, &self.config);
         self.keyspace.configure_cold_values(&self.config);
         self.keyspace.lazy_free = LazyFreeOptions::from_config(&self.config);
         self.refresh_derived_state();

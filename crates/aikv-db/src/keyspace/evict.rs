@@ -80,21 +80,45 @@ impl FreedBytes {
 pub(crate) struct EvictionPool {
     victims: Vec<Victim>,
     next_db: usize,
+    /// `maxmemory-exempt-databases`.
+    exempt_dbs: Vec<usize>,
+    /// `None` under `noeviction`.
+    scope: Option<EvictionScope>,
 }
 
 impl Keyspace {
+    /// Applies `maxmemory-exempt-databases`. `scope` is that of the policy, or `None` for `noeviction`.
+    pub fn configure_eviction(&mut self, scope: Option<EvictionScope>, exempt_dbs: &[usize]) {
+        (self.pool.scope, self.pool.exempt_dbs) = (scope, exempt_dbs.to_vec());
+    }
+
+    fn is_exempt(&self, db: usize) -> bool {
+        self.pool.exempt_dbs.binary_search(&db).is_ok()
+    }
+
+    /// Returns true if some databases are exempt, and the policy has no key to evict in any other.
+    pub fn has_only_exempt_keys(&self) -> bool {
+        let Some(scope) = self.pool.scope.filter(|_| !self.pool.exempt_dbs.is_empty()) else { return false };
+        let candidates = |db: &Db| if scope == EvictionScope::AllKeys { db.len() } else { db.volatile() };
+        self.dbs.iter().enumerate().all(|(number, db)| candidates(db) == 0 || self.is_exempt(number))
+    }
+
     /// Evicts one key and returns the bytes freed immediately, or `None` if no key is eligible.
     ///
     /// An eviction also allocates memory, for propagation and for the invalidation messages of client
     /// tracking. That memory is not subtracted from the result, because each eviction would then cause more
     /// evictions.
     pub fn evict_one(&mut self, scope: EvictionScope, order: EvictionOrder, samples: usize) -> Option<usize> {
-        let (db, hash) = self.choose_victim(scope, order, samples)?;
+        let Some((db, hash)) = self.choose_victim(scope, order, samples) else {
+            self.track_exempt_keys();
+            return None;
+        };
         let mut freed = FreedBytes::default();
         let database = &mut self.dbs[db];
         let entry =
             freed.measure(|| database.remove_by_hash(hash, |_| true).expect("victim must still exist"));
         self.stats.evicted += 1;
+        *self.stats.evicted_by_db.entry(db).or_default() += 1;
         self.changes.record_removal(db, entry.key(), removal_command(self.lazy_free.eviction));
         self.changes.record(db, entry.key(), event::EVICTED, ChangeKind::Modified);
         let lazy = self.lazy_free.eviction && DeletedMemory::total_bytes() <= MAX_LAZY_FREE_BACKLOG;
@@ -113,8 +137,10 @@ impl Keyspace {
         samples: usize,
     ) -> Option<(usize, u64)> {
         if scope == EvictionScope::Volatile {
-            for database in self.dbs.iter_mut() {
-                database.refill_if_volatile_rare(self.now_ms);
+            for db in 0..self.dbs.len() {
+                if !self.is_exempt(db) {
+                    self.dbs[db].refill_if_volatile_rare(self.now_ms);
+                }
             }
         }
         match order {
@@ -126,7 +152,7 @@ impl Keyspace {
     /// Removes and returns the best candidate that is still eligible.
     fn take_from_pool(&mut self, scope: EvictionScope, order: EvictionOrder) -> Option<Victim> {
         while let Some(victim) = self.pool.victims.pop() {
-            let Some(database) = self.dbs.get(victim.db) else { continue };
+            let Some(database) = self.dbs.get(victim.db).filter(|_| !self.is_exempt(victim.db)) else { continue };
             let entry = database
                 .get_by_hash(victim.hash, |e| is_evictable(&self.invisible_slots, scope, victim.hash, e));
             // Skip a candidate that was accessed or had its TTL extended after it was sampled.
@@ -150,7 +176,8 @@ impl Keyspace {
     ) -> Option<(usize, u64)> {
         for _ in 0..2 {
             // Ties are decided by insertion order, so start with a random database.
-            let mut dbs: Vec<usize> = (0..self.dbs.len()).filter(|db| !self.dbs[*db].is_empty()).collect();
+            let has_candidates = |db: &usize| !self.dbs[*db].is_empty() && !self.is_exempt(*db);
+            let mut dbs: Vec<usize> = (0..self.dbs.len()).filter(has_candidates).collect();
             let first = self.rng.below(dbs.len().max(1) as u64) as usize;
             dbs.rotate_left(first);
             for db in dbs {
@@ -192,6 +219,7 @@ impl Keyspace {
             self.pool.next_db = (self.pool.next_db + 1) % databases;
             let db = self.pool.next_db;
             let hash = match scope {
+                _ if self.is_exempt(db) => None,
                 EvictionScope::AllKeys => self.random_victim_of_all(db),
                 EvictionScope::Volatile => self.random_volatile_victim(db),
             };
@@ -319,6 +347,18 @@ mod tests {
     use crate::keyspace::{HashedKey, TtlUpdate};
 
     const FAR_MS: i64 = 2_000_000_000_000;
+
+    #[test]
+    fn earlier_samples_of_an_exempt_database_are_not_evicted() {
+        let mut ks = keyspace(2);
+        for i in 0..100 {
+            set(&mut ks, 0, &format!("k{i}"), TtlUpdate::At(FAR_MS));
+        }
+        let evict = |ks: &mut Keyspace| ks.evict_one(EvictionScope::AllKeys, EvictionOrder::Idleness, 5);
+        assert!(evict(&mut ks).is_some() && !ks.pool.victims.is_empty());
+        ks.configure_eviction(Some(EvictionScope::AllKeys), &[0]);
+        assert!(evict(&mut ks).is_none() && ks.has_only_exempt_keys());
+    }
 
     #[test]
     fn last_volatile_key_is_evicted_despite_stale_wheel_items() {

@@ -112,7 +112,7 @@ impl LazyFreeOptions {
 }
 
 /// Keyspace counters reported by INFO.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct KeyspaceStats {
     /// Reads that found their key (`keyspace_hits`).
     pub hits: u64,
@@ -124,6 +124,8 @@ pub struct KeyspaceStats {
     pub expired_fields: u64,
     /// Keys evicted because of `maxmemory` (`evicted_keys`).
     pub evicted: u64,
+    /// The parts of `evicted`, by the number of the database.
+    pub evicted_by_db: std::collections::BTreeMap<usize, u64>,
     /// Microseconds spent on active expiry.
     pub expire_us: u64,
     /// Active expire cycles that ran out of budget (`expired_time_cap_reached_count`).

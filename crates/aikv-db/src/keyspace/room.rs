@@ -35,7 +35,8 @@ impl Keyspace {
 
     /// Returns true if `bytes` fit within `maxmemory`, now or after other values have been frozen or evicted.
     pub fn has_room(&self, bytes: usize, eviction: Eviction) -> bool {
-        let can_free = || (eviction == Eviction::Allowed && self.cold.can_evict()) || self.can_make_room();
+        let can_evict = || self.cold.has_eviction_policy() && !self.has_only_exempt_keys();
+        let can_free = || (eviction == Eviction::Allowed && can_evict()) || self.can_make_room();
         self.excess_bytes(bytes) == 0 || (Some(bytes) <= self.cold.max_bytes() && can_free())
     }
 

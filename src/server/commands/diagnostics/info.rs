@@ -479,6 +479,9 @@ fn stats(s: &Server, f: &mut Fields) {
     f.add("sync_partial_err", s.replication.stats.sync_partial_err);
     expiry(s, f);
     f.add("evicted_keys", k.evicted);
+    for (db, count) in &k.evicted_by_db {
+        f.add(format!("evicted_keys_db{db}"), *count);
+    }
     f.add("evicted_clients", s.clients.limit_stats.evicted);
     f.add("evicted_scripts", c.evicted_scripts);
     f.add("interrupted_transactions", c.interrupted_transactions);

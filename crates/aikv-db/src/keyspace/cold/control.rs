@@ -78,7 +78,7 @@ impl ColdState {
     /// Returns true if the policy may evict for what the scan leaves hot. It must not evict for thawed
     /// values.
     fn prefers_eviction(&self) -> bool {
-        self.settings.can_evict && self.thaws.thawed_bytes() < 2 * self.settings.slack_bytes()
+        self.can_evict() && self.thaws.thawed_bytes() < 2 * self.settings.slack_bytes()
     }
 }
 

@@ -39,6 +39,8 @@ const MAX_THREADS: usize = 8;
 const UNLIMITED_LOAD_BYTES: usize = 64 << 20;
 /// The interval at which a failing tier is tried again.
 const TIER_RETRY_MS: u64 = 5000;
+/// See [`Keyspace::track_exempt_keys`].
+const ONLY_EXEMPT_MS: u64 = 10_000;
 /// The size of the tier for `debug-cold-values`, unless one is configured.
 const DEBUG_TIER_BYTES: usize = 256 << 20;
 
@@ -123,6 +125,8 @@ pub(super) struct ColdState {
     /// The time of the last [`Keyspace::cold_cron`].
     now: MonoMs,
     tier_retried_at: MonoMs,
+    /// When only exempt keys were left, if that was recently.
+    only_exempt_at: Option<MonoMs>,
     is_compacting: bool,
     /// With `debug-cold-values`, the keys to freeze after the execution unit.
     forced_keys: Vec<(usize, Box<[u8]>)>,
@@ -148,6 +152,7 @@ impl ColdState {
             tier_retried_at: MonoMs::default(),
             is_compacting: false,
             forced_keys: Vec::new(),
+            only_exempt_at: None,
         })
     }
 
@@ -183,12 +188,28 @@ impl ColdState {
     }
 
     /// Returns false under `noeviction`.
-    pub(super) fn can_evict(&self) -> bool {
+    pub(super) fn has_eviction_policy(&self) -> bool {
         self.settings.can_evict
+    }
+
+    /// Returns false if the scan cannot leave any work to eviction.
+    fn can_evict(&self) -> bool {
+        self.settings.can_evict && self.only_exempt_at.is_none()
     }
 }
 
 impl Keyspace {
+    /// Makes the scan work as under `noeviction` while only exempt keys are left, and for a while afterward.
+    /// A cache that is being squeezed out would otherwise restart the scan with each key.
+    pub(super) fn track_exempt_keys(&mut self) {
+        let now = self.cold.now;
+        if !self.uses_cold_values || !self.has_only_exempt_keys() {
+            self.cold.only_exempt_at.take_if(|at| now.ms_since(*at) >= ONLY_EXEMPT_MS);
+        } else if self.cold.only_exempt_at.replace(now).is_none() {
+            self.cold.restart_scan();
+        }
+    }
+
     /// Applies the options. Values that are cold stay cold until they are accessed.
     pub fn configure_cold_values(&mut self, config: &Config) {
         let is_forced = config.debug_cold_values;
@@ -337,6 +358,7 @@ impl Keyspace {
             self.cold.tier.resume();
         }
         self.maintain_tier();
+        self.track_exempt_keys();
         self.track_usage();
     }
 
