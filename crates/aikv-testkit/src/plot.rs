@@ -9,6 +9,9 @@ pub const RESULTS: &str = "benches/results.md";
 /// Starts each line that describes a run, in the results and on the page.
 pub const RUN_PREFIX: &str = "- Run ";
 const PAGE: &str = "docs/reference/performance.md";
+/// The results on Redis' benchmark specification, with each suite's ratio in the second column.
+const SUITES: &str = "benches/specification.md";
+const SUITES_CHART: &str = "docs/reference/performance-specification.svg";
 
 /// A bar chart in `docs/reference/`.
 struct Chart {
@@ -91,11 +94,13 @@ fn row_values<'a>(results: &'a str, name: &str) -> Vec<(&'a str, f64)> {
 /// # Panics
 /// Panics if a file cannot be read, or if the page quotes a row that is not in the results.
 pub fn render_documents(repository: &Path) -> Vec<(String, String)> {
-    let [results, page] =
-        [RESULTS, PAGE].map(|path| std::fs::read_to_string(repository.join(path)).expect(path));
+    let [results, suites, page] =
+        [RESULTS, SUITES, PAGE].map(|path| std::fs::read_to_string(repository.join(path)).expect(path));
     let charts = CHARTS.map(|chart| (format!("docs/reference/{}", chart.file), plot(&results, chart.rows)));
     let paragraphs: Vec<_> = page.split("\n\n").map(|text| refresh_paragraph(text, &results)).collect();
-    charts.into_iter().chain([(PAGE.to_owned(), paragraphs.join("\n\n"))]).collect()
+    let others =
+        [(SUITES_CHART.to_owned(), plot_suites(&suites)), (PAGE.to_owned(), paragraphs.join("\n\n"))];
+    charts.into_iter().chain(others).collect()
 }
 
 /// Updates the list of runs, or a table whose first column is `Benchmark`. The page selects the rows and the
@@ -156,10 +161,41 @@ fn plot(document: &str, rows: &[(&str, &str, &str)]) -> String {
         body.push('\n');
         y += GAP;
     }
+    svg(y, &format!("{}\n{body}", legend(&servers)))
+}
+
+/// Draws a column for each suite, sorted by ratio. The axis ends at a ratio of 2.
+fn plot_suites(table: &str) -> String {
+    let mut ratios: Vec<f64> = table.lines().filter_map(|line| cells(line).get(1)?.parse().ok()).collect();
+    ratios.sort_by(f64::total_cmp);
+    let (y_of, step) = (|ratio: f64| 280.0 - 120.0 * ratio.min(2.0), 710.0 / ratios.len() as f64);
+    let mut body = format!(
+        "<text x=\"40\" y=\"17\">CPU time of AiKv relative to the better of Redis and Valkey, in {} suites. \
+         Lower is better.</text>\n",
+        ratios.len()
+    );
+    for ratio in [0.0, 0.5, 1.0, 1.5, 2.0] {
+        let (y, color) = (y_of(ratio), if ratio == 1.0 { 1 } else { 3 });
+        writeln!(
+            body,
+            "<rect class=\"b{color}\" x=\"40\" y=\"{y}\" width=\"710\" height=\"1\"/>\
+             <text class=\"s\" x=\"32\" y=\"{}\" text-anchor=\"end\">{ratio}</text>",
+            y + 5.0
+        )
+        .expect(INFALLIBLE);
+    }
+    for (i, ratio) in ratios.into_iter().enumerate() {
+        let (x, y, color) = (40.0 + step * i as f64, y_of(ratio), u8::from(ratio > 1.0));
+        let size = format!("width=\"{:.1}\" height=\"{:.0}\"", step - 1.0, y_of(0.0) - y.round());
+        write!(body, "<rect class=\"b{color}\" x=\"{x:.1}\" y=\"{}\" {size}/>", y.round()).expect(INFALLIBLE);
+    }
+    svg(290, &body)
+}
+
+fn svg(height: usize, body: &str) -> String {
     format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 760 {y}\" \
-         font-family=\"system-ui, sans-serif\" font-size=\"14\"><style>{STYLE}</style>\n{}\n{body}</svg>\n",
-        legend(&servers)
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 760 {height}\" \
+         font-family=\"system-ui, sans-serif\" font-size=\"14\"><style>{STYLE}</style>\n{body}</svg>\n"
     )
 }
 
