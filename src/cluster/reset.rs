@@ -133,7 +133,7 @@ impl ClusterState {
         })
     }
 
-    /// Logs that an operator has removed this node, and keeps the node from rejoining through its seeds.
+    /// Logs that the cluster has removed this node, and keeps the node from rejoining through its seeds.
     pub(crate) fn record_removal(&mut self, config: &Config) {
         let is_leaving = self.leave.reset.is_some_and(|reset| reset.stage == ResetStage::Leaving);
         let is_removed = self.is_forgotten() && !is_leaving;
@@ -145,8 +145,9 @@ impl ClusterState {
             return file::remove_if_exists(&path);
         }
         log::warn!(
-            "This node was removed from its cluster with CLUSTER FORGET. Stop it, or run CLUSTER RESET HARD \
-             so that it can join again"
+            "This node was removed from its cluster, by CLUSTER FORGET or because an empty node has replaced \
+             it, such as one that ran with another directory. Stop it, or run CLUSTER RESET HARD so that it \
+             can join again"
         );
         if !config.cluster_seeds.is_empty()
             && let Err(error) = file::write_atomically(&path, b"")

@@ -5,7 +5,9 @@ use crate::cluster::address::{my_address, zone};
 use crate::cluster::service::configured_topology_mode;
 use crate::cluster::{Cluster, ClusterCtx};
 use crate::rejection::Rejection;
-use aikv_cluster::formation::{JoinDecision, Membership, NodeProfile, ProbeRequest, ProbeResponse, Settings};
+use aikv_cluster::formation::{
+    JoinDecision, Membership, NodeProfile, ProbeRequest, ProbeResponse, Settings, WaitReason,
+};
 use aikv_cluster::meet::MeetError;
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::merge::NodeSecret;
@@ -95,6 +97,8 @@ impl Cluster {
             allowed = allowed.with(Flags::ADMIN);
         }
         match self.wait_reason() {
+            // The log has advised this reset, possibly before a restart that has emptied the node.
+            Some(WaitReason::Forgotten) if command.spec.name == "cluster|reset" => Ok(()),
             Some(reason) if !command.spec.flags.any(allowed) => Err(Rejection::Error(CmdError::text(
                 format!("CLUSTERDOWN This node is waiting for {reason}"),
             ))),

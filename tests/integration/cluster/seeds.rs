@@ -150,6 +150,32 @@ impl Fleet {
 }
 
 #[test]
+fn node_that_ran_once_on_an_empty_directory_rejoins_with_a_reset_after_any_restart() {
+    let mut fleet = Fleet::new(3, SINGLE);
+    fleet.form(3);
+    fleet.call("SET key value");
+    let aside = tempfile::tempdir().unwrap();
+    let original = aside.path().join("original");
+    fleet.nodes[0] = None;
+    fs::rename(fleet.dir(0), &original).unwrap();
+    fleet.form_again(0);
+
+    fleet.wipe(0);
+    fs::rename(&original, fleet.dir(0)).unwrap();
+    fleet.start(0, &[]);
+    wait_until("the warning", || fleet.node(0).log().contains("an empty node has replaced it"));
+    wait_until("the node to drop its data member", || {
+        let entries = fs::read_dir(fleet.dir(0).join("cluster")).unwrap().flatten();
+        entries.filter(|entry| entry.path().is_dir()).count() == 1
+    });
+    fleet.start(0, &[]);
+    fleet.wait_for_reason(0, "Run CLUSTER RESET HARD");
+    assert_eq!(fleet.text(0, "CLUSTER RESET HARD"), "OK");
+    fleet.wait_until_formed(3);
+    wait_until("the node to have the data", || fleet.connect(0).info("db0").starts_with("keys=1"));
+}
+
+#[test]
 fn single_mode_cluster_survives_a_wiped_disk_and_new_addresses() {
     let mut fleet = Fleet::new(3, SINGLE);
     fleet.form(3);

@@ -140,9 +140,7 @@ pub enum WaitReason {
     )]
     OnlyCopyLost(NodeId),
     /// This node's ID was removed from the cluster.
-    #[error(
-        "a new node ID, because the cluster has forgotten this node. Stop it and delete its node directory"
-    )]
+    #[error("a new node ID, because the cluster has forgotten this node. Run CLUSTER RESET HARD on it")]
     Forgotten,
     /// This node runs an older release than the cluster requires.
     #[error("an upgrade, because this node runs an older AiKv release than its cluster")]
