@@ -18,8 +18,11 @@
 #   make lint             Check formatting, and run Clippy
 #   make rustdoc          Check the links in doc comments
 #   make test-compat      Compare with Redis and Valkey [REDIS_SRC=DIR also runs the Tcl suite of Redis]
-#   make test-full        Run `make test` with more seeds, I/O threads, fork snapshots and cold values
-#   make check-packaging  Check the compose files, the Helm chart, the Grafana dashboard and the alert rules
+#   make test-full        Run `make test` with more seeds, I/O threads, fork snapshots, cold values and the
+#                         system calls of macOS
+#   make test-arm64       Cross-build for arm64, and test under emulation. Needs qemu-user and a cross compiler
+#   make check-packaging  Check the compose files, the Helm chart, the Grafana dashboard and the alert rules,
+#                         and type-check for arm64 and macOS
 #   make test-containers  Test the image and the compose files [TESTS='-k NAME']. Needs Docker Compose
 #   make test-kubernetes  Test the Helm chart in the current kubectl context, which must have IMAGE
 #   make test-packages    Install, upgrade and remove the package, and run the tarball. Needs Docker
@@ -65,7 +68,7 @@ help:
 RUST_VERSION := $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 toolchain:
 	@found=$$($(CARGO) --version 2>/dev/null | cut -d' ' -f2); \
-	[ "$$(printf '%s\n' $(RUST_VERSION) "$$found" | sort -V | head -1)" = $(RUST_VERSION) ] || { \
+	[ "$$(printf '%s\n' $(RUST_VERSION) "$$found" | sort -t. -k1,1n -k2,2n -k3,3n | head -1)" = $(RUST_VERSION) ] || { \
 		echo "AiKv needs Rust $(RUST_VERSION) or later (found: $${found:-none}). Install it from https://rustup.rs" >&2; exit 1; }
 	@$(CC) --version >/dev/null 2>&1 || { \
 		echo "AiKv needs a C compiler ($(CC) was not found). On Debian: apt-get install build-essential" >&2; exit 1; }
@@ -114,6 +117,11 @@ test-compat: toolchain $(if $(REDIS_SRC),all)
 
 test-full: toolchain
 	@$(RUN_TESTS) --full
+	@$(RUN_TESTS) --posix
+
+.PHONY: test-arm64
+test-arm64: all
+	CARGO='$(CARGO)' scripts/test-arm64 ./aikv $(TARGET)/arm64
 
 .PHONY: image test-containers test-kubernetes
 IMAGE ?= aikv
@@ -154,7 +162,8 @@ bench-stalls: all
 	$(DEV_CARGO) test --test integration -- --ignored --nocapture handshake_storm
 
 install: all
-	install -D -s -m 755 $(TARGET)/release/aikv $(DESTDIR)$(PREFIX)/bin/aikv
+	install -d $(DESTDIR)$(PREFIX)/bin
+	install -s -m 755 $(TARGET)/release/aikv $(DESTDIR)$(PREFIX)/bin/aikv
 
 .PHONY: portable test-packages test-readme
 portable: toolchain

@@ -20,6 +20,7 @@ jobs:
           - {target: fuzz, variables: SEED=random}
           - target: fuzz-guided
           - target: sanitize
+          - target: test-arm64
           - {target: stress, variables: MINUTES=60}
           - {target: stress, variables: MINUTES=30 MODE=single}
     runs-on: ubuntu-24.04
@@ -32,6 +33,10 @@ jobs:
       - run: .ci/run install
       - if: matrix.target == 'fuzz-guided'
         run: cargo install cargo-fuzz --locked
+      - if: matrix.target == 'test-arm64'
+        run: |
+          rustup target add aarch64-unknown-linux-gnu
+          sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
       - run: make ${{ matrix.target }} ${{ matrix.variables }}
       - if: failure() && matrix.target == 'stress'
         uses: actions/upload-artifact@v4

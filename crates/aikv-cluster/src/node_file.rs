@@ -21,7 +21,6 @@ const LOST_MARKER: &str = "lost";
 const COPIED_MARKER: &str = "copied";
 /// An empty file that records a failed fsync, or `EIO` from a write, until the next start.
 const FAILED_FSYNC_FILE: &str = "fsync-failed";
-const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// File in the default directory. Holds the client port of the server that owns the directory.
 pub(crate) const PORT_FILE: &str = "port";
 /// File that holds the cluster port on which the node last listened.
@@ -216,7 +215,7 @@ impl NodeIdentity {
         wall_ms: i64,
         generate_ids: impl FnOnce() -> (NodeId, String),
     ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
-        NodeIdentity::open_in_boot(dir, read_boot_id(Path::new(BOOT_ID_PATH)), wall_ms, generate_ids)
+        NodeIdentity::open_in_boot(dir, boot_id_or_marker(aikv_sys::process::boot_id()), wall_ms, generate_ids)
     }
 
     fn open_in_boot(
@@ -322,15 +321,13 @@ pub(crate) fn corruption_error(path: &Path, reason: &str) -> io::Error {
 
 /// Returns the kernel's boot ID. Without one, a crash cannot be distinguished from a power loss, so the
 /// result is [`LOST_MARKER`].
-fn read_boot_id(path: &Path) -> String {
-    let boot_id = fs::read_to_string(path).unwrap_or_default().trim().to_owned();
-    if !boot_id.is_empty() {
-        return boot_id;
+fn boot_id_or_marker(boot_id: Option<String>) -> String {
+    if let Some(boot_id) = boot_id.as_deref().map(str::trim).filter(|id| !id.is_empty()) {
+        return boot_id.to_owned();
     }
     log::warn!(
-        "Cannot read a boot ID from {}, so each unclean stop of this node counts as a power loss. Make that \
-         file readable",
-        path.display()
+        "Cannot read a boot ID, so each unclean stop of this node counts as a power loss. On Linux, make \
+         /proc/sys/kernel/random/boot_id readable"
     );
     LOST_MARKER.to_owned()
 }
@@ -393,7 +390,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temp dir");
         let open = || {
             let (boot_id, new) =
-                (read_boot_id(&dir.path().join("missing")), || ("name".into(), "key".into()));
+                (boot_id_or_marker(None), || ("name".into(), "key".into()));
             NodeIdentity::open_in_boot(dir.path(), boot_id, 0, new).expect("open node file")
         };
         let mut identity = open().0;

@@ -338,7 +338,8 @@ impl Blob {
         unsafe { ManuallyDrop::new(self).release(READER_REF) }
     }
 
-    /// Adds a reference of the given kind. The blob must not be static.
+    /// Adds a reference of the given kind. The blob must not be static. As in `Arc`, this needs no ordering,
+    /// because the caller already has a reference.
     #[inline]
     fn acquire(&self, kind: u32) {
         let before = self.header().refs.fetch_add(kind, Ordering::Relaxed);

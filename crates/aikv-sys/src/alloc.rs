@@ -454,16 +454,20 @@ pub fn flush_thread_cache() -> bool {
     trigger_ctl(c"thread.tcache.flush")
 }
 
-/// Enables or disables jemalloc's background purge thread (`jemalloc-bg-thread`). Without it, threads purge
-/// pages inline when they free memory. Call this after daemonizing. Returns true on success.
+/// Enables or disables jemalloc's background purge thread (`jemalloc-bg-thread`). Without it, as always on
+/// macOS, threads purge pages inline when they free memory. Call this after daemonizing. Returns true on
+/// success.
 pub fn set_background_thread(on: bool) -> bool {
+    if !crate::platform::HAS_PURGE_THREAD {
+        return true;
+    }
     if !on {
         return write_ctl(c"background_thread", false);
     }
     // The purge thread inherits its creator's priority, so create it from a low-priority thread. At normal
     // priority, the purge thread would stall the event loop for milliseconds if the two shared a core.
     let set = move || {
-        crate::process::lower_thread_priority();
+        crate::platform::lower_thread_priority();
         // This thread frees memory that the spawning thread allocated. Calling `publish` once makes the
         // thread publish again when it exits, so that those frees are subtracted from the used memory.
         publish();

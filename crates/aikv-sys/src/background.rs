@@ -1,7 +1,7 @@
 //! Background threads for work that must not block the event loop: freeing large values, and file I/O such as
 //! fsync. This is the counterpart of `bio.c` in Redis. Each kind of work has its own thread, so that freeing
-//! a large value does not delay a reply that is waiting for an fsync. Results are collected in lists, and an
-//! eventfd wakes the event loop.
+//! a large value does not delay a reply that is waiting for an fsync. Results are collected in lists, and a
+//! pipe wakes the event loop.
 //!
 //! Each thread's queue holds [`QUEUE_LIMIT`] jobs. If the lazy-free queue is full, the caller frees the value
 //! itself, which slows the caller down. If the fsync queue is full, the caller blocks until there is space. A
@@ -13,14 +13,15 @@ pub use pool::{PoolHost, WorkerPool};
 
 use std::any::Any;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
 use crate::alloc::ledger::{DeletedMemory, Ledger};
-use crate::{alloc, signals, throttle};
+use crate::signals::WakePipe;
+use crate::{alloc, throttle};
 
 /// Capacity of each job queue. Its memory (about 100 KiB) is allocated at startup.
 pub(crate) const QUEUE_LIMIT: usize = 2_048;
@@ -65,7 +66,7 @@ struct Shared {
     /// Tokens passed to [`Background::notify_when_freed`]. A token is added once all jobs queued before it
     /// have finished.
     freed_tokens: Mutex<Vec<u64>>,
-    wake: OwnedFd,
+    wake: WakePipe,
 }
 
 enum Job {
@@ -92,13 +93,14 @@ impl Shared {
                 drop(value);
                 alloc::publish();
                 drop(memory);
-                self.pending_objects.fetch_sub(weight, Ordering::Relaxed);
+                // Whoever sees no pending objects must also see that their memory is free.
+                self.pending_objects.fetch_sub(weight, Ordering::Release);
                 self.freed_objects.fetch_add(weight, Ordering::Relaxed);
             }
             Job::Work { work, token } => self.complete(token, work()),
             Job::Notify(token) => {
                 self.freed_tokens.lock().unwrap_or_else(PoisonError::into_inner).push(token);
-                signals::wake(self.wake.as_raw_fd());
+                self.wake.wake();
             }
             // The receiver may already be gone, which is harmless.
             Job::Barrier(done) => drop(done.send(())),
@@ -113,7 +115,7 @@ impl Shared {
         completions.push(Completion { token, result });
         drop(completions);
         self.pending_syncs.fetch_sub(1, Ordering::Release);
-        signals::wake(self.wake.as_raw_fd());
+        self.wake.wake();
     }
 }
 
@@ -226,7 +228,7 @@ impl Background {
     /// # Panics
     /// Panics if the process is out of file descriptors.
     pub fn inline() -> Background {
-        let shared = Shared::new().expect("failed to create an eventfd");
+        let shared = Shared::new().expect("failed to create a pipe");
         Background { shared: Arc::new(shared), workers: None }
     }
 
@@ -261,7 +263,7 @@ impl Background {
 
     /// Returns the number of objects waiting to be freed (INFO `lazyfree_pending_objects`).
     pub fn pending_objects(&self) -> u64 {
-        self.shared.pending_objects.load(Ordering::Relaxed)
+        self.shared.pending_objects.load(Ordering::Acquire)
     }
 
     /// Returns the number of objects freed so far (INFO `lazyfreed_objects`).
@@ -298,14 +300,14 @@ impl Background {
 
     /// Returns the completions since the last call, in order, and clears [`Background::wake_fd`].
     pub fn take_completions(&self) -> Vec<Completion> {
-        signals::drain(self.shared.wake.as_raw_fd());
+        self.shared.wake.drain();
         let mut completions = self.shared.completions.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut *completions)
     }
 
     /// Returns a descriptor that becomes readable when there are completions or freed tokens.
     pub fn wake_fd(&self) -> RawFd {
-        self.shared.wake.as_raw_fd()
+        self.shared.wake.fd()
     }
 
     /// Blocks until all jobs submitted so far have finished. Used at shutdown and before a file is reused.
@@ -351,7 +353,7 @@ impl Shared {
             pending_syncs: AtomicU64::new(0),
             completions: Mutex::new(Vec::new()),
             freed_tokens: Mutex::new(Vec::new()),
-            wake: signals::event_fd()?,
+            wake: WakePipe::new()?,
         })
     }
 }

@@ -2,6 +2,8 @@
 //! debugger, which is allowed to block the whole process. [`BlockingSocket`] does not own its descriptor and
 //! does not change `O_NONBLOCK`, because that flag is shared with other processes that hold the socket.
 
+pub use crate::platform::{has_peer_closed, set_delivery_timeout, unacknowledged_bytes};
+
 use crate::process::check;
 use crate::signals;
 use std::io::{self, ErrorKind, Read, Write};
@@ -34,19 +36,6 @@ pub fn set_receive_low_watermark(socket: BorrowedFd<'_>, bytes: usize) -> io::Re
     check(unsafe { libc::setsockopt(fd, libc::SOL_SOCKET, libc::SO_RCVLOWAT, value, size) })
 }
 
-/// Returns true if the peer has closed or reset the connection. Reads nothing.
-pub fn has_peer_closed(socket: BorrowedFd<'_>) -> bool {
-    BlockingSocket::new(socket.as_raw_fd()).wait(libc::POLLRDHUP, 0).unwrap_or(true)
-}
-
-/// Returns how many written bytes the peer's TCP has not acknowledged, or 0 on an error.
-pub fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> usize {
-    let mut bytes: libc::c_int = 0;
-    // SAFETY: `TIOCOUTQ` writes one `int` through the pointer, which is valid during the call.
-    unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
-    usize::try_from(bytes).unwrap_or(0)
-}
-
 /// A write times out after this many poll intervals without progress.
 const WRITE_TIMEOUT_POLLS: u32 = 20;
 /// Interval between checks for a shutdown signal while blocked.
@@ -67,7 +56,7 @@ impl BlockingSocket {
     }
 
     /// Waits for `events`. Returns false on a timeout or if a signal interrupts the wait.
-    fn wait(&self, events: libc::c_short, timeout_ms: i32) -> io::Result<bool> {
+    pub(crate) fn wait(&self, events: libc::c_short, timeout_ms: i32) -> io::Result<bool> {
         let mut poll = libc::pollfd { fd: self.fd, events, revents: 0 };
         // SAFETY: `poll` is one valid `pollfd` that outlives the call.
         match check(unsafe { libc::poll(&raw mut poll, 1, timeout_ms) }) {
@@ -138,7 +127,7 @@ fn ignore_retryable(error: io::Error) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::fd::AsRawFd;
+    use std::os::fd::{AsFd, AsRawFd};
     use std::os::unix::net::UnixStream;
 
     #[test]
@@ -164,7 +153,11 @@ mod tests {
     #[test]
     fn closed_peer_yields_eof_and_write_error() {
         let (near, far) = UnixStream::pair().unwrap();
-        drop(near);
+        far.set_nonblocking(true).unwrap();
+        assert!(!has_peer_closed(far.as_fd()));
+        // Unlike a drop, this also acts on the copy that the child of another test may have.
+        near.shutdown(std::net::Shutdown::Both).unwrap();
+        assert!(has_peer_closed(far.as_fd()));
         let mut socket = BlockingSocket::new(far.as_raw_fd());
         assert_eq!(socket.read(&mut [0; 16]).unwrap(), 0);
         assert!(socket.write_all(b"x").is_err());

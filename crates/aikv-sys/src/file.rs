@@ -4,6 +4,7 @@
 pub mod direct;
 
 use crate::log;
+use crate::platform::{self, NameClaim, drop_cache, sync_range};
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, IoSlice, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
@@ -201,10 +202,7 @@ pub struct DiskSpace {
 /// # Errors
 /// Returns the error of `fstatvfs`.
 pub fn disk_space(file: &File) -> io::Result<DiskSpace> {
-    // SAFETY: all-zero is a valid `statvfs`.
-    let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the descriptor is open, and `stats` outlives the call.
-    check(unsafe { libc::fstatvfs(file.as_raw_fd(), &raw mut stats) })?;
+    let stats = rustix::fs::fstatvfs(file)?;
     let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
     Ok(DiskSpace { available_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) })
 }
@@ -258,7 +256,8 @@ pub fn remove_if_exists(path: &Path) {
     }
 }
 
-/// Flushes a file's data and metadata to disk.
+/// Flushes a file's data and metadata to disk. On macOS, where fsync(2) leaves the data in the disk's cache,
+/// the standard library uses `F_FULLFSYNC` here and in [`fdatasync`].
 ///
 /// # Errors
 /// Returns the OS error or an injected [`DiskFault`].
@@ -306,14 +305,13 @@ pub enum Access {
 /// Returns the error that an actual access would cause, such as `EROFS` for a write to a read-only file
 /// system.
 pub fn check_access(path: &Path, access: Access) -> io::Result<()> {
+    use rustix::fs::Access as Mode;
     let mode = match access {
-        Access::Read => libc::R_OK,
-        Access::Write => libc::W_OK,
-        Access::CreateFiles => libc::R_OK | libc::W_OK | libc::X_OK,
+        Access::Read => Mode::READ_OK,
+        Access::Write => Mode::WRITE_OK,
+        Access::CreateFiles => Mode::READ_OK | Mode::WRITE_OK | Mode::EXEC_OK,
     };
-    let path = std::ffi::CString::new(path.as_os_str().as_encoded_bytes())?;
-    // SAFETY: `path` is a NUL-terminated string that outlives the call.
-    check(unsafe { libc::access(path.as_ptr(), mode) })
+    Ok(rustix::fs::access(path, mode)?)
 }
 
 /// Returns the parent directory of `path`, or `.` if it has none.
@@ -383,17 +381,13 @@ pub fn lock_until_exit(path: &Path) -> io::Result<bool> {
 }
 
 /// An exclusive lock on a name in a directory, whether or not a file of that name exists. Taking the lock
-/// creates no file. The lock survives the replacement or deletion of a file with that name, and is released
-/// on drop.
-///
-/// A directory can be opened only for reading, which permits only shared locks. `try_new` therefore takes a
-/// shared lock on one byte of the directory, at an offset that is a hash of the name. To make the lock
-/// exclusive, `try_new` then checks that there is no other lock on that byte. The lock extends over as many
-/// further bytes as its owner's tag, so the same check reveals the tag of a competitor.
+/// creates no file there. The lock survives the replacement or deletion of a file with that name, and is
+/// released on drop.
 #[derive(Debug)]
 pub struct NameLock {
     dir: File,
     name: String,
+    _lock_file: Option<File>,
 }
 
 /// The result of [`NameLock::try_new`].
@@ -415,20 +409,10 @@ impl NameLock {
     /// Fails if `dir` cannot be opened or does not support locks.
     pub fn try_new(dir: &Path, name: &str, tag: u16) -> io::Result<LockAttempt> {
         let dir = File::open(dir)?;
-        let l_start = (crate::util::checksum::crc64(name.as_bytes()) >> 2) as libc::off_t;
-        let fcntl = |command, l_type: libc::c_int, l_len| {
-            let (l_type, l_whence) = (l_type as libc::c_short, libc::SEEK_SET as libc::c_short);
-            let mut lock = libc::flock { l_type, l_whence, l_start, l_len, l_pid: 0 };
-            // SAFETY: the descriptor is open, and `lock` outlives the call.
-            check(unsafe { libc::fcntl(dir.as_raw_fd(), command, &raw mut lock) })?;
-            io::Result::Ok(lock)
-        };
-        fcntl(libc::F_OFD_SETLK, libc::F_RDLCK, 1 + libc::off_t::from(tag))?;
-        let other = fcntl(libc::F_OFD_GETLK, libc::F_WRLCK, 1)?;
-        if libc::c_int::from(other.l_type) != libc::F_UNLCK {
-            return Ok(LockAttempt::Busy { tag: (other.l_len - 1) as u16 });
-        }
-        Ok(LockAttempt::Locked(NameLock { dir, name: name.to_owned() }))
+        Ok(match platform::lock_name(&dir, crate::util::checksum::crc64(name.as_bytes()), tag)? {
+            NameClaim::Held(_lock_file) => LockAttempt::Locked(NameLock { dir, name: name.to_owned(), _lock_file }),
+            NameClaim::Busy(tag) => LockAttempt::Busy { tag },
+        })
     }
 
     /// Returns true if this is the lock on `name` in `dir`.
@@ -451,30 +435,12 @@ pub fn create_dirs_durably(path: &Path) -> io::Result<()> {
 /// cannot fail on a full disk.
 ///
 /// # Errors
-/// Fails if the disk is full or the file system does not support `fallocate`.
+/// Fails if the disk is full or the system cannot reserve space.
 pub fn reserve(file: &File, offset: u64, length: u64) -> io::Result<()> {
     if DiskFault::is_injected(FileOperation::Write) {
         return Err(io::ErrorKind::StorageFull.into());
     }
-    let (offset, length) = (offset as libc::off_t, length as libc::off_t);
-    // SAFETY: the descriptor is open, and the call takes no pointers.
-    check(unsafe { libc::fallocate(file.as_raw_fd(), libc::FALLOC_FL_KEEP_SIZE, offset, length) })
-}
-
-/// Starts writeback of a byte range without flushing metadata, so that the final fsync of a large file has
-/// little left to do.
-pub(crate) fn sync_range(file: &File, offset: u64, length: u64) -> io::Result<()> {
-    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
-    let (offset, length) = (offset as libc::off64_t, length as libc::off64_t);
-    // SAFETY: the descriptor is open, and the call takes no pointers.
-    check(unsafe { libc::sync_file_range(file.as_raw_fd(), offset, length, flags) })
-}
-
-/// Advises the kernel to drop the file's pages from the page cache. A snapshot file is read at most once, so
-/// caching it would waste memory. Errors are harmless and are ignored.
-pub(crate) fn drop_cache(file: &File) {
-    // SAFETY: the descriptor is open, and the call takes no pointers.
-    unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+    platform::reserve(file, offset, length)
 }
 
 /// A sequentially written file. Writeback can be started along the way, so that the final fsync has little
@@ -732,6 +698,18 @@ mod tests {
             try_lock(&path).unwrap().is_some()
         };
         assert!((0..2_000).any(is_free));
+    }
+
+    #[test]
+    fn name_lock_shows_the_tag_of_its_owner_and_outlasts_other_descriptors() {
+        let _guard = exclusive();
+        let dir = tempfile::tempdir().unwrap();
+        let attempt = |name, tag| NameLock::try_new(dir.path(), name, tag).unwrap();
+        let held = attempt("a", 6379);
+        assert!(matches!((&held, attempt("b", 1)), (LockAttempt::Locked(_), LockAttempt::Locked(_))));
+        fsync_dir(dir.path()).unwrap();
+        assert!(matches!(attempt("a", 1), LockAttempt::Busy { tag: 6379 }));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]

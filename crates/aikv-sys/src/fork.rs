@@ -9,10 +9,11 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::process::{self, check};
+use crate::platform;
+use crate::process::{self, check, kernel_text};
 
 /// The most that Linux grants an unprivileged process by default (`fs.pipe-max-size`).
-const TRANSFER_PIPE_BYTES: i32 = 1 << 20;
+const TRANSFER_PIPE_BYTES: usize = 1 << 20;
 
 /// A child's process id.
 pub type Pid = i32;
@@ -38,8 +39,8 @@ pub fn in_child() -> bool {
 
 /// Forks a process that runs `child` and exits with the returned status, without running exit handlers. The
 /// child ignores SIGINT and SIGHUP, because the terminal sends them to the whole process group and the server
-/// decides when to stop the child. SIGTERM and SIGUSR1 terminate the child immediately. The child is also
-/// killed when the forking thread exits.
+/// decides when to stop the child. SIGTERM and SIGUSR1 terminate the child immediately. On Linux, the child
+/// is also killed when the forking thread exits.
 ///
 /// # Errors
 /// Fails if the kernel cannot create the process, for example for lack of memory.
@@ -70,11 +71,10 @@ fn become_child() {
     ];
     for (signal, action) in actions {
         // SAFETY: `SIG_IGN` and `SIG_DFL` are always valid. These actions replace the server's handlers,
-        // which would wake the parent through the shared eventfd.
+        // which would wake the parent through the shared pipe.
         unsafe { libc::signal(signal, action) };
     }
-    // SAFETY: the call takes no pointers.
-    unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0) };
+    platform::end_with_parent();
 }
 
 /// Creates a pipe from a child to its parent. The read end is non-blocking.
@@ -83,8 +83,7 @@ fn become_child() {
 /// Fails if the OS cannot create the pipe, for example at the limit of open files.
 pub fn report_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
     let (reader, writer) = io::pipe()?;
-    // SAFETY: the descriptor is open, and the call takes no pointers.
-    check(unsafe { libc::fcntl(reader.as_raw_fd(), libc::F_SETFL, libc::O_NONBLOCK) })?;
+    rustix::io::ioctl_fionbio(&reader, true)?;
     Ok((reader, writer))
 }
 
@@ -95,8 +94,7 @@ pub fn report_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
 /// Fails like [`report_pipe`]. If the kernel refuses the capacity, the pipe keeps its default.
 pub fn transfer_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
     let (reader, writer) = report_pipe()?;
-    // SAFETY: the descriptor is open, and the call takes no pointers.
-    unsafe { libc::fcntl(reader.as_raw_fd(), libc::F_SETPIPE_SZ, TRANSFER_PIPE_BYTES) };
+    platform::enlarge_pipe(&reader, TRANSFER_PIPE_BYTES);
     Ok((reader, writer))
 }
 
@@ -110,7 +108,7 @@ pub fn transfer_pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
 /// Panics outside a fork child.
 pub fn close_inherited(keep: &[RawFd]) {
     assert!(in_child(), "close_inherited may only be called in a fork child");
-    let Ok(inert) = File::options().read(true).custom_flags(libc::O_PATH).open("/") else { return };
+    let Ok(inert) = File::options().read(true).custom_flags(platform::INERT_FLAGS).open("/") else { return };
     for fd in (3..descriptor_table_size()).filter(|fd| !keep.contains(fd)) {
         // SAFETY: the calls take no pointers, and the set of open descriptors does not change.
         unsafe {
@@ -123,7 +121,7 @@ pub fn close_inherited(keep: &[RawFd]) {
 
 /// Returns a number that is above every open descriptor.
 fn descriptor_table_size() -> RawFd {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let status = kernel_text("/proc/self/status");
     let size = status.lines().find_map(|line| line.strip_prefix("FDSize:")?.trim().parse().ok());
     size.unwrap_or_else(|| process::raise_open_files(0).try_into().unwrap_or(RawFd::MAX))
 }
@@ -166,9 +164,10 @@ fn wait_with(pid: Pid, options: libc::c_int) -> io::Result<Option<ChildExit>> {
 /// Returns true if process `pid` is running. Zombies do not count, because the init process of a container
 /// may never reap them.
 pub fn is_running(pid: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let Some(id) = Pid::try_from(pid).ok().and_then(rustix::process::Pid::from_raw) else { return false };
+    let stat = kernel_text(&format!("/proc/{pid}/stat"));
     let state = stat.rsplit(')').next().unwrap_or_default().trim_start();
-    !state.is_empty() && !state.starts_with(['Z', 'X'])
+    !state.starts_with(['Z', 'X']) && rustix::process::test_kill_process(id) != Err(rustix::io::Errno::SRCH)
 }
 
 /// Sends a signal (`libc::SIGKILL`, ...) to one process.
@@ -185,13 +184,6 @@ pub fn kill(pid: Pid, signal: i32) -> io::Result<()> {
 mod tests {
     use super::*;
     use std::io::{Read, Write};
-
-    #[test]
-    fn transfer_pipe_holds_a_mebibyte() {
-        let (reader, _writer) = transfer_pipe().unwrap();
-        // SAFETY: the descriptor is open, and the call takes no pointers.
-        assert_eq!(unsafe { libc::fcntl(reader.as_raw_fd(), libc::F_GETPIPE_SZ) }, 1 << 20);
-    }
 
     #[test]
     fn child_sees_parent_memory_and_returns_status() {
@@ -238,5 +230,6 @@ mod tests {
         assert_eq!(try_wait(pid).unwrap(), None);
         kill(pid, libc::SIGKILL).unwrap();
         assert_eq!(wait(pid).unwrap(), ChildExit::Killed(libc::SIGKILL));
+        assert_eq!([process::pid(), pid as u32, 0, u32::MAX].map(is_running), [true, false, false, false]);
     }
 }

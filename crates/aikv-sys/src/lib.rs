@@ -23,6 +23,7 @@ pub mod locale;
 pub mod logging;
 pub mod longdouble;
 pub mod mmap;
+mod platform;
 pub mod prefetch;
 pub mod process;
 pub mod signals;

@@ -3,14 +3,20 @@
 /// Prefetches the cache line that contains `address`. Any address is allowed, because this is only a hint.
 #[inline(always)]
 pub fn prefetch<T>(address: *const T) {
-    #[cfg(all(target_arch = "x86_64", not(miri)))]
-    // SAFETY: a prefetch never faults and has no observable effect, whatever the address.
-    unsafe {
-        use core::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        _mm_prefetch::<_MM_HINT_T0>(address.cast());
+    cfg_select! {
+        all(target_arch = "x86_64", not(miri)) => {
+            use core::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+            // SAFETY: a prefetch never faults and has no observable effect, whatever the address.
+            unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) };
+        }
+        all(target_arch = "aarch64", not(miri)) => {
+            // SAFETY: a prefetch never faults and has no observable effect, whatever the address.
+            unsafe {
+                core::arch::asm!("prfm pldl1keep, [{}]", in(reg) address, options(readonly, nostack, preserves_flags));
+            }
+        }
+        _ => { let _ = address; }
     }
-    #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    let _ = address;
 }
 
 /// Prefetches every cache line that `bytes` spans.
@@ -23,5 +29,17 @@ pub fn prefetch_bytes(bytes: &[u8]) {
     }
 }
 
-/// Size of a cache line in bytes.
+/// Size of a cache line in bytes. Apple's CPUs have 128, where every other prefetch is redundant.
 pub const LINE: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefetch_of_an_invalid_address_does_not_fault() {
+        for address in [0, 1, 1 << 47, usize::MAX] {
+            prefetch(std::hint::black_box(std::ptr::without_provenance::<u8>(address)));
+        }
+    }
+}

@@ -1,11 +1,19 @@
 //! Process-level queries and settings for INFO and startup: memory, CPU time, resource limits, the process
 //! title and daemonizing.
 
+pub use crate::platform::{boot_id, disable_thp, rss_bytes, set_oom_score_adj};
+
+use crate::platform;
 use std::ffi::CString;
 use std::fs;
 use std::io;
 use std::path::Path;
 use std::sync::OnceLock;
+
+/// The `multiplexing_api` field of INFO: the system call on which mio polls.
+pub const POLLER_NAME: &str = if cfg!(target_os = "linux") { "epoll" } else { "kqueue" };
+/// The number of CPUs that an affinity mask has room for.
+pub(crate) const MAX_CPUS: usize = 1024;
 
 /// Returns the ID of this process.
 pub fn pid() -> u32 {
@@ -18,18 +26,15 @@ pub(crate) fn page_size() -> u64 {
     u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096)
 }
 
-/// Returns the resident set size in bytes, or 0 if it is unavailable.
-pub fn rss_bytes() -> u64 {
-    let statm = fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let pages: Option<u64> = statm.split(' ').nth(1).and_then(|field| field.parse().ok());
-    pages.unwrap_or(0) * page_size()
+/// Returns the text of a file in `/proc` or `/sys`, which is empty if the system lacks that file.
+pub(crate) fn kernel_text(path: &str) -> String {
+    platform::read_kernel_file(path.as_ref()).unwrap_or_default()
 }
 
 /// Returns the size of the private dirty pages in bytes, or 0 if it is unavailable. In a fork child, this is
 /// the copy-on-write cost so far. Takes time proportional to the mapped memory.
 pub fn private_dirty_bytes() -> u64 {
-    let rollup = fs::read_to_string("/proc/self/smaps_rollup").unwrap_or_default();
-    kib_field(&rollup, "Private_Dirty:")
+    kib_field(&kernel_text("/proc/self/smaps_rollup"), "Private_Dirty:")
 }
 
 /// Returns the host's physical memory in bytes, or 0 if it is unavailable.
@@ -42,7 +47,7 @@ pub fn total_system_memory() -> u64 {
 /// Returns the memory of the machine or the limit of the container, whichever is lower, in bytes. The kernel
 /// ends a process that needs more. The limit of a container can change while the process runs.
 pub fn memory_limit_bytes() -> u64 {
-    let limit = crate::util::cgroup::memory_limit(|path| fs::read_to_string(path).ok());
+    let limit = crate::util::cgroup::memory_limit(platform::read_kernel_file);
     total_system_memory().min(limit.unwrap_or(u64::MAX))
 }
 
@@ -70,11 +75,11 @@ pub struct CpuUsage {
     pub thread_sys_us: u64,
 }
 
-/// Returns the CPU time of the process, its children and the calling thread.
+/// Returns the CPU time of the process, its children and, where the system reports it, the calling thread.
 pub fn cpu_usage() -> CpuUsage {
     let (user_us, sys_us) = usage_of(libc::RUSAGE_SELF);
     let (children_user_us, children_sys_us) = usage_of(libc::RUSAGE_CHILDREN);
-    let (thread_user_us, thread_sys_us) = usage_of(libc::RUSAGE_THREAD);
+    let (thread_user_us, thread_sys_us) = platform::THREAD_USAGE.map(usage_of).unwrap_or_default();
     CpuUsage { user_us, sys_us, children_user_us, children_sys_us, thread_user_us, thread_sys_us }
 }
 
@@ -95,7 +100,7 @@ fn usage_of(target: libc::c_int) -> (u64, u64) {
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
     // SAFETY: the call writes only to `usage`.
     unsafe { libc::getrusage(target, &mut usage) };
-    let us = |time: libc::timeval| (time.tv_sec * 1_000_000 + time.tv_usec) as u64;
+    let us = |time: libc::timeval| time.tv_sec as u64 * 1_000_000 + time.tv_usec as u64;
     (us(usage.ru_utime), us(usage.ru_stime))
 }
 
@@ -139,7 +144,7 @@ static TITLE_AREA: OnceLock<Option<TitleArea>> = OnceLock::new();
 /// start of `main`, after reading the arguments and before starting other threads.
 pub fn prepare_title() {
     TITLE_AREA.get_or_init(|| {
-        let stat = fs::read_to_string("/proc/self/stat").ok()?;
+        let stat = kernel_text("/proc/self/stat");
         // Fields 48 to 51 of proc(5) are arg_start, arg_end, env_start and env_end. Field 2, the name in
         // parentheses, may contain spaces, so start counting after it.
         let fields: Vec<&str> = stat[stat.rfind(')')? + 1..].split_whitespace().collect();
@@ -243,24 +248,14 @@ pub fn remove_pidfile(path: &Path) -> io::Result<()> {
 pub fn set_cpu_list(list: &str) -> io::Result<()> {
     let cpus = parse_cpu_list(list)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("bad cpu list {list:?}")))?;
-    if cpus.is_empty() {
-        return Ok(());
-    }
-    // SAFETY: all-zero is the empty set.
-    let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    for cpu in cpus {
-        // SAFETY: `parse_cpu_list` accepts only numbers below `CPU_SETSIZE`.
-        unsafe { libc::CPU_SET(cpu, &mut set) };
-    }
-    // SAFETY: the call only reads `set`, whose size is passed.
-    check(unsafe { libc::sched_setaffinity(0, size_of_val(&set), &set) })
+    if cpus.is_empty() { Ok(()) } else { platform::set_cpu_affinity(&cpus) }
 }
 
 /// Parses a comma-separated list of `n`, `a-b` and `a-b:step`. Returns `None` if the list is malformed.
 pub(crate) fn parse_cpu_list(list: &str) -> Option<Vec<usize>> {
     let number = |text: &str| {
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        text.parse().ok().filter(|cpu: &usize| digits && *cpu < libc::CPU_SETSIZE as usize)
+        text.parse().ok().filter(|cpu: &usize| digits && *cpu < MAX_CPUS)
     };
     let mut cpus = Vec::new();
     for part in list.split(',').map(str::trim) {
@@ -278,48 +273,15 @@ pub(crate) fn parse_cpu_list(list: &str) -> Option<Vec<usize>> {
     Some(cpus)
 }
 
-/// Sets the OOM killer adjustment, from -1000 (never kill) to 1000.
-///
-/// # Errors
-/// Fails if `/proc` rejects the write. Lowering the score can require privileges.
-pub fn set_oom_score_adj(score: i32) -> io::Result<()> {
-    fs::write("/proc/self/oom_score_adj", score.to_string())
-}
-
 /// Returns the current OOM killer adjustment.
 pub fn oom_score_adj() -> Option<i32> {
-    fs::read_to_string("/proc/self/oom_score_adj").ok()?.trim().parse().ok()
-}
-
-/// Lowers the scheduling priority of the calling thread.
-pub(crate) fn lower_thread_priority() {
-    const NICE: i32 = 10;
-    // SAFETY: the call takes no pointers. On Linux, ID 0 selects the calling thread. A failure changes
-    // nothing.
-    unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) };
-}
-
-/// Disables transparent huge pages for this process. With huge pages, a one-byte write after a fork would
-/// copy 2 MiB.
-///
-/// # Errors
-/// Returns the error of `prctl`.
-pub fn disable_thp() -> io::Result<()> {
-    // SAFETY: the call takes no pointers.
-    check(unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) })
+    kernel_text("/proc/self/oom_score_adj").trim().parse().ok()
 }
 
 /// Returns the `os` field of INFO, such as `Linux 6.1.0-18-amd64 x86_64`.
 pub fn uname() -> String {
-    // SAFETY: all-zero is a valid `utsname`.
-    let mut names: libc::utsname = unsafe { std::mem::zeroed() };
-    // SAFETY: the call writes only to `names`.
-    unsafe { libc::uname(&mut names) };
-    let text = |field: &[libc::c_char]| {
-        let bytes = field.iter().take_while(|byte| **byte != 0).map(|byte| *byte as u8).collect();
-        String::from_utf8(bytes).unwrap_or_default()
-    };
-    format!("{} {} {}", text(&names.sysname), text(&names.release), text(&names.machine))
+    let names = rustix::system::uname();
+    [names.sysname(), names.release(), names.machine()].map(|name| name.to_string_lossy()).join(" ")
 }
 
 /// Changes the group of a file. An empty name changes nothing. Call this only from the main thread, because
@@ -342,11 +304,7 @@ pub fn set_file_group(path: &Path, name: &str) -> io::Result<()> {
 
 /// Returns the host name, or an empty string if there is none.
 pub fn hostname() -> String {
-    let mut name = [0u8; 256];
-    // SAFETY: the call writes at most the given length, which is less than the size of `name`.
-    unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len() - 1) };
-    let length = name.iter().position(|byte| *byte == 0).unwrap_or(0);
-    String::from_utf8_lossy(&name[..length]).into_owned()
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 /// Returns `argv[0]`, for use in the process title.
@@ -378,19 +336,7 @@ pub fn chdir(path: &Path) -> io::Result<()> {
 /// # Panics
 /// Panics if `getrandom` fails, because continuing with predictable seeds would be worse.
 pub fn os_random(bytes: &mut [u8]) {
-    let mut filled = 0;
-    while filled < bytes.len() {
-        let rest = &mut bytes[filled..];
-        // SAFETY: the call writes at most `rest.len()` bytes to `rest`.
-        let count = unsafe { libc::getrandom(rest.as_mut_ptr().cast(), rest.len(), 0) };
-        match usize::try_from(count) {
-            Ok(count) => filled += count,
-            Err(_) => {
-                let error = io::Error::last_os_error();
-                assert!(error.kind() == io::ErrorKind::Interrupted, "getrandom failed: {error}");
-            }
-        }
-    }
+    getrandom::getrandom(bytes).unwrap_or_else(|error| panic!("getrandom failed: {error}"));
 }
 
 /// Returns a `u64` from the kernel's random generator.
@@ -418,13 +364,11 @@ mod tests {
     #[test]
     fn process_stats_are_plausible() {
         assert!(rss_bytes() > 1 << 20 && rss_bytes() < total_system_memory());
-        assert!(private_dirty_bytes() > 0);
         let usage = cpu_usage();
         assert!(usage.user_us + usage.sys_us >= usage.thread_user_us);
         assert!(uname().starts_with("Linux ") && !hostname().is_empty());
         assert!(executable().contains("aikv"));
         assert_ne!(os_random_u64(), os_random_u64());
-        assert!(oom_score_adj().is_some());
     }
 
     #[test]

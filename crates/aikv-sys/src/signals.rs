@@ -1,9 +1,9 @@
-//! Handles shutdown and log-reopen signals. The handler sets a flag and writes to an eventfd; the event loop
+//! Handles shutdown and log-reopen signals. The handler sets a flag and writes to a pipe; the event loop
 //! then collects the signals, and the server decides how to act on them.
 
 use std::ffi::CString;
-use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::io::{self, PipeReader, PipeWriter, Read, Write};
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU8, Ordering};
 
@@ -61,10 +61,10 @@ pub fn set_temp_file_to_unlink(path: &std::path::Path) {
     TEMP_FILE_TO_UNLINK.store(path.into_raw(), Ordering::Release);
 }
 
-/// The server's signal handlers and their eventfd. The handlers stay installed for the life of the process.
+/// The server's signal handlers and their pipe. The handlers stay installed for the life of the process.
 #[derive(Debug)]
 pub struct Signals {
-    wake: OwnedFd,
+    pipe: &'static WakePipe,
 }
 
 impl Signals {
@@ -72,32 +72,29 @@ impl Signals {
     /// connection appears as a write error. Call this once.
     ///
     /// # Errors
-    /// Fails if the eventfd cannot be created or a handler cannot be registered.
+    /// Fails if the pipe cannot be created or a handler cannot be registered.
     pub fn install() -> io::Result<Signals> {
-        let wake = event_fd()?;
+        let pipe = &*Box::leak(Box::new(WakePipe::new()?));
         ignore(libc::SIGPIPE);
         // The parent process may have set SIGCHLD to be ignored, which would discard the exit status of
         // children.
         // SAFETY: `SIG_DFL` is always valid and installs no handler.
         unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
-        for (index, (_, number)) in HANDLED.iter().enumerate() {
-            let (number, fd) = (*number, wake.as_raw_fd());
-            // SAFETY: the handler uses only atomics, write(2), unlink(2) and _exit(2). The descriptor stays
-            // open while handlers can run, because `Signals` lives as long as the event loop, which ends with
-            // the process.
-            unsafe { low_level::register(number, move || on_signal(index, number, fd)) }?;
+        for (index, (_, number)) in HANDLED.into_iter().enumerate() {
+            // SAFETY: the handler uses only atomics, write(2), unlink(2) and _exit(2).
+            unsafe { low_level::register(number, move || on_signal(index, number, pipe)) }?;
         }
-        Ok(Signals { wake })
+        Ok(Signals { pipe })
     }
 
     /// Returns a descriptor that becomes readable when a signal arrives. [`Signals::take`] clears it.
     pub fn fd(&self) -> RawFd {
-        self.wake.as_raw_fd()
+        self.pipe.fd()
     }
 
     /// Returns the signals received since the last call, without duplicates.
     pub fn take(&self) -> Vec<Signal> {
-        drain(self.wake.as_raw_fd());
+        self.pipe.drain();
         let received = |index: usize| PENDING[index].swap(false, Ordering::AcqRel);
         HANDLED
             .iter()
@@ -123,7 +120,7 @@ pub(crate) fn ignore(signal: libc::c_int) {
 }
 
 /// Runs in signal context.
-fn on_signal(index: usize, number: libc::c_int, fd: RawFd) {
+fn on_signal(index: usize, number: libc::c_int, pipe: &WakePipe) {
     let mode = MODE.load(Ordering::Relaxed);
     let is_shutdown = matches!(number, libc::SIGINT | libc::SIGTERM);
     if mode == SignalMode::Loading as u8 && is_shutdown {
@@ -141,31 +138,37 @@ fn on_signal(index: usize, number: libc::c_int, fd: RawFd) {
         low_level::exit(1);
     }
     PENDING[index].store(true, Ordering::Release);
-    wake(fd);
+    pipe.wake();
 }
 
-/// Creates a non-blocking eventfd, which is readable while its counter is nonzero.
-pub(super) fn event_fd() -> io::Result<OwnedFd> {
-    // SAFETY: the call takes no pointers.
-    let fd = unsafe { libc::eventfd(0, libc::EFD_NONBLOCK | libc::EFD_CLOEXEC) };
-    crate::process::check(fd)?;
-    // SAFETY: `fd` is a new descriptor with no other owner.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+/// A pipe through which a signal handler or another thread wakes the event loop.
+#[derive(Debug)]
+pub(super) struct WakePipe {
+    reader: PipeReader,
+    writer: PipeWriter,
 }
 
-/// Makes an [`event_fd`] readable. Async-signal-safe and callable from any thread.
-pub(super) fn wake(fd: RawFd) {
-    let one = 1u64.to_ne_bytes();
-    // SAFETY: the call reads the 8 bytes of `one`. It fails only if the counter is full, and then the
-    // descriptor is already readable.
-    unsafe { libc::write(fd, one.as_ptr().cast(), one.len()) };
-}
+impl WakePipe {
+    pub(super) fn new() -> io::Result<WakePipe> {
+        let (reader, writer) = crate::fork::report_pipe()?;
+        rustix::io::ioctl_fionbio(&writer, true)?;
+        Ok(WakePipe { reader, writer })
+    }
 
-/// Resets an [`event_fd`], so that it is no longer readable.
-pub(super) fn drain(fd: RawFd) {
-    let mut count = [0u8; 8];
-    // SAFETY: the call writes at most the 8 bytes of `count`. It fails only if the counter is already 0.
-    unsafe { libc::read(fd, count.as_mut_ptr().cast(), count.len()) };
+    /// Returns the descriptor that is readable from [`WakePipe::wake`] until [`WakePipe::drain`].
+    pub(super) fn fd(&self) -> RawFd {
+        self.reader.as_raw_fd()
+    }
+
+    /// Async-signal-safe.
+    pub(super) fn wake(&self) {
+        let _already_readable_if_full = (&self.writer).write(&[1]);
+    }
+
+    pub(super) fn drain(&self) {
+        let mut bytes = [0; 256];
+        while (&self.reader).read(&mut bytes).is_ok_and(|count| count == bytes.len()) {}
+    }
 }
 
 #[cfg(test)]
@@ -187,7 +190,5 @@ mod tests {
         assert_eq!(signals.take(), []);
         // SAFETY: `poll` is one valid `pollfd`.
         assert_eq!(unsafe { libc::poll(&mut poll, 1, 0) }, 0);
-        // The handlers outlive this test, so their descriptor must stay open.
-        std::mem::forget(signals);
     }
 }

@@ -1,6 +1,6 @@
 //! Kernels (inner loops) that compare vectors for similarity search. On x86-64, AVX2 or AVX-512 is selected
-//! at run time. Elsewhere, the compiler vectorizes the portable code with the baseline instructions, such as
-//! NEON.
+//! at run time. Every arm64 CPU has NEON, so there the compiler vectorizes the portable code, and only the
+//! instruction for dot products is selected at run time.
 //!
 //! The result of a kernel is bit-identical on every CPU, so that a replica builds the same HNSW graph as its
 //! primary. The kernels are `#[inline]` so that they are compiled as part of the calling crate. `aikv-vector`
@@ -23,6 +23,18 @@ pub fn dot_i8(a: &[u8], b: &[u8]) -> i32 {
         // SAFETY: the CPU supports AVX2.
         return unsafe { avx2::dot_i8(a, b) };
     }
+    #[cfg(target_arch = "aarch64")]
+    if std::arch::is_aarch64_feature_detected!("dotprod") {
+        // SAFETY: the CPU supports SDOT.
+        return unsafe { sdot_i8(a, b) };
+    }
+    portable_dot_i8(a, b)
+}
+
+#[cfg(target_arch = "aarch64")]
+#[inline]
+#[target_feature(enable = "dotprod")]
+fn sdot_i8(a: &[u8], b: &[u8]) -> i32 {
     portable_dot_i8(a, b)
 }
 
@@ -166,7 +178,9 @@ mod tests {
             let floats = |v: &[i32]| v.iter().flat_map(|x| (*x as f32).to_le_bytes()).collect::<Vec<_>>();
             let words =
                 |v: &[i32]| v.iter().flat_map(|x| u64::from(*x as u32).to_le_bytes()).collect::<Vec<_>>();
-            assert_eq!(dot_i8(&bytes(&a), &bytes(&b)), sum(|x, y| x * y));
+            for kernel in [dot_i8, portable_dot_i8] {
+                assert_eq!(kernel(&bytes(&a), &bytes(&b)), sum(|x, y| x * y));
+            }
             assert_eq!(dot_f32(&floats(&a), &floats(&b)), sum(|x, y| x * y) as f32);
             assert_eq!(squared_distance_f32(&floats(&a), &floats(&b)), sum(|x, y| (x - y).pow(2)) as f32);
             assert_eq!(
@@ -190,6 +204,14 @@ mod tests {
             // SAFETY: the CPU supports AVX2.
             assert_eq!(unsafe { avx2::dot_i8(&a, &b) }, sum);
         }
+    }
+
+    /// A fused multiply-add, or another order of the additions, would change these bits.
+    #[test]
+    fn rounding_is_the_same_on_every_cpu() {
+        let vector = |step: f32| (1..=100).flat_map(|i| (step / i as f32).to_le_bytes()).collect::<Vec<_>>();
+        let (a, b) = (vector(1.1), vector(-2.7));
+        assert_eq!([dot_f32(&a, &b), squared_distance_f32(&a, &b)].map(f32::to_bits), [0xc09b638c, 0x41bcdf94]);
     }
 
     #[test]

@@ -10,6 +10,8 @@ use crate::net::relay::RelayLink;
 use crate::relay::{Leader, LeaderChange};
 use aikv_cluster::ids::{NodeId, Term};
 use aikv_cluster::message::EncodedMessage;
+use aikv_sys::blocking_socket;
+use std::os::fd::AsFd;
 use std::io;
 
 /// Interval at which the leader's address and the TLS settings are published again.
@@ -130,7 +132,7 @@ impl RaftThread {
         if let Some(tcp) = conn.stream.tcp() {
             // Remove the short TCP timeout that node connections have. That timeout would disconnect a client
             // that reads slowly.
-            socket2::SockRef::from(tcp).set_tcp_user_timeout(None)?;
+            blocking_socket::set_delivery_timeout(tcp.as_fd(), None)?;
         }
         feed.link.serve(conn.node_id, conn.stream, preamble.to_vec());
         Ok(())

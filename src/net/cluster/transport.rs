@@ -14,6 +14,8 @@ use aikv_cluster::multi_raft::MultiRaftReady;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::log;
 use mio::{Interest, Token};
+use aikv_sys::blocking_socket;
+use std::os::fd::AsFd;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
@@ -102,7 +104,7 @@ impl RaftThread {
     pub(super) fn set_tcp_timeout(&self, conn: &NodeConn) {
         if let Some(tcp) = conn.stream.tcp() {
             let timeout = self.multi_raft.timing().scale_duration(TCP_USER_TIMEOUT);
-            let _gone = socket2::SockRef::from(tcp).set_tcp_user_timeout(Some(timeout));
+            let _gone = blocking_socket::set_delivery_timeout(tcp.as_fd(), Some(timeout));
         }
     }
 

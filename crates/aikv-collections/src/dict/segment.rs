@@ -150,7 +150,21 @@ impl Bucket {
         }
     }
 
-    #[cfg(not(target_arch = "x86_64"))]
+    #[cfg(all(target_arch = "aarch64", target_endian = "little"))]
+    #[inline(always)]
+    fn compare(&self, window: u64) -> Lanes {
+        use core::arch::aarch64::*;
+        const LANE_BITS: [u16; LANES as usize] = [1, 2, 4, 8, 16, 32, 64, 128];
+        // SAFETY: NEON is available on every arm64 CPU, and the loads read exactly the two arrays.
+        unsafe {
+            // The load de-interleaves the four quarters of each word. The last quarter is the window.
+            let windows = vld4q_u16(self.words.as_ptr().cast()).3;
+            let same = vceqq_u16(windows, vdupq_n_u16(window as u16));
+            Lanes(vaddvq_u16(vandq_u16(same, vld1q_u16(LANE_BITS.as_ptr()))) as u8)
+        }
+    }
+
+    #[cfg(not(any(target_arch = "x86_64", all(target_arch = "aarch64", target_endian = "little"))))]
     #[inline(always)]
     fn compare(&self, window: u64) -> Lanes {
         self.lanes_where(|word| slot_window(word) == window)

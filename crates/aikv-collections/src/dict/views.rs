@@ -186,6 +186,7 @@ impl<E: DictElement> Link<E> {
         Arc::new(Link { family, generation: Generation::next(), is_view: AtomicBool::new(false) })
     }
 
+    /// The flag is set before the view can be sent to another thread, so it needs no ordering.
     pub(super) fn is_view(&self) -> bool {
         self.is_view.load(Relaxed)
     }

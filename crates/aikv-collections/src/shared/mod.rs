@@ -142,6 +142,9 @@ fn reserve_one<T>(page: &mut Vec<T>, page_len: usize) {
 const EXCLUSIVE: isize = 0;
 
 /// The generation of the owner's handle. Once the chunk has retired, its negated size in bytes instead.
+///
+/// `Relaxed` suffices. Only the owner writes this number, and it has advanced the generation before a view can
+/// reach another thread. That thread may read an old number, but never the generation of its own handle.
 struct Ownership(AtomicIsize);
 
 impl Drop for Ownership {

@@ -93,6 +93,8 @@ impl AofWriter {
         let path = self.path.lock().unwrap_or_else(PoisonError::into_inner);
         let sequence = self.write_sequence.load(Ordering::SeqCst);
         let Ok(found) = std::fs::metadata(&*path) else { return false };
+        // The kernel's read of the length must not move behind the second read of the sequence.
+        std::sync::atomic::fence(Ordering::Acquire);
         let is_resized = found.len() != self.size()
             && sequence.is_multiple_of(2)
             && sequence == self.write_sequence.load(Ordering::SeqCst);

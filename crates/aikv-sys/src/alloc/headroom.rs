@@ -63,7 +63,7 @@ fn measure(used: usize) {
     refresh_stats();
     // Blocks of 8 MiB or more have an arena of their own, and cannot use what the other arena retains.
     let retained = read_ctl::<usize>(c"stats.arenas.1.retained").unwrap_or(0);
-    let free = || free_bytes(used, retained, |path| std::fs::read_to_string(path).ok());
+    let free = || free_bytes(used, retained, crate::platform::read_kernel_file);
     let page = read_ctl::<usize>(c"arenas.page").unwrap_or(0);
     let dirty = read_ctl::<usize>(c"stats.arenas.4096.pdirty").unwrap_or(0) * page;
     let mut headroom = free();

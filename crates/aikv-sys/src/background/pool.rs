@@ -1,9 +1,8 @@
 //! A pool of threads whose jobs return a result to the event loop.
 
 use super::{Background, Shared, spawn_thread};
-use crate::{alloc, log, signals};
+use crate::{alloc, log};
 use std::collections::VecDeque;
-use std::os::fd::AsRawFd;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
@@ -87,7 +86,7 @@ impl<T: Send + 'static> WorkerPool<T> {
                 let result = job();
                 alloc::publish();
                 let _pool_may_be_gone = results.send(result);
-                signals::wake(shared.wake.as_raw_fd());
+                shared.wake.wake();
             }
         });
         match started {

@@ -1,6 +1,8 @@
 //! Clocks. All time in the server comes from this module, and Clippy rejects other sources. Monotonic
 //! time is used for durations, timers and latencies; wall time is used for expiry and logs. Tests and
 //! simulations use a fake clock that moves only when it is advanced.
+//!
+//! "TSC" stands for the CPU's time-stamp counter on x86-64, and for the virtual counter `CNTVCT_EL0` on arm64.
 
 mod timestamp;
 
@@ -118,7 +120,8 @@ impl Clock {
     pub fn name(&self) -> String {
         match self {
             Clock::Real(RealClock { source: ClockSource::Tsc { frequency, .. } }) => {
-                format!("X86 TSC @ {} ticks/us", frequency / 1_000_000)
+                let counter = if cfg!(target_arch = "aarch64") { "ARM CNTVCT" } else { "X86 TSC" };
+                format!("{counter} @ {} ticks/us", frequency / 1_000_000)
             }
             Clock::Real(_) => "POSIX clock_gettime".to_owned(),
             Clock::Fake(_) => "fake".to_owned(),
@@ -128,7 +131,7 @@ impl Clock {
 
 /// Returns microseconds since boot, including time spent suspended. All threads see the same clock.
 pub fn boot_time_us() -> u64 {
-    system_ns(libc::CLOCK_BOOTTIME) as u64 / 1000
+    system_ns(REFERENCE_CLOCK) as u64 / 1000
 }
 
 /// State of a fake clock.
@@ -178,7 +181,7 @@ struct CalibrationPoint {
 }
 
 /// The kernel clock used as the reference. It is never stepped and includes time spent suspended.
-const REFERENCE_CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
+const REFERENCE_CLOCK: libc::clockid_t = crate::platform::BOOT_CLOCK;
 
 /// Maximum TSC skew between cores. If the counter goes back by more than this many ticks, it is assumed to
 /// have been reset by a system suspend.
@@ -273,16 +276,21 @@ fn system_ns(clock: libc::clockid_t) -> i64 {
     time.tv_sec * 1_000_000_000 + time.tv_nsec
 }
 
-#[cfg(all(target_arch = "x86_64", not(miri)))]
 #[inline]
 fn read_tsc() -> u64 {
-    // SAFETY: every x86-64 CPU has RDTSC, and Linux allows it in user space.
-    unsafe { core::arch::x86_64::_rdtsc() }
-}
-
-#[cfg(not(all(target_arch = "x86_64", not(miri))))]
-fn read_tsc() -> u64 {
-    0
+    cfg_select! {
+        all(target_arch = "x86_64", not(miri)) => {
+            // SAFETY: every x86-64 CPU has RDTSC, and Linux and macOS allow it in user space.
+            unsafe { core::arch::x86_64::_rdtsc() }
+        }
+        all(target_arch = "aarch64", not(miri)) => {
+            let count;
+            // SAFETY: every arm64 CPU has this register, and Linux and macOS let user space read it.
+            unsafe { core::arch::asm!("mrs {}, cntvct_el0", out(reg) count, options(nostack, preserves_flags)) };
+            count
+        }
+        _ => { 0 }
+    }
 }
 
 /// Reads the TSC and the kernel clock as close together as possible, taking the best of three attempts.
@@ -310,29 +318,24 @@ fn tsc_frequency() -> Option<u64> {
         }
         let counts = u128::from(now.0.checked_sub(start_count)?);
         let frequency = (counts * 1_000_000_000 / u128::from(now.1 - start_ns)) as u64;
-        (100_000_000..10_000_000_000).contains(&frequency).then_some(frequency)
+        // The counter of an arm64 CPU can be as slow as 24 MHz.
+        (10_000_000..10_000_000_000).contains(&frequency).then_some(frequency)
     })
 }
 
-/// Returns true if the TSC runs at a constant rate in all power states (CPUID 0x80000007, EDX bit 8) and the
-/// kernel trusts the TSC. The kernel is assumed to trust the TSC if its clock source is `tsc` or a
-/// hypervisor's TSC-based clock, or if the name of the clock source cannot be read.
-#[cfg(all(target_arch = "x86_64", not(miri)))]
+/// Returns true if the TSC runs at a constant rate in all power states, and the kernel trusts it. The kernel
+/// is assumed to trust the TSC if its clock source is based on it, or if the name of that source cannot be read.
 fn is_tsc_reliable() -> bool {
-    use core::arch::x86_64::__cpuid;
+    const TSC_SOURCES: [&str; 6] = ["tsc", "kvm-clock", "hyperv_clocksource_tsc_page", "xen", "arch_sys_counter", ""];
+    let has_constant_rate = cfg_select! {
+        all(target_arch = "x86_64", not(miri)) => {{
+            use core::arch::x86_64::__cpuid;
+            __cpuid(0x8000_0000).eax >= 0x8000_0007 && __cpuid(0x8000_0007).edx & (1 << 8) != 0
+        }}
+        _ => { cfg!(all(target_arch = "aarch64", not(miri))) }
+    };
     let source = "/sys/devices/system/clocksource/clocksource0/current_clocksource";
-    let kernel_distrusts = std::fs::read_to_string(source).is_ok_and(|name| {
-        !matches!(name.trim(), "tsc" | "kvm-clock" | "hyperv_clocksource_tsc_page" | "xen")
-    });
-    if kernel_distrusts {
-        return false;
-    }
-    __cpuid(0x8000_0000).eax >= 0x8000_0007 && __cpuid(0x8000_0007).edx & (1 << 8) != 0
-}
-
-#[cfg(not(all(target_arch = "x86_64", not(miri))))]
-fn is_tsc_reliable() -> bool {
-    false
+    has_constant_rate && TSC_SOURCES.contains(&crate::process::kernel_text(source).trim())
 }
 
 /// A reading of the monotonic and wall clocks.
@@ -420,6 +423,7 @@ mod tests {
     #[test]
     fn real_clock_tracks_kernel_clock() {
         let clock = Clock::real();
+        assert!(!cfg!(target_arch = "aarch64") || clock.name().starts_with("ARM CNTVCT"), "{}", clock.name());
         let mut last = clock.mono_ns();
         let start = system_ns(REFERENCE_CLOCK) as u64;
         let mut next_tick = start;

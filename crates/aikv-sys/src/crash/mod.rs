@@ -9,6 +9,7 @@ mod stack;
 
 pub use activity::{with_activity, with_key};
 pub use report::{Excerpt, Report, hide_user_data, set_info};
+pub(crate) use stack::Frame;
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -152,12 +153,13 @@ fn report_fatal(signal: c_int, info: &libc::siginfo_t) {
     let report = Report::RAW;
     report.line("");
     report.begin(format_args!("crashed by signal: {signal}, si_code: {}", info.si_code));
-    let is_own_abort = signal == libc::SIGABRT && info.si_code == libc::SI_TKILL;
+    // SAFETY: `si_code <= 0` means that a process sent the signal, so `si_pid` is set.
+    let sender = (info.si_code <= 0).then(|| unsafe { info.si_pid() } as u32);
+    let is_own_abort = signal == libc::SIGABRT && sender == Some(std::process::id());
     if is_own_abort && let Some(bytes) = FAILED_ALLOCATION.get() {
         report.line(format_args!("Out Of Memory allocating {bytes} bytes!"));
-    } else if info.si_code <= 0 {
-        // SAFETY: `si_code <= 0` means that a process sent the signal, so `si_pid` is set.
-        report.line(format_args!("Sent by process {}", unsafe { info.si_pid() }));
+    } else if let Some(sender) = sender {
+        report.line(format_args!("Sent by process {sender}"));
     } else {
         // SAFETY: the kernel sets `si_addr` for fatal signals that are caused by a CPU fault.
         report.line(format_args!("Address: {:p}", unsafe { info.si_addr() }));
@@ -168,15 +170,13 @@ fn report_fatal(signal: c_int, info: &libc::siginfo_t) {
 
 extern "C" fn on_alarm(_signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
     // Preserve `errno`. The interrupted code continues after this handler, and may be about to read it.
-    // SAFETY: the pointer is valid for the life of this thread.
-    let errno = unsafe { *libc::__errno_location() };
+    let errno = errno::errno();
     // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`. `si_pid` is 0 if no process sent the
     // signal.
     let from_timer = unsafe { (*info).si_pid() } == 0;
     Report::RAW.line(if from_timer { "\n--- WATCHDOG TIMER EXPIRED ---" } else { "\nReceived SIGALRM" });
     Report::RAW.describe_thread();
-    // SAFETY: the pointer to `errno` is valid for the life of this thread.
-    unsafe { *libc::__errno_location() = errno };
+    errno::set_errno(errno);
 }
 
 #[cfg(test)]
@@ -222,9 +222,9 @@ mod tests {
             // SAFETY: the calls take no pointers. Closing the descriptor makes the handler's writes fail.
             unsafe {
                 libc::close(report_fd());
-                *libc::__errno_location() = libc::EAGAIN;
+                errno::set_errno(errno::Errno(libc::EAGAIN));
                 libc::raise(libc::SIGALRM);
-                libc::_exit(*libc::__errno_location());
+                libc::_exit(errno::errno().0);
             }
         });
         assert_eq!(end, ChildExit::Exited(libc::EAGAIN));

@@ -93,8 +93,8 @@ impl Report {
     /// Adds the name, the stack trace and the activities of the calling thread.
     pub(super) fn describe_thread(&self) {
         let mut name = [0u8; 16];
-        // SAFETY: the kernel writes at most 16 bytes.
-        unsafe { libc::prctl(libc::PR_GET_NAME, name.as_mut_ptr()) };
+        // SAFETY: the call writes at most `name.len()` bytes. It takes no lock for the calling thread.
+        unsafe { libc::pthread_getname_np(libc::pthread_self(), name.as_mut_ptr().cast(), name.len()) };
         let name = std::ffi::CStr::from_bytes_until_nul(&name).unwrap_or_default();
         self.line(format_args!("Thread: {}", name.to_bytes().escape_ascii()));
         self.line("------ STACK TRACE ------");

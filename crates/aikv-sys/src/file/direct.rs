@@ -1,23 +1,18 @@
-//! File I/O that bypasses the page cache (`O_DIRECT`). Reads are submitted in batches through Linux AIO,
-//! which containers allow, unlike io_uring. Where either feature is missing, ordinary reads take its place.
+//! File I/O that bypasses the page cache (`O_DIRECT`), with reads in parallel. Where either feature is missing,
+//! ordinary reads take its place.
 
-use crate::fork;
+pub use crate::platform::bypass_page_cache;
+
+use crate::platform;
 use std::fs::File;
 use std::io;
 use std::ops::{Deref, DerefMut};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 
 /// The alignment of all buffers, offsets and lengths.
 pub const BLOCK_BYTES: usize = 4096;
 /// Maximum number of reads in one call of [`read_all`].
 pub const MAX_READS: usize = 64;
-
-/// Enables direct I/O. Returns false if the file system does not support it.
-pub fn bypass_page_cache(file: &File) -> bool {
-    // SAFETY: the descriptor is open, and the call takes no pointers.
-    unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, libc::O_DIRECT) == 0 }
-}
 
 /// A buffer for direct I/O.
 pub struct Blocks {
@@ -65,91 +60,9 @@ pub struct Read<'a> {
 /// # Errors
 /// Fails if a buffer cannot be filled.
 pub fn read_all(reads: &mut [Read<'_>]) -> io::Result<()> {
-    thread_local! {
-        static CONTEXT: Option<Context> = Context::new();
-        /// A fork child does not inherit the context of its thread.
-        static CHILD_CONTEXT: Option<Context> = Context::new();
-    }
     assert!(reads.len() <= MAX_READS);
-    let context = if fork::in_child() { &CHILD_CONTEXT } else { &CONTEXT };
-    if reads.len() > 1 && context.with(|context| context.as_ref().is_some_and(|aio| aio.read_all(reads))) {
+    if reads.len() > 1 && platform::read_in_parallel(reads) {
         return Ok(());
     }
     reads.iter_mut().try_for_each(|read| read.file.read_exact_at(read.buffer, read.offset))
-}
-
-/// `struct iocb` in `linux/aio_abi.h`. The opcode 0 is a read.
-#[repr(C)]
-#[derive(Default)]
-struct Request {
-    data: u64,
-    key_and_flags: u64,
-    opcode_and_priority: u32,
-    fd: i32,
-    buffer: u64,
-    len: u64,
-    offset: u64,
-    unused: [u64; 2],
-}
-
-/// `struct io_event` in `linux/aio_abi.h`.
-#[repr(C)]
-#[derive(Clone, Copy, Default)]
-struct Event {
-    data: u64,
-    request: u64,
-    result: u64,
-    unused: u64,
-}
-
-/// An AIO context, which has no requests in flight between calls.
-struct Context(libc::c_ulong);
-
-impl Context {
-    fn new() -> Option<Context> {
-        let mut id: libc::c_ulong = 0;
-        // SAFETY: the call writes only to `id`.
-        (unsafe { libc::syscall(libc::SYS_io_setup, MAX_READS, &raw mut id) } == 0).then(|| Context(id))
-    }
-
-    /// Returns true if all buffers were filled.
-    fn read_all(&self, reads: &mut [Read<'_>]) -> bool {
-        let request = |read: &mut Read<'_>| Request {
-            data: read.buffer.len() as u64,
-            fd: read.file.as_raw_fd(),
-            len: read.buffer.len() as u64,
-            buffer: read.buffer.as_mut_ptr().expose_provenance() as u64,
-            offset: read.offset,
-            ..Request::default()
-        };
-        let mut requests: Vec<Request> = reads.iter_mut().map(request).collect();
-        let pointers: Vec<*mut Request> = requests.iter_mut().map(std::ptr::from_mut).collect();
-        // SAFETY: the files and buffers stay borrowed until the loop below has seen every submitted request
-        // complete.
-        let submitted =
-            unsafe { libc::syscall(libc::SYS_io_submit, self.0, pointers.len(), pointers.as_ptr()) };
-        let (mut running, mut filled) = (submitted.max(0) as usize, 0);
-        let mut events = [Event::default(); MAX_READS];
-        while running > 0 {
-            // SAFETY: `events` has space for all requests, and a null timeout means no limit.
-            let count = unsafe {
-                libc::syscall(libc::SYS_io_getevents, self.0, running, running, events.as_mut_ptr(), 0usize)
-            };
-            if count < 0 && io::Error::last_os_error().kind() != io::ErrorKind::Interrupted {
-                // Returning or unwinding would free buffers that the kernel still writes to.
-                std::process::abort();
-            }
-            let completed = &events[..count.max(0) as usize];
-            filled += completed.iter().filter(|event| event.result == event.data).count();
-            running -= completed.len();
-        }
-        filled == reads.len()
-    }
-}
-
-impl Drop for Context {
-    fn drop(&mut self) {
-        // SAFETY: the call takes no pointers, and the context is not used again.
-        unsafe { libc::syscall(libc::SYS_io_destroy, self.0) };
-    }
 }

@@ -169,7 +169,7 @@ fn server(s: &Server, f: &mut Fields) {
     f.add("os", process::uname());
     f.add("arch_bits", 64);
     f.add("monotonic_clock", s.time.clock.name());
-    f.add("multiplexing_api", "epoll");
+    f.add("multiplexing_api", process::POLLER_NAME);
     f.add("atomicvar_api", "atomic-builtin");
     // Redis reports this value when it was not built with GCC.
     f.add("gcc_version", "0.0.0");

@@ -25,7 +25,8 @@ struct Contents {
     is_complete: bool,
 }
 
-/// The state that the keyspace shares with the writer of one snapshot.
+/// The state that the keyspace shares with the writer of one snapshot. The mutex passes the batches, and with
+/// them an earlier `now_ms`. The counters only steer the pace, so they need no ordering.
 pub struct SnapshotQueue {
     contents: Mutex<Contents>,
     changed: Condvar,

@@ -30,7 +30,7 @@ const MEMORY_STUB_BYTES: usize = 7;
 /// With a key of 16 bytes, an entry whose value is on disk fills a size class of 48 bytes.
 const DISK_STUB_BYTES: usize = 15;
 
-/// A number that any thread can change.
+/// A number that any thread can change. It orders no other memory, so it is only for statistics and limits.
 #[derive(Debug, Default)]
 pub struct Count(AtomicUsize);
 

@@ -242,7 +242,8 @@ impl Tier {
     /// Removes the segments to which nothing refers. Dropping them can take long, because the file system
     /// then frees their blocks.
     pub(crate) fn take_unused(&self) -> Vec<Arc<Segment>> {
-        let is_unused = |segment: &mut Arc<Segment>| Arc::strong_count(segment) == 1;
+        // Unlike the reference count, `get_mut` also makes the length from the last append visible.
+        let is_unused = |segment: &mut Arc<Segment>| Arc::get_mut(segment).is_some();
         let unused: Vec<_> = self.files().segments.extract_if(.., is_unused).collect();
         for segment in &unused {
             self.stats.tier_disk_bytes.subtract(segment.len.get());

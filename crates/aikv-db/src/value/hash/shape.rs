@@ -9,7 +9,8 @@
 use crate::value::packed::hash_value;
 use aikv_collections::listpack::{ListpackValue, headerless};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU16, AtomicU32, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicU16, AtomicU32, AtomicUsize};
 
 /// Maximum number of shapes. IDs fit in 12 bits.
 const SHAPES_MAX: usize = 1 << 12;
@@ -151,7 +152,8 @@ impl Shape {
 }
 
 /// The process-wide registry of shapes. In a server, only the main thread creates shapes. In tests, several
-/// threads do. If two threads race for the same ID, the loser gets no shape.
+/// threads do. If two threads race for the same ID, the loser gets no shape. An ID is stored with `Release`, so
+/// that a thread that loads it also finds its shape.
 struct ShapeRegistry {
     shapes: [OnceLock<Box<Shape>>; SHAPES_MAX],
     count: AtomicUsize,
@@ -187,7 +189,7 @@ impl ShapeRegistry {
     fn find(&self, hash: u64, is_match: impl Fn(&Shape) -> bool) -> Option<&Shape> {
         let mut slot = hash as usize % LOOKUP_SLOTS;
         loop {
-            let id = usize::from(self.lookup[slot].load(Relaxed)).checked_sub(1)?;
+            let id = usize::from(self.lookup[slot].load(Acquire)).checked_sub(1)?;
             let shape = self.shapes.get(id)?.get()?;
             if shape.hash == hash && is_match(shape) {
                 return Some(shape);
@@ -215,7 +217,7 @@ impl ShapeRegistry {
         self.count.store(id + 1, Relaxed);
         self.bytes.fetch_add(bytes, Relaxed);
         let mut slot = hash as usize % LOOKUP_SLOTS;
-        while self.lookup[slot].compare_exchange(0, id as u16 + 1, Relaxed, Relaxed).is_err() {
+        while self.lookup[slot].compare_exchange(0, id as u16 + 1, Release, Relaxed).is_err() {
             slot = (slot + 1) % LOOKUP_SLOTS;
         }
         self.shapes[id].get().map(Box::as_ref)
@@ -258,13 +260,13 @@ pub(super) fn for_names<'n>(
 /// listpack length. The result is only a guess, because different field lists can map to the same slot. The
 /// caller must verify that the shape matches.
 pub(super) fn recent_shape(key: u64) -> Option<&'static Shape> {
-    let id = SHAPES.recent[key as usize % RECENT_SLOTS].load(Relaxed).checked_sub(1)?;
+    let id = SHAPES.recent[key as usize % RECENT_SLOTS].load(Acquire).checked_sub(1)?;
     Some(by_id(id))
 }
 
 /// Records `shape` as the result of [`recent_shape`] for `key`.
 pub(super) fn record_recent_shape(key: u64, shape: &Shape) {
-    SHAPES.recent[key as usize % RECENT_SLOTS].store(shape.id + 1, Relaxed);
+    SHAPES.recent[key as usize % RECENT_SLOTS].store(shape.id + 1, Release);
 }
 
 /// Returns the shape that consists of the names of `shape` followed by `name`. If `shape` is `None`, `name`
