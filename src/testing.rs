@@ -113,8 +113,8 @@ impl DerefMut for TestServer {
 
 pub mod relay {
     pub use crate::relay::{
-        Admission, Arrival, BATCH_MAX, BUFFER_BYTES, DetachedSession, Forwarded, Leader, LeaderChange, Link, LinkId,
-        MainThreadState, Network, Readiness, Relay, ServiceConn, Transfer, admit, closed_session,
+        Admission, Arrival, BATCH_MAX, BUFFER_BYTES, DetachedSession, Forwarded, Leader, LeaderChange, Link,
+        LinkId, MainThreadState, Network, Readiness, Relay, ServiceConn, Transfer, admit, closed_session,
         take_departures,
     };
 }

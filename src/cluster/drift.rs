@@ -51,7 +51,8 @@ fn digests(config: &Config, acl: &Acl) -> SettingDigests {
         let value = option.value(config).text();
         (value != option.value(&defaults).text()).then(|| (option.name.to_owned(), crc64(value.as_bytes())))
     };
-    let options = OPTIONS.iter().filter(|option| option.is_replicated() && option.section != Section::Logging);
+    let options =
+        OPTIONS.iter().filter(|option| option.is_replicated() && option.section != Section::Logging);
     let users = crc64(&acl.lines().join(&b'\n'));
     options.filter_map(changed).chain([(USERS.to_owned(), users)]).collect()
 }
@@ -96,7 +97,8 @@ impl ClusterState {
 
     fn send_settings(&mut self) {
         let (Some(digests), topology) = (self.drift.own.clone(), self.topology()) else { return };
-        let members = topology.shard_of(self.my_id()).into_iter().flat_map(|(_, shard)| shard.members.values());
+        let members =
+            topology.shard_of(self.my_id()).into_iter().flat_map(|(_, shard)| shard.members.values());
         for to in members.filter(|id| *id != self.my_id()).cloned().collect::<Vec<_>>() {
             self.send(ClusterRequest::Send { to, message: ClusterMessage::Settings(digests.clone()) });
         }
@@ -107,7 +109,8 @@ impl ClusterState {
         let mut lasting = Vec::new();
         for (node_id, peer) in &self.drift.peers {
             let settings = peer.differences.iter().filter(|(_, since)| now.ms_since(**since) >= GRACE_MS);
-            let difference = |(name, _): (&String, _)| Difference { node_id: node_id.clone(), setting: name.clone() };
+            let difference =
+                |(name, _): (&String, _)| Difference { node_id: node_id.clone(), setting: name.clone() };
             lasting.extend(settings.map(difference));
         }
         for difference in lasting.iter().filter(|difference| !self.drift.lasting.contains(difference)) {

@@ -92,7 +92,9 @@ impl EvictionState {
     /// Returns true if a write would be rejected with OOM. The field `out_of_memory` is updated only by
     /// commands, so it can be stale on an idle server. This function also checks the current memory usage.
     pub(crate) fn is_out_of_memory(&self, keyspace: &Keyspace, config: &Config) -> bool {
-        let cannot_evict = self.out_of_memory || scope_and_order(config.maxmemory_policy).is_none() || keyspace.has_only_exempt_keys();
+        let cannot_evict = self.out_of_memory
+            || scope_and_order(config.maxmemory_policy).is_none()
+            || keyspace.has_only_exempt_keys();
         cannot_evict && self.excess_bytes(keyspace) > 0 && !keyspace.can_make_room()
     }
 

@@ -225,7 +225,11 @@ fn add_info(text: &mut MetricsWriter, info: &Info) {
 /// Adds the limits of the machine or container.
 fn add_resources(text: &mut MetricsWriter, info: &Info) {
     for (field, name, help) in [
-        ("process_memory_limit", "aikv_process_memory_limit_bytes", "Memory of the machine or container, in bytes."),
+        (
+            "process_memory_limit",
+            "aikv_process_memory_limit_bytes",
+            "Memory of the machine or container, in bytes.",
+        ),
         ("data_dir_free_bytes", "aikv_data_dir_free_bytes", "Free space in the data directory, in bytes."),
         ("data_dir_total_bytes", "aikv_data_dir_total_bytes", "Size of the data directory's disk, in bytes."),
     ] {
@@ -236,7 +240,13 @@ fn add_resources(text: &mut MetricsWriter, info: &Info) {
     if let Some(InfoValue::Parts(parts)) = info.get("mem_uncovered") {
         let help = "Resident memory that does not count toward maxmemory, in bytes.";
         for InfoField { name, value } in parts {
-            text.add_value("aikv_memory_uncovered_bytes", MetricType::Gauge, help, &[("part", name)], Some(value));
+            text.add_value(
+                "aikv_memory_uncovered_bytes",
+                MetricType::Gauge,
+                help,
+                &[("part", name)],
+                Some(value),
+            );
         }
     }
 }

@@ -155,7 +155,12 @@ impl Reactor {
         }
         if error.kind() != io::ErrorKind::ConnectionAborted {
             let addr = &client.conn.addr;
-            log::limited!(Info, "TLS handshakes", "TLS handshake with {addr} failed: {}", describe_error(error));
+            log::limited!(
+                Info,
+                "TLS handshakes",
+                "TLS handshake with {addr} failed: {}",
+                describe_error(error)
+            );
         }
         self.server.close_client(index, CloseMode::Now);
     }

@@ -5,8 +5,8 @@ use super::pipe::{Direction, ParkedLink, PipeState, Socket};
 use super::session::{DialError, Session, Stage};
 use super::trailer::{Trailer, new_marker};
 use super::{
-    BATCH_MAX, BUFFER_BYTES, DetachedSession, Leader, LeaderChange, Link, LinkId, MainThreadState, Network, Readiness,
-    Response, Route, ServiceConn,
+    BATCH_MAX, BUFFER_BYTES, DetachedSession, Leader, LeaderChange, Link, LinkId, MainThreadState, Network,
+    Readiness, Response, Route, ServiceConn,
 };
 use crate::cluster::service::RelayStatus;
 use crate::cluster::session_move::{CloseReason, MOVE_SILENCE_MS, MOVE_WAIT_MS};

@@ -43,7 +43,8 @@ impl Trailer {
         let [session_len, input_len] =
             [self.session.len(), self.input.len()].map(|n| (n as u64).to_le_bytes());
         let is_awaited = [u8::from(self.is_awaited)];
-        [marker.as_bytes(), &is_awaited, &session_len, &input_len, self.session.as_bytes(), &self.input].concat()
+        [marker.as_bytes(), &is_awaited, &session_len, &input_len, self.session.as_bytes(), &self.input]
+            .concat()
     }
 
     /// Returns `None` unless `bytes` is exactly one complete trailer.
@@ -53,8 +54,11 @@ impl Trailer {
         let (input_len, rest) = rest.split_first_chunk()?;
         let (session, input) = rest.split_at_checked(u64::from_le_bytes(*session_len) as usize)?;
         let session = String::from_utf8(session.to_vec()).ok()?;
-        (input.len() as u64 == u64::from_le_bytes(*input_len))
-            .then(|| Trailer { session, is_awaited: *is_awaited != 0, input: input.into() })
+        (input.len() as u64 == u64::from_le_bytes(*input_len)).then(|| Trailer {
+            session,
+            is_awaited: *is_awaited != 0,
+            input: input.into(),
+        })
     }
 }
 
@@ -65,7 +69,8 @@ mod tests {
     #[test]
     fn no_part_of_a_truncated_trailer_is_forwarded_or_decoded() {
         let (marker, replies) = (new_marker(), b"$2\r\n\x01a\r\n");
-        let trailer = Trailer { session: "session".into(), is_awaited: true, input: b"PING".to_vec() }.encode(&marker);
+        let trailer =
+            Trailer { session: "session".into(), is_awaited: true, input: b"PING".to_vec() }.encode(&marker);
         for len in 0..=trailer.len() {
             assert_eq!(reply_len(&[replies, &trailer[..len]].concat(), &marker), replies.len());
             assert_eq!(Trailer::decode(&trailer[..len], &marker).is_some(), len == trailer.len());

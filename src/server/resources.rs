@@ -3,7 +3,9 @@
 //! stays within it. This module only reports that, and has no effect on eviction.
 
 use super::Server;
-use aikv_sys::alloc::ledger::{self, BacklogMemory, BufferMemory, OutputMemory, RetainedMemory, TemporaryMemory};
+use aikv_sys::alloc::ledger::{
+    self, BacklogMemory, BufferMemory, OutputMemory, RetainedMemory, TemporaryMemory,
+};
 use aikv_sys::background::{PoolHost, WorkerPool};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::file::{self, DiskSpace};
@@ -93,15 +95,16 @@ impl Server {
 
     #[cold]
     fn memory_warning(&self) -> String {
-        let largest = self.uncovered_memory().into_iter().max_by_key(|part| part.bytes).expect("there are parts");
+        let largest =
+            self.uncovered_memory().into_iter().max_by_key(|part| part.bytes).expect("there are parts");
         let (maxmemory, advice) = match self.config.maxmemory.bytes() {
             0 => ("not set".to_owned(), "Set"),
             bytes => (human_bytes(bytes), "Lower"),
         };
         format!(
             "Resident memory is {}, over {WARNING_PERCENT}% of the {} of this machine or container, so the \
-             kernel may kill the server. maxmemory is {maxmemory}, and {} count toward it. The largest part that \
-             it does not cover is {}, with {}. {advice} maxmemory, or add memory",
+             kernel may kill the server. maxmemory is {maxmemory}, and {} count toward it. The largest part \
+             that it does not cover is {}, with {}. {advice} maxmemory, or add memory",
             human_bytes(self.stats.memory.rss),
             human_bytes(self.resources.memory_limit_bytes),
             human_bytes(covered_bytes()),
@@ -170,7 +173,10 @@ mod tests {
         server.stats.memory.rss = covered_bytes() + 50 * MIB;
         server.stats.memory.allocator.resident = 30 << 20;
         let warning = server.memory_warning();
-        assert!(warning.contains("is 192.00M") && warning.contains("is fragmentation, with 30.00M"), "{warning}");
+        assert!(
+            warning.contains("is 192.00M") && warning.contains("is fragmentation, with 30.00M"),
+            "{warning}"
+        );
         // Unlike the ledger entry, the allocation is part of the used memory.
         let _output = (std::hint::black_box(vec![0_u8; 40 << 20]), OutputMemory::new(40 << 20));
         assert!(server.memory_warning().contains("is client buffers, with 40.00M"));

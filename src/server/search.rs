@@ -140,7 +140,13 @@ pub(crate) fn find_index_denial(
 }
 
 /// Returns true if `user` may do what the expiry of a TEMPORARY index does.
-fn can_drop_with_documents(server: &Server, user: &User, db: usize, name: &[u8], prefixes: &[Vec<u8>]) -> bool {
+fn can_drop_with_documents(
+    server: &Server,
+    user: &User,
+    db: usize,
+    name: &[u8],
+    prefixes: &[Vec<u8>],
+) -> bool {
     let args = OwnedArgs::from_slices(&[b"FT.DROPINDEX", name, b"DD"]);
     server.table.resolve_original(&args.as_args()).is_some_and(|command| {
         let request = AclRequest::new(command, args.as_args(), db, server.keyspace.databases());

@@ -65,8 +65,7 @@ impl Server {
         }
         log::warn!("User requested shutdown...");
         let wait_ms = u64::from(self.config.shutdown_timeout) * 1000;
-        if flags.contains(ShutdownFlags::FAILOVER)
-            && (self.begin_handover(flags) || self.begin_drain(flags))
+        if flags.contains(ShutdownFlags::FAILOVER) && (self.begin_handover(flags) || self.begin_drain(flags))
         {
             return ShutdownResult::Waiting;
         }
@@ -91,7 +90,8 @@ impl Server {
     /// Defers the shutdown until the leader has closed the connections that this node relays. Returns false
     /// if there is no such connection or no time to wait.
     fn begin_drain(&mut self, flags: ShutdownFlags) -> bool {
-        let wait_ms = DRAIN_MS.min(self.lifecycle.shutdown_wait_ms(&self.config, self.time.now.mono()).unwrap_or(0));
+        let wait_ms =
+            DRAIN_MS.min(self.lifecycle.shutdown_wait_ms(&self.config, self.time.now.mono()).unwrap_or(0));
         if wait_ms == 0 || flags.contains(ShutdownFlags::NOW) || !self.cluster.is_relaying_clients() {
             return false;
         }

@@ -188,7 +188,8 @@ fn find_locations(dir: &Path, depth: usize) -> Vec<PathBuf> {
     if dirs.iter().any(|path| Backup::has_backup_name(path)) {
         return vec![dir.to_owned()];
     }
-    let is_scratch = |path: &Path| path.file_name().is_some_and(|name| is_scratch_dir(&name.to_string_lossy()));
+    let is_scratch =
+        |path: &Path| path.file_name().is_some_and(|name| is_scratch_dir(&name.to_string_lossy()));
     let searched = dirs.iter().filter(|path| depth > 0 && !is_scratch(path));
     searched.flat_map(|path| find_locations(path, depth - 1)).collect()
 }
@@ -268,7 +269,8 @@ fn list_files(dir: &Path, depth: usize, files: &mut Vec<PathBuf>) -> io::Result<
             // A `kept-*` directory holds data files that were set aside earlier, so it is normally skipped.
             // If it is the only entry in `dir`, it is the backup to restore.
             let is_aside = name.starts_with(KEPT_DIR_PREFIX) && fs::read_dir(dir)?.count() > 1;
-            if !is_aside && !is_scratch_dir(&name) && name != "lost+found" && !Backup::has_backup_name(&path) {
+            if !is_aside && !is_scratch_dir(&name) && name != "lost+found" && !Backup::has_backup_name(&path)
+            {
                 list_files(&path, depth - 1, files)?;
             }
         }

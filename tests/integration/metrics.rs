@@ -278,7 +278,9 @@ fn dashboard_renders_and_recovers_after_restart() {
     page.wait_for("document.getElementById('errors').innerText.includes('PLANTED')");
     page.wait_for("rows.some(row => row.errors > 0) && !document.querySelector('main img')");
     page.wait_for("document.getElementById('persistence').innerText.includes('Last save')");
-    page.wait_for("/of the limit.*largest part.* free of /.test(document.getElementById('resources').textContent)");
+    page.wait_for(
+        "/of the limit.*largest part.* free of /.test(document.getElementById('resources').textContent)",
+    );
     client.line("FT.CREATE catalog PREFIX 1 item: SCHEMA price NUMERIC");
     page.wait_for("document.getElementById('indexes').innerText.includes('catalog')");
     for line in ["HSET item:ä price cheap", "BF.RESERVE filter 0.01 10000", "BACKUP RECORD"] {

@@ -369,19 +369,7 @@ impl ClusterMessage {
                 push_u64s(bytes, &[message.len() as u64]);
                 encoded.push_payload(message);
             }
-            ClusterMessage::MigrationChunk(MigrationChunk {
-                migration_id,
-                stream_id,
-                offset,
-                bytes: commands,
-                cutover,
-            }) => {
-                bytes.extend([b'c', u8::from(cutover.is_some())]);
-                let Cutover { attempt, member, term } = cutover.unwrap_or_default();
-                push_u64s(bytes, &[migration_id.0, *stream_id, *offset, attempt, member.0, term.0]);
-                push_u64s(bytes, &[commands.len() as u64]);
-                encoded.push_payload(commands);
-            }
+            ClusterMessage::MigrationChunk(chunk) => encode_chunk(chunk, encoded),
             ClusterMessage::MigrationAck { migration_id, stream_id, status } => {
                 let offset = match status {
                     ImportStatus::Received(offset) => *offset,
@@ -438,25 +426,7 @@ impl ClusterMessage {
                     is_sharded,
                 }
             }
-            b'c' => {
-                let is_last = reader.read_u8()? != 0;
-                let migration_id = MigrationId(reader.read_u64()?);
-                let stream_id = reader.read_u64()?;
-                let offset = reader.read_u64()?;
-                let params = Cutover {
-                    attempt: reader.read_u64()?,
-                    member: MemberId(reader.read_u64()?),
-                    term: Term(reader.read_u64()?),
-                };
-                let cutover = is_last.then_some(params);
-                ClusterMessage::MigrationChunk(MigrationChunk {
-                    migration_id,
-                    stream_id,
-                    offset,
-                    bytes: bytes.slice_ref(reader.read_bytes()?),
-                    cutover,
-                })
-            }
+            b'c' => ClusterMessage::MigrationChunk(decode_chunk(&mut reader, bytes)?),
             b'd' => ClusterMessage::MigrationAck {
                 migration_id: MigrationId(reader.read_u64()?),
                 stream_id: reader.read_u64()?,
@@ -473,6 +443,30 @@ impl ClusterMessage {
         };
         Some(message)
     }
+}
+
+fn encode_chunk(chunk: &MigrationChunk, encoded: &mut EncodedMessage) {
+    let MigrationChunk { migration_id, stream_id, offset, bytes: commands, cutover } = chunk;
+    let bytes = &mut encoded.bytes;
+    bytes.extend([b'c', u8::from(cutover.is_some())]);
+    let Cutover { attempt, member, term } = cutover.unwrap_or_default();
+    push_u64s(bytes, &[migration_id.0, *stream_id, *offset, attempt, member.0, term.0]);
+    push_u64s(bytes, &[commands.len() as u64]);
+    encoded.push_payload(commands);
+}
+
+fn decode_chunk(reader: &mut Reader<'_>, bytes: &Bytes) -> Option<MigrationChunk> {
+    let is_last = reader.read_u8()? != 0;
+    let migration_id = MigrationId(reader.read_u64()?);
+    let stream_id = reader.read_u64()?;
+    let offset = reader.read_u64()?;
+    let cutover = Cutover {
+        attempt: reader.read_u64()?,
+        member: MemberId(reader.read_u64()?),
+        term: Term(reader.read_u64()?),
+    };
+    let bytes = bytes.slice_ref(reader.read_bytes()?);
+    Some(MigrationChunk { migration_id, stream_id, offset, bytes, cutover: is_last.then_some(cutover) })
 }
 
 fn encode_fan_out(message: &FanOutMessage, encoded: &mut EncodedMessage) {
@@ -640,7 +634,11 @@ mod tests {
                 node_id: ("a".to_owned()).into(),
                 proposal: "a 1 forget b".to_owned(),
             },
-            ClusterMessage::TransferLeadership { shard_id: ShardId::new(1), member_id: MemberId(2), failover: None },
+            ClusterMessage::TransferLeadership {
+                shard_id: ShardId::new(1),
+                member_id: MemberId(2),
+                failover: None,
+            },
             ClusterMessage::TakeoverIntent(MetaPosition {
                 group_id: GroupId(2),
                 term: Term(3),

@@ -215,7 +215,12 @@ impl NodeIdentity {
         wall_ms: i64,
         generate_ids: impl FnOnce() -> (NodeId, String),
     ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
-        NodeIdentity::open_in_boot(dir, boot_id_or_marker(aikv_sys::process::boot_id()), wall_ms, generate_ids)
+        NodeIdentity::open_in_boot(
+            dir,
+            boot_id_or_marker(aikv_sys::process::boot_id()),
+            wall_ms,
+            generate_ids,
+        )
     }
 
     fn open_in_boot(
@@ -389,8 +394,7 @@ mod tests {
     fn unclean_stop_without_a_boot_id_counts_as_a_power_loss() {
         let dir = tempfile::tempdir().expect("temp dir");
         let open = || {
-            let (boot_id, new) =
-                (boot_id_or_marker(None), || ("name".into(), "key".into()));
+            let (boot_id, new) = (boot_id_or_marker(None), || ("name".into(), "key".into()));
             NodeIdentity::open_in_boot(dir.path(), boot_id, 0, new).expect("open node file")
         };
         let mut identity = open().0;

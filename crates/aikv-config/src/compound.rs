@@ -156,7 +156,12 @@ impl Subnet {
 pub(super) struct DatabaseNumbers;
 
 impl Setting<Vec<usize>> for DatabaseNumbers {
-    fn parse(&self, args: &[&[u8]], _old: &Vec<usize>, _occurrence: Occurrence) -> Result<Vec<usize>, ValueError> {
+    fn parse(
+        &self,
+        args: &[&[u8]],
+        _old: &Vec<usize>,
+        _occurrence: Occurrence,
+    ) -> Result<Vec<usize>, ValueError> {
         let numbers = parse_list(args, |entry| entry.parse().ok(), "the number of a database")?;
         Ok(std::collections::BTreeSet::from_iter(numbers).into_iter().collect())
     }

@@ -370,8 +370,8 @@ impl Config {
         let (bytes, host_bytes) = (self.maxmemory.bytes(), host_memory_bytes());
         if bytes > host_bytes {
             return Some(format!(
-                "a limit of {} exceeds the {} of this machine or container, so the kernel may kill the server \
-                 before the limit applies. Use a percentage, as in 75%",
+                "a limit of {} exceeds the {} of this machine or container, so the kernel may kill the \
+                 server before the limit applies. Use a percentage, as in 75%",
                 human_bytes(bytes),
                 human_bytes(host_bytes)
             ));

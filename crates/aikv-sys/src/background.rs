@@ -363,6 +363,7 @@ mod tests {
     use super::*;
     use std::fs::File;
     use std::io::Write;
+    use std::os::fd::OwnedFd;
 
     fn is_readable(fd: RawFd, timeout_ms: i32) -> bool {
         let mut poll = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };

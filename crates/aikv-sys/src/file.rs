@@ -410,7 +410,9 @@ impl NameLock {
     pub fn try_new(dir: &Path, name: &str, tag: u16) -> io::Result<LockAttempt> {
         let dir = File::open(dir)?;
         Ok(match platform::lock_name(&dir, crate::util::checksum::crc64(name.as_bytes()), tag)? {
-            NameClaim::Held(_lock_file) => LockAttempt::Locked(NameLock { dir, name: name.to_owned(), _lock_file }),
+            NameClaim::Held(_lock_file) => {
+                LockAttempt::Locked(NameLock { dir, name: name.to_owned(), _lock_file })
+            }
             NameClaim::Busy(tag) => LockAttempt::Busy { tag },
         })
     }

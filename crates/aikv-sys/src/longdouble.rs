@@ -1,6 +1,6 @@
-//! C's `long double` (80 bits on x86-64, 128 on arm64 Linux, 64 on arm64 macOS), which has no Rust equivalent.
-//! Redis computes `INCRBYFLOAT` and `HINCRBYFLOAT` in this type, and its results (`10.50 + 0.1 = 10.6`) cannot be reproduced
-//! exactly with any other type. The C side is in `longdouble.c`.
+//! C's `long double` (80 bits on x86-64, 128 on arm64 Linux, 64 on arm64 macOS), which has no Rust
+//! equivalent. Redis computes `INCRBYFLOAT` and `HINCRBYFLOAT` in this type, and its results (`10.50 + 0.1 =
+//! 10.6`) cannot be reproduced exactly with any other type. The C side is in `longdouble.c`.
 
 use std::ffi::{c_char, c_int};
 

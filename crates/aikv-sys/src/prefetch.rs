@@ -10,9 +10,10 @@ pub fn prefetch<T>(address: *const T) {
             unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) };
         }
         all(target_arch = "aarch64", not(miri)) => {
+            use core::arch::asm;
             // SAFETY: a prefetch never faults and has no observable effect, whatever the address.
             unsafe {
-                core::arch::asm!("prfm pldl1keep, [{}]", in(reg) address, options(readonly, nostack, preserves_flags));
+                asm!("prfm pldl1keep, [{}]", in(reg) address, options(readonly, nostack, preserves_flags));
             }
         }
         _ => { let _ = address; }

@@ -211,7 +211,10 @@ mod tests {
     fn rounding_is_the_same_on_every_cpu() {
         let vector = |step: f32| (1..=100).flat_map(|i| (step / i as f32).to_le_bytes()).collect::<Vec<_>>();
         let (a, b) = (vector(1.1), vector(-2.7));
-        assert_eq!([dot_f32(&a, &b), squared_distance_f32(&a, &b)].map(f32::to_bits), [0xc09b638c, 0x41bcdf94]);
+        assert_eq!(
+            [dot_f32(&a, &b), squared_distance_f32(&a, &b)].map(f32::to_bits),
+            [0xc09b638c, 0x41bcdf94]
+        );
     }
 
     #[test]

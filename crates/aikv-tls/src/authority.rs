@@ -20,7 +20,9 @@ pub(super) enum Refusal {
          basicConstraints=CA:FALSE)"
     )]
     UnusualLeaf(&'static str),
-    #[error("the peer's chain has more intermediate certificates than the pathlen of the configured CA allows")]
+    #[error(
+        "the peer's chain has more intermediate certificates than the pathlen of the configured CA allows"
+    )]
     PathLength,
     #[error("the extended key usage of the configured CA does not include the peer's role")]
     CaPurpose,
@@ -78,7 +80,8 @@ impl Authority {
         let (mut anchors, mut max_intermediates) = (Vec::new(), usize::MAX);
         let mut purposes = vec![ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH];
         for (depth, ConfiguredCa { certificate, anchor }) in chain.into_iter().enumerate() {
-            anchors.push(TrustAnchor { name_constraints: anchor.name_constraints.clone(), ..ca.anchor.clone() });
+            anchors
+                .push(TrustAnchor { name_constraints: anchor.name_constraints.clone(), ..ca.anchor.clone() });
             if let Some(length) = certificate.path_length().ok()? {
                 max_intermediates = max_intermediates.min((length as usize).checked_sub(depth)?);
             }
@@ -115,9 +118,10 @@ impl Authority {
         peer: &Peer<'_>,
         webpki: impl Fn(RootCertStore, &[CertificateDer<'_>]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        // WebPKI does not report the path that it has found, so it gets too few certificates for a longer one.
-        // A peer sends the issuer of its certificate first.
-        let (usable, excess) = peer.intermediates.split_at(self.max_intermediates.min(peer.intermediates.len()));
+        // WebPKI does not report the path that it has found, so it gets too few certificates for a longer
+        // one. A peer sends the issuer of its certificate first.
+        let (usable, excess) =
+            peer.intermediates.split_at(self.max_intermediates.min(peer.intermediates.len()));
         for anchor in &self.anchors {
             webpki(RootCertStore { roots: vec![anchor.clone()] }, usable).map_err(|error| match error {
                 Error::InvalidCertificate(CertificateError::UnknownIssuer) if !excess.is_empty() => {

@@ -15,8 +15,7 @@ use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, Uni
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
-    SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
 };
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -126,7 +125,10 @@ impl TrustStore {
                 Ok(true) => ca.check_purpose(peer.purpose),
                 _ => Err(CertificateError::InvalidPurpose.into()),
             },
-            _ => Err(Refusal::UnusualLeaf(if certificate.is_v1 { "is version 1" } else { "has CA:TRUE" }).into()),
+            _ => {
+                Err(Refusal::UnusualLeaf(if certificate.is_v1 { "is version 1" } else { "has CA:TRUE" })
+                    .into())
+            }
         }
     }
 
@@ -204,7 +206,8 @@ impl ClientCertVerifier for ClientVerifier {
     ) -> Result<ClientCertVerified, Error> {
         let peer = Peer { leaf: certificate, intermediates, purpose: ID_KP_CLIENT_AUTH };
         let checked = self.trust.verify(&peer, now, |roots, intermediates| {
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), self.provider.clone()).build();
+            let verifier =
+                WebPkiClientVerifier::builder_with_provider(roots.into(), self.provider.clone()).build();
             verifier.expect("there is a root").verify_client_cert(certificate, intermediates, now).map(drop)
         });
         checked.map(|()| ClientCertVerified::assertion())
@@ -321,7 +324,8 @@ mod tests {
 
     fn refusals_of_store(cas: &[&Issued], chain: &[CertificateDer<'_>]) -> [String; 2] {
         let provider = Arc::new(crate::ciphers::provider("", "").unwrap());
-        let trust = TrustStore::new(certificates_of(cas), provider.signature_verification_algorithms).unwrap();
+        let trust =
+            TrustStore::new(certificates_of(cas), provider.signature_verification_algorithms).unwrap();
         let (leaf, rest) = chain.split_first().unwrap();
         let now = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
         let name = ServerName::try_from("host").unwrap();
@@ -377,7 +381,11 @@ mod tests {
         for (name, change, is_accepted) in cases {
             let chain = certificates_of(&[&issue(name, Some(&middle), change), &middle]);
             for store in [&[&root][..], &[&root, &middle]] {
-                assert_eq!(refusals_of_store(store, &chain).map(|text| text.is_empty()), [is_accepted; 2], "{name}");
+                assert_eq!(
+                    refusals_of_store(store, &chain).map(|text| text.is_empty()),
+                    [is_accepted; 2],
+                    "{name}"
+                );
             }
         }
     }
@@ -392,12 +400,16 @@ mod tests {
             issue_with_key("Old authority", KeyPair::try_from(&key).unwrap(), None, change)
         };
         assert_eq!(refusals_of_store(&[&ca(|_| ())], &leaf), ["", ""]);
-        assert!(refusals_of_store(&[&ca(constrain_names)], &leaf).iter().all(|text| text.contains("version 1")));
+        assert!(
+            refusals_of_store(&[&ca(constrain_names)], &leaf).iter().all(|text| text.contains("version 1"))
+        );
     }
 
     #[test]
     fn extended_key_usage_of_a_configured_ca_applies() {
-        let ca = issue("ca", None, |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]);
+        let ca = issue("ca", None, |params| {
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]
+        });
         for leaf in [issue("leaf", Some(&ca), ordinary), issue("leaf", Some(&ca), |_| ())] {
             let [as_server, as_client] = refusals(&ca, &[&leaf]);
             assert!(as_server.is_empty() && as_client.contains("configured CA"), "{as_server}; {as_client}");

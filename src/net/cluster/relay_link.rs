@@ -11,8 +11,8 @@ use crate::relay::{Leader, LeaderChange};
 use aikv_cluster::ids::{NodeId, Term};
 use aikv_cluster::message::EncodedMessage;
 use aikv_sys::blocking_socket;
-use std::os::fd::AsFd;
 use std::io;
+use std::os::fd::AsFd;
 
 /// Interval at which the leader's address and the TLS settings are published again.
 const REFRESH_INTERVAL_US: u64 = 500_000;

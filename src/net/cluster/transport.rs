@@ -11,12 +11,12 @@ use crate::environment::loopback_alias;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::MultiRaftReady;
+use aikv_sys::blocking_socket;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::log;
 use mio::{Interest, Token};
-use aikv_sys::blocking_socket;
-use std::os::fd::AsFd;
 use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 /// Minimum interval between connection attempts to a node.

@@ -42,7 +42,9 @@ impl Server {
             ClusterEvent::MigrationAck { migration_id, stream_id, status } => {
                 node.handle_import_ack(self.time.now.mono(), migration_id, stream_id, status)
             }
-            ClusterEvent::Settings { from, digests } => node.on_settings(from, &digests, self.time.now.mono()),
+            ClusterEvent::Settings { from, digests } => {
+                node.on_settings(from, &digests, self.time.now.mono())
+            }
             ClusterEvent::Pong(sent) => node.handle_pong(self.time.now.mono().ms_since(sent)),
             ClusterEvent::FanOut { from, message } => self.cluster.fan_out_mut().receive(from, message),
             ClusterEvent::FollowersAdvanced => self.process_replica_waits(),

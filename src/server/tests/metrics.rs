@@ -30,7 +30,10 @@ fn keys_that_were_sampled_once_are_not_hot() {
         server.end_iteration(now_ns);
         let keys: String = (0..20).map(|j| format!(" {i}:{j}")).collect();
         server.request(client, &format!("EXISTS hot{keys}"));
-        assert!(server.stats.hot_keys.hottest().iter().all(|(hot, _)| *hot.key == *b"hot"), "after {i} rounds");
+        assert!(
+            server.stats.hot_keys.hottest().iter().all(|(hot, _)| *hot.key == *b"hot"),
+            "after {i} rounds"
+        );
     }
     assert_eq!(server.stats.hot_keys.hottest().len(), 1);
 }

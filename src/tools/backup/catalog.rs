@@ -244,8 +244,8 @@ fn newest_name(store: &dyn Store) -> ToolResult<String> {
         && let [.., previous, _] = &names[..]
     {
         return Err(format!(
-            "The backup {} is dated in the future, so it may be older than {}. Check the clocks, and name the \
-             backup to restore",
+            "The backup {} is dated in the future, so it may be older than {}. Check the clocks, and name \
+             the backup to restore",
             store.describe(newest),
             store.describe(names.iter().rfind(is_past).unwrap_or(previous))
         ));

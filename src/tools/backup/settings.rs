@@ -21,7 +21,8 @@ pub(super) fn fetch_options(server: &mut Connection, info: &Info) -> ToolResult<
         options.extend(value.map(|value| (name, String::from_utf8_lossy(&value).into_owned())));
     }
     // CONFIG GET shows a percentage as the bytes of this machine.
-    if let (Some(maxmemory), percent @ 1..) = (options.get_mut("maxmemory"), info.number("maxmemory_percent")) {
+    if let (Some(maxmemory), percent @ 1..) = (options.get_mut("maxmemory"), info.number("maxmemory_percent"))
+    {
         *maxmemory = format!("{percent}%");
     }
     Ok(serde_json::to_vec_pretty(&options).expect("strings are serializable"))

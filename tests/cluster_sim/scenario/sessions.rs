@@ -401,7 +401,8 @@ fn slow_handover_closes_no_connection_and_pauses_once() {
     use Delay::*;
     run_for_minutes(10, |seed| {
         run_service(seed, || {
-            let mut counters: Vec<_> = (0..30).map(|n| Connection::with(n % 3, &format!("INCR n{n}"))).collect();
+            let mut counters: Vec<_> =
+                (0..30).map(|n| Connection::with(n % 3, &format!("INCR n{n}"))).collect();
             let mut subscribers = [0, 1, 2].map(|idx| Connection::with(idx, "SUBSCRIBE news"));
             for subscriber in &mut subscribers {
                 assert!(subscriber.receive(1_000).is_some());

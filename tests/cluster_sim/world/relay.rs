@@ -2,7 +2,9 @@
 
 use super::tcp::{SocketRef, Tcp, TcpLink};
 use super::{SimEvent, World};
-use aikv::testing::relay::{Arrival, Leader, LeaderChange, LinkId, MainThreadState, Network, Relay, ServiceConn};
+use aikv::testing::relay::{
+    Arrival, Leader, LeaderChange, LinkId, MainThreadState, Network, Relay, ServiceConn,
+};
 use aikv::testing::server::Server;
 use aikv_clients::client::ConnInfo;
 use aikv_cluster::ids::{NodeId, Term};

@@ -220,7 +220,9 @@ fn assert_documented_rollback_works(ports: &[u16]) {
     fill(ports);
     route(ports, "FT.CREATE kept SCHEMA f TAG");
     shell.run(&backup_line(port, "backups"));
-    for line in ["SET {a}late 1", "SET {b}late 1", "SET {c}late 1", "DEL list1", "FT.CREATE late SCHEMA f TAG"] {
+    for line in
+        ["SET {a}late 1", "SET {b}late 1", "SET {c}late 1", "DEL list1", "FT.CREATE late SCHEMA f TAG"]
+    {
         route(ports, line);
     }
     for port in ports {

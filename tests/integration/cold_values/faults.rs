@@ -29,19 +29,23 @@ fn full_tier_refuses_writes_and_serves_reads_within_the_memory_limit() {
 /// A cache would keep the values that are read repeatedly in memory, and evict instead.
 #[test]
 fn exempt_keys_fill_the_tier_as_under_noeviction() {
-    let [exempt, control] = ["--maxmemory-policy allkeys-lru --maxmemory-exempt-databases 0", ""].map(|options| {
-        let server = start(&format!("{TIER} --tier-max-size 16mb {options}"));
-        let client = &mut server.connect();
-        write(client, 0..150);
-        for _ in 0..3 {
-            verify(client, 0..150);
-        }
-        let keys = fill(client, 150);
-        fill(client, keys + 500);
-        verify(client, 0..keys);
-        assert_eq!(server.log().matches("nothing is left to evict").count(), usize::from(!options.is_empty()));
-        keys
-    });
+    let [exempt, control] =
+        ["--maxmemory-policy allkeys-lru --maxmemory-exempt-databases 0", ""].map(|options| {
+            let server = start(&format!("{TIER} --tier-max-size 16mb {options}"));
+            let client = &mut server.connect();
+            write(client, 0..150);
+            for _ in 0..3 {
+                verify(client, 0..150);
+            }
+            let keys = fill(client, 150);
+            fill(client, keys + 500);
+            verify(client, 0..keys);
+            assert_eq!(
+                server.log().matches("nothing is left to evict").count(),
+                usize::from(!options.is_empty())
+            );
+            keys
+        });
     assert!(exempt > control * 9 / 10, "{exempt} keys instead of {control}");
 }
 

@@ -255,7 +255,8 @@ fn repair_of_garbage_keeps_the_writes_after_the_last_checksum() {
     fill(&mut server.connect(), "unchecked", 10);
     server.kill();
     let open_transaction = r"*1\r\n$5\r\nMULTI\r\n*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n";
-    let damage = format!("printf '{open_transaction}garbage\\r\\n' >> appendonlydir/appendonly.aof.1.incr.aof");
+    let damage =
+        format!("printf '{open_transaction}garbage\\r\\n' >> appendonlydir/appendonly.aof.1.incr.aof");
     shell(dir.path(), &damage);
     let limit = ["--aof-load-corrupt-tail-max-size", "1mb", "--aof-load-truncated", "no"];
     assert_eq!(keys_at_start(dir.path(), &[MEMORY_WITH_AOF, &limit].concat()), 13);

@@ -289,7 +289,11 @@ impl Clients {
         }
         if let Some(mut client) = self.check_out(index) {
             let addr = &client.conn.addr;
-            log::limited!(Warn, "query buffer limits", "Closing client {addr} that reached max query buffer length");
+            log::limited!(
+                Warn,
+                "query buffer limits",
+                "Closing client {addr} that reached max query buffer length"
+            );
             self.limit_stats.query_limit_disconnects += 1;
             client.close_now();
             self.check_in(client);

@@ -58,15 +58,21 @@ impl ClockSkew {
     /// of a node that is down still counts, because the choice of its successor needs it.
     pub(crate) fn skewed_nodes(&self, topology: &Topology, my_id: &NodeId) -> Vec<NodeId> {
         let peers = self.peers.iter().filter(|(id, _)| topology.nodes.contains_key(*id));
-        let clocks: Vec<_> = peers.map(|(id, peer)| (id, peer.latest_skew_ms())).chain([(my_id, 0)]).collect();
+        let clocks: Vec<_> =
+            peers.map(|(id, peer)| (id, peer.latest_skew_ms())).chain([(my_id, 0)]).collect();
         if clocks.iter().all(|(_, ms)| ms.unsigned_abs() <= MAX_SKEW_MS / 2) {
             return Vec::new();
         }
         let has_majority = |own_ms: i64| {
-            clocks.iter().filter(|(_, ms)| ms.abs_diff(own_ms) <= MAX_SKEW_MS).count() > topology.nodes.len() / 2
+            clocks.iter().filter(|(_, ms)| ms.abs_diff(own_ms) <= MAX_SKEW_MS).count()
+                > topology.nodes.len() / 2
         };
         let (agreeing, skewed): (Vec<_>, Vec<_>) = clocks.iter().partition(|(_, ms)| has_majority(*ms));
-        skewed.into_iter().filter(|_| !agreeing.is_empty()).map(|(id, _): &(&NodeId, i64)| (*id).clone()).collect()
+        skewed
+            .into_iter()
+            .filter(|_| !agreeing.is_empty())
+            .map(|(id, _): &(&NodeId, i64)| (*id).clone())
+            .collect()
     }
 
     /// Returns the largest skew in milliseconds, and logs it if it is too large.

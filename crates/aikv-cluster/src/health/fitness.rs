@@ -65,7 +65,10 @@ impl Fitness {
                 _ => return None,
             };
             let earlier = self.suspicions.get(node_id).filter(|old| is_current && old.reason == reason);
-            Some((node_id.clone(), Suspicion { reason, since_us: earlier.map_or(now_us, |old| old.since_us) }))
+            Some((
+                node_id.clone(),
+                Suspicion { reason, since_us: earlier.map_or(now_us, |old| old.since_us) },
+            ))
         };
         self.suspicions = running.iter().filter_map(suspect).collect();
     }
@@ -77,9 +80,13 @@ impl Fitness {
         now_us: u64,
         log: &mut HealthLog,
     ) -> BTreeMap<NodeId, Unfitness> {
-        let lasting = self.suspicions.iter().filter(|(_, suspicion)| now_us >= suspicion.since_us + CONFIRM_US);
-        let confirmed: BTreeMap<_, _> = lasting.map(|(id, suspicion)| (id.clone(), suspicion.reason)).collect();
-        for (node_id, reason) in confirmed.iter().filter(|(id, reason)| self.confirmed.get(id) != Some(reason)) {
+        let lasting =
+            self.suspicions.iter().filter(|(_, suspicion)| now_us >= suspicion.since_us + CONFIRM_US);
+        let confirmed: BTreeMap<_, _> =
+            lasting.map(|(id, suspicion)| (id.clone(), suspicion.reason)).collect();
+        for (node_id, reason) in
+            confirmed.iter().filter(|(id, reason)| self.confirmed.get(*id) != Some(*reason))
+        {
             let advice = match reason {
                 Unfitness::Clock => "Synchronize the clocks with NTP",
                 Unfitness::NoPassword => "Give all nodes the same requirepass or aclfile",

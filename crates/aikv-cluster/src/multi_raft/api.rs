@@ -238,8 +238,8 @@ pub struct MultiRaftReady {
 /// all fields unless noted otherwise.
 ///
 /// Each atomic is an independent sample that may be milliseconds old, so `Relaxed` suffices. Only the lease
-/// affects safety. It is withdrawn before any message is sent that lets another node lead, and the system calls
-/// that lead from that message to a client's request order the two threads.
+/// affects safety. It is withdrawn before any message is sent that lets another node lead, and the system
+/// calls that lead from that message to a client's request order the two threads.
 #[derive(Debug, Default)]
 pub struct SharedRaftStatus {
     /// When the leader lease expires, on a clock that both threads read. 0 if there is no lease.

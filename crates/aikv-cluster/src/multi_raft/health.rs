@@ -2,7 +2,8 @@
 
 use super::{MultiRaft, MultiRaftReady, SharedRaftStatus};
 use crate::health::{
-    ClockSkew, ClusterHealth, Fitness, HealthLog, HealthMonitor, MemberHealth, MemberReport, MemberState, NodeReport, SLOW_FSYNC_MS,
+    ClockSkew, ClusterHealth, Fitness, HealthLog, HealthMonitor, MemberHealth, MemberReport, MemberState,
+    NodeReport, SLOW_FSYNC_MS,
 };
 use crate::ids::NodeId;
 use crate::message::ClusterMessage;

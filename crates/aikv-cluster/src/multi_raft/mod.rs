@@ -50,8 +50,8 @@ use crate::topology::{ClusterNode, Topology, TopologyChange};
 use aikv_sys::alloc::ledger::BufferMemory;
 use aikv_sys::util::rng::Rng;
 pub use api::{
-    ClusterEvent, ClusterRequest, FailoverMode, FailoverOverride, FailoverWait, GroupMember, MemberBatch, MultiRaftReady,
-    SharedRaftStatus,
+    ClusterEvent, ClusterRequest, FailoverMode, FailoverOverride, FailoverWait, GroupMember, MemberBatch,
+    MultiRaftReady, SharedRaftStatus,
 };
 use bytes::Bytes;
 use failover::PendingFailover;
@@ -367,13 +367,7 @@ impl MultiRaft {
 
     /// Handles a message from the node `from`.
     pub fn handle_message(&mut self, from: &NodeId, message: ClusterMessage, ready: &mut MultiRaftReady) {
-        // The failure detector ignores health reports. A node with a stalled disk still sends them, but must
-        // be marked as failed. The same goes for the heartbeat responses of that node.
-        let is_stalled =
-            matches!(&message, ClusterMessage::Raft { envelope, .. } if envelope.is_from_stalled_disk());
-        let is_report =
-            matches!(message, ClusterMessage::NodeReport(_) | ClusterMessage::Pong(_) | ClusterMessage::Settings(_));
-        if !is_stalled && !is_report {
+        if is_sign_of_life(&message) {
             self.detector.record_message(from, self.now_us);
         }
         self.track_file_in_message(&message);
@@ -400,7 +394,8 @@ impl MultiRaft {
                         None => group.transfer_leadership(member_id, out),
                     });
                 }
-                let has_failed = |failover: &_| self.groups.data().has_failed_to_transfer(member_id, *failover);
+                let has_failed =
+                    |failover: &_| self.groups.data().has_failed_to_transfer(member_id, *failover);
                 if let Some(failover) = failover.filter(has_failed) {
                     ready.messages.push((from.clone(), ClusterMessage::TransferFailed(failover.id)));
                 }
@@ -724,5 +719,15 @@ impl MultiRaft {
             self.groups.assert_nothing_skipped();
         }
         self.collect_obsolete_files(ready);
+    }
+}
+
+/// The failure detector ignores health reports. A node with a stalled disk still sends them, but must be
+/// marked as failed. The same goes for the heartbeat responses of that node.
+fn is_sign_of_life(message: &ClusterMessage) -> bool {
+    match message {
+        ClusterMessage::Raft { envelope, .. } => !envelope.is_from_stalled_disk(),
+        ClusterMessage::NodeReport(_) | ClusterMessage::Pong(_) | ClusterMessage::Settings(_) => false,
+        _ => true,
     }
 }

@@ -239,7 +239,8 @@ fn sole_voter_is_reelected_only_after_log_is_persisted() {
     for _ in 0..4 {
         node.run();
     }
-    let wait = FailoverWait { proposal_id: ProposalId(1), timeout_us: 1_000_000, overrides: Default::default() };
+    let wait =
+        FailoverWait { proposal_id: ProposalId(1), timeout_us: 1_000_000, overrides: Default::default() };
     node.raft.start_failover(FailoverMode::Elect(wait), &mut MultiRaftReady::default());
     assert!(!node.raft.groups.data().is_leader());
     node.disk_stalled = false;

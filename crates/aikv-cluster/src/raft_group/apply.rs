@@ -457,7 +457,8 @@ impl RaftGroup {
                     && *term == result_term
                 {
                     *confirmed = true;
-                    self.apply_state.unconfirmed_resumes = self.apply_state.unconfirmed_resumes.saturating_sub(1);
+                    self.apply_state.unconfirmed_resumes =
+                        self.apply_state.unconfirmed_resumes.saturating_sub(1);
                 }
             }
             ApplyResult::Paused(_) if self.apply_state.unconfirmed_resumes > 0 => {}

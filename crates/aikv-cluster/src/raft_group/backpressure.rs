@@ -168,13 +168,15 @@ impl RaftGroup {
     }
 
     /// Returns the members that this primary can transfer leadership to. A successor must be nearly up to
-    /// date, because writes are paused while it catches up. A last choice qualifies only without alternatives.
+    /// date, because writes are paused while it catches up. A last choice qualifies only without
+    /// alternatives.
     pub(crate) fn caught_up_successors(&self) -> Vec<MemberId> {
         let is_close = |successor: &Successor| {
             self.log().bytes_after(successor.match_index) <= self.config.max_pending_bytes / 32
         };
         let is_current = |successor: &Successor| successor.match_index >= self.commit_index();
-        let mut successors: Vec<_> = self.successors().into_iter().filter(is_close).filter(is_current).collect();
+        let mut successors: Vec<_> =
+            self.successors().into_iter().filter(is_close).filter(is_current).collect();
         if successors.iter().any(|successor| !successor.is_preferred) {
             // Under load, a paced follower is rarely current.
             let preferred: Vec<_> = self.preferred_successors().into_iter().filter(is_close).collect();

@@ -277,12 +277,11 @@ impl RaftGroup {
     pub(super) fn successors(&self) -> Vec<Successor> {
         let is_eligible =
             |id: MemberId| id != self.id && self.membership.is_voter(id) && self.may_be_primary(id);
-        let members =
-            self.raft.raft.prs().iter().map(|(id, progress)| Successor {
-                match_index: LogIndex(progress.matched),
-                is_preferred: !self.is_last_choice(MemberId(*id)),
-                id: MemberId(*id),
-            });
+        let members = self.raft.raft.prs().iter().map(|(id, progress)| Successor {
+            match_index: LogIndex(progress.matched),
+            is_preferred: !self.is_last_choice(MemberId(*id)),
+            id: MemberId(*id),
+        });
         let mut candidates: Vec<Successor> = members.filter(|member| is_eligible(member.id)).collect();
         candidates.cold_sort_by(|a, b| b.cmp(a));
         candidates

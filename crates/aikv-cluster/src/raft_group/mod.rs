@@ -280,8 +280,7 @@ impl RaftGroup {
             skip_bcast_commit: kind != MemberKind::Meta,
             ..Config::default()
         };
-        let logger = logger::raft_logger();
-        let raft = RawNode::new(&raft_config, storage::RaftStorage::new(log, kind), &logger)
+        let raft = RawNode::new(&raft_config, storage::RaftStorage::new(log, kind), &logger::raft_logger())
             .expect("the Raft configuration is valid");
         // Start above the request IDs of earlier incarnations, so that a delayed response cannot match.
         let recovery_request_id = request_id_base(incarnation);

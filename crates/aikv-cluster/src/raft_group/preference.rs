@@ -54,7 +54,8 @@ impl RaftGroup {
             && !self.preferred_successors().is_empty()
     }
 
-    /// Must run when this member stops leading. If the successor returns the leadership, this member keeps it.
+    /// Must run when this member stops leading. If the successor returns the leadership, this member keeps
+    /// it.
     pub(super) fn record_yield(&mut self) {
         if self.is_last_choice(self.id) && !self.apply_state.has_been_promoted() {
             self.accept_leadership();

@@ -109,11 +109,17 @@ impl Fields {
 
     /// Returns `None` for a number that is too large.
     fn unpack(cursor: u64) -> Option<Fields> {
-        let (size, bits) = cursor.checked_sub(1 << SHORT_BITS).map_or((Size::Short, cursor), |n| (Size::Long, n));
+        let (size, bits) =
+            cursor.checked_sub(1 << SHORT_BITS).map_or((Size::Short, cursor), |n| (Size::Long, n));
         let width = CursorScope::Table.width(size);
         let (tag, body) = (bits >> width, low_bits(bits, width));
         if tag != SLOT_TAG {
-            return (tag < SLOT_TAG).then_some(Fields { size, scope: CursorScope::Table, restarts: tag, masked: body });
+            return (tag < SLOT_TAG).then_some(Fields {
+                size,
+                scope: CursorScope::Table,
+                restarts: tag,
+                masked: body,
+            });
         }
         let (scope, rest) = (CursorScope::Slot(low_bits(body, SLOT_BITS) as u16), body >> SLOT_BITS);
         // A short cursor comes from a slot of about a hundred keys at most, so one restart is enough.
@@ -143,9 +149,9 @@ impl ScanPosition {
 }
 
 impl<E: DictElement> Dict<E> {
-    /// Like [`Dict::scan`], with the cursors of clients. Starts at the beginning if `cursor` comes from another
-    /// table. One such cursor in 4,096 goes unnoticed with half a million elements, and one in 8 million with
-    /// a few hundred.
+    /// Like [`Dict::scan`], with the cursors of clients. Starts at the beginning if `cursor` comes from
+    /// another table. One such cursor in 4,096 goes unnoticed with half a million elements, and one in 8
+    /// million with a few hundred.
     pub fn scan_checked(
         &self,
         cursor: u64,
@@ -154,7 +160,10 @@ impl<E: DictElement> Dict<E> {
         visit: &mut dyn FnMut(DictRef<'_, E>),
     ) -> u64 {
         let start = self.decode_cursor(cursor, scope);
-        self.encode_cursor(start.at(self.scan_coarsely(start.cursor, scope, start.count(count), visit)), scope)
+        self.encode_cursor(
+            start.at(self.scan_coarsely(start.cursor, scope, start.count(count), visit)),
+            scope,
+        )
     }
 
     /// Like [`Dict::scan`], but continues to the next position that [`Dict::encode_cursor`] accepts.
@@ -190,7 +199,8 @@ impl<E: DictElement> Dict<E> {
     /// Returns the position at which [`Dict::scan_checked`] continues.
     #[inline]
     pub fn decode_cursor(&self, cursor: u64, scope: CursorScope) -> ScanPosition {
-        let Some(Fields { size, restarts, masked, .. }) = Fields::unpack(cursor).filter(|f| f.scope == scope) else {
+        let Some(Fields { size, restarts, masked, .. }) = Fields::unpack(cursor).filter(|f| f.scope == scope)
+        else {
             return ScanPosition { cursor: 0, restarts: u64::from(cursor != 0) };
         };
         if masked == 0 && (cursor == 0 || scope != CursorScope::Table) {
@@ -201,7 +211,10 @@ impl<E: DictElement> Dict<E> {
         let width = scope.width(size);
         let unmasked = masked ^ self.cursor_mask(width);
         if unmasked.trailing_zeros() >= width - finest_bits {
-            ScanPosition { cursor: unmasked << (CURSOR_BITS - width), restarts: restarts.min(LAST_RESTART - 1) }
+            ScanPosition {
+                cursor: unmasked << (CURSOR_BITS - width),
+                restarts: restarts.min(LAST_RESTART - 1),
+            }
         } else {
             let limit = LAST_RESTART - u64::from(self.len > MAX_ELEMENTS_IN_ONE_CALL);
             ScanPosition { cursor: 0, restarts: limit.min(restarts + 1) }

@@ -143,8 +143,8 @@ const EXCLUSIVE: isize = 0;
 
 /// The generation of the owner's handle. Once the chunk has retired, its negated size in bytes instead.
 ///
-/// `Relaxed` suffices. Only the owner writes this number, and it has advanced the generation before a view can
-/// reach another thread. That thread may read an old number, but never the generation of its own handle.
+/// `Relaxed` suffices. Only the owner writes this number, and it has advanced the generation before a view
+/// can reach another thread. That thread may read an old number, but never the generation of its own handle.
 struct Ownership(AtomicIsize);
 
 impl Drop for Ownership {

@@ -152,7 +152,9 @@ impl Keyspace {
     /// Removes and returns the best candidate that is still eligible.
     fn take_from_pool(&mut self, scope: EvictionScope, order: EvictionOrder) -> Option<Victim> {
         while let Some(victim) = self.pool.victims.pop() {
-            let Some(database) = self.dbs.get(victim.db).filter(|_| !self.is_exempt(victim.db)) else { continue };
+            let Some(database) = self.dbs.get(victim.db).filter(|_| !self.is_exempt(victim.db)) else {
+                continue;
+            };
             let entry = database
                 .get_by_hash(victim.hash, |e| is_evictable(&self.invisible_slots, scope, victim.hash, e));
             // Skip a candidate that was accessed or had its TTL extended after it was sampled.

@@ -476,7 +476,9 @@ fn has_checksum_after(
         for (at, _) in found {
             let rest = &window[at + CHECKSUM_PREFIX.len()..];
             let end = rest.iter().take(MAX_ANNOTATION_BYTES).position(|byte| *byte == b'\r');
-            let Some((_, recorded_offset)) = end.and_then(|end| parse_checksum(&rest[..end])) else { continue };
+            let Some((_, recorded_offset)) = end.and_then(|end| parse_checksum(&rest[..end])) else {
+                continue;
+            };
             // Ignore a match at `from`: that line may be the truncated one.
             let offset = window_offset + at as u64;
             if offset > from && is_match(FoundChecksum { offset, recorded_offset }) {

@@ -135,8 +135,8 @@ fn lock_name(slot: &mut Option<NameLock>, dir: &Path, name: &str, port: u16) -> 
     LockHolder::ThisServer
 }
 
-/// Takes the lock by which a successor announces itself. Returns false if another server holds it. No file can
-/// have the locked name.
+/// Takes the lock by which a successor announces itself. Returns false if another server holds it. No file
+/// can have the locked name.
 fn try_successor_lock(slot: &mut Option<NameLock>, config: &Config) -> bool {
     let name = format!("{}/successor", config.dbfilename);
     lock_name(slot, Path::new("."), &name, config.identifying_port()) == LockHolder::ThisServer
@@ -223,8 +223,7 @@ impl Persistence {
         }
         // Repeated, because another successor may hold that lock, or the predecessor may be testing it.
         try_successor_lock(&mut self.locks.successor, ctx.config);
-        if self.has_child() || self.locks.lock_rdb(Path::new("."), ctx.config) != LockHolder::ThisServer
-        {
+        if self.has_child() || self.locks.lock_rdb(Path::new("."), ctx.config) != LockHolder::ThisServer {
             return;
         }
         let name = &ctx.config.dbfilename;

@@ -40,8 +40,8 @@ pub enum LoadError {
 fn describe(error: &io::Error) -> String {
     let advice = match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            ". A start as root leaves files that the server's user cannot use. Make that user the owner of the \
-             data directory and its contents, with chown -R"
+            ". A start as root leaves files that the server's user cannot use. Make that user the owner of \
+             the data directory and its contents, with chown -R"
         }
         _ => "",
     };

@@ -127,9 +127,9 @@ impl KeptDir {
     }
 }
 
-/// The two directories for the RDB files that this process displaces while another server saves under the same
-/// name. Every save then finds a foreign file, so only the first and the newest are kept. The names are fixed
-/// in advance, because a fork child cannot report which directory it has created.
+/// The two directories for the RDB files that this process displaces while another server saves under the
+/// same name. Every save then finds a foreign file, so only the first and the newest are kept. The names are
+/// fixed in advance, because a fork child cannot report which directory it has created.
 #[derive(Clone)]
 pub(super) struct OverlapCopies {
     /// Has a random part, so that no other process uses or deletes these directories.

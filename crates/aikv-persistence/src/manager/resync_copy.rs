@@ -137,8 +137,8 @@ impl Persistence {
         let rdb = Some(Path::new(&ctx.config.dbfilename));
         let own_rdb = rdb.filter(|_| self.rdb.own_files.is_own(&ctx.config.dbfilename));
         if has_complete_aof {
-            // Move the AOF last. Otherwise a crash could leave only the RDB file, and the next start would load
-            // that older data.
+            // Move the AOF last. Otherwise a crash could leave only the RDB file, and the next start would
+            // load that older data.
             own_rdb.map(|rdb| kept.keep_file(rdb)).transpose()?;
             kept.keep_aof(self.aof.files().dir())?;
         } else if let Some(rdb) = own_rdb {

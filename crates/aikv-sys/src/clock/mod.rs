@@ -2,7 +2,8 @@
 //! time is used for durations, timers and latencies; wall time is used for expiry and logs. Tests and
 //! simulations use a fake clock that moves only when it is advanced.
 //!
-//! "TSC" stands for the CPU's time-stamp counter on x86-64, and for the virtual counter `CNTVCT_EL0` on arm64.
+//! "TSC" stands for the CPU's time-stamp counter on x86-64, and for the virtual counter `CNTVCT_EL0` on
+//! arm64.
 
 mod timestamp;
 
@@ -286,7 +287,9 @@ fn read_tsc() -> u64 {
         all(target_arch = "aarch64", not(miri)) => {
             let count;
             // SAFETY: every arm64 CPU has this register, and Linux and macOS let user space read it.
-            unsafe { core::arch::asm!("mrs {}, cntvct_el0", out(reg) count, options(nostack, preserves_flags)) };
+            unsafe {
+                core::arch::asm!("mrs {}, cntvct_el0", out(reg) count, options(nostack, preserves_flags));
+            }
             count
         }
         _ => { 0 }
@@ -324,9 +327,11 @@ fn tsc_frequency() -> Option<u64> {
 }
 
 /// Returns true if the TSC runs at a constant rate in all power states, and the kernel trusts it. The kernel
-/// is assumed to trust the TSC if its clock source is based on it, or if the name of that source cannot be read.
+/// is assumed to trust the TSC if its clock source is based on it, or if the name of that source cannot be
+/// read.
 fn is_tsc_reliable() -> bool {
-    const TSC_SOURCES: [&str; 6] = ["tsc", "kvm-clock", "hyperv_clocksource_tsc_page", "xen", "arch_sys_counter", ""];
+    const TSC_SOURCES: [&str; 6] =
+        ["tsc", "kvm-clock", "hyperv_clocksource_tsc_page", "xen", "arch_sys_counter", ""];
     let has_constant_rate = cfg_select! {
         all(target_arch = "x86_64", not(miri)) => {{
             use core::arch::x86_64::__cpuid;

@@ -1,5 +1,5 @@
-//! File I/O that bypasses the page cache (`O_DIRECT`), with reads in parallel. Where either feature is missing,
-//! ordinary reads take its place.
+//! File I/O that bypasses the page cache (`O_DIRECT`), with reads in parallel. Where either feature is
+//! missing, ordinary reads take its place.
 
 pub use crate::platform::bypass_page_cache;
 

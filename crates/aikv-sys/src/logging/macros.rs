@@ -56,4 +56,7 @@ macro_rules! log_limited {
     };
 }
 
-pub use crate::{log_at as log, log_debug as debug, log_error as error, log_info as info, log_limited as limited, log_warn as warn};
+pub use crate::{
+    log_at as log, log_debug as debug, log_error as error, log_info as info, log_limited as limited,
+    log_warn as warn,
+};

@@ -1,6 +1,6 @@
-//! Rate limits for the lines that clients can cause at will, through [`crate::log::limited`]. Each kind of line
-//! has its own limit, so that a flood of one kind hides no other. Like the log itself, the limits belong to
-//! the process, and any thread may use them.
+//! Rate limits for the lines that clients can cause at will, through [`crate::log::limited`]. Each kind of
+//! line has its own limit, so that a flood of one kind hides no other. Like the log itself, the limits belong
+//! to the process, and any thread may use them.
 
 use crate::fork;
 use crate::log::{self, Level};
@@ -36,7 +36,11 @@ impl LogRates {
             period.age_s += seconds;
             let is_over = period.age_s >= PERIOD_S;
             if is_over && period.lines > LINES_PER_PERIOD {
-                log::log!(period.level, "Suppressed {} log lines about {kind}", period.lines - LINES_PER_PERIOD);
+                log::log!(
+                    period.level,
+                    "Suppressed {} log lines about {kind}",
+                    period.lines - LINES_PER_PERIOD
+                );
             }
             !is_over
         });

@@ -34,7 +34,8 @@ pub fn boot_id() -> Option<String> {
     let mut id = [0u8; 64];
     let (name, mut len) = (c"kern.bootsessionuuid".as_ptr(), id.len());
     // SAFETY: the call writes at most `len` bytes to `id`, and sets no new value.
-    let status = unsafe { libc::sysctlbyname(name, id.as_mut_ptr().cast(), &mut len, std::ptr::null_mut(), 0) };
+    let status =
+        unsafe { libc::sysctlbyname(name, id.as_mut_ptr().cast(), &mut len, std::ptr::null_mut(), 0) };
     let id = CStr::from_bytes_until_nul(&id).ok().filter(|_| status == 0)?;
     Some(id.to_string_lossy().into_owned())
 }
@@ -138,7 +139,10 @@ impl UringBatch {
         match *self {}
     }
 
-    pub fn receive<'a>(&mut self, _: impl Iterator<Item = (BorrowedFd<'a>, &'a mut [u8])>) -> TransferLengths {
+    pub fn receive<'a>(
+        &mut self,
+        _: impl Iterator<Item = (BorrowedFd<'a>, &'a mut [u8])>,
+    ) -> TransferLengths {
         match *self {}
     }
 }

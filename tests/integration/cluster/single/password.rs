@@ -51,7 +51,8 @@ impl Nodes {
     fn expect_unfit(&self, unfit: &[usize]) {
         let agrees = |observer| {
             let report = text(self.run(observer, "CLUSTER RAFT"));
-            let is_listed = |index: usize| report.contains(&format!(":{} {WARNING}", self.0.cluster.nodes[index].port));
+            let is_listed =
+                |index: usize| report.contains(&format!(":{} {WARNING}", self.0.cluster.nodes[index].port));
             report.matches(" voter online ").count() == 6
                 && (0..3).all(|index| is_listed(index) == unfit.contains(&index))
         };

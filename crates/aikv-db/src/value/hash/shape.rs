@@ -152,8 +152,8 @@ impl Shape {
 }
 
 /// The process-wide registry of shapes. In a server, only the main thread creates shapes. In tests, several
-/// threads do. If two threads race for the same ID, the loser gets no shape. An ID is stored with `Release`, so
-/// that a thread that loads it also finds its shape.
+/// threads do. If two threads race for the same ID, the loser gets no shape. An ID is stored with `Release`,
+/// so that a thread that loads it also finds its shape.
 struct ShapeRegistry {
     shapes: [OnceLock<Box<Shape>>; SHAPES_MAX],
     count: AtomicUsize,

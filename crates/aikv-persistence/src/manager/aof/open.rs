@@ -193,7 +193,8 @@ impl Persistence {
             return Ok(());
         }
         let path = self.aof.files.dir().path();
-        let failed = |e| LoadError::Io(format!("Failed to persist data: opening the AOF in {}", path.display()), e);
+        let failed =
+            |e| LoadError::Io(format!("Failed to persist data: opening the AOF in {}", path.display()), e);
         let loaded = self.aof.files.manifest().clone();
         if loaded.is_empty() {
             self.aof.files.dir().create().map_err(failed)?;

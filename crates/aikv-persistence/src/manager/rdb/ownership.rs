@@ -316,7 +316,8 @@ mod tests {
                 name: "dump.rdb".to_owned(),
                 own_files: own_files.clone(),
                 list_path: Some(list_path.clone()),
-                now_s: 0, overlap_copies: None,
+                now_s: 0,
+                overlap_copies: None,
             };
             installer.install(&temp, fingerprint).unwrap();
             own_files.set("dump.rdb", fingerprint);
@@ -334,7 +335,8 @@ mod tests {
             name: "dump.rdb".to_owned(),
             own_files: OwnRdbFiles::default(),
             list_path: None,
-            now_s: 0, overlap_copies: None,
+            now_s: 0,
+            overlap_copies: None,
         };
         // The failed rename leaves the state that a crash before it would leave.
         assert!(installer.install(&dir.path().join("missing"), Fingerprint(NonZeroU64::MIN)).is_err());

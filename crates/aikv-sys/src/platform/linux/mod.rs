@@ -64,7 +64,9 @@ pub fn disable_thp() -> io::Result<()> {
 /// Restricts the calling thread to `cpus`, which must be below [`process::MAX_CPUS`].
 pub(crate) fn set_cpu_affinity(cpus: &[usize]) -> io::Result<()> {
     let mut set = CpuSet::new();
-    cpus.iter().for_each(|cpu| set.set(*cpu));
+    for cpu in cpus {
+        set.set(*cpu);
+    }
     Ok(rustix::thread::sched_setaffinity(None, &set)?)
 }
 
