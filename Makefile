@@ -78,7 +78,8 @@ HA_SERVICE_PORT ?= 6381
 ha: all
 	scripts/local-cluster ./aikv data/local-ha $(HA_PORT) $(HA_SERVICE_PORT)
 
-CLUSTER_PORT ?= 7000
+# On macOS, AirPlay listens on port 7000.
+CLUSTER_PORT ?= $(if $(filter Darwin,$(shell uname)),7100,7000)
 cluster: all
 	scripts/local-cluster ./aikv data/local-cluster $(CLUSTER_PORT)
 

@@ -58,7 +58,7 @@ impl ProcessInfo {
             (OomScoreAdj::No, None) => return Ok(()),
             (OomScoreAdj::No, base) => base,
             _ => {
-                self.oom_base = self.oom_base.or_else(process::oom_score_adj);
+                self.oom_base = self.oom_base.or_else(process::oom_score_adj).or(Some(0));
                 let class = if lifecycle.is_replica() { OomClass::Replica } else { OomClass::Primary };
                 config.oom_score(class, self.oom_base)
             }

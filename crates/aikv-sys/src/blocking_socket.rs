@@ -27,8 +27,11 @@ pub fn receive<'a>(socket: BorrowedFd<'_>, buffer: &'a mut [MaybeUninit<u8>]) ->
 /// available, when its buffer is full, or when the connection closes.
 ///
 /// # Errors
-/// Returns the error of `setsockopt`.
+/// Returns the error of `setsockopt`. Fails on a system where a full buffer would not end the delay.
 pub fn set_receive_low_watermark(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
+    if !crate::platform::HAS_LOW_WATERMARK {
+        return Err(ErrorKind::Unsupported.into());
+    }
     let bytes = libc::c_int::try_from(bytes).unwrap_or(libc::c_int::MAX);
     let size = size_of_val(&bytes) as libc::socklen_t;
     let (fd, value) = (socket.as_raw_fd(), (&raw const bytes).cast());

@@ -123,7 +123,8 @@ pub fn close_inherited(keep: &[RawFd]) {
 fn descriptor_table_size() -> RawFd {
     let status = kernel_text("/proc/self/status");
     let size = status.lines().find_map(|line| line.strip_prefix("FDSize:")?.trim().parse().ok());
-    size.unwrap_or_else(|| process::raise_open_files(0).try_into().unwrap_or(RawFd::MAX))
+    // The limit may be infinite, but no system allows more than this by default.
+    size.unwrap_or_else(|| process::raise_open_files(0).min(1 << 20) as RawFd)
 }
 
 /// Reaps the child without blocking. Returns `None` if it is still running.

@@ -1,7 +1,7 @@
 //! Process-level queries and settings for INFO and startup: memory, CPU time, resource limits, the process
 //! title and daemonizing.
 
-pub use crate::platform::{boot_id, disable_thp, rss_bytes, set_oom_score_adj};
+pub use crate::platform::{POLLER_NAME, boot_id, disable_thp, rss_bytes, set_oom_score_adj};
 
 use crate::platform;
 use std::ffi::CString;
@@ -10,8 +10,6 @@ use std::io;
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// The `multiplexing_api` field of INFO: the system call on which mio polls.
-pub const POLLER_NAME: &str = if cfg!(target_os = "linux") { "epoll" } else { "kqueue" };
 /// The number of CPUs that an affinity mask has room for.
 pub(crate) const MAX_CPUS: usize = 1024;
 

@@ -248,11 +248,11 @@ fn rebase_after_tsc_reset(mapping: &Cell<TscMapping>, calibrated: &Cell<Calibrat
 /// disappears over about one more calibration interval. Time never steps backward.
 fn adjust_mapping(mapping: TscMapping, last: CalibrationPoint, count: u64, system_ns: u64) -> TscMapping {
     let (counts, ns) = (count - last.count, system_ns - last.system_ns);
-    let measured = ((u128::from(ns) << 32) / u128::from(counts)) as u64;
     let current_ns = mapping.at(count);
     let error = current_ns as i64 - system_ns as i64; // positive if the TSC clock is ahead
     if error < -STEP_THRESHOLD_NS {
-        return TscMapping { base_count: count, base_ns: system_ns, ns_per_count: measured };
+        // The counter may have paused, so this interval says nothing about its rate.
+        return TscMapping { base_count: count, base_ns: system_ns, ..mapping };
     }
     let slewed_ns = (ns as i64 - error).clamp(ns as i64 * 9 / 10, ns as i64 * 11 / 10) as u64;
     let ns_per_count = ((u128::from(slewed_ns) << 32) / u128::from(counts)) as u64;
@@ -468,5 +468,6 @@ mod tests {
         // After a suspend the kernel clock is far ahead, so the mapping must step.
         let jumped = adjust_mapping(mapping, last, last.count + 1_000, last.system_ns + 60_000_000_000);
         assert_eq!(jumped.at(last.count + 1_000), last.system_ns + 60_000_000_000);
+        assert_eq!(jumped.ns_per_count, mapping.ns_per_count);
     }
 }

@@ -10,6 +10,25 @@ mod system;
 
 pub use system::*;
 
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+/// The `multiplexing_api` field of INFO: the system call on which mio polls.
+pub const POLLER_NAME: &str = if cfg!(target_os = "linux") { "epoll" } else { "kqueue" };
+
+/// Returns how many written bytes the peer's TCP has not acknowledged, or 0 on an error. POSIX has no such
+/// call, and the relay cannot do without it.
+pub fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> usize {
+    let (fd, mut bytes): (_, libc::c_int) = (socket.as_raw_fd(), 0);
+    // SAFETY: either call writes one `int` through the pointer, which is valid during the call.
+    unsafe {
+        #[cfg(target_os = "linux")]
+        libc::ioctl(fd, libc::TIOCOUTQ, &raw mut bytes);
+        #[cfg(target_os = "macos")]
+        libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_NWRITE, (&raw mut bytes).cast(), &mut 4);
+    }
+    usize::try_from(bytes).unwrap_or(0)
+}
+
 /// The result of [`lock_name`].
 pub(crate) enum NameClaim {
     /// The lock lasts until the directory is closed, and this file if there is one.

@@ -19,6 +19,7 @@ use std::time::Duration;
 pub(crate) const BOOT_CLOCK: libc::clockid_t = libc::CLOCK_MONOTONIC;
 pub(crate) const THREAD_USAGE: Option<libc::c_int> = None;
 pub(crate) const HAS_PURGE_THREAD: bool = false;
+pub(crate) const HAS_LOW_WATERMARK: bool = false;
 pub(crate) const INERT_FLAGS: libc::c_int = 0;
 
 fn unsupported() -> io::Error {
@@ -103,10 +104,6 @@ pub(crate) fn read_in_parallel(_: &mut [Read<'_>]) -> bool {
 pub fn has_peer_closed(socket: BorrowedFd<'_>) -> bool {
     let peeked = socket2::SockRef::from(&socket).peek(&mut [MaybeUninit::uninit()]);
     peeked.map_or_else(|error| error.kind() != io::ErrorKind::WouldBlock, |count| count == 0)
-}
-
-pub fn unacknowledged_bytes(_: BorrowedFd<'_>) -> usize {
-    0
 }
 
 pub fn set_delivery_timeout(_: BorrowedFd<'_>, _: Option<Duration>) -> io::Result<()> {

@@ -24,6 +24,8 @@ pub(crate) const BOOT_CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
 pub(crate) const THREAD_USAGE: Option<libc::c_int> = Some(libc::RUSAGE_THREAD);
 /// True if jemalloc can return free pages from a thread of its own.
 pub(crate) const HAS_PURGE_THREAD: bool = true;
+/// True if a full receive buffer makes a socket readable even below `SO_RCVLOWAT`.
+pub(crate) const HAS_LOW_WATERMARK: bool = true;
 /// With these flags, opening a directory gives a descriptor that can be neither read nor written.
 pub(crate) const INERT_FLAGS: libc::c_int = libc::O_PATH;
 
@@ -133,14 +135,6 @@ pub fn bypass_page_cache(file: &File) -> bool {
 /// Returns true if the peer has closed or reset the connection. Reads nothing.
 pub fn has_peer_closed(socket: BorrowedFd<'_>) -> bool {
     crate::blocking_socket::BlockingSocket::new(socket.as_raw_fd()).wait(libc::POLLRDHUP, 0).unwrap_or(true)
-}
-
-/// Returns how many written bytes the peer's TCP has not acknowledged, or 0 if that is unknown.
-pub fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> usize {
-    let mut bytes: libc::c_int = 0;
-    // SAFETY: `TIOCOUTQ` writes one `int` through the pointer, which is valid during the call.
-    unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
-    usize::try_from(bytes).unwrap_or(0)
 }
 
 /// Sets for how long sent data may stay unacknowledged before TCP closes the connection. `None` restores the
