@@ -2,7 +2,7 @@
 //! trust anchor. OpenSSL also applies its path length and extended key usage, and the limits of the
 //! configured CAs above it.
 
-use super::x509::{Certificate, Validity};
+use super::x509::{Certificate, NameKinds, Validity};
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, TrustAnchor};
 use rustls::{CertificateError, Error, OtherError, RootCertStore};
@@ -27,8 +27,8 @@ pub(super) enum Refusal {
     #[error("the extended key usage of the configured CA does not include the peer's role")]
     CaPurpose,
     #[error(
-        "the peer's certificate has a hostname only in its CN, which cannot be checked against the name \
-         constraints of its CA. Issue it again with a DNS name in subjectAltName"
+        "the subject of the peer's certificate has a hostname or an email address, which cannot be checked \
+         against the name constraints of its CA. Issue it again with that name in subjectAltName"
     )]
     UncheckedName,
 }
@@ -58,6 +58,7 @@ pub(super) struct ConfiguredCa<'a> {
 pub(super) struct Authority {
     /// The CA's name and key, once with each set of name constraints that applies. Never empty.
     anchors: Vec<TrustAnchor<'static>>,
+    constrained_names: Vec<NameKinds>,
     validity: Validity,
     max_intermediates: usize,
     purposes: Vec<ObjectIdentifier>,
@@ -77,6 +78,7 @@ impl Authority {
         }) {
             chain.push(signer);
         }
+        let constrained_names = chain.iter().map(|ca| constrained_names(&ca.certificate)).collect();
         let (mut anchors, mut max_intermediates) = (Vec::new(), usize::MAX);
         let mut purposes = vec![ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH];
         for (depth, ConfiguredCa { certificate, anchor }) in chain.into_iter().enumerate() {
@@ -88,11 +90,24 @@ impl Authority {
             purposes.retain(|purpose| certificate.has_purpose(*purpose) == Ok(true));
         }
         anchors.dedup();
-        Some(Authority { anchors, validity: ca.certificate.validity, max_intermediates, purposes })
+        Some(Authority {
+            anchors,
+            constrained_names,
+            validity: ca.certificate.validity,
+            max_intermediates,
+            purposes,
+        })
     }
 
     pub(super) fn is_valid_at(&self, unix_seconds: u64) -> bool {
         self.validity.compare(unix_seconds).is_eq()
+    }
+
+    /// Returns true if `certificate` has this CA's name and key.
+    pub(super) fn is(&self, certificate: &Certificate<'_>) -> bool {
+        let anchor = &self.anchors[0];
+        anchor.subject.as_ref() == certificate.subject
+            && certificate.key.ends_with(&anchor.subject_public_key_info)
     }
 
     pub(super) fn is_named_as_issuer(&self, certificate: &Certificate<'_>) -> bool {
@@ -130,13 +145,18 @@ impl Authority {
                 other => other,
             })?;
         }
-        let mut signers = usable.iter().filter_map(|der| Certificate::parse(der));
-        let is_constrained = self.has_name_constraints() || signers.any(|ca| ca.has_name_constraints());
-        if is_constrained && Certificate::parse(peer.leaf).is_none_or(|leaf| leaf.has_hostname_only_in_cn()) {
+        let signers = usable.iter().filter_map(|der| Certificate::parse(der));
+        let mut constraints = signers.map(|ca| constrained_names(&ca)).chain(self.constrained_names.clone());
+        let names = Certificate::parse(peer.leaf).and_then(|leaf| leaf.names_in_subject().ok());
+        if constraints.any(|kinds| kinds.intersects(names.unwrap_or(NameKinds::ALL))) {
             return Err(Refusal::UncheckedName.into());
         }
         self.check_purpose(peer.purpose)
     }
+}
+
+fn constrained_names(ca: &Certificate<'_>) -> NameKinds {
+    ca.constrained_names().unwrap_or(NameKinds::ALL)
 }
 
 fn has_signed(ca: &TrustAnchor<'_>, signed: &Certificate<'_>, algorithms: WebPkiSupportedAlgorithms) -> bool {

@@ -60,6 +60,20 @@ impl TrustStore {
         self.authorities.iter().filter(move |authority| authority.is_valid_at(now.as_secs()))
     }
 
+    /// Returns the certificates of the peer that can be intermediates. WebPKI ignores their key usage. Many
+    /// peers also send duplicates or a copy of a configured CA, which must not use up a path length.
+    fn possible_signers<'a>(&self, peer: &Peer<'a>, now: UnixTime) -> Vec<CertificateDer<'a>> {
+        let mut signers = Vec::new();
+        for der in peer.intermediates {
+            let is_new_ca =
+                |ca: Certificate<'_>| ca.is_ca() && !self.valid_authorities(now).any(|it| it.is(&ca));
+            if der != peer.leaf && !signers.contains(der) && Certificate::parse(der).is_some_and(is_new_ca) {
+                signers.push(der.clone());
+            }
+        }
+        signers
+    }
+
     /// Accepts a peer that any CA accepts with `webpki`; see [`Authority::verify_chain`].
     fn verify(
         &self,
@@ -67,9 +81,7 @@ impl TrustStore {
         now: UnixTime,
         webpki: impl Fn(RootCertStore, &[CertificateDer<'_>]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        // Many peers also send the configured CAs, which must not use up a path length.
-        let mut intermediates = peer.intermediates.to_vec();
-        intermediates.retain(|der| !self.certificates.contains(der));
+        let intermediates = self.possible_signers(peer, now);
         let peer = Peer { intermediates: &intermediates, ..*peer };
         let chain = [peer.leaf].into_iter().chain(peer.intermediates);
         let chain: Vec<_> = chain.filter_map(|der| Certificate::parse(der)).collect();
@@ -388,6 +400,34 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn intermediate_needs_the_key_usage_for_signing_certificates() {
+        let root = issue("root", None, |params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1)));
+        let signer = issue("signer", Some(&root), |_| ());
+        let leaf = issue("leaf", Some(&signer), ordinary);
+        assert_eq!(refusals(&root, &[&leaf, &leaf, &root, &signer, &signer]), ["", ""]);
+        let user =
+            issue("user", Some(&root), |params| params.key_usages = vec![KeyUsagePurpose::DigitalSignature]);
+        assert_refused(&root, &[&issue("admin", Some(&user), ordinary), &user], "not signed by a CA");
+    }
+
+    #[test]
+    fn email_address_in_the_subject_is_refused_only_under_email_constraints() {
+        fn with_email(params: &mut CertificateParams) {
+            ordinary(params);
+            params
+                .distinguished_name
+                .push(DnType::CustomDnType(vec![1, 2, 840, 113_549, 1, 9, 1]), "a@other");
+        }
+        let ca = issue("ca", None, constrain_names);
+        assert_eq!(refusals(&ca, &[&issue("Jane Q. Doe", Some(&ca), with_email)]), ["", ""]);
+        let ca = issue("ca", None, |params| {
+            let permitted_subtrees = vec![GeneralSubtree::Rfc822Name("example".to_owned())];
+            params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: vec![] });
+        });
+        assert_refused(&ca, &[&issue("leaf", Some(&ca), with_email)], "email address");
     }
 
     #[test]

@@ -15,10 +15,12 @@ use rustls::pki_types::SignatureVerificationAlgorithm;
 use std::cmp::Ordering;
 use x509_cert::Version;
 use x509_cert::der::asn1::{AnyRef, BitStringRef, SequenceRef};
+use x509_cert::der::oid::db::rfc3280::EMAIL_ADDRESS;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::oid::{AssociatedOid, ObjectIdentifier};
 use x509_cert::der::{self, Decode, Reader, SliceReader, Tag, TagMode, TagNumber, Tagged};
 use x509_cert::ext::Extension;
+use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, NameConstraints, SubjectAltName};
 use x509_cert::time::Time;
 
@@ -36,7 +38,7 @@ pub(super) struct Certificate<'a> {
     pub(crate) is_v1: bool,
     /// The issuer's name, without the outer tag.
     pub(crate) issuer: &'a [u8],
-    subject: &'a [u8],
+    pub(crate) subject: &'a [u8],
     /// The complete DER encoding of `SubjectPublicKeyInfo`.
     pub(crate) key: &'a [u8],
     pub(crate) validity: Validity,
@@ -46,6 +48,22 @@ pub(super) struct Certificate<'a> {
     signature: &'a [u8],
     /// The fields after the public key: the unique IDs and the extensions.
     optional_fields: SliceReader<'a>,
+}
+
+/// A set of kinds of names.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct NameKinds {
+    has_dns: bool,
+    has_email: bool,
+}
+
+impl NameKinds {
+    /// Stands in for the names of a certificate that cannot be read.
+    pub(super) const ALL: NameKinds = NameKinds { has_dns: true, has_email: true };
+
+    pub(super) fn intersects(self, other: NameKinds) -> bool {
+        (self.has_dns && other.has_dns) || (self.has_email && other.has_email)
+    }
 }
 
 /// A validity period in Unix seconds. Both bounds are inclusive, and -1 stands for any time before 1970.
@@ -145,15 +163,34 @@ impl<'a> Certificate<'a> {
         Ok(found)
     }
 
-    /// Returns true if OpenSSL would check the common name against DNS name constraints, which WebPKI never
-    /// does.
-    pub(super) fn has_hostname_only_in_cn(&self) -> bool {
-        self.common_name().is_some_and(|name| name.contains(&b'.'))
-            && self.alternative_names(DNS_NAME).unwrap_or_default().is_empty()
+    /// Returns the kinds of names in the subject that OpenSSL checks against name constraints, which WebPKI
+    /// never does: email addresses, and hostnames in a CN if there is no DNS name among the alternative
+    /// names.
+    pub(super) fn names_in_subject(&self) -> der::Result<NameKinds> {
+        let (mut kinds, mut components) = (NameKinds::default(), SliceReader::new(self.subject)?);
+        while !components.is_finished() {
+            let mut attributes = SliceReader::new(components.decode::<AnyRef<'_>>()?.value())?;
+            while !attributes.is_finished() {
+                let mut attribute = open_sequence(attributes.tlv_bytes()?)?;
+                let (kind, text) = (attribute.decode()?, attribute.decode::<AnyRef<'_>>()?.value());
+                kinds.has_email |= is_oid(kind, EMAIL_ADDRESS);
+                kinds.has_dns |= is_oid(kind, COMMON_NAME) && text.contains(&b'.') && !text.contains(&b' ');
+            }
+        }
+        kinds.has_dns &= self.alternative_names(DNS_NAME)?.is_empty();
+        Ok(kinds)
     }
 
-    pub(super) fn has_name_constraints(&self) -> bool {
-        self.extension(NameConstraints::OID) != Ok(None)
+    /// Returns the kinds of names that this CA constrains.
+    pub(super) fn constrained_names(&self) -> der::Result<NameKinds> {
+        let mut kinds = NameKinds::default();
+        let Some(value) = self.extension(NameConstraints::OID)? else { return Ok(kinds) };
+        let NameConstraints { permitted_subtrees, excluded_subtrees } = NameConstraints::from_der(&value)?;
+        for subtree in [permitted_subtrees, excluded_subtrees].into_iter().flatten().flatten() {
+            kinds.has_dns |= matches!(subtree.base, GeneralName::DnsName(_));
+            kinds.has_email |= matches!(subtree.base, GeneralName::Rfc822Name(_));
+        }
+        Ok(kinds)
     }
 
     /// Returns the encoded value of the extension `oid`, if the certificate has it.
