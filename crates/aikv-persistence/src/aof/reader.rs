@@ -197,12 +197,18 @@ impl<R: Read> AofReader<R> {
     /// Returns where a repair should truncate `file`, in which this reader has found `error`. That is the
     /// damage itself, unless a failed checksum covers earlier commands, which may then be corrupt even though
     /// they parse. A checksum that the reader could not reach counts as failed, because it covers the damage.
-    pub(crate) fn repair_point(&self, file: impl Read + Seek, error: &AofError) -> io::Result<FilePosition> {
+    pub(crate) fn repair_point(
+        &self,
+        mut file: impl Read + Seek,
+        error: &AofError,
+    ) -> io::Result<FilePosition> {
         let start = self.verified.offset;
         // The damage may have moved the annotation away from the offset that it records.
         let covers_damage = |found: FoundChecksum| found.recorded_offset > start;
         let has_failed_checksum = match error.kind {
             AofErrorKind::Checksum => true,
+            // What looks like a checksum in a torn tail is incomplete, or part of a value.
+            _ if classify_tail(&mut file, error)? == TailState::Truncated => false,
             _ => self.verify == AofChecksumMode::Verify && has_checksum_after(file, start, covers_damage)?,
         };
         let damage = FilePosition { offset: error.valid_up_to, line: error.line };

@@ -495,6 +495,17 @@ mod tests {
     }
 
     #[test]
+    fn repair_of_a_truncated_file_keeps_what_loading_keeps() {
+        let bytes =
+            [&sample(), &b"*1\r\n$4\r\nPING\r\n*1\r\n$99\r\n\r\n#CRC:0123456789abcdef@999999\r\n"[..]]
+                .concat();
+        for length in 0..=bytes.len() {
+            let torn = &bytes[..length];
+            assert_eq!(repair(torn), read_all(torn, AofChecksumMode::Verify).0, "{length} bytes");
+        }
+    }
+
+    #[test]
     fn truncation_at_any_offset_is_classified_as_truncated() {
         let bytes = sample();
         let (expected, _) = read_all(&bytes, AofChecksumMode::Verify);
