@@ -165,6 +165,10 @@ fn fetch(backup: &Backup, scratch: &Path) -> io::Result<Dataset> {
 
 fn search(root: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     if let Some(backup) = Backup::find(root).map_err(io::Error::other)? {
+        if has_data_files(root, config) {
+            let files = find_data_files(root, config)?.into_iter().map(|dataset| dataset.path().to_owned());
+            choose(files.chain([PathBuf::from(&backup.location)]).collect(), root, |_| false)?;
+        }
         return Ok(vec![fetch(&backup, scratch)?]);
     }
     let (datasets, mut candidates) = (find_data_files(root, config)?, find_locations(root, MAX_DEPTH));

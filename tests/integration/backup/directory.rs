@@ -114,6 +114,15 @@ fn restore_stops_before_a_backup_that_is_dated_in_the_future() {
 }
 
 #[test]
+fn restore_stops_if_a_location_also_has_a_data_file() {
+    let (shell, server) = (Shell::new(), start(""));
+    send(&server, "SET key value");
+    shell.run(&backup_line(server.port, "backups"));
+    shell.run("cp backups/2*/shard-0.rdb backups/dump.rdb");
+    shell.fails("aikv --dir data --restore backups", "several datasets (dump.rdb, ");
+}
+
+#[test]
 fn interrupted_runs_leave_only_the_earlier_backup() {
     let (shell, server) = (Shell::new(), start(""));
     let line = backup_line(server.port, "backups --keep 1");

@@ -229,6 +229,11 @@ fn assert_documented_rollback_works(ports: &[u16]) {
         ServerProcess::try_connect(*port).unwrap().call(&[b"FUNCTION", b"LOAD", LIBRARY]);
     }
     let script = super::scripts::script("cluster-rollback");
+    for (variables, error) in
+        [("BACKUP=typo UNDO=undo", "typo"), ("BACKUP=backups UNDO=backups", "another location")]
+    {
+        shell.fails(&format!("NODE=127.0.0.1:{port} {variables}\n{script}"), error);
+    }
     let output = shell.run(&format!("NODE=127.0.0.1:{port} BACKUP=backups UNDO=undo\n{script}"));
     assert!(output.contains("Verified"), "{output}");
     for port in ports {
