@@ -234,8 +234,9 @@ impl<E: DictElement> Dict<E> {
         Fields { size, scope, restarts: restarts.min(LAST_RESTART - 1), masked }.pack()
     }
 
-    /// The lowest bit keeps a masked position from being 0.
+    /// The lowest byte of a position is 0, and that of the mask is not, so a masked position is never 0.
     fn cursor_mask(&self, width: u32) -> u64 {
-        low_bits(hash_bytes(&self.seed.to_le_bytes()), width) | 1
+        let mask = low_bits(hash_bytes(&self.seed.to_le_bytes()), width);
+        mask | u64::from(mask as u8 == 0)
     }
 }

@@ -376,7 +376,13 @@ fn client_cursors_are_small_and_survive_a_shrinking_table() {
         loop {
             let mut keys = Vec::new();
             cursor = dict.scan_checked(cursor, scope, 10, &mut |item| keys.push(item.key().to_vec()));
-            assert!(cursor < limit && keys.len() < 70, "{scope:?}: {} keys up to {cursor}", keys.len());
+            // The remaining keys crowd into a part of their segment, which can then come in one step.
+            let max_keys = if dict.len() == scaled(count) { 70 } else { 500 };
+            assert!(
+                cursor < limit && keys.len() <= max_keys,
+                "{scope:?}: {} keys up to {cursor}",
+                keys.len()
+            );
             for key in keys {
                 assert!(dict.remove(hash_key(&key), &key).is_some());
             }
