@@ -159,10 +159,14 @@ impl Setting<Vec<usize>> for DatabaseNumbers {
     fn parse(
         &self,
         args: &[&[u8]],
-        _old: &Vec<usize>,
-        _occurrence: Occurrence,
+        old: &Vec<usize>,
+        occurrence: Occurrence,
     ) -> Result<Vec<usize>, ValueError> {
-        let numbers = parse_list(args, |entry| entry.parse().ok(), "the number of a database")?;
+        let mut numbers = parse_list(args, |entry| entry.parse().ok(), "the number of a database")?;
+        // As with `save`, a second line adds to the first. Replacing it would silently end a protection.
+        if matches!(occurrence, Occurrence::Repeated) && !numbers.is_empty() {
+            numbers.extend(old);
+        }
         Ok(std::collections::BTreeSet::from_iter(numbers).into_iter().collect())
     }
 
@@ -863,6 +867,15 @@ mod tests {
         assert_eq!(SavePoints.show(&more), "900 1 100 100");
         assert_eq!(SavePoints.conf(&more), ["900 1", "100 100"]);
         assert_eq!(SavePoints.conf(&Vec::new()), ["\"\""]);
+    }
+
+    #[test]
+    fn repeated_database_numbers_add_up_until_an_empty_list() {
+        let parse =
+            |text: &str, occurrence| DatabaseNumbers.parse(&[text.as_bytes()], &vec![3], occurrence).unwrap();
+        assert_eq!(parse("2", Occurrence::Repeated), [2, 3]);
+        assert_eq!(parse("2", Occurrence::First), [2]);
+        assert!(parse("", Occurrence::Repeated).is_empty());
     }
 
     #[test]

@@ -96,11 +96,12 @@ impl Keyspace {
         self.pool.exempt_dbs.binary_search(&db).is_ok()
     }
 
-    /// Returns true if some databases are exempt, and the policy has no key to evict in any other.
+    /// Returns true if the policy could evict some keys, but all of them are in exempt databases.
     pub fn has_only_exempt_keys(&self) -> bool {
         let Some(scope) = self.pool.scope.filter(|_| !self.pool.exempt_dbs.is_empty()) else { return false };
         let candidates = |db: &Db| if scope == EvictionScope::AllKeys { db.len() } else { db.volatile() };
-        self.dbs.iter().enumerate().all(|(number, db)| candidates(db) == 0 || self.is_exempt(number))
+        let mut numbers = (0..self.dbs.len()).filter(|number| candidates(&self.dbs[*number]) > 0).peekable();
+        numbers.peek().is_some() && numbers.all(|number| self.is_exempt(number))
     }
 
     /// Evicts one key and returns the bytes freed immediately, or `None` if no key is eligible.
