@@ -223,6 +223,7 @@ _aikv() {
             --enable-debug-command
             --maxmemory
             --maxmemory-policy
+            --maxmemory-exempt-databases
             --maxmemory-samples
             --maxmemory-eviction-tenacity
             --value-compression
