@@ -28,9 +28,16 @@ fn env_or(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
+/// Fixes the process-wide hash function. Otherwise the first sharded node would change it, and a single-mode
+/// cluster on another thread would lose its keys.
+fn prepare_hashes() {
+    aikv_collections::hash::seed_hashes(7);
+    aikv_collections::hash::enable_slot_hashes();
+}
+
 /// Runs a scenario with one seed (`default` in a full run), or with `AIKV_SEEDS` seeds up to `max_seeds`.
 fn run_seeds(default: u64, max_seeds: u64, scenario: fn(u64) -> Result<world::SimStats, String>) {
-    aikv_collections::hash::seed_hashes(7);
+    prepare_hashes();
     let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, default)).min(max_seeds));
     for seed in first..first + count {
         if let Err(error) = scenario(seed) {
@@ -49,7 +56,7 @@ fn minority_recovers_with_forced_takeover() {
 
 #[test]
 fn nodes_converge_after_power_loss_everywhere() {
-    aikv_collections::hash::seed_hashes(7);
+    prepare_hashes();
     let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, 8)).min(1000));
     let mut total = world::SimStats::default();
     for seed in first..first + count {
@@ -96,7 +103,7 @@ fn one_stalled_disk_keeps_cluster_available() {
 #[test]
 #[ignore = "takes more than a minute; run with make sim"]
 fn topology_change_reaches_200_nodes_within_a_second() {
-    aikv_collections::hash::seed_hashes(7);
+    prepare_hashes();
     let took = failures::measure_propagation(100).unwrap();
     println!("a change reaches 200 nodes within {took:?}");
     assert!(took < std::time::Duration::from_secs(1));
@@ -104,7 +111,7 @@ fn topology_change_reaches_200_nodes_within_a_second() {
 
 #[test]
 fn history_is_linearizable_under_faults_and_migrations() {
-    aikv_collections::hash::seed_hashes(7);
+    prepare_hashes();
     let (first, count, step) =
         (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, 6)), env_or("AIKV_STEP", 1));
     let regressions = REGRESSION_SEEDS.iter().copied().take(test_size(1, usize::MAX));

@@ -169,7 +169,7 @@ fn healthy_majority_serves_while_the_rest_stays_broken() {
 
 /// Runs a scenario like [`run_seeds`], and then with further seeds until `AIKV_MINUTES` have passed.
 pub fn run_for_minutes(default_seeds: u64, run: fn(u64) -> Result<SimStats, String>) {
-    aikv_collections::hash::seed_hashes(7);
+    crate::prepare_hashes();
     let (first, count) = (env_or("AIKV_SEED", 1), env_or("AIKV_SEEDS", test_size(1, default_seeds)));
     let end_us = boot_time_us() + 60_000_000 * env_or("AIKV_MINUTES", 0);
     let mut failed = Vec::new();

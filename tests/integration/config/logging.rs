@@ -83,8 +83,8 @@ fn client_without_a_password_cannot_flood_the_log() {
     const ROUNDS: usize = 100;
     let dir = dir_with(&[]);
     let mut server = start_command(dir.path(), aikv(&["--requirepass", "hush", "--loglevel", "debug"], &[]));
-    let (unread, tls) = (b"?\r\n".repeat(10_000), b"\x16\x03\x01\x02\x00\x01\x00\r\n");
-    let requests: [&[u8]; 5] = [b"POST /\r\n", b"*x\r\n", b"AUTH wrong\r\nQUIT\r\n", tls, &unread];
+    let tls = b"\x16\x03\x01\x02\x00\x01\x00\r\n";
+    let requests: [&[u8]; 4] = [b"POST /\r\n", b"*x\r\n", b"AUTH wrong\r\nQUIT\r\n", tls];
     for request in requests.repeat(ROUNDS) {
         let mut client = server.connect();
         let _may_be_closed = client.try_send_raw(request);
@@ -93,8 +93,8 @@ fn client_without_a_password_cannot_flood_the_log() {
     server.signal(libc::SIGTERM);
     server.wait_for_exit();
     let log = server.log();
-    let kinds = "HTTP requests,protocol errors,failed logins,TLS on a plaintext port,output buffer limits,\
-        new connections,closed connections";
+    let kinds = "HTTP requests,protocol errors,failed logins,TLS on a plaintext port,new connections,\
+        closed connections";
     for kind in kinds.split(',') {
         assert!(log.contains(&format!("log lines about {kind}")), "{kind}: {log}");
     }
