@@ -21,6 +21,8 @@ const EXPIRY_MS: u64 = 3 * SEND_INTERVAL_MS;
 const GRACE_MS: u64 = 180_000;
 /// The name under which all ACL users are compared together.
 const USERS: &str = "users";
+/// The options that are not replicated, but decide which clients a leader accepts.
+const ADMISSION_OPTIONS: [&str; 2] = ["protected-mode", "maxclients"];
 
 struct PeerSettings {
     received_at: MonoMs,
@@ -51,8 +53,11 @@ fn digests(config: &Config, acl: &Acl) -> SettingDigests {
         let value = option.value(config).text();
         (value != option.value(&defaults).text()).then(|| (option.name.to_owned(), crc64(value.as_bytes())))
     };
-    let options =
-        OPTIONS.iter().filter(|option| option.is_replicated() && option.section != Section::Logging);
+    let is_compared = |option: &&OptionSpec| {
+        (option.is_replicated() && option.section != Section::Logging)
+            || ADMISSION_OPTIONS.contains(&option.name)
+    };
+    let options = OPTIONS.iter().filter(is_compared);
     let users = crc64(&acl.lines().join(&b'\n'));
     options.filter_map(changed).chain([(USERS.to_owned(), users)]).collect()
 }

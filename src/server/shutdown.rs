@@ -32,7 +32,8 @@ impl Server {
     /// Records a shutdown signal. The next cron run acts on it.
     pub(crate) fn shutdown_by_signal(&mut self, signal: Signal) {
         log::warn!("Received {} scheduling shutdown...", signal_name(signal));
-        self.lifecycle.start_shutdown_timer(self.time.now.mono());
+        let sent_at = MonoMs::from_ms(self.time.now.mono_ms().saturating_sub(signals::shutdown_age_ms()));
+        self.lifecycle.start_shutdown_timer(sent_at);
         self.lifecycle.request_shutdown(signal);
         // A suspended script keeps the cron from running, and must not outlast the shutdown timeout.
         self.report_progress();

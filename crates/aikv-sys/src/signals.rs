@@ -5,8 +5,9 @@ use std::ffi::CString;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
-use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU8, AtomicU64, Ordering};
 
+use crate::clock::boot_time_us;
 use signal_hook::low_level;
 
 /// A signal the server acts on.
@@ -30,6 +31,18 @@ const HANDLED: [(Signal, libc::c_int); 4] = [
 ];
 
 static PENDING: [AtomicBool; HANDLED.len()] = [const { AtomicBool::new(false) }; HANDLED.len()];
+
+/// When the last SIGINT or SIGTERM arrived, in [`boot_time_us`]. 0 if there was none.
+static SHUTDOWN_AT_US: AtomicU64 = AtomicU64::new(0);
+
+/// Returns how long ago the last SIGINT or SIGTERM arrived, or 0 if there was none. A busy event loop
+/// collects a signal late.
+pub fn shutdown_age_ms() -> u64 {
+    match SHUTDOWN_AT_US.load(Ordering::Relaxed) {
+        0 => 0,
+        at_us => boot_time_us().saturating_sub(at_us) / 1000,
+    }
+}
 
 /// The signal handler's own reaction to SIGINT and SIGTERM. In some modes, the handler exits without waiting
 /// for the event loop, which may be busy.
@@ -81,7 +94,7 @@ impl Signals {
         // SAFETY: `SIG_DFL` is always valid and installs no handler.
         unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
         for (index, (_, number)) in HANDLED.into_iter().enumerate() {
-            // SAFETY: the handler uses only atomics, write(2), unlink(2) and _exit(2).
+            // SAFETY: the handler uses only atomics, clock_gettime(2), write(2), unlink(2) and _exit(2).
             unsafe { low_level::register(number, move || on_signal(index, number, pipe)) }?;
         }
         Ok(Signals { pipe })
@@ -136,6 +149,9 @@ fn on_signal(index: usize, number: libc::c_int, pipe: &WakePipe) {
             unsafe { libc::unlink(temp_file) };
         }
         low_level::exit(1);
+    }
+    if is_shutdown {
+        SHUTDOWN_AT_US.store(boot_time_us(), Ordering::Relaxed);
     }
     PENDING[index].store(true, Ordering::Release);
     pipe.wake();

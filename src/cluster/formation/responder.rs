@@ -98,7 +98,7 @@ impl Cluster {
         }
         match self.wait_reason() {
             // The log has advised this reset, possibly before a restart that has emptied the node.
-            Some(WaitReason::Forgotten) if command.spec.name == "cluster|reset" => Ok(()),
+            Some(WaitReason::Forgotten) if command.spec.flags.any(Flags::RESETS_NODE) => Ok(()),
             Some(reason) if !command.spec.flags.any(allowed) => Err(Rejection::Error(CmdError::text(
                 format!("CLUSTERDOWN This node is waiting for {reason}"),
             ))),

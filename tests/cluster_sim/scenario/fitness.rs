@@ -58,6 +58,36 @@ fn unfit_node_with_the_newest_log_hands_over_before_it_serves() {
 }
 
 #[test]
+fn unfit_node_hands_over_to_a_node_that_has_just_restarted() {
+    run_seeds(8, 1_000, |seed| {
+        run_in_trio(seed, || {
+            skew_node_1()?;
+            world(|world| world.kill(2));
+            sleep_ms(1_500);
+            call(0, &["SET", "last", "value"])?;
+            world(|world| {
+                world.kill(0);
+                world.boot(2);
+            });
+            expect_session_on(2, 3_000)
+        })
+    });
+}
+
+#[test]
+fn stopping_leader_hands_over_to_an_unfit_node_if_the_other_is_busy() {
+    run_seeds(4, 1_000, |seed| {
+        run_in_trio(seed, || {
+            skew_node_1()?;
+            begin_outage(2, Outage::StuckMainThread);
+            sleep_ms(3_500);
+            send_command(0, &["SHUTDOWN", "NOSAVE", "FAILOVER"]);
+            expect_within(4_000, "successor", || shard_primary_of(1) == Some(1))
+        })
+    });
+}
+
+#[test]
 fn unfit_node_serves_if_no_other_can() {
     run_seeds(8, 1_000, |seed| {
         run_in_trio(seed, || {
@@ -90,6 +120,7 @@ fn settings_that_differ_for_minutes_are_reported_without_their_values() {
     run_seeds(1, 10, |seed| {
         run_in_trio(seed, || {
             call(2, &["CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "loglevel", "debug"])?;
+            call(2, &["CONFIG", "SET", "protected-mode", "no"])?;
             call(2, &["ACL", "SETUSER", "app", ">secret"])?;
             sleep_ms(150_000);
             assert!(!has_risk(0, "differs"));
@@ -98,11 +129,12 @@ fn settings_that_differ_for_minutes_are_reported_without_their_values() {
             let reported: Vec<_> = info.lines().filter(|line| line.starts_with("raft_difference")).collect();
             let expected = [
                 "raft_difference0:node=10.0.0.3:7000,setting=maxmemory-policy",
-                "raft_difference1:node=10.0.0.3:7000,setting=users",
+                "raft_difference1:node=10.0.0.3:7000,setting=protected-mode",
+                "raft_difference2:node=10.0.0.3:7000,setting=users",
             ];
             assert_eq!(reported, expected);
             assert!(has_risk(2, "'users' differs between the nodes 10.0.0.3:7000 and 10.0.0.1:7000"));
-            call(2, &["CONFIG", "SET", "maxmemory-policy", "noeviction"])?;
+            call(2, &["CONFIG", "SET", "maxmemory-policy", "noeviction", "protected-mode", "yes"])?;
             call(2, &["ACL", "DELUSER", "app"])?;
             expect_within(35_000, "agreement", || !has_risk(0, "differs") && !has_risk(2, "differs"))
         })

@@ -123,11 +123,10 @@ fn election_at_the_longest_supported_round_trip_does_not_split_the_vote() {
             world(|world| world.distance_us = 500_000);
             sleep_ms(10_000);
             pause(1_000);
-            let (start_us, elections) = world(|world| (world.now, world.stats.elections));
+            let elections = world(|world| world.stats.elections);
             begin_outage(0, Outage::Absent);
-            expect_within(90_000, "election", || world(|world| world.stats.elections) > elections)?;
-            println!("ELECTION {}", (world(|world| world.now) - start_us) / 1000);
-            Ok(())
+            // A split vote would add another timeout of 4 to 6 s to the usual 6 to 8 s.
+            expect_within(11_000, "election", || world(|world| world.stats.elections) > elections)
         })
     });
 }

@@ -56,7 +56,12 @@ impl Fitness {
         let protected = || running.iter().filter_map(user_of).filter(|user| user.needs_password);
         let (has_password, has_current_password) =
             (protected().count() > 0, protected().any(|user| user.is_current));
+        // A node that is alone must remember its suspicion, because it can win the election as soon as a
+        // second node returns.
+        let is_alone = running.iter().filter_map(user_of).count() == 1 && health.nodes.len() > 1;
         let suspect = |node_id: &NodeId| {
+            let has_password =
+                has_password || (is_alone && self.suspicion(node_id) == Some(Unfitness::NoPassword));
             let (reason, is_current) = match user_of(node_id) {
                 _ if skewed.contains(node_id) => (Unfitness::Clock, true),
                 Some(user) if has_password && !user.needs_password => {

@@ -16,6 +16,11 @@ const RETRY_INTERVAL_US: u64 = 500_000;
 /// How long `CLUSTER FAILOVER TAKEOVER` tries to win a regular election. This attempt must end before the
 /// forced takeover starts.
 const TAKEOVER_ATTEMPT_US: u64 = 2_000_000;
+/// A leader can start its transfer just before the deadline. That transfer gets this long to succeed or fail,
+/// so that an error is not followed by the leader change.
+const LATE_TRANSFER_US: u64 = 2_500_000;
+/// An announced handover, including the move of the sessions, has ended after this time.
+const HANDOVER_ANNOUNCEMENT_US: u64 = 15_000_000;
 
 /// A failover that has not succeeded yet.
 #[derive(Default)]
@@ -29,7 +34,7 @@ pub(super) struct PendingFailover {
     /// The failover is part of a takeover. A takeover can replace a metadata group that has no quorum, so the
     /// failover need not wait for a metadata leader.
     is_takeover: bool,
-    /// The shard's leader at the last attempt.
+    /// The shard's leader at the last attempt, unless that leader has been lost since.
     last_leader: Option<MemberId>,
     retry_us: u64,
 }
@@ -80,7 +85,13 @@ impl MultiRaft {
         }
         let is_refused = matches!(obstacle, Some(TopologyError::Unfit(_)))
             && self.health.latest.unfit_nodes.contains_key(&self.node_id);
-        if is_refused || self.now_us >= failover.deadline_us {
+        if leader.is_none() && self.now_us < failover.deadline_us {
+            failover.last_leader = None;
+        }
+        let may_be_transferring =
+            (failover.last_leader.is_some() || group.is_leader()) && !failover.is_takeover;
+        let grace_us = if may_be_transferring { self.timing.scale(LATE_TRANSFER_US) } else { 0 };
+        if is_refused || self.now_us >= failover.deadline_us + grace_us {
             let timeout = if leader.is_some() && !group.is_leader() {
                 TopologyError::PrimaryReachable
             } else {
@@ -89,7 +100,9 @@ impl MultiRaft {
             return failover.finish(&Err(obstacle.unwrap_or(timeout)), ready);
         }
         let is_due = self.now_us >= failover.retry_us || (leader.is_some() && leader != failover.last_leader);
-        if is_due && obstacle.is_none() {
+        // After the deadline, a request only asks the same leader for the result.
+        let is_allowed = self.now_us < failover.deadline_us || leader == failover.last_leader;
+        if is_due && is_allowed && obstacle.is_none() {
             failover.last_leader = leader;
             failover.retry_us = self.now_us + RETRY_INTERVAL_US;
             self.attempt_failover(&failover, ready);
@@ -99,7 +112,10 @@ impl MultiRaft {
 
     pub(super) fn on_transfer_failed(&mut self, id: u64, ready: &mut MultiRaftReady) {
         if let Some(failover) = self.pending_failover.take_if(|failover| failover.started_us == id) {
-            failover.finish(&Err(TopologyError::TransferFailed), ready);
+            // At the deadline, the leader gives up waiting for its running command.
+            let is_late = self.now_us >= failover.deadline_us;
+            let error = if is_late { TopologyError::PrimaryReachable } else { TopologyError::TransferFailed };
+            failover.finish(&Err(error), ready);
         }
     }
 
@@ -113,7 +129,8 @@ impl MultiRaft {
 
     /// Returns true if the leader of `term` has announced that it returns the relayed sessions.
     pub fn is_handover_announced(&self, term: Term) -> bool {
-        self.handover_term == Some(term)
+        let is_recent = |at_us| self.now_us < at_us + self.timing.scale(HANDOVER_ANNOUNCEMENT_US);
+        self.announced_handover.is_some_and(|(announced, at_us)| announced == term && is_recent(at_us))
     }
 
     /// Returns the reason, if any, why this node could not or should not serve now even if it won an
@@ -153,7 +170,7 @@ impl MultiRaft {
         let node_id = self.topology().shards.get(&shard_id).and_then(|shard| shard.node_of(leader));
         let failover = Some(ManualFailover {
             id: failover.started_us,
-            timeout_us: failover.deadline_us - self.now_us,
+            timeout_us: failover.deadline_us.saturating_sub(self.now_us),
             is_forced: failover.overrides == FailoverOverride::RunningCommand,
         });
         let request = ClusterMessage::TransferLeadership { shard_id, member_id, failover };

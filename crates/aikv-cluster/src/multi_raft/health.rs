@@ -140,15 +140,17 @@ impl MultiRaft {
     /// too, so that no leader waits for it while an unfit member could serve.
     fn rank_members(&mut self) {
         let state = &self.health;
-        let is_last_choice = |member: &&MemberHealth| {
-            state.fitness.suspicion(&member.node_id).is_some()
-                || (member.state != MemberState::Online && member.node_id != self.node_id)
-        };
+        let is_unfit = |member: &MemberHealth| state.fitness.suspicion(&member.node_id).is_some();
+        let is_unavailable =
+            |member: &MemberHealth| member.state != MemberState::Online && member.node_id != self.node_id;
         for local in self.groups.shards_mut() {
             let health = state.latest.groups.get(&local.shard_id.group_id());
-            let members = health.iter().flat_map(|health| &health.members).filter(is_last_choice);
-            let ids = members.filter_map(|member| Some(member.report.as_ref()?.member_id));
-            local.group.set_last_choices(ids.collect());
+            let ids_where = |accepts: &dyn Fn(&MemberHealth) -> bool| {
+                let members =
+                    health.iter().flat_map(|health| &health.members).filter(|member| accepts(member));
+                members.filter_map(|member| Some(member.report.as_ref()?.member_id)).collect()
+            };
+            local.group.set_last_choices(ids_where(&is_unfit), ids_where(&is_unavailable));
         }
     }
 

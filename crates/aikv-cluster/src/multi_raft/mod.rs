@@ -154,8 +154,8 @@ pub struct MultiRaft {
     next_merge_request_us: u64,
     pending_failover: Option<PendingFailover>,
     pending_takeover: Option<PendingTakeover>,
-    /// The term of the last [`ClusterMessage::HandoverStarted`].
-    handover_term: Option<Term>,
+    /// The term of the last [`ClusterMessage::HandoverStarted`], and when that message arrived.
+    announced_handover: Option<(Term, u64)>,
     /// The node started from a copy of its directory, such as a backup. The copy lacks any members that the
     /// node created after the copy was taken.
     is_restored: bool,
@@ -224,7 +224,7 @@ impl MultiRaft {
             next_merge_request_us: 0,
             pending_failover: None,
             pending_takeover: None,
-            handover_term: None,
+            announced_handover: None,
             is_restored,
             meta_replacement_us: None,
             last_cron_us: 0,
@@ -401,7 +401,7 @@ impl MultiRaft {
                 }
             }
             ClusterMessage::TransferFailed(id) => self.on_transfer_failed(id, ready),
-            ClusterMessage::HandoverStarted(term) => self.handover_term = Some(term),
+            ClusterMessage::HandoverStarted(term) => self.announced_handover = Some((term, self.now_us)),
             ClusterMessage::Settings(digests) => {
                 ready.events.push(ClusterEvent::Settings { from: from.clone(), digests })
             }
@@ -517,7 +517,10 @@ impl MultiRaft {
             ClusterRequest::SetTiming(timing) => self.own_timing = timing,
             ClusterRequest::AwaitReplicas => self.groups.data_mut().request_apply_reports(),
             ClusterRequest::Failover(mode) => self.start_failover(mode, ready),
-            ClusterRequest::HandOver => self.invite(self.groups.data().caught_up_successors(), ready),
+            ClusterRequest::HandOver => {
+                let successors = self.groups.data_mut().successors_to_invite();
+                self.invite(successors, ready);
+            }
             ClusterRequest::Publish { channel, message, is_sharded } => {
                 let is_recipient =
                     |node: &ClusterNode| !is_sharded || node.shard_id == self.groups.shard_id();

@@ -103,8 +103,9 @@ impl MultiRaft {
         });
         match (was_stuck, self.is_stuck()) {
             (false, true) => ready.log_warnings.push(format!(
-                "The main thread has been stuck for {} ms (cluster-stuck-timeout), so this node leaves the \
-                 leadership to others. Check SLOWLOG GET afterward, or restart the node if it stays stuck",
+                "The main thread has been stuck for {} ms (cluster-stuck-timeout or shutdown-timeout), so \
+                 this node leaves the leadership to others. Check SLOWLOG GET afterward, or restart the node \
+                 if it stays stuck",
                 blocked_us / 1000
             )),
             (true, false) => ready.log_lines.push("The main thread is no longer stuck".to_owned()),

@@ -1,7 +1,10 @@
 //! Leader duties: checking for a quorum and choosing a successor.
 
 mod pacing;
+mod preference;
 mod transfer;
+
+pub(super) use preference::LeaderPreference;
 
 use super::backpressure::FailoverCandidate;
 use super::commit_notice::SentNotices;

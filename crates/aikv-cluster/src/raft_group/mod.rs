@@ -11,7 +11,6 @@
 //! - `compaction`: the snapshot interval and log retention.
 //! - `commit_notice`: sends the commit index to replicas promptly, and collects their reports for `WAIT`.
 //! - `leader`, `lease`: leader duties, the pacing of appends, leadership transfer and the read lease.
-//! - `preference`: makes an unfit member the last choice as the leader.
 //! - `timers`: the election timer, and the pace of heartbeats.
 //! - `election`, `recovery`: voting and catch-up when members may have lost acknowledged entries.
 //! - `membership`: configuration changes.
@@ -33,7 +32,6 @@ mod lease;
 mod logger;
 mod membership;
 pub mod message;
-mod preference;
 mod recovery;
 mod report;
 pub mod safety_rules;
@@ -244,7 +242,7 @@ pub(crate) struct RaftGroup {
     has_meta_leader: bool,
     /// This `no_failover` member campaigns or leads only to pass on its log.
     is_caretaker: bool,
-    preference: preference::LeaderPreference,
+    preference: leader::LeaderPreference,
     /// The target and the ID of the last [`ManualFailover`] for which this member has paused.
     last_failover: Option<(MemberId, u64)>,
     /// Size of the newest snapshot's data, or 0 if unknown.
@@ -321,7 +319,7 @@ impl RaftGroup {
             main_thread: MainThread::Running,
             has_meta_leader: true,
             is_caretaker: false,
-            preference: preference::LeaderPreference::default(),
+            preference: leader::LeaderPreference::default(),
             last_failover: None,
             snapshot_bytes: 0,
             snapshot_lead_percent: 0,

@@ -85,7 +85,7 @@ fn failed_handover_needs_a_new_term_for_the_lease_only_if_timeout_now_was_sent()
         sim.run_for(500_000);
         assert_eq!((sim.stats.elections, sim.machines[0].lease_expiry_us.is_some()), (1, is_target_behind));
         let succeeded = sim.stats.succeeded;
-        sim.run_for(1_000_000);
+        sim.run_for(2_500_000);
         assert!(sim.stats.succeeded > succeeded && sim.stats.elections == elections);
         assert!(sim.machines[0].lease_expiry_us.is_some());
     }

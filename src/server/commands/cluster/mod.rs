@@ -449,7 +449,7 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
         Spec {
             name: "cluster|reset",
             arity: -2,
-            flags: Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::STALE),
+            flags: Flags::ADMIN.with(Flags::NOSCRIPT).with(Flags::STALE).with(Flags::RESETS_NODE),
             usage: "[HARD | SOFT] [FORCE]",
             summary: "Resets this node to an empty single-node cluster.",
             complexity: O_NODES,

@@ -432,7 +432,8 @@ fn endless_script_does_not_keep_a_stopping_leader_beyond_the_shutdown_timeout() 
     let old = service.leader(&[0, 1, 2]);
     assert_eq!(service.cluster.run(old, "CONFIG SET busy-reply-threshold 10"), ok());
     let mut client = service.connect(old);
-    client.send_raw(b"EVAL \"while true do redis.call('INCR', 'count') end\" 0\r\n");
+    let script = "EVAL \"while true do redis.call('INCR', 'count') end\" 0\r\n";
+    client.send_raw(format!("MULTI\r\n{script}{script}EXEC\r\n").as_bytes());
     wait_until("the script", || format!("{:?}", service.cluster.run(old, "PING")).contains("BUSY"));
     service.cluster.nodes[old].signal(libc::SIGTERM);
     assert!(service.cluster.nodes[old].wait_for_exit().success());

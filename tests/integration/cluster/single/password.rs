@@ -17,8 +17,8 @@ struct Nodes(ServiceCluster);
 
 impl Nodes {
     fn start() -> Nodes {
-        let args = ["--user", "admin on >word ~* &* +@all", "--cluster-election-timeout", "1200"];
-        Nodes(ServiceCluster::start(&args))
+        let args = "--user admin on >word ~* &* +@all --cluster-election-timeout 1200";
+        Nodes(ServiceCluster::start(&args.split(' ').collect::<Vec<_>>()))
     }
 
     fn run(&self, index: usize, line: &str) -> Reply {

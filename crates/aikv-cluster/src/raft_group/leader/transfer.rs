@@ -85,7 +85,10 @@ impl RaftGroup {
 
     /// Like [`RaftGroup::transfer_leadership`], but pauses the clients at most once for each `failover`.
     pub(crate) fn transfer_manually(&mut self, to: MemberId, failover: ManualFailover, out: &mut GroupReady) {
-        if self.last_failover == Some((to, failover.id)) || !self.can_transfer_to(to) {
+        if self.last_failover == Some((to, failover.id))
+            || failover.timeout_us == 0
+            || !self.can_transfer_to(to)
+        {
             return;
         }
         let was_transferring = self.is_transferring();
