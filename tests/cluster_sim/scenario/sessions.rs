@@ -417,10 +417,11 @@ fn slow_handover_closes_no_connection_and_pauses_once() {
                     counter.send(&["INCR", &format!("n{n}")]);
                     counter.exchange(0);
                 }
-                if hand_over_slowly(successor, delay).is_ok() {
-                    assert_eq!(leader(), successor, "{delay:?}");
-                }
-                assert_eq!(moved_sessions() - moved, 33, "{delay:?}");
+                let is_ok = hand_over_slowly(successor, delay).is_ok();
+                // A new leader whose disk is far behind hands over again.
+                let has_yielded = is_ok && leader() != successor;
+                assert!(!has_yielded || matches!(delay, SuccessorDisk), "{delay:?}");
+                assert_eq!(moved_sessions() - moved, if has_yielded { 66 } else { 33 }, "{delay:?}");
                 Connection::with(0, "PUBLISH news text").expect(&["Int(3)"]);
             }
             Ok(())
