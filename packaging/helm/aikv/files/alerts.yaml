@@ -164,20 +164,6 @@ groups:
         annotations:
           summary: "The nodes of {{ $labels.job }} differ in {{ $labels.setting }}. CLUSTER RAFT names them."
 
-      - alert: AiKvUnfitNode
-        expr: max without (instance, pod) (aikv_cluster_unfit_nodes) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "A node of {{ $labels.job }} has a wrong clock or lacks the password. CLUSTER RAFT names it."
-
-      - alert: AiKvSettingDiffers
-        expr: max without (instance, pod, node) (aikv_cluster_setting_differs) > 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "The nodes of {{ $labels.job }} differ in {{ $labels.setting }}. CLUSTER RAFT names them."
-
       - alert: AiKvFrequentElections
         expr: increase(aikv_raft_leader_changes_seen_total[15m]) > 4
         labels: {severity: warning}
