@@ -93,7 +93,7 @@ impl Shared {
                 drop(value);
                 alloc::publish();
                 drop(memory);
-                // Whoever sees no pending objects must also see that their memory is free.
+                // A thread that sees no pending objects must also see that their memory is free.
                 self.pending_objects.fetch_sub(weight, Ordering::Release);
                 self.freed_objects.fetch_add(weight, Ordering::Relaxed);
             }

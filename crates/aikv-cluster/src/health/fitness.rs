@@ -32,7 +32,7 @@ pub struct DefaultUser {
 
 struct Suspicion {
     reason: Unfitness,
-    /// Since when current reports have shown the reason.
+    /// The time of the first current report that showed the reason.
     since_us: u64,
 }
 

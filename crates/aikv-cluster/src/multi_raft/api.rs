@@ -37,7 +37,7 @@ pub struct FailoverWait {
     pub overrides: FailoverOverride,
 }
 
-/// What does not keep a failover from proceeding. Each variant includes the earlier ones.
+/// The obstacles that a failover ignores. Each variant includes the earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FailoverOverride {
     /// All safeguards apply.

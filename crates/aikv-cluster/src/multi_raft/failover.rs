@@ -112,7 +112,7 @@ impl MultiRaft {
 
     pub(super) fn on_transfer_failed(&mut self, id: u64, ready: &mut MultiRaftReady) {
         if let Some(failover) = self.pending_failover.take_if(|failover| failover.started_us == id) {
-            // At the deadline, the leader gives up waiting for its running command.
+            // At the deadline, the leader stops waiting for its running command.
             let is_late = self.now_us >= failover.deadline_us;
             let error = if is_late { TopologyError::PrimaryReachable } else { TopologyError::TransferFailed };
             failover.finish(&Err(error), ready);

@@ -726,7 +726,7 @@ impl MultiRaft {
 }
 
 /// The failure detector ignores health reports. A node with a stalled disk still sends them, but must be
-/// marked as failed. The same goes for the heartbeat responses of that node.
+/// marked as failed. The detector also ignores the heartbeat responses of that node.
 fn is_sign_of_life(message: &ClusterMessage) -> bool {
     match message {
         ClusterMessage::Raft { envelope, .. } => !envelope.is_from_stalled_disk(),

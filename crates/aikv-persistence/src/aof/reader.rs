@@ -207,7 +207,7 @@ impl<R: Read> AofReader<R> {
         let covers_damage = |found: FoundChecksum| found.recorded_offset > start;
         let has_failed_checksum = match error.kind {
             AofErrorKind::Checksum => true,
-            // What looks like a checksum in a torn tail is incomplete, or part of a value.
+            // A checksum line in a torn tail is incomplete, or part of a value.
             _ if classify_tail(&mut file, error)? == TailState::Truncated => false,
             _ => self.verify == AofChecksumMode::Verify && has_checksum_after(file, start, covers_damage)?,
         };

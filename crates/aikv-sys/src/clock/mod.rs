@@ -251,7 +251,7 @@ fn adjust_mapping(mapping: TscMapping, last: CalibrationPoint, count: u64, syste
     let current_ns = mapping.at(count);
     let error = current_ns as i64 - system_ns as i64; // positive if the TSC clock is ahead
     if error < -STEP_THRESHOLD_NS {
-        // The counter may have paused, so this interval says nothing about its rate.
+        // The counter may have paused, so this interval does not measure its rate.
         return TscMapping { base_count: count, base_ns: system_ns, ..mapping };
     }
     let slewed_ns = (ns as i64 - error).clamp(ns as i64 * 9 / 10, ns as i64 * 11 / 10) as u64;

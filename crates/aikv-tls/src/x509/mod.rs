@@ -58,7 +58,7 @@ pub(super) struct NameKinds {
 }
 
 impl NameKinds {
-    /// Stands in for the names of a certificate that cannot be read.
+    /// The kinds that are assumed for a certificate that cannot be read.
     pub(super) const ALL: NameKinds = NameKinds { has_dns: true, has_email: true };
 
     pub(super) fn intersects(self, other: NameKinds) -> bool {

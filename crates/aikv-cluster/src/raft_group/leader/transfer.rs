@@ -18,7 +18,7 @@ const HANDOVER_ELECTION_TIMEOUTS: u64 = 5;
 pub struct ManualFailover {
     /// Stays the same when the member repeats the request.
     pub(crate) id: u64,
-    /// The time after which the command gives up.
+    /// The time after which the command times out.
     pub(crate) timeout_us: u64,
     /// The primary's running command need not finish.
     pub(crate) is_forced: bool,
