@@ -144,16 +144,17 @@ impl ClusterState {
         if !is_removed {
             return file::remove_if_exists(&path);
         }
-        log::warn!(
-            "This node was removed from its cluster, by CLUSTER FORGET or because an empty node has replaced \
-             it, such as one that ran with another directory. Stop it, or run CLUSTER RESET HARD so that it \
-             can join again"
-        );
+        // Write the file first. An operator may stop the node as soon as the log says so.
         if !config.cluster_seeds.is_empty()
             && let Err(error) = file::write_atomically(&path, b"")
         {
             log::warn!("Failed to write {}: {error}. This node may join again", path.display());
         }
+        log::warn!(
+            "This node was removed from its cluster, by CLUSTER FORGET or because an empty node has replaced \
+             it, such as one that ran with another directory. Stop it, or run CLUSTER RESET HARD so that it \
+             can join again"
+        );
     }
 
     pub(crate) fn has_pending_reset(&self) -> bool {
