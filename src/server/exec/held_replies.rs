@@ -13,10 +13,10 @@
 //!   the message before sending PUBLISH, so the message cannot reveal a write that the publisher has not
 //!   already made or seen.
 
-use super::state::CallStart;
+use super::state::{CallStart, ExecutionUnit};
 use crate::rejection::reveals_data;
 use crate::server::Server;
-use aikv_clients::client::{Client, HeldReply};
+use aikv_clients::client::{Client, Clients, HeldReply};
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::key_specs::{KeyRef, find_keys};
 use aikv_db::command::spec::{Flags, Scope};
@@ -25,7 +25,21 @@ use aikv_db::keyspace::reads::{KeyDigest, ReadSet};
 use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_db::resp::Args;
 
+/// The parts of the server that holding output can access.
+pub(in crate::server) struct Holds<'a> {
+    pub clients: &'a mut Clients,
+    pub unit: &'a mut ExecutionUnit,
+    pub repl_stream: &'a ReplStream,
+}
+
 impl Server {
+    #[inline]
+    pub(in crate::server) fn holds(&mut self) -> Holds<'_> {
+        Holds { clients: &mut self.clients, unit: &mut self.unit, repl_stream: &self.repl_stream }
+    }
+}
+
+impl Holds<'_> {
     /// Holds the reply of a finished command until the offset that it depends on is durable. `read_offset` is
     /// the result of [`read_dependency`]. If it is `None`, the reply depends on the client's last write.
     pub(super) fn hold_reply(
@@ -39,7 +53,7 @@ impl Server {
         if !client.has_output_from(start) {
             return;
         }
-        let wrote = has_written(&self.repl_stream, command, call_start);
+        let wrote = has_written(self.repl_stream, command, call_start);
         let (offset, wrote) = match read_offset {
             _ if wrote => (self.repl_stream.end_offset(), !command.has_flag(Flags::READONLY)),
             Some(offset) => (offset, false),
@@ -55,17 +69,11 @@ impl Server {
         }
     }
 
-    /// Holds the error reply to a rejected command if any slot is migrating away from this node. The error
-    /// may be a redirect, which can reveal that a key has moved. The error must therefore wait until this
-    /// node's deletion of the key is durable.
+    /// Holds the client's output from offset `start` on, until all writes so far are durable.
     #[cold]
-    pub(super) fn hold_redirect(&mut self, client: &mut Client, start: u64) {
-        if self.cluster.node().is_some_and(|cluster| !cluster.topology().migrating.is_empty()) {
-            self.hold_output(
-                client,
-                HeldReply { output_offset: start, repl_offset: self.repl_stream.end_offset(), wrote: false },
-            );
-        }
+    pub(super) fn hold_behind_all_writes(&mut self, client: &mut Client, start: u64) {
+        let repl_offset = self.repl_stream.end_offset();
+        self.hold_output(client, HeldReply { output_offset: start, repl_offset, wrote: false });
     }
 
     /// Holds a push, which starts at offset `start` of the client's output, until the writes of the current

@@ -161,7 +161,10 @@ impl Server {
             Err(Rejection::Error(error)) => {
                 let start = client.output_end();
                 let processed = self.reject_command(client, Some(command), args, &error);
-                self.hold_redirect(client, start);
+                if self.cluster.node().is_some_and(|node| !node.topology().migrating.is_empty()) {
+                    // The error may be a redirect, which reveals that this node has deleted a migrated key.
+                    self.holds().hold_behind_all_writes(client, start);
+                }
                 self.unit.batch_needs_lease |= reveals_data(command);
                 return processed;
             }
@@ -295,7 +298,12 @@ impl Server {
             end_caching(&mut self.tracking, client, Some(command));
         }
         if self.repl_stream.is_holding_replies() {
-            self.hold_reply(client, command, args.map(|_| dependency.unwrap_or_default()), &call_start);
+            self.holds().hold_reply(
+                client,
+                command,
+                args.map(|_| dependency.unwrap_or_default()),
+                &call_start,
+            );
         }
         self.flush_pending_pushes(client);
         dependency.is_some()

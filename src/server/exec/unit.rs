@@ -62,7 +62,8 @@ impl Server {
         if std::mem::take(&mut self.unit.flushed_all) {
             self.with_persistence(Persistence::on_flushall);
         }
-        self.hold_pushes(self.repl_stream.end_offset());
+        let end = self.repl_stream.end_offset();
+        self.holds().hold_pushes(end);
         self.serve_ready_keys();
     }
 

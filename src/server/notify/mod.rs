@@ -38,7 +38,7 @@ impl Server {
     fn push_to(&mut self, index: ClientIndex, push: &mut EncodedPush<'_>) {
         let start = self.clients.push(index, push);
         if let Some(start) = start.filter(|_| self.repl_stream.is_holding_replies()) {
-            self.hold_push(index, start);
+            self.holds().hold_push(index, start);
         }
     }
 
@@ -100,7 +100,8 @@ impl Server {
             push.write_to(client);
         }
         if client.output_end() > start {
-            self.hold_output(client, HeldReply { output_offset: start, repl_offset: offset, wrote: false });
+            self.holds()
+                .hold_output(client, HeldReply { output_offset: start, repl_offset: offset, wrote: false });
         }
     }
 }

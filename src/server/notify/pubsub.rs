@@ -43,7 +43,7 @@ impl Server {
     ) -> usize {
         let receivers = self.publish(kind, channel, text);
         if !self.unit.deny_blocking {
-            self.hold_pushes(client.write_offset);
+            self.holds().hold_pushes(client.write_offset);
         }
         receivers
     }

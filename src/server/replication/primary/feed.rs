@@ -163,7 +163,8 @@ impl Server {
         {
             let repl_offset =
                 replica.sink.map_or(replica.start_offset, |sink| self.repl_stream.read_offset(sink));
-            self.hold_output(&mut client, HeldReply { output_offset: start, repl_offset, wrote: false });
+            self.holds()
+                .hold_output(&mut client, HeldReply { output_offset: start, repl_offset, wrote: false });
         }
         self.clients.check_in(client);
     }
