@@ -1,6 +1,7 @@
 //! Accepting and closing client connections.
 
 use super::Server;
+use super::effects::Effects;
 use aikv_clients::acl::Acl;
 use aikv_clients::client::{Client, ClientRole, CloseMode, ConnInfo};
 use aikv_config::{Config, TlsAuthClients};
@@ -106,15 +107,9 @@ impl Server {
     /// immediately. Unblocking prevents a closing client that waits in a command such as BLPOP from consuming
     /// an element that another blocked client should get.
     pub fn close_client(&mut self, index: ClientIndex, mode: CloseMode) {
-        let Some(mut client) = self.clients.check_out(index) else { return };
-        client.close = Some(mode);
-        if mode == CloseMode::Now || client.reply.is_empty() {
-            client.close_now();
-            self.clear_blocked_state(&mut client);
-            self.end_monitoring(&mut client);
-            self.end_subscriptions(&mut client);
-        }
-        self.clients.check_in(client);
+        let mut effects = Effects::default();
+        effects.close_client(&mut self.clients, index, mode);
+        self.apply_effects(effects);
     }
 
     /// Removes a client, and every reference to it, after its connection has been closed.
@@ -122,10 +117,7 @@ impl Server {
         let Some(mut client) = self.clients.check_out(index) else { return };
         log::limited!(Debug, "closed connections", "Closed connection from {}", client.conn.addr);
         self.clear_blocked_state(&mut client);
-        self.blocked.unwatch(client.id);
-        self.end_monitoring(&mut client);
-        self.end_subscriptions(&mut client);
-        self.end_tracking(&mut client);
+        self.end_observing(&mut client);
         match client.role {
             ClientRole::Primary => self.on_primary_disconnected(&client),
             // This also covers a client that only sent REPLCONF and never became a replica.

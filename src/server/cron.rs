@@ -28,7 +28,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.with_persistence(Persistence::aof_cron)),
     (100, |server| server.with_persistence(Persistence::lock_cron)),
     (100, Server::promotion_cron),
-    (100, Server::limit_tracking_table),
+    (100, |server| server.notifier().limit_tracking_table()),
     (100, Server::primary_link_cron),
     (100, Server::replicas_cron),
     (100, Server::meet_cron),

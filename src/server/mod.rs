@@ -9,6 +9,7 @@ pub(crate) mod connections;
 pub(crate) mod crash_report;
 pub(crate) mod cron;
 mod derived_state;
+mod effects;
 pub(crate) mod exec;
 mod init;
 mod memory;

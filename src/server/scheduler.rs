@@ -188,7 +188,7 @@ const EXPIRY: Job = Job {
     during_script: DuringScript::Waits,
 };
 const INVALIDATIONS: Job = Job {
-    run: Run::Whole(Server::broadcast_invalidations),
+    run: Run::Whole(|s| s.notifier().broadcast_invalidations()),
     next_due: |_| Due::POLLED,
     during_script: DuringScript::Runs,
 };

@@ -78,7 +78,7 @@ impl Server {
         self.with_node(ClusterState::follow_definitions);
         self.cluster.recheck_shard_jobs(&self.lifecycle);
         self.with_node(|node, ctx| node.announce(ctx));
-        self.end_moved_subscriptions();
+        self.notifier().end_moved_subscriptions();
         self.redirect_blocked_clients();
         self.with_cluster(Cluster::resume_meets);
         self.resume_postponed_clients();

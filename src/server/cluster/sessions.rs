@@ -293,7 +293,7 @@ impl Server {
             let redirect = self.tracking.get(id).and_then(|tracker| tracker.redirect);
             let target = self.clients.index_of(redirect.unwrap_or(id)).and_then(|at| self.clients.get(at));
             if target.is_some_and(|target| target.close.is_none()) {
-                self.invalidate_cache(id);
+                self.notifier().invalidate_cache(id);
             } else {
                 self.close_service_client(index, CloseReason::State);
             }

@@ -266,11 +266,7 @@ fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     client.fieldsets = None;
     client.flags.is_import_source = false;
     client.set_check(AdmissionFlags::REDIRECT, false);
-    server.blocked.unwatch(client.id);
-    server.end_monitoring(client);
-    server.end_subscriptions(client);
-    server.end_tracking(client);
-    server.refresh_change_observers();
+    server.end_observing(client);
     client.db = 0;
     client.info.name.clear();
     client.flags.no_evict = false;

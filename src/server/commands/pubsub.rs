@@ -288,7 +288,8 @@ fn publish(ctx: &mut ServerCtx<'_>, kind: SubscriptionKind) -> CmdResult {
         // Send pending keyspace events first, so that subscribers see events and messages in order.
         ctx.server.notify_pending_changes();
     }
-    let receivers = ctx.server.publish_from_client(ctx.client, kind, ctx.args.get(1), ctx.args.get(2));
+    let receivers =
+        ctx.server.notifier().publish_from_client(ctx.client, kind, ctx.args.get(1), ctx.args.get(2));
     ctx.client.reply.len_int(receivers);
     if let Some(node) = ctx.server.cluster.node_mut() {
         // Forward the message directly to the other nodes. If it went through the Raft log, each shard member

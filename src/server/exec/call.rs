@@ -219,7 +219,7 @@ impl Server {
             }
         }
         if self.clients.has_monitors() {
-            self.feed_monitors(client, command, args);
+            self.notifier().feed_monitors(client, command, args);
         }
         RequestResult::Consumed
     }
@@ -265,7 +265,7 @@ impl Server {
         }
         self.maybe_drain_changes();
         if self.clients.has_monitors() {
-            self.feed_monitors(client, command, args);
+            self.notifier().feed_monitors(client, command, args);
         }
         NestedOutcome::Done
     }

@@ -311,7 +311,7 @@ fn check_memory(
 
 /// Never rejects. Enforces `tracking-table-max-keys`.
 fn trim_tracking_table(server: &mut Server, _: &Client, _: &Command, _: &Args<'_>) -> Result<(), Rejection> {
-    server.limit_tracking_table();
+    server.notifier().limit_tracking_table();
     Ok(())
 }
 

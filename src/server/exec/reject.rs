@@ -94,7 +94,7 @@ impl Server {
         }
         if transaction.is_some() {
             // Monitors saw the MULTI, so they must also see the end of the transaction.
-            self.feed_monitors(client, exec, args);
+            self.notifier().feed_monitors(client, exec, args);
         }
     }
 

@@ -104,7 +104,7 @@ impl Server {
                 self.repl_stream.record_change(&change);
             }
             if i >= notified {
-                self.notify_change(&change);
+                self.notifier().notify_change(&change);
             }
             self.unit.flushed_all |= matches!(change, KeyspaceChange::Flush(None));
             if matches!(change, KeyspaceChange::Flush(_)) {
@@ -130,24 +130,10 @@ impl Server {
     pub(crate) fn notify_pending_changes(&mut self) {
         let changes = self.take_changes();
         for change in &changes[self.unit.notified_changes..] {
-            self.notify_change(change);
+            self.notifier().notify_change(change);
         }
         self.unit.notified_changes = changes.len();
         self.keyspace.changes.put_back(changes);
-    }
-
-    fn notify_change(&mut self, change: &KeyspaceChange) {
-        if !self.tracking.is_empty() {
-            self.track_change(change);
-        }
-        match change {
-            KeyspaceChange::Key { kind: ChangeKind::Silent | ChangeKind::MetadataOnly, .. } => {}
-            KeyspaceChange::Key { db, key, event, .. } => self.notify_keyspace_event(*db, key, *event),
-            KeyspaceChange::Fields { db, key, event, fields } => {
-                self.notify_field_event(*db, key, *event, fields)
-            }
-            KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => {}
-        }
     }
 
     /// Registers a consumer of the replication stream, starting at its current end.

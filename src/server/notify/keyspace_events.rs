@@ -1,13 +1,13 @@
 //! Publishes keyspace events (`notify-keyspace-events`) on their pub/sub channels.
 
-use crate::server::Server;
+use super::Notifier;
 use aikv_clients::pubsub::SubscriptionKind;
 use aikv_config::NotifyFlags;
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 
-impl Server {
+impl Notifier<'_> {
     /// Publishes a keyspace event on the channels enabled by `notify-keyspace-events`.
-    pub(crate) fn notify_keyspace_event(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
+    pub(super) fn notify_keyspace_event(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
         let flags = self.config.notify_keyspace_events;
         if !EventClass::published(flags).intersects(event.class) {
             return;
@@ -25,7 +25,7 @@ impl Server {
 
     /// Publishes an event for hash fields (subkeys). There are four kinds of subkey channels, and
     /// `notify-keyspace-events` enables each kind separately.
-    pub(crate) fn notify_field_event(
+    pub(super) fn notify_field_event(
         &mut self,
         db: usize,
         key: &[u8],

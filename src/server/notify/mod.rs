@@ -2,13 +2,7 @@
 //! output. The `pubsub` and `tracking` modules determine the receivers, and `client::push` encodes the
 //! messages.
 //!
-//! Entry points:
-//! - Pub/sub: `publish_from_client`, `publish_from_node`, `end_subscriptions`, `end_moved_subscriptions`.
-//! - Keyspace events: `notify_keyspace_event`, `notify_field_event`.
-//! - Tracking: `remember_reads`, `track_change`, `broadcast_invalidations`, `limit_tracking_table`,
-//!   `end_caching`, `end_tracking`.
-//! - MONITOR: `feed_monitors`, `show_to_monitors`, `end_monitoring`.
-//! - Between the commands of a client: `flush_pending_pushes`.
+//! The work is done by a [`Notifier`], which runs no command and changes no key.
 
 mod keyspace_events;
 mod monitor;
@@ -18,11 +12,23 @@ mod tests;
 pub(super) mod tracking;
 
 use super::Server;
+use super::effects::Effects;
+use super::exec::held_replies::Holds;
+use super::exec::state::ExecutionUnit;
+use crate::cluster::Cluster;
+use crate::lifecycle::Lifecycle;
 use aikv_clients::client::push::EncodedPush;
-use aikv_clients::client::{Client, HeldReply};
+use aikv_clients::client::{Client, Clients, HeldReply};
+use aikv_clients::pubsub::Pubsub;
+use aikv_clients::tracking::Tracking;
+use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::spec::Flags;
+use aikv_db::keyspace::change_log::{ChangeKind, KeyspaceChange};
+use aikv_db::propagation::ReplStream;
+use aikv_sys::clock::CachedClock;
 use aikv_sys::log;
+use aikv_sys::util::rng::Rng;
 
 /// While sending a push, the server prefetches the client struct of the receiver this many positions ahead.
 const PREFETCH_CLIENTS_AHEAD: usize = 8;
@@ -32,7 +38,82 @@ const PREFETCH_BUFFERS_AHEAD: usize = 4;
 /// the CPU cache anyway, and prefetching them would add 5% to the cost of a PUBLISH.
 const NO_PREFETCH_MAX_RECEIVERS: usize = 256;
 
+/// The parts of the server that the delivery of pushes can access.
+pub(super) struct Notifier<'a> {
+    clients: &'a mut Clients,
+    pubsub: &'a mut Pubsub,
+    tracking: &'a mut Tracking,
+    unit: &'a mut ExecutionUnit,
+    rng: &'a mut Rng,
+    repl_stream: &'a ReplStream,
+    cluster: &'a Cluster,
+    lifecycle: &'a Lifecycle,
+    config: &'a Config,
+    time: &'a CachedClock,
+}
+
 impl Server {
+    #[inline]
+    pub(super) fn notifier(&mut self) -> Notifier<'_> {
+        Notifier {
+            clients: &mut self.clients,
+            pubsub: &mut self.pubsub,
+            tracking: &mut self.tracking,
+            unit: &mut self.unit,
+            rng: &mut self.keyspace.rng,
+            repl_stream: &self.repl_stream,
+            cluster: &self.cluster,
+            lifecycle: &self.lifecycle,
+            config: &self.config,
+            time: &self.time,
+        }
+    }
+
+    /// Appends the pushes that were queued while the client was checked out. Called between its commands.
+    #[inline]
+    pub(super) fn flush_pending_pushes(&mut self, client: &mut Client) {
+        if self.clients.has_pending_pushes() {
+            self.notifier().append_pending_pushes(client);
+        }
+    }
+
+    /// Ends a client's MONITOR feed, subscriptions, tracking and watches.
+    pub(super) fn end_observing(&mut self, client: &mut Client) {
+        let (mut notifier, mut effects) = (self.notifier(), Effects::default());
+        notifier.end_feeds(client, &mut effects);
+        notifier.end_tracking(client, &mut effects);
+        self.blocked.unwatch(client.id);
+        effects.refresh_change_observers();
+        self.apply_effects(effects);
+    }
+}
+
+impl Notifier<'_> {
+    fn holds(&mut self) -> Holds<'_> {
+        Holds { clients: self.clients, unit: self.unit, repl_stream: self.repl_stream }
+    }
+
+    /// Sends the invalidations and the keyspace events for one change.
+    pub(super) fn notify_change(&mut self, change: &KeyspaceChange) {
+        if !self.tracking.is_empty() {
+            self.track_change(change);
+        }
+        match change {
+            KeyspaceChange::Key { kind: ChangeKind::Silent | ChangeKind::MetadataOnly, .. } => {}
+            KeyspaceChange::Key { db, key, event, .. } => self.notify_keyspace_event(*db, key, *event),
+            KeyspaceChange::Fields { db, key, event, fields } => {
+                self.notify_field_event(*db, key, *event, fields)
+            }
+            KeyspaceChange::Flush(_) | KeyspaceChange::Swap(..) => {}
+        }
+    }
+
+    /// Ends a client's MONITOR feed and subscriptions, without notifying it.
+    pub(super) fn end_feeds(&mut self, client: &mut Client, effects: &mut Effects) {
+        self.end_monitoring(client, effects);
+        self.end_subscriptions(client, effects);
+    }
+
     /// Sends a push to a client. If the client is checked out because its own command is running, the push
     /// follows the reply to that command.
     fn push_to(&mut self, index: ClientIndex, push: &mut EncodedPush<'_>) {
@@ -67,14 +148,6 @@ impl Server {
                 self.clients.prefetch_output(index);
             }
             self.push_to(index, push);
-        }
-    }
-
-    /// Appends the pushes that were queued while the client was checked out. Called between its commands.
-    #[inline]
-    pub(super) fn flush_pending_pushes(&mut self, client: &mut Client) {
-        if self.clients.has_pending_pushes() {
-            self.append_pending_pushes(client);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Formats commands for MONITOR and sends them to the monitors.
 
-use crate::server::Server;
+use super::Notifier;
+use crate::server::effects::Effects;
 use aikv_clients::client::{Client, ClientRole};
 use aikv_db::command::redact::redact;
 use aikv_db::command::spec::Flags;
@@ -8,12 +9,12 @@ use aikv_db::command::table::Command;
 use aikv_db::resp::Args;
 use aikv_sys::util::quote::push_quoted;
 
-impl Server {
+impl Notifier<'_> {
     /// Turns a monitor back into a normal client.
-    pub(crate) fn end_monitoring(&mut self, client: &mut Client) {
+    pub(super) fn end_monitoring(&mut self, client: &mut Client, effects: &mut Effects) {
         if client.role == ClientRole::Monitor {
             self.clients.set_monitor(client, false);
-            self.refresh_derived_state();
+            effects.refresh_derived_state();
         }
     }
 
@@ -29,7 +30,7 @@ impl Server {
     /// Like `feed_monitors`, but ignores SKIP_MONITOR. EVAL and FCALL call this before the script starts, so
     /// that the EVAL or FCALL line appears before the script's own commands.
     pub(crate) fn show_to_monitors(&mut self, client: &mut Client, command: &Command, args: Args<'_>) {
-        if command.has_flag(Flags::ADMIN) || self.is_loading() {
+        if command.has_flag(Flags::ADMIN) || self.lifecycle.is_loading() {
             return;
         }
         let us = self.time.clock.wall_us();

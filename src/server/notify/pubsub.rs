@@ -1,18 +1,32 @@
 //! Delivers pub/sub messages and ends subscriptions.
 
+use super::Notifier;
 use crate::server::Server;
+use crate::server::effects::Effects;
 use aikv_clients::client::push::{EncodedPush, Push};
 use aikv_clients::client::{AdmissionFlags, Client};
 use aikv_clients::pubsub::{ChannelName, SubscriptionKind};
 use aikv_sys::util::hash_slot::key_slot;
 
 impl Server {
+    /// Publishes a message forwarded by another cluster node. Such a message cannot reveal local writes, so
+    /// it is never held.
+    pub(crate) fn publish_from_node(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) {
+        let held_before = self.unit.pushes_to_hold.len();
+        self.enter_unit();
+        self.notifier().publish(kind, channel, text);
+        self.unit.pushes_to_hold.truncate(held_before);
+        self.leave_unit();
+    }
+}
+
+impl Notifier<'_> {
     /// Publishes a message and returns the number of deliveries. A client gets one delivery for each of its
     /// subscriptions that matches.
-    pub(crate) fn publish(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) -> usize {
+    pub(super) fn publish(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) -> usize {
         // Delivering a push modifies clients but never subscriptions, so the subscriptions can be moved out
-        // of the server meanwhile.
-        let pubsub = std::mem::take(&mut self.pubsub);
+        // meanwhile.
+        let pubsub = std::mem::take(self.pubsub);
         let mut receivers = 0;
         if let Some(subscribers) = pubsub.get(kind, channel) {
             let mut message = EncodedPush::new(Push::Message { kind, pattern: None, channel, text });
@@ -27,7 +41,7 @@ impl Server {
                 receivers += subscribers.len();
             }
         }
-        self.pubsub = pubsub;
+        *self.pubsub = pubsub;
         receivers
     }
 
@@ -48,18 +62,9 @@ impl Server {
         receivers
     }
 
-    /// Publishes a message forwarded by another cluster node. Such a message cannot reveal local writes, so
-    /// it is never held.
-    pub(crate) fn publish_from_node(&mut self, kind: SubscriptionKind, channel: &[u8], text: &[u8]) {
-        let held_before = self.unit.pushes_to_hold.len();
-        self.enter_unit();
-        self.publish(kind, channel, text);
-        self.unit.pushes_to_hold.truncate(held_before);
-        self.leave_unit();
-    }
-
     /// Unsubscribes clients from shard channels whose slot has moved to another shard. Each client gets a
-    /// `sunsubscribe` push, so that it can resubscribe there.
+    /// `sunsubscribe` push, so that it can resubscribe there. Shard channels carry no keyspace events, so
+    /// the derived state stays the same.
     pub(crate) fn end_moved_subscriptions(&mut self) {
         let Some(cluster) = self.cluster.node() else { return };
         let has_moved = |name: &&ChannelName| !cluster.owns_slot(key_slot(name));
@@ -78,14 +83,13 @@ impl Server {
                 self.push_to(index, &mut EncodedPush::new(Push::Moved { channel: &name, remaining }));
             }
         }
-        self.refresh_change_observers();
     }
 
     /// Removes all subscriptions of a client without notifying it.
-    pub(crate) fn end_subscriptions(&mut self, client: &mut Client) {
+    pub(super) fn end_subscriptions(&mut self, client: &mut Client, effects: &mut Effects) {
         let Some(mut subscriptions) = client.subscriptions.take() else { return };
         self.pubsub.unsubscribe_all(&mut subscriptions, client.index);
         client.set_check(AdmissionFlags::SUBSCRIBED, false);
-        self.refresh_change_observers();
+        effects.refresh_change_observers();
     }
 }

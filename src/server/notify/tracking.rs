@@ -1,6 +1,8 @@
 //! Client-side caching: records the keys that tracking clients read, and sends invalidations.
 
+use super::Notifier;
 use crate::server::Server;
+use crate::server::effects::Effects;
 use aikv_clients::client::Client;
 use aikv_clients::client::push::{EncodedPush, Push};
 use aikv_clients::tracking::{ChangedKey, Tracking, TrackingMode};
@@ -51,9 +53,11 @@ impl Server {
             self.tracking.remember(id, args.get(*index));
         }
     }
+}
 
+impl Notifier<'_> {
     /// Sends the invalidations for one change.
-    pub(crate) fn track_change(&mut self, change: &KeyspaceChange) {
+    pub(super) fn track_change(&mut self, change: &KeyspaceChange) {
         match change {
             KeyspaceChange::Key { db, key, kind, event }
                 if !matches!(kind, ChangeKind::EventOnly | ChangeKind::MetadataOnly) =>
@@ -175,20 +179,20 @@ impl Server {
         if self.tracking.key_count() <= max {
             // The table is within the limit, so `shrink` evicts nothing here. Call it anyway to reset its
             // batch size, which grows while the table stays over the limit.
-            self.tracking.shrink(max, &mut self.keyspace.rng);
+            self.tracking.shrink(max, self.rng);
             return;
         }
-        for (key, ids) in self.tracking.shrink(max, &mut self.keyspace.rng) {
+        for (key, ids) in self.tracking.shrink(max, self.rng) {
             self.invalidate(None, &key, ids, None);
         }
     }
 
     /// Disables tracking for a client.
-    pub(crate) fn end_tracking(&mut self, client: &mut Client) {
+    pub(crate) fn end_tracking(&mut self, client: &mut Client, effects: &mut Effects) {
         if client.flags.is_tracking {
             client.flags.is_tracking = false;
             self.tracking.disable(client.id);
-            self.refresh_derived_state();
+            effects.refresh_derived_state();
         }
     }
 }

@@ -564,7 +564,7 @@ impl Server {
         let mark = client.reply.mark();
         let done = Ok(Outcome::Done);
         self.finish_call(client, exec.command, exec.args.as_args(), mark, exec.start_ns, done);
-        self.feed_monitors(client, exec.command, exec.args.as_args());
+        self.notifier().feed_monitors(client, exec.command, exec.args.as_args());
         Some(exec)
     }
 }

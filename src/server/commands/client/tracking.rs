@@ -1,6 +1,7 @@
 //! The CLIENT subcommands for client-side caching: TRACKING, CACHING, TRACKINGINFO and GETREDIR. The state is
 //! in the `tracking` module, and invalidations are sent in `server::notify::tracking`.
 
+use crate::server::effects::Effects;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::tracking::{PrefixOverlap, Tracker, TrackingMode, TrackingOptions};
 use aikv_db::client_id::ClientId;
@@ -181,7 +182,11 @@ fn tracking(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let args = parse(ctx)?;
     match ctx.args.get(2) {
         arg if is_keyword(arg, "on") => enable(ctx, args)?,
-        arg if is_keyword(arg, "off") => ctx.server.end_tracking(ctx.client),
+        arg if is_keyword(arg, "off") => {
+            let mut effects = Effects::default();
+            ctx.server.notifier().end_tracking(ctx.client, &mut effects);
+            ctx.server.apply_effects(effects);
+        }
         _ => return Err(error::SYNTAX),
     }
     ctx.client.reply.ok();

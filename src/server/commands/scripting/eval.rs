@@ -221,7 +221,7 @@ pub(crate) fn key_count(ctx: &ServerCtx<'_>, not_a_number: CmdError) -> Result<u
 /// appears ahead of the commands that the script calls, and appears even if the script fails.
 pub(crate) fn feed_monitors_early(ctx: &mut ServerCtx<'_>) {
     if ctx.server.clients.has_monitors() {
-        ctx.server.show_to_monitors(ctx.client, ctx.command, ctx.args);
+        ctx.server.notifier().show_to_monitors(ctx.client, ctx.command, ctx.args);
     }
 }
 

@@ -76,10 +76,7 @@ impl Server {
     }
 
     fn make_replica(&mut self, client: &mut Client, state: ReplicaState) -> &mut Replica {
-        self.end_monitoring(client);
-        self.end_subscriptions(client);
-        self.end_tracking(client);
-        self.blocked.unwatch(client.id);
+        self.end_observing(client);
         client.role = ClientRole::Replica;
         client.reply.count_all_as_output();
         client.reply_mode = ReplyMode::Replica;

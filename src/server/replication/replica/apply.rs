@@ -135,7 +135,7 @@ impl Server {
             Outcome::Done | Outcome::Suspend => {}
         }
         if self.clients.has_monitors() {
-            self.feed_monitors(client, command, args);
+            self.notifier().feed_monitors(client, command, args);
         }
         let (mut db_exists, mut has_failed) = (true, false);
         if errors != self.stats.counters.error_replies
