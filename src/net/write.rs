@@ -28,12 +28,14 @@ impl Reactor {
     /// Gives the transfers of full resyncs time in proportion to the iteration. A replica's output buffer
     /// holds 1 MiB, so a single refill would limit a transfer to 20 MB/s when iterations take 50 ms.
     pub(super) fn send_rdb_transfers(&mut self) {
-        if !self.server.can_continue_rdb_transfers() {
+        if !self.server.replica_output().can_continue_rdb_transfers() {
             return;
         }
         let deadline_ns = self.server.proportional_deadline_ns();
-        while self.server.can_continue_rdb_transfers() && self.server.time.clock.mono_ns() < deadline_ns {
-            self.server.continue_rdb_transfers();
+        while self.server.replica_output().can_continue_rdb_transfers()
+            && self.server.time.clock.mono_ns() < deadline_ns
+        {
+            self.server.with_primary(|primary| primary.continue_rdb_transfers());
             self.send_replies();
         }
     }

@@ -121,7 +121,7 @@ impl Server {
         match client.role {
             ClientRole::Primary => self.on_primary_disconnected(&client),
             // This also covers a client that only sent REPLCONF and never became a replica.
-            _ => self.remove_replica(client.id),
+            _ => self.with_primary(|primary| primary.remove_replica(client.id)),
         }
         self.clients.remove(client);
         self.refresh_change_observers();

@@ -210,7 +210,7 @@ const FSYNC_REPORT: Job = Job {
 const REPLICA_OUTPUT: Job = Job {
     run: Run::Whole(Server::feed_replicas),
     next_due: |s| {
-        Due::now_if(!s.replication.replicas.is_empty() && s.has_pending_replica_output(), Due::POLLED)
+        Due::now_if(!s.replication.replicas.is_empty() && s.replica_output().is_pending(), Due::POLLED)
     },
     during_script: DuringScript::Runs,
 };

@@ -70,7 +70,7 @@ impl Server {
             self.repl_stream.set_skipped_writes(0);
             let old_id = self.repl_stream.repl_ids().replid.clone();
             let end = self.repl_stream.end_offset();
-            self.close_replicas();
+            self.with_primary(|primary| primary.close_replicas());
             self.repl_stream
                 .set_repl_ids(ReplIds { replid: new_repl_id(), previous: Some((old_id, end)) }, end);
             let sink = self.add_sink(SinkKind::RaftGroup);
@@ -293,12 +293,6 @@ impl Server {
     }
 
     // ---- WAITAOF ----
-
-    /// Returns true if `appendonly` is in effect: through the AOF or, on a cluster node, through the WAL.
-    pub(crate) fn has_append_only_log(&self) -> bool {
-        let has_aof = self.persistence.aof.state() != aikv_persistence::manager::AofState::Off;
-        has_aof || (self.cluster.is_enabled() && self.config.appendonly)
-    }
 
     pub(super) fn on_wal_fsynced(&mut self, offsets: FsyncedOffsets) {
         self.cluster.expect_node().record_wal_fsync(offsets);

@@ -51,7 +51,7 @@ impl Server {
         for index in indexes {
             self.close_after_released_replies(index);
         }
-        self.close_replicas();
+        self.with_primary(|primary| primary.close_replicas());
     }
 
     /// Disconnects the clients of the service port whose sessions have not moved. Their pending replies are

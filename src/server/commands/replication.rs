@@ -319,7 +319,7 @@ fn psync(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     check_can_sync(ctx)?;
     let Some(offset) = num::parse_i64(ctx.args.get(2)) else {
-        let name = ctx.server.replica_name(ctx.client);
+        let name = ctx.server.with_primary(|primary| primary.replica_name(ctx.client));
         log::warn!("Replica {name} asks for synchronization but with a wrong offset");
         return Err(error::NOT_INTEGER);
     };
@@ -389,7 +389,8 @@ fn replconf_ack(ctx: &mut ServerCtx<'_>, arg_index: usize) {
         && let Some(written) = offset(arg_index + 1)
     {
         let fsynced = if has_fack { offset(arg_index + 3) } else { None };
-        ctx.server.handle_replica_ack(ctx.client, written, fsynced);
+        ctx.server.with_primary(|primary| primary.handle_replica_ack(ctx.client, written, fsynced));
+        ctx.server.process_replica_waits();
     }
 }
 

@@ -14,9 +14,8 @@ use aikv_db::command::spec::{Flags, OnTimeout};
 use aikv_db::command::table::Command;
 use aikv_db::command::{BlockOn, Garbage, KeyHashHint, Outcome};
 use aikv_db::keyspace::HashedKey;
-use aikv_db::propagation::{Durability, DurabilityPolicy, ReplOffset};
+use aikv_db::propagation::ReplOffset;
 use aikv_db::resp::OwnedArgs;
-use aikv_persistence::manager::AofState;
 use aikv_persistence::replication::AckRequest;
 use aikv_sys::clock::MonoMs;
 
@@ -268,7 +267,7 @@ impl Server {
             self.cluster.watch_followers(true);
         }
         if self.is_satisfied(wait) || self.unit.deny_blocking {
-            self.write_acks(client, wait.kind);
+            self.acks().write_acks(client, wait.kind);
         } else {
             if wait.replicas > 0 {
                 self.replication.request_acks(match wait.kind {
@@ -286,24 +285,6 @@ impl Server {
         }
     }
 
-    /// Returns true if the local AOF is healthy and fsynced up to `offset`.
-    fn is_fsynced(&self, offset: ReplOffset) -> bool {
-        if self.cluster.is_enabled() {
-            return self.config.appendonly && self.fsynced_offset() >= offset;
-        }
-        self.persistence.aof.state() == AofState::On
-            && self.persistence.aof.failure().is_none()
-            && self.fsynced_offset() >= offset
-    }
-
-    /// Returns the offset up to which the local AOF or, on a cluster node, the WAL is fsynced.
-    fn fsynced_offset(&self) -> ReplOffset {
-        if self.cluster.is_enabled() {
-            return self.cluster.wal_fsynced_offset();
-        }
-        self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced))
-    }
-
     /// Starts an fsync for a WAITAOF on this server or its primary. A client cannot force one if the operator
     /// chose `appendfsync no`.
     pub(crate) fn request_aof_fsync(&mut self) {
@@ -313,20 +294,13 @@ impl Server {
     }
 
     fn is_satisfied(&mut self, wait: AckWait) -> bool {
-        let fsynced = wait.local_offset.is_none_or(|offset| self.is_fsynced(offset));
+        let fsynced = wait.local_offset.is_none_or(|offset| self.acks().is_fsynced(offset));
         if !fsynced {
             self.request_aof_fsync();
         }
-        fsynced && self.count_replicas_at(wait.replica_offset, wait.kind.durability()) as u64 >= wait.replicas
-    }
-
-    /// Writes the reply of WAIT or WAITAOF: how many servers have acknowledged the client's writes.
-    fn write_acks(&self, client: &mut Client, kind: AckWaitKind) {
-        if kind == AckWaitKind::WaitAof {
-            client.reply.array(2);
-            client.reply.int(i64::from(self.is_fsynced(client.write_offset)));
-        }
-        client.reply.len_int(self.count_replicas_at(client.write_offset, kind.durability()));
+        fsynced
+            && self.acks().count_replicas_at(wait.replica_offset, wait.kind.durability()) as u64
+                >= wait.replicas
     }
 
     /// Unblocks the clients whose writes have reached enough replicas.
@@ -349,15 +323,15 @@ impl Server {
     fn reply_to_ack_wait(&mut self, client: &mut Client, kind: AckWaitKind, error: Option<&CmdError>) {
         match error {
             Some(error) => self.reply_error(client, error),
-            None => self.write_acks(client, kind),
+            None => self.acks().write_acks(client, kind),
         }
     }
 
     /// Unblocks the clients whose writes are now fsynced. If the AOF was turned off, all clients that wait
     /// for a local fsync get an error.
     pub(crate) fn process_aof_waits(&mut self) {
-        let aof_off = !self.has_append_only_log();
-        let reached = if aof_off { ReplOffset::MAX } else { self.fsynced_offset() };
+        let aof_off = !self.acks().has_append_only_log();
+        let reached = if aof_off { ReplOffset::MAX } else { self.acks().fsynced_offset() };
         for id in self.blocked.aof_waiters_up_to(reached) {
             let wait = self.clients.index_of(id).and_then(|index| self.clients.get(index));
             let Some(BlockReason::Acks(wait)) = wait.and_then(|client| client.blocked.as_deref()) else {

@@ -185,15 +185,7 @@ impl Server {
             return (!self.is_writable_replica()).then_some(READ_ONLY);
         }
         let required = self.config.min_replicas_to_write as usize;
-        (self.config.requires_replicas() && self.good_replicas() < required).then_some(NO_REPLICAS)
-    }
-
-    /// Counts the replicas last seen within `min-replicas-max-lag`. Lag is rounded down to whole seconds.
-    pub(crate) fn good_replicas(&self) -> usize {
-        let lag_ms = u64::from(self.config.min_replicas_max_lag) * 1000 + 999;
-        let followers = self.cluster.shard_replicas(&self.config);
-        let good = followers.iter().filter(|replica| replica.is_online && replica.idle_ms <= lag_ms).count();
-        good + self.replication.replicas.count_good(lag_ms, self.time.now.mono())
+        (self.config.requires_replicas() && self.acks().good_replicas() < required).then_some(NO_REPLICAS)
     }
 
     /// Runs the checks that apply when a blocked command is retried. The user's permissions or the server's

@@ -62,11 +62,8 @@ impl Holds<'_> {
         self.hold_output(client, HeldReply { output_offset: start, repl_offset: offset, wrote });
     }
 
-    /// Holds the client's output from `held.output_offset` on, unless `held.repl_offset` is already durable.
     pub(crate) fn hold_output(&mut self, client: &mut Client, held: HeldReply) {
-        if self.repl_stream.is_holding_replies() && held.repl_offset > self.repl_stream.durable_offset() {
-            self.clients.hold(client, held);
-        }
+        hold_output(self.clients, self.repl_stream, client, held);
     }
 
     /// Holds the client's output from offset `start` on, until all writes so far are durable.
@@ -97,6 +94,13 @@ impl Holds<'_> {
                 self.clients.check_in(client);
             }
         }
+    }
+}
+
+/// Holds the client's output from `held.output_offset` on, unless `held.repl_offset` is already durable.
+pub(crate) fn hold_output(clients: &mut Clients, stream: &ReplStream, client: &mut Client, held: HeldReply) {
+    if stream.is_holding_replies() && held.repl_offset > stream.durable_offset() {
+        clients.hold(client, held);
     }
 }
 

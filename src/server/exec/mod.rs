@@ -11,6 +11,7 @@
 //! - Large reads: `advance_large_reads`.
 //! - Users: `authenticate`, `change_user`, `change_all_users` and `remove_user`.
 
+mod acks;
 pub(crate) mod auth;
 pub(crate) mod blocking;
 pub(crate) mod call;

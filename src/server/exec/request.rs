@@ -328,7 +328,7 @@ impl Server {
     #[cold]
     pub(super) fn suppress_reply(&mut self, client: &mut Client, mark: ReplyMark) {
         if client.reply_mode == ReplyMode::Replica && client.reply.wrote_since(mark) {
-            self.disconnect_replica_after_reply(client, mark);
+            self.with_primary(|primary| primary.disconnect_replica_after_reply(client, mark));
         }
         client.reply.rewind(mark);
         client.reply_mode = client.reply_mode.after_command();

@@ -10,6 +10,7 @@ mod startup;
 pub(super) mod state;
 
 use super::Server;
+use crate::server::replication::primary::change_repl_id;
 use aikv_clients::client::{AdmissionFlags, BlockReason, CloseMode};
 use aikv_db::command::error::CmdError;
 use aikv_db::propagation::{ReplOffset, ReplStream};
@@ -69,7 +70,7 @@ impl Server {
         if before.has_sinks && !after.has_sinks {
             // The stream has lost its last consumer and no longer records writes. Change its ID, so that no
             // replica can resume with a partial resync and miss those writes.
-            self.change_repl_id();
+            change_repl_id(&mut self.repl_stream);
         }
         let rejects_writes = self.persistence.should_reject_writes(&self.config);
         self.keyspace.has_fork_child = self.persistence.has_fork_child();
@@ -109,7 +110,9 @@ impl Server {
                 }
             }
             PersistEvent::BackgroundJobsDone => self.unblock_lazy_free_clients(),
-            PersistEvent::RdbSaved { success } => self.on_bgsave_done(success),
+            PersistEvent::RdbSaved { success } => {
+                self.with_primary(|primary| primary.on_bgsave_done(success))
+            }
             PersistEvent::RaftSnapshotSaved { success } => {
                 self.if_node(|node, _| node.on_raft_snapshot_saved(success))
             }

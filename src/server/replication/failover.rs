@@ -71,7 +71,7 @@ impl Server {
 
     /// Starts the promotion once the target has caught up, and handles the timeout (`updateFailoverStatus` in
     /// Redis).
-    pub(super) fn failover_cron(&mut self) {
+    pub(in crate::server) fn failover_cron(&mut self) {
         let Some(failover) = self.replication.failover.as_ref().filter(|failover| !failover.promoting) else {
             return;
         };

@@ -211,10 +211,10 @@ fn rdb_transfer_continues_within_an_iteration_whenever_the_output_was_sent() {
         env.advance_time(100);
         env.server.clients.get(replica).unwrap().reply.pending_bytes() > 1 << 20
     });
-    assert!(!env.server.can_continue_rdb_transfers());
+    assert!(!env.server.replica_output().can_continue_rdb_transfers());
     let mut sent_bytes = env.take_output(replica).len();
-    while env.server.can_continue_rdb_transfers() {
-        env.server.continue_rdb_transfers();
+    while env.server.replica_output().can_continue_rdb_transfers() {
+        env.server.with_primary(|primary| primary.continue_rdb_transfers());
         sent_bytes += env.take_output(replica).len();
     }
     assert!(sent_bytes > 5_000_000, "{sent_bytes}");

@@ -5,6 +5,7 @@ pub(crate) mod inspect;
 pub(crate) mod persistence;
 
 use crate::cluster::service::require_own_port;
+use crate::server::replication::primary;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Flags, SPEC, Scope, Spec};
@@ -231,7 +232,7 @@ fn change_repl_id(ctx: &mut ServerCtx<'_>) -> CmdResult {
         ));
     }
     log::info!("Changing replication IDs after receiving DEBUG change-repl-id");
-    ctx.server.change_repl_id();
+    primary::change_repl_id(&mut ctx.server.repl_stream);
     reply_ok(ctx)
 }
 

@@ -437,7 +437,7 @@ fn loading(s: &Server, f: &mut Fields) {
 fn aof(s: &Server, f: &mut Fields) {
     let (aof, rewrite) = (&s.persistence.aof, &s.persistence.aof.rewrite);
     let on = aof.state() != aikv_persistence::manager::AofState::Off;
-    f.add("aof_enabled", u8::from(s.has_append_only_log()));
+    f.add("aof_enabled", u8::from(s.acks().has_append_only_log()));
     f.add("aof_rewrite_in_progress", u8::from(rewrite.is_running()));
     f.add("aof_rewrite_scheduled", u8::from(rewrite.is_scheduled()));
     f.add("backup_in_progress", u8::from(s.persistence.backup.is_in_progress()));
@@ -622,7 +622,7 @@ fn replication(s: &Server, f: &mut Fields) {
     }
     f.add("connected_slaves", s.replication.replicas.len() + s.cluster.shard_replicas(&s.config).len());
     if s.config.requires_replicas() {
-        f.add("min_slaves_good_slaves", s.good_replicas());
+        f.add("min_slaves_good_slaves", s.acks().good_replicas());
     }
     replicas(s, f);
     f.add("master_failover_state", Failover::state_name(s.replication.failover.as_ref()));

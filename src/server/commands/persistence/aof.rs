@@ -76,7 +76,7 @@ fn waitaof(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.lifecycle.is_replica() {
         return Err(IS_REPLICA);
     }
-    if local && !ctx.server.has_append_only_log() {
+    if local && !ctx.server.acks().has_append_only_log() {
         return Err(crate::server::exec::blocking::WAITAOF_WITHOUT_AOF);
     }
     let local_offset = local.then_some(ctx.client.write_offset);

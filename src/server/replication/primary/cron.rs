@@ -1,19 +1,18 @@
 //! The primary's periodic tasks: pinging replicas, handling slow or unresponsive ones, and freeing the
 //! backlog.
 
-use crate::server::Server;
+use super::Primary;
+use super::change_repl_id;
 use aikv_clients::client::CloseMode;
 use aikv_db::client_id::ClientId;
 use aikv_persistence::replication::replicas::{RdbTarget, Replica, ReplicaState};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
-impl Server {
-    /// Runs the primary's periodic tasks: failover progress, pings, replica timeouts and limits, and freeing
-    /// an unused backlog.
+impl Primary<'_> {
+    /// Runs the primary's periodic tasks: pings, replica timeouts and limits, and freeing an unused backlog.
     pub(crate) fn replicas_cron(&mut self) {
-        let now = self.time.now.mono();
-        self.failover_cron();
+        let now = self.now;
         let needs_file = |replica: &Replica| {
             matches!(
                 replica.state,
@@ -24,7 +23,7 @@ impl Server {
         };
         if self.replication.rdb_is_for_sync && !self.replication.replicas.iter().any(|(_, r)| needs_file(r)) {
             self.replication.rdb_is_for_sync = false;
-            self.persistence.remove_sync_file(&self.config);
+            self.persistence.remove_sync_file(self.config);
         }
         if self.replication.replicas.is_empty() {
             self.replication.last_ping_at = now;
@@ -92,7 +91,7 @@ impl Server {
             self.clients.limit_stats.output_limit_disconnects += 1;
             return self.close_replica(id, CloseMode::Now);
         }
-        self.replication.log_replica_lag(&self.repl_stream, id, now);
+        self.replication.log_replica_lag(self.repl_stream, id, now);
     }
 
     /// Frees the backlog of a primary that has had no replicas for `repl-backlog-ttl` seconds.
@@ -110,9 +109,9 @@ impl Server {
         if !self.repl_stream.has_sinks() {
             // Without a backlog or a consumer, the stream no longer records writes. Change its ID, so that no
             // replica can resume with a partial resync and miss those writes.
-            self.change_repl_id();
+            change_repl_id(self.repl_stream);
         }
-        self.refresh_change_observers();
+        self.effects.refresh_change_observers();
         log::info!(
             "Replication backlog freed after {} seconds without connected replicas.",
             self.config.repl_backlog_ttl

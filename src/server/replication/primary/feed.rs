@@ -4,14 +4,14 @@
 //! the pipe of a diskless RDB transfer, the RDB file or the in-memory stream. All replicas receive
 //! the same stream bytes.
 
+use super::Primary;
 use super::full_resync::StreamStart;
-use crate::server::Server;
-use aikv_clients::client::{Client, HeldReply};
-use aikv_config::Appendfsync;
+use crate::server::exec::held_replies::hold_output;
+use aikv_clients::client::{Client, Clients, HeldReply};
 use aikv_db::client_id::ClientId;
-use aikv_db::propagation::{Durability, ReplOffset, SinkAck};
-use aikv_persistence::replication::AckRequest;
-use aikv_persistence::replication::replicas::{Replica, ReplicaState};
+use aikv_db::propagation::{ReplOffset, ReplStream, SinkAck};
+use aikv_persistence::replication::Replication;
+use aikv_persistence::replication::replicas::{RdbTarget, Replica, ReplicaState};
 use aikv_sys::alloc::ledger::Buffer;
 use aikv_sys::log;
 use bytes::Bytes;
@@ -20,46 +20,22 @@ use std::io::{self, Read};
 
 /// A replica's output buffer is refilled only while it holds fewer bytes than this, plus the bytes that the
 /// iteration has added to the stream. So a replica that reads fast enough never falls behind.
-pub(super) const OUTPUT_HIGH_WATER_BYTES: usize = 1 << 20;
+const OUTPUT_HIGH_WATER_BYTES: usize = 1 << 20;
 /// Maximum number of bytes taken from the stream or a file at once.
 const CHUNK_BYTES: usize = 256 * 1024;
 /// Chunks of at least this size are shared between output buffers instead of copied.
 const MIN_SHARED_CHUNK_BYTES: usize = 8 * 1024;
 
-impl Server {
-    /// Fills the output buffers of all replicas. Called once per event-loop iteration, before output is sent.
-    pub(crate) fn feed_replicas(&mut self) {
-        if self.repl_stream.backlog_size() == 0 {
-            return;
-        }
-        if self.replication.pending_getack.is_some() {
-            self.request_replica_acks();
-        }
-        self.maybe_start_full_resync();
-        self.pump_rdb_pipe();
-        for id in self.replication.replicas.ids() {
-            self.feed_replica(id);
-        }
-        self.replication.fed_offset = self.repl_stream.end_offset();
-        self.repl_stream.trim();
-    }
+/// The state that determines whether replicas can be sent more data.
+pub(crate) struct ReplicaOutput<'a> {
+    pub(super) replication: &'a Replication,
+    pub(super) repl_stream: &'a ReplStream,
+    pub(super) clients: &'a Clients,
+}
 
-    /// Propagates `REPLCONF GETACK`, so that replicas acknowledge immediately. Does nothing on a replica or
-    /// while clients are paused.
-    pub(crate) fn request_replica_acks(&mut self) {
-        if !self.lifecycle.is_replica()
-            && self.lifecycle.current_pause().is_none()
-            && !self.replication.replicas.is_empty()
-        {
-            let request = self.replication.pending_getack.take().unwrap_or(AckRequest::Offset);
-            self.repl_stream.append_control_command(&[b"REPLCONF", b"GETACK", request.argument().as_bytes()]);
-            // The command is part of the stream, so the AOF must receive it too.
-            self.flush_propagated();
-        }
-    }
-
+impl ReplicaOutput<'_> {
     /// Returns true if a replica has unsent data and free output buffer space.
-    pub(crate) fn has_pending_replica_output(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         let end = self.repl_stream.end_offset();
         let has_unsent_data = |replica: &Replica| match &replica.state {
             _ if !replica.psync_reply.is_empty() => true,
@@ -85,15 +61,43 @@ impl Server {
         self.replication.replicas.iter().find(|(_, replica)| is_ready(replica)).map(|(id, _)| id)
     }
 
-    /// Returns true if [`Server::continue_rdb_transfers`] can produce output now.
+    /// Returns true if [`Primary::continue_rdb_transfers`] can produce output now.
     pub(crate) fn can_continue_rdb_transfers(&self) -> bool {
         self.can_read_rdb_pipe() || self.replica_ready_for_rdb_file().is_some()
+    }
+
+    /// Returns true if the pipe is readable and every receiving replica has output buffer space.
+    pub(super) fn can_read_rdb_pipe(&self) -> bool {
+        let Some(rdb_pipe) = &self.replication.rdb_pipe else { return false };
+        let has_space = |replica: &Replica| {
+            let client = self.clients.get(replica.client_index);
+            client.is_none_or(|client| client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES)
+        };
+        let mut receivers =
+            self.replication.replicas.iter().filter(|(_, r)| r.is_waiting_for_rdb(RdbTarget::Sockets));
+        rdb_pipe.readable && receivers.all(|(_, replica)| has_space(replica))
+    }
+}
+
+impl Primary<'_> {
+    pub(super) fn output(&self) -> ReplicaOutput<'_> {
+        ReplicaOutput { replication: self.replication, repl_stream: self.repl_stream, clients: self.clients }
+    }
+
+    /// Fills the output buffers of all replicas.
+    pub(super) fn feed_all(&mut self) {
+        self.pump_rdb_pipe();
+        for id in self.replication.replicas.ids() {
+            self.feed_replica(id);
+        }
+        self.replication.fed_offset = self.repl_stream.end_offset();
+        self.repl_stream.trim();
     }
 
     /// Refills the output buffers of replicas that receive an RDB. Sends nothing of the stream.
     pub(crate) fn continue_rdb_transfers(&mut self) {
         self.pump_rdb_pipe();
-        if let Some(id) = self.replica_ready_for_rdb_file() {
+        if let Some(id) = self.output().replica_ready_for_rdb_file() {
             self.feed_replica(id);
         }
     }
@@ -157,14 +161,14 @@ impl Server {
     /// Checks in a replica that has new output from offset `start` on. In a cluster, that output is held
     /// until the writes in it are committed, whether it belongs to the snapshot or to the stream.
     fn check_in_replica(&mut self, mut client: Box<Client>, start: u64) {
-        if self.cluster.is_enabled()
+        if self.is_node
             && client.output_end() > start
             && let Some(replica) = self.replication.replicas.get(client.id)
         {
             let repl_offset =
                 replica.sink.map_or(replica.start_offset, |sink| self.repl_stream.read_offset(sink));
-            self.holds()
-                .hold_output(&mut client, HeldReply { output_offset: start, repl_offset, wrote: false });
+            let held = HeldReply { output_offset: start, repl_offset, wrote: false };
+            hold_output(self.clients, self.repl_stream, &mut client, held);
         }
         self.clients.check_in(client);
     }
@@ -177,7 +181,7 @@ impl Server {
         written: ReplOffset,
         fsynced: Option<ReplOffset>,
     ) {
-        let now = self.time.now.mono();
+        let now = self.now;
         let Some(replica) = self.replication.replicas.get_mut(client.id) else { return };
         replica.last_ack_at = now;
         if replica.is_online() {
@@ -196,30 +200,6 @@ impl Server {
         if let Some(fsynced) = fsynced {
             self.repl_stream.ack(sink, SinkAck::Fsynced(fsynced.min(written)));
         }
-        self.process_replica_waits();
-    }
-
-    /// Counts the replicas that have acknowledged `offset` with the given durability, for `WAIT` and
-    /// `WAITAOF`. In a cluster, this includes the shard's Raft followers. A follower's acknowledgment implies
-    /// an fsync only under `appendfsync always`. Under other settings, a follower counts as fsynced once its
-    /// WAL is known to be fsynced up to `offset`.
-    pub(crate) fn count_replicas_at(&self, offset: ReplOffset, durability: Durability) -> usize {
-        let has_acked = |replica: &Replica| {
-            let acked = |sink| match durability {
-                Durability::Fsynced => self.repl_stream.fsynced_offset(sink),
-                _ => self.repl_stream.written_offset(sink),
-            };
-            replica.is_online() && replica.sink.is_some_and(|sink| acked(sink) >= offset)
-        };
-        let psync_replicas =
-            self.replication.replicas.iter().filter(|(_, replica)| has_acked(replica)).count();
-        let always_fsyncs = || self.config.appendfsync == Appendfsync::Always;
-        if !self.cluster.is_enabled() || (matches!(durability, Durability::Fsynced) && !always_fsyncs()) {
-            return psync_replicas + self.cluster.count_fsynced_shard_replicas(offset);
-        }
-        let followers = self.cluster.shard_replicas(&self.config);
-        psync_replicas
-            + followers.iter().filter(|replica| replica.is_online && replica.offset >= offset).count()
     }
 }
 

@@ -1,14 +1,13 @@
 //! The primary's side of a full resync: starts the RDB child and sends its output to the waiting replicas,
 //! either from the RDB file or through the diskless pipe.
 
-use super::feed::OUTPUT_HIGH_WATER_BYTES;
+use super::Primary;
 use super::new_repl_id;
 use crate::environment::NetOp;
-use crate::server::Server;
 use aikv_clients::client::CloseMode;
 use aikv_db::client_id::ClientId;
-use aikv_persistence::manager::Persistence;
 use aikv_persistence::manager::child::ChildKind;
+use aikv_persistence::manager::{PersistCtx, Persistence};
 use aikv_persistence::rdb::RdbContent;
 use aikv_persistence::replication::rdb_pipe::{PipeRead, RdbPipe};
 use aikv_persistence::replication::replicas::{RdbTarget, Replica, ReplicaState, SyncFilter};
@@ -36,7 +35,34 @@ pub(super) enum StreamStart {
     AfterFirstAck,
 }
 
-impl Server {
+/// A snapshot that some waiting replicas share.
+pub(super) struct FullResync {
+    replicas: Vec<ClientId>,
+    filter: SyncFilter,
+    target: RdbTarget,
+}
+
+impl FullResync {
+    /// Starts the RDB child. Returns its pipe if the transfer is diskless.
+    pub(super) fn start_snapshot(
+        &self,
+        persistence: &mut Persistence,
+        ctx: &mut PersistCtx<'_>,
+    ) -> io::Result<Option<RdbPipe>> {
+        let to = if self.target == RdbTarget::File { "disk" } else { "replicas sockets" };
+        log::info!("Starting BGSAVE for SYNC with target: {to}");
+        ctx.repl_stream.mark_shared();
+        if self.target == RdbTarget::File {
+            return persistence.save_in_background(ctx).map(|()| None);
+        }
+        let eof_mark = new_repl_id();
+        let content = RdbContent { keys: self.filter.keys, functions: self.filter.functions };
+        let pipe = persistence.start_diskless_transfer(ctx, content, &eof_mark)?;
+        Ok(Some(RdbPipe::new(pipe, eof_mark)))
+    }
+}
+
+impl Primary<'_> {
     /// Lets a replica share a running `BGSAVE`, provided that the save was started for another replica that
     /// requested the same data (the same `SyncFilter`). Returns true whenever a `BGSAVE` is running, even if
     /// this replica cannot share it and must wait for the next one.
@@ -59,7 +85,7 @@ impl Server {
         match start_offset {
             Some(offset) => {
                 log::info!("Waiting for end of BGSAVE for SYNC");
-                self.replication.setup_full_resync(&mut self.repl_stream, id, RdbTarget::File, offset);
+                self.replication.setup_full_resync(self.repl_stream, id, RdbTarget::File, offset);
                 true
             }
             None => {
@@ -71,31 +97,24 @@ impl Server {
         }
     }
 
-    /// Starts the RDB child for the waiting replicas. Does nothing while another child is running. A diskless
+    /// Returns the snapshot that must start now. None starts while another child is running. A diskless
     /// transfer may also have to wait for `repl-diskless-sync-delay`.
-    pub(super) fn maybe_start_full_resync(&mut self) {
+    pub(super) fn due_full_resync(&self) -> Option<FullResync> {
         let is_waiting = |replica: &Replica| matches!(replica.state, ReplicaState::WaitBgsaveStart(_));
-        let Some(filter) =
-            self.replication.replicas.iter().find(|(_, r)| is_waiting(r)).map(|(_, r)| r.filter)
-        else {
-            return;
-        };
-        // A fork during a busy script or a load would capture an inconsistent dataset.
-        let inconsistent = self.scripting.is_suspended() || self.is_loading();
-        if self.persistence.has_child() || self.replication.rdb_pipe.is_some() || inconsistent {
-            return;
+        let filter = self.replication.replicas.iter().find(|(_, r)| is_waiting(r))?.1.filter;
+        if self.persistence.has_child() || self.replication.rdb_pipe.is_some() {
+            return None;
         }
-        let now = self.time.now.mono();
         let (mut ids, mut waited_ms, mut diskless) = (Vec::new(), 0, true);
         for (id, replica) in self.replication.replicas.iter() {
             let ReplicaState::WaitBgsaveStart(since) = replica.state else { continue };
             if replica.filter == filter {
                 ids.push(id);
-                waited_ms = waited_ms.max(now.ms_since(since));
+                waited_ms = waited_ms.max(self.now.ms_since(since));
                 diskless &= replica.capa.eof;
             }
         }
-        let config = &self.config;
+        let config = self.config;
         let diskless = diskless && (config.repl_diskless_sync || !filter.is_unfiltered());
         let max_replicas = config.repl_diskless_sync_max_replicas;
         // The delay lets several replicas share a snapshot. A backup has nobody to wait for.
@@ -103,58 +122,43 @@ impl Server {
             || !filter.stream
             || (max_replicas > 0 && ids.len() >= max_replicas as usize)
             || waited_ms >= u64::from(config.repl_diskless_sync_delay) * 1000;
-        if due {
-            self.start_bgsave_for_replication(
-                &ids,
-                filter,
-                if diskless { RdbTarget::Sockets } else { RdbTarget::File },
-            );
-        }
+        let target = if diskless { RdbTarget::Sockets } else { RdbTarget::File };
+        due.then_some(FullResync { replicas: ids, filter, target })
     }
 
-    fn start_bgsave_for_replication(&mut self, ids: &[ClientId], filter: SyncFilter, target: RdbTarget) {
-        let to = if target == RdbTarget::File { "disk" } else { "replicas sockets" };
-        log::info!("Starting BGSAVE for SYNC with target: {to}");
-        self.repl_stream.mark_shared();
-        let started = match target {
-            RdbTarget::File => {
-                self.replication.rdb_is_for_sync = !self.persistence.is_persistence_enabled(&self.config);
-                self.with_persistence(Persistence::save_in_background)
+    /// Handles the result of [`FullResync::start_snapshot`].
+    pub(super) fn on_snapshot_started(&mut self, resync: &FullResync, started: io::Result<Option<RdbPipe>>) {
+        if resync.target == RdbTarget::File {
+            self.replication.rdb_is_for_sync = !self.persistence.is_persistence_enabled(self.config);
+        }
+        let Ok(rdb_pipe) = started else {
+            for id in &resync.replicas {
+                self.refuse_full_resync(*id);
             }
-            RdbTarget::Sockets => self.start_rdb_pipe(filter),
+            return;
         };
+        if let Some(rdb_pipe) = rdb_pipe {
+            self.env.request(NetOp::WatchFd(rdb_pipe.fd()));
+            self.replication.rdb_pipe = Some(rdb_pipe);
+        }
         let offset = self.repl_stream.end_offset();
-        for id in ids {
-            match &started {
-                Ok(()) => self.replication.setup_full_resync(&mut self.repl_stream, *id, target, offset),
-                Err(_) => {
-                    let text = b"-ERR BGSAVE failed, replication can't continue\r\n";
-                    if let Some(replica) = self.replication.replicas.get_mut(*id) {
-                        replica.psync_reply.extend_from_slice(text);
-                    }
-                    self.feed_replica(*id);
-                    self.close_replica(*id, CloseMode::AfterReply);
-                }
-            }
+        for id in &resync.replicas {
+            self.replication.setup_full_resync(self.repl_stream, *id, resync.target, offset);
         }
     }
 
-    fn start_rdb_pipe(&mut self, filter: SyncFilter) -> io::Result<()> {
-        let eof_mark = new_repl_id();
-        let content = RdbContent { keys: filter.keys, functions: filter.functions };
-        let pipe = self.with_persistence(|persistence, ctx| {
-            persistence.start_diskless_transfer(ctx, content, &eof_mark)
-        })?;
-        let rdb_pipe = RdbPipe::new(pipe, eof_mark);
-        self.env.request(NetOp::WatchFd(rdb_pipe.fd()));
-        self.replication.rdb_pipe = Some(rdb_pipe);
-        Ok(())
+    fn refuse_full_resync(&mut self, id: ClientId) {
+        if let Some(replica) = self.replication.replicas.get_mut(id) {
+            replica.psync_reply.extend_from_slice(b"-ERR BGSAVE failed, replication can't continue\r\n");
+        }
+        self.feed_replica(id);
+        self.close_replica(id, CloseMode::AfterReply);
     }
 
     /// Copies chunks from the diskless pipe to all receiving replicas, at the pace of the slowest one.
     pub(super) fn pump_rdb_pipe(&mut self) {
         for _ in 0..MAX_PIPE_READS_PER_REFILL {
-            if !self.can_read_rdb_pipe() {
+            if !self.output().can_read_rdb_pipe() {
                 return;
             }
             let Some(rdb_pipe) = &mut self.replication.rdb_pipe else { return };
@@ -177,18 +181,6 @@ impl Server {
                 }
             }
         }
-    }
-
-    /// Returns true if the pipe is readable and every receiving replica has output buffer space.
-    pub(super) fn can_read_rdb_pipe(&self) -> bool {
-        let Some(rdb_pipe) = &self.replication.rdb_pipe else { return false };
-        let has_space = |replica: &Replica| {
-            let client = self.clients.get(replica.client_index);
-            client.is_none_or(|client| client.reply.pending_bytes() < OUTPUT_HIGH_WATER_BYTES)
-        };
-        let mut receivers =
-            self.replication.replicas.iter().filter(|(_, r)| r.is_waiting_for_rdb(RdbTarget::Sockets));
-        rdb_pipe.readable && receivers.all(|(_, replica)| has_space(replica))
     }
 
     /// Ends the diskless transfer. Puts the replicas online if the RDB was complete, and otherwise
@@ -236,7 +228,7 @@ impl Server {
     /// Puts a replica online after the entire RDB was queued.
     pub(super) fn put_replica_online(&mut self, id: ClientId, start: StreamStart) {
         let streaming = start == StreamStart::Now;
-        let now = self.time.now.mono();
+        let now = self.now;
         let Some(replica) = self.replication.replicas.get_mut(id) else { return };
         let name = replica.name();
         replica.last_ack_at = now;

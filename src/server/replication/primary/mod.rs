@@ -1,30 +1,129 @@
-//! The primary's side of replication. This file disconnects replicas and generates replication IDs.
+//! The primary's side of replication. A [`Primary`] does the work, and runs no command. This file has that
+//! view, and the three steps that need the whole server: attaching a replica, starting its snapshot, and
+//! flushing a request for acknowledgments.
 //!
-//! - `psync`: `attach_replica` serves `PSYNC` and `SYNC`.
-//! - `full_resync`: sends the RDB. Entered through `on_bgsave_done` and `on_rdb_pipe_readable`.
-//! - `feed`: `feed_replicas` runs in each event-loop iteration, and `handle_replica_ack` on `REPLCONF ACK`.
-//! - `cron`: `replicas_cron` runs the periodic tasks.
+//! - `psync`: serves `PSYNC` and `SYNC`.
+//! - `full_resync`: sends the RDB.
+//! - `feed`: fills the output buffers of the replicas, and handles `REPLCONF ACK`.
+//! - `cron`: the periodic tasks.
 
 mod cron;
 mod feed;
 mod full_resync;
 pub(crate) mod psync;
 
+use self::feed::ReplicaOutput;
 use self::full_resync::PipeOutcome;
+use self::psync::Resync;
 use super::replica::apply::first_error;
+use crate::environment::Environment;
+use crate::lifecycle::Lifecycle;
 use crate::server::Server;
-use aikv_clients::client::{Client, CloseMode};
+use crate::server::effects::Effects;
+use aikv_clients::client::{Client, Clients, CloseMode};
+use aikv_config::Config;
 use aikv_db::client_id::ClientId;
-use aikv_db::propagation::SinkAck;
+use aikv_db::propagation::{ReplIds, ReplStream, SinkAck};
 use aikv_db::resp::ReplyMark;
+use aikv_db::stats::Stats;
+use aikv_persistence::manager::Persistence;
 use aikv_persistence::manager::child::ChildKind;
-use aikv_persistence::replication::ID_LENGTH;
 use aikv_persistence::replication::replicas::{RdbTarget, ReplicaState};
+use aikv_persistence::replication::{AckRequest, ID_LENGTH, Replication};
+use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use aikv_sys::process;
 use aikv_sys::util::rng::{Rng, random_hex};
 
+/// The parts of the server that serving replicas can access.
+pub(crate) struct Primary<'a> {
+    replication: &'a mut Replication,
+    repl_stream: &'a mut ReplStream,
+    clients: &'a mut Clients,
+    persistence: &'a mut Persistence,
+    env: &'a mut Environment,
+    stats: &'a mut Stats,
+    lifecycle: &'a Lifecycle,
+    config: &'a Config,
+    is_node: bool,
+    now: MonoMs,
+    effects: &'a mut Effects,
+}
+
 impl Server {
+    /// Runs an operation on the replicas, and applies its [`Effects`].
+    pub(crate) fn with_primary<R>(&mut self, work: impl FnOnce(&mut Primary<'_>) -> R) -> R {
+        let mut effects = Effects::default();
+        let result = work(&mut Primary {
+            replication: &mut self.replication,
+            repl_stream: &mut self.repl_stream,
+            clients: &mut self.clients,
+            persistence: &mut self.persistence,
+            env: &mut self.env,
+            stats: &mut self.stats,
+            lifecycle: &self.lifecycle,
+            config: &self.config,
+            is_node: self.cluster.is_enabled(),
+            now: self.time.now.mono(),
+            effects: &mut effects,
+        });
+        self.apply_effects(effects);
+        result
+    }
+
+    pub(crate) fn replica_output(&self) -> ReplicaOutput<'_> {
+        ReplicaOutput {
+            replication: &self.replication,
+            repl_stream: &self.repl_stream,
+            clients: &self.clients,
+        }
+    }
+
+    /// Turns a client into a replica. `from` holds the replication ID and offset of `PSYNC`, or `None` for
+    /// `SYNC`.
+    pub(crate) fn attach_replica(&mut self, client: &mut Client, from: Option<(&[u8], i64)>) {
+        self.end_observing(client);
+        if self.with_primary(|primary| primary.attach(client, from)) == Resync::Full {
+            // A snapshot is a read. It is held until its offset commits, which includes any probe from here.
+            self.if_node(|node, ctx| _ = node.confirm_leadership(ctx));
+        }
+    }
+
+    /// Fills the output buffers of all replicas. Called once per event-loop iteration, before output is sent.
+    pub(crate) fn feed_replicas(&mut self) {
+        if self.repl_stream.backlog_size() == 0 {
+            return;
+        }
+        if self.replication.pending_getack.is_some() {
+            self.request_replica_acks();
+        }
+        // A fork during a busy script or a load would capture an inconsistent dataset.
+        if !self.scripting.is_suspended()
+            && !self.is_loading()
+            && let Some(resync) = self.with_primary(|primary| primary.due_full_resync())
+        {
+            let started = self.with_persistence(|persistence, ctx| resync.start_snapshot(persistence, ctx));
+            self.with_primary(|primary| primary.on_snapshot_started(&resync, started));
+        }
+        self.with_primary(|primary| primary.feed_all());
+    }
+
+    /// Propagates `REPLCONF GETACK`, so that replicas acknowledge immediately. Does nothing on a replica or
+    /// while clients are paused.
+    pub(crate) fn request_replica_acks(&mut self) {
+        if !self.lifecycle.is_replica()
+            && self.lifecycle.current_pause().is_none()
+            && !self.replication.replicas.is_empty()
+        {
+            let request = self.replication.pending_getack.take().unwrap_or(AckRequest::Offset);
+            self.repl_stream.append_control_command(&[b"REPLCONF", b"GETACK", request.argument().as_bytes()]);
+            // The command is part of the stream, so the AOF must receive it too.
+            self.flush_propagated();
+        }
+    }
+}
+
+impl Primary<'_> {
     /// Disconnects a replica whose command produced a reply. The replica would mistake that reply for part of
     /// the replication stream.
     #[cold]
@@ -53,7 +152,7 @@ impl Server {
         if how == CloseMode::Now {
             self.remove_replica(id);
         }
-        self.close_client(index, how);
+        self.effects.close_client(self.clients, index, how);
     }
 
     /// Disconnects all replicas, because the stream was replaced or its replication ID changed.
@@ -76,7 +175,7 @@ impl Server {
         }
         log::info!("Connection with replica {} lost.", replica.name());
         if self.replication.replicas.is_empty() {
-            self.replication.no_replicas_since = self.time.now.mono();
+            self.replication.no_replicas_since = self.now;
         }
         let no_others =
             |target| !self.replication.replicas.iter().any(|(_, other)| other.is_waiting_for_rdb(target));
@@ -90,11 +189,11 @@ impl Server {
             self.finish_rdb_pipe(PipeOutcome::Aborted);
         }
         // Without save points, the `BGSAVE` is useless once no replica is waiting for its file.
-        let still_needed = self.persistence.has_save_points(&self.config) || !last_of_file;
+        let still_needed = self.persistence.has_save_points(self.config) || !last_of_file;
         if replica.is_waiting_for_rdb(RdbTarget::File) && !still_needed {
             self.persistence.kill_child(ChildKind::Rdb);
         }
-        self.refresh_derived_state();
+        self.effects.refresh_derived_state();
     }
 }
 
@@ -102,4 +201,10 @@ impl Server {
 pub(crate) fn new_repl_id() -> String {
     let mut rng = Rng::from_seed(process::os_random_u64());
     random_hex(&mut rng, ID_LENGTH)
+}
+
+/// Assigns a new random replication ID and clears the previous ID. No replica can then resume with a partial
+/// resync from an earlier ID.
+pub(crate) fn change_repl_id(stream: &mut ReplStream) {
+    stream.set_repl_ids(ReplIds { replid: new_repl_id(), previous: None }, stream.end_offset());
 }

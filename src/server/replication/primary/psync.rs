@@ -1,11 +1,11 @@
 //! Serves `PSYNC` and `SYNC`: turns a client into a replica and chooses between a partial and a full resync.
 
-use super::new_repl_id;
+use super::Primary;
+use super::change_repl_id;
 use crate::environment::NetOp;
-use crate::server::Server;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole, ReplyMode};
 use aikv_db::command::error::CmdError;
-use aikv_db::propagation::{ReplIds, ReplOffset, ReplStream, SinkKind};
+use aikv_db::propagation::{ReplOffset, ReplStream, SinkKind};
 use aikv_persistence::replication::replicas::{Replica, ReplicaState};
 use aikv_sys::log;
 
@@ -14,16 +14,22 @@ use aikv_sys::log;
 pub(crate) const PENDING_OUTPUT: CmdError =
     CmdError::new("ERR SYNC and PSYNC are invalid with pending output");
 
-impl Server {
-    /// Turns a client into a replica. `from` holds the replication ID and offset of `PSYNC`, or `None` for
-    /// `SYNC`. Falls back to a full resync if a partial resync is not possible.
-    pub(crate) fn attach_replica(&mut self, client: &mut Client, from: Option<(&[u8], i64)>) {
+/// How a replica catches up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Resync {
+    Partial,
+    Full,
+}
+
+impl Primary<'_> {
+    /// Turns a client into a replica. Falls back to a full resync if it cannot continue from `from`.
+    pub(super) fn attach(&mut self, client: &mut Client, from: Option<(&[u8], i64)>) -> Resync {
+        self.effects.refresh_derived_state();
         self.ensure_backlog();
         let name = self.replica_name(client);
         log::info!("Replica {name} asks for synchronization");
-        let now = self.time.now.mono();
         if let Some((id, offset)) = from {
-            if let Some(start) = resolve_psync_offset(&self.repl_stream, &name, id, offset)
+            if let Some(start) = resolve_psync_offset(self.repl_stream, &name, id, offset)
                 && let Some(sink) = self.repl_stream.add_sink(SinkKind::Replica, start)
             {
                 self.replication.stats.sync_partial_ok += 1;
@@ -38,18 +44,16 @@ impl Server {
                 replica.psync_reply = format!("+CONTINUE{id_suffix}\r\n").into_bytes();
                 replica.sink = Some(sink);
                 replica.start_offset = start;
-                return self.refresh_derived_state();
+                return Resync::Partial;
             }
             self.replication.stats.sync_partial_err += u64::from(!id.starts_with(b"?"));
         }
         self.replication.stats.sync_full += 1;
-        // A snapshot is a read. It is held until its offset commits, which includes any probe from this call.
-        self.if_node(|node, ctx| _ = node.confirm_leadership(ctx));
-        self.make_replica(client, ReplicaState::WaitBgsaveStart(now)).pre_psync = from.is_none();
+        self.make_replica(client, ReplicaState::WaitBgsaveStart(self.now)).pre_psync = from.is_none();
         if !self.try_attach_to_bgsave(client.id) && self.config.repl_diskless_sync_delay > 0 {
             log::info!("Delay next BGSAVE for diskless SYNC");
         }
-        self.refresh_derived_state();
+        Resync::Full
     }
 
     /// Creates the backlog if there is none. A stream with neither a backlog nor a consumer (sink) does not
@@ -60,23 +64,14 @@ impl Server {
             return;
         }
         if !self.repl_stream.has_sinks() {
-            self.change_repl_id();
+            change_repl_id(self.repl_stream);
             let id = &self.repl_stream.repl_ids().replid;
             log::info!("Replication backlog created, my new replication ID is '{id}'");
         }
         self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
-        self.refresh_change_observers();
-    }
-
-    /// Assigns a new random replication ID and clears the previous ID. No replica can then resume with a
-    /// partial resync from an earlier ID.
-    pub(crate) fn change_repl_id(&mut self) {
-        let replid = new_repl_id();
-        self.repl_stream.set_repl_ids(ReplIds { replid, previous: None }, self.repl_stream.end_offset());
     }
 
     fn make_replica(&mut self, client: &mut Client, state: ReplicaState) -> &mut Replica {
-        self.end_observing(client);
         client.role = ClientRole::Replica;
         client.reply.count_all_as_output();
         client.reply_mode = ReplyMode::Replica;
@@ -87,7 +82,7 @@ impl Server {
         let replica = self.replication.replicas.attach(client.id, state);
         replica.client_index = client.index;
         replica.peer_addr = client.conn.addr.clone();
-        replica.last_ack_at = self.time.now.mono();
+        replica.last_ack_at = self.now;
         replica
     }
 

@@ -7,6 +7,7 @@
 use super::input::LinkStep;
 use crate::server::Server;
 use crate::server::exec::state::ResolvedCommand;
+use crate::server::replication::primary::change_repl_id;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
 use aikv_config::PropagationErrorBehavior;
 use aikv_db::command::Outcome;
@@ -158,7 +159,7 @@ impl Server {
             self.record_skipped_write();
         } else if has_failed && command.has_flag(Flags::EXEC) {
             // A partial resync would repeat the commands of the transaction that have succeeded.
-            self.change_repl_id();
+            change_repl_id(&mut self.repl_stream);
         }
         can_continue
     }

@@ -7,6 +7,7 @@ use super::input::{LinkStep, take_line};
 use crate::lifecycle::LoadSource;
 use crate::server::Server;
 use crate::server::persistence::state::{DisklessLoadState, LoadInput, LoadJob, LoadRequester};
+use crate::server::replication::primary::change_repl_id;
 use aikv_clients::client::Client;
 use aikv_config::{Config, DisklessLoadMode};
 use aikv_db::keyspace::Keyspace;
@@ -277,7 +278,7 @@ impl Server {
     /// Empties the dataset for a full resync. Also disconnects sub-replicas and stops the AOF, which cannot
     /// continue from the old stream.
     pub(crate) fn empty_for_full_resync(&mut self) {
-        self.close_replicas();
+        self.with_primary(|primary| primary.close_replicas());
         self.with_persistence(Persistence::stop_for_full_resync);
         if !self.cluster.is_enabled() {
             log::info!("MASTER <-> REPLICA sync: Flushing old data");
@@ -287,7 +288,7 @@ impl Server {
         self.leave_unit();
         // Until loading completes, the dataset matches no replication history. Change the ID, so that this
         // server can neither request nor serve a partial resync from that dataset.
-        self.change_repl_id();
+        change_repl_id(&mut self.repl_stream);
         if let Some(link) = &mut self.replication.link {
             link.require_full_resync();
         }
@@ -433,7 +434,7 @@ impl Server {
 
     /// Replaces the dataset with the one loaded under `repl-diskless-load swapdb`.
     fn swap_in_temp_keyspace(&mut self, temp_keyspace: Keyspace) {
-        self.close_replicas();
+        self.with_primary(|primary| primary.close_replicas());
         self.with_persistence(Persistence::stop_for_full_resync);
         log::info!("MASTER <-> REPLICA sync: Swapping active DB with loaded DB");
         self.enter_unit();

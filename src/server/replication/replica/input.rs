@@ -125,7 +125,7 @@ impl Server {
         if replid != self.repl_stream.repl_ids().replid {
             log::info!("Master replication ID changed to {replid}");
             // Disconnect sub-replicas, so that they learn the new ID through a partial resync.
-            self.close_replicas();
+            self.with_primary(|primary| primary.close_replicas());
             let previous = (requested_id != replid).then_some((requested_id, offset));
             self.repl_stream.set_repl_ids(ReplIds { replid, previous }, offset);
         }

@@ -93,7 +93,7 @@ impl Server {
             end.0 + 1
         );
         // Disconnect sub-replicas, so that they learn the new ID through a partial resync.
-        self.close_replicas();
+        self.with_primary(|primary| primary.close_replicas());
         self.repl_stream.set_repl_ids(ReplIds { replid, previous: Some((old, end)) }, end);
         self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
         self.replication.no_replicas_since = self.time.now.mono();
