@@ -1,8 +1,7 @@
-//! Log lines that record who has changed the server, and whose login failed. Clients control how often these
-//! events occur, so each kind of event has its own rate limit. The lines are warnings, so that the common
-//! `loglevel warning` does not hide them.
+//! Log lines that record who has changed the server. Clients control how often that happens, so each command
+//! has its own rate limit. The lines are warnings, so that the common `loglevel warning` does not hide them.
 
-use super::{Server, ServerCtx};
+use super::ServerCtx;
 use aikv_clients::client::{Client, ClientRole};
 use aikv_db::command::error::clip;
 use aikv_db::command::table::Command;
@@ -15,30 +14,20 @@ pub(crate) fn quoted_user(name: &[u8]) -> String {
     format!("'{}'", clip(name, USER_NAME_MAX_BYTES).escape_ascii())
 }
 
-impl Server {
-    /// Logs that `client` runs `command`. `subjects` are the options or users that the command changes. The
-    /// commands of a primary or the AOF were logged when they first ran.
-    #[cold]
-    pub(crate) fn log_change(&self, client: &Client, command: &Command, subjects: &[&str]) {
-        let Some(user) = client.user().filter(|_| client.role != ClientRole::Primary) else { return };
-        let title = command.spec.name.replace('|', " ").to_ascii_uppercase();
-        let (action, user) = (format!("{title} {}", subjects.join(" ")), quoted_user(&user.name));
-        log::limited!(Warn, &title, "{} by user {user} from {}", action.trim_end(), client.conn.addr);
-    }
-
-    pub(super) fn log_failed_login(&self, client: &Client, name: &[u8]) {
-        let user = match self.acl.user(name) {
-            Some(user) => format!("user {}", quoted_user(&user.name)),
-            None => "an unknown user".to_owned(),
-        };
-        log::limited!(Warn, "failed logins", "Failed login as {user} from {}", client.conn.addr);
-    }
+/// Logs that `client` runs `command`. `subjects` are the options or users that the command changes. The
+/// commands of a primary or the AOF were logged when they first ran.
+#[cold]
+pub(crate) fn log_change(client: &Client, command: &Command, subjects: &[&str]) {
+    let Some(user) = client.user().filter(|_| client.role != ClientRole::Primary) else { return };
+    let title = command.spec.name.replace('|', " ").to_ascii_uppercase();
+    let (action, user) = (format!("{title} {}", subjects.join(" ")), quoted_user(&user.name));
+    log::limited!(Warn, &title, "{} by user {user} from {}", action.trim_end(), client.conn.addr);
 }
 
 impl ServerCtx<'_> {
-    /// Calls [`Server::log_change`] for the running command. Call this before the command can log its own
+    /// Calls [`log_change`] for the running command. Call this before the command can log its own
     /// client out.
     pub(crate) fn log_change(&mut self, subjects: &[&str]) {
-        self.server.log_change(self.client, self.command, subjects);
+        log_change(self.client, self.command, subjects);
     }
 }

@@ -47,7 +47,7 @@ impl Server {
         log::limited!(Debug, "new connections", "New connection from {}", conn.addr);
         let index = self.clients.add(conn, self.time.now.mono());
         let mut client = self.clients.check_out(index).expect("just added");
-        self.set_default_user(&mut client);
+        self.auth().set_default_user(&mut client);
         self.clients.check_in(client);
         Ok(index)
     }

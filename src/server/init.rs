@@ -91,7 +91,7 @@ impl Server {
         self.env.process.started_unix = self.time.now.unix();
         self.env.process.started_mono = self.time.now.mono();
         self.apply_all();
-        self.load_users()?;
+        self.with_users(|users| users.load_users())?;
         self.cluster.options_mut().set_configured(&self.config);
         self.acl.set_configured_users(self.acl.users().clone());
         // The limits for unauthenticated clients depend on the default user.

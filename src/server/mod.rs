@@ -27,6 +27,7 @@ mod shutdown;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod users;
 
 use self::exec::state::{ExecutionUnit, ResolvedCommand};
 use crate::cluster::Cluster;

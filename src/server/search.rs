@@ -7,7 +7,7 @@ use aikv_clients::acl::{AclRequest, Denial, DenialReason, User};
 use aikv_commands::drop_commands;
 use aikv_db::budget::TemporaryMemory;
 use aikv_db::command::spec::Flags;
-use aikv_db::command::table::Command;
+use aikv_db::command::table::{Command, CommandTable};
 use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::search::{Catalog, IndexId, definition};
 use aikv_sys::alloc::ledger;
@@ -95,61 +95,64 @@ pub(crate) fn named_index(
     search.find(db, args.try_get(index_position(command)?)?)
 }
 
-/// Returns a denial if the command names an index whose prefixes can match keys that `user` may not
-/// access, or creates an index that would delete keys on behalf of a user who may not.
-pub(crate) fn find_index_denial(
-    server: &Server,
-    user: &User,
-    request: &AclRequest<'_>,
-    command: &Command,
-    args: &Args<'_>,
-) -> Option<Denial> {
-    let (search, db, position) = (&server.search, request.db(), index_position(command)?);
-    let name = args.try_get(position)?;
-    let allows = |prefixes: &[Vec<u8>], may_delete| user.can_use_index(request, prefixes, may_delete);
-    let denial = |index: usize| Some(Denial { reason: DenialReason::Key, index });
-    let may_delete = command.has_flag(Flags::DELETES_DOCUMENTS);
-    let allows_index = |id: Option<IndexId>| {
-        id.and_then(|id| search.get(id)).is_none_or(|it| allows(&it.schema().prefixes, may_delete))
-    };
-    // Check the name both as an index and as an alias, because one name can be both. If it is both, the
-    // alias commands act on the alias. A command that creates an index also needs the alias check: if the
-    // new index has the same name as an alias, the index takes over the queries that used to go to the
-    // alias.
-    if !allows_index(search.find_name(db, name)) || !allows_index(search.find_alias(db, name)) {
-        return denial(position);
-    }
-    if command.has_flag(Flags::NAMES_TARGET_INDEX)
-        && !allows_index(search.find_name(db, args.try_get(position + 1)?))
-    {
-        return denial(position + 1);
-    }
-    if command.has_flag(Flags::CREATES_INDEX) {
-        let words: Vec<Vec<u8>> = (position + 1..args.len()).map(|at| args.get(at).to_vec()).collect();
-        // The command itself reports an invalid definition.
-        let schema = definition::parse(&words).ok()?;
-        let is_temporary = schema.idle_timeout_s.is_some();
-        if !allows(&schema.prefixes, is_temporary) {
-            return denial(position);
-        }
-        if is_temporary && !can_drop_with_documents(server, user, db, name, &schema.prefixes) {
-            return Some(Denial { reason: DenialReason::Command, index: 0 });
-        }
-    }
-    None
+/// Checks the access of users to search indexes.
+pub(super) struct IndexAccess<'a> {
+    pub search: &'a Catalog,
+    pub table: &'a CommandTable,
+    pub databases: usize,
 }
 
-/// Returns true if `user` may do what the expiry of a TEMPORARY index does.
-fn can_drop_with_documents(
-    server: &Server,
-    user: &User,
-    db: usize,
-    name: &[u8],
-    prefixes: &[Vec<u8>],
-) -> bool {
-    let args = OwnedArgs::from_slices(&[b"FT.DROPINDEX", name, b"DD"]);
-    server.table.resolve_original(&args.as_args()).is_some_and(|command| {
-        let request = AclRequest::new(command, args.as_args(), db, server.keyspace.databases());
-        user.can_use_index(&request, prefixes, true)
-    })
+impl IndexAccess<'_> {
+    /// Returns a denial if the command names an index whose prefixes can match keys that `user` may not
+    /// access, or creates an index that would delete keys on behalf of a user who may not.
+    pub(crate) fn find_denial(
+        &self,
+        user: &User,
+        request: &AclRequest<'_>,
+        command: &Command,
+        args: &Args<'_>,
+    ) -> Option<Denial> {
+        let (search, db, position) = (self.search, request.db(), index_position(command)?);
+        let name = args.try_get(position)?;
+        let allows = |prefixes: &[Vec<u8>], may_delete| user.can_use_index(request, prefixes, may_delete);
+        let denial = |index: usize| Some(Denial { reason: DenialReason::Key, index });
+        let may_delete = command.has_flag(Flags::DELETES_DOCUMENTS);
+        let allows_index = |id: Option<IndexId>| {
+            id.and_then(|id| search.get(id)).is_none_or(|it| allows(&it.schema().prefixes, may_delete))
+        };
+        // Check the name both as an index and as an alias, because one name can be both. If it is both, the
+        // alias commands act on the alias. A command that creates an index also needs the alias check: if the
+        // new index has the same name as an alias, the index takes over the queries that used to go to the
+        // alias.
+        if !allows_index(search.find_name(db, name)) || !allows_index(search.find_alias(db, name)) {
+            return denial(position);
+        }
+        if command.has_flag(Flags::NAMES_TARGET_INDEX)
+            && !allows_index(search.find_name(db, args.try_get(position + 1)?))
+        {
+            return denial(position + 1);
+        }
+        if command.has_flag(Flags::CREATES_INDEX) {
+            let words: Vec<Vec<u8>> = (position + 1..args.len()).map(|at| args.get(at).to_vec()).collect();
+            // The command itself reports an invalid definition.
+            let schema = definition::parse(&words).ok()?;
+            let is_temporary = schema.idle_timeout_s.is_some();
+            if !allows(&schema.prefixes, is_temporary) {
+                return denial(position);
+            }
+            if is_temporary && !self.can_drop_with_documents(user, db, name, &schema.prefixes) {
+                return Some(Denial { reason: DenialReason::Command, index: 0 });
+            }
+        }
+        None
+    }
+
+    /// Returns true if `user` may do what the expiry of a TEMPORARY index does.
+    fn can_drop_with_documents(&self, user: &User, db: usize, name: &[u8], prefixes: &[Vec<u8>]) -> bool {
+        let args = OwnedArgs::from_slices(&[b"FT.DROPINDEX", name, b"DD"]);
+        self.table.resolve_original(&args.as_args()).is_some_and(|command| {
+            let request = AclRequest::new(command, args.as_args(), db, self.databases);
+            user.can_use_index(&request, prefixes, true)
+        })
+    }
 }

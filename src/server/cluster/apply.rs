@@ -58,7 +58,7 @@ impl Server {
                 }
             }
         }
-        self.update_stored_users();
+        self.with_users(|users| users.update_stored_users());
     }
 
     // ---- primary ----
@@ -80,7 +80,7 @@ impl Server {
         self.cluster.expect_node().shard.become_primary(term);
         if is_new {
             self.cluster.expect_node().find_slots_to_trim(&self.keyspace);
-            self.update_stored_users();
+            self.with_users(|users| users.update_stored_users());
         } else {
             // Replies that were held during the failed transfer wait for the next commit.
             self.with_node(|node, ctx| node.append_lease_probe(ctx.repl_stream));
@@ -219,7 +219,7 @@ impl Server {
         self.search.begin_catch_up();
         self.cluster.expect_node().shard.record_applied(snapshot.last_included.index);
         if snapshot.data.is_empty() {
-            self.restore_replicated_users(ReplicatedUsers::default());
+            self.with_users(|users| users.restore_replicated_users(ReplicatedUsers::default()));
             settings::adopt_options(self, OptionValues::default());
             self.with_node(ClusterState::impose_definitions);
             self.restart_aof_if_stopped();
@@ -254,7 +254,9 @@ impl Server {
         // here. No Raft entry depends on that selection, so fall back to database 0.
         let db = snapshot.stream_db();
         self.repl_stream.forward(&[], if db < self.keyspace.databases() { db } else { 0 });
-        self.restore_replicated_users(ReplicatedUsers::decode(snapshot.replicated_users()));
+        self.with_users(|users| {
+            users.restore_replicated_users(ReplicatedUsers::decode(snapshot.replicated_users()))
+        });
         self.with_node(ClusterState::impose_definitions);
         self.cluster.expect_node().stats.snapshots_loaded += 1;
         self.repl_stream.mark_shared();

@@ -111,7 +111,7 @@ impl Server {
     pub fn start_cluster_node(&mut self, bootstrap: NodeBootstrap) {
         let params = self.with_cluster(|cluster, ctx| cluster.create_node(ctx, bootstrap));
         adopt_options(self, OptionValues::default());
-        self.recover_stored_users(&params.dir);
+        self.with_users(|users| users.recover_stored_users(&params.dir));
         // End any write stall left from before a CLUSTER RESET.
         self.end_pause(PauseReason::Backpressure);
         self.lifecycle.set_replica(true);

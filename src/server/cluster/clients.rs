@@ -85,7 +85,7 @@ impl Server {
 
     /// Disconnects the clients that this node can no longer serve or reach. Called once per second.
     pub(crate) fn service_cron(&mut self) {
-        self.update_stored_users();
+        self.with_users(|users| users.update_stored_users());
         let Some(node) = self.cluster.node().filter(|_| self.config.is_single_mode()) else { return };
         let running_nodes = node.raft_status.health().running_nodes();
         let has_current_data = node.has_applied_acl_changes(&self.lifecycle);

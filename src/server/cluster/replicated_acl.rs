@@ -8,7 +8,7 @@
 //! node therefore stores a copy of the replicated users in its directory. After a restart, the node uses that
 //! copy until it has caught up with the log.
 
-use crate::server::Server;
+use crate::server::users::UserAdmin;
 use aikv_clients::acl::{DEFAULT_USER, ReplicatedUsers, StoredUsers, User, Users};
 use aikv_clients::client::{Client, CloseMode};
 use aikv_cluster::node_file::USERS_FILE;
@@ -22,7 +22,7 @@ use std::path::Path;
 /// The `REPLCONF` option that carries a user.
 pub(crate) const REPLCONF_ACL_USER: &str = "acl-user";
 
-impl Server {
+impl UserAdmin<'_> {
     /// Replicates the current state of the user `name`, if `client` has changed it on the service port.
     pub(crate) fn replicate_user(&mut self, client: &Client, name: &[u8]) {
         if !client.conn.is_service {
@@ -94,7 +94,7 @@ impl Server {
         let Some(node) = self.cluster.node() else { return };
         match self.acl.stored {
             StoredUsers::Current => return,
-            StoredUsers::Recovering(_) if !node.has_applied_acl_changes(&self.lifecycle) => return,
+            StoredUsers::Recovering(_) if !node.has_applied_acl_changes(self.lifecycle) => return,
             StoredUsers::Recovering(_) => {
                 self.acl.on_caught_up();
                 self.recover_with(ReplicatedUsers::default());
@@ -102,7 +102,7 @@ impl Server {
             StoredUsers::Outdated => {}
         }
         self.acl.stored = StoredUsers::Current;
-        let (path, lines) = (self.cluster.expect_node().dir().join(USERS_FILE), self.acl.replicated.encode());
+        let (path, lines) = (node.dir().join(USERS_FILE), self.acl.replicated.encode());
         if lines.is_empty() && !path.exists() {
             return;
         }
@@ -143,7 +143,7 @@ impl Server {
         let indexes: Vec<ClientIndex> =
             self.clients.iter().filter(is_session).map(|client| client.index).collect();
         for index in indexes {
-            self.close_client(index, CloseMode::Now);
+            self.effects.close_client(self.clients, index, CloseMode::Now);
         }
     }
 
@@ -155,7 +155,7 @@ impl Server {
         let keeps_default = client.conn.is_service
             && self.acl.is_default_user_replicated()
             && !users.contains_key(DEFAULT_USER);
-        let mut users = self.acl.with_default_user(users, &self.config);
+        let mut users = self.acl.with_default_user(users, self.config);
         self.acl.set_configured_users(users.clone());
         if keeps_default {
             users.extend(self.acl.resolve_user(DEFAULT_USER).map(|user| (DEFAULT_USER.to_vec(), user)));

@@ -2,7 +2,8 @@
 
 use crate::server::audit::quoted_user;
 use crate::server::exec::auth::{DenialDetail, denial_message};
-use crate::server::search::find_index_denial;
+use crate::server::search::IndexAccess;
+use crate::server::users::read_acl_file;
 use crate::server::{ServerCtx, ServerHandler};
 use aikv_clients::acl::{AclLog, CommandCatalog, DEFAULT_USER, RuleListError, Selector, has_spaces};
 use aikv_db::command::Outcome;
@@ -210,8 +211,10 @@ fn setuser(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let all_channels = ctx.server.config.new_users_have_all_channels();
     let user = ctx.server.acl.user_with_rules(name, &rules, all_channels).map_err(rules_error)?;
     ctx.log_change(&[&quoted_user(name)]);
-    ctx.server.change_user(user, Some(ctx.client));
-    ctx.server.replicate_user(ctx.client, name);
+    ctx.server.with_users(|users| {
+        users.change_user(user, Some(ctx.client));
+        users.replicate_user(ctx.client, name);
+    });
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -238,10 +241,13 @@ fn deluser(ctx: &mut ServerCtx<'_>) -> CmdResult {
             ctx.log_change(&[&quoted_user(name)]);
         }
     }
-    let removed = args.iter().skip(2).filter(|name| ctx.server.remove_user(name, Some(ctx.client))).count();
-    for name in args.iter().skip(2) {
-        ctx.server.replicate_user(ctx.client, name);
-    }
+    let removed = ctx.server.with_users(|users| {
+        let removed = args.iter().skip(2).filter(|name| users.remove_user(name, Some(ctx.client))).count();
+        for name in args.iter().skip(2) {
+            users.replicate_user(ctx.client, name);
+        }
+        removed
+    });
     ctx.client.reply.len_int(removed);
     Ok(Outcome::Done)
 }
@@ -336,9 +342,10 @@ fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
     if ctx.server.config.aclfile.is_empty() {
         return Err(NO_ACL_FILE);
     }
-    let users = ctx.server.read_acl_file().map_err(|error| CmdError::text(format!("ERR {error}")))?;
+    let users = read_acl_file(&ctx.server.acl, &ctx.server.config)
+        .map_err(|error| CmdError::text(format!("ERR {error}")))?;
     ctx.log_change(&[]);
-    ctx.server.load_users_from_file(users, ctx.client);
+    ctx.server.with_users(|admin| admin.load_users_from_file(users, ctx.client));
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -399,7 +406,10 @@ fn dryrun(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     let request = ctx.client.acl_request(command, args, ctx.server.keyspace.databases());
     let denied = user.check(&request).err();
-    match denied.or_else(|| find_index_denial(ctx.server, user, &request, command, &args)) {
+    let server = &*ctx.server;
+    let indexes =
+        IndexAccess { search: &server.search, table: &server.table, databases: server.keyspace.databases() };
+    match denied.or_else(|| indexes.find_denial(user, &request, command, &args)) {
         None => ctx.client.reply.ok(),
         Some(denied) => {
             ctx.client.reply.bulk(&denial_message(user, command, &args, denied, DenialDetail::Full))

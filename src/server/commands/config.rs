@@ -169,9 +169,10 @@ fn config_set(ctx: &mut ServerCtx<'_>) -> CmdResult {
         && ctx.server.acl.is_default_user_replicated()
         && options.iter().any(|option| option.name == REQUIREPASS);
     if overrides_replicated || pending.iter().any(|hook| hook.apply == ApplyHook::RequirePass) {
-        ctx.server.apply_password(Some(ctx.client));
-        ctx.server.replicate_user(ctx.client, aikv_clients::acl::DEFAULT_USER);
-        ctx.server.refresh_derived_state();
+        ctx.server.with_users(|users| {
+            users.apply_password(Some(ctx.client));
+            users.replicate_user(ctx.client, aikv_clients::acl::DEFAULT_USER);
+        });
     }
     ctx.client.reply.ok();
     Ok(Outcome::Done)

@@ -186,7 +186,7 @@ pub(super) fn check_name(name: &[u8]) -> Result<(), CmdError> {
 fn hello(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let hello = parse_hello(ctx)?;
     if let Some((user, password)) = hello.auth {
-        ctx.server.authenticate(ctx.client, ctx.args, user, password)?;
+        ctx.server.auth().authenticate(ctx.client, ctx.args, user, password)?;
     }
     if !ctx.client.is_authenticated() && ctx.server.acl.must_authenticate() {
         return Err(HELLO_NO_AUTH);
@@ -241,7 +241,7 @@ fn auth(ctx: &mut ServerCtx<'_>) -> CmdResult {
         3 => (ctx.args.get(1), ctx.args.get(2)),
         _ => return Err(error::SYNTAX),
     };
-    ctx.server.authenticate(ctx.client, ctx.args, user, password)?;
+    ctx.server.auth().authenticate(ctx.client, ctx.args, user, password)?;
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }
@@ -274,7 +274,7 @@ fn reset(ctx: &mut ServerCtx<'_>) -> CmdResult {
     server.keyspace.touch_on_access = true;
     client.flags.readonly = false;
     client.reply_mode = ReplyMode::On;
-    server.set_default_user(client);
+    server.auth().set_default_user(client);
     client.reply.proto = Proto::Resp2;
     client.reply.simple("RESET");
     Ok(Outcome::Done)

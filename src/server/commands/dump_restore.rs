@@ -185,7 +185,14 @@ fn check_links(server: &mut Server, client: &Client, args: &Args<'_>, entry: &En
     };
     let context =
         if client.role == ClientRole::Script { DenialContext::Lua } else { DenialContext::Toplevel };
-    server.log_denial(client, args, DenialReason::Key, context, entry.key().to_vec(), user.name.clone());
+    server.auth().log_denial(
+        client,
+        args,
+        DenialReason::Key,
+        context,
+        entry.key().to_vec(),
+        user.name.clone(),
+    );
     Err(CmdError::new("NOPERM No permissions to access a key"))
 }
 

@@ -330,7 +330,7 @@ fn psync(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let is_from_primary = ctx.client.role == ClientRole::Primary;
     if is_from_primary && ctx.args.len() == 4 && is_keyword(ctx.args.get(1), REPLCONF_ACL_USER) {
-        ctx.server.apply_replicated_user(ctx.args.get(2), ctx.args.get(3));
+        ctx.server.with_users(|users| users.apply_replicated_user(ctx.args.get(2), ctx.args.get(3)));
         ctx.client.reply.ok();
         return Ok(Outcome::Done);
     }

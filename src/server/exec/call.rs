@@ -6,6 +6,7 @@ use super::limits::UnitUsage;
 use super::request::RequestResult;
 use crate::server::Server;
 use crate::server::ServerCtx;
+use crate::server::audit::log_change;
 use crate::server::crash_report::command_activity;
 use crate::server::metrics::record_slot_stats;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
@@ -73,7 +74,7 @@ impl Server {
         if changed {
             self.propagate_change(client.db, command, args, propagate);
             if command.has_flag(Flags::LOGS_CALLER) {
-                self.log_change(client, command, &[]);
+                log_change(client, command, &[]);
             }
         }
         outcome

@@ -9,7 +9,9 @@
 //!   `handle_blocked_timeouts`.
 //! - Commands that run in time slices: `resume_next_task`.
 //! - Large reads: `advance_large_reads`.
-//! - Users: `authenticate`, `change_user`, `change_all_users` and `remove_user`.
+//!
+//! The modules that run no command work on views: `acks`, `auth`, `cold`, `held_replies`, `limits` and
+//! `waiting`.
 
 mod acks;
 pub(crate) mod auth;

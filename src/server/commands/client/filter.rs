@@ -153,7 +153,7 @@ impl Condition<'_> {
             Condition::LibName(name) => !name.is_empty() && name == client.info.lib_name,
             Condition::LibVersion(version) => !version.is_empty() && version == client.info.lib_version,
             Condition::Flags(flags) => {
-                let actual = server.client_flags(client);
+                let actual = server.client_lines().flags(client);
                 flags.iter().all(|flag| actual.as_bytes().contains(flag))
             }
             Condition::Db(db) => db == client.db,

@@ -363,7 +363,7 @@ fn import_source(ctx: &mut ServerCtx<'_>) -> CmdResult {
 fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut line = Vec::new();
     let running = RunningCommand { argv_bytes: ctx.args.bytes() };
-    ctx.server.push_client_line(&mut line, ctx.client, Some(running));
+    ctx.server.client_lines().push(&mut line, ctx.client, Some(running));
     ctx.client.reply.verbatim("txt", &line);
     Ok(Outcome::Done)
 }
@@ -381,7 +381,7 @@ fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
     }
     let mut text = Vec::new();
     for client in clients.into_iter().filter(|client| filter.matches(ctx.server, client, caller_id)) {
-        ctx.server.push_client_line(&mut text, client, (client.id == caller_id).then_some(running));
+        ctx.server.client_lines().push(&mut text, client, (client.id == caller_id).then_some(running));
     }
     ctx.client.reply.verbatim("txt", &text);
     Ok(Outcome::Done)
