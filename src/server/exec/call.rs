@@ -41,7 +41,7 @@ impl Server {
         args: Args<'_>,
         hash_hint: KeyHashHint,
     ) -> Outcome {
-        let max_reply_bytes = self.begin_top_level_command(client, command);
+        let max_reply_bytes = self.limits().begin_top_level_command(client, command);
         self.call_within_budget(client, command, args, hash_hint, max_reply_bytes)
     }
 
@@ -180,8 +180,10 @@ impl Server {
                 (result, ctx.propagate)
             }
             Handler::Server(function) | Handler::Script(function, _) => {
-                if command.acl.has(Acl::SCRIPTING) {
-                    self.limit_lua_memory();
+                if command.acl.has(Acl::SCRIPTING) && !self.scripting.scripts.is_running() {
+                    // The heap counts toward the unit from its start.
+                    self.limits().usage();
+                    self.scripting.limit_heap(&self.budget, &self.config);
                 }
                 let run = self.handlers[usize::from(function)];
                 let mut ctx =
@@ -234,7 +236,10 @@ impl Server {
         args: Args<'_>,
         hash_hint: KeyHashHint,
     ) -> NestedOutcome {
-        let max_reply_bytes = match self.begin_nested_command(client, command, &args) {
+        self.wait_for_readers(command);
+        let left_bytes = self.limits().prepare_nested_command(client);
+        let left_bytes = left_bytes.unwrap_or_else(|| self.make_room_in_unit(client, command, &args));
+        let max_reply_bytes = match self.limits().begin_nested_command(client, command, left_bytes) {
             Ok(bytes) => bytes,
             Err(limit) => {
                 self.stats.commands.record_rejection(command.id);

@@ -2,14 +2,21 @@
 //! limit into an error. A transaction or script as a whole is stopped only if it would exhaust the headroom
 //! of the process, or if it exceeds a configured `request-memory-limit`.
 
+use super::state::ExecutionUnit;
+use crate::cluster::Cluster;
+use crate::lifecycle::Lifecycle;
 use crate::server::Server;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole, Clients, ReplyMode};
-use aikv_db::budget::Exceeded;
+use aikv_config::Config;
+use aikv_db::budget::{Budget, Exceeded};
 use aikv_db::command::metering::source_bytes;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_db::command::{CmdError, CmdResult};
+use aikv_db::keyspace::Keyspace;
+use aikv_db::propagation::ReplStream;
 use aikv_db::resp::{Args, ReplyMark};
+use aikv_db::stats::Stats;
 use aikv_sys::alloc::headroom::{self, GUARANTEED_BYTES};
 use aikv_sys::budget::command_share;
 use aikv_sys::log;
@@ -52,22 +59,101 @@ impl UnitUsage {
     }
 }
 
+/// The parts of the server that the request budget can access.
+pub(in crate::server) struct Limits<'a> {
+    budget: &'a mut Budget,
+    unit: &'a mut ExecutionUnit,
+    keyspace: &'a mut Keyspace,
+    clients: &'a mut Clients,
+    stats: &'a mut Stats,
+    repl_stream: &'a ReplStream,
+    cluster: &'a Cluster,
+    lifecycle: &'a Lifecycle,
+    config: &'a Config,
+    active_checks: &'a AdmissionFlags,
+}
+
 impl Server {
-    /// Returns true if the client's commands come from the AOF, a primary or an import source. Such commands
-    /// were already accepted when they first ran, so the limits do not apply again.
+    #[inline(always)]
+    pub(in crate::server) fn limits(&mut self) -> Limits<'_> {
+        Limits {
+            budget: &mut self.budget,
+            unit: &mut self.unit,
+            keyspace: &mut self.keyspace,
+            clients: &mut self.clients,
+            stats: &mut self.stats,
+            repl_stream: &self.repl_stream,
+            cluster: &self.cluster,
+            lifecycle: &self.lifecycle,
+            config: &self.config,
+            active_checks: &self.active_checks,
+        }
+    }
+
+    /// Removes the limit that [`Limits::limit_reply`] set, and replaces `result` with an error if the command
+    /// exceeded the budget. `max_bytes` is the value that `limit_reply` returned.
     #[inline]
-    pub(crate) fn is_applying_for(&self, client: &Client) -> bool {
-        self.active_checks.contains(AdmissionFlags::LOADING)
-            || self.lifecycle.is_applying()
-            || matches!(client.role, ClientRole::Internal | ClientRole::Primary)
-            || (client.flags.is_import_source && self.active_checks.contains(AdmissionFlags::IMPORT))
+    pub(super) fn enforce_budget(
+        &mut self,
+        client: &mut Client,
+        command: &Command,
+        mark: ReplyMark,
+        max_bytes: usize,
+        result: &mut CmdResult,
+    ) {
+        if client.reply.is_full() || client.reply.shared_bytes() > max_bytes || self.budget.status().is_err()
+        {
+            self.limits().handle_excess(client, command, mark, max_bytes, result);
+        }
+        client.reply.remove_limit();
+    }
+
+    /// Frees memory for the next command of a unit that has grown large. Returns the bytes that the command
+    /// may allocate, or 0 if the unit must stop.
+    #[inline(never)]
+    pub(super) fn make_room_in_unit(&mut self, client: &Client, command: &Command, args: &Args<'_>) -> usize {
+        if self.keyspace.uses_cold_values() {
+            self.keyspace.freeze_growth();
+        }
+        if self.budget.configured_memory_limit().is_some() || self.budget.is_exempt() {
+            return self.limits().memory_left_for(client);
+        }
+        // A command such as COPY does not check the budget. In a loop, its copies add up.
+        let copied_bytes = source_bytes(&self.keyspace, client.db, command.spec, args);
+        let needed_bytes = copied_bytes.min(self.limits().unit_growth().max(0) as usize);
+        if self.limits().memory_left_for(client) <= needed_bytes.max(GUARANTEED_BYTES) {
+            self.limit_unsent_output();
+            if self.background.pending_objects() > 0 && !aikv_sys::fork::in_child() {
+                self.background.wait_freed();
+            }
+            // A snapshot must not be the reason for which a unit is applied in part.
+            let later_bytes = self.limits().later_copies() * self.repl_stream.queued_bytes()
+                + client.reply.buffered_bytes();
+            self.keyspace.wait_for_headroom(2 * needed_bytes.max(GUARANTEED_BYTES) + later_bytes);
+        }
+        let mut limits = self.limits();
+        if limits.free_memory_for(client) > needed_bytes { limits.memory_left_for(client) } else { 0 }
+    }
+}
+
+impl Limits<'_> {
+    /// Exempts the client's commands from the limits if they come from the AOF, a primary or an import
+    /// source. Such commands were already accepted when they first ran.
+    #[inline(always)]
+    pub(crate) fn update_exemption(&mut self, client: &Client) {
+        self.budget.set_exempt(
+            self.active_checks.contains(AdmissionFlags::LOADING)
+                || self.lifecycle.is_applying()
+                || matches!(client.role, ClientRole::Internal | ClientRole::Primary)
+                || (client.flags.is_import_source && self.active_checks.contains(AdmissionFlags::IMPORT)),
+        );
     }
 
     /// Prepares the budget for a command that is not part of a transaction or script. Returns the result of
-    /// [`Server::limit_reply`].
+    /// [`Limits::limit_reply`].
     #[inline(always)]
     pub(super) fn begin_top_level_command(&mut self, client: &mut Client, command: &Command) -> usize {
-        self.budget.set_exempt(self.is_applying_for(client));
+        self.update_exemption(client);
         if matches!(client.role, ClientRole::Internal | ClientRole::Primary) {
             // The reply is discarded, so it needs no limit.
             return usize::MAX;
@@ -77,7 +163,7 @@ impl Server {
 
     /// Returns the state of the running transaction or script. The first call in a unit starts it.
     #[inline]
-    fn usage(&mut self) -> &mut UnitUsage {
+    pub(super) fn usage(&mut self) -> &mut UnitUsage {
         self.unit.usage.get_or_insert_with(|| UnitUsage {
             counted_bytes: self.budget.counted_bytes(),
             cold_offset_bytes: self.keyspace.cold_offset_bytes(),
@@ -113,8 +199,19 @@ impl Server {
         self.budget.growth_since(counted_bytes)
     }
 
-    /// Prepares the budget for a command of a transaction or script. Returns the result of
-    /// [`Server::limit_reply`].
+    /// Releases what the previous command of a transaction or script has used. Returns the bytes that the
+    /// next command may allocate, or `None` if [`Server::make_room_in_unit`] must determine them.
+    #[inline(always)]
+    pub(super) fn prepare_nested_command(&mut self, client: &Client) -> Option<usize> {
+        self.update_exemption(client);
+        self.keyspace.release_thawed_values();
+        self.keyspace.track_usage_between_commands();
+        let left = self.memory_left_for(client);
+        (left > 0 && self.unit_growth() <= GUARANTEED_BYTES as isize).then_some(left)
+    }
+
+    /// Gives a command of a transaction or script a budget of `left` bytes. Returns the result of
+    /// [`Limits::limit_reply`].
     ///
     /// # Errors
     /// Fails if the transaction or script has run out of memory.
@@ -123,16 +220,8 @@ impl Server {
         &mut self,
         client: &mut Client,
         command: &Command,
-        args: &Args<'_>,
+        mut left: usize,
     ) -> Result<usize, Exceeded> {
-        self.budget.set_exempt(self.is_applying_for(client));
-        self.wait_for_readers(command);
-        self.keyspace.release_thawed_values();
-        self.keyspace.track_usage_between_commands();
-        let mut left = self.memory_left_for(client);
-        if left == 0 || self.unit_growth() > GUARANTEED_BYTES as isize {
-            left = self.make_room_in_unit(client, command, args);
-        }
         let dirty = self.keyspace.changes.dirty;
         let usage = self.usage();
         usage.has_written = dirty != usage.dirty;
@@ -149,43 +238,17 @@ impl Server {
         Ok(self.limit_reply(client, command, left))
     }
 
-    /// Frees memory for the next command of a unit that has grown large. Returns the bytes that the command
-    /// may allocate, or 0 if the unit must stop.
-    #[inline(never)]
-    fn make_room_in_unit(&mut self, client: &Client, command: &Command, args: &Args<'_>) -> usize {
-        if self.keyspace.uses_cold_values() {
-            self.keyspace.freeze_growth();
-        }
-        if self.budget.configured_memory_limit().is_some() || self.budget.is_exempt() {
-            return self.memory_left_for(client);
-        }
-        // A command such as COPY does not check the budget. In a loop, its copies add up.
-        let copied_bytes = source_bytes(&self.keyspace, client.db, command.spec, args);
-        let needed_bytes = copied_bytes.min(self.unit_growth().max(0) as usize);
-        if self.memory_left_for(client) <= needed_bytes.max(GUARANTEED_BYTES) {
-            self.limit_unsent_output();
-            if self.background.pending_objects() > 0 && !aikv_sys::fork::in_child() {
-                self.background.wait_freed();
-            }
-            // A snapshot must not be the reason for which a unit is applied in part.
-            let later_bytes =
-                self.later_copies() * self.repl_stream.queued_bytes() + client.reply.buffered_bytes();
-            self.keyspace.wait_for_headroom(2 * needed_bytes.max(GUARANTEED_BYTES) + later_bytes);
-        }
-        if self.free_memory_for(client) > needed_bytes { self.memory_left_for(client) } else { 0 }
-    }
-
     fn later_copies(&self) -> usize {
         if self.cluster.is_enabled() { LATER_COPIES_IN_CLUSTER } else { LATER_COPIES }
     }
 
     /// Returns the bytes that the next command of a transaction or script may allocate.
     #[inline]
-    pub(crate) fn memory_left_for(&mut self, client: &Client) -> usize {
+    fn memory_left_for(&mut self, client: &Client) -> usize {
         self.unit_allowance(client, command_share)
     }
 
-    /// Like [`Server::memory_left_for`], for allocations whose size is known, and which need no room to grow.
+    /// Like [`Limits::memory_left_for`], for allocations whose size is known, and which need no room to grow.
     fn free_memory_for(&mut self, client: &Client) -> usize {
         self.unit_allowance(client, std::convert::identity)
     }
@@ -256,30 +319,12 @@ impl Server {
         max_bytes
     }
 
-    /// Like [`Server::limit_reply`], for the next chunk of the return value of a script.
+    /// Like [`Limits::limit_reply`], for the next chunk of the return value of a script.
     pub(crate) fn limit_script_reply(&mut self, client: &mut Client) -> usize {
-        self.budget.set_exempt(self.is_applying_for(client));
+        self.update_exemption(client);
         let max_bytes = self.memory_left_for(client);
         client.reply.set_limit(max_bytes.min(client.output_max(&self.clients.limits.output)));
         max_bytes
-    }
-
-    /// Removes the limit that [`Server::limit_reply`] set, and replaces `result` with an error if the command
-    /// exceeded the budget. `max_bytes` is the value that `limit_reply` returned.
-    #[inline]
-    pub(super) fn enforce_budget(
-        &mut self,
-        client: &mut Client,
-        command: &Command,
-        mark: ReplyMark,
-        max_bytes: usize,
-        result: &mut CmdResult,
-    ) {
-        if client.reply.is_full() || client.reply.shared_bytes() > max_bytes || self.budget.status().is_err()
-        {
-            self.handle_excess(client, command, mark, max_bytes, result);
-        }
-        client.reply.remove_limit();
     }
 
     #[cold]
@@ -311,7 +356,7 @@ impl Server {
             *result = Err(if has_effects { REPLY_DROPPED } else { error });
             if has_effects {
                 // Disconnect the client, because an error reply would imply that the command changed nothing.
-                close_for_output(&mut self.clients, client);
+                close_for_output(self.clients, client);
             }
         }
     }
@@ -321,34 +366,11 @@ impl Server {
     #[cold]
     pub(crate) fn drop_reply(&mut self, client: &mut Client, max_bytes: usize) -> CmdError {
         if client.output_max(&self.clients.limits.output) < max_bytes {
-            close_for_output(&mut self.clients, client);
+            close_for_output(self.clients, client);
         } else {
             self.report_lack_of_memory();
         }
         Exceeded::Memory.into()
-    }
-
-    /// Sets the limit of the Lua heap before a scripting command runs. The limit is `lua-memory-limit` or a
-    /// value derived from the request budget, whichever is lower.
-    pub(super) fn limit_lua_memory(&mut self) {
-        if self.scripting.scripts.is_running() {
-            return;
-        }
-        // The heap counts toward the unit from its start.
-        self.usage();
-        let (left, used) = (self.budget.bytes_left(), self.scripting.scripts.used_bytes());
-        // `used` includes cached scripts and garbage. If the limit were `used` plus the whole budget, the
-        // garbage of each request would raise the limit for the next request. The limit is therefore the
-        // larger of two values: the remaining budget (`left`), or `used` plus half of `left`. The VM collects
-        // garbage when the heap reaches half of its limit.
-        let budget = left.max(used + left / 2);
-        let configured = self.config.lua_memory_limit as usize;
-        self.scripting.is_limited_by_budget = configured == 0 || budget < configured;
-        self.scripting.scripts.set_limit(if self.scripting.is_limited_by_budget {
-            budget
-        } else {
-            configured
-        });
     }
 }
 

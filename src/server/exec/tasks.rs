@@ -200,7 +200,7 @@ impl Server {
     }
 
     fn begin_timed_slice(&mut self, client: &mut Client, command: &Command, deadline_ns: u64) -> Slice {
-        let max_reply_bytes = self.begin_top_level_command(client, command);
+        let max_reply_bytes = self.limits().begin_top_level_command(client, command);
         Slice { deadline_ns: Some(deadline_ns), max_reply_bytes }
     }
 

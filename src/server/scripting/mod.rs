@@ -281,8 +281,8 @@ impl Server {
         args.clear();
         let len = |arg| if let CallArg::Bytes(bytes) = arg { bytes.len() } else { 0 };
         let bytes = self.scripting.scripts.vm().args().map(len).sum::<usize>();
-        if bytes > UNCHECKED_ARG_BYTES && !self.reserve_script_args(client, bytes) {
-            self.report_lack_of_memory();
+        if bytes > UNCHECKED_ARG_BYTES && !self.limits().reserve_script_args(client, bytes) {
+            self.limits().report_lack_of_memory();
             return Err(Exceeded::Memory);
         }
         for arg in self.scripting.scripts.vm().args() {
@@ -414,7 +414,7 @@ impl Server {
             if self.scripting.is_limited_by_budget { Exceeded::Memory.message() } else { REPLY_TOO_LONG };
         let has_reached_limit = self.scripting.scripts.vm().take_limit_reached();
         let result = loop {
-            let max_bytes = self.limit_script_reply(client);
+            let max_bytes = self.limits().limit_script_reply(client);
             let ScriptState { scripts, reply_has_error, .. } = &mut self.scripting;
             let (reply, stats) = (&mut client.reply, &mut self.stats);
             let mut writer = ClientReplyWriter { reply, stats, has_error: reply_has_error, steps: 0 };
@@ -430,7 +430,7 @@ impl Server {
                 scripts.clear_run();
             }
             match result {
-                _ if is_full => break Err(self.drop_reply(client, max_bytes)),
+                _ if is_full => break Err(self.limits().drop_reply(client, max_bytes)),
                 _ if is_too_slow => break Err(Exceeded::Work.into()),
                 Some(Ok(())) => break Ok(Outcome::Done),
                 Some(Err(failure)) if has_reached_limit && !failure.counted => {
@@ -452,7 +452,7 @@ impl Server {
     /// Adds the name of the option to Lua's own error.
     #[cold]
     fn heap_limit_error(&mut self, failure: ScriptError) -> CmdError {
-        self.report_lack_of_memory();
+        self.limits().report_lack_of_memory();
         let option =
             if self.scripting.is_limited_by_budget { "request-memory-limit" } else { "lua-memory-limit" };
         CmdError::text([&failure.text, format!(" The Lua heap has reached {option}.").as_bytes()].concat())
@@ -482,7 +482,7 @@ impl Server {
             .and_then(|run| run.kill_reason.take().or((is_shutting_down && !run.wrote).then_some(SHUT_DOWN)));
         // Update the flag that exempts the script from the request budget. Other clients' commands may have
         // changed that flag since the last time slice.
-        self.budget.set_exempt(self.is_applying_for(&client));
+        self.limits().update_exemption(&client);
         let call_start = self.resume_command(&client);
         let ended = with_activity(&client_activity(&client), || {
             let vm = self.scripting.scripts.vm();

@@ -4,6 +4,8 @@ use crate::scripting::debugger::{Debugger, DebuggerConn};
 use crate::scripting::{ScriptTarget, Scripts};
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::{Client, ClientRole, Clients, ReplyMode};
+use aikv_config::Config;
+use aikv_db::budget::Budget;
 use aikv_db::command::CmdError;
 use aikv_db::command::table::Command;
 use aikv_db::resp::{Args, OwnedArgs, ReplyMark};
@@ -110,6 +112,20 @@ impl ScriptState {
     /// Returns true if a busy script is waiting for its next time slice.
     pub(crate) fn is_suspended(&self) -> bool {
         self.suspended.is_some()
+    }
+
+    /// Sets the limit of the Lua heap before a scripting command runs. The limit is `lua-memory-limit` or a
+    /// value derived from the request budget, whichever is lower.
+    pub(in crate::server) fn limit_heap(&mut self, budget: &Budget, config: &Config) {
+        let (left, used) = (budget.bytes_left(), self.scripts.used_bytes());
+        // `used` includes cached scripts and garbage. If the limit were `used` plus the whole budget, the
+        // garbage of each request would raise the limit for the next request. The limit is therefore the
+        // larger of two values: the remaining budget (`left`), or `used` plus half of `left`. The VM collects
+        // garbage when the heap reaches half of its limit.
+        let allowed = left.max(used + left / 2);
+        let configured = config.lua_memory_limit as usize;
+        self.is_limited_by_budget = configured == 0 || allowed < configured;
+        self.scripts.set_limit(if self.is_limited_by_budget { allowed } else { configured });
     }
 
     /// Returns the arguments of the command whose script is suspended.
