@@ -9,6 +9,9 @@ use aikv_db::search::Catalog;
 use aikv_sys::clock::Clock;
 use aikv_sys::log;
 
+/// Writers wait while eviction in the background is behind by more than this fraction of `maxmemory`.
+const MAX_EXCESS_DIVISOR: usize = 32;
+
 /// Evictions between clock reads.
 const EVICTIONS_PER_TIME_CHECK: usize = 16;
 /// Used memory may grow by this fraction while eviction waits for the search indexes to free memory.
@@ -107,6 +110,19 @@ impl EvictionState {
     #[inline]
     pub fn is_evicting(&self) -> bool {
         self.evicting
+    }
+
+    /// Returns true if commands leave the rest of an eviction to the event loop. A key on disk frees little,
+    /// so one large write can evict thousands, which must not delay every command.
+    pub(crate) fn is_evicting_in_background(&self, keyspace: &Keyspace) -> bool {
+        self.is_evicting() && keyspace.cold_stats().tier_keys.get() > 0
+    }
+
+    /// Returns true if commands that need memory must wait for freezing or eviction.
+    pub(crate) fn is_making_room(&self, keyspace: &Keyspace, config: &Config) -> bool {
+        let max_excess_bytes = config.maxmemory.bytes() as usize / MAX_EXCESS_DIVISOR;
+        keyspace.is_making_room()
+            || (self.is_evicting_in_background(keyspace) && keyspace.excess_bytes(0) > max_excess_bytes)
     }
 
     /// Starts a round if keys must be evicted. If this returns true, call

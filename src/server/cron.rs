@@ -37,7 +37,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.with_cluster(Cluster::cluster_health_cron)),
     (100, Server::reset_cron),
     (100, Server::forget_cron),
-    (100, Server::resume_postponed_clients),
+    (100, |server| server.waits().resume_postponed_clients()),
     (100, Server::hold_cron),
     (100, |server| server.if_node(|node, ctx| node.settings_cron(ctx))),
     (1000, |server| server.if_node(|node, ctx| node.replica_migration_cron(ctx))),
@@ -161,9 +161,9 @@ impl Server {
     /// If another pause is still in effect, the commands that it affects are postponed again.
     fn on_pause_ended(&mut self) {
         self.refresh_derived_state();
-        self.wake(WaitCause::Pause);
+        self.waits().wake(WaitCause::Pause);
         // A handover ends with its pause.
-        self.resume_postponed_clients();
+        self.waits().resume_postponed_clients();
     }
 
     /// Checks some clients for timeouts and resizes their buffers, like `clientsCron` in Redis.

@@ -6,9 +6,6 @@ use crate::memory::defrag::{DefragConditions, DefragCtx, DefragState};
 use aikv_clients::client::CloseMode;
 use aikv_sys::alloc::headroom;
 
-/// Writers wait while eviction in the background is behind by more than this fraction of `maxmemory`.
-const MAX_EXCESS_DIVISOR: usize = 32;
-
 /// Whether commands can get more memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum MemoryStatus {
@@ -33,29 +30,20 @@ impl Server {
 
     #[inline(never)]
     fn evict_excess(&mut self) -> MemoryStatus {
-        if self.is_evicting_in_background() || (self.keyspace.can_make_room() && !self.is_loading()) {
+        if self.memory.eviction.is_evicting_in_background(&self.keyspace)
+            || (self.keyspace.can_make_room() && !self.is_loading())
+        {
             return MemoryStatus::MakingRoom;
         }
         self.run_eviction_round()
     }
 
-    /// Returns true if commands leave the rest of an eviction to the event loop. A key on disk frees little,
-    /// so one large write can evict thousands, which must not delay every command.
-    fn is_evicting_in_background(&self) -> bool {
-        self.memory.eviction.is_evicting() && self.keyspace.cold_stats().tier_keys.get() > 0
-    }
-
-    /// Returns true if commands that need memory must wait for freezing or eviction.
-    pub(super) fn is_making_room(&self) -> bool {
-        let max_excess_bytes = self.config.maxmemory.bytes() as usize / MAX_EXCESS_DIVISOR;
-        self.keyspace.is_making_room()
-            || (self.is_evicting_in_background() && self.keyspace.excess_bytes(0) > max_excess_bytes)
-    }
-
     /// Continues an eviction that has reached its time limit.
     pub(super) fn continue_evictions(&mut self, deadline_ns: u64) {
         self.run_eviction_round();
-        while self.is_evicting_in_background() && self.time.clock.mono_ns() < deadline_ns {
+        while self.memory.eviction.is_evicting_in_background(&self.keyspace)
+            && self.time.clock.mono_ns() < deadline_ns
+        {
             self.run_eviction_round();
         }
     }
@@ -89,6 +77,14 @@ impl Server {
         self.stats.memory.sample(self.time.now.unix());
         headroom::expire(self.time.now.mono());
         self.scripting.count_garbage();
+    }
+
+    pub(super) fn cold_values_cron(&mut self) {
+        if self.keyspace.uses_cold_values() {
+            self.keyspace.cold_cron(self.time.now.mono());
+            // This starts a pass if one is needed. The scheduler then runs its slices.
+            self.defragment();
+        }
     }
 
     /// Disconnects the clients with the most unsent output if it would exhaust the memory of the process.

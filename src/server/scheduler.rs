@@ -172,7 +172,7 @@ const INDEXING: Job = Job {
     during_script: DuringScript::Waits,
 };
 const COLD_VALUES: Job = Job {
-    run: Run::Proportional(Server::advance_cold_values),
+    run: Run::Proportional(|s, deadline_ns| s.cold_values().advance(deadline_ns)),
     next_due: |s| if s.keyspace.uses_cold_values() { s.cold_values_due() } else { Due::Never },
     during_script: DuringScript::Waits,
 };

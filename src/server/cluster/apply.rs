@@ -88,7 +88,7 @@ impl Server {
         self.begin_hold();
         self.refresh_derived_state();
         self.end_pause(PauseReason::Failover);
-        self.resume_postponed_clients();
+        self.waits().resume_postponed_clients();
         self.cluster.expect_node().send_apply_result(ApplyResult::BecamePrimary(term));
     }
 

@@ -3,7 +3,6 @@
 use crate::cluster::routing::Router;
 use crate::cluster::session_move::CloseReason;
 use crate::server::Server;
-use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::CmdError;
@@ -15,12 +14,6 @@ impl Server {
     pub(crate) fn router(&mut self) -> Option<Router<'_>> {
         let (node, scripts) = (self.cluster.node_mut()?, &mut self.scripting.scripts);
         Some(Router { node, config: &self.config, time: &self.time, keyspace: &self.keyspace, scripts })
-    }
-
-    /// Resumes the postponed clients. Their requests are routed again and may be postponed again.
-    pub(crate) fn resume_postponed_clients(&mut self) {
-        self.wake(WaitCause::Throttle);
-        self.wake(WaitCause::Routing);
     }
 
     /// Unblocks the clients whose slot is no longer served here. This applies to clients that are blocked on

@@ -81,7 +81,7 @@ impl Server {
         self.notifier().end_moved_subscriptions();
         self.redirect_blocked_clients();
         self.with_cluster(Cluster::resume_meets);
-        self.resume_postponed_clients();
+        self.waits().resume_postponed_clients();
     }
 
     fn on_proposal_result(&mut self, proposal_id: ProposalId, result: &Result<(), TopologyError>) {

@@ -144,7 +144,7 @@ impl Server {
         let was_primary = node.has_primary_copy() && !node.has_stranded_keys(&self.keyspace);
         let last_copy = node.member_to_keep(&self.keyspace);
         self.step_down(None);
-        self.resume_postponed_clients();
+        self.waits().resume_postponed_clients();
         let Some(mut node) = self.cluster.take_node() else { return };
         let mut exec_reply = node.transactions.take_deferred(proposal_id);
         if !was_primary || !self.config.cluster_seeds.is_empty() {

@@ -293,7 +293,8 @@ fn check_memory(
     match status {
         MemoryStatus::Exhausted if has_any(Flags::DENYOOM) => Err(Rejection::Error(error::OOM)),
         MemoryStatus::MakingRoom
-            if has_any(Flags::DENYOOM | Flags::SCRIPT_RUNNER) && server.must_wait_for_memory(client) =>
+            if has_any(Flags::DENYOOM | Flags::SCRIPT_RUNNER)
+                && server.cold_values().must_wait_for_memory(client) =>
         {
             Err(Rejection::Wait(WaitCause::Memory))
         }

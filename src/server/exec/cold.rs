@@ -2,7 +2,8 @@
 //! for its values on disk, and for memory, while other clients continue. Its retry repeats all admission
 //! checks, because the server's role or slots may have changed.
 
-use super::request::RequestResult;
+use super::waiting::Waits;
+use crate::memory::eviction::EvictionState;
 use crate::rejection::queued_commands;
 use crate::server::Server;
 use crate::server::scheduler::Due;
@@ -12,11 +13,13 @@ use aikv_config::Config;
 use aikv_db::command::key_specs::find_cold_values;
 use aikv_db::command::metering::can_thaw;
 use aikv_db::command::spec::Flags;
-use aikv_db::command::table::Command;
-use aikv_db::keyspace::HashedKey;
+use aikv_db::command::table::{Command, CommandTable};
 use aikv_db::keyspace::cold::{ColdWork, Fetch, probe_dir};
+use aikv_db::keyspace::{HashedKey, Keyspace};
 use aikv_db::resp::request::RequestLimits;
 use aikv_db::resp::{Args, QueryBuffer};
+use aikv_db::search::Catalog;
+use aikv_sys::clock::CachedClock;
 use aikv_sys::log;
 use aikv_sys::util::text::error_with_hint;
 
@@ -53,35 +56,82 @@ pub(crate) fn check_tier_dir(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns false if every value can be thawed at once: none is on disk, and memory is available.
+#[inline]
+pub(super) fn may_wait_for_values(keyspace: &Keyspace) -> bool {
+    keyspace.uses_cold_values() && (keyspace.cold_stats().tier_keys.get() > 0 || keyspace.is_making_room())
+}
+
+/// Returns true if the requests that have waited for memory may continue.
+pub(super) fn has_room(keyspace: &Keyspace, eviction: &EvictionState, config: &Config) -> bool {
+    !eviction.is_making_room(keyspace, config) && keyspace.can_fetch()
+}
+
+/// The parts of the server that the work on cold values can access.
+pub(in crate::server) struct ColdValues<'a> {
+    keyspace: &'a mut Keyspace,
+    pacing: &'a mut ColdPacing,
+    waits: Waits<'a>,
+    eviction: &'a EvictionState,
+    search: &'a Catalog,
+    table: &'a CommandTable,
+    config: &'a Config,
+    time: &'a CachedClock,
+}
+
 impl Server {
-    /// Returns false if every value can be thawed at once: none is on disk, and memory is available.
     #[inline]
-    pub(super) fn may_wait_for_values(&self) -> bool {
-        self.keyspace.uses_cold_values()
-            && (self.keyspace.cold_stats().tier_keys.get() > 0 || self.keyspace.is_making_room())
+    pub(in crate::server) fn cold_values(&mut self) -> ColdValues<'_> {
+        ColdValues {
+            keyspace: &mut self.keyspace,
+            pacing: &mut self.cold,
+            waits: Waits { clients: &mut self.clients, blocked: &mut self.blocked, tasks: &mut self.tasks },
+            eviction: &self.memory.eviction,
+            search: &self.search,
+            table: &self.table,
+            config: &self.config,
+            time: &self.time,
+        }
     }
 
+    /// Returns when [`ColdValues::advance`] must run.
+    pub(in crate::server) fn cold_values_due(&self) -> Due {
+        let has_waiters = self.blocked.waiting().has(WaitCause::Memory);
+        let can_wake = has_waiters && has_room(&self.keyspace, &self.memory.eviction, &self.config);
+        match self.keyspace.cold_work() {
+            _ if can_wake || self.keyspace.has_cold_handoffs() => Due::Now,
+            ColdWork::Urgent => Due::Now,
+            ColdWork::Background => Due::WithinMs(BACKGROUND_INTERVAL_MS),
+            ColdWork::Waiting if has_waiters || self.keyspace.has_cold_jobs() => Due::POLLED,
+            ColdWork::Waiting => Due::Never,
+        }
+    }
+}
+
+impl ColdValues<'_> {
     pub(super) fn must_wait_for_memory(&self, client: &Client) -> bool {
-        !client.has_waited_for(WaitCause::Memory) && self.is_making_room()
+        !client.has_waited_for(WaitCause::Memory) && self.eviction.is_making_room(self.keyspace, self.config)
     }
 
-    /// Postpones an admitted request until its cold values can be thawed without delaying other clients.
-    /// Returns `None` if the request should run now. `pipeline` holds the client's next requests.
+    /// Returns the cause for which an admitted request must be postponed, so that thawing its values does not
+    /// delay other clients. Starts to read the values that are on disk. `pipeline` holds the client's next
+    /// requests.
     #[inline(never)]
-    pub(super) fn wait_for_values(
+    #[must_use]
+    pub(super) fn prepare_request(
         &mut self,
-        client: &mut Client,
-        command: &'static Command,
+        client: &Client,
+        command: &Command,
         args: Args<'_>,
         pipeline: &QueryBuffer,
-    ) -> Option<RequestResult> {
+    ) -> Option<WaitCause> {
         if self.has_one_hot_key(client.db, command, &args) {
             return None;
         }
         let is_sequence = command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER);
-        let mut fetch = if is_sequence { Fetch::for_sequence(&self.keyspace) } else { Fetch::default() };
+        let mut fetch = if is_sequence { Fetch::for_sequence(self.keyspace) } else { Fetch::default() };
         let mut add = |command: &Command, args| {
-            find_cold_values(command.spec, &args, &self.keyspace, client.db, &mut fetch)
+            find_cold_values(command.spec, &args, self.keyspace, client.db, &mut fetch)
         };
         match queued_commands(client, command) {
             Some(queue) => {
@@ -97,15 +147,15 @@ impl Server {
             return None;
         }
         if self.must_wait_for_memory(client) || (fetch.needs_disk() && !self.keyspace.can_fetch()) {
-            return Some(self.postpone(client, WaitCause::Memory));
+            return Some(WaitCause::Memory);
         }
         if !fetch.needs_disk() {
             return None;
         }
-        fetch.start_reading_ahead(&self.keyspace);
+        fetch.start_reading_ahead(self.keyspace);
         self.add_pipeline(&mut fetch, client.db, pipeline);
         self.keyspace.start_fetch(client.id, fetch);
-        Some(self.postpone(client, WaitCause::Disk))
+        Some(WaitCause::Disk)
     }
 
     /// A missing key counts as hot. This check does not allocate.
@@ -122,7 +172,7 @@ impl Server {
         for request in pipeline.parsed_requests() {
             let args = pipeline.args(*request);
             if let Some(command) = self.table.resolve(&args).filter(|command| command.is_runnable(&args)) {
-                find_cold_values(command.spec, &args, &self.keyspace, db, fetch);
+                find_cold_values(command.spec, &args, self.keyspace, db, fetch);
             }
         }
     }
@@ -132,7 +182,7 @@ impl Server {
     pub(in crate::server) fn prepare_replicated_batch(&mut self, db: usize, input: &QueryBuffer) {
         self.keyspace.make_room();
         if self.keyspace.cold_stats().tier_keys.get() > 0 {
-            let mut fetch = Fetch::for_sequence(&self.keyspace);
+            let mut fetch = Fetch::for_sequence(self.keyspace);
             self.add_pipeline(&mut fetch, db, input);
             self.keyspace.fetch_now(fetch);
         }
@@ -149,64 +199,39 @@ impl Server {
     ) {
         self.keyspace.make_room_for_load();
         let mut fetch = Fetch::default();
-        find_cold_values(command.spec, args, &self.keyspace, db, &mut fetch);
+        find_cold_values(command.spec, args, self.keyspace, db, &mut fetch);
         if fetch.needs_disk() {
             let mut input = QueryBuffer::new();
             input.feed(&upcoming[..upcoming.len().min(AOF_READ_AHEAD_BYTES)]);
             input
                 .parse(RequestLimits { bulk_bytes_max: AOF_READ_AHEAD_BYTES as u64, unauthenticated: false });
-            fetch.start_reading_ahead(&self.keyspace);
+            fetch.start_reading_ahead(self.keyspace);
             self.add_pipeline(&mut fetch, db, &input);
             self.keyspace.fetch_now(fetch);
         }
     }
 
-    fn can_resume_waiting_clients(&self) -> bool {
-        self.blocked.waiting().has(WaitCause::Memory) && !self.is_making_room() && self.keyspace.can_fetch()
-    }
-
-    /// Returns when [`Server::advance_cold_values`] must run.
-    pub(in crate::server) fn cold_values_due(&self) -> Due {
-        match self.keyspace.cold_work() {
-            _ if self.can_resume_waiting_clients() || self.keyspace.has_cold_handoffs() => Due::Now,
-            ColdWork::Urgent => Due::Now,
-            ColdWork::Background => Due::WithinMs(BACKGROUND_INTERVAL_MS),
-            ColdWork::Waiting
-                if self.keyspace.has_cold_jobs() || self.blocked.waiting().has(WaitCause::Memory) =>
-            {
-                Due::POLLED
-            }
-            ColdWork::Waiting => Due::Never,
-        }
-    }
-
-    pub(in crate::server) fn cold_values_cron(&mut self) {
-        if self.keyspace.uses_cold_values() {
-            self.keyspace.cold_cron(self.time.now.mono());
-            // This starts a pass if one is needed. The scheduler then runs its slices.
-            self.defragment();
-        }
-    }
-
     /// Runs a slice of freezing, and resumes the clients whose wait is over.
-    pub(in crate::server) fn advance_cold_values(&mut self, deadline_ns: u64) {
+    pub(in crate::server) fn advance(&mut self, deadline_ns: u64) {
         // Take all results, because the threads do not signal them again.
         while self.keyspace.install_frozen() {}
         match self.keyspace.cold_work() {
             ColdWork::Urgent => self.freeze_until(deadline_ns),
-            ColdWork::Background if self.time.now.mono_ns >= self.cold.next_slice_ns => {
+            ColdWork::Background if self.time.now.mono_ns >= self.pacing.next_slice_ns => {
                 let now_ns = self.time.clock.mono_ns();
-                self.cold.next_slice_ns = now_ns + BACKGROUND_INTERVAL_MS * 1_000_000;
+                self.pacing.next_slice_ns = now_ns + BACKGROUND_INTERVAL_MS * 1_000_000;
                 self.freeze_until(now_ns + BACKGROUND_SLICE_NS);
             }
             _ => {}
         }
         // This comes last, so that nothing freezes the fetched values before their commands have run.
         for id in self.keyspace.exchange_fetches() {
-            self.wake_client(id, WaitCause::Disk);
+            self.waits.wake_client(id, WaitCause::Disk);
         }
-        if self.can_resume_waiting_clients() {
-            self.wake(WaitCause::Memory);
+        if self.waits.blocked.waiting().has(WaitCause::Memory)
+            && has_room(self.keyspace, self.eviction, self.config)
+        {
+            self.waits.wake(WaitCause::Memory);
         }
     }
 

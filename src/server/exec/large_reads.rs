@@ -283,7 +283,7 @@ impl Server {
     fn start_waiting_reads(&mut self, cause: WaitCause) {
         while self.large_reads.has_room(cause) && !self.scripting.is_suspended() {
             let Some(waiter) = self.blocked.waiting().of(cause).next() else { return };
-            let Some(index) = self.wake_client(waiter.client_id, cause) else { return };
+            let Some(index) = self.waits().wake_client(waiter.client_id, cause) else { return };
             self.process_input(index);
         }
     }

@@ -1,6 +1,7 @@
 //! CPU prefetching for pipelines. Commands are looked up in batches. The hash buckets, entries and collection
 //! members that a batch needs are prefetched together, so that their cache misses overlap.
 
+use super::cold::may_wait_for_values;
 use super::state::ResolvedCommand;
 use crate::server::Server;
 use aikv_collections::dict::{DictRef, PREFETCH_BATCH_SIZE};
@@ -50,7 +51,7 @@ impl Server {
     #[inline(never)]
     fn resolve_batch(&self, db: usize, input: &QueryBuffer, batch: &mut Vec<ResolvedCommand>) {
         let ready = &input.parsed_requests()[..input.parsed_requests().len().min(PREFETCH_BATCH_SIZE)];
-        let (batch_start, may_be_cold) = (batch.len(), self.may_wait_for_values());
+        let (batch_start, may_be_cold) = (batch.len(), may_wait_for_values(&self.keyspace));
         let (mut hashes, mut keys, mut with_members) = ([0; PREFETCH_BATCH_SIZE], 0, false);
         for request in ready {
             let args = input.args(*request);

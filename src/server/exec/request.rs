@@ -171,9 +171,9 @@ impl Server {
             Err(Rejection::Wait(cause)) => return self.postpone(client, cause),
         }
         if resolved.may_be_cold
-            && let Some(result) = self.wait_for_values(client, command, args, pipeline)
+            && let Some(cause) = self.cold_values().prepare_request(client, command, args, pipeline)
         {
-            return result;
+            return self.postpone(client, cause);
         }
         client.commands += 1;
         if client.multi.is_some() && !command.has_flag(Flags::IMMEDIATE_IN_MULTI) {

@@ -1,36 +1,29 @@
 //! Postpones requests and wakes them again; see [`aikv_clients::client::waiting`].
 
 use super::request::RequestResult;
+use super::tasks::TaskQueue;
 use crate::server::Server;
 use crate::server::scheduler::Due;
-use aikv_clients::client::Client;
 use aikv_clients::client::waiting::WaitCause;
+use aikv_clients::client::{BlockedClients, Client, Clients};
 use aikv_db::client_id::{ClientId, ClientIndex};
 
+/// The parts of the server that waking a request can access.
+pub(crate) struct Waits<'a> {
+    pub(super) clients: &'a mut Clients,
+    pub(super) blocked: &'a mut BlockedClients,
+    pub(super) tasks: &'a mut TaskQueue,
+}
+
 impl Server {
+    pub(crate) fn waits(&mut self) -> Waits<'_> {
+        Waits { clients: &mut self.clients, blocked: &mut self.blocked, tasks: &mut self.tasks }
+    }
+
     /// Leaves the client's next request in its query buffer, or suspends its task, until `cause` is woken.
     pub(in crate::server) fn postpone(&mut self, client: &mut Client, cause: WaitCause) -> RequestResult {
         self.blocked.wait(client, cause, self.time.now.mono());
         RequestResult::Postponed
-    }
-
-    /// Lets the requests that wait for `cause` go through the admission checks again, in their order.
-    pub(in crate::server) fn wake(&mut self, cause: WaitCause) {
-        for waiter in Vec::from_iter(self.blocked.waiting().of(cause)) {
-            self.wake_client(waiter.client_id, cause);
-        }
-    }
-
-    /// Like [`Server::wake`], for one client. Returns the client's index if it has a request to run.
-    pub(super) fn wake_client(&mut self, id: ClientId, cause: WaitCause) -> Option<ClientIndex> {
-        let mut client = self.clients.check_out_by_id(id)?;
-        let was_waiting = self.blocked.end_wait(&mut client, cause);
-        let (index, has_task) = (client.index, client.blocked.is_some());
-        self.clients.check_in(client);
-        if was_waiting && has_task {
-            self.tasks.push(id);
-        }
-        (was_waiting && !has_task).then_some(index)
     }
 
     /// Returns true if something will wake the requests that wait for `cause`.
@@ -54,5 +47,32 @@ impl Server {
             let is_forgotten = self.blocked.waiting().has(cause) && !self.is_wake_expected(cause);
             assert!(!is_forgotten, "nothing will wake the requests that wait for {cause:?}");
         }
+    }
+}
+
+impl Waits<'_> {
+    /// Retries the requests that wait for the cluster or for background work. They may be postponed again.
+    pub(crate) fn resume_postponed_clients(&mut self) {
+        self.wake(WaitCause::Throttle);
+        self.wake(WaitCause::Routing);
+    }
+
+    /// Lets the requests that wait for `cause` go through the admission checks again, in their order.
+    pub(in crate::server) fn wake(&mut self, cause: WaitCause) {
+        for waiter in Vec::from_iter(self.blocked.waiting().of(cause)) {
+            self.wake_client(waiter.client_id, cause);
+        }
+    }
+
+    /// Like [`Waits::wake`], for one client. Returns the client's index if it has a request to run.
+    pub(super) fn wake_client(&mut self, id: ClientId, cause: WaitCause) -> Option<ClientIndex> {
+        let mut client = self.clients.check_out_by_id(id)?;
+        let was_waiting = self.blocked.end_wait(&mut client, cause);
+        let (index, has_task) = (client.index, client.blocked.is_some());
+        self.clients.check_in(client);
+        if was_waiting && has_task {
+            self.tasks.push(id);
+        }
+        (was_waiting && !has_task).then_some(index)
     }
 }

@@ -345,7 +345,7 @@ impl Server {
             return Ok(());
         }
         if self.keyspace.uses_cold_values() {
-            self.prepare_aof_command(client.db, command, &args, loader.upcoming_bytes());
+            self.cold_values().prepare_aof_command(client.db, command, &args, loader.upcoming_bytes());
         }
         if let Some(multi) = &mut client.multi
             && !command.has_flag(Flags::IMMEDIATE_IN_MULTI)

@@ -128,7 +128,7 @@ impl Server {
             let deadline_ns = if has_keys { self.proportional_deadline_ns() } else { 0 };
             self.if_node(|node, ctx| node.advance_slot_export(ctx, deadline_ns));
             if self.cluster.expect_node().slot_migrations.take_resumable_writers() {
-                self.resume_postponed_clients();
+                self.waits().resume_postponed_clients();
             }
         }
         if self.persistence.aof.has_work(&self.repl_stream) {

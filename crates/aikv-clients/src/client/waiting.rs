@@ -1,5 +1,5 @@
 //! The queue of requests that have not started, and of tasks that must be admitted again. Each entry names
-//! its cause, and `Server::wake` retries the entries of one cause in their order. See "Waiting" in
+//! its cause, and `Waits::wake` retries the entries of one cause in their order. See "Waiting" in
 //! `docs/design/request-handling.md`.
 
 use super::Client;

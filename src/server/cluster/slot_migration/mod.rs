@@ -35,7 +35,7 @@ impl Server {
         let is_unknown = *result == Err(TopologyError::NoQuorum);
         self.with_node(|node, ctx| node.on_cutover_result(ctx, proposal_id, is_unknown));
         if self.cluster.expect_node().on_abort_result(self.time.now.mono(), proposal_id, is_unknown) {
-            self.resume_postponed_clients();
+            self.waits().resume_postponed_clients();
         }
     }
 

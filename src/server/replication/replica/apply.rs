@@ -62,7 +62,7 @@ impl Server {
         batch.clear();
         self.set_applying(true);
         if self.keyspace.uses_cold_values() {
-            self.prepare_replicated_batch(client.db, input);
+            self.cold_values().prepare_replicated_batch(client.db, input);
         }
         if self.active_checks.contains(AdmissionFlags::MEMORY) {
             self.perform_evictions();
