@@ -152,6 +152,12 @@ impl Cluster {
         &mut self.service
     }
 
+    /// Returns true once per leadership transfer, as soon as all writes are committed.
+    pub(crate) fn are_departures_due(&self) -> bool {
+        self.service.moves.outgoing.is_some()
+            && self.node().is_some_and(|node| node.shard.is_pause_reported())
+    }
+
     pub(crate) fn meets_mut(&mut self) -> &mut Meets {
         &mut self.meets
     }

@@ -97,7 +97,7 @@ pub fn admit<L: Link>(server: &mut Server, arrival: Arrival<L>) -> Admission<L> 
                 ServiceConn { link, session: DetachedSession { origin, route, pending } }
             }
             Some(Preamble::Drain(notice)) => {
-                server.close_quiet_clients(&node_id, notice.drain_ms);
+                server.with_sessions(|sessions| sessions.close_quiet_clients(&node_id, notice.drain_ms));
                 return Admission::Closed;
             }
             None => {
@@ -180,7 +180,7 @@ impl<L: Link> ServiceConn<L> {
 /// Raft thread gets the report of the pause, because the followers do not wait for a silent former leader.
 pub fn take_departures(server: &mut Server) -> Vec<(ClientIndex, DetachedSession)> {
     let Some(term) = server.cluster.node().and_then(|node| node.shard.term()) else { return Vec::new() };
-    let departures = server.take_departures();
+    let departures = server.with_sessions(|sessions| sessions.take_departures());
     let detach = |Departure { index, session, is_awaited, pending }| {
         let client = server.clients.get(index).expect("the client has not been removed yet");
         let by = server.cluster.service().relayed_by(client.id);

@@ -44,7 +44,7 @@ impl Reactor {
     /// Passes the sessions that leave this leader to the relay thread. That takes several iterations if I/O
     /// threads have their sockets.
     pub(in crate::net) fn move_sessions(&mut self) {
-        let are_due = self.server.are_departures_due();
+        let are_due = self.server.cluster.are_departures_due();
         if are_due {
             self.send_replies();
             for (index, session) in relay::take_departures(&mut self.server) {

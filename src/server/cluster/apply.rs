@@ -85,7 +85,7 @@ impl Server {
             // Replies that were held during the failed transfer wait for the next commit.
             self.with_node(|node, ctx| node.append_lease_probe(ctx.repl_stream));
         }
-        self.begin_hold();
+        self.with_sessions(|sessions| sessions.begin_hold());
         self.refresh_derived_state();
         self.end_pause(PauseReason::Failover);
         self.waits().resume_postponed_clients();
@@ -131,7 +131,13 @@ impl Server {
             self.repl_stream.ack(sink, SinkAck::Closed);
             self.with_node(ClusterState::update_quorum_durability);
         }
-        self.close_service_clients(if is_planned { CloseReason::State } else { CloseReason::LeaderChange });
+        self.with_sessions(|sessions| {
+            sessions.close_service_clients(if is_planned {
+                CloseReason::State
+            } else {
+                CloseReason::LeaderChange
+            })
+        });
         self.end_hold();
         self.lifecycle.set_replica(true);
         self.refresh_derived_state();

@@ -4,7 +4,7 @@ use crate::cluster::routing::Router;
 use crate::cluster::session_move::CloseReason;
 use crate::server::Server;
 use aikv_clients::client::{BlockReason, Client, CloseMode};
-use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::client_id::ClientId;
 use aikv_db::command::CmdError;
 use aikv_persistence::manager::Persistence;
 
@@ -42,38 +42,9 @@ impl Server {
         let mut indexes = self.clients.held_indexes();
         indexes.extend(self.clients.iter().filter(is_unfinished).map(|client| client.index));
         for index in indexes {
-            self.close_after_released_replies(index);
+            self.with_sessions(|sessions| sessions.close_after_released_replies(index));
         }
         self.with_primary(|primary| primary.close_replicas());
-    }
-
-    /// Disconnects the clients of the service port whose sessions have not moved. Their pending replies are
-    /// sent first, except for replies that are held back, for example until a write commits.
-    pub(super) fn close_service_clients(&mut self, reason: CloseReason) {
-        let service = self.cluster.service();
-        let mut indexes = Vec::new();
-        for client in self.service_clients() {
-            indexes.push(client.index);
-            // A follower counts its own connections at a leader change.
-            if !matches!(reason, CloseReason::LeaderChange) || service.relayed_by(client.id).is_none() {
-                service.relay_status().count_closed(reason);
-            }
-        }
-        for index in indexes {
-            self.close_after_released_replies(index);
-        }
-    }
-
-    /// Closes a client at once. If it belongs to the service port, the relay still sends the replies that are
-    /// not held, because its library would send each request without a reply again.
-    pub(super) fn close_after_released_replies(&mut self, index: ClientIndex) {
-        let is_open = |client: &&mut Client| client.conn.is_service && client.close != Some(CloseMode::Now);
-        if let Some(client) = self.clients.get_mut(index).filter(is_open) {
-            let released = client.sendable_bytes(self.repl_stream.durable_offset());
-            client.reply.truncate(released);
-            self.cluster.service_mut().owed_replies.insert(client.id);
-        }
-        self.close_client(index, CloseMode::Now);
     }
 
     /// Disconnects the clients that this node can no longer serve or reach. Called once per second.
@@ -83,7 +54,7 @@ impl Server {
         let running_nodes = node.raft_status.health().running_nodes();
         let has_current_data = node.has_applied_acl_changes(&self.lifecycle);
         if node.shard.term().is_none() || !node.is_in_data_shard() {
-            self.close_service_clients(CloseReason::LeaderChange);
+            self.with_sessions(|sessions| sessions.close_service_clients(CloseReason::LeaderChange));
         }
         if has_current_data {
             self.with_persistence(Persistence::retire_outdated_rdb);

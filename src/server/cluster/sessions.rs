@@ -1,17 +1,26 @@
 //! Moves the sessions of the service port to the next leader, and closes the connections of a node that
 //! stops. The connections are in `relay`. See "Moving sessions" in `docs/design/high-availability.md`.
 
+use crate::cluster::Cluster;
 use crate::cluster::session_move::{Announcement, CloseReason, HandoverId, Hold, MovedScripts};
-use crate::lifecycle::{Pause, PauseReason};
+use crate::lifecycle::{Lifecycle, Pause, PauseReason};
 use crate::server::Server;
+use crate::server::effects::Effects;
+use crate::server::scripting::state::ScriptState;
+use aikv_clients::acl::Acl;
 use aikv_clients::client::session::{FirstRequest, ResumeCtx, ResumeError, SessionRecord};
-use aikv_clients::client::{BlockReason, Client, CloseMode};
+use aikv_clients::client::{BlockReason, BlockedClients, Client, Clients, CloseMode};
+use aikv_clients::pubsub::Pubsub;
+use aikv_clients::tracking::Tracking;
 use aikv_cluster::ids::NodeId;
 use aikv_config::Config;
 use aikv_db::budget::scale_buffer;
 use aikv_db::client_id::{ClientId, ClientIndex};
+use aikv_db::command::table::CommandTable;
+use aikv_db::propagation::ReplStream;
 use aikv_db::resp::Args;
 use aikv_db::resp::reply::OutputPart;
+use aikv_db::stats::Stats;
 use aikv_sys::clock::MonoMs;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
@@ -63,8 +72,49 @@ pub(crate) struct Departure {
     pub pending: PendingBytes,
 }
 
+/// The parts of the server that moving and closing sessions can access.
+pub(crate) struct Sessions<'a> {
+    cluster: &'a mut Cluster,
+    clients: &'a mut Clients,
+    blocked: &'a mut BlockedClients,
+    pubsub: &'a mut Pubsub,
+    tracking: &'a mut Tracking,
+    scripting: &'a mut ScriptState,
+    repl_stream: &'a mut ReplStream,
+    lifecycle: &'a mut Lifecycle,
+    stats: &'a mut Stats,
+    acl: &'a Acl,
+    table: &'a CommandTable,
+    config: &'a Config,
+    databases: usize,
+    now: MonoMs,
+    effects: &'a mut Effects,
+}
+
 impl Server {
-    // ---- the old leader ----
+    /// Runs an operation on the sessions, and applies its [`Effects`].
+    pub(crate) fn with_sessions<R>(&mut self, work: impl FnOnce(&mut Sessions<'_>) -> R) -> R {
+        let mut effects = Effects::default();
+        let result = work(&mut Sessions {
+            cluster: &mut self.cluster,
+            clients: &mut self.clients,
+            blocked: &mut self.blocked,
+            pubsub: &mut self.pubsub,
+            tracking: &mut self.tracking,
+            scripting: &mut self.scripting,
+            repl_stream: &mut self.repl_stream,
+            lifecycle: &mut self.lifecycle,
+            stats: &mut self.stats,
+            acl: &self.acl,
+            table: &self.table,
+            config: &self.config,
+            databases: self.keyspace.databases(),
+            now: self.time.now.mono(),
+            effects: &mut effects,
+        });
+        self.apply_effects(effects);
+        result
+    }
 
     /// Prepares a leadership transfer. Must run before the pause is reported, while the log may still grow.
     pub(super) fn announce_handover(&mut self) {
@@ -75,14 +125,60 @@ impl Server {
             BlockReason::Task(task) => task.run.task.has_succeeded(),
             _ => false,
         };
-        for id in self.service_clients().map(|client| client.id).collect::<Vec<_>>() {
+        for id in Vec::from_iter(service_clients(&self.clients).map(|client| client.id)) {
             self.unblock_with_reply(id, has_succeeded, |_, client, _| client.reply.ok());
         }
-        let (id, receivers) = (HandoverId(self.keyspace.rng.next_u64()), self.push_receivers());
+        let id = HandoverId(self.keyspace.rng.next_u64());
+        self.with_sessions(|sessions| sessions.announce(id));
+    }
+
+    /// Continues a session in the new client at `index`. Returns `None` if the client was closed instead.
+    pub(crate) fn resume_session(
+        &mut self,
+        index: ClientIndex,
+        session: &str,
+        pending: &PendingBytes,
+    ) -> Option<FirstRequest> {
+        let first = self.with_sessions(|sessions| sessions.resume(index, session, pending));
+        if self.cluster.service().moves.hold.as_ref().is_some_and(|hold| hold.announcement.awaited == 0) {
+            self.end_hold();
+        }
+        first.filter(|_| self.clients.get(index).is_some_and(|client| client.close.is_none()))
+    }
+
+    /// Lets commands run again. This node does not know what the tracking clients have cached, so it
+    /// invalidates everything.
+    pub(super) fn end_hold(&mut self) {
+        if self.cluster.service_mut().moves.hold.take().is_none() {
+            return;
+        }
+        for id in self.with_sessions(|sessions| sessions.close_unreachable_trackers()) {
+            self.notifier().invalidate_cache(id);
+        }
+        self.end_pause(PauseReason::MovingSessions);
+    }
+
+    /// Ends the hold if the remaining sessions are not coming, for example because their follower has failed.
+    pub(crate) fn hold_cron(&mut self) {
+        let Some((hold, node)) = self.cluster.service().moves.hold.as_ref().zip(self.cluster.node()) else {
+            return;
+        };
+        if hold.is_overdue(self.time.now.mono(), node.raft_status.timing()) {
+            self.end_hold();
+        }
+    }
+}
+
+impl Sessions<'_> {
+    // ---- the old leader ----
+
+    /// Appends the records that the next leader needs before the sessions arrive.
+    fn announce(&mut self, id: HandoverId) {
+        let receivers = self.push_receivers();
         self.move_scripts(id);
         let is_awaited =
             |client: &&Client| receivers.contains(&client.id) && self.record_of(client, id).is_some();
-        let awaited = self.service_clients().filter(is_awaited).count() as u64;
+        let awaited = service_clients(self.clients).filter(is_awaited).count() as u64;
         if awaited > 0 {
             let record = Announcement { id, awaited }.to_record();
             self.repl_stream.append_control_command(&record.iter().map(Vec::as_slice).collect::<Vec<_>>());
@@ -94,8 +190,8 @@ impl Server {
     /// cannot recover from NOSCRIPT inside a transaction.
     fn move_scripts(&mut self, id: HandoverId) {
         let scripts = MovedScripts { id, bodies: self.scripting.scripts.cache.evictable_bodies().collect() };
-        let is_needed =
-            !scripts.bodies.is_empty() || self.service_clients().any(|client| client.flags.has_sent_eval);
+        let is_needed = !scripts.bodies.is_empty()
+            || service_clients(self.clients).any(|client| client.flags.has_sent_eval);
         if is_needed && scripts.bodies.iter().map(|body| body.len()).sum::<usize>() <= MOVED_SCRIPT_BYTES_MAX
         {
             scripts.with_record(|record| self.repl_stream.append_control_command(record));
@@ -103,25 +199,20 @@ impl Server {
         }
     }
 
-    /// Returns true once per transfer, as soon as all writes are committed.
-    pub(crate) fn are_departures_due(&self) -> bool {
-        self.cluster.service().moves.outgoing.is_some()
-            && self.cluster.node().is_some_and(|node| node.shard.is_pause_reported())
-    }
-
     /// Removes the sessions that can move, if they are due. The others stay until this node steps down.
     pub(crate) fn take_departures(&mut self) -> Vec<Departure> {
-        let is_due = self.are_departures_due();
+        let is_due = self.cluster.are_departures_due();
         let Some(id) = self.cluster.service_mut().moves.outgoing.take_if(|_| is_due) else {
             return Vec::new();
         };
-        let (receivers, mut room, mut awaited) = (self.push_receivers(), moved_bytes_max(&self.config), 0);
+        let (receivers, mut room, mut awaited) = (self.push_receivers(), moved_bytes_max(self.config), 0);
         let cost = |client: &Client| {
             let pending = client.query_buf.pending_bytes() + client.reply.pending_bytes();
-            pending + RECORD_COPIES * client.session_bytes(&self.tracking)
+            pending + RECORD_COPIES * client.session_bytes(self.tracking)
         };
         // A few large sessions must not take the room of many small ones.
-        let mut clients: Vec<_> = self.service_clients().filter(|client| !client.has_held_output()).collect();
+        let mut clients: Vec<_> =
+            service_clients(self.clients).filter(|client| !client.has_held_output()).collect();
         clients.sort_by_cached_key(|client| cost(client));
         let mut departures = Vec::new();
         for client in clients {
@@ -134,7 +225,7 @@ impl Server {
             }
         }
         for departure in &departures {
-            self.close_client(departure.index, CloseMode::Now);
+            self.effects.close_client(self.clients, departure.index, CloseMode::Now);
         }
         // If the transfer fails, the sessions come back to this node.
         self.cluster.service_mut().moves.announced = (awaited > 0).then_some(Announcement { id, awaited });
@@ -164,7 +255,7 @@ impl Server {
         if loses_scripts || service.relayed_by(client.id).is_some_and(|by| by.marker.is_none()) {
             return None;
         }
-        client.session_record(&self.tracking, &self.blocked, self.time.now.mono())
+        client.session_record(self.tracking, self.blocked, self.now)
     }
 
     /// Returns the clients that the commands of other clients send pushes to.
@@ -173,11 +264,6 @@ impl Server {
         let trackers = self.tracking.ids();
         let targets = trackers.iter().filter_map(|id| self.tracking.get(*id)?.redirect);
         subscribers.map(|client| client.id).chain(targets).chain(trackers.iter().copied()).collect()
-    }
-
-    /// Returns the open clients of all service ports.
-    pub(super) fn service_clients(&self) -> impl Iterator<Item = &Client> {
-        self.clients.iter().filter(|client| client.conn.is_service && client.close.is_none())
     }
 
     // ---- the new leader ----
@@ -197,20 +283,14 @@ impl Server {
     pub(super) fn begin_hold(&mut self) {
         let moves = &mut self.cluster.service_mut().moves;
         let Some(announcement) = moves.announced.take() else { return };
-        let now = self.time.now.mono();
-        moves.hold = Some(Hold { announcement, started_at: now, progress_at: now });
-        self.begin_pause(PauseReason::MovingSessions, Pause { all: true, until: MonoMs::MAX });
+        moves.hold = Some(Hold { announcement, started_at: self.now, progress_at: self.now });
+        self.lifecycle.pause(PauseReason::MovingSessions, Pause { all: true, until: MonoMs::MAX });
+        self.effects.refresh_derived_state();
         // Any later entry makes the other nodes forget the announcement.
-        self.with_node(|node, ctx| node.append_lease_probe(ctx.repl_stream));
+        self.cluster.expect_node().append_lease_probe(self.repl_stream);
     }
 
-    /// Continues a session in the new client at `index`. Returns `None` if the client was closed instead.
-    pub(crate) fn resume_session(
-        &mut self,
-        index: ClientIndex,
-        session: &str,
-        pending: &PendingBytes,
-    ) -> Option<FirstRequest> {
+    fn resume(&mut self, index: ClientIndex, session: &str, pending: &PendingBytes) -> Option<FirstRequest> {
         let mut client = self.clients.check_out(index)?;
         let result = self.restore_session(&mut client, session);
         if result.is_ok() {
@@ -223,21 +303,17 @@ impl Server {
             client.delay_requests();
         }
         self.clients.check_in(client);
-        self.refresh_derived_state();
-        self.refresh_change_observers();
+        self.effects.refresh_derived_state();
         match result {
             Ok(_) => self.cluster.service_mut().moves.resumed += 1,
             Err(reason) => self.close_service_client(index, reason),
         }
-        if self.cluster.service().moves.hold.as_ref().is_some_and(|hold| hold.announcement.awaited == 0) {
-            self.end_hold();
-        }
-        result.ok().filter(|_| self.clients.get(index).is_some_and(|client| client.close.is_none()))
+        result.ok()
     }
 
     fn restore_session(&mut self, client: &mut Client, session: &str) -> Result<FirstRequest, CloseReason> {
         let session: MovedSession = serde_json::from_str(session).map_err(|_| CloseReason::State)?;
-        let now = self.time.now.mono();
+        let now = self.now;
         let hold = &mut self.cluster.service_mut().moves.hold;
         if let Some(hold) = hold {
             hold.progress_at = now;
@@ -249,19 +325,19 @@ impl Server {
         if session.scripts_of.is_some_and(|id| !self.cluster.service().moves.has_scripts_of(id)) {
             return Err(CloseReason::State);
         }
-        let (table, scripting) = (&self.table, &self.scripting);
+        let (table, scripting) = (self.table, &*self.scripting);
         let resolve = |args: &Args<'_>| {
             let command = table.resolve(args).filter(|command| command.is_runnable(args))?;
             Some(if args.len() > 1 { scripting.script_variant(command, args) } else { command })
         };
         let mut ctx = ResumeCtx {
-            clients: &mut self.clients,
-            blocked: &mut self.blocked,
-            pubsub: &mut self.pubsub,
-            tracking: &mut self.tracking,
-            acl: &self.acl,
+            clients: self.clients,
+            blocked: self.blocked,
+            pubsub: self.pubsub,
+            tracking: self.tracking,
+            acl: self.acl,
             resolve: &resolve,
-            databases: self.keyspace.databases(),
+            databases: self.databases,
             now,
         };
         let first = session.record.resume(client, &mut ctx).map_err(|error| match error {
@@ -272,36 +348,23 @@ impl Server {
         Ok(first)
     }
 
-    /// Ends the hold if the remaining sessions are not coming, for example because their follower has failed.
-    pub(crate) fn hold_cron(&mut self) {
-        let Some((hold, node)) = self.cluster.service().moves.hold.as_ref().zip(self.cluster.node()) else {
-            return;
-        };
-        if hold.is_overdue(self.time.now.mono(), node.raft_status.timing()) {
-            self.end_hold();
-        }
-    }
-
-    /// Lets commands run again. This node does not know what the tracking clients have cached, so it
-    /// invalidates everything.
-    pub(super) fn end_hold(&mut self) {
-        if self.cluster.service_mut().moves.hold.take().is_none() {
-            return;
-        }
-        let trackers = self.service_clients().filter(|client| client.flags.is_tracking);
+    /// Closes the tracking clients whose invalidations have no receiver here, and returns the others.
+    fn close_unreachable_trackers(&mut self) -> Vec<ClientId> {
+        let trackers = service_clients(self.clients).filter(|client| client.flags.is_tracking);
+        let mut reachable = Vec::new();
         for (index, id) in trackers.map(|client| (client.index, client.id)).collect::<Vec<_>>() {
             let redirect = self.tracking.get(id).and_then(|tracker| tracker.redirect);
             let target = self.clients.index_of(redirect.unwrap_or(id)).and_then(|at| self.clients.get(at));
             if target.is_some_and(|target| target.close.is_none()) {
-                self.notifier().invalidate_cache(id);
+                reachable.push(id);
             } else {
                 self.close_service_client(index, CloseReason::State);
             }
         }
-        self.end_pause(PauseReason::MovingSessions);
+        reachable
     }
 
-    // ---- a follower that stops ----
+    // ---- closing sessions ----
 
     /// Closes the quiet connections that `node_id` relays. That node has been draining for `drain_ms`.
     pub(crate) fn close_quiet_clients(&mut self, node_id: &NodeId, drain_ms: u64) {
@@ -310,14 +373,16 @@ impl Server {
             service.relayed_by(client.id).is_some_and(|by| by.node_id == *node_id)
                 && self.is_quiet(client, drain_ms)
         };
-        for index in self.service_clients().filter(is_due).map(|client| client.index).collect::<Vec<_>>() {
+        for index in
+            service_clients(self.clients).filter(is_due).map(|client| client.index).collect::<Vec<_>>()
+        {
             self.close_service_client(index, CloseReason::Drain);
         }
     }
 
     fn is_quiet(&self, client: &Client, drain_ms: u64) -> bool {
         let is_in_transaction = client.multi.is_some() || self.blocked.watching(client.id).is_some();
-        let silent_ms = self.time.now.mono().ms_since(client.info.last_active_at);
+        let silent_ms = self.now.ms_since(client.info.last_active_at);
         if is_in_transaction || client.has_pending_input() || client.has_held_output() {
             return false;
         }
@@ -334,4 +399,38 @@ impl Server {
         self.cluster.service().relay_status().count_closed(reason);
         self.close_after_released_replies(index);
     }
+
+    /// Disconnects the clients of the service port whose sessions have not moved. Their pending replies are
+    /// sent first, except for replies that are held back, for example until a write commits.
+    pub(super) fn close_service_clients(&mut self, reason: CloseReason) {
+        let service = self.cluster.service();
+        let mut indexes = Vec::new();
+        for client in service_clients(self.clients) {
+            indexes.push(client.index);
+            // A follower counts its own connections at a leader change.
+            if !matches!(reason, CloseReason::LeaderChange) || service.relayed_by(client.id).is_none() {
+                service.relay_status().count_closed(reason);
+            }
+        }
+        for index in indexes {
+            self.close_after_released_replies(index);
+        }
+    }
+
+    /// Closes a client at once. If it belongs to the service port, the relay still sends the replies that are
+    /// not held, because its library would send each request without a reply again.
+    pub(super) fn close_after_released_replies(&mut self, index: ClientIndex) {
+        let is_open = |client: &&mut Client| client.conn.is_service && client.close != Some(CloseMode::Now);
+        if let Some(client) = self.clients.get_mut(index).filter(is_open) {
+            let released = client.sendable_bytes(self.repl_stream.durable_offset());
+            client.reply.truncate(released);
+            self.cluster.service_mut().owed_replies.insert(client.id);
+        }
+        self.effects.close_client(self.clients, index, CloseMode::Now);
+    }
+}
+
+/// Returns the open clients of all service ports.
+fn service_clients(clients: &Clients) -> impl Iterator<Item = &Client> {
+    clients.iter().filter(|client| client.conn.is_service && client.close.is_none())
 }

@@ -343,7 +343,7 @@ fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     }
     if is_from_primary && let Some(scripts) = MovedScripts::from_record(ctx.args) {
-        ctx.server.adopt_scripts(&scripts);
+        ctx.server.with_sessions(|sessions| sessions.adopt_scripts(&scripts));
         return Ok(Outcome::Done);
     }
     if let Some(time) = last_backup::parse_notice(ctx.args) {
