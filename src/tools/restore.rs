@@ -126,11 +126,11 @@ fn verify(config: &Config, backup: &Path, scratch: &Path) -> Result<Verified, St
         print(&format!("Verifying {}\n", name(&datasets[index])));
         load_copy(config, &datasets[index], &scratch.join(index.to_string()))
     };
-    let server = load(0)?;
+    let mut server = load(0)?;
     let [aof, rdb] = &datasets[..] else { return save(server) };
     let (limits, now_ms) = (EncodingLimits::from_config(config), server.time.now.wall_ms);
     let candidates = Candidates { aof: aof.path(), rdb: rdb.path(), limits, now_ms };
-    match candidates.choose(Purpose::Restore(server.loaded_aof())) {
+    match candidates.choose(Purpose::Restore(server.startup_checks().loaded_aof())) {
         Choice::Aof(kind) => {
             print(&format!("Not using {}, {}\n", name(rdb), kind.describe()));
             save(server)

@@ -9,6 +9,7 @@ use crate::cluster::options::OptionValues;
 use crate::environment::NetOp;
 use crate::lifecycle::PauseReason;
 use crate::server::Server;
+use crate::server::persistence::startup::log_standalone_data_of_other_ports;
 use aikv_cluster::formation::{SeedReply, plan_file};
 use aikv_cluster::node_file;
 use aikv_persistence::manager::Persistence;
@@ -144,7 +145,7 @@ impl Server {
         }
         let has_data = copy_initial_data(&self.config, &bootstrap)?;
         if !has_data && self.config.is_single_mode() {
-            self.log_standalone_data_of_other_ports();
+            log_standalone_data_of_other_ports(&self.config);
         }
         self.with_cluster(|cluster, ctx| cluster.create_empty_node(ctx, bootstrap, integrity, has_data))
             .map_err(describe)?;

@@ -2,7 +2,7 @@
 //! runs in steps, and the event loop replies to clients with `-LOADING` between them. AOF commands execute
 //! through the normal `call` path, on behalf of a client without a connection.
 
-use super::startup::DatasetSource;
+use super::startup::{DatasetSource, discard_loaded_aof};
 use super::state::{LoadInput, LoadJob, LoadRequester};
 use crate::cluster::bootstrap::should_start_in_cluster_mode;
 use crate::cluster::data_files::check_node_dirs;
@@ -64,7 +64,7 @@ impl Server {
             // A cluster node recovers its data from the Raft snapshot and the Raft log instead.
             return match self.start_as_node() {
                 Ok(()) => {
-                    self.log_durability();
+                    self.startup_checks().log_durability();
                     on_ready();
                 }
                 Err(error) => self.exit_with_error(error),
@@ -278,9 +278,14 @@ impl Server {
             }
             LoadRequester::Startup(ready) => {
                 if !self.persistence.aof.files().manifest().is_empty() {
-                    match self.choose_dataset_source() {
+                    match self.startup_checks().choose_dataset_source() {
                         Ok(DatasetSource::Aof) => {}
-                        Ok(DatasetSource::Rdb) => return self.start_rdb_load(LoadRequester::Startup(ready)),
+                        Ok(DatasetSource::Rdb) => {
+                            return match self.with_persistence(discard_loaded_aof) {
+                                Ok(()) => self.start_rdb_load(LoadRequester::Startup(ready)),
+                                Err(error) => self.exit_with_error(error),
+                            };
+                        }
                         Err(failure) => return self.exit_with_error(failure),
                     }
                 }
@@ -290,8 +295,8 @@ impl Server {
                     return self.exit_with_error(failure.to_string());
                 }
                 self.refresh_derived_state();
-                self.log_unloaded_data();
-                self.log_durability();
+                self.startup_checks().log_unloaded_data();
+                self.startup_checks().log_durability();
                 ready();
             }
             LoadRequester::Client(id) => {

@@ -6,7 +6,7 @@
 pub(super) mod load;
 pub(super) mod progress;
 pub(super) mod snapshot;
-mod startup;
+pub(super) mod startup;
 pub(super) mod state;
 
 use super::Server;

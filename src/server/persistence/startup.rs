@@ -5,12 +5,13 @@
 use super::load::LoadFailure;
 use crate::server::Server;
 use aikv_config::{Appendfsync, Choice as _, Config, Engine};
+use aikv_db::keyspace::Keyspace;
 use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::manifest::Manifest;
 use aikv_persistence::manager::choice::{Candidates, Choice, LoadedAof, Purpose, RdbKind};
 use aikv_persistence::manager::data_dir::has_data_files;
 use aikv_persistence::manager::kept::{KeptDir, restore_command, shell_word};
-use aikv_persistence::manager::{AofState, Persistence, aof_dir_in};
+use aikv_persistence::manager::{AofState, PersistCtx, Persistence, aof_dir_in};
 use aikv_persistence::rdb::check::has_live_key;
 use aikv_sys::log;
 use aikv_sys::util::sort::ColdSort;
@@ -32,21 +33,45 @@ const BACKUP_SUFFIXES: [&str; 5] = [".rdb", ".rdb.gz", ".tar", ".tar.gz", ".tgz"
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DatasetSource {
     Aof,
-    /// The AOF was empty and has been moved aside. The RDB file must be loaded now.
+    /// The AOF was empty. The caller must discard it, and load the RDB file.
     Rdb,
 }
 
+/// The parts of the server that the checks after a load can access.
+pub(crate) struct StartupChecks<'a> {
+    persistence: &'a mut Persistence,
+    keyspace: &'a Keyspace,
+    config: &'a Config,
+    /// The result of [`Server::is_dataset_empty`].
+    is_empty: bool,
+    is_node: bool,
+    now_ms: i64,
+}
+
 impl Server {
+    pub(crate) fn startup_checks(&mut self) -> StartupChecks<'_> {
+        StartupChecks {
+            is_empty: self.is_dataset_empty(),
+            is_node: self.cluster.is_enabled(),
+            now_ms: self.time.now.wall_ms,
+            persistence: &mut self.persistence,
+            keyspace: &self.keyspace,
+            config: &self.config,
+        }
+    }
+
     /// Returns true if there are no keys, no function libraries and no search indexes or dictionaries.
     pub(crate) fn is_dataset_empty(&self) -> bool {
         self.keyspace.total_keys() == 0
             && self.scripting.scripts.functions.is_empty()
             && !self.search.has_definitions()
     }
+}
 
+impl<'a> StartupChecks<'a> {
     /// Describes the dataset after an AOF has been loaded.
-    pub(crate) fn loaded_aof(&self) -> LoadedAof<'_> {
-        LoadedAof { keyspace: &self.keyspace, is_empty: self.is_dataset_empty() }
+    pub(crate) fn loaded_aof(&self) -> LoadedAof<'a> {
+        LoadedAof { keyspace: self.keyspace, is_empty: self.is_empty }
     }
 
     /// Decides between the AOF that was just loaded and the other data files in the directory.
@@ -55,30 +80,22 @@ impl Server {
         let candidates = Candidates {
             aof: &self.persistence.aof.files().dir().manifest_path(),
             rdb: Path::new(&name),
-            limits: EncodingLimits::from_config(&self.config),
-            now_ms: self.time.now.wall_ms,
+            limits: EncodingLimits::from_config(self.config),
+            now_ms: self.now_ms,
         };
         match candidates.choose(Purpose::Start(engine, self.loaded_aof())) {
             Choice::Aof(RdbKind::Missing) => {}
             Choice::Aof(RdbKind::Own | RdbKind::CopiedLater) => {
                 self.persistence.rdb.own_files.adopt(&name);
                 log::info!("Not loading {}, because the AOF is newer", self.config.dir.join(&name).display());
-                if candidates.has_keys_only_in_rdb(&self.keyspace) {
+                if candidates.has_keys_only_in_rdb(self.keyspace) {
                     self.keep_only_copy(&name);
                 }
             }
             Choice::Aof(RdbKind::Superseded) => self.keep_superseded_rdb(Path::new(&name))?,
             Choice::Aof(kind) => self.log_foreign_file(&name, kind),
             Choice::Neither(kind) => return Err(self.two_datasets_error(&name, kind)),
-            Choice::Rdb => {
-                self.with_persistence(Persistence::discard_loaded_aof).map_err(|error| error.to_string())?;
-                // Drop the definitions of the AOF without a flush, which would save an empty RDB file.
-                self.with_persistence(|_, ctx| ctx.functions.clear());
-                for id in self.search.iter().map(|entry| entry.id()).collect::<Vec<_>>() {
-                    self.search.remove(&mut self.keyspace, id);
-                }
-                return Ok(DatasetSource::Rdb);
-            }
+            Choice::Rdb => return Ok(DatasetSource::Rdb),
         }
         let legacy_aof = &self.config.appendfilename;
         if Path::new(legacy_aof).is_file() {
@@ -94,7 +111,7 @@ impl Server {
     /// accidental FLUSHDB, the operator may have restored the RDB file from a backup. If the file stayed in
     /// place, the next save would overwrite it.
     fn keep_only_copy(&self, name: &str) {
-        let mut kept = KeptDir::new(&self.config.dir, self.time.now.wall_ms / 1000);
+        let mut kept = KeptDir::new(&self.config.dir, self.now_ms / 1000);
         match kept.keep_file(Path::new(name)) {
             Ok(()) => log::warn!("The keys in {name} were deleted after it was saved. Moved the file aside."),
             Err(error) => log::warn!("Failed to move {name} aside: {}", io_error_text(&error)),
@@ -104,7 +121,7 @@ impl Server {
     /// Moves another server's RDB file aside. At the next start, the AOF is this server's own, and the RDB
     /// file would look like a restored backup.
     fn keep_superseded_rdb(&self, name: &Path) -> Result<(), LoadFailure> {
-        let mut kept = KeptDir::new(&self.config.dir, self.time.now.wall_ms / 1000);
+        let mut kept = KeptDir::new(&self.config.dir, self.now_ms / 1000);
         let path = self.config.dir.join(name);
         kept.keep_file(name).map_err(|error| {
             format!(
@@ -132,8 +149,7 @@ impl Server {
             aof.display()
         );
         if kind.is_worth_restoring() {
-            text +=
-                &format!(" To load it, stop the server and run: {}", restore_command(&self.config, &path));
+            text += &format!(" To load it, stop the server and run: {}", restore_command(self.config, &path));
         }
         log::warn!("{text}");
     }
@@ -141,7 +157,7 @@ impl Server {
     fn two_datasets_error(&self, name: &str, kind: RdbKind) -> LoadFailure {
         let (path, aof) = (self.config.dir.join(name), self.persistence.aof.files().dir().manifest_path());
         let (file, aof, keys) = (path.display(), aof.display(), self.keyspace.total_keys());
-        let unused = format!("{file}.unused-{}", self.time.now.wall_ms / 1000);
+        let unused = format!("{file}.unused-{}", self.now_ms / 1000);
         let mut text = format!(
             "The data directory has two datasets: {file}, {}, and the AOF {aof} with {keys} keys. Choose \
              one, then start the server again.\n\
@@ -151,7 +167,7 @@ impl Server {
             shell_word(Path::new(&unused))
         );
         if kind.is_worth_restoring() {
-            let restore = restore_command(&self.config, &path);
+            let restore = restore_command(self.config, &path);
             text += &format!("\nTo use {name} and move the AOF aside:\n    {restore}");
         }
         text
@@ -159,7 +175,7 @@ impl Server {
 
     /// Warns about the data that an operator may have expected the server to load.
     pub(super) fn log_unloaded_data(&self) {
-        let config = &self.config;
+        let config = self.config;
         let aof_dir = aof_dir_in(config.dir.clone(), config);
         for path in [aof_dir.manifest_path(), aof_dir.legacy_file()] {
             if !config.appendonly && path.is_file() {
@@ -181,14 +197,13 @@ impl Server {
                 );
             }
         }
-        if self.cluster.is_enabled() {
+        if self.is_node {
             // Skip the remaining warnings on a cluster node. A node has its own checks of the data directory,
             // and cannot use `--restore`.
             return;
         }
         let outcome = if is_empty { "starts empty" } else { "has loaded its own data" };
-        for path in unloaded_data(config, is_empty, self.time.now.wall_ms).into_iter().take(MAX_REPORTED_DIRS)
-        {
+        for path in unloaded_data(config, is_empty, self.now_ms).into_iter().take(MAX_REPORTED_DIRS) {
             let content = if path.is_dir() { "has data files" } else { "is a data file" };
             log::warn!(
                 "This server {outcome}, but {} {content}. To load that data instead, stop the server and \
@@ -199,28 +214,11 @@ impl Server {
         }
     }
 
-    /// Logs a warning if this `cluster-mode single` node is empty while the directory of another port holds
-    /// the data of a standalone server. This can happen when a standalone server switches to that mode. The
-    /// server usually gets a new `port`, and if `dir` contains `{port}`, its data directory changes too.
-    pub(crate) fn log_standalone_data_of_other_ports(&self) {
-        let config = &self.config;
-        let dirs = other_ports_with_data(config).into_iter().filter_map(|port| config.dir_for_port(port));
-        for dir in dirs.filter(|dir| !dir.join("cluster").is_dir()).take(MAX_REPORTED_DIRS) {
-            log::warn!(
-                "This node starts empty, without the data of the standalone server in {}. To found the \
-                 cluster with that data, run SAVE on that server and copy its RDB file to {} before the \
-                 other nodes start. Later, use aikv --import",
-                dir.display(),
-                config.dir.display()
-            );
-        }
-    }
-
     /// Logs, in one line, which writes a crash can lose.
     pub(super) fn log_durability(&self) {
-        let config = &self.config;
+        let config = self.config;
         let policy = config.appendfsync.name();
-        let summary = if self.cluster.is_enabled() {
+        let summary = if self.is_node {
             format!("every write goes to the Raft log (appendfsync {policy})")
         } else if self.persistence.aof.state() != AofState::Off {
             let loss = match config.appendfsync {
@@ -238,6 +236,35 @@ impl Server {
         };
         log::info!("Durability: {summary}. Data directory: {}", config.dir.display());
     }
+}
+
+/// Logs a warning if this `cluster-mode single` node is empty while the directory of another port holds
+/// the data of a standalone server. This can happen when a standalone server switches to that mode. The
+/// server usually gets a new `port`, and if `dir` contains `{port}`, its data directory changes too.
+pub(crate) fn log_standalone_data_of_other_ports(config: &Config) {
+    let dirs = other_ports_with_data(config).into_iter().filter_map(|port| config.dir_for_port(port));
+    for dir in dirs.filter(|dir| !dir.join("cluster").is_dir()).take(MAX_REPORTED_DIRS) {
+        log::warn!(
+            "This node starts empty, without the data of the standalone server in {}. To found the \
+             cluster with that data, run SAVE on that server and copy its RDB file to {} before the \
+             other nodes start. Later, use aikv --import",
+            dir.display(),
+            config.dir.display()
+        );
+    }
+}
+
+/// Moves an AOF without keys aside, and drops its definitions. A flush would save an empty RDB file.
+pub(super) fn discard_loaded_aof(
+    persistence: &mut Persistence,
+    ctx: &mut PersistCtx<'_>,
+) -> Result<(), LoadFailure> {
+    persistence.discard_loaded_aof(ctx).map_err(|error| error.to_string())?;
+    ctx.functions.clear();
+    for id in ctx.search.iter().map(|entry| entry.id()).collect::<Vec<_>>() {
+        ctx.search.remove(ctx.keyspace, id);
+    }
+    Ok(())
 }
 
 fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
