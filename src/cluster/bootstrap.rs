@@ -19,6 +19,7 @@ use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_cluster::wal::{self, ResetMode};
 use aikv_config::Config;
 use aikv_db::budget::scale_buffer;
+use aikv_sys::clock::Clock;
 use aikv_sys::log;
 use aikv_sys::process::{os_random, os_random_u64};
 use aikv_sys::util::digest::hex;
@@ -88,14 +89,15 @@ pub(crate) fn should_start_in_cluster_mode(config: &Config, process: &ProcessInf
 /// Reads the identity and the Raft members in `dir`. The result has either two members (the metadata
 /// member and the data member) or none.
 pub(crate) fn load_node_dir(
-    ctx: &ClusterCtx<'_>,
+    config: &Config,
+    clock: &Clock,
     dir: PathBuf,
 ) -> io::Result<(NodeBootstrap, DiskIntegrity)> {
     let new_credentials = || (random_hex(20).into(), random_hex(32));
-    let (identity, integrity) = NodeIdentity::open(&dir, ctx.time.clock.wall_ms(), new_credentials)?;
+    let (identity, integrity) = NodeIdentity::open(&dir, clock.wall_ms(), new_credentials)?;
     let mut recovered = wal::load_members(&dir, integrity)?;
     if let Some(topology) = recover_topology(&recovered) {
-        check_topology_mode(ctx.config, &topology).map_err(io::Error::other)?;
+        check_topology_mode(config, &topology).map_err(io::Error::other)?;
     }
     let has = |kind: raft_group::MemberKind| recovered.iter().any(|member| member.kind == kind);
     let is_complete = has(raft_group::MemberKind::Meta) && has(raft_group::MemberKind::Data);
@@ -111,7 +113,7 @@ pub(crate) fn load_node_dir(
              committed entries from other nodes before it votes again"
         );
     }
-    let (raft_config, rules) = (raft_config(ctx.config), SafetyRules::default());
+    let (raft_config, rules) = (raft_config(config), SafetyRules::default());
     Ok((NodeBootstrap { identity, recovered, dir, raft_config, rules, seed: os_random_u64() }, integrity))
 }
 

@@ -127,7 +127,7 @@ impl SimServer {
         server.persistence.inline_child = true;
         server.env.process.port = PORT;
         server.env.dial = dial;
-        server.prepare_keyspace_for_cluster();
+        server.with_mode_switch(|switch| switch.prepare_keyspace());
         server.start_cluster_node(bootstrap);
         let (client_indexes, ready_again) = (BTreeMap::new(), Vec::new());
         SimServer { server, client_indexes, ready_again, host: host(idx), service_port: None }

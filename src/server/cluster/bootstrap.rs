@@ -1,8 +1,8 @@
 //! Starts a cluster node: from its directory, as a new single-node cluster, or through `cluster-seeds`.
 
+use super::node_dir::ClusterModeSource;
 use super::settings::adopt_options;
-use crate::cluster::address::identifying_port;
-use crate::cluster::bootstrap::{INITIAL_SNAPSHOT, NodeBootstrap, load_node_dir, random_hex};
+use crate::cluster::bootstrap::{NodeBootstrap, load_node_dir};
 use crate::cluster::data_files::check_files_of_standalone_server;
 use crate::cluster::formation::initial_data::copy_initial_data;
 use crate::cluster::options::OptionValues;
@@ -11,19 +11,8 @@ use crate::lifecycle::PauseReason;
 use crate::server::Server;
 use crate::server::persistence::startup::log_standalone_data_of_other_ports;
 use aikv_cluster::formation::{SeedReply, plan_file};
-use aikv_cluster::node_file;
-use aikv_persistence::manager::Persistence;
 use std::io;
-use std::path::{Path, PathBuf};
-
-/// The origin of a request for cluster mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ClusterModeSource {
-    /// The `cluster-enabled` option.
-    Config,
-    /// A command such as `CLUSTER MEET`, in this run or an earlier one.
-    Command,
-}
+use std::path::PathBuf;
 
 impl Server {
     /// Starts this server in cluster mode.
@@ -33,78 +22,20 @@ impl Server {
     /// standalone server's data, which the node would not load.
     pub(crate) fn start_as_node(&mut self) -> Result<(), String> {
         if !self.config.cluster_seeds.is_empty() {
-            return self.start_with_seeds();
+            let dir = self.with_node_dir(|dir| dir.lock(ClusterModeSource::Config))?;
+            self.with_mode_switch(|switch| switch.enter_cluster_mode(&dir));
+            return self.open_node_with_seeds(dir);
         }
         check_files_of_standalone_server(&self.config)?;
         let source =
             if self.config.cluster_enabled { ClusterModeSource::Config } else { ClusterModeSource::Command };
-        self.prepare_node_bootstrap(source).map(|bootstrap| self.enable_cluster_mode(bootstrap))?;
+        let bootstrap = self.with_node_dir(|dir| dir.claim(source))?;
+        self.with_mode_switch(|switch| switch.enter_cluster_mode(&bootstrap.dir));
+        self.start_cluster_node(bootstrap);
         if source == ClusterModeSource::Command {
             self.if_node(|node, _| node.mark_resumed_implicitly());
         }
         Ok(())
-    }
-
-    /// Claims the cluster directory and recovers its contents.
-    ///
-    /// This is the only step of entering cluster mode that can fail. After an error, the server keeps its
-    /// previous mode, including at its next start.
-    pub(super) fn prepare_node_bootstrap(
-        &mut self,
-        source: ClusterModeSource,
-    ) -> Result<NodeBootstrap, String> {
-        self.config.check_bus_protection().map_err(|conflict| conflict.reason)?;
-        let is_configured = source == ClusterModeSource::Config;
-        let was_node = node_file::has_node_file(identifying_port(&self.config, &self.env.process));
-        let dir = node_file::lock_node_dir(identifying_port(&self.config, &self.env.process), is_configured);
-        let dir = dir.map_err(|error| format!("{}: {error}", self.config.dir.display()))?;
-        self.recover_node_bootstrap(dir.clone()).inspect_err(|_| {
-            if !is_configured && !was_node {
-                node_file::abandon_node_dir(&dir);
-            }
-        })
-    }
-
-    /// Switches this server to cluster mode.
-    pub(super) fn enable_cluster_mode(&mut self, bootstrap: NodeBootstrap) {
-        self.prepare_for_cluster_mode(&bootstrap.dir);
-        self.start_cluster_node(bootstrap);
-    }
-
-    /// Adapts the keyspace and persistence to a node whose directory is `dir`.
-    fn prepare_for_cluster_mode(&mut self, dir: &Path) {
-        self.prepare_keyspace_for_cluster();
-        // The Raft log makes the data durable, so an RDB file is saved only on request (SAVE, BGSAVE).
-        self.persistence.rdb.automatic = false;
-        self.persistence.store_rdb_list_at(dir.join(node_file::RDB_LIST_FILE));
-    }
-
-    /// Recovers the node identity and Raft members from `dir`. Creates a new identity if the directory has
-    /// none.
-    pub(super) fn recover_node_bootstrap(&mut self, dir: PathBuf) -> Result<NodeBootstrap, String> {
-        let path = self.config.dir.join(&dir);
-        let describe = |error: io::Error| format!("{}: {error}", path.display());
-        let (mut bootstrap, _) = self.with_cluster(|_, ctx| load_node_dir(ctx, dir)).map_err(describe)?;
-        let NodeBootstrap { identity, recovered, dir, .. } = &mut bootstrap;
-        plan_file::remove(dir).map_err(describe)?;
-        if recovered.is_empty() {
-            // After a reset, the nodes of the former cluster must be unable to connect to this one.
-            identity.cluster_secret = random_hex(32);
-            identity.write(dir).map_err(describe)?;
-            self.save_initial_snapshot(dir).map_err(describe)?;
-        }
-        Ok(bootstrap)
-    }
-
-    /// Saves the functions and search indexes of a server that becomes a new node. A node loads only its Raft
-    /// snapshot and log, so the functions and indexes would otherwise be lost.
-    fn save_initial_snapshot(&mut self, dir: &Path) -> io::Result<()> {
-        if self.scripting.scripts.functions.is_empty() && !self.search.has_definitions() {
-            return Ok(());
-        }
-        self.with_persistence(|_, ctx| {
-            Persistence::save_first_raft_snapshot(ctx, &dir.join(INITIAL_SNAPSHOT))
-        })
     }
 
     /// Creates the node's state and the Raft groups, and requests that the network layer start the Raft
@@ -121,22 +52,11 @@ impl Server {
         self.env.request(NetOp::StartRaftThread(Box::new(params)));
     }
 
-    /// Starts this server as a node with `cluster-seeds`.
-    ///
-    /// # Errors
-    /// Fails if the node directory is unusable, or the data directory has data that the node cannot load.
-    fn start_with_seeds(&mut self) -> Result<(), String> {
-        let dir = node_file::lock_node_dir(identifying_port(&self.config, &self.env.process), true);
-        let dir = dir.map_err(|error| format!("{}: {error}", self.config.dir.display()))?;
-        self.prepare_for_cluster_mode(&dir);
-        self.open_node_with_seeds(dir)
-    }
-
     /// Starts the node in `dir`, at startup or after `CLUSTER RESET`.
     pub(super) fn open_node_with_seeds(&mut self, dir: PathBuf) -> Result<(), String> {
         let path = self.config.dir.join(&dir);
         let describe = |error: io::Error| format!("{}: {error}", path.display());
-        let (bootstrap, integrity) = self.with_cluster(|_, ctx| load_node_dir(ctx, dir)).map_err(describe)?;
+        let (bootstrap, integrity) = load_node_dir(&self.config, &self.time.clock, dir).map_err(describe)?;
         if !bootstrap.recovered.is_empty() {
             plan_file::remove(&bootstrap.dir).map_err(describe)?;
             check_files_of_standalone_server(&self.config)?;

@@ -2,7 +2,8 @@
 //! Each entry point that needs a node checks for cluster mode once, and the functions that it calls rely on
 //! that check.
 //!
-//! - `bootstrap`: [`Server::prepare_node_bootstrap`] and [`Server::enable_cluster_mode`] start the node.
+//! - `bootstrap`: [`Server::start_as_node`] and [`Server::start_cluster_node`] start the node.
+//! - `node_dir`: claims and recovers the node's directory.
 //! - `events`: [`Server::handle_cluster_event`] receives everything that the Raft thread reports.
 //! - `apply`: `run_apply_tasks` applies committed entries, snapshots and role changes.
 //! - `clients`: routes, resumes, redirects and disconnects clients.
@@ -23,6 +24,7 @@ mod events;
 mod fan_out;
 mod meet;
 mod mode_switch;
+mod node_dir;
 pub(crate) mod replicated_acl;
 pub(crate) mod sessions;
 pub(crate) mod settings;

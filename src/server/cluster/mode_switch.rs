@@ -1,21 +1,44 @@
 //! Switches a standalone server to cluster mode at run time, and resets a node (`CLUSTER RESET`).
 
-use super::bootstrap::ClusterModeSource;
+use super::node_dir::ClusterModeSource;
+use crate::cluster::Cluster;
 use crate::cluster::reset::PendingReset;
-use crate::environment::NetOp;
+use crate::environment::{NetOp, ProcessInfo};
 use crate::memory::big_keys::BigKeys;
 use crate::server::Server;
+use crate::server::effects::Effects;
+use crate::server::exec::state::ExecutionUnit;
 use aikv_clients::client::blocked::WatchedKeys;
-use aikv_clients::client::{Client, CloseMode};
+use aikv_clients::client::{BlockedClients, Client, Clients, CloseMode};
 use aikv_cluster::ids::ProposalId;
 use aikv_cluster::node_file;
 use aikv_cluster::wal::{self, ResetMode};
+use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
-use aikv_db::search::FlushPolicy;
+use aikv_db::keyspace::Keyspace;
+use aikv_db::search::{Catalog, FlushPolicy};
+use aikv_persistence::manager::Persistence;
+use aikv_persistence::replication::Replication;
 use aikv_sys::util::text::io_error_text;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-impl Server {
+/// The parts of the server that differ between a standalone server and a node.
+pub struct ModeSwitch<'a> {
+    config: &'a mut Config,
+    keyspace: &'a mut Keyspace,
+    search: &'a mut Catalog,
+    persistence: &'a mut Persistence,
+    clients: &'a mut Clients,
+    blocked: &'a mut BlockedClients,
+    big_keys: &'a mut BigKeys,
+    process: &'a mut ProcessInfo,
+    cluster: &'a Cluster,
+    replication: &'a Replication,
+    unit: &'a ExecutionUnit,
+    effects: &'a mut Effects,
+}
+
+impl ModeSwitch<'_> {
     /// Checks that this server is a cluster node or could become one now.
     ///
     /// # Errors
@@ -51,25 +74,6 @@ impl Server {
         })
     }
 
-    /// Switches a standalone server to cluster mode on behalf of `client`. Does nothing in cluster mode.
-    ///
-    /// # Errors
-    /// See [`Server::check_can_become_node`]. Also fails if the cluster directory cannot be set up. The
-    /// server is unchanged after an error.
-    pub(crate) fn try_enable_cluster_mode(&mut self, client: &mut Client) -> Result<(), String> {
-        if self.cluster.is_enabled() {
-            return Ok(());
-        }
-        self.check_can_become_node()?;
-        let bootstrap = self
-            .prepare_node_bootstrap(ClusterModeSource::Command)
-            .map_err(|error| format!("ERR {error}"))?;
-        self.disconnect_other_databases(client);
-        self.cluster.meets_mut().release_port();
-        self.enable_cluster_mode(bootstrap);
-        Ok(())
-    }
-
     /// Disconnects the clients that use or watch a database other than 0, because cluster mode has only
     /// database 0. Those clients get an error if they reconnect and select another database. The calling
     /// client stays connected and is switched to database 0.
@@ -80,15 +84,15 @@ impl Server {
         let indexes: Vec<ClientIndex> =
             self.clients.iter().filter(uses_others).map(|other| other.index).collect();
         for index in indexes {
-            self.close_client(index, CloseMode::Now);
+            self.effects.close_client(self.clients, index, CloseMode::Now);
         }
         client.db = 0;
         self.blocked.unwatch(client.id);
-        self.memory.big_keys = BigKeys::default();
+        *self.big_keys = BigKeys::default();
     }
 
     /// Switches the keyspace to one database with a table per hash slot, unless `cluster-mode` is `single`.
-    pub fn prepare_keyspace_for_cluster(&mut self) {
+    pub fn prepare_keyspace(&mut self) {
         self.config.cluster_enabled = true;
         if self.config.uses_slots() {
             aikv_collections::hash::enable_slot_hashes();
@@ -96,7 +100,57 @@ impl Server {
             self.keyspace.use_slot_tables();
             self.search.set_flush_policy(FlushPolicy::KeepDefinitions);
         }
-        self.env.process.set_process_title(&self.config);
+        self.process.set_process_title(self.config);
+    }
+
+    /// Adapts the keyspace and persistence to a node whose directory is `dir`.
+    pub(super) fn enter_cluster_mode(&mut self, dir: &Path) {
+        self.prepare_keyspace();
+        // The Raft log makes the data durable, so an RDB file is saved only on request (SAVE, BGSAVE).
+        self.persistence.rdb.automatic = false;
+        self.persistence.store_rdb_list_at(dir.join(node_file::RDB_LIST_FILE));
+    }
+}
+
+impl Server {
+    /// Runs a step of the switch to cluster mode.
+    pub fn with_mode_switch<R>(&mut self, work: impl FnOnce(&mut ModeSwitch<'_>) -> R) -> R {
+        let mut effects = Effects::default();
+        let result = work(&mut ModeSwitch {
+            config: &mut self.config,
+            keyspace: &mut self.keyspace,
+            search: &mut self.search,
+            persistence: &mut self.persistence,
+            clients: &mut self.clients,
+            blocked: &mut self.blocked,
+            big_keys: &mut self.memory.big_keys,
+            process: &mut self.env.process,
+            cluster: &self.cluster,
+            replication: &self.replication,
+            unit: &self.unit,
+            effects: &mut effects,
+        });
+        self.apply_effects(effects);
+        result
+    }
+
+    /// Switches a standalone server to cluster mode on behalf of `client`. Does nothing in cluster mode.
+    ///
+    /// # Errors
+    /// See [`ModeSwitch::check_can_become_node`]. Also fails if the cluster directory cannot be set up. The
+    /// server is unchanged after an error.
+    pub(crate) fn try_enable_cluster_mode(&mut self, client: &mut Client) -> Result<(), String> {
+        if self.cluster.is_enabled() {
+            return Ok(());
+        }
+        self.with_mode_switch(|switch| switch.check_can_become_node())?;
+        let bootstrap = self.with_node_dir(|dir| dir.claim(ClusterModeSource::Command));
+        let bootstrap = bootstrap.map_err(|error| format!("ERR {error}"))?;
+        self.with_mode_switch(|switch| switch.disconnect_other_databases(client));
+        self.cluster.meets_mut().release_port();
+        self.with_mode_switch(|switch| switch.enter_cluster_mode(&bootstrap.dir));
+        self.start_cluster_node(bootstrap);
+        Ok(())
     }
 
     /// Continues a `CLUSTER RESET` once the other nodes no longer need this one.
@@ -129,7 +183,8 @@ impl Server {
         if !self.config.cluster_seeds.is_empty() {
             return self.open_node_with_seeds(dir);
         }
-        self.recover_node_bootstrap(dir).map(|bootstrap| self.start_cluster_node(bootstrap))
+        self.with_node_dir(|node_dir| node_dir.recover(dir))
+            .map(|bootstrap| self.start_cluster_node(bootstrap))
     }
 
     /// Completes `CLUSTER RESET`: deletes this node's cluster state and restarts it as a single-node cluster,
