@@ -69,16 +69,12 @@ pub(crate) fn cluster_port(ctx: &ClusterCtx<'_>) -> u16 {
 /// client port. Normally, `tls-cluster` decides which of those two ports the cluster port derives from.
 /// Without this function, changing that option would move every node to another cluster port at its next
 /// restart, and the nodes could not find each other.
-pub(super) fn restore_cluster_port(ctx: &mut ClusterCtx<'_>, dir: &Path, recorded: Option<&NodeAddress>) {
-    // Older versions did not persist the port, so fall back to the topology. Skip the fallback if
-    // `cluster-announce-bus-port` is set, because the announced port may differ from the listening port.
-    let recorded = recorded.filter(|_| ctx.config.cluster_announce_bus_port == 0);
-    let last_port = node_file::last_cluster_port(dir).or(recorded.map(|address| address.cluster_port));
+pub(super) fn restore_cluster_port(ctx: &mut ClusterCtx<'_>, dir: &Path) {
     let ClientPorts { plain, tls } = client_ports(ctx.config, &ctx.env.process);
     let is_derived = |candidate: &u16| {
         [plain, tls].iter().any(|port| *port > 0 && derive_cluster_port(ctx.config, *port) == *candidate)
     };
-    if let Some(port) = last_port.filter(is_derived) {
+    if let Some(port) = node_file::last_cluster_port(dir).filter(is_derived) {
         ctx.env.process.cluster_port = port;
     }
 }

@@ -160,11 +160,7 @@ impl Cluster {
         let mut rng = Rng::from_seed(seed);
         let last_topology =
             recover_topology(&recovered).filter(|topology| topology.nodes.contains_key(my_id));
-        restore_cluster_port(
-            ctx,
-            &dir,
-            last_topology.as_ref().map(|topology| &topology.nodes[my_id].address),
-        );
+        restore_cluster_port(ctx, &dir);
         let cluster_port = cluster_port(ctx);
 
         let mut single_node = Topology::single_node(JoiningNode {

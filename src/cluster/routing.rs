@@ -198,7 +198,7 @@ impl Router<'_> {
             return Ok(());
         }
         if command.has_flag(Flags::MODULE) {
-            self.node.check_cluster_scope(self.config, client, command).map_err(Rejection::Error)?;
+            super::fan_out::check_cluster_scope(self.config, client, command).map_err(Rejection::Error)?;
         }
         let request = RoutedRequest { client, command, args };
         if self.config.is_single_mode() {

@@ -108,9 +108,8 @@ impl RelayStatus {
 /// The follower through which a client is connected.
 pub(crate) struct RelayedBy {
     pub node_id: NodeId,
-    /// The secret with which that follower recognizes a returned session. `None` for an older release, to
-    /// which no session can be returned.
-    pub marker: Option<String>,
+    /// The secret with which that follower recognizes a returned session.
+    pub marker: String,
     /// When this node accepted the client.
     pub since: MonoMs,
 }

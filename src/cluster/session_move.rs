@@ -119,7 +119,7 @@ impl SessionMoves {
 /// Why a leader change or a shutdown has closed a connection to the service port.
 #[derive(Clone, Copy)]
 pub(crate) enum CloseReason {
-    /// The leader change was not planned, or a node did not respond in time or runs an older release.
+    /// The leader change was not planned, or a node did not respond in time.
     LeaderChange,
     /// The session has state that cannot move, as after MONITOR.
     State,

@@ -187,7 +187,7 @@ pub fn take_departures(server: &mut Server) -> Vec<(ClientIndex, DetachedSession
         let mut origin = ClientOrigin::new(client.conn.clone());
         origin.session = Some(session);
         origin.is_awaited = is_awaited;
-        origin.marker = by.and_then(|by| by.marker.clone());
+        origin.marker = by.map(|by| by.marker.clone()).unwrap_or_default();
         let follower = by.map(|by| Follower { node_id: by.node_id.clone(), term });
         (index, DetachedSession { origin, route: follower.map_or(Route::Direct, Route::Accepted), pending })
     };

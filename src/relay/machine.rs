@@ -379,7 +379,7 @@ impl<N: Network> Relay<N> {
         let (client, buffer) = (&mut session.client, &mut self.buffer[..]);
         let state = match &mut session.stage {
             Stage::Relaying(pipe) | Stage::Draining(pipe) => {
-                let marker = session.origin.marker.as_deref().expect("each dial sets a marker");
+                let marker = &session.origin.marker;
                 let traffic = pipe.pump(client, buffer, marker);
                 self.status.input_bytes.fetch_add(traffic.request_bytes as u64, Relaxed);
                 self.status.output_bytes.fetch_add(traffic.reply_bytes as u64, Relaxed);
@@ -542,7 +542,7 @@ impl<N: Network> Relay<N> {
         if session.origin.is_tls() && !self.leader.as_ref().is_some_and(|leader| leader.is_tls) {
             return Err(io::Error::other("a TLS client cannot be relayed while tls-cluster is off"));
         }
-        session.origin.marker = Some(new_marker());
+        session.origin.marker = new_marker();
         let dial = self.net.dial(Preamble::encode(&session.origin), LinkId::Leader(key))?;
         session.stage = Stage::Dialing(dial, now.plus_ms(self.timing.scale(DIAL_TIMEOUT_MS)));
         Ok(())

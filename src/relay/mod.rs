@@ -213,7 +213,7 @@ impl LeaderChange {
 /// instead, and the follower tries again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Response {
-    /// The client starts with a new session. An older release also responds so to a moved session.
+    /// The client starts with a new session.
     Accepted = 0,
     /// The leader continues the moved session.
     Resumed = 1,

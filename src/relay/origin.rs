@@ -17,9 +17,9 @@ pub(super) struct ClientOrigin {
     /// decides which kind of name is used.
     common_names: Vec<Vec<u8>>,
     uris: Vec<Vec<u8>>,
-    /// The secret that must precede a session that the leader returns on this connection. Older releases
-    /// send none.
-    pub(super) marker: Option<String>,
+    /// The secret that must precede a session that the leader returns on this connection. Each dial sets
+    /// a new one.
+    pub(super) marker: String,
     /// The session that the previous leader has returned, if the client is not new.
     pub(super) session: Option<String>,
     /// The next leader holds all commands until that session has arrived.

@@ -327,10 +327,9 @@ impl ParkedLink {
 
     fn push_trailer(&mut self, origin: &mut ClientOrigin) {
         let session = origin.session.take().expect("a parked link has a session");
-        let marker = origin.marker.as_ref().expect("only a follower with a marker gets its sessions back");
         let trailer =
             Trailer { session, is_awaited: origin.is_awaited, input: std::mem::take(&mut self.input) };
-        self.replies.unsent.extend_from_slice(&trailer.encode(marker));
+        self.replies.unsent.extend_from_slice(&trailer.encode(&origin.marker));
         self.replies.state = FlowState::Ending;
     }
 

@@ -122,8 +122,7 @@ pub enum ClusterMessage {
         /// The state of the import on the target.
         status: ImportStatus,
     },
-    /// A request to all shards, or a response to such a request. Requires protocol version
-    /// [`crate::version::SEARCH_VERSION`].
+    /// A request to all shards, or a response to such a request.
     FanOut(FanOutMessage),
 }
 

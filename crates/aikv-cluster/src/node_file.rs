@@ -116,11 +116,17 @@ pub fn check_free_space() -> io::Result<()> {
 /// unless that belongs to another server. In all other cases the server uses the port-specific directory.
 ///
 /// # Errors
-/// Fails if another process has locked the directory that belongs to `port`.
+/// Fails if another process has locked the directory that belongs to `port`, or if the chosen directory has
+/// an unsupported format.
 pub fn lock_node_dir(port: u16, cluster_enabled: bool) -> io::Result<PathBuf> {
-    let try_lock = |dir: &Path| {
+    let try_lock = |dir: &Path| -> io::Result<bool> {
         fs::create_dir_all(dir)?;
-        file::lock_until_exit(&dir.join(LOCK_FILE))
+        let is_locked = file::lock_until_exit(&dir.join(LOCK_FILE))?;
+        if is_locked {
+            // A directory of another format must stay unchanged, including its port file.
+            crate::version::check_format(dir)?;
+        }
+        Ok(is_locked)
     };
     let (port_dir, default_dir) = (dir_for_port(port), Path::new(DEFAULT_DIR));
     let lock_own = |dir: &Path| {
@@ -245,11 +251,10 @@ impl NodeIdentity {
             text => text?,
         };
         let fields: Vec<&str> = text.trim_end_matches('\n').split(' ').collect();
-        // Older versions did not record the birth time.
-        let [node_id, cluster_secret, incarnation, last_boot_id, inode, ref birth @ ..] = fields[..] else {
+        let [node_id, cluster_secret, incarnation, last_boot_id, inode, birth] = fields[..] else {
             return Err(corruption_error(
                 &path,
-                "invalid node file: fields are missing; restore it from a backup",
+                "invalid node file: wrong number of fields; restore it from a backup",
             ));
         };
         let (Ok(incarnation), Ok(inode)) = (incarnation.parse::<u64>(), inode.parse::<u64>()) else {
@@ -257,9 +262,7 @@ impl NodeIdentity {
         };
         let actual_birth = file::creation_time_ns(&File::open(&path)?)?.to_string();
         let integrity = match last_boot_id {
-            _ if inode != inode_of(dir)? || birth.first().is_some_and(|birth| *birth != actual_birth) => {
-                DiskIntegrity::Copied
-            }
+            _ if inode != inode_of(dir)? || birth != actual_birth => DiskIntegrity::Copied,
             COPIED_MARKER => DiskIntegrity::Copied,
             LOST_MARKER => DiskIntegrity::PowerLoss,
             _ if dir.join(FAILED_FSYNC_FILE).try_exists()? => DiskIntegrity::PowerLoss,
@@ -423,10 +426,5 @@ mod tests {
         fs::write(&node, &backup).expect("restore backup");
         // The incarnation must still increase, because other nodes have seen the earlier ones.
         assert_eq!((open(3000), open(0)), ((3000, DiskIntegrity::Copied), (3001, DiskIntegrity::Copied)));
-        // A node file from an older version has no birth time.
-        let text = String::from_utf8(backup).expect("text");
-        let old = text.trim_end().rsplit_once(' ').expect("last field").0;
-        fs::write(&node, format!("{old}\n")).expect("write");
-        assert_eq!(open(0), (2, DiskIntegrity::Crashed));
     }
 }

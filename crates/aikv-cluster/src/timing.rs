@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The default and the minimum. Releases without the option behave as if it had this value.
+/// The default and the minimum.
 const DEFAULT_MS: u64 = 400;
 const MAX_MS: u64 = 30_000;
 
@@ -18,7 +18,7 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Limits `ms` to the valid range. 0 thus gives the default, which suits a field that older nodes omit.
+    /// Limits `ms` to the valid range. 0 thus gives the default.
     pub fn from_ms(ms: u64) -> Timing {
         Timing(ms.clamp(DEFAULT_MS, MAX_MS))
     }

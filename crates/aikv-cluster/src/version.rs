@@ -13,13 +13,8 @@ use std::{fs, io};
 
 /// The newest protocol version that this release supports.
 pub const PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(4);
-/// The protocol version that added two features for search: the topology stores index definitions, and a node
-/// can send a request to all shards.
-pub const SEARCH_VERSION: ProtocolVersion = ProtocolVersion(2);
 /// The oldest protocol version that this release supports.
-const MIN_PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(1);
-/// The protocol version since which a node that joins through `cluster-seeds` can start a new shard.
-pub(crate) const GROWTH_VERSION: ProtocolVersion = ProtocolVersion(3);
+pub(crate) const MIN_PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(4);
 
 /// The format version of the node directory. This equals the protocol version, so that an older release
 /// refuses a directory on which this release has run. The older release could not use such a directory: the
@@ -41,12 +36,8 @@ pub fn greeting() -> String {
 pub fn check_greeting(greeting: &str) -> io::Result<()> {
     let range = greeting.strip_prefix("AIKV/").and_then(|range| range.split_once('-'));
     let versions = range.and_then(|(oldest, newest)| Some((oldest.parse().ok()?, newest.parse().ok()?)));
-    let (oldest, newest) = match versions {
-        Some(versions) => versions,
-        // Development builds had no protocol version.
-        None if greeting == "AIKV" => (ProtocolVersion(0), ProtocolVersion(0)),
-        None => return Err(io::Error::other("the peer is not an AiKv cluster node")),
-    };
+    let (oldest, newest): (ProtocolVersion, ProtocolVersion) =
+        versions.ok_or_else(|| io::Error::other("the peer is not an AiKv cluster node"))?;
     if oldest <= PROTOCOL_VERSION && newest >= MIN_PROTOCOL_VERSION {
         return Ok(());
     }
@@ -57,41 +48,39 @@ pub fn check_greeting(greeting: &str) -> io::Result<()> {
     )))
 }
 
-/// Checks that this release can read the node directory, and marks the directory with the current format.
+/// Checks that the node directory is new or has the current format. Writes nothing.
 ///
 /// # Errors
-/// Fails without changing anything if the directory has an unknown format.
-pub(crate) fn claim_node_dir(dir: &Path) -> io::Result<()> {
+/// Fails if the directory has another format, or if its format cannot be read.
+pub(crate) fn check_format(dir: &Path) -> io::Result<()> {
     let path = dir.join(FORMAT_FILE);
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        Err(_) if dir.join("node").exists() => {
-            return Err(corruption_error(
-                &path,
-                "the file is missing, so an AiKv build without format versions wrote this directory, and \
-                 this release cannot read it; start that build and copy the keys to a new cluster, or \
-                 remove the directory to start an empty node",
-            ));
+    let found = match fs::read_to_string(&path).map(|text| text.trim().parse::<u32>()) {
+        Ok(Ok(FORMAT_VERSION)) => return Ok(()),
+        Ok(Ok(format)) => format!("format {format}"),
+        Ok(Err(_)) => {
+            let reason = "invalid format version; restore the directory from a backup";
+            return Err(corruption_error(&path, reason));
         }
-        Err(_) => return write_format(&path),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        Err(_) if dir.join("node").exists() => "no format file".to_owned(),
+        Err(_) => return Ok(()),
     };
-    match text.trim().parse::<u32>() {
-        Ok(FORMAT_VERSION) => Ok(()),
-        Ok(1..FORMAT_VERSION) => write_format(&path),
-        Ok(format) => Err(corruption_error(
-            &path,
-            &format!(
-                "the directory has format {format}, and this release reads formats 1 to {FORMAT_VERSION}; \
-                 start the AiKv release that last ran on it"
-            ),
-        )),
-        Err(_) => Err(corruption_error(&path, "invalid format version; restore the directory from a backup")),
-    }
+    let reason = format!(
+        "the directory has {found}, and this release reads only format {FORMAT_VERSION}. Start the AiKv \
+         build that last ran on it. To move its keys to this release, copy them to a new cluster with aikv \
+         --import"
+    );
+    Err(corruption_error(&path, &reason))
 }
 
-fn write_format(path: &Path) -> io::Result<()> {
-    file::write_atomically(path, format!("{FORMAT_VERSION}\n").as_bytes())
+/// Runs [`check_format`], and marks a new directory with the current format.
+pub(crate) fn claim_node_dir(dir: &Path) -> io::Result<()> {
+    check_format(dir)?;
+    let path = dir.join(FORMAT_FILE);
+    if path.try_exists()? {
+        return Ok(());
+    }
+    file::write_atomically(&path, format!("{FORMAT_VERSION}\n").as_bytes())
 }
 
 #[cfg(test)]
@@ -102,7 +91,7 @@ mod tests {
     fn peers_need_a_common_protocol_version() {
         let error = |greeting| check_greeting(greeting).expect_err(greeting).to_string();
         assert!(check_greeting(&greeting()).is_ok() && check_greeting("AIKV/1-99").is_ok());
-        assert!(error("AIKV").ends_with("upgrade the peer"));
+        assert!(error("AIKV/1-3").ends_with("upgrade the peer"));
         assert!(error("AIKV/98-99").ends_with("upgrade this node"));
         assert_eq!(error("GET"), "the peer is not an AiKv cluster node");
     }
@@ -115,12 +104,9 @@ mod tests {
         claim_node_dir(dir).expect("empty directory");
         fs::write(dir.join("node"), "").expect("write");
         claim_node_dir(dir).expect("current format");
-        fs::write(&format, "1\n").expect("write");
-        claim_node_dir(dir).expect("older format");
-        assert_eq!(fs::read_to_string(&format).expect("read"), format!("{FORMAT_VERSION}\n"));
-        fs::write(&format, "99\n").expect("write");
-        assert!(error().contains("has format 99"));
+        fs::write(&format, "3\n").expect("write");
+        assert!(error().contains("has format 3"));
         fs::remove_file(&format).expect("remove");
-        assert!(error().contains("without format versions") && !format.exists());
+        assert!(error().contains("has no format file") && !format.exists());
     }
 }

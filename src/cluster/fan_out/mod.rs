@@ -12,15 +12,12 @@ pub(crate) mod coordinator;
 pub(super) mod definitions;
 pub(crate) mod shard;
 
-use super::route_error::topology_error;
-use super::state::ClusterState;
 use super::{Cluster, ClusterCtx};
 use aikv_clients::client::{Client, ClientRole};
 use aikv_cluster::fan_out::{Body, FanOutMessage};
 use aikv_cluster::ids::{GatherId, NodeId};
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_cluster::version::SEARCH_VERSION;
 use aikv_config::Config;
 use aikv_db::command::CmdError;
 use aikv_db::command::cluster_scope::ClusterScope;
@@ -110,24 +107,17 @@ impl Cluster {
     }
 }
 
-impl ClusterState {
-    /// The admission check for a command without keys.
-    pub(crate) fn check_cluster_scope(
-        &self,
-        config: &Config,
-        client: &Client,
-        command: &Command,
-    ) -> Result<(), CmdError> {
-        match command.spec.cluster_scope {
-            ClusterScope::Node => return Ok(()),
-            // Single mode needs the version check below too. A definition change goes into the shard's Raft
-            // log, and a node with an older release could not apply it.
-            ClusterScope::Definitions { .. } if config.is_single_mode() => {}
-            _ if config.is_single_mode() => return Ok(()),
-            ClusterScope::Unsupported => return Err(UNSUPPORTED),
-            _ if client.multi.is_some() || client.role == ClientRole::Script => return Err(CANNOT_WAIT),
-            ClusterScope::Shards(_) | ClusterScope::Definitions { .. } => {}
-        }
-        self.topology().check_version(SEARCH_VERSION).map_err(topology_error)
+/// The admission check for a command without keys.
+pub(crate) fn check_cluster_scope(
+    config: &Config,
+    client: &Client,
+    command: &Command,
+) -> Result<(), CmdError> {
+    match command.spec.cluster_scope {
+        ClusterScope::Node => Ok(()),
+        _ if config.is_single_mode() => Ok(()),
+        ClusterScope::Unsupported => Err(UNSUPPORTED),
+        _ if client.multi.is_some() || client.role == ClientRole::Script => Err(CANNOT_WAIT),
+        ClusterScope::Shards(_) | ClusterScope::Definitions { .. } => Ok(()),
     }
 }

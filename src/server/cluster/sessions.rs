@@ -250,9 +250,7 @@ impl Sessions<'_> {
     }
 
     fn record_of(&self, client: &Client, id: HandoverId) -> Option<SessionRecord> {
-        let service = self.cluster.service();
-        let loses_scripts = client.flags.has_sent_eval && !service.moves.has_scripts_of(id);
-        if loses_scripts || service.relayed_by(client.id).is_some_and(|by| by.marker.is_none()) {
+        if client.flags.has_sent_eval && !self.cluster.service().moves.has_scripts_of(id) {
             return None;
         }
         client.session_record(self.tracking, self.blocked, self.now)

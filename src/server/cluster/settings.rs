@@ -8,7 +8,6 @@ use crate::lifecycle::PauseReason;
 use crate::server::commands::config::set_options;
 use crate::server::commands::diagnostics::hotkeys::cpu_time;
 use crate::server::{Server, ServerCtx};
-use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_config::{ConfigCaller, OptionSpec, Scope, lookup};
 use aikv_db::command::CmdError;
 use aikv_db::resp::OwnedArgs;
@@ -19,17 +18,10 @@ use std::path::Path;
 /// Checks that the client may set `options` on the port that it uses.
 ///
 /// # Errors
-/// On the service port, fails for an option of one node. Also fails during a rolling upgrade, because a node
-/// of an older release could drop a replicated option.
+/// On the service port, fails for an option of one node.
 pub(crate) fn check_scope(ctx: &ServerCtx<'_>, options: &[&OptionSpec]) -> Result<(), CmdError> {
-    let Some(node) = ctx.server.cluster.node().filter(|_| ctx.client.conn.is_service) else { return Ok(()) };
-    if let Some(option) = options.iter().find(|option| option.scope == Scope::Node) {
-        return require_own_port(ctx.client, option.name);
-    }
-    match node.topology().nodes.iter().find(|(_, node)| node.protocol_version < PROTOCOL_VERSION) {
-        Some((id, _)) if options.iter().any(|option| option.is_replicated()) => Err(CmdError::text(format!(
-            "ERR Options cannot be replicated until node {id} is upgraded. Use each node's own port meanwhile"
-        ))),
+    match options.iter().find(|option| option.scope == Scope::Node) {
+        Some(option) if ctx.server.cluster.node().is_some() => require_own_port(ctx.client, option.name),
         _ => Ok(()),
     }
 }

@@ -3,6 +3,7 @@
 //! check is active.
 
 use super::auth;
+use crate::cluster::fan_out::check_cluster_scope;
 use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
 use crate::server::memory::MemoryStatus;
@@ -127,9 +128,9 @@ impl Server {
         if client.active_checks().contains(AdmissionFlags::ACL) {
             auth::check_acl_in_script(self, client, command, args)?;
         }
-        if let Some(node) = self.cluster.node() {
+        if self.cluster.node().is_some() {
             if command.has_flag(Flags::MODULE) && !self.is_already_admitted() {
-                node.check_cluster_scope(&self.config, client, command).map_err(Rejection::Error)?;
+                check_cluster_scope(&self.config, client, command).map_err(Rejection::Error)?;
             }
             // A write on a replica gets READONLY below, as in Redis. Clients then refresh their slot map.
             let is_replica_write = self.lifecycle.is_replica() && command.has_flag(Flags::WRITE) && !wrote;

@@ -14,7 +14,7 @@ use crate::testing::{SEED, START_MS, TestServer};
 use aikv_clients::client::multi::MultiQueue;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, ConnInfo};
-use aikv_cluster::ids::{MemberId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
+use aikv_cluster::ids::{MemberId, NodeId, ShardId, SlotRange, Term};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::RaftConfig;
@@ -53,11 +53,6 @@ fn node_with(clock: Clock) -> TestServer {
     let cluster = server.cluster.expect_node();
     let mut topology = Topology::clone(cluster.topology());
     topology.slot_owners.fill(cluster.shard_id());
-    // Use protocol version 1. The example nodes that tests add have that version, and could not join a newer
-    // cluster.
-    for node in topology.nodes.values_mut() {
-        node.protocol_version = ProtocolVersion(1);
-    }
     cluster.set_topology(Arc::new(topology));
     cluster.shard.become_primary(Term(1));
     server

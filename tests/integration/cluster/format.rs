@@ -1,13 +1,14 @@
 //! Guards the format of the node directory. `tests/fixtures/node-format-N` is a node directory written by a
-//! release with format N. Every later release must load it.
+//! release with format N. There is one for each format that this release reads.
 //!
-//! After raising the format version, add its directory and keep the older ones:
-//! `AIKV_UPDATE_FIXTURES=1 cargo test --test integration cluster::format::directories`
+//! After raising the format version, add its directory, and keep that of the previous release:
+//! `AIKV_UPDATE_FIXTURES=1 cargo test --test integration cluster::format::directory_of_the_current`
 
 use super::harness::{Cluster, text};
 use crate::AIKV;
-use aikv_cluster::version::{PROTOCOL_VERSION, SEARCH_VERSION};
+use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_testkit::{Reply, wait_until};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -70,43 +71,53 @@ fn write_fixture(to: &Path) {
 }
 
 #[test]
-fn directories_of_all_formats_are_loaded() {
+fn directory_of_the_current_format_is_loaded() {
     if std::env::var_os("AIKV_UPDATE_FIXTURES").is_some() {
         write_fixture(&fixture(PROTOCOL_VERSION.0));
     }
-    for format in 1..=PROTOCOL_VERSION.0 {
-        let mut cluster = Cluster::start(1, &["--cluster-enabled", "yes"]);
-        cluster.nodes[0].kill();
-        let dir = cluster.dirs[0].path().join("cluster");
-        fs::remove_dir_all(&dir).expect("remove the new directory");
-        copy_dir(&fixture(format), &dir);
-        cluster.restart_with(0, &["--cluster-require-full-coverage", "no"]);
-        wait_until("the logged key", || cluster.run(0, "GET in-log") == Reply::Text("2".into()));
-        assert_eq!(cluster.run(0, "GET in-snapshot"), Reply::Text("1".into()));
-        let nodes = text(cluster.run(0, "CLUSTER NODES"));
-        assert!(nodes.ends_with(" 0 2-16383\n"), "{nodes}");
-        cluster.run_ok(0, "CLUSTER ADDSLOTS 1");
-        cluster.run_ok(0, "SET new 3");
-        if format >= SEARCH_VERSION.0 {
-            assert_eq!(cluster.run(0, "FT.SEARCH saved *"), Reply::Array(vec![Reply::Int(0)]));
+    let mut cluster = Cluster::start(1, &["--cluster-enabled", "yes"]);
+    cluster.nodes[0].kill();
+    let dir = cluster.dirs[0].path().join("cluster");
+    fs::remove_dir_all(&dir).expect("remove the new directory");
+    copy_dir(&fixture(PROTOCOL_VERSION.0), &dir);
+    cluster.restart_with(0, &["--cluster-require-full-coverage", "no"]);
+    wait_until("the logged key", || cluster.run(0, "GET in-log") == Reply::Text("2".into()));
+    assert_eq!(cluster.run(0, "GET in-snapshot"), Reply::Text("1".into()));
+    let nodes = text(cluster.run(0, "CLUSTER NODES"));
+    assert!(nodes.ends_with(" 0 2-16383\n"), "{nodes}");
+    cluster.run_ok(0, "CLUSTER ADDSLOTS 1");
+    cluster.run_ok(0, "SET new 3");
+    assert_eq!(cluster.run(0, "FT.SEARCH saved *"), Reply::Array(vec![Reply::Int(0)]));
+}
+
+/// Returns the contents of all files below `dir`.
+fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for path in fs::read_dir(dir).expect("the directory exists").flatten().map(|entry| entry.path()) {
+        if path.is_dir() {
+            files.extend(read_files(&path));
+        } else {
+            files.insert(path.clone(), fs::read(&path).expect("read a file"));
         }
-        // FT.CREATE needs a recent cluster version. The node's proposals above have recorded its new protocol
-        // version in the topology.
-        cluster.run_ok(0, "FT.CREATE new SCHEMA n NUMERIC");
     }
+    files
 }
 
 #[test]
-fn directory_of_a_newer_release_is_rejected_and_left_unchanged() {
-    let dir = tempfile::tempdir().expect("create a temporary directory");
-    let node_dir = dir.path().join("cluster");
-    copy_dir(&fixture(1), &node_dir);
-    fs::write(node_dir.join("format"), "99\n").expect("write the format file");
-    let mut command = Command::new(AIKV);
-    command.args(["--cluster-enabled", "yes", "--port", &aikv_testkit::port::free_port().to_string()]);
-    let output =
-        command.arg("--dir").arg(dir.path()).current_dir(dir.path()).output().expect("run the server");
-    let log = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(!output.status.success() && log.contains("the directory has format 99"), "{log}");
-    assert_eq!(fs::read(node_dir.join("node")).ok(), fs::read(fixture(1).join("node")).ok());
+fn directory_of_an_older_or_newer_format_is_rejected_and_left_unchanged() {
+    for format in [3, 99] {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let node_dir = dir.path().join("cluster");
+        copy_dir(&fixture(PROTOCOL_VERSION.0), &node_dir);
+        fs::write(node_dir.join("format"), format!("{format}\n")).expect("write the format file");
+        let files = read_files(&node_dir);
+        let mut command = Command::new(AIKV);
+        command.args(["--cluster-enabled", "yes", "--port", &aikv_testkit::port::free_port().to_string()]);
+        let output =
+            command.arg("--dir").arg(dir.path()).current_dir(dir.path()).output().expect("run the server");
+        let log = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let reason = format!("cluster/format: the directory has format {format}");
+        assert!(!output.status.success() && log.contains(&reason) && log.contains("aikv --import"), "{log}");
+        assert_eq!(read_files(&node_dir), files);
+    }
 }

@@ -11,7 +11,6 @@ use super::{JoinRequest, JoinStatus, NodeProfile, NodeState, ProbeRequest, Setti
 use crate::ids::{ClusterId, MemberId, NodeId, ProtocolVersion, ShardId};
 use crate::multi_raft::{RecoveredMember, bootstrap_members};
 use crate::topology::{Admission, ClusterNode, JoiningNode, NodeDetails, Origin, Topology, TopologyChange};
-use crate::version::GROWTH_VERSION;
 use aikv_sys::util::checksum::crc64;
 use aikv_sys::util::rng::Rng;
 
@@ -87,14 +86,13 @@ impl Membership<'_> {
         let ids = FirstIds::of(&join.profile, join.protocol_version);
         let meta_member_id = ids.provisional.meta_member_id.successor();
         let shards = topology.shards.keys().filter(|id| topology.has_slots(**id)).count();
-        let is_growing = shards < join.shards && topology.check_version(GROWTH_VERSION).is_ok();
         Ok(TopologyChange::AdmitNode(Box::new(Admission {
             node: JoiningNode { meta_member_id, ..ids.provisional },
             details: join.profile.details(),
             replica_member_id: ids.replica_member_id,
             predecessor: predecessor.cloned(),
             last_joined_version: topology.last_joined_version(),
-            grow_to_shards: is_growing.then_some(join.shards),
+            grow_to_shards: (shards < join.shards).then_some(join.shards),
         })))
     }
 

@@ -90,8 +90,7 @@ pub(crate) struct JoinRequest {
     pub(crate) responders: BTreeSet<NodeId>,
     /// Time since the sender's first round as an empty node, in milliseconds.
     pub(crate) waited_ms: u64,
-    /// The sender's `cluster-shards`. An older release sends none.
-    #[serde(default)]
+    /// The sender's `cluster-shards`.
     pub(crate) shards: usize,
 }
 

@@ -81,7 +81,6 @@ pub struct MemberReport {
     pub(crate) silent_members: Vec<MemberId>,
     /// For each member, the number of committed entries that it has not stored. Empty unless this member
     /// leads a shard. A member that has acknowledged nothing in this term is omitted.
-    #[serde(default)]
     pub(crate) lag_entries: BTreeMap<MemberId, u64>,
     /// The last entry in the member's log.
     pub last_index: LogIndex,
@@ -96,10 +95,8 @@ pub struct MemberReport {
     /// The member's WAL writes are not completing.
     pub is_disk_stalled: bool,
     /// The member's node has no room for new data; see `cluster-disk-reserve`.
-    #[serde(default)]
     pub is_disk_full: bool,
     /// The member holds data, and its main thread has exceeded `cluster-stuck-timeout`.
-    #[serde(default)]
     pub(crate) is_stuck: bool,
 }
 
@@ -111,22 +108,18 @@ pub struct NodeReport {
     pub members: Vec<MemberReport>,
     /// The node's replication offset, in bytes.
     pub repl_offset: u64,
-    /// The node's Unix time when it sent the report. `None` from an older release.
+    /// The node's Unix time when it sent the report. `None` until its main thread has supplied the clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wall_ms: Option<i64>,
     /// The node is loading its dataset.
     pub is_loading: bool,
     /// The address on which the node serves its dashboard. `None` if its metrics port is not open.
-    #[serde(default)]
     pub metrics_address: Option<SocketAddr>,
-    /// The node's own `cluster-election-timeout`. 0 from an older release.
-    #[serde(default)]
+    /// The node's own `cluster-election-timeout`.
     pub election_timeout_ms: u64,
-    /// The duration of the node's latest fsync. 0 from an older release.
-    #[serde(default)]
+    /// The duration of the node's latest fsync.
     pub fsync_ms: u64,
-    /// See [`SharedRaftStatus::is_unobserved`](crate::multi_raft::SharedRaftStatus::is_unobserved). False
-    /// from an older release.
+    /// See [`SharedRaftStatus::is_unobserved`](crate::multi_raft::SharedRaftStatus::is_unobserved).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unobserved: bool,
     /// `None` in a sharded cluster, whose clients choose their node.

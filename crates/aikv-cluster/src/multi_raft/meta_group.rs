@@ -246,16 +246,16 @@ mod tests {
         let add = |name, n| TopologyChange::AddNode(JoiningNode::example(name, n, vec![]));
         topology.apply(2, &add("b", 2)).expect("valid change");
         let entry = |node: &str, seq: u64, requires: u32, change: &str| {
-            let header = format!(r#""node_id":"{node}","seq":{seq},"supports":2,"requires":{requires}"#);
+            let header = format!(r#""node_id":"{node}","seq":{seq},"supports":5,"requires":{requires}"#);
             format!(r#"{{{header},"change":{change}}}"#)
         };
         let new_field = r#"{"set_failed":{"node_id":"b","failed":true,"reason":"disk"}}"#;
         let too_old = |name: &str| Err(TopologyError::NodeTooOld(name.into()));
-        assert_eq!(apply(&mut topology, &entry("a", 1, 2, r#"{"new_change":1}"#)), too_old("b"));
-        assert_eq!(apply(&mut topology, &entry("a", 2, 2, new_field)), too_old("b"));
+        assert_eq!(apply(&mut topology, &entry("a", 1, 5, r#"{"new_change":1}"#)), too_old("b"));
+        assert_eq!(apply(&mut topology, &entry("a", 2, 5, new_field)), too_old("b"));
         assert_eq!((topology.version, topology.nodes["b"].failed), (2, false));
         assert_eq!(apply(&mut topology, &entry("b", 1, 1, r#""noop""#)), Ok(()));
-        assert_eq!(apply(&mut topology, &entry("a", 3, 2, new_field)), Ok(()));
+        assert_eq!(apply(&mut topology, &entry("a", 3, 5, new_field)), Ok(()));
         assert_eq!(topology.apply(9, &add("c", 3)), too_old("c"));
         let old_cluster = Topology::single_node(JoiningNode::example("c", 3, vec![]));
         assert_eq!(topology.check_merge(&old_cluster), too_old("c"));

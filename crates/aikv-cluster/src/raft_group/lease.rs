@@ -70,7 +70,7 @@ impl RaftGroup {
         self.extend_promise(self.promise_ticks(self.log().promise.max(self.timing)) + 1);
     }
 
-    /// Adds a promise to a heartbeat response. `raft` and older nodes ignore `reject_hint` in this message.
+    /// Adds a promise to a heartbeat response. `raft` ignores `reject_hint` in this message.
     pub(super) fn make_promise(&mut self, response: &mut Message) {
         let timing = self.timing.min(self.promise.durable);
         self.extend_promise(self.promise_ticks(timing));

@@ -58,7 +58,7 @@ pub(crate) enum MessageBody {
 }
 
 /// Returns true for the heartbeat response of a member whose disk is stalled. The mark is the `reject` field,
-/// which `raft` and older nodes ignore in this type of message.
+/// which `raft` ignores in this type of message.
 pub(super) fn is_stalled_response(message: &Message) -> bool {
     message.get_msg_type() == MessageType::MsgHeartbeatResponse && message.reject
 }

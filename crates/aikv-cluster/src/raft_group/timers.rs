@@ -272,7 +272,7 @@ impl RaftGroup {
     }
 
     fn heartbeat_interval_ticks(&self) -> u64 {
-        // A follower with a shorter election timeout, such as an older node, must not time out.
+        // A follower with a shorter election timeout must not time out.
         let promises = self.leader_state.iter().flat_map(|state| state.promises.values());
         let timing = promises.map(|promise| promise.timing).fold(self.timing, Timing::min);
         timing.scale(self.config.heartbeat_ticks as u64) * if self.is_idle() { 2 } else { 1 }

@@ -57,12 +57,11 @@ fn promise_is_durable_before_it_is_made_and_until_it_ends() {
     assert!(grants_vote(&mut restarted));
 }
 
-/// An older node names no timeout, which counts as the default.
 #[test]
 fn lease_and_heartbeats_follow_the_timeouts_of_the_followers() {
     let mut sim = start(3, None);
     for (timeouts_ms, lease_ms) in
-        [([4_000, 0, 0], 367), ([4_000, 2_000, 0], 1_871), ([800, 4_000, 4_000], 743)]
+        [([4_000, 400, 400], 367), ([4_000, 2_000, 400], 1_871), ([800, 4_000, 4_000], 743)]
     {
         for (machine, ms) in sim.machines.iter_mut().zip(timeouts_ms) {
             machine.timing = Timing::from_ms(ms);

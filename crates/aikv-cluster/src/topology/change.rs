@@ -5,7 +5,6 @@ use super::merge::{MergeRank, PendingMerge};
 use super::slot_migration::{Cutover, SlotMigration};
 use super::{Admission, JoiningNode, NodeAddress, Topology, TopologyMode, codec};
 use crate::ids::{MemberId, MergeId, MigrationId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
-use crate::version::{GROWTH_VERSION, SEARCH_VERSION};
 use aikv_sys::clock::UnixMs;
 use serde::{Deserialize, Serialize};
 
@@ -212,8 +211,6 @@ impl TopologyChange {
             TopologyChange::Batch(changes) => {
                 changes.iter().map(Self::required_version).fold(first, Ord::max)
             }
-            TopologyChange::AdmitNode(admission) if admission.grow_to_shards.is_some() => GROWTH_VERSION,
-            TopologyChange::Define(_) => SEARCH_VERSION,
             _ => first,
         }
     }

@@ -93,7 +93,6 @@ impl Definitions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::ProtocolVersion;
     use crate::topology::{JoiningNode, Topology, TopologyChange};
 
     fn map(entries: &[(&str, &str)]) -> DefinitionMap {
@@ -127,7 +126,6 @@ mod tests {
         let change = define(&topology, [(ByteString(b"i".to_vec()), ByteString(vec![0, 0xff]))].into());
         let text = r#"{"define":{"base":0,"set":{"i":"\u0000ÿ"},"remove":[]}}"#;
         assert_eq!(TopologyChange::decode(text).as_ref(), Some(&change));
-        assert_eq!(change.required_version(), ProtocolVersion(2));
         assert_eq!(topology.apply(2, &change), Ok(()));
         assert!(topology.encode().ends_with(r#""definitions":{"revision":1,"entries":{"i":"\u0000ÿ"}}}"#));
         assert_eq!(Topology::decode(&topology.encode()), Some(topology));

@@ -79,7 +79,6 @@ pub struct ClusterNode {
     /// The node becomes primary only on `CLUSTER FAILOVER` (`cluster-replica-no-failover`).
     pub no_failover: bool,
     /// The node's `cluster-zone`, or empty.
-    #[serde(default)]
     pub zone: String,
     /// The topology version at which the node joined.
     pub(crate) joined_version: u64,
@@ -88,11 +87,9 @@ pub struct ClusterNode {
     /// The newest protocol version that the node has reported.
     pub protocol_version: ProtocolVersion,
     /// The secret that other nodes need to connect to the node.
-    #[serde(default)]
     pub secret: NodeSecret,
     /// The host name that the node had when it entered the cluster through `cluster-seeds`, or empty. If the
     /// node returns with an empty disk and another IP address, it is recognized by this name.
-    #[serde(default)]
     pub machine: String,
 }
 
@@ -118,7 +115,7 @@ pub struct Shard {
     #[serde(with = "codec::slot_set")]
     pub migrated_slots: BTreeSet<u16>,
     /// Slots in `CLUSTER SETSLOT IMPORTING` state, with the source node. Several shards may import a slot.
-    #[serde(default, deserialize_with = "codec::slot_map")]
+    #[serde(deserialize_with = "codec::slot_map")]
     pub importing: BTreeMap<u16, NodeId>,
 }
 
@@ -151,12 +148,9 @@ pub struct Topology {
     /// Set once this cluster has committed to merging into another one. The topology is then frozen.
     pub merging_into: Option<PendingMerge>,
     /// Recently accepted or rejected merges of other clusters into this one, oldest first.
-    #[serde(default)]
     pub(crate) decided_merges: Vec<MergeId>,
     /// The `cluster-mode` of the cluster.
-    #[serde(default)]
     pub mode: TopologyMode,
-    #[serde(default)]
     pub(crate) origin: Origin,
     /// The search definitions that all shards share.
     #[serde(default, skip_serializing_if = "Definitions::is_initial")]
@@ -307,7 +301,7 @@ impl Topology {
     ///
     /// # Errors
     /// The error names a node with an older version.
-    pub fn check_version(&self, required: ProtocolVersion) -> Result<(), TopologyError> {
+    pub(crate) fn check_version(&self, required: ProtocolVersion) -> Result<(), TopologyError> {
         match self.nodes.iter().find(|(_, node)| node.protocol_version < required) {
             Some((node_id, _)) => Err(TopologyError::NodeTooOld(node_id.clone())),
             None => Ok(()),
@@ -641,7 +635,7 @@ pub fn slots_in(ranges: &[SlotRange]) -> impl Iterator<Item = u16> + '_ {
 #[cfg(any(test, feature = "test-util"))]
 impl JoiningNode {
     /// Creates a test node with metadata member ID `n`, shard ID `10 * n` and shard member ID `100 * n`.
-    /// The node has the first protocol version, so that the encodings in tests stay the same.
+    /// The node has the oldest supported protocol version, so that a new version changes no test encoding.
     pub fn example(name: &str, n: u64, slots: Vec<SlotRange>) -> JoiningNode {
         let address = NodeAddress {
             host: "10.0.0.1".to_owned(),
@@ -656,7 +650,7 @@ impl JoiningNode {
             shard_id: ShardId::new(n * 10),
             member_id: MemberId(n * 100),
             slots,
-            protocol_version: ProtocolVersion(1),
+            protocol_version: crate::version::MIN_PROTOCOL_VERSION,
         }
     }
 }

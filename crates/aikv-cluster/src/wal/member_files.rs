@@ -98,8 +98,7 @@ impl MemberState {
 
     fn decode(line: &[u8]) -> Option<MemberState> {
         let fields: Vec<&str> = strip_checksum(line)?.split(' ').collect();
-        // Formats 1 to 3 have no promise.
-        let [name, term, vote, lost_tail, was_discarded, always, ref promise @ ..] = fields[..] else {
+        let [name, term, vote, lost_tail, was_discarded, always, promise] = fields[..] else {
             return None;
         };
         let kinds = [MemberKind::Data, MemberKind::Meta, MemberKind::Witness];
@@ -110,7 +109,7 @@ impl MemberState {
             lost_tail: lost_tail == "1",
             was_discarded: was_discarded == "1",
             policy: if always == "1" { FsyncPolicy::Always } else { FsyncPolicy::EverySecond },
-            promise: Timing::from_ms(promise.first().map_or(Some(0), |ms| ms.parse().ok())?),
+            promise: Timing::from_ms(promise.parse().ok()?),
         })
     }
 }

@@ -133,7 +133,7 @@ pub(super) fn flush_slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
 const FLUSH_BATCH_KEYS: usize = 1024;
 
 /// CLUSTER FLUSHSLOT: deletes the keys one by one, so that search indexes, WATCH and tracking see each of
-/// them. Propagates UNLINK, which older nodes know.
+/// them. Propagates UNLINK.
 pub(super) fn delete_slot_keys(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let (cluster, slot) = (sharded_state(ctx)?, parse_slot(ctx.args.get(2))?);
     let reason = match (ctx.args.len(), ctx.args.get(ctx.args.len() - 1)) {

@@ -6,7 +6,7 @@ use aikv::testing::server::cluster::NodeBootstrap;
 use aikv::testing::server::command_table;
 use aikv::testing::{TestServer, config_with};
 use aikv_clients::client::{CloseMode, ConnInfo};
-use aikv_cluster::ids::{LogIndex, ProtocolVersion, Term};
+use aikv_cluster::ids::{LogIndex, Term};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::ApplyTask;
@@ -382,18 +382,6 @@ fn step_down_ends_temporary_modes() {
         assert_eq!(server.request(operator, "HOTKEYS STOP"), "$-1\r\n");
         assert_eq!(server.config.debug.active_expire, server.config.is_single_mode());
     }
-}
-
-#[test]
-fn options_are_not_replicated_to_an_older_release() {
-    let mut leader = Leader::new("single");
-    let mut topology = Topology::clone(leader.server.cluster.node().expect("a node").topology());
-    for node in topology.nodes.values_mut() {
-        node.protocol_version = ProtocolVersion(1);
-    }
-    leader.server.handle_cluster_event(ClusterEvent::Topology(Arc::new(topology)));
-    assert!(leader.ask("CONFIG SET hz 20").contains("is upgraded"));
-    assert_eq!(leader.server.config.hz, 10);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The service port while the leader stays the same.
 
 use super::{ServiceCluster, ok, text};
+use aikv_cluster::version::greeting;
 use aikv_sys::util::digest::hmac_sha256_hex;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Client, Reply, ServerProcess, encode_request, http_get, wait_until};
@@ -208,14 +209,14 @@ fn node_secret(service: &ServiceCluster, index: usize) -> String {
 fn relay(service: &ServiceCluster, index: usize, secret: &str, client_addr: &str) -> Option<Client> {
     let address = format!("127.0.0.1:{}", service.cluster.cluster_ports[index]);
     let mut stream = TcpStream::connect(address).expect("the cluster port is open");
-    stream.write_all(b"AIKV/1-1 relay nonce -\n").expect("send the greeting");
+    stream.write_all(format!("{} relay nonce -\n", greeting()).as_bytes()).expect("send the greeting");
     let mut line = String::new();
     BufReader::new(&stream).read_line(&mut line).expect("read the greeting");
     let words: Vec<&str> = line.split(' ').collect();
     let tag =
         hmac_sha256_hex(secret.as_bytes(), format!("dial nonce {} relay {}", words[2], words[1]).as_bytes());
-    let frame =
-        format!(r#"R{{"addr":"{client_addr}","laddr":"","is_tls":false,"common_names":[],"uris":[]}}"#);
+    let rest = r#""laddr":"","is_tls":false,"common_names":[],"uris":[],"marker":"m""#;
+    let frame = format!(r#"R{{"addr":"{client_addr}",{rest}}}"#);
     let mut client = Client::new(stream);
     client.send_raw(&[tag.as_bytes(), b"\n", &(frame.len() as u32).to_le_bytes(), frame.as_bytes()].concat());
     client.read_bytes(1).ok().map(|_| client)
@@ -237,16 +238,6 @@ fn leader_trusts_the_preamble_of_an_authenticated_node_and_never_its_socket() {
     client.line("DEBUG SLEEP 0").assert_error("DEBUG command not allowed");
     // The relaying node is not running, so the leader does not wait for TCP to notice.
     assert_eq!(client.try_call(&[b"BLPOP", b"jobs", b"0"]), None);
-}
-
-#[test]
-fn handover_closes_the_connections_of_an_older_follower() {
-    let service = ServiceCluster::start(&[]);
-    let leader = service.leader(&[0, 1, 2]);
-    let mut client = relay(&service, leader, &node_secret(&service, leader), "127.0.0.1:5000").unwrap();
-    assert_eq!(client.line("SELECT 1"), ok());
-    service.hand_over();
-    assert_eq!(client.read_until_closed(), "");
 }
 
 /// With many ready sessions, the relay batches its system calls. Large values cause partial writes.
