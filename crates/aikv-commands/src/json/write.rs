@@ -377,7 +377,7 @@ pub(super) fn del(ctx: &mut Ctx<'_>) -> CmdResult {
         }
     };
     drop(entry);
-    // Redis 8 deletes an emptied document. A log from an earlier version may go on to write to the document,
+    // Redis 8 deletes an emptied document. A log from Redis 7 may go on to write to the document,
     // so replay keeps it, and the deletion of the key is propagated explicitly.
     let deletes_emptied = is_emptied && !ctx.is_applying && ctx.config.is_announced_at_least(8, 0);
     if count > 0 && deletes_emptied {

@@ -339,8 +339,6 @@ fn remove_index(ctx: &mut Ctx<'_>, documents: Option<Documents>) -> CmdResult {
         return Err(wrong_arity(ctx.name));
     }
     let id = find_index(ctx, ctx.args.get(1))?;
-    // Earlier versions accepted any option, and logged the deletion of the documents separately.
-    let documents = documents.or(ctx.is_applying.then_some(Documents::Keep));
     let documents = documents.ok_or_else(|| Code::Unrecognized.error("Unknown argument"))?;
     match (documents, Deletion::new(ctx, id)) {
         (Documents::Delete, Some(deletion)) => continue_with(deletion),

@@ -64,7 +64,7 @@ pub fn parse_added_fields(definition: &[Vec<u8>], args: &[Vec<u8>]) -> Result<Ve
 }
 
 /// Checks the fields that a client adds to the index `name`. [`parse`] accepts more, because it also reads
-/// the definitions that earlier versions have stored.
+/// the definitions from an RDB, an AOF or a primary, which must not be rejected.
 ///
 /// # Errors
 /// Fails if a JSON path is invalid or the options of a vector field contradict each other.

@@ -35,7 +35,7 @@ impl LastBackup {
         // Servers that share a directory differ in `dbfilename`.
         let path = PathBuf::from(format!(".{}.last-backup", config.dbfilename));
         let text = fs::read_to_string(&path).unwrap_or_default();
-        let (time, id) = text.split_once(' ').unwrap_or((&text, ""));
+        let (time, id) = text.split_once(' ').unwrap_or_default();
         let source_id = u64::from_str_radix(id, 16).unwrap_or_else(|_| process::os_random_u64());
         let directory_hash = fs::metadata(".").map_or(0, |dir| {
             let created = dir.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
