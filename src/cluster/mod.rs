@@ -21,6 +21,7 @@
 //! - `health`: `cluster_state`, readiness and the Raft statistics.
 //! - `data_files`: checks at startup for data files from the other mode (standalone or cluster).
 //! - `options`: the options that were set on the service port.
+//! - `private_record`: AiKv's own `REPLCONF` records in the replication stream.
 //! - `drift`: reports the settings in which the nodes of a shard differ.
 //! - `wal_fsync`: WAITAOF.
 //! - `stray_keys`: reports keys in slots that this node does not serve.
@@ -34,6 +35,7 @@ pub(crate) mod formation;
 mod health;
 pub(crate) mod meet;
 pub(crate) mod options;
+pub(crate) mod private_record;
 mod raft_log;
 mod replica_migration;
 pub(crate) mod reset;

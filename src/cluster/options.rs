@@ -2,30 +2,16 @@
 //! configuration of every node.
 
 use aikv_config::{Config, OPTIONS, OptionSpec, Scope, lookup};
-use aikv_db::resp::{Args, OwnedArgs};
 use aikv_sys::log;
 use std::collections::BTreeMap;
-
-/// The start of the Raft log record, which continues with the name and value of every replicated option.
-/// Older releases and Redis replicas ignore a `REPLCONF ACK` from their primary, whereas they treat an
-/// unknown command as a divergence.
-const RECORD_PREFIX: [&[u8]; 3] = [b"REPLCONF", b"ACK", b"aikv-options"];
 
 /// The values of options by name, as CONFIG SET takes them.
 #[derive(Clone, Default)]
 pub(crate) struct OptionValues(BTreeMap<Vec<u8>, Vec<u8>>);
 
 impl OptionValues {
-    /// Decodes the result of [`OptionValues::to_record`]. Returns `None` for any other command.
-    pub(crate) fn from_record(args: Args<'_>) -> Option<OptionValues> {
-        let args: Vec<&[u8]> = args.iter().collect();
-        let pairs = args.strip_prefix(&RECORD_PREFIX)?.chunks_exact(2);
-        Some(OptionValues(pairs.map(|pair| (pair[0].to_vec(), pair[1].to_vec())).collect()))
-    }
-
-    pub(crate) fn to_record(&self) -> OwnedArgs {
-        let pairs = self.iter().flat_map(|(name, value)| [name, value]);
-        OwnedArgs::from_slices(&RECORD_PREFIX.into_iter().chain(pairs).collect::<Vec<_>>())
+    pub(super) fn from_pairs<'a>(pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> OptionValues {
+        OptionValues(pairs.map(|(name, value)| (name.to_vec(), value.to_vec())).collect())
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {

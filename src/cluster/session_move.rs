@@ -2,15 +2,10 @@
 //! the next leader. The steps are in `server::cluster::sessions`.
 
 use aikv_cluster::timing::Timing;
-use aikv_db::resp::Args;
 use aikv_sys::clock::MonoMs;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// The start of the Raft log record of an [`Announcement`]. Older releases and Redis replicas ignore it.
-const RECORD_PREFIX: [&[u8]; 3] = [b"REPLCONF", b"ACK", b"aikv-handover"];
-/// The start of the Raft log record of [`MovedScripts`].
-const SCRIPTS_PREFIX: [&[u8]; 3] = [b"REPLCONF", b"ACK", b"aikv-scripts"];
 /// The number of handovers whose scripts a node remembers. A session may wait through several.
 const REMEMBERED_HANDOVERS: usize = 8;
 /// How long a session may take to reach the next leader, whose election may depend on a slow disk.
@@ -30,49 +25,11 @@ pub(crate) struct Announcement {
     pub awaited: u64,
 }
 
-impl Announcement {
-    /// Decodes the result of [`Announcement::to_record`]. Returns `None` for any other command.
-    pub(crate) fn from_record(args: Args<'_>) -> Option<Announcement> {
-        let args: Vec<&[u8]> = args.iter().collect();
-        let [id, awaited] = args.strip_prefix(&RECORD_PREFIX)? else { return None };
-        Some(Announcement { id: HandoverId(number(id)?), awaited: number(awaited)? })
-    }
-
-    pub(crate) fn to_record(self) -> Vec<Vec<u8>> {
-        let numbers = [self.id.0, self.awaited].map(|number| number.to_string().into_bytes());
-        RECORD_PREFIX.map(<[u8]>::to_vec).into_iter().chain(numbers).collect()
-    }
-}
-
 /// The scripts that EVAL has sent to a leader that hands over.
 pub(crate) struct MovedScripts<'a> {
     pub id: HandoverId,
     /// Least recently used first.
     pub bodies: Vec<&'a [u8]>,
-}
-
-impl<'a> MovedScripts<'a> {
-    /// Decodes the record of [`MovedScripts::with_record`]. Returns `None` for any other command.
-    pub(crate) fn from_record(args: Args<'a>) -> Option<MovedScripts<'a>> {
-        let args: Vec<&[u8]> = args.iter().collect();
-        let (id, bodies) = args.strip_prefix(&SCRIPTS_PREFIX)?.split_first()?;
-        let bodies = bodies.iter().copied().filter(|body| !body.is_empty()).collect();
-        Some(MovedScripts { id: HandoverId(number(id)?), bodies })
-    }
-
-    pub(crate) fn with_record(&self, append: impl FnOnce(&[&[u8]])) {
-        let id = self.id.0.to_string();
-        let mut record = [&SCRIPTS_PREFIX[..], &[id.as_bytes()], &self.bodies].concat();
-        // REPLCONF takes pairs of arguments.
-        if record.len().is_multiple_of(2) {
-            record.push(b"");
-        }
-        append(&record);
-    }
-}
-
-fn number(digits: &[u8]) -> Option<u64> {
-    std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
 /// A leader's wait for the sessions of an [`Announcement`].

@@ -1,13 +1,14 @@
 //! Replicates the ACL changes that clients make on the service port, so that a revoked user does not regain
 //! access after a failover.
 //!
-//! The primary propagates the result of a change as `REPLCONF ACL-USER <name> <rules>`. As with any write,
+//! The primary propagates the result of a change as a [`PrivateRecord::AclUser`]. As with any write,
 //! the reply to the client waits for the commit. Raft snapshots contain all such changes as aux fields.
 //!
 //! A node accepts clients on its own client port before it has loaded its snapshot and applied its log. The
 //! node therefore stores a copy of the replicated users in its directory. After a restart, the node uses that
 //! copy until it has caught up with the log.
 
+use crate::cluster::private_record::PrivateRecord;
 use crate::server::users::UserAdmin;
 use aikv_clients::acl::{DEFAULT_USER, ReplicatedUsers, StoredUsers, User, Users};
 use aikv_clients::client::{Client, CloseMode};
@@ -19,9 +20,6 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// The `REPLCONF` option that carries a user.
-pub(crate) const REPLCONF_ACL_USER: &str = "acl-user";
-
 impl UserAdmin<'_> {
     /// Replicates the current state of the user `name`, if `client` has changed it on the service port.
     pub(crate) fn replicate_user(&mut self, client: &Client, name: &[u8]) {
@@ -32,7 +30,7 @@ impl UserAdmin<'_> {
         self.acl.replicated.insert(name, &rules);
         self.acl.warn_if_overridden(name);
         self.acl.mark_stored_users_outdated();
-        let args = OwnedArgs::from_slices(&[b"REPLCONF", REPLCONF_ACL_USER.as_bytes(), name, &rules]);
+        let args = PrivateRecord::AclUser { name, rules: &rules }.encode(OwnedArgs::from_slices);
         self.repl_stream.also_propagate(client.db, args);
     }
 

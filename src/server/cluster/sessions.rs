@@ -2,6 +2,7 @@
 //! stops. The connections are in `relay`. See "Moving sessions" in `docs/design/high-availability.md`.
 
 use crate::cluster::Cluster;
+use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::session_move::{Announcement, CloseReason, HandoverId, Hold, MovedScripts};
 use crate::lifecycle::{Lifecycle, Pause, PauseReason};
 use crate::server::Server;
@@ -180,8 +181,8 @@ impl Sessions<'_> {
             |client: &&Client| receivers.contains(&client.id) && self.record_of(client, id).is_some();
         let awaited = service_clients(self.clients).filter(is_awaited).count() as u64;
         if awaited > 0 {
-            let record = Announcement { id, awaited }.to_record();
-            self.repl_stream.append_control_command(&record.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            let record = PrivateRecord::Handover(Announcement { id, awaited });
+            record.encode(|args| self.repl_stream.append_control_command(args));
         }
         self.cluster.service_mut().moves.outgoing = Some(id);
     }
@@ -194,7 +195,7 @@ impl Sessions<'_> {
             || service_clients(self.clients).any(|client| client.flags.has_sent_eval);
         if is_needed && scripts.bodies.iter().map(|body| body.len()).sum::<usize>() <= MOVED_SCRIPT_BYTES_MAX
         {
-            scripts.with_record(|record| self.repl_stream.append_control_command(record));
+            PrivateRecord::Scripts(scripts).encode(|args| self.repl_stream.append_control_command(args));
             self.cluster.service_mut().moves.record_scripts_of(id);
         }
     }

@@ -3,6 +3,7 @@
 
 use crate::cluster::data_files::{OPTIONS_FIELD, SCRIPT_FIELD, USER_FIELD, read_aux_fields};
 use crate::cluster::options::OptionValues;
+use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::service::require_own_port;
 use crate::lifecycle::PauseReason;
 use crate::server::commands::config::set_options;
@@ -40,7 +41,8 @@ pub(crate) fn replicate_options(ctx: &mut ServerCtx<'_>, options: &[&OptionSpec]
 
 /// Makes `values` the replicated options of the cluster. As for any write, the reply waits for the commit.
 pub(crate) fn propagate_options(ctx: &mut ServerCtx<'_>, values: OptionValues) {
-    ctx.server.repl_stream.also_propagate(ctx.client.db, values.to_record());
+    let record = PrivateRecord::Options(values.clone()).encode(OwnedArgs::from_slices);
+    ctx.server.repl_stream.also_propagate(ctx.client.db, record);
     adopt_options(ctx.server, values);
 }
 
@@ -73,7 +75,8 @@ pub(super) fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
         users.chain(scripts.map(|body| (SCRIPT_FIELD, text(join_args([body]))))).collect();
     let options = server.cluster.options().replicated();
     if options.iter().next().is_some() {
-        fields.push((OPTIONS_FIELD, text(join_args(options.to_record().as_args().iter()))));
+        let line = PrivateRecord::Options(options.clone()).encode(|args| join_args(args.iter().copied()));
+        fields.push((OPTIONS_FIELD, text(line)));
     }
     fields
 }
@@ -87,19 +90,22 @@ pub(super) fn restore_from_snapshot(server: &mut Server, path: &Path) {
     if !cache.is_empty() {
         drop(cache.flush());
     }
-    let mut options = None;
+    let mut options = OptionValues::default();
     for field in read_aux_fields(&server.config, path) {
         let words = split_args(&field.value).unwrap_or_default();
         let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-        if field.name == OPTIONS_FIELD {
-            options = OptionValues::from_record(OwnedArgs::from_slices(&words).as_args());
+        if field.name == OPTIONS_FIELD
+            && let Some(PrivateRecord::Options(values)) =
+                PrivateRecord::parse(OwnedArgs::from_slices(&words).as_args())
+        {
+            options = values;
         } else if field.name == SCRIPT_FIELD
             && let Err(error) = cache.load(&words.concat())
         {
             log::warn!("Skipping a script in {}: {}", path.display(), error.as_bytes().escape_ascii());
         }
     }
-    adopt_options(server, options.unwrap_or_default());
+    adopt_options(server, options);
 }
 
 /// Ends the temporary modes of a primary that steps down. The request that would end such a mode goes to the

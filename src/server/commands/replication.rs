@@ -2,11 +2,9 @@
 //! handlers validate arguments and delegate to `server::replication`.
 
 use super::persistence::last_backup;
-use crate::cluster::options::OptionValues;
-use crate::cluster::session_move::{Announcement, MovedScripts};
+use crate::cluster::private_record::PrivateRecord;
 use crate::cluster::shard_replicas::ShardReplica;
 use crate::lifecycle::PauseReason;
-use crate::server::cluster::replicated_acl::REPLCONF_ACL_USER;
 use crate::server::cluster::settings::adopt_options;
 use crate::server::exec::blocking::deadline_after;
 use crate::server::replication::failover;
@@ -328,26 +326,23 @@ fn psync(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let is_from_primary = ctx.client.role == ClientRole::Primary;
-    if is_from_primary && ctx.args.len() == 4 && is_keyword(ctx.args.get(1), REPLCONF_ACL_USER) {
-        ctx.server.with_users(|users| users.apply_replicated_user(ctx.args.get(2), ctx.args.get(3)));
-        ctx.client.reply.ok();
-        return Ok(Outcome::Done);
-    }
-    if is_from_primary && let Some(values) = OptionValues::from_record(ctx.args) {
-        adopt_options(ctx.server, values);
-        return Ok(Outcome::Done);
-    }
-    if is_from_primary && let Some(announcement) = Announcement::from_record(ctx.args) {
-        ctx.server.cluster.service_mut().moves.announced = Some(announcement);
-        return Ok(Outcome::Done);
-    }
-    if is_from_primary && let Some(scripts) = MovedScripts::from_record(ctx.args) {
-        ctx.server.with_sessions(|sessions| sessions.adopt_scripts(&scripts));
-        return Ok(Outcome::Done);
-    }
-    if let Some(time) = last_backup::parse_notice(ctx.args) {
-        last_backup::handle_notice(ctx, time);
+    if let Some(record) = PrivateRecord::parse(ctx.args)
+        && (ctx.client.role == ClientRole::Primary || matches!(record, PrivateRecord::Backup(_)))
+    {
+        match record {
+            PrivateRecord::AclUser { name, rules } => {
+                ctx.server.with_users(|users| users.apply_replicated_user(name, rules));
+                ctx.client.reply.ok();
+            }
+            PrivateRecord::Options(values) => adopt_options(ctx.server, values),
+            PrivateRecord::Handover(announcement) => {
+                ctx.server.cluster.service_mut().moves.announced = Some(announcement);
+            }
+            PrivateRecord::Scripts(scripts) => {
+                ctx.server.with_sessions(|sessions| sessions.adopt_scripts(&scripts))
+            }
+            PrivateRecord::Backup(time) => last_backup::handle_notice(ctx, time),
+        }
         return Ok(Outcome::Done);
     }
     if ctx.args.len().is_multiple_of(2) {
