@@ -114,8 +114,8 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'aikv_longest_turn_seconds{job="aikv",instance="bad"}', values: 2x30}
-      - {series: 'aikv_longest_turn_seconds{job="aikv",instance="good"}', values: 0.1x30}
+      - {series: 'aikv_longest_iteration_seconds{job="aikv",instance="bad"}', values: 2x30}
+      - {series: 'aikv_longest_iteration_seconds{job="aikv",instance="good"}', values: 0.1x30}
     alert_rule_test:
       - alertname: AiKvEventLoopBlocked
         eval_time: 20m

@@ -149,9 +149,6 @@ impl MetricsWriter {
 
 /// Number of histogram buckets. Their bounds are the powers of two from 1 µs to about 1 second.
 const BUCKETS: u32 = 21;
-/// The name of the metric for the time spent taking a metrics snapshot. The name uses an outdated term, but
-/// is kept so that existing dashboards still work.
-const RETIRED_SNAPSHOT_METRIC: &str = "aikv_figures_seconds";
 
 /// Whether the page has the metrics that are labeled with the name of a search index.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -547,7 +544,7 @@ fn add_latencies(text: &mut MetricsWriter, snapshot: &MetricsSnapshot) {
 fn add_aikv_metrics(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, history: &MetricsHistory) {
     let iteration_s = history.recent_max(|row| row.longest_iteration_us as f64) / 1e6;
     text.gauge(
-        "aikv_longest_turn_seconds",
+        "aikv_longest_iteration_seconds",
         "Longest event loop iteration in the last minute, in seconds.",
         iteration_s,
     );
@@ -563,7 +560,7 @@ fn add_aikv_metrics(text: &mut MetricsWriter, snapshot: &MetricsSnapshot, histor
         snapshot.held_clients,
     );
     text.gauge(
-        RETIRED_SNAPSHOT_METRIC,
+        "aikv_metrics_collection_seconds",
         "Main thread time spent taking the latest metrics snapshot, in seconds.",
         snapshot.collection_ns as f64 / 1e9,
     );

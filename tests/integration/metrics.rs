@@ -95,7 +95,7 @@ const REQUIRED_METRICS: &[&str] = &[
     "redis_uptime_in_seconds",
     "redis_commands_latencies_usec_bucket",
     "redis_latency_percentiles_usec",
-    "aikv_longest_turn_seconds",
+    "aikv_longest_iteration_seconds",
     "aikv_fsync_seconds_bucket",
     "aikv_held_clients",
     "aikv_last_backup_timestamp_seconds",

@@ -89,7 +89,7 @@ groups:
           summary: "{{ $labels.instance }} has no recorded backup. Schedule aikv --backup."
 
       - alert: AiKvEventLoopBlocked
-        expr: aikv_longest_turn_seconds > 1
+        expr: aikv_longest_iteration_seconds > 1
         for: 5m
         labels: {severity: warning}
         annotations:
