@@ -17,7 +17,7 @@ use aikv_clients::client::ConnInfo;
 use aikv_cluster::timing::Timing;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use aikv_tls::describe_error;
 use slab::Slab;
 use std::cmp::Reverse;
@@ -610,7 +610,7 @@ impl<N: Network> Relay<N> {
         let limit = CLOSING_RESERVE + 2 * self.status.client_room().saturating_sub(self.connection_count());
         if self.closing.len() > limit {
             let mut keys: Vec<usize> = self.closing.iter().copied().collect();
-            keys.cold_sort_by_key(|key| Reverse(self.sessions[*key].deadline));
+            keys.dyn_sort_by_key(|key| Reverse(self.sessions[*key].deadline));
             // Some more are dropped, so that not every close needs a sort.
             for key in keys.split_off(limit - limit / 8) {
                 drop(self.remove(key));

@@ -8,7 +8,7 @@ use aikv_persistence::aof::manifest::Manifest;
 use aikv_persistence::manager::data_dir::has_data_files;
 use aikv_persistence::rdb::format::has_rdb_signature;
 use aikv_sys::file;
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use flate2::read::MultiGzDecoder;
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read};
@@ -214,7 +214,7 @@ fn find_data_files(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     } else {
         list_files(root, MAX_DEPTH, &mut files)?;
     }
-    files.cold_sort();
+    files.dyn_sort();
     let matching = |matches: &dyn Fn(&Path) -> bool| -> Vec<PathBuf> {
         files.iter().filter(|path| matches(path)).cloned().collect()
     };

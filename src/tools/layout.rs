@@ -4,7 +4,7 @@
 use super::ToolResult;
 use crate::tools::connection::{Address, Connection};
 use aikv_sys::util::hash_slot::SLOTS;
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use std::ops::RangeInclusive;
 
 /// The reply of INFO.
@@ -146,7 +146,7 @@ impl Layout {
             ));
         }
         let mut primaries: Vec<_> = nodes.lines().filter_map(|line| parse_primary(line, &address)).collect();
-        primaries.cold_sort_by(|a, b| a.id.cmp(&b.id));
+        primaries.dyn_sort_by(|a, b| a.id.cmp(&b.id));
         Ok(Layout {
             is_cluster: true,
             is_valkey,

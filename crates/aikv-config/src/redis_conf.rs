@@ -9,7 +9,7 @@ use super::spec::{MULTI_ARG, OptionSpec};
 use super::{lookup, lossy};
 use aikv_sys::util::glob::{Case, matches};
 use aikv_sys::util::quote::{join_args, split_args};
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use std::path::{Path, PathBuf};
 
 /// Maximum nesting of `include`. Anything deeper is assumed to be a cycle.
@@ -225,7 +225,7 @@ fn expand_glob(pattern: &Path) -> Vec<PathBuf> {
                 !hidden && matches(name, entry, Case::Sensitive)
             }));
         }
-        next.cold_sort();
+        next.dyn_sort();
         found = next;
     }
     found.retain(|path| path.exists());

@@ -1,6 +1,6 @@
 //! The labels of a series, and the filters that select series by them.
 
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 
 /// Each label name and value is stored after its length. A length below this constant takes one byte. Any
 /// other length is written as this marker plus eight bytes.
@@ -107,7 +107,7 @@ impl Matcher {
             value => Some(vec![value.into()]),
         };
         if let Some(values) = &mut values {
-            values.cold_sort();
+            values.dyn_sort();
             values.dedup();
         }
         let is_valid = !name.is_empty() && values.iter().flatten().all(|value| !value.is_empty());

@@ -4,7 +4,7 @@
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, node_name};
 use aikv_cluster::ids::{GroupId, NodeId, SlotRange, Term};
 use aikv_cluster::topology::Topology;
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use serde::Serialize;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl<'a> ClusterView<'a> {
     pub(super) fn new(snapshot: &'a ClusterSnapshot) -> ClusterView<'a> {
         let groups = snapshot.health.groups.iter().map(|(id, group)| GroupView::new(snapshot, *id, group));
         let (mut shards, mut metadata): (Vec<_>, Vec<_>) = groups.partition(|group| group.id.is_some());
-        shards.cold_sort_by_key(|shard| shard.slots.first().map_or(u16::MAX, |range| range.first));
+        shards.dyn_sort_by_key(|shard| shard.slots.first().map_or(u16::MAX, |range| range.first));
         let risks = snapshot.topology.failure_risks();
         let critical_domains = risks.iter().map(|risk| risk.domain.to_string()).collect();
         ClusterView { metadata: metadata.pop(), shards, critical_domains }
@@ -88,7 +88,7 @@ impl<'a> GroupView<'a> {
         let mut members: Vec<_> =
             group.members.iter().map(|member| MemberView::new(snapshot, group, member)).collect();
         // Sort by address, so that the rows keep their places during a failover.
-        members.cold_sort_by(|a, b| a.address.cmp(&b.address));
+        members.dyn_sort_by(|a, b| a.address.cmp(&b.address));
         GroupView {
             id: id.shard_id().map(|id| format!("{id:x}")),
             slots: id.shard_id().map(|id| snapshot.topology.slot_ranges(id)).unwrap_or_default(),

@@ -7,7 +7,7 @@ use super::manifest::{
 };
 use super::store::{self, Listed, Store, is_remote, join, write_file};
 use crate::tools::{ToolResult, warn};
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use jiff::{SignedDuration, Timestamp};
 use std::fmt;
 use std::io::{self, Read};
@@ -24,7 +24,7 @@ fn list_with_sizes(store: &dyn Store, dir: &str) -> ToolResult<Vec<Listed>> {
 
 fn list(store: &dyn Store, dir: &str) -> ToolResult<Vec<String>> {
     let mut names: Vec<String> = list_with_sizes(store, dir)?.into_iter().map(|file| file.name).collect();
-    names.cold_sort();
+    names.dyn_sort();
     Ok(names)
 }
 
@@ -63,7 +63,7 @@ fn backup_names(store: &dyn Store) -> ToolResult<Vec<String>> {
     let dirs = list_with_sizes(store, "")?.into_iter().filter(|entry| entry.bytes.is_none());
     let mut names: Vec<String> =
         dirs.map(|dir| dir.name).filter(|name| BackupName::parse(name).is_some()).collect();
-    names.cold_sort();
+    names.dyn_sort();
     Ok(names)
 }
 
@@ -112,7 +112,7 @@ pub(super) fn mark_incomplete(store: &dyn Store, name: &str) -> ToolResult<()> {
 /// Deletes the files for which `is_own` holds, the manifest first and the mark last. Other files stay.
 pub(super) fn delete(store: &dyn Store, name: &str, is_own: impl Fn(&str) -> bool) -> ToolResult<()> {
     let mut files = list(store, name)?;
-    files.cold_sort_by_key(|file| (file != MANIFEST_FILE, file == INCOMPLETE_FILE));
+    files.dyn_sort_by_key(|file| (file != MANIFEST_FILE, file == INCOMPLETE_FILE));
     for file in files {
         let path = join(name, &file);
         if is_own(&file) {

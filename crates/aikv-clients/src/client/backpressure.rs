@@ -12,7 +12,7 @@ use aikv_db::resp::QueryBuffer;
 use aikv_sys::alloc::headroom::{self, GUARANTEED_BYTES};
 use aikv_sys::alloc::ledger::OutputMemory;
 use aikv_sys::log;
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 
 /// A client with less unsent output is never paused. A batch of requests ends once it has added this much.
 pub const BACKLOG_BYTES: usize = 1 << 20;
@@ -189,7 +189,7 @@ impl Clients {
     pub fn release_largest_outputs(&mut self) -> Vec<ClientIndex> {
         let clients = self.iter().filter(|client| client.role != ClientRole::Replica);
         let mut sizes: Vec<_> = clients.map(|client| (client.reply.memory_bytes(), client.index)).collect();
-        sizes.cold_sort();
+        sizes.dyn_sort();
         let (mut total_bytes, mut released) =
             (sizes.iter().map(|(bytes, _)| bytes).sum::<usize>(), Vec::new());
         while is_excessive(total_bytes.min(OutputMemory::total_bytes()))

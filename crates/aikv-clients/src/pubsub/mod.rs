@@ -6,7 +6,7 @@ use aikv_db::client_id::ClientIndex;
 use aikv_sys::defrag::Defragger;
 use aikv_sys::util::glob::{self, Case};
 use aikv_sys::util::shrink::shrink_if_sparse;
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -210,7 +210,7 @@ impl Pubsub {
     /// Returns the names that have subscribers, sorted.
     pub fn active(&self, kind: SubscriptionKind) -> Vec<&ChannelName> {
         let mut names: Vec<&ChannelName> = self.names[kind as usize].keys().collect();
-        names.cold_sort();
+        names.dyn_sort();
         names
     }
 

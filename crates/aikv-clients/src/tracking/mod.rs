@@ -7,7 +7,7 @@
 use aikv_db::client_id::ClientId;
 use aikv_sys::util::rng::Rng;
 use aikv_sys::util::shrink::shrink_if_sparse;
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -196,7 +196,7 @@ impl Tracking {
     /// Returns the IDs of all tracking clients, sorted.
     pub fn ids(&self) -> Vec<ClientId> {
         let mut ids: Vec<ClientId> = self.clients.keys().copied().collect();
-        ids.cold_sort();
+        ids.dyn_sort();
         ids
     }
 

@@ -13,7 +13,7 @@ use super::lease::ReceivedPromise;
 use super::safety_rules::SafetyRule;
 use super::{GroupEvent, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::BTreeMap;
@@ -286,7 +286,7 @@ impl RaftGroup {
             id: MemberId(*id),
         });
         let mut candidates: Vec<Successor> = members.filter(|member| is_eligible(member.id)).collect();
-        candidates.cold_sort_by(|a, b| b.cmp(a));
+        candidates.dyn_sort_by(|a, b| b.cmp(a));
         candidates
     }
 

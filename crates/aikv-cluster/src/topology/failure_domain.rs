@@ -2,7 +2,7 @@
 
 use super::{ClusterNode, Shard, Topology};
 use crate::ids::{NodeId, ShardId};
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use std::collections::BTreeSet;
 use std::fmt;
 
@@ -68,7 +68,7 @@ impl Topology {
                 }
             }
         }
-        risks.cold_sort_by(|a, b| a.domain.cmp(&b.domain));
+        risks.dyn_sort_by(|a, b| a.domain.cmp(&b.domain));
         risks
     }
 

@@ -47,7 +47,7 @@ use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
 use crate::version::FORMAT_FILE;
 use aikv_sys::file;
 use aikv_sys::log;
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use bytes::Bytes;
 use file_system::{FileSystem, OsFiles};
 #[cfg(test)]
@@ -273,7 +273,7 @@ fn list_segments(files: &impl FileSystem, member_dir: &Path) -> io::Result<Vec<S
             });
         }
     }
-    segments.cold_sort_by_key(|segment| segment.seq);
+    segments.dyn_sort_by_key(|segment| segment.seq);
     Ok(segments)
 }
 

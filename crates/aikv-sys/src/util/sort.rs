@@ -1,29 +1,30 @@
-//! Sorting for code that is not hot. The standard sort is compiled again for each element type and each
-//! comparison, at several kilobytes of machine code per copy. All sorts of [`ColdSort`] share one copy.
+//! Sorting by dynamic dispatch, for code that runs rarely. The standard sort is compiled again for each
+//! element type and each comparison, at several kilobytes of machine code per copy. All sorts of [`DynSort`]
+//! share one copy.
 
 use std::cmp::Ordering;
 
 /// Stable sorts that cost one allocation, and an indirect call per comparison.
-pub trait ColdSort<T> {
+pub trait DynSort<T> {
     /// Like [`slice::sort_by`].
-    fn cold_sort_by(&mut self, compare: impl FnMut(&T, &T) -> Ordering);
+    fn dyn_sort_by(&mut self, compare: impl FnMut(&T, &T) -> Ordering);
 
     /// Like [`slice::sort_by_key`].
-    fn cold_sort_by_key<K: Ord>(&mut self, mut key: impl FnMut(&T) -> K) {
-        self.cold_sort_by(|a, b| key(a).cmp(&key(b)));
+    fn dyn_sort_by_key<K: Ord>(&mut self, mut key: impl FnMut(&T) -> K) {
+        self.dyn_sort_by(|a, b| key(a).cmp(&key(b)));
     }
 
     /// Like [`slice::sort`].
-    fn cold_sort(&mut self)
+    fn dyn_sort(&mut self)
     where
         T: Ord,
     {
-        self.cold_sort_by(T::cmp);
+        self.dyn_sort_by(T::cmp);
     }
 }
 
-impl<T> ColdSort<T> for [T] {
-    fn cold_sort_by(&mut self, mut compare: impl FnMut(&T, &T) -> Ordering) {
+impl<T> DynSort<T> for [T] {
+    fn dyn_sort_by(&mut self, mut compare: impl FnMut(&T, &T) -> Ordering) {
         if self.len() > 1 {
             let order = sorted_indexes(self.len(), &mut |a, b| compare(&self[a], &self[b]));
             permute(order, &mut |a, b| self.swap(a, b));
@@ -57,9 +58,9 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn cold_sort_equals_standard_stable_sort(numbers: Vec<u8>) {
+        fn dyn_sort_equals_standard_stable_sort(numbers: Vec<u8>) {
             let (mut cold, mut expected) = (numbers.clone(), numbers);
-            cold.cold_sort_by_key(|number| number % 8);
+            cold.dyn_sort_by_key(|number| number % 8);
             expected.sort_by_key(|number| number % 8);
             assert_eq!(cold, expected);
         }

@@ -6,7 +6,7 @@
 use super::{LeaderState, Successor};
 use crate::ids::{MemberId, Term};
 use crate::raft_group::{GroupEvent, GroupReady, MemberKind, RaftGroup};
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 
@@ -248,7 +248,7 @@ impl RaftGroup {
         if is_stuck && let Some(witness) = self.witness_with_older_entries() {
             return self.set_transfer(witness, TransferStage::WithoutPause);
         }
-        candidates.cold_sort_by_key(|candidate| Reverse((candidate.is_preferred, *candidate)));
+        candidates.dyn_sort_by_key(|candidate| Reverse((candidate.is_preferred, *candidate)));
         self.transfer_to_next_of(&candidates);
     }
 

@@ -4,7 +4,7 @@
 
 use super::{ClusterNode, Shard, Topology, TopologyChange};
 use crate::ids::{MemberId, NodeId};
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[cfg(test)]
@@ -64,7 +64,7 @@ impl Topology {
     pub(crate) fn meta_voters(&self) -> Vec<MemberId> {
         let sites = self.sites();
         let mut ranked: Vec<(usize, &Site<'_>)> = sites.iter().map(|site| (0, site)).collect();
-        ranked.cold_sort_by_key(|(_, site)| {
+        ranked.dyn_sort_by_key(|(_, site)| {
             (site.node.failed, site.node.joined_version, site.node.meta_member_id)
         });
         // The sort is stable, so the last pass has the highest priority.
@@ -74,7 +74,7 @@ impl Topology {
             for (nth, site) in &mut ranked {
                 *nth = count_up(&mut counts, domain_of(site));
             }
-            ranked.cold_sort_by_key(|(nth, site)| (site.node.failed, *nth));
+            ranked.dyn_sort_by_key(|(nth, site)| (site.node.failed, *nth));
         }
         let is_spread = |count: &usize| ranked[..*count].iter().all(|(nth, _)| 2 * nth < *count);
         let mut counts =
@@ -126,7 +126,7 @@ impl Topology {
     pub(crate) fn data_voters(&self, shard: &Shard) -> Vec<MemberId> {
         let mut members: Vec<_> =
             shard.members.iter().map(|(id, node_id)| (self.is_failed(node_id), *id)).collect();
-        members.cold_sort();
+        members.dyn_sort();
         let can_be_witness = |(node_id, node): (&NodeId, &ClusterNode)| {
             !node.failed && !shard.members.values().any(|member| member == node_id)
         };

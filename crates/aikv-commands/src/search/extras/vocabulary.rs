@@ -13,7 +13,7 @@ use aikv_db::command::{Ctx, DataFn, Outcome};
 use aikv_db::search::{IndexId, Readiness};
 use aikv_search::args::Arguments;
 use aikv_search::schema::{FieldId, FieldKind};
-use aikv_sys::util::sort::ColdSort;
+use aikv_sys::util::sort::DynSort;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
     (
@@ -120,13 +120,13 @@ fn synupdate(ctx: &mut Ctx<'_>) -> CmdResult {
 fn syndump(ctx: &mut Ctx<'_>) -> CmdResult {
     let id = find_index(ctx, ctx.args.get(1))?;
     let mut words: Vec<_> = ctx.search.get(id).ok_or(UNKNOWN_INDEX)?.index().synonyms().iter().collect();
-    words.cold_sort();
+    words.dyn_sort();
     ctx.reply.map(words.len());
     for (word, groups) in words {
         ctx.reply.bulk(word);
         // Files do not keep the order in which a word joined its groups.
         let mut groups: Vec<_> = groups.iter().collect();
-        groups.cold_sort();
+        groups.dyn_sort();
         ctx.reply.array(groups.len());
         for group in &groups {
             ctx.reply.bulk(group);
