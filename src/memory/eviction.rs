@@ -98,7 +98,7 @@ impl EvictionState {
         let cannot_evict = self.out_of_memory
             || scope_and_order(config.maxmemory_policy).is_none()
             || keyspace.has_only_exempt_keys();
-        cannot_evict && self.excess_bytes(keyspace) > 0 && !keyspace.can_make_room()
+        cannot_evict && self.excess_bytes(keyspace) > 0 && !keyspace.can_free_by_freezing()
     }
 
     /// Schedules eviction for the end of this event loop iteration, for example after `maxmemory` changed.
@@ -121,7 +121,7 @@ impl EvictionState {
     /// Returns true if commands that need memory must wait for freezing or eviction.
     pub(crate) fn is_making_room(&self, keyspace: &Keyspace, config: &Config) -> bool {
         let max_excess_bytes = config.maxmemory.bytes() as usize / MAX_EXCESS_DIVISOR;
-        keyspace.is_making_room()
+        keyspace.is_freezing_behind()
             || (self.is_evicting_in_background(keyspace) && keyspace.excess_bytes(0) > max_excess_bytes)
     }
 
@@ -202,7 +202,7 @@ impl EvictionState {
                 self.excess_bytes(keyspace) <= tolerated_bytes && search.reclaim(keyspace)
             };
             // Evicting a value from a full tier frees little memory, but lets another value take its place.
-            if freed >= to_free || self.excess_bytes(keyspace) == 0 || keyspace.can_make_room() {
+            if freed >= to_free || self.excess_bytes(keyspace) == 0 || keyspace.can_free_by_freezing() {
                 return EvictionResult::WithinLimit;
             }
             let evicted_bytes =
@@ -210,7 +210,7 @@ impl EvictionState {
             let Some(bytes) = evicted_bytes else {
                 // Pending lazy frees may still bring memory below the limit, and so may freezing the values
                 // that were spared in favor of eviction.
-                let pending = keyspace.free_thread().pending_objects() > 0 || keyspace.can_make_room();
+                let pending = keyspace.free_thread().pending_objects() > 0 || keyspace.can_free_by_freezing();
                 return if pending { EvictionResult::WithinLimit } else { EvictionResult::NothingLeft };
             };
             freed += bytes;

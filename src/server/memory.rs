@@ -31,7 +31,7 @@ impl Server {
     #[inline(never)]
     fn evict_excess(&mut self) -> MemoryStatus {
         if self.memory.eviction.is_evicting_in_background(&self.keyspace)
-            || (self.keyspace.can_make_room() && !self.is_loading())
+            || (self.keyspace.can_free_by_freezing() && !self.is_loading())
         {
             return MemoryStatus::MakingRoom;
         }

@@ -179,7 +179,9 @@ const COLD_VALUES: Job = Job {
 /// Each round is limited by `maxmemory-eviction-tenacity`. Each command runs a round too.
 const EVICTION: Job = Job {
     run: Run::Proportional(Server::continue_evictions),
-    next_due: |s| Due::now_if(s.memory.eviction.is_evicting() && !s.keyspace.can_make_room(), Due::Never),
+    next_due: |s| {
+        Due::now_if(s.memory.eviction.is_evicting() && !s.keyspace.can_free_by_freezing(), Due::Never)
+    },
     during_script: DuringScript::Waits,
 };
 const EXPIRY: Job = Job {

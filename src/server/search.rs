@@ -35,7 +35,8 @@ impl Server {
 
     pub(super) fn refresh_index_limits(&mut self) {
         // Indexing need not pause for memory that freezing is about to free.
-        let freezable_bytes = if self.keyspace.can_make_room() { self.keyspace.excess_bytes(0) } else { 0 };
+        let freezable_bytes =
+            if self.keyspace.can_free_by_freezing() { self.keyspace.excess_bytes(0) } else { 0 };
         self.search.set_limits(&self.config, ledger::total_bytes() + freezable_bytes);
     }
 

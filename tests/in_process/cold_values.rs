@@ -101,7 +101,7 @@ fn change_during_compression_is_not_undone() {
         test.run(&format!("SET k {value}\r\n{}", other_keys()));
         let is_in_flight = (0..200).any(|_| {
             test.iterate(1000);
-            test.server.keyspace.has_cold_handoffs()
+            test.server.keyspace.has_unsignaled_cold_work()
         });
         assert!(is_in_flight && test.stats().keys.get() == 0);
         test.run(change);

@@ -281,7 +281,7 @@ fn read_ahead(keyspace: &mut Keyspace, key: &[u8], upcoming: &[Box<[u8]>]) {
         for key in upcoming.iter().take(READ_AHEAD_KEYS) {
             fetch.add(keyspace, 0, HashedKey::new(key));
         }
-        keyspace.make_room();
+        keyspace.wait_for_freezing();
         keyspace.fetch_now(fetch);
     }
 }

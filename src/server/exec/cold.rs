@@ -59,7 +59,8 @@ pub(crate) fn check_tier_dir(config: &Config) -> Result<(), String> {
 /// Returns false if every value can be thawed at once: none is on disk, and memory is available.
 #[inline]
 pub(super) fn may_wait_for_values(keyspace: &Keyspace) -> bool {
-    keyspace.uses_cold_values() && (keyspace.cold_stats().tier_keys.get() > 0 || keyspace.is_making_room())
+    keyspace.uses_cold_values()
+        && (keyspace.cold_stats().tier_keys.get() > 0 || keyspace.is_freezing_behind())
 }
 
 /// Returns true if the requests that have waited for memory may continue.
@@ -99,7 +100,7 @@ impl Server {
         let has_waiters = self.blocked.waiting().has(WaitCause::Memory);
         let can_wake = has_waiters && has_room(&self.keyspace, &self.memory.eviction, &self.config);
         match self.keyspace.cold_work() {
-            _ if can_wake || self.keyspace.has_cold_handoffs() => Due::Now,
+            _ if can_wake || self.keyspace.has_unsignaled_cold_work() => Due::Now,
             ColdWork::Urgent => Due::Now,
             ColdWork::Background => Due::WithinMs(BACKGROUND_INTERVAL_MS),
             ColdWork::Waiting if has_waiters || self.keyspace.has_cold_jobs() => Due::POLLED,
@@ -180,7 +181,7 @@ impl ColdValues<'_> {
     /// Makes room for a batch of replicated commands and reads their values, because they cannot wait.
     #[cold]
     pub(in crate::server) fn prepare_replicated_batch(&mut self, db: usize, input: &QueryBuffer) {
-        self.keyspace.make_room();
+        self.keyspace.wait_for_freezing();
         if self.keyspace.cold_stats().tier_keys.get() > 0 {
             let mut fetch = Fetch::for_sequence(self.keyspace);
             self.add_pipeline(&mut fetch, db, input);
@@ -197,7 +198,7 @@ impl ColdValues<'_> {
         args: &Args<'_>,
         upcoming: &[u8],
     ) {
-        self.keyspace.make_room_for_load();
+        self.keyspace.wait_for_freezing_in_load();
         let mut fetch = Fetch::default();
         find_cold_values(command.spec, args, self.keyspace, db, &mut fetch);
         if fetch.needs_disk() {
@@ -225,7 +226,7 @@ impl ColdValues<'_> {
             _ => {}
         }
         // This comes last, so that nothing freezes the fetched values before their commands have run.
-        for id in self.keyspace.exchange_fetches() {
+        for id in self.keyspace.poll_fetches() {
             self.waits.wake_client(id, WaitCause::Disk);
         }
         if self.waits.blocked.waiting().has(WaitCause::Memory)

@@ -39,7 +39,7 @@ const REPLY_DROPPED: CmdError =
 #[derive(Clone, Copy)]
 pub(super) struct UnitUsage {
     counted_bytes: usize,
-    cold_offset_bytes: isize,
+    cold_savings_bytes: isize,
     dirty: u64,
     /// The size of a transaction's queued commands.
     transaction_bytes: usize,
@@ -166,7 +166,7 @@ impl Limits<'_> {
     pub(super) fn usage(&mut self) -> &mut UnitUsage {
         self.unit.usage.get_or_insert_with(|| UnitUsage {
             counted_bytes: self.budget.counted_bytes(),
-            cold_offset_bytes: self.keyspace.cold_offset_bytes(),
+            cold_savings_bytes: self.keyspace.cold_savings_bytes(),
             dirty: self.keyspace.changes.dirty,
             transaction_bytes: 0,
             script_arg_bytes: 0,
@@ -258,7 +258,7 @@ impl Limits<'_> {
         if self.budget.is_exempt() {
             return usize::MAX;
         }
-        let UnitUsage { cold_offset_bytes, transaction_bytes, script_arg_bytes, .. } = *self.usage();
+        let UnitUsage { cold_savings_bytes, transaction_bytes, script_arg_bytes, .. } = *self.usage();
         let copies = self.later_copies();
         let (queued_bytes, growth) = (self.repl_stream.queued_bytes(), self.unit_growth());
         // The spare capacity of the buffers is allocated already, but not in use.
@@ -274,7 +274,7 @@ impl Limits<'_> {
             return share_of_headroom(free_bytes).max(GUARANTEED_BYTES.saturating_sub(used_bytes(growth)));
         };
         // Thawing and freezing do not count, so that the outcome is the same for hot and cold values.
-        let growth = growth + self.keyspace.cold_offset_bytes() - cold_offset_bytes;
+        let growth = growth + self.keyspace.cold_savings_bytes() - cold_savings_bytes;
         limit
             .saturating_sub(used_bytes(growth).saturating_sub(transaction_bytes * FREE_BYTES_PER_QUEUED_BYTE))
     }

@@ -112,7 +112,7 @@ impl Server {
             }
             self.blocked.on_change(&change, &self.keyspace);
             if let KeyspaceChange::Key { db, key, .. } = &change {
-                self.keyspace.note_forced_key(*db, key);
+                self.keyspace.queue_forced_freeze(*db, key);
             }
             if let KeyspaceChange::Key { db, key, kind, .. } = &change
                 && matches!(kind, ChangeKind::Modified | ChangeKind::ExpireTime)

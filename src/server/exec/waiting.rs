@@ -37,7 +37,7 @@ impl Server {
             WaitCause::Routing => self.cluster.is_enabled(),
             WaitCause::Listing | WaitCause::LargeRead => self.large_reads_due() != Due::Never,
             WaitCause::Memory => self.keyspace.uses_cold_values(),
-            WaitCause::Disk => self.keyspace.has_cold_jobs() || self.keyspace.has_cold_handoffs(),
+            WaitCause::Disk => self.keyspace.has_cold_jobs() || self.keyspace.has_unsignaled_cold_work(),
         }
     }
 

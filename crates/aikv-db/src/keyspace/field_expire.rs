@@ -65,7 +65,7 @@ impl Keyspace {
         let (new, empty) = (next_field_expiry(&entry), hash::view(&entry, i64::MIN).is_empty());
         drop(entry);
         self.dbs.for_key_mut(db, key).update_field_expiry(key.hash, old, new, now_ms);
-        self.record_expired_fields(db, key, &removed, empty);
+        self.finish_field_expiry(db, key, &removed, empty);
         !empty
     }
 
@@ -78,14 +78,15 @@ impl Keyspace {
         self.expire_some_fields(db, key, usize::MAX).1
     }
 
-    /// Deletes up to `max` expired fields. Returns how many were deleted and whether the hash still exists.
+    /// Deletes up to `max` expired fields, and the hash if it becomes empty. Returns how many fields were
+    /// deleted and whether the hash still exists.
     fn expire_some_fields(&mut self, db: usize, key: HashedKey<'_>, max: usize) -> (usize, bool) {
         let (now_ms, cutoff_ms, changes) = (self.now_ms, self.expiry_cutoff_ms(), &mut self.changes);
         let Some(mut entry) = self.dbs.for_key_mut(db, key).get_mut(key) else { return (0, false) };
         let old = next_field_expiry(&entry);
         if old.is_none_or(|at| at > cutoff_ms) {
-            // No field has expired, so return before modifying the hash. A modification may have to wait for
-            // the snapshot thread, and a read should not be delayed like that.
+            // No field has expired, so return before modifying the hash. Modifying a hash that is lent to
+            // another thread creates a successor, and a read should not pay for that copy.
             return (0, true);
         }
         let mut fields = Vec::new();
@@ -96,12 +97,12 @@ impl Keyspace {
         let (new, empty) = (next_field_expiry(&entry), hash::view(&entry, i64::MIN).is_empty());
         drop(entry);
         self.dbs.for_key_mut(db, key).update_field_expiry(key.hash, old, new, now_ms);
-        self.record_expired_fields(db, key, &fields, empty);
+        self.finish_field_expiry(db, key, &fields, empty);
         (removed, !empty)
     }
 
     /// Counts and records expired fields, and deletes the hash if it is now empty.
-    fn record_expired_fields(&mut self, db: usize, key: HashedKey<'_>, removed: &[Box<[u8]>], empty: bool) {
+    fn finish_field_expiry(&mut self, db: usize, key: HashedKey<'_>, removed: &[Box<[u8]>], empty: bool) {
         if removed.is_empty() {
             return;
         }

@@ -62,7 +62,7 @@ pub(super) struct Listing {
 /// A complete reply in chunks, or the limit that ended the listing.
 pub(crate) type ListingResult = Result<Reply, Exceeded>;
 
-/// The place of a keyspace's only listing.
+/// Where the listing is stored. A keyspace has at most one.
 #[derive(Default)]
 pub(super) enum ListingState {
     /// There is no listing, or it is in one of the databases.
@@ -128,7 +128,7 @@ impl Listing {
     }
 
     /// Returns true if the scan would still consider this key.
-    fn awaits(&self, hash: u64, key: &[u8]) -> bool {
+    fn will_visit(&self, hash: u64, key: &[u8]) -> bool {
         !self.is_complete() && self.frontier.is_ahead(hash) && self.is_unchanged_match(key)
     }
 
@@ -142,7 +142,7 @@ impl Listing {
 
     #[cold]
     pub(super) fn before_change(&mut self, hash: u64, entry: &Entry) {
-        if self.awaits(hash, entry.key()) {
+        if self.will_visit(hash, entry.key()) {
             self.add_if_selected(entry);
             self.skip(entry.key());
         }
@@ -151,7 +151,7 @@ impl Listing {
     /// The key need not be skipped, because only an insertion brings it back.
     #[cold]
     pub(super) fn on_removed(&mut self, hash: u64, entry: &Entry) {
-        if self.awaits(hash, entry.key()) {
+        if self.will_visit(hash, entry.key()) {
             self.add_if_selected(entry);
             self.count_memory();
         }
@@ -159,7 +159,7 @@ impl Listing {
 
     #[cold]
     pub(super) fn on_inserted(&mut self, hash: u64, key: &[u8]) {
-        if self.awaits(hash, key) {
+        if self.will_visit(hash, key) {
             self.skip(key);
         }
     }

@@ -29,7 +29,7 @@ impl Keyspace {
             return Err(entry);
         }
         self.remove_hidden_entry(db, HashedKey { bytes: entry.key(), hash });
-        self.note_forced_key(db, entry.key());
+        self.queue_forced_freeze(db, entry.key());
         let now_ms = self.now_ms;
         self.dbs[db].insert(hash, entry, now_ms);
         Ok(())

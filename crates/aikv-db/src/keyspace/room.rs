@@ -1,4 +1,6 @@
-//! The one measure of memory against `maxmemory`. Eviction, freezing, imports and commands all ask here.
+//! Defines the memory that counts toward `maxmemory`, and the excess that is tolerated. Eviction, freezing,
+//! slot imports and commands use these definitions. Other code also compares memory with `maxmemory`, with
+//! thresholds of its own; "Eviction" in `docs/design/cold-values.md` lists those places.
 
 use super::Keyspace;
 use aikv_sys::alloc::ledger::{self, TransitMemory};
@@ -36,17 +38,17 @@ impl Keyspace {
     /// Returns true if `bytes` fit within `maxmemory`, now or after other values have been frozen or evicted.
     pub fn has_room(&self, bytes: usize, eviction: Eviction) -> bool {
         let can_evict = || self.cold.has_eviction_policy() && !self.has_only_exempt_keys();
-        let can_free = || (eviction == Eviction::Allowed && can_evict()) || self.can_make_room();
+        let can_free = || (eviction == Eviction::Allowed && can_evict()) || self.can_free_by_freezing();
         self.excess_bytes(bytes) == 0 || (Some(bytes) <= self.cold.max_bytes() && can_free())
     }
 
     /// Returns what must be added to the used memory to get its size as if no value were cold.
-    pub fn cold_offset_bytes(&self) -> isize {
+    pub fn cold_savings_bytes(&self) -> isize {
         self.cold_stats().saved_bytes() as isize - TransitMemory::total_bytes() as isize
     }
 
     /// Returns an upper bound of the size of all values, wherever they are stored.
     pub fn data_bytes(&self) -> usize {
-        used_memory().saturating_add_signed(self.cold_offset_bytes())
+        used_memory().saturating_add_signed(self.cold_savings_bytes())
     }
 }

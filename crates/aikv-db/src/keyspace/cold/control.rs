@@ -1,26 +1,29 @@
 //! Decides when the scan runs while memory is short, and when writers wait for it:
 //!
 //! 1. Above 90% of `maxmemory`, the scan makes passes over all keys.
-//! 2. It *rests* after a pass that leaves little to move, or after [`MAX_FUTILE_PASSES`] that free little.
-//! 3. The rest ends when enough new data has arrived, or when the tier gains room.
-//! 4. Until it rests, writers may exceed `maxmemory` in step with the scan. Beyond that, they wait.
-//! 5. While it rests, `maxmemory-policy` applies.
+//! 2. The scan *backs off* after a pass that leaves little to move, or after [`MAX_UNPRODUCTIVE_PASSES`] in a
+//!    row that free little.
+//! 3. The backoff ends when enough new data has arrived, or when the tier gains room.
+//! 4. While the scan runs, writers may exceed `maxmemory` in step with its progress. Beyond that, they wait.
+//! 5. `maxmemory-policy` applies only during the backoff.
 
 use super::{ColdState, Pressure, UNLIMITED_LOAD_BYTES};
 use crate::keyspace::Keyspace;
 
 /// A value needs up to three passes to be marked, compressed and moved to disk. The last of these passes runs
 /// only above `maxmemory`, and takes values that are in use too, so that readers cannot keep writers waiting.
-const MAX_FUTILE_PASSES: u32 = 3;
+const MAX_UNPRODUCTIVE_PASSES: u32 = 3;
 /// Writers may exceed `maxmemory` by one byte for this many visited keys. A writer thus waits in proportion
 /// to what was written, and not for a whole pass.
 const VISITS_PER_EXCESS_BYTE: usize = 2;
-/// The limit of that excess, in slacks. It is enough for three passes over keys of 48 bytes.
-const MAX_EXCESS_SLACKS: usize = 2;
-/// A cache evicts instead of making a pass that would gain less than this per key.
+/// The limit of that excess, as a multiple of `Settings::min_gain_bytes`. The limit is enough for three
+/// passes over keys of 48 bytes.
+const MAX_EXCESS_FACTOR: usize = 2;
+/// A *cache*, which is a server with an eviction policy, evicts instead of making a pass that would gain less
+/// than this per key.
 const CACHE_BYTES_PER_KEY: usize = 8;
-/// A cache without room in a tier rests with up to this fraction of `maxmemory` hot. Passes that follow each
-/// other at once would freeze its busiest keys.
+/// In a cache without room in a tier, the scan backs off with up to this fraction of `maxmemory` hot. Passes
+/// that follow each other at once would freeze its busiest keys.
 const HOT_CACHE_DIVISOR: usize = 8;
 
 /// Whether the tier takes values.
@@ -34,10 +37,11 @@ pub(super) enum TierRoom {
 
 #[derive(Default)]
 pub(super) struct Control {
-    /// Consecutive passes that have freed less than a slack. The scan rests at [`MAX_FUTILE_PASSES`].
-    futile_passes: u32,
+    /// Consecutive passes that have freed less than `Settings::min_gain_bytes` each. The scan backs off at
+    /// [`MAX_UNPRODUCTIVE_PASSES`].
+    unproductive_passes: u32,
     /// The [`Keyspace::hot_usage`] above which data counts as new since the start of the last pass.
-    old_usage: usize,
+    baseline_bytes: usize,
     /// The least room that the tier has had since then.
     least_room: TierRoom,
     /// The keys visited since memory was last within `maxmemory`.
@@ -49,17 +53,17 @@ pub(super) struct Control {
 impl Control {
     /// Returns true if the scan must take values that are in use.
     pub(super) fn is_last_pass(&self) -> bool {
-        self.futile_passes >= MAX_FUTILE_PASSES - 1
+        self.unproductive_passes >= MAX_UNPRODUCTIVE_PASSES - 1
     }
 
-    /// Notes that the scan or eviction has freed memory, so that data which refills it counts as new.
+    /// Records that the scan or eviction has freed memory, so that data which refills it counts as new.
     pub(super) fn record_freed(&mut self, hot_bytes: usize) {
-        self.old_usage = self.old_usage.saturating_sub(hot_bytes);
+        self.baseline_bytes = self.baseline_bytes.saturating_sub(hot_bytes);
     }
 
-    /// Notes that compaction has freed a segment, so that the passes were not futile.
+    /// Records that compaction has freed a segment, so the passes so far count as productive.
     pub(super) fn record_compaction(&mut self) {
-        self.futile_passes = 0;
+        self.unproductive_passes = 0;
     }
 }
 
@@ -78,7 +82,7 @@ impl ColdState {
     /// Returns true if the policy may evict for what the scan leaves hot. It must not evict for thawed
     /// values.
     fn prefers_eviction(&self) -> bool {
-        self.can_evict() && self.thaws.thawed_bytes() < 2 * self.settings.slack_bytes()
+        self.can_evict() && self.thaws.thawed_bytes() < 2 * self.settings.min_gain_bytes()
     }
 }
 
@@ -90,12 +94,14 @@ impl Keyspace {
         (self.counted_bytes() + self.cold.in_flight.bytes()).saturating_sub(cold_bytes)
     }
 
-    /// Notes the memory that commands have freed, so that data which refills it counts as new.
+    /// Lowers the baseline by the memory that commands have freed, so that data which refills it counts as
+    /// new.
     pub(super) fn track_usage(&mut self) {
-        self.cold.control.old_usage = self.cold.control.old_usage.min(self.hot_usage());
+        self.cold.control.baseline_bytes = self.cold.control.baseline_bytes.min(self.hot_usage());
     }
 
-    /// Does that after each command. A cache need not, because what it evicts counts as new too.
+    /// Calls [`Keyspace::track_usage`] between commands. A cache skips the call, because what it evicts
+    /// counts as new too.
     #[inline]
     pub fn track_usage_between_commands(&mut self) {
         if self.uses_cold_values && !self.cold.can_evict() {
@@ -116,30 +122,31 @@ impl Keyspace {
         self.cold.control.inherited_bytes = self.excess_bytes(0);
     }
 
-    /// Returns the memory that is worth a pass. Far above the limit, as on a replica, the time for passes
-    /// must still be proportional to the data.
-    fn worthwhile_bytes(&self) -> usize {
+    /// Returns the least gain in bytes that justifies a pass at the current memory usage and key count. Far
+    /// above the limit, as on a replica, the time for passes must still be proportional to the data.
+    fn scaled_min_gain_bytes(&self) -> usize {
         let settings = &self.cold.settings;
         let excess = self.counted_bytes().saturating_sub(settings.max_bytes.unwrap_or(UNLIMITED_LOAD_BYTES));
         let key_bytes =
             if self.cold.prefers_eviction() { CACHE_BYTES_PER_KEY * self.total_keys() } else { 0 };
-        settings.slack_bytes().max(excess / 16).max(key_bytes)
+        settings.min_gain_bytes().max(excess / 16).max(key_bytes)
     }
 
     fn has_new_work(&self) -> bool {
-        let new_bytes = self.hot_usage().saturating_sub(self.cold.control.old_usage);
+        let new_bytes = self.hot_usage().saturating_sub(self.cold.control.baseline_bytes);
         self.cold.tier_room(0) > self.cold.control.least_room
             // The first comparison is cheaper, and usually decides.
-            || (new_bytes > self.cold.settings.slack_bytes() && new_bytes > self.worthwhile_bytes())
+            || (new_bytes > self.cold.settings.min_gain_bytes() && new_bytes > self.scaled_min_gain_bytes())
     }
 
     /// Returns true if freezing is expected to free memory, so that `maxmemory-policy` must not apply.
-    /// Returns false while the scan rests, and if values have nowhere to go.
-    pub fn can_make_room(&self) -> bool {
+    /// Returns false during the backoff, and if values have nowhere to go.
+    pub fn can_free_by_freezing(&self) -> bool {
         let ColdState { settings, control, .. } = &*self.cold;
         let has_pass_left = || {
             !control.is_last_pass()
-                || (control.futile_passes < MAX_FUTILE_PASSES && self.pressure() == Pressure::Critical)
+                || (control.unproductive_passes < MAX_UNPRODUCTIVE_PASSES
+                    && self.pressure() == Pressure::Critical)
         };
         settings.is_enabled
             && (settings.compresses() || self.cold.tier_room(0) != TierRoom::None)
@@ -148,22 +155,23 @@ impl Keyspace {
 
     /// Returns true if memory is too far above `maxmemory` for the progress of the scan, and freezing is
     /// expected to change that. Commands that need memory should then wait.
-    pub fn is_making_room(&self) -> bool {
+    pub fn is_freezing_behind(&self) -> bool {
         let ColdState { settings, control, .. } = &*self.cold;
-        let allowed_bytes =
-            (control.visited_keys / VISITS_PER_EXCESS_BYTE).min(MAX_EXCESS_SLACKS * settings.slack_bytes());
+        let allowed_bytes = (control.visited_keys / VISITS_PER_EXCESS_BYTE)
+            .min(MAX_EXCESS_FACTOR * settings.min_gain_bytes());
         settings.is_enabled
             && settings
                 .max_bytes
                 .is_some_and(|max| self.exceeds(max + control.inherited_bytes + allowed_bytes))
-            && self.can_make_room()
+            && self.can_free_by_freezing()
     }
 
     pub(super) fn on_pass_started(&mut self) {
         if self.has_new_work() {
-            self.cold.control.futile_passes = 0;
+            self.cold.control.unproductive_passes = 0;
         }
-        (self.cold.control.old_usage, self.cold.control.least_room) = (self.hot_usage(), TierRoom::Available);
+        (self.cold.control.baseline_bytes, self.cold.control.least_room) =
+            (self.hot_usage(), TierRoom::Available);
     }
 
     pub(super) fn on_keys_visited(&mut self, count: usize, pressure: Pressure) {
@@ -177,11 +185,12 @@ impl Keyspace {
 
     /// Decides whether another pass follows one that has freed `freed_bytes`, and left `movable_bytes`.
     pub(super) fn on_pass_finished(&mut self, freed_bytes: usize, movable_bytes: usize, pressure: Pressure) {
-        let is_futile = pressure != Pressure::None && freed_bytes < self.cold.settings.slack_bytes();
-        self.cold.control.futile_passes = if is_futile { self.cold.control.futile_passes + 1 } else { 0 };
+        let is_unproductive = pressure != Pressure::None && freed_bytes < self.cold.settings.min_gain_bytes();
+        self.cold.control.unproductive_passes =
+            if is_unproductive { self.cold.control.unproductive_passes + 1 } else { 0 };
         self.maintain_tier();
-        let min_bytes = 2 * self.worthwhile_bytes();
-        let kept_bytes = match (self.cold.tier_room(0), self.cold.settings.max_bytes) {
+        let min_bytes = 2 * self.scaled_min_gain_bytes();
+        let backoff_below_bytes = match (self.cold.tier_room(0), self.cold.settings.max_bytes) {
             (TierRoom::AfterCompaction, _) => 0,
             (TierRoom::None, Some(max)) if self.cold.prefers_eviction() => {
                 min_bytes.max(max / HOT_CACHE_DIVISOR)
@@ -189,8 +198,8 @@ impl Keyspace {
             _ => min_bytes,
         };
         let control = &mut self.cold.control;
-        if movable_bytes < kept_bytes || control.futile_passes >= MAX_FUTILE_PASSES {
-            (control.futile_passes, control.visited_keys) = (MAX_FUTILE_PASSES, 0);
+        if movable_bytes < backoff_below_bytes || control.unproductive_passes >= MAX_UNPRODUCTIVE_PASSES {
+            (control.unproductive_passes, control.visited_keys) = (MAX_UNPRODUCTIVE_PASSES, 0);
         }
     }
 }

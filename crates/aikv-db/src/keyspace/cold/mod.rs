@@ -79,8 +79,8 @@ impl Settings {
         self.max_bytes.map(|max| max / 10 * 9)
     }
 
-    /// Returns the *slack*: the least amount of memory that is worth a pass over all keys.
-    fn slack_bytes(&self) -> usize {
+    /// Returns the least amount of memory that a pass over all keys must free to be worth its cost.
+    fn min_gain_bytes(&self) -> usize {
         (self.max_bytes.unwrap_or(UNLIMITED_LOAD_BYTES) / 64).max(64 << 10)
     }
 }
@@ -120,8 +120,8 @@ pub(super) struct ColdState {
     batch: Batch,
     /// The size of the batches that have been submitted but not installed.
     in_flight: TransitMemory,
-    /// The counted memory after the last [`Keyspace::make_room`].
-    tolerated_bytes: usize,
+    /// The counted memory after the last [`Keyspace::wait_for_freezing`].
+    last_counted_bytes: usize,
     /// The time of the last [`Keyspace::cold_cron`].
     now: MonoMs,
     tier_retried_at: MonoMs,
@@ -147,7 +147,7 @@ impl ColdState {
             host,
             batch: Batch::default(),
             in_flight: TransitMemory::default(),
-            tolerated_bytes: usize::MAX,
+            last_counted_bytes: usize::MAX,
             now: MonoMs::default(),
             tier_retried_at: MonoMs::default(),
             is_compacting: false,
@@ -200,7 +200,7 @@ impl ColdState {
 
 impl Keyspace {
     /// Makes the scan work as under `noeviction` while only exempt keys are left, and for a while afterward.
-    /// A cache that is being squeezed out would otherwise restart the scan with each key.
+    /// A cache whose memory the exempt keys are taking over would otherwise restart the scan with each key.
     pub(super) fn track_exempt_keys(&mut self) {
         let now = self.cold.now;
         if !self.uses_cold_values || !self.has_only_exempt_keys() {
@@ -227,13 +227,13 @@ impl Keyspace {
             bytes => bytes as usize,
         };
         let cold = &mut self.cold;
-        cold.tier.configure(config.tier_path(), tier_bytes, settings.slack_bytes());
+        cold.tier.configure(config.tier_path(), tier_bytes, settings.min_gain_bytes());
         if settings.compression != ValueCompression::Yes {
             cold.dictionaries.reset();
         }
         if std::mem::replace(&mut cold.settings, settings) != settings {
             cold.restart_scan();
-            cold.tolerated_bytes = usize::MAX;
+            cold.last_counted_bytes = usize::MAX;
         }
         self.uses_cold_values |= settings.is_enabled || is_forced;
     }
@@ -278,25 +278,28 @@ impl Keyspace {
         alloc::used_memory() > limit_bytes && self.counted_bytes() > limit_bytes
     }
 
-    /// Blocks while [`Keyspace::is_making_room`]. For replicated commands, which cannot be postponed. Waits
-    /// only for the growth since the last call, because freeing a large excess can take minutes.
-    pub fn make_room(&mut self) {
+    /// Blocks while [`Keyspace::is_freezing_behind`]. For replicated commands, which cannot be postponed.
+    /// Waits only for the growth since the last call, because freeing a large excess can take minutes.
+    pub fn wait_for_freezing(&mut self) {
         self.undo_transient_thaws();
         self.freeze_growth();
     }
 
-    /// Like [`Keyspace::make_room`], between the commands of a transaction or script. The values that the
-    /// commands have just read stay hot.
+    /// Like [`Keyspace::wait_for_freezing`], between the commands of a transaction or script. The values that
+    /// the commands have just read stay hot.
     pub fn freeze_growth(&mut self) {
-        while self.counted_bytes() > self.cold.tolerated_bytes && self.is_making_room() && !fork::in_child() {
+        while self.counted_bytes() > self.cold.last_counted_bytes
+            && self.is_freezing_behind()
+            && !fork::in_child()
+        {
             self.freeze_and_wait();
         }
-        self.cold.tolerated_bytes = self.counted_bytes();
+        self.cold.last_counted_bytes = self.counted_bytes();
     }
 
     /// Blocks until freezing has caught up with a load, whose data may not fit in memory while it is hot.
     #[inline]
-    pub fn make_room_for_load(&mut self) {
+    pub fn wait_for_freezing_in_load(&mut self) {
         if self.cold.settings.is_forced {
             self.freeze_forced_keys();
         }
@@ -305,7 +308,7 @@ impl Keyspace {
         }
         self.undo_transient_thaws();
         let target_bytes = self.cold.settings.target_bytes().unwrap_or(UNLIMITED_LOAD_BYTES);
-        while self.counted_bytes() > target_bytes && self.can_make_room() {
+        while self.counted_bytes() > target_bytes && self.can_free_by_freezing() {
             self.freeze_and_wait();
         }
     }
@@ -317,9 +320,9 @@ impl Keyspace {
         }
     }
 
-    /// Returns true if [`Keyspace::install_frozen`] or [`Keyspace::exchange_fetches`] has work that no thread
+    /// Returns true if [`Keyspace::install_frozen`] or [`Keyspace::poll_fetches`] has work that no thread
     /// will signal.
-    pub fn has_cold_handoffs(&self) -> bool {
+    pub fn has_unsignaled_cold_work(&self) -> bool {
         self.cold.workers.has_inline_result() || self.cold.thaws.has_work()
     }
 
@@ -374,15 +377,15 @@ impl Keyspace {
         self.cold.is_compacting = self.cold.tier.plan_compaction(self.cold.in_flight.bytes());
     }
 
-    /// With `debug-cold-values`, notes that a key may be hot.
+    /// With `debug-cold-values`, queues a key that may be hot for [`Keyspace::freeze_forced_keys`].
     #[inline]
-    pub fn note_forced_key(&mut self, db: usize, key: &[u8]) {
+    pub fn queue_forced_freeze(&mut self, db: usize, key: &[u8]) {
         if self.cold.settings.is_forced {
             self.cold.forced_keys.push((db, key.into()));
         }
     }
 
-    /// Makes the values of the noted keys cold, however small they are. About half go to disk.
+    /// Makes the values of the queued keys cold, however small they are. About half go to disk.
     #[cold]
     pub fn freeze_forced_keys(&mut self) {
         let mut keys = std::mem::take(&mut self.cold.forced_keys);

@@ -1,12 +1,12 @@
-//! Finds the values to freeze with the CLOCK algorithm. A cursor, the *hand*, makes *passes* over all keys.
-//! It marks each value as idle, and takes those that still have the mark from the previous pass. Unlike the
-//! LRU or LFU field, the marks work under every `maxmemory-policy` and at any time scale.
+//! Finds the values to freeze with the CLOCK algorithm. A scan makes *passes* over all keys. It marks each
+//! value as idle, and takes those that still have the mark from the previous pass. Unlike the LRU or LFU
+//! field, the marks work under every `maxmemory-policy` and at any time scale.
 //!
-//! Under a stream of writes, passes follow each other faster than even a hot key is read. The hand therefore
+//! Under a stream of writes, passes follow each other faster than even a hot key is read. The scan therefore
 //! spares the *hot set*: the values that were used again after it had marked them. If those outgrow their
 //! share of the memory, one pass marks them all as idle.
 //!
-//! The hand moves once per `cold-after-seconds`, while the tier needs compaction, and as `control` decides
+//! The scan runs once per `cold-after-seconds`, while the tier needs compaction, and as `control` decides
 //! while memory is short.
 
 use super::batch::{Action, MAX_BATCH_BYTES, Source};
@@ -80,7 +80,7 @@ impl Scan {
 
 impl ColdState {
     pub(super) fn batch_bytes(&self) -> usize {
-        (self.settings.slack_bytes() / 4).min(MAX_BATCH_BYTES)
+        (self.settings.min_gain_bytes() / 4).min(MAX_BATCH_BYTES)
     }
 
     /// Returns the size of the values that are on their way.
@@ -110,17 +110,17 @@ impl Keyspace {
             && !(self.has_snapshot() || self.has_fork_child)
     }
 
-    /// Returns the pressure under which the hand should move now, or `None` if it should not.
+    /// Returns the pressure under which the scan should run now, or `None` if it should not.
     pub(super) fn scan_pressure(&self) -> Option<Pressure> {
         let (cold, pressure) = (&self.cold, self.pressure());
-        if pressure != Pressure::None && self.can_make_room() {
+        if pressure != Pressure::None && self.can_free_by_freezing() {
             return Some(pressure);
         }
         let has_paused = cold.now.ms_since(cold.scan.ended_at) >= MIN_PAUSE_MS;
         (has_paused && (cold.is_compacting || self.is_aging_due())).then_some(Pressure::None)
     }
 
-    /// Advances the hand. Returns false if it must wait for the workers.
+    /// Advances the scan. Returns false if it must wait for the workers.
     pub(super) fn scan_step(&mut self, pressure: Pressure, is_indexed: IsIndexed<'_>) -> bool {
         if self.cold.must_wait_for_workers(pressure) {
             return false;
@@ -176,7 +176,7 @@ impl Keyspace {
     }
 
     fn finish_pass(&mut self, pass: &Pass, pressure: Pressure) {
-        self.cold.thaws.settle(pass.hot_bytes);
+        self.cold.thaws.clamp_thawed_bytes(pass.hot_bytes);
         self.on_pass_finished(
             pass.freed_bytes,
             pass.movable_bytes.saturating_sub(pass.freed_bytes),
@@ -198,7 +198,7 @@ struct Visitor<'a> {
     access: AccessClock,
     pressure: Pressure,
     is_aging: bool,
-    /// Unlike `pressure`, this is also set while the hand rests.
+    /// Unlike `pressure`, this is also set while the scan backs off.
     is_memory_short: bool,
     has_room: bool,
     checks_disk_values: bool,
@@ -297,10 +297,10 @@ impl Visitor<'_> {
         self.pass.movable_bytes += value.memory_bytes();
         let (scan, idleness) = (&mut self.cold.scan, self.access.idleness(entry.clock()));
         scan.idleness_sum = scan.idleness_sum - scan.idleness_sum / IDLENESS_WINDOW + idleness;
-        let is_ripe = idleness >= scan.idleness_sum / IDLENESS_WINDOW
+        let is_worth_writing = idleness >= scan.idleness_sum / IDLENESS_WINDOW
             && self.cold.tier.stats().memory_bytes.get() > 2 * scan.hot_bytes;
         self.pressure != Pressure::None
-            && (is_ripe || self.cold.control.is_last_pass())
+            && (is_worth_writing || self.cold.control.is_last_pass())
             && self.cold.can_write()
     }
 }

@@ -19,9 +19,10 @@ use std::time::Duration;
 const READER_THREADS: usize = 4;
 /// No further fetch starts while the values being read need this much memory.
 const MAX_FETCHING_BYTES: usize = 8 << 20;
-/// Thawed values may exceed `maxmemory` by this many times the slack of the scan, which is about 5%. The
-/// scan tolerates two times the slack at the end of a pass, and starts the next pass after one more.
-const ALLOWED_SLACKS: usize = 3;
+/// Thawed values may exceed `maxmemory` by this multiple of `Settings::min_gain_bytes`, which makes about 5%.
+/// The scan may leave twice the minimum gain at the end of a pass, and starts the next pass when new data
+/// adds the minimum gain once more.
+const THAWED_ALLOWANCE_FACTOR: usize = 3;
 /// At most this fraction of `maxmemory` is read in advance for a transaction, a script or a replicated batch.
 const SEQUENCE_DIVISOR: usize = 8;
 
@@ -144,8 +145,8 @@ impl ThawState {
         self.thawed_bytes = self.thawed_bytes.saturating_sub(bytes);
     }
 
-    /// Writes off thawed values that must have been deleted, since a pass found only `hot_bytes`.
-    pub(super) fn settle(&mut self, hot_bytes: usize) {
+    /// Stops counting the thawed values that must have been deleted, since a pass found only `hot_bytes`.
+    pub(super) fn clamp_thawed_bytes(&mut self, hot_bytes: usize) {
         // The pass does not count the overhead of allocations.
         self.thawed_bytes = self.thawed_bytes.min(2 * hot_bytes + std::mem::take(&mut self.recent_bytes));
     }
@@ -174,7 +175,7 @@ impl ColdState {
     }
 
     fn max_thawed_bytes(&self) -> usize {
-        ALLOWED_SLACKS * self.settings.slack_bytes()
+        THAWED_ALLOWANCE_FACTOR * self.settings.min_gain_bytes()
     }
 
     pub(in crate::keyspace) fn thawed_allowance_bytes(&self) -> usize {
@@ -223,7 +224,7 @@ impl Keyspace {
         self.cold.thaws.buffer_bytes() < MAX_FETCHING_BYTES
     }
 
-    /// Reads values in the background. [`Keyspace::exchange_fetches`] returns `client` once they are hot.
+    /// Reads values in the background. [`Keyspace::poll_fetches`] returns `client` once they are hot.
     pub fn start_fetch(&mut self, client: ClientId, fetch: Fetch) {
         let thaws = &mut self.cold.thaws;
         thaws.fetching_memory.add(fetch.hot_bytes);
@@ -237,7 +238,7 @@ impl Keyspace {
 
     /// Thaws the values of finished fetches, returns their clients, and submits the new fetches. The values
     /// stay hot at least until the next [`Keyspace::install_frozen`].
-    pub fn exchange_fetches(&mut self) -> Vec<ClientId> {
+    pub fn poll_fetches(&mut self) -> Vec<ClientId> {
         let mut clients = Vec::new();
         while let Some(mut group) = self.cold.thaws.readers.try_take() {
             let memory = &mut self.cold.thaws.fetching_memory;

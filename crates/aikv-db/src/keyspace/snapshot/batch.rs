@@ -111,14 +111,14 @@ impl Batch {
                 batch.bytes += copy.memory_bytes();
                 return batch.cold.push(copy);
             }
-            let has_few_parts = !value::free_effort_exceeds(&entry, TINY_EFFORT);
-            let bytes = if has_few_parts {
+            let has_few_allocations = !value::free_effort_exceeds(&entry, TINY_EFFORT);
+            let bytes = if has_few_allocations {
                 value::memory_bytes_sampled(&entry, 0)
             } else {
                 value::memory_bytes(&entry)
             };
             batch.bytes += bytes;
-            if entry.object().is_some() && has_few_parts && bytes <= TINY_BYTES {
+            if entry.object().is_some() && has_few_allocations && bytes <= TINY_BYTES {
                 let mut copy = value::duplicate(&entry, entry.key());
                 copy.set_clock(entry.clock());
                 batch.entries.push(LentEntry::from_copy(copy));

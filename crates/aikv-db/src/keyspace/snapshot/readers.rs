@@ -15,11 +15,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 /// Readers may keep this much however little memory is left, so an ordinary snapshot causes no pause.
-const FREE_RETAINED_BYTES: usize = 20 << 20;
+const ALWAYS_ALLOWED_BYTES: usize = 20 << 20;
 /// Beyond that, writes pause once the headroom is down to this part of the memory.
 const MARGIN_DIVISOR: usize = 20;
 const MIN_MARGIN_BYTES: usize = 16 << 20;
-/// Writes that cannot be paused go on for this many more bytes.
+/// Writes that cannot be paused continue for this many more bytes.
 const GRACE_BYTES: usize = 8 << 20;
 /// The interval at which a waiting event loop checks the readers.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
@@ -103,7 +103,7 @@ impl CopyPolicy for Readers {
 /// Returns true if the retained memory is `grace_bytes` or more beyond its limit.
 #[inline]
 fn exceeds_limit(grace_bytes: usize) -> bool {
-    RetainedMemory::total_bytes() > FREE_RETAINED_BYTES + grace_bytes && {
+    RetainedMemory::total_bytes() > ALWAYS_ALLOWED_BYTES + grace_bytes && {
         let headroom_bytes = headroom::available_bytes();
         let margin_bytes = ((used_memory() + headroom_bytes) / MARGIN_DIVISOR).max(MIN_MARGIN_BYTES);
         headroom_bytes + grace_bytes <= margin_bytes
@@ -138,7 +138,7 @@ impl Keyspace {
         self.wait_for_readers(&|| exceeds_limit(GRACE_BYTES));
     }
 
-    /// Blocks the event loop while the headroom is below `bytes`, and readers could give memory back.
+    /// Blocks the event loop while the headroom is below `bytes`, and readers could release memory.
     pub fn wait_for_headroom(&mut self, bytes: usize) {
         let has_retained = || RetainedMemory::total_bytes() > GUARANTEED_BYTES;
         self.wait_for_readers(&|| has_retained() && headroom::available_bytes() < bytes);

@@ -313,7 +313,7 @@ impl KeyspaceInserter<'_> {
             self.keyspace.remove(db, HashedKey::new(entry.key()), DeleteReason::Server);
             assert!(self.keyspace.insert_loaded(db, hash, entry).is_ok(), "the old key was removed");
         }
-        self.keyspace.make_room_for_load();
+        self.keyspace.wait_for_freezing_in_load();
         Ok(())
     }
 }
