@@ -22,7 +22,7 @@ const OBSERVED_MS: u64 = 300_000;
 
 impl ClusterState {
     /// Records that a client would notice if this node, as a replica, applied the log late.
-    pub(crate) fn note_observer(&mut self, now: MonoMs) {
+    pub(crate) fn record_observer(&mut self, now: MonoMs) {
         self.observed_until = now.plus_ms(OBSERVED_MS);
         self.expire_observers(now);
     }

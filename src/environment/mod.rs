@@ -40,7 +40,7 @@ pub enum NetOp {
     /// Open an outgoing connection for the client with this index.
     Connect(ClientIndex, RemoteAddress),
     /// Let the kernel coalesce small writes to the client with this index into full packets.
-    Coalesce(ClientIndex),
+    DisableTcpNoDelay(ClientIndex),
     /// Start the Raft thread.
     StartRaftThread(Box<RaftStartParams>),
     /// Apply changed certificates or TLS options to the cluster connections.

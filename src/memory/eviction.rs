@@ -119,7 +119,7 @@ impl EvictionState {
     }
 
     /// Returns true if commands that need memory must wait for freezing or eviction.
-    pub(crate) fn is_making_room(&self, keyspace: &Keyspace, config: &Config) -> bool {
+    pub(crate) fn is_reclaim_behind(&self, keyspace: &Keyspace, config: &Config) -> bool {
         let max_excess_bytes = config.maxmemory.bytes() as usize / MAX_EXCESS_DIVISOR;
         keyspace.is_freezing_behind()
             || (self.is_evicting_in_background(keyspace) && keyspace.excess_bytes(0) > max_excess_bytes)

@@ -81,9 +81,9 @@ pub(crate) struct Reactor {
     ready: Vec<ClientIndex>,
     /// Indexes of the clients to serve in the next iteration.
     next_ready: Vec<ClientIndex>,
-    /// The clients that have received more requests than their turn in this iteration could run.
+    /// The clients that have received more requests than their batch in this iteration could run.
     pipelines: Vec<ClientIndex>,
-    /// The time of those turns.
+    /// The time that those batches took.
     pipelines_ns: u64,
     /// Reusable allocation for the list of clients with pending output.
     pending_write: Vec<ClientIndex>,
@@ -576,7 +576,7 @@ impl Reactor {
                     let tls = self.server.env.tls.clone().filter(|_| round.tls);
                     self.seed_prober.start(*round, tls);
                 }
-                NetOp::Coalesce(index) => match self.connections.get(index) {
+                NetOp::DisableTcpNoDelay(index) => match self.connections.get(index) {
                     Some(connection) => connection.enable_coalescing(),
                     None => self.io_threads.enable_coalescing(index),
                 },

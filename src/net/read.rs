@@ -1,8 +1,8 @@
 //! The read half of an event loop iteration. Each ready client is read once and runs one batch of requests,
 //! in event order. When several clients have short requests, one system call reads from all of them, and
 //! their keys are prefetched together, as if the requests formed one pipeline. Replies are sent later, by
-//! `net::write`. After all clients have had their turn, long pipelines and the link to the primary continue
-//! in proportion to the time of those turns.
+//! `net::write`. After all clients have run their batch, long pipelines and the link to the primary continue
+//! in proportion to the time of those batches.
 
 use super::Reactor;
 use super::connection::{Connection, ReadResult};
@@ -119,7 +119,7 @@ impl Reactor {
         self.run_prefetch_batch();
     }
 
-    /// Notes a client for [`Reactor::continue_pipelines`] if its turn since `start_ns` has left requests.
+    /// Queues a client for [`Reactor::continue_pipelines`] if its batch since `start_ns` has left requests.
     fn note_pipeline(&mut self, index: ClientIndex, start_ns: u64) {
         let is_pipeline = |client: &Client| client.role == ClientRole::Normal && client.query_buf.has_more();
         if self.server.clients.get(index).is_some_and(is_pipeline) {

@@ -108,7 +108,7 @@ impl Server {
         self.stats.counters.cron_us += (self.time.clock.mono_ns() - start_ns) / 1000;
     }
 
-    /// Sets the time after which the Raft thread takes this thread for stuck. Work in time slices, such as
+    /// Sets the time after which the Raft thread considers this thread stuck. Work in time slices, such as
     /// loading, is progress. A busy script is not, because no other client is served meanwhile.
     pub(super) fn report_progress(&self) {
         if let Some(node) = self.cluster.node() {

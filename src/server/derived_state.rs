@@ -103,11 +103,11 @@ impl Server {
         is_loading || self.ignores_maxmemory() || self.lifecycle.current_pause().is_some()
     }
 
-    /// Returns the slow threshold. Commands that take at least this long are passed to `record_slow_command`.
+    /// Returns the slow threshold. Commands that take at least this long are passed to `record_call_details`.
     pub(super) fn compute_slow_threshold_ns(&self) -> u64 {
         let c = &self.config;
         // The large-request and large-reply logs, slot statistics and hot-key tracking are also fed by
-        // `record_slow_command`. These features must see every command, so they need a threshold of 0.
+        // `record_call_details`. These features must see every command, so they need a threshold of 0.
         let needs_all_commands = c.commandlog_request_larger_than >= 0
             || c.commandlog_reply_larger_than >= 0
             || (c.cluster_slot_stats_enabled.is_tracking() && self.cluster.is_enabled());

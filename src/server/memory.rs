@@ -10,8 +10,8 @@ use aikv_sys::alloc::headroom;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum MemoryStatus {
     Available,
-    /// Memory may be over the limit, but background work is making room.
-    MakingRoom,
+    /// Memory may be over the limit, but freezing or eviction is reclaiming memory in the background.
+    Reclaiming,
     /// Memory is over the limit, and nothing more can be evicted.
     Exhausted,
 }
@@ -33,7 +33,7 @@ impl Server {
         if self.memory.eviction.is_evicting_in_background(&self.keyspace)
             || (self.keyspace.can_free_by_freezing() && !self.is_loading())
         {
-            return MemoryStatus::MakingRoom;
+            return MemoryStatus::Reclaiming;
         }
         self.run_eviction_round()
     }
@@ -76,7 +76,7 @@ impl Server {
     pub(super) fn memory_cron(&mut self) {
         self.stats.memory.sample(self.time.now.unix());
         headroom::expire(self.time.now.mono());
-        self.scripting.count_garbage();
+        self.scripting.record_lua_memory();
     }
 
     pub(super) fn cold_values_cron(&mut self) {
@@ -100,12 +100,12 @@ impl Server {
     /// Runs a slice of active defrag if one is due.
     #[cold]
     pub(super) fn defragment(&mut self) {
-        let situation = DefragConditions {
+        let conditions = DefragConditions {
             has_child: self.persistence.has_child(),
             is_loading_aof: self.lifecycle.is_replaying(),
         };
         let (defrag, mut targets) = self.defrag_targets();
-        if let Some(ms) = defrag.run(&mut targets, situation) {
+        if let Some(ms) = defrag.run(&mut targets, conditions) {
             self.record_latency("active-defrag-cycle", ms);
         }
     }

@@ -165,7 +165,7 @@ impl Server {
     }
 
     /// While a dashboard is open, selects some iterations for sampling. In such an iteration the slow
-    /// threshold is 0, so every command reaches `record_slow_command`, which records hot keys.
+    /// threshold is 0, so every command reaches `record_call_details`, which records hot keys.
     #[inline]
     pub(super) fn update_hot_key_sampling(&mut self) {
         if self.stats.hot_keys.is_sampling() {

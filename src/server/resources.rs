@@ -29,7 +29,7 @@ pub(crate) struct Resources {
     memory_check_due: MonoMs,
     disk_space: Option<DiskSpace>,
     /// Measures the disk, because that system call can block like a write.
-    disk_gauge: WorkerPool<Option<DiskSpace>>,
+    disk_worker: WorkerPool<Option<DiskSpace>>,
 }
 
 /// A part of the resident memory that does not count toward `maxmemory`.
@@ -45,7 +45,7 @@ impl Resources {
             memory_limit_bytes: process::memory_limit_bytes(),
             memory_check_due: MonoMs::default(),
             disk_space: None,
-            disk_gauge: WorkerPool::new("aikv-disk", 1, host),
+            disk_worker: WorkerPool::new("aikv-disk", 1, host),
         }
     }
 
@@ -59,7 +59,7 @@ impl Resources {
     }
 
     pub(super) fn collect_disk_space(&mut self) {
-        if let Some(space) = self.disk_gauge.try_take() {
+        if let Some(space) = self.disk_worker.try_take() {
             self.disk_space = space.filter(|space| space.total_bytes > 0);
         }
     }
@@ -77,9 +77,9 @@ impl Resources {
 impl Server {
     pub(super) fn measure_resources(&mut self) {
         self.resources.memory_limit_bytes = process::memory_limit_bytes();
-        if self.resources.disk_gauge.is_idle() {
+        if self.resources.disk_worker.is_idle() {
             let dir = self.config.dir.clone();
-            self.resources.disk_gauge.submit(move || file::disk_space(&File::open(dir).ok()?).ok());
+            self.resources.disk_worker.submit(move || file::disk_space(&File::open(dir).ok()?).ok());
         }
     }
 

@@ -16,11 +16,13 @@ pub(super) const SLICE_NS: u64 = 400_000;
 const BUSY_SHARE_DIVISOR: u64 = 4;
 /// The limit of that growth.
 const MAX_SLICE_NS: u64 = 1_000_000;
-/// An iteration that takes more than this is long. One alone, as for a slow command, earns the jobs no more
-/// time than this, so that they do not double the stall. It is the limit of the expiry cycle in Redis.
+/// An iteration that takes more than this is long. After a single long iteration, as for a slow command, the
+/// jobs get no more time than this, so that they do not double the stall. It is the limit of the expiry cycle
+/// in Redis.
 const LONG_ITERATION_NS: u64 = 25_000_000;
-/// Long iterations that follow each other within this time are a load, with which the jobs must keep up.
-const LOAD_WINDOW_NS: u64 = 1_000_000_000;
+/// Long iterations that follow each other within this time are sustained traffic, with which the jobs must
+/// keep up.
+const SUSTAINED_WINDOW_NS: u64 = 1_000_000_000;
 
 /// When a job must run next.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,7 +69,7 @@ enum Run {
     /// The argument is the end of that share.
     Repeated(fn(&mut Server, u64)),
     /// The job is outside the budget, because its work cannot wait or has a limit of its own.
-    Whole(fn(&mut Server)),
+    Unbudgeted(fn(&mut Server)),
 }
 
 struct Job {
@@ -127,8 +129,11 @@ const BUSY_SCRIPT: Job = Job {
     during_script: DuringScript::Runs,
 };
 /// Limited by `active-defrag-cycle-min` and `active-defrag-cycle-max`.
-const DEFRAG: Job =
-    Job { run: Run::Whole(Server::defragment), next_due: defrag_due, during_script: DuringScript::Waits };
+const DEFRAG: Job = Job {
+    run: Run::Unbudgeted(Server::defragment),
+    next_due: defrag_due,
+    during_script: DuringScript::Waits,
+};
 /// The next scan starts only when this one has ended.
 const BIG_KEY_SCAN: Job = Job {
     run: Run::Sliced(Server::scan_big_keys),
@@ -141,12 +146,12 @@ const LOAD: Job = Job {
     during_script: DuringScript::Waits,
 };
 const BLOCKED_TIMEOUTS: Job = Job {
-    run: Run::Whole(Server::handle_blocked_timeouts),
+    run: Run::Unbudgeted(Server::handle_blocked_timeouts),
     next_due: |s| Due::at(s.blocked.next_deadline(), s.time.now.mono()),
     during_script: DuringScript::Waits,
 };
 const PAUSE_TIMEOUTS: Job = Job {
-    run: Run::Whole(Server::end_expired_pauses),
+    run: Run::Unbudgeted(Server::end_expired_pauses),
     next_due: |s| Due::at(s.lifecycle.current_pause().map(|pause| pause.until), s.time.now.mono()),
     during_script: DuringScript::Waits,
 };
@@ -190,27 +195,27 @@ const EXPIRY: Job = Job {
     during_script: DuringScript::Waits,
 };
 const INVALIDATIONS: Job = Job {
-    run: Run::Whole(|s| s.notifier().broadcast_invalidations()),
+    run: Run::Unbudgeted(|s| s.notifier().broadcast_invalidations()),
     next_due: |_| Due::POLLED,
     during_script: DuringScript::Runs,
 };
 const CLIENT_EVICTION: Job = Job {
-    run: Run::Whole(Server::evict_clients),
+    run: Run::Unbudgeted(Server::evict_clients),
     next_due: |s| Due::now_if(s.clients.has_work(), Due::POLLED),
     during_script: DuringScript::Runs,
 };
 const PROPAGATION: Job = Job {
-    run: Run::Whole(Server::flush_propagated),
+    run: Run::Unbudgeted(Server::flush_propagated),
     next_due: propagation_due,
     during_script: DuringScript::Runs,
 };
 const FSYNC_REPORT: Job = Job {
-    run: Run::Whole(Server::send_ack_to_primary),
+    run: Run::Unbudgeted(Server::send_ack_to_primary),
     next_due: |s| Due::now_if(s.has_unreported_fsync(), Due::Never),
     during_script: DuringScript::Runs,
 };
 const REPLICA_OUTPUT: Job = Job {
-    run: Run::Whole(Server::feed_replicas),
+    run: Run::Unbudgeted(Server::feed_replicas),
     next_due: |s| {
         Due::now_if(!s.replication.replicas.is_empty() && s.replica_output().is_pending(), Due::POLLED)
     },
@@ -258,8 +263,8 @@ pub(super) struct Scheduler {
     /// The part of this iteration that background work has taken. The rest counts as the requests' time.
     background_ns: u64,
     last_iteration_ns: u64,
-    /// The end of the [`LOAD_WINDOW_NS`] after the last long iteration.
-    loaded_until_ns: u64,
+    /// The end of the [`SUSTAINED_WINDOW_NS`] after the last long iteration.
+    sustained_until_ns: u64,
     has_expired_keys: bool,
 }
 
@@ -275,7 +280,7 @@ impl Scheduler {
     pub(super) fn record_iteration(&mut self, duration_ns: u64) {
         self.last_iteration_ns = duration_ns;
         if duration_ns > LONG_ITERATION_NS {
-            self.loaded_until_ns = self.iteration_start_ns + duration_ns + LOAD_WINDOW_NS;
+            self.sustained_until_ns = self.iteration_start_ns + duration_ns + SUSTAINED_WINDOW_NS;
         }
     }
 
@@ -285,12 +290,12 @@ impl Scheduler {
     }
 
     fn requests_ns(&self, now_ns: u64) -> u64 {
-        self.earned_ns(now_ns.saturating_sub(self.iteration_start_ns + self.background_ns))
+        self.background_budget_ns(now_ns.saturating_sub(self.iteration_start_ns + self.background_ns))
     }
 
     /// Returns the time that background work gets for requests that have taken `taken_ns`.
-    pub(super) fn earned_ns(&self, taken_ns: u64) -> u64 {
-        if self.iteration_start_ns < self.loaded_until_ns {
+    pub(super) fn background_budget_ns(&self, taken_ns: u64) -> u64 {
+        if self.iteration_start_ns < self.sustained_until_ns {
             taken_ns
         } else {
             taken_ns.min(LONG_ITERATION_NS)
@@ -316,7 +321,7 @@ impl Server {
         for job in jobs {
             match (job.due(self), &job.run) {
                 (Due::Never | Due::AfterMs(1..), _) => {}
-                (_, Run::Whole(run)) => run(self),
+                (_, Run::Unbudgeted(run)) => run(self),
                 _ => {
                     let busy_jobs = *busy_jobs.get_or_insert_with(|| self.count_busy_jobs(jobs).max(1));
                     let slice_ns = self.cron.scheduler.slice_ns(self.tasks.slice_ns());
@@ -327,7 +332,7 @@ impl Server {
     }
 
     fn count_busy_jobs(&self, jobs: &[Job]) -> u64 {
-        jobs.iter().filter(|job| !matches!(job.run, Run::Whole(_)) && job.has_work(self)).count() as u64
+        jobs.iter().filter(|job| !matches!(job.run, Run::Unbudgeted(_)) && job.has_work(self)).count() as u64
     }
 
     /// Runs a job with its shares of the slice and of the requests' time.
@@ -336,7 +341,7 @@ impl Server {
         let is_timed = job.has_work(self);
         let start_ns = if is_timed { self.time.clock.mono_ns() } else { self.time.now.mono_ns };
         match job.run {
-            Run::Whole(run) => run(self),
+            Run::Unbudgeted(run) => run(self),
             Run::Sliced(run) => run(self, start_ns + slice_ns),
             Run::Proportional(run) => run(self, start_ns + slice_ns.max(requests_ns)),
             Run::Repeated(step) => {
@@ -447,9 +452,11 @@ mod tests {
     fn long_iteration_earns_its_full_share_only_soon_after_another() {
         const REQUESTS_NS: u64 = 2_000_000_000;
         let mut server = new_server();
-        for (pause_ns, share_ns) in
-            [(0, LONG_ITERATION_NS), (LOAD_WINDOW_NS / 2, REQUESTS_NS), (LOAD_WINDOW_NS, LONG_ITERATION_NS)]
-        {
+        for (pause_ns, share_ns) in [
+            (0, LONG_ITERATION_NS),
+            (SUSTAINED_WINDOW_NS / 2, REQUESTS_NS),
+            (SUSTAINED_WINDOW_NS, LONG_ITERATION_NS),
+        ] {
             server.time.clock.advance(pause_ns);
             serve_requests(&mut server, REQUESTS_NS);
             assert_eq!(server.proportional_deadline_ns() - server.time.clock.mono_ns(), share_ns);
@@ -486,6 +493,8 @@ mod tests {
         assert_eq!((server.has_urgent_work(), server.sleep_ms()), (true, 0));
         server.before_sleep();
         assert_eq!((server.has_urgent_work(), server.sleep_ms()), (false, 100));
-        assert!(JOBS.iter().all(|job| matches!(job.run, Run::Whole(_)) || job.due(&server) == Due::Never));
+        assert!(
+            JOBS.iter().all(|job| matches!(job.run, Run::Unbudgeted(_)) || job.due(&server) == Due::Never)
+        );
     }
 }

@@ -89,7 +89,7 @@ pub struct Budget {
     /// fail.
     is_exempt: bool,
     /// Number of failed calls to [`Budget::check_block`].
-    refused_blocks: Cell<u32>,
+    refused_allocations: Cell<u32>,
     steps_left: Cell<usize>,
     spent_steps: Cell<usize>,
     /// The steps that [`Budget::allow_pass`] has added.
@@ -150,14 +150,14 @@ impl Budget {
         if bytes <= UNCHECKED_BLOCK_BYTES || bytes as u64 <= crate::process::total_system_memory() {
             return Ok(());
         }
-        self.refused_blocks.set(self.refused_blocks.get().wrapping_add(1));
+        self.refused_allocations.set(self.refused_allocations.get().wrapping_add(1));
         Err(Exceeded::Memory)
     }
 
     /// Returns a number that changes whenever [`Budget::check_block`] fails.
     #[inline]
-    pub fn refused_blocks(&self) -> u32 {
-        self.refused_blocks.get()
+    pub fn refused_allocations(&self) -> u32 {
+        self.refused_allocations.get()
     }
 
     /// Returns how many more bytes the command may allocate.
@@ -259,7 +259,7 @@ impl Budget {
         Budget {
             limits,
             is_exempt: false,
-            refused_blocks: Cell::new(0),
+            refused_allocations: Cell::new(0),
             steps_left: Cell::new(limits.steps),
             spent_steps: Cell::new(0),
             quota_bytes: Cell::new(usize::MAX),

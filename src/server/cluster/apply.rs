@@ -211,7 +211,7 @@ impl Server {
             || !self.replication.replicas.is_empty()
             || self.clients.iter().any(|client| client.flags.readonly);
         if has_observer {
-            node.note_observer(self.time.now.mono());
+            node.record_observer(self.time.now.mono());
         } else {
             node.expire_observers(self.time.now.mono());
         }
@@ -233,7 +233,7 @@ impl Server {
         }
         let path = PathBuf::from(String::from_utf8_lossy(&snapshot.data).into_owned());
         settings::restore_from_snapshot(self, &path);
-        match self.with_persistence(|_, world| RdbLoad::open(&path, world)) {
+        match self.with_persistence(|_, ctx| RdbLoad::open(&path, ctx)) {
             Ok(loading) => {
                 self.cluster.expect_node().record_snapshot_size(loading.total_bytes);
                 let load =
@@ -282,8 +282,7 @@ impl Server {
         self.repl_stream.mark_shared();
         let fields = settings::snapshot_fields(self);
         let started = source.filter(|_| {
-            let saving =
-                self.with_persistence(|persist, world| persist.save_raft_snapshot(world, &file, fields));
+            let saving = self.with_persistence(|persist, ctx| persist.save_raft_snapshot(ctx, &file, fields));
             if let Err(error) = &saving {
                 log::warn!("Failed to start a Raft snapshot: {error}");
                 self.cluster.expect_node().stats.snapshots_failed += 1;

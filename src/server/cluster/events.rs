@@ -113,9 +113,9 @@ impl Server {
         };
         let changes_shard = node.shard.member_id() != member_id;
         let stuck_ms = self.time.now.mono().ms_since(self.cron.progress_at);
-        let is_deposed = matches!(task, ApplyTask::StepDown(_)) && node.shard.term().is_some();
+        let loses_leadership = matches!(task, ApplyTask::StepDown(_)) && node.shard.term().is_some();
         let is_stuck = (1..=stuck_ms).contains(&self.config.cluster_stuck_timeout);
-        if is_deposed && (is_stuck || self.lifecycle.is_shutting_down()) {
+        if loses_leadership && (is_stuck || self.lifecycle.is_shutting_down()) {
             self.scripting.undo_suspended();
         }
         if changes_shard || changes_primary {

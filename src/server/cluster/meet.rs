@@ -94,7 +94,7 @@ impl Server {
             MeetRequest::Check { is_node, .. } => {
                 match self.with_mode_switch(|switch| switch.check_can_become_node()) {
                     Ok(()) => self.with_cluster(|cluster, ctx| cluster.handle_meet_check(ctx, is_node)),
-                    Err(error) => Err(other_server_refuses(&error)),
+                    Err(error) => Err(rejected_by_other_server(&error)),
                 }
             }
             MeetRequest::Join(other) => self.handle_meet_join(client, &other),
@@ -108,7 +108,7 @@ impl Server {
         other: &Introduction,
     ) -> Result<MeetResponse, MeetError> {
         if !self.cluster.is_enabled() {
-            self.try_enable_cluster_mode(client).map_err(|error| other_server_refuses(&error))?;
+            self.try_enable_cluster_mode(client).map_err(|error| rejected_by_other_server(&error))?;
             // Make the initiator retry, because the cluster port can change until the Raft thread has
             // started.
             return Err(MeetError::NotReady("the other server is switching to cluster mode".to_owned()));
@@ -121,7 +121,7 @@ impl Server {
 
 /// Turns one of this server's error replies into a handshake error. The initiator shows it to the client that
 /// sent `CLUSTER MEET`, so the text calls this server "the other server".
-fn other_server_refuses(error: &str) -> MeetError {
+fn rejected_by_other_server(error: &str) -> MeetError {
     MeetError::Rejected(format!("the other server replied: {}", MeetError::rejected(&error)))
 }
 

@@ -59,10 +59,11 @@ impl Acks<'_> {
 
     /// Counts the replicas last seen within `min-replicas-max-lag`. Lag is rounded down to whole seconds.
     pub(crate) fn good_replicas(&self) -> usize {
-        let lag_ms = u64::from(self.config.min_replicas_max_lag) * 1000 + 999;
+        let max_idle_ms = u64::from(self.config.min_replicas_max_lag) * 1000 + 999;
         let followers = self.cluster.shard_replicas(self.config);
-        let good = followers.iter().filter(|replica| replica.is_online && replica.idle_ms <= lag_ms).count();
-        good + self.replication.replicas.count_good(lag_ms, self.now)
+        let good =
+            followers.iter().filter(|replica| replica.is_online && replica.idle_ms <= max_idle_ms).count();
+        good + self.replication.replicas.count_good(max_idle_ms, self.now)
     }
 
     /// Returns true if `appendonly` is in effect: through the AOF or, on a cluster node, through the WAL.

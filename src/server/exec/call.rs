@@ -142,7 +142,7 @@ impl Server {
         self.stats.commands.record_call(command.id, ns, self.config.latency_tracking);
         self.unit.commands += 1;
         if ns >= self.slow_threshold_ns {
-            self.record_slow_command(client, command, args, mark, ns);
+            self.record_call_details(client, command, args, mark, ns);
         }
     }
 
@@ -284,10 +284,11 @@ impl Server {
         }
     }
 
-    /// Handles a command that took at least `slow_threshold_ns`. Reports the command to hot-key tracking, the
-    /// slot statistics, the latency monitor, the command logs and the server log.
+    /// Handles a command that took at least `slow_threshold_ns`. That threshold is 0 while a feature needs
+    /// every command, so the command need not be slow. Reports the command to hot-key tracking, the slot
+    /// statistics, the latency monitor, the command logs and the server log.
     #[cold]
-    fn record_slow_command(
+    fn record_call_details(
         &mut self,
         client: &Client,
         command: &Command,

@@ -293,7 +293,7 @@ fn check_memory(
     };
     match status {
         MemoryStatus::Exhausted if has_any(Flags::DENYOOM) => Err(Rejection::Error(error::OOM)),
-        MemoryStatus::MakingRoom
+        MemoryStatus::Reclaiming
             if has_any(Flags::DENYOOM | Flags::SCRIPT_RUNNER)
                 && server.cold_values().must_wait_for_memory(client) =>
         {

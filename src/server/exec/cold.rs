@@ -65,7 +65,7 @@ pub(super) fn may_wait_for_values(keyspace: &Keyspace) -> bool {
 
 /// Returns true if the requests that have waited for memory may continue.
 pub(super) fn has_room(keyspace: &Keyspace, eviction: &EvictionState, config: &Config) -> bool {
-    !eviction.is_making_room(keyspace, config) && keyspace.can_fetch()
+    !eviction.is_reclaim_behind(keyspace, config) && keyspace.can_fetch()
 }
 
 /// The parts of the server that the work on cold values can access.
@@ -111,7 +111,8 @@ impl Server {
 
 impl ColdValues<'_> {
     pub(super) fn must_wait_for_memory(&self, client: &Client) -> bool {
-        !client.has_waited_for(WaitCause::Memory) && self.eviction.is_making_room(self.keyspace, self.config)
+        !client.has_waited_for(WaitCause::Memory)
+            && self.eviction.is_reclaim_behind(self.keyspace, self.config)
     }
 
     /// Returns the cause for which an admitted request must be postponed, so that thawing its values does not

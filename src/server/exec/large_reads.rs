@@ -38,7 +38,7 @@ pub(in crate::server) struct LargeReads {
     /// The number of jobs that are queued or running.
     jobs: usize,
     /// The client of the keyspace's listing.
-    lister: Option<ClientId>,
+    listing_client: Option<ClientId>,
     /// False only if no read is in progress or waiting. Saves an idle server from checking that.
     is_active: bool,
 }
@@ -61,7 +61,7 @@ impl LargeReads {
             simulated: (!host.has_threads()).then(VecDeque::new),
             thread: WorkerPool::new("aikv-read", 1, host),
             jobs: 0,
-            lister: None,
+            listing_client: None,
             is_active: false,
         }
     }
@@ -78,7 +78,7 @@ impl LargeReads {
 
     /// Returns true if a read that would wait for `cause` can start.
     fn has_room(&self, cause: WaitCause) -> bool {
-        if cause == WaitCause::Listing { self.lister.is_none() } else { self.jobs < MAX_JOBS }
+        if cause == WaitCause::Listing { self.listing_client.is_none() } else { self.jobs < MAX_JOBS }
     }
 }
 
@@ -133,7 +133,7 @@ impl Server {
             }
             ReadSource::Keys(query) => {
                 limits.start_listing(&mut self.keyspace, client.db, query);
-                self.large_reads.lister = Some(client.id);
+                self.large_reads.listing_client = Some(client.id);
             }
         }
         let blocked =
@@ -171,7 +171,7 @@ impl Server {
             Some(job) => job.cancel(),
             None => {
                 self.keyspace.end_listing();
-                self.large_reads.lister = None;
+                self.large_reads.listing_client = None;
             }
         }
         self.stats.counters.large_reads_canceled += 1;
@@ -188,7 +188,7 @@ impl Server {
     #[inline(never)]
     fn active_reads_due(&self) -> Due {
         let reads = &self.large_reads;
-        let has_listing = reads.lister.is_some() || self.blocked.waiting().has(WaitCause::Listing);
+        let has_listing = reads.listing_client.is_some() || self.blocked.waiting().has(WaitCause::Listing);
         let can_start = reads.jobs < MAX_JOBS && self.blocked.waiting().has(WaitCause::LargeRead);
         if has_listing || can_start || reads.has_simulated_jobs() || reads.thread.has_inline_result() {
             Due::Now
@@ -201,7 +201,7 @@ impl Server {
 
     /// Runs a slice of the listing, delivers the finished replies, and retries the postponed requests.
     pub(in crate::server) fn advance_large_reads(&mut self, deadline_ns: u64) {
-        if let Some(client_id) = self.large_reads.lister {
+        if let Some(client_id) = self.large_reads.listing_client {
             self.run_listing(client_id, deadline_ns);
         }
         let is_due =
@@ -224,7 +224,7 @@ impl Server {
 
     fn run_listing(&mut self, client_id: ClientId, deadline_ns: u64) {
         let (clock, start_ns) = (&self.time.clock, self.time.clock.mono_ns());
-        // A fake clock stands still, so a simulation takes one step per iteration.
+        // A fake clock does not advance, so a simulation takes one step per iteration.
         let is_simulated = self.large_reads.simulated.is_some();
         let result = large_read::advance_listing(&mut self.keyspace, &mut || {
             is_simulated || clock.mono_ns() >= deadline_ns
@@ -234,7 +234,7 @@ impl Server {
             read.busy_ns += clock.mono_ns() - start_ns;
         }
         if let Some(result) = result {
-            self.large_reads.lister = None;
+            self.large_reads.listing_client = None;
             self.finish_large_read(FinishedRead { client_id, result, background_ns: 0 });
         }
     }
@@ -259,10 +259,10 @@ impl Server {
     }
 
     fn append_large_reply(&mut self, client: &mut Client, read: &BlockedRead, result: ReadResult) {
-        let is_probed = read.first_byte == FirstByte::Sent;
+        let has_sent_first_byte = read.first_byte == FirstByte::Sent;
         let error = match result {
             Ok(mut chunks) => {
-                chunks[0].advance(usize::from(is_probed));
+                chunks[0].advance(usize::from(has_sent_first_byte));
                 for chunk in &chunks {
                     client.reply.encoded(chunk);
                 }
@@ -273,13 +273,13 @@ impl Server {
         };
         self.stats.commands.record_failure(read.command.id);
         self.reply_error(client, &error);
-        if is_probed {
+        if has_sent_first_byte {
             client.close_now();
         }
     }
 
     /// Runs postponed reads here, in their order. If their clients were only woken, a new read could take the
-    /// free place first.
+    /// free capacity first.
     fn start_waiting_reads(&mut self, cause: WaitCause) {
         while self.large_reads.has_room(cause) && !self.scripting.is_suspended() {
             let Some(waiter) = self.blocked.waiting().of(cause).next() else { return };

@@ -73,7 +73,7 @@ impl Server {
         if keys > 0 {
             let entries = self.keyspace.prefetch(hashes[..keys].iter().map(|hash| (db, *hash)));
             if may_be_cold {
-                exempt_hot_keys(input, &mut batch[batch_start..], &entries);
+                rule_out_cold_values(input, &mut batch[batch_start..], &entries);
             }
             if with_members {
                 prefetch_members(input, &batch[batch_start..], &entries);
@@ -82,10 +82,10 @@ impl Server {
     }
 }
 
-/// Spares the requests whose only key is hot a second lookup. `entries` has one element for each request
-/// that has a key.
+/// Clears `may_be_cold` for each request whose only key has a hot value, which saves a second lookup.
+/// `entries` has one element for each request that has a key.
 #[inline(never)]
-fn exempt_hot_keys(
+fn rule_out_cold_values(
     input: &QueryBuffer,
     next: &mut [ResolvedCommand],
     entries: &[Option<DictRef<'_, Entry>>],

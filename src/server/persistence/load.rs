@@ -358,9 +358,10 @@ impl Server {
             multi.queue.push(command, &args, KeyHashHint::default());
             return Ok(());
         }
-        let (errors, refused_blocks) = (self.stats.counters.error_replies, self.budget.refused_blocks());
+        let (errors, refused_allocations) =
+            (self.stats.counters.error_replies, self.budget.refused_allocations());
         self.execute_aof_command(client, command, args);
-        if refused_blocks != self.budget.refused_blocks() {
+        if refused_allocations != self.budget.refused_allocations() {
             let (path, at) = loader.command_location();
             return Err(format!("Cannot load {path}: the command at offset {at} {OVERSIZED_VALUE}"));
         }

@@ -95,7 +95,7 @@ impl Server {
         let since_ns = self.cron.snapshot_pacing.last_end_ns.max(self.cron.scheduler.iteration_start_ns());
         let now_ns = self.time.now.mono_ns;
         if now_ns >= since_ns + SLICE_NS && self.can_scan() && !self.persistence.inline_child {
-            self.scan_until(now_ns, now_ns + self.cron.scheduler.earned_ns(now_ns - since_ns));
+            self.scan_until(now_ns, now_ns + self.cron.scheduler.background_budget_ns(now_ns - since_ns));
             self.cron.scheduler.record_background(self.cron.snapshot_pacing.last_duration_ns);
             // The duration of the next command is measured from here.
             self.time.refresh();

@@ -49,8 +49,8 @@ impl Server {
         }
         // Stop waiting if no other node is reachable. When all nodes are shut down together, no node is left
         // to take over.
-        let is_alone = cluster.is_stale() && cluster.raft_status.is_partitioned.load(Ordering::Relaxed);
-        !is_alone && self.is_recorded_as_primary()
+        let is_isolated = cluster.is_stale() && cluster.raft_status.is_partitioned.load(Ordering::Relaxed);
+        !is_isolated && self.is_recorded_as_primary()
     }
 
     /// Logs the result of the handover.

@@ -110,9 +110,9 @@ fn run_session(
     let debugger = Debugger::new(ctx.args.get(1), limit_ms, server.time.clock.mono_ns());
     server.scripting.session = Some(Box::new(DebugSession { debugger, conn }));
     let result = run(ctx);
-    let runner = &mut ctx.server.scripting;
-    let mut session = runner.session.take().expect("the session lasts until the script ends");
-    session.debugger.finish(&mut runner.scripts.cache.vm, &mut *session.conn);
+    let scripting = &mut ctx.server.scripting;
+    let mut session = scripting.session.take().expect("the session lasts until the script ends");
+    session.debugger.finish(&mut scripting.scripts.cache.vm, &mut *session.conn);
     if session.debugger.is_disconnected() {
         ctx.client.close = Some(CloseMode::Now);
     }
@@ -139,7 +139,7 @@ fn fork_session(
         CmdError::text(format!("ERR Fork() failed: can't run EVAL in debugging mode: {error}"))
     })?;
     let server = &mut *ctx.server;
-    server.with_persistence(|persist, world| persist.record_fork(world, start_ns));
+    server.with_persistence(|persist, ctx| persist.record_fork(ctx, start_ns));
     server.scripting.forked_sessions.push(pid);
     ctx.client.close_now();
     Ok(Outcome::Done)

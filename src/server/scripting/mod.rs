@@ -252,7 +252,7 @@ impl Server {
         // Refresh the clock so that the time spent in Lua is not charged to this command.
         self.time.refresh();
         let mut client = self.scripting.client.take().expect("one command of a script runs at a time");
-        self.scripting.count_garbage();
+        self.scripting.record_lua_memory();
         let mut args = std::mem::take(&mut self.scripting.args);
         match self.copy_call_args(&client, &mut args) {
             Ok(()) => self.run_for_script(&mut client, args.as_args()),
@@ -312,14 +312,14 @@ impl Server {
         let has_backlog = self.repl_stream.backlog_size() > 0;
         let vm = self.scripting.scripts.vm();
         client.reply.proto = if vm.resp() == 3 { Proto::Resp3 } else { Proto::Resp2 };
-        let muted = !vm.propagates(has_backlog) && !self.cluster.is_enabled();
+        let skips_propagation = !vm.propagates(has_backlog) && !self.cluster.is_enabled();
         let mark = client.reply.mark();
         if let Some((debugger, vm)) = self.scripting.logging_debugger() {
             debugger.log_call(vm, &args.iter().collect::<Vec<_>>());
         }
         match self.admit_script_command(client, args) {
             Ok(command) => {
-                let outer = std::mem::replace(&mut self.unit.propagation_disabled, muted);
+                let outer = std::mem::replace(&mut self.unit.propagation_disabled, skips_propagation);
                 self.call_non_blocking(client, command, args, KeyHashHint::default());
                 self.unit.propagation_disabled = outer;
                 if let Some((debugger, vm)) = self.scripting.logging_debugger() {

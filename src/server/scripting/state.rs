@@ -71,13 +71,13 @@ const COUNTED_LUA_BYTES: usize = 1 << 20;
 impl ScriptState {
     /// Records the size of the Lua heaps in the ledger. Call this when Lua code has run.
     #[inline]
-    pub(crate) fn count_garbage(&mut self) {
+    pub(crate) fn record_lua_memory(&mut self) {
         self.garbage.set(self.scripts.used_bytes().saturating_sub(COUNTED_LUA_BYTES));
     }
 
     /// Frees the argument and reply buffers if a script has grown them beyond `KEPT_BYTES`.
     pub(crate) fn shrink(&mut self) {
-        self.count_garbage();
+        self.record_lua_memory();
         if self.args.memory_bytes() > KEPT_BYTES {
             self.args = OwnedArgs::default();
         }

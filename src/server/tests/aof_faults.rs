@@ -27,7 +27,7 @@ fn debug_loadaof_succeeds_in_every_rewrite_phase() {
     let values = |range: std::ops::Range<usize>| -> Vec<String> {
         range.map(|i| format!("SET key:{i} {}", "v".repeat(100))).collect()
     };
-    for turns in 0..8 {
+    for iterations in 0..8 {
         // Make loading the base file take longer than the rewrite child needs to finish.
         let options = [
             ("rdb-key-save-delay", "100"),
@@ -42,7 +42,7 @@ fn debug_loadaof_succeeds_in_every_rewrite_phase() {
         env.wait_for_rewrite();
         env.send(client, &values(200..210).iter().map(String::as_str).collect::<Vec<_>>());
         env.send(client, &["BGREWRITEAOF"]);
-        for _ in 0..turns {
+        for _ in 0..iterations {
             env.server.begin_iteration();
             env.server.on_background_jobs_done();
             env.server.with_persistence(Persistence::check_child);
@@ -63,11 +63,11 @@ fn debug_loadaof_succeeds_in_every_rewrite_phase() {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
         let ops = env.server.env.take_net_requests();
-        assert!(ops.is_empty() && !env.server.is_loading(), "after {turns} iterations: {ops:?}");
-        assert_eq!(query(&mut env.server, "DBSIZE"), ":210\r\n", "after {turns} iterations");
+        assert!(ops.is_empty() && !env.server.is_loading(), "after {iterations} iterations: {ops:?}");
+        assert_eq!(query(&mut env.server, "DBSIZE"), ":210\r\n", "after {iterations} iterations");
         env.send(other, &["SET last 1"]);
         assert!(env.server.with_persistence(Persistence::flush_aof_blocking));
-        assert_eq!(query(&mut restarted(), "DBSIZE"), ":211\r\n", "after {turns} iterations");
+        assert_eq!(query(&mut restarted(), "DBSIZE"), ":211\r\n", "after {iterations} iterations");
     }
 }
 

@@ -245,8 +245,8 @@ impl Gather {
             now >= self.first_failure.get_or_insert(now).plus_ms(self.timing.scale(RETRY_PERIOD_MS));
         // If a primary is unreachable, a retry can reach its successor. A request to all nodes needs the
         // unreachable node itself, so a retry would not help.
-        let is_futile = self.audience == Audience::Nodes && matches!(error, GatherError::Unreachable(_));
-        self.state = if is_late || is_futile {
+        let is_final = self.audience == Audience::Nodes && matches!(error, GatherError::Unreachable(_));
+        self.state = if is_late || is_final {
             State::Failed(error)
         } else {
             State::Waiting(now.plus_ms(self.backoff_ms))

@@ -599,7 +599,7 @@ fn set_replica_reads(ctx: &mut ServerCtx<'_>, enabled: bool) -> CmdResult {
         cluster_state(ctx)?;
     }
     if let Some(node) = ctx.server.cluster.node_mut().filter(|_| enabled) {
-        node.note_observer(ctx.server.time.now.mono());
+        node.record_observer(ctx.server.time.now.mono());
     }
     ctx.client.flags.readonly = enabled;
     ctx.client.reply.ok();

@@ -690,7 +690,9 @@ fn primary_link(s: &Server, f: &mut Fields) {
     f.add("replica_announced", u8::from(s.config.replica_announced));
 }
 
-/// Adds one line per replica. `lag_bytes` and `lag_ms` are AiKv extensions.
+/// Adds one line per replica. `lag_bytes` and `lag_ms` are AiKv extensions. For a PSYNC replica, `lag_ms` is
+/// the age of the oldest unacknowledged write. For a Raft follower, `lag_ms` is the time since its last
+/// response, whether or not the follower is behind.
 fn replicas(s: &Server, f: &mut Fields) {
     let now = s.time.now.mono();
     for (i, (_, replica)) in s.replication.replicas.iter().enumerate() {

@@ -77,7 +77,7 @@ impl Primary<'_> {
         client.reply_mode = ReplyMode::Replica;
         client.set_check(AdmissionFlags::MONITORS, true);
         if self.config.repl_disable_tcp_nodelay {
-            self.env.request(NetOp::Coalesce(client.index));
+            self.env.request(NetOp::DisableTcpNoDelay(client.index));
         }
         let replica = self.replication.replicas.attach(client.id, state);
         replica.client_index = client.index;

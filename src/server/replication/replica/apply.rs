@@ -125,7 +125,7 @@ impl Server {
         }
         self.wait_for_readers(command);
         let (call_start, errors) = (self.begin_command(client), self.stats.counters.error_replies);
-        let refused_blocks = self.budget.refused_blocks();
+        let refused_allocations = self.budget.refused_allocations();
         // Replicated commands never block, so only the lazy-free outcome needs handling.
         match self.call(client, command, args, resolved.hash_hint) {
             Outcome::FreeThenReply(garbage) => self.background.drop_later(garbage.value, garbage.free_effort),
@@ -148,7 +148,7 @@ impl Server {
         }
         client.reply.rewind(call_start.mark);
         self.finish_command(client, command, Some(&args), call_start);
-        let fits = refused_blocks == self.budget.refused_blocks();
+        let fits = refused_allocations == self.budget.refused_allocations();
         if !db_exists {
             self.replication.on_missing_db();
         } else if !fits {

@@ -187,7 +187,7 @@ impl Server {
         })
     }
 
-    /// Gives up a full resync that has not changed the dataset, and retries later.
+    /// Aborts a full resync that has not changed the dataset, and retries later.
     fn fail_before_load(&mut self, client: &mut Client, error: &io::Error) {
         log::warn!("Failed trying to load the MASTER synchronization DB from disk: {error}");
         client.close_now();
