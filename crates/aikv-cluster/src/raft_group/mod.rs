@@ -69,17 +69,20 @@ pub use storage::{GroupSnapshot, LogId, MemberKind, MemberLog, WalBatch};
 pub(crate) use validation::InvalidMessage;
 
 /// Timing and size limits of a Raft group. The timeouts are those for the default [`Timing`]. All members
-/// must use the same values, because the lease depends on them.
+/// must use the same `tick_us` and `election_ticks`, because the leader computes its lease from its own
+/// values. The `Timing` may differ between members, and so may the size limits, some of which a node scales
+/// to its memory.
 #[derive(Clone, Copy, Debug)]
 pub struct RaftConfig {
     /// Duration of one tick.
     pub tick_us: u64,
-    /// Heartbeat interval. An idle group doubles it.
+    /// Heartbeat interval, which the leader scales by the shortest `Timing` that it knows in the group. An
+    /// idle group doubles the interval.
     pub heartbeat_ticks: usize,
     /// Minimum election timeout.
     pub election_ticks: usize,
     /// Upper bound of the election timeout for a member that is able to serve. A member that cannot serve,
-    /// such as a witness, waits longer.
+    /// such as a witness, waits longer, and so does a member on an unfit node.
     pub max_election_ticks: usize,
     /// Maximum size of the entries in one append message.
     pub max_message_bytes: u64,
@@ -87,15 +90,18 @@ pub struct RaftConfig {
     pub max_inflight_messages: usize,
     /// Number of entries that compaction keeps even though a snapshot covers them. With these entries, a
     /// member that lags slightly can catch up without a snapshot. The total size of these entries is limited
-    /// to half of `snapshot_threshold_bytes`.
+    /// to half of `snapshot_threshold_bytes`. A member that is short of disk space keeps none of them.
     pub retained_entries: u64,
     /// Minimum number of bytes by which the log grows between two snapshots. A large snapshot lengthens this
     /// interval.
     pub snapshot_threshold_bytes: u64,
     /// Maximum log size that a witness retains for a lagging or absent data member. A member that lags
-    /// further can catch up only from another data member.
+    /// further can catch up only from another data member. A leader retains as much for its reachable
+    /// followers, or the size of its snapshot if that is more.
     pub max_witness_log_bytes: u64,
-    /// Maximum bytes that may be unpersisted or uncommitted before the primary stalls writes.
+    /// Maximum bytes that may be unpersisted or uncommitted before the primary stalls writes. The primary
+    /// also stalls writes if the failover candidates lag by a quarter of this, and a follower drops appends
+    /// while it has more than this unpersisted.
     pub max_pending_bytes: u64,
     /// Maximum size of the entries that have been sent to a replica's state machine but are not applied yet.
     pub max_apply_queue_bytes: u64,

@@ -1,5 +1,7 @@
-//! The parent's end of the pipe for a diskless full resync. The fork child writes the RDB to the pipe, and
-//! the event loop copies each chunk to all participating replicas, at the pace of the slowest one.
+//! The reading end of the pipe for a diskless full resync. The event loop copies each chunk to all
+//! participating replicas, at the pace of the slowest one. With `snapshot-method fork`, the fork child writes
+//! the RDB to the pipe. With `snapshot-method thread`, the snapshot thread writes through a spool
+//! (`manager::spool`), so that the replicas do not slow the snapshot down.
 
 use aikv_sys::alloc::ledger::Buffer;
 use bytes::Bytes;
@@ -26,7 +28,7 @@ pub enum PipeRead {
     Data(Bytes),
     /// No data is available now.
     WouldBlock,
-    /// The child closed the pipe.
+    /// The writer closed the pipe.
     Closed,
 }
 
@@ -47,7 +49,7 @@ impl RdbPipe {
         self.pipe.as_raw_fd()
     }
 
-    /// Returns true if the last bytes read were the EOF mark, which the child writes after the complete RDB.
+    /// Returns true if the last bytes read were the EOF mark, which follows the complete RDB.
     pub fn is_complete(&self) -> bool {
         self.tail == self.eof_mark.as_bytes()
     }
