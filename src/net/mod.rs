@@ -464,7 +464,9 @@ impl Reactor {
                 connection.await_connect();
                 self.connections.insert(index, connection);
             }
-            Err(error) => self.server.on_primary_connect_failed(index, &io_error_text(&error)),
+            Err(error) => self
+                .server
+                .with_primary_conn(|conn| conn.on_primary_connect_failed(index, &io_error_text(&error))),
         }
     }
 
@@ -474,10 +476,12 @@ impl Reactor {
             None => {}
             Some(Ok(conn_info)) => {
                 connection.mark_established();
-                self.server.on_primary_connected(index, conn_info);
+                self.server.with_primary_conn(|conn| conn.on_primary_connected(index, conn_info));
                 self.enqueue_next(index);
             }
-            Some(Err(error)) => self.server.on_primary_connect_failed(index, &io_error_text(&error)),
+            Some(Err(error)) => self
+                .server
+                .with_primary_conn(|conn| conn.on_primary_connect_failed(index, &io_error_text(&error))),
         }
     }
 

@@ -131,8 +131,12 @@ impl Reactor {
         let has_blocked_output = std::mem::take(&mut connection.blocked_on_write);
         match self.server.clients.get(index).map(|client| client.role) {
             Some(ClientRole::Primary) => match connection.connect_result() {
-                Some(Ok(conn_info)) => self.server.on_primary_connected(index, conn_info),
-                _ => self.server.on_primary_connect_failed(index, "the peer closed the connection"),
+                Some(Ok(conn_info)) => {
+                    self.server.with_primary_conn(|conn| conn.on_primary_connected(index, conn_info))
+                }
+                _ => self.server.with_primary_conn(|conn| {
+                    conn.on_primary_connect_failed(index, "the peer closed the connection")
+                }),
             },
             _ => {
                 let names = connection.peer_names(self.server.config.tls_auth_clients_user);
@@ -148,10 +152,12 @@ impl Reactor {
     pub(super) fn fail_handshake(&mut self, index: ClientIndex, error: &io::Error) {
         let Some(client) = self.server.clients.get(index) else { return };
         if client.role == ClientRole::Primary {
-            return self.server.on_primary_connect_failed(
-                index,
-                &format!("TLS handshake failed: {}", describe_error(error)),
-            );
+            return self.server.with_primary_conn(|conn| {
+                conn.on_primary_connect_failed(
+                    index,
+                    &format!("TLS handshake failed: {}", describe_error(error)),
+                )
+            });
         }
         if error.kind() != io::ErrorKind::ConnectionAborted {
             let addr = &client.conn.addr;

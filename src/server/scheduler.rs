@@ -210,8 +210,8 @@ const PROPAGATION: Job = Job {
     during_script: DuringScript::Runs,
 };
 const FSYNC_REPORT: Job = Job {
-    run: Run::Unbudgeted(Server::send_ack_to_primary),
-    next_due: |s| Due::now_if(s.has_unreported_fsync(), Due::Never),
+    run: Run::Unbudgeted(|s| s.with_primary_conn(|conn| conn.send_ack_to_primary())),
+    next_due: |s| Due::now_if(s.acks().has_unreported_fsync(), Due::Never),
     during_script: DuringScript::Runs,
 };
 const REPLICA_OUTPUT: Job = Job {

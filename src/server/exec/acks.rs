@@ -21,6 +21,7 @@ pub(in crate::server) struct Acks<'a> {
 }
 
 impl Server {
+    #[inline]
     pub(in crate::server) fn acks(&self) -> Acks<'_> {
         Acks {
             repl_stream: &self.repl_stream,
@@ -90,6 +91,15 @@ impl Acks<'_> {
         self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced))
     }
 
+    /// Returns true if an fsync has ended that a `WAITAOF` on the primary may be waiting for.
+    #[inline]
+    pub(crate) fn has_unreported_fsync(&self) -> bool {
+        let link = self.replication.link.as_ref();
+        link.is_some_and(|link| {
+            link.is_up() && link.acked_fsync != aof_fsynced_offset(self.persistence, self.repl_stream)
+        })
+    }
+
     /// Writes the reply of WAIT or WAITAOF: how many servers have acknowledged the client's writes.
     pub(super) fn write_acks(&self, client: &mut Client, kind: AckWaitKind) {
         if kind == AckWaitKind::WaitAof {
@@ -98,4 +108,13 @@ impl Acks<'_> {
         }
         client.reply.len_int(self.count_replicas_at(client.write_offset, kind.durability()));
     }
+}
+
+/// Returns the offset that the AOF has fsynced, or `None` if the AOF is not on.
+pub(in crate::server) fn aof_fsynced_offset(
+    persistence: &Persistence,
+    stream: &ReplStream,
+) -> Option<ReplOffset> {
+    let is_on = persistence.aof.state() == AofState::On;
+    is_on.then(|| stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced)))
 }

@@ -13,7 +13,7 @@
 //! The modules that run no command work on views: `acks`, `auth`, `cold`, `held_replies`, `limits` and
 //! `waiting`.
 
-mod acks;
+pub(super) mod acks;
 pub(crate) mod auth;
 pub(crate) mod blocking;
 pub(crate) mod call;

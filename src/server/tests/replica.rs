@@ -23,7 +23,7 @@ fn connect(server: &mut TestServer) -> ClientIndex {
         _ => None,
     });
     let index = connects.expect("the replica must connect to its primary");
-    server.on_primary_connected(index, ConnInfo::default());
+    server.with_primary_conn(|conn| conn.on_primary_connected(index, ConnInfo::default()));
     feed_from_primary(server, index, b"+PONG\r\n+OK\r\n+OK\r\n+OK\r\n");
     index
 }

@@ -50,7 +50,7 @@ impl Server {
             client.close_now();
         }
         if self.replication.link.as_ref().is_some_and(|link| link.ack_requested) {
-            client.reply.raw(&self.take_ack());
+            client.reply.raw(&self.with_primary_conn(|conn| conn.take_ack()));
         }
     }
 

@@ -164,7 +164,7 @@ impl Server {
                     requester: LoadRequester::FullResync,
                 };
                 self.start_load(LoadSource::FullResync, load);
-                client.reply.raw(&self.take_ack());
+                client.reply.raw(&self.with_primary_conn(|conn| conn.take_ack()));
             }
             Err(error) => self.fail_before_load(client, &error),
         }
@@ -415,7 +415,7 @@ impl Server {
             self.clients.check_in(client);
         }
         self.refresh_derived_state();
-        self.send_ack_to_primary();
+        self.with_primary_conn(|conn| conn.send_ack_to_primary());
         self.restart_aof_if_stopped();
         self.serve_blocked_after_load();
     }

@@ -94,7 +94,7 @@ impl Server {
 
     fn handle_handshake_reply(&mut self, client: &mut Client) -> LinkStep {
         let Some(line) = take_line(client) else { return LinkStep::Stop };
-        let params = self.handshake_params();
+        let params = self.with_primary_conn(|conn| conn.handshake_params());
         let Some(link) = &mut self.replication.link else { return LinkStep::Stop };
         match link.handle_reply(&line, &params) {
             HandshakeEvent::Pending => {}

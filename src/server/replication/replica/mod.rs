@@ -1,30 +1,27 @@
-//! The replica's side of replication: role changes through `REPLICAOF`, the connection to the primary,
-//! acknowledgments, and the expiry of keys written locally. `process_primary_input` in `input` passes the
+//! The replica's side of replication: role changes through `REPLICAOF`, and the expiry of keys written
+//! locally. `connection` keeps the connection to the primary. `process_primary_input` in `input` passes the
 //! primary's data to `full_resync`, `buffer` or `apply`.
 
 pub(crate) mod apply;
 mod buffer;
+mod connection;
 pub(crate) mod full_resync;
 mod input;
 
 use super::primary::new_repl_id;
-use crate::environment::{NetOp, RemoteAddress};
 use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
-use aikv_clients::client::{BlockReason, Client, ClientRole, CloseMode, ConnInfo};
+use aikv_clients::client::{BlockReason, Client, CloseMode};
 use aikv_config::PrimaryAddress;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::error::CmdError;
-use aikv_db::propagation::{Durability, DurabilityPolicy, ReplId, ReplIds, ReplOffset};
+use aikv_db::propagation::{ReplId, ReplIds, ReplOffset};
 use aikv_persistence::manager::{AofState, Persistence};
 use aikv_persistence::replication::PrimaryLink;
-use aikv_persistence::replication::handshake::HandshakeParams;
 use aikv_persistence::replication::primary_link::{LinkState, RECONNECT_INTERVAL_MS};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 
-/// Interval between `REPLCONF ACK` messages.
-const ACK_INTERVAL_MS: u64 = 1000;
 /// The error for blocked clients when the server becomes a replica.
 const ROLE_CHANGED: CmdError = CmdError::new(
     "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)",
@@ -60,7 +57,7 @@ impl Server {
         self.lifecycle.set_replica(true);
         self.replication.link = Some(PrimaryLink::new(resume_from, now.mono(), now.wall_ms / 1000));
         self.on_repl_role_change();
-        self.connect_to_primary();
+        self.with_primary_conn(|conn| conn.connect_to_primary());
     }
 
     /// Connects to the primary configured with `replicaof`, if any. Called at startup after loading.
@@ -160,64 +157,6 @@ impl Server {
 
     // ---- connection to the primary ----
 
-    /// Returns the credentials and announced address for the handshake.
-    pub(crate) fn handshake_params(&self) -> HandshakeParams {
-        let config = &self.config;
-        let (user, password) = (config.masteruser.reveal().as_bytes(), config.masterauth.as_bytes());
-        let auth_args = [user, password].into_iter().filter(|arg| !arg.is_empty()).map(<[u8]>::to_vec);
-        HandshakeParams {
-            auth_args: if password.is_empty() { Vec::new() } else { auth_args.collect() },
-            port: match config.replica_announce_port {
-                0 if config.tls_replication && config.tls_port > 0 => self.env.process.tls_port,
-                0 => self.env.process.port,
-                port => port,
-            },
-            address: config.replica_announce_ip.clone(),
-            failover: self.replication.failover.as_ref().is_some_and(|failover| failover.promoting),
-        }
-    }
-
-    /// Creates the client that represents the primary and requests a non-blocking connect.
-    fn connect_to_primary(&mut self) {
-        let Some(PrimaryAddress { host, port }) = self.config.replicaof.clone() else { return };
-        let Some(link) = &mut self.replication.link else { return };
-        log::info!("Connecting to MASTER {host}:{port}");
-        let now = self.time.now.mono();
-        let index =
-            self.clients.add(ConnInfo { addr: format!("{host}:{port}"), fd: -1, ..ConnInfo::default() }, now);
-        let mut client = self.clients.check_out(index).expect("just added");
-        client.role = ClientRole::Primary;
-        client.set_authenticated(true);
-        link.start_connecting(client.id, now);
-        self.clients.check_in(client);
-        let source_addr = self.config.bind_source_addr.clone();
-        self.env.request(NetOp::Connect(
-            index,
-            RemoteAddress { host, port, source_addr, tls: self.config.tls_replication },
-        ));
-        log::info!("MASTER <-> REPLICA sync started");
-    }
-
-    /// Starts the handshake. The network layer calls this when the connection to the primary is established.
-    pub(crate) fn on_primary_connected(&mut self, index: ClientIndex, peer: ConnInfo) {
-        let Some(mut client) = self.clients.check_out(index) else { return };
-        client.conn = peer;
-        if let Some(link) = &mut self.replication.link
-            && link.client == Some(client.id)
-        {
-            log::info!("Non blocking connect for SYNC fired the event.");
-            client.reply.raw(&link.start_handshake());
-        }
-        self.clients.check_in(client);
-    }
-
-    /// Closes the client that represents the primary. The network layer calls this when the connection
-    /// attempt fails.
-    pub(crate) fn on_primary_connect_failed(&mut self, index: ClientIndex, error: &str) {
-        log::warn!("Error condition on socket for SYNC: {error}");
-        self.close_client(index, CloseMode::Now);
-    }
-
     /// Updates the link after its connection has closed, and schedules a reconnect.
     pub(crate) fn on_primary_disconnected(&mut self, client: &Client) {
         let Some(link) = &mut self.replication.link else { return };
@@ -256,91 +195,9 @@ impl Server {
         }
     }
 
-    /// Runs the replica's periodic tasks: expiring local keys, reconnecting, detecting timeouts and sending
-    /// acknowledgments.
-    pub(crate) fn primary_link_cron(&mut self) {
-        let now = self.time.now.mono();
-        self.expire_local_keys();
-        let timeout_ms = u64::from(self.config.repl_timeout) * 1000;
-        let can_write = !self.is_replica_stalled_on_disk();
-        let is_paused = self.lifecycle.current_pause().is_some();
-        let Some(link) = &mut self.replication.link else { return };
-        if link.stalled_on_disk && (can_write || !link.is_up()) {
-            link.stalled_on_disk = false;
-            link.last_io_at = now;
-            if let Some(mut client) = link.client.and_then(|id| self.clients.check_out_by_id(id)) {
-                client.wake();
-                self.clients.check_in(client);
-            }
-        }
-        // Suspend the timeout while this server is not reading from the connection.
-        let is_reading = !link.stalled_on_disk && !is_paused;
-        let timed_out = is_reading && now.ms_since(link.last_io_at) > timeout_ms;
-        let message = match link.state() {
-            LinkState::Down(at) if now >= *at => return self.connect_to_primary(),
-            LinkState::Connecting | LinkState::Handshake(_) if timed_out => {
-                "Timeout connecting to the MASTER..."
-            }
-            LinkState::Receiving(_) if timed_out => {
-                "Timeout receiving bulk data from MASTER... If the problem persists try to set the \
-                 'repl-timeout' parameter to a larger value."
-            }
-            LinkState::Up if timed_out => "MASTER timeout: no data nor PING received...",
-            LinkState::Up if now.ms_since(link.last_ack_at) >= ACK_INTERVAL_MS => {
-                return self.send_ack_to_primary();
-            }
-            // Redis overlooks an acknowledgment that arrives before its child process has exited.
-            LinkState::Loading => return self.send_ack_to_primary(),
-            _ => return,
-        };
-        log::warn!("{message}");
-        if let Some(index) = link.client.and_then(|id| self.clients.index_of(id)) {
-            self.close_client(index, CloseMode::Now);
-        }
-    }
-
     /// Returns the client that represents the primary.
     pub(crate) fn primary_link_index(&self) -> Option<ClientIndex> {
         self.clients.index_of(self.replication.link.as_ref()?.client?)
-    }
-
-    /// Returns the offset that the AOF has fsynced, or `None` if the AOF is not on.
-    fn aof_fsynced_offset(&self) -> Option<ReplOffset> {
-        let is_on = self.persistence.aof.state() == AofState::On;
-        is_on.then(|| self.repl_stream.satisfied_offset(DurabilityPolicy::local(Durability::Fsynced)))
-    }
-
-    /// Returns true if an fsync has ended that a `WAITAOF` on the primary may be waiting for.
-    #[inline]
-    pub(crate) fn has_unreported_fsync(&self) -> bool {
-        let link = self.replication.link.as_ref();
-        link.is_some_and(|link| link.is_up() && link.acked_fsync != self.aof_fsynced_offset())
-    }
-
-    pub(crate) fn send_ack_to_primary(&mut self) {
-        let ack = self.take_ack();
-        if let Some(index) = self.primary_link_index() {
-            self.clients.send(index, &ack);
-        }
-    }
-
-    /// Encodes `REPLCONF ACK <offset>`, followed by `FACK <fsynced offset>` if the AOF is on. The caller must
-    /// send the result. During the load, the offset is 0: that makes the primary start the stream after a
-    /// diskless transfer, and satisfies no `WAIT`.
-    fn take_ack(&mut self) -> Vec<u8> {
-        let fsynced = self.aof_fsynced_offset();
-        let mut bytes = Vec::new();
-        let Some(link) = &mut self.replication.link else { return bytes };
-        let (written, fsynced) =
-            if link.is_up() { (self.repl_stream.end_offset(), fsynced) } else { (ReplOffset(0), None) };
-        (link.last_ack_at, link.ack_requested, link.acked_fsync) = (self.time.now.mono(), false, fsynced);
-        let (written, fsynced) = (written.0.to_string(), fsynced.map(|offset| offset.0.to_string()));
-        let mut args = vec!["REPLCONF", "ACK", &written];
-        if let Some(fsynced) = &fsynced {
-            args.extend(["FACK", fsynced]);
-        }
-        aikv_db::resp::push_request(&mut bytes, args.into_iter().map(str::as_bytes));
-        bytes
     }
 
     /// Restarts the AOF from the current dataset if a full resync stopped it.
@@ -363,7 +220,7 @@ impl Server {
 
     /// Deletes the locally written keys that have expired. The primary does not have these keys and will send
     /// no `DEL`.
-    fn expire_local_keys(&mut self) {
+    pub(crate) fn expire_local_keys(&mut self) {
         let now_ms = self.time.now.wall_ms;
         if self.replication.local_expires.first().is_none_or(|(at, ..)| *at > now_ms)
             || self.lifecycle.is_loading()

@@ -1,0 +1,186 @@
+//! A replica's connection to its primary: connecting, timeouts and acknowledgments. The input of that
+//! connection runs commands, and is therefore handled by the whole server.
+
+use crate::environment::{Environment, NetOp, RemoteAddress};
+use crate::lifecycle::Lifecycle;
+use crate::server::Server;
+use crate::server::effects::Effects;
+use crate::server::exec::acks::aof_fsynced_offset;
+use aikv_clients::client::{ClientRole, Clients, CloseMode, ConnInfo};
+use aikv_config::{Config, PrimaryAddress};
+use aikv_db::client_id::ClientIndex;
+use aikv_db::propagation::{ReplOffset, ReplStream};
+use aikv_persistence::manager::Persistence;
+use aikv_persistence::replication::Replication;
+use aikv_persistence::replication::handshake::HandshakeParams;
+use aikv_persistence::replication::primary_link::LinkState;
+use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
+
+/// Interval between `REPLCONF ACK` messages.
+const ACK_INTERVAL_MS: u64 = 1000;
+
+/// The parts of the server that the connection to the primary can access.
+pub(crate) struct PrimaryConn<'a> {
+    replication: &'a mut Replication,
+    clients: &'a mut Clients,
+    env: &'a mut Environment,
+    repl_stream: &'a ReplStream,
+    persistence: &'a Persistence,
+    lifecycle: &'a Lifecycle,
+    config: &'a Config,
+    /// The result of [`Server::is_replica_stalled_on_disk`].
+    is_stalled_on_disk: bool,
+    now: MonoMs,
+    effects: &'a mut Effects,
+}
+
+impl Server {
+    /// Runs an operation on the connection to the primary, and applies its [`Effects`].
+    pub(crate) fn with_primary_conn<R>(&mut self, work: impl FnOnce(&mut PrimaryConn<'_>) -> R) -> R {
+        let mut effects = Effects::default();
+        let result = work(&mut PrimaryConn {
+            is_stalled_on_disk: self.is_replica_stalled_on_disk(),
+            replication: &mut self.replication,
+            clients: &mut self.clients,
+            env: &mut self.env,
+            repl_stream: &self.repl_stream,
+            persistence: &self.persistence,
+            lifecycle: &self.lifecycle,
+            config: &self.config,
+            now: self.time.now.mono(),
+            effects: &mut effects,
+        });
+        self.apply_effects(effects);
+        result
+    }
+}
+
+impl PrimaryConn<'_> {
+    /// Returns the credentials and announced address for the handshake.
+    pub(crate) fn handshake_params(&self) -> HandshakeParams {
+        let config = self.config;
+        let (user, password) = (config.masteruser.reveal().as_bytes(), config.masterauth.as_bytes());
+        let auth_args = [user, password].into_iter().filter(|arg| !arg.is_empty()).map(<[u8]>::to_vec);
+        HandshakeParams {
+            auth_args: if password.is_empty() { Vec::new() } else { auth_args.collect() },
+            port: match config.replica_announce_port {
+                0 if config.tls_replication && config.tls_port > 0 => self.env.process.tls_port,
+                0 => self.env.process.port,
+                port => port,
+            },
+            address: config.replica_announce_ip.clone(),
+            failover: self.replication.failover.as_ref().is_some_and(|failover| failover.promoting),
+        }
+    }
+
+    /// Creates the client that represents the primary and requests a non-blocking connect.
+    pub(super) fn connect_to_primary(&mut self) {
+        let Some(PrimaryAddress { host, port }) = self.config.replicaof.clone() else { return };
+        let Some(link) = &mut self.replication.link else { return };
+        log::info!("Connecting to MASTER {host}:{port}");
+        let now = self.now;
+        let index =
+            self.clients.add(ConnInfo { addr: format!("{host}:{port}"), fd: -1, ..ConnInfo::default() }, now);
+        let mut client = self.clients.check_out(index).expect("just added");
+        client.role = ClientRole::Primary;
+        client.set_authenticated(true);
+        link.start_connecting(client.id, now);
+        self.clients.check_in(client);
+        let source_addr = self.config.bind_source_addr.clone();
+        self.env.request(NetOp::Connect(
+            index,
+            RemoteAddress { host, port, source_addr, tls: self.config.tls_replication },
+        ));
+        log::info!("MASTER <-> REPLICA sync started");
+    }
+
+    /// Starts the handshake. The network layer calls this when the connection to the primary is established.
+    pub(crate) fn on_primary_connected(&mut self, index: ClientIndex, peer: ConnInfo) {
+        let Some(mut client) = self.clients.check_out(index) else { return };
+        client.conn = peer;
+        if let Some(link) = &mut self.replication.link
+            && link.client == Some(client.id)
+        {
+            log::info!("Non blocking connect for SYNC fired the event.");
+            client.reply.raw(&link.start_handshake());
+        }
+        self.clients.check_in(client);
+    }
+
+    /// Closes the client that represents the primary. The network layer calls this when the connection
+    /// attempt fails.
+    pub(crate) fn on_primary_connect_failed(&mut self, index: ClientIndex, error: &str) {
+        log::warn!("Error condition on socket for SYNC: {error}");
+        self.effects.close_client(self.clients, index, CloseMode::Now);
+    }
+
+    /// Runs the replica's periodic tasks: reconnecting, detecting timeouts and sending acknowledgments.
+    pub(crate) fn primary_link_cron(&mut self) {
+        let now = self.now;
+        let timeout_ms = u64::from(self.config.repl_timeout) * 1000;
+        let can_write = !self.is_stalled_on_disk;
+        let is_paused = self.lifecycle.current_pause().is_some();
+        let Some(link) = &mut self.replication.link else { return };
+        if link.stalled_on_disk && (can_write || !link.is_up()) {
+            link.stalled_on_disk = false;
+            link.last_io_at = now;
+            if let Some(mut client) = link.client.and_then(|id| self.clients.check_out_by_id(id)) {
+                client.wake();
+                self.clients.check_in(client);
+            }
+        }
+        // Suspend the timeout while this server is not reading from the connection.
+        let is_reading = !link.stalled_on_disk && !is_paused;
+        let timed_out = is_reading && now.ms_since(link.last_io_at) > timeout_ms;
+        let message = match link.state() {
+            LinkState::Down(at) if now >= *at => return self.connect_to_primary(),
+            LinkState::Connecting | LinkState::Handshake(_) if timed_out => {
+                "Timeout connecting to the MASTER..."
+            }
+            LinkState::Receiving(_) if timed_out => {
+                "Timeout receiving bulk data from MASTER... If the problem persists try to set the \
+                 'repl-timeout' parameter to a larger value."
+            }
+            LinkState::Up if timed_out => "MASTER timeout: no data nor PING received...",
+            LinkState::Up if now.ms_since(link.last_ack_at) >= ACK_INTERVAL_MS => {
+                return self.send_ack_to_primary();
+            }
+            // Redis overlooks an acknowledgment that arrives before its child process has exited.
+            LinkState::Loading => return self.send_ack_to_primary(),
+            _ => return,
+        };
+        log::warn!("{message}");
+        if let Some(index) = link.client.and_then(|id| self.clients.index_of(id)) {
+            self.effects.close_client(self.clients, index, CloseMode::Now);
+        }
+    }
+
+    pub(crate) fn send_ack_to_primary(&mut self) {
+        let ack = self.take_ack();
+        if let Some(index) =
+            self.replication.link.as_ref().and_then(|link| self.clients.index_of(link.client?))
+        {
+            self.clients.send(index, &ack);
+        }
+    }
+
+    /// Encodes `REPLCONF ACK <offset>`, followed by `FACK <fsynced offset>` if the AOF is on. The caller must
+    /// send the result. During the load, the offset is 0: that makes the primary start the stream after a
+    /// diskless transfer, and satisfies no `WAIT`.
+    pub(super) fn take_ack(&mut self) -> Vec<u8> {
+        let fsynced = aof_fsynced_offset(self.persistence, self.repl_stream);
+        let mut bytes = Vec::new();
+        let Some(link) = &mut self.replication.link else { return bytes };
+        let (written, fsynced) =
+            if link.is_up() { (self.repl_stream.end_offset(), fsynced) } else { (ReplOffset(0), None) };
+        (link.last_ack_at, link.ack_requested, link.acked_fsync) = (self.now, false, fsynced);
+        let (written, fsynced) = (written.0.to_string(), fsynced.map(|offset| offset.0.to_string()));
+        let mut args = vec!["REPLCONF", "ACK", &written];
+        if let Some(fsynced) = &fsynced {
+            args.extend(["FACK", fsynced]);
+        }
+        aikv_db::resp::push_request(&mut bytes, args.into_iter().map(str::as_bytes));
+        bytes
+    }
+}
