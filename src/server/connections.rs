@@ -34,7 +34,7 @@ impl Server {
         let clients = self.clients.len() + self.cluster.service().relay_connections();
         if clients >= client_limit(&self.config, &conn) && !self.close_lingering_client() {
             self.stats.counters.rejected_connections += 1;
-            self.log_client_limit(&format!("a connection from {}", conn.addr));
+            log_client_limit(&self.config, &format!("a connection from {}", conn.addr));
             return Err(MAXCLIENTS_REACHED);
         }
         // A TLS client cannot receive a reply before its handshake, so `on_tls_established` checks protected
@@ -55,18 +55,8 @@ impl Server {
     /// Logs the connections that the relay thread has refused since the last call.
     pub(super) fn log_relay_refusals(&mut self) {
         if let count @ 1.. = self.cluster.service().relay_status().take_limit_refusals() {
-            self.log_client_limit(&format!("{count} connections on the service port"));
+            log_client_limit(&self.config, &format!("{count} connections on the service port"));
         }
-    }
-
-    fn log_client_limit(&self, refused: &str) {
-        log::limited!(
-            Warn,
-            "refused connections",
-            "Refused {refused}, because the unreserved part of maxclients ({}) is in use. Look for leaked \
-             connections with CLIENT LIST, or raise maxclients",
-            self.config.maxclients
-        );
     }
 
     /// Makes room for a new connection by closing a lingering client: one that is marked for closing but
@@ -165,6 +155,16 @@ fn client_limit(config: &Config, conn: &ConnInfo) -> usize {
     } else {
         limit.saturating_sub(config.maxclients_reserved as usize)
     }
+}
+
+fn log_client_limit(config: &Config, refused: &str) {
+    log::limited!(
+        Warn,
+        "refused connections",
+        "Refused {refused}, because the unreserved part of maxclients ({}) is in use. Look for leaked \
+         connections with CLIENT LIST, or raise maxclients",
+        config.maxclients
+    );
 }
 
 fn is_denied_by_protected_mode(config: &Config, acl: &Acl, conn: &ConnInfo) -> bool {

@@ -18,7 +18,7 @@ type CronJob = (u64, fn(&mut Server));
 const JOBS: &[CronJob] = &[
     (100, |server| server.stats.sample_rates(server.time.now, server.keyspace.cold_stats())),
     (100, Server::memory_cron),
-    (1000, Server::measure_resources),
+    (1000, |server| server.resources.measure(&server.config)),
     (100, |server| server.resources.collect_disk_space()),
     (100, Server::clients_cron),
     (100, Server::warn_if_exposed),

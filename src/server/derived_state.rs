@@ -3,6 +3,7 @@
 //! values directly. After changing any of their inputs, call `Server::refresh_derived_state`.
 
 use super::Server;
+use crate::server::exec::call_stats::slow_threshold_ns;
 use aikv_clients::client::AdmissionFlags;
 use aikv_clients::client::backpressure::BackpressureLimits;
 use aikv_clients::client::limits::{ClientLimits, client_memory_max};
@@ -21,7 +22,7 @@ impl Server {
         }
         self.active_checks = self.compute_active_checks();
         self.memory.eviction.eviction_paused = self.is_eviction_paused();
-        self.slow_threshold_ns = self.compute_slow_threshold_ns();
+        self.slow_threshold_ns = slow_threshold_ns(&self.config, &self.stats, &self.cluster);
         self.budget.set_limits(request_limits(&self.config));
         self.refresh_index_limits();
         self.refresh_expire_policy();
@@ -103,28 +104,6 @@ impl Server {
         is_loading || self.ignores_maxmemory() || self.lifecycle.current_pause().is_some()
     }
 
-    /// Returns the slow threshold. Commands that take at least this long are passed to `record_call_details`.
-    pub(super) fn compute_slow_threshold_ns(&self) -> u64 {
-        let c = &self.config;
-        // The large-request and large-reply logs, slot statistics and hot-key tracking are also fed by
-        // `record_call_details`. These features must see every command, so they need a threshold of 0.
-        let needs_all_commands = c.commandlog_request_larger_than >= 0
-            || c.commandlog_reply_larger_than >= 0
-            || (c.cluster_slot_stats_enabled.is_tracking() && self.cluster.is_enabled());
-        if self.stats.hot_keys.needs_all_commands() || needs_all_commands {
-            return 0;
-        }
-        let slowlog_ns = match self.config.slowlog_log_slower_than {
-            us @ 0.. => (us as u64).saturating_mul(1000),
-            _ => u64::MAX,
-        };
-        let latency_ns = match self.config.latency_monitor_threshold {
-            0 => u64::MAX,
-            ms => ms.saturating_mul(1_000_000),
-        };
-        slowlog_ns.min(latency_ns)
-    }
-
     /// Recomputes the mask of subsystems that observe the change log. `refresh_derived_state` calls this
     /// function. It is also called directly when clients block, watch or subscribe.
     pub(super) fn refresh_change_observers(&mut self) {
@@ -172,7 +151,11 @@ impl Server {
         let readers = AdmissionFlags::READERS;
         assert_eq!(self.active_checks | readers, checks | readers, "stale admission checks");
         assert_eq!(self.memory.eviction.eviction_paused, self.is_eviction_paused(), "stale eviction pause");
-        assert_eq!(self.slow_threshold_ns, self.compute_slow_threshold_ns(), "stale slow threshold");
+        assert_eq!(
+            self.slow_threshold_ns,
+            slow_threshold_ns(&self.config, &self.stats, &self.cluster),
+            "stale slow threshold"
+        );
         // In import mode, an admission check sets the policy for each command.
         if !self.config.import_mode {
             assert_eq!(self.keyspace.expire_policy, self.compute_expire_policy(), "stale expire policy");

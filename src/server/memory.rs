@@ -117,6 +117,13 @@ impl Server {
         }
     }
 
+    /// Continues the background scan for big keys.
+    pub(super) fn scan_big_keys(&mut self, deadline_ns: u64) {
+        self.enter_unit();
+        self.memory.big_keys.scan_slice(&mut self.keyspace, &self.time.clock, deadline_ns);
+        self.leave_unit();
+    }
+
     /// Borrows the defrag state and the structures that it works on.
     pub(super) fn defrag_targets(&mut self) -> (&mut DefragState, DefragCtx<'_>) {
         let targets = DefragCtx {

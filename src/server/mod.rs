@@ -178,8 +178,10 @@ impl Server {
         counters.commands += commands;
         counters.loop_commands_max = counters.loop_commands_max.max(commands);
         counters.loop_command_us += std::mem::take(&mut self.unit.command_ns) / 1000;
-        self.update_hot_key_sampling();
-        self.watch_resident_memory();
+        if self.stats.hot_keys.is_sampling() {
+            self.call_stats().update_hot_key_sampling();
+        }
+        self.resources.watch_resident_memory(&mut self.stats, &self.config, &self.time.now);
         if cfg!(debug_assertions) {
             self.assert_no_forgotten_waiter();
             self.check_derived_state();

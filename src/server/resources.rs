@@ -2,12 +2,13 @@
 //! directory. `maxmemory` covers only a part of the resident memory, so the kernel can kill a server that
 //! stays within it. This module only reports that, and has no effect on eviction.
 
-use super::Server;
+use aikv_config::Config;
+use aikv_db::stats::Stats;
 use aikv_sys::alloc::ledger::{
     self, BacklogMemory, BufferMemory, OutputMemory, RetainedMemory, TemporaryMemory,
 };
 use aikv_sys::background::{PoolHost, WorkerPool};
-use aikv_sys::clock::MonoMs;
+use aikv_sys::clock::{MonoMs, Now};
 use aikv_sys::file::{self, DiskSpace};
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::{alloc, log, process};
@@ -72,32 +73,30 @@ impl Resources {
         }));
         room_bytes.is_none()
     }
-}
 
-impl Server {
-    pub(super) fn measure_resources(&mut self) {
-        self.resources.memory_limit_bytes = process::memory_limit_bytes();
-        if self.resources.disk_worker.is_idle() {
-            let dir = self.config.dir.clone();
-            self.resources.disk_worker.submit(move || file::disk_space(&File::open(dir).ok()?).ok());
+    pub(super) fn measure(&mut self, config: &Config) {
+        self.memory_limit_bytes = process::memory_limit_bytes();
+        if self.disk_worker.is_idle() {
+            let dir = config.dir.clone();
+            self.disk_worker.submit(move || file::disk_space(&File::open(dir).ok()?).ok());
         }
     }
 
     /// Runs after each iteration, also while the dataset is loading.
     #[inline]
-    pub(super) fn watch_resident_memory(&mut self) {
-        let now = self.time.now.mono();
-        if now >= self.resources.memory_check_due && self.resources.check_memory(process::rss_bytes(), now) {
-            self.stats.memory.sample(self.time.now.unix());
-            log::warn!("{}", self.memory_warning());
+    pub(super) fn watch_resident_memory(&mut self, stats: &mut Stats, config: &Config, time: &Now) {
+        let now = time.mono();
+        if now >= self.memory_check_due && self.check_memory(process::rss_bytes(), now) {
+            stats.memory.sample(time.unix());
+            log::warn!("{}", self.memory_warning(stats, config));
         }
     }
 
     #[cold]
-    fn memory_warning(&self) -> String {
+    fn memory_warning(&self, stats: &Stats, config: &Config) -> String {
         let largest =
-            self.uncovered_memory().into_iter().max_by_key(|part| part.bytes).expect("there are parts");
-        let (maxmemory, advice) = match self.config.maxmemory.bytes() {
+            uncovered_memory(stats).into_iter().max_by_key(|part| part.bytes).expect("there are parts");
+        let (maxmemory, advice) = match config.maxmemory.bytes() {
             0 => ("not set".to_owned(), "Set"),
             bytes => (human_bytes(bytes), "Lower"),
         };
@@ -105,32 +104,32 @@ impl Server {
             "Resident memory is {}, over {WARNING_PERCENT}% of the {} of this machine or container, so the \
              kernel may kill the server. maxmemory is {maxmemory}, and {} count toward it. The largest part \
              that it does not cover is {}, with {}. {advice} maxmemory, or add memory",
-            human_bytes(self.stats.memory.rss),
-            human_bytes(self.resources.memory_limit_bytes),
+            human_bytes(stats.memory.rss),
+            human_bytes(self.memory_limit_bytes),
             human_bytes(covered_bytes()),
             largest.name.replace('_', " "),
             human_bytes(largest.bytes)
         )
     }
+}
 
-    /// Divides the resident memory of the last sample, as far as `maxmemory` does not cover it. The parts are
-    /// estimates, because a page that was allocated need not be resident.
-    pub(crate) fn uncovered_memory(&self) -> [UncoveredMemory; 5] {
-        let (rss, allocator) = (self.stats.memory.rss, self.stats.memory.allocator);
-        let mut rest_bytes = rss.saturating_sub(covered_bytes());
-        let mut take = |name, bytes: usize| {
-            let bytes = rest_bytes.min(bytes as u64);
-            rest_bytes -= bytes;
-            UncoveredMemory { name, bytes }
-        };
-        [
-            take("client_buffers", OutputMemory::total_bytes() + TemporaryMemory::total_bytes()),
-            take("write_buffers", BufferMemory::total_bytes().saturating_sub(BacklogMemory::total_bytes())),
-            take("snapshot_buffers", RetainedMemory::total_bytes()),
-            take("fragmentation", allocator.resident.saturating_sub(allocator.allocated)),
-            take("other", usize::MAX),
-        ]
-    }
+/// Divides the resident memory of the last sample, as far as `maxmemory` does not cover it. The parts are
+/// estimates, because a page that was allocated need not be resident.
+pub(crate) fn uncovered_memory(stats: &Stats) -> [UncoveredMemory; 5] {
+    let (rss, allocator) = (stats.memory.rss, stats.memory.allocator);
+    let mut rest_bytes = rss.saturating_sub(covered_bytes());
+    let mut take = |name, bytes: usize| {
+        let bytes = rest_bytes.min(bytes as u64);
+        rest_bytes -= bytes;
+        UncoveredMemory { name, bytes }
+    };
+    [
+        take("client_buffers", OutputMemory::total_bytes() + TemporaryMemory::total_bytes()),
+        take("write_buffers", BufferMemory::total_bytes().saturating_sub(BacklogMemory::total_bytes())),
+        take("snapshot_buffers", RetainedMemory::total_bytes()),
+        take("fragmentation", allocator.resident.saturating_sub(allocator.allocated)),
+        take("other", usize::MAX),
+    ]
 }
 
 fn covered_bytes() -> u64 {
@@ -172,13 +171,18 @@ mod tests {
         let mut server = TestServer::new(config_with(&[("maxmemory", "192mb")]));
         server.stats.memory.rss = covered_bytes() + 50 * MIB;
         server.stats.memory.allocator.resident = 30 << 20;
-        let warning = server.memory_warning();
+        let warning = server.resources.memory_warning(&server.stats, &server.config);
         assert!(
             warning.contains("is 192.00M") && warning.contains("is fragmentation, with 30.00M"),
             "{warning}"
         );
         // Unlike the ledger entry, the allocation is part of the used memory.
         let _output = (std::hint::black_box(vec![0_u8; 40 << 20]), OutputMemory::new(40 << 20));
-        assert!(server.memory_warning().contains("is client buffers, with 40.00M"));
+        assert!(
+            server
+                .resources
+                .memory_warning(&server.stats, &server.config)
+                .contains("is client buffers, with 40.00M")
+        );
     }
 }

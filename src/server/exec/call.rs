@@ -8,18 +8,12 @@ use crate::server::Server;
 use crate::server::ServerCtx;
 use crate::server::audit::log_change;
 use crate::server::crash_report::command_activity;
-use crate::server::metrics::record_slot_stats;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
-use aikv_config::Config;
-use aikv_db::command::redact::{loggable_argument, redact};
 use aikv_db::command::spec::{Acl, Flags};
 use aikv_db::command::table::{Command, Handler};
 use aikv_db::command::{CmdError, CmdResult, Ctx, KeyHashHint, Outcome, Propagate};
-use aikv_db::resp::{Args, ReplyMark, request_len};
-use aikv_db::stats::slowlog::{SlowLogEntry, truncate_args, truncate_name};
-use aikv_sys::clock::Now;
+use aikv_db::resp::{Args, ReplyMark};
 use aikv_sys::crash::with_activity;
-use aikv_sys::log;
 
 /// The result of a command inside a transaction or script.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -142,7 +136,7 @@ impl Server {
         self.stats.commands.record_call(command.id, ns, self.config.latency_tracking);
         self.unit.commands += 1;
         if ns >= self.slow_threshold_ns {
-            self.record_call_details(client, command, args, mark, ns);
+            self.call_stats().record_call_details(client, command, args, mark, ns);
         }
     }
 
@@ -282,107 +276,5 @@ impl Server {
         if !error.is_counted() {
             self.stats.count_error(error.code());
         }
-    }
-
-    /// Handles a command that took at least `slow_threshold_ns`. That threshold is 0 while a feature needs
-    /// every command, so the command need not be slow. Reports the command to hot-key tracking, the slot
-    /// statistics, the latency monitor, the command logs and the server log.
-    #[cold]
-    fn record_call_details(
-        &mut self,
-        client: &Client,
-        command: &Command,
-        args: Args<'_>,
-        mark: ReplyMark,
-        ns: u64,
-    ) {
-        if self.stats.hot_keys.needs_all_commands() {
-            self.record_hot_keys(client, command, args, mark, ns);
-        }
-        if self.cluster.is_enabled() && self.config.cluster_slot_stats_enabled.is_tracking() {
-            record_slot_stats(&mut self.stats, client, command, args, mark, ns);
-        }
-        let (us, ms) = (ns / 1000, ns / 1_000_000);
-        self.record_latency(if command.has_flag(Flags::FAST) { "fast-command" } else { "command" }, ms);
-        if command.has_flag(Flags::SKIP_SLOWLOG) {
-            return;
-        }
-        self.record_large_command(client, command, args, mark);
-        let slower_than = self.config.slowlog_log_slower_than;
-        let disabled = slower_than < 0 || self.config.slowlog_max_len == 0;
-        if disabled || us < slower_than as u64 {
-            return;
-        }
-        self.check_slow_command_keys(client.db, command, args);
-        let entry = command_log_entry(&self.config, self.time.now, client, command, args, us);
-        if us >= SLOW_LOG_LINE_US {
-            let mut text = command.spec.name.replace('|', " ").to_ascii_uppercase();
-            let argument =
-                loggable_argument(command.spec, &args).filter(|_| !self.config.hide_user_data_from_log);
-            if let Some(bytes) = argument {
-                text += &format!(" {}", bytes[..bytes.len().min(LOGGED_KEY_BYTES)].escape_ascii());
-            }
-            log::warn!("Slow command: {text} took {ms}ms");
-        }
-        let counters = &mut self.stats.counters;
-        counters.slow_commands += 1;
-        counters.slow_command_us += us;
-        counters.slow_command_us_max = counters.slow_command_us_max.max(us);
-        self.stats.slowlog.add(entry, self.config.slowlog_max_len);
-    }
-
-    /// Adds the command to the large-request or large-reply log (COMMANDLOG) if it exceeds that log's
-    /// threshold.
-    fn record_large_command(&mut self, client: &Client, command: &Command, args: Args<'_>, mark: ReplyMark) {
-        let is_large = |bytes: usize, max: i64| max >= 0 && bytes as u64 > max as u64;
-        let (request, reply) = (request_len(args.iter()), client.reply.bytes_since(mark));
-        if is_large(request, self.config.commandlog_request_larger_than) {
-            let entry = command_log_entry(&self.config, self.time.now, client, command, args, request as u64);
-            self.stats.large_requests.add(entry, self.config.commandlog_large_request_max_len);
-        }
-        if is_large(reply, self.config.commandlog_reply_larger_than) {
-            let entry = command_log_entry(&self.config, self.time.now, client, command, args, reply as u64);
-            self.stats.large_replies.add(entry, self.config.commandlog_large_reply_max_len);
-        }
-    }
-}
-
-/// Slow log entries of at least this duration are also written to the server log.
-const SLOW_LOG_LINE_US: u64 = 10_000;
-const LOGGED_KEY_BYTES: usize = 128;
-
-/// Builds a command log entry. `value` is a duration in µs or a size in bytes.
-fn command_log_entry(
-    config: &Config,
-    now: Now,
-    client: &Client,
-    command: &Command,
-    args: Args<'_>,
-    value: u64,
-) -> SlowLogEntry {
-    SlowLogEntry {
-        id: 0,
-        unix_seconds: now.wall_ms / 1000,
-        value,
-        args: truncate_args(redact(command, args).iter().map(Vec::as_slice), config),
-        flags: command.spec.flags,
-        argc: args.len(),
-        client_addr: client.conn.addr.clone(),
-        client_name: truncate_name(&client.info.name),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::testing::TestServer;
-    use aikv_config::Config;
-
-    #[test]
-    fn slow_log_truncates_long_client_name() {
-        let mut server = TestServer::new(Config { slowlog_log_slower_than: 0, ..Config::default() });
-        let index = server.connect();
-        server.send(index, &format!("CLIENT SETNAME {}\r\nSET k v", "n".repeat(5000)));
-        let entry = server.stats.slowlog.iter().next().unwrap();
-        assert_eq!((entry.args[0].as_slice(), entry.client_name.len() < 200), (&b"SET"[..], true));
     }
 }

@@ -10,13 +10,14 @@
 //! - Commands that run in time slices: `resume_next_task`.
 //! - Large reads: `advance_large_reads`.
 //!
-//! The modules that run no command work on views: `acks`, `auth`, `cold`, `held_replies`, `limits` and
-//! `waiting`.
+//! The modules that run no command work on views: `acks`, `auth`, `call_stats`, `cold`, `held_replies`,
+//! `limits` and `waiting`.
 
 pub(super) mod acks;
 pub(crate) mod auth;
 pub(crate) mod blocking;
 pub(crate) mod call;
+pub(super) mod call_stats;
 pub(crate) mod checks;
 pub(crate) mod cold;
 pub(crate) mod held_replies;

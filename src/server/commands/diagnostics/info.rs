@@ -6,6 +6,7 @@ use crate::environment::git_commit;
 use crate::metrics::info::{Info, InfoField, InfoValue, field};
 use crate::server::persistence::state::LoadingInfo;
 use crate::server::process::mode;
+use crate::server::resources::uncovered_memory;
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_clients::client::Client;
 use aikv_clients::client::limits::BufferSizes;
@@ -280,7 +281,10 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("mem_fragmentation_ratio", InfoValue::real(m.rss as f64 / used.max(1) as f64, 2));
     f.add("mem_fragmentation_bytes", m.rss as i64 - used as i64);
     f.add("mem_not_counted_for_evict", s.keyspace.tolerated_bytes());
-    f.add("mem_uncovered", InfoValue::Parts(s.uncovered_memory().map(|it| field(it.name, it.bytes)).into()));
+    f.add(
+        "mem_uncovered",
+        InfoValue::Parts(uncovered_memory(&s.stats).map(|it| field(it.name, it.bytes)).into()),
+    );
     let buffered = s.repl_stream.end_offset() - s.repl_stream.start_offset();
     f.add("mem_replication_backlog", backlog_bytes(s));
     f.add("mem_total_replication_buffers", if s.repl_stream.backlog_size() > 0 { buffered } else { 0 });
