@@ -160,7 +160,7 @@ impl Server {
     }
 
     /// If another pause is still in effect, the commands that it affects are postponed again.
-    fn on_pause_ended(&mut self) {
+    pub(super) fn on_pause_ended(&mut self) {
         self.refresh_derived_state();
         self.waits().wake(WaitCause::Pause);
         // A handover ends with its pause.

@@ -147,7 +147,7 @@ impl Server {
         // Tolerate a leftover MONITORS flag. It stays set if a monitor turns into a replica and then
         // disconnects.
         let checks = self.compute_active_checks() | (self.active_checks & AdmissionFlags::MONITORS);
-        // `advance_snapshot` sets READERS for the loan of a slot migration, at most one iteration later.
+        // `SnapshotScan::advance` sets READERS for the loan of a slot migration, at most one iteration later.
         let readers = AdmissionFlags::READERS;
         assert_eq!(self.active_checks | readers, checks | readers, "stale admission checks");
         assert_eq!(self.memory.eviction.eviction_paused, self.is_eviction_paused(), "stale eviction pause");

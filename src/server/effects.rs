@@ -3,6 +3,7 @@
 //! command runs in between.
 
 use super::Server;
+use crate::lifecycle::{Lifecycle, Pause, PauseReason};
 use aikv_clients::client::{Clients, CloseMode};
 use aikv_db::client_id::ClientIndex;
 
@@ -21,6 +22,7 @@ pub(super) struct Effects {
     stale: Stale,
     /// Clients that are marked for closing, and may still be blocked, subscribed or monitoring.
     closed: Vec<ClientIndex>,
+    has_pause_ended: bool,
 }
 
 impl Effects {
@@ -32,6 +34,17 @@ impl Effects {
     /// Requests [`Server::refresh_change_observers`].
     pub(super) fn refresh_change_observers(&mut self) {
         self.stale = self.stale.max(Stale::ChangeObservers);
+    }
+
+    /// Does the work of [`Server::begin_pause`].
+    pub(super) fn begin_pause(&mut self, lifecycle: &mut Lifecycle, reason: PauseReason, pause: Pause) {
+        lifecycle.pause(reason, pause);
+        self.refresh_derived_state();
+    }
+
+    /// Does the work of [`Server::end_pause`].
+    pub(super) fn end_pause(&mut self, lifecycle: &mut Lifecycle, reason: PauseReason) {
+        self.has_pause_ended |= lifecycle.unpause(reason);
     }
 
     /// Does the work of [`Server::close_client`]. The client is marked at once, so the rest of the view's
@@ -59,6 +72,9 @@ impl Server {
             Stale::Nothing => {}
             Stale::ChangeObservers => self.refresh_change_observers(),
             Stale::All => self.refresh_derived_state(),
+        }
+        if effects.has_pause_ended {
+            self.on_pause_ended();
         }
     }
 }

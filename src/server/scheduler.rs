@@ -222,7 +222,7 @@ const REPLICA_OUTPUT: Job = Job {
     during_script: DuringScript::Runs,
 };
 const SNAPSHOT: Job = Job {
-    run: Run::Proportional(Server::advance_snapshot),
+    run: Run::Proportional(|s, deadline_ns| s.with_snapshot_scan(|scan| scan.advance(deadline_ns))),
     next_due: |s| if s.keyspace.has_readers() { s.snapshot_due() } else { Due::Never },
     during_script: DuringScript::Runs,
 };

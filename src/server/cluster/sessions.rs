@@ -283,8 +283,8 @@ impl Sessions<'_> {
         let moves = &mut self.cluster.service_mut().moves;
         let Some(announcement) = moves.announced.take() else { return };
         moves.hold = Some(Hold { announcement, started_at: self.now, progress_at: self.now });
-        self.lifecycle.pause(PauseReason::MovingSessions, Pause { all: true, until: MonoMs::MAX });
-        self.effects.refresh_derived_state();
+        let pause = Pause { all: true, until: MonoMs::MAX };
+        self.effects.begin_pause(self.lifecycle, PauseReason::MovingSessions, pause);
         // Any later entry makes the other nodes forget the announcement.
         self.cluster.expect_node().append_lease_probe(self.repl_stream);
     }

@@ -2,17 +2,21 @@
 //! keyspace in short slices and passes the entries to a writer thread. It pauses writes if that thread, or
 //! the thread for large reads, keeps so much memory alive that the process would run out.
 
-use crate::lifecycle::{Pause, PauseReason};
+use crate::lifecycle::{Lifecycle, Pause, PauseReason};
 use crate::rejection::Rejection;
 use crate::server::Server;
+use crate::server::effects::Effects;
 use crate::server::exec::checks::check_pause;
-use crate::server::scheduler::{Due, SLICE_NS};
+use crate::server::scheduler::{Due, SLICE_NS, Scheduler};
 use aikv_clients::client::{AdmissionFlags, Client};
+use aikv_config::Config;
 use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
+use aikv_db::keyspace::Keyspace;
 use aikv_db::resp::Args;
+use aikv_db::stats::Stats;
 use aikv_sys::alloc::ledger::RetainedMemory;
-use aikv_sys::clock::MonoMs;
+use aikv_sys::clock::{CachedClock, MonoMs};
 use aikv_sys::log;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -46,45 +50,94 @@ impl ScanPacing {
     }
 }
 
+/// The parts of the server that the scan and the pause for readers can access.
+pub(in crate::server) struct SnapshotScan<'a> {
+    keyspace: &'a mut Keyspace,
+    pacing: &'a mut ScanPacing,
+    scheduler: &'a mut Scheduler,
+    lifecycle: &'a mut Lifecycle,
+    active_checks: &'a mut AdmissionFlags,
+    stats: &'a mut Stats,
+    time: &'a mut CachedClock,
+    config: &'a Config,
+    is_script_suspended: bool,
+    /// True if the snapshot has no writer thread.
+    is_simulated: bool,
+    effects: &'a mut Effects,
+}
+
+fn can_scan(keyspace: &Keyspace, config: &Config) -> bool {
+    keyspace.can_scan_for_snapshot() && !config.debug.pause_snapshot_scan
+}
+
 impl Server {
-    fn can_scan(&self) -> bool {
-        self.keyspace.can_scan_for_snapshot() && !self.config.debug.pause_snapshot_scan
+    /// Runs a step of the scan, and applies its [`Effects`].
+    pub(in crate::server) fn with_snapshot_scan<R>(
+        &mut self,
+        work: impl FnOnce(&mut SnapshotScan<'_>) -> R,
+    ) -> R {
+        let mut effects = Effects::default();
+        let result = work(&mut SnapshotScan {
+            keyspace: &mut self.keyspace,
+            pacing: &mut self.cron.snapshot_pacing,
+            scheduler: &mut self.cron.scheduler,
+            lifecycle: &mut self.lifecycle,
+            active_checks: &mut self.active_checks,
+            stats: &mut self.stats,
+            time: &mut self.time,
+            config: &self.config,
+            is_script_suspended: self.scripting.is_suspended(),
+            is_simulated: self.persistence.inline_child,
+            effects: &mut effects,
+        });
+        self.apply_effects(effects);
+        result
     }
 
-    fn is_paused_for_readers(&self) -> bool {
-        self.lifecycle.is_paused_for(PauseReason::RetainedMemory)
-    }
-
-    /// Returns when [`Server::advance_snapshot`] must run, while the keyspace has readers.
+    /// Returns when [`SnapshotScan::advance`] must run, while the keyspace has readers.
     #[inline(never)]
     pub(in crate::server) fn snapshot_due(&self) -> Due {
-        if self.can_scan() {
+        if can_scan(&self.keyspace, &self.config) {
             Due::WithinMs(0)
-        } else if self.keyspace.is_scanning() || self.is_paused_for_readers() {
+        } else if self.keyspace.is_scanning() || self.lifecycle.is_paused_for(PauseReason::RetainedMemory) {
             Due::WithinMs(POLL_INTERVAL_MS)
         } else {
             Due::POLLED
         }
     }
 
+    /// Called before a command that cannot be postponed: a replicated one, or one in a transaction or script.
+    #[inline(always)]
+    pub(in crate::server) fn wait_for_readers(&mut self, command: &Command) {
+        if self.active_checks.contains(AdmissionFlags::READERS) && command.has_flag(Flags::WRITE) {
+            self.keyspace.wait_before_write();
+        }
+    }
+}
+
+impl SnapshotScan<'_> {
+    fn is_paused_for_readers(&self) -> bool {
+        self.lifecycle.is_paused_for(PauseReason::RetainedMemory)
+    }
+
     /// Runs a slice of the scan, and starts or ends the pause. Called once per event-loop iteration.
     #[cold]
-    pub(crate) fn advance_snapshot(&mut self, deadline_ns: u64) {
+    pub(crate) fn advance(&mut self, deadline_ns: u64) {
         let now_ns = self.time.clock.mono_ns();
         // A pause changes how expired keys are treated, which must stay the same within a script.
-        if !self.scripting.is_suspended() {
+        if !self.is_script_suspended {
             self.keyspace.poll_readers(self.is_paused_for_readers(), now_ns);
             self.update_write_pause();
         }
         self.active_checks.set(AdmissionFlags::READERS, self.keyspace.has_readers());
         let copy_ns = self.keyspace.snapshot_stats().slowest_copy_ns.swap(0, Relaxed);
-        self.record_latency("snapshot-copy", copy_ns / 1_000_000);
-        if !self.can_scan() {
+        self.stats.latency.record("snapshot-copy", self.config, self.time.now, copy_ns / 1_000_000);
+        if !can_scan(self.keyspace, self.config) {
             return;
         }
-        if self.persistence.inline_child {
+        if self.is_simulated {
             self.keyspace.scan_for_snapshot(SIMULATED_ENTRIES);
-        } else if self.cron.snapshot_pacing.may_scan(now_ns, self.stats.counters.commands) {
+        } else if self.pacing.may_scan(now_ns, self.stats.counters.commands) {
             self.scan_until(now_ns, deadline_ns);
         }
     }
@@ -92,11 +145,11 @@ impl Server {
     /// The queue holds only a few milliseconds of the writer's work. So a long iteration refills it between
     /// its requests, for at most as long as these have taken.
     fn scan_between_requests(&mut self) {
-        let since_ns = self.cron.snapshot_pacing.last_end_ns.max(self.cron.scheduler.iteration_start_ns());
+        let since_ns = self.pacing.last_end_ns.max(self.scheduler.iteration_start_ns());
         let now_ns = self.time.now.mono_ns;
-        if now_ns >= since_ns + SLICE_NS && self.can_scan() && !self.persistence.inline_child {
-            self.scan_until(now_ns, now_ns + self.cron.scheduler.background_budget_ns(now_ns - since_ns));
-            self.cron.scheduler.record_background(self.cron.snapshot_pacing.last_duration_ns);
+        if now_ns >= since_ns + SLICE_NS && can_scan(self.keyspace, self.config) && !self.is_simulated {
+            self.scan_until(now_ns, now_ns + self.scheduler.background_budget_ns(now_ns - since_ns));
+            self.scheduler.record_background(self.pacing.last_duration_ns);
             // The duration of the next command is measured from here.
             self.time.refresh();
         }
@@ -110,14 +163,14 @@ impl Server {
                 break end_ns.saturating_sub(start_ns);
             }
         };
-        self.cron.snapshot_pacing.last_end_ns = start_ns + elapsed_ns;
-        self.cron.snapshot_pacing.last_duration_ns = elapsed_ns;
-        self.record_latency("snapshot-scan", elapsed_ns / 1_000_000);
+        self.pacing.last_end_ns = start_ns + elapsed_ns;
+        self.pacing.last_duration_ns = elapsed_ns;
+        self.stats.latency.record("snapshot-scan", self.config, self.time.now, elapsed_ns / 1_000_000);
     }
 
     fn update_write_pause(&mut self) {
         if !(self.keyspace.has_readers() && self.keyspace.must_pause_writes()) {
-            self.end_pause(PauseReason::RetainedMemory);
+            self.effects.end_pause(self.lifecycle, PauseReason::RetainedMemory);
         } else if !self.is_paused_for_readers() {
             self.pause_for_readers();
         }
@@ -125,9 +178,13 @@ impl Server {
 
     #[cold]
     fn pause_for_readers(&mut self) {
-        self.begin_pause(PauseReason::RetainedMemory, Pause { all: false, until: MonoMs::MAX });
+        self.effects.begin_pause(
+            self.lifecycle,
+            PauseReason::RetainedMemory,
+            Pause { all: false, until: MonoMs::MAX },
+        );
         self.stats.counters.snapshot_write_pauses += 1;
-        let (now, logged_at) = (self.time.now.mono(), &mut self.cron.snapshot_pacing.pause_logged_at);
+        let (now, logged_at) = (self.time.now.mono(), &mut self.pacing.pause_logged_at);
         if logged_at.is_none_or(|at| now.ms_since(at) >= PAUSE_WARNING_INTERVAL_MS) {
             *logged_at = Some(now);
             log::warn!(
@@ -135,14 +192,6 @@ impl Server {
                  is running out of memory. Add memory, lower maxmemory or use a faster disk",
                 RetainedMemory::total_bytes() >> 20
             );
-        }
-    }
-
-    /// Called before a command that cannot be postponed: a replicated one, or one in a transaction or script.
-    #[inline(always)]
-    pub(in crate::server) fn wait_for_readers(&mut self, command: &Command) {
-        if self.active_checks.contains(AdmissionFlags::READERS) && command.has_flag(Flags::WRITE) {
-            self.keyspace.wait_before_write();
         }
     }
 }
@@ -154,10 +203,10 @@ pub(in crate::server) fn check_readers(
     command: &Command,
     args: &Args<'_>,
 ) -> Result<(), Rejection> {
-    server.scan_between_requests();
+    server.with_snapshot_scan(|scan| scan.scan_between_requests());
     if !server.keyspace.must_pause_writes() || server.scripting.is_suspended() {
         return Ok(());
     }
-    server.update_write_pause();
+    server.with_snapshot_scan(|scan| scan.update_write_pause());
     check_pause(server, client, command, args)
 }
