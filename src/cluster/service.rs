@@ -178,7 +178,7 @@ impl ClusterState {
 
     /// Returns true if this node is the primary of the shard that holds the data of a single-mode cluster.
     #[inline]
-    pub(super) fn serves_data(&self) -> bool {
+    pub(crate) fn serves_data(&self) -> bool {
         self.is_primary() && self.is_in_data_shard()
     }
 }

@@ -183,7 +183,7 @@ impl Server {
         }
         self.resources.watch_resident_memory(&mut self.stats, &self.config, &self.time.now);
         if cfg!(debug_assertions) {
-            self.assert_no_forgotten_waiter();
+            self.assert_no_lost_wakeup();
             self.check_derived_state();
         }
         if self.config.enable_debug_assert && !self.scripting.is_suspended() {

@@ -203,18 +203,21 @@ impl ClusterState {
     }
 
     /// Handles the result of the cutover proposal and ignores other proposals. If the outcome is unknown, the
-    /// cutover is proposed again.
+    /// cutover is proposed again. Returns true if the requests that wait for it must be routed again.
+    #[must_use]
     pub(crate) fn on_cutover_result(
         &mut self,
         ctx: &ClusterCtx<'_>,
         proposal_id: ProposalId,
         is_unknown: bool,
-    ) {
-        let Some(import) = &mut self.slot_migrations.import else { return };
-        if let Some((_, cutover)) = import.proposed_cutover.take_if(|(id, _)| *id == proposal_id) {
-            import.pending_cutover = is_unknown.then(|| (ReplOffset::default(), cutover));
-            self.routing.set_import_cutover_pending(is_unknown);
-            self.maybe_propose_cutover(ctx);
-        }
+    ) -> bool {
+        let Some(import) = &mut self.slot_migrations.import else { return false };
+        let Some((_, cutover)) = import.proposed_cutover.take_if(|(id, _)| *id == proposal_id) else {
+            return false;
+        };
+        import.pending_cutover = is_unknown.then(|| (ReplOffset::default(), cutover));
+        self.routing.set_import_cutover_pending(is_unknown);
+        self.maybe_propose_cutover(ctx);
+        !is_unknown
     }
 }

@@ -159,6 +159,11 @@ impl SlotMigrationState {
         must_wait
     }
 
+    /// Returns true if [`Self::take_resumable_writers`] will return true once the current delay ends.
+    pub(crate) fn has_postponed_writers(&self) -> bool {
+        self.postponed_for.is_some()
+    }
+
     /// Returns true if the postponed writers must be routed again, because their delay has ended.
     pub(crate) fn take_resumable_writers(&mut self) -> bool {
         let current = self.write_delay();

@@ -26,26 +26,38 @@ impl Server {
         RequestResult::Postponed
     }
 
-    /// Returns true if something will wake the requests that wait for `cause`.
+    /// Returns true if something will wake the requests that wait for `cause`: the state that they wait for
+    /// still holds, or the work that ends it is scheduled. The periodic retry of some causes does not count,
+    /// because it only hides a lost wake-up.
     fn is_wake_expected(&self, cause: WaitCause) -> bool {
+        let (is_paused, node) = (self.lifecycle.current_pause().is_some(), self.cluster.node());
+        let keyspace = &self.keyspace;
         match cause {
-            WaitCause::Pause => {
-                self.lifecycle.current_pause().is_some() || self.replication.failover.is_some()
+            WaitCause::Pause => is_paused || self.replication.failover.is_some(),
+            WaitCause::Throttle => {
+                is_paused || node.is_some_and(|node| node.slot_migrations.has_postponed_writers())
             }
-            // The cron of a cluster node retries these.
-            WaitCause::Throttle => self.lifecycle.current_pause().is_some() || self.cluster.is_enabled(),
-            WaitCause::Routing => self.cluster.is_enabled(),
+            WaitCause::Routing => node.is_some_and(|node| {
+                let serves =
+                    if self.config.is_single_mode() { node.serves_data() } else { node.is_primary() };
+                !serves || node.routing.is_in_cutover()
+            }),
             WaitCause::Listing | WaitCause::LargeRead => self.large_reads_due() != Due::Never,
-            WaitCause::Memory => self.keyspace.uses_cold_values(),
-            WaitCause::Disk => self.keyspace.has_cold_jobs() || self.keyspace.has_unsignaled_cold_work(),
+            WaitCause::Memory => {
+                let is_reclaiming = keyspace.has_cold_jobs() || self.memory.eviction.is_evicting();
+                keyspace.uses_cold_values() && (self.cold_values_due() == Due::Now || is_reclaiming)
+            }
+            WaitCause::Disk => {
+                keyspace.uses_cold_values() && self.blocked.waiting().of(cause).count() <= keyspace.fetch_count()
+            }
         }
     }
 
-    /// Turns a forgotten wake-up into a failed assertion. Runs in debug builds, after each iteration.
-    pub(in crate::server) fn assert_no_forgotten_waiter(&self) {
+    /// Turns a lost wake-up into a failed assertion. Runs in debug builds, after each iteration.
+    pub(in crate::server) fn assert_no_lost_wakeup(&self) {
         for cause in WaitCause::ALL {
-            let is_forgotten = self.blocked.waiting().has(cause) && !self.is_wake_expected(cause);
-            assert!(!is_forgotten, "nothing will wake the requests that wait for {cause:?}");
+            let is_lost = self.blocked.waiting().has(cause) && !self.is_wake_expected(cause);
+            assert!(!is_lost, "nothing will wake the requests that wait for {cause:?}");
         }
     }
 }

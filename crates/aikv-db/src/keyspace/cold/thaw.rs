@@ -103,6 +103,8 @@ pub(super) struct ThawState {
     readers: WorkerPool<FetchGroup>,
     /// The fetches that have not been submitted yet.
     group: FetchGroup,
+    /// The number of fetches whose clients [`Keyspace::poll_fetches`] has not returned yet.
+    fetches: usize,
     fetching_memory: TransitMemory,
     transient: Vec<TransientThaw>,
     transient_memory: TransitMemory,
@@ -121,6 +123,7 @@ impl ThawState {
         ThawState {
             readers,
             group,
+            fetches: 0,
             fetching_memory: TransitMemory::default(),
             transient,
             transient_memory: TransitMemory::default(),
@@ -224,12 +227,18 @@ impl Keyspace {
         self.cold.thaws.buffer_bytes() < MAX_FETCHING_BYTES
     }
 
+    /// Returns the number of clients that [`Keyspace::poll_fetches`] has yet to return.
+    pub fn fetch_count(&self) -> usize {
+        self.cold.thaws.fetches
+    }
+
     /// Reads values in the background. [`Keyspace::poll_fetches`] returns `client` once they are hot.
     pub fn start_fetch(&mut self, client: ClientId, fetch: Fetch) {
         let thaws = &mut self.cold.thaws;
         thaws.fetching_memory.add(fetch.hot_bytes);
         thaws.group.hot_bytes += fetch.hot_bytes;
         thaws.group.clients.push(client);
+        thaws.fetches += 1;
         thaws.group.copies.extend(fetch.copies);
         if thaws.group.copies.len() >= MAX_READS {
             self.cold.submit_fetches();
@@ -249,6 +258,7 @@ impl Keyspace {
         if !self.cold.thaws.group.clients.is_empty() {
             self.cold.submit_fetches();
         }
+        self.cold.thaws.fetches -= clients.len();
         clients
     }
 
