@@ -394,9 +394,7 @@ impl Router<'_> {
                 _ => Err(RouteError::TryAgain),
             };
         }
-        if self.node.is_importing(slot)
-            && (client.is_asking_for_next_command() || command.has_flag(Flags::ASKING))
-        {
+        if self.node.is_importing(slot) && (client.is_asking() || command.has_flag(Flags::ASKING)) {
             let KeyCounts { missing, total, splits_rule } = self.count_keys(request);
             return if splits_rule || (total > 1 && missing > 0) {
                 Err(RouteError::TryAgain)

@@ -42,7 +42,7 @@ impl ClientRow {
             }),
             state: state_name(client),
             last_command: client.last_command.map(|command| command.spec.name),
-            commands: client.commands,
+            commands: client.completed_commands(),
             idle_s: now.ms_since(client.info.last_active_at) / 1000,
             memory_bytes: client.memory_bytes(),
         }

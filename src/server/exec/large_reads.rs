@@ -115,7 +115,6 @@ impl Server {
         };
         if !self.large_reads.has_room(cause) {
             read.withdraw(&mut self.keyspace.stats);
-            client.commands -= 1;
             return self.postpone(client, cause);
         }
         self.large_reads.is_active = true;
@@ -249,6 +248,7 @@ impl Server {
             let mark = client.reply.mark();
             self.append_large_reply(&mut client, &read, result);
             self.count_call(&client, read.command, read.args.as_args(), mark, read.busy_ns + background_ns);
+            client.complete_request();
             client.info.last_active_at = self.time.now.mono();
             if client.has_pending_input() {
                 client.delay_requests();

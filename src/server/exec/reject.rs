@@ -55,7 +55,6 @@ impl Server {
         error: &CmdError,
     ) -> RequestResult {
         let mark = client.reply.mark();
-        client.forget_waits();
         if let Some(command) = command {
             self.stats.commands.record_rejection(command.id);
         }
@@ -74,7 +73,8 @@ impl Server {
         if client.flags.is_tracking {
             end_caching(&mut self.tracking, client, command);
         }
-        client.end_asking();
+        // This comes last, because the end of a transaction extends ASKING to the rejected EXEC.
+        client.reject_request();
         RequestResult::Consumed
     }
 

@@ -175,7 +175,6 @@ impl Server {
         {
             return self.postpone(client, cause);
         }
-        client.commands += 1;
         if client.multi.is_some() && !command.has_flag(Flags::IMMEDIATE_IN_MULTI) {
             return self.queue_command(client, command, args, resolved.hash_hint);
         }
@@ -198,6 +197,7 @@ impl Server {
         if command.has_flag(Flags::NO_MULTI) {
             return self.reject_command(client, Some(command), args, &NOT_IN_MULTI);
         }
+        client.complete_request();
         let mark = client.reply.mark();
         let multi = client.multi.as_mut().expect("a transaction is open");
         // EXEC will fail, so an aborted transaction need not store its commands.
@@ -284,7 +284,9 @@ impl Server {
             client.write_offset = self.repl_stream.end_offset();
         }
         // A large read has taken effect now, so its reply is held like one that is already written.
-        if client.blocked.is_some() && !client.awaits_large_read() {
+        if client.blocked.is_none() {
+            client.complete_request();
+        } else if !client.awaits_large_read() {
             self.defer_reply(client, &call_start);
             return false;
         }

@@ -86,10 +86,7 @@ fn admit_slice(server: &mut Server, client: &mut Client, blocked: &BlockedTask) 
         // The cached slot belongs to the last request that was parsed.
         node.routing.set_first_key(0, 0);
     }
-    // The checks expect a command that is not counted yet. ASKING depends on that count.
-    client.commands -= 1;
     let admitted = server.admit(client, command, &args);
-    client.commands += 1;
     server.flush_pending_pushes(client);
     admitted?;
     let may_delete = command.has_flag(Flags::DELETES_DOCUMENTS);

@@ -253,6 +253,11 @@ fn asking_lasts_for_whole_transaction() {
     assert_eq!(client.try_call(&script), Some(Reply::Text("QUEUED".into())));
     assert_eq!(client.line("EXEC"), Reply::Array(vec![Reply::Int(11), Reply::Int(12)]));
     assert_eq!(client.line("GET {alpha}1"), cluster.redirection("MOVED", 0));
+    for line in ["ASKING", "MULTI", "ASKING"] {
+        client.line(line);
+    }
+    client.try_call(&script);
+    assert_eq!(client.line("EXEC"), Reply::Array(vec![Reply::Text("OK".into()), Reply::Int(13)]));
 }
 
 #[test]
@@ -264,6 +269,11 @@ fn asking_ends_with_a_rejected_command() {
         assert!(matches!(client.line(rejected), Reply::Error(_)), "{rejected}");
         assert_eq!(client.line("SET {alpha}1 misplaced"), cluster.redirection("MOVED", 0), "{rejected}");
     }
+    for line in ["ASKING", "MULTI", "SET {alpha}1 a", "SET {alpha}2 b"] {
+        assert!(matches!(client.line(line), Reply::Text(_)), "{line}");
+    }
+    assert!(matches!(client.line("EXEC"), Reply::Error(error) if error.starts_with("TRYAGAIN")));
+    assert_eq!(client.line("SET {alpha}1 misplaced"), cluster.redirection("MOVED", 0));
 }
 
 #[test]

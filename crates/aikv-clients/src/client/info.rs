@@ -106,9 +106,6 @@ pub fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'_>) {
     let watched_bytes = watching.map_or(0, WatchedKeys::memory_bytes);
     let total = client.memory_bytes() + tracker_bytes + watched_bytes + running.map_or(0, |_| qbuf_capacity);
     let seconds_since = |time| now.ms_since(time) / 1000;
-    // `tot-cmds` excludes a command that is still running or blocked.
-    let in_progress =
-        running.is_some() || client.blocked.as_deref().is_some_and(BlockReason::counts_as_blocked);
     let mut line = LineWriter { out };
     line.number("id", client.id.get());
     line.text(" addr", client.conn.addr.as_bytes());
@@ -148,7 +145,7 @@ pub fn push_line(out: &mut Vec<u8>, client: &Client, ctx: ClientInfoCtx<'_>) {
     line.number(" io-thread", u64::from(client.io_thread));
     line.number(" tot-net-in", client.bytes_in);
     line.number(" tot-net-out", client.bytes_out);
-    line.number(" tot-cmds", client.commands.saturating_sub(u64::from(in_progress)));
+    line.number(" tot-cmds", client.commands);
     line.out.push(b'\n');
 }
 

@@ -43,6 +43,7 @@ use aikv_db::resp::{Args, OwnedArgs, QueryBuffer, Reply};
 use aikv_sys::clock::MonoMs;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 /// The state of one connection, or of an internal client.
@@ -97,8 +98,8 @@ pub struct Client {
     pub debug: DebugMode,
     /// The last command received. `None` if it was unknown.
     pub last_command: Option<&'static Command>,
-    /// Number of commands admitted.
-    pub commands: u64,
+    /// The number of requests that have completed or were queued in MULTI. Rejected ones do not count.
+    commands: u64,
     /// The waits of the last request that had any.
     wait_history: Option<WaitHistory>,
     /// Total bytes received.
@@ -110,8 +111,8 @@ pub struct Client {
     held: VecDeque<HeldReply>,
     /// The replication offset just past this client's last write (`woff` in Redis).
     pub write_offset: ReplOffset,
-    /// ASKING applies until the `commands` counter exceeds this value.
-    asking_until: u64,
+    /// The last request to which ASKING applies.
+    asking_request: Option<RequestId>,
 }
 
 // Every connection costs at least this much memory. Test builds add a counter to the query buffer.
@@ -170,7 +171,14 @@ pub struct MultiState {
     pub queue: MultiQueue,
     /// Set if a command was rejected while queuing. EXEC then fails with EXECABORT.
     pub aborted: bool,
+    /// Set if ASKING preceded MULTI.
+    is_asking: bool,
 }
+
+/// Identifies a request of one client from its first admission check until it completes, however often it
+/// waits or blocks.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd)]
+struct RequestId(NonZeroU64);
 
 /// The reason why a client is blocked, like `btype` in Redis.
 pub enum BlockReason {
@@ -443,7 +451,7 @@ impl Client {
             bytes_out: 0,
             held: VecDeque::new(),
             write_offset: ReplOffset::default(),
-            asking_until: 0,
+            asking_request: None,
         }
     }
 
@@ -476,40 +484,47 @@ impl Client {
         self.woken = true;
     }
 
-    /// Makes ASKING apply to the next command.
+    /// Returns `tot-cmds` of CLIENT LIST, which excludes a command that is running or blocked.
+    pub fn completed_commands(&self) -> u64 {
+        self.commands
+    }
+
+    fn current_request(&self) -> RequestId {
+        RequestId(NonZeroU64::MIN.saturating_add(self.commands))
+    }
+
+    /// Ends the current request, after its command has completed or was queued.
+    #[inline]
+    pub fn complete_request(&mut self) {
+        self.commands += 1;
+    }
+
+    /// Ends the current request without counting it. The next one gets the same ID.
+    pub fn reject_request(&mut self) {
+        (self.asking_request, self.wait_history, self.resumed_wait) = (None, None, None);
+    }
+
+    /// Makes ASKING apply to the next request.
     pub fn set_asking(&mut self) {
-        self.asking_until = self.commands + 1;
+        self.asking_request = Some(RequestId(self.current_request().0.saturating_add(1)));
     }
 
-    /// Ends the effect of ASKING after a rejected command, which does not advance `commands`. ASKING stays in
-    /// effect inside a transaction.
-    pub fn end_asking(&mut self) {
-        if self.multi.is_none() {
-            self.asking_until = self.asking_until.min(self.commands);
-        }
-    }
-
-    /// Returns true if ASKING applies to the command that is about to be admitted.
-    pub fn is_asking_for_next_command(&self) -> bool {
-        self.commands < self.asking_until
-    }
-
-    /// Returns true if ASKING applies to the current command.
-    pub(crate) fn is_asking(&self) -> bool {
-        self.commands <= self.asking_until
+    /// Returns true if ASKING applies to the current request.
+    pub fn is_asking(&self) -> bool {
+        self.asking_request >= Some(self.current_request())
+            || self.multi.as_ref().is_some_and(|multi| multi.is_asking)
     }
 
     /// Opens a transaction. A preceding ASKING applies until the transaction ends.
     pub fn begin_multi(&mut self, queue: MultiQueue) {
-        if self.is_asking() {
-            self.asking_until = u64::MAX;
-        }
-        self.multi = Some(Box::new(MultiState { queue, aborted: false }));
+        let is_asking = self.is_asking();
+        self.multi = Some(Box::new(MultiState { queue, aborted: false, is_asking }));
     }
 
     /// Closes and returns the open transaction, if any.
     pub fn end_multi(&mut self) -> Option<Box<MultiState>> {
-        self.asking_until = self.asking_until.min(self.commands);
+        // ASKING still applies to the scripts that EXEC runs.
+        self.asking_request = self.is_asking().then(|| self.current_request());
         self.multi.take()
     }
 
@@ -562,7 +577,8 @@ impl Client {
         self.flags.is_tracking = caller.flags.is_tracking;
         self.flags.readonly = caller.flags.readonly;
         self.fieldsets = None;
-        self.asking_until = if caller.is_asking() { u64::MAX } else { 0 };
+        // This client completes no requests, so the ID covers all commands of the script.
+        self.asking_request = caller.is_asking().then(|| self.current_request());
         // WAIT inside the script refers to the caller's writes.
         self.write_offset = caller.write_offset;
         // The server log must name the calling client.

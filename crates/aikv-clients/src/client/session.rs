@@ -1,6 +1,7 @@
 //! The state of a connection in a form that another node can continue, for a planned leader change. See
 //! "Moving sessions" in `docs/design/high-availability.md`.
 
+use super::RequestId;
 use super::large_read::FirstByte;
 use super::multi::MultiQueue;
 use super::{
@@ -114,8 +115,7 @@ struct TrackerRecord {
 
 /// The deadline of a request that blocks for the second time.
 pub(super) struct ResumedWait {
-    /// Identifies the request by the value of [`Client::commands`] while it runs.
-    request: u64,
+    request: RequestId,
     deadline: MonoMs,
 }
 
@@ -204,7 +204,7 @@ impl Client {
             wait_history: _,
             bytes_in: _,
             bytes_out: _,
-            asking_until: _,
+            asking_request: _,
         } = self
         else {
             return None;
@@ -225,7 +225,7 @@ impl Client {
             user_name: Binary(user.name.clone()),
             user_digest: digest(user),
             is_authenticated: *authenticated,
-            commands: commands - u64::from(restart.request.is_some()),
+            commands: *commands,
             write_offset: write_offset.0,
             multi: multi.as_deref().map(MultiRecord::new),
             is_watching: watches.watching(*id).is_some(),
@@ -255,7 +255,7 @@ impl Client {
         use BlockReason::*;
         match self.blocked.as_deref() {
             None | Some(Waiting(_)) => {
-                let wait = self.resumed_wait.as_ref().filter(|wait| wait.request == self.commands + 1);
+                let wait = self.resumed_wait.as_ref().filter(|wait| wait.request == self.current_request());
                 Some(Restart { request: None, deadline: wait.map(|wait| wait.deadline) })
             }
             Some(Keys(keys)) => Some(Restart { request: Some(&keys.args), deadline: keys.deadline }),
@@ -272,7 +272,10 @@ impl Client {
 
     /// Returns the deadline that the running command had on the previous leader, if it was blocked there.
     pub fn take_resumed_deadline(&mut self) -> Option<MonoMs> {
-        self.resumed_wait.take().filter(|wait| wait.request == self.commands).map(|wait| wait.deadline)
+        self.resumed_wait
+            .take()
+            .filter(|wait| wait.request == self.current_request())
+            .map(|wait| wait.deadline)
     }
 }
 
@@ -306,7 +309,7 @@ impl FlagsRecord {
 }
 
 impl MultiRecord {
-    fn new(MultiState { queue, aborted }: &MultiState) -> MultiRecord {
+    fn new(MultiState { queue, aborted, is_asking: _ }: &MultiState) -> MultiRecord {
         let requests =
             queue.iter().map(|(_, args)| args.iter().map(|arg| Binary(arg.to_vec())).collect()).collect();
         MultiRecord { requests, aborted: *aborted }
@@ -319,7 +322,7 @@ impl MultiRecord {
             let command = (ctx.resolve)(&args.as_args()).ok_or(ResumeError::State)?;
             queue.push(command, &args.as_args(), KeyHashHint::default());
         }
-        Ok(Box::new(MultiState { queue, aborted: self.aborted }))
+        Ok(Box::new(MultiState { queue, aborted: self.aborted, is_asking: false }))
     }
 }
 
@@ -372,7 +375,8 @@ impl SessionRecord {
         client.reply_mode = self.reply_mode;
         client.commands = self.commands;
         client.write_offset = ReplOffset(self.write_offset);
-        let wait = |ms| Box::new(ResumedWait { request: self.commands + 1, deadline: ctx.now.plus_ms(ms) });
+        let request = client.current_request();
+        let wait = |ms| Box::new(ResumedWait { request, deadline: ctx.now.plus_ms(ms) });
         client.resumed_wait = self.wait_ms.map(wait);
         client.multi = self.multi.map(|multi| multi.restore(ctx)).transpose()?;
         if self.is_watching {

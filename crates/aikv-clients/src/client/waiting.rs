@@ -2,7 +2,7 @@
 //! its cause, and `Waits::wake` retries the entries of one cause in their order. See "Waiting" in
 //! `docs/design/request-handling.md`.
 
-use super::Client;
+use super::{Client, RequestId};
 use aikv_db::client_id::ClientId;
 use aikv_sys::clock::MonoMs;
 use std::collections::BTreeMap;
@@ -67,8 +67,7 @@ impl WaitCause {
 /// The waits of one request.
 #[derive(Clone, Copy)]
 pub(super) struct WaitHistory {
-    /// Identifies the request by the value of [`Client::commands`] before it runs.
-    request: u64,
+    request: RequestId,
     since: MonoMs,
     /// The highest cause so far.
     cause: WaitCause,
@@ -77,24 +76,19 @@ pub(super) struct WaitHistory {
 impl Client {
     /// Returns the start of the current request's first wait.
     pub(super) fn record_wait(&mut self, cause: WaitCause, now: MonoMs) -> MonoMs {
-        // Only a task is blocked already, and its command has been counted.
-        let request = self.commands - u64::from(self.blocked.is_some());
+        let request = self.current_request();
         self.wait_history.take_if(|history| history.request != request);
         let history = self.wait_history.get_or_insert(WaitHistory { request, since: now, cause });
         history.cause = history.cause.max(cause);
         history.since
     }
 
-    /// Returns true if the next request has waited for `cause`, or for a cause that is listed after it. A
+    /// Returns true if the current request has waited for `cause`, or for a cause that is listed after it. A
     /// request waits once for `Memory` and then once for `Disk`, so other clients cannot starve it.
     #[inline]
     pub fn has_waited_for(&self, cause: WaitCause) -> bool {
-        self.wait_history.is_some_and(|history| history.request == self.commands && history.cause >= cause)
-    }
-
-    /// Called when the next request is rejected, which [`Client::commands`] does not count.
-    pub fn forget_waits(&mut self) {
-        self.wait_history = None;
+        self.wait_history
+            .is_some_and(|history| history.request == self.current_request() && history.cause >= cause)
     }
 }
 

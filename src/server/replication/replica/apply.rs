@@ -101,7 +101,6 @@ impl Server {
         // for the commands that it generates itself, such as `DEL` when a key expires.
         let command = resolved.command.or_else(|| self.table.resolve_original(&args));
         client.last_command = command;
-        client.commands += 1;
         let Some(command) = command.filter(|command| command.is_runnable(&args)) else {
             self.report_unknown_command(ClientRole::Primary, &String::from_utf8_lossy(args.get(0)));
             self.record_skipped_write();
@@ -118,6 +117,7 @@ impl Server {
             let db_exists = !selects_missing_db(&self.keyspace, &args);
             if db_exists {
                 multi.queue.push(command, &args, resolved.hash_hint);
+                client.complete_request();
             } else {
                 self.replication.on_missing_db();
             }
