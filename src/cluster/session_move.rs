@@ -17,7 +17,7 @@ pub(crate) const MOVE_SILENCE_MS: u64 = 2_000;
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HandoverId(pub u64);
 
-/// Asks the next leader to hold commands until the sessions that receive pushes have arrived.
+/// Asks the next leader to pause commands until the sessions that receive pushes have arrived.
 #[derive(Clone, Copy)]
 pub(crate) struct Announcement {
     pub id: HandoverId,
@@ -33,14 +33,14 @@ pub(crate) struct MovedScripts<'a> {
 }
 
 /// A leader's wait for the sessions of an [`Announcement`].
-pub(crate) struct Hold {
+pub(crate) struct SessionPause {
     pub announcement: Announcement,
     pub started_at: MonoMs,
-    /// When the hold began, or when the last session arrived.
+    /// When the pause began, or when the last session arrived.
     pub progress_at: MonoMs,
 }
 
-impl Hold {
+impl SessionPause {
     pub(crate) fn is_overdue(&self, now: MonoMs, timing: Timing) -> bool {
         now.ms_since(self.progress_at) >= timing.scale(MOVE_SILENCE_MS)
             || now.ms_since(self.started_at) >= timing.scale(MOVE_WAIT_MS)
@@ -53,7 +53,7 @@ pub(crate) struct SessionMoves {
     pub outgoing: Option<HandoverId>,
     /// The announcement with which the log ends, if there is one.
     pub announced: Option<Announcement>,
-    pub hold: Option<Hold>,
+    pub pause: Option<SessionPause>,
     /// The number of sessions that this node has continued.
     pub resumed: u64,
     /// The last handovers whose scripts this node has, oldest first.
@@ -82,7 +82,7 @@ pub(crate) enum CloseReason {
     State,
     /// The user is missing on the new leader, or has other rules there.
     User,
-    /// The session may have missed a push, because it arrived after the hold.
+    /// The session may have missed a push, because it arrived after the pause.
     Late,
     /// The node that holds the connection is stopping.
     Drain,

@@ -6,7 +6,7 @@ use super::pipe::Closing;
 use super::{DetachedSession, Follower, Link, Peer, Response, Route, ServiceConn};
 use crate::cluster::service::RelayedBy;
 use crate::server::Server;
-use crate::server::cluster::sessions::{Departure, PendingBytes, moved_bytes_max};
+use crate::server::cluster::sessions::{OutgoingSession, PendingBytes, moved_bytes_max};
 use crate::server::connections::service_client_limit;
 use aikv_clients::client::CloseMode;
 use aikv_clients::client::session::FirstRequest;
@@ -181,7 +181,7 @@ impl<L: Link> ServiceConn<L> {
 pub fn take_departures(server: &mut Server) -> Vec<(ClientIndex, DetachedSession)> {
     let Some(term) = server.cluster.node().and_then(|node| node.shard.term()) else { return Vec::new() };
     let departures = server.with_sessions(|sessions| sessions.take_departures());
-    let detach = |Departure { index, session, is_awaited, pending }| {
+    let detach = |OutgoingSession { index, session, is_awaited, pending }| {
         let client = server.clients.get(index).expect("the client has not been removed yet");
         let by = server.cluster.service().relayed_by(client.id);
         let mut origin = ClientOrigin::new(client.conn.clone());

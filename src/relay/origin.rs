@@ -22,7 +22,7 @@ pub(super) struct ClientOrigin {
     pub(super) marker: String,
     /// The session that the previous leader has returned, if the client is not new.
     pub(super) session: Option<String>,
-    /// The next leader holds all commands until that session has arrived.
+    /// The next leader pauses all commands until that session has arrived.
     #[serde(skip)]
     pub(super) is_awaited: bool,
 }

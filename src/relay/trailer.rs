@@ -14,7 +14,7 @@ use aikv_sys::util::digest::hex;
 /// The content of a trailer.
 pub(super) struct Trailer {
     pub session: String,
-    /// See [`Departure::is_awaited`](crate::server::cluster::sessions::Departure::is_awaited).
+    /// See [`OutgoingSession::is_awaited`](crate::server::cluster::sessions::OutgoingSession::is_awaited).
     pub is_awaited: bool,
     pub input: Vec<u8>,
 }

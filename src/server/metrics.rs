@@ -3,7 +3,7 @@
 use super::Server;
 use super::commands::cluster;
 use super::commands::diagnostics::info;
-use super::exec::auth::may_run;
+use super::exec::auth::can_run;
 use crate::metrics::dashboard::{ClientRow, ClusterSnapshot, DashboardSnapshot};
 use crate::metrics::{CommandMetrics, EXPORTED_OPTIONS, HttpAccess, MetricsSnapshot, RaftDurations};
 use crate::server::exec::call_stats::slow_threshold_ns;
@@ -106,5 +106,5 @@ impl Server {
 /// Returns true if a client needs no password to read every key.
 fn is_dataset_public(acl: &Acl, table: &CommandTable) -> bool {
     let user = acl.default_user();
-    !acl.must_authenticate() && user.can_read_all_keys() && may_run(table, user, &[b"get", b"key"])
+    !acl.must_authenticate() && user.can_read_all_keys() && can_run(table, user, &[b"get", b"key"])
 }

@@ -85,7 +85,7 @@ impl Server {
             // Replies that were held during the failed transfer wait for the next commit.
             self.with_node(|node, ctx| node.append_lease_probe(ctx.repl_stream));
         }
-        self.with_sessions(|sessions| sessions.begin_hold());
+        self.with_sessions(|sessions| sessions.begin_session_pause());
         self.refresh_derived_state();
         self.end_pause(PauseReason::Failover);
         self.waits().resume_postponed_clients();
@@ -138,7 +138,7 @@ impl Server {
                 CloseReason::LeaderChange
             })
         });
-        self.end_hold();
+        self.end_session_pause();
         self.lifecycle.set_replica(true);
         self.refresh_derived_state();
         self.unblock_clients_on_role_change();

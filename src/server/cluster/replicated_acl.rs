@@ -70,11 +70,11 @@ impl UserAdmin<'_> {
             String::new()
         });
         let lines: Vec<String> = text.lines().map(str::to_owned).collect();
-        self.recover_with(ReplicatedUsers::decode(&lines));
+        self.override_with_stored_users(ReplicatedUsers::decode(&lines));
     }
 
     /// Makes `users` override the ACL changes that were applied from the Raft log.
-    fn recover_with(&mut self, users: ReplicatedUsers) {
+    fn override_with_stored_users(&mut self, users: ReplicatedUsers) {
         let mut names: BTreeSet<Vec<u8>> = users.names().cloned().collect();
         let old = std::mem::replace(&mut self.acl.stored, StoredUsers::Recovering(users));
         if let StoredUsers::Recovering(old) = old {
@@ -95,7 +95,7 @@ impl UserAdmin<'_> {
             StoredUsers::Recovering(_) if !node.has_applied_acl_changes(self.lifecycle) => return,
             StoredUsers::Recovering(_) => {
                 self.acl.on_caught_up();
-                self.recover_with(ReplicatedUsers::default());
+                self.override_with_stored_users(ReplicatedUsers::default());
             }
             StoredUsers::Outdated => {}
         }
@@ -126,7 +126,7 @@ impl UserAdmin<'_> {
                 // password that the cluster had already revoked, so close the user's sessions.
                 let is_recovering = matches!(self.acl.stored, StoredUsers::Recovering(_));
                 if is_recovering && self.acl.user(name).is_some_and(|old| old.loses_password(&user)) {
-                    self.close_sessions_of(name);
+                    self.close_clients_of_user(name);
                 }
                 self.change_user(User::clone(&user), None);
             }
@@ -134,7 +134,7 @@ impl UserAdmin<'_> {
         }
     }
 
-    fn close_sessions_of(&mut self, name: &[u8]) {
+    fn close_clients_of_user(&mut self, name: &[u8]) {
         let is_session = |client: &&Client| {
             client.is_authenticated() && client.user().is_some_and(|user| user.name == name)
         };

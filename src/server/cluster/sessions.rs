@@ -3,7 +3,7 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::private_record::PrivateRecord;
-use crate::cluster::session_move::{Announcement, CloseReason, HandoverId, Hold, MovedScripts};
+use crate::cluster::session_move::{Announcement, CloseReason, HandoverId, MovedScripts, SessionPause};
 use crate::lifecycle::{Lifecycle, Pause, PauseReason};
 use crate::server::Server;
 use crate::server::effects::Effects;
@@ -48,7 +48,7 @@ pub(crate) fn moved_bytes_max(config: &Config) -> usize {
 #[serde(deny_unknown_fields)]
 struct MovedSession {
     record: SessionRecord,
-    /// Set if the session must arrive during the hold of this handover.
+    /// Set if the session must arrive during the pause of this handover.
     awaited_in: Option<HandoverId>,
     /// Set if the session needs the scripts of this handover.
     scripts_of: Option<HandoverId>,
@@ -64,11 +64,11 @@ pub(crate) struct PendingBytes {
 }
 
 /// A session that has left this leader. Its client is marked for closing, and the caller takes its socket.
-pub(crate) struct Departure {
+pub(crate) struct OutgoingSession {
     pub index: ClientIndex,
     /// The argument for [`Server::resume_session`].
     pub session: String,
-    /// The session receives pushes, so the next leader holds all commands until it has arrived.
+    /// The session receives pushes, so the next leader pauses all commands until it has arrived.
     pub is_awaited: bool,
     pub pending: PendingBytes,
 }
@@ -119,7 +119,7 @@ impl Server {
 
     /// Prepares a leadership transfer. Must run before the pause is reported, while the log may still grow.
     pub(super) fn announce_handover(&mut self) {
-        self.end_hold();
+        self.end_session_pause();
         // These commands have taken effect, and only their replies are delayed.
         let has_succeeded = |reason: &BlockReason| match reason {
             BlockReason::LazyFree => true,
@@ -141,16 +141,16 @@ impl Server {
         pending: &PendingBytes,
     ) -> Option<FirstRequest> {
         let first = self.with_sessions(|sessions| sessions.resume(index, session, pending));
-        if self.cluster.service().moves.hold.as_ref().is_some_and(|hold| hold.announcement.awaited == 0) {
-            self.end_hold();
+        if self.cluster.service().moves.pause.as_ref().is_some_and(|pause| pause.announcement.awaited == 0) {
+            self.end_session_pause();
         }
         first.filter(|_| self.clients.get(index).is_some_and(|client| client.close.is_none()))
     }
 
     /// Lets commands run again. This node does not know what the tracking clients have cached, so it
     /// invalidates everything.
-    pub(super) fn end_hold(&mut self) {
-        if self.cluster.service_mut().moves.hold.take().is_none() {
+    pub(super) fn end_session_pause(&mut self) {
+        if self.cluster.service_mut().moves.pause.take().is_none() {
             return;
         }
         for id in self.with_sessions(|sessions| sessions.close_unreachable_trackers()) {
@@ -159,13 +159,13 @@ impl Server {
         self.end_pause(PauseReason::MovingSessions);
     }
 
-    /// Ends the hold if the remaining sessions are not coming, for example because their follower has failed.
-    pub(crate) fn hold_cron(&mut self) {
-        let Some((hold, node)) = self.cluster.service().moves.hold.as_ref().zip(self.cluster.node()) else {
+    /// Ends the pause if the remaining sessions are not coming, for example because their follower has failed.
+    pub(crate) fn session_pause_cron(&mut self) {
+        let Some((pause, node)) = self.cluster.service().moves.pause.as_ref().zip(self.cluster.node()) else {
             return;
         };
-        if hold.is_overdue(self.time.now.mono(), node.raft_status.timing()) {
-            self.end_hold();
+        if pause.is_overdue(self.time.now.mono(), node.raft_status.timing()) {
+            self.end_session_pause();
         }
     }
 }
@@ -178,7 +178,7 @@ impl Sessions<'_> {
         let receivers = self.push_receivers();
         self.move_scripts(id);
         let is_awaited =
-            |client: &&Client| receivers.contains(&client.id) && self.record_of(client, id).is_some();
+            |client: &&Client| receivers.contains(&client.id) && self.session_record_of(client, id).is_some();
         let awaited = service_clients(self.clients).filter(is_awaited).count() as u64;
         if awaited > 0 {
             let record = PrivateRecord::Handover(Announcement { id, awaited });
@@ -201,7 +201,7 @@ impl Sessions<'_> {
     }
 
     /// Removes the sessions that can move, if they are due. The others stay until this node steps down.
-    pub(crate) fn take_departures(&mut self) -> Vec<Departure> {
+    pub(crate) fn take_departures(&mut self) -> Vec<OutgoingSession> {
         let is_due = self.cluster.are_departures_due();
         let Some(id) = self.cluster.service_mut().moves.outgoing.take_if(|_| is_due) else {
             return Vec::new();
@@ -238,19 +238,19 @@ impl Sessions<'_> {
         client: &Client,
         id: HandoverId,
         awaited_in: Option<HandoverId>,
-    ) -> Option<Departure> {
+    ) -> Option<OutgoingSession> {
         let scripts_of = client.flags.has_sent_eval.then_some(id);
-        let session = MovedSession { record: self.record_of(client, id)?, awaited_in, scripts_of };
+        let session = MovedSession { record: self.session_record_of(client, id)?, awaited_in, scripts_of };
         let mut pending = PendingBytes { input: client.unexecuted_input()?, output: Vec::new() };
         client.reply.for_each_part(0..client.reply.pending_bytes(), |part| match part {
             OutputPart::Shared(bytes) => pending.output.extend_from_slice(&bytes),
             OutputPart::Borrowed(bytes) => pending.output.extend_from_slice(bytes),
         });
         let session = serde_json::to_string(&session).expect("a record has no maps");
-        Some(Departure { index: client.index, session, is_awaited: awaited_in.is_some(), pending })
+        Some(OutgoingSession { index: client.index, session, is_awaited: awaited_in.is_some(), pending })
     }
 
-    fn record_of(&self, client: &Client, id: HandoverId) -> Option<SessionRecord> {
+    fn session_record_of(&self, client: &Client, id: HandoverId) -> Option<SessionRecord> {
         if client.flags.has_sent_eval && !self.cluster.service().moves.has_scripts_of(id) {
             return None;
         }
@@ -268,7 +268,7 @@ impl Sessions<'_> {
     // ---- the new leader ----
 
     /// Caches the scripts of a leader that hands over. They stay evictable.
-    pub(crate) fn adopt_scripts(&mut self, scripts: &MovedScripts<'_>) {
+    pub(crate) fn cache_moved_scripts(&mut self, scripts: &MovedScripts<'_>) {
         let cache = &mut self.scripting.scripts.cache;
         for body in &scripts.bodies {
             // The compilation fails if this node has a lower `lua-memory-limit`.
@@ -278,11 +278,11 @@ impl Sessions<'_> {
         self.cluster.service_mut().moves.record_scripts_of(scripts.id);
     }
 
-    /// Holds all commands if the previous leader has announced sessions that must not miss a push.
-    pub(super) fn begin_hold(&mut self) {
+    /// Pauses all commands if the previous leader has announced sessions that must not miss a push.
+    pub(super) fn begin_session_pause(&mut self) {
         let moves = &mut self.cluster.service_mut().moves;
         let Some(announcement) = moves.announced.take() else { return };
-        moves.hold = Some(Hold { announcement, started_at: self.now, progress_at: self.now });
+        moves.pause = Some(SessionPause { announcement, started_at: self.now, progress_at: self.now });
         let pause = Pause { all: true, until: MonoMs::MAX };
         self.effects.begin_pause(self.lifecycle, PauseReason::MovingSessions, pause);
         // Any later entry makes the other nodes forget the announcement.
@@ -313,13 +313,14 @@ impl Sessions<'_> {
     fn restore_session(&mut self, client: &mut Client, session: &str) -> Result<FirstRequest, CloseReason> {
         let session: MovedSession = serde_json::from_str(session).map_err(|_| CloseReason::State)?;
         let now = self.now;
-        let hold = &mut self.cluster.service_mut().moves.hold;
-        if let Some(hold) = hold {
-            hold.progress_at = now;
+        let pause = &mut self.cluster.service_mut().moves.pause;
+        if let Some(pause) = pause {
+            pause.progress_at = now;
         }
         if let Some(id) = session.awaited_in {
-            let hold = hold.as_mut().filter(|hold| hold.announcement.id == id).ok_or(CloseReason::Late)?;
-            hold.announcement.awaited -= 1;
+            let pause =
+                pause.as_mut().filter(|pause| pause.announcement.id == id).ok_or(CloseReason::Late)?;
+            pause.announcement.awaited -= 1;
         }
         if session.scripts_of.is_some_and(|id| !self.cluster.service().moves.has_scripts_of(id)) {
             return Err(CloseReason::State);

@@ -339,7 +339,7 @@ fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
                 ctx.server.cluster.service_mut().moves.announced = Some(announcement);
             }
             PrivateRecord::Scripts(scripts) => {
-                ctx.server.with_sessions(|sessions| sessions.adopt_scripts(&scripts))
+                ctx.server.with_sessions(|sessions| sessions.cache_moved_scripts(&scripts))
             }
             PrivateRecord::Backup(time) => last_backup::handle_notice(ctx, time),
         }

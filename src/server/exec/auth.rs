@@ -326,8 +326,8 @@ pub(in crate::server) fn switch_user(
     let subscribed = client.user().zip(client.subscriptions.as_ref());
     let loses_channels = subscribed.is_some_and(|(old, names)| old.loses_channels(&user, names));
     let loses_feed = match client.role {
-        ClientRole::Monitor => !may_run(table, &user, &[b"monitor"]),
-        ClientRole::Replica => !may_run(table, &user, &[b"psync"]) && !may_run(table, &user, &[b"sync"]),
+        ClientRole::Monitor => !can_run(table, &user, &[b"monitor"]),
+        ClientRole::Replica => !can_run(table, &user, &[b"psync"]) && !can_run(table, &user, &[b"sync"]),
         _ => false,
     };
     clients.set_user(client, user);
@@ -336,7 +336,7 @@ pub(in crate::server) fn switch_user(
 
 /// Returns true if the user may run this request in database 0. The command is looked up by its original
 /// name, even if `rename-command` has renamed it.
-pub(crate) fn may_run(table: &CommandTable, user: &User, argv: &[&[u8]]) -> bool {
+pub(crate) fn can_run(table: &CommandTable, user: &User, argv: &[&[u8]]) -> bool {
     let args = OwnedArgs::from_slices(argv);
     let command = table.commands().iter().find(|command| command.spec.name.as_bytes() == argv[0]);
     command.is_some_and(|command| user.check(&AclRequest::new(command, args.as_args(), 0, 1)).is_ok())

@@ -61,7 +61,7 @@ impl Server {
         self.time.refresh();
         let outcome = self.finish_call(client, command, args, mark, start_ns, result);
         if client.flags.is_tracking {
-            self.remember_reads(command, args);
+            self.track_reads(command, args);
         }
         let changed = self.keyspace.changes.dirty != dirty
             || matches!(propagate, Propagate::Always | Propagate::AlwaysAs(_));
@@ -232,7 +232,7 @@ impl Server {
     ) -> NestedOutcome {
         self.wait_for_readers(command);
         let left_bytes = self.limits().prepare_nested_command(client);
-        let left_bytes = left_bytes.unwrap_or_else(|| self.make_room_in_unit(client, command, &args));
+        let left_bytes = left_bytes.unwrap_or_else(|| self.reclaim_memory_in_unit(client, command, &args));
         let max_reply_bytes = match self.limits().begin_nested_command(client, command, left_bytes) {
             Ok(bytes) => bytes,
             Err(limit) => {

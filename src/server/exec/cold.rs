@@ -127,7 +127,7 @@ impl ColdValues<'_> {
         args: Args<'_>,
         pipeline: &QueryBuffer,
     ) -> Option<WaitCause> {
-        if self.has_one_hot_key(client.db, command, &args) {
+        if self.is_only_value_hot(client.db, command, &args) {
             return None;
         }
         let is_sequence = command.spec.flags.any(Flags::EXEC | Flags::SCRIPT_RUNNER);
@@ -162,7 +162,7 @@ impl ColdValues<'_> {
 
     /// A missing key counts as hot. This check does not allocate.
     #[inline]
-    fn has_one_hot_key(&self, db: usize, command: &Command, args: &Args<'_>) -> bool {
+    fn is_only_value_hot(&self, db: usize, command: &Command, args: &Args<'_>) -> bool {
         let key = args.try_get(command.first_key).filter(|_| command.has_one_key);
         key.is_some_and(|key| {
             self.keyspace.db(db).find(HashedKey::new(key)).is_none_or(|entry| entry.hot().is_some())
@@ -179,7 +179,7 @@ impl ColdValues<'_> {
         }
     }
 
-    /// Makes room for a batch of replicated commands and reads their values, because they cannot wait.
+    /// Waits for freezing, and reads the values of a batch of replicated commands, which cannot be postponed.
     #[cold]
     pub(in crate::server) fn prepare_replicated_batch(&mut self, db: usize, input: &QueryBuffer) {
         self.keyspace.wait_for_freezing();
@@ -190,7 +190,8 @@ impl ColdValues<'_> {
         }
     }
 
-    /// Does the same for a command from the AOF. `upcoming` are the bytes that follow the command.
+    /// Like [`ColdValues::prepare_replicated_batch`], for a command from the AOF. `upcoming` are the bytes
+    /// that follow the command.
     #[cold]
     pub(in crate::server) fn prepare_aof_command(
         &mut self,

@@ -27,8 +27,8 @@ const FREE_BYTES_PER_QUEUED_BYTE: usize = 16;
 /// The further copies of a unit's queued writes that exist at once after it has ended. The copy in the
 /// replication stream is made first, and the AOF buffer then takes the place of the queue. A cluster also
 /// copies the writes into the Raft log and into the messages to the followers.
-const LATER_COPIES: usize = 1;
-const LATER_COPIES_IN_CLUSTER: usize = 3;
+const PROPAGATION_COPIES: usize = 1;
+const PROPAGATION_COPIES_IN_CLUSTER: usize = 3;
 
 /// The error that a script gets if the reply to one of its writes is too large. In the same situation, a
 /// normal client is disconnected.
@@ -103,7 +103,7 @@ impl Server {
     ) {
         if client.reply.is_full() || client.reply.shared_bytes() > max_bytes || self.budget.status().is_err()
         {
-            self.limits().handle_excess(client, command, mark, max_bytes, result);
+            self.limits().handle_exceeded_budget(client, command, mark, max_bytes, result);
         }
         client.reply.remove_limit();
     }
@@ -111,7 +111,12 @@ impl Server {
     /// Frees memory for the next command of a unit that has grown large. Returns the bytes that the command
     /// may allocate, or 0 if the unit must stop.
     #[inline(never)]
-    pub(super) fn make_room_in_unit(&mut self, client: &Client, command: &Command, args: &Args<'_>) -> usize {
+    pub(super) fn reclaim_memory_in_unit(
+        &mut self,
+        client: &Client,
+        command: &Command,
+        args: &Args<'_>,
+    ) -> usize {
         if self.keyspace.uses_cold_values() {
             self.keyspace.freeze_growth();
         }
@@ -127,7 +132,7 @@ impl Server {
                 self.background.wait_freed();
             }
             // A snapshot must not be the reason for which a unit is applied in part.
-            let later_bytes = self.limits().later_copies() * self.repl_stream.queued_bytes()
+            let later_bytes = self.limits().propagation_copies() * self.repl_stream.queued_bytes()
                 + client.reply.buffered_bytes();
             self.keyspace.wait_for_headroom(2 * needed_bytes.max(GUARANTEED_BYTES) + later_bytes);
         }
@@ -186,7 +191,7 @@ impl Limits<'_> {
     pub(crate) fn reserve_script_args(&mut self, client: &Client, bytes: usize) -> bool {
         let new_bytes = bytes.saturating_sub(self.usage().script_arg_bytes);
         // The value and the queued write. The first later copy takes the place of the arguments.
-        let needed_bytes = bytes.saturating_mul(1 + self.later_copies()).saturating_add(new_bytes);
+        let needed_bytes = bytes.saturating_mul(1 + self.propagation_copies()).saturating_add(new_bytes);
         let fits = needed_bytes <= self.free_memory_for(client);
         self.usage().script_arg_bytes += if fits { new_bytes } else { 0 };
         fits
@@ -200,7 +205,7 @@ impl Limits<'_> {
     }
 
     /// Releases what the previous command of a transaction or script has used. Returns the bytes that the
-    /// next command may allocate, or `None` if [`Server::make_room_in_unit`] must determine them.
+    /// next command may allocate, or `None` if [`Server::reclaim_memory_in_unit`] must determine them.
     #[inline(always)]
     pub(super) fn prepare_nested_command(&mut self, client: &Client) -> Option<usize> {
         self.update_exemption(client);
@@ -227,7 +232,7 @@ impl Limits<'_> {
         usage.has_written = dirty != usage.dirty;
         usage.is_stopped |= left == 0;
         if usage.is_stopped {
-            self.report_lack_of_memory();
+            self.report_partial_unit();
             return Err(Exceeded::Memory);
         }
         self.budget.begin_nested_command(left);
@@ -238,8 +243,8 @@ impl Limits<'_> {
         Ok(self.limit_reply(client, command, left))
     }
 
-    fn later_copies(&self) -> usize {
-        if self.cluster.is_enabled() { LATER_COPIES_IN_CLUSTER } else { LATER_COPIES }
+    fn propagation_copies(&self) -> usize {
+        if self.cluster.is_enabled() { PROPAGATION_COPIES_IN_CLUSTER } else { PROPAGATION_COPIES }
     }
 
     /// Returns the bytes that the next command of a transaction or script may allocate.
@@ -259,7 +264,7 @@ impl Limits<'_> {
             return usize::MAX;
         }
         let UnitUsage { cold_savings_bytes, transaction_bytes, script_arg_bytes, .. } = *self.usage();
-        let copies = self.later_copies();
+        let copies = self.propagation_copies();
         let (queued_bytes, growth) = (self.repl_stream.queued_bytes(), self.unit_growth());
         // The spare capacity of the buffers is allocated already, but not in use.
         let spare_bytes = client.reply.spare_bytes() + self.repl_stream.spare_queue_bytes();
@@ -282,7 +287,7 @@ impl Limits<'_> {
     /// Called when a command or script has failed for lack of memory. Logs and counts the failure if it
     /// leaves a transaction or script applied in part.
     #[cold]
-    pub(crate) fn report_lack_of_memory(&mut self) {
+    pub(crate) fn report_partial_unit(&mut self) {
         let dirty = self.keyspace.changes.dirty;
         let Some(usage) = self.unit.usage.as_mut().filter(|usage| usage.dirty != dirty) else { return };
         if std::mem::replace(&mut usage.is_reported, true) {
@@ -328,7 +333,7 @@ impl Limits<'_> {
     }
 
     #[cold]
-    fn handle_excess(
+    fn handle_exceeded_budget(
         &mut self,
         client: &mut Client,
         command: &Command,
@@ -349,7 +354,7 @@ impl Limits<'_> {
             // Unlike the error of the handler, this one names the option.
             *result = Err(limit.into());
             if limit == Exceeded::Memory {
-                self.report_lack_of_memory();
+                self.report_partial_unit();
             }
         } else if result.is_ok() && (client.reply.is_full() || shared_bytes > max_bytes) {
             let error = self.drop_reply(client, max_bytes);
@@ -368,7 +373,7 @@ impl Limits<'_> {
         if client.output_max(&self.clients.limits.output) < max_bytes {
             close_for_output(self.clients, client);
         } else {
-            self.report_lack_of_memory();
+            self.report_partial_unit();
         }
         Exceeded::Memory.into()
     }

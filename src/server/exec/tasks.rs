@@ -191,7 +191,7 @@ impl Server {
         // Track the command's keys again, because the client may cache this reply. A write between two slices
         // may have sent an invalidation, which ends the tracking of a key.
         if client.flags.is_tracking {
-            self.remember_reads(command, blocked.args.as_args());
+            self.track_reads(command, blocked.args.as_args());
         }
         self.finish_command(client, command, Some(&blocked.args.as_args()), call_start);
     }

@@ -38,7 +38,7 @@ impl<'a> Invalidation<'a> {
 impl Server {
     /// Records the keys that a tracking client's command has read.
     #[cold]
-    pub(crate) fn remember_reads(&mut self, command: &Command, args: Args<'_>) {
+    pub(crate) fn track_reads(&mut self, command: &Command, args: Args<'_>) {
         let id = self.unit.client_id;
         let should_track = self.tracking.get(id).is_some_and(|tracker| tracker.should_track_reads());
         // A script's reads are recorded by the commands that it calls.
@@ -98,7 +98,7 @@ impl Notifier<'_> {
                 // A NOLOOP client is not notified of its own write. Keep tracking the key, so that the client
                 // is notified of the next write.
                 Some(tracker) if tracker.noloop && Some(id) == writer => self.tracking.remember(id, key),
-                Some(_) if self.may_see_tracked_key(id, db, key) => self.send_invalidation(id, &mut message),
+                Some(_) if self.can_read_tracked_key(id, db, key) => self.send_invalidation(id, &mut message),
                 // The client has cached a key that its user may no longer read. Invalidate the client's whole
                 // cache instead of naming the key.
                 Some(_) => self.invalidate_cache(id),
@@ -113,7 +113,7 @@ impl Notifier<'_> {
 
     /// The tracking table has names without databases. A client has read the name that it tracks, so the name
     /// reveals nothing if the client may read it in the database that it has selected.
-    fn may_see_tracked_key(&self, id: ClientId, changed_db: Option<usize>, key: &[u8]) -> bool {
+    fn can_read_tracked_key(&self, id: ClientId, changed_db: Option<usize>, key: &[u8]) -> bool {
         let selected_db = || Some(self.clients.get(self.clients.index_of(id)?)?.db);
         self.may_see_key(id, changed_db, key) || self.may_see_key(id, selected_db(), key)
     }

@@ -282,7 +282,7 @@ impl Server {
         let len = |arg| if let CallArg::Bytes(bytes) = arg { bytes.len() } else { 0 };
         let bytes = self.scripting.scripts.vm().args().map(len).sum::<usize>();
         if bytes > UNCHECKED_ARG_BYTES && !self.limits().reserve_script_args(client, bytes) {
-            self.limits().report_lack_of_memory();
+            self.limits().report_partial_unit();
             return Err(Exceeded::Memory);
         }
         for arg in self.scripting.scripts.vm().args() {
@@ -396,10 +396,10 @@ impl Server {
         let command = if fits { self.table.resolve(&view) } else { None };
         let command = command.filter(|command| command.is_runnable(&view));
         let request = command.map(|command| client.acl_request(command, view, self.keyspace.databases()));
-        let may_run = request.map(|request| client.is_allowed_by_acl(&request));
+        let can_run = request.map(|request| client.is_allowed_by_acl(&request));
         self.scripting.args = args;
         self.scripting.client = Some(client);
-        self.scripting.scripts.vm().reply_acl_check(may_run)
+        self.scripting.scripts.vm().reply_acl_check(can_run)
     }
 
     /// Writes the script's return value as the client's reply and ends the run. The script can be suspended
@@ -452,7 +452,7 @@ impl Server {
     /// Adds the name of the option to Lua's own error.
     #[cold]
     fn heap_limit_error(&mut self, failure: ScriptError) -> CmdError {
-        self.limits().report_lack_of_memory();
+        self.limits().report_partial_unit();
         let option =
             if self.scripting.is_limited_by_budget { "request-memory-limit" } else { "lua-memory-limit" };
         CmdError::text([&failure.text, format!(" The Lua heap has reached {option}.").as_bytes()].concat())

@@ -47,10 +47,10 @@ impl Replication {
         replica.start_offset = offset;
         if !replica.pre_psync {
             replica
-                .psync_reply
+                .pending_preamble
                 .extend_from_slice(format!("+FULLRESYNC {replid} {}\r\n", offset.0).as_bytes());
         }
-        replica.psync_reply.extend_from_slice(header.as_bytes());
+        replica.pending_preamble.extend_from_slice(header.as_bytes());
     }
 
     /// Returns true if there are replicas, or if the last one disconnected less than `repl-timeout` ago and

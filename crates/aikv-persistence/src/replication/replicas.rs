@@ -101,7 +101,7 @@ pub struct Replica {
     /// The replica's registration with the replication stream.
     pub sink: Option<SinkId>,
     /// Bytes to send before any other output: the `PSYNC` reply, the RDB header or a keepalive.
-    pub psync_reply: Vec<u8>,
+    pub pending_preamble: Vec<u8>,
     /// The offset at which the resync started.
     pub start_offset: ReplOffset,
     /// Time of the last `REPLCONF ACK`.

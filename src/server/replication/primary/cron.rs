@@ -67,7 +67,7 @@ impl Primary<'_> {
         );
         if needs_keepalive && now.ms_since(client.info.last_active_at.max(replica.last_ack_at)) >= 1000 {
             replica.last_ack_at = now;
-            replica.psync_reply.push(b'\n');
+            replica.pending_preamble.push(b'\n');
         }
         if let Some(phase) = timed_out {
             log::warn!("Disconnecting timedout replica ({phase}): {}", replica.name());

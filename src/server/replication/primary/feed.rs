@@ -38,7 +38,7 @@ impl ReplicaOutput<'_> {
     pub(crate) fn is_pending(&self) -> bool {
         let end = self.repl_stream.end_offset();
         let has_unsent_data = |replica: &Replica| match &replica.state {
-            _ if !replica.psync_reply.is_empty() => true,
+            _ if !replica.pending_preamble.is_empty() => true,
             ReplicaState::SendBulk(..) => true,
             ReplicaState::Online { streaming: true } => {
                 replica.sink.is_some_and(|sink| self.repl_stream.read_offset(sink) < end)
@@ -108,7 +108,7 @@ impl Primary<'_> {
             .sink
             .is_some_and(|sink| self.repl_stream.read_offset(sink) < self.repl_stream.end_offset());
         let reads_file = matches!(replica.state, ReplicaState::SendBulk(..));
-        if replica.psync_reply.is_empty() && !has_unread && !reads_file {
+        if replica.pending_preamble.is_empty() && !has_unread && !reads_file {
             return;
         }
         let Some(mut client) = self.clients.check_out(replica.client_index) else { return };
@@ -116,7 +116,7 @@ impl Primary<'_> {
             return self.clients.check_in(client);
         }
         let start = client.output_end();
-        client.reply.raw(&std::mem::take(&mut replica.psync_reply));
+        client.reply.raw(&std::mem::take(&mut replica.pending_preamble));
         let mut complete = false;
         match &mut replica.state {
             ReplicaState::SendBulk(file, left) => match fill_from_file(&mut client, file, left) {
@@ -152,7 +152,7 @@ impl Primary<'_> {
         let Some(mut client) = self.clients.check_out(replica.client_index) else { return };
         let start = client.output_end();
         if client.close.is_none() {
-            client.reply.raw(&std::mem::take(&mut replica.psync_reply));
+            client.reply.raw(&std::mem::take(&mut replica.pending_preamble));
             write(&mut client);
         }
         self.check_in_replica(client, start);

@@ -117,7 +117,7 @@ impl Primary<'_> {
         let config = self.config;
         let diskless = diskless && (config.repl_diskless_sync || !filter.is_unfiltered());
         let max_replicas = config.repl_diskless_sync_max_replicas;
-        // The delay lets several replicas share a snapshot. A backup has nobody to wait for.
+        // The delay lets several replicas share a snapshot. A backup, which takes no stream, starts at once.
         let due = !diskless
             || !filter.stream
             || (max_replicas > 0 && ids.len() >= max_replicas as usize)
@@ -149,7 +149,7 @@ impl Primary<'_> {
 
     fn refuse_full_resync(&mut self, id: ClientId) {
         if let Some(replica) = self.replication.replicas.get_mut(id) {
-            replica.psync_reply.extend_from_slice(b"-ERR BGSAVE failed, replication can't continue\r\n");
+            replica.pending_preamble.extend_from_slice(b"-ERR BGSAVE failed, replication can't continue\r\n");
         }
         self.feed_replica(id);
         self.close_replica(id, CloseMode::AfterReply);
@@ -214,7 +214,7 @@ impl Primary<'_> {
             match opened {
                 Ok((length, file)) => {
                     let Some(replica) = self.replication.replicas.get_mut(id) else { continue };
-                    replica.psync_reply.extend_from_slice(format!("${length}\r\n").as_bytes());
+                    replica.pending_preamble.extend_from_slice(format!("${length}\r\n").as_bytes());
                     replica.state = ReplicaState::SendBulk(file, length);
                 }
                 Err(error) => {

@@ -41,7 +41,7 @@ impl Primary<'_> {
                 let id = self.repl_stream.repl_ids().replid.clone();
                 let replica = self.make_replica(client, ReplicaState::Online { streaming: true });
                 let id_suffix = if replica.capa.psync2 { format!(" {id}") } else { String::new() };
-                replica.psync_reply = format!("+CONTINUE{id_suffix}\r\n").into_bytes();
+                replica.pending_preamble = format!("+CONTINUE{id_suffix}\r\n").into_bytes();
                 replica.sink = Some(sink);
                 replica.start_offset = start;
                 return Resync::Partial;
