@@ -11,7 +11,6 @@ mod cluster;
 mod environment;
 mod lifecycle;
 mod memory;
-mod metrics;
 mod net;
 mod rejection;
 mod relay;

@@ -7,9 +7,9 @@
 //! head; and [`REQUEST_TIMEOUT_MS`] per connection.
 
 use super::cluster::PortChoice;
-use crate::metrics::MetricsSnapshot;
-use crate::metrics::routes::Router;
 use aikv_config::Config;
+use aikv_metrics::MetricsSnapshot;
+use aikv_metrics::routes::Router;
 use aikv_sys::clock::{Clock, MonoMs};
 use aikv_sys::log;
 use aikv_sys::{alloc, background};

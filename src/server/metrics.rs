@@ -4,8 +4,6 @@ use super::Server;
 use super::commands::cluster;
 use super::commands::diagnostics::info;
 use super::exec::auth::can_run;
-use crate::metrics::dashboard::{ClientRow, ClusterSnapshot, DashboardSnapshot};
-use crate::metrics::{CommandMetrics, EXPORTED_OPTIONS, HttpAccess, MetricsSnapshot, RaftDurations};
 use crate::server::exec::call_stats::slow_threshold_ns;
 use aikv_clients::acl::Acl;
 use aikv_config::Choice;
@@ -13,6 +11,8 @@ use aikv_db::command::table::CommandTable;
 use aikv_db::stats::histogram::Durations;
 use aikv_db::stats::latency::LatencySeries;
 use aikv_db::stats::slowlog::SlowLogEntry;
+use aikv_metrics::dashboard::{ClientRow, ClusterSnapshot, DashboardSnapshot};
+use aikv_metrics::{CommandMetrics, EXPORTED_OPTIONS, HttpAccess, MetricsSnapshot, RaftDurations};
 use aikv_sys::clock::{MonoMs, UnixMs};
 use std::sync::Arc;
 

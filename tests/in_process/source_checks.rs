@@ -14,7 +14,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("crates/aikv-clients/src/", "tracking pubsub acl client"),
     (
         "src/",
-        "scripting metrics memory rejection lifecycle environment cluster server \
+        "scripting memory rejection lifecycle environment cluster server \
          relay net startup tools cli testing",
     ),
 ];

@@ -1,6 +1,11 @@
-//! Tests of the dashboard's data about keys.
+//! Tests of the Prometheus output, and of the dashboard's data about keys.
 
 use crate::testing::{TestServer, config_with};
+use aikv_config::Config;
+use aikv_db::stats::latency::LatencySample;
+use aikv_metrics::routes::Router;
+use aikv_metrics::{EXPORTED_OPTIONS, exported_fields};
+use std::collections::HashSet;
 
 #[test]
 fn hot_keys_favor_neither_slow_commands_nor_a_position_in_a_cycle() {
@@ -65,4 +70,60 @@ fn indexing_failure_is_shown_while_its_key_exists() {
     assert!(info.contains("failed=\"item\",reason=") && info.contains("cheap"), "{info}");
     server.request(client, "DEL item");
     assert!(!server.request(client, "INFO indexes").contains("cheap"));
+}
+
+/// The fields that exist only with an AOF or in a cluster.
+const OPTIONAL_PREFIXES: [&str; 2] = ["aof_", "cluster_"];
+
+/// Renders the metrics of a replica that has run commands. Fails if INFO lacks a field of the table.
+fn render_all_metrics() -> String {
+    let mut server = TestServer::new(Config::default());
+    let client = server.connect();
+    server.send(client, "SET k v\r\nFT.CREATE i SCHEMA f TAG\r\nINCR k\r\nREPLICAOF localhost 1");
+    let mut snapshot = server.metrics_snapshot(false);
+    for field in exported_fields() {
+        if snapshot.info.get(field).is_none() {
+            assert!(OPTIONAL_PREFIXES.iter().any(|prefix| field.starts_with(prefix)), "{field}");
+            snapshot.info.begin_section("Optional");
+            snapshot.info.add(field, 1);
+        }
+    }
+    snapshot.raft = Some(Default::default());
+    snapshot.latency_spikes = vec![("command", LatencySample { unix_seconds: 1, ms: 1 })];
+    let (mut router, now_ns) = (Router::default(), snapshot.mono_ns);
+    router.update(snapshot);
+    let response = router.respond(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n", true, now_ns);
+    String::from_utf8(response.expect("the request is complete")).expect("the response is text")
+}
+
+#[test]
+fn every_metric_has_its_own_help_text_with_a_unit() {
+    const UNITS: [(&str, &str); 6] = [
+        ("bytes", "bytes"),
+        ("seconds", " seconds"),
+        ("sec", " second"),
+        ("ms", "milliseconds"),
+        ("milliseconds", "milliseconds"),
+        ("usec", "microseconds"),
+    ];
+    let text = render_all_metrics();
+    let mut seen = HashSet::new();
+    for (name, help) in text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' ')) {
+        assert!(help.len() > 20 && help.ends_with('.') && !help.contains('\\'), "{name}: {help}");
+        assert!(seen.insert(help), "{name} repeats the help text of another metric");
+        for (word, unit) in UNITS {
+            assert!(!name.split('_').any(|part| part == word) || help.contains(unit), "{name}: {help}");
+        }
+    }
+    assert_eq!(seen.len(), text.matches("# TYPE ").count());
+    assert!(seen.len() > exported_fields().count());
+}
+
+#[test]
+fn every_exported_option_has_a_metric() {
+    let text = render_all_metrics();
+    for option in EXPORTED_OPTIONS {
+        let name = String::from_utf8_lossy(option).replace('-', "_");
+        assert!(text.contains(&format!("# HELP redis_config_{name}")), "{name}");
+    }
 }

@@ -3,7 +3,6 @@
 use super::cluster_state;
 use crate::cluster::routing::endpoint;
 use crate::cluster::state::ClusterState;
-use crate::metrics::info::{Info, InfoValue};
 use crate::server::{Server, ServerCtx};
 use aikv_clients::client::Client;
 use aikv_cluster::health::NodeReport;
@@ -14,6 +13,7 @@ use aikv_db::command::Outcome;
 use aikv_db::command::args;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::resp::Reply;
+use aikv_metrics::info::{Info, InfoValue};
 use aikv_sys::util::hash_slot::{self, SLOTS};
 use std::fmt::Write;
 use std::sync::atomic::Ordering;

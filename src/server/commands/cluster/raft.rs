@@ -2,7 +2,6 @@
 
 use super::cluster_state;
 use crate::cluster::state::ClusterState;
-use crate::metrics::info::{Info, InfoField, InfoValue, field};
 use crate::server::ServerCtx;
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, MemberState, RaftRole, node_name};
 use aikv_cluster::ids::GroupId;
@@ -10,6 +9,7 @@ use aikv_cluster::topology::{FailureRisk, Topology};
 use aikv_db::command::Outcome;
 use aikv_db::command::error::CmdResult;
 use aikv_db::stats::histogram::Durations;
+use aikv_metrics::info::{Info, InfoField, InfoValue, field};
 use std::sync::atomic::Ordering;
 
 /// Returns the groups worth reporting: the metadata group first, and then the shards.

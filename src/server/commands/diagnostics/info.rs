@@ -3,7 +3,6 @@
 
 use crate::cluster::shard_replicas::ShardReplica;
 use crate::environment::git_commit;
-use crate::metrics::info::{Info, InfoField, InfoValue, field};
 use crate::server::persistence::state::LoadingInfo;
 use crate::server::process::mode;
 use crate::server::resources::uncovered_memory;
@@ -21,6 +20,7 @@ use aikv_db::search::CatalogEntry;
 use aikv_db::stats::IoThreadStats;
 use aikv_db::value::MODULES;
 use aikv_db::value::module_type::Module;
+use aikv_metrics::info::{Info, InfoField, InfoValue, field};
 use aikv_persistence::manager::child::ChildKind;
 use aikv_persistence::replication::Failover;
 use aikv_persistence::replication::primary_link::LinkState;

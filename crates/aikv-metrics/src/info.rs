@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 
 /// The fields of some INFO sections, in order.
 #[derive(Default)]
-pub(crate) struct Info {
+pub struct Info {
     sections: Vec<InfoSection>,
 }
 
@@ -15,25 +15,34 @@ struct InfoSection {
 }
 
 /// One `name:value` line, or one `name=value` part of a line.
-pub(crate) struct InfoField {
+pub struct InfoField {
+    /// The name, as INFO shows it.
     pub name: Cow<'static, str>,
+    /// The typed value, so that metrics need not parse text.
     pub value: InfoValue,
 }
 
 /// The value of an [`InfoField`].
-pub(crate) enum InfoValue {
+pub enum InfoValue {
+    /// An integer that may be negative.
     Signed(i64),
+    /// A count or a size.
     Unsigned(u64),
-    /// `None` shows as many decimal places as are needed.
+    /// A number with a fraction.
     Real {
+        /// The number.
         value: f64,
+        /// The decimal places. `None` shows as many as are needed.
         places: Option<u8>,
     },
     /// A word such as `ok`, which is 1 as a metric if `is_on`, and 0 otherwise.
     State {
+        /// The text that INFO shows.
         word: &'static str,
+        /// The value of the metric.
         is_on: bool,
     },
+    /// Text that is not exported as a metric value.
     Text(String),
     /// A list such as `keys=3,expires=0`.
     Parts(Vec<InfoField>),
@@ -46,21 +55,23 @@ fn one_line(text: Cow<'static, str>) -> Cow<'static, str> {
 }
 
 /// Creates a field, or a part for [`InfoValue::Parts`].
-pub(crate) fn field(name: impl Into<Cow<'static, str>>, value: impl Into<InfoValue>) -> InfoField {
+pub fn field(name: impl Into<Cow<'static, str>>, value: impl Into<InfoValue>) -> InfoField {
     InfoField { name: one_line(name.into()), value: value.into() }
 }
 
 impl Info {
     /// Starts the section to which [`Info::add`] appends.
-    pub(crate) fn begin_section(&mut self, name: &'static str) {
+    pub fn begin_section(&mut self, name: &'static str) {
         self.sections.push(InfoSection { name, fields: Vec::new() });
     }
 
-    pub(crate) fn add(&mut self, name: impl Into<Cow<'static, str>>, value: impl Into<InfoValue>) {
+    /// Appends a field to the current section.
+    pub fn add(&mut self, name: impl Into<Cow<'static, str>>, value: impl Into<InfoValue>) {
         self.sections.last_mut().expect("a section has begun").fields.push(field(name, value));
     }
 
-    pub(crate) fn fields(&self) -> impl Iterator<Item = &InfoField> {
+    /// Iterates over the fields of all sections.
+    pub fn fields(&self) -> impl Iterator<Item = &InfoField> {
         self.sections.iter().flat_map(|section| &section.fields)
     }
 
@@ -70,7 +81,7 @@ impl Info {
     }
 
     /// Returns the first field with this name.
-    pub(crate) fn get(&self, name: &str) -> Option<&InfoValue> {
+    pub fn get(&self, name: &str) -> Option<&InfoValue> {
         self.fields().find(|field| field.name == name).map(|field| &field.value)
     }
 }
@@ -91,12 +102,13 @@ impl Display for Info {
 }
 
 impl InfoValue {
-    pub(crate) fn real(value: f64, places: u8) -> InfoValue {
+    /// Returns a number that is shown with `places` decimal places.
+    pub fn real(value: f64, places: u8) -> InfoValue {
         InfoValue::Real { value, places: Some(places) }
     }
 
     /// Returns the word `on` or `off`.
-    pub(crate) fn state(is_on: bool, on: &'static str, off: &'static str) -> InfoValue {
+    pub fn state(is_on: bool, on: &'static str, off: &'static str) -> InfoValue {
         InfoValue::State { word: if is_on { on } else { off }, is_on }
     }
 

@@ -11,14 +11,14 @@ use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use subtle::ConstantTimeEq;
 
 /// Maximum size of a request head in bytes. Request bodies are ignored.
-pub(crate) const REQUEST_MAX: usize = 8 * 1024;
+pub const REQUEST_MAX: usize = 8 * 1024;
 /// `/livez` fails if the main thread is blocked for this long. A failed liveness check leads to a restart,
 /// which does more harm than a slow command. This limit is therefore far above the limit for readiness.
 const LIVENESS_THRESHOLD_NS: u64 = 60_000_000_000;
 
 /// Serves HTTP requests from the latest [`MetricsSnapshot`].
 #[derive(Default)]
-pub(crate) struct Router {
+pub struct Router {
     snapshot: Option<MetricsSnapshot>,
     history: MetricsHistory,
     /// When the dashboard last polled `/data`.
@@ -124,19 +124,19 @@ impl<'a> Request<'a> {
 
 impl Router {
     /// Replaces the current snapshot and adds it to the history.
-    pub(crate) fn update(&mut self, snapshot: MetricsSnapshot) {
+    pub fn update(&mut self, snapshot: MetricsSnapshot) {
         self.history.add(&snapshot);
         self.snapshot = Some(snapshot);
     }
 
     /// Returns true if a dashboard has polled recently.
-    pub(crate) fn is_dashboard_open(&self, now: MonoMs) -> bool {
+    pub fn is_dashboard_open(&self, now: MonoMs) -> bool {
         self.last_poll.is_some_and(|last_poll| now.ms_since(last_poll) < DASHBOARD_IDLE_TIMEOUT_MS)
     }
 
     /// Returns the encoded response to the bytes received so far, or `None` if the request head is
     /// incomplete. `is_local` is true for a loopback connection.
-    pub(crate) fn respond(&mut self, received: &[u8], is_local: bool, now_ns: u64) -> Option<Vec<u8>> {
+    pub fn respond(&mut self, received: &[u8], is_local: bool, now_ns: u64) -> Option<Vec<u8>> {
         let request = match Request::parse(received) {
             Ok(request) => request,
             Err(ParseError::Incomplete) => return None,

@@ -4,8 +4,8 @@ mod clients;
 mod cluster;
 mod status;
 
-pub(crate) use clients::ClientRow;
-pub(crate) use cluster::ClusterSnapshot;
+pub use clients::ClientRow;
+pub use cluster::ClusterSnapshot;
 
 use super::MetricsSnapshot;
 use super::history::{MetricsHistory, Row};
@@ -31,11 +31,12 @@ pub(super) const HTML: &str = concat!(
 
 /// The part of a [`MetricsSnapshot`] that only the dashboard uses.
 #[derive(Default)]
-pub(crate) struct DashboardSnapshot {
+pub struct DashboardSnapshot {
     /// `None` while no dashboard is open.
     pub clients: Option<Vec<ClientRow>>,
     /// `None` on a standalone server.
     pub cluster: Option<ClusterSnapshot>,
+    /// The value of that option.
     pub appendfsync: &'static str,
 }
 

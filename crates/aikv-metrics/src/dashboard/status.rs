@@ -3,9 +3,9 @@
 //! to them.
 
 use super::cluster::ClusterView;
-use crate::metrics::MetricsSnapshot;
-use crate::metrics::history::{MetricsHistory, Refusal};
-use crate::metrics::info::{Info, InfoValue};
+use crate::MetricsSnapshot;
+use crate::history::{MetricsHistory, Refusal};
+use crate::info::{Info, InfoValue};
 
 /// Returns the most direct reason why requests or disk writes fail, or `None` if none do.
 pub(super) fn failure(

@@ -1,14 +1,16 @@
 //! Monitoring over HTTP: `/metrics`, health checks and the dashboard. About once per second the main thread
 //! produces a [`MetricsSnapshot`]. The HTTP thread renders every response from the latest snapshot. This
-//! module works on bytes; `net::http` owns the sockets.
+//! crate works on bytes; the server's `net::http` owns the sockets.
+#![forbid(unsafe_code)]
+#![warn(unreachable_pub)]
 
-pub(crate) mod dashboard;
-pub(crate) mod history;
-pub(crate) mod info;
+pub mod dashboard;
+mod history;
+pub mod info;
 mod info_metrics;
-pub(crate) mod prometheus;
+mod prometheus;
 mod raft_metrics;
-pub(crate) mod routes;
+pub mod routes;
 
 use aikv_config::Secret;
 use aikv_db::stats::histogram::Durations;
@@ -17,7 +19,7 @@ use aikv_db::stats::slowlog::SlowLogEntry;
 use aikv_sys::clock::UnixMs;
 
 /// A point-in-time copy of the server's statistics, passed from the main thread to the HTTP thread.
-pub(crate) struct MetricsSnapshot {
+pub struct MetricsSnapshot {
     /// All INFO sections, and the fields of CLUSTER INFO.
     pub info: info::Info,
     /// Why the server is not ready for clients, or `None` if it is ready.
@@ -34,7 +36,9 @@ pub(crate) struct MetricsSnapshot {
     pub skipped_writes: u64,
     /// `None` on a standalone server.
     pub raft: Option<RaftDurations>,
+    /// Who may read the metrics, and whether they show keys.
     pub access: HttpAccess,
+    /// The data that only the dashboard shows.
     pub dashboard: dashboard::DashboardSnapshot,
     /// When the snapshot was taken.
     pub timestamp: UnixMs,
@@ -107,14 +111,16 @@ impl MetricsSnapshot {
 
 /// The latencies of a cluster node.
 #[derive(Default)]
-pub(crate) struct RaftDurations {
+pub struct RaftDurations {
+    /// From the execution of a write to its commit.
     pub commits: Durations,
+    /// The fsync calls on the Raft log.
     pub wal_fsyncs: Durations,
 }
 
 /// Access control settings of the HTTP port.
 #[derive(Clone, Default)]
-pub(crate) struct HttpAccess {
+pub struct HttpAccess {
     /// The value of `metrics-password`. Empty if no password is required.
     pub password: Secret,
     /// The value of `protected-mode`: without a password, only loopback connections are served.
@@ -125,8 +131,10 @@ pub(crate) struct HttpAccess {
 }
 
 /// Call count and latency distribution of one command.
-pub(crate) struct CommandMetrics {
+pub struct CommandMetrics {
+    /// The full name of the command, such as `config|get`.
     pub name: &'static str,
+    /// The number of calls since the statistics were reset.
     pub calls: u64,
     /// Total time of all calls, in microseconds.
     pub total_us: u64,
@@ -135,5 +143,10 @@ pub(crate) struct CommandMetrics {
 }
 
 /// Options exported to Prometheus as `redis_config_*`.
-pub(crate) const EXPORTED_OPTIONS: &[&[u8]] =
+pub const EXPORTED_OPTIONS: &[&[u8]] =
     &[b"maxclients", b"maxmemory", b"repl-backlog-size", b"io-threads", b"client-output-buffer-limit"];
+
+/// Returns the INFO fields that are exported as metrics without labels.
+pub fn exported_fields() -> impl Iterator<Item = &'static str> {
+    info_metrics::INFO_METRICS.iter().map(|metric| metric.field)
+}

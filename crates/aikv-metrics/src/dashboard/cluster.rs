@@ -9,10 +9,13 @@ use serde::Serialize;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-pub(crate) struct ClusterSnapshot {
+/// The state of the cluster, as this node knows it.
+pub struct ClusterSnapshot {
+    /// The node that serves the dashboard.
     pub my_id: NodeId,
     /// Contains the secrets of the nodes, and so must never be serialized as a whole.
     pub topology: Arc<Topology>,
+    /// The latest reports of the nodes.
     pub health: Arc<ClusterHealth>,
 }
 

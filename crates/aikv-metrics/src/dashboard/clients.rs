@@ -1,6 +1,6 @@
 //! The rows of the dashboard's client list.
 
-use crate::metrics::HttpAccess;
+use crate::HttpAccess;
 use aikv_clients::client::{Client, ClientRole};
 use aikv_sys::clock::MonoMs;
 use serde::Serialize;
@@ -8,8 +8,9 @@ use serde::Serialize;
 /// Client, user and library names are truncated to this length, because they can be arbitrarily long.
 const TEXT_MAX_BYTES: usize = 64;
 
+/// One row of the table of clients.
 #[derive(Serialize)]
-pub(crate) struct ClientRow {
+pub struct ClientRow {
     id: u64,
     /// `None` unless `HttpAccess::show_keys` is set. That flag protects client identities as well as key
     /// names.
@@ -31,7 +32,8 @@ struct ClientIdentity {
 }
 
 impl ClientRow {
-    pub(crate) fn new(client: &Client, now: MonoMs, access: &HttpAccess) -> ClientRow {
+    /// Describes a client, without the details that `access` hides.
+    pub fn new(client: &Client, now: MonoMs, access: &HttpAccess) -> ClientRow {
         ClientRow {
             id: client.id.get(),
             identity: access.show_keys.then(|| ClientIdentity {
