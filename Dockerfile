@@ -47,7 +47,7 @@ FROM $RUST_IMAGE AS skeleton
 WORKDIR /src
 COPY . .
 RUN mkdir /skeleton \
-    && cp -r --parents .cargo Cargo.* build.rs src/main.rs src/lib.rs benches/*.rs benches/*/main.rs \
+    && cp -r --parents .cargo Cargo.* build.rs src/Cargo.toml src/main.rs src/lib.rs benches/*.rs benches/*/main.rs \
         crates/*/Cargo.toml crates/*/build.rs crates/*/src/lib.rs crates/*/benches /skeleton \
     && for file in $(find /skeleton -name '*.rs'); do \
         echo '#![allow(warnings)] fn main() {}' >$file; \

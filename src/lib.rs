@@ -6,7 +6,6 @@
 #![forbid(unsafe_code)]
 #![warn(unreachable_pub)]
 
-mod cli;
 mod cluster;
 mod environment;
 mod lifecycle;
@@ -17,9 +16,15 @@ mod relay;
 mod scripting;
 mod server;
 mod startup;
-mod tools;
 
 #[doc(hidden)]
 pub mod testing;
 
-pub use cli::main;
+// The interface for `aikv-tools`.
+pub use cluster::data_files::{AuxField, read_aux_fields};
+pub use environment::NetOp;
+pub use environment::migrate_conn::MigrateTransport;
+pub use net::dial;
+pub use server::exec::cold::check_tier_dir;
+pub use server::{Server, command_table};
+pub use startup::{StartupError, config_failure, data_dir, print, serve, write_ignoring_errors};

@@ -22,8 +22,11 @@ pub(crate) const OPTIONS_FIELD: &str = "aikv-options";
 /// The aux field of a Raft snapshot that holds a script from SCRIPT LOAD.
 pub(crate) const SCRIPT_FIELD: &str = "aikv-script";
 
-pub(crate) struct AuxField {
+/// An aux field of an RDB file.
+pub struct AuxField {
+    /// The name, such as `aikv-options`.
     pub name: String,
+    /// The value, whose format depends on the name.
     pub value: Vec<u8>,
 }
 
@@ -85,7 +88,7 @@ fn may_have_data(path: &Path, limits: EncodingLimits) -> bool {
 
 /// Returns the aux fields that precede the data of an RDB file. Stops silently at an error, which the caller
 /// encounters again when it loads the file.
-pub(crate) fn read_aux_fields(config: &Config, path: &Path) -> Vec<AuxField> {
+pub fn read_aux_fields(config: &Config, path: &Path) -> Vec<AuxField> {
     let Ok(file) = File::open(path) else { return Vec::new() };
     let mut loader = RdbLoader::new(file, EncodingLimits::from_config(config), ChecksumMode::Skip);
     let mut visitor = RejectData::default();

@@ -22,12 +22,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// Returns the abbreviated commit of this build, or zeros if it is unknown. The Dockerfile replaces the
-/// marked text in the finished binary, so the compiler must not fold that text into the code.
-pub(crate) fn git_commit() -> &'static str {
-    std::hint::black_box(concat!("aikv-commit=", env!("AIKV_GIT_SHA1"))).trim_start_matches("aikv-commit=")
-}
-
 /// A request from the server to the network layer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NetOp {

@@ -13,7 +13,7 @@ use std::time::Duration;
 ///
 /// # Errors
 /// Returns an error of kind `TimedOut` if the timeout expires, and otherwise the error of the last attempt.
-pub(crate) fn dial(
+pub fn dial(
     host: &str,
     port: u16,
     timeout: Duration,

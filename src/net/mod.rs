@@ -34,7 +34,7 @@ use aikv_sys::process;
 use aikv_sys::signals::{Signal, Signals};
 use aikv_sys::uring::UringBatch;
 use aikv_sys::util::text::io_error_text;
-pub(crate) use blocking_conn::dial;
+pub use blocking_conn::dial;
 use cluster::{ClusterListener, ClusterTls, MeetClient, MeetResult, PortChoice, RaftThreadHandle};
 use connection::{Connection, Connections, Stream};
 use http::MetricsHandle;

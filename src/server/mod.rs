@@ -191,7 +191,8 @@ impl Server {
         }
     }
 
-    pub(crate) fn is_loading(&self) -> bool {
+    /// Returns true while a dataset is being loaded, and commands that need it are rejected.
+    pub fn is_loading(&self) -> bool {
         self.lifecycle.is_loading()
     }
 

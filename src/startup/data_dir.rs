@@ -25,7 +25,10 @@ const CHOOSE_ANOTHER_DIR: &str = "Stop that server, or give this one its own dir
 const AVOID_OVERLAP: &str = "In a Kubernetes Deployment, set strategy: Recreate";
 
 /// Changes to the data directory, creating it and its parents if needed.
-pub(crate) fn enter(config: &Config) -> Result<(), StartupError> {
+///
+/// # Errors
+/// Fails if the directory cannot be created or entered.
+pub fn enter(config: &Config) -> Result<(), StartupError> {
     let dir = &config.dir;
     file::create_dirs_durably(dir).and_then(|()| process::chdir(dir)).map_err(|e| dir_error(config, &e))
 }
@@ -61,8 +64,11 @@ pub(super) fn lock_for_server(config: &mut Config) -> Result<DataLocks, StartupE
     Ok(locks)
 }
 
-/// Locks all data files without creating any. Fails if a running server uses one of them.
-pub(crate) fn lock_for_restore(config: &mut Config) -> Result<DataLocks, StartupError> {
+/// Locks all data files without creating any.
+///
+/// # Errors
+/// Fails if a running server uses one of them.
+pub fn lock_for_restore(config: &mut Config) -> Result<DataLocks, StartupError> {
     use_port_rdb_if_present(config);
     let mut locks = DataLocks::default();
     let is_free = lock_dir(&mut locks, config, Engine::Memory).is_ok()

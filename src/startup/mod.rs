@@ -1,6 +1,6 @@
 //! Starts the server: loads the configuration, prepares the process and runs the event loop.
 
-pub(crate) mod data_dir;
+pub mod data_dir;
 mod detect_aof;
 
 use crate::net::Reactor;
@@ -21,25 +21,30 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 /// An error message for the operator that explains why startup failed.
-pub(crate) type StartupError = String;
+pub type StartupError = String;
 
 /// Writes `text` and ignores errors, so that a closed pipe (`aikv --help | head`) is not a failure.
-pub(crate) fn write_ignoring_errors(out: &mut dyn Write, text: &str) {
+pub fn write_ignoring_errors(out: &mut dyn Write, text: &str) {
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
 
-pub(crate) fn print(text: &str) {
+/// Writes `text` to standard output, like [`write_ignoring_errors`].
+pub fn print(text: &str) {
     write_ignoring_errors(&mut io::stdout(), text);
 }
 
 /// Prints the error in Redis' format, because test harnesses search for that text. Returns AiKv's one-line
 /// message.
-pub(crate) fn config_failure(error: &ConfigError) -> StartupError {
+pub fn config_failure(error: &ConfigError) -> StartupError {
     write_ignoring_errors(&mut io::stderr(), &error.redis_report());
     error.to_string()
 }
 
-pub(crate) fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, StartupError> {
+/// Runs the server until it shuts down, and returns its exit status.
+///
+/// # Errors
+/// Fails if the server cannot start, or stops after a fatal error.
+pub fn serve(line: &CommandLine, cwd: &Path) -> Result<u8, StartupError> {
     let (config, warnings) = Config::load(line, cwd).map_err(|e| config_failure(&e))?;
     // The process title overwrites the memory of `argv`, so this must follow argument parsing.
     process::prepare_title();

@@ -12,11 +12,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("crates/aikv-db/src/", "client_id budget resp value keyspace search command stats propagation"),
     ("crates/aikv-persistence/src/", "progress_bar rdb aof replication manager"),
     ("crates/aikv-clients/src/", "tracking pubsub acl client"),
-    (
-        "src/",
-        "scripting memory rejection lifecycle environment cluster server \
-         relay net startup tools cli testing",
-    ),
+    ("src/", "scripting memory rejection lifecycle environment cluster server relay net startup testing"),
 ];
 
 const MAX_COLUMNS: usize = 110;
@@ -168,7 +164,7 @@ fn runs_ignored_test(recipe: &str, file: &File, name: &str) -> bool {
         // A fuzzer is a binary or a module with a name like `fuzz_rdb`.
         return test_args.contains("-ignored") && recipe.contains(&format!(" fuzz_{fuzzer} "));
     }
-    let (owner, modules) = if path[0] == "src" { ("aikv", &path[1..]) } else { (path[1], &path[2..]) };
+    let (owner, modules) = if path[0] == "src" { ("aikv-server", &path[1..]) } else { (path[1], &path[2..]) };
     let full_name = format!("{}::{name}", modules.join("::"));
     let cargo_args: Vec<&str> = cargo_args.split(' ').collect();
     let selectors = cargo_args.windows(2).filter(|pair| ["--test", "-p"].contains(&pair[0]));

@@ -1,5 +1,7 @@
 //! The version numbers that the server reports. This is their only definition.
 
+use std::sync::OnceLock;
+
 /// The Redis version that AiKv reports. Clients use it to decide which features are available.
 pub const REDIS_VERSION: &str = "8.8.0";
 /// The version of AiKv itself.
@@ -12,6 +14,18 @@ pub const REDIS_VERSION_NUMBER: u32 = pack_version(REDIS_VERSION.as_bytes());
 pub const VALKEY_VERSION: &str = "9.1.0";
 /// [`VALKEY_VERSION`] in the numeric form that scripts see.
 pub const VALKEY_VERSION_NUMBER: u32 = pack_version(VALKEY_VERSION.as_bytes());
+
+static GIT_COMMIT: OnceLock<&str> = OnceLock::new();
+
+/// Records the commit of this build. Only the binary knows it, so that a commit recompiles no library.
+pub fn set_git_commit(commit: &'static str) {
+    GIT_COMMIT.get_or_init(|| commit);
+}
+
+/// Returns the abbreviated commit of this build, or zeros if it is unknown.
+pub fn git_commit() -> &'static str {
+    GIT_COMMIT.get().unwrap_or(&"00000000")
+}
 
 const fn pack_version(text: &[u8]) -> u32 {
     let (mut packed, mut part, mut at) = (0, 0, 0);

@@ -40,7 +40,7 @@ pub(in crate::server) struct ColdPacing {
 ///
 /// # Errors
 /// Returns a message for the operator.
-pub(crate) fn check_tier_dir(config: &Config) -> Result<(), String> {
+pub fn check_tier_dir(config: &Config) -> Result<(), String> {
     if config.tier_max_size == 0 {
         return Ok(());
     }

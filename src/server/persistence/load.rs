@@ -42,7 +42,10 @@ pub(super) type LoadFailure = String;
 impl Server {
     /// Adds the contents of the RDB file to the dataset. The shards of a cluster repeat their functions and
     /// indexes, so duplicates are replaced.
-    pub(crate) fn merge_rdb(&mut self) -> Result<(), LoadError> {
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read, or is invalid.
+    pub fn merge_rdb(&mut self) -> Result<(), LoadError> {
         self.with_persistence(|persistence, ctx| {
             persistence.load_rdb_blocking(ctx, DuplicateKeyPolicy::Replace)
         })
@@ -50,7 +53,7 @@ impl Server {
 
     /// Enables automatic saves and starts loading the AOF or RDB file, if there is one. Calls `on_ready` when
     /// loading has finished.
-    pub(crate) fn start_with_data(&mut self, on_ready: impl FnOnce() + Send + 'static) {
+    pub fn start_with_data(&mut self, on_ready: impl FnOnce() + Send + 'static) {
         self.with_persistence(Persistence::enable_saving);
         self.persistence.last_backup = LastBackup::open(&self.config);
         file::remove_stale_temp_files(Path::new("."), temp_sync_path);

@@ -137,7 +137,10 @@ impl Server {
     }
 
     /// Saves the RDB file on this thread.
-    pub(crate) fn save_rdb(&mut self) -> std::io::Result<()> {
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn save_rdb(&mut self) -> std::io::Result<()> {
         self.with_persistence(Persistence::save_blocking)
     }
 

@@ -38,7 +38,7 @@ pub(super) enum DatasetSource {
 }
 
 /// The parts of the server that the checks after a load can access.
-pub(crate) struct StartupChecks<'a> {
+pub struct StartupChecks<'a> {
     persistence: &'a mut Persistence,
     keyspace: &'a Keyspace,
     config: &'a Config,
@@ -49,7 +49,8 @@ pub(crate) struct StartupChecks<'a> {
 }
 
 impl Server {
-    pub(crate) fn startup_checks(&mut self) -> StartupChecks<'_> {
+    /// Returns the view for the checks that follow a load.
+    pub fn startup_checks(&mut self) -> StartupChecks<'_> {
         StartupChecks {
             is_empty: self.is_dataset_empty(),
             is_node: self.cluster.is_enabled(),
@@ -70,7 +71,7 @@ impl Server {
 
 impl<'a> StartupChecks<'a> {
     /// Describes the dataset after an AOF has been loaded.
-    pub(crate) fn loaded_aof(&self) -> LoadedAof<'a> {
+    pub fn loaded_aof(&self) -> LoadedAof<'a> {
         LoadedAof { keyspace: self.keyspace, is_empty: self.is_empty }
     }
 

@@ -2,7 +2,6 @@
 //! meaningful value is omitted or reported as a constant.
 
 use crate::cluster::shard_replicas::ShardReplica;
-use crate::environment::git_commit;
 use crate::server::persistence::state::LoadingInfo;
 use crate::server::process::mode;
 use crate::server::resources::uncovered_memory;
@@ -26,6 +25,7 @@ use aikv_persistence::replication::Failover;
 use aikv_persistence::replication::primary_link::LinkState;
 use aikv_sys::util::memsize::human_bytes;
 use aikv_sys::version::AIKV_VERSION;
+use aikv_sys::version::git_commit;
 use aikv_sys::{alloc, process};
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;

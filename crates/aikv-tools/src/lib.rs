@@ -1,19 +1,23 @@
-//! The command-line tools, which run instead of the server. A tool that talks to a server uses
-//! [`connection::Connection`].
+//! The command line of AiKv. [`main`] runs the server, or one of the tools that run instead of it. A tool that
+//! talks to a server uses [`connection::Connection`], and those that load or check data construct a server.
+#![forbid(unsafe_code)]
+#![warn(unreachable_pub)]
 
-pub(crate) mod backup;
+mod backup;
 mod backup_source;
-pub(crate) mod check_config;
-pub(crate) mod check_files;
-pub(crate) mod command_line;
+mod check_config;
+mod check_files;
+mod cli;
+mod command_line;
 mod connection;
 mod full_resync;
-pub(crate) mod import;
+mod import;
 mod kept_member;
 mod layout;
-pub(crate) mod rebalance;
-pub(crate) mod restore;
+mod rebalance;
+mod restore;
 
+pub use cli::main;
 use std::io::{self, Write};
 
 /// The error is a message for the operator. The message names the server or file, the reason and the next

@@ -1,8 +1,8 @@
 //! A blocking RESP2 client that supports password authentication and TLS.
 
 use super::ToolResult;
-use crate::environment::migrate_conn::MigrateTransport;
-use crate::net::dial;
+use aikv::MigrateTransport;
+use aikv::dial;
 use aikv_db::resp::push_request;
 use aikv_sys::util::num;
 use aikv_tls::{TlsContext, describe_error};

@@ -4,8 +4,8 @@
 //! redirect: after a failover of the target, the outcome of the batch in flight is unknown.
 
 use super::ToolResult;
-use crate::tools::connection::{Access, Address, Connection, Value};
-use crate::tools::layout::{Info, KeyCounts, Layout};
+use crate::connection::{Access, Address, Connection, Value};
+use crate::layout::{Info, KeyCounts, Layout};
 use aikv_db::resp::push_request;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use std::collections::BTreeSet;

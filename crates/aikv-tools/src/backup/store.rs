@@ -3,8 +3,8 @@
 use super::directory::Directory;
 use super::manifest::{FileHasher, FileInfo};
 use super::s3::S3;
-use crate::tools::ToolResult;
-use crate::tools::command_line::without_secrets;
+use crate::ToolResult;
+use crate::command_line::without_secrets;
 use aikv_sys::util::text::io_error_text;
 use std::fs::File;
 use std::io::{self, Read};
@@ -57,7 +57,7 @@ pub(super) trait Store: Sink + Send + Sync {
     fn lock(&self, source_tag: &str) -> io::Result<Option<File>>;
 }
 
-pub(in crate::tools) fn is_remote(location: &str) -> bool {
+pub(crate) fn is_remote(location: &str) -> bool {
     location.contains("://")
 }
 

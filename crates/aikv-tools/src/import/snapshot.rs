@@ -4,7 +4,7 @@ use super::options::ImportMode;
 use super::source::{Progress, SourceReport};
 use super::target::{Target, show};
 use super::{ToolResult, report};
-use crate::tools::connection::Value;
+use crate::connection::Value;
 use aikv_config::Config;
 use aikv_db::search::dictionary_rdb;
 use aikv_db::search::saved::{SavedCatalog, SavedIndex};

@@ -1,7 +1,7 @@
 //! Stores backups in S3 or a compatible store. `rusty-s3` signs the requests, and `ureq` sends them.
 
 use super::store::{Listed, Sink, Store, Upload, join};
-use crate::tools::ToolResult;
+use crate::ToolResult;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use md5::{Digest, Md5};
 use rusty_s3::actions::ListObjectsV2;

@@ -1,8 +1,8 @@
 //! The command line of `aikv --import`.
 
 use super::ToolResult;
-use crate::tools::backup::settings::Passwords;
-use crate::tools::command_line::{self, AccessOptions, Endpoint, SERVER_HELP, SOURCE_ACCESS};
+use crate::backup::settings::Passwords;
+use crate::command_line::{self, AccessOptions, Endpoint, SERVER_HELP, SOURCE_ACCESS};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -6,11 +6,11 @@ use super::manifest::{
 };
 use super::store::{FileWriter, Sink, join, write_file};
 use super::{catalog, settings};
-use crate::tools::command_line::Endpoint;
-use crate::tools::connection::{Access, Address, Connection};
-use crate::tools::full_resync::Stream;
-use crate::tools::layout::{Info, Layout, Primary};
-use crate::tools::{ToolResult, full_resync};
+use crate::command_line::Endpoint;
+use crate::connection::{Access, Address, Connection};
+use crate::full_resync::Stream;
+use crate::layout::{Info, Layout, Primary};
+use crate::{ToolResult, full_resync};
 use aikv_persistence::rdb::skim::{RdbSummary, skim};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use aikv_sys::util::memsize::human_bytes;

@@ -2,7 +2,7 @@
 //! owns.
 
 use super::ToolResult;
-use crate::tools::connection::{Address, Connection};
+use crate::connection::{Address, Connection};
 use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::sort::DynSort;
 use std::ops::RangeInclusive;

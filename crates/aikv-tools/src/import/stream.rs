@@ -7,8 +7,8 @@
 use super::ToolResult;
 use super::source::START_AGAIN;
 use super::target::{Target, show};
-use crate::server::commands::registry::command_table;
-use crate::tools::connection::Value;
+use crate::connection::Value;
+use aikv::command_table;
 use aikv_db::command::args::is_keyword;
 use aikv_db::command::key_specs::{KeyRef, find_keys};
 use aikv_db::command::spec::{Acl, FindKeys, Flags, Spec, access};

@@ -5,10 +5,10 @@
 
 use super::ToolResult;
 use super::backup_source::{self, Dataset};
-use crate::environment::NetOp;
-use crate::server::Server;
-use crate::server::exec::cold::check_tier_dir;
-use crate::startup::{data_dir, print};
+use aikv::NetOp;
+use aikv::Server;
+use aikv::check_tier_dir;
+use aikv::{data_dir, print};
 use aikv_cluster::node_file;
 use aikv_config::{CommandLine, Config, Engine};
 use aikv_db::value::EncodingLimits;

@@ -1,10 +1,10 @@
 //! Saves and restores the ACL users and the cluster-wide options, which are not in an RDB file.
 
 use super::catalog::StoredFile;
-use crate::tools::command_line::Endpoint;
-use crate::tools::connection::{Access, Connection};
-use crate::tools::layout::{Info, Layout};
-use crate::tools::{ToolResult, report};
+use crate::command_line::Endpoint;
+use crate::connection::{Access, Connection};
+use crate::layout::{Info, Layout};
+use crate::{ToolResult, report};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the users in the format of an `aclfile`.
@@ -30,7 +30,7 @@ pub(super) fn fetch_options(server: &mut Connection, info: &Info) -> ToolResult<
 
 /// The policy for a user whose password on the target differs from that in the backup.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::tools) enum Passwords {
+pub(crate) enum Passwords {
     Refuse,
     Keep,
     Restore,
@@ -55,17 +55,17 @@ fn parse_users(lines: &[u8]) -> impl Iterator<Item = User<'_>> {
 
 /// The verified settings that the operator has chosen to restore.
 #[derive(Default)]
-pub(in crate::tools) struct Settings {
+pub(crate) struct Settings {
     users: Vec<u8>,
     options: BTreeMap<String, String>,
 }
 
 impl Settings {
-    pub(in crate::tools) fn load_users(&mut self, file: &StoredFile) -> ToolResult<()> {
+    pub(crate) fn load_users(&mut self, file: &StoredFile) -> ToolResult<()> {
         file.copy_to(&mut self.users)
     }
 
-    pub(in crate::tools) fn load_options(&mut self, file: &StoredFile) -> ToolResult<()> {
+    pub(crate) fn load_options(&mut self, file: &StoredFile) -> ToolResult<()> {
         let mut json = Vec::new();
         file.copy_to(&mut json)?;
         self.options = serde_json::from_slice(&json).map_err(|error| format!("{file}: {error}"))?;
@@ -110,13 +110,13 @@ impl Settings {
     }
 
     /// Fails if [`Settings::apply`] would refuse a password.
-    pub(in crate::tools) fn check(&self, target: &Endpoint, passwords: Passwords) -> ToolResult<()> {
+    pub(crate) fn check(&self, target: &Endpoint, passwords: Passwords) -> ToolResult<()> {
         connect_to_owners(target)?.iter_mut().try_for_each(|node| {
             self.user_commands(&self.existing_users(node)?, passwords, &target.access).map(drop)
         })
     }
 
-    pub(in crate::tools) fn apply(&self, target: &Endpoint, passwords: Passwords) -> ToolResult<()> {
+    pub(crate) fn apply(&self, target: &Endpoint, passwords: Passwords) -> ToolResult<()> {
         let pairs = self.options.iter().flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
         let config_set: Vec<&[u8]> = [&b"CONFIG"[..], b"SET"].into_iter().chain(pairs).collect();
         for mut node in connect_to_owners(target)? {

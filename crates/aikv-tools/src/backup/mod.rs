@@ -19,7 +19,7 @@ mod store;
 
 use super::command_line::{self, SERVER_HELP, SOURCE_ACCESS};
 use super::{ToolResult, report};
-use crate::startup::write_ignoring_errors;
+use aikv::write_ignoring_errors;
 use aikv_sys::util::memsize::human_bytes;
 use clap::{Arg, Command, value_parser};
 use create::{Job, Progress};

@@ -1,7 +1,7 @@
 //! Converts the Raft snapshot and log in a `kept-shard-*` directory to an AOF, for `aikv --restore`.
 
-use crate::cluster::data_files::{AuxField, read_aux_fields};
-use crate::server::command_table;
+use aikv::command_table;
+use aikv::{AuxField, read_aux_fields};
 use aikv_cluster::wal;
 use aikv_config::Config;
 use aikv_db::command::spec::Flags;

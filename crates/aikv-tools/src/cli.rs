@@ -1,23 +1,23 @@
 //! The entry point: parses the command line, runs the server or a tool, and reports its error.
 
-use crate::environment::git_commit;
-use crate::startup::{StartupError, config_failure, print, serve, write_ignoring_errors};
-use crate::tools::check_files::{check_aof, check_rdb};
-use crate::tools::command_line::is_requested;
-use crate::tools::{backup, check_config, import, rebalance, restore};
+use crate::check_files::{check_aof, check_rdb};
+use crate::command_line::is_requested;
+use crate::{backup, check_config, import, rebalance, restore};
+use aikv::{StartupError, config_failure, print, serve, write_ignoring_errors};
 use aikv_config::{CliAction, CommandLine, Config, LogLevel};
 use aikv_persistence::aof::check::CheckMode;
 use aikv_sys::crash::panic;
 use aikv_sys::logging as logger;
 use aikv_sys::util::text::io_error_text as plain;
-use aikv_sys::version::{AIKV_VERSION, REDIS_VERSION};
+use aikv_sys::version::{AIKV_VERSION, REDIS_VERSION, git_commit, set_git_commit};
 use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Runs the binary and returns its exit status.
-pub fn main() -> ExitCode {
+/// Runs the binary that was built from `commit`, and returns its exit status.
+pub fn main(commit: &'static str) -> ExitCode {
+    set_git_commit(commit);
     panic::install_panic_hook(git_commit());
     match run() {
         Ok(status) => ExitCode::from(status),
@@ -97,7 +97,7 @@ fn args_for_binary_name(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
 }
 
 /// Returns the output of `aikv --version`. Test harnesses of client libraries parse `v=X.Y.Z`.
-pub(crate) fn version_line() -> String {
+fn version_line() -> String {
     let sha = git_commit();
     format!("AiKv {AIKV_VERSION} (commit {sha}), compatible with Redis server v={REDIS_VERSION}")
 }

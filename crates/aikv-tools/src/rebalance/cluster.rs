@@ -1,8 +1,8 @@
 //! Starts and watches atomic slot migrations, across failovers and lost connections.
 
-use crate::tools::connection::{Access, Address, Connection, Value};
-use crate::tools::layout::{Info, Layout, Primary};
-use crate::tools::{ToolResult, report};
+use crate::connection::{Access, Address, Connection, Value};
+use crate::layout::{Info, Layout, Primary};
+use crate::{ToolResult, report};
 use aikv_sys::clock::boot_time_us;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

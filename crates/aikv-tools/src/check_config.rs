@@ -3,9 +3,9 @@
 //! locked or bound, so the check is safe while the server is running.
 
 use super::ToolResult;
-use crate::server::Server;
-use crate::server::exec::cold::check_tier_dir;
-use crate::startup::print;
+use aikv::Server;
+use aikv::check_tier_dir;
+use aikv::print;
 use aikv_config::{Config, LOCK_FILE};
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;

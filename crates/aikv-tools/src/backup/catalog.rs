@@ -6,7 +6,7 @@ use super::manifest::{
     BackupName, FileHasher, FileInfo, INCOMPLETE_FILE, MANIFEST_FILE, Manifest, is_backup_file, source_tag,
 };
 use super::store::{self, Listed, Store, is_remote, join, write_file};
-use crate::tools::{ToolResult, warn};
+use crate::{ToolResult, warn};
 use aikv_sys::util::sort::DynSort;
 use jiff::{SignedDuration, Timestamp};
 use std::fmt;
@@ -183,7 +183,7 @@ pub(super) fn expire(store: &dyn Store, newest: &Created, keep: usize) -> ToolRe
 }
 
 /// A complete backup in a store.
-pub(in crate::tools) struct Backup {
+pub(crate) struct Backup {
     pub location: String,
     pub shards: Vec<StoredFile>,
     pub users: Option<StoredFile>,
@@ -192,13 +192,13 @@ pub(in crate::tools) struct Backup {
 
 impl Backup {
     /// Returns true if `path` is named like the directory of one backup.
-    pub(in crate::tools) fn has_backup_name(path: &Path) -> bool {
+    pub(crate) fn has_backup_name(path: &Path) -> bool {
         path.file_name().and_then(|name| BackupName::parse(name.to_str()?)).is_some()
     }
 
     /// Returns the backup that `location` names, or the newest one in it. Returns `None` for a local path
     /// that `aikv --backup` has not written to.
-    pub(in crate::tools) fn find(location: &Path) -> ToolResult<Option<Backup>> {
+    pub(crate) fn find(location: &Path) -> ToolResult<Option<Backup>> {
         let text = location.to_string_lossy();
         if !is_remote(&text) && !Path::new(&*text).is_dir() {
             return Ok(None);
@@ -270,7 +270,7 @@ fn newest_name(store: &dyn Store) -> ToolResult<String> {
 
 /// A file of a backup, which can only be read with verification.
 #[derive(Clone)]
-pub(in crate::tools) struct StoredFile {
+pub(crate) struct StoredFile {
     store: Arc<dyn Store>,
     path: String,
     info: FileInfo,
@@ -278,7 +278,7 @@ pub(in crate::tools) struct StoredFile {
 
 impl StoredFile {
     /// Returns a reader that fails at its end if the file differs from the manifest.
-    pub(in crate::tools) fn open(&self) -> io::Result<impl Read + '_> {
+    pub(crate) fn open(&self) -> io::Result<impl Read + '_> {
         Ok(Verifier {
             input: self.store.read(&self.path)?,
             expected: &self.info,
@@ -286,7 +286,7 @@ impl StoredFile {
         })
     }
 
-    pub(in crate::tools) fn copy_to(&self, output: &mut impl io::Write) -> ToolResult<()> {
+    pub(crate) fn copy_to(&self, output: &mut impl io::Write) -> ToolResult<()> {
         let copied = self.open().and_then(|mut input| io::copy(&mut input, output));
         copied.and_then(|_| output.flush()).map_err(|error| self.store.error("copy", &self.path, &error))
     }

@@ -5,7 +5,7 @@ use super::options::ImportMode;
 use super::source::{Progress, ServerSource, Source, SourceReport};
 use super::target::Target;
 use super::{ToolResult, report};
-use crate::tools::connection::Connection;
+use crate::connection::Connection;
 use aikv_sys::clock::Clock;
 use aikv_sys::signals::{Signal, Signals};
 use std::sync::Arc;
