@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use crate::platform;
 use crate::process::{self, check, kernel_text};
@@ -28,6 +28,8 @@ pub enum ChildExit {
 }
 
 static IN_CHILD: AtomicBool = AtomicBool::new(false);
+/// In a fork child, the process that has created it.
+static PARENT: AtomicU32 = AtomicU32::new(0);
 
 /// Exit status of a child that panicked.
 pub(crate) const PANIC_STATUS: i32 = 101;
@@ -39,19 +41,20 @@ pub fn in_child() -> bool {
 
 /// Forks a process that runs `child` and exits with the returned status, without running exit handlers. The
 /// child ignores SIGINT and SIGHUP, because the terminal sends them to the whole process group and the server
-/// decides when to stop the child. SIGTERM and SIGUSR1 terminate the child immediately. On Linux, the child
-/// is also killed when the forking thread exits.
+/// decides when to stop the child. SIGTERM and SIGUSR1 terminate the child immediately. The child also
+/// ends with the server: on Linux when the forking thread exits, and elsewhere soon after the process does.
 ///
 /// # Errors
 /// Fails if the kernel cannot create the process, for example for lack of memory.
 pub fn fork(child: impl FnOnce() -> i32) -> io::Result<Pid> {
+    let parent = process::pid();
     // SAFETY: jemalloc and glibc make their locks usable in the child through `pthread_atfork`. Another lock
     // that was held stays held, so the data that it guards is unreachable. The child never returns, so no
     // borrow by another thread ends. The io_uring queues, the only writable shared memory, are not inherited.
     match unsafe { libc::fork() } {
         -1 => Err(io::Error::last_os_error()),
         0 => {
-            become_child();
+            become_child(parent);
             let status = std::panic::catch_unwind(std::panic::AssertUnwindSafe(child));
             // SAFETY: `_exit` takes no pointers and terminates only the child.
             unsafe { libc::_exit(status.unwrap_or(PANIC_STATUS)) }
@@ -60,8 +63,9 @@ pub fn fork(child: impl FnOnce() -> i32) -> io::Result<Pid> {
     }
 }
 
-fn become_child() {
+fn become_child(parent: u32) {
     IN_CHILD.store(true, Ordering::Relaxed);
+    PARENT.store(parent, Ordering::Relaxed);
     let actions = [
         (libc::SIGINT, libc::SIG_IGN),
         (libc::SIGHUP, libc::SIG_IGN),
@@ -75,6 +79,15 @@ fn become_child() {
         unsafe { libc::signal(signal, action) };
     }
     platform::end_with_parent();
+    exit_if_orphaned();
+}
+
+/// Ends this fork child if its parent has ended.
+pub(crate) fn exit_if_orphaned() {
+    if std::os::unix::process::parent_id() != PARENT.load(Ordering::Relaxed) {
+        // SAFETY: `_exit` takes no pointers and terminates only the child.
+        unsafe { libc::_exit(1) }
+    }
 }
 
 /// Creates a pipe from a child to its parent. The read end is non-blocking.
@@ -163,10 +176,10 @@ fn wait_with(pid: Pid, options: libc::c_int) -> io::Result<Option<ChildExit>> {
 }
 
 /// Returns true if process `pid` is running. Zombies do not count, because the init process of a container
-/// may never reap them.
+/// may never reap them. Only `/proc` reveals a zombie, but the init process of macOS reaps them at once.
 pub fn is_running(pid: u32) -> bool {
     let Some(id) = Pid::try_from(pid).ok().and_then(rustix::process::Pid::from_raw) else { return false };
-    let stat = kernel_text(&format!("/proc/{pid}/stat"));
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit(')').next().unwrap_or_default().trim_start();
     !state.starts_with(['Z', 'X']) && rustix::process::test_kill_process(id) != Err(rustix::io::Errno::SRCH)
 }
@@ -217,6 +230,24 @@ mod tests {
         assert_eq!(wait(pid.unwrap()).unwrap(), ChildExit::Exited(0));
         let mut report = [0; 8];
         assert_eq!(reader.read(&mut report).unwrap(), 6);
+    }
+
+    #[test]
+    fn child_ends_with_its_parent() {
+        let (mut reader, mut writer) = io::pipe().unwrap();
+        let parent = fork(|| {
+            let child = fork(|| {
+                writer.write_all(b"started").unwrap();
+                std::thread::sleep(std::time::Duration::from_secs(60));
+                i32::from(writer.write_all(b"survived").is_err())
+            });
+            i32::from(child.and_then(wait).is_err())
+        });
+        drop(writer);
+        reader.read_exact(&mut [0; 7]).unwrap();
+        kill(*parent.as_ref().unwrap(), libc::SIGKILL).unwrap();
+        wait(parent.unwrap()).unwrap();
+        assert_eq!(io::read_to_string(reader).unwrap(), "");
     }
 
     #[test]

@@ -65,7 +65,20 @@ pub(crate) fn set_cpu_affinity(_: &[usize]) -> io::Result<()> {
 
 pub(crate) fn lower_thread_priority() {}
 
-pub(crate) fn end_with_parent() {}
+/// No signal reports the end of the parent, so a thread checks for it. A restarted server deletes the child's
+/// temporary file only if the child has ended, so the interval is shorter than a restart.
+pub(crate) fn end_with_parent() {
+    extern "C" fn watch(_: *mut libc::c_void) -> *mut libc::c_void {
+        loop {
+            crate::fork::exit_if_orphaned();
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+    let mut thread = MaybeUninit::uninit();
+    // SAFETY: the call writes only to `thread`, and `watch` ignores its argument. `std::thread::spawn` would
+    // take locks that a fork child may find held.
+    unsafe { libc::pthread_create(thread.as_mut_ptr(), std::ptr::null(), watch, std::ptr::null_mut()) };
+}
 
 pub(crate) fn enlarge_pipe(_: &io::PipeReader, _: usize) {}
 
