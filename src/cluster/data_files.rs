@@ -88,8 +88,7 @@ fn may_have_data(path: &Path, limits: EncodingLimits) -> bool {
 
 /// Returns the aux fields that precede the data of an RDB file. Stops silently at an error, which the caller
 /// encounters again when it loads the file.
-pub fn read_aux_fields(config: &Config, path: &Path) -> Vec<AuxField> {
-    let Ok(file) = File::open(path) else { return Vec::new() };
+pub fn read_aux_fields(config: &Config, file: &File) -> Vec<AuxField> {
     let mut loader = RdbLoader::new(file, EncodingLimits::from_config(config), ChecksumMode::Skip);
     let mut visitor = RejectData::default();
     while !visitor.has_database && matches!(loader.step(&mut visitor, 1), Ok(RdbLoadStatus::More)) {}

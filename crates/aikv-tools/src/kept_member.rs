@@ -20,7 +20,7 @@ pub(super) fn write_aof(kept: &Path, target: &Path) -> io::Result<()> {
         let rdb = wal::snapshot_data_path(&log.snapshot.data);
         io::copy(&mut File::open(&rdb)?, &mut aof)?;
         // The entries continue in the database that was selected at the snapshot.
-        let mut fields = read_aux_fields(&Config::default(), &rdb).into_iter();
+        let mut fields = read_aux_fields(&Config::default(), &File::open(&rdb)?).into_iter();
         db = fields.find(|AuxField { name, .. }| name == "repl-stream-db").map_or(db, |field| field.value);
     }
     let mut commands = Vec::new();

@@ -37,6 +37,8 @@ pub struct ShardState {
     term_start_offset: ReplOffset,
     /// Apply tasks from the Raft thread. Tasks queue up while data is loading or a busy script is suspended.
     apply_queue: VecDeque<ApplyTask>,
+    /// The last snapshot could not be loaded, so no task may run before the next one arrives.
+    is_snapshot_missing: bool,
     /// Index of the last applied Raft entry. `None` if the data has changed by other means since then.
     applied_index: Option<LogIndex>,
     /// A client has blocked in WAIT or WAITAOF during this iteration.
@@ -56,6 +58,7 @@ impl ShardState {
             sink: None,
             term_start_offset: ReplOffset(0),
             apply_queue: VecDeque::new(),
+            is_snapshot_missing: false,
             applied_index: None,
             has_new_replica_wait: false,
         }
@@ -224,16 +227,22 @@ impl ShardState {
             // older snapshot may already have been deleted.
             self.apply_queue
                 .retain(|old| !matches!(old, ApplyTask::LoadSnapshot(_) | ApplyTask::Apply { .. }));
+            self.is_snapshot_missing = false;
         }
         self.apply_queue.push_back(task);
     }
 
     pub(crate) fn pop_apply_task(&mut self) -> Option<ApplyTask> {
-        let task = self.apply_queue.pop_front()?;
+        let task = self.apply_queue.pop_front_if(|_| !self.is_snapshot_missing)?;
         if let ApplyTask::Apply { last_index, .. } = task {
             assert!(self.applied_index <= Some(last_index), "entries are applied in order");
         }
         Some(task)
+    }
+
+    /// Stops the apply tasks until the next snapshot, because they continue one that was not loaded.
+    pub(crate) fn wait_for_next_snapshot(&mut self) {
+        self.is_snapshot_missing = true;
     }
 
     /// Records that the keyspace reflects the log up to `index`. Any writes that this node made as a primary

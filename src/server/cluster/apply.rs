@@ -12,7 +12,9 @@ use crate::server::replication::primary::new_repl_id;
 use aikv_clients::acl::ReplicatedUsers;
 use aikv_clients::client::{ClientRole, Clients};
 use aikv_cluster::ids::{ProposalId, Term};
+use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::{ApplyResult, ApplyTask, FsyncedOffsets, GroupSnapshot};
+use aikv_cluster::wal;
 use aikv_config::WriteAcks;
 use aikv_db::propagation::{ReplIds, ReplOffset, SinkAck, SinkKind};
 use aikv_db::resp::QueryBuffer;
@@ -20,7 +22,9 @@ use aikv_persistence::manager::rdb::load::RdbLoad;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 use bytes::Bytes;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, Seek};
+use std::path::Path;
 
 impl Server {
     /// Runs the queued apply tasks. Stops while data is loading or a busy script is suspended.
@@ -220,20 +224,34 @@ impl Server {
     // ---- snapshots ----
 
     fn load_raft_snapshot(&mut self, snapshot: &GroupSnapshot) {
+        let path = wal::snapshot_data_path(&snapshot.data);
+        // Open the file only once, and before the data changes. The WAL thread can delete it at any time.
+        let file = match (!snapshot.data.is_empty()).then(|| File::open(&path)).transpose() {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let node = self.cluster.expect_node();
+                node.shard.wait_for_next_snapshot();
+                let (member_id, data) = (node.shard.member_id(), snapshot.data.clone());
+                return node.send(ClusterRequest::SnapshotMissing { member_id, data });
+            }
+            Err(error) => return self.exit_with_error(load_failure(&path, &error)),
+        };
         self.empty_for_full_resync();
         self.cluster.service_mut().moves.announced = None;
         self.search.begin_catch_up();
         self.cluster.expect_node().shard.record_applied(snapshot.last_included.index);
-        if snapshot.data.is_empty() {
+        let Some(mut file) = file else {
             self.with_users(|users| users.restore_replicated_users(ReplicatedUsers::default()));
             settings::adopt_options(self, OptionValues::default());
             self.with_node(ClusterState::impose_definitions);
             self.restart_aof_if_stopped();
             return self.cluster.expect_node().send_apply_result(ApplyResult::SnapshotLoaded);
-        }
-        let path = PathBuf::from(String::from_utf8_lossy(&snapshot.data).into_owned());
-        settings::restore_from_snapshot(self, &path);
-        match self.with_persistence(|_, ctx| RdbLoad::open(&path, ctx)) {
+        };
+        settings::restore_from_snapshot(self, &file, &path);
+        match file
+            .rewind()
+            .and_then(|()| self.with_persistence(|_, ctx| RdbLoad::from_file(file, &path, ctx)))
+        {
             Ok(loading) => {
                 self.cluster.expect_node().record_snapshot_size(loading.total_bytes);
                 let load =
@@ -242,9 +260,7 @@ impl Server {
                 // Start loading now, so that a small snapshot finishes before any client sees `LOADING`.
                 self.step_load(u64::MAX);
             }
-            Err(error) => {
-                self.exit_with_error(format!("Failed to load the Raft snapshot {}: {error}", path.display()))
-            }
+            Err(error) => self.exit_with_error(load_failure(&path, &error)),
         }
     }
 
@@ -306,4 +322,8 @@ impl Server {
         self.process_aof_waits();
         self.process_replica_waits();
     }
+}
+
+fn load_failure(path: &Path, error: &io::Error) -> String {
+    format!("Failed to load the Raft snapshot {}: {error}", path.display())
 }

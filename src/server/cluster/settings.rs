@@ -14,6 +14,7 @@ use aikv_db::command::CmdError;
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::log;
 use aikv_sys::util::quote::{join_args, split_args};
+use std::fs::File;
 use std::path::Path;
 
 /// Checks that the client may set `options` on the port that it uses.
@@ -83,7 +84,7 @@ pub(super) fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
 
 /// Switches to the options and scripts of a Raft snapshot, which also undoes uncommitted changes. Runs before
 /// the keys are loaded, because options determine their encodings.
-pub(super) fn restore_from_snapshot(server: &mut Server, path: &Path) {
+pub(super) fn restore_from_snapshot(server: &mut Server, file: &File, path: &Path) {
     let cache = &mut server.scripting.scripts.cache;
     // The limit is that of the last scripting command, and the next one sets it again.
     cache.set_limit(0);
@@ -91,7 +92,7 @@ pub(super) fn restore_from_snapshot(server: &mut Server, path: &Path) {
         drop(cache.flush());
     }
     let mut options = OptionValues::default();
-    for field in read_aux_fields(&server.config, path) {
+    for field in read_aux_fields(&server.config, file) {
         let words = split_args(&field.value).unwrap_or_default();
         let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
         if field.name == OPTIONS_FIELD

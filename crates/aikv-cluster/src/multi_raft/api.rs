@@ -59,6 +59,14 @@ pub enum ClusterRequest {
         /// The progress that the state machine has made.
         result: ApplyResult,
     },
+    /// The file of an [`ApplyTask::LoadSnapshot`] does not exist. The state machine runs no further task
+    /// until it gets another snapshot.
+    SnapshotMissing {
+        /// The member to which the state machine belongs.
+        member_id: MemberId,
+        /// The snapshot's `data`.
+        data: Bytes,
+    },
     /// Proposes a topology change. If there is an ID, the result arrives as [`ClusterEvent::ProposalResult`].
     Propose {
         /// `None` if no result is needed.

@@ -506,6 +506,9 @@ impl MultiRaft {
                     self.with_data_group(ready, |group, out| group.on_apply_result(result, out));
                 }
             }
+            ClusterRequest::SnapshotMissing { member_id, data } => {
+                self.on_snapshot_missing(member_id, &data, ready)
+            }
             ClusterRequest::Propose { proposal_id, change } => {
                 if let TopologyChange::SetPrimary { term, .. } = change {
                     self.announced_term = self.announced_term.max(term);

@@ -5,7 +5,8 @@
 //! and is deleted if no log adopts it. After adoption, the WAL deletes the file together with the snapshot
 //! that refers to it.
 
-use super::{ClusterRequest, MultiRaft, MultiRaftReady};
+use super::{ClusterEvent, ClusterRequest, MultiRaft, MultiRaftReady};
+use crate::ids::MemberId;
 use crate::message::ClusterMessage;
 use crate::raft_group::{ApplyResult, RaftGroup};
 use bytes::Bytes;
@@ -39,6 +40,23 @@ impl MultiRaft {
             && let Some(path) = envelope.snapshot_data()
         {
             self.track_snapshot_file(path);
+        }
+    }
+
+    /// A file is deleted as soon as its snapshot is superseded or its member is dropped, possibly before the
+    /// main thread has opened it. Only the loss of the current snapshot is an error.
+    pub(super) fn on_snapshot_missing(
+        &mut self,
+        member_id: MemberId,
+        data: &Bytes,
+        ready: &mut MultiRaftReady,
+    ) {
+        let is_dropped = member_id != self.data_member_id() || self.removed_data_member == Some(member_id);
+        if !is_dropped && !self.groups.data_mut().replace_missing_snapshot(data) {
+            ready.events.push(ClusterEvent::Fatal(format!(
+                "The Raft snapshot {} is missing. Put the file back, or replace this node with an empty one",
+                String::from_utf8_lossy(data)
+            )));
         }
     }
 

@@ -380,3 +380,28 @@ fn large_write_of_one_group_extends_the_stall_timeout_of_all() {
     };
     assert_eq!([stalled_groups_after(5), stalled_groups_after(3)], [0, 2]);
 }
+
+#[test]
+fn missing_snapshot_is_fatal_only_if_nothing_has_replaced_it() {
+    let mut members = bootstrap_members(&"a".into(), &TestNode::topology());
+    for member in members.iter_mut().filter(|member| !member.group_id.is_meta()) {
+        std::sync::Arc::make_mut(&mut member.log.snapshot).data = "current.rdb".into();
+    }
+    let mut node = TestNode::recover(members);
+    node.tick();
+    let mut report = |member_id, data: &'static str| {
+        node.raft.handle_request(
+            ClusterRequest::SnapshotMissing { member_id, data: data.into() },
+            &mut node.ready,
+        );
+        let outcome = |event| match event {
+            ClusterEvent::ApplyTask { task: ApplyTask::LoadSnapshot(_), .. } => Some("load"),
+            ClusterEvent::Fatal(_) => Some("fatal"),
+            _ => None,
+        };
+        node.tick().events.into_iter().find_map(outcome)
+    };
+    assert_eq!(report(MemberId(12), "of-a-dropped-member.rdb"), None);
+    assert_eq!(report(MemberId(13), "superseded.rdb"), Some("load"));
+    assert_eq!(report(MemberId(13), "current.rdb"), Some("fatal"));
+}

@@ -513,6 +513,20 @@ impl RaftGroup {
         self.apply_state.schedule_load(None);
     }
 
+    /// Loads the newest snapshot instead of the one with this `data`, whose file is gone. Returns false if
+    /// there is no newer snapshot, or if the state machine was already told to serve.
+    #[must_use]
+    pub(crate) fn replace_missing_snapshot(&mut self, data: &Bytes) -> bool {
+        let wait_for_ready = match self.apply_state.phase {
+            _ if self.log().snapshot.data == data => return false,
+            ApplyPhase::Leading { .. } | ApplyPhase::Stopping(_) => return false,
+            ApplyPhase::Loading { wait_for_ready, .. } => wait_for_ready,
+            ApplyPhase::Following => None,
+        };
+        self.apply_state.schedule_load(wait_for_ready);
+        true
+    }
+
     /// Proposes an entry in the metadata group, where entries take effect only after commit. Returns false if
     /// this member is not the leader or `raft` dropped the proposal.
     pub(crate) fn propose(&mut self, payload: &[u8]) -> bool {

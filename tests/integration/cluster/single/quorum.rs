@@ -10,6 +10,7 @@ use aikv_cluster::ids::{LogIndex, Term};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::ApplyTask;
+use aikv_cluster::raft_group::GroupSnapshot;
 use aikv_cluster::topology::Topology;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::spec::{Flags, Scope, Spec};
@@ -382,6 +383,22 @@ fn step_down_ends_temporary_modes() {
         assert_eq!(server.request(operator, "HOTKEYS STOP"), "$-1\r\n");
         assert_eq!(server.config.debug.active_expire, server.config.is_single_mode());
     }
+}
+
+#[test]
+fn deleted_snapshot_keeps_the_data_and_delays_later_entries_until_the_next_snapshot() {
+    let mut leader = Leader::new("single");
+    leader.replay(&["SET old 1"]);
+    let mut snapshot = GroupSnapshot::default();
+    snapshot.data = "deleted.rdb".into();
+    leader.apply(ApplyTask::LoadSnapshot(Arc::new(snapshot)));
+    leader.apply_entries(&["SET after-deleted 1"]);
+    let requests = leader.server.cluster.node_mut().expect("a node").take_outbox();
+    assert!(requests.iter().any(|request| matches!(request, ClusterRequest::SnapshotMissing { .. })));
+    assert_eq!(leader.server.keyspace.total_keys(), 1);
+    leader.apply(ApplyTask::LoadSnapshot(Arc::default()));
+    leader.apply_entries(&["SET a 1", "SET b 1"]);
+    assert_eq!(leader.server.keyspace.total_keys(), 2);
 }
 
 #[test]

@@ -76,7 +76,14 @@ impl RdbLoad {
     /// # Errors
     /// Fails if the file cannot be opened. The contents are not checked yet.
     pub fn open(path: &Path, ctx: &PersistCtx<'_>) -> io::Result<RdbLoad> {
-        let file = File::open(path)?;
+        RdbLoad::from_file(File::open(path)?, path, ctx)
+    }
+
+    /// Like [`RdbLoad::open`], for a file that is open and positioned at its start.
+    ///
+    /// # Errors
+    /// Fails if the size of the file cannot be read.
+    pub fn from_file(file: File, path: &Path, ctx: &PersistCtx<'_>) -> io::Result<RdbLoad> {
         let total_bytes = file.metadata()?.len();
         let verify = if ctx.config.rdbchecksum && !ctx.config.debug.skip_checksums {
             ChecksumMode::Verify
