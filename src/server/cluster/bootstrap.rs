@@ -95,8 +95,7 @@ mod tests {
     use crate::cluster::address::{cluster_port, default_cluster_port};
     use crate::testing::TestServer;
     use aikv_cluster::ids::NodeId;
-    use aikv_cluster::multi_raft::{RecoveredMember, bootstrap_members};
-    use aikv_cluster::node_file::NodeIdentity;
+    use aikv_cluster::node_file::{NodeIdentity, save_cluster_port};
     use aikv_cluster::raft_group::RaftConfig;
     use aikv_cluster::raft_group::safety_rules::SafetyRules;
     use aikv_config::Config;
@@ -105,34 +104,22 @@ mod tests {
     /// port.
     #[test]
     fn cluster_port_survives_enabling_tls_cluster() {
-        let name = NodeId::from("a".repeat(40));
-        let port_of = |tls_cluster: bool, recovered: Vec<RecoveredMember>| {
-            let config = Config { port: 7000, tls_port: 7100, tls_cluster, ..Config::default() };
+        let dir = tempfile::tempdir().expect("create a directory");
+        let port_with_tls = || {
+            let config = Config { port: 7000, tls_port: 7100, tls_cluster: true, ..Config::default() };
             let mut server = TestServer::new(config).into_inner();
-
-            let identity = NodeIdentity {
-                node_id: name.clone(),
-                cluster_secret: String::new(),
-                incarnation: 1,
-                boot_id: String::new(),
-            };
-            let (raft_config, rules, dir) = (RaftConfig::default(), SafetyRules::default(), PathBuf::new());
             server.start_cluster_node(NodeBootstrap {
-                identity,
-                recovered,
-                dir,
-                raft_config,
-                rules,
+                identity: NodeIdentity { node_id: NodeId::from("a".repeat(40)), ..NodeIdentity::default() },
+                recovered: Vec::new(),
+                dir: dir.path().to_owned(),
+                raft_config: RaftConfig::default(),
+                rules: SafetyRules::default(),
                 seed: 7,
             });
-            let port = server.with_cluster(|_, ctx| cluster_port(ctx));
-            (port, bootstrap_members(&name, server.cluster.expect_node().topology()))
+            server.with_cluster(|_, ctx| cluster_port(ctx))
         };
-        let (port, recovered) = port_of(false, Vec::new());
-        assert_eq!(
-            (port, port_of(true, recovered).0),
-            (default_cluster_port(7000), default_cluster_port(7000))
-        );
-        assert_eq!(port_of(true, Vec::new()).0, default_cluster_port(7100));
+        assert_eq!(port_with_tls(), default_cluster_port(7100));
+        save_cluster_port(dir.path(), default_cluster_port(7000)).expect("write the file");
+        assert_eq!(port_with_tls(), default_cluster_port(7000));
     }
 }
