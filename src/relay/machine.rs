@@ -497,7 +497,7 @@ impl<N: Network> Relay<N> {
     fn settle(&mut self) {
         let now = self.net.now();
         self.settle_at = now.plus_ms(TIMER_INTERVAL_MS);
-        // The next leader holds all commands until the awaited sessions have arrived, so they go first.
+        // The next leader pauses all commands until the awaited sessions have arrived, so they go first.
         let (mut keys, others): (Vec<usize>, Vec<usize>) =
             self.unsettled.iter().partition(|key| self.sessions[**key].origin.is_awaited);
         keys.extend(others);

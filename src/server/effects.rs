@@ -1,6 +1,6 @@
 //! The steps that a view cannot take itself, because they reach most of the server. A view records them in
-//! [`Effects`], and the `Server::with_*` function that created the view applies them before it returns. No
-//! command runs in between.
+//! [`Effects`], and the function that created them, usually a `Server::with_*`, applies them before it
+//! returns. No command runs in between.
 
 use super::Server;
 use crate::lifecycle::{Lifecycle, Pause, PauseReason};

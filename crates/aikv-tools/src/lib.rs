@@ -1,5 +1,5 @@
-//! The command line of AiKv. [`main`] runs the server, or one of the tools that run instead of it. A tool that
-//! talks to a server uses [`connection::Connection`], and those that load or check data construct a server.
+//! The command line of AiKv. [`main`] runs the server, or one of the tools that run instead of it. A tool
+//! that talks to a server uses [`connection::Connection`], and those that load data construct a server.
 #![forbid(unsafe_code)]
 #![warn(unreachable_pub)]
 

@@ -44,7 +44,7 @@ impl RaftThread {
                 let _left_for_the_next_start = std::fs::remove_file(&path);
             }
         };
-        background::spawn_thread("aikv-snapshot", work)
+        background::spawn_thread("aikv-transfer", work)
     }
 
     /// Rate-limits warnings about snapshot transfers. Without a limit, they could flood the log, because a
@@ -80,7 +80,7 @@ impl RaftThread {
             }
             thread_sender.send(failure());
         };
-        if background::spawn_thread("aikv-snapshot", work).is_err() {
+        if background::spawn_thread("aikv-transfer", work).is_err() {
             self.thread_sender.send(failure());
         }
     }

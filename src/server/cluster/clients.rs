@@ -1,4 +1,4 @@
-//! Routes clients, and resumes, redirects or disconnects them when the topology or this node's role changes.
+//! Routes clients, and redirects or disconnects them when the topology or this node's role changes.
 
 use crate::cluster::routing::Router;
 use crate::cluster::session_move::CloseReason;

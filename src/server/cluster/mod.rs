@@ -6,7 +6,7 @@
 //! - `node_dir`: claims and recovers the node's directory.
 //! - `events`: [`Server::handle_cluster_event`] receives everything that the Raft thread reports.
 //! - `apply`: `run_apply_tasks` applies committed entries, snapshots and role changes.
-//! - `clients`: routes, resumes, redirects and disconnects clients.
+//! - `clients`: routes, redirects and disconnects clients.
 //! - `meet`: `start_meet`, `invite_request` and `meet_cron` run the `CLUSTER MEET` handshake.
 //! - `mode_switch`: `try_enable_cluster_mode` turns a standalone server into a node, and
 //!   `reset_cluster_state` resets a node.

@@ -159,7 +159,7 @@ impl Server {
         self.end_pause(PauseReason::MovingSessions);
     }
 
-    /// Ends the pause if the remaining sessions are not coming, for example because their follower has failed.
+    /// Ends the pause if the remaining sessions are not coming, for example after their follower has failed.
     pub(crate) fn session_pause_cron(&mut self) {
         let Some((pause, node)) = self.cluster.service().moves.pause.as_ref().zip(self.cluster.node()) else {
             return;

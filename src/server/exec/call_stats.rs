@@ -1,5 +1,5 @@
 //! The statistics that look at single commands: the slow log and the other command logs, the latency monitor,
-//! hot keys, big keys and per-slot statistics. A command that is faster than the slow threshold skips them all.
+//! hot keys, big keys and per-slot statistics. A command below the slow threshold skips them all.
 
 use crate::cluster::Cluster;
 use crate::memory::big_keys::BigKeys;

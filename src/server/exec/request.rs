@@ -1,6 +1,7 @@
 //! The request path: parses a client's query buffer and runs the requests in order. `Server::begin_command`
 //! and `Server::finish_command` surround every client command, including one that resumes after blocking or
-//! after a busy script. All per-command cleanup belongs in `finish_command`.
+//! after a busy script. All per-command cleanup belongs in `finish_before_lease_check`, which is the part of
+//! `finish_command` that the requests of a batch do not share.
 
 use super::call::NestedOutcome;
 use super::checks::any_queued;

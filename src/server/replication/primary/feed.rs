@@ -1,8 +1,8 @@
 //! Feeds the replicas and processes their acknowledgments.
 //!
-//! Replica output buffers are filled only here, at the end of each event-loop iteration. The data comes from
-//! the pipe of a diskless RDB transfer, the RDB file or the in-memory stream. All replicas receive
-//! the same stream bytes.
+//! Replica output buffers are filled only here: once per event-loop iteration before replies are sent, and
+//! again afterward while an RDB transfer can continue. The data comes from the pipe of a diskless RDB
+//! transfer, the RDB file or the in-memory stream. All replicas receive the same stream bytes.
 
 use super::Primary;
 use super::full_resync::StreamStart;
