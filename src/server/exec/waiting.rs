@@ -37,9 +37,11 @@ impl Server {
             WaitCause::Throttle => {
                 is_paused || node.is_some_and(|node| node.slot_migrations.has_postponed_writers())
             }
-            WaitCause::Routing => {
-                node.is_some_and(|node| !node.serves_data() || node.routing.is_in_cutover())
-            }
+            WaitCause::Routing => node.is_some_and(|node| {
+                let serves =
+                    if self.config.is_single_mode() { node.serves_data() } else { node.is_primary() };
+                !serves || node.routing.is_in_cutover()
+            }),
             WaitCause::Listing | WaitCause::LargeRead => self.large_reads_due() != Due::Never,
             WaitCause::Memory => {
                 let is_reclaiming = keyspace.has_cold_jobs() || self.memory.eviction.is_evicting();
