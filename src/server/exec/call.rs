@@ -121,7 +121,7 @@ impl Server {
     }
 
     /// Updates the statistics and the slow log for a completed call.
-    #[inline]
+    #[inline(always)]
     pub(super) fn count_call(
         &mut self,
         client: &Client,

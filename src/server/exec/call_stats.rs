@@ -40,6 +40,7 @@ pub(in crate::server) struct CallStats<'a> {
 
 impl Server {
     #[cold]
+    #[inline(never)]
     pub(in crate::server) fn call_stats(&mut self) -> CallStats<'_> {
         CallStats {
             stats: &mut self.stats,

@@ -198,7 +198,7 @@ impl Limits<'_> {
     }
 
     /// Returns by how much the transaction or script has increased the used memory.
-    #[inline]
+    #[inline(always)]
     fn unit_growth(&mut self) -> isize {
         let counted_bytes = self.usage().counted_bytes;
         self.budget.growth_since(counted_bytes)
