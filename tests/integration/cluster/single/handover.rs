@@ -127,8 +127,8 @@ fn moved_session_stays_limited_to_its_databases() {
 
 #[test]
 fn large_transaction_moves_and_closes_no_other_connection() {
-    let service = start_service("");
-    // The timeout limits the handover, in which a debug build on a busy machine encodes for seconds.
+    // Both timeouts limit the handover, in which a debug build on a busy machine encodes for seconds.
+    let service = start_service("--cluster-stuck-timeout 0");
     service.cluster.run_ok(0, "CONFIG SET cluster-election-timeout 30000");
     let is_raised = |node| service.info(node, "raft_election_timeout_seconds") == "30";
     wait_until("the longer timeout", || (0..3).all(is_raised));
