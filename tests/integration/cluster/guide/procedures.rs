@@ -2,6 +2,7 @@
 //! `docs/guides/high-availability.md`, and the `bash seeds` blocks of the two cluster guides.
 
 use super::{Block, GUIDE, Sandbox, blocks, call, text};
+use crate::cluster::harness::call_unless;
 use crate::cluster::single::ok;
 use aikv_sys::util::rng::test_size;
 use aikv_testkit::port::free_port;
@@ -54,7 +55,9 @@ impl Operator {
             let shell = scope.spawn(|| self.run(script));
             while !shell.is_finished() {
                 let key = format!("key{}", keys.len());
-                if self.call(&[b"SET", key.as_bytes(), key.as_bytes()]) == Some(ok()) {
+                // A procedure can end by stopping the servers, so a write is only retried while it runs.
+                let (set, mut port) = ([b"SET", key.as_bytes(), key.as_bytes()], self.ports[0]);
+                if call_unless(|| shell.is_finished(), &self.ports, &mut port, &set) == Some(ok()) {
                     keys.push(key);
                 }
                 std::thread::sleep(Duration::from_millis(100));
