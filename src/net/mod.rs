@@ -315,6 +315,17 @@ impl Reactor {
         }
     }
 
+    /// Removes a connection, and its entry on a ready list. A client that reuses the index could otherwise be
+    /// listed twice, and two reads of one socket in the same batch would reorder its input.
+    fn remove_connection(&mut self, index: ClientIndex) -> Option<Connection> {
+        let connection = self.connections.remove(index)?;
+        if connection.is_queued() {
+            self.ready.retain(|other| *other != index);
+            self.next_ready.retain(|other| *other != index);
+        }
+        Some(connection)
+    }
+
     /// Schedules the clients that have been unblocked.
     fn resume_clients(&mut self) {
         for index in self.server.clients.take_woken() {
@@ -330,7 +341,7 @@ impl Reactor {
             }
             if let Some(session) = crate::relay::closed_session(&mut self.server, index) {
                 self.detach_client(index, session);
-            } else if let Some(connection) = self.connections.remove(index) {
+            } else if let Some(connection) = self.remove_connection(index) {
                 connection.close(self.poll.registry());
             } else {
                 self.close_on_worker(index);

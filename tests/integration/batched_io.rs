@@ -1,9 +1,9 @@
 //! Tests of batched socket I/O. When many clients are served in one event loop iteration, each must receive
 //! exactly its own replies, in order, whatever the other clients do.
 
-use aikv_testkit::{Reply, ServerProcess, TEST_TIMEOUT};
+use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT};
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 
 /// More clients than fit in one batched system call.
@@ -105,4 +105,58 @@ fn pipeline_runs_to_its_end_after_a_reply_has_failed() {
             server.connect().line("GET n").text() == "10000"
         });
     }
+}
+
+/// Stops the event loop in the middle of an iteration, with a MIGRATE whose target does not reply.
+struct Breakpoint {
+    target: TcpListener,
+}
+
+impl Breakpoint {
+    /// Sends `requests`, followed by the commands that stop the event loop.
+    fn after(client: &mut Client, requests: &str) -> Breakpoint {
+        let target = TcpListener::bind("127.0.0.1:0").expect("listen");
+        let (port, timeout_ms) = (target.local_addr().expect("an address").port(), TEST_TIMEOUT.as_millis());
+        let migrate = format!("MIGRATE 127.0.0.1 {port} breakpoint 0 {timeout_ms}");
+        client.send_raw(format!("{requests}SET breakpoint 1\r\n{migrate}\r\n").as_bytes());
+        Breakpoint { target }
+    }
+
+    /// Waits until the event loop has stopped, runs `action`, and lets the loop continue.
+    fn run<T>(self, action: impl FnOnce() -> T) -> T {
+        let (mut connection, _) = self.target.accept().expect("the connection of MIGRATE");
+        connection.read_exact(&mut [0]).expect("the request of MIGRATE");
+        let result = action();
+        // MIGRATE retries once, and must then be refused.
+        drop(self.target);
+        result
+    }
+}
+
+fn accepted_client(server: &ServerProcess) -> Client {
+    let mut client = server.connect();
+    client.line("PING");
+    client
+}
+
+#[test]
+#[ignore = "needs io_uring"]
+fn input_stays_in_order_when_a_client_reuses_the_index_of_a_killed_pipeline() {
+    let server = crate::start("--io-threads 1");
+    let [mut victim, mut killer, mut other] = [(); 3].map(|()| accepted_client(&server));
+    let Reply::Int(id) = victim.line("CLIENT ID") else { panic!("an ID is an integer") };
+    let killed = Breakpoint::after(&mut other, "").run(|| {
+        victim.send_raw(&b"PING\r\n".repeat(200));
+        Breakpoint::after(&mut killer, &format!("CLIENT KILL ID {id}\r\n"))
+    });
+    let (mut successor, accepted) = killed.run(|| {
+        let mut successor = server.connect();
+        // A short request makes the next read a batched one.
+        successor.send_raw(b"PING\r\n");
+        (successor, Breakpoint::after(&mut other, ""))
+    });
+    let value: String = (1000..3000).map(|number| number.to_string()).collect();
+    accepted.run(|| successor.send_raw(request(&["ECHO", &value]).as_bytes()));
+    assert_eq!(successor.read().expect("a reply").text(), "PONG");
+    assert_eq!(successor.read().expect("a reply").text(), value);
 }

@@ -61,7 +61,7 @@ impl Reactor {
 
     /// Passes a client's socket to the relay thread, unless it is already there.
     pub(in crate::net) fn detach_client(&mut self, index: ClientIndex, session: DetachedSession) {
-        match self.connections.remove(index) {
+        match self.remove_connection(index) {
             Some(mut connection) => {
                 connection.detach(self.poll.registry());
                 self.return_to_relay(ServiceConn { link: connection.into_stream(), session });
