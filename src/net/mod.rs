@@ -81,6 +81,10 @@ pub(crate) struct Reactor {
     ready: Vec<ClientIndex>,
     /// Indexes of the clients to serve in the next iteration.
     next_ready: Vec<ClientIndex>,
+    /// The bytes that this iteration may still read.
+    read_budget_left: usize,
+    /// The ready clients for which no bytes were left. The next iteration serves them first.
+    unserved: Vec<ClientIndex>,
     /// The clients that have received more requests than their batch in this iteration could run.
     pipelines: Vec<ClientIndex>,
     /// The time that those batches took.
@@ -153,6 +157,8 @@ impl Reactor {
             signals,
             ready: Vec::new(),
             next_ready: Vec::new(),
+            read_budget_left: 0,
+            unserved: Vec::new(),
             pipelines: Vec::new(),
             pipelines_ns: 0,
             pending_write: Vec::new(),

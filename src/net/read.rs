@@ -16,6 +16,10 @@ use std::os::fd::BorrowedFd;
 /// Maximum bytes read from one connection per iteration, as in Redis. The rest waits in the socket, which
 /// slows down the sender.
 pub(super) const READ_BUDGET: usize = 16 * 1024;
+/// Once an iteration has read this many bytes, the remaining clients wait for the next one. A replica or
+/// subscriber is sent only what its socket takes at the end of an iteration, a few MiB at most. With more
+/// input than that per iteration, it would fall behind, however fast it reads.
+const ITERATION_READ_BUDGET: usize = 1024 * 1024;
 /// Maximum bytes per read from the primary, which sends in bulk. An iteration can have many such reads.
 const PRIMARY_READ_BUDGET: usize = 256 * 1024;
 /// Input of up to this many bytes counts as short. A short input holds too few requests to overlap their
@@ -43,8 +47,16 @@ fn must_stay_open(connection: &Connection, client: &Client) -> bool {
 impl Reactor {
     pub(super) fn process_ready_clients(&mut self) {
         let (mut ready, start_ns) = (std::mem::take(&mut self.ready), self.server.time.now.mono_ns);
+        self.read_budget_left = ITERATION_READ_BUDGET;
         for indexes in ready.chunks(PREFETCH_CLIENTS) {
-            self.process_chunk(indexes);
+            if self.read_budget_left > 0 {
+                self.process_chunk(indexes);
+            } else {
+                self.unserved.extend_from_slice(indexes);
+            }
+        }
+        if !self.unserved.is_empty() {
+            self.next_ready.splice(..0, self.unserved.drain(..));
         }
         ready.clear();
         self.ready = ready;
@@ -92,6 +104,10 @@ impl Reactor {
     fn process_chunk(&mut self, indexes: &[ClientIndex]) {
         let has_data = self.batch_read(indexes);
         for (&index, was_read) in indexes.iter().zip(has_data) {
+            if !was_read && self.read_budget_left == 0 {
+                self.unserved.push(index);
+                continue;
+            }
             let Some(connection) = self.connections.get_mut(index) else { continue };
             connection.mark_dequeued();
             if !(was_read || self.read_client(index)) || (indexes.len() > 1 && self.defer_for_prefetch(index))
@@ -108,7 +124,7 @@ impl Reactor {
                 client.query_buf.return_shared(&mut Vec::new());
             }
             // The rest of a big argument has probably arrived already. Reading it now saves an iteration.
-            if has_more_work && self.is_reading_big_arg(index) {
+            if has_more_work && self.read_budget_left > 0 && self.is_reading_big_arg(index) {
                 has_more_work = self.read_client(index) && self.run_client(index);
             }
             if has_more_work {
@@ -166,11 +182,12 @@ impl Reactor {
         has_data
     }
 
-    /// Updates the input statistics and disconnects the client if it exceeds `client-query-buffer-limit`.
+    /// Counts the input, and disconnects the client if it exceeds `client-query-buffer-limit`.
     fn account_read(&mut self, index: ClientIndex, bytes: usize) {
         if let Some(client) = self.server.clients.get_mut(index) {
             client.bytes_in += bytes as u64;
         }
+        self.read_budget_left = self.read_budget_left.saturating_sub(bytes);
         self.server.stats.counters.net_input_bytes += bytes as u64;
         self.server.stats.counters.reads += 1;
         self.server.clients.check_query_buffer(index, self.server.config.client_query_buffer_limit);

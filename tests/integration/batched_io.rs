@@ -2,6 +2,7 @@
 //! exactly its own replies, in order, whatever the other clients do.
 
 use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT};
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
@@ -159,4 +160,26 @@ fn input_stays_in_order_when_a_client_reuses_the_index_of_a_killed_pipeline() {
     accepted.run(|| successor.send_raw(request(&["ECHO", &value]).as_bytes()));
     assert_eq!(successor.read().expect("a reply").text(), "PONG");
     assert_eq!(successor.read().expect("a reply").text(), value);
+}
+
+/// All of this input, 4 MB, is ready at once. A replica's socket would not take it in one iteration.
+#[test]
+fn large_input_of_many_clients_is_spread_over_iterations() {
+    let server = crate::start("--io-threads 1");
+    let mut clients: Vec<Client> = (0..4 * CLIENTS).map(|_| accepted_client(&server)).collect();
+    let requests = request(&["SET", "key", &"v".repeat(10_000)]) + "INFO stats\r\n";
+    let mut other = server.connect();
+    Breakpoint::after(&mut other, "").run(|| {
+        for client in &mut clients {
+            client.send_raw(requests.as_bytes());
+        }
+    });
+    let mut bytes_by_iteration = BTreeMap::new();
+    for client in &mut clients {
+        assert_eq!(client.read().expect("a reply").text(), "OK");
+        let info = client.read().expect("a reply").text();
+        let iteration = info.lines().find(|line| line.starts_with("eventloop_cycles:"));
+        *bytes_by_iteration.entry(iteration.expect("the field").to_owned()).or_insert(0) += requests.len();
+    }
+    assert!(bytes_by_iteration.values().all(|bytes| *bytes < 2 << 20), "{bytes_by_iteration:?}");
 }
