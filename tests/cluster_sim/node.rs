@@ -117,8 +117,6 @@ impl SimServer {
         config.cluster_stuck_timeout = STUCK_TIMEOUT_MS;
         config.cluster_election_timeout = node.election_timeout_ms;
         config.cluster_mode = mode;
-        // The debug assertions would scan all keys after every iteration.
-        config.enable_debug_assert = false;
         let seed = bootstrap.seed;
         // Half of the nodes defer every read that can be large, so that faults and writes hit those reads.
         config.debug_large_read_elements *= (seed % 2) as usize;

@@ -39,6 +39,7 @@ struct Harness {
 impl Harness {
     fn new(seed: u64) -> Harness {
         let mut config = Config { proto_max_bulk_len: 1 << 20, slowlog_max_len: 8, ..Config::default() };
+        config.enable_debug_assert = true;
         config.renamed_commands = unsafe_commands().into_iter().map(|name| (name, String::new())).collect();
         let server = TestServer::try_new(config, Clock::fake(START_MS), seed, Background::inline());
         Harness { server: server.expect("commands can be disabled"), clients: Vec::new() }

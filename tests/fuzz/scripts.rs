@@ -173,7 +173,7 @@ fn fuzz(scripts: u64) {
     let dir = tempfile::tempdir().expect("temporary directory");
     let options =
         ["--save", "", "--busy-reply-threshold", "50", "--lua-memory-limit", "64mb", "--loglevel", "warning"];
-    let server = ServerProcess::aikv(dir.path(), &options);
+    let server = ServerProcess::aikv(dir.path(), &[&options[..], &["--enable-debug-assert", "yes"]].concat());
     let (mut caller, mut other) = (server.connect(), server.connect());
     for line in ["SET k v", "HSET h a 1 b 2", "ZADD z 1 a 2.5 b", "SADD s 1 2 3", "XADD x 1-1 a b"] {
         other.line(line);

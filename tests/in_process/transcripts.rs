@@ -282,7 +282,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(config: &Config) -> Fixture {
-        let server = TestServer::new(config.clone());
+        let server = TestServer::new(Config { enable_debug_assert: true, ..config.clone() });
         Fixture { server, client_indexes: BTreeMap::new(), closed: Vec::new() }
     }
 

@@ -292,6 +292,7 @@ options_with_ignored! {
         "hide-user-data-from-log" hide_user_data_from_log: bool = false, YesNo, MODIFIABLE,
             apply: ApplyHook::CrashLog, scope: Scope::Cluster;
         /// Check internal invariants after every event loop iteration. For tests.
+        /// A debug build then also checks them after every command, instead of a sample.
         "enable-debug-assert" enable_debug_assert: bool = false, YesNo, IMMUTABLE | HIDDEN;
         /// Exit instead of aborting on a panic. For tests.
         "use-exit-on-panic" use_exit_on_panic: bool = false, YesNo, MODIFIABLE | HIDDEN;

@@ -42,9 +42,19 @@ pub struct ExecutionUnit {
     pub(crate) serving_blocked: bool,
     /// Pushes to hold until the unit's writes are durable, as (client index, start offset in its output).
     pub(crate) pushes_to_hold: Vec<(ClientIndex, u64)>,
+    /// Number of calls of [`ExecutionUnit::sample`].
+    sampled_units: u64,
 }
 
 impl ExecutionUnit {
+    /// Returns true for the units after which a debug build scans the keyspace for wrong counts. A wrong
+    /// count stays wrong, so a sample finds it too. The sample is denser at first, for short tests.
+    pub(super) fn sample(&mut self) -> bool {
+        const INTERVAL: u64 = 509;
+        self.sampled_units += 1;
+        self.sampled_units.is_power_of_two() || self.sampled_units.is_multiple_of(INTERVAL)
+    }
+
     /// Keeps the unit open after the current call returns, so that a busy script can resume in it.
     pub(crate) fn keep_open(&mut self) {
         self.depth += 1;

@@ -41,8 +41,9 @@ impl Server {
         if self.config.debug_cold_values {
             self.keyspace.freeze_forced_keys();
         }
-        #[cfg(debug_assertions)]
-        self.check_invariants();
+        if cfg!(debug_assertions) && (self.config.enable_debug_assert || self.unit.sample()) {
+            self.check_invariants();
+        }
     }
 
     /// Propagates the unit's commands and passes its changes to all observers.

@@ -35,7 +35,7 @@ const MAX_EXTRA_BATCHES: usize = 50;
 /// Write commands that a standalone server cannot run, or that do not concern the dataset.
 const EXCLUDED: &[&str] = &["cluster|flushslot", "cluster|trimslots", "backup|record"];
 
-const COMMON_OPTIONS: &str = "--appendonly yes \
+const COMMON_OPTIONS: &str = "--enable-debug-assert yes --appendonly yes \
     --appendfsync no --auto-aof-rewrite-percentage 0 --repl-ping-replica-period 9999 \
     --proto-max-bulk-len 1mb --stream-idmp-duration 86400";
 /// These options make the primary leave its compact encodings earlier than the replica, which checks that no

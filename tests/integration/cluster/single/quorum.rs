@@ -38,8 +38,7 @@ impl Leader {
             ("snapshot-method", "fork"),
             ("proto-max-bulk-len", "1mb"),
         ]);
-        (config.cluster_enabled, config.enable_debug_assert, config.repl_diskless_sync_delay) =
-            (true, false, 0);
+        (config.cluster_enabled, config.repl_diskless_sync_delay) = (true, 0);
         let (mut server, dir) = (TestServer::new(config), tempfile::tempdir().expect("create a directory"));
         server.persistence.inline_child = true;
         let (node_id, boot_id) = ("a".repeat(40).into(), String::new());
