@@ -1,19 +1,25 @@
 //! AiKv's own records in the replication stream, and so in the AOF and the Raft log.
 //!
-//! A Redis replica treats an unknown command as a divergence. All records but [`PrivateRecord::AclUser`] are
-//! therefore a `REPLCONF ACK` without a numeric offset. Redis ignores that command, whether from a primary, a
-//! replica or the AOF, provided that the arguments come in pairs. The encodings must not change.
+//! A Redis replica treats an unknown command as a divergence, and libraries that follow the stream, such as
+//! redis-replicator, stop at any `REPLCONF` other than `GETACK`. A record is therefore
+//! `REPLCONF GETACK aikv-<kind> ...`. Redis ignores the further arguments, provided that they come in pairs.
+//!
+//! Older logs have `ACK` in place of `GETACK`, and `REPLCONF acl-user`. All encodings must stay readable.
 
 use super::options::OptionValues;
 use super::session_move::{Announcement, HandoverId, MovedScripts};
-use aikv_db::command::args::is_keyword;
 use aikv_db::resp::Args;
 use aikv_persistence::manager::last_backup::LastBackup;
 use aikv_sys::clock::UnixMs;
+use std::fmt;
 
 const REPLCONF: &[u8] = b"REPLCONF";
 const ACK: &[u8] = b"ACK";
-const ACL_USER: &str = "acl-user";
+const GETACK: &[u8] = b"GETACK";
+const OLD_ACL_USER: &[u8] = b"acl-user";
+/// Starts the kind of every record, also in future releases.
+const KIND_PREFIX: &[u8] = b"aikv-";
+const ACL_USER: &[u8] = b"aikv-acl-user";
 const OPTIONS: &[u8] = b"aikv-options";
 const HANDOVER: &[u8] = b"aikv-handover";
 const SCRIPTS: &[u8] = b"aikv-scripts";
@@ -21,35 +27,58 @@ const BACKUP: &[u8] = b"aikv-backup";
 const UNIX_MS: &[u8] = b"unix-ms";
 
 pub(crate) enum PrivateRecord<'a> {
-    /// `REPLCONF acl-user <name> <rules>`: a user after a change on the service port.
+    /// `aikv-acl-user <name> <rules>`: a user after a change on the service port.
     AclUser { name: &'a [u8], rules: &'a [u8] },
-    /// `REPLCONF ACK aikv-options [<name> <value> ...]`: all replicated options. Raft snapshots store this
-    /// record too.
+    /// `aikv-options [<name> <value> ...]`: all replicated options. Raft snapshots store this record too.
     Options(OptionValues),
-    /// `REPLCONF ACK aikv-handover <handover ID> <awaited sessions>`.
+    /// `aikv-handover <handover ID> <awaited sessions>`.
     Handover(Announcement),
-    /// `REPLCONF ACK aikv-scripts <handover ID> [<body> ...]`. An empty body completes the last pair.
+    /// `aikv-scripts <handover ID> [<body> ...]`. An empty body completes the last pair.
     Scripts(MovedScripts<'a>),
-    /// `REPLCONF ACK aikv-backup unix-ms <time>`: the last backup. The only record that a replica may send.
+    /// `aikv-backup unix-ms <time>`: the last backup. The only record that a replica may send.
     Backup(UnixMs),
+}
+
+/// A private record that this release cannot apply. Holds only the kind, because the other arguments can be
+/// secrets.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct UnreadableRecord<'a> {
+    kind: &'a [u8],
+}
+
+impl fmt::Display for UnreadableRecord<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "unknown or malformed record '{}'", self.kind.escape_ascii())
+    }
 }
 
 impl<'a> PrivateRecord<'a> {
     /// Passes the record's arguments to `write`. A callback avoids a copy of the scripts, which can be large.
     pub(crate) fn encode<T>(&self, write: impl FnOnce(&[&[u8]]) -> T) -> T {
+        self.encode_as(GETACK, write)
+    }
+
+    /// Encodes the record as a `REPLCONF ACK`, which is its form outside the replication stream: from a
+    /// replica to its primary, and in a Raft snapshot. Redis ignores an `ACK` without a numeric offset.
+    pub(crate) fn encode_as_ack<T>(&self, write: impl FnOnce(&[&[u8]]) -> T) -> T {
+        self.encode_as(ACK, write)
+    }
+
+    fn encode_as<T>(&self, option: &[u8], write: impl FnOnce(&[&[u8]]) -> T) -> T {
         match self {
-            PrivateRecord::AclUser { name, rules } => write(&[REPLCONF, ACL_USER.as_bytes(), name, rules]),
+            PrivateRecord::AclUser { name, rules } => write(&[REPLCONF, option, ACL_USER, name, rules]),
             PrivateRecord::Options(values) => {
-                let mut args = vec![REPLCONF, ACK, OPTIONS];
+                let mut args = vec![REPLCONF, option, OPTIONS];
                 args.extend(values.iter().flat_map(|(name, value)| [name, value]));
                 write(&args)
             }
             PrivateRecord::Handover(Announcement { id, awaited }) => {
-                write(&[REPLCONF, ACK, HANDOVER, id.0.to_string().as_bytes(), awaited.to_string().as_bytes()])
+                let (id, awaited) = (id.0.to_string(), awaited.to_string());
+                write(&[REPLCONF, option, HANDOVER, id.as_bytes(), awaited.as_bytes()])
             }
             PrivateRecord::Scripts(MovedScripts { id, bodies }) => {
                 let id = id.0.to_string();
-                let mut args = vec![REPLCONF, ACK, SCRIPTS, id.as_bytes()];
+                let mut args = vec![REPLCONF, option, SCRIPTS, id.as_bytes()];
                 args.extend(bodies);
                 if args.len().is_multiple_of(2) {
                     args.push(b"");
@@ -57,34 +86,49 @@ impl<'a> PrivateRecord<'a> {
                 write(&args)
             }
             PrivateRecord::Backup(time) => {
-                write(&[REPLCONF, ACK, BACKUP, UNIX_MS, time.as_ms().to_string().as_bytes()])
+                write(&[REPLCONF, option, BACKUP, UNIX_MS, time.as_ms().to_string().as_bytes()])
             }
         }
     }
 
-    /// Parses a `REPLCONF` command. Returns `None`, without allocating, unless the command is a valid record.
-    pub(crate) fn parse(args: Args<'a>) -> Option<PrivateRecord<'a>> {
-        if args.len() == 4 && is_keyword(args.get(1), ACL_USER) {
-            return Some(PrivateRecord::AclUser { name: args.get(2), rules: args.get(3) });
-        }
-        if !args.iter().take(2).eq([REPLCONF, ACK]) {
+    /// Parses a `REPLCONF` command. Returns `None`, without allocating, if the command is not a private
+    /// record, as for `GETACK *`.
+    ///
+    /// # Errors
+    /// Fails for a private record of an unknown kind, or with arguments that its kind does not have.
+    pub(crate) fn parse(args: Args<'a>) -> Result<Option<PrivateRecord<'a>>, UnreadableRecord<'a>> {
+        let kind = match (args.try_get(1), args.try_get(2)) {
+            (Some(GETACK | ACK), Some(kind)) if kind.starts_with(KIND_PREFIX) => kind,
+            (Some(OLD_ACL_USER), Some(name)) if args.len() == 4 => {
+                return Ok(Some(PrivateRecord::AclUser { name, rules: args.get(3) }));
+            }
+            (Some(OLD_ACL_USER), _) => return Err(UnreadableRecord { kind: OLD_ACL_USER }),
+            _ => return Ok(None),
+        };
+        Self::parse_kind(kind, args).map(Some).ok_or(UnreadableRecord { kind })
+    }
+
+    fn parse_kind(kind: &[u8], args: Args<'a>) -> Option<PrivateRecord<'a>> {
+        if args.len().is_multiple_of(2) {
             return None;
         }
         let number = |i| std::str::from_utf8(args.try_get(i)?).ok()?.parse::<u64>().ok();
-        Some(match args.try_get(2)? {
+        let has_one_pair = args.len() == 5;
+        Some(match kind {
+            ACL_USER if has_one_pair => PrivateRecord::AclUser { name: args.get(3), rules: args.get(4) },
             OPTIONS => {
                 let pairs = (4..args.len()).step_by(2).map(|i| (args.get(i - 1), args.get(i)));
                 PrivateRecord::Options(OptionValues::from_pairs(pairs))
             }
-            HANDOVER if args.len() == 5 => {
+            HANDOVER if has_one_pair => {
                 PrivateRecord::Handover(Announcement { id: HandoverId(number(3)?), awaited: number(4)? })
             }
             SCRIPTS => PrivateRecord::Scripts(MovedScripts {
                 id: HandoverId(number(3)?),
                 bodies: args.iter().skip(4).filter(|body| !body.is_empty()).collect(),
             }),
-            BACKUP if args.try_get(3)? == UNIX_MS => {
-                PrivateRecord::Backup(LastBackup::parse(args.try_get(4)?)?)
+            BACKUP if has_one_pair && args.get(3) == UNIX_MS => {
+                PrivateRecord::Backup(LastBackup::parse(args.get(4))?)
             }
             _ => return None,
         })
@@ -94,33 +138,59 @@ impl<'a> PrivateRecord<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use aikv_db::resp::{OwnedArgs, push_request};
+    use aikv_db::resp::OwnedArgs;
 
-    /// Checks the bytes that follow the command name, before and after a round trip through the parser.
-    fn assert_bytes(record: PrivateRecord<'_>, arg_count: usize, rest: &str) {
-        let args = record.encode(OwnedArgs::from_slices);
-        for record in [record, PrivateRecord::parse(args.as_args()).expect(rest)] {
-            let mut bytes = Vec::new();
-            record.encode(|args| push_request(&mut bytes, args.iter().copied()));
-            assert_eq!(String::from_utf8_lossy(&bytes), format!("*{arg_count}\r\n$8\r\nREPLCONF\r\n{rest}"));
+    fn join(args: &[&[u8]]) -> String {
+        String::from_utf8_lossy(&args.join(&b'|')).into_owned()
+    }
+
+    /// Parses the arguments of `REPLCONF`, which `|` separates, and encodes the record again.
+    fn reencode(line: &str) -> Result<Option<String>, String> {
+        let words: Vec<&[u8]> = [REPLCONF].into_iter().chain(line.split('|').map(str::as_bytes)).collect();
+        let args = OwnedArgs::from_slices(&words);
+        let record = PrivateRecord::parse(args.as_args()).map_err(|error| error.to_string())?;
+        Ok(record.map(|record| record.encode(join)))
+    }
+
+    fn assert_encoding(record: PrivateRecord<'_>, rest: &str) {
+        let expected = format!("REPLCONF|GETACK|{rest}");
+        assert_eq!(record.encode(join), expected);
+        assert_eq!(record.encode_as_ack(join), format!("REPLCONF|ACK|{rest}"));
+        for option in ["GETACK", "ACK"] {
+            assert_eq!(reencode(&format!("{option}|{rest}")), Ok(Some(expected.clone())));
         }
     }
 
     #[test]
-    fn record_encodings_are_stable() {
+    fn record_encodings_are_stable_and_older_ones_are_read() {
         let (id, options) = (HandoverId(7), OptionValues::from_pairs([(&b"hz"[..], &b"20"[..])].into_iter()));
         let scripts = |count| PrivateRecord::Scripts(MovedScripts { id, bodies: vec![&b"x"[..]; count] });
-        let user = PrivateRecord::AclUser { name: b"u", rules: b"on ~*" };
-        assert_bytes(user, 4, "$8\r\nacl-user\r\n$1\r\nu\r\n$5\r\non ~*\r\n");
-        let rest = "$3\r\nACK\r\n$12\r\naikv-options\r\n$2\r\nhz\r\n$2\r\n20\r\n";
-        assert_bytes(PrivateRecord::Options(options), 5, rest);
-        let rest = "$3\r\nACK\r\n$12\r\naikv-options\r\n";
-        assert_bytes(PrivateRecord::Options(OptionValues::default()), 3, rest);
-        let rest = "$3\r\nACK\r\n$13\r\naikv-handover\r\n$1\r\n7\r\n$1\r\n2\r\n";
-        assert_bytes(PrivateRecord::Handover(Announcement { id, awaited: 2 }), 5, rest);
-        assert_bytes(scripts(0), 5, "$3\r\nACK\r\n$12\r\naikv-scripts\r\n$1\r\n7\r\n$0\r\n\r\n");
-        assert_bytes(scripts(1), 5, "$3\r\nACK\r\n$12\r\naikv-scripts\r\n$1\r\n7\r\n$1\r\nx\r\n");
-        let rest = "$3\r\nACK\r\n$11\r\naikv-backup\r\n$7\r\nunix-ms\r\n$4\r\n7000\r\n";
-        assert_bytes(PrivateRecord::Backup(UnixMs::from_ms(7000)), 5, rest);
+        assert_encoding(PrivateRecord::AclUser { name: b"u", rules: b"on ~*" }, "aikv-acl-user|u|on ~*");
+        assert_encoding(PrivateRecord::Options(options), "aikv-options|hz|20");
+        assert_encoding(PrivateRecord::Options(OptionValues::default()), "aikv-options");
+        assert_encoding(PrivateRecord::Handover(Announcement { id, awaited: 2 }), "aikv-handover|7|2");
+        assert_encoding(scripts(0), "aikv-scripts|7|");
+        assert_encoding(scripts(1), "aikv-scripts|7|x");
+        assert_encoding(PrivateRecord::Backup(UnixMs::from_ms(7000)), "aikv-backup|unix-ms|7000");
+        assert_eq!(reencode("acl-user|u|on ~*"), reencode("GETACK|aikv-acl-user|u|on ~*"));
+    }
+
+    #[test]
+    fn unreadable_records_differ_from_plain_commands() {
+        for line in ["GETACK|*", "GETACK|fsync", "GETACK", "ACK|7|FACK|7", "ip-address|aikv-0"] {
+            assert_eq!(reencode(line), Ok(None), "{line}");
+        }
+        assert_eq!(reencode("GETACK|aikv-new|a|b"), Err("unknown or malformed record 'aikv-new'".to_owned()));
+        for line in [
+            "ACK|aikv-new",
+            "acl-user|u",
+            "GETACK|aikv-acl-user|u|on|a|b",
+            "GETACK|aikv-options|hz",
+            "GETACK|aikv-handover|7|x",
+            "GETACK|aikv-scripts",
+            "GETACK|aikv-backup|unix-s|7",
+        ] {
+            assert!(reencode(line).is_err(), "{line}");
+        }
     }
 }

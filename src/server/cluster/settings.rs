@@ -76,7 +76,8 @@ pub(super) fn snapshot_fields(server: &Server) -> Vec<(&'static str, String)> {
         users.chain(scripts.map(|body| (SCRIPT_FIELD, text(join_args([body]))))).collect();
     let options = server.cluster.options().replicated();
     if options.iter().next().is_some() {
-        let line = PrivateRecord::Options(options.clone()).encode(|args| join_args(args.iter().copied()));
+        let line =
+            PrivateRecord::Options(options.clone()).encode_as_ack(|args| join_args(args.iter().copied()));
         fields.push((OPTIONS_FIELD, text(line)));
     }
     fields
@@ -96,7 +97,7 @@ pub(super) fn restore_from_snapshot(server: &mut Server, file: &File, path: &Pat
         let words = split_args(&field.value).unwrap_or_default();
         let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
         if field.name == OPTIONS_FIELD
-            && let Some(PrivateRecord::Options(values)) =
+            && let Ok(Some(PrivateRecord::Options(values))) =
                 PrivateRecord::parse(OwnedArgs::from_slices(&words).as_args())
         {
             options = values;

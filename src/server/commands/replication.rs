@@ -326,7 +326,7 @@ fn psync(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if let Some(record) = PrivateRecord::parse(ctx.args)
+    if let Ok(Some(record)) = PrivateRecord::parse(ctx.args)
         && (ctx.client.role == ClientRole::Primary || matches!(record, PrivateRecord::Backup(_)))
     {
         match record {

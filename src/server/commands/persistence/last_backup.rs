@@ -31,7 +31,7 @@ fn record_now(server: &mut Server, db: usize) -> Result<(), CmdError> {
         && let Some(primary) = link.client.and_then(|id| server.clients.index_of(id))
     {
         let mut bytes = Vec::new();
-        notice.encode(|args| push_request(&mut bytes, args.iter().copied()));
+        notice.encode_as_ack(|args| push_request(&mut bytes, args.iter().copied()));
         server.clients.send(primary, &bytes);
     }
     Ok(())
