@@ -55,6 +55,8 @@ const EXIT_MS: u64 = 500;
 pub(crate) enum ShutdownWait {
     /// All replicas have caught up.
     CatchUp,
+    /// A halted Raft follower has received a snapshot of all writes.
+    Repair,
     /// A replica has become the primary (`SHUTDOWN FAILOVER`).
     Handover,
     /// The leader has closed the connections that this node relays.
@@ -219,7 +221,8 @@ impl Lifecycle {
 
     /// Returns true if a pending shutdown sends the clients of the service port to other nodes.
     pub(crate) fn is_draining(&self) -> bool {
-        self.pending_shutdown.is_some_and(|pending| pending.wait != ShutdownWait::CatchUp)
+        self.pending_shutdown
+            .is_some_and(|pending| matches!(pending.wait, ShutdownWait::Handover | ShutdownWait::Drain))
     }
 
     /// Delays a shutdown until the replicas have caught up.

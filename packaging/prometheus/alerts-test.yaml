@@ -304,6 +304,18 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'aikv_raft_halted_index{job="aikv",instance="bad"}', values: 7x30}
+      - {series: 'aikv_raft_halted_index{job="aikv",instance="good"}', values: 0x30}
+    alert_rule_test:
+      - alertname: AiKvNodeHalted
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: bad}
+            exp_annotations:
+              summary: "bad cannot apply its Raft log. Its server log names the command."
+
+  - interval: 1m
+    input_series:
       - {series: 'aikv_raft_disk_stalled{job="aikv",instance="bad"}', values: 1x30}
       - {series: 'aikv_raft_disk_stalled{job="aikv",instance="good"}', values: 0x30}
     alert_rule_test:

@@ -11,7 +11,7 @@ use aikv_cluster::multi_raft::{
 };
 use aikv_cluster::node_file::{self, DiskIntegrity, NodeIdentity};
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
-use aikv_cluster::raft_group::{self, RaftConfig};
+use aikv_cluster::raft_group::{self, ApplyResult, RaftConfig};
 use aikv_cluster::timing::Timing;
 use aikv_cluster::topology::merge::NodeSecret;
 use aikv_cluster::topology::{JoiningNode, Topology};
@@ -145,6 +145,9 @@ impl ClusterState {
         self.send(ClusterRequest::SetTiming(own_timing(ctx.config)));
         self.announce(ctx);
         self.update_quorum_durability(ctx);
+        if self.shard.halted_index().is_some_and(|index| ctx.config.can_skip_entry(index.0)) {
+            self.send_apply_result(ApplyResult::RetryRequested);
+        }
     }
 }
 

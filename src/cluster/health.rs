@@ -1,6 +1,7 @@
 //! The state of the cluster for CLUSTER INFO and the health checks, and the Raft statistics that the main
 //! thread collects. The Raft thread determines the health of each Raft group; see [`aikv_cluster::health`].
 
+use super::route_error::halt_reason;
 use super::state::ClusterState;
 use super::{Cluster, ClusterCtx};
 use crate::lifecycle::Lifecycle;
@@ -153,6 +154,19 @@ impl Cluster {
         self.node.as_ref().is_some_and(|node| node.is_out_of_space)
     }
 
+    /// Returns true on a primary that no follower could replace, because they have halted.
+    pub(crate) fn lacks_applying_follower(&self) -> bool {
+        let Some(node) = self.node.as_ref().filter(|node| node.is_primary()) else { return false };
+        let health = node.raft_status.health();
+        let group = node.shard_id().and_then(|id| health.groups.get(&id.group_id()));
+        group.is_some_and(|group| group.lacks_applying_follower())
+    }
+
+    /// Returns true if this server is a node that could not apply a committed entry.
+    pub(crate) fn is_halted(&self) -> bool {
+        self.node.as_ref().is_some_and(|node| node.shard.is_halted())
+    }
+
     /// Returns why `cluster_state` is `fail`, or `None` if it is `ok` or this server is not a node.
     pub(crate) fn cluster_failure(&self, config: &Config) -> Option<String> {
         let node = self.node.as_ref()?;
@@ -186,7 +200,9 @@ impl Cluster {
         let Some(shard_id) = node.shard_id().filter(|_| !node.is_forgotten()) else {
             return Some(FORGOTTEN.to_owned());
         };
-        if let Some(reason) = self.service_failure(config) {
+        if let Some(reason) =
+            node.shard.halted_index().map(halt_reason).or_else(|| self.service_failure(config))
+        {
             return Some(reason);
         }
         let is_behind = !node.is_primary() && self.shard_link_state(lifecycle) != "connected";

@@ -3,13 +3,15 @@
 use super::ClusterCtx;
 use super::state::ClusterState;
 use aikv_clients::client::{Client, HeldReply};
+use aikv_cluster::ids::LogIndex;
 use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_cluster::raft_group::ApplyResult;
-use aikv_config::WriteAcks;
+use aikv_config::{Config, WriteAcks};
 use aikv_db::keyspace::Keyspace;
 use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_sys::alloc::ledger::Buffer;
 use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
 use aikv_sys::util::hash_slot::SLOTS;
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
@@ -33,6 +35,24 @@ impl ClusterState {
 
     pub(crate) fn send_apply_result(&mut self, result: ApplyResult) {
         self.send(ClusterRequest::ApplyResult { member_id: self.shard.member_id(), result });
+    }
+
+    /// Returns the index of the entry that this follower is applying.
+    fn applying_index(&self) -> LogIndex {
+        self.shard.applied_index().expect("a follower records its position before each entry") + 1
+    }
+
+    /// Handles a failure in the entry that is being applied: halts, unless the operator accepts the loss.
+    #[cold]
+    pub(crate) fn skip_or_halt(&mut self, config: &Config, cause: String) {
+        let index = self.applying_index();
+        if config.can_skip_entry(index.0) {
+            log::warn!("Skipping a write of the Raft entry {index} (cluster-skip-entries): {cause}");
+            self.send_apply_result(ApplyResult::Skipped(index));
+        } else {
+            self.shard.halt(index);
+            self.send_apply_result(ApplyResult::Halted { index, cause });
+        }
     }
 
     /// Submits newly executed writes to the Raft thread as log entries. Does nothing on a replica.
@@ -133,8 +153,7 @@ impl ClusterState {
     /// Returns false on a replica whose data may be outdated or uncommitted. A primary holds its output
     /// instead.
     pub(crate) fn can_serve_sync(&self) -> bool {
-        self.is_primary()
-            || (self.has_applied_log() && !self.is_stale() && !self.shard.has_uncommitted_writes())
+        self.is_primary() || (self.has_applied_log() && !self.is_stale() && self.shard.has_committed_state())
     }
 
     /// Publishes the size of the latest snapshot, from which the Raft thread derives the snapshot interval.

@@ -1,5 +1,6 @@
 //! The reasons for which a cluster node does not serve a request, and their error replies.
 
+use aikv_cluster::ids::LogIndex;
 use aikv_cluster::topology::TopologyError;
 use aikv_db::command::error::CmdError;
 use std::fmt;
@@ -8,6 +9,10 @@ pub(crate) const DISABLED: CmdError = CmdError::new("ERR This instance has clust
 
 pub(crate) fn topology_error(error: TopologyError) -> CmdError {
     CmdError::text(error.to_string())
+}
+
+pub(super) fn halt_reason(index: LogIndex) -> String {
+    format!("this node cannot apply the Raft entry {index}; see its server log")
 }
 
 /// Why a request cannot run on this node.
@@ -28,6 +33,8 @@ pub enum RouteError<'a> {
     SlotNotServed,
     /// This node's shard is electing a primary.
     NoPrimary,
+    /// This node could not apply the entry at this index.
+    Halted(LogIndex),
     CrossSlotInScript,
     /// A script accessed an undeclared key that this node does not serve.
     NotLocalInScript,
@@ -58,6 +65,9 @@ impl From<RouteError<'_>> for CmdError {
             RouteError::ClusterDown => "CLUSTERDOWN The cluster is down",
             RouteError::DownBecause(reason) => {
                 return CmdError::text(format!("CLUSTERDOWN The cluster is down: {reason}"));
+            }
+            RouteError::Halted(index) => {
+                return CmdError::text(format!("CLUSTERDOWN No data is served here: {}", halt_reason(index)));
             }
             RouteError::SlotNotServed => "CLUSTERDOWN Hash slot not served",
             RouteError::NoPrimary => "CLUSTERDOWN The shard is electing a new primary, try again shortly",

@@ -118,6 +118,11 @@ fn is_keyless_write(command: &Command, args: Args<'_>) -> bool {
     command.has_flag(Flags::WRITE) && matches!(slot_of(once((command, args))), KeySlots::None)
 }
 
+/// Returns true if the command reads, changes or saves the dataset.
+fn needs_dataset(command: &Command) -> bool {
+    reveals_data(command) || !command.spec.flags.any(Flags::STALE | Flags::LOADING | Flags::HEALTH_CHECK)
+}
+
 /// Returns true if the command's key arguments are shard channels.
 fn has_shard_channels(spec: &Spec) -> bool {
     spec.keys.first().is_some_and(|key| key.access & NOT_KEY != 0)
@@ -223,6 +228,13 @@ impl Router<'_> {
     /// Routes a request whose keys are in `slot`, or which has no keys.
     fn route_request(&mut self, request: RoutedRequest<'_>, slot: Option<u16>) -> Result<(), Rejection> {
         self.node.routing.set_script_slot(slot);
+        // A request with keys is redirected instead.
+        if let Some(index) = self.node.shard.halted_index()
+            && slot.is_none()
+            && request.calls().any(|(command, _)| needs_dataset(command))
+        {
+            return Err(reject(RouteError::Halted(index)));
+        }
         self.route_keyless_write(request)?;
         let is_unresolved = self.node.shard.has_unresolved_writes();
         if is_unresolved && slot.is_none() && reveals_data(request.command) {
@@ -409,7 +421,7 @@ impl Router<'_> {
     fn route_on_replica(&self, client: &Client, slot: u16, access: SlotAccess) -> Result<(), RouteError<'_>> {
         let is_replica_read = matches!(access, SlotAccess::Read)
             && client.flags.readonly
-            && !self.node.shard.has_uncommitted_writes();
+            && self.node.shard.has_committed_state();
         let is_stale = self.node.is_stale();
         if is_replica_read && is_stale && !self.config.cluster_allow_reads_when_down {
             return Err(RouteError::ClusterDown);

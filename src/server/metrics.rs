@@ -65,7 +65,7 @@ impl Server {
                 .cluster
                 .node()
                 .map_or(!self.lifecycle.is_replica(), |cluster| cluster.is_primary()),
-            skipped_writes: self.repl_stream.skipped_writes(),
+            replication_failure: self.replication_failure(),
             raft: self.cluster.node().map(|cluster| RaftDurations {
                 commits: cluster.stats.commits.clone(),
                 wal_fsyncs: cluster.stats.wal_fsyncs.clone(),

@@ -15,6 +15,16 @@ impl Server {
         (node.is_out_of_space || node.is_disk_full()).then_some("not enough disk space for new data")
     }
 
+    /// Returns why a copy of the data is incomplete, although this server serves its clients.
+    pub(super) fn replication_failure(&self) -> Option<String> {
+        if self.cluster.lacks_applying_follower() {
+            return Some("no follower can apply this leader's writes; see their server logs".to_owned());
+        }
+        let count = self.repl_stream.skipped_writes();
+        (count > 0 && self.lifecycle.is_replica())
+            .then(|| format!("this replica skipped {count} of the primary's writes; see the server log"))
+    }
+
     /// Returns why this server rejects requests that it normally serves, or `None` if it is ready.
     pub(crate) fn unready_reason(&self) -> Option<String> {
         if let Some(load) = self.load.as_ref().filter(|_| self.is_loading()) {

@@ -6,6 +6,7 @@ use super::cluster::sessions::DRAIN_MS;
 use crate::environment::NetOp;
 use crate::lifecycle::{Pause, PauseReason, PendingShutdown, ShutdownWait};
 use aikv_clients::client::{BlockReason, Client};
+use aikv_cluster::multi_raft::ClusterRequest;
 use aikv_config::ShutdownFlags;
 use aikv_db::client_id::ClientId;
 use aikv_db::command::error::CmdError;
@@ -66,8 +67,7 @@ impl Server {
         }
         log::warn!("User requested shutdown...");
         let wait_ms = u64::from(self.config.shutdown_timeout) * 1000;
-        if flags.contains(ShutdownFlags::FAILOVER) && (self.begin_handover(flags) || self.begin_drain(flags))
-        {
+        if self.begin_repair(flags) || self.begin_failover(flags) {
             return ShutdownResult::Waiting;
         }
         if flags.contains(ShutdownFlags::NOW)
@@ -86,6 +86,30 @@ impl Server {
         self.begin_pause(PauseReason::Shutdown, Pause { all: false, until: MonoMs::MAX });
         log::info!("Waiting for replicas before shutting down.");
         ShutdownResult::Waiting
+    }
+
+    /// Defers the shutdown of the only node that can apply the log, until it has taken a snapshot and a
+    /// follower has received it. The shard would otherwise depend on this node's release and configuration.
+    /// Returns false if there is no such need or no time to wait.
+    fn begin_repair(&mut self, flags: ShutdownFlags) -> bool {
+        let wait_ms = self.lifecycle.shutdown_wait_ms(&self.config, self.time.now.mono()).unwrap_or(0);
+        if wait_ms == 0 || flags.contains(ShutdownFlags::NOW) || !self.cluster.lacks_applying_follower() {
+            return false;
+        }
+        let until = self.time.now.mono().plus_ms(wait_ms);
+        self.lifecycle.defer_shutdown(PendingShutdown { flags, wait: ShutdownWait::Repair, until });
+        // The pause lasts through the handover, because another write could halt the successor again.
+        self.begin_pause(PauseReason::Shutdown, Pause { all: false, until: MonoMs::MAX });
+        self.if_node(|node, ctx| {
+            node.submit_writes(ctx);
+            node.send(ClusterRequest::RepairFollowers);
+        });
+        log::info!("Taking a snapshot for the halted followers before shutting down.");
+        true
+    }
+
+    fn begin_failover(&mut self, flags: ShutdownFlags) -> bool {
+        flags.contains(ShutdownFlags::FAILOVER) && (self.begin_handover(flags) || self.begin_drain(flags))
     }
 
     /// Defers the shutdown until the leader has closed the connections that this node relays. Returns false
@@ -107,11 +131,22 @@ impl Server {
         let Some(pending) = self.lifecycle.pending_shutdown() else { return };
         let is_waiting = match pending.wait {
             ShutdownWait::CatchUp => self.replication.lagging_replicas(&self.repl_stream) > 0,
+            ShutdownWait::Repair => self.cluster.lacks_applying_follower(),
             ShutdownWait::Handover => self.continue_handover(),
             ShutdownWait::Drain => self.cluster.is_relaying_clients(),
         };
         if is_waiting && self.time.now.mono() < pending.until {
             return;
+        }
+        if pending.wait == ShutdownWait::Repair {
+            if is_waiting {
+                log::warn!(
+                    "No follower received the snapshot within shutdown-timeout. Start this node again with \
+                     the same release and configuration"
+                );
+            } else if self.begin_failover(pending.flags) {
+                return;
+            }
         }
         if pending.wait == ShutdownWait::Handover {
             self.end_handover();
@@ -173,8 +208,9 @@ impl Server {
         let wants_save = !flags.contains(ShutdownFlags::NOSAVE)
             && (self.persistence.has_save_points(&self.config) || aof_incomplete);
         // A node that is still waiting to create or join a cluster must not save. It has not loaded the
-        // existing RDB file, and a save would overwrite that file.
-        let has_dataset = !self.is_loading() && !self.cluster.is_waiting_for_cluster();
+        // existing RDB file, and a save would overwrite that file. A halted node may hold a part of a write.
+        let has_dataset =
+            !self.is_loading() && !self.cluster.is_waiting_for_cluster() && !self.cluster.is_halted();
         let should_save = (wants_save || flags.contains(ShutdownFlags::SAVE)) && has_dataset;
         // Archiving an incomplete AOF makes the next start load the RDB file instead. Do not archive the AOF
         // if the shutdown is going to fail, because the server then keeps writing to it.

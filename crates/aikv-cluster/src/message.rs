@@ -510,6 +510,10 @@ fn encode_envelope(envelope: &RaftMessage, encoded: &mut EncodedMessage) {
         }
         MessageBody::ApplyReport => bytes.push(b'a'),
         MessageBody::NotVoter => bytes.push(b'n'),
+        MessageBody::SnapshotRequest(index) => {
+            bytes.push(b's');
+            push_u64s(bytes, &[index.0]);
+        }
     }
 }
 
@@ -580,6 +584,7 @@ fn decode_envelope(reader: &mut Reader<'_>, buffer: &Bytes) -> Option<RaftMessag
         }
         b'a' => MessageBody::ApplyReport,
         b'n' => MessageBody::NotVoter,
+        b's' => MessageBody::SnapshotRequest(LogIndex(reader.read_u64()?)),
         _ => return None,
     };
     Some(RaftMessage { from: MemberId(from), to: MemberId(to), status, body })

@@ -841,6 +841,17 @@ impl Setting<String> for CpuList {
     }
 }
 
+/// Parses `FIRST-LAST`.
+pub(super) fn parse_index_range(text: &str) -> Option<std::ops::RangeInclusive<u64>> {
+    let (first, last) = text.split_once('-')?;
+    Some(first.parse().ok()?..=last.parse().ok()?).filter(|range| !range.is_empty())
+}
+
+pub(super) fn index_range(text: &str) -> Result<(), &'static str> {
+    let is_valid = text.is_empty() || parse_index_range(text).is_some();
+    if is_valid { Ok(()) } else { Err("argument must be a range of log indexes, such as 7-12") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

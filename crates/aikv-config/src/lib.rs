@@ -124,6 +124,11 @@ impl Config {
         self.cluster_mode == ClusterMode::Single
     }
 
+    /// Returns true if `cluster-skip-entries` includes the Raft entry at `index`.
+    pub fn can_skip_entry(&self, index: u64) -> bool {
+        compound::parse_index_range(&self.cluster_skip_entries).is_some_and(|range| range.contains(&index))
+    }
+
     /// Returns true if keys are divided into hash slots.
     pub fn uses_slots(&self) -> bool {
         self.cluster_enabled && !self.is_single_mode()

@@ -753,6 +753,10 @@ options_with_ignored! {
         /// A replica that is blocked for this long does not become primary. 0 disables the timeout.
         "cluster-stuck-timeout" cluster_stuck_timeout: u64 = 15000, int(0, INT_MAX), MODIFIABLE,
             scope: Scope::Cluster;
+        /// Raft entries, as `FIRST-LAST`, in which this node skips the commands that it cannot apply.
+        /// Those writes are lost. This is the last resort if no node of a shard can apply its log.
+        "cluster-skip-entries" cluster_skip_entries: String = String::new(),
+            checked("a range such as 7-12", index_range), MODIFIABLE, apply: ApplyHook::Cluster;
         /// Disk space that a node keeps free for deletions, in addition to the room for its next snapshot.
         /// A shard without this space rejects new data. 0 uses an eighth of the disk, up to 256 MiB.
         "cluster-disk-reserve" cluster_disk_reserve: u64 = 0, Memory { min: 0, max: 1 << 60 }, MODIFIABLE;

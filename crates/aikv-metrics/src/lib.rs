@@ -32,8 +32,8 @@ pub struct MetricsSnapshot {
     pub cluster_failure: Option<String>,
     /// True if the server accepts writes as a primary.
     pub is_primary: bool,
-    /// Number of the primary's writes that this replica could not apply.
-    pub skipped_writes: u64,
+    /// Why this replica, or every follower of this leader, lacks writes.
+    pub replication_failure: Option<String>,
     /// `None` on a standalone server.
     pub raft: Option<RaftDurations>,
     /// Who may read the metrics, and whether they show keys.
@@ -95,10 +95,7 @@ impl MetricsSnapshot {
 
     /// Like [`MetricsSnapshot::request_failure`], but also fails if a replica lacks writes of its primary.
     fn health_failure(&self, now_ns: u64) -> Option<String> {
-        let count = self.skipped_writes;
-        let divergence = (count > 0 && !self.is_primary)
-            .then(|| format!("this replica skipped {count} of the primary's writes; see the server log"));
-        self.request_failure(now_ns).or(divergence)
+        self.request_failure(now_ns).or_else(|| self.replication_failure.clone())
     }
 
     /// Fails unless the server is a primary that serves at least reads and deletions.

@@ -33,6 +33,8 @@ const RAFT_METRICS: &[RaftMetric] = &[
         "Number of committed entries that this node has not applied."),
     metric("raft_recovering", "aikv_raft_recovering", Gauge,
         "1 while this node recovers entries that it may have lost, otherwise 0."),
+    metric("raft_halted_index", "aikv_raft_halted_index", Gauge,
+        "The committed entry that this node cannot apply, or 0."),
     metric("raft_disk_stalled", "aikv_raft_disk_stalled", Gauge,
         "1 while WAL writes fail or do not complete, otherwise 0."),
     metric("raft_disk_full", "aikv_raft_disk_full", Gauge,

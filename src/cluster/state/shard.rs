@@ -41,6 +41,8 @@ pub struct ShardState {
     is_snapshot_missing: bool,
     /// Index of the last applied Raft entry. `None` if the data has changed by other means since then.
     applied_index: Option<LogIndex>,
+    /// The entry that could not be applied. The keyspace may contain a part of it.
+    halted_index: Option<LogIndex>,
     /// A client has blocked in WAIT or WAITAOF during this iteration.
     has_new_replica_wait: bool,
 }
@@ -60,6 +62,7 @@ impl ShardState {
             apply_queue: VecDeque::new(),
             is_snapshot_missing: false,
             applied_index: None,
+            halted_index: None,
             has_new_replica_wait: false,
         }
     }
@@ -120,6 +123,7 @@ impl ShardState {
     /// Prepares a new term as primary. Writes from `offset` on reach the Raft log through `sink`.
     pub(crate) fn begin_term(&mut self, sink: SinkId, offset: ReplOffset) {
         assert!(self.sink.is_none(), "the previous term has ended");
+        assert!(!self.is_halted(), "a primary has applied every committed entry");
         self.sink = Some(sink);
         self.term_start_offset = offset;
         self.applied_index = None;
@@ -174,11 +178,11 @@ impl ShardState {
         self.term_start_offset
     }
 
-    /// Returns true if this node was primary and may hold writes that its shard never committed. This node
-    /// serves no replica reads until those writes have been committed or undone.
+    /// Returns true if the keyspace equals a prefix of the committed log, as replica reads require. A former
+    /// primary may hold writes that its shard never committed, and a halted node a part of an entry.
     #[inline]
-    pub(crate) fn has_uncommitted_writes(&self) -> bool {
-        self.has_uncommitted_writes
+    pub(crate) fn has_committed_state(&self) -> bool {
+        !self.has_uncommitted_writes && !self.is_halted()
     }
 
     pub(crate) fn mark_unresolved_writes(&mut self) {
@@ -248,10 +252,31 @@ impl ShardState {
     /// Records that the keyspace reflects the log up to `index`. Any writes that this node made as a primary
     /// have by now been committed, or undone by loading a snapshot.
     pub(crate) fn record_applied(&mut self, index: LogIndex) {
+        assert!(!self.is_halted(), "no entry is applied onto partly changed data");
         assert_eq!(self.role, ShardRole::Replica, "a primary applies no entries");
         self.applied_index = Some(index);
         self.has_uncommitted_writes = false;
         self.has_unresolved_writes = false;
+    }
+
+    /// Records that the snapshot at `index` replaces the keyspace, which is the only end of a halt.
+    pub(crate) fn record_snapshot_load(&mut self, index: LogIndex) {
+        self.halted_index = None;
+        self.record_applied(index);
+    }
+
+    pub(crate) fn halt(&mut self, index: LogIndex) {
+        self.halted_index = Some(index);
+    }
+
+    /// Returns the committed entry that this node could not apply.
+    pub fn halted_index(&self) -> Option<LogIndex> {
+        self.halted_index
+    }
+
+    #[inline]
+    pub(crate) fn is_halted(&self) -> bool {
+        self.halted_index.is_some()
     }
 
     /// Returns the index of the last applied entry, or `None` if this node has executed writes since then.
@@ -261,6 +286,7 @@ impl ShardState {
 
     /// Returns the log position that a snapshot of the keyspace would have, or `None` if it is unknown.
     pub(crate) fn snapshot_source(&self) -> Option<SnapshotSource> {
-        self.term().map(SnapshotSource::Primary).or(self.applied_index.map(SnapshotSource::Applied))
+        let applied_index = self.applied_index.filter(|_| !self.is_halted());
+        self.term().map(SnapshotSource::Primary).or(applied_index.map(SnapshotSource::Applied))
     }
 }

@@ -10,10 +10,10 @@ use crate::server::Server;
 use crate::server::persistence::state::{LoadInput, LoadJob, LoadRequester};
 use crate::server::replication::primary::new_repl_id;
 use aikv_clients::acl::ReplicatedUsers;
-use aikv_clients::client::{ClientRole, Clients};
-use aikv_cluster::ids::{ProposalId, Term};
+use aikv_clients::client::{Client, ClientRole, Clients};
+use aikv_cluster::ids::{LogIndex, ProposalId, Term};
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_cluster::raft_group::{ApplyResult, ApplyTask, FsyncedOffsets, GroupSnapshot};
+use aikv_cluster::raft_group::{ApplyResult, ApplyTask, FsyncedOffsets, GroupSnapshot, Payload};
 use aikv_cluster::wal;
 use aikv_config::WriteAcks;
 use aikv_db::propagation::{ReplIds, ReplOffset, SinkAck, SinkKind};
@@ -21,7 +21,6 @@ use aikv_db::resp::QueryBuffer;
 use aikv_persistence::manager::rdb::load::RdbLoad;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
-use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, Seek};
 use std::path::Path;
@@ -34,11 +33,8 @@ impl Server {
             && let Some(task) = self.cluster.node_mut().and_then(|node| node.shard.pop_apply_task())
         {
             match task {
-                ApplyTask::Apply { payloads, last_index } => {
-                    self.apply_entries(&payloads);
-                    self.cluster.expect_node().shard.record_applied(last_index);
-                    self.cluster.expect_node().send_apply_result(ApplyResult::Applied(last_index));
-                }
+                ApplyTask::Apply { .. } | ApplyTask::BecomePrimary(_) if self.cluster.is_halted() => {}
+                ApplyTask::Apply { payloads, last_index } => self.apply_entries(&payloads, last_index),
                 ApplyTask::Committed(offset) => self.on_writes_committed(ReplOffset(offset)),
                 ApplyTask::BecomePrimary(term) => {
                     if !self.cluster.expect_node().propose_promotion(term) {
@@ -179,32 +175,45 @@ impl Server {
     // ---- replica ----
 
     /// Applies the commands in committed Raft entries and forwards them to this node's replication stream.
-    fn apply_entries(&mut self, entries: &[Bytes]) {
-        let mut entries = entries.iter().peekable();
-        while entries.peek().is_some() {
-            let (mut client, mut input) = (Clients::internal(self.time.now.mono()), QueryBuffer::new());
-            client.role = ClientRole::Primary;
-            // Continue in the database that the previous entry selected, because an entry need not start with
-            // a SELECT.
-            client.db = self.repl_stream.selected_db();
-            // A failure in one entry must not affect the next one.
-            while client.close.is_none()
-                && client.multi.is_none()
-                && !input.needs_processing()
-                && let Some(entry) = entries.next()
-            {
-                self.cluster.service_mut().moves.announced = None;
-                input.feed(entry);
-                loop {
-                    self.apply_replicated_batch(&mut client, &mut input);
-                    if client.close.is_some() || !input.has_more() {
-                        break;
-                    }
+    /// Stops at an entry that halts the node.
+    fn apply_entries(&mut self, entries: &[Payload], last_index: LogIndex) {
+        let (mut client, mut input) = (self.new_log_client(), QueryBuffer::new());
+        for entry in entries {
+            self.cluster.expect_node().shard.record_applied(entry.index - 1);
+            self.cluster.service_mut().moves.announced = None;
+            input.feed(&entry.data);
+            loop {
+                self.apply_replicated_batch(&mut client, &mut input);
+                if client.close.is_some() || !input.has_more() {
+                    break;
                 }
-                self.repl_stream.forward(entry, client.db);
+            }
+            let is_complete = client.close.is_none() && client.multi.is_none() && !input.needs_processing();
+            if !is_complete && !self.cluster.is_halted() {
+                self.try_skip_write("a command or a transaction is incomplete".to_owned());
+            }
+            if self.cluster.is_halted() {
+                return self.with_primary(|primary| primary.close_replicas());
+            }
+            self.repl_stream.forward(&entry.data, client.db);
+            if !is_complete {
+                // The rest of a skipped entry must not affect the next one.
+                (client, input) = (self.new_log_client(), QueryBuffer::new());
             }
         }
         self.repl_stream.trim();
+        let node = self.cluster.expect_node();
+        node.shard.record_applied(last_index);
+        node.send_apply_result(ApplyResult::Applied(last_index));
+    }
+
+    /// Returns a client for the commands of the Raft log. It continues in the database that the previous
+    /// entry selected, because an entry need not start with a SELECT.
+    fn new_log_client(&self) -> Box<Client> {
+        let mut client = Clients::internal(self.time.now.mono());
+        client.role = ClientRole::Primary;
+        client.db = self.repl_stream.selected_db();
+        client
     }
 
     /// Reports to the Raft thread whether a client would notice if this node applied the log late.
@@ -239,7 +248,7 @@ impl Server {
         self.empty_for_full_resync();
         self.cluster.service_mut().moves.announced = None;
         self.search.begin_catch_up();
-        self.cluster.expect_node().shard.record_applied(snapshot.last_included.index);
+        self.cluster.expect_node().shard.record_snapshot_load(snapshot.last_included.index);
         let Some(mut file) = file else {
             self.with_users(|users| users.restore_replicated_users(ReplicatedUsers::default()));
             settings::adopt_options(self, OptionValues::default());

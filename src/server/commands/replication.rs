@@ -326,7 +326,15 @@ fn psync(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    if let Ok(Some(record)) = PrivateRecord::parse(ctx.args)
+    let record = PrivateRecord::parse(ctx.args);
+    // The record may be a part of the shard's state. Other servers ignore it, as Redis does.
+    if let Err(unreadable) = &record
+        && ctx.client.role == ClientRole::Primary
+        && ctx.server.cluster.is_enabled()
+    {
+        return Err(CmdError::text(format!("ERR {unreadable}")));
+    }
+    if let Ok(Some(record)) = record
         && (ctx.client.role == ClientRole::Primary || matches!(record, PrivateRecord::Backup(_)))
     {
         match record {

@@ -5,6 +5,7 @@ mod disasters;
 pub mod failures;
 mod fitness;
 mod forming;
+mod halts;
 mod liveness;
 mod operator;
 mod promises;

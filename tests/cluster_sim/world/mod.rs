@@ -189,6 +189,8 @@ pub struct SimNode {
     pub fsync_us: u64,
     /// The `cluster-election-timeout` that the node uses at its next start.
     pub election_timeout_ms: u64,
+    /// The `rename-command` directives that the node uses at its next start.
+    pub renamed_commands: Vec<(String, String)>,
     pub free_bytes: u64,
     /// The machine does not boot.
     is_absent: bool,
@@ -271,6 +273,8 @@ pub struct World {
     /// Reads from replicas: key, node, time and list.
     pub replica_reads: Vec<(u8, usize, u64, Vec<u32>)>,
     pub healed: bool,
+    /// The scenario writes entries that some nodes cannot apply. Otherwise a halt is a failure.
+    pub expects_halts: bool,
     pub failure: Option<String>,
     pub stats: SimStats,
     trace: bool,
@@ -359,6 +363,7 @@ impl World {
             ops: Vec::new(),
             replica_reads: Vec::new(),
             healed: false,
+            expects_halts: false,
             failure: None,
             stats: SimStats::default(),
             trace: std::env::var("AIKV_TRACE").is_ok(),
@@ -421,6 +426,11 @@ impl World {
             list.range(0, list.len(), Direction::Forward, &mut add);
         }
         all
+    }
+
+    /// Returns the entry at which a running node has halted.
+    pub fn halted_index(&self, idx: usize) -> Option<LogIndex> {
+        self.nodes[idx].server.as_ref()?.server.cluster.node()?.shard.halted_index()
     }
 
     /// Returns the database that holds a test key.
@@ -531,6 +541,7 @@ impl SimNode {
             slow_disk_until: 0,
             fsync_us: 0,
             election_timeout_ms: 400,
+            renamed_commands: Vec::new(),
             free_bytes: outages::DISK_BYTES,
             is_absent: false,
             lost_power: false,

@@ -267,6 +267,9 @@ impl World {
             return;
         }
         self.nodes[idx].server = Some(server);
+        if let Some(index) = self.halted_index(idx).filter(|_| !self.expects_halts) {
+            self.failure.get_or_insert(format!("node {idx} cannot apply entry {index}"));
+        }
         if let Some(relay) = &mut self.nodes[idx].relay {
             relay.inbox.extend(output.relay_input);
         }

@@ -9,6 +9,7 @@
 //! `generator`, and a new data type also to `snapshot`. The seed is printed; set `AIKV_SEED` to repeat a run
 //! and `AIKV_ROUNDS` to change its length. Expiry and blocking depend on timing, so a run repeats only roughly.
 
+mod follower;
 mod foreign_input;
 pub mod generator;
 mod linked;

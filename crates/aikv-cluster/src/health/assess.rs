@@ -167,6 +167,9 @@ impl<'a> GroupView<'a> {
             _ if health.available_voters().all(|member| member.is_witness) => {
                 "a voter that has the data".to_owned()
             }
+            _ if !health.voters().any(MemberHealth::is_applying) => {
+                "a voter that can apply the log".to_owned()
+            }
             Some(leader) if leader.is_witness => "a data member to take over from the witness".to_owned(),
             Some(leader)
                 if leader.state == MemberState::Online && !is_meta_up && !self.group_id.is_meta() =>
@@ -201,6 +204,7 @@ fn member_state(member: &Member<'_>, leader: Option<&MemberReport>) -> MemberSta
         Some(report) if report.is_disk_stalled => MemberState::DiskStalled,
         _ if !is_reachable => MemberState::Unreachable,
         Some(report) if report.is_stuck => MemberState::Stuck,
+        Some(report) if report.halted_index.is_some() => MemberState::Halted,
         Some(report) if report.is_recovering => MemberState::Recovering,
         Some(_) if member.is_loading => MemberState::Loading,
         Some(report) if report.is_disk_full => MemberState::DiskFull,

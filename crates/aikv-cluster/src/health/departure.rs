@@ -86,8 +86,7 @@ impl ClusterHealth {
     pub fn check_copies(&self, topology: &Topology, node_id: &NodeId) -> Result<(), DepartureError> {
         let Some((id, shard)) = topology.shard_of(node_id) else { return Ok(()) };
         let members = self.groups.get(&id.group_id()).into_iter().flat_map(|group| &group.members);
-        let copies =
-            members.filter(|member| member.is_voter && !member.is_witness && member.state.is_available());
+        let copies = members.filter(|member| member.is_voter && member.is_applying());
         if shard.members.len() > 1
             && topology.may_have_keys(id)
             && copies.map(|copy| &copy.node_id).eq([node_id])

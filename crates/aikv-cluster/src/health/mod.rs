@@ -98,6 +98,9 @@ pub struct MemberReport {
     pub is_disk_full: bool,
     /// The member holds data, and its main thread has exceeded `cluster-stuck-timeout`.
     pub(crate) is_stuck: bool,
+    /// The committed entry that the member could not apply.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub halted_index: Option<LogIndex>,
 }
 
 /// The message that a node periodically sends to all others. It is encoded as JSON, so a later version may
@@ -144,6 +147,13 @@ pub struct MemberHealth {
     pub report: Option<MemberReport>,
 }
 
+impl MemberHealth {
+    /// Returns true if the member works, and has a dataset that follows the log.
+    fn is_applying(&self) -> bool {
+        !self.is_witness && self.state.is_available() && self.state != MemberState::Halted
+    }
+}
+
 /// The condition of a member, as derived from the nodes' reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
@@ -159,6 +169,8 @@ pub enum MemberState {
     DiskFull,
     /// The node's main thread makes no progress.
     Stuck,
+    /// The member could not apply a committed entry. It only votes and stores the log.
+    Halted,
     /// There is no contact with the member.
     Unreachable,
 }
@@ -173,6 +185,7 @@ impl MemberState {
             MemberState::DiskStalled => "disk-stalled",
             MemberState::DiskFull => "disk-full",
             MemberState::Stuck => "stuck",
+            MemberState::Halted => "halted",
             MemberState::Unreachable => "unreachable",
         }
     }
@@ -223,10 +236,19 @@ impl GroupHealth {
         self.voters().filter(|member| member.state != MemberState::Unreachable).count() >= self.quorum()
     }
 
+    /// Returns true if a follower has halted, and no other one applies the log.
+    pub fn lacks_applying_follower(&self) -> bool {
+        let followers = || self.members.iter().filter(|member| Some(&member.node_id) != self.leader.as_ref());
+        followers().any(|member| member.state == MemberState::Halted)
+            && !followers().any(MemberHealth::is_applying)
+    }
+
     /// Returns how many more nodes may fail, in the worst case, without stopping the group. The group needs a
     /// quorum and one voter that is not a witness.
     pub fn failures_tolerated(&self) -> usize {
-        let intact = || self.available_voters().filter(|member| member.state != MemberState::Recovering);
+        let is_intact =
+            |member: &&MemberHealth| !matches!(member.state, MemberState::Recovering | MemberState::Halted);
+        let intact = || self.available_voters().filter(is_intact);
         let spare_data_voters = intact().filter(|member| !member.is_witness).count().saturating_sub(1);
         if self.is_up() { intact().count().saturating_sub(self.quorum()).min(spare_data_voters) } else { 0 }
     }

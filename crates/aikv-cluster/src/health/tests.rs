@@ -49,6 +49,7 @@ fn member(id: u64, leader: Option<u64>) -> MemberReport {
         is_disk_stalled: false,
         is_disk_full: false,
         is_stuck: false,
+        halted_index: None,
     }
 }
 

@@ -84,6 +84,8 @@ pub enum ClusterRequest {
     Failover(FailoverMode),
     /// Invites the replicas to take over from this primary, which is about to shut down.
     HandOver,
+    /// Sends the halted followers a snapshot of all submitted writes, so that they can take over.
+    RepairFollowers,
     /// Forwards a Pub/Sub message to other nodes.
     Publish {
         /// The channel to which the message was published.

@@ -83,8 +83,11 @@ impl MultiRaft {
         if group.is_serving() {
             return failover.finish(&Ok(()), ready);
         }
-        let is_refused = matches!(obstacle, Some(TopologyError::Unfit(_)))
-            && self.health.latest.unfit_nodes.contains_key(&self.node_id);
+        let is_refused = match obstacle {
+            Some(TopologyError::Unfit(_)) => self.health.latest.unfit_nodes.contains_key(&self.node_id),
+            Some(TopologyError::Halted(_)) => true,
+            _ => false,
+        };
         if leader.is_none() && self.now_us < failover.deadline_us {
             failover.last_leader = None;
         }
@@ -137,6 +140,9 @@ impl MultiRaft {
     /// election. While there is such a reason, an attempt would only interrupt the current primary.
     fn failover_obstacle(&self, failover: &PendingFailover) -> Option<TopologyError> {
         let group = self.groups.data();
+        if let Some(index) = group.halted_index() {
+            return Some(TopologyError::Halted(index));
+        }
         if !failover.is_takeover && !self.groups.meta().group.has_leader() {
             return Some(self.explain_outage(self.groups.meta().id, TopologyError::NoMetaQuorum));
         }

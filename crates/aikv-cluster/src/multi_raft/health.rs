@@ -7,6 +7,7 @@ use crate::health::{
 };
 use crate::ids::NodeId;
 use crate::message::ClusterMessage;
+use crate::raft_group::MemberRanks;
 use crate::timing::Timing;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -46,7 +47,14 @@ impl HealthState {
 /// Returns true if the other nodes should learn of the change without waiting for the next report.
 fn has_role_changed(old: &NodeReport, new: &NodeReport) -> bool {
     let role = |member: &MemberReport| {
-        (member.member_id, member.term, member.leader, member.is_serving, member.is_disk_full)
+        (
+            member.member_id,
+            member.term,
+            member.leader,
+            member.is_serving,
+            member.is_disk_full,
+            member.halted_index,
+        )
     };
     !old.members.iter().map(role).eq(new.members.iter().map(role))
         || old.election_timeout_ms != new.election_timeout_ms
@@ -150,7 +158,11 @@ impl MultiRaft {
                     health.iter().flat_map(|health| &health.members).filter(|member| accepts(member));
                 members.filter_map(|member| Some(member.report.as_ref()?.member_id)).collect()
             };
-            local.group.set_last_choices(ids_where(&is_unfit), ids_where(&is_unavailable));
+            local.group.set_member_ranks(MemberRanks {
+                unfit: ids_where(&is_unfit),
+                unavailable: ids_where(&is_unavailable),
+                halted: ids_where(&|member| is_unavailable(member) && member.state == MemberState::Halted),
+            });
         }
     }
 

@@ -85,7 +85,7 @@ impl MetaGroup {
             match task {
                 ApplyTask::Apply { payloads, last_index } => {
                     for entry in &payloads {
-                        let outcome = apply_entry(Arc::make_mut(&mut self.topology), entry);
+                        let outcome = apply_entry(Arc::make_mut(&mut self.topology), &entry.data);
                         // A rejected change must not count as a new topology. On every new topology, the main
                         // thread proposes the changes that it still needs, so it would propose the rejected
                         // change again forever.

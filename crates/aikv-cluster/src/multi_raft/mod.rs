@@ -38,12 +38,12 @@ mod tests;
 mod vitals;
 
 use crate::address_book::host_of;
-use crate::ids::{GroupId, MemberId, NodeId, ProposalId, Term};
+use crate::ids::{GroupId, LogIndex, MemberId, NodeId, ProposalId, Term};
 use crate::message::ClusterMessage;
 use crate::raft_group::safety_rules::SafetyRules;
 use crate::raft_group::{
-    GroupEvent, GroupParams, GroupReady, InvalidMessage, MemberKind, MemberLog, RaftConfig, RaftGroup,
-    RaftMessage,
+    ApplyResult, GroupEvent, GroupParams, GroupReady, InvalidMessage, MemberKind, MemberLog, RaftConfig,
+    RaftGroup, RaftMessage,
 };
 use crate::timing::Timing;
 use crate::topology::{ClusterNode, Topology, TopologyChange};
@@ -503,6 +503,9 @@ impl MultiRaft {
         match request {
             ClusterRequest::ApplyResult { member_id, result } => {
                 if self.data_member_id() == member_id {
+                    if let ApplyResult::Halted { index, cause } = &result {
+                        ready.log_warnings.push(self.describe_halt(*index, cause));
+                    }
                     self.with_data_group(ready, |group, out| group.on_apply_result(result, out));
                 }
             }
@@ -524,6 +527,7 @@ impl MultiRaft {
                 let successors = self.groups.data_mut().successors_to_invite();
                 self.invite(successors, ready);
             }
+            ClusterRequest::RepairFollowers => self.groups.data_mut().repair_halted_members(),
             ClusterRequest::Publish { channel, message, is_sharded } => {
                 let is_recipient =
                     |node: &ClusterNode| !is_sharded || node.shard_id == self.groups.shard_id();
@@ -533,6 +537,16 @@ impl MultiRaft {
                 ready.messages.extend(to.map(|(node_id, _)| (node_id.clone(), publish.clone())));
             }
         }
+    }
+
+    fn describe_halt(&self, index: LogIndex, cause: &str) -> String {
+        let last = self.groups.data().last_index().max(index);
+        format!(
+            "Cannot apply the committed Raft entry {index}: {cause}. This node serves no data until it has a \
+             snapshot from a node that has applied the entry. Upgrade this node, or start it with the earlier \
+             configuration, such as rename-command. If no node can apply the log, CONFIG SET \
+             cluster-skip-entries {index}-{last} on one node's own port drops the failing commands for good"
+        )
     }
 
     /// Reports whether the transfer of a snapshot from the local member `from` to the member `to` succeeded.

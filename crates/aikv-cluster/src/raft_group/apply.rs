@@ -11,6 +11,12 @@
 //!    ^                          |   ^                                          | leadership lost
 //!    +---- tail conflicts ------+   +------------ SteppedDown ----------- Stopping
 //! ```
+//!
+//! An entry that cannot be applied leads to `Halted`, which only `Loading` ends; see `halt`.
+
+mod halt;
+
+pub(super) use halt::RequestedSnapshot;
 
 use super::compaction::LogSize;
 use super::safety_rules::SafetyRule;
@@ -41,6 +47,15 @@ const SNAPSHOT_RETRY_TICKS: u64 = 100;
 /// entries is reported at offset 0.
 const MAX_TRACKED_OFFSETS: usize = 4096;
 
+/// A committed entry that has commands for the state machine.
+#[derive(Clone, Debug)]
+pub struct Payload {
+    /// The position of the entry in the log.
+    pub index: LogIndex,
+    /// The commands. Never empty.
+    pub data: Bytes,
+}
+
 /// An instruction from the Raft thread to the state machine. Tasks must be processed in order.
 #[derive(Clone, Debug)]
 pub enum ApplyTask {
@@ -48,7 +63,7 @@ pub enum ApplyTask {
     /// [`ApplyResult::Applied`].
     Apply {
         /// The data of the entries, in log order.
-        payloads: Vec<Bytes>,
+        payloads: Vec<Payload>,
         /// The applied index after this task.
         last_index: LogIndex,
     },
@@ -84,6 +99,18 @@ pub enum ApplyResult {
     },
     /// A replica has applied the log up to this index.
     Applied(LogIndex),
+    /// An entry could not be applied, and may have changed the data in part. The state machine ignores
+    /// [`ApplyTask::Apply`] and [`ApplyTask::BecomePrimary`] until it has loaded a snapshot.
+    Halted {
+        /// The position of the entry in the log.
+        index: LogIndex,
+        /// Names the failed command, for the server log.
+        cause: String,
+    },
+    /// The operator has let the state machine skip a failed command of this entry.
+    Skipped(LogIndex),
+    /// The halted state machine could now pass its entry, if it started again from the last snapshot.
+    RetryRequested,
     /// The state machine is serving as primary.
     BecamePrimary(Term),
     /// Execution is paused, and all writes were reported.
@@ -151,6 +178,8 @@ enum ApplyPhase {
     Leading { term: Term, confirmed: bool },
     /// Waiting for [`ApplyResult::SteppedDown`].
     Stopping(Term),
+    /// The entry after `applied_index` could not be applied.
+    Halted,
 }
 
 /// The replication offset after the writes in the entry at `index`.
@@ -178,6 +207,10 @@ pub(crate) struct ApplyState {
     tail_term: Option<Term>,
     /// The state machine executed writes that never became a log entry, so it must be reloaded.
     diverged: bool,
+    /// The first committed entry that the state machine has failed to apply in full. While there is one, this
+    /// member takes no snapshot, and `pending_snapshot` can only come from the leader.
+    gap: Option<LogIndex>,
+    snapshot_backoff: halt::SnapshotBackoff,
     /// The number of times that this primary was told to resume and has not confirmed that. Until it has, an
     /// [`ApplyResult::Paused`] belongs to an abandoned transfer, and further writes can follow it.
     unconfirmed_resumes: u32,
@@ -216,6 +249,8 @@ impl ApplyState {
             verified_index: snapshot_index,
             tail_term: None,
             diverged: false,
+            gap: None,
+            snapshot_backoff: halt::SnapshotBackoff::default(),
             unconfirmed_resumes: 0,
             uncommitted: VecDeque::new(),
             recent_offsets: VecDeque::new(),
@@ -236,6 +271,7 @@ impl ApplyState {
             ApplyPhase::Following if self.kind != MemberKind::Witness && self.tail_term.is_none() => {
                 assert!(self.applied_index <= commit_index, "a replica applies only committed entries")
             }
+            ApplyPhase::Halted => assert!(self.gap.is_some(), "a halted member asks for a snapshot"),
             ApplyPhase::Following | ApplyPhase::Loading { .. } => {}
         }
     }
@@ -300,13 +336,14 @@ impl ApplyState {
 
     pub(crate) fn demote_to_witness(&mut self) {
         self.kind = MemberKind::Witness;
+        self.gap = None;
         self.phase = ApplyPhase::Following;
     }
 
-    /// Returns true if the state machine cannot serve now: it is loading a snapshot, or has not yet confirmed
-    /// `ApplyTask::StepDown`.
+    /// Returns true if the state machine cannot serve now: it is loading a snapshot, has halted, or has not
+    /// yet confirmed `ApplyTask::StepDown`.
     pub(crate) fn is_busy(&self) -> bool {
-        matches!(self.phase, ApplyPhase::Loading { .. } | ApplyPhase::Stopping(_))
+        matches!(self.phase, ApplyPhase::Loading { .. } | ApplyPhase::Stopping(_) | ApplyPhase::Halted)
     }
 
     pub(super) fn is_saving_snapshot(&self) -> bool {
@@ -320,8 +357,18 @@ impl ApplyState {
             out.apply_tasks.push(ApplyTask::StepDown(term));
         }
         self.uncommitted.clear();
+        self.abandon_snapshot();
+    }
+
+    fn abandon_snapshot(&mut self) {
         self.pending_snapshot = None;
         self.snapshot_requested = false;
+    }
+
+    fn set_position(&mut self, index: LogIndex) {
+        self.executed_index = index;
+        self.applied_index = index;
+        self.verified_index = index;
     }
 
     /// Requests that the primary pause execution. Returns false if the state machine is not serving.
@@ -342,8 +389,7 @@ impl ApplyState {
     /// Makes the state machine load the leader's snapshot, which ends at `index`. The load starts after the
     /// WAL batch `wait_for_ready` is written.
     pub(crate) fn install_snapshot(&mut self, index: LogIndex, wait_for_ready: u64) {
-        self.pending_snapshot = None;
-        self.snapshot_requested = false;
+        self.abandon_snapshot();
         self.bytes_since_snapshot = 0;
         match self.kind {
             MemberKind::Data | MemberKind::Meta => self.schedule_load(Some(wait_for_ready)),
@@ -360,6 +406,9 @@ impl ApplyState {
         self.phase = ApplyPhase::Loading { wait_for_ready, task_sent: false };
         self.tail_term = None;
         self.diverged = false;
+        if self.gap.take().is_some() {
+            self.abandon_snapshot();
+        }
     }
 
     /// Unblocks a pending snapshot load once its WAL batch is written.
@@ -377,9 +426,7 @@ impl ApplyState {
         {
             *task_sent = true;
             self.bytes_since_snapshot = 0;
-            self.executed_index = snapshot.last_included.index;
-            self.applied_index = snapshot.last_included.index;
-            self.verified_index = snapshot.last_included.index;
+            self.set_position(snapshot.last_included.index);
             out.apply_tasks.push(ApplyTask::LoadSnapshot(Arc::clone(snapshot)));
         }
     }
@@ -423,7 +470,7 @@ impl ApplyState {
             self.applied_index = self.applied_index + 1;
             if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
                 bytes += entry.data.len();
-                payloads.push(entry.data.clone());
+                payloads.push(Payload { index: self.applied_index, data: entry.data.clone() });
             }
             if bytes >= MAX_APPLY_BATCH_BYTES || !can_send_after(self.applied_index) {
                 self.bytes_since_snapshot += bytes as u64;
@@ -452,6 +499,10 @@ impl RaftGroup {
                     self.apply_state.executed_index = index;
                 }
             }
+            ApplyResult::Halted { index, .. } => self.halt(index),
+            ApplyResult::Skipped(index) => _ = self.record_gap(index),
+            ApplyResult::RetryRequested if self.halted_index().is_some() => self.reload_state_machine(),
+            ApplyResult::RetryRequested => {}
             ApplyResult::BecamePrimary(result_term) => {
                 if let ApplyPhase::Leading { term, confirmed } = &mut self.apply_state.phase
                     && *term == result_term
@@ -459,6 +510,7 @@ impl RaftGroup {
                     *confirmed = true;
                     self.apply_state.unconfirmed_resumes =
                         self.apply_state.unconfirmed_resumes.saturating_sub(1);
+                    self.accept_gap();
                 }
             }
             ApplyResult::Paused(_) if self.apply_state.unconfirmed_resumes > 0 => {}
@@ -521,7 +573,7 @@ impl RaftGroup {
             _ if self.log().snapshot.data == data => return false,
             ApplyPhase::Leading { .. } | ApplyPhase::Stopping(_) => return false,
             ApplyPhase::Loading { wait_for_ready, .. } => wait_for_ready,
-            ApplyPhase::Following => None,
+            ApplyPhase::Following | ApplyPhase::Halted => None,
         };
         self.apply_state.schedule_load(wait_for_ready);
         true
@@ -610,7 +662,7 @@ impl RaftGroup {
                 }
                 self.maybe_become_primary(out);
             }
-            ApplyPhase::Loading { .. } | ApplyPhase::Stopping(_) => {}
+            ApplyPhase::Loading { .. } | ApplyPhase::Stopping(_) | ApplyPhase::Halted => {}
         }
         self.apply_state.maybe_send_load_task(&self.raft.store().log.snapshot, out);
     }
@@ -680,6 +732,7 @@ impl RaftGroup {
         // Do not start another snapshot while the previous one waits for its last entry to be committed. If
         // the group has no quorum, the new snapshot would have to wait too.
         let can_start = matches!(self.apply_state.phase, ApplyPhase::Following | ApplyPhase::Leading { .. })
+            && self.apply_state.gap.is_none()
             && self.apply_state.pending_snapshot.is_none();
         let can_start = can_start && self.ticks >= self.apply_state.snapshot_retry_tick;
         if needed
@@ -740,6 +793,10 @@ impl RaftGroup {
         // `raft` will request another one.
         self.raft.store().snapshot_needed.set(false);
         let compact_index = self.first_retained_index(last_included.index) - 1;
+        if self.apply_state.gap.is_some() {
+            self.apply_state.schedule_load(None);
+            self.apply_state.maybe_send_load_task(&snapshot, out);
+        }
         self.compact(compact_index.min(self.apply_state.verified_index), snapshot, out);
     }
 }

@@ -239,9 +239,12 @@ impl RaftGroup {
         self.leader_state.as_mut().expect("this member is the leader").failover_candidates = candidates;
     }
 
-    /// Returns true if this follower has so many unpersisted bytes that it must drop further appends.
-    pub(super) fn is_wal_backlog_full(&self) -> bool {
-        !self.is_leader() && self.unpersisted_bytes() > self.config.max_pending_bytes
+    /// Returns true if this follower's disk or state machine is so far behind that it must drop further
+    /// appends. A halted member bounds its log with snapshots instead, because the primary may need it for
+    /// every commit.
+    pub(super) fn must_drop_appends(&self) -> bool {
+        (!self.is_leader() && self.unpersisted_bytes() > self.config.max_pending_bytes)
+            || (self.is_apply_backlog_full() && self.halted_index().is_none())
     }
 
     /// Returns the size of the committed entries that this follower has not yet sent to its state machine.
@@ -286,9 +289,11 @@ impl RaftGroup {
         self.ticks > self.staleness.sample_tick + self.stall_timeout_ticks()
     }
 
-    /// Returns true if this member is the leader, or its data lags by at most the stall timeout.
+    /// Returns true if this member is the leader, or its data lags by at most the stall timeout. Returns
+    /// false for a halted member.
     pub(crate) fn has_caught_up(&self) -> bool {
-        self.is_leader() || (self.staleness.was_on_time && !self.is_sample_overdue())
+        self.halted_index().is_none()
+            && (self.is_leader() || (self.staleness.was_on_time && !self.is_sample_overdue()))
     }
 
     /// Discards the staleness sample after contact with the leader was lost. The old sample no longer shows

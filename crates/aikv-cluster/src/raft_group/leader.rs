@@ -5,7 +5,9 @@ mod preference;
 mod transfer;
 
 pub(super) use preference::LeaderPreference;
+pub(crate) use preference::MemberRanks;
 
+use super::apply::RequestedSnapshot;
 use super::backpressure::FailoverCandidate;
 use super::commit_notice::SentNotices;
 use super::fsync_barrier::Barriers;
@@ -62,6 +64,7 @@ pub(crate) struct LeaderState {
     /// For each member, the tick of its last heartbeat response that reported a stalled disk.
     pub(crate) stalled_ticks: BTreeMap<MemberId, u64>,
     pub(crate) barriers: Barriers,
+    pub(super) requested_snapshots: BTreeMap<MemberId, RequestedSnapshot>,
     /// The last index that this leader committed alone. See [`RaftGroup::commit_for_repair`].
     pub(crate) repair_commit: LogIndex,
 }
@@ -80,7 +83,7 @@ pub(crate) enum MainThread {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Successor {
     pub(crate) match_index: LogIndex,
-    /// See [`RaftGroup::set_last_choices`].
+    /// See [`RaftGroup::set_member_ranks`].
     pub(crate) is_preferred: bool,
     pub(crate) id: MemberId,
 }
@@ -124,6 +127,7 @@ impl RaftGroup {
                 failover_candidates: Vec::new(),
                 stalled_ticks: BTreeMap::new(),
                 barriers: Barriers::default(),
+                requested_snapshots: BTreeMap::new(),
                 repair_commit: LogIndex::ZERO,
             });
             let event = self.on_elected();
@@ -167,6 +171,7 @@ impl RaftGroup {
             self.update_failover_candidates();
         }
         self.notify_removed_members(out);
+        self.send_requested_snapshots(out);
         self.check_transfer_timeout(out);
         self.maybe_transfer_to_self(out);
         if self.cannot_serve() && self.rules.is_enabled(SafetyRule::WitnessTransfers) {
@@ -252,14 +257,14 @@ impl RaftGroup {
     /// ends before that message is sent.
     fn step_down_for(&mut self, successor: Option<MemberId>, out: &mut GroupReady) {
         if let Some(successor) = successor {
-            out.messages.push(self.envelope(self.timeout_now(successor)));
+            out.messages.push(self.envelope(self.message_to(successor, MessageType::MsgTimeoutNow)));
         }
         self.step_down(out);
     }
 
-    fn timeout_now(&self, to: MemberId) -> Message {
+    pub(super) fn message_to(&self, to: MemberId, msg_type: MessageType) -> Message {
         let (to, from, term) = (to.0, self.id.0, self.term().0);
-        Message { msg_type: MessageType::MsgTimeoutNow, to, from, term, ..Message::default() }
+        Message { msg_type, to, from, term, ..Message::default() }
     }
 
     /// If this member is the leader and `term` is later than its term, steps down and adopts `term`. The
@@ -273,7 +278,7 @@ impl RaftGroup {
     }
 
     fn may_be_primary(&self, id: MemberId) -> bool {
-        !self.membership.is_witness(id) && !self.membership.is_no_failover(id)
+        !self.membership.is_witness(id) && !self.membership.is_no_failover(id) && !self.is_member_halted(id)
     }
 
     /// Returns the other voters that may become primary, most up to date first.

@@ -288,7 +288,8 @@ impl RaftGroup {
         let follower = |id: MemberId| {
             let matched = self.match_index(id)?;
             let last_seen = self.membership.last_seen.get(&id)?;
-            let is_online = self.membership.is_voter(id) && is_up_to_date(matched);
+            let is_online =
+                self.membership.is_voter(id) && is_up_to_date(matched) && !self.is_member_halted(id);
             let idle_us = (self.ticks - last_seen) * self.config.tick_us;
             let applied = self.membership.statuses.get(&id)?.applied_index;
             let acked_offset = self.apply_state.offset_at(matched.min(applied));
@@ -365,7 +366,8 @@ impl RaftGroup {
         }
         if change.changes.is_empty() {
             let successors = self.membership.desired.data_voters.iter().filter(responds);
-            let successors = successors.filter(|id| self.membership.is_voter(**id));
+            let successors =
+                successors.filter(|id| self.membership.is_voter(**id) && !self.is_member_halted(**id));
             if let Some(&to) = successors.min_by_key(|id| self.is_last_choice(**id)) {
                 self.transfer_leadership(to, out);
             }

@@ -55,6 +55,8 @@ pub(crate) enum MessageBody {
     /// Reports to the leader that the sender's applied index has advanced. The index is in the sender's
     /// status.
     ApplyReport,
+    /// The sender could not apply an entry, and needs a snapshot that covers the log up to this index.
+    SnapshotRequest(LogIndex),
 }
 
 /// Returns true for the heartbeat response of a member whose disk is stalled. The mark is the `reject` field,

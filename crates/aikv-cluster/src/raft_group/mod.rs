@@ -43,7 +43,7 @@ use crate::ids::{LogIndex, MemberId, Term};
 use crate::timing::Timing;
 use aikv_sys::util::rng::Rng;
 use apply::ApplyState;
-pub use apply::{ApplyResult, ApplyTask, SnapshotSource};
+pub use apply::{ApplyResult, ApplyTask, Payload, SnapshotSource};
 use backpressure::StalenessProbe;
 use commit_notice::{ReceivedNotices, Unobserved};
 pub(crate) use disk_space::DiskUsage;
@@ -52,8 +52,8 @@ use election::VoteTally;
 pub(crate) use fsync_barrier::FSYNC_BARRIER;
 pub use fsync_barrier::FsyncedOffsets;
 use leader::LeaderState;
-pub(crate) use leader::MainThread;
 pub use leader::ManualFailover;
+pub(crate) use leader::{MainThread, MemberRanks};
 pub(crate) use membership::DesiredMembership;
 pub use membership::Follower;
 use membership::Membership;
@@ -436,7 +436,7 @@ impl RaftGroup {
     }
 
     /// Returns the last index of the log, including entries that no [`WalBatch`] contains yet.
-    fn last_index(&self) -> LogIndex {
+    pub(crate) fn last_index(&self) -> LogIndex {
         LogIndex(self.raft.raft.raft_log.last_index())
     }
 
@@ -466,6 +466,7 @@ impl RaftGroup {
     pub(crate) fn tick(&mut self, now_us: u64, out: &mut GroupReady) {
         self.ticks += 1;
         self.send_recovery_requests(out);
+        self.maybe_request_snapshot(out);
         if self.ticks == 1 && self.membership.current().voters == [self.id.0] {
             // A sole voter need not wait for an election timeout. Take the recovered entries from `raft`
             // first. Its campaign would copy all of them at once (raft-rs pull request 530).
@@ -535,6 +536,7 @@ impl RaftGroup {
             }
             MessageBody::ApplyReport => {}
             MessageBody::NotVoter => self.on_not_voter(from),
+            MessageBody::SnapshotRequest(index) => self.on_snapshot_request(from, index),
         }
     }
 
@@ -585,8 +587,7 @@ impl RaftGroup {
             // use the bulk connection and may be arbitrarily old.
             self.sample_leader_index(term, status.last_id.index);
         }
-        if msg_type == MessageType::MsgAppend && (self.is_wal_backlog_full() || self.is_apply_backlog_full())
-        {
+        if msg_type == MessageType::MsgAppend && self.must_drop_appends() {
             // Drop the append to bound memory use. The leader will resend it.
             return;
         }
@@ -596,6 +597,8 @@ impl RaftGroup {
         }
         if matches!(msg_type, MsgRequestVoteResponse | MsgRequestPreVoteResponse) {
             self.on_vote_response(message, status);
+        } else if msg_type == MessageType::MsgSnapshot {
+            self.receive_snapshot(message);
         } else {
             self.step_raft(message);
         }
@@ -681,6 +684,7 @@ impl RaftGroup {
     pub(crate) fn report_snapshot(&mut self, to: MemberId, succeeded: bool) {
         use raft::SnapshotStatus::{Failure, Finish};
         self.raft.report_snapshot(to.0, if succeeded { Finish } else { Failure });
+        self.on_snapshot_sent(to);
     }
 
     // ---- outputs ----

@@ -47,6 +47,7 @@ impl RaftGroup {
             is_disk_stalled: self.is_disk_stalled(),
             is_disk_full: self.is_member_full(self.id),
             is_stuck: self.is_stuck(),
+            halted_index: self.halted_index(),
         }
     }
 }

@@ -88,8 +88,8 @@ impl TestStateMachine {
     pub(crate) fn apply_task(&mut self, task: ApplyTask, disk: &MemberLog, output: &mut StepOutput) {
         match task {
             ApplyTask::Apply { payloads, last_index } => {
-                for commands in &payloads {
-                    decode(commands, &mut self.lists);
+                for payload in &payloads {
+                    decode(&payload.data, &mut self.lists);
                 }
                 self.applied = Some(last_index);
                 output.results.push(ApplyResult::Applied(last_index));

@@ -4,7 +4,9 @@ use super::definitions::{DefinitionChange, MAX_DEFINITION_BYTES};
 use super::merge::{MergeRank, PendingMerge};
 use super::slot_migration::{Cutover, SlotMigration};
 use super::{Admission, JoiningNode, NodeAddress, Topology, TopologyMode, codec};
-use crate::ids::{MemberId, MergeId, MigrationId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
+use crate::ids::{
+    LogIndex, MemberId, MergeId, MigrationId, NodeId, ProtocolVersion, ShardId, SlotRange, Term,
+};
 use aikv_sys::clock::UnixMs;
 use serde::{Deserialize, Serialize};
 
@@ -343,6 +345,9 @@ pub enum TopologyError {
     /// A failover was requested on an unfit node. The text is that of [`crate::health::Unfitness`].
     #[error("ERR Failover rejected: this node is unfit to lead, because {0}. Correct that, or add FORCE")]
     Unfit(String),
+    /// A failover was requested on a node that has halted at this entry.
+    #[error("ERR Failover rejected: this node cannot apply the Raft entry {0}; see its server log")]
+    Halted(LogIndex),
     /// A failover cannot reach a majority of the shard.
     #[error(
         "ERR Failover failed: a majority of the shard is unreachable; restart its nodes, or run CLUSTER \

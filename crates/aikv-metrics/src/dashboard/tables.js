@@ -102,6 +102,7 @@ function persistenceRows(data) {
     : info.rdb_last_bgsave_status === "err" ? failed : +info.rdb_saves ? ago + " ago" : "none since the start";
   const found = data.cluster ? [
     ["Raft log", info.raft_disk_stalled === "1" ? { text: "the disk is full or hangs", css: "is-bad" }
+      : +info.raft_halted_index ? { text: `cannot apply entry ${info.raft_halted_index}`, css: "is-bad" }
       : "on disk, appendfsync " + data.appendfsync],
     ["Raft snapshots", +info.raft_snapshots_failed
       ? { text: `${info.raft_snapshots_saved} saved, ${info.raft_snapshots_failed} failed`,

@@ -191,6 +191,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is over 1,000 log entries behind."
 
+      - alert: AiKvNodeHalted
+        expr: aikv_raft_halted_index > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot apply its Raft log. Its server log names the command."
+
       - alert: AiKvDiskStalled
         expr: aikv_raft_disk_stalled == 1
         for: 1m

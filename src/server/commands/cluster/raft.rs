@@ -113,6 +113,7 @@ pub(crate) fn info_fields(cluster: &ClusterState, info: &mut Info) {
         info.add("raft_commit_lag", data.last_index.entries_since(data.commit_index));
         info.add("raft_apply_lag", data.commit_index.entries_since(applied));
         info.add("raft_recovering", u8::from(data.is_recovering));
+        info.add("raft_halted_index", cluster.shard.halted_index().unwrap_or_default().0);
         info.add("raft_disk_stalled", u8::from(members.iter().any(|member| member.is_disk_stalled)));
         info.add("raft_disk_full", u8::from(data.is_disk_full));
         info.add("raft_witness_of_shards", witnesses.len());

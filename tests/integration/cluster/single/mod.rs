@@ -4,6 +4,7 @@ mod acl;
 mod cold_values;
 mod cursors;
 mod failover;
+mod halt;
 mod handover;
 mod mode;
 mod password;

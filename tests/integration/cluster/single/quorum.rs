@@ -10,7 +10,7 @@ use aikv_cluster::ids::{LogIndex, Term};
 use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::ApplyTask;
-use aikv_cluster::raft_group::GroupSnapshot;
+use aikv_cluster::raft_group::{GroupSnapshot, Payload};
 use aikv_cluster::topology::Topology;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::command::spec::{Flags, Scope, Spec};
@@ -83,8 +83,8 @@ impl Leader {
     fn apply_entries(&mut self, lines: &[&str]) {
         let encode =
             |line: &&str| encode_request(&line.split(' ').map(Vec::from).collect::<Request>()).into();
-        let payloads = lines.iter().map(encode).collect();
-        self.apply(ApplyTask::Apply { payloads, last_index: LogIndex::default() });
+        let payloads = lines.iter().map(|line| Payload { index: LogIndex(1), data: encode(line) }).collect();
+        self.apply(ApplyTask::Apply { payloads, last_index: LogIndex(1) });
     }
 
     fn set_lease_expiry(&self, us: u64) {

@@ -8,25 +8,43 @@ use crate::ids::MemberId;
 use crate::raft_group::RaftGroup;
 use std::collections::BTreeSet;
 
+/// The members that should not or cannot lead, according to the health reports.
+#[derive(Default)]
+pub(crate) struct MemberRanks {
+    pub(crate) unfit: BTreeSet<MemberId>,
+    /// The other members that could not serve at their last report.
+    pub(crate) unavailable: BTreeSet<MemberId>,
+    /// The other members that could not apply an entry. They are no successors at all.
+    pub(crate) halted: BTreeSet<MemberId>,
+}
+
 #[derive(Default)]
 pub(in crate::raft_group) struct LeaderPreference {
-    unfit: BTreeSet<MemberId>,
-    /// The other members that could not serve at their last report.
-    unavailable: BTreeSet<MemberId>,
+    ranks: MemberRanks,
     /// This member serves after any election that it wins before this tick, even if it is unfit.
     accept_until_tick: u64,
     /// The ticks of the first and the latest invitation of the current handover.
     invitations: Option<(u64, u64)>,
 }
 
+impl LeaderPreference {
+    pub(in crate::raft_group) fn halted_members(&self) -> impl Iterator<Item = MemberId> {
+        self.ranks.halted.iter().copied()
+    }
+}
+
 impl RaftGroup {
-    /// Records the last choices: the members that are unfit, and those others that could not serve now.
-    pub(crate) fn set_last_choices(&mut self, unfit: BTreeSet<MemberId>, unavailable: BTreeSet<MemberId>) {
-        (self.preference.unfit, self.preference.unavailable) = (unfit, unavailable);
+    /// Records the ranks. The unfit and the unavailable members are the *last choices*.
+    pub(crate) fn set_member_ranks(&mut self, ranks: MemberRanks) {
+        self.preference.ranks = ranks;
+    }
+
+    pub(in crate::raft_group) fn is_member_halted(&self, id: MemberId) -> bool {
+        self.preference.ranks.halted.contains(&id)
     }
 
     pub(in crate::raft_group) fn is_last_choice(&self, id: MemberId) -> bool {
-        self.preference.unfit.contains(&id) || self.preference.unavailable.contains(&id)
+        self.preference.ranks.unfit.contains(&id) || self.preference.ranks.unavailable.contains(&id)
     }
 
     /// Returns the reachable successors that are not a last choice, most up to date first.
@@ -70,7 +88,7 @@ impl RaftGroup {
             return false;
         };
         // An unavailable member counts, because the report of one that has just restarted can be outdated.
-        let is_fit = |id| !self.preference.unfit.contains(&id) && self.can_store_entries(id);
+        let is_fit = |id| !self.preference.ranks.unfit.contains(&id) && self.can_store_entries(id);
         !self.apply_state.has_been_promoted()
             && state.elected_tick >= self.preference.accept_until_tick
             && self.ticks < state.elected_tick + self.handover_timeout_ticks()

@@ -7,6 +7,7 @@ use super::{LeaderState, Successor};
 use crate::ids::{MemberId, Term};
 use crate::raft_group::{GroupEvent, GroupReady, MemberKind, RaftGroup};
 use aikv_sys::util::sort::DynSort;
+use raft::eraftpb::MessageType;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 
@@ -218,7 +219,7 @@ impl RaftGroup {
             out.events.push(GroupEvent::SeeksReelection);
             self.step_down(out);
             self.accept_leadership();
-            self.step_raft(self.timeout_now(self.id));
+            self.step_raft(self.message_to(self.id, MessageType::MsgTimeoutNow));
             self.check_role_change(out);
         } else {
             self.apply_state.resume(out);
@@ -227,7 +228,8 @@ impl RaftGroup {
 
     /// Transfers leadership away from a leader that cannot serve. Tries the best reachable member first, then
     /// the others in turn. If this leader is a witness whose log starts too late for every data member, it
-    /// transfers leadership to a witness with older entries instead.
+    /// transfers leadership to a witness with older entries instead, or to a halted member, which has a
+    /// snapshot.
     pub(super) fn transfer_to_data_member(&mut self) {
         let is_new = self
             .leader_state
@@ -245,8 +247,11 @@ impl RaftGroup {
         let is_stuck = self.kind == MemberKind::Witness
             && !is_new
             && best.is_some_and(|best| best.match_index < self.log().base.index);
-        if is_stuck && let Some(witness) = self.witness_with_older_entries() {
-            return self.set_transfer(witness, TransferStage::WithoutPause);
+        let halted_voter = || {
+            self.preference.halted_members().find(|id| self.membership.is_voter(*id) && self.is_active(*id))
+        };
+        if is_stuck && let Some(source) = self.witness_with_older_entries().or_else(halted_voter) {
+            return self.set_transfer(source, TransferStage::WithoutPause);
         }
         candidates.dyn_sort_by_key(|candidate| Reverse((candidate.is_preferred, *candidate)));
         self.transfer_to_next_of(&candidates);

@@ -1,0 +1,46 @@
+//! Real nodes that cannot apply a committed entry. `cluster_sim::scenario::halts` covers the elections.
+
+use super::{ServiceCluster, ok};
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Reply, http_get, wait_until};
+
+#[test]
+fn unreadable_record_and_failed_command_are_repaired_by_a_snapshot() {
+    let service = ServiceCluster::start(&[]);
+    let leader = service.leader(&[0, 1, 2]);
+    let follower = (leader + 1) % 3;
+    for (request, name) in [("REPLCONF GETACK aikv-future a b", "replconf"), ("RENAME missing k", "rename")] {
+        service.cluster.run_ok(leader, &format!("DEBUG REPLICATE {request}"));
+        let line = format!("the command '{name}' failed. This node serves no data");
+        wait_until("the halt", || service.cluster.nodes[follower].log().contains(&line));
+        wait_until("the repair", || service.info(follower, "raft_halted_index") == "0");
+    }
+    service.wait_until_redundant();
+}
+
+#[test]
+fn only_applying_node_fails_its_health_check_and_can_be_rolled_back() {
+    let ports = [(); 3].map(|()| free_port());
+    let mut service =
+        ServiceCluster::start_with(|node| vec!["--metrics-port".into(), ports[node].to_string()]);
+    service.cluster.nodes[0].kill();
+    service.restart(0, &["--rename-command", "INCR", "NEWINCR"]);
+    wait_until("the leadership", || {
+        service.cluster.run(0, "CLUSTER FAILOVER") == ok() || service.info(0, "service_state") == "serving"
+    });
+    // A halted node still relays its clients.
+    let (mut client, mut count) = (service.connect(1), 0);
+    wait_until("the failed checks", || {
+        count += 1;
+        assert_eq!(client.line("NEWINCR count"), Reply::Int(count));
+        http_get(ports[1], "/readyz").contains("cannot apply the Raft entry")
+            && http_get(ports[0], "/health").contains("no follower can apply")
+    });
+    assert!(
+        http_get(ports[1], "/livez").contains("200 OK") && http_get(ports[0], "/readyz").contains("200 OK")
+    );
+    service.cluster.nodes[0].shut_down(b"NOSAVE");
+    service.restart(0, &[]);
+    service.wait_until_redundant();
+    assert_eq!(service.connect(0).line("INCR count"), Reply::Int(count + 1));
+}
