@@ -342,6 +342,7 @@ _aikv() {
             --cluster-node-timeout
             --cluster-election-timeout
             --cluster-stuck-timeout
+            --cluster-skip-entries
             --cluster-disk-reserve
             --cluster-port
             --cluster-bus-port-protected-mode

@@ -3,9 +3,10 @@
 use super::address::{cluster_port, identifying_port, my_address, restore_cluster_port};
 use super::service::{check_topology_mode, configured_topology_mode};
 use super::state::ClusterState;
+use super::version::{check_release, release_version};
 use super::{Cluster, ClusterCtx};
 use crate::environment::{ProcessInfo, RaftStartParams};
-use aikv_cluster::ids::{MemberId, NodeId, ShardId};
+use aikv_cluster::ids::{MemberId, NodeId, ProtocolVersion, ShardId};
 use aikv_cluster::multi_raft::{
     ClusterRequest, MultiRaft, MultiRaftParams, RecoveredMember, bootstrap_members, recover_topology,
 };
@@ -15,7 +16,7 @@ use aikv_cluster::raft_group::{self, ApplyResult, RaftConfig};
 use aikv_cluster::timing::Timing;
 use aikv_cluster::topology::merge::NodeSecret;
 use aikv_cluster::topology::{JoiningNode, Topology};
-use aikv_cluster::version::PROTOCOL_VERSION;
+use aikv_cluster::version::{NodeVersions, claim_node_dir, write_format};
 use aikv_cluster::wal::{self, ResetMode};
 use aikv_config::Config;
 use aikv_db::budget::scale_buffer;
@@ -58,6 +59,8 @@ pub struct NodeBootstrap {
     pub recovered: Vec<RecoveredMember>,
     /// Directory that holds the node file, the WAL and the Raft snapshots.
     pub dir: PathBuf,
+    /// The format of that directory.
+    pub format: ProtocolVersion,
     /// The settings of the node's Raft groups.
     pub raft_config: RaftConfig,
     /// The enabled safety rules. Only tests disable any.
@@ -93,11 +96,14 @@ pub(crate) fn load_node_dir(
     clock: &Clock,
     dir: PathBuf,
 ) -> io::Result<(NodeBootstrap, DiskIntegrity)> {
+    let release = release_version(config);
+    let mut format = claim_node_dir(&dir, release)?;
     let new_credentials = || (random_hex(20).into(), random_hex(32));
     let (identity, integrity) = NodeIdentity::open(&dir, clock.wall_ms(), new_credentials)?;
     let mut recovered = wal::load_members(&dir, integrity)?;
     if let Some(topology) = recover_topology(&recovered) {
         check_topology_mode(config, &topology).map_err(io::Error::other)?;
+        check_release(config, &topology).map_err(io::Error::other)?;
     }
     let has = |kind: raft_group::MemberKind| recovered.iter().any(|member| member.kind == kind);
     let is_complete = has(raft_group::MemberKind::Meta) && has(raft_group::MemberKind::Data);
@@ -105,6 +111,11 @@ pub(crate) fn load_node_dir(
         log::warn!("Discarding cluster state of an interrupted first start or reset");
         wal::reset_cluster_state(&dir, ResetMode::Soft)?;
         recovered.clear();
+    }
+    if recovered.is_empty() && format < release {
+        // An empty node starts with a cluster of its own, which has the version of its release.
+        write_format(&dir, release)?;
+        format = release;
     }
     wal::remove_orphan_snapshots(&dir, &recovered)?;
     if integrity.may_have_lost_writes() && recovered.iter().any(|member| member.log.lost_tail) {
@@ -114,7 +125,10 @@ pub(crate) fn load_node_dir(
         );
     }
     let (raft_config, rules) = (raft_config(config), SafetyRules::default());
-    Ok((NodeBootstrap { identity, recovered, dir, raft_config, rules, seed: os_random_u64() }, integrity))
+    Ok((
+        NodeBootstrap { identity, recovered, dir, format, raft_config, rules, seed: os_random_u64() },
+        integrity,
+    ))
 }
 
 /// Returns the default settings, with buffers that fit this node's memory.
@@ -158,7 +172,7 @@ impl Cluster {
         ctx: &mut ClusterCtx<'_>,
         bootstrap: NodeBootstrap,
     ) -> RaftStartParams {
-        let NodeBootstrap { identity, recovered, dir, raft_config, rules, seed } = bootstrap;
+        let NodeBootstrap { identity, recovered, dir, format, raft_config, rules, seed } = bootstrap;
         let my_id = &identity.node_id;
         let mut rng = Rng::from_seed(seed);
         let last_topology =
@@ -173,7 +187,7 @@ impl Cluster {
             shard_id: ShardId::random(&mut rng),
             member_id: MemberId::random(&mut rng),
             slots: Vec::new(),
-            protocol_version: PROTOCOL_VERSION,
+            protocol_version: release_version(ctx.config),
         });
         let secret = NodeSecret { value: identity.cluster_secret.clone(), incarnation: identity.incarnation };
         single_node.set_secret(my_id, secret);
@@ -193,6 +207,7 @@ impl Cluster {
         });
         let mut node =
             ClusterState::new(&identity, multi_raft.data_member_id(), single_node, dir.clone(), rng);
+        node.set_versions(NodeVersions { release: release_version(ctx.config), format });
         if let Some(mut topology) = last_topology {
             let myself = topology.nodes.get_mut(my_id).expect("the topology contains this node");
             myself.address.hostname.clone_from(&ctx.config.cluster_announce_hostname);

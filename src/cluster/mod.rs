@@ -23,6 +23,7 @@
 //! - `options`: the options that were set on the service port.
 //! - `private_record`: AiKv's own `REPLCONF` records in the replication stream.
 //! - `drift`: reports the settings in which the nodes of a shard differ.
+//! - `version`: the features that a cluster may use during a rolling upgrade.
 //! - `wal_fsync`: WAITAOF.
 //! - `stray_keys`: reports keys in slots that this node does not serve.
 
@@ -47,6 +48,7 @@ pub(crate) mod shard_replicas;
 pub(crate) mod slot_migration;
 pub(crate) mod state;
 mod stray_keys;
+pub(crate) mod version;
 mod wal_fsync;
 
 use crate::environment::Environment;

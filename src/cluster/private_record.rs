@@ -8,6 +8,7 @@
 
 use super::options::OptionValues;
 use super::session_move::{Announcement, HandoverId, MovedScripts};
+use aikv_config::ClusterVersion;
 use aikv_db::resp::Args;
 use aikv_persistence::manager::last_backup::LastBackup;
 use aikv_sys::clock::UnixMs;
@@ -54,8 +55,13 @@ impl fmt::Display for UnreadableRecord<'_> {
 
 impl<'a> PrivateRecord<'a> {
     /// Passes the record's arguments to `write`. A callback avoids a copy of the scripts, which can be large.
-    pub(crate) fn encode<T>(&self, write: impl FnOnce(&[&[u8]]) -> T) -> T {
-        self.encode_as(GETACK, write)
+    pub(crate) fn encode<T>(&self, version: ClusterVersion, write: impl FnOnce(&[&[u8]]) -> T) -> T {
+        match self {
+            _ if version >= ClusterVersion::GETACK_RECORDS => self.encode_as(GETACK, write),
+            // An older node would ignore the new form, and keep a revoked password.
+            PrivateRecord::AclUser { name, rules } => write(&[REPLCONF, OLD_ACL_USER, name, rules]),
+            _ => self.encode_as_ack(write),
+        }
     }
 
     /// Encodes the record as a `REPLCONF ACK`, which is its form outside the replication stream: from a
@@ -149,12 +155,12 @@ mod tests {
         let words: Vec<&[u8]> = [REPLCONF].into_iter().chain(line.split('|').map(str::as_bytes)).collect();
         let args = OwnedArgs::from_slices(&words);
         let record = PrivateRecord::parse(args.as_args()).map_err(|error| error.to_string())?;
-        Ok(record.map(|record| record.encode(join)))
+        Ok(record.map(|record| record.encode(ClusterVersion::STANDALONE, join)))
     }
 
     fn assert_encoding(record: PrivateRecord<'_>, rest: &str) {
         let expected = format!("REPLCONF|GETACK|{rest}");
-        assert_eq!(record.encode(join), expected);
+        assert_eq!(record.encode(ClusterVersion::STANDALONE, join), expected);
         assert_eq!(record.encode_as_ack(join), format!("REPLCONF|ACK|{rest}"));
         for option in ["GETACK", "ACK"] {
             assert_eq!(reencode(&format!("{option}|{rest}")), Ok(Some(expected.clone())));
@@ -173,6 +179,13 @@ mod tests {
         assert_encoding(scripts(1), "aikv-scripts|7|x");
         assert_encoding(PrivateRecord::Backup(UnixMs::from_ms(7000)), "aikv-backup|unix-ms|7000");
         assert_eq!(reencode("acl-user|u|on ~*"), reencode("GETACK|aikv-acl-user|u|on ~*"));
+    }
+
+    #[test]
+    fn cluster_of_version_4_keeps_the_old_encodings() {
+        let encode = |record: PrivateRecord<'_>| record.encode(ClusterVersion(4), join);
+        assert_eq!(encode(PrivateRecord::AclUser { name: b"u", rules: b"on" }), "REPLCONF|acl-user|u|on");
+        assert_eq!(encode(PrivateRecord::Options(OptionValues::default())), "REPLCONF|ACK|aikv-options");
     }
 
     #[test]

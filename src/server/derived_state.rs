@@ -21,6 +21,7 @@ impl Server {
             cluster.fsync_always.store(always, Ordering::Relaxed);
         }
         self.active_checks = self.compute_active_checks();
+        self.keyspace.cluster_version = self.cluster.version();
         self.memory.eviction.eviction_paused = self.is_eviction_paused();
         self.slow_threshold_ns = slow_threshold_ns(&self.config, &self.stats, &self.cluster);
         self.budget.set_limits(request_limits(&self.config));
@@ -39,6 +40,7 @@ impl Server {
             (AdmissionFlags::LOADING, self.lifecycle.is_loading()),
             (AdmissionFlags::NO_CLUSTER, self.cluster.is_waiting_for_cluster()),
             (AdmissionFlags::CLUSTER, self.cluster.is_enabled()),
+            (AdmissionFlags::UPGRADE, self.cluster.is_upgrading()),
             (AdmissionFlags::ASYNC_LOADING, self.lifecycle.is_async_loading()),
             (AdmissionFlags::MEMORY, self.config.maxmemory.bytes() > 0 && !self.ignores_maxmemory()),
             (AdmissionFlags::DISK, self.persistence.should_reject_writes(&self.config)),
@@ -156,6 +158,7 @@ impl Server {
             slow_threshold_ns(&self.config, &self.stats, &self.cluster),
             "stale slow threshold"
         );
+        assert_eq!(self.keyspace.cluster_version, self.cluster.version(), "stale cluster version");
         // In import mode, an admission check sets the policy for each command.
         if !self.config.import_mode {
             assert_eq!(self.keyspace.expire_policy, self.compute_expire_policy(), "stale expire policy");

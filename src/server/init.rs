@@ -33,7 +33,7 @@ impl Server {
     /// # Errors
     /// Returns a message if a `rename-command` directive or an ACL user definition is invalid.
     pub fn new(config: Config, clock: Clock, seed: u64, background: Background) -> Result<Server, String> {
-        let (table, handlers) = registry::build_table(&config.renamed_commands)?;
+        let (table, handlers) = registry::build_table(&config)?;
         let access = AccessClock::new(AccessPolicy::from_config(&config), clock.wall_ms());
         let background = Arc::new(background);
         let keyspace =

@@ -1,7 +1,7 @@
 //! The node directory and the node file, which holds the node's identity. At startup, the node file also
 //! shows whether the Raft logs in the directory may have lost data.
 
-use crate::ids::NodeId;
+use crate::ids::{NodeId, ProtocolVersion};
 use aikv_sys::{file, log};
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -117,14 +117,14 @@ pub fn check_free_space() -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if another process has locked the directory that belongs to `port`, or if the chosen directory has
-/// an unsupported format.
-pub fn lock_node_dir(port: u16, cluster_enabled: bool) -> io::Result<PathBuf> {
+/// a format that the version `release` does not support.
+pub fn lock_node_dir(port: u16, cluster_enabled: bool, release: ProtocolVersion) -> io::Result<PathBuf> {
     let try_lock = |dir: &Path| -> io::Result<bool> {
         fs::create_dir_all(dir)?;
         let is_locked = file::lock_until_exit(&dir.join(LOCK_FILE))?;
         if is_locked {
             // A directory of another format must stay unchanged, including its port file.
-            crate::version::check_format(dir)?;
+            crate::version::check_format(dir, release)?;
         }
         Ok(is_locked)
     };
@@ -215,7 +215,7 @@ impl NodeIdentity {
     /// and cluster secret that `generate_ids` returns. `wall_ms` is the Unix time in milliseconds.
     ///
     /// # Errors
-    /// Fails if the directory is inaccessible or has an unsupported format, or if the node file is corrupt.
+    /// Fails if the directory is inaccessible, or if the node file is corrupt.
     pub fn open(
         dir: &Path,
         wall_ms: i64,
@@ -235,8 +235,6 @@ impl NodeIdentity {
         wall_ms: i64,
         generate_ids: impl FnOnce() -> (NodeId, String),
     ) -> io::Result<(NodeIdentity, DiskIntegrity)> {
-        fs::create_dir_all(dir)?;
-        crate::version::claim_node_dir(dir)?;
         // Restrict access, because the metadata log contains the secrets of all nodes. Ignore a failure,
         // because some volumes do not support permissions.
         let _best_effort = fs::set_permissions(dir, Permissions::from_mode(0o700));

@@ -1,28 +1,42 @@
 //! The versions of the node protocol and of the node directory.
 //!
-//! The topology records the protocol version of each node. Each metadata entry names the version that its
-//! change requires, and every node rejects the entry if the topology lists a node with an older version. The
-//! decision depends only on replicated state, so old and new releases reach the same topology. See "Versions
-//! and rolling upgrades" in `docs/design/cluster.md`.
+//! One series of numbers serves three purposes. A release supports a range of *protocol versions*. The
+//! *format* of a directory is the oldest version that may run on it. The *cluster version* in the topology
+//! selects the features in use, and never exceeds the format of any node. See "Versions and rolling upgrades"
+//! in `docs/design/cluster.md`.
 
 use crate::ids::ProtocolVersion;
 use crate::node_file::corruption_error;
 use aikv_sys::file;
+use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::{fs, io};
 
 /// The newest protocol version that this release supports.
-pub const PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(4);
+pub const PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(5);
 /// The oldest protocol version that this release supports.
-pub(crate) const MIN_PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(4);
+pub const MIN_PROTOCOL_VERSION: ProtocolVersion = ProtocolVersion(4);
 
-/// The format version of the node directory. This equals the protocol version, so that an older release
-/// refuses a directory on which this release has run. The older release could not use such a directory: the
-/// metadata log may hold changes of the newer protocol, and the topology may record that this node
-/// understands that protocol.
-const FORMAT_VERSION: u32 = PROTOCOL_VERSION.0;
 /// The file in the node directory that holds its format version.
 pub(crate) const FORMAT_FILE: &str = "format";
+
+/// The versions of one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeVersions {
+    /// The newest protocol version of the running release.
+    pub release: ProtocolVersion,
+    /// The format of the node directory. No older release starts on it.
+    pub format: ProtocolVersion,
+}
+
+/// Returns the cluster version of a topology that does not store one.
+pub(crate) fn implicit_cluster_version() -> ProtocolVersion {
+    ProtocolVersion(4)
+}
+
+pub(crate) fn is_implicit(version: &ProtocolVersion) -> bool {
+    *version == implicit_cluster_version()
+}
 
 /// Returns the first word of the node handshake: `AIKV/<oldest version>-<newest version>`.
 pub fn greeting() -> String {
@@ -48,14 +62,14 @@ pub fn check_greeting(greeting: &str) -> io::Result<()> {
     )))
 }
 
-/// Checks that the node directory is new or has the current format. Writes nothing.
+/// Returns the format of a node directory, or `None` if the directory is new. Writes nothing.
 ///
 /// # Errors
-/// Fails if the directory has another format, or if its format cannot be read.
-pub(crate) fn check_format(dir: &Path) -> io::Result<()> {
+/// Fails if a release of the version `release` must not run on the directory, or if the format is unreadable.
+pub fn check_format(dir: &Path, release: ProtocolVersion) -> io::Result<Option<ProtocolVersion>> {
     let path = dir.join(FORMAT_FILE);
-    let found = match fs::read_to_string(&path).map(|text| text.trim().parse::<u32>()) {
-        Ok(Ok(FORMAT_VERSION)) => return Ok(()),
+    let found = match fs::read_to_string(&path).map(|text| text.trim().parse::<ProtocolVersion>()) {
+        Ok(Ok(format)) if (MIN_PROTOCOL_VERSION..=release).contains(&format) => return Ok(Some(format)),
         Ok(Ok(format)) => format!("format {format}"),
         Ok(Err(_)) => {
             let reason = "invalid format version; restore the directory from a backup";
@@ -63,24 +77,34 @@ pub(crate) fn check_format(dir: &Path) -> io::Result<()> {
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Err(_) if dir.join("node").exists() => "no format file".to_owned(),
-        Err(_) => return Ok(()),
+        Err(_) => return Ok(None),
     };
     let reason = format!(
-        "the directory has {found}, and this release reads only format {FORMAT_VERSION}. Start the AiKv \
-         build that last ran on it. To move its keys to this release, copy them to a new cluster with aikv \
-         --import"
+        "the directory has {found}, and this release reads only the formats {MIN_PROTOCOL_VERSION} to \
+         {release}. Start the AiKv build that last ran on it. To move its keys to this release, copy them to \
+         a new cluster with aikv --import"
     );
     Err(corruption_error(&path, &reason))
 }
 
-/// Runs [`check_format`], and marks a new directory with the current format.
-pub(crate) fn claim_node_dir(dir: &Path) -> io::Result<()> {
-    check_format(dir)?;
-    let path = dir.join(FORMAT_FILE);
-    if path.try_exists()? {
-        return Ok(());
+/// Stores the format of a node directory durably.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn write_format(dir: &Path, format: ProtocolVersion) -> io::Result<()> {
+    file::write_atomically(&dir.join(FORMAT_FILE), format!("{format}\n").as_bytes())
+}
+
+/// Runs [`check_format`], and gives a new directory the format of the release. Returns the format.
+///
+/// # Errors
+/// Fails like [`check_format`] and [`write_format`].
+pub fn claim_node_dir(dir: &Path, release: ProtocolVersion) -> io::Result<ProtocolVersion> {
+    fs::create_dir_all(dir)?;
+    match check_format(dir, release)? {
+        Some(format) => Ok(format),
+        None => write_format(dir, release).map(|()| release),
     }
-    file::write_atomically(&path, format!("{FORMAT_VERSION}\n").as_bytes())
 }
 
 #[cfg(test)]
@@ -100,10 +124,10 @@ mod tests {
     fn directory_of_another_format_is_rejected() {
         let temp = tempfile::tempdir().expect("temp dir");
         let (dir, format) = (temp.path(), temp.path().join(FORMAT_FILE));
-        let error = || claim_node_dir(dir).expect_err("another format").to_string();
-        claim_node_dir(dir).expect("empty directory");
+        let error = || claim_node_dir(dir, PROTOCOL_VERSION).expect_err("another format").to_string();
+        claim_node_dir(dir, PROTOCOL_VERSION).expect("empty directory");
         fs::write(dir.join("node"), "").expect("write");
-        claim_node_dir(dir).expect("current format");
+        claim_node_dir(dir, PROTOCOL_VERSION).expect("current format");
         fs::write(&format, "3\n").expect("write");
         assert!(error().contains("has format 3"));
         fs::remove_file(&format).expect("remove");

@@ -4,6 +4,22 @@
 use super::setting::OptionValue;
 use super::{Config, Occurrence, ValueError};
 
+/// The release that all nodes of a cluster have reached. Commands and replicated options name the version
+/// that they need, so that nothing enters the Raft log that a node cannot apply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClusterVersion(pub u32);
+
+impl ClusterVersion {
+    /// The requirement of a feature that every supported release has.
+    pub const ANY: ClusterVersion = ClusterVersion(0);
+    /// Private records in the replication stream are `REPLCONF GETACK` commands.
+    pub const GETACK_RECORDS: ClusterVersion = ClusterVersion(5);
+    /// The version after that of this release, which `debug-next-version` imitates.
+    pub const NEXT: ClusterVersion = ClusterVersion(6);
+    /// The version of a standalone server, which may use every feature.
+    pub const STANDALONE: ClusterVersion = ClusterVersion(u32::MAX);
+}
+
 /// Bit flags of an option, modeled on the `*_CONFIG` flags in Redis.
 pub type OptionFlags = u16;
 /// CONFIG SET can change the option.
@@ -206,6 +222,8 @@ pub struct OptionSpec {
     pub(crate) flags: OptionFlags,
     /// Defaults to the scope of the section, or to `Node` for an `IMMUTABLE` option.
     pub scope: Scope,
+    /// The cluster version from which the option can be set on the service port.
+    pub min_cluster_version: ClusterVersion,
     /// The action to run after a change.
     pub(crate) apply: ApplyHook,
     /// If set, the option is accepted but ignored, and this text explains why.
@@ -230,6 +248,7 @@ impl OptionSpec {
         flag: None,
         flags: 0,
         scope: Scope::Node,
+        min_cluster_version: ClusterVersion::ANY,
         apply: ApplyHook::None,
         note: None,
         doc: &[],

@@ -3,6 +3,7 @@
 
 use crate::cluster::address::{my_address, zone};
 use crate::cluster::service::configured_topology_mode;
+use crate::cluster::version::release_version;
 use crate::cluster::{Cluster, ClusterCtx};
 use crate::rejection::Rejection;
 use aikv_cluster::formation::{
@@ -11,7 +12,6 @@ use aikv_cluster::formation::{
 use aikv_cluster::meet::MeetError;
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::merge::NodeSecret;
-use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_config::Config;
 use aikv_db::command::CmdError;
 use aikv_db::command::spec::Flags;
@@ -21,7 +21,7 @@ use aikv_sys::process;
 pub(super) fn formation_settings(config: &Config) -> Settings {
     let mode = configured_topology_mode(config);
     let (initial_nodes, shards) = (config.cluster_initial_nodes, config.cluster_shards);
-    Settings { mode, initial_nodes, shards, protocol_version: PROTOCOL_VERSION }
+    Settings { mode, initial_nodes, shards, protocol_version: release_version(config) }
 }
 
 /// Describes an empty node. The profile must be the same after a restart, so the incarnation in the

@@ -16,6 +16,7 @@ use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId, Term};
 use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::topology::{NodeAddress, Topology, TopologyChange};
+use aikv_cluster::version::NodeVersions;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::rng::Rng;
 use proposals::PendingProposals;
@@ -55,6 +56,7 @@ pub struct ClusterState {
     pub(super) observed_until: MonoMs,
     pub(crate) stats: super::health::RaftStats,
     pub(super) wal_fsyncs: super::wal_fsync::WalFsyncs,
+    pub(super) versions: NodeVersions,
     my_id: NodeId,
     topology: Arc<Topology>,
     /// `None` after the cluster has forgotten this node.
@@ -107,6 +109,10 @@ impl ClusterState {
             observed_until: MonoMs::default(),
             stats: Default::default(),
             wal_fsyncs: Default::default(),
+            versions: NodeVersions {
+                release: topology.cluster_version(),
+                format: topology.cluster_version(),
+            },
             my_id: identity.node_id.clone(),
             shard_id: topology.nodes.get(&identity.node_id).map(|node| node.shard_id),
             topology: Arc::new(topology),

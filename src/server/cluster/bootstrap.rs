@@ -112,6 +112,7 @@ mod tests {
                 identity: NodeIdentity { node_id: NodeId::from("a".repeat(40)), ..NodeIdentity::default() },
                 recovered: Vec::new(),
                 dir: dir.path().to_owned(),
+                format: aikv_cluster::version::PROTOCOL_VERSION,
                 raft_config: RaftConfig::default(),
                 rules: SafetyRules::default(),
                 seed: 7,

@@ -3,6 +3,7 @@
 use crate::cluster::Cluster;
 use crate::cluster::service::check_topology_mode;
 use crate::cluster::state::ClusterState;
+use crate::cluster::version::check_release;
 use crate::lifecycle::{Pause, PauseReason};
 use crate::server::Server;
 use aikv_clients::client::{BlockReason, Client};
@@ -14,6 +15,7 @@ use aikv_cluster::topology::{Topology, TopologyError};
 use aikv_db::client_id::ClientId;
 use aikv_db::command::CmdError;
 use aikv_sys::clock::MonoMs;
+use aikv_sys::log;
 use std::sync::Arc;
 
 /// The error for a busy script that is aborted because this node becomes or stops being the primary.
@@ -57,18 +59,25 @@ impl Server {
                 node.is_out_of_space = is_out_of_space;
                 self.refresh_derived_state();
             }
+            ClusterEvent::RaiseFormat(format) => node.raise_format(format),
             ClusterEvent::Fatal(error) => self.exit_with_error(error),
             ClusterEvent::ApplyTask { member_id, task } => self.on_apply_task(member_id, task),
         }
     }
 
     fn on_topology_change(&mut self, topology: Arc<Topology>) {
-        if let Err(error) = check_topology_mode(&self.config, &topology) {
+        if let Err(error) =
+            check_topology_mode(&self.config, &topology).and(check_release(&self.config, &topology))
+        {
             return self.exit_with_error(error);
         }
         let node = self.cluster.expect_node();
         let lost_slots = node.set_topology(topology);
         node.propose_trim_barrier();
+        if self.keyspace.cluster_version != self.cluster.version() {
+            log::info!("The cluster version is {}", self.cluster.version().0);
+            self.refresh_derived_state();
+        }
         for slot in lost_slots {
             self.stats.slots.reset_slot(slot);
         }

@@ -3,6 +3,7 @@
 
 use crate::cluster::address::identifying_port;
 use crate::cluster::bootstrap::{INITIAL_SNAPSHOT, NodeBootstrap, load_node_dir, random_hex};
+use crate::cluster::version::release_version;
 use crate::server::Server;
 use aikv_cluster::formation::plan_file;
 use aikv_cluster::node_file;
@@ -37,8 +38,12 @@ impl Server {
 impl NodeDir<'_, '_> {
     /// Locks the directory, and returns its path relative to the data directory.
     pub(super) fn lock(&self, source: ClusterModeSource) -> Result<PathBuf, String> {
-        node_file::lock_node_dir(self.port, source == ClusterModeSource::Config)
-            .map_err(|error| format!("{}: {error}", self.ctx.config.dir.display()))
+        node_file::lock_node_dir(
+            self.port,
+            source == ClusterModeSource::Config,
+            release_version(self.ctx.config),
+        )
+        .map_err(|error| format!("{}: {error}", self.ctx.config.dir.display()))
     }
 
     /// Locks and recovers the directory. After an error, the server keeps its previous mode, including at its

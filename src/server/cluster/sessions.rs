@@ -182,7 +182,7 @@ impl Sessions<'_> {
         let awaited = service_clients(self.clients).filter(is_awaited).count() as u64;
         if awaited > 0 {
             let record = PrivateRecord::Handover(Announcement { id, awaited });
-            record.encode(|args| self.repl_stream.append_control_command(args));
+            record.encode(self.cluster.version(), |args| self.repl_stream.append_control_command(args));
         }
         self.cluster.service_mut().moves.outgoing = Some(id);
     }
@@ -195,7 +195,8 @@ impl Sessions<'_> {
             || service_clients(self.clients).any(|client| client.flags.has_sent_eval);
         if is_needed && scripts.bodies.iter().map(|body| body.len()).sum::<usize>() <= MOVED_SCRIPT_BYTES_MAX
         {
-            PrivateRecord::Scripts(scripts).encode(|args| self.repl_stream.append_control_command(args));
+            PrivateRecord::Scripts(scripts)
+                .encode(self.cluster.version(), |args| self.repl_stream.append_control_command(args));
             self.cluster.service_mut().moves.record_scripts_of(id);
         }
     }

@@ -10,7 +10,7 @@ use crate::server::commands::config::set_options;
 use crate::server::commands::diagnostics::hotkeys::cpu_time;
 use crate::server::{Server, ServerCtx};
 use aikv_config::{ConfigCaller, OptionSpec, Scope, lookup};
-use aikv_db::command::CmdError;
+use aikv_db::command::error::{CmdError, check_cluster_version};
 use aikv_db::resp::OwnedArgs;
 use aikv_sys::log;
 use aikv_sys::util::quote::{join_args, split_args};
@@ -20,8 +20,11 @@ use std::path::Path;
 /// Checks that the client may set `options` on the port that it uses.
 ///
 /// # Errors
-/// On the service port, fails for an option of one node.
+/// On the service port, fails for an option of one node, or one that not all nodes have yet.
 pub(crate) fn check_scope(ctx: &ServerCtx<'_>, options: &[&OptionSpec]) -> Result<(), CmdError> {
+    for option in options.iter().filter(|_| ctx.client.conn.is_service) {
+        check_cluster_version(ctx.server.cluster.version(), option.min_cluster_version, option.name)?;
+    }
     match options.iter().find(|option| option.scope == Scope::Node) {
         Some(option) if ctx.server.cluster.node().is_some() => require_own_port(ctx.client, option.name),
         _ => Ok(()),
@@ -42,7 +45,8 @@ pub(crate) fn replicate_options(ctx: &mut ServerCtx<'_>, options: &[&OptionSpec]
 
 /// Makes `values` the replicated options of the cluster. As for any write, the reply waits for the commit.
 pub(crate) fn propagate_options(ctx: &mut ServerCtx<'_>, values: OptionValues) {
-    let record = PrivateRecord::Options(values.clone()).encode(OwnedArgs::from_slices);
+    let record =
+        PrivateRecord::Options(values.clone()).encode(ctx.server.cluster.version(), OwnedArgs::from_slices);
     ctx.server.repl_stream.also_propagate(ctx.client.db, record);
     adopt_options(ctx.server, values);
 }

@@ -4,13 +4,13 @@
 
 use crate::server::commands;
 use crate::server::{ServerFn, ServerHandler};
-use aikv_commands::COMMAND_GROUPS;
+use aikv_commands::{COMMAND_GROUPS, NEXT_VERSION_COMMANDS};
+use aikv_config::Config;
 use aikv_db::command::spec::{Acl, Flags};
 use aikv_db::command::table::{CommandTable, Handler, RenameError};
 
-/// Returns the command table and the handler list. `renames` holds the `rename-command` directives; the error
-/// describes an invalid one.
-pub(crate) fn build_table(renames: &[(String, String)]) -> Result<(CommandTable, Vec<ServerFn>), String> {
+/// Returns the command table and the handler list. The error describes an invalid `rename-command`.
+pub(crate) fn build_table(config: &Config) -> Result<(CommandTable, Vec<ServerFn>), String> {
     let mut handlers = Vec::new();
     let mut register = |function: ServerFn| {
         handlers.push(function);
@@ -21,15 +21,17 @@ pub(crate) fn build_table(renames: &[(String, String)]) -> Result<(CommandTable,
         ServerHandler::Script(function, source) => Handler::Script(register(function), source),
         ServerHandler::Container => Handler::Container,
     };
-    let data = COMMAND_GROUPS.iter().copied().flatten().map(|(spec, run)| {
+    let next_version = config.debug_next_version.then_some(NEXT_VERSION_COMMANDS);
+    let data = COMMAND_GROUPS.iter().copied().chain(next_version).flatten().map(|(spec, run)| {
         (spec, if spec.flags.has(Flags::CONTAINER) { Handler::Container } else { Handler::Data(*run) })
     });
     let server = commands::GROUPS.iter().copied().flatten().map(|(spec, run)| (spec, handler(*run)));
-    let table =
-        CommandTable::new(data.chain(server).collect(), renames).map_err(|(name, error)| match error {
+    let table = CommandTable::new(data.chain(server).collect(), &config.renamed_commands).map_err(
+        |(name, error)| match error {
             RenameError::Unknown => format!("No such command in rename-command: {name}"),
             RenameError::Taken => format!("Target command name already exists: {name}"),
-        })?;
+        },
+    )?;
     for command in table.commands().iter().filter(|command| command.acl.has(Acl::ADMIN)) {
         assert!(command.spec.scope.is_some(), "{} must declare its scope", command.spec.name);
     }
@@ -38,7 +40,7 @@ pub(crate) fn build_table(renames: &[(String, String)]) -> Result<(CommandTable,
 
 /// Returns the command table without renames, for documentation and tests.
 pub fn command_table() -> CommandTable {
-    build_table(&[]).expect("nothing is renamed").0
+    build_table(&Config::default()).expect("nothing is renamed").0
 }
 
 #[cfg(test)]

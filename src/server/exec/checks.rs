@@ -26,6 +26,7 @@ const CHECKS: &[(AdmissionFlags, Check)] = &[
     (AdmissionFlags::ACL, auth::check_acl),
     (AdmissionFlags::NO_CLUSTER, |server, _, command, _| server.cluster.check_membership(command)),
     (AdmissionFlags::CLUSTER, check_route),
+    (AdmissionFlags::UPGRADE, check_version),
     (AdmissionFlags::REDIRECT, check_redirect),
     (AdmissionFlags::IMPORT, apply_import_mode),
     (AdmissionFlags::MEMORY, check_memory),
@@ -132,6 +133,9 @@ impl Server {
             if command.has_flag(Flags::MODULE) && !self.is_already_admitted() {
                 check_cluster_scope(&self.config, client, command).map_err(Rejection::Error)?;
             }
+            if !self.is_already_admitted() {
+                self.run_checks(self.active_checks & AdmissionFlags::UPGRADE, client, command, args)?;
+            }
             // A write on a replica gets READONLY below, as in Redis. Clients then refresh their slot map.
             let is_replica_write = self.lifecycle.is_replica() && command.has_flag(Flags::WRITE) && !wrote;
             if !self.lifecycle.is_applying()
@@ -220,6 +224,16 @@ pub(crate) fn check_route(
     args: &Args<'_>,
 ) -> Result<(), Rejection> {
     server.router().map_or(Ok(()), |mut router| router.route(client, command, args))
+}
+
+/// Rejects a command that another node might be unable to apply.
+fn check_version(server: &mut Server, _: &Client, command: &Command, _: &Args<'_>) -> Result<(), Rejection> {
+    error::check_cluster_version(
+        server.cluster.version(),
+        command.spec.min_cluster_version,
+        command.spec.name,
+    )
+    .map_err(Rejection::Error)
 }
 
 fn check_auth(

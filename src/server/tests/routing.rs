@@ -20,6 +20,7 @@ use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::RaftConfig;
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::topology::{JoiningNode, NodeAddress, SlotState, Topology, TopologyChange};
+use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_config::Config;
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::KeyHashHint;
@@ -49,13 +50,26 @@ fn node_with(clock: Clock) -> TestServer {
     };
     let (raft_config, rules) = (RaftConfig::default(), SafetyRules::default());
     let (recovered, dir) = (Vec::new(), PathBuf::new());
-    server.start_cluster_node(NodeBootstrap { identity, recovered, dir, raft_config, rules, seed: 7 });
+    server.start_cluster_node(NodeBootstrap {
+        identity,
+        recovered,
+        dir,
+        format: PROTOCOL_VERSION,
+        raft_config,
+        rules,
+        seed: 7,
+    });
     let cluster = server.cluster.expect_node();
     let mut topology = Topology::clone(cluster.topology());
     topology.slot_owners.fill(cluster.shard_id());
     cluster.set_topology(Arc::new(topology));
     cluster.shard.become_primary(Term(1));
     server
+}
+
+fn add_node(name: &str, number: u64) -> TopologyChange {
+    let node = JoiningNode::example(name, number, Vec::new());
+    TopologyChange::AddNode(JoiningNode { protocol_version: PROTOCOL_VERSION, ..node })
 }
 
 fn resolve(server: &Server, line: &str) -> (&'static Command, OwnedArgs) {
@@ -149,8 +163,8 @@ fn ask_redirects_to_current_primary_of_target_shard() {
     let name = |name: &str| NodeId::from(name);
     let address = NodeAddress { host: "10.0.0.3".to_owned(), port: 7003, ..NodeAddress::default() };
     for change in [
-        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
-        TopologyChange::AddNode(JoiningNode::example("c", 3, vec![])),
+        add_node("b", 2),
+        add_node("c", 3),
         TopologyChange::AddReplica { node_id: name("c"), primary_id: name("b"), member_id: MemberId(7) },
         TopologyChange::SetAddress { node_id: name("c"), address },
         TopologyChange::SetSlot {
@@ -194,7 +208,7 @@ fn node_with_unmigrated_keys_does_not_become_replica() {
     let mut topology = Topology::clone(cluster.topology());
     let my_shard = cluster.shard_id().unwrap();
     for change in [
-        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
+        add_node("b", 2),
         TopologyChange::SetPrimary { shard_id: ShardId::new(20), member_id: MemberId(200), term: Term(5) },
         TopologyChange::DelSlots { shard_id: my_shard, slots: vec![SlotRange::new(0, SLOTS - 1)] },
         TopologyChange::AddSlots { shard_id: ShardId::new(20), slots: vec![SlotRange::new(0, SLOTS - 1)] },
@@ -226,7 +240,7 @@ fn replica_without_primary_does_not_report_sync_in_progress() {
     let mut topology = Topology::clone(cluster.topology());
     let my_id = cluster.my_id().clone();
     for change in [
-        TopologyChange::AddNode(JoiningNode::example("b", 2, vec![])),
+        add_node("b", 2),
         TopologyChange::AddReplica {
             node_id: ("b".to_owned()).into(),
             primary_id: my_id,

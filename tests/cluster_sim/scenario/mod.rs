@@ -12,6 +12,7 @@ mod promises;
 mod repair;
 mod sessions;
 mod slowness;
+mod upgrades;
 
 use crate::world::{self, SimStats, World, world};
 use std::time::Duration;

@@ -16,11 +16,12 @@ pub mod tcp;
 use crate::client::{WORKERS, Worker};
 use crate::node::{LoopInput, SimServer};
 use aikv::testing::server::cluster::MeetId;
-use aikv_cluster::ids::{GroupId, LogIndex, MemberId, NodeId};
+use aikv_cluster::ids::{GroupId, LogIndex, MemberId, NodeId, ProtocolVersion};
 use aikv_cluster::linearizability::Op;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::{ClusterRequest, MemberBatch, MultiRaft, SharedRaftStatus};
 use aikv_cluster::raft_group::{MemberKind, MemberLog, RaftMessage};
+use aikv_cluster::version::PROTOCOL_VERSION;
 use aikv_cluster::wal::ResetMode;
 use aikv_db::keyspace::HashedKey;
 use aikv_db::value::{Direction, ListpackValue, list};
@@ -189,6 +190,8 @@ pub struct SimNode {
     pub fsync_us: u64,
     /// The `cluster-election-timeout` that the node uses at its next start.
     pub election_timeout_ms: u64,
+    /// The version of the release that the node runs from its next start.
+    pub release: ProtocolVersion,
     /// The `rename-command` directives that the node uses at its next start.
     pub renamed_commands: Vec<(String, String)>,
     pub free_bytes: u64,
@@ -541,6 +544,7 @@ impl SimNode {
             slow_disk_until: 0,
             fsync_us: 0,
             election_timeout_ms: 400,
+            release: PROTOCOL_VERSION,
             renamed_commands: Vec::new(),
             free_bytes: outages::DISK_BYTES,
             is_absent: false,

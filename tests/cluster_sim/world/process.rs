@@ -14,6 +14,7 @@ use aikv_cluster::multi_raft::{ClusterEvent, ClusterRequest, MultiRaftReady, Rec
 use aikv_cluster::node_file::NodeIdentity;
 use aikv_cluster::raft_group::safety_rules::SafetyRules;
 use aikv_cluster::raft_group::{ApplyTask, RaftConfig};
+use aikv_cluster::version::claim_node_dir;
 use aikv_cluster::wal::ResetMode;
 use aikv_config::ClusterMode;
 use aikv_sys::file::DiskSpace;
@@ -53,7 +54,6 @@ impl World {
         let seed = self.rng.next_u64();
         self.set_clock(idx);
         let node_dir = self.dir.join(format!("node-{idx}"));
-        std::fs::create_dir_all(&node_dir).expect("create node directory");
         let node = &mut self.nodes[idx];
         if node.up || node.is_absent {
             return;
@@ -97,6 +97,7 @@ impl World {
         let bootstrap = NodeBootstrap {
             identity,
             recovered: members,
+            format: claim_node_dir(&node_dir, node.release).expect("the release runs on the directory"),
             dir: node_dir,
             raft_config: config,
             rules: SafetyRules::default(),

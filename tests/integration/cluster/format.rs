@@ -6,7 +6,7 @@
 
 use super::harness::{Cluster, text};
 use crate::AIKV;
-use aikv_cluster::version::PROTOCOL_VERSION;
+use aikv_cluster::version::{MIN_PROTOCOL_VERSION, PROTOCOL_VERSION};
 use aikv_testkit::{Reply, wait_until};
 use std::collections::BTreeMap;
 use std::fs;
@@ -75,11 +75,20 @@ fn directory_of_the_current_format_is_loaded() {
     if std::env::var_os("AIKV_UPDATE_FIXTURES").is_some() {
         write_fixture(&fixture(PROTOCOL_VERSION.0));
     }
+    load_fixture(PROTOCOL_VERSION.0);
+}
+
+#[test]
+fn directory_of_the_oldest_format_is_loaded_and_upgraded() {
+    load_fixture(MIN_PROTOCOL_VERSION.0);
+}
+
+fn load_fixture(format: u32) {
     let mut cluster = Cluster::start(1, &["--cluster-enabled", "yes"]);
     cluster.nodes[0].kill();
     let dir = cluster.dirs[0].path().join("cluster");
     fs::remove_dir_all(&dir).expect("remove the new directory");
-    copy_dir(&fixture(PROTOCOL_VERSION.0), &dir);
+    copy_dir(&fixture(format), &dir);
     cluster.restart_with(0, &["--cluster-require-full-coverage", "no"]);
     wait_until("the logged key", || cluster.run(0, "GET in-log") == Reply::Text("2".into()));
     assert_eq!(cluster.run(0, "GET in-snapshot"), Reply::Text("1".into()));
@@ -88,6 +97,9 @@ fn directory_of_the_current_format_is_loaded() {
     cluster.run_ok(0, "CLUSTER ADDSLOTS 1");
     cluster.run_ok(0, "SET new 3");
     assert_eq!(cluster.run(0, "FT.SEARCH saved *"), Reply::Array(vec![Reply::Int(0)]));
+    let current = PROTOCOL_VERSION.to_string();
+    wait_until("the cluster version", || cluster.nodes[0].connect().info("raft_cluster_version") == current);
+    assert_eq!(fs::read_to_string(dir.join("format")).expect("read the format").trim(), current);
 }
 
 /// Returns the contents of all files below `dir`.

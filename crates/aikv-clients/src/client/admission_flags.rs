@@ -40,6 +40,8 @@ bitflags::bitflags! {
         const REDIRECT = 1 << 15;
         /// This node has `cluster-seeds`, but has not created or joined a cluster yet.
         const NO_CLUSTER = 1 << 16;
+        /// The cluster version is below that of this node's release.
+        const UPGRADE = 1 << 17;
         /// A snapshot or a large read is running, so writes can make it keep memory alive.
         const READERS = 1 << 20;
     }

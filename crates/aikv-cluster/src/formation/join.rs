@@ -76,7 +76,7 @@ impl Membership<'_> {
         if topology.forgotten.contains(&join.profile.node_id) {
             return Err(WaitReason::Forgotten);
         }
-        if topology.cluster_version().is_some_and(|required| join.protocol_version < required) {
+        if join.protocol_version < topology.cluster_version() {
             return Err(WaitReason::TooOld);
         }
         let predecessor = self.find_predecessor(join)?;

@@ -27,6 +27,7 @@ pub(crate) use monitor::{HealthLog, HealthMonitor};
 
 use crate::ids::{GroupId, LogIndex, MemberId, NodeId, Term};
 use crate::topology::Topology;
+use crate::version::NodeVersions;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -128,6 +129,9 @@ pub struct NodeReport {
     /// `None` in a sharded cluster, whose clients choose their node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_user: Option<DefaultUser>,
+    /// `None` for a node of version 4, and at the start of any other.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub versions: Option<NodeVersions>,
 }
 
 /// One member of a group.

@@ -59,6 +59,13 @@ impl HealthMonitor {
         old.is_none_or(|old| now_us >= old.received_us + self.timing.scale(REPORT_TIMEOUT_US))
     }
 
+    /// Returns a node's report, if it arrived after `since_us` and has not timed out.
+    pub(crate) fn recent_report(&self, node_id: &NodeId, since_us: u64, now_us: u64) -> Option<&NodeReport> {
+        let ReceivedReport { report, received_us } = self.reports.get(node_id)?;
+        (since_us < *received_us && now_us < received_us + self.timing.scale(REPORT_TIMEOUT_US))
+            .then_some(report)
+    }
+
     /// Compensates for a pause of this thread, so that the pause does not make the reports of other nodes
     /// time out.
     pub(crate) fn skip_pause(&mut self, pause_us: u64, now_us: u64) {

@@ -3,12 +3,13 @@
 
 use crate::fan_out::FanOutMessage;
 use crate::health::{ClusterHealth, DefaultUser, SettingDigests};
-use crate::ids::{GroupId, MemberId, MigrationId, NodeId, ProposalId};
+use crate::ids::{GroupId, MemberId, MigrationId, NodeId, ProposalId, ProtocolVersion};
 use crate::message::ClusterMessage;
 use crate::raft_group::{ApplyResult, ApplyTask, Follower, MemberKind, WalBatch};
 use crate::timing::Timing;
 use crate::topology::slot_migration::{ImportStatus, MigrationChunk};
 use crate::topology::{Topology, TopologyChange, TopologyError};
+use crate::version::NodeVersions;
 use aikv_sys::clock::MonoMs;
 use bytes::Bytes;
 use std::net::SocketAddr;
@@ -78,6 +79,8 @@ pub enum ClusterRequest {
     SetNodeTimeout(u64),
     /// A new `cluster-election-timeout` of this node.
     SetTiming(Timing),
+    /// The versions of this node, at its start and after [`ClusterEvent::RaiseFormat`].
+    SetVersions(NodeVersions),
     /// A client waits until replicas have applied the writes that were submitted before this request.
     AwaitReplicas,
     /// Makes this node the primary of its shard (`CLUSTER FAILOVER`).
@@ -195,6 +198,8 @@ pub enum ClusterEvent {
     WriteStall(bool),
     /// This leader must reject new data for lack of disk space (`true`), or may accept it again (`false`).
     OutOfSpace(bool),
+    /// The node directory must get this format. Repeated until [`ClusterRequest::SetVersions`] confirms it.
+    RaiseFormat(ProtocolVersion),
     /// The process must exit with this error.
     Fatal(String),
 }

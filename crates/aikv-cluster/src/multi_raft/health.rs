@@ -103,6 +103,7 @@ impl MultiRaft {
         state.assessed_version = Some(topology.version);
         state.boot_wall_ms = Some(status.boot_wall_ms.load(Ordering::Relaxed)).filter(|ms| *ms != 0);
         let report = NodeReport {
+            versions: self.upgrade.own,
             wall_ms: state.wall_ms(now_us),
             election_timeout_ms: self.own_timing.as_ms(),
             is_unobserved,

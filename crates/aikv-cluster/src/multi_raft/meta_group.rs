@@ -8,7 +8,7 @@ use crate::raft_group::{
     SnapshotSource,
 };
 use crate::topology::{Topology, TopologyChange, TopologyError};
-use crate::version::PROTOCOL_VERSION;
+use crate::version::implicit_cluster_version;
 use raft::eraftpb::EntryType;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
@@ -127,7 +127,8 @@ struct MetaEntry<Change> {
     /// The proposing node.
     node_id: NodeId,
     seq: u64,
-    /// The newest protocol version that the proposing node supports.
+    /// Only nodes of version 4 read this field, from which they derive the cluster version.
+    #[serde(default = "implicit_cluster_version")]
     supports: ProtocolVersion,
     /// See [`TopologyChange::required_version`].
     requires: ProtocolVersion,
@@ -137,20 +138,18 @@ struct MetaEntry<Change> {
 /// Encodes a proposal of the local node as a metadata log entry. `seq` is the proposal's sequence number.
 pub(super) fn encode_entry(node_id: &NodeId, seq: u64, change: &TopologyChange) -> String {
     let requires = change.required_version();
-    let entry = MetaEntry { node_id: node_id.clone(), seq, supports: PROTOCOL_VERSION, requires, change };
+    let entry =
+        MetaEntry { node_id: node_id.clone(), seq, supports: implicit_cluster_version(), requires, change };
     serde_json::to_string(&entry).expect("all map keys are strings or integers")
 }
 
 /// Applies one metadata log entry. Returns `None` if the entry is malformed or a duplicate. Sequence numbers
 /// make each proposal take effect at most once (Raft dissertation, section 6.3).
 fn apply_entry(topology: &mut Topology, entry: &[u8]) -> Option<ProposalOutcome> {
-    let MetaEntry::<serde_json::Value> { node_id, seq, supports, requires, change } =
+    let MetaEntry::<serde_json::Value> { node_id, seq, requires, change, .. } =
         serde_json::from_slice(entry).ok()?;
-    if let Some(node) = topology.nodes.get_mut(&node_id) {
-        if node.last_proposal_seq >= seq {
-            return None;
-        }
-        node.protocol_version = node.protocol_version.max(supports);
+    if topology.nodes.get(&node_id).is_some_and(|node| node.last_proposal_seq >= seq) {
+        return None;
     }
     // Check the version before decoding, so that the result does not depend on what this release can decode.
     let result = topology
@@ -251,13 +250,18 @@ mod tests {
         };
         let new_field = r#"{"set_failed":{"node_id":"b","failed":true,"reason":"disk"}}"#;
         let too_old = |name: &str| Err(TopologyError::NodeTooOld(name.into()));
-        assert_eq!(apply(&mut topology, &entry("a", 1, 5, r#"{"new_change":1}"#)), too_old("b"));
-        assert_eq!(apply(&mut topology, &entry("a", 2, 5, new_field)), too_old("b"));
+        let (current, required) = (ProtocolVersion(4), ProtocolVersion(5));
+        let too_early = Err(TopologyError::ClusterTooOld { current, required });
+        let raise = |nodes| format!(r#"{{"raise_version":{{"version":5,"nodes":[{nodes}]}}}}"#);
+        assert_eq!(apply(&mut topology, &entry("a", 1, 5, r#"{"new_change":1}"#)), too_early);
+        assert_eq!(apply(&mut topology, &entry("a", 2, 5, new_field)), too_early);
         assert_eq!((topology.version, topology.nodes["b"].failed), (2, false));
-        assert_eq!(apply(&mut topology, &entry("b", 1, 1, r#""noop""#)), Ok(()));
+        assert_eq!(apply(&mut topology, &entry("b", 1, 1, &raise(r#""b""#))), too_old("a"));
+        assert_eq!(topology.cluster_version(), current);
+        assert_eq!(apply(&mut topology, &entry("b", 2, 1, &raise(r#""a","b""#))), Ok(()));
         assert_eq!(apply(&mut topology, &entry("a", 3, 5, new_field)), Ok(()));
         assert_eq!(topology.apply(9, &add("c", 3)), too_old("c"));
         let old_cluster = Topology::single_node(JoiningNode::example("c", 3, vec![]));
-        assert_eq!(topology.check_merge(&old_cluster), too_old("c"));
+        assert_eq!(topology.check_merge(&old_cluster), too_early);
     }
 }

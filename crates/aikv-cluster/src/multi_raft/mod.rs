@@ -18,6 +18,7 @@
 //! - `vitals`: a stuck main thread, and a lack of disk space.
 //! - `snapshot_gc`: removal of RDB files that no log adopted.
 //! - `merge`: requests to merge into another cluster.
+//! - `upgrade`: raises the cluster version.
 
 mod api;
 mod backpressure;
@@ -35,6 +36,7 @@ mod status;
 mod takeover;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod vitals;
 
 use crate::address_book::host_of;
@@ -168,6 +170,7 @@ pub struct MultiRaft {
     status_times: StatusTimes,
     vitals: vitals::VitalsState,
     health: health::HealthState,
+    upgrade: upgrade::UpgradeState,
     /// The last value sent in [`ClusterEvent::WalFsynced`].
     reported_fsyncs: crate::raft_group::FsyncedOffsets,
     /// When this node was last a replica, or `None` if it has not been one since startup.
@@ -233,6 +236,7 @@ impl MultiRaft {
             status_times: StatusTimes::new(now_us),
             vitals: vitals::VitalsState::default(),
             health: health::HealthState::default(),
+            upgrade: upgrade::UpgradeState::default(),
             reported_fsyncs: Default::default(),
             last_replica_us: None,
             writes_stalled: false,
@@ -297,6 +301,7 @@ impl MultiRaft {
         if gap_us > PAUSE_THRESHOLD_US {
             self.detector.skip_pause(gap_us);
             self.health.monitor.skip_pause(gap_us, now_us);
+            self.upgrade.skip_pause(gap_us);
         }
         if gap_us > self.timing.scale(LEADERLESS_TIMEOUT_US) {
             self.groups.data_mut().reset_staleness_probe();
@@ -332,7 +337,7 @@ impl MultiRaft {
             self.replace_conflicting_members(ready);
             self.replace_conflicting_meta_member(ready);
             self.observe_recorded_term(ready);
-            self.announce_protocol_version();
+            self.advance_upgrade(ready);
             self.invite_faster_successors(ready);
             self.hand_over_if_forgotten(ready);
             self.meta_leader_cron();
@@ -521,6 +526,7 @@ impl MultiRaft {
             ClusterRequest::Send { to, message } => ready.messages.push((to, message)),
             ClusterRequest::SetNodeTimeout(us) => self.detector.set_node_timeout(us),
             ClusterRequest::SetTiming(timing) => self.own_timing = timing,
+            ClusterRequest::SetVersions(versions) => self.upgrade.own = Some(versions),
             ClusterRequest::AwaitReplicas => self.groups.data_mut().request_apply_reports(),
             ClusterRequest::Failover(mode) => self.start_failover(mode, ready),
             ClusterRequest::HandOver => {
@@ -543,8 +549,8 @@ impl MultiRaft {
         let last = self.groups.data().last_index().max(index);
         format!(
             "Cannot apply the committed Raft entry {index}: {cause}. This node serves no data until it has a \
-             snapshot from a node that has applied the entry. Upgrade this node, or start it with the earlier \
-             configuration, such as rename-command. If no node can apply the log, CONFIG SET \
+             snapshot from a node that has applied the entry. Upgrade this node, or start it with the \
+             earlier configuration, such as rename-command. If no node can apply the log, CONFIG SET \
              cluster-skip-entries {index}-{last} on one node's own port drops the failing commands for good"
         )
     }

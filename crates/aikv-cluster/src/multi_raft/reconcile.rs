@@ -8,7 +8,6 @@ use crate::formation::provisional_member_id;
 use crate::ids::{MemberId, NodeId, ShardId, Term};
 use crate::raft_group::{DesiredMembership, GroupReady, MemberKind, MemberLog, RaftGroup};
 use crate::topology::{Shard, Topology, TopologyChange};
-use crate::version::PROTOCOL_VERSION;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -163,17 +162,6 @@ impl MultiRaft {
         if !log.snapshot.data.is_empty() || log.payloads().next().is_some() {
             let group_id = self.groups.shard_id().group_id();
             ready.kept_members.push(GroupMember { group_id, member_id: self.data_member_id() });
-        }
-    }
-
-    /// Records this node's new protocol version in the topology after an upgrade. A no-op proposal is enough,
-    /// because every metadata entry carries the version of its proposer.
-    pub(super) fn announce_protocol_version(&mut self) {
-        let myself = self.topology().nodes.get(&self.node_id);
-        if myself.is_some_and(|node| node.protocol_version < PROTOCOL_VERSION)
-            && !self.proposals.has_background_proposal()
-        {
-            self.propose(None, &TopologyChange::Noop);
         }
     }
 

@@ -201,10 +201,17 @@ pub enum TopologyChange {
     },
     /// Changes the definitions that all shards share, such as search indexes.
     Define(DefinitionChange),
+    /// Raises the cluster version, unless a node has joined that is not among `nodes`.
+    RaiseVersion {
+        /// The new cluster version.
+        version: ProtocolVersion,
+        /// The nodes whose directories have that format.
+        nodes: Vec<NodeId>,
+    },
 }
 
 impl TopologyChange {
-    /// Returns the protocol version that every node must run before this change may take effect. A new kind
+    /// Returns the cluster version from which this change may take effect. A new kind
     /// of change requires the version of the release that added it. Likewise, a change that sets a new field
     /// to a non-default value requires the version of the release that added the field.
     pub(crate) fn required_version(&self) -> ProtocolVersion {
@@ -231,6 +238,16 @@ pub enum TopologyError {
     /// This node's protocol version does not support the change.
     #[error("ERR Node {0} runs an older AiKv release than this operation needs; upgrade that node first")]
     NodeTooOld(NodeId),
+    /// The change, or the other cluster of a merge, needs a higher cluster version.
+    #[error(
+        "ERR A cluster has version {current}, and this operation needs {required}; upgrade all of its nodes"
+    )]
+    ClusterTooOld {
+        /// The lower version.
+        current: ProtocolVersion,
+        /// The version that is needed.
+        required: ProtocolVersion,
+    },
     /// The topology has no node with this ID.
     #[error("ERR Unknown node {0}")]
     UnknownNode(NodeId),

@@ -142,8 +142,8 @@ impl Topology {
         }
         // The nodes of each cluster must support the protocol version of the other cluster, because the other
         // cluster may already use the features of that version.
-        self.cluster_version().map_or(Ok(()), |version| incoming.check_version(version))?;
-        incoming.cluster_version().map_or(Ok(()), |version| self.check_version(version))?;
+        incoming.check_version(self.cluster_version)?;
+        self.check_version(incoming.cluster_version)?;
         let mut merged = self.without_reset_nodes(incoming)?;
         let incoming = incoming.without_reset_nodes(self)?;
         merged.check_mode_allows_merge(&incoming)?;

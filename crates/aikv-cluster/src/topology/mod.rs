@@ -18,6 +18,7 @@ mod slots;
 mod tests;
 
 use crate::ids::{MemberId, MergeId, NodeId, ProtocolVersion, ShardId, SlotRange, Term};
+use crate::version::{implicit_cluster_version, is_implicit};
 use aikv_sys::util::hash_slot::SLOTS;
 pub use change::{SlotState, TopologyChange, TopologyError};
 use definitions::Definitions;
@@ -84,7 +85,7 @@ pub struct ClusterNode {
     pub(crate) joined_version: u64,
     /// Sequence number of the node's last applied proposal, used to ignore retries.
     pub(crate) last_proposal_seq: u64,
-    /// The newest protocol version that the node has reported.
+    /// The version of the release with which the node joined. Only nodes of version 4 read it.
     pub protocol_version: ProtocolVersion,
     /// The secret that other nodes need to connect to the node.
     pub secret: NodeSecret,
@@ -155,6 +156,9 @@ pub struct Topology {
     /// The search definitions that all shards share.
     #[serde(default, skip_serializing_if = "Definitions::is_initial")]
     pub definitions: Definitions,
+    /// The version whose features may be used; see [`crate::version`].
+    #[serde(default = "implicit_cluster_version", skip_serializing_if = "is_implicit")]
+    pub(crate) cluster_version: ProtocolVersion,
 }
 
 impl Default for Topology {
@@ -172,6 +176,7 @@ impl Default for Topology {
             mode: TopologyMode::default(),
             origin: Origin::default(),
             definitions: Definitions::default(),
+            cluster_version: implicit_cluster_version(),
         }
     }
 }
@@ -292,20 +297,15 @@ impl Topology {
         if down.is_empty() { 0 } else { self.slot_owners.iter().filter(|owner| down.contains(owner)).count() }
     }
 
-    /// Returns the newest protocol version that all nodes support, or `None` if there are no nodes.
-    pub(crate) fn cluster_version(&self) -> Option<ProtocolVersion> {
-        self.nodes.values().map(|node| node.protocol_version).min()
+    /// Returns the version whose features may be used. It never decreases.
+    pub fn cluster_version(&self) -> ProtocolVersion {
+        self.cluster_version
     }
 
-    /// Checks that every node has reported at least the protocol version `required`.
-    ///
-    /// # Errors
-    /// The error names a node with an older version.
+    /// Fails if the cluster version is below `required`.
     pub(crate) fn check_version(&self, required: ProtocolVersion) -> Result<(), TopologyError> {
-        match self.nodes.iter().find(|(_, node)| node.protocol_version < required) {
-            Some((node_id, _)) => Err(TopologyError::NodeTooOld(node_id.clone())),
-            None => Ok(()),
-        }
+        let current = self.cluster_version;
+        if current < required { Err(TopologyError::ClusterTooOld { current, required }) } else { Ok(()) }
     }
 
     // ---- changes ----
@@ -412,7 +412,16 @@ impl Topology {
                 Ok(())
             }
             TopologyChange::Define(change) => self.definitions.apply(change),
+            TopologyChange::RaiseVersion { version, nodes } => self.raise_version(*version, nodes),
         }
+    }
+
+    fn raise_version(&mut self, version: ProtocolVersion, confirmed: &[NodeId]) -> Result<(), TopologyError> {
+        if let Some(newcomer) = self.nodes.keys().find(|node_id| !confirmed.contains(node_id)) {
+            return Err(TopologyError::NodeTooOld(newcomer.clone()));
+        }
+        self.cluster_version = self.cluster_version.max(version);
+        Ok(())
     }
 
     fn set_primary(&mut self, version: u64, shard_id: ShardId, member_id: MemberId, term: Term) {
@@ -467,7 +476,10 @@ impl Topology {
         if let Some(slot) = slots_in(ranges).find(|slot| self.owner_of(*slot).is_some()) {
             return Err(TopologyError::SlotOnBothNodes(slot));
         }
-        if self.cluster_version().is_some_and(|required| joining.protocol_version < required) {
+        if self.nodes.is_empty() {
+            self.cluster_version = self.cluster_version.max(joining.protocol_version);
+        }
+        if joining.protocol_version < self.cluster_version {
             return Err(TopologyError::NodeTooOld(node_id.clone()));
         }
         let node = ClusterNode {

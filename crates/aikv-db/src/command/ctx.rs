@@ -14,6 +14,7 @@ use crate::search::Catalog;
 use crate::value::list;
 use aikv_collections::dict::PREFETCH_BATCH_SIZE;
 use aikv_collections::hash::hash_key;
+use aikv_config::ClusterVersion;
 use aikv_config::Config;
 use std::ops::Range;
 
@@ -174,6 +175,18 @@ impl<'a> Ctx<'a> {
     /// Fails unless the argument is a 64-bit integer in Redis' strict syntax.
     pub fn int(&self, i: usize) -> Result<i64, CmdError> {
         super::args::int(self.args.get(i))
+    }
+
+    /// Checks that all nodes can apply a newer `feature` of this command, such as an argument. Commands from
+    /// a log or a primary always pass.
+    ///
+    /// # Errors
+    /// Fails on a node whose cluster is below `version`.
+    pub fn require_cluster_version(&self, version: ClusterVersion, feature: &str) -> Result<(), CmdError> {
+        if self.is_applying {
+            return Ok(());
+        }
+        super::error::check_cluster_version(self.ks.cluster_version, version, feature)
     }
 
     /// Returns the maximum length of a value in bytes. Commands from the AOF or the primary have no limit,

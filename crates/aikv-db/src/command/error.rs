@@ -9,6 +9,7 @@ use crate::search::SearchError;
 use crate::value::hyperloglog::CorruptHll;
 use crate::value::json::JsonError;
 use crate::value::sketch::t_digest::Overflow;
+use aikv_config::ClusterVersion;
 use aikv_search::args::ArgError;
 
 /// An error reply: the code and the message, without the leading `-`.
@@ -207,6 +208,25 @@ pub fn wrong_subcommand(args: &Args<'_>) -> CmdError {
 fn subcommand_error(prefix: &str, args: &Args<'_>) -> CmdError {
     let (container, sub) = (args.get(0).to_ascii_uppercase(), clip(args.get(1), MAX_QUOTED_BYTES));
     CmdError::text([prefix.as_bytes(), sub, b"'. Try ", &container, b" HELP."].concat())
+}
+
+/// Checks that a cluster of the version `current` may use `feature`.
+///
+/// # Errors
+/// Fails below the version `required`.
+pub fn check_cluster_version(
+    current: ClusterVersion,
+    required: ClusterVersion,
+    feature: &str,
+) -> Result<(), CmdError> {
+    if current >= required {
+        return Ok(());
+    }
+    Err(CmdError::text(format!(
+        "ERR '{feature}' needs cluster version {}, and this cluster has version {}. The version rises when \
+         all nodes run the new release; see CLUSTER RAFT",
+        required.0, current.0
+    )))
 }
 
 #[cfg(test)]

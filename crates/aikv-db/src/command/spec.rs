@@ -5,6 +5,7 @@
 //! and meanings as in the COMMAND INFO reply of Redis.
 
 use super::cluster_scope::ClusterScope;
+use aikv_config::ClusterVersion;
 pub use aikv_config::Scope;
 
 /// The static metadata of a command. Each subcommand has its own spec, with a name like `config|get`.
@@ -54,6 +55,8 @@ pub struct Spec {
     /// The nodes that run the command in a sharded cluster. A scope other than `Node` is valid only for a
     /// data command that has no keys and has the `MODULE` flag.
     pub cluster_scope: ClusterScope,
+    /// The cluster version from which a node accepts the command from clients.
+    pub min_cluster_version: ClusterVersion,
 }
 
 /// Default values for struct update syntax: `Spec { name: "get", ..SPEC }`.
@@ -72,6 +75,7 @@ pub const SPEC: Spec = Spec {
     summary: "",
     complexity: "O(1)",
     usage: "",
+    min_cluster_version: ClusterVersion::ANY,
     tips: &[],
     deprecated: None,
     history: &[],

@@ -13,8 +13,8 @@ use crate::command::spec::{Acl, Flags, Spec};
 use crate::resp::Args;
 use aikv_sys::util::sort::DynSort;
 use aikv_sys::util::text::lowercase;
-use std::collections::HashMap;
-use std::sync::OnceLock;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Mutex, PoisonError};
 
 /// How the first argument of a scripting command identifies the script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,10 +118,12 @@ impl CommandTable {
         specs: Vec<(&'static Spec, Handler)>,
         renames: &[(String, String)],
     ) -> Result<CommandTable, (String, RenameError)> {
-        // The entries are leaked, so build them once and share them among all servers in the process. Every
-        // caller must therefore pass the same `specs`.
-        static COMMANDS: OnceLock<Vec<&'static Command>> = OnceLock::new();
-        let commands = COMMANDS.get_or_init(|| build_commands(specs)).clone();
+        // The entries are leaked, so build them once and share them among all servers in the process. Two
+        // lists of `specs` with the same length must therefore be equal.
+        static COMMANDS: Mutex<BTreeMap<usize, Vec<&'static Command>>> = Mutex::new(BTreeMap::new());
+        let mut built = COMMANDS.lock().unwrap_or_else(PoisonError::into_inner);
+        let commands = built.entry(specs.len()).or_insert_with(|| build_commands(specs)).clone();
+        drop(built);
         let mut names: HashMap<String, &'static Command> = HashMap::new();
         for command in commands.iter().filter(|c| c.spec.container().is_none()) {
             let previous = names.insert(command.spec.name.to_string(), command);

@@ -27,6 +27,7 @@ use crate::value::{entry_type, free_effort_exceeds, memory_bytes, next_field_exp
 use aikv_collections::dict::{DictMut, DictRef, PREFETCH_BATCH_SIZE};
 use aikv_collections::entry::{Mark, NewPayload, Payload};
 use aikv_collections::hash::hash_key;
+use aikv_config::ClusterVersion;
 use aikv_config::Config;
 use aikv_sys::util::rng::Rng;
 use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, Subscribers, event};
@@ -145,6 +146,8 @@ pub struct Keyspace {
     pub rng: Rng,
     /// How expired keys are currently treated.
     pub expire_policy: ExpirePolicy,
+    /// The version whose writes all copies of this keyspace can apply.
+    pub cluster_version: ClusterVersion,
     /// Whether lookups update the LRU or LFU field of an entry.
     pub touch_on_access: bool,
     /// True while a fork child shares the keyspace's memory. Reads then leave the LRU or LFU field unchanged,
@@ -188,6 +191,7 @@ impl Keyspace {
             access,
             rng: Rng::from_seed(seed),
             expire_policy: ExpirePolicy::Active,
+            cluster_version: ClusterVersion::STANDALONE,
             touch_on_access: true,
             has_fork_child: false,
             lazy_free: LazyFreeOptions::default(),

@@ -34,6 +34,7 @@ fn node(config: Config) -> Server {
     };
     let (raft_config, rules, dir) = (RaftConfig::default(), SafetyRules::default(), "none".into());
     server.start_cluster_node(NodeBootstrap {
+        format: aikv_cluster::version::PROTOCOL_VERSION,
         identity,
         recovered: Vec::new(),
         dir,
@@ -80,6 +81,8 @@ fn prepare_import(server: &mut Server) -> SlotMigration {
     topology.slot_owners.fill(Some(migration.source.shard_id));
     topology.migrations.push(migration.clone());
     cluster.shard.become_primary(Term(1));
+    cluster.take_outbox();
+    server.lifecycle.set_replica(false);
     migration
 }
 

@@ -6,6 +6,7 @@ use crate::server::ServerCtx;
 use aikv_cluster::health::{ClusterHealth, GroupHealth, MemberHealth, MemberState, RaftRole, node_name};
 use aikv_cluster::ids::GroupId;
 use aikv_cluster::topology::{FailureRisk, Topology};
+use aikv_cluster::version::NodeVersions;
 use aikv_db::command::Outcome;
 use aikv_db::command::error::CmdResult;
 use aikv_db::stats::histogram::Durations;
@@ -72,6 +73,26 @@ fn risk_lines(topology: &Topology) -> Vec<String> {
     lines
 }
 
+/// Returns the cluster version, and during an upgrade the last reported versions of each node.
+fn version_lines(topology: &Topology, health: &ClusterHealth) -> String {
+    let current = topology.cluster_version();
+    let mut text = format!("cluster_version={current}\n");
+    let versions_of = |node_id| health.nodes.get(node_id).and_then(|report| report.versions);
+    if topology.nodes.keys().filter_map(versions_of).all(|versions| versions.release == current) {
+        return text;
+    }
+    for node_id in topology.nodes.keys() {
+        let versions = match versions_of(node_id) {
+            Some(NodeVersions { release, format }) => {
+                format!("node_version={release} directory_format={format}")
+            }
+            None => "node_version=unknown".to_owned(),
+        };
+        text += &format!("  {} {versions}\n", node_name(topology, node_id));
+    }
+    text
+}
+
 pub(super) fn raft(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = cluster_state(ctx)?;
     let (topology, health) = (cluster.topology(), cluster.raft_status.health());
@@ -82,6 +103,7 @@ pub(super) fn raft(ctx: &mut ServerCtx<'_>) -> CmdResult {
         text.extend(group.waiting_for.iter().map(|cause| format!("  waiting for {cause}\n")));
         text.extend(group.members.iter().map(|member| member_line(topology, member)));
     }
+    text += &version_lines(topology, &health);
     text.extend(risk_lines(topology));
     for (node_id, reason) in &health.unfit_nodes {
         text += &format!("risk: node {} is unfit to lead, because {reason}\n", node_name(topology, node_id));
@@ -123,6 +145,9 @@ pub(crate) fn info_fields(cluster: &ClusterState, info: &mut Info) {
         info.add("raft_meta_leader_changes", health.meta_leader_changes);
         info.add("raft_snapshot_index", data.snapshot_index.0);
     }
+    info.add("raft_cluster_version", cluster.topology().cluster_version().0);
+    info.add("raft_node_version", cluster.versions().release.0);
+    info.add("raft_directory_format", cluster.versions().format.0);
     info.add("raft_snapshot_bytes", cluster.raft_status.snapshot_bytes.load(Ordering::Relaxed));
     info.add("raft_snapshots_saved", stats.snapshots_saved);
     info.add("raft_snapshots_failed", stats.snapshots_failed);

@@ -12,6 +12,7 @@ mod quorum;
 mod relay;
 mod scope;
 mod search;
+mod upgrade;
 
 use super::harness::{Cluster, text};
 use crate::AIKV;

@@ -46,6 +46,7 @@ impl Leader {
             identity: NodeIdentity { node_id, cluster_secret: String::new(), incarnation: 1, boot_id },
             recovered: Vec::new(),
             dir: dir.path().to_owned(),
+            format: aikv_cluster::version::PROTOCOL_VERSION,
             raft_config: Default::default(),
             rules: Default::default(),
             seed: 7,
