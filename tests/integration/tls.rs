@@ -671,7 +671,7 @@ fn tls_client_keeps_its_certificate_user_through_the_relay_and_a_handover() {
         let line = format!(
             "--tls-port {tls_port} --service-tls-port {service_port} --tls-cluster yes --tls-cert-file \
              {dir}/server.crt --tls-key-file {dir}/server.key --tls-ca-cert-file {dir}/ca.crt \
-             --tls-auth-clients-user CN --cluster-election-timeout 1200"
+             --tls-auth-clients-user CN"
         );
         line.split(' ').map(str::to_owned).collect()
     });

@@ -7,6 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 pub const SLOTS: usize = 16384;
+/// The election timeout of all test nodes. With the default, a debug build on a busy machine has elections
+/// that no test expects. A test of the timing passes its own value, which takes precedence.
+pub const ELECTION_TIMEOUT: &[&str] = &["--cluster-election-timeout", "1200"];
 
 pub struct Cluster {
     pub dirs: Vec<tempfile::TempDir>,
@@ -29,7 +32,10 @@ impl Cluster {
             (0..size).map(|_| tempfile::tempdir().expect("create a temporary directory")).collect();
         let cluster_ports: Vec<String> = dirs.iter().map(|_| free_port().to_string()).collect();
         let start = |(dir, cluster_port): (&tempfile::TempDir, &String)| {
-            ServerProcess::aikv(dir.path(), &[args, &["--cluster-port", cluster_port]].concat())
+            ServerProcess::aikv(
+                dir.path(),
+                &[ELECTION_TIMEOUT, args, &["--cluster-port", cluster_port]].concat(),
+            )
         };
         let nodes = dirs.iter().zip(&cluster_ports).map(start).collect();
         Cluster { dirs, nodes, cluster_ports }
@@ -128,7 +134,8 @@ impl Cluster {
         // Reuse the ports, so that the node returns at the address that the others know.
         let args =
             ["--cluster-enabled", "yes", "--port", &port, "--cluster-port", &self.cluster_ports[index]];
-        self.nodes[index] = ServerProcess::aikv(self.dirs[index].path(), &[&args, extra_args].concat());
+        self.nodes[index] =
+            ServerProcess::aikv(self.dirs[index].path(), &[ELECTION_TIMEOUT, &args, extra_args].concat());
     }
 
     pub fn run_ok(&self, index: usize, line: &str) {

@@ -46,6 +46,7 @@ impl Fleet {
             (seeds.join(" "), self.ports[index].to_string(), free_port().to_string());
         let mut args = vec!["--bind", "127.0.0.1", "--port", &port, "--cluster-port", &cluster_port];
         args.extend(["--cluster-seeds", &seeds, "--cluster-secret-file", "../secret"]);
+        args.extend(super::harness::ELECTION_TIMEOUT);
         args.extend(self.options.iter().map(String::as_str).chain(overrides.iter().copied()));
         self.nodes[index] = Some(ServerProcess::start(AIKV, &self.dir(index), &args, Readiness::Logged));
     }

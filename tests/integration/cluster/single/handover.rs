@@ -13,10 +13,10 @@ use std::time::Duration;
 
 const INVALIDATE_ALL: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
 
-/// Starts a cluster that does not mistake a busy machine for a failure. One node uses I/O threads.
+/// Starts a cluster in which one node uses I/O threads.
 fn start_service(args: &str) -> ServiceCluster {
     ServiceCluster::start_with(|index| {
-        let line = format!("--cluster-election-timeout 1200 --io-threads {} {args}", 1 + index % 2);
+        let line = format!("--io-threads {} {args}", 1 + index % 2);
         line.split_whitespace().map(str::to_owned).collect()
     })
 }
@@ -207,9 +207,8 @@ fn unauthenticated_client_stays_unauthenticated() {
 #[test]
 fn stopping_leader_hands_over_and_closes_connections_at_quiet_moments() {
     let ports = [(); 3].map(|()| free_port().to_string());
-    let mut service = ServiceCluster::start_with(|node| {
-        ["--cluster-election-timeout", "1200", "--metrics-port", &ports[node]].map(str::to_owned).to_vec()
-    });
+    let mut service =
+        ServiceCluster::start_with(|node| ["--metrics-port", &ports[node]].map(str::to_owned).to_vec());
     let old = service.leader(&[0, 1, 2]);
     let [mut idle, mut blocked] = [(); 2].map(|()| service.connect(old));
     let mut transaction = session(&service, old, &["MULTI", "INCR counter"]);

@@ -14,7 +14,7 @@ mod scope;
 mod search;
 mod upgrade;
 
-use super::harness::{Cluster, text};
+use super::harness::{Cluster, ELECTION_TIMEOUT, text};
 use crate::AIKV;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Client, Readiness, Reply, ServerProcess, wait_until};
@@ -82,7 +82,8 @@ impl ServiceCluster {
             "--port {port} --cluster-port {cluster_port} --service-port {service_port} --cluster-mode single \
              --bind 127.0.0.1 --dir ."
         );
-        self.args.push(line.split(' ').map(str::to_owned).chain(extra_args).collect());
+        let args = line.split(' ').chain(ELECTION_TIMEOUT.iter().copied());
+        self.args.push(args.map(str::to_owned).chain(extra_args).collect());
         self.service_ports.push(service_port);
         self.cluster.cluster_ports.push(cluster_port.to_string());
         self.cluster.dirs.push(tempfile::tempdir().expect("create a temporary directory"));

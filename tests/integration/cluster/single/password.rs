@@ -17,7 +17,7 @@ struct Nodes(ServiceCluster);
 
 impl Nodes {
     fn start() -> Nodes {
-        let args = "--user admin on >word ~* &* +@all --cluster-election-timeout 1200";
+        let args = "--user admin on >word ~* &* +@all";
         Nodes(ServiceCluster::start(&args.split(' ').collect::<Vec<_>>()))
     }
 

@@ -152,7 +152,7 @@ fn relayed_connections_count_toward_maxclients_and_appear_in_metrics() {
 
 #[test]
 fn short_connections_leave_no_port_of_the_follower_in_time_wait() {
-    let service = ServiceCluster::start(&["--cluster-election-timeout", "1200"]);
+    let service = ServiceCluster::start(&[]);
     let leader = service.leader(&[0, 1, 2]);
     let port: u16 = service.cluster.cluster_ports[leader].parse().expect("a port");
     let count_time_wait = || {

@@ -12,7 +12,7 @@ fn option(client: &mut Client, name: &str) -> String {
 #[test]
 fn options_and_scripts_survive_a_failover_and_a_restart() {
     let mut service = ServiceCluster::start_with(|index| {
-        let line = format!("--maxmemory {}g --cluster-election-timeout 1200", index + 1);
+        let line = format!("--maxmemory {}g", index + 1);
         line.split(' ').map(str::to_owned).collect()
     });
     let leader = service.leader(&[0, 1, 2]);
