@@ -6,7 +6,7 @@
 //! fuzz` starts the long run.
 
 use aikv_sys::util::rng::{Rng, test_size};
-use aikv_testkit::{Client, Reply, ServerProcess, serial_guard};
+use aikv_testkit::{Client, Reply, ServerProcess};
 use std::time::{Duration, Instant};
 
 /// Number of scripts in the normal run and in the long run.
@@ -224,13 +224,11 @@ fn run(caller: &mut Client, other: &mut Client, code: &str) -> Result<bool, Stri
 
 #[test]
 fn scripts() {
-    let _serial = serial_guard();
     fuzz(test_size(SCRIPTS / 4, SCRIPTS));
 }
 
 #[test]
 #[ignore = "takes minutes; run with make fuzz"]
 fn scripts_long() {
-    let _serial = serial_guard();
     fuzz(SCRIPTS_LONG);
 }

@@ -10,7 +10,7 @@
 //! `cargo test --test integration crash:: -- --ignored`.
 
 use aikv_sys::util::rng::test_seed;
-use aikv_testkit::{Client, Reply, ServerProcess, serial_guard};
+use aikv_testkit::{Client, Reply, ServerProcess};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -210,7 +210,6 @@ fn fillers() -> impl Iterator<Item = String> {
 }
 
 fn run_kill_rounds(policy: &str, count: usize, seed: u64, workload: Workload) {
-    let _serial = serial_guard();
     let with_disruptions = workload == Workload::WithDisruptions;
     let dir = tempfile::TempDir::new().expect("a directory");
     let mut rng = Lcg(seed);

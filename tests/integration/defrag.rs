@@ -2,7 +2,7 @@
 //! keys. While clients write, block, scan and watch, defragmentation must reduce fragmentation and change
 //! nothing else.
 
-use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT, serial_guard};
+use aikv_testkit::{Client, Reply, ServerProcess, TEST_TIMEOUT};
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
@@ -139,7 +139,6 @@ fn wait_for_defrag(client: &mut Client, mut on_poll: impl FnMut(&mut Client)) {
 
 #[test]
 fn defrag_reduces_fragmentation_under_load() {
-    let _serial = serial_guard();
     let dir = tempfile::tempdir().expect("create temp dir");
     let options = "--save  --enable-debug-command yes --hz 100 --active-defrag-ignore-bytes 500kb \
         --active-defrag-threshold-lower 12 --active-defrag-cycle-min 40 --active-defrag-cycle-max 75 \
@@ -196,7 +195,6 @@ fn defrag_reduces_fragmentation_under_load() {
 /// Without table compaction, about 2 MB of slab space would stay unused.
 #[test]
 fn table_compaction_runs_without_activedefrag() {
-    let _serial = serial_guard();
     let dir = tempfile::tempdir().expect("create temp dir");
     let server = ServerProcess::aikv(dir.path(), &["--enable-debug-command", "yes", "--save", ""]);
     let mut client = server.connect();

@@ -3,7 +3,7 @@
 use super::{OPTIONS, Shell, backup_line, digest, send, start};
 use crate::cluster::harness::{Cluster, call, text};
 use crate::cluster::single::ServiceCluster;
-use aikv_testkit::{Reply, ServerProcess, reference, serial_guard, wait_until};
+use aikv_testkit::{Reply, ServerProcess, reference, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const LIBRARY: &[u8] = b"#!lua name=lib\nredis.register_function('one', function() return 1 end)";
@@ -155,7 +155,6 @@ fn start_shards(count: usize) -> Cluster {
 
 #[test]
 fn three_shards_are_restored_into_one_server_and_into_four_shards() {
-    let _serial = serial_guard();
     let (shell, three, expected) = (Shell::new(), start_shards(3), start(""));
     let port = three.nodes[0].port;
     fill(&three.ports());
@@ -248,7 +247,6 @@ fn assert_documented_rollback_works(ports: &[u16]) {
 #[test]
 #[ignore = "needs redis-cli"]
 fn documented_rollback_removes_later_changes_in_both_cluster_modes() {
-    let _serial = serial_guard();
     assert_documented_rollback_works(&start_shards(3).ports());
     assert_documented_rollback_works(&ServiceCluster::start(&OPTIONS[2..]).service_ports[..1]);
 }

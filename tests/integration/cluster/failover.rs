@@ -2,7 +2,7 @@
 
 use super::harness::{Cluster, append, call, text};
 use aikv_sys::util::rng::test_size;
-use aikv_testkit::{Reply, serial_guard, wait_until};
+use aikv_testkit::{Reply, wait_until};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,7 +10,6 @@ use std::time::Duration;
 
 #[test]
 fn acknowledged_writes_survive_killed_primaries() {
-    let _serial = serial_guard();
     let mut cluster = Cluster::with_replicas(2);
     let (ports, stop) = (cluster.ports(), Arc::new(AtomicBool::new(false)));
     let longest = Arc::new(Mutex::new(Duration::ZERO));

@@ -4,13 +4,14 @@
 
 mod procedures;
 
-use super::harness::{call, text};
+use super::harness::{ELECTION_TIMEOUT, call, text};
 use crate::AIKV;
-use aikv_testkit::{Reply, ServerProcess, TEST_TIMEOUT, serial_guard, signal, wait_until};
+use aikv_testkit::{Reply, ServerProcess, TEST_TIMEOUT, signal, wait_until};
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 const GUIDE: &str = concat!(
@@ -59,9 +60,12 @@ impl Drop for Sandbox {
 impl Sandbox {
     /// Chooses ports below the range of `free_port`.
     fn new() -> Sandbox {
+        // The range of another test looks free while its nodes are down.
+        static TRIED_RANGES: AtomicU16 = AtomicU16::new(0);
         let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
         let start = std::process::id() as u16 % 100;
-        let mut candidates = (0..100).map(|index| 8000 + (start + index) % 100 * GUIDE_PORTS);
+        let next = |_| 8000 + (start + TRIED_RANGES.fetch_add(1, Relaxed)) % 100 * GUIDE_PORTS;
+        let mut candidates = (0..100).map(next);
         let first_port = candidates.find(|first| {
             (*first..first + GUIDE_PORTS)
                 .all(|port| [port, port + 1000, port + 2000].into_iter().all(is_free))
@@ -88,6 +92,7 @@ impl Sandbox {
         let output = std::fs::File::create(self.dir.path().join("output")).unwrap();
         let mut bash = Command::new("bash");
         bash.args(["-e", "-c", &script]).env("PATH", path).current_dir(&self.dir);
+        bash.env("AIKV_CLUSTER_ELECTION_TIMEOUT", ELECTION_TIMEOUT[1]);
         bash.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
         bash.process_group(self.reaper.id() as i32).spawn().unwrap()
     }
@@ -248,7 +253,7 @@ impl Sandbox {
 #[test]
 #[ignore = "needs redis-cli"]
 fn quick_start_and_runbooks_work_as_written() {
-    let (_serial, sandbox, mut blocks) = (serial_guard(), Sandbox::new(), blocks(GUIDE, "bash"));
+    let (sandbox, mut blocks) = (Sandbox::new(), blocks(GUIDE, "bash"));
     // Each section starts from the cluster that the previous one leaves.
     for heading in [
         "Create a cluster",
@@ -279,7 +284,7 @@ fn quick_start_and_runbooks_work_as_written() {
 #[test]
 #[ignore = "needs redis-cli"]
 fn local_cluster_stops_on_signal_and_restarts_with_its_data() {
-    let (_serial, sandbox) = (serial_guard(), Sandbox::new());
+    let sandbox = Sandbox::new();
     let script = format!("exec '{}/scripts/local-cluster' '{AIKV}' nodes 7000", env!("CARGO_MANIFEST_DIR"));
     for count in 1..=2 {
         let mut child = sandbox.spawn(&script);
@@ -300,7 +305,7 @@ fn local_cluster_stops_on_signal_and_restarts_with_its_data() {
 #[test]
 #[ignore = "needs redis-cli"]
 fn local_cluster_in_single_mode_restarts_a_killed_node() {
-    let (_serial, sandbox) = (serial_guard(), Sandbox::new());
+    let sandbox = Sandbox::new();
     let script =
         format!("exec '{}/scripts/local-cluster' '{AIKV}' nodes 7001 6381", env!("CARGO_MANIFEST_DIR"));
     let mut child = sandbox.spawn(&script);

@@ -6,7 +6,7 @@ use crate::cluster::harness::call_unless;
 use crate::cluster::single::ok;
 use aikv_sys::util::rng::test_size;
 use aikv_testkit::port::free_port;
-use aikv_testkit::{Reply, serial_guard, wait_until};
+use aikv_testkit::{Reply, wait_until};
 use std::time::Duration;
 
 const SINGLE_GUIDE: &str = include_str!("../../../../docs/guides/high-availability.md");
@@ -126,7 +126,7 @@ impl Operator {
 #[test]
 #[ignore = "needs redis-cli, curl, openssl"]
 fn sharded_cluster_grows_shrinks_and_rotates_as_written() {
-    let (_serial, mut operator) = (serial_guard(), Operator::start("Start from seeds", 0));
+    let mut operator = Operator::start("Start from seeds", 0);
     operator.follow("Add a shard");
     operator.wait_for_groups(4, " slots=4096 ");
     operator.follow("Remove a shard");
@@ -142,7 +142,7 @@ fn sharded_cluster_grows_shrinks_and_rotates_as_written() {
 #[test]
 #[ignore = "needs redis-cli, curl, openssl"]
 fn single_mode_grows_shrinks_recovers_and_rotates_as_written() {
-    let (_serial, mut operator) = (serial_guard(), Operator::start("Quick start", 1000));
+    let mut operator = Operator::start("Quick start", 1000);
     for (script, voters) in operator.section("Add or remove nodes").iter().zip([" voters=5 ", " voters=3 "]) {
         operator.run_under_load(script);
         operator.wait_for_groups(2, voters);
@@ -174,7 +174,7 @@ fn single_mode_grows_shrinks_recovers_and_rotates_as_written() {
 #[test]
 #[ignore = "needs redis-8, redis-cli, curl"]
 fn data_moves_from_redis_into_single_mode_and_back_as_written() {
-    let (_serial, mut operator) = (serial_guard(), Operator::start("Quick start", 1000));
+    let mut operator = Operator::start("Quick start", 1000);
     let start_redis = format!(
         "rm -f dump.rdb; ('{}' --port 6389 --repl-diskless-sync-delay 0 > redis.log &)
          until redis-cli -p 6389 PING 2>&1 | grep -q PONG; do sleep 0.1; done",
