@@ -7,11 +7,16 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::ptr::null_mut;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+/// A mapping extends beyond the end of the file to reach this size, and then also serves the next ranges. The
+/// kernel limits the number of mappings per process.
+const MIN_MAPPING_BYTES: usize = 8 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct FileId {
@@ -38,19 +43,50 @@ static RESIZE_LOCK: Mutex<()> = Mutex::new(());
 struct Mapping {
     start: *mut libc::c_void,
     length: usize,
-    /// Number of bytes mapped before the requested range, because a mapping must start on a page boundary.
-    padding: usize,
+    /// The file offset of `start`, which is on a page boundary.
+    offset: u64,
 }
 
 // SAFETY: the mapping is read-only, and only its owner unmaps it.
 unsafe impl Send for Mapping {}
+// SAFETY: a shared reference allows only reads.
+unsafe impl Sync for Mapping {}
 
-impl AsRef<[u8]> for Mapping {
+impl Mapping {
+    /// Maps at least the bytes `from..to`.
+    fn new(file: &File, from: u64, to: u64) -> io::Result<Mapping> {
+        let offset = from - from % page_size();
+        let length = ((to - offset) as usize).max(MIN_MAPPING_BYTES);
+        let (protection, at) = (libc::PROT_READ, offset as libc::off_t);
+        // SAFETY: without `MAP_FIXED`, the new mapping cannot replace existing memory.
+        let start =
+            unsafe { libc::mmap(null_mut(), length, protection, libc::MAP_SHARED, file.as_raw_fd(), at) };
+        if start == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        Ok(Mapping { start, length, offset })
+    }
+
+    fn covers(&self, from: u64, to: u64) -> bool {
+        self.offset <= from && to <= self.offset + self.length as u64
+    }
+}
+
+/// A part of a mapping that lies within the file.
+struct MappedBytes {
+    mapping: Arc<Mapping>,
+    range: Range<usize>,
+}
+
+impl AsRef<[u8]> for MappedBytes {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: `length` bytes at `start` stay mapped until `self` is dropped, and `padding` is less than
-        // `length`. `AppendOnlyFile` neither overwrites nor truncates those bytes.
+        // SAFETY: `range` is within the mapping, which lives as long as `self`, and within the file.
+        // `AppendOnlyFile` neither overwrites nor truncates those bytes.
         unsafe {
-            std::slice::from_raw_parts(self.start.cast::<u8>().add(self.padding), self.length - self.padding)
+            std::slice::from_raw_parts(
+                self.mapping.start.cast::<u8>().add(self.range.start),
+                self.range.len(),
+            )
         }
     }
 }
@@ -69,6 +105,7 @@ impl Drop for Mapping {
 pub struct AppendOnlyFile {
     file: File,
     id: FileId,
+    last_mapping: Mutex<Weak<Mapping>>,
 }
 
 impl AppendOnlyFile {
@@ -79,7 +116,8 @@ impl AppendOnlyFile {
     pub fn open(path: &Path) -> io::Result<AppendOnlyFile> {
         let file = file::open_append(path)?;
         let metadata = file.metadata()?;
-        Ok(AppendOnlyFile { file, id: FileId { device: metadata.dev(), inode: metadata.ino() } })
+        let id = FileId { device: metadata.dev(), inode: metadata.ino() };
+        Ok(AppendOnlyFile { file, id, last_mapping: Mutex::default() })
     }
 
     /// See [`file::append_vectored`].
@@ -116,16 +154,17 @@ impl AppendOnlyFile {
         if file.metadata()?.len() < to || from >= to {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        let padding = from % page_size();
-        let length = (to - from + padding) as usize;
-        let (protection, at) = (libc::PROT_READ, (from - padding) as libc::off_t);
-        // SAFETY: without `MAP_FIXED`, the new mapping cannot replace existing memory.
-        let start =
-            unsafe { libc::mmap(null_mut(), length, protection, libc::MAP_SHARED, file.as_raw_fd(), at) };
-        if start == libc::MAP_FAILED {
-            return Err(io::Error::last_os_error());
-        }
-        mapped_ranges().insert(start.addr(), MappedRange { file_id: self.id, end: to });
-        Ok(Bytes::from_owner(Mapping { start, length, padding: padding as usize }))
+        let mut last_mapping = self.last_mapping.lock().unwrap_or_else(PoisonError::into_inner);
+        let mapping = match last_mapping.upgrade() {
+            Some(mapping) if mapping.covers(from, to) => mapping,
+            _ => Arc::new(Mapping::new(file, from, to)?),
+        };
+        *last_mapping = Arc::downgrade(&mapping);
+        mapped_ranges()
+            .entry(mapping.start.addr())
+            .and_modify(|range| range.end = range.end.max(to))
+            .or_insert(MappedRange { file_id: self.id, end: to });
+        let range = (from - mapping.offset) as usize..(to - mapping.offset) as usize;
+        Ok(Bytes::from_owner(MappedBytes { mapping, range }))
     }
 }
