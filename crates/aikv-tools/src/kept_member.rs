@@ -28,7 +28,7 @@ pub(super) fn write_aof(kept: &Path, target: &Path) -> io::Result<()> {
     aof.write_all(&commands)?;
     for payload in log.payloads() {
         let mut input = QueryBuffer::new();
-        input.feed(payload);
+        input.feed(&payload);
         commands.clear();
         loop {
             input.parse(RequestLimits { bulk_bytes_max: i64::MAX as u64, unauthenticated: false });

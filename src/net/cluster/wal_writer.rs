@@ -10,7 +10,7 @@ use crate::environment::RaftStartParams;
 use aikv_cluster::ids::{GroupId, MemberId};
 use aikv_cluster::multi_raft::{GroupMember, RecoveredMember, SharedRaftStatus};
 use aikv_cluster::node_file;
-use aikv_cluster::raft_group::{LogId, MemberKind, MemberLog, RaftMessage, WalBatch};
+use aikv_cluster::raft_group::{Chunk, MemberKind, MemberLog, RaftMessage, WalBatch};
 use aikv_cluster::wal::{self, FsyncPolicy, Wal};
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::{alloc, log};
@@ -42,8 +42,8 @@ pub(crate) struct WalCompletion {
     pub messages: Vec<RaftMessage>,
     /// See [`WalBatch::is_plain_append`].
     pub is_plain_append: bool,
-    /// Entry payloads that point into the mapped WAL file. These payloads can replace the copies on the heap.
-    pub offloaded: Vec<(LogId, Bytes)>,
+    /// Entries in the mapped WAL file, which can replace the copies on the heap.
+    pub offloaded: Vec<Chunk>,
 }
 
 /// Work for the WAL writer thread.

@@ -4,8 +4,7 @@
 use super::{ClusterEvent, MultiRaft, MultiRaftReady};
 use crate::ids::{LogIndex, MemberId, NodeId};
 use crate::message::{ClusterMessage, EntrySpan};
-use crate::raft_group::{LogId, RaftGroup};
-use bytes::Bytes;
+use crate::raft_group::{Chunk, RaftGroup};
 
 /// Minimum interval between log messages about write stalls.
 const STALL_LOG_INTERVAL_US: u64 = 10_000_000;
@@ -36,12 +35,12 @@ impl MultiRaft {
             .any(|(id, group)| id == span.group_id && group.log().is_offloaded(span.first_index))
     }
 
-    /// Replaces a member's entry payloads on the heap with their memory-mapped copies in the WAL.
-    pub fn offload(&mut self, member: MemberId, payloads: Vec<(LogId, Bytes)>) {
-        if !payloads.is_empty()
+    /// Replaces a member's entries on the heap with their locations in the WAL.
+    pub fn offload(&mut self, member: MemberId, chunks: Vec<Chunk>) {
+        if !chunks.is_empty()
             && let Some((_, group)) = self.groups.find_mut(member)
         {
-            group.offload(payloads);
+            group.offload(chunks);
         }
     }
 

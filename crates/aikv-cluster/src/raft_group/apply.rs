@@ -23,6 +23,7 @@ use super::safety_rules::SafetyRule;
 use super::storage::{GroupSnapshot, LogId, MAX_ENTRY_BYTES, MemberLog};
 use super::{GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, Term};
+use aikv_sys::alloc::ledger::Buffer;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use std::collections::VecDeque;
@@ -149,7 +150,8 @@ impl ApplyResult {
             && commands.len() + more.len() <= MAX_MERGED_BYTES
             && !commands.ends_with(super::FSYNC_BARRIER);
         if can_merge {
-            (*commands, *end_offset) = ([&commands[..], more].concat().into(), *next_offset);
+            *commands = Buffer::from([&commands[..], more].concat()).into();
+            *end_offset = *next_offset;
         }
         can_merge
     }
@@ -470,7 +472,7 @@ impl ApplyState {
             self.applied_index = self.applied_index + 1;
             if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
                 bytes += entry.data.len();
-                payloads.push(Payload { index: self.applied_index, data: entry.data.clone() });
+                payloads.push(Payload { index: self.applied_index, data: entry.data });
             }
             if bytes >= MAX_APPLY_BATCH_BYTES || !can_send_after(self.applied_index) {
                 self.bytes_since_snapshot += bytes as u64;

@@ -26,14 +26,14 @@ impl RaftGroup {
     /// Returns the amount of log that triggers a snapshot. The snapshot is due when either the number of
     /// bytes or the number of entries is reached.
     ///
-    /// Payloads move from the heap to memory-mapped WAL files, but every entry keeps a descriptor in memory.
-    /// The limit on entries bounds the memory for these descriptors. The bound is the larger of
-    /// `max_pending_bytes` and half of the snapshot's size.
+    /// Each entry has a header in the WAL and a slot in the index, and takes time to replay, however small
+    /// its payload is. The limit on entries bounds these costs. The index stays at about 2% of the snapshot's
+    /// size, or 4% of `max_pending_bytes` if that is more.
     pub(super) fn snapshot_interval(&self) -> LogSize {
-        let memory_bytes = (self.snapshot_bytes / 2).max(self.config.max_pending_bytes);
+        let overhead_bytes = (self.snapshot_bytes / 2).max(self.config.max_pending_bytes);
         LogSize {
             bytes: (LOG_TO_SNAPSHOT_RATIO * self.snapshot_bytes).max(self.config.snapshot_threshold_bytes),
-            entries: memory_bytes / size_of::<Entry>() as u64,
+            entries: overhead_bytes / size_of::<Entry>() as u64,
         }
     }
 

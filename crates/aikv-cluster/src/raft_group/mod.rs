@@ -65,7 +65,7 @@ use recovery::{RecoveryState, RequestBackoff};
 use safety_rules::{SafetyRule, SafetyRules};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-pub use storage::{GroupSnapshot, LogId, MemberKind, MemberLog, WalBatch};
+pub use storage::{Chunk, GroupSnapshot, LogId, MemberKind, MemberLog, WalBatch};
 pub(crate) use validation::InvalidMessage;
 
 /// Timing and size limits of a Raft group. The timeouts are those for the default [`Timing`]. All members
@@ -668,9 +668,9 @@ impl RaftGroup {
         self.durable_snapshot_index = self.durable_snapshot_index.max(index);
     }
 
-    /// Replaces entry payloads on the heap with their memory-mapped copies in the WAL.
-    pub(crate) fn offload(&mut self, payloads: Vec<(LogId, bytes::Bytes)>) {
-        self.raft.mut_store().log.offload(payloads);
+    /// Replaces entries on the heap with their locations in the WAL.
+    pub(crate) fn offload(&mut self, chunks: Vec<Chunk>) {
+        self.raft.mut_store().log.offload(chunks);
     }
 
     /// Records the size of the newest snapshot. That size determines the snapshot interval, and limits how

@@ -1,18 +1,30 @@
 //! A member's in-memory Raft log, with its snapshot and hard state. The `raft` crate reads the log through
 //! [`RaftStorage`]. Each change is described by a [`WalBatch`], which the WAL persists.
 
+mod chunk;
+mod entries;
+
 use super::message::RaftMessage;
 use crate::ids::{LogIndex, MemberId, Term};
 use crate::timing::Timing;
 use bytes::Bytes;
+pub use chunk::Chunk;
+pub(crate) use chunk::EntryLocation;
+use entries::Entries;
+pub(crate) use entries::OFFLOAD_BATCH_ENTRIES;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot as RaftSnapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use std::cell::Cell;
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// Maximum payload of one entry, just under the maximum size of a node-to-node message.
 pub const MAX_ENTRY_BYTES: usize = (1 << 30) - (1 << 20);
+
+/// A read of the log returns at most one entry per this many bytes of its size limit. A small entry is
+/// several times larger in memory than in a message, and a leader reads a follower's whole window at once.
+const READ_BYTES_PER_ENTRY: u64 = 1024;
+/// Any size limit allows this many entries, if they fit.
+const MIN_READ_ENTRIES: u64 = 16;
 
 /// The term and index of a log entry. The derived order is Raft's "more up to date" comparison (Raft paper,
 /// section 5.4.1), so the order of the fields matters.
@@ -49,13 +61,7 @@ pub struct MemberLog {
     /// The last compacted entry. May be older than the snapshot.
     pub(crate) base: LogId,
     /// The entries after `base`.
-    entries: VecDeque<Entry>,
-    /// For each entry, the running total of entry sizes up to and including it.
-    cumulative_bytes: VecDeque<u64>,
-    /// The running total at `base`.
-    base_bytes: u64,
-    /// Payloads up to this index are memory-mapped from the WAL and use no heap memory.
-    mapped_index: LogIndex,
+    entries: Entries,
     /// The newest snapshot.
     pub snapshot: Arc<GroupSnapshot>,
     /// Entries that this member acknowledged may be missing from the end of the log.
@@ -79,6 +85,8 @@ pub struct WalBatch {
     pub entries: Vec<Entry>,
     /// A snapshot from the leader that replaces the whole log.
     pub install_snapshot: Option<Arc<GroupSnapshot>>,
+    /// Entries to copy from another WAL. They follow `install_snapshot`, and precede `entries`.
+    pub copied_chunks: Vec<Chunk>,
     /// A new local snapshot. The batch does not wait for it, but it must be durable before entries are
     /// deleted. Report that to `on_snapshot_durable`.
     pub snapshot: Option<Arc<GroupSnapshot>>,
@@ -115,6 +123,7 @@ impl WalBatch {
                 hard_state: _,
                 entries: _,
                 install_snapshot: None,
+                copied_chunks: _,
                 snapshot: None,
                 compact_index: _,
                 lost_tail: None,
@@ -140,6 +149,7 @@ impl MemberLog {
 
     /// Copies this log for a forced takeover, with `member` as the only voter. Configuration changes become
     /// no-ops, and all entries count as committed, even those that the old group never committed.
+    /// The copy keeps the old member's segments mapped until it is compacted.
     pub(crate) fn fork_for_takeover(&self, member: MemberId) -> MemberLog {
         let (old, conf_state) =
             (&self.snapshot, ConfState { voters: vec![member.0], ..ConfState::default() });
@@ -149,29 +159,27 @@ impl MemberLog {
             conf_state,
             data: old.data.clone(),
         }));
-        let strip_conf_change = |entry: &Entry| match entry.get_entry_type() {
-            EntryType::EntryNormal => entry.clone(),
-            _ => Entry { index: entry.index, term: entry.term, ..Entry::default() },
-        };
-        let later = self.entries.iter().filter(|entry| entry.index > old.last_included.index.0);
-        log.append(&later.map(strip_conf_change).collect::<Vec<_>>());
+        log.entries = self.entries.without_conf_changes();
+        log.entries.remove_before(old.last_included.index + 1);
         log.hard_state.term = self.hard_state.term;
         log.hard_state.commit = log.last_id().index.0;
         log
     }
 
     /// Iterates over the commands of the entries after the snapshot, including the uncommitted entries.
-    pub fn payloads(&self) -> impl Iterator<Item = &Bytes> {
-        let later = self.entries.iter().filter(|entry| entry.index > self.snapshot.last_included.index.0);
+    pub fn payloads(&self) -> impl Iterator<Item = Bytes> {
+        let first = self.snapshot.last_included.index.0 + 1;
+        let later = (first..).map_while(|index| self.entry(LogIndex(index)));
         let normal = later.filter(|entry| entry.get_entry_type() == EntryType::EntryNormal);
-        normal.map(|entry| &entry.data).filter(|data| !data.is_empty())
+        normal.map(|entry| entry.data).filter(|data| !data.is_empty())
     }
 
     /// Returns a batch that replaces a member's persistent state with this log.
     pub(crate) fn to_wal_batch(&self) -> WalBatch {
         WalBatch {
             hard_state: Some(self.hard_state.clone()),
-            entries: self.entries.iter().cloned().collect(),
+            copied_chunks: self.entries.chunks().cloned().collect(),
+            entries: self.entries.recent().cloned().collect(),
             install_snapshot: Some(Arc::clone(&self.snapshot)),
             lost_tail: self.lost_tail.then_some(true),
             promise: Some(self.promise),
@@ -180,60 +188,43 @@ impl MemberLog {
         }
     }
 
-    /// Returns the heap memory of the entries without their payloads.
+    /// Returns the heap memory that the log's owner must enter in the ledger.
     pub(crate) fn list_bytes(&self) -> usize {
-        self.entries.capacity() * size_of::<Entry>()
+        self.entries.list_bytes()
     }
 
-    /// Returns the heap memory used by the entries, excluding offloaded payloads.
+    /// Returns the size of the entries that are not offloaded.
     #[cfg(test)]
     pub(crate) fn heap_bytes(&self) -> u64 {
-        let mapped_count = self.mapped_index.entries_since(self.base.index).min(self.entries.len() as u64);
-        self.bytes_after(self.mapped_index) + mapped_count * size_of::<Entry>() as u64
+        self.entries.recent().map(entries::entry_size).sum()
     }
 
-    /// Replaces heap payloads with memory-mapped ones. Skips entries that were compacted or overwritten since
-    /// they were written.
-    pub(crate) fn offload(&mut self, payloads: Vec<(LogId, Bytes)>) {
-        for (log_id, data) in payloads {
-            if let Some(entry) = self.position_of(log_id.index).and_then(|pos| self.entries.get_mut(pos))
-                && (Term(entry.term), entry.data.len()) == (log_id.term, data.len())
-            {
-                entry.data = data;
-                self.mapped_index = log_id.index;
-            }
+    /// Replaces entries on the heap with their locations in the WAL. Skips entries that were compacted or
+    /// overwritten since they were written.
+    pub(crate) fn offload(&mut self, chunks: Vec<Chunk>) {
+        for chunk in chunks {
+            self.entries.offload(chunk);
         }
     }
 
     pub(crate) fn is_offloaded(&self, index: LogIndex) -> bool {
-        index <= self.mapped_index
+        self.entries.is_offloaded(index)
     }
 
-    /// Returns the total size of the entries after `index`, including offloaded payloads.
+    /// Returns the total size of the entries after `index`, including offloaded ones.
     pub(crate) fn bytes_after(&self, index: LogIndex) -> u64 {
-        let count = index.clamp(self.base.index, self.last_id().index).entries_since(self.base.index);
-        self.cumulative_bytes_at(self.entries.len()) - self.cumulative_bytes_at(count as usize)
-    }
-
-    /// Returns the running total of entry sizes at the index `base.index + entries`.
-    fn cumulative_bytes_at(&self, entries: usize) -> u64 {
-        entries.checked_sub(1).map_or(self.base_bytes, |last| self.cumulative_bytes[last])
+        self.entries.bytes_from(index + 1)
     }
 
     /// Returns the lowest index such that the entries from there through `last` fit in `max_bytes`.
     pub(crate) fn first_index_within(&self, last: LogIndex, max_bytes: u64) -> LogIndex {
-        let count = last.clamp(self.base.index, self.last_id().index).entries_since(self.base.index);
-        let end = self.cumulative_bytes_at(count as usize);
-        let is_too_far = |sum: &u64| sum.saturating_add(max_bytes) < end;
-        let before =
-            usize::from(is_too_far(&self.base_bytes)) + self.cumulative_bytes.partition_point(is_too_far);
-        self.base.index + before as u64 + 1
+        let end = last.min(self.last_id().index) + 1;
+        self.entries.first_index_within(end, max_bytes).unwrap_or(self.base.index + 1)
     }
 
     /// Returns the ID of the last entry, or `base` if there are no entries.
     pub(crate) fn last_id(&self) -> LogId {
-        let index = self.base.index + self.entries.len() as u64;
-        LogId { term: self.entries.back().map_or(self.base.term, |entry| Term(entry.term)), index }
+        self.entries.last_id().unwrap_or(self.base)
     }
 
     /// Returns the term at `index`, or `None` if the index is before `base` or after the last entry.
@@ -241,17 +232,12 @@ impl MemberLog {
         if index == self.base.index {
             return Some(self.base.term);
         }
-        self.entry(index).map(|entry| Term(entry.term))
+        self.entries.term_of(index)
     }
 
     /// Returns the entry at `index`, or `None` if it was compacted or does not exist.
-    pub(crate) fn entry(&self, index: LogIndex) -> Option<&Entry> {
-        self.entries.get(self.position_of(index)?)
-    }
-
-    /// Returns the position that `index` has or would have in `entries`, or `None` if it was compacted.
-    fn position_of(&self, index: LogIndex) -> Option<usize> {
-        usize::try_from(index.entries_since(self.base.index).checked_sub(1)?).ok()
+    pub(crate) fn entry(&self, index: LogIndex) -> Option<Entry> {
+        self.entries.get(index)
     }
 
     /// Appends `entries`, and overwrites any existing entries at or after the index of the first new entry.
@@ -260,28 +246,37 @@ impl MemberLog {
     /// # Panics
     /// Panics if the entries would leave a gap.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
-        let Some(first) = entries.first().map(LogId::of) else { return };
-        if first.index <= self.base.index {
-            return;
+        if entries.first().is_some_and(|first| self.prepare_append(LogIndex(first.index))) {
+            for entry in entries {
+                self.entries.push(entry.clone());
+            }
         }
-        assert!(first.index <= self.last_id().index + 1, "appended entries must not leave a gap");
-        let kept = (first.index.entries_since(self.base.index) - 1) as usize;
-        self.mapped_index = self.mapped_index.min(first.index - 1);
-        self.entries.truncate(kept);
-        self.cumulative_bytes.truncate(kept);
-        for entry in entries {
-            self.cumulative_bytes.push_back(self.cumulative_bytes_at(self.entries.len()) + entry_size(entry));
-            self.entries.push_back(entry.clone());
+    }
+
+    /// Like [`MemberLog::append`], for an entry that replay has found in `records`, and that stays there.
+    pub(crate) fn append_record(&mut self, records: &Bytes, entry: &EntryLocation) {
+        if self.prepare_append(entry.log_id.index) {
+            self.entries.push_record(records, entry);
         }
+    }
+
+    /// Makes the log end before `index`. Returns false if that index is compacted.
+    fn prepare_append(&mut self, index: LogIndex) -> bool {
+        if index <= self.base.index {
+            return false;
+        }
+        let end = self.last_id().index + 1;
+        assert!(index <= end, "appended entries must not leave a gap");
+        if index < end {
+            self.entries.remove_from(index);
+        }
+        true
     }
 
     /// Replaces the whole log with a snapshot.
     pub(crate) fn install_snapshot(&mut self, snapshot: Arc<GroupSnapshot>) {
         self.base = snapshot.last_included;
-        self.entries = VecDeque::new();
-        self.cumulative_bytes = VecDeque::new();
-        self.base_bytes = 0;
-        self.mapped_index = LogIndex::ZERO;
+        self.entries = Entries::default();
         self.snapshot = snapshot;
     }
 
@@ -291,10 +286,7 @@ impl MemberLog {
             return;
         }
         let term = self.term_of(index).expect("the index is within the log");
-        let count = index.entries_since(self.base.index) as usize;
-        self.base_bytes = self.cumulative_bytes_at(count);
-        self.entries.drain(..count);
-        self.cumulative_bytes.drain(..count);
+        self.entries.remove_before(index + 1);
         self.base = LogId { term, index };
     }
 
@@ -303,6 +295,9 @@ impl MemberLog {
     pub fn apply_batch(&mut self, batch: &WalBatch) {
         if let Some(snapshot) = &batch.install_snapshot {
             self.install_snapshot(Arc::clone(snapshot));
+        }
+        for chunk in &batch.copied_chunks {
+            self.entries.push_chunk(chunk.clone());
         }
         self.append(&batch.entries);
         self.lost_tail = batch.lost_tail.unwrap_or(self.lost_tail);
@@ -335,10 +330,6 @@ impl MemberLog {
         let min_commit = self.snapshot.last_included.index.max(self.base.index);
         self.hard_state.commit = LogIndex(self.hard_state.commit).max(min_commit).min(self.last_id().index).0;
     }
-}
-
-fn entry_size(entry: &Entry) -> u64 {
-    (entry.data.len() + size_of::<Entry>()) as u64
 }
 
 /// The role that a member's state machine has in its Raft group.
@@ -382,21 +373,23 @@ impl Storage for RaftStorage {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        let base = self.log.base.index.0;
-        if low <= base {
+        if low <= self.log.base.index.0 {
             return Err(StorageError::Compacted.into());
         }
         assert!(high <= self.log.last_id().index.0 + 1, "requested entries must exist");
-        let range = (low - base - 1) as usize..(high - base - 1) as usize;
         // Stop at the limit, because the range may have millions of entries. The first entry is returned even
         // if it exceeds the limit.
         let (max_bytes, mut bytes) = (max_size.into().unwrap_or(u64::MAX), 0);
-        let fits = |entry: &&Entry| {
-            let is_first = bytes == 0;
-            bytes += u64::from(protobuf::Message::compute_size(*entry));
-            is_first || bytes <= max_bytes
-        };
-        Ok(self.log.entries.range(range).take_while(fits).cloned().collect())
+        let count = (high - low).min((max_bytes / READ_BYTES_PER_ENTRY).max(MIN_READ_ENTRIES));
+        let mut entries = Vec::new();
+        for entry in (low..low + count).map_while(|index| self.log.entry(LogIndex(index))) {
+            bytes += u64::from(protobuf::Message::compute_size(&entry));
+            if bytes > max_bytes && !entries.is_empty() {
+                break;
+            }
+            entries.push(entry);
+        }
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -462,6 +455,18 @@ mod tests {
     }
 
     #[test]
+    fn append_of_small_entries_takes_less_memory_than_its_size_limit() {
+        const MAX_BYTES: usize = 128 << 10;
+        let mut log = MemberLog::bootstrap(&[MemberId(1)]);
+        log.append(&(2..9_000).map(|index| Entry { index, ..Entry::default() }).collect::<Vec<_>>());
+        let storage = RaftStorage::new(log, MemberKind::Data);
+        let read =
+            |limit| storage.entries(2, 9_000, limit, GetEntriesContext::empty(false)).expect("entries");
+        assert!(read(Some(MAX_BYTES as u64)).capacity() * size_of::<Entry>() < MAX_BYTES / 4);
+        assert_eq!(read(None).len(), 8_998);
+    }
+
+    #[test]
     fn first_index_within_respects_byte_limit() {
         let mut log = MemberLog::bootstrap(&[MemberId(1)]);
         let entry = |index: u64, bytes: u64| Entry {
@@ -469,7 +474,8 @@ mod tests {
             data: vec![0; bytes as usize].into(),
             ..Entry::default()
         };
-        let size_at = |log: &MemberLog, index: u64| log.entry(LogIndex(index)).map_or(0, entry_size);
+        let size_at =
+            |log: &MemberLog, index: u64| log.entry(LogIndex(index)).as_ref().map_or(0, entries::entry_size);
         let (mut next, mut compacted) = (2, 1);
         for round in 0..200 {
             // Overwrite some of the last entries, and occasionally compact.

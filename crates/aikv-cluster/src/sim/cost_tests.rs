@@ -7,6 +7,7 @@ use crate::raft_group::{
     ApplyResult, ApplyTask, FSYNC_BARRIER, GroupParams, GroupReady, LogId, MemberKind, MemberLog,
     MessageBody, RaftConfig, RaftGroup, RaftMessage,
 };
+use aikv_sys::alloc::ledger;
 
 /// A group in which messages, disk writes and apply tasks take no time. Member 1 is the primary.
 struct InstantGroup {
@@ -240,10 +241,12 @@ fn writes_share_an_entry_unless_they_are_large_or_follow_a_barrier() {
         commands: commands.to_vec().into(),
         end_offset,
     };
+    ledger::isolate_thread();
     let mut first = executed(b"a", 1, 1);
     assert!(!first.try_merge(&executed(b"b", 2, 2)) && !first.try_merge(&executed(&[0; 1 << 20], 1, 2)));
     assert!(first.try_merge(&executed(FSYNC_BARRIER, 1, 2)) && !first.try_merge(&executed(b"c", 1, 3)));
     assert_eq!(format!("{first:?}"), format!("{:?}", executed(&[b"a", FSYNC_BARRIER].concat(), 1, 2)));
+    assert!(ledger::total_bytes() > FSYNC_BARRIER.len(), "the merged writes cause no eviction");
 }
 
 #[test]

@@ -4,7 +4,7 @@
 use super::files::{SimFiles, WriteFault};
 use crate::ids::LogIndex;
 use crate::node_file::DiskIntegrity;
-use crate::raft_group::{LogId, MemberKind, MemberLog, WalBatch};
+use crate::raft_group::{Chunk, LogId, MemberKind, MemberLog, WalBatch};
 use crate::wal::file_system::FileSystem;
 use crate::wal::{FsyncPolicy, SnapshotJob, Wal, load_member, snapshot_data_path};
 use aikv_sys::util::rng::Rng;
@@ -116,6 +116,10 @@ impl Disk {
         self.interrupted = batch;
     }
 
+    pub(super) fn take_offloaded(&mut self) -> Vec<Chunk> {
+        self.wal.as_mut().expect("the process is running").take_offloaded()
+    }
+
     /// Runs the background fsync.
     pub(super) fn sync(&mut self) {
         self.wal.as_mut().expect("the process is running").sync().expect("no fault is set");
@@ -165,7 +169,7 @@ impl Disk {
         };
         let first = log.snapshot.last_included.index.0 + 1;
         for entry in (first..).map_while(|index| self.written.entry(LogIndex(index))) {
-            let id = LogId::of(entry);
+            let id = LogId::of(&entry);
             if entry.index <= new.commit.min(old.commit) || !(may_lose_tail || is_overwritten(id)) {
                 assert_eq!(log.entry(id.index), Some(entry), "an acknowledged entry is lost");
             }

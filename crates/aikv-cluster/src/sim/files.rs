@@ -81,8 +81,8 @@ impl FileSystem for Rc<SimFiles> {
         None
     }
 
-    fn map_range(&self, _file: &SimFile, _from: u64, _to: u64) -> Option<Bytes> {
-        None
+    fn map_range(&self, file: &SimFile, from: u64, to: u64) -> Option<Bytes> {
+        Some(Bytes::copy_from_slice(&file.borrow().bytes[from as usize..to as usize]))
     }
 
     fn verify_rdb(&self, path: &Path) -> io::Result<()> {

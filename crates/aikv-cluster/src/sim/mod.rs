@@ -417,6 +417,7 @@ impl Sim {
         for message in std::mem::take(&mut machine.inbox) {
             group.step(message, &mut out);
         }
+        group.offload(machine.disk.take_offloaded());
         for ready_number in std::mem::take(&mut machine.persisted) {
             group.on_persisted(Some(ready_number), &mut out);
         }

@@ -16,6 +16,7 @@
 //!
 //! - `durability`: fsyncs and local snapshots, which can run on other threads.
 //! - `file_system`: the file operations, which the simulator replaces.
+//! - `offload`: indexes the written entries, so that the log can drop its copies.
 //! - `record`: the format of WAL records.
 //! - `member_files`: the formats of the state and snapshot files.
 //! - `kept`: keeps a copy of a member that is discarded.
@@ -27,9 +28,12 @@
 mod durability;
 pub(crate) mod file_system;
 mod fsync_times;
+#[cfg(test)]
+mod index_tests;
 mod kept;
 mod load;
 mod member_files;
+mod offload;
 mod record;
 mod replay;
 #[cfg(test)]
@@ -43,18 +47,19 @@ use crate::ids::{GroupId, LogIndex, MemberId, Term};
 use crate::multi_raft::RecoveredMember;
 use crate::node_file::{FORGOTTEN_FILE, LOCK_FILE, PLAN_FILE, PORT_FILE, RDB_LIST_FILE};
 use crate::raft_group::storage::LogId;
-use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog, WalBatch};
+use crate::raft_group::{Chunk, GroupSnapshot, MemberKind, MemberLog, WalBatch};
 use crate::version::FORMAT_FILE;
 use aikv_sys::file;
 use aikv_sys::log;
 use aikv_sys::util::sort::DynSort;
-use bytes::Bytes;
 use file_system::{FileSystem, OsFiles};
 #[cfg(test)]
 pub(crate) use load::load_member;
 pub use load::load_members;
 pub use member_files::{FsyncPolicy, read_rdb_file};
 use member_files::{MemberState, read_snapshot};
+use offload::Offloader;
+use raft::eraftpb::Entry;
 use record::RecordHeader;
 use std::ffi::OsStr;
 use std::fs;
@@ -65,11 +70,6 @@ use std::sync::Arc;
 
 /// Size at which a new segment starts. Compaction frees disk space only in whole segments.
 const SEGMENT_BYTES: u64 = 64 << 20;
-
-/// Minimum number of WAL bytes to map at once when offloading entries. Offloading replaces the heap copy of a
-/// payload with a slice of the memory-mapped segment. Entries are offloaded in batches, with one mapping per
-/// batch, because the kernel limits the number of mappings per process.
-const OFFLOAD_BATCH_BYTES: u64 = 8 << 20;
 
 const EARLY_SUFFIX: &str = ".early";
 
@@ -85,13 +85,6 @@ impl Segment {
     fn is_early(&self) -> bool {
         self.path.as_os_str().as_bytes().ends_with(EARLY_SUFFIX.as_bytes())
     }
-}
-
-/// The position of an entry's payload in the active segment.
-struct PayloadLocation {
-    log_id: LogId,
-    offset: u64,
-    length: usize,
 }
 
 /// The variant of `CLUSTER RESET`, for [`reset_cluster_state`].
@@ -127,10 +120,7 @@ pub struct Wal<F: FileSystem = OsFiles> {
     state: MemberState,
     /// The state file exists. A member directory without one is ignored at startup.
     has_state_file: bool,
-    /// Written entries whose payloads are still on the heap.
-    pending_offload: Vec<PayloadLocation>,
-    /// Payloads that are backed by a mapping of the segment and can replace their heap copies.
-    offloaded: Vec<(LogId, Bytes)>,
+    offloader: Offloader,
 }
 
 fn member_dir_path(dir: &Path, group: GroupId, member: MemberId) -> PathBuf {
@@ -341,8 +331,7 @@ impl<F: FileSystem> Wal<F> {
             written_commit: LogIndex::ZERO,
             state,
             has_state_file,
-            pending_offload: Vec::new(),
-            offloaded: Vec::new(),
+            offloader: Offloader::default(),
             has_torn_write: false,
         };
         wal.segments.push(segment);
@@ -379,7 +368,12 @@ impl<F: FileSystem> Wal<F> {
         if let Some(state) = &batch.hard_state {
             self.commit = LogIndex(state.commit);
         }
-        self.append(batch)?;
+        for chunk in &batch.copied_chunks {
+            self.append(&chunk.entries_from(LogIndex::ZERO).collect::<Vec<_>>())?;
+        }
+        if !batch.entries.is_empty() || (batch.must_sync && self.commit > self.written_commit) {
+            self.append(&batch.entries)?;
+        }
         self.is_sync_due |= batch.must_sync;
         let state = self.state.after(batch);
         if (self.state.lost_tail && !state.lost_tail) || !self.has_state_file {
@@ -414,17 +408,15 @@ impl<F: FileSystem> Wal<F> {
         Ok(())
     }
 
-    fn append(&mut self, batch: &WalBatch) -> io::Result<()> {
+    /// Writes a record for each entry, or a commit record if there are no entries.
+    fn append(&mut self, entries: &[Entry]) -> io::Result<()> {
         let is_active_synced = self.synced.segment_seq == self.position().segment_seq;
         let (commit, synced_size) = (self.commit, if is_active_synced { self.synced.offset } else { 0 });
         let record = |entry| RecordHeader::new(entry, commit, synced_size).encode();
         let mut lines: Vec<(String, &[u8])> =
-            batch.entries.iter().map(|entry| (record(Some(entry)), &entry.data[..])).collect();
-        if batch.entries.is_empty() && batch.must_sync && commit > self.written_commit {
+            entries.iter().map(|entry| (record(Some(entry)), &entry.data[..])).collect();
+        if entries.is_empty() {
             lines.push((record(None), &[]));
-        }
-        if lines.is_empty() {
-            return Ok(());
         }
         self.truncate_torn_write()?;
         let parts = lines.iter().flat_map(|(head, data)| [head.as_bytes(), data]);
@@ -436,18 +428,14 @@ impl<F: FileSystem> Wal<F> {
             return Err(error);
         }
         let mut offset = self.size;
-        for ((head, data), entry) in lines.iter().zip(&batch.entries) {
+        for ((head, data), entry) in lines.iter().zip(entries) {
             offset += head.len() as u64;
-            self.pending_offload.push(PayloadLocation {
-                log_id: LogId::of(entry),
-                offset,
-                length: data.len(),
-            });
+            self.offloader.add(entry, offset);
             offset += data.len() as u64;
         }
         self.size += written as u64;
         self.written_commit = commit;
-        if let Some(entry) = batch.entries.last() {
+        if let Some(entry) = entries.last() {
             self.last = LogId::of(entry);
         }
         Ok(())
@@ -463,26 +451,17 @@ impl<F: FileSystem> Wal<F> {
         Ok(())
     }
 
-    /// Returns memory-mapped payloads of written entries, for `MemberLog::offload`. The result is empty until
-    /// enough bytes have accumulated.
-    pub fn take_offloaded(&mut self) -> Vec<(LogId, Bytes)> {
-        self.map_pending_payloads(OFFLOAD_BATCH_BYTES);
-        std::mem::take(&mut self.offloaded)
+    /// Returns the index of newly written entries, for `MemberLog::offload`. The result is empty until enough
+    /// entries have accumulated.
+    pub fn take_offloaded(&mut self) -> Vec<Chunk> {
+        if self.offloader.is_due(self.size) {
+            self.map_written_entries();
+        }
+        self.offloader.take_mapped()
     }
 
-    /// Maps the payloads in `pending_offload` if they span at least `min_bytes` of the active segment.
-    fn map_pending_payloads(&mut self, min_bytes: u64) {
-        let Some(from) = self.pending_offload.first().map(|payload| payload.offset) else { return };
-        if self.size < from + min_bytes {
-            return;
-        }
-        let pending_offload = std::mem::take(&mut self.pending_offload);
-        // If the file system does not support mmap, the payloads stay on the heap.
-        let Some(mapping) = self.files.map_range(&self.file, from, self.size) else { return };
-        for PayloadLocation { log_id, offset, length } in pending_offload {
-            let start = (offset - from) as usize;
-            self.offloaded.push((log_id, mapping.slice(start..start + length)));
-        }
+    fn map_written_entries(&mut self) {
+        self.offloader.map_until(self.size, |from| self.files.map_range(&self.file, from, self.size));
     }
 
     /// Deletes all segments except the active one, after a snapshot has replaced the whole log.
@@ -513,8 +492,8 @@ impl<F: FileSystem> Wal<F> {
     /// Starts a new segment whose first entry follows `prev`.
     fn start_segment(&mut self, prev: LogId, suffix: &str) -> io::Result<()> {
         let (file, segment) = create_segment(&self.files, &self.member_dir, &self.segments, prev, suffix)?;
-        self.map_pending_payloads(OFFLOAD_BATCH_BYTES / 8);
-        self.pending_offload.clear();
+        self.map_written_entries();
+        self.offloader.start_segment();
         self.file = Arc::new(file);
         self.size = 0;
         self.last = prev;

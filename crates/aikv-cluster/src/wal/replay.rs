@@ -7,15 +7,19 @@
 use super::file_system::FileSystem;
 use super::member_files::{FsyncPolicy, MemberState, corrupt, read_snapshot};
 use super::record::{Record, RecordError, RecordType, read_record, scan_records};
-use super::{OFFLOAD_BATCH_BYTES, Segment, list_segments, resolve_rdb_path};
+use super::{Segment, list_segments, resolve_rdb_path};
 use crate::node_file::DiskIntegrity;
+use crate::raft_group::storage::EntryLocation;
 use crate::raft_group::{GroupSnapshot, MemberKind, MemberLog};
 use aikv_sys::alloc::ledger::Buffer;
 use bytes::Bytes;
-use raft::eraftpb::{Entry, EntryType};
+use raft::eraftpb::EntryType;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+/// A smaller segment is read to the heap. Each start adds a segment, and the number of mappings is limited.
+const MIN_MAPPED_BYTES: u64 = 16 << 10;
 
 /// The end of a log that a crash or a power loss left incomplete.
 pub(super) struct TornTail {
@@ -76,12 +80,9 @@ pub(super) fn replay_member(
         let later = &segments[pos + 1..];
         let may_end_here =
             later.is_empty() || (integrity.may_have_lost_writes() && later.iter().all(Segment::is_early));
-        let mut data = SegmentData::load(files, &segment.path)?;
-        if data.is_mapped && may_end_here && data.has_invalid_record() {
-            // A torn tail cannot be truncated while it is mapped.
-            data = SegmentData { bytes: data.bytes.to_vec().into(), is_mapped: false };
-        }
-        let offset = data.replay(&segment.path, &mut log)?;
+        let data = SegmentData::load(files, &segment.path)?;
+        let valid = if may_end_here { data.map_before_damage(files, &segment.path)? } else { None };
+        let offset = valid.as_ref().unwrap_or(&data).replay(&segment.path, &mut log)?;
         has_predecessor = offset == data.bytes.len();
         let is_continued = later.first().is_none_or(|next| !next.is_early() || next.prev == log.last_id());
         let is_covered =
@@ -150,18 +151,29 @@ fn restart_log_at(segment: &Segment, log: &mut MemberLog) -> io::Result<()> {
 impl SegmentData {
     /// Reads a small segment into memory, and maps a large one.
     fn load(files: &impl FileSystem, path: &Path) -> io::Result<SegmentData> {
-        if let Some(bytes) = files.map(path, OFFLOAD_BATCH_BYTES) {
+        if let Some(bytes) = files.map(path, MIN_MAPPED_BYTES) {
             return Ok(SegmentData { bytes, is_mapped: true });
         }
         Ok(SegmentData { bytes: Buffer::from(files.read(path)?).into(), is_mapped: false })
     }
 
-    fn has_invalid_record(&self) -> bool {
-        let mut rest = &self.bytes[..];
-        while let Ok(record) = read_record(rest) {
-            rest = &rest[record.size..];
+    /// Returns only the valid records if the segment is mapped and damaged. The log keeps its records mapped,
+    /// and a torn tail could then not be truncated.
+    fn map_before_damage(&self, files: &impl FileSystem, path: &Path) -> io::Result<Option<SegmentData>> {
+        if !self.is_mapped {
+            return Ok(None);
         }
-        !rest.is_empty()
+        let mut size = 0;
+        while let Ok(record) = read_record(&self.bytes[size..]) {
+            size += record.size;
+        }
+        if size == self.bytes.len() {
+            return Ok(None);
+        }
+        Ok(Some(match files.map_range(&files.open_append(path)?, 0, size as u64) {
+            Some(bytes) => SegmentData { bytes, is_mapped: true },
+            None => SegmentData { bytes: Buffer::from(self.bytes[..size].to_vec()).into(), is_mapped: false },
+        }))
     }
 
     /// Replays the records into `log` up to the first invalid one. Returns the size of the valid records.
@@ -176,7 +188,7 @@ impl SegmentData {
                 ));
             }
             if record.header.record_type != RecordType::Commit {
-                self.append_entry(&record, log);
+                self.append_entry(&record, offset, log);
             }
             // A record has the commit index of its whole batch, whose later records may be lost.
             let commit = record.header.commit.min(log.last_id().index);
@@ -186,26 +198,17 @@ impl SegmentData {
         Ok(offset)
     }
 
-    fn append_entry(&self, record: &Record<'_>, log: &mut MemberLog) {
+    fn append_entry(&self, record: &Record<'_>, offset: usize, log: &mut MemberLog) {
         let log_id = record.header.log_id;
-        let data = if self.is_mapped {
-            self.bytes.slice_ref(record.payload)
-        } else {
-            record.payload.to_vec().into()
-        };
-        let mut entry =
-            Entry { index: log_id.index.0, term: log_id.term.0, data: data.clone(), ..Entry::default() };
-        if record.header.record_type == RecordType::ConfChange {
-            entry.set_entry_type(EntryType::EntryConfChangeV2);
-        }
+        let is_conf_change = record.header.record_type == RecordType::ConfChange;
+        let entry_type = if is_conf_change { EntryType::EntryConfChangeV2 } else { EntryType::EntryNormal };
         if log_id.index == log.base.index {
             // This record overwrites the entry that the segment's file name refers to.
             log.base.term = log_id.term;
         }
-        log.append(&[entry]);
-        if self.is_mapped {
-            log.offload(vec![(log_id, data)]);
-        }
+        let end = offset + record.size;
+        let payload = end - record.payload.len()..end;
+        log.append_record(&self.bytes, &EntryLocation { log_id, entry_type, payload });
     }
 
     /// Returns true if the segment ends within the record at `offset`. Trailing zeros are treated as

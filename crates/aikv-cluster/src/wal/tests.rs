@@ -1,11 +1,13 @@
 //! Tests of WAL replay, compaction and crash recovery.
 
+use super::offload::OFFLOAD_BATCH_BYTES;
 use super::*;
 use crate::ids::{GroupId, LogIndex, MemberId, ShardId, Term};
 use crate::multi_raft::bootstrap_members;
 use crate::node_file::DiskIntegrity;
 use crate::topology::{JoiningNode, Topology};
 use aikv_sys::util::checksum::crc64;
+use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
 
 #[test]
@@ -123,7 +125,6 @@ fn offloaded_entries_use_no_heap_and_stay_readable() {
     // Starting a new segment maps the remaining payloads of the previous one.
     wal.roll_segment().expect("write");
     offloaded.extend(wal.take_offloaded());
-    assert_eq!(offloaded.last().map(|(log_id, _)| *log_id), Some(log.last_id()));
     let all = log.heap_bytes();
     // A new leader overwrites some of the entries before the log switches to the mapped payloads.
     log.apply_batch(&write(10_000..20_002, 2));
@@ -331,6 +332,8 @@ fn damage_before_an_early_segment_is_a_torn_tail_only_until_an_fsync_is_recorded
         let mut node = NodeDir::new(1, FsyncPolicy::EverySecond);
         let first = node.segment();
         node.wal.roll_segment().expect("write");
+        // A process that has ended maps nothing.
+        node.wal.take_offloaded();
         node.wal.write(&entries(6..7)).expect("write");
         if is_synced {
             node.wal.sync().expect("fsync");
