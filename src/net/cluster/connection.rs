@@ -105,6 +105,8 @@ pub(crate) struct NodeConn {
     is_read_closed: bool,
     input: BytesMut,
     output: SendQueue,
+    /// `Some` while new frames must wait; see [`NodeConn::hold_frames`].
+    held: Option<SendQueue>,
     /// The other node's cluster address, if it announced its port in the handshake.
     pub listen_address: Option<SocketAddr>,
     /// Set if a node other than the dialed one responded. Holds the ID of the responding node.
@@ -182,6 +184,7 @@ impl NodeConn {
             is_read_closed: false,
             input: BytesMut::new(),
             output: SendQueue::default(),
+            held: None,
             listen_address: None,
             unexpected_node: None,
             last_span: None,
@@ -203,15 +206,27 @@ impl NodeConn {
     pub(crate) fn push_frame(&mut self, kind: u8, message: &EncodedMessage) {
         let EncodedMessage { bytes, large_payloads } = message;
         let length = bytes.len() + large_payloads.iter().map(|(_, value)| value.len()).sum::<usize>();
-        self.output.push_copy(&(length as u32 + 1).to_le_bytes());
-        self.output.push_copy(&[kind]);
+        let queue = self.held.as_mut().unwrap_or(&mut self.output);
+        queue.push_copy(&(length as u32 + 1).to_le_bytes());
+        queue.push_copy(&[kind]);
         let mut copied = 0;
         for (offset, value) in large_payloads {
-            self.output.push_copy(&bytes[copied..*offset]);
-            self.output.push_shared(value.clone());
+            queue.push_copy(&bytes[copied..*offset]);
+            queue.push_shared(value.clone());
             copied = *offset;
         }
-        self.output.push_copy(&bytes[copied..]);
+        queue.push_copy(&bytes[copied..]);
+    }
+
+    /// Keeps the frames that are queued from now on unsent until [`NodeConn::release_frames`].
+    pub(crate) fn hold_frames(&mut self) {
+        self.held.get_or_insert_default();
+    }
+
+    pub(crate) fn release_frames(&mut self) {
+        if let Some(mut held) = self.held.take() {
+            self.output.append(&mut held);
+        }
     }
 
     /// Moves the queued frames of `other` to this connection. `other` must never have reached the `Open`
@@ -223,7 +238,7 @@ impl NodeConn {
 
     /// Returns the number of bytes in the send queue.
     pub(crate) fn queued_bytes(&self) -> usize {
-        self.output.len()
+        self.output.len() + self.held.as_ref().map_or(0, SendQueue::len)
     }
 
     /// Returns the remote address, or `None` if the socket is not connected.

@@ -5,6 +5,7 @@
 //!
 //! - `listener`: the cluster port.
 //! - `transport`: accepts and dials connections, and sends and receives messages.
+//! - `detour`: keeps bulk messages in order when they change connections.
 //! - `connection`: one connection to another node, with authentication and framing.
 //! - `send_queue`: the output queue of a connection.
 //! - `discovery`: the address and the secret with which to dial a node.
@@ -22,6 +23,7 @@
 
 mod blocking;
 mod connection;
+mod detour;
 mod discovery;
 mod disk_gauge;
 mod duplicates;
@@ -95,6 +97,10 @@ const FRAME_SNAPSHOT_END: u8 = b'E';
 const FRAME_DUPLICATE: u8 = b'D';
 /// The only frame of a relayed client connection. The payload describes the client.
 const FRAME_RELAY: u8 = b'R';
+/// Asks the receiver to confirm that it has handled all earlier frames of this connection.
+const FRAME_FENCE: u8 = b'B';
+/// The confirmation, on the same connection and with the payload of the fence.
+const FRAME_FENCE_PASSED: u8 = b'b';
 
 /// Input to the Raft thread, from the main thread or a helper thread.
 pub(super) enum RaftThreadMsg {
@@ -230,6 +236,8 @@ struct ConnPool {
     dial_at_us: HashMap<NodeId, u64>,
     /// The connection on which each node last sent an append. Used only in the [`BULK`] pool.
     inbound: HashMap<NodeId, usize>,
+    /// The control connections that may still have bulk messages in transit. Used only in the [`BULK`] pool.
+    detours: HashMap<NodeId, usize>,
 }
 
 /// Connection class for short messages: heartbeats, votes and responses. Both nodes share one connection.

@@ -4,8 +4,8 @@
 use super::connection::{ConnState, NodeConn, sender_of_hello};
 use super::send_queue::IDLE_CAPACITY_MAX;
 use super::{
-    BULK, CONTROL, ClusterTls, FRAME_DUPLICATE, FRAME_MESSAGE, FRAME_RELAY, FRAME_SNAPSHOT_CHUNK, RaftThread,
-    RaftThreadMsg, WARNING_LOG_INTERVAL_US,
+    BULK, CONTROL, ClusterTls, FRAME_DUPLICATE, FRAME_FENCE, FRAME_FENCE_PASSED, FRAME_MESSAGE, FRAME_RELAY,
+    FRAME_SNAPSHOT_CHUNK, RaftThread, RaftThreadMsg, WARNING_LOG_INTERVAL_US,
 };
 use crate::environment::loopback_alias;
 use aikv_cluster::ids::NodeId;
@@ -23,8 +23,6 @@ use std::time::Duration;
 const REDIAL_INTERVAL_US: u64 = 100_000;
 /// Time limit for connecting and completing the node handshake.
 const HANDSHAKE_TIMEOUT_US: u64 = 2_000_000;
-/// How long messages queue on a new bulk connection before they fall back to the control connection.
-const BULK_CONNECT_GRACE_US: u64 = 300_000;
 /// Maximum number of incoming connections that have not authenticated yet.
 pub(super) const UNAUTHENTICATED_MAX: usize = 256;
 /// How long sent data may remain unacknowledged before the kernel closes the connection.
@@ -143,30 +141,20 @@ impl RaftThread {
         Some(id)
     }
 
-    /// Chooses the connection for a message. A large message falls back to the control connection if no bulk
-    /// connection is usable. The fallback is needed on networks that block this node's outgoing connections.
-    /// This node can send on a bulk connection only if it dialed that connection, but either node can dial
-    /// the control connection.
+    /// Chooses the connection for a message.
     ///
     /// The acknowledgment of an append returns on the connection of the append, so that TCP needs no segments
     /// of its own for either. Nothing large travels in that direction of a bulk connection.
     fn connection_for(&mut self, node_id: &NodeId, message: &ClusterMessage) -> Option<usize> {
-        let preferred = if message.is_bulk() {
-            self.connection_to(node_id, BULK).filter(|id| self.is_usable_for_bulk(*id))
-        } else if message.is_acknowledgment() {
-            self.pools[BULK].inbound.get(node_id).copied()
-        } else {
-            None
-        };
-        preferred.or_else(|| self.connection_to(node_id, CONTROL))
-    }
-
-    fn is_usable_for_bulk(&self, id: usize) -> bool {
-        let Some(conn) = self.connections.get(&id) else { return false };
-        let grace_us = self.multi_raft.timing().scale(BULK_CONNECT_GRACE_US);
-        conn.state == ConnState::Open
-            || (boot_time_us() < conn.created_us + grace_us
-                && !self.pools[BULK].unreachable.contains(&conn.node_id))
+        if message.is_bulk() {
+            return self.connection_for_bulk(node_id);
+        }
+        if message.is_acknowledgment()
+            && let Some(id) = self.pools[BULK].inbound.get(node_id)
+        {
+            return Some(*id);
+        }
+        self.connection_to(node_id, CONTROL)
     }
 
     pub(super) fn send(&mut self, node_id: &NodeId, message: ClusterMessage) {
@@ -198,7 +186,7 @@ impl RaftThread {
         }
     }
 
-    fn flush_soon(&mut self, id: usize) {
+    pub(super) fn flush_soon(&mut self, id: usize) {
         if !self.unflushed.contains(&id) {
             self.unflushed.push(id);
         }
@@ -226,6 +214,7 @@ impl RaftThread {
     }
 
     pub(super) fn close(&mut self, id: usize, cause: Option<&io::Error>) {
+        self.reroute_before_close(id);
         let Some(mut conn) = self.connections.remove(&id) else { return };
         if let Some(error) = cause {
             let peer =
@@ -239,17 +228,6 @@ impl RaftThread {
         }
         if let Some((other, address)) = conn.unexpected_node.take().zip(conn.peer_addr()) {
             self.discovery.addresses.observe(other, address);
-        }
-        if conn.one_way && conn.state != ConnState::Open {
-            // The bulk connection never opened. Send its queued messages, and later bulk messages, over the
-            // control connection.
-            self.pools[BULK].unreachable.insert(conn.node_id.clone());
-            if let Some(&control_id) = self.pools[CONTROL].connections.get(&conn.node_id)
-                && let Some(control) = self.connections.get_mut(&control_id)
-            {
-                control.take_queue_from(&mut conn);
-                self.flush_soon(control_id);
-            }
         }
         // Fall back to a connection that the other node dialed, if there is one.
         if !conn.one_way
@@ -314,7 +292,7 @@ impl RaftThread {
     fn start_using(&mut self, id: usize) {
         let Some(conn) = self.connections.get(&id) else { return };
         if conn.one_way {
-            self.pools[BULK].unreachable.remove(&conn.node_id);
+            return self.on_bulk_opened(id);
         }
         // The first bidirectional connection becomes the control connection, whichever node dialed it.
         if conn.is_bidirectional() {
@@ -369,6 +347,8 @@ impl RaftThread {
                     }
                     None => {}
                 },
+                FRAME_FENCE => self.push_short_frame(id, FRAME_FENCE_PASSED, &bytes),
+                FRAME_FENCE_PASSED => self.on_fence_passed(&node_id, &bytes),
                 FRAME_SNAPSHOT_CHUNK => return self.receive_snapshot(id, bytes),
                 FRAME_RELAY => return self.receive_relay(id, &bytes),
                 FRAME_DUPLICATE => {

@@ -1,6 +1,6 @@
 //! Commands that behave differently on a cluster node.
 
-use super::harness::Cluster;
+use super::harness::{Cluster, text};
 use aikv_testkit::{Reply, ServerProcess, wait_until};
 
 #[test]
@@ -21,6 +21,42 @@ fn published_message_is_delivered_once() {
     for expected in ["first", "second"] {
         let Some(Reply::Array(message)) = listener.read() else { panic!("{expected}") };
         assert_eq!(message[2], Reply::Text(expected.into()));
+    }
+}
+
+/// The publishing nodes dial their bulk connections while the receiver is frozen. The messages wait for
+/// those connections, then take the control connections, and return while a large message is still there.
+#[test]
+fn published_messages_keep_their_order_when_they_change_connections() {
+    const MESSAGES: usize = 300;
+    let cluster = Cluster::start(3, &["--cluster-enabled", "yes"]);
+    cluster.meet();
+    cluster.assign_slots(3);
+    let mut subscriber = cluster.nodes[2].connect();
+    subscriber.line("PSUBSCRIBE *");
+    // The metadata leader already has its bulk connections, and either of these nodes may be that leader.
+    let mut publishers = [0, 1].map(|index| cluster.nodes[index].connect());
+    let mut publish = |number: usize, bytes: usize| {
+        for (index, publisher) in publishers.iter_mut().enumerate() {
+            publisher.call(&[b"PUBLISH", format!("{index} {number}").as_bytes(), &vec![b'x'; bytes]]);
+        }
+    };
+    cluster.nodes[2].signal(libc::SIGSTOP);
+    publish(0, 1);
+    std::thread::sleep(std::time::Duration::from_millis(400));
+    publish(1, 1);
+    publish(2, 12 << 20);
+    cluster.nodes[2].signal(libc::SIGCONT);
+    for number in 3..MESSAGES {
+        publish(number, 1);
+    }
+    let mut next = [0, 0];
+    for _ in 0..2 * MESSAGES {
+        let Some(Reply::Array(mut message)) = subscriber.read() else { panic!("expected {next:?}") };
+        let channel = text(message.swap_remove(2));
+        let index = usize::from(channel.starts_with('1'));
+        assert_eq!(channel, format!("{index} {}", next[index]));
+        next[index] += 1;
     }
 }
 
