@@ -21,6 +21,9 @@ __attribute__((constructor)) static void map_disk(void) {
     main_thread = gettid();
 }
 
+/* The second name is that of an unfinished Raft snapshot. */
+static int is_temporary(const char *path) { return strstr(path, "/temp-") || strstr(path, ".part.rdb"); }
+
 /* Delays only a background thread or a child that writes a temporary file. On a real disk, the page cache
  * absorbs the writes of the main thread. */
 static void limit_speed(int file, size_t bytes) {
@@ -29,7 +32,7 @@ static void limit_speed(int file, size_t bytes) {
     if (speed == 0 || (unpaid_bytes += bytes) < 65536) return;
     char link[32], path[512] = {0};
     snprintf(link, sizeof link, "/proc/self/fd/%d", file);
-    if (gettid() != main_thread && readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/temp-"))
+    if (gettid() != main_thread && readlink(link, path, sizeof path - 1) > 0 && is_temporary(path))
         usleep(unpaid_bytes * 1000000 / speed);
     unpaid_bytes = 0;
 }
