@@ -152,6 +152,22 @@ fn string_or_document_is_copied_only_if_the_copy_fits() {
 }
 
 #[test]
+fn wait_for_a_document_whose_size_is_underestimated_ends() {
+    let dir = TempDir::new().unwrap();
+    let (_server, mut client) = start_with_method(dir.path(), "thread");
+    let fields = String::from_iter((0..19).map(|i| format!(r#""field{i}":{i},"#)));
+    let (messages, data) = (r#"{"field0":0,"field1":1,"field2":2},"#.repeat(19), "x".repeat(12 << 20));
+    let last =
+        format!(r#"{{{fields}"file":{{"name":"scan.pdf","type":"application/pdf","data":"{data}"}}}}"#);
+    run(&mut client, &[&format!(r#"JSON.SET key $ {{"views":0,{fields}"messages":[{messages}{last}]}}"#)]);
+    assert!(matches!(client.line("MEMORY USAGE key"), Reply::Int(..100_000)), "the sample misses the data");
+    run(&mut client, &["DEBUG SNAPSHOT HEADROOM 20000000", "DEBUG SNAPSHOT PAUSE", "BGSAVE"]);
+    run(&mut client, &["JSON.NUMINCRBY key $.views 1", "DEBUG SNAPSHOT RESUME"]);
+    assert_eq!(wait_for_bgsave(&mut client), "ok");
+    assert_eq!(number(&mut client, "snapshot_blocking_waits"), 1);
+}
+
+#[test]
 fn small_string_that_grows_beyond_the_headroom_does_not_wait() {
     let dir = TempDir::new().unwrap();
     let (_server, mut client) = start_with_method(dir.path(), "thread");

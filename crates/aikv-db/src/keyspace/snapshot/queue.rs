@@ -6,8 +6,10 @@ use super::readers::Readers;
 use super::{SnapshotOptions, SnapshotWriter};
 use crate::keyspace::dataset::{Dataset, DatasetKey, DbSize, KeyVisitor};
 use crate::keyspace::lru_lfu::AccessClock;
+use crate::value::Object;
+use aikv_collections::entry::PinnedEntry;
 use aikv_sys::{alloc, fork};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
@@ -30,6 +32,9 @@ struct Contents {
 pub struct SnapshotQueue {
     contents: Mutex<Contents>,
     changed: Condvar,
+    /// The unsubmitted batch with the lent values of each database. A write that waits for such a value must
+    /// submit its batch, and cannot reach the database. The writer never takes this lock.
+    open_loans: Mutex<BTreeMap<usize, Batch>>,
     /// The size of the batches that are queued or being written, including borrowed values.
     queued_bytes: AtomicUsize,
     /// Incremented whenever the writer writes some bytes or finishes a batch.
@@ -48,6 +53,7 @@ impl SnapshotQueue {
         SnapshotQueue {
             contents: Mutex::default(),
             changed: Condvar::new(),
+            open_loans: Mutex::default(),
             queued_bytes: AtomicUsize::new(0),
             progress: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
@@ -138,6 +144,34 @@ impl SnapshotQueue {
         self.changed.notify_all();
     }
 
+    fn open_loans(&self) -> MutexGuard<'_, BTreeMap<usize, Batch>> {
+        self.open_loans.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Captures an entry that [`Batch::copy`] does not accept. Submits its batch at `batch_bytes`.
+    pub(super) fn add_loan(&self, db: usize, entry: PinnedEntry<'_, Object>, batch_bytes: usize) {
+        if self.is_closed() {
+            return;
+        }
+        let mut open = self.open_loans();
+        let batch = open.entry(db).or_insert_with(|| Batch::new(db));
+        batch.push(entry);
+        if batch.bytes() >= batch_bytes {
+            self.submit(std::mem::replace(batch, Batch::new(db)));
+        }
+    }
+
+    /// Passes all lent values to the writer, which then returns them without help from the scan.
+    pub(super) fn submit_loans(&self) {
+        if self.is_closed() {
+            return;
+        }
+        let open = std::mem::take(&mut *self.open_loans());
+        for batch in open.into_values().filter(|batch| batch.len() > 0) {
+            self.submit(batch);
+        }
+    }
+
     /// Waits for the next batch. Returns `None` after the last one.
     fn next(&self) -> io::Result<Option<Batch>> {
         let mut contents = self.lock();
@@ -167,7 +201,8 @@ impl SnapshotQueue {
     /// Frees the batches of a closed queue. A writer that hangs would otherwise keep them alive.
     pub(super) fn clear(&self) {
         let batches = std::mem::take(&mut self.lock().batches);
-        drop(batches);
+        let open = std::mem::take(&mut *self.open_loans());
+        drop((batches, open));
     }
 }
 

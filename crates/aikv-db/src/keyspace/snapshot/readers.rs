@@ -73,6 +73,9 @@ impl Readers {
         }
         let (clock, queue, mut timer) = (Clock::real(), self.queue().upgrade(), None);
         let start_ns = clock.mono_ns();
+        if let Some(queue) = &queue {
+            queue.submit_loans();
+        }
         while !is_done() {
             std::thread::sleep(POLL_INTERVAL);
             if let Some(queue) = &queue {

@@ -4,15 +4,9 @@
 use super::Barrier;
 use super::batch::Batch;
 use super::queue::SnapshotQueue;
-use crate::value::{self, Entry, Object};
+use crate::value::{Entry, Object};
 use aikv_collections::entry::{Epoch, PinnedEntry};
-use aikv_sys::alloc::headroom::GUARANTEED_BYTES;
 use std::sync::Arc;
-
-/// A write can wait for a value of over `GUARANTEED_BYTES`, so such a value must never stay in a batch that
-/// is still being filled. The estimated size of a value with more allocations than this is not reliable.
-const MAX_MEASURED_EFFORT: usize = 1000;
-const _: () = assert!(2 * super::MAX_BATCH_BYTES < GUARANTEED_BYTES);
 
 /// The snapshot state of one database. An entry is *unsaved* if its epoch differs from that of the database.
 #[derive(Default)]
@@ -108,6 +102,7 @@ impl DbScan {
 /// Collects the captured entries of one database. Dropping it submits the last batch.
 pub(super) struct Capture {
     queue: Arc<SnapshotQueue>,
+    /// The entries that [`Batch::copy`] accepts. The queue collects the others.
     batch: Batch,
     /// The approximate size at which a batch is submitted.
     batch_bytes: usize,
@@ -121,12 +116,7 @@ impl Capture {
     #[inline]
     fn add(&mut self, entry: PinnedEntry<'_, Object>) {
         if entry.is_cold() || !Batch::can_copy(&entry) {
-            let is_size_unknown = value::free_effort_exceeds(&entry, MAX_MEASURED_EFFORT);
-            self.batch.push(entry);
-            if is_size_unknown || self.batch.bytes() >= 2 * self.batch_bytes {
-                self.submit();
-            }
-            return;
+            return self.queue.add_loan(self.batch.db, entry, 2 * self.batch_bytes);
         }
         if self.batch.is_too_full_for(&entry) {
             self.submit();
@@ -146,5 +136,6 @@ impl Drop for Capture {
         if self.batch.len() > 0 {
             self.submit();
         }
+        self.queue.submit_loans();
     }
 }
