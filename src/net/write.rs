@@ -20,6 +20,9 @@ impl Reactor {
                 self.send(first, 0);
             }
             rest = &rest[batched.max(1)..];
+            if !rest.is_empty() && self.server.keyspace.is_scanning() {
+                self.server.scan_between_replies();
+            }
         }
         pending.clear();
         self.pending_write = pending;

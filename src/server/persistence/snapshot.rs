@@ -106,6 +106,13 @@ impl Server {
         }
     }
 
+    /// Gives the scan its share of the time of sending, which is most of the cost of a large reply.
+    #[cold]
+    pub(crate) fn scan_between_replies(&mut self) {
+        self.time.refresh();
+        self.with_snapshot_scan(|scan| scan.scan_between_requests());
+    }
+
     /// Called before a command that cannot be postponed: a replicated one, or one in a transaction or script.
     #[inline(always)]
     pub(in crate::server) fn wait_for_readers(&mut self, command: &Command) {
@@ -143,7 +150,7 @@ impl SnapshotScan<'_> {
     }
 
     /// The queue holds only a few milliseconds of the writer's work. So a long iteration refills it between
-    /// its requests, for at most as long as these have taken.
+    /// its requests and its replies, for at most as long as these have taken.
     fn scan_between_requests(&mut self) {
         let since_ns = self.pacing.last_end_ns.max(self.scheduler.iteration_start_ns());
         let now_ns = self.time.now.mono_ns;
