@@ -83,6 +83,24 @@ fn replica_buffers_the_stream_while_it_loads() {
     resync_under_writes(AIKV, "no");
 }
 
+/// The RDB is smaller than `loading-process-events-interval-bytes`.
+#[test]
+fn loading_replica_buffers_a_stream_that_is_larger_than_the_rdb() {
+    let (primary, replica) = (start(""), start("--key-load-delay 500"));
+    let mut writer = primary.connect();
+    writer.line("CONFIG SET rdbcompression no");
+    writer.line("DEBUG POPULATE 2000 key 1000");
+    writer.line("CONFIG SET snapshot-method thread");
+    writer.line("DEBUG SNAPSHOT PAUSE");
+    let mut client = follow(&replica, &primary);
+    wait_until("the snapshot", || writer.info("rdb_bgsave_in_progress") == "1");
+    writer.call(&[b"SET", b"large", &vec![0; 3 << 20]]);
+    writer.line("DEBUG SNAPSHOT RESUME");
+    wait_until("the buffer", || {
+        number(&mut client, "replica_full_sync_buffer_size") > 3 << 20 && client.info("loading") == "1"
+    });
+}
+
 #[test]
 #[ignore = "needs redis-8, valkey"]
 fn replica_buffers_the_stream_of_redis_and_valkey() {

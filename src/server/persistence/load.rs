@@ -165,9 +165,13 @@ impl Server {
 
     /// Loads part of an RDB file. Returns true when the load is complete.
     fn step_rdb_load(&mut self, rdb_load: &mut RdbLoad) -> Result<bool, LoadFailure> {
+        /// Each step is followed by a read of up to 256 KiB from the primary. With longer steps, the writes
+        /// would pile up on the primary, until it drops the link.
+        const RESYNC_STEP_BYTES: u64 = 32 << 10;
+        let max_bytes = if self.primary_link_index().is_some() { RESYNC_STEP_BYTES } else { u64::MAX };
         let budget = match self.config.loading_process_events_interval_bytes {
-            0 => StepLimit::bytes(u64::MAX),
-            bytes => StepLimit::bytes(bytes),
+            0 => StepLimit::bytes(max_bytes),
+            bytes => StepLimit::bytes(bytes.min(max_bytes)),
         };
         match self.with_persistence(|_, ctx| rdb_load.step(ctx, budget, DuplicateKeyPolicy::Reject)) {
             Ok(RdbLoadStatus::More) => Ok(false),
