@@ -7,7 +7,7 @@ use crate::rdb::{Compression, SaveObserver, dump};
 use aikv_db::keyspace::dataset::Dataset;
 use aikv_db::resp::{push_arg, push_header, push_request};
 use aikv_db::search::saved::SavedCatalog;
-use aikv_db::value::array::{self, ArrayView};
+use aikv_db::value::array::{self, ArrayView, INDEX_MAX, IndexRange};
 use aikv_db::value::stream::{ConsumerGroup, Stream, StreamId};
 use aikv_db::value::{
     self, DigitBuffer, Direction, Entry, ValueType, entry_type, hash, list, module_type, set, stream, string,
@@ -46,8 +46,13 @@ pub(crate) fn write(
     options: RewriteOptions,
     observer: &mut dyn SaveObserver,
 ) -> io::Result<u64> {
-    let mut out =
-        CommandWriter { annotator: Annotator::new(0, Some(0)), pending: Vec::new(), buffer: Vec::new() };
+    let mut out = CommandWriter {
+        sink,
+        checksums: options.checksums,
+        annotator: Annotator::new(0, Some(0)),
+        pending: Vec::new(),
+        buffer: Vec::new(),
+    };
     if let Some(seconds) = options.unix_seconds {
         out.buffer.extend(out.annotator.timestamp_line(seconds).unwrap_or_default());
     }
@@ -59,12 +64,12 @@ pub(crate) fn write(
         if selected.replace(key.db) != Some(key.db) {
             out.command(&[b"SELECT", key.db.to_string().as_bytes()]);
         }
-        out.entry(key.entry, sink, &options)?;
+        out.entry(key.entry)?;
         keys += 1;
         if observer.key_saved(keys).is_break() {
             return Err(io::ErrorKind::Interrupted.into());
         }
-        out.write_if_full(sink, &options)
+        out.write_if_full()
     })?;
     // Write the indexes after the keys, so that the indexes are built in the background after the load.
     for (db, command) in options.search.commands() {
@@ -73,18 +78,20 @@ pub(crate) fn write(
         }
         out.command(&command.iter().map(Vec::as_slice).collect::<Vec<_>>());
     }
-    out.flush_pending(&options);
+    out.flush_pending();
     out.buffer.extend(out.annotator.custom_line(options.repl_position.encode()).unwrap_or_default());
     if options.checksums {
         out.buffer.extend(out.annotator.checksum_line().unwrap_or_default());
     }
-    sink.write_all(&out.buffer)?;
+    out.sink.write_all(&out.buffer)?;
     Ok(out.annotator.length)
 }
 
-struct CommandWriter {
+struct CommandWriter<'a> {
+    sink: &'a mut dyn Write,
+    checksums: bool,
     annotator: Annotator,
-    /// Commands for the current key, not yet included in the checksum.
+    /// Commands that are not yet included in the checksum.
     pending: Vec<u8>,
     /// Checksummed bytes that are ready to be written.
     buffer: Vec<u8>,
@@ -111,20 +118,21 @@ fn can_rebuild_with_commands(stream: &Stream) -> bool {
         && stream.groups().iter().all(can_claim_all)
 }
 
-impl CommandWriter {
-    fn flush_pending(&mut self, options: &RewriteOptions) {
+impl CommandWriter<'_> {
+    fn flush_pending(&mut self) {
         self.annotator.update(&self.pending);
         self.buffer.append(&mut self.pending);
-        if options.checksums && self.annotator.bytes_since_checksum() >= CHECKSUM_INTERVAL_BYTES {
+        if self.checksums && self.annotator.bytes_since_checksum() >= CHECKSUM_INTERVAL_BYTES {
             self.buffer.extend(self.annotator.checksum_line().unwrap_or_default());
         }
     }
 
-    /// Must be called between commands.
-    fn write_if_full(&mut self, sink: &mut impl Write, options: &RewriteOptions) -> io::Result<()> {
-        self.flush_pending(options);
+    /// Must be called between commands. The commands of a large value are written as they are built, so that
+    /// the value is not in memory twice, and a snapshot reports progress and notices its cancellation.
+    fn write_if_full(&mut self) -> io::Result<()> {
+        self.flush_pending();
         if self.buffer.len() >= WRITE_CHUNK_BYTES {
-            sink.write_all(&self.buffer)?;
+            self.sink.write_all(&self.buffer)?;
             self.buffer.clear();
         }
         Ok(())
@@ -157,28 +165,25 @@ impl CommandWriter {
         index: usize,
         total: usize,
         args_per_element: usize,
-    ) {
+    ) -> io::Result<()> {
         if index.is_multiple_of(MAX_ITEMS_PER_COMMAND) {
+            self.write_if_full()?;
             self.header(2 + (total - index).min(MAX_ITEMS_PER_COMMAND) * args_per_element);
             self.args(&[name, key]);
         }
+        Ok(())
     }
 
     /// Writes a value of a module type as the commands that recreate it. The commands are written one at a
     /// time, so that a large value is not copied as a whole. A value that cannot be recreated by commands is
     /// written as RESTORE.
-    fn other_value(
-        &mut self,
-        entry: &Entry,
-        sink: &mut impl Write,
-        options: &RewriteOptions,
-    ) -> io::Result<()> {
+    fn other_value(&mut self, entry: &Entry) -> io::Result<()> {
         let mut result: Option<io::Result<()>> = None;
         if let Some(value) = module_type::module_value(entry) {
             value.rewrite(entry.key(), &mut |command| {
                 if !matches!(result, Some(Err(_))) {
                     self.command(command);
-                    result = Some(self.write_if_full(sink, options));
+                    result = Some(self.write_if_full());
                 }
             });
         }
@@ -188,37 +193,37 @@ impl CommandWriter {
         })
     }
 
-    fn entry(&mut self, entry: &Entry, sink: &mut impl Write, options: &RewriteOptions) -> io::Result<()> {
+    fn entry(&mut self, entry: &Entry) -> io::Result<()> {
         let key = entry.key();
         match entry_type(entry) {
             ValueType::String => {
                 let mut digits = string::Digits::default();
                 self.command(&[b"SET", key, string::bytes(entry, &mut digits)]);
             }
-            ValueType::List => self.list(key, list::view(entry)),
+            ValueType::List => self.list(key, list::view(entry))?,
             ValueType::Set => {
                 let view = set::view(entry);
                 for (index, member) in view.iter().enumerate() {
-                    self.start_element(b"SADD", key, index, view.len(), 1);
+                    self.start_element(b"SADD", key, index, view.len(), 1)?;
                     with_bytes(member, |bytes| self.arg(bytes));
                 }
             }
             ValueType::Zset => {
                 let view = zset::view(entry);
                 for (index, (member, score)) in view.iter().enumerate() {
-                    self.start_element(b"ZADD", key, index, view.len(), 2);
+                    self.start_element(b"ZADD", key, index, view.len(), 2)?;
                     let mut digits = Vec::new();
                     num::push_f64(&mut digits, score);
                     self.arg(&digits);
                     with_bytes(member, |bytes| self.arg(bytes));
                 }
             }
-            ValueType::Hash => self.hash(key, hash::view(entry, i64::MIN)),
-            ValueType::Array => self.array(key, array::view(entry)),
+            ValueType::Hash => self.hash(key, hash::view(entry, i64::MIN))?,
+            ValueType::Array => self.array(key, array::view(entry))?,
             ValueType::Stream if can_rebuild_with_commands(stream::view(entry)) => {
-                self.stream(key, stream::view(entry));
+                self.stream(key, stream::view(entry))?;
             }
-            _ => self.other_value(entry, sink, options)?,
+            _ => self.other_value(entry)?,
         }
         if let Some(at) = entry.expiry() {
             self.header(3);
@@ -229,38 +234,42 @@ impl CommandWriter {
         Ok(())
     }
 
-    fn list(&mut self, key: &[u8], view: list::ListView<'_>) {
-        let mut index = 0;
+    fn list(&mut self, key: &[u8], view: list::ListView<'_>) -> io::Result<()> {
+        let (mut index, mut result) = (0, Ok(()));
         view.visit_from(0, Direction::Forward, &mut |value| {
-            self.start_element(b"RPUSH", key, index, view.len(), 1);
+            result = self.start_element(b"RPUSH", key, index, view.len(), 1);
             with_bytes(value, |bytes| self.arg(bytes));
             index += 1;
-            true
+            result.is_ok()
         });
+        result
     }
 
-    fn array(&mut self, key: &[u8], view: ArrayView<'_>) {
-        let (count, mut position) = (view.count(), 0);
-        view.for_each(|index, value| {
-            self.start_element(b"ARMSET", key, position, count, 2);
+    fn array(&mut self, key: &[u8], view: ArrayView<'_>) -> io::Result<()> {
+        let (count, mut position, mut result) = (view.count(), 0, Ok(()));
+        view.visit(IndexRange::between(0, INDEX_MAX), |index, value| {
+            result = self.start_element(b"ARMSET", key, position, count, 2);
             self.arg(itoa::Buffer::new().format(index).as_bytes());
             with_bytes(value, |bytes| self.arg(bytes));
             position += 1;
+            result.is_ok()
         });
         if view.cursor() > 0 {
             self.command(&[b"ARSEEK", key, view.cursor().to_string().as_bytes()]);
         }
+        result
     }
 
-    fn hash(&mut self, key: &[u8], view: hash::HashView<'_>) {
+    fn hash(&mut self, key: &[u8], view: hash::HashView<'_>) -> io::Result<()> {
         let count = view.iter().count();
         for (index, item) in view.iter().enumerate() {
-            self.start_element(b"HSET", key, index, count, 2);
+            self.start_element(b"HSET", key, index, count, 2)?;
             with_bytes(item.field, |bytes| self.arg(bytes));
             with_bytes(item.value, |bytes| self.arg(bytes));
         }
         for item in view.iter() {
             let Some(at) = item.expiry else { continue };
+            self.write_if_full()?;
             self.header(6);
             self.arg(b"HPEXPIREAT");
             self.arg(key);
@@ -269,14 +278,16 @@ impl CommandWriter {
             self.arg(b"1");
             with_bytes(item.field, |bytes| self.arg(bytes));
         }
+        Ok(())
     }
 
     /// Writes a stream's entries, metadata and consumer groups, in that order. An empty stream is created by
     /// adding an entry with `MAXLEN 0`.
-    fn stream(&mut self, key: &[u8], stream: &Stream) {
+    fn stream(&mut self, key: &[u8], stream: &Stream) -> io::Result<()> {
         let meta = stream.meta();
         for item in stream.range(StreamId::MIN, StreamId::MAX, Direction::Forward) {
             let count = item.fields().count();
+            self.write_if_full()?;
             self.header(3 + 2 * count);
             self.arg(b"XADD");
             self.arg(key);
@@ -296,8 +307,9 @@ impl CommandWriter {
         self.number(meta.entries_added as i64);
         self.args(&[b"MAXDELETEDID", &meta.max_deleted_id.text()]);
         for group in stream.groups() {
-            self.group(key, group);
+            self.group(key, group)?;
         }
+        Ok(())
     }
 
     fn args(&mut self, args: &[&[u8]]) {
@@ -306,7 +318,7 @@ impl CommandWriter {
         }
     }
 
-    fn group(&mut self, key: &[u8], group: &ConsumerGroup) {
+    fn group(&mut self, key: &[u8], group: &ConsumerGroup) -> io::Result<()> {
         let last = group.last_id.text();
         self.header(7);
         self.args(&[b"XGROUP", b"CREATE", key, group.name(), &last, b"ENTRIESREAD"]);
@@ -315,6 +327,7 @@ impl CommandWriter {
             self.command(&[b"XGROUP", b"CREATECONSUMER", key, group.name(), consumer.name()]);
             for id in consumer.pending(StreamId::MIN) {
                 let pending = group.get_pending(id).expect("consumer PEL entry must be in the group PEL");
+                self.write_if_full()?;
                 self.header(12);
                 let id = id.text();
                 self.args(&[b"XCLAIM", key, group.name(), consumer.name(), b"0", &id, b"TIME"]);
@@ -324,5 +337,6 @@ impl CommandWriter {
                 self.args(&[b"JUSTID", b"FORCE"]);
             }
         }
+        Ok(())
     }
 }

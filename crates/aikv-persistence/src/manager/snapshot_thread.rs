@@ -46,7 +46,8 @@ impl JobControl {
     }
 }
 
-/// A writer that reports each write as progress, and fails once the child is canceled.
+/// A writer that reports each write as progress, and fails once the child is canceled. An encoder that
+/// works for long without output makes empty writes.
 pub(super) struct WatchedWriter<W> {
     sink: W,
     control: Arc<JobControl>,
@@ -65,7 +66,8 @@ impl<W> WatchedWriter<W> {
 impl<W: Write> Write for WatchedWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.control.check_canceled()?;
-        let written = self.sink.write(&bytes[..bytes.len().min(MAX_WRITE_BYTES)])?;
+        let part = &bytes[..bytes.len().min(MAX_WRITE_BYTES)];
+        let written = if part.is_empty() { 0 } else { self.sink.write(part)? };
         if let Some(queue) = &self.control.queue {
             queue.record_progress();
         }

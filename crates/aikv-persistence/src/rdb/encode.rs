@@ -98,6 +98,9 @@ fn write_set<W: Write>(out: &mut RdbOutput<W>, set: set::SetView<'_>, rdb_type: 
         set::SetView::Listpack(_) | set::SetView::Table(_) => {
             out.length(set.len() as u64);
             for member in set.iter() {
+                if out.has_failed() {
+                    return;
+                }
                 out.value(member);
             }
         }
@@ -111,6 +114,9 @@ fn write_zset<W: Write>(out: &mut RdbOutput<W>, zset: zset::ZsetView<'_>) {
             out.length(set.len() as u64);
             // Write in descending order, because Redis inserts fastest at the head of its skiplist.
             for (member, score) in set.range(0..set.len(), Direction::Backward) {
+                if out.has_failed() {
+                    return;
+                }
                 out.string(member);
                 out.fixed64(score.to_bits());
             }
@@ -137,6 +143,9 @@ fn write_hash<W: Write>(out: &mut RdbOutput<W>, hash: hash::HashView<'_>) {
             }
             out.length(hash.len() as u64);
             for item in hash.iter() {
+                if out.has_failed() {
+                    return;
+                }
                 if let Some(next) = next {
                     // Store `expire time - earliest expire time + 1`. Zero means no TTL.
                     out.length(item.expiry.map_or(0, |at| (at - next) as u64 + 1));

@@ -19,8 +19,8 @@ const COMPRESS_GAIN_MIN: usize = 4;
 /// A larger compression buffer is freed after its string. What a snapshot's thread keeps from one key to the
 /// next counts toward `maxmemory`.
 const COMPRESS_BUF_KEPT_MAX: usize = 256 << 10;
-/// A longer string is compressed in parts. The buffer is as large as its input, and a second copy of a huge
-/// string may not fit in memory.
+/// A longer string is compressed in parts, and twice. The buffer is as large as its input, and a second copy
+/// of a huge string may not fit in memory.
 const COMPRESS_WHOLE_MAX: usize = 8 << 20;
 const COMPRESS_PART_BYTES: usize = 128 << 10;
 /// Maximum length of a string that can use an integer encoding.
@@ -41,6 +41,9 @@ impl Compression {
         if enabled { Compression::Lzf } else { Compression::Off }
     }
 }
+
+/// Passes the parts of a string to a visitor, up to the first error. Each call yields the same parts.
+type Parts<'a> = &'a dyn Fn(&mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<()>;
 
 /// A buffered writer of RDB primitives.
 pub(super) struct RdbOutput<W: Write> {
@@ -68,6 +71,11 @@ impl<W: Write> RdbOutput<W> {
         self.error.take()
     }
 
+    /// Returns true once output is discarded, so that the rest of a large value need not be encoded.
+    pub(super) fn has_failed(&self) -> bool {
+        self.error.is_some()
+    }
+
     /// Returns the number of bytes written so far, including buffered bytes.
     pub(super) fn position(&self) -> u64 {
         self.written + self.buffer.len() as u64
@@ -87,9 +95,9 @@ impl<W: Write> RdbOutput<W> {
 
     /// Writes the buffer to the sink.
     pub(super) fn flush(&mut self) {
-        self.checksum.update(&self.buffer);
         self.written += self.buffer.len() as u64;
         if self.error.is_none() {
+            self.checksum.update(&self.buffer);
             self.error = self.sink.write_all(&self.buffer).err();
         }
         self.buffer.clear();
@@ -151,9 +159,11 @@ impl<W: Write> RdbOutput<W> {
             return self.small_integer(n);
         }
         if bytes.len() > COMPRESS_WHOLE_MAX {
-            return self.string_in_parts(bytes.len(), &|| Box::new(bytes.chunks(COMPRESS_PART_BYTES)));
+            return self.string_in_parts(bytes.len(), &|visit| {
+                bytes.chunks(COMPRESS_PART_BYTES).try_for_each(visit)
+            });
         }
-        if bytes.len() > COMPRESS_MIN && self.try_write_compressed(bytes) {
+        if bytes.len() > COMPRESS_MIN && !self.has_failed() && self.try_write_compressed(bytes) {
             return;
         }
         self.length(bytes.len() as u64);
@@ -165,36 +175,47 @@ impl<W: Write> RdbOutput<W> {
         if bytes.pages().len() == 1 {
             return self.string(bytes.page_from(0));
         }
-        self.string_in_parts(bytes.len(), &|| Box::new(bytes.pages()));
+        self.string_in_parts(bytes.len(), &|visit| bytes.pages().try_for_each(visit));
     }
 
-    /// Writes a string of `len` bytes without a buffer of that size. The concatenation of LZF streams is an
-    /// LZF stream. Its length comes first, so the parts are compressed twice.
+    /// Writes a string of `len` bytes. A failure ends the work after the current part.
     #[cold]
-    fn string_in_parts<'a>(
-        &mut self,
-        len: usize,
-        parts: &dyn Fn() -> Box<dyn Iterator<Item = &'a [u8]> + 'a>,
-    ) {
-        let compress_parts = |visit: &mut dyn FnMut(&[u8])| {
-            let (mut compressor, mut compressed) = (Compressor::default(), Vec::new());
-            for part in parts() {
-                assert!(compressor.compress(part, usize::MAX, &mut compressed), "there is no limit");
-                visit(&compressed);
-            }
-        };
+    pub(super) fn string_in_parts(&mut self, len: usize, parts: Parts<'_>) {
+        if !self.has_failed()
+            && let Err(error) = self.write_parts(len, parts)
+        {
+            self.error = Some(error);
+        }
+    }
+
+    /// The length of the compressed data comes first, so that data is either kept or produced twice.
+    fn write_parts(&mut self, len: usize, parts: Parts<'_>) -> io::Result<()> {
         if self.compressor.is_some() {
+            let mut kept = (len <= COMPRESS_WHOLE_MAX).then(|| Vec::with_capacity(len));
             let mut compressed_len = 0;
-            compress_parts(&mut |part| compressed_len += part.len());
+            compress_parts(parts, &mut |part| {
+                compressed_len += part.len();
+                if let Some(kept) = kept.as_mut().filter(|_| compressed_len <= len) {
+                    kept.extend_from_slice(part);
+                }
+                // The sink of a snapshot counts an empty write as progress, and fails it once it is canceled.
+                self.sink.write(&[]).map(drop)
+            })?;
             if compressed_len <= len - COMPRESS_GAIN_MIN {
                 self.lzf_header(compressed_len, len);
-                return compress_parts(&mut |part| self.bytes(part));
+                return match kept {
+                    Some(kept) => self.write_part(&kept),
+                    None => compress_parts(parts, &mut |part| self.write_part(part)),
+                };
             }
         }
         self.length(len as u64);
-        for part in parts() {
-            self.bytes(part);
-        }
+        parts(&mut |part| self.write_part(part))
+    }
+
+    fn write_part(&mut self, part: &[u8]) -> io::Result<()> {
+        self.bytes(part);
+        self.take_error().map_or(Ok(()), Err)
     }
 
     /// Writes an integer as an RDB string.
@@ -259,6 +280,15 @@ impl<W: Write> RdbOutput<W> {
     }
 }
 
+/// Visits the compressed form of each part. The concatenation of LZF streams is an LZF stream.
+fn compress_parts(parts: Parts<'_>, visit: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
+    let (mut compressor, mut compressed) = (Compressor::default(), Vec::new());
+    parts(&mut |part| {
+        assert!(compressor.compress(part, usize::MAX, &mut compressed), "there is no limit");
+        visit(&compressed)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -272,6 +302,33 @@ mod tests {
         output.string(&value);
         assert!(output.position() < 1 << 20, "the string is compressed");
         assert!(aikv_sys::alloc::used_memory() < before + (1 << 20));
+    }
+
+    #[test]
+    fn each_part_of_either_pass_reaches_the_sink_and_none_follows_its_failure() {
+        struct FailsAfter(usize);
+        impl Write for FailsAfter {
+            fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+                self.0 = self.0.checked_sub(1).ok_or(io::ErrorKind::Other)?;
+                Ok(bytes.len())
+            }
+            fn flush(&mut self) -> io::Result<()> {
+                Ok(())
+            }
+        }
+        let mut rng = aikv_sys::util::rng::Rng::from_seed(1);
+        let part = Vec::from_iter((0..BUFFER_BYTES).map(|_| rng.next_u64() as u8));
+        for writes in [3, 13] {
+            let (mut output, read) =
+                (RdbOutput::new(FailsAfter(writes), Compression::Lzf), std::cell::Cell::new(0));
+            output.string_in_parts(COMPRESS_WHOLE_MAX + 1, &|visit| {
+                (0..10).try_for_each(|_| {
+                    read.set(read.get() + 1);
+                    visit(&part)
+                })
+            });
+            assert!(output.has_failed() && read.get() <= writes + 1, "{read:?} parts for {writes} writes");
+        }
     }
 
     #[test]
