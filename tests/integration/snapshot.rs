@@ -16,7 +16,8 @@ const POPULATE_BLOBS: &str = "DEBUG POPULATE 150 key 500000";
 const LITTLE_HEADROOM: &str = "DEBUG SNAPSHOT HEADROOM 25000000";
 const MEMORY_LIMIT: usize = 32 << 20;
 /// Makes the snapshot keep 75 MB of old values.
-const OVERWRITE_BLOBS: &str = "for i = 0, 149 do redis.call('SETRANGE', 'key:' .. i, 0, 'x') end";
+const OVERWRITE_BLOBS: &str =
+    "local text = string.rep('x', 500000) for i = 0, 149 do redis.call('SETRANGE', 'key:' .. i, 0, text) end";
 
 fn start_with_method(dir: &Path, method: &str) -> (ServerProcess, Client) {
     let args = ["--save", "", "--enable-debug-command", "yes", "--enable-protected-configs", "yes"];
@@ -96,7 +97,7 @@ fn no_write_waits_for_a_stalled_snapshot_of_a_primary_or_a_replica() {
     assert_eq!(writer.line("WAIT 1 0"), Reply::Int(1));
     for client in [&mut writer, &mut reader] {
         let fields = ["snapshot_write_pauses", "snapshot_blocking_waits", "snapshot_copied_values"];
-        assert_eq!(fields.map(|field| number(client, field)), [0, 0, 150]);
+        assert_eq!(fields.map(|field| number(client, field)), [0, 0, 0]);
         assert!(number(client, "snapshot_buffer_bytes") > 75_000_000);
         assert_eq!(client.info("rdb_bgsave_in_progress"), "1");
     }
@@ -131,23 +132,62 @@ fn script_that_flushes_and_refills_a_database_makes_the_scan_release_it() {
     assert_eq!(wait_for_bgsave(&mut client), "ok");
 }
 
+fn set_document(megabytes: usize) -> String {
+    format!("JSON.SET key $ [{}]", vec![format!("\"{}\"", "x".repeat(100_000)); 10 * megabytes].join(","))
+}
+
 #[test]
-fn string_or_document_is_copied_only_if_the_copy_fits() {
-    let document =
-        format!("JSON.SET key $ [{}]", vec![format!("\"{}\"", "x".repeat(100_000)); 100].join(","));
-    for (create, change) in
-        [("SETRANGE key 10000000 x", "SETBIT key 0 1"), (&document, "JSON.SET key $[0] 1")]
-    {
-        let dir = TempDir::new().unwrap();
-        let (_server, mut client) = start_with_method(dir.path(), "thread");
-        run(&mut client, &[create, "CONFIG SET rdb-key-save-delay 300000"]);
-        for (headroom, expected) in [(100_000_000, [1, 0]), (15_000_000, [1, 1])] {
-            let limit = format!("DEBUG SNAPSHOT HEADROOM {headroom}");
-            run(&mut client, &[&limit, "DEBUG SNAPSHOT PAUSE", "BGSAVE", change, "DEBUG SNAPSHOT RESUME"]);
-            assert_eq!(wait_for_bgsave(&mut client), "ok");
-            let fields = ["snapshot_copied_values", "snapshot_blocking_waits"];
-            assert_eq!(fields.map(|field| number(&mut client, field)), expected, "{change}");
-        }
+fn document_is_copied_only_if_the_copy_fits() {
+    let dir = TempDir::new().unwrap();
+    let (_server, mut client) = start_with_method(dir.path(), "thread");
+    run(&mut client, &[&set_document(10), "CONFIG SET rdb-key-save-delay 300000"]);
+    for (headroom, expected) in [(100_000_000, [1, 0]), (15_000_000, [1, 1]), (15_000_000, [1, 2])] {
+        run(&mut client, &[&format!("DEBUG SNAPSHOT HEADROOM {headroom}"), "DEBUG SNAPSHOT PAUSE"]);
+        run(&mut client, &["BGSAVE", "JSON.SET key $[0] 1", "DEBUG SNAPSHOT RESUME"]);
+        assert_eq!(wait_for_bgsave(&mut client), "ok");
+        let fields = ["snapshot_copied_values", "snapshot_blocking_waits"];
+        assert_eq!(fields.map(|field| number(&mut client, field)), expected);
+    }
+}
+
+#[test]
+fn write_to_a_string_never_waits_for_the_snapshot() {
+    let dir = TempDir::new().unwrap();
+    let (_server, mut client) = start_with_method(dir.path(), "thread");
+    run(
+        &mut client,
+        &["SETRANGE key 10000000 x", STALL_WRITER, "DEBUG SNAPSHOT HEADROOM 15000000", "BGSAVE"],
+    );
+    for (read, copies) in [("STRLEN key", 0), ("GET key", 1)] {
+        run(&mut client, &["MULTI", read, "SETBIT key 0 1", "EXEC"]);
+        let fields = ["snapshot_copied_values", "snapshot_blocking_waits"];
+        assert_eq!(fields.map(|field| number(&mut client, field)), [copies, 0]);
+    }
+}
+
+#[test]
+fn aof_with_large_values_that_change_during_its_rewrite_is_loaded() {
+    let dir = TempDir::new().unwrap();
+    let (_server, mut client) = start_with_method(dir.path(), "thread");
+    let wait_for_rewrite =
+        |client: &mut Client| wait_until("the rewrite", || client.info("aof_rewrite_in_progress") == "0");
+    run(
+        &mut client,
+        &["CONFIG SET appendonly yes rdbcompression yes", "SETRANGE key 1000000 x", "EXPIRE key 9999"],
+    );
+    eval(&mut client, "for i = 1, 1000 do redis.call('RPUSH', 'list', string.rep(i, 200)) end");
+    wait_for_rewrite(&mut client);
+    for preamble in ["yes", "no"] {
+        run(&mut client, &[&format!("CONFIG SET aof-use-rdb-preamble {preamble}"), "DEBUG SNAPSHOT PAUSE"]);
+        run(
+            &mut client,
+            &["BGREWRITEAOF", "BITFIELD key INCRBY u8 #900000 1", "APPEND key y", "DEBUG SNAPSHOT RESUME"],
+        );
+        wait_for_rewrite(&mut client);
+        assert_eq!(client.info("aof_last_bgrewrite_status"), "ok");
+        let digest = client.line("DEBUG DIGEST");
+        run(&mut client, &["DEBUG LOADAOF"]);
+        assert_eq!(client.line("DEBUG DIGEST"), digest, "{preamble}");
     }
 }
 
@@ -180,12 +220,12 @@ fn small_string_that_grows_beyond_the_headroom_does_not_wait() {
 fn wait_for_a_writer_that_needs_the_event_loop_ends_with_the_stall_timeout() {
     let dir = TempDir::new().unwrap();
     let (server, mut client) = start_with_method(dir.path(), "thread");
-    run(&mut client, &["SETRANGE key 40000000 x", "DEBUG DISK-FAULT CREATE ENOSPC", LITTLE_HEADROOM]);
+    run(&mut client, &[&set_document(40), "DEBUG DISK-FAULT CREATE ENOSPC", LITTLE_HEADROOM]);
     let mut replica = server.connect();
     run(&mut replica, &["CONFIG SET snapshot-stall-timeout 200", "REPLCONF capa eof"]);
     replica.send_raw(b"SYNC\r\n");
     wait_until("the failed buffer", || server.log().contains("Failed to buffer the RDB for a slow replica"));
-    run(&mut client, &["SETBIT key 0 1"]);
+    run(&mut client, &["JSON.SET key $[0] 1"]);
     assert_eq!(number(&mut client, "snapshot_stalls"), 1);
 }
 
@@ -193,7 +233,7 @@ fn wait_for_a_writer_that_needs_the_event_loop_ends_with_the_stall_timeout() {
 fn stalled_writer_aborts_within_the_memory_limit_and_keeps_the_old_file() {
     let paused = |client: &mut Client| {
         for i in 0..150 {
-            run(client, &[&format!("SETRANGE key:{i} 0 x")]);
+            run(client, &[&format!("SETRANGE key:{i} 0 {}", "x".repeat(500_000))]);
         }
     };
     let blocking = |client: &mut Client| assert_eq!(eval(client, OVERWRITE_BLOBS), Reply::Nil);

@@ -140,10 +140,15 @@ impl Blob {
         !self.is_static() && self.header().refs.load(Ordering::Acquire) != 1
     }
 
-    /// Returns true if a snapshot or a large read has borrowed the bytes.
+    /// Returns the number of snapshots and large reads that have borrowed the bytes.
     #[inline]
-    pub fn has_readers(&self) -> bool {
-        self.header().refs.load(Ordering::Acquire) % OUTPUT_REF >= READER_REF
+    pub fn readers(&self) -> u32 {
+        self.header().refs.load(Ordering::Acquire) % OUTPUT_REF / READER_REF
+    }
+
+    /// Returns true if `reader` holds the only other reference to the bytes.
+    pub fn is_shared_only_with(&self, reader: &LentBlob) -> bool {
+        self.header == reader.0.header && self.header().refs.load(Ordering::Acquire) == OWNER_REF + READER_REF
     }
 
     /// Returns the bytes for modification, copying them first if they are shared.
@@ -527,6 +532,35 @@ impl Drop for Blob {
             // SAFETY: each blob that is dropped holds an owner's reference.
             unsafe { self.release(OWNER_REF) }
         }
+    }
+}
+
+/// A reader's reference to the bytes of a blob. Once only readers refer to the bytes, they count as
+/// [`RetainedMemory`].
+pub struct LentBlob(ManuallyDrop<Blob>);
+
+impl LentBlob {
+    /// Returns `None` if the blob has no allocation, or too many readers.
+    pub fn new(blob: &Blob) -> Option<LentBlob> {
+        // SAFETY: the inner blob is never changed or dropped, and `drop` ends the loan.
+        unsafe { blob.lend() }.map(|lent| LentBlob(ManuallyDrop::new(lent)))
+    }
+
+    /// Returns true if a [`Blob`] still refers to the bytes.
+    pub fn has_owner(&self) -> bool {
+        !self.0.header().refs.load(Ordering::Relaxed).is_multiple_of(READER_REF)
+    }
+
+    /// Returns the contents, which do not change during the loan.
+    pub fn as_slice(&self) -> &[u8] {
+        self.0.as_slice()
+    }
+}
+
+impl Drop for LentBlob {
+    fn drop(&mut self) {
+        // SAFETY: `new` has added this reference, and the inner blob is not dropped.
+        unsafe { self.0.release(READER_REF) }
     }
 }
 

@@ -114,7 +114,8 @@ fn pfadd(ctx: &mut Ctx<'_>) -> CmdResult {
     };
     let changed = if let Some(mut entry) = check_type(ctx.ks.write(db, key), ValueType::String)? {
         match encoding(&entry)? {
-            HllEncoding::Dense => string::change(&mut entry, hll::DENSE_BYTES, |bytes| {
+            HllEncoding::Dense => string::change(&mut entry, hll::DENSE_BYTES, |string| {
+                let bytes = string.range_mut(0..hll::DENSE_BYTES);
                 let raised = elements().filter(|(index, value)| hll::raise_dense(bytes, *index, *value));
                 let changed = raised.count() as u64;
                 if changed > 0 {
@@ -179,7 +180,9 @@ fn pfcount(ctx: &mut Ctx<'_>) -> CmdResult {
         Some(count) => count,
         None => {
             let count = hll::estimate(string::bytes(&entry, &mut Digits::default()))?;
-            string::change(&mut entry, 0, |bytes| hll::set_cached(bytes, count));
+            string::change(&mut entry, 0, |string| {
+                hll::set_cached(string.range_mut(0..hll::HEADER_BYTES), count)
+            });
             drop(entry);
             // Caching the estimate modifies the string, so WATCH and client-side caches must be invalidated.
             ctx.ks.record_silent_write(db, key.bytes);

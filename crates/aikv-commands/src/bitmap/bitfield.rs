@@ -9,6 +9,7 @@ use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::resp::{Args, Reply};
 use aikv_db::value::ValueType;
 use aikv_db::value::string::{self, Digits};
+use aikv_db::value::string_view::StringMut;
 use aikv_sys::util::bits;
 use aikv_sys::util::num::parse_i64;
 
@@ -202,9 +203,9 @@ fn bitfield(ctx: &mut Ctx<'_>, access: Access) -> CmdResult {
         return Err(ONLY_GET);
     }
     let reply = &mut *ctx.reply;
-    let changes = modify_padded(ctx.ks, ctx.budget, ctx.db, key, len_for_bit(last), |bytes, length| {
+    let changes = modify_padded(ctx.ks, ctx.budget, ctx.db, key, len_for_bit(last), |string, length| {
         reply.array(ops.len());
-        let changed = ops.iter().filter(|op| op.run(bytes, reply) == Change::Written);
+        let changed = ops.iter().filter(|op| op.run(string, reply) == Change::Written);
         // Growing the string is a change too, and must be propagated.
         let grown = u64::from(length == LengthChange::Grown);
         (changed.count() as u64).max(grown)
@@ -225,8 +226,8 @@ enum Change {
 
 impl Op {
     /// Executes the operation and writes its reply.
-    fn run(&self, bytes: &mut [u8], reply: &mut Reply) -> Change {
-        let old = self.field.read(bytes, self.at);
+    fn run(&self, string: &mut StringMut<'_>, reply: &mut Reply) -> Change {
+        let old = self.field.read(string.as_slice(), self.at);
         let requested = match self.action {
             Action::Get => {
                 reply.int(old);
@@ -242,7 +243,8 @@ impl Op {
             return Change::None;
         };
         reply.int(if matches!(self.action, Action::Set(_)) { old } else { new });
-        bits::put(bytes, self.at, self.field.width, new as u64);
+        let range = (self.at / 8) as usize..len_for_bit(self.at + u64::from(self.field.width) - 1);
+        bits::put(string.range_mut(range), self.at % 8, self.field.width, new as u64);
         if new == old { Change::None } else { Change::Written }
     }
 }

@@ -142,9 +142,10 @@ fn setbit(ctx: &mut Ctx<'_>) -> CmdResult {
         _ => return Err(BAD_BIT),
     };
     let key = ctx.key(1);
-    let (old, length) = modify_padded(ctx.ks, ctx.budget, ctx.db, key, len_for_bit(at), |bytes, length| {
-        let old = bits::bit(bytes, at);
-        bits::put_bit(bytes, at, value);
+    let (old, length) = modify_padded(ctx.ks, ctx.budget, ctx.db, key, len_for_bit(at), |string, length| {
+        let byte = string.range_mut((at / 8) as usize..len_for_bit(at));
+        let old = bits::bit(byte, at % 8);
+        bits::put_bit(byte, at % 8, value);
         (old, length)
     })?;
     if old != value || length == LengthChange::Grown {

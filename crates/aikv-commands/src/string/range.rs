@@ -9,6 +9,7 @@ use aikv_db::command::spec::{Deprecated, Flags, READS_FAST, READS_KEY, Spec, WRI
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::keyspace::{HashedKey, Keyspace};
+use aikv_db::value::string_view::StringMut;
 use aikv_db::value::{ValueType, string};
 use std::ops::Range;
 
@@ -122,9 +123,9 @@ fn setrange(ctx: &mut Ctx<'_>) -> CmdResult {
         ctx.reply.len_int(found.map_or(0, |entry| string::len(&entry)));
         return Ok(Outcome::Done);
     }
-    let len = modify_padded(ctx.ks, ctx.budget, ctx.db, key, offset + part.len(), |bytes, _| {
-        bytes[offset..offset + part.len()].copy_from_slice(part);
-        bytes.len()
+    let len = modify_padded(ctx.ks, ctx.budget, ctx.db, key, offset + part.len(), |string, _| {
+        string.range_mut(offset..offset + part.len()).copy_from_slice(part);
+        string.as_slice().len()
     })?;
     ctx.ks.record_write(ctx.db, key.bytes, SETRANGE_EVENT);
     ctx.reply.len_int(len);
@@ -139,7 +140,7 @@ pub(crate) enum LengthChange {
     Grown,
 }
 
-/// Calls `write` with the bytes of the string. Before that, creates the string if it is missing, and pads it
+/// Calls `write` with the string. Before that, creates the string if it is missing, and pads it
 /// with zeros to at least `len` bytes. The caller must record the change.
 pub(crate) fn modify_padded<R>(
     ks: &mut Keyspace,
@@ -147,7 +148,7 @@ pub(crate) fn modify_padded<R>(
     db: usize,
     key: HashedKey<'_>,
     len: usize,
-    write: impl FnOnce(&mut [u8], LengthChange) -> R,
+    write: impl FnOnce(&mut StringMut<'_>, LengthChange) -> R,
 ) -> Result<R, CmdError> {
     if let Some(mut entry) = check_type(ks.write(db, key), ValueType::String)? {
         let length = if string::len(&entry) < len { LengthChange::Grown } else { LengthChange::Unchanged };
@@ -155,12 +156,12 @@ pub(crate) fn modify_padded<R>(
             budget.check_block(len)?;
             budget.reserve(len - string::len(&entry))?;
         }
-        return Ok(string::change(&mut entry, len, |bytes| write(bytes, length)));
+        return Ok(string::change(&mut entry, len, move |string| write(string, length)));
     }
     budget.check_block(len)?;
     budget.reserve(len)?;
     let mut entry = ks.insert(db, key, ValueType::String, NewPayload::Inline(b""), None);
-    Ok(string::change(&mut entry, len, |bytes| write(bytes, LengthChange::Grown)))
+    Ok(string::change(&mut entry, len, move |string| write(string, LengthChange::Grown)))
 }
 
 /// Returns an error if the new length would exceed `max`, the largest string that a client can send.

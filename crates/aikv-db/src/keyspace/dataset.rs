@@ -4,6 +4,7 @@ use super::Keyspace;
 use super::lru_lfu::AccessClock;
 use crate::value::Entry;
 use crate::value::cold::{ColdCopy, read_frames};
+use crate::value::string_view::StringView;
 use aikv_sys::crash::with_key;
 use std::io;
 
@@ -22,6 +23,8 @@ pub struct DatasetKey<'a> {
     pub db: usize,
     /// The key with its value and expire time. The value is never cold.
     pub entry: &'a Entry,
+    /// The value, if it is a large string in a snapshot. `entry` then holds an empty string instead.
+    pub large_string: Option<&'a StringView>,
     /// Interprets the LRU or LFU field of `entry`.
     pub access: AccessClock,
 }
@@ -94,8 +97,18 @@ impl<'a> KeyVisitor<'a> {
     }
 
     #[inline]
-    pub(super) fn visit_hot(&mut self, db: usize, entry: &Entry) -> io::Result<()> {
-        with_key(entry.key(), || (self.visit)(DatasetKey { db, entry, access: self.access }))
+    pub(super) fn visit(
+        &mut self,
+        db: usize,
+        entry: &Entry,
+        large_string: Option<&StringView>,
+    ) -> io::Result<()> {
+        with_key(entry.key(), || (self.visit)(DatasetKey { db, entry, large_string, access: self.access }))
+    }
+
+    #[inline]
+    fn visit_hot(&mut self, db: usize, entry: &Entry) -> io::Result<()> {
+        self.visit(db, entry, None)
     }
 
     pub(super) fn visit_cold(&mut self, copy: ColdCopy) -> io::Result<()> {

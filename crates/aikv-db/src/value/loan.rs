@@ -1,13 +1,15 @@
 //! The first write to a value that a snapshot or a large read has borrowed. A collection shares its parts
-//! with the reader, so that write is cheap. A string or a JSON document must be copied whole.
+//! with the reader, so that write is cheap. A large string saves the changed pages for a snapshot. A JSON
+//! document must be copied whole, and so must any other string.
 
 use super::json::cost::CopyCost;
+use super::string_view::{StringMut, StringViews};
 use super::{Object, object_bytes, share_object};
 use aikv_collections::blob::Blob;
 use aikv_collections::entry::Lendable;
 use aikv_sys::clock::Clock;
 use std::cell::RefCell;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 
 /// Supervises the copies of whole values. The keyspace implements this.
 pub(crate) trait CopyPolicy {
@@ -16,6 +18,9 @@ pub(crate) trait CopyPolicy {
 
     /// Records a copy that has delayed the event loop by `ns`.
     fn record_copy(&self, ns: u64);
+
+    /// Returns the large strings of the running snapshot.
+    fn string_views(&self) -> MutexGuard<'_, StringViews>;
 }
 
 thread_local! {
@@ -28,40 +33,32 @@ pub(crate) fn set_copy_policy(policy: &Arc<impl CopyPolicy + 'static>) {
     POLICY.set(Some(Arc::downgrade(policy) as _));
 }
 
-/// The permission to copy a whole value. Measures the copy until it is dropped.
-struct WholeCopy {
-    policy: Option<Arc<dyn CopyPolicy>>,
-    clock: Clock,
-    start_ns: u64,
+/// Returns `None` in a fork child, where a thread that no longer exists may hold a lock.
+fn policy() -> Option<Arc<dyn CopyPolicy>> {
+    POLICY.with_borrow(|policy| policy.as_ref()?.upgrade()).filter(|_| !aikv_sys::fork::in_child())
 }
 
-impl WholeCopy {
-    /// Returns `None` if the readers have returned the value meanwhile.
-    fn start(bytes: usize, is_returned: &dyn Fn() -> bool) -> Option<WholeCopy> {
-        let policy = POLICY.with_borrow(|policy| policy.as_ref()?.upgrade());
-        if let Some(policy) = &policy {
-            policy.wait_unless_it_fits(bytes, is_returned);
-        }
-        let clock = Clock::real();
-        (!is_returned()).then(|| WholeCopy { policy, start_ns: clock.mono_ns(), clock })
+/// Runs the copy of a whole value, and records its duration.
+fn copy_whole<T>(policy: Option<&dyn CopyPolicy>, copy: impl FnOnce() -> T) -> T {
+    let clock = Clock::real();
+    let start_ns = clock.mono_ns();
+    let result = copy();
+    if let Some(policy) = policy {
+        policy.record_copy(clock.mono_ns().saturating_sub(start_ns));
     }
-}
-
-impl Drop for WholeCopy {
-    fn drop(&mut self) {
-        if let Some(policy) = &self.policy {
-            policy.record_copy(self.clock.mono_ns().saturating_sub(self.start_ns));
-        }
-    }
+    result
 }
 
 impl Lendable for Object {
     fn successor(&self, is_returned: &dyn Fn() -> bool) -> Option<Object> {
-        let _copy = match self {
-            Object::Json(_) => Some(WholeCopy::start(self.retained_bytes(), is_returned)?),
-            _ => None,
-        };
-        Some(share_object(self))
+        if !matches!(self, Object::Json(_)) {
+            return Some(share_object(self));
+        }
+        let policy = policy();
+        if let Some(policy) = &policy {
+            policy.wait_unless_it_fits(self.retained_bytes(), is_returned);
+        }
+        (!is_returned()).then(|| copy_whole(policy.as_deref(), || share_object(self)))
     }
 
     fn retained_bytes(&self) -> usize {
@@ -75,10 +72,27 @@ impl Lendable for Object {
     }
 }
 
-/// Separates a string from its readers, before a write that needs `capacity` bytes.
+/// Pads a string that has readers to `len` bytes, and changes it.
 #[cold]
-pub(super) fn end_string_loan(blob: &mut Blob, capacity: usize) {
-    if let Some(_copy) = WholeCopy::start(blob.len(), &|| !blob.has_readers()) {
-        blob.make_unique(capacity);
+#[inline(never)]
+pub(super) fn change_lent_string<R>(
+    blob: &mut Blob,
+    len: usize,
+    mut change: impl FnOnce(&mut StringMut<'_>) -> R,
+) -> R {
+    let policy = policy();
+    if let Some(policy) = &policy {
+        // Holding the view keeps the count of the other readers exact. A write never waits for the view.
+        let view = policy.string_views().find(blob);
+        policy.wait_unless_it_fits(blob.len(), &|| blob.readers() <= u32::from(view.is_some()));
+        match policy.string_views().change_in_place(blob, len, change) {
+            Ok(result) => return result,
+            Err(unused) => change = unused,
+        }
     }
+    if blob.readers() > 0 {
+        copy_whole(policy.as_deref(), || blob.make_unique(len));
+    }
+    blob.resize(len);
+    change(&mut StringMut::new(blob.make_mut()))
 }

@@ -20,6 +20,7 @@ mod share_tests;
 pub mod sketch;
 pub mod stream;
 pub mod string;
+pub mod string_view;
 pub mod suggestions;
 #[cfg(test)]
 mod tests;

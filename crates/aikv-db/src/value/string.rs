@@ -1,6 +1,8 @@
 //! The string type. Integers and short strings are stored in the entry, and long strings in a shared blob.
 //! The encoding names match `OBJECT ENCODING` in Redis: `int`, `embstr` (up to 44 bytes) and `raw`.
 
+use super::loan::change_lent_string;
+use super::string_view::StringMut;
 use super::{Entry, ValueType};
 use crate::resp::Reply;
 use crate::resp::reply::SHARED_BYTES_MIN;
@@ -144,7 +146,7 @@ fn reply_shared(blob: &Blob, range: std::ops::Range<usize>, reply: &mut Reply) {
 }
 
 /// Zero-pads the string to at least `len` bytes and calls `change` to modify it in place.
-pub fn change<R>(entry: &mut Entry, len: usize, change: impl FnOnce(&mut [u8]) -> R) -> R {
+pub fn change<R>(entry: &mut Entry, len: usize, change: impl FnOnce(&mut StringMut<'_>) -> R) -> R {
     let old = self::len(entry);
     let len = len.max(old);
     if len > INLINE_MAX {
@@ -155,8 +157,11 @@ pub fn change<R>(entry: &mut Entry, len: usize, change: impl FnOnce(&mut [u8]) -
             entry.set_payload(ValueType::String as u8, NewPayload::Blob(blob));
         }
         let blob = make_blob(entry, len);
+        if blob.readers() > 0 {
+            return change_lent_string(blob, len, change);
+        }
         blob.resize(len);
-        return change(blob.make_mut());
+        return change(&mut StringMut::new(blob.make_mut()));
     }
     if !matches!(entry.payload(), Payload::Inline(bytes) if bytes.len() == len) {
         let mut text = [0u8; INLINE_MAX];
@@ -165,7 +170,7 @@ pub fn change<R>(entry: &mut Entry, len: usize, change: impl FnOnce(&mut [u8]) -
     }
     entry.set_flag(MODIFIED_IN_PLACE, true);
     match entry.payload_mut() {
-        PayloadMut::Inline(bytes) => change(bytes),
+        PayloadMut::Inline(bytes) => change(&mut StringMut::new(bytes)),
         _ => unreachable!("the string was made inline"),
     }
 }
@@ -178,13 +183,20 @@ pub fn replace_raw(entry: &mut Entry, bytes: &[u8]) {
 
 /// Appends to the string and returns the new length.
 pub fn append(entry: &mut Entry, tail: &[u8]) -> usize {
-    let len = self::len(entry);
-    if len + tail.len() <= INLINE_MAX {
-        change(entry, len + tail.len(), |bytes| bytes[len..].copy_from_slice(tail));
-    } else {
-        make_blob(entry, len + tail.len()).extend_from_slice(tail);
+    let old = self::len(entry);
+    let len = old + tail.len();
+    let write_tail = move |string: &mut StringMut<'_>| string.range_mut(old..len).copy_from_slice(tail);
+    if len <= INLINE_MAX {
+        change(entry, len, write_tail);
+        return len;
     }
-    len + tail.len()
+    let blob = make_blob(entry, len);
+    if blob.readers() > 0 {
+        change_lent_string(blob, len, write_tail);
+    } else {
+        blob.extend_from_slice(tail);
+    }
+    len
 }
 
 /// Returns the string as a blob, converting it to one with the given capacity if necessary.
@@ -196,9 +208,6 @@ fn make_blob(entry: &mut Entry, capacity: usize) -> &mut Blob {
     }
     entry.set_flag(MODIFIED_IN_PLACE, true);
     let PayloadMut::Blob(blob) = entry.payload_mut() else { unreachable!("the string was made a blob") };
-    if blob.has_readers() {
-        super::loan::end_string_loan(blob, capacity);
-    }
     blob
 }
 
@@ -212,10 +221,14 @@ mod tests {
         for (read_len, is_copied) in [(len / 2 - 1, false), (len / 2, true)] {
             let payload = NewPayload::Blob(Blob::zeroed(len));
             let mut entry = Entry::new(b"key", ValueType::String as u8, payload, None);
-            let before = change(&mut entry, 0, |bytes| bytes.as_ptr());
+            let before = change(&mut entry, 0, |string| string.as_slice().as_ptr());
             let mut reply = Reply::default();
             reply_range(&entry, 0..read_len, &mut reply);
-            assert_eq!(change(&mut entry, 0, |bytes| bytes.as_ptr()) != before, is_copied, "{read_len}");
+            assert_eq!(
+                change(&mut entry, 0, |string| string.as_slice().as_ptr()) != before,
+                is_copied,
+                "{read_len}"
+            );
         }
     }
 }

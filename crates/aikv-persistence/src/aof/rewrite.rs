@@ -4,11 +4,12 @@
 use super::reader::ReplAnnotation;
 use super::writer::Annotator;
 use crate::rdb::{Compression, SaveObserver, dump};
-use aikv_db::keyspace::dataset::Dataset;
+use aikv_db::keyspace::dataset::{Dataset, DatasetKey};
 use aikv_db::resp::{push_arg, push_header, push_request};
 use aikv_db::search::saved::SavedCatalog;
 use aikv_db::value::array::{self, ArrayView, INDEX_MAX, IndexRange};
 use aikv_db::value::stream::{ConsumerGroup, Stream, StreamId};
+use aikv_db::value::string_view::StringView;
 use aikv_db::value::{
     self, DigitBuffer, Direction, Entry, ValueType, entry_type, hash, list, module_type, set, stream, string,
     zset,
@@ -64,7 +65,7 @@ pub(crate) fn write(
         if selected.replace(key.db) != Some(key.db) {
             out.command(&[b"SELECT", key.db.to_string().as_bytes()]);
         }
-        out.entry(key.entry)?;
+        out.entry(key)?;
         keys += 1;
         if observer.key_saved(keys).is_break() {
             return Err(io::ErrorKind::Interrupted.into());
@@ -193,13 +194,30 @@ impl CommandWriter<'_> {
         })
     }
 
-    fn entry(&mut self, entry: &Entry) -> io::Result<()> {
+    /// Writes a SET without buffering its value.
+    fn large_string(&mut self, key: &[u8], view: &StringView) -> io::Result<()> {
+        self.header(3);
+        self.args(&[b"SET", key]);
+        write!(self.pending, "${}\r\n", view.len_bytes())?;
+        self.annotator.update(&self.pending);
+        self.buffer.append(&mut self.pending);
+        self.sink.write_all(&self.buffer)?;
+        self.buffer.clear();
+        view.for_each_part(&mut |part| {
+            self.annotator.update(part);
+            self.sink.write_all(part)
+        })?;
+        self.pending.extend_from_slice(b"\r\n");
+        Ok(())
+    }
+
+    fn entry(&mut self, DatasetKey { entry, large_string, .. }: DatasetKey<'_>) -> io::Result<()> {
         let key = entry.key();
         match entry_type(entry) {
-            ValueType::String => {
-                let mut digits = string::Digits::default();
-                self.command(&[b"SET", key, string::bytes(entry, &mut digits)]);
-            }
+            ValueType::String => match large_string {
+                Some(view) => self.large_string(key, view)?,
+                None => self.command(&[b"SET", key, string::bytes(entry, &mut string::Digits::default())]),
+            },
             ValueType::List => self.list(key, list::view(entry))?,
             ValueType::Set => {
                 let view = set::view(entry);

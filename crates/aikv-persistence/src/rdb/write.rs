@@ -237,7 +237,10 @@ impl<W: Write> Writer<'_, W> {
         }
     }
 
-    fn write_key(&mut self, DatasetKey { entry, access, .. }: DatasetKey<'_>) -> io::Result<()> {
+    fn write_key(
+        &mut self,
+        DatasetKey { entry, large_string, access, .. }: DatasetKey<'_>,
+    ) -> io::Result<()> {
         let mut rdb_type = rdb_type_for(entry, self.version);
         while let Some(older) = super::stream::older_type(rdb_type).filter(|_| self.is_pinned_below(rdb_type))
         {
@@ -261,7 +264,10 @@ impl<W: Write> Writer<'_, W> {
         }
         self.out.byte(rdb_type);
         self.out.string(entry.key());
-        write_value(&mut self.out, entry, rdb_type);
+        match large_string {
+            Some(view) => self.out.string_in_parts(view.len_bytes(), &|visit| view.for_each_part(visit)),
+            None => write_value(&mut self.out, entry, rdb_type),
+        }
         Ok(())
     }
 

@@ -2,11 +2,13 @@
 //! values are copied, and blobs and objects are shared with the writer.
 
 use crate::value::cold::ColdCopy;
+use crate::value::string_view::{StringView, StringViews};
 use crate::value::{self, Entry, Object};
 use aikv_collections::entry::{LentEntry, MAX_INLINE, NewPayload, Payload, PinnedEntry};
 use aikv_sys::alloc::ledger::RetainedMemory;
 use aikv_sys::alloc::thread_net_allocated;
 use std::io;
+use std::sync::Arc;
 
 /// An object is copied if its free effort (roughly its number of allocations) is within this limit and its
 /// size is within `TINY_BYTES`. A larger object is shared with the writer. This sharing is called a *loan*.
@@ -31,6 +33,12 @@ enum RecordValue {
     Int(i64),
 }
 
+struct LargeString {
+    /// The key, the expire time and the access time, with an empty value.
+    shell: Entry,
+    view: Arc<StringView>,
+}
+
 /// Captured entries of one database.
 pub(super) struct Batch {
     /// The number that the database had when the snapshot started.
@@ -40,6 +48,7 @@ pub(super) struct Batch {
     /// allocate for each key.
     text: Vec<u8>,
     entries: Vec<LentEntry<Object>>,
+    strings: Vec<LargeString>,
     cold: Vec<ColdCopy>,
     /// Estimated size of the contents, including borrowed values.
     bytes: usize,
@@ -50,12 +59,12 @@ pub(super) struct Batch {
 impl Batch {
     /// Creates an empty batch without allocating.
     pub(super) fn new(db: usize) -> Batch {
-        let (records, text, entries, cold) = Default::default();
-        Batch { db, records, text, entries, cold, bytes: 0, memory: RetainedMemory::default() }
+        let (records, text, entries, strings, cold) = Default::default();
+        Batch { db, records, text, entries, strings, cold, bytes: 0, memory: RetainedMemory::default() }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.records.len() + self.entries.len() + self.cold.len()
+        self.records.len() + self.entries.len() + self.strings.len() + self.cold.len()
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -105,11 +114,18 @@ impl Batch {
     }
 
     /// Adds an entry that [`Batch::copy`] does not accept.
-    pub(super) fn push(&mut self, mut entry: PinnedEntry<'_, Object>) {
+    pub(super) fn push(&mut self, mut entry: PinnedEntry<'_, Object>, views: &mut StringViews) {
         self.count_allocations(|batch| {
             if let Some(copy) = ColdCopy::of(batch.db, &entry) {
                 batch.bytes += copy.memory_bytes();
                 return batch.cold.push(copy);
+            }
+            if let Some(view) = views.capture(&entry) {
+                let mut shell =
+                    Entry::new(entry.key(), entry.kind(), NewPayload::Inline(b""), entry.expiry());
+                shell.set_clock(entry.clock());
+                batch.bytes += value::memory_bytes(&entry);
+                return batch.strings.push(LargeString { shell, view });
             }
             let has_few_allocations = !value::free_effort_exceeds(&entry, TINY_EFFORT);
             let bytes = if has_few_allocations {
@@ -140,7 +156,10 @@ impl Batch {
         self.cold.drain(..)
     }
 
-    pub(super) fn for_each(&self, mut visit: impl FnMut(&Entry) -> io::Result<()>) -> io::Result<()> {
+    pub(super) fn for_each(
+        &self,
+        mut visit: impl FnMut(&Entry, Option<&StringView>) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut text = &self.text[..];
         let mut take = |len: u16| text.split_off(..usize::from(len)).expect("the text covers all records");
         for record in &self.records {
@@ -151,8 +170,9 @@ impl Batch {
             };
             let mut entry = Entry::new(key, record.kind, payload, record.expiry);
             entry.set_clock(record.clock);
-            visit(&entry)?;
+            visit(&entry, None)?;
         }
-        self.entries.iter().try_for_each(|entry| visit(entry))
+        self.entries.iter().try_for_each(|entry| visit(entry, None))?;
+        self.strings.iter().try_for_each(|string| visit(&string.shell, Some(&string.view)))
     }
 }

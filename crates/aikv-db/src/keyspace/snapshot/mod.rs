@@ -27,6 +27,7 @@ pub(super) use scan::DbScan;
 use super::dataset::Dataset;
 use super::{Db, Keyspace};
 use crate::value;
+use crate::value::loan::CopyPolicy;
 use aikv_sys::alloc::ledger::RetainedMemory;
 use aikv_sys::util::rng::Rng;
 use queue::StallTimer;
@@ -271,6 +272,12 @@ impl Keyspace {
         snapshot.queue.close();
         for db in self.dbs.iter_mut() {
             db.snapshot.stop_capturing();
+        }
+        if !aikv_sys::fork::in_child() {
+            let old_strings = self.snapshots.readers.string_views().detach_all();
+            if !old_strings.is_empty() {
+                self.free_thread.drop_later(Box::new(old_strings), 1);
+            }
         }
         if snapshot.queue.queued_bytes() > 0 || snapshot.detached_memory.bytes() > 0 {
             self.free_thread.drop_later(Box::new(snapshot), 1);

@@ -7,6 +7,7 @@ use super::{SnapshotOptions, SnapshotWriter};
 use crate::keyspace::dataset::{Dataset, DatasetKey, DbSize, KeyVisitor};
 use crate::keyspace::lru_lfu::AccessClock;
 use crate::value::Object;
+use crate::value::loan::CopyPolicy;
 use aikv_collections::entry::PinnedEntry;
 use aikv_sys::{alloc, fork};
 use std::collections::{BTreeMap, VecDeque};
@@ -155,7 +156,7 @@ impl SnapshotQueue {
         }
         let mut open = self.open_loans();
         let batch = open.entry(db).or_insert_with(|| Batch::new(db));
-        batch.push(entry);
+        batch.push(entry, &mut self.readers.string_views());
         if batch.bytes() >= batch_bytes {
             self.submit(std::mem::replace(batch, Batch::new(db)));
         }
@@ -236,7 +237,7 @@ impl Dataset for SnapshotReader {
         while let Some(mut batch) = self.queue.next()? {
             visitor.access.set_now(self.queue.now_ms.load(Relaxed));
             written[batch.db] += batch.len();
-            batch.for_each(|entry| visitor.visit_hot(batch.db, entry))?;
+            batch.for_each(|entry, string| visitor.visit(batch.db, entry, string))?;
             batch.take_cold().try_for_each(|copy| visitor.visit_cold(copy))?;
             self.queue.release(batch);
         }

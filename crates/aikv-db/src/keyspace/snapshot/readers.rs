@@ -4,6 +4,7 @@
 use super::queue::SnapshotQueue;
 use crate::keyspace::Keyspace;
 use crate::value::loan::{CopyPolicy, set_copy_policy};
+use crate::value::string_view::StringViews;
 use aikv_sys::alloc::headroom::{self, GUARANTEED_BYTES};
 use aikv_sys::alloc::ledger::RetainedMemory;
 use aikv_sys::alloc::used_memory;
@@ -53,13 +54,19 @@ pub(super) struct Readers {
     pub(super) stats: SnapshotStats,
     /// The latest snapshot, which a wait aborts if its writer is stalled.
     queue: Mutex<Weak<SnapshotQueue>>,
+    string_views: Mutex<StringViews>,
     /// False in simulations, where the readers run on the main thread, which therefore cannot wait for them.
     has_threads: bool,
 }
 
 impl Readers {
     pub(super) fn new(has_threads: bool) -> Arc<Readers> {
-        Arc::new(Readers { stats: SnapshotStats::default(), queue: Mutex::default(), has_threads })
+        Arc::new(Readers {
+            stats: SnapshotStats::default(),
+            queue: Mutex::default(),
+            string_views: Mutex::default(),
+            has_threads,
+        })
     }
 
     pub(super) fn queue(&self) -> MutexGuard<'_, Weak<SnapshotQueue>> {
@@ -92,7 +99,7 @@ impl Readers {
 
 impl CopyPolicy for Readers {
     fn wait_unless_it_fits(&self, bytes: usize, is_returned: &dyn Fn() -> bool) {
-        if bytes > GUARANTEED_BYTES && bytes > headroom::available_bytes() / 2 {
+        if bytes > GUARANTEED_BYTES && !is_returned() && bytes > headroom::available_bytes() / 2 {
             self.wait(&mut || is_returned());
         }
     }
@@ -100,6 +107,10 @@ impl CopyPolicy for Readers {
     fn record_copy(&self, ns: u64) {
         self.stats.copies.fetch_add(1, Relaxed);
         self.stats.slowest_copy_ns.fetch_max(ns, Relaxed);
+    }
+
+    fn string_views(&self) -> MutexGuard<'_, StringViews> {
+        self.string_views.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
