@@ -139,7 +139,7 @@ fn set_document(megabytes: usize) -> String {
 #[test]
 fn document_is_copied_only_if_the_copy_fits() {
     let dir = TempDir::new().unwrap();
-    let (_server, mut client) = start_with_method(dir.path(), "thread");
+    let (server, mut client) = start_with_method(dir.path(), "thread");
     run(&mut client, &[&set_document(10), "CONFIG SET rdb-key-save-delay 300000"]);
     for (headroom, expected) in [(100_000_000, [1, 0]), (15_000_000, [1, 1]), (15_000_000, [1, 2])] {
         run(&mut client, &[&format!("DEBUG SNAPSHOT HEADROOM {headroom}"), "DEBUG SNAPSHOT PAUSE"]);
@@ -148,6 +148,7 @@ fn document_is_copied_only_if_the_copy_fits() {
         let fields = ["snapshot_copied_values", "snapshot_blocking_waits"];
         assert_eq!(fields.map(|field| number(&mut client, field)), expected);
     }
+    assert_eq!(server.log().matches("set snapshot-method fork").count(), 1);
 }
 
 #[test]

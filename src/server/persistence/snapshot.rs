@@ -29,6 +29,7 @@ const SIMULATED_ENTRIES: usize = 2;
 const POLL_INTERVAL_MS: u64 = 1;
 /// A pause can end and begin again with each batch that is written.
 const PAUSE_WARNING_INTERVAL_MS: u64 = 60_000;
+const COPY_WARNING_INTERVAL_MS: u64 = 3_600_000;
 
 /// Divides the time of the event loop between the scan and the clients.
 #[derive(Default)]
@@ -39,6 +40,7 @@ pub(crate) struct ScanPacing {
     /// The server's total command count at the previous iteration. An unchanged count means an idle server.
     commands: u64,
     pause_logged_at: Option<MonoMs>,
+    copy_logged_at: Option<MonoMs>,
 }
 
 impl ScanPacing {
@@ -137,8 +139,7 @@ impl SnapshotScan<'_> {
             self.update_write_pause();
         }
         self.active_checks.set(AdmissionFlags::READERS, self.keyspace.has_readers());
-        let copy_ns = self.keyspace.snapshot_stats().slowest_copy_ns.swap(0, Relaxed);
-        self.stats.latency.record("snapshot-copy", self.config, self.time.now, copy_ns / 1_000_000);
+        self.report_copies();
         if !can_scan(self.keyspace, self.config) {
             return;
         }
@@ -146,6 +147,21 @@ impl SnapshotScan<'_> {
             self.keyspace.scan_for_snapshot(SIMULATED_ENTRIES);
         } else if self.pacing.may_scan(now_ns, self.stats.counters.commands) {
             self.scan_until(now_ns, deadline_ns);
+        }
+    }
+
+    fn report_copies(&mut self) {
+        let (stats, now) = (self.keyspace.snapshot_stats(), self.time.now.mono());
+        let copy_ns = stats.slowest_copy_ns.swap(0, Relaxed);
+        self.stats.latency.record("snapshot-copy", self.config, self.time.now, copy_ns / 1_000_000);
+        if stats.has_delayed_write.swap(false, Relaxed)
+            && self.pacing.copy_logged_at.is_none_or(|at| now.ms_since(at) >= COPY_WARNING_INTERVAL_MS)
+        {
+            self.pacing.copy_logged_at = Some(now);
+            log::warn!(
+                "A write during a snapshot delayed all clients, because it had to copy a large value or wait \
+                 for it. If clients change large JSON documents, set snapshot-method fork"
+            );
         }
     }
 

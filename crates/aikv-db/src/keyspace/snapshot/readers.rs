@@ -11,7 +11,7 @@ use aikv_sys::alloc::used_memory;
 use aikv_sys::clock::Clock;
 use aikv_sys::fork;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -24,6 +24,8 @@ const MIN_MARGIN_BYTES: usize = 16 << 20;
 const GRACE_BYTES: usize = 8 << 20;
 /// The interval at which a waiting event loop checks the readers.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
+/// A copy of a whole value is slow if it takes this long.
+const SLOW_COPY_NS: u64 = 10_000_000;
 const ENTRIES_PER_STEP: usize = 64;
 
 /// Counters of all snapshots and large reads so far, for INFO.
@@ -39,6 +41,8 @@ pub struct SnapshotStats {
     pub copies: AtomicU64,
     /// The duration of the slowest of these copies. The server resets it.
     pub slowest_copy_ns: AtomicU64,
+    /// Set after a slow copy during a snapshot, or a wait in place of a copy. The server resets it.
+    pub has_delayed_write: AtomicBool,
     /// Snapshots that were aborted because the writer made no progress.
     pub stalls: AtomicU64,
 }
@@ -73,6 +77,13 @@ impl Readers {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Without a snapshot, the reader is a large read or a migration, for which a fork is no alternative.
+    fn record_delayed_write(&self) {
+        if self.queue().strong_count() > 0 {
+            self.stats.has_delayed_write.store(true, Relaxed);
+        }
+    }
+
     /// Blocks the event loop until `is_done`.
     fn wait(&self, is_done: &mut dyn FnMut() -> bool) {
         if !self.has_threads || fork::in_child() {
@@ -100,6 +111,7 @@ impl Readers {
 impl CopyPolicy for Readers {
     fn wait_unless_it_fits(&self, bytes: usize, is_returned: &dyn Fn() -> bool) {
         if bytes > GUARANTEED_BYTES && !is_returned() && bytes > headroom::available_bytes() / 2 {
+            self.record_delayed_write();
             self.wait(&mut || is_returned());
         }
     }
@@ -107,6 +119,9 @@ impl CopyPolicy for Readers {
     fn record_copy(&self, ns: u64) {
         self.stats.copies.fetch_add(1, Relaxed);
         self.stats.slowest_copy_ns.fetch_max(ns, Relaxed);
+        if ns >= SLOW_COPY_NS {
+            self.record_delayed_write();
+        }
     }
 
     fn string_views(&self) -> MutexGuard<'_, StringViews> {
