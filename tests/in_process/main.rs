@@ -13,5 +13,6 @@ mod large_reads;
 mod search;
 mod search_cost;
 mod snapshot_memory;
+mod snapshot_writes;
 mod source_checks;
 mod transcripts;

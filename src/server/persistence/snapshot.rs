@@ -233,3 +233,24 @@ pub(in crate::server) fn check_readers(
     server.with_snapshot_scan(|scan| scan.update_write_pause());
     check_pause(server, client, command, args)
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::TestServer;
+    use aikv_db::keyspace::snapshot::{SnapshotOptions, SnapshotWriter};
+
+    #[test]
+    fn time_of_sending_earns_the_scan_a_slice() {
+        let mut server = TestServer::new(Default::default());
+        let client = server.connect();
+        server.request(client, "SET key value");
+        let options =
+            SnapshotOptions { writer: SnapshotWriter::Thread, stall_timeout_ms: 1, skipped_barrier: None };
+        let snapshot = server.keyspace.start_snapshot(options);
+        for (sending_ms, is_scanned) in [(0, false), (1, true)] {
+            server.advance_ms(sending_ms);
+            server.scan_between_replies();
+            assert_eq!(snapshot.queue().is_complete(), is_scanned);
+        }
+    }
+}

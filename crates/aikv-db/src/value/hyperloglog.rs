@@ -24,6 +24,7 @@ const REGISTER_BITS: usize = 6;
 const REGISTER_MAX: u8 = (1 << REGISTER_BITS) - 1;
 
 const MAGIC: &[u8; 4] = b"HYLL";
+/// Size of the header, which contains the cached estimate.
 pub const HEADER_BYTES: usize = 16;
 /// Offset of the header byte that holds the stale-cache flag.
 const STALE_BYTE: usize = 15;

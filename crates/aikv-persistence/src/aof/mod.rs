@@ -22,3 +22,6 @@ pub(crate) mod reader;
 pub(crate) mod rewrite;
 pub(crate) mod truncation_report;
 pub(crate) mod writer;
+
+#[cfg(feature = "test-util")]
+pub use rewrite::write_plain_base;

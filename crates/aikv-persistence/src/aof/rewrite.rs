@@ -88,6 +88,22 @@ pub(crate) fn write(
     Ok(out.annotator.length)
 }
 
+/// Writes only the keys, and no checksums.
+///
+/// # Errors
+/// Returns the errors of the sink and of the dataset.
+#[cfg(feature = "test-util")]
+pub fn write_plain_base(sink: &mut impl Write, dataset: &dyn Dataset) -> io::Result<u64> {
+    let repl_position = ReplAnnotation { replid: String::new(), offset: 0, db: None };
+    let options = RewriteOptions {
+        repl_position,
+        unix_seconds: None,
+        checksums: false,
+        search: SavedCatalog::default(),
+    };
+    write(sink, dataset, &[], options, &mut ())
+}
+
 struct CommandWriter<'a> {
     sink: &'a mut dyn Write,
     checksums: bool,
