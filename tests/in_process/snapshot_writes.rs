@@ -245,3 +245,20 @@ fn plain_aof_base_is_written_within_a_collection() {
         assert!(writes > 3, "{command}");
     }
 }
+
+#[test]
+fn first_write_to_a_medium_collection_copies_a_small_part() {
+    for (count, fill, write, max_kib) in [
+        (1000, "'rpush', 'k', string.rep('x', 200)", "LPUSH k x", 16),
+        (1000, "'xadd', 'k', i, 'f', string.rep('x', 200)", "XDEL k 500", 16),
+        (5000, "'xadd', 'k', i, 'f', 'a small value'", "XDEL k 500", 16),
+        (10_000, "'ts.add', 'k', i, math.random()", "TS.ADD k 500 1 ON_DUPLICATE LAST", 16),
+        (1, "'cms.initbydim', 'k', 50000, 1", "CMS.INCRBY k x 1", 20),
+    ] {
+        let mut test = Test::filled(count, fill);
+        let _snapshot = test.capture();
+        test.run(write);
+        let retained_kib = RetainedMemory::total_bytes() >> 10;
+        assert!((1..max_kib).contains(&retained_kib), "{fill}: {retained_kib} KiB");
+    }
+}

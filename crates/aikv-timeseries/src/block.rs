@@ -50,6 +50,10 @@ impl Share for Block {
     fn retire(&self) -> usize {
         self.words.retire()
     }
+
+    fn copied_bytes(&self) -> usize {
+        self.data_bytes()
+    }
 }
 
 impl Block {

@@ -5,7 +5,11 @@ use crate::NodeId;
 use aikv_collections::shared::{Share, Shared};
 
 /// Maximum size of a chunk, unless a single row is larger.
-const CHUNK_BYTES: usize = 64 << 10;
+const MAX_CHUNK_BYTES: usize = 64 << 10;
+/// Narrow rows, such as links, get smaller chunks, because one insertion changes many of them.
+const SMALL_CHUNK_BYTES: usize = 8 << 10;
+/// Wide rows get larger chunks, so that a search rarely misses the cache for the list of chunks.
+const ROWS_PER_CHUNK: usize = 64;
 
 /// An array of equally wide rows, indexed by [`NodeId`].
 #[derive(Clone)]
@@ -28,7 +32,9 @@ impl<T: Share> Share for Rows<T> {
 impl<T: Share + Copy + Default> Rows<T> {
     /// Creates an empty array with `width` items per row.
     pub fn new(width: usize) -> Self {
-        let shift = (CHUNK_BYTES / (width * size_of::<T>()).max(1)).max(1).ilog2();
+        let row_bytes = (width * size_of::<T>()).max(1);
+        let chunk_bytes = (ROWS_PER_CHUNK * row_bytes).clamp(SMALL_CHUNK_BYTES, MAX_CHUNK_BYTES);
+        let shift = (chunk_bytes / row_bytes).max(1).ilog2();
         Rows { chunks: Vec::new(), width, shift, len: 0 }
     }
 

@@ -264,19 +264,21 @@ impl Buffer for QuicklistNode {
 
     #[inline]
     fn splice(&mut self, at: usize, removed: usize, inserted: usize) -> &mut [u8] {
-        let (start, old, tail) = (usize::from(self.start), self.uncompressed().len(), at + removed);
+        debug_assert!(self.container == Container::Listpack && !self.compressed);
+        let (data, start, tail) = (&mut **self.data.make_mut(), usize::from(self.start), at + removed);
+        let old = listpack::total_bytes(&data[start..]);
         let new = old + inserted - removed;
-        let too_big = self.data.len() > MIN_SHRINK_BYTES && new < self.data.len() / 4 * 3;
+        let too_big = data.len() > MIN_SHRINK_BYTES && new < data.len() / 4 * 3;
         // Move either the bytes before the change or the bytes after it, whichever are fewer.
         let moved = (start + removed).checked_sub(inserted).and_then(|start| u16::try_from(start).ok());
         let offset = match moved.filter(|_| at < old - tail && !too_big) {
             Some(moved) => {
-                self.data.make_mut().copy_within(start..start + at, usize::from(moved));
+                data.copy_within(start..start + at, usize::from(moved));
                 self.start = moved;
                 usize::from(moved)
             }
-            None if at >= old - tail && start + new <= self.data.len() && !too_big => {
-                self.data.make_mut().copy_within(start + tail..start + old, start + at + inserted);
+            None if at >= old - tail && start + new <= data.len() && !too_big => {
+                data.copy_within(start + tail..start + old, start + at + inserted);
                 start
             }
             None => self.reallocate(at, removed, inserted, old),
@@ -302,7 +304,7 @@ impl QuicklistNode {
         let bytes = self.uncompressed();
         block[start..start + at].copy_from_slice(&bytes[..at]);
         block[start + at + inserted..start + new].copy_from_slice(&bytes[at + removed..]);
-        self.data = SharedBytes::new(block);
+        self.data.set(block);
         self.start = u16::try_from(start).expect("start was clamped to u16");
         start
     }

@@ -8,8 +8,9 @@ use std::cmp::Ordering;
 use std::mem::take;
 use std::ops::Deref;
 
-/// The default size of a list node. A chunk of 128 such strings has 1 MiB.
-const MAX_COPIED_BYTES: usize = 8 << 10;
+/// A chunk of its own takes 56 bytes, which is less than 2% of a longer string. By default, the full nodes of
+/// a list are longer.
+const MAX_COPIED_BYTES: usize = 3 << 10;
 
 /// A short string is copied with the chunk that contains it, and needs no more memory than `B`. A long string
 /// is a chunk of its own, so that a write to its neighbor does not copy it.
@@ -54,6 +55,19 @@ impl<B: Share + Default + Deref<Target = [u8]>> SharedBytes<B> {
         }
     }
 
+    /// Replaces the string. A long string keeps its chunk, which saves two allocations.
+    #[inline]
+    pub(crate) fn set(&mut self, buffer: B) {
+        if let Storage::Long(chunk) = &mut self.0
+            && buffer.len() > MAX_COPIED_BYTES
+            && let Some(old) = chunk.get_mut()
+        {
+            *old = buffer;
+        } else {
+            *self = SharedBytes::new(buffer);
+        }
+    }
+
     /// Applies a change that may make the string longer.
     #[inline]
     pub fn grow(&mut self, change: impl FnOnce(&mut B)) {
@@ -88,7 +102,14 @@ impl SharedBytes {
     }
 }
 
-impl<B: Share> Share for SharedBytes<B> {
+impl<B: Share + Deref<Target = [u8]>> Share for SharedBytes<B> {
+    fn copied_bytes(&self) -> usize {
+        match &self.0 {
+            Storage::Short(buffer) => buffer.len(),
+            Storage::Long(_) => 0,
+        }
+    }
+
     fn share(&self) -> Self {
         SharedBytes(match &self.0 {
             Storage::Short(buffer) => Storage::Short(buffer.share()),

@@ -12,6 +12,8 @@ use std::ops::{Bound, RangeBounds};
 
 /// The maximum number of entries or children in a page.
 const PAGE_LEN: usize = 64;
+/// A leaf is also full once a write would copy this much of its values. A page takes about 1% of that.
+const LEAF_COPIED_BYTES: usize = 8 << 10;
 /// A shorter page is merged with a sibling if the two fit in one page.
 const MERGE_BELOW_LEN: usize = PAGE_LEN / 4;
 /// The pages of a larger map are not defragmented, because that would take too long for one step.
@@ -73,20 +75,35 @@ fn search<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Resu
 
 /// Inserts an item. If the page is full, splits it and returns the upper part. Appending to the last page of
 /// its level leaves that page full. Elsewhere, that would give each of a run of falling keys its own page.
-fn insert_or_split<T>(items: &mut Vec<T>, at: usize, item: T, is_last_page: bool) -> Option<Vec<T>> {
-    if items.len() < PAGE_LEN {
+fn insert_or_split<K, T: Share>(
+    items: &mut Vec<(K, T)>,
+    at: usize,
+    item: (K, T),
+    is_last_page: bool,
+) -> Option<Vec<(K, T)>> {
+    let len = items.len();
+    let is_heavy = len > 1 && copied_bytes(items) >= LEAF_COPIED_BYTES;
+    if len < PAGE_LEN && !is_heavy {
         reserve_one(items, PAGE_LEN);
         items.insert(at, item);
         return None;
     }
-    let kept = if is_last_page && at == PAGE_LEN { PAGE_LEN } else { PAGE_LEN / 2 };
-    let mut upper = Vec::with_capacity(PAGE_LEN - kept + 1);
+    let kept = if is_last_page && at == len { len } else { len / 2 };
+    let mut upper = Vec::with_capacity(len - kept + 1);
     upper.extend(items.drain(kept..));
     match at.checked_sub(kept) {
         Some(at) => upper.insert(at, item),
         None => items.insert(at, item),
     }
+    if is_heavy {
+        items.shrink_to_fit();
+    }
     Some(upper)
+}
+
+#[inline]
+fn copied_bytes<K, T: Share>(items: &[(K, T)]) -> usize {
+    items.iter().map(|(_, value)| value.copied_bytes()).sum()
 }
 
 fn append_exact<T>(lower: &mut Vec<T>, upper: &mut Vec<T>) {
@@ -107,6 +124,16 @@ impl<K: Share + Ord, V: Share> Page<K, V> {
             Page::Leaf(entries) => entries.len(),
             Page::Branch(children) => children.len(),
         }
+    }
+
+    fn can_merge(&self, other: &Self) -> bool {
+        self.len() + other.len() <= PAGE_LEN
+            && match (self, other) {
+                (Page::Leaf(own), Page::Leaf(other)) => {
+                    copied_bytes(own) + copied_bytes(other) <= LEAF_COPIED_BYTES
+                }
+                _ => true,
+            }
     }
 
     fn into_child(self) -> Child<K, V> {
@@ -195,12 +222,11 @@ impl<K: Share + Ord, V: Share> Page<K, V> {
 
     /// Removes the child at `at` if it is empty, or else merges it with a sibling that has room.
     fn merge_child(children: &mut Vec<Child<K, V>>, at: usize) {
-        let len = children[at].1.len();
-        if len == 0 {
+        if children[at].1.len() == 0 {
             children.remove(at);
             return;
         }
-        let has_room = |sibling: usize| children.get(sibling).is_some_and(|c| c.1.len() + len <= PAGE_LEN);
+        let has_room = |sibling: usize| children.get(sibling).is_some_and(|c| c.1.can_merge(&children[at].1));
         let upper_at = if at > 0 && has_room(at - 1) {
             at
         } else if has_room(at + 1) {

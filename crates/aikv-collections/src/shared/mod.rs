@@ -41,6 +41,12 @@ pub trait Share: Clone {
     fn retire(&self) -> usize {
         0
     }
+
+    /// Returns the heap bytes that `share` copies. A [`SharedMap`] puts fewer large values into a page. A
+    /// type whose values are small need not implement this.
+    fn copied_bytes(&self) -> usize {
+        0
+    }
 }
 
 impl Share for () {}

@@ -66,6 +66,24 @@ fn map_pages_stay_filled_in_any_order_of_insertion() {
 }
 
 #[test]
+fn map_of_large_values_keeps_its_leaves_small() {
+    ledger::isolate_thread();
+    let (mut random, mut map, mut model) =
+        (Random::from_env(), SharedMap::<u64, SharedBytes>::new(), BTreeMap::new());
+    for _ in 0..if cfg!(miri) { 50 } else { 5_000 } {
+        let (key, len, _view) = (random.below(1_000), 1_000 + random.below(2_000) as usize, map.view());
+        if let Some(len) = model.remove(&key) {
+            assert_eq!(map.remove(&key).unwrap().len(), len);
+        } else {
+            model.insert(key, len);
+            map.insert(key, vec![0; len][..].into());
+        }
+        assert!(RetainedMemory::total_bytes() < 32 << 10);
+    }
+    assert!(map.iter().map(|(key, value)| (*key, value.len())).eq(model));
+}
+
+#[test]
 fn vec_matches_vec_beside_views() {
     let mut random = Random::from_env();
     let (mut items, mut model) = (SharedVec::<u64, 4>::filled(7, 9), vec![7; 9]);

@@ -6,22 +6,23 @@ use aikv_sys::defrag::Defragger;
 use std::mem::take;
 use std::ops::{Index, IndexMut, Range};
 
-/// An array with `PAGE_LEN` items per page. The default suits items that own some heap memory.
+/// An array with `PAGE_LEN` items per page. The default suits items that own some heap memory. An array
+/// of a fixed length can stay in one piece up to `FLAT_PAGES` pages, which makes its accesses cheaper.
 #[derive(Clone, Debug)]
-pub struct SharedVec<T: Share, const PAGE_LEN: usize = 128>(Storage<T>);
+pub struct SharedVec<T: Share, const PAGE_LEN: usize = 128, const FLAT_PAGES: usize = 1>(Storage<T>);
 
 #[derive(Clone, Debug)]
 enum Storage<T: Share> {
-    /// At most one page. It is copied by `share`, and needs no more memory than a vector.
+    /// Counts as one page. It is copied by `share`, and needs no more memory than a vector.
     Flat(Vec<T>),
     /// All pages except the last are full, and none is empty.
     Paged(Box<[Shared<Vec<T>>]>),
 }
 
-impl<T: Share, const PAGE_LEN: usize> SharedVec<T, PAGE_LEN> {
+impl<T: Share, const PAGE_LEN: usize, const FLAT_PAGES: usize> SharedVec<T, PAGE_LEN, FLAT_PAGES> {
     /// Creates an array of `len` copies of `item`.
     pub fn filled(item: T, len: usize) -> Self {
-        if len <= PAGE_LEN {
+        if len <= FLAT_PAGES * PAGE_LEN {
             return SharedVec(Storage::Flat(vec![item; len]));
         }
         let page = |start: usize| Shared::new(vec![item.clone(); PAGE_LEN.min(len - start)]);
@@ -90,6 +91,7 @@ impl<T: Share, const PAGE_LEN: usize> SharedVec<T, PAGE_LEN> {
 
     /// Appends an item. The last page grows in small steps.
     pub fn push(&mut self, item: T) {
+        const { assert!(FLAT_PAGES == 1) };
         let len = self.len();
         if len > 0 && len.is_multiple_of(PAGE_LEN) {
             let mut pages = match take(self).0 {
@@ -142,10 +144,17 @@ impl<T: Share, const PAGE_LEN: usize> SharedVec<T, PAGE_LEN> {
     }
 }
 
-/// A large array of bytes. A write to ten random places, as in a Bloom filter, copies less than 1 MiB.
-pub type PagedBytes = SharedVec<u8, { 64 << 10 }>;
+/// The smallest block that jemalloc gets zeroed from the kernel. With smaller pages, creating a large filter
+/// would touch all of its memory while clients wait.
+const PAGE_BYTES: usize = 16 << 10;
+
+/// A large array of bytes. Like a string, it is copied whole up to 64 KiB.
+pub type PagedBytes = SharedVec<u8, PAGE_BYTES, 4>;
 
 impl PagedBytes {
+    /// The size of a full page.
+    pub const PAGE_BYTES: usize = PAGE_BYTES;
+
     /// Returns a copy of the bytes in `range`.
     pub fn to_vec(&self, range: Range<usize>) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(range.len());
@@ -173,10 +182,12 @@ impl PartialEq for PagedBytes {
     }
 }
 
-impl<T: Share, const PAGE_LEN: usize> From<Vec<T>> for SharedVec<T, PAGE_LEN> {
+impl<T: Share, const PAGE_LEN: usize, const FLAT_PAGES: usize> From<Vec<T>>
+    for SharedVec<T, PAGE_LEN, FLAT_PAGES>
+{
     /// Shrinks `items` while it takes pages off the end, so that a large array is never in memory twice.
     fn from(mut items: Vec<T>) -> Self {
-        if items.len() <= PAGE_LEN {
+        if items.len() <= FLAT_PAGES * PAGE_LEN {
             items.shrink_to_fit();
             return SharedVec(Storage::Flat(items));
         }
@@ -193,13 +204,17 @@ impl<T: Share, const PAGE_LEN: usize> From<Vec<T>> for SharedVec<T, PAGE_LEN> {
     }
 }
 
-impl<T: Share, const PAGE_LEN: usize> Default for SharedVec<T, PAGE_LEN> {
+impl<T: Share, const PAGE_LEN: usize, const FLAT_PAGES: usize> Default
+    for SharedVec<T, PAGE_LEN, FLAT_PAGES>
+{
     fn default() -> Self {
         SharedVec(Storage::Flat(Vec::new()))
     }
 }
 
-impl<T: Share, const PAGE_LEN: usize> Index<usize> for SharedVec<T, PAGE_LEN> {
+impl<T: Share, const PAGE_LEN: usize, const FLAT_PAGES: usize> Index<usize>
+    for SharedVec<T, PAGE_LEN, FLAT_PAGES>
+{
     type Output = T;
 
     #[inline(always)]
@@ -211,7 +226,9 @@ impl<T: Share, const PAGE_LEN: usize> Index<usize> for SharedVec<T, PAGE_LEN> {
     }
 }
 
-impl<T: Share, const PAGE_LEN: usize> IndexMut<usize> for SharedVec<T, PAGE_LEN> {
+impl<T: Share, const PAGE_LEN: usize, const FLAT_PAGES: usize> IndexMut<usize>
+    for SharedVec<T, PAGE_LEN, FLAT_PAGES>
+{
     #[inline(always)]
     fn index_mut(&mut self, index: usize) -> &mut T {
         match &mut self.0 {
@@ -221,7 +238,7 @@ impl<T: Share, const PAGE_LEN: usize> IndexMut<usize> for SharedVec<T, PAGE_LEN>
     }
 }
 
-impl<T: Share, const PAGE_LEN: usize> Share for SharedVec<T, PAGE_LEN> {
+impl<T: Share, const PAGE_LEN: usize, const FLAT_PAGES: usize> Share for SharedVec<T, PAGE_LEN, FLAT_PAGES> {
     fn share(&self) -> Self {
         SharedVec(match &self.0 {
             Storage::Flat(items) => Storage::Flat(items.share()),

@@ -65,7 +65,7 @@ impl<T: Sketch> ModuleValue for T {
     }
 
     fn free_effort_exceeds(&self, threshold: usize) -> bool {
-        self.parts() > threshold
+        self.parts() > threshold || self.heap_bytes() / PagedBytes::PAGE_BYTES > threshold
     }
 
     fn defrag_step(&mut self, cursor: u64, defragger: &mut Defragger) -> Option<u64> {
