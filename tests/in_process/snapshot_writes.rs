@@ -253,6 +253,8 @@ fn first_write_to_a_medium_collection_copies_a_small_part() {
         (1000, "'xadd', 'k', i, 'f', string.rep('x', 200)", "XDEL k 500", 16),
         (5000, "'xadd', 'k', i, 'f', 'a small value'", "XDEL k 500", 16),
         (10_000, "'ts.add', 'k', i, math.random()", "TS.ADD k 500 1 ON_DUPLICATE LAST", 16),
+        (2000, "'arset', 'k', i, string.rep('x', 100)", "ARSET k 500 x", 16),
+        (2000, "'arset', 'k', 2000 - i, string.rep('x', 100)", "ARDEL k 500", 16),
         (1, "'cms.initbydim', 'k', 50000, 1", "CMS.INCRBY k x 1", 20),
     ] {
         let mut test = Test::filled(count, fill);

@@ -5,6 +5,7 @@
 //! ascending order. Listpack integers are signed, so each `u64` index is cast to `i64`. A larger array is a
 //! [`SlicedArray`].
 
+mod cells;
 mod slice;
 mod sliced;
 #[cfg(test)]

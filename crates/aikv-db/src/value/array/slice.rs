@@ -1,6 +1,7 @@
 //! [`Slice`], one part of an array. The indexes of all elements in a slice have the same high bits. The low
 //! bits of an index are its offset within the slice.
 
+use super::cells::Cells;
 use super::{ArrayLimits, visit_all};
 use crate::value::{Direction, ListpackValue};
 use aikv_collections::defrag::defrag_vec;
@@ -36,10 +37,14 @@ impl Share for Cell {
     fn retire(&self) -> usize {
         self.0.block_bytes() + self.long_value().map_or(0, Share::retire)
     }
+
+    fn copied_bytes(&self) -> usize {
+        self.0.block_bytes()
+    }
 }
 
 impl Cell {
-    const HOLE: Cell = Cell(JsonNode::NULL);
+    pub(super) const HOLE: Cell = Cell(JsonNode::NULL);
 
     #[inline]
     pub(super) fn new(value: ListpackValue<'_>) -> Cell {
@@ -72,8 +77,12 @@ impl Cell {
     }
 
     #[inline]
-    fn is_used(&self) -> bool {
+    pub(super) fn is_used(&self) -> bool {
         self.value().is_some()
+    }
+
+    pub(super) fn defrag(&mut self, defragger: &mut Defragger) {
+        self.0.defrag(defragger);
     }
 
     /// Returns the size of the value's allocation, or 0 if the value is stored in the cell.
@@ -110,7 +119,7 @@ pub(super) struct Window {
     start: u32,
     /// Number of cells that are not holes.
     count: u32,
-    cells: Vec<Cell>,
+    cells: Cells,
 }
 
 impl Window {
@@ -121,7 +130,7 @@ impl Window {
         for Element { offset, cell } in elements {
             cells[offset - start] = cell;
         }
-        Window { start: start as u32, count: count as u32, cells }
+        Window { start: start as u32, count: count as u32, cells: Cells::new(cells) }
     }
 
     #[inline]
@@ -136,7 +145,7 @@ impl Window {
     }
 
     fn take_elements(&mut self) -> Vec<Element> {
-        let cells = self.offsets().zip(take(&mut self.cells));
+        let cells = self.offsets().zip(self.cells.take());
         cells.filter(|(_, cell)| cell.is_used()).map(|(offset, cell)| Element { offset, cell }).collect()
     }
 
@@ -151,13 +160,14 @@ impl Window {
         }
         if offset < start {
             let added = start - offset.min(start.saturating_sub(self.cells.len()));
-            self.cells.reserve_exact(added);
-            self.cells.splice(0..0, std::iter::repeat_n(Cell::HOLE, added));
+            let mut cells = self.cells.take();
+            cells.reserve_exact(added);
+            cells.splice(0..0, std::iter::repeat_n(Cell::HOLE, added));
+            self.cells = Cells::new(cells);
             self.start -= added as u32;
         } else {
             let capacity = width.next_power_of_two().min(slice_size - start);
-            self.cells.reserve_exact(capacity - self.cells.len());
-            self.cells.resize_with(width, || Cell::HOLE);
+            self.cells.grow(width, capacity);
         }
         true
     }
@@ -251,17 +261,20 @@ impl Slice {
         direction: Direction,
         mut each: impl FnMut(usize, ListpackValue<'a>) -> bool,
     ) -> bool {
-        let mut visit_cell = |offset, cell: &'a Cell| cell.value().is_none_or(|value| each(offset, value));
+        let mut visit_cell =
+            move |offset, cell: &'a Cell| cell.value().is_none_or(|value| each(offset, value));
         match self {
             Slice::Sparse(elements) => {
                 let elements = elements[sparse_positions(elements, &offsets)].iter();
                 visit_all(elements, direction, |element| visit_cell(element.offset, &element.cell))
             }
             Slice::Dense(window) => {
-                let positions = window.positions(&offsets);
-                let first = window.start as usize + positions.start;
-                let cells = window.cells[positions].iter().enumerate();
-                visit_all(cells, direction, |(position, cell)| visit_cell(first + position, cell))
+                visit_all(window.cells.runs(window.positions(&offsets)), direction, |(position, cells)| {
+                    let (first, visit_cell) = (window.start as usize + position, &mut visit_cell);
+                    visit_all(cells.iter().enumerate(), direction, move |(at, cell)| {
+                        visit_cell(first + at, cell)
+                    })
+                })
             }
         }
     }
@@ -279,7 +292,7 @@ impl Slice {
             Slice::Sparse(elements) => take(elements),
             Slice::Dense(window) => {
                 if window.offsets().contains(&offset) || window.extend_to(offset, slice_size) {
-                    let old = replace(&mut window.cells[offset - window.start as usize], cell);
+                    let old = replace(&mut window.cells.run_mut(offset - window.start as usize)[0], cell);
                     window.count += u32::from(!old.is_used());
                     return old.is_used().then_some(old);
                 }
@@ -315,13 +328,19 @@ impl Slice {
                 }
             }
             Slice::Dense(window) => {
-                let positions = window.positions(&offsets);
-                for cell in window.cells[positions].iter_mut().filter(|cell| cell.is_used()) {
-                    on_removed(replace(cell, Cell::HOLE));
-                    window.count -= 1;
+                let mut positions = window.positions(&offsets);
+                while !positions.is_empty() {
+                    let run = window.cells.run_mut(positions.start);
+                    let len = run.len().min(positions.len());
+                    for cell in run[..len].iter_mut().filter(|cell| cell.is_used()) {
+                        on_removed(replace(cell, Cell::HOLE));
+                        window.count -= 1;
+                    }
+                    positions.start += len;
                 }
-                let used = window.cells.iter().rposition(Cell::is_used).map_or(0, |last| last + 1);
-                window.cells.truncate(used);
+                if positions.end == window.cells.len() {
+                    window.cells.trim();
+                }
                 let count = window.count as usize;
                 let is_small = count <= limits.sparse_kmin.min(limits.sparse_kmax);
                 if is_small || window.cells.capacity() > 2 * WINDOW_SPREAD_MAX * count {
@@ -340,17 +359,19 @@ impl Slice {
 
     /// Returns the size of the slice's allocation, excluding the separate allocations of its values.
     pub(super) fn allocated_bytes(&self) -> usize {
-        size_class(match self.capacity() {
-            Capacity::Sparse(elements) => elements * size_of::<Element>(),
-            Capacity::Dense(cells) => cells * size_of::<Cell>(),
-        })
+        match self {
+            Slice::Sparse(elements) => size_class(elements.capacity() * size_of::<Element>()),
+            Slice::Dense(window) => window.cells.allocated_bytes(),
+        }
     }
 
     /// Returns the size of the separate allocations of the values.
     pub(super) fn value_bytes(&self) -> usize {
         match self {
             Slice::Sparse(elements) => elements.iter().map(|element| element.cell.allocated_bytes()).sum(),
-            Slice::Dense(window) => window.cells.iter().map(Cell::allocated_bytes).sum(),
+            Slice::Dense(Window { cells, .. }) => {
+                cells.runs(0..cells.len()).flat_map(|(_, run)| run).map(Cell::allocated_bytes).sum()
+            }
         }
     }
 
@@ -359,15 +380,10 @@ impl Slice {
             Slice::Sparse(elements) => {
                 defrag_vec(elements, defragger);
                 for element in elements.iter_mut() {
-                    element.cell.0.defrag(defragger);
+                    element.cell.defrag(defragger);
                 }
             }
-            Slice::Dense(window) => {
-                defrag_vec(&mut window.cells, defragger);
-                for cell in &mut window.cells {
-                    cell.0.defrag(defragger);
-                }
-            }
+            Slice::Dense(window) => window.cells.defrag(defragger),
         }
     }
 }

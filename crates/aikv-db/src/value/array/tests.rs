@@ -27,6 +27,8 @@ fn random_operations_match_a_map() {
     for _ in 0..40 {
         let limits = ArrayLimits { slice_size: 256, sparse_kmax: rng.below(12) as usize, sparse_kmin: 5 };
         let width = 10 << rng.below(8);
+        // Long values divide a dense slice into pages.
+        let padding = [0, 0, 300, 2000][rng.below(4) as usize];
         let base = [0, 250, (1 << 63) - 5, INDEX_MAX - width + 1][rng.below(4) as usize];
         let (mut entry, mut model) = (empty_entry(ValueType::Array), BTreeMap::new());
         set_cursor(&mut entry, base);
@@ -49,7 +51,7 @@ fn random_operations_match_a_map() {
                     assert_eq!(elements(&entry, range), expected);
                 }
                 _ => {
-                    let value = random_value(&mut rng);
+                    let value = [random_value(&mut rng), vec![b'p'; padding]].concat();
                     let is_new = set(&mut entry, &limits, start, ListpackValue::new(&value));
                     assert_eq!(is_new, model.insert(start, value).is_none());
                 }
