@@ -182,7 +182,7 @@ options_with_ignored! {
             apply: ApplyHook::Save;
         /// How BGSAVE, AOF rewrites, full resyncs and Raft snapshots read the dataset.
         /// `thread` copies only the parts of a value that change, and pauses writes before it would run out
-        /// of memory. `fork` can need twice the memory, but never copies a whole string or JSON document.
+        /// of memory. `fork` can need twice the memory, but never copies a whole JSON document.
         /// A change applies from the next snapshot.
         "snapshot-method" snapshot_method: SnapshotMethod = SnapshotMethod::Thread, OneOf, MODIFIABLE;
         /// Abort a snapshot if writes are waiting for the memory that it holds, and it has written nothing
