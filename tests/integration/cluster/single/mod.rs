@@ -8,6 +8,7 @@ mod halt;
 mod handover;
 mod mode;
 mod password;
+mod private_records;
 mod quorum;
 mod relay;
 mod scope;
