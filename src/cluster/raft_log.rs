@@ -59,6 +59,7 @@ impl ClusterState {
     pub(crate) fn submit_writes(&mut self, ctx: &mut ClusterCtx<'_>) {
         self.append_fsync_barrier(ctx.repl_stream);
         let (Some(sink), Some(term)) = (self.shard.sink(), self.shard.term()) else { return };
+        debug_assert!(self.shard.can_log_reach(ctx.repl_stream.end_offset()), "a write follows a handover");
         let mut entry = Vec::new();
         while let Some(chunk) = ctx.repl_stream.read_chunk(sink, usize::MAX) {
             let offset = ctx.repl_stream.read_offset(sink);

@@ -35,6 +35,8 @@ pub struct ShardState {
     leaderless_since: Option<MonoMs>,
     sink: Option<SinkId>,
     term_start_offset: ReplOffset,
+    /// Where the replication stream must end for as long as a leadership transfer lasts.
+    sealed_offset: Option<ReplOffset>,
     /// Apply tasks from the Raft thread. Tasks queue up while data is loading or a busy script is suspended.
     apply_queue: VecDeque<ApplyTask>,
     /// The last snapshot could not be loaded, so no task may run before the next one arrives.
@@ -59,6 +61,7 @@ impl ShardState {
             leaderless_since: None,
             sink: None,
             term_start_offset: ReplOffset(0),
+            sealed_offset: None,
             apply_queue: VecDeque::new(),
             is_snapshot_missing: false,
             applied_index: None,
@@ -134,6 +137,7 @@ impl ShardState {
         assert!(self.term().is_none_or(|own| own == term), "{:?} cannot serve in term {term}", self.role);
         assert!(!self.is_promotion_pending(), "the topology has recorded this primary");
         self.role = ShardRole::Primary { term };
+        self.sealed_offset = None;
         self.leaderless_since = None;
         self.has_uncommitted_writes = false;
         self.has_unresolved_writes = false;
@@ -143,6 +147,16 @@ impl ShardState {
     pub(crate) fn begin_transfer(&mut self, term: Term) {
         assert_eq!(self.role, ShardRole::Primary { term }, "only a serving primary pauses");
         self.role = ShardRole::Transferring { term, is_pause_reported: false };
+    }
+
+    /// Records that the last record of a leadership transfer ends at `offset`. Raft could drop a later entry,
+    /// after which this node would reload its dataset.
+    pub(crate) fn seal_log(&mut self, offset: ReplOffset) {
+        self.sealed_offset = Some(offset);
+    }
+
+    pub(crate) fn can_log_reach(&self, offset: ReplOffset) -> bool {
+        self.sealed_offset.is_none_or(|sealed| offset <= sealed)
     }
 
     /// During a leadership transfer, the first call returns the term, so that the caller reports the client

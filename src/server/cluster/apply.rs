@@ -48,6 +48,7 @@ impl Server {
                     if self.config.is_single_mode() {
                         self.announce_handover();
                     }
+                    self.cluster.expect_node().shard.seal_log(self.repl_stream.end_offset());
                     self.submit_executed_writes();
                     self.with_node(|node, ctx| node.maybe_report_pause(ctx));
                 }

@@ -3,6 +3,7 @@
 
 use super::Primary;
 use super::change_repl_id;
+use crate::lifecycle::PauseReason;
 use aikv_clients::client::CloseMode;
 use aikv_db::client_id::ClientId;
 use aikv_persistence::replication::replicas::{RdbTarget, Replica, ReplicaState};
@@ -32,8 +33,9 @@ impl Primary<'_> {
         self.replication.no_replicas_since = now;
         self.replication.replicas.sample_offset(now, self.repl_stream.end_offset());
         let ping_ms = u64::from(self.config.repl_ping_replica_period) * 1000;
+        // The successor of a FAILOVER or a leadership transfer needs a stream that has ended.
         if !self.lifecycle.is_replica()
-            && self.replication.failover.is_none()
+            && !self.lifecycle.is_paused_for(PauseReason::Failover)
             && now.ms_since(self.replication.last_ping_at) >= ping_ms
         {
             self.replication.last_ping_at = now;

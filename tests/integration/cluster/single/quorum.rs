@@ -322,6 +322,29 @@ fn replica_receives_only_committed_data() {
 }
 
 #[test]
+fn ping_and_getack_for_replicas_wait_until_a_handover_has_ended() {
+    for mut leader in leaders() {
+        leader.server.config.repl_diskless_sync_delay = 1_000;
+        let replica = leader.send("REPLCONF capa eof");
+        leader.server.output(replica);
+        leader.server.send(replica, "PSYNC ? -1");
+        let waiter = leader.server.connect();
+        leader.server.send(waiter, "SET key 1\r\nWAIT 1 0");
+        leader.apply(ApplyTask::Pause(TERM));
+        let appended_bytes = |leader: &mut Leader| {
+            let start = leader.server.repl_stream.end_offset();
+            leader.wait_ms(11_000);
+            leader.server.run_cron();
+            (leader.server.repl_stream.end_offset() - start) as usize
+        };
+        assert_eq!(appended_bytes(&mut leader), 0);
+        leader.apply(ApplyTask::BecomePrimary(TERM));
+        let delayed = [encode_request(&["REPLCONF", "GETACK", "*"]), encode_request(&["PING"])];
+        assert_eq!(appended_bytes(&mut leader), delayed.concat().len());
+    }
+}
+
+#[test]
 fn loaded_scripts_and_all_script_writes_enter_the_log() {
     for mut leader in leaders() {
         let write =
