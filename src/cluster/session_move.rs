@@ -2,9 +2,10 @@
 //! the next leader. The steps are in `server::cluster::sessions`.
 
 use aikv_cluster::timing::Timing;
+use aikv_db::client_id::ClientId;
 use aikv_sys::clock::MonoMs;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The number of handovers whose scripts a node remembers. A session may wait through several.
 const REMEMBERED_HANDOVERS: usize = 8;
@@ -50,7 +51,10 @@ impl SessionPause {
 #[derive(Default)]
 pub(crate) struct SessionMoves {
     /// The handover for which this leader has paused, until the sessions have left.
-    pub outgoing: Option<HandoverId>,
+    pub outgoing: Option<Announcement>,
+    /// The sessions that this leader has announced, and that have not left yet. Each of them must reach the
+    /// next leader, even if it ends before that.
+    pub promised: BTreeMap<ClientId, HandoverId>,
     /// The announcement with which the log ends, if there is one.
     pub announced: Option<Announcement>,
     pub pause: Option<SessionPause>,

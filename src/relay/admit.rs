@@ -3,7 +3,7 @@
 
 use super::origin::{ClientOrigin, Preamble};
 use super::pipe::Closing;
-use super::{DetachedSession, Follower, Link, Peer, Response, Route, ServiceConn};
+use super::{BUFFER_BYTES, DetachedSession, Follower, Link, Peer, Response, Route, ServiceConn};
 use crate::cluster::service::RelayedBy;
 use crate::server::Server;
 use crate::server::cluster::sessions::{OutgoingSession, PendingBytes, moved_bytes_max};
@@ -145,6 +145,7 @@ impl<L: Link> ServiceConn<L> {
 
     fn resume_session(&mut self, server: &mut Server, session: &str) -> Option<ClientIndex> {
         let Ok(index) = self.add_client(server) else {
+            server.refuse_session(session);
             self.respond(Response::Refused);
             return None;
         };
@@ -181,21 +182,23 @@ impl<L: Link> ServiceConn<L> {
 pub fn take_departures(server: &mut Server) -> Vec<(ClientIndex, DetachedSession)> {
     let Some(term) = server.cluster.node().and_then(|node| node.shard.term()) else { return Vec::new() };
     let departures = server.with_sessions(|sessions| sessions.take_departures());
-    let detach = |OutgoingSession { index, session, is_awaited, pending }| {
-        let client = server.clients.get(index).expect("the client has not been removed yet");
-        let by = server.cluster.service().relayed_by(client.id);
-        let mut origin = ClientOrigin::new(client.conn.clone());
-        origin.session = Some(session);
-        origin.is_awaited = is_awaited;
-        origin.marker = by.map(|by| by.marker.clone()).unwrap_or_default();
-        let follower = by.map(|by| Follower { node_id: by.node_id.clone(), term });
-        (index, DetachedSession { origin, route: follower.map_or(Route::Direct, Route::Accepted), pending })
-    };
-    departures.into_iter().map(detach).collect()
+    departures.into_iter().map(|session| (session.index, detach(server, term, session))).collect()
+}
+
+fn detach(server: &Server, term: Term, outgoing: OutgoingSession) -> DetachedSession {
+    let OutgoingSession { index, session, is_awaited, pending } = outgoing;
+    let client = server.clients.get(index).expect("the client has not been removed yet");
+    let by = server.cluster.service().relayed_by(client.id);
+    let mut origin = ClientOrigin::new(client.conn.clone());
+    origin.session = Some(session);
+    origin.is_awaited = is_awaited;
+    origin.marker = by.map(|by| by.marker.clone()).unwrap_or_default();
+    let follower = by.map(|by| Follower { node_id: by.node_id.clone(), term });
+    DetachedSession { origin, route: follower.map_or(Route::Direct, Route::Accepted), pending }
 }
 
 /// Returns the session with which the relay closes a client's connection, or `None` unless the client belongs
-/// to the service port.
+/// to the service port. A session for which the next leader waits goes there first, and is refused.
 pub fn closed_session(server: &mut Server, index: ClientIndex) -> Option<DetachedSession> {
     let client = server.clients.get(index).filter(|client| client.conn.is_service)?;
     let peer = server.cluster.service().relayed_by(client.id).map_or(Peer::Client, |_| Peer::Follower);
@@ -205,6 +208,15 @@ pub fn closed_session(server: &mut Server, index: ClientIndex) -> Option<Detache
             OutputPart::Shared(bytes) => replies.push(bytes),
             OutputPart::Borrowed(bytes) => replies.push(Bytes::copy_from_slice(bytes)),
         });
+    }
+    let id = client.id;
+    if let Some(session) = server.with_sessions(|sessions| sessions.take_ended_session(id))
+        && let Some(term) = server.cluster.node().and_then(|node| node.shard.term())
+        // This copy is outside the limit of the handover.
+        && replies.iter().map(Bytes::len).sum::<usize>() <= BUFFER_BYTES
+    {
+        let pending = PendingBytes { input: Vec::new(), output: replies.concat() };
+        return Some(detach(server, term, OutgoingSession { index, session, is_awaited: true, pending }));
     }
     let (origin, pending) = (ClientOrigin::default(), PendingBytes::default());
     Some(DetachedSession { origin, route: Route::Closed(Closing::new(replies, peer)), pending })

@@ -262,7 +262,8 @@ impl DetachedSession {
     pub(crate) fn skip_output(&mut self, len: usize) {
         match &mut self.route {
             Route::Closed(closing) => closing.skip(len),
-            _ => drop(self.pending.output.drain(..len)),
+            // A session that has ended may have dropped its output.
+            _ => drop(self.pending.output.drain(..len.min(self.pending.output.len()))),
         }
     }
 }

@@ -47,11 +47,24 @@ pub(crate) fn moved_bytes_max(config: &Config) -> usize {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct MovedSession {
-    record: SessionRecord,
+    /// `None` if the session has ended, and moves only because the next leader waits for it.
+    record: Option<SessionRecord>,
     /// Set if the session must arrive during the pause of this handover.
     awaited_in: Option<HandoverId>,
     /// Set if the session needs the scripts of this handover.
     scripts_of: Option<HandoverId>,
+}
+
+impl MovedSession {
+    fn encode(&self) -> String {
+        serde_json::to_string(self).expect("a record has no maps")
+    }
+}
+
+/// The part of a [`MovedSession`] that every release can read.
+#[derive(Deserialize)]
+struct RefusedSession {
+    awaited_in: Option<HandoverId>,
 }
 
 /// The bytes that accompany a moving session.
@@ -141,10 +154,20 @@ impl Server {
         pending: &PendingBytes,
     ) -> Option<FirstRequest> {
         let first = self.with_sessions(|sessions| sessions.resume(index, session, pending));
+        self.end_session_pause_if_complete();
+        first.filter(|_| self.clients.get(index).is_some_and(|client| client.close.is_none()))
+    }
+
+    /// Stops waiting for a session whose connection this node does not accept.
+    pub(crate) fn refuse_session(&mut self, session: &str) {
+        self.with_sessions(|sessions| sessions.count_refusal(session));
+        self.end_session_pause_if_complete();
+    }
+
+    fn end_session_pause_if_complete(&mut self) {
         if self.cluster.service().moves.pause.as_ref().is_some_and(|pause| pause.announcement.awaited == 0) {
             self.end_session_pause();
         }
-        first.filter(|_| self.clients.get(index).is_some_and(|client| client.close.is_none()))
     }
 
     /// Lets commands run again. This node does not know what the tracking clients have cached, so it
@@ -179,12 +202,33 @@ impl Sessions<'_> {
         self.move_scripts(id);
         let is_awaited =
             |client: &&Client| receivers.contains(&client.id) && self.session_record_of(client, id).is_some();
-        let awaited = service_clients(self.clients).filter(is_awaited).count() as u64;
-        if awaited > 0 {
-            let record = PrivateRecord::Handover(Announcement { id, awaited });
-            record.encode(self.cluster.version(), |args| self.repl_stream.append_control_command(args));
+        let awaited = self.clients_that_fit().into_iter().filter(is_awaited);
+        let promised = awaited.map(|client| (client.id, id)).collect();
+        let moves = &mut self.cluster.service_mut().moves;
+        moves.promised = promised;
+        let announcement = Announcement { id, awaited: moves.promised.len() as u64 };
+        if announcement.awaited > 0 {
+            PrivateRecord::Handover(announcement)
+                .encode(self.cluster.version(), |args| self.repl_stream.append_control_command(args));
         }
-        self.cluster.service_mut().moves.outgoing = Some(id);
+        self.cluster.service_mut().moves.outgoing = Some(announcement);
+    }
+
+    /// Returns the clients within [`moved_bytes_max`]. A few large sessions must not take the room of many
+    /// small ones.
+    fn clients_that_fit(&self) -> Vec<&Client> {
+        let cost = |client: &Client| {
+            let pending = client.query_buf.pending_bytes() + client.reply.pending_bytes();
+            pending + RECORD_COPIES * client.session_bytes(self.tracking)
+        };
+        let mut clients: Vec<_> = service_clients(self.clients).collect();
+        clients.sort_by_cached_key(|client| cost(client));
+        let (room, mut total) = (moved_bytes_max(self.config), 0);
+        clients.retain(|client| {
+            total += cost(client);
+            total <= room
+        });
+        clients
     }
 
     /// Appends the scripts from EVAL to the log. A library may send a script only once per connection, and
@@ -201,37 +245,46 @@ impl Sessions<'_> {
         }
     }
 
-    /// Removes the sessions that can move, if they are due. The others stay until this node steps down.
+    /// Removes the sessions that can move, if they are due. The others stay until this node steps down,
+    /// unless the next leader would wait for them.
     pub(crate) fn take_departures(&mut self) -> Vec<OutgoingSession> {
         let is_due = self.cluster.are_departures_due();
-        let Some(id) = self.cluster.service_mut().moves.outgoing.take_if(|_| is_due) else {
+        let Some(announcement) = self.cluster.service_mut().moves.outgoing.take_if(|_| is_due) else {
             return Vec::new();
         };
-        let (receivers, mut room, mut awaited) = (self.push_receivers(), moved_bytes_max(self.config), 0);
-        let cost = |client: &Client| {
-            let pending = client.query_buf.pending_bytes() + client.reply.pending_bytes();
-            pending + RECORD_COPIES * client.session_bytes(self.tracking)
-        };
-        // A few large sessions must not take the room of many small ones.
-        let mut clients: Vec<_> =
-            service_clients(self.clients).filter(|client| !client.has_held_output()).collect();
-        clients.sort_by_cached_key(|client| cost(client));
-        let mut departures = Vec::new();
-        for client in clients {
-            let awaited_in = receivers.contains(&client.id).then_some(id);
-            let Some(left) = room.checked_sub(cost(client)) else { break };
-            if let Some(departure) = self.departure_of(client, id, awaited_in) {
-                room = left;
-                awaited += u64::from(awaited_in.is_some());
+        let mut promised = std::mem::take(&mut self.cluster.service_mut().moves.promised);
+        let (receivers, mut departures) = (self.push_receivers(), Vec::new());
+        for client in self.clients_that_fit() {
+            let awaited_in = promised.get(&client.id).copied();
+            let could_miss_push = awaited_in.is_none() && receivers.contains(&client.id);
+            if !could_miss_push
+                && !client.has_held_output()
+                && let Some(departure) = self.departure_of(client, announcement.id, awaited_in)
+            {
+                promised.remove(&client.id);
                 departures.push(departure);
             }
         }
         for departure in &departures {
             self.effects.close_client(self.clients, departure.index, CloseMode::Now);
         }
+        for index in Vec::from_iter(promised.keys().filter_map(|id| self.clients.index_of(*id))) {
+            if self.clients.get(index).is_some_and(|client| client.close.is_none()) {
+                self.cluster.service().relay_status().count_closed(CloseReason::State);
+            }
+            self.close_after_released_replies(index);
+        }
+        let moves = &mut self.cluster.service_mut().moves;
+        moves.promised = promised;
         // If the transfer fails, the sessions come back to this node.
-        self.cluster.service_mut().moves.announced = (awaited > 0).then_some(Announcement { id, awaited });
+        moves.announced = (announcement.awaited > 0).then_some(announcement);
         departures
+    }
+
+    /// Returns what moves in place of a closed client's session, if the next leader waits for that session.
+    pub(crate) fn take_ended_session(&mut self, id: ClientId) -> Option<String> {
+        let handover = self.cluster.service_mut().moves.promised.remove(&id)?;
+        Some(MovedSession { record: None, awaited_in: Some(handover), scripts_of: None }.encode())
     }
 
     fn departure_of(
@@ -241,13 +294,13 @@ impl Sessions<'_> {
         awaited_in: Option<HandoverId>,
     ) -> Option<OutgoingSession> {
         let scripts_of = client.flags.has_sent_eval.then_some(id);
-        let session = MovedSession { record: self.session_record_of(client, id)?, awaited_in, scripts_of };
+        let record = Some(self.session_record_of(client, id)?);
         let mut pending = PendingBytes { input: client.unexecuted_input()?, output: Vec::new() };
         client.reply.for_each_part(0..client.reply.pending_bytes(), |part| match part {
             OutputPart::Shared(bytes) => pending.output.extend_from_slice(&bytes),
             OutputPart::Borrowed(bytes) => pending.output.extend_from_slice(bytes),
         });
-        let session = serde_json::to_string(&session).expect("a record has no maps");
+        let session = MovedSession { record, awaited_in, scripts_of }.encode();
         Some(OutgoingSession { index: client.index, session, is_awaited: awaited_in.is_some(), pending })
     }
 
@@ -282,6 +335,7 @@ impl Sessions<'_> {
     /// Pauses all commands if the previous leader has announced sessions that must not miss a push.
     pub(super) fn begin_session_pause(&mut self) {
         let moves = &mut self.cluster.service_mut().moves;
+        moves.promised.clear();
         let Some(announcement) = moves.announced.take() else { return };
         moves.pause = Some(SessionPause { announcement, started_at: self.now, progress_at: self.now });
         let pause = Pause { all: true, until: MonoMs::MAX };
@@ -293,11 +347,11 @@ impl Sessions<'_> {
     fn resume(&mut self, index: ClientIndex, session: &str, pending: &PendingBytes) -> Option<FirstRequest> {
         let mut client = self.clients.check_out(index)?;
         let result = self.restore_session(&mut client, session);
-        if result.is_ok() {
+        if matches!(result, Ok(Some(_))) {
             client.reply.raw(&pending.output);
             client.query_buf.feed(&pending.input);
         }
-        if matches!(result, Ok(FirstRequest::New)) {
+        if matches!(result, Ok(Some(FirstRequest::New))) {
             // The client may have sent these requests and disconnected. They run before the EOF is read.
             client.query_buf.set_read_paused(true);
             client.delay_requests();
@@ -305,23 +359,45 @@ impl Sessions<'_> {
         self.clients.check_in(client);
         self.effects.refresh_derived_state();
         match result {
-            Ok(_) => self.cluster.service_mut().moves.resumed += 1,
+            Ok(Some(_)) => self.cluster.service_mut().moves.resumed += 1,
+            Ok(None) => self.close_after_released_replies(index),
             Err(reason) => self.close_service_client(index, reason),
         }
-        result.ok()
+        result.ok().flatten()
     }
 
-    fn restore_session(&mut self, client: &mut Client, session: &str) -> Result<FirstRequest, CloseReason> {
-        let session: MovedSession = serde_json::from_str(session).map_err(|_| CloseReason::State)?;
-        let now = self.now;
-        let pause = &mut self.cluster.service_mut().moves.pause;
-        if let Some(pause) = pause {
-            pause.progress_at = now;
+    /// Counts a session, whether or not it continues. Returns false if it has missed its pause.
+    fn count_arrival(&mut self, awaited_in: Option<HandoverId>) -> bool {
+        if let Some(pause) = &mut self.cluster.service_mut().moves.pause {
+            pause.progress_at = self.now;
+            if awaited_in == Some(pause.announcement.id) {
+                pause.announcement.awaited -= 1;
+                return true;
+            }
         }
-        if let Some(id) = session.awaited_in {
-            let pause =
-                pause.as_mut().filter(|pause| pause.announcement.id == id).ok_or(CloseReason::Late)?;
-            pause.announcement.awaited -= 1;
+        awaited_in.is_none()
+    }
+
+    fn count_refusal(&mut self, session: &str) {
+        if let Ok(RefusedSession { awaited_in }) = serde_json::from_str(session) {
+            self.count_arrival(awaited_in);
+        }
+    }
+
+    /// Returns `None` if the session has ended on the previous leader.
+    fn restore_session(
+        &mut self,
+        client: &mut Client,
+        text: &str,
+    ) -> Result<Option<FirstRequest>, CloseReason> {
+        let Ok(session) = serde_json::from_str::<MovedSession>(text) else {
+            self.count_refusal(text);
+            return Err(CloseReason::State);
+        };
+        let is_in_time = self.count_arrival(session.awaited_in);
+        let Some(record) = session.record else { return Ok(None) };
+        if !is_in_time {
+            return Err(CloseReason::Late);
         }
         if session.scripts_of.is_some_and(|id| !self.cluster.service().moves.has_scripts_of(id)) {
             return Err(CloseReason::State);
@@ -339,14 +415,14 @@ impl Sessions<'_> {
             acl: self.acl,
             resolve: &resolve,
             databases: self.databases,
-            now,
+            now: self.now,
         };
-        let first = session.record.resume(client, &mut ctx).map_err(|error| match error {
+        let first = record.resume(client, &mut ctx).map_err(|error| match error {
             ResumeError::User => CloseReason::User,
             ResumeError::State => CloseReason::State,
         })?;
         client.write_offset = client.write_offset.min(self.repl_stream.end_offset());
-        Ok(first)
+        Ok(Some(first))
     }
 
     /// Closes the tracking clients whose invalidations have no receiver here, and returns the others.

@@ -516,6 +516,58 @@ fn blocked_client_that_disconnects_during_a_handover_pops_nothing() {
     });
 }
 
+/// Fails if the leader pauses for a session that does not arrive, which takes 2 seconds.
+fn expect_no_session_pause(successor: usize, client: &mut Connection) -> Result<(), String> {
+    expect_within(1_000, "topology", || leader() == successor)?;
+    client.send(&["PING"]);
+    client.receive(1_000).map(drop).ok_or("the new leader waits for a session".to_owned())
+}
+
+#[test]
+fn subscribers_that_disconnect_during_a_handover_delay_no_client() {
+    run_seeds(4, 10_000, |seed| {
+        run_service(seed, || {
+            let mut staying = [0, 1, 2].map(|idx| Connection::with(idx, "SUBSCRIBE other"));
+            for successor in [1, 2, 0] {
+                let mut client = Connection::with(random(3), "PING");
+                let subscribers: Vec<_> =
+                    (0..60).map(|n| Connection::with(n % 3, "SUBSCRIBE news")).collect();
+                client.expect(&["PONG"]);
+                sleep_ms(1_000);
+                let mut publisher = Connection::with(leader(), "PING");
+                send_command(successor, &["CLUSTER", "FAILOVER"]);
+                for subscriber in subscribers {
+                    // The unread replies make this a reset, so that the relay fails to write the next push.
+                    drop(subscriber);
+                    publisher.send(&["PUBLISH", "news", "text"]);
+                    publisher.exchange(4096);
+                    step_until(Duration::from_micros(200), || false);
+                }
+                expect_no_session_pause(successor, &mut client)?;
+                Connection::with(0, "PUBLISH other text").expect(&["Int(3)"]);
+            }
+            assert!(staying.iter_mut().all(|subscriber| subscriber.receive(100).is_some()));
+            Ok(())
+        })
+    });
+}
+
+#[test]
+fn subscribers_beyond_maxclients_of_the_next_leader_delay_no_client() {
+    run_seeds(2, 10_000, |seed| {
+        run_service(seed, || {
+            let subscribers: Vec<_> = (0..30).map(|_| Connection::with(2, "SUBSCRIBE news")).collect();
+            call(1, &["CONFIG", "SET", "maxclients", "20"])?;
+            sleep_ms(500);
+            send_command(1, &["CLUSTER", "FAILOVER"]);
+            sleep_ms(300);
+            drop(subscribers);
+            sleep_ms(100);
+            expect_no_session_pause(1, &mut Connection::with(2, "PING"))
+        })
+    });
+}
+
 #[test]
 fn unfinished_large_read_continues_on_the_next_leader() {
     run_seeds(1, 10_000, |seed| {
