@@ -301,6 +301,7 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("active_defrag_running", s.memory.defrag.cpu_percent);
     f.add("lazyfree_pending_objects", s.background.pending_objects());
     f.add("lazyfreed_objects", s.background.freed_objects());
+    f.add("hash_shapes", aikv_db::value::hash::shape_count());
     cold_values(s, f);
 }
 

@@ -21,6 +21,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use shape::shape_count;
 pub use shaped::ShapedHash;
 pub use table::FieldTable;
 

@@ -5,12 +5,15 @@
 //! or free a hash without reference counting. To bound memory, a field list becomes a shape only after it was
 //! requested several times in quick succession, and the number and size of shapes are limited. A hash without
 //! a shape stays a listpack.
+//!
+//! Some applications invent field names forever, such as the time of a counter. The fuller the registry is,
+//! the more requests a shape therefore takes, so that room remains for the lists that more hashes share.
 
 use crate::value::packed::hash_value;
 use aikv_collections::listpack::{ListpackValue, headerless};
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicU16, AtomicU32, AtomicUsize};
+use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize};
 
 /// Maximum number of shapes. IDs fit in 12 bits.
 const SHAPES_MAX: usize = 1 << 12;
@@ -20,11 +23,14 @@ const BYTES_MAX: usize = 4 << 20;
 const NAMES_MAX: usize = 128;
 /// Maximum encoded size of a shape's names, in bytes.
 const NAMES_BYTES_MAX: usize = 8192;
-/// A field list becomes a shape after this many requests.
+/// A field list becomes one of the first [`CHEAP_SHAPES`] after this many requests.
 const PROMOTION_THRESHOLD: u32 = 4;
+const CHEAP_SHAPES: usize = SHAPES_MAX / 4;
+/// Beyond those, the threshold doubles after this many shapes. The last ones take 33 million requests each.
+const SHAPES_PER_DOUBLING: usize = 128;
 /// The bits of a candidate slot that hold its request count.
-const REQUEST_COUNT_MASK: u32 = 7;
-/// Number of slots that track candidate field lists. A new candidate evicts the previous one in its slot.
+const REQUEST_COUNT_MASK: u64 = u32::MAX as u64;
+/// Number of slots that track candidate field lists.
 const CANDIDATE_SLOTS: usize = 4096;
 /// Number of slots in the shape lookup table, which is at most half full.
 const LOOKUP_SLOTS: usize = 2 * SHAPES_MAX;
@@ -162,7 +168,7 @@ struct ShapeRegistry {
     /// if the slot is empty. Entries are never removed.
     lookup: [AtomicU16; LOOKUP_SLOTS],
     /// Field lists that are not shapes yet. Each slot holds some hash bits and a request count.
-    candidates: [AtomicU32; CANDIDATE_SLOTS],
+    candidates: [AtomicU64; CANDIDATE_SLOTS],
     /// Cache of recently used shapes. A slot holds the shape's ID plus one, or 0 if the slot is empty. See
     /// [`recent_shape`].
     recent: [AtomicU16; RECENT_SLOTS],
@@ -179,7 +185,7 @@ impl ShapeRegistry {
             count: AtomicUsize::new(0),
             bytes: AtomicUsize::new(0),
             lookup: [const { AtomicU16::new(0) }; LOOKUP_SLOTS],
-            candidates: [const { AtomicU32::new(0) }; CANDIDATE_SLOTS],
+            candidates: [const { AtomicU64::new(0) }; CANDIDATE_SLOTS],
             recent: [const { AtomicU16::new(0) }; RECENT_SLOTS],
             limit,
         }
@@ -198,14 +204,26 @@ impl ShapeRegistry {
         }
     }
 
-    /// Counts a request for a field list. Returns true if the count has reached `PROMOTION_THRESHOLD` and the
+    /// Returns the number of requests that the next shape takes.
+    fn threshold(&self) -> u64 {
+        let used = self.count.load(Relaxed).max(self.bytes.load(Relaxed) / (BYTES_MAX / SHAPES_MAX));
+        u64::from(PROMOTION_THRESHOLD) << (used.saturating_sub(CHEAP_SHAPES) / SHAPES_PER_DOUBLING)
+    }
+
+    /// Counts a request for a field list. Returns true if the count has reached the threshold and the
     /// registry has capacity.
     fn should_create(&self, hash: u64) -> bool {
-        let candidates = &self.candidates[(hash >> 20) as usize % CANDIDATE_SLOTS];
-        let (old, this) = (candidates.load(Relaxed), (hash >> 32) as u32 & !REQUEST_COUNT_MASK);
-        let times = if old & !REQUEST_COUNT_MASK == this { (old & REQUEST_COUNT_MASK) + 1 } else { 1 };
-        let promote = times == PROMOTION_THRESHOLD;
-        candidates.store(if promote { 0 } else { this | times }, Relaxed);
+        let slot = &self.candidates[(hash >> 20) as usize % CANDIDATE_SLOTS];
+        let (old, this) = (slot.load(Relaxed), hash & !REQUEST_COUNT_MASK);
+        let (is_same, old_times) = (old & !REQUEST_COUNT_MASK == this, old & REQUEST_COUNT_MASK);
+        if !is_same && old_times >= u64::from(PROMOTION_THRESHOLD) {
+            // If any rare list could take the slot, no list would reach a high threshold.
+            slot.store(old - 1, Relaxed);
+            return false;
+        }
+        let times = if is_same { old_times + 1 } else { 1 };
+        let promote = times >= self.threshold();
+        slot.store(if promote { 0 } else { this | times }, Relaxed);
         promote && self.count.load(Relaxed) < self.limit && self.bytes.load(Relaxed) < BYTES_MAX
     }
 
@@ -240,6 +258,11 @@ impl ShapeRegistry {
             self.should_create(hash).then(list).and_then(|list| self.create(hash, list))
         })
     }
+}
+
+/// Returns the number of shapes (`hash_shapes` in INFO).
+pub fn shape_count() -> usize {
+    SHAPES.count.load(Relaxed)
 }
 
 /// Returns the shape with this ID, which must come from an existing hash.
@@ -338,6 +361,25 @@ mod tests {
             }
             assert_eq!(shape.position(ListpackValue::new(b"other")), None);
         }
+    }
+
+    #[test]
+    fn endless_new_field_names_leave_room_for_a_common_list() {
+        static SHAPES: [ShapeRegistry; 2] = [const { ShapeRegistry::new(SHAPES_MAX) }; 2];
+        for (shapes, name_bytes) in SHAPES.iter().zip([10, 2000]) {
+            for minute in 0..SHAPES_MAX {
+                request(shapes, 40, &[format!("{minute:x>name_bytes$}")]);
+            }
+            assert_eq!(shapes.threshold(), 64);
+            assert!(request(shapes, 2 * 64, &names(10)).is_some());
+        }
+    }
+
+    #[test]
+    fn rare_lists_in_the_same_slot_do_not_reset_a_common_one() {
+        static SHAPES: ShapeRegistry = ShapeRegistry::new(SHAPES_MAX);
+        SHAPES.count.store(SHAPES_MAX / 2, Relaxed);
+        assert!((1..2000).any(|i| SHAPES.should_create(if i % 10 == 0 { i << 32 } else { 1 << 32 })));
     }
 
     #[test]
