@@ -7,6 +7,7 @@ pub(crate) mod defrag;
 pub(crate) mod eviction;
 pub(crate) mod table_compaction;
 
+use aikv_db::keyspace::lru_lfu::ClockSweep;
 use big_keys::BigKeys;
 use defrag::DefragState;
 use eviction::EvictionState;
@@ -19,6 +20,7 @@ pub struct MemoryState {
     pub defrag: DefragState,
     pub table_compaction: TableCompaction,
     pub big_keys: BigKeys,
+    pub clock_sweep: ClockSweep,
 }
 
 impl MemoryState {

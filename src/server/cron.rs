@@ -49,6 +49,7 @@ const JOBS: &[CronJob] = &[
     (1000, Server::observers_cron),
     (200, |server| server.memory.big_keys.schedule(&server.config, server.time.now.mono_ms())),
     (100, Server::compact_tables),
+    (100, Server::sweep_access_clocks),
     (100, Server::cold_values_cron),
     (100, Server::search_cron),
     (1000, |server| server.time.clock.recalibrate()),

@@ -117,6 +117,15 @@ impl Server {
         }
     }
 
+    pub(super) fn sweep_access_clocks(&mut self) {
+        let now = self.time.now.mono();
+        if self.memory.clock_sweep.is_due(&self.keyspace, now) && !self.is_loading() {
+            self.enter_unit();
+            self.memory.clock_sweep.run_slice(&mut self.keyspace, now);
+            self.leave_unit();
+        }
+    }
+
     /// Continues the background scan for big keys.
     pub(super) fn scan_big_keys(&mut self, deadline_ns: u64) {
         self.enter_unit();

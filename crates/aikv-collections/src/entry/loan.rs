@@ -217,6 +217,11 @@ impl<'a, V> PinnedEntry<'a, V> {
         self.0.set_epoch(epoch);
     }
 
+    /// See [`Entry::set_clock`].
+    pub fn set_clock(&mut self, clock: u32) {
+        self.0.set_clock(clock);
+    }
+
     /// See [`Entry::set_mark`].
     #[inline]
     pub fn set_mark(&mut self, mark: Mark) {

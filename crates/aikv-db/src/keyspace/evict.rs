@@ -4,7 +4,7 @@
 use super::change_log::{ChangeKind, event};
 use super::keys::{MAX_RANDOM_TRIES, is_hash_in_slots};
 use super::lru_lfu::AccessClock;
-use super::{Db, HashedKey, Keyspace, free_entry, removal_command};
+use super::{Db, Keyspace, free_entry, removal_command};
 use crate::value::cold::ColdValue;
 use crate::value::{self, Entry};
 use aikv_collections::hash::hash_key;
@@ -197,11 +197,7 @@ impl Keyspace {
     fn sample_into_pool(&mut self, db: usize, scope: EvictionScope, order: EvictionOrder, samples: usize) {
         let (access, rng, pool) = (self.access, &mut self.rng, &mut self.pool.victims);
         let (database, invisible_slots) = (&self.dbs[db], &self.invisible_slots);
-        let mut clamped = Vec::new();
         let mut consider = |hash: u64, entry: &Entry| {
-            if let Some(clock) = access.clamped(entry.clock()) {
-                clamped.push((entry.key().to_vec(), clock));
-            }
             if is_evictable(invisible_slots, scope, hash, entry) {
                 insert_victim(pool, Victim { score: score(&access, order, entry), db, hash });
             }
@@ -210,9 +206,6 @@ impl Keyspace {
             database.sample(rng, samples, &mut |e| consider(hash_key(e.key()), e));
         } else {
             sample_volatile(database, rng, samples, &mut consider);
-        }
-        for (key, clock) in clamped {
-            self.dbs[db].get_unchanged(HashedKey::new(&key)).expect("the key was sampled").set_clock(clock);
         }
     }
 

@@ -3,7 +3,9 @@
 //! time in minutes and a logarithmic counter. The semantics, including `lfu-log-factor` and `lfu-decay-time`,
 //! are those of Redis. Under the `*-hits` policies, it holds a count and the time of the last access.
 
+use super::Keyspace;
 use aikv_config::{Config, MaxmemoryPolicy};
+use aikv_sys::clock::MonoMs;
 use aikv_sys::util::rng::Rng;
 
 /// Maximum value of the LRU clock, after which it wraps around.
@@ -18,6 +20,10 @@ const HITS_COUNT_MAX: u32 = LRU_CLOCK_MAX >> HITS_CLOCK_BITS;
 const HITS_IDLE_SECONDS_MAX: u32 = HITS_CLOCK_MAX / 2;
 /// The fixed-point scale of the idle time per hit.
 const HITS_SCALE: u64 = 256;
+/// The pause between two passes of a [`ClockSweep`].
+const SWEEP_INTERVAL_MS: u64 = 86_400_000;
+/// At ten slices per second, a sweep can visit over 800 million keys per day.
+const SWEEP_SLICE_KEYS: usize = 1000;
 
 /// The meaning of an entry's LRU or LFU field. Derived from `maxmemory-policy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,7 +149,7 @@ impl AccessClock {
     }
 
     /// Returns a replacement for a field value whose time will wrap around, or `None` if none is needed.
-    pub(super) fn clamped(&self, clock: u32) -> Option<u32> {
+    fn clamped(&self, clock: u32) -> Option<u32> {
         (self.policy == AccessPolicy::Hits && self.idle_seconds(clock) > HITS_IDLE_SECONDS_MAX)
             .then(|| self.encode_hits(hit_count(clock), HITS_IDLE_SECONDS_MAX))
     }
@@ -204,6 +210,45 @@ impl AccessClock {
     /// Returns the field value for an entry restored with an LFU counter.
     pub fn encode_frequency(&self, counter: u8) -> u32 {
         self.minutes() << 8 | u32::from(counter)
+    }
+}
+
+/// A daily pass over all keys under the `*-hits` policies, which limits their idle times. The clock of a key
+/// that no pass visits for 6 days can wrap around.
+#[derive(Default)]
+pub struct ClockSweep {
+    /// When the current or the next pass is due.
+    due_at: MonoMs,
+    db: usize,
+    cursor: u64,
+}
+
+impl ClockSweep {
+    /// Returns true if [`ClockSweep::run_slice`] should be called.
+    pub fn is_due(&self, keyspace: &Keyspace, now: MonoMs) -> bool {
+        // Each change would make the kernel copy a page, but one fork may follow another forever.
+        let delay_ms = if keyspace.has_fork_child { SWEEP_INTERVAL_MS } else { 0 };
+        keyspace.access.policy == AccessPolicy::Hits && now >= self.due_at.plus_ms(delay_ms)
+    }
+
+    /// Visits the next keys. Must run inside an execution unit, which sets the time of the keyspace.
+    pub fn run_slice(&mut self, keyspace: &mut Keyspace, now: MonoMs) {
+        let (access, mut work) = (keyspace.access, 0);
+        while work < SWEEP_SLICE_KEYS && self.db < keyspace.databases() {
+            self.cursor = keyspace.db_mut(self.db).step_with(self.cursor, |table, at| {
+                table.scan_pinned(at, SWEEP_SLICE_KEYS - work, &mut |mut entry| {
+                    work += 1;
+                    if let Some(clock) = access.clamped(entry.clock()) {
+                        entry.set_clock(clock);
+                    }
+                })
+            });
+            work += 1;
+            self.db += usize::from(self.cursor == 0);
+        }
+        if self.db >= keyspace.databases() {
+            *self = ClockSweep { due_at: now.plus_ms(SWEEP_INTERVAL_MS), db: 0, cursor: 0 };
+        }
     }
 }
 
