@@ -27,3 +27,17 @@ fn idle_keys_never_look_fresh_under_the_hits_policy() {
         assert!((day.min(6)..=day).contains(&days), "{days} idle days on day {day}");
     }
 }
+
+#[test]
+fn writable_replica_tracks_one_expire_time_per_key() {
+    let mut server = TestServer::new(config_with(&[("replica-read-only", "no"), ("save", "")]));
+    let client = server.connect();
+    server.request(client, "REPLICAOF primary 1");
+    for i in 0..100 {
+        server.advance_ms(1);
+        server.request(client, &format!("SET session 1 EX 9000\r\nSET {i} 1 EX 9000\r\nDEL {i}"));
+    }
+    assert!(server.request(client, "INFO stats").contains("slave_expires_tracked_keys:1\r"));
+    run_cron_after(&mut server, DAY_MS);
+    assert_eq!(server.keyspace.total_keys(), 0);
+}

@@ -120,7 +120,7 @@ impl Server {
                 && self.keyspace.changes.subscriptions.contains(Subscribers::WRITABLE_REPLICA)
                 && !self.lifecycle.is_applying()
             {
-                self.replication.track_local_expire(&self.keyspace, *db, key);
+                self.replication.local_expires.track(&self.keyspace, *db, key);
             }
         }
     }

@@ -5,11 +5,12 @@
 //! the replica's [`ReplOffset`].
 //!
 //! - `primary`, `replicas` and `rdb_pipe`: the primary's side.
-//! - `primary_link`, `handshake`, `rdb_receiver` and `stream_buffer`: the replica's side.
+//! - `primary_link`, `handshake`, `rdb_receiver`, `stream_buffer` and `local_expires`: the replica's side.
 //! - `failover`: the `FAILOVER` command.
 
 pub mod failover;
 pub mod handshake;
+pub mod local_expires;
 mod primary;
 pub mod primary_link;
 pub mod rdb_pipe;
@@ -18,15 +19,14 @@ pub mod replicas;
 pub mod stream_buffer;
 
 use aikv_db::client_id::ClientId;
-use aikv_db::keyspace::Keyspace;
 use aikv_db::propagation::{ReplOffset, ReplStream};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
 pub use failover::Failover;
+use local_expires::LocalExpires;
 pub use primary_link::PrimaryLink;
 use rdb_pipe::RdbPipe;
 use replicas::Replicas;
-use std::collections::BTreeSet;
 
 /// Length of a replication ID, and of the EOF mark that ends a diskless RDB transfer.
 pub const ID_LENGTH: usize = 40;
@@ -78,9 +78,8 @@ pub struct Replication {
     pub failover: Option<Failover>,
     /// Counters for `INFO stats`.
     pub stats: ReplStats,
-    /// Keys with a TTL that clients wrote to this writable replica, as (expire time, database, key). The
-    /// primary will never delete them, so the replica must (`slaveKeysWithExpire` in Redis).
-    pub local_expires: BTreeSet<(i64, usize, Box<[u8]>)>,
+    /// Keys with a TTL that clients wrote to this writable replica.
+    pub local_expires: LocalExpires,
     /// True if clients wrote to this server while it was a replica. Those writes are not in the AOF.
     pub has_local_writes: bool,
     /// The `REPLCONF GETACK` that should be sent to the replicas.
@@ -146,12 +145,5 @@ impl Replication {
             repl_stream.trim();
         }
         link.partial_unit.extend_from_slice(partial);
-    }
-
-    /// Tracks the expire time of a key that a client wrote to this replica.
-    pub fn track_local_expire(&mut self, keyspace: &Keyspace, db: usize, key: &[u8]) {
-        if let Some(at) = keyspace.expire_time(db, key) {
-            self.local_expires.insert((at, db, key.into()));
-        }
     }
 }

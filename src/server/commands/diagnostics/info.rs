@@ -510,7 +510,7 @@ fn stats(s: &Server, f: &mut Fields) {
     f.add("total_active_defrag_time", s.memory.defrag.total_run_us(now_ns) / 1000);
     f.add("current_active_defrag_time", s.memory.defrag.current_run_us(now_ns) / 1000);
     f.add("migrate_cached_sockets", s.env.migrate_conns.len());
-    f.add("slave_expires_tracked_keys", s.replication.local_expires.len());
+    f.add("slave_expires_tracked_keys", s.replication.local_expires.key_count());
     f.add("tracking_total_keys", s.tracking.key_count());
     f.add("tracking_total_items", s.tracking.item_count());
     f.add("tracking_total_prefixes", s.tracking.prefix_count());

@@ -94,7 +94,7 @@ impl Server {
         self.repl_stream.set_repl_ids(ReplIds { replid, previous: Some((old, end)) }, end);
         self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
         self.replication.no_replicas_since = self.time.now.mono();
-        self.replication.local_expires.clear();
+        self.replication.local_expires = Default::default();
         self.on_repl_role_change();
         self.restart_aof_if_stopped();
         if std::mem::take(&mut self.replication.has_local_writes)
@@ -222,17 +222,11 @@ impl Server {
     /// no `DEL`.
     pub(crate) fn expire_local_keys(&mut self) {
         let now_ms = self.time.now.wall_ms;
-        if self.replication.local_expires.first().is_none_or(|(at, ..)| *at > now_ms)
-            || self.lifecycle.is_loading()
-        {
+        if !self.replication.local_expires.is_due(now_ms) || self.lifecycle.is_loading() {
             return;
         }
         self.enter_unit();
-        while self.replication.local_expires.first().is_some_and(|(at, ..)| *at <= now_ms)
-            && let Some((_, db, key)) = self.replication.local_expires.pop_first()
-        {
-            self.keyspace.force_expire(db, &key);
-        }
+        self.replication.local_expires.expire(&mut self.keyspace, now_ms);
         self.leave_unit();
     }
 }
