@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // test helpers may unwrap
 
 use aikv::testing::{TestServer, config_with};
+use aikv_clients::acl::{ReplicatedUsers, StoredUsers};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -40,4 +41,21 @@ fn writable_replica_tracks_one_expire_time_per_key() {
     assert!(server.request(client, "INFO stats").contains("slave_expires_tracked_keys:1\r"));
     run_cron_after(&mut server, DAY_MS);
     assert_eq!(server.keyspace.total_keys(), 0);
+}
+
+#[test]
+fn declared_user_stays_deleted_after_a_snapshot_that_has_forgotten_it() {
+    for (deletions, is_undone) in [(3, true), (1024, false)] {
+        let mut server = TestServer::new(config_with(&[]));
+        let client = server.connect();
+        server.request(client, "ACL SETUSER declared");
+        let acl = &mut server.acl;
+        acl.set_configured_users(acl.users().clone());
+        acl.record_replicated(b"declared", b"");
+        acl.stored = StoredUsers::Recovering(acl.replicated.clone());
+        acl.replicated = ReplicatedUsers::decode(&Vec::from_iter((0..deletions).map(|i| format!("{i} ''"))));
+        acl.on_caught_up();
+        acl.stored = StoredUsers::Current;
+        assert_eq!(acl.resolve_user(b"declared").is_some(), is_undone);
+    }
 }

@@ -27,7 +27,7 @@ impl UserAdmin<'_> {
             return;
         }
         let rules = self.acl.rules_to_replicate(name);
-        self.acl.replicated.insert(name, &rules);
+        self.acl.record_replicated(name, &rules);
         self.acl.warn_if_overridden(name);
         self.acl.mark_stored_users_outdated();
         let args = PrivateRecord::AclUser { name, rules: &rules }
@@ -39,7 +39,7 @@ impl UserAdmin<'_> {
     /// cluster node ignores the change, because in Redis each replica has its own users.
     pub(crate) fn apply_replicated_user(&mut self, name: &[u8], rules: &[u8]) {
         if self.config.is_single_mode() {
-            self.acl.replicated.insert(name, rules);
+            self.acl.record_replicated(name, rules);
             self.acl.mark_stored_users_outdated();
             self.refresh_replicated_user(name);
         }
@@ -48,6 +48,7 @@ impl UserAdmin<'_> {
     /// Switches to the replicated users of a Raft snapshot. This also undoes uncommitted changes.
     pub(super) fn restore_replicated_users(&mut self, users: ReplicatedUsers) {
         let old = std::mem::replace(&mut self.acl.replicated, users);
+        self.acl.keep_needed_deletions(&old);
         let names: BTreeSet<Vec<u8>> = old.names().chain(self.acl.replicated.names()).cloned().collect();
         for name in &names {
             self.refresh_replicated_user(name);

@@ -363,6 +363,7 @@ fn save(ctx: &mut ServerCtx<'_>) -> CmdResult {
         log::warn!("Failed to write the ACL file {file}: {error}");
         return Err(SAVE_FAILED);
     }
+    ctx.server.acl.on_users_saved();
     ctx.client.reply.ok();
     Ok(Outcome::Done)
 }

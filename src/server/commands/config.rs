@@ -278,6 +278,9 @@ fn rewrite(ctx: &mut ServerCtx<'_>, scope: RewriteScope) -> CmdResult {
     let new = ctx.server.config.rewrite(&old, syntax, scope).map_err(|e| failed(e.to_string()))?;
     aikv_sys::file::write_atomically(path, &new).map_err(|e| failed(e.to_string()))?;
     ctx.server.cluster.options_mut().set_configured(&ctx.server.config);
+    if ctx.server.config.aclfile.is_empty() {
+        ctx.server.acl.on_users_saved();
+    }
     log::info!("CONFIG REWRITE executed with success.");
     ctx.client.reply.ok();
     Ok(Outcome::Done)

@@ -23,7 +23,7 @@ pub use user::{RuleContext, User};
 use aikv_config::Config;
 use aikv_sys::util::quote::split_args;
 use replicated::ExternalPassword;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -135,6 +135,8 @@ pub struct Acl {
     users: Users,
     /// The users from the configuration or the ACL file, without later changes.
     configured: Users,
+    /// The users at the last ACL SAVE or CONFIG REWRITE.
+    saved_names: BTreeSet<Vec<u8>>,
     /// The users that were changed on the service port (the client port that makes a cluster look like one
     /// standalone server). `users` already includes these changes.
     pub replicated: ReplicatedUsers,
@@ -153,6 +155,7 @@ impl Acl {
         let mut acl = Acl {
             users: Users::new(),
             configured: Users::new(),
+            saved_names: BTreeSet::new(),
             replicated: ReplicatedUsers::default(),
             stored: StoredUsers::Current,
             external_password: None,

@@ -7,14 +7,22 @@ use super::{Acl, DEFAULT_USER, User, Users, merge_selector_args};
 use aikv_sys::log;
 use aikv_sys::util::digest::sha256_hex;
 use aikv_sys::util::quote::{join_args, split_args};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+
+/// The number of recent deletions that a node remembers although its own files do not declare those users.
+/// A secret manager can create and delete users without end, and each change rewrites the stored copy.
+const RECENT_DELETIONS: usize = 1024;
 
 /// The complete rules of each changed user, by name. The rules are those of ACL LIST, so they contain
 /// password hashes and no passwords. A deleted user has a record without rules, so that the user stays
 /// deleted even if a configuration file still declares it.
 #[derive(Clone, Default)]
-pub struct ReplicatedUsers(BTreeMap<Vec<u8>, Vec<u8>>);
+pub struct ReplicatedUsers {
+    rules: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The names of the records without rules, oldest first.
+    deleted: VecDeque<Vec<u8>>,
+}
 
 /// Each node keeps a copy of the replicated users in a file in its directory. This enum describes how that
 /// copy compares with the user changes that the node has applied.
@@ -44,29 +52,78 @@ impl ReplicatedUsers {
             let [name, rules] = <[Vec<u8>; 2]>::try_from(split_args(line.as_bytes())?).ok()?;
             Some((name, rules))
         };
-        ReplicatedUsers(lines.iter().filter_map(decode).collect())
+        let mut users = ReplicatedUsers::default();
+        for (name, rules) in lines.iter().filter_map(decode) {
+            users.insert(&name, &rules);
+        }
+        users
     }
 
     /// Returns one line per user, for a Raft snapshot.
     pub fn encode(&self) -> Vec<String> {
-        let encode = |(name, rules): (&Vec<u8>, &Vec<u8>)| {
-            String::from_utf8(join_args([&name[..], &rules[..]])).expect("non-ASCII bytes are escaped")
+        let encode = |name: &Vec<u8>| {
+            String::from_utf8(join_args([&name[..], &self.rules[name][..]]))
+                .expect("non-ASCII bytes are escaped")
         };
-        self.0.iter().map(encode).collect()
+        let existing = self.names().filter(|name| !self.rules[*name].is_empty());
+        existing.chain(&self.deleted).map(encode).collect()
     }
 
-    /// Records the rules of a user, replacing any earlier record.
-    pub fn insert(&mut self, name: &[u8], rules: &[u8]) {
-        self.0.insert(name.to_vec(), rules.to_vec());
+    fn insert(&mut self, name: &[u8], rules: &[u8]) {
+        let was_deleted = self.rules.insert(name.to_vec(), rules.to_vec()).is_some_and(|old| old.is_empty());
+        match (was_deleted, rules.is_empty()) {
+            (false, true) => self.deleted.push_back(name.to_vec()),
+            (true, false) => self.deleted.retain(|other| other != name),
+            _ => {}
+        }
     }
 
     /// Iterates over the names of the recorded users.
     pub fn names(&self) -> impl Iterator<Item = &Vec<u8>> {
-        self.0.keys()
+        self.rules.keys()
     }
 }
 
 impl Acl {
+    /// Records the replicated rules of a user, replacing any earlier record. Forgets the old deletions that
+    /// have no effect on this node.
+    pub fn record_replicated(&mut self, name: &[u8], rules: &[u8]) {
+        self.replicated.insert(name, rules);
+        let old_count = self.replicated.deleted.len().saturating_sub(RECENT_DELETIONS);
+        let old: Vec<Vec<u8>> = self.replicated.deleted.drain(..old_count).collect();
+        for name in old.into_iter().rev() {
+            if self.is_declared(&name) {
+                self.replicated.deleted.push_front(name);
+            } else {
+                self.replicated.rules.remove(&name);
+            }
+        }
+    }
+
+    /// Keeps the deletions in `earlier` that this node needs, and that the node from which a snapshot came
+    /// may have forgotten. In a snapshot with few deletions, a missing one was never committed instead.
+    pub fn keep_needed_deletions(&mut self, earlier: &ReplicatedUsers) {
+        // Users that were created again have shortened the list.
+        if self.replicated.deleted.len() < RECENT_DELETIONS / 2 {
+            return;
+        }
+        for name in &earlier.deleted {
+            if self.is_declared(name) && !self.replicated.rules.contains_key(name) {
+                self.replicated.insert(name, &[]);
+            }
+        }
+    }
+
+    /// Records that the current users were written to the file from which this node loads its users.
+    pub fn on_users_saved(&mut self) {
+        self.saved_names = self.users.keys().cloned().collect();
+    }
+
+    /// Returns true if this node's files would create the user `name`.
+    fn is_declared(&self, name: &[u8]) -> bool {
+        self.configured.contains_key(name) || self.saved_names.contains(name)
+    }
+
     /// Makes the configured passwords of the default user replace those that have been replicated so far.
     pub fn prefer_external_password(&mut self) {
         self.external_password = Some(ExternalPassword::default());
@@ -74,8 +131,11 @@ impl Acl {
 
     /// Records that the node has caught up, so that later changes of the default user apply in full.
     pub fn on_caught_up(&mut self) {
+        if let StoredUsers::Recovering(stored) = &self.stored {
+            self.keep_needed_deletions(&stored.clone());
+        }
         if let Some(external) = &mut self.external_password {
-            external.superseded_rules = self.replicated.0.get(DEFAULT_USER).cloned();
+            external.superseded_rules = self.replicated.rules.get(DEFAULT_USER).cloned();
         }
     }
 
@@ -97,7 +157,7 @@ impl Acl {
     /// differ from the default user's password, because the change may have been made while another node was
     /// the leader.
     pub fn is_default_user_replicated(&self) -> bool {
-        self.replicated.0.contains_key(DEFAULT_USER)
+        self.replicated.rules.contains_key(DEFAULT_USER)
     }
 
     /// Returns what CONFIG GET shows instead of `requirepass` if the replicated default user has another
@@ -129,10 +189,10 @@ impl Acl {
 
     fn replicated_rules(&self, name: &[u8]) -> Option<&Vec<u8>> {
         let stored = match &self.stored {
-            StoredUsers::Recovering(users) => users.0.get(name),
+            StoredUsers::Recovering(users) => users.rules.get(name),
             StoredUsers::Outdated | StoredUsers::Current => None,
         };
-        stored.or_else(|| self.replicated.0.get(name))
+        stored.or_else(|| self.replicated.rules.get(name))
     }
 
     /// Returns the rules that replicate the current state of the user `name`.

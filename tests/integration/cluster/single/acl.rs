@@ -123,6 +123,27 @@ fn replicated_users_override_the_acl_file_until_it_is_loaded_on_the_service_port
 }
 
 #[test]
+fn old_deletions_are_forgotten_unless_a_file_declares_the_user() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let mut service = start_with_acl_files(dir.path());
+    let leader = service.leader(&[0, 1, 2]);
+    let (node, mut client) = ((leader + 1) % 3, service.connect(leader));
+    assert_eq!(client.line("ACL SETUSER saved on nopass"), ok());
+    wait_for_reply(&service, node, "ACL USERS", &client.line("ACL USERS"));
+    service.cluster.run_ok(node, "ACL SAVE");
+    let names: String = (0..1100).map(|i| format!(" lease-{i}")).collect();
+    assert_eq!(client.line(&format!("ACL DELUSER revoked saved{names}")), Reply::Int(2));
+    let path = service.cluster.dirs[node].path().join("cluster/users");
+    let copy = || std::fs::read_to_string(&path).unwrap_or_default();
+    wait_until("the copy", || copy().contains("lease-1099"));
+    assert_eq!(copy().lines().count(), 1024 + 2);
+    service.cluster.nodes[node].kill();
+    assert_eq!(client.line("ACL SETUSER late"), ok());
+    service.restart(node, &[]);
+    wait_for_reply(&service, node, "ACL USERS", &client.line("ACL USERS"));
+}
+
+#[test]
 fn requirepass_of_a_new_leader_does_not_describe_the_replicated_password() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let mut service = start_with_acl_files(dir.path());
