@@ -12,12 +12,13 @@ mod pool;
 pub use pool::{PoolHost, WorkerPool};
 
 use std::any::Any;
+use std::collections::VecDeque;
 use std::io;
 use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::JoinHandle;
+use std::thread::{JoinHandle, Thread};
 
 use crate::alloc::ledger::{DeletedMemory, Ledger};
 use crate::signals::WakePipe;
@@ -178,8 +179,22 @@ pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Res
         // publish again when it exits, so that those frees are subtracted from the used memory.
         alloc::publish();
         work();
+        retire_thread_handle();
     };
     std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
+}
+
+/// Leaves the handle of an exiting thread for a later thread to free. The standard library would free it
+/// after the last [`alloc::publish`], so that the used memory would grow with every thread.
+fn retire_thread_handle() {
+    /// A thread has almost certainly exited when this many others have finished their work.
+    const RETIRED_MAX: usize = 64;
+    static RETIRED: Mutex<VecDeque<Thread>> = Mutex::new(VecDeque::new());
+    let mut retired = RETIRED.lock().unwrap_or_else(PoisonError::into_inner);
+    if retired.len() == RETIRED_MAX {
+        retired.pop_front();
+    }
+    retired.push_back(std::thread::current());
 }
 
 /// Blocks the server's signals in the calling thread. The kernel then delivers them to the main thread, where

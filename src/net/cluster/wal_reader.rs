@@ -4,7 +4,7 @@
 use super::{RaftThread, RaftThreadMsg, RaftThreadSender};
 use aikv_cluster::ids::{MemberId, NodeId};
 use aikv_cluster::message::ClusterMessage;
-use aikv_sys::background;
+use aikv_sys::{alloc, background};
 use foldhash::HashMap;
 use std::io;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -39,6 +39,8 @@ impl WalReader {
                     }
                 }
                 thread_sender.send(RaftThreadMsg::AppendRead(append));
+                // Sending allocates blocks of the channel, which the Raft thread frees.
+                alloc::publish();
             }
         })?;
         Ok(WalReader { appends, delayed: HashMap::default() })
