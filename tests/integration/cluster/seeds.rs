@@ -155,6 +155,8 @@ fn node_that_ran_once_on_an_empty_directory_rejoins_with_a_reset_after_any_resta
     let mut fleet = Fleet::new(3, SINGLE);
     fleet.form(3);
     fleet.call("SET key value");
+    // The node then knows that it is a voter. A learner never campaigns, so it is not told of its removal.
+    wait_until("the node to have the key", || fleet.connect(0).info("db0").starts_with("keys=1"));
     let aside = tempfile::tempdir().unwrap();
     let original = aside.path().join("original");
     fleet.nodes[0] = None;
