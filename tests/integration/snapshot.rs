@@ -79,6 +79,8 @@ fn start_with_replica(dirs: &[TempDir; 2]) -> [(ServerProcess, Client); 2] {
     let follow = format!("REPLICAOF 127.0.0.1 {}", servers[0].0.port);
     run(&mut servers[1].1, &[&follow]);
     wait_until("the resync", || servers[1].1.info("master_link_status") == "up");
+    // Until the primary has seen the end of its transfer, BGSAVE is only scheduled.
+    wait_for_bgsave(&mut servers[0].1);
     servers
 }
 
