@@ -154,7 +154,7 @@ fn document_is_copied_only_if_the_copy_fits() {
 }
 
 #[test]
-fn write_to_a_string_never_waits_for_the_snapshot() {
+fn small_write_to_a_string_does_not_wait_for_the_snapshot() {
     let dir = TempDir::new().unwrap();
     let (_server, mut client) = start_with_method(dir.path(), "thread");
     run(
@@ -165,6 +165,25 @@ fn write_to_a_string_never_waits_for_the_snapshot() {
         run(&mut client, &["MULTI", read, "SETBIT key 0 1", "EXEC"]);
         let fields = ["snapshot_copied_values", "snapshot_blocking_waits"];
         assert_eq!(fields.map(|field| number(&mut client, field)), [copies, 0]);
+    }
+}
+
+#[test]
+fn write_to_a_string_waits_instead_of_running_out_of_memory() {
+    let overwrite = format!("SETRANGE key 0 {}", "x".repeat(9 << 20));
+    let scatter =
+        format!("BITFIELD key{}", String::from_iter((1..9000).map(|i| format!(" SET u8 #{i}000 1"))));
+    let copy_twice = ["MULTI", "GET key", "SETBIT key 0 1", "EXEC"].repeat(2);
+    for requests in [vec![overwrite.as_str()], vec![scatter.as_str()], copy_twice] {
+        let dir = TempDir::new().unwrap();
+        let (_server, mut client) = start_with_method(dir.path(), "thread");
+        run(&mut client, &["SETRANGE key 10000000 x", STALL_WRITER, "CONFIG SET snapshot-stall-timeout 200"]);
+        run(
+            &mut client,
+            &["CONFIG SET request-memory-limit 100mb", "DEBUG SNAPSHOT HEADROOM 15000000", "BGSAVE"],
+        );
+        run(&mut client, &requests);
+        assert_eq!(number(&mut client, "snapshot_blocking_waits"), 1);
     }
 }
 

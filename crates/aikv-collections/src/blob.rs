@@ -136,7 +136,8 @@ impl Blob {
     }
 
     /// Returns true if the bytes have another owner, so that a write would copy them.
-    pub(crate) fn is_shared(&self) -> bool {
+    #[inline]
+    pub fn is_shared(&self) -> bool {
         !self.is_static() && self.header().refs.load(Ordering::Acquire) != 1
     }
 

@@ -9,7 +9,7 @@ use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::resp::{Args, Reply};
 use aikv_db::value::ValueType;
 use aikv_db::value::string::{self, Digits};
-use aikv_db::value::string_view::StringMut;
+use aikv_db::value::string_view::{Extent, StringMut};
 use aikv_sys::util::bits;
 use aikv_sys::util::num::parse_i64;
 
@@ -203,7 +203,8 @@ fn bitfield(ctx: &mut Ctx<'_>, access: Access) -> CmdResult {
         return Err(ONLY_GET);
     }
     let reply = &mut *ctx.reply;
-    let changes = modify_padded(ctx.ks, ctx.budget, ctx.db, key, len_for_bit(last), |string, length| {
+    let extent = Extent { end: len_for_bit(last), ranges: ops.len(), range_bytes: size_of::<u64>() + 1 };
+    let changes = modify_padded(ctx.ks, ctx.budget, ctx.db, key, extent, |string, length| {
         reply.array(ops.len());
         let changed = ops.iter().filter(|op| op.run(string, reply) == Change::Written);
         // Growing the string is a change too, and must be propagated.

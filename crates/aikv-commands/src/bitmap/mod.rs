@@ -15,6 +15,7 @@ use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, event};
 use aikv_db::keyspace::{DeleteReason, HashedKey, TtlUpdate};
 use aikv_db::resp::OwnedArgs;
 use aikv_db::value::string::{self, Digits};
+use aikv_db::value::string_view::Extent;
 use aikv_db::value::{Entry, ValueType};
 use aikv_sys::util::bits::{self, Bit, BitOp};
 use aikv_sys::util::num::parse_i64;
@@ -142,7 +143,8 @@ fn setbit(ctx: &mut Ctx<'_>) -> CmdResult {
         _ => return Err(BAD_BIT),
     };
     let key = ctx.key(1);
-    let (old, length) = modify_padded(ctx.ks, ctx.budget, ctx.db, key, len_for_bit(at), |string, length| {
+    let extent = Extent { end: len_for_bit(at), ranges: 1, range_bytes: 1 };
+    let (old, length) = modify_padded(ctx.ks, ctx.budget, ctx.db, key, extent, |string, length| {
         let byte = string.range_mut((at / 8) as usize..len_for_bit(at));
         let old = bits::bit(byte, at % 8);
         bits::put_bit(byte, at % 8, value);

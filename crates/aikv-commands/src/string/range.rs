@@ -9,7 +9,7 @@ use aikv_db::command::spec::{Deprecated, Flags, READS_FAST, READS_KEY, Spec, WRI
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::keyspace::{HashedKey, Keyspace};
-use aikv_db::value::string_view::StringMut;
+use aikv_db::value::string_view::{Extent, StringMut};
 use aikv_db::value::{ValueType, string};
 use std::ops::Range;
 
@@ -123,8 +123,9 @@ fn setrange(ctx: &mut Ctx<'_>) -> CmdResult {
         ctx.reply.len_int(found.map_or(0, |entry| string::len(&entry)));
         return Ok(Outcome::Done);
     }
-    let len = modify_padded(ctx.ks, ctx.budget, ctx.db, key, offset + part.len(), |string, _| {
-        string.range_mut(offset..offset + part.len()).copy_from_slice(part);
+    let extent = Extent { end: offset + part.len(), ranges: 1, range_bytes: part.len() };
+    let len = modify_padded(ctx.ks, ctx.budget, ctx.db, key, extent, |string, _| {
+        string.range_mut(offset..extent.end).copy_from_slice(part);
         string.as_slice().len()
     })?;
     ctx.ks.record_write(ctx.db, key.bytes, SETRANGE_EVENT);
@@ -141,21 +142,23 @@ pub(crate) enum LengthChange {
 }
 
 /// Calls `write` with the string. Before that, creates the string if it is missing, and pads it
-/// with zeros to at least `len` bytes. The caller must record the change.
+/// with zeros to the end of `extent`. The caller must record the change.
 pub(crate) fn modify_padded<R>(
     ks: &mut Keyspace,
     budget: &Budget,
     db: usize,
     key: HashedKey<'_>,
-    len: usize,
+    extent: Extent,
     write: impl FnOnce(&mut StringMut<'_>, LengthChange) -> R,
 ) -> Result<R, CmdError> {
+    let len = extent.end;
     if let Some(mut entry) = check_type(ks.write(db, key), ValueType::String)? {
         let length = if string::len(&entry) < len { LengthChange::Grown } else { LengthChange::Unchanged };
         if length == LengthChange::Grown {
             budget.check_block(len)?;
             budget.reserve(len - string::len(&entry))?;
         }
+        string::wait_for_room(&entry, extent);
         return Ok(string::change(&mut entry, len, move |string| write(string, length)));
     }
     budget.check_block(len)?;

@@ -7,6 +7,7 @@ use super::string_view::{StringMut, StringViews};
 use super::{Object, object_bytes, share_object};
 use aikv_collections::blob::Blob;
 use aikv_collections::entry::Lendable;
+use aikv_sys::alloc::headroom::GUARANTEED_BYTES;
 use aikv_sys::clock::Clock;
 use std::cell::RefCell;
 use std::sync::{Arc, MutexGuard, Weak};
@@ -72,23 +73,34 @@ impl Lendable for Object {
     }
 }
 
-/// Pads a string that has readers to `len` bytes, and changes it.
+#[cold]
+pub(super) fn wait_unless_pages_fit(blob: &Blob, saved_bytes: usize) {
+    if let Some(policy) = policy() {
+        policy.wait_unless_it_fits(saved_bytes.min(blob.len()), &|| blob.readers() == 0);
+    }
+}
+
+/// Pads a string that has other holders to `len` bytes, and changes it.
 #[cold]
 #[inline(never)]
-pub(super) fn change_lent_string<R>(
+pub(super) fn change_shared_string<R>(
     blob: &mut Blob,
     len: usize,
     mut change: impl FnOnce(&mut StringMut<'_>) -> R,
 ) -> R {
     let policy = policy();
     if let Some(policy) = &policy {
-        // Holding the view keeps the count of the other readers exact. A write never waits for the view.
+        // Holding the view keeps the count of the other readers exact.
         let view = policy.string_views().find(blob);
         policy.wait_unless_it_fits(blob.len(), &|| blob.readers() <= u32::from(view.is_some()));
         match policy.string_views().change_in_place(blob, len, change) {
             Ok(result) => return result,
             Err(unused) => change = unused,
         }
+        // A copy needs no more memory than without a snapshot, unless that still keeps an earlier copy.
+        policy.wait_unless_it_fits(blob.len(), &|| {
+            !blob.is_shared() || policy.string_views().unowned_bytes() <= GUARANTEED_BYTES
+        });
     }
     if blob.readers() > 0 {
         copy_whole(policy.as_deref(), || blob.make_unique(len));

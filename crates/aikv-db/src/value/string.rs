@@ -1,13 +1,14 @@
 //! The string type. Integers and short strings are stored in the entry, and long strings in a shared blob.
 //! The encoding names match `OBJECT ENCODING` in Redis: `int`, `embstr` (up to 44 bytes) and `raw`.
 
-use super::loan::change_lent_string;
-use super::string_view::StringMut;
+use super::loan::{change_shared_string, wait_unless_pages_fit};
+use super::string_view::{Extent, StringMut};
 use super::{Entry, ValueType};
 use crate::resp::Reply;
 use crate::resp::reply::SHARED_BYTES_MIN;
 use aikv_collections::blob::Blob;
 use aikv_collections::entry::{EntryFlag, NewPayload, Payload, PayloadMut};
+use aikv_sys::alloc::headroom::GUARANTEED_BYTES;
 use aikv_sys::util::num;
 
 /// Maximum length of a string stored inline in its entry. Inline storage saves one allocation per string and
@@ -145,6 +146,16 @@ fn reply_shared(blob: &Blob, range: std::ops::Range<usize>, reply: &mut Reply) {
     }
 }
 
+/// Blocks while a snapshot has the string, if there is no room for the pages that a change would save.
+#[inline]
+pub fn wait_for_room(entry: &Entry, extent: Extent) {
+    if extent.max_saved_bytes() > GUARANTEED_BYTES
+        && let Payload::Blob(blob) = entry.payload()
+    {
+        wait_unless_pages_fit(blob, extent.max_saved_bytes());
+    }
+}
+
 /// Zero-pads the string to at least `len` bytes and calls `change` to modify it in place.
 pub fn change<R>(entry: &mut Entry, len: usize, change: impl FnOnce(&mut StringMut<'_>) -> R) -> R {
     let old = self::len(entry);
@@ -157,8 +168,8 @@ pub fn change<R>(entry: &mut Entry, len: usize, change: impl FnOnce(&mut StringM
             entry.set_payload(ValueType::String as u8, NewPayload::Blob(blob));
         }
         let blob = make_blob(entry, len);
-        if blob.readers() > 0 {
-            return change_lent_string(blob, len, change);
+        if blob.is_shared() {
+            return change_shared_string(blob, len, change);
         }
         blob.resize(len);
         return change(&mut StringMut::new(blob.make_mut()));
@@ -191,8 +202,8 @@ pub fn append(entry: &mut Entry, tail: &[u8]) -> usize {
         return len;
     }
     let blob = make_blob(entry, len);
-    if blob.readers() > 0 {
-        change_lent_string(blob, len, write_tail);
+    if blob.is_shared() {
+        change_shared_string(blob, len, write_tail);
     } else {
         blob.extend_from_slice(tail);
     }

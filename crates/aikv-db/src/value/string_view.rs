@@ -22,6 +22,24 @@ const PAGE_BYTES: usize = 1 << 10;
 /// The reader copies this much under the mutex, which bounds the wait of a write.
 const PART_BYTES: usize = 128 * PAGE_BYTES;
 
+/// Describes the part of a string that a command may change.
+#[derive(Clone, Copy)]
+pub struct Extent {
+    /// The end of the last range.
+    pub end: usize,
+    /// The number of ranges.
+    pub ranges: usize,
+    /// The length of the longest range.
+    pub range_bytes: usize,
+}
+
+impl Extent {
+    #[inline]
+    pub(super) fn max_saved_bytes(self) -> usize {
+        self.ranges * (self.range_bytes + 2 * PAGE_BYTES)
+    }
+}
+
 /// The contents that the changed pages had when the string was captured.
 #[derive(Default)]
 struct OldPages {
@@ -134,6 +152,13 @@ impl StringViews {
     /// Returns the view that holds this blob.
     pub(super) fn find(&self, blob: &Blob) -> Option<Arc<StringView>> {
         self.0.get(&address(blob))?.upgrade()
+    }
+
+    /// Returns the length of the strings that only their views keep alive.
+    pub(super) fn unowned_bytes(&self) -> usize {
+        let is_unowned =
+            |view: &Arc<StringView>| view.lock().current.as_ref().is_some_and(|it| !it.has_owner());
+        self.0.values().filter_map(Weak::upgrade).filter(is_unowned).map(|view| view.len).sum()
     }
 
     /// Returns a view of an unsaved entry, or `None` unless that is a large string.
