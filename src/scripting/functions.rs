@@ -9,6 +9,7 @@ use aikv_persistence::manager::FunctionStore;
 use aikv_persistence::manager::rdb::load::DuplicateKeyPolicy;
 use aikv_persistence::rdb::read::RejectReason;
 use aikv_persistence::rdb::{Compression, RdbErrorKind, dump};
+use aikv_sys::log;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
@@ -53,6 +54,14 @@ pub enum RestorePolicy {
     Flush,
 }
 
+/// Where the libraries that are being loaded come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Client,
+    /// A file or a primary. See [`Functions::as_accepted`].
+    Accepted,
+}
+
 /// All function libraries and the Lua VM that runs them.
 pub struct Functions {
     pub vm: Vm,
@@ -61,6 +70,7 @@ pub struct Functions {
     names: HashMap<Vec<u8>, (Vec<u8>, usize)>,
     limit: usize,
     seed: u64,
+    origin: Origin,
 }
 
 impl Functions {
@@ -68,7 +78,14 @@ impl Functions {
     /// `math.random`.
     pub fn new(limit: usize, seed: u64) -> Functions {
         let vm = Vm::new(VmRole::Functions, limit, seed);
-        Functions { vm, libraries: Libraries::new(), names: HashMap::new(), limit, seed }
+        Functions {
+            vm,
+            libraries: Libraries::new(),
+            names: HashMap::new(),
+            limit,
+            seed,
+            origin: Origin::Client,
+        }
     }
 
     /// Sets the VM's memory limit. 0 means no limit.
@@ -77,14 +94,29 @@ impl Functions {
         self.vm.set_limit(bytes);
     }
 
-    /// Calls `run` with the memory limit disabled. Use this to load a library that was accepted earlier, here
-    /// or on the primary, because the limit must not reject such a library.
-    pub(crate) fn without_limit<T>(&mut self, run: impl FnOnce(&mut Functions) -> T) -> T {
+    /// Calls `run`, which loads libraries that were accepted earlier, here or on the primary. Neither the
+    /// memory limit nor a failure of the code rejects such a library. The code's result can depend on
+    /// heap addresses, and a client could then keep every node from starting.
+    pub(crate) fn as_accepted<T>(&mut self, run: impl FnOnce(&mut Functions) -> T) -> T {
         let limit = self.limit;
         self.set_limit(0);
+        self.origin = Origin::Accepted;
         let result = run(self);
+        self.origin = Origin::Client;
         self.set_limit(limit);
         result
+    }
+
+    /// Returns `error`, or only logs it for an accepted library.
+    fn reject_if_new(&self, error: CmdError) -> Result<(), CmdError> {
+        if self.origin == Origin::Client {
+            return Err(error);
+        }
+        log::error!(
+            "A stored function library lacks functions: {}. Find it with FUNCTION LIST, and load it again",
+            error.as_bytes().escape_ascii()
+        );
+        Ok(())
     }
 
     /// Returns all libraries, sorted by name.
@@ -191,7 +223,7 @@ impl Functions {
                 for f in registered.into_iter().filter_map(|r| r.callback) {
                     self.vm.release(f);
                 }
-                Err(error)
+                self.reject_if_new(error).map(|()| Vec::new())
             }
         }
     }
@@ -215,13 +247,14 @@ impl Functions {
                 self.names.get(&name).is_some_and(|(library, _)| is_kept(library)) || !seen.insert(name)
             })
         };
-        let error = match taken {
-            Some(name) => Some([&b"ERR Library "[..], name, b" already exists"].concat()),
-            None => conflict().map(|name| [&b"ERR Function "[..], name, b" already exists"].concat()),
+        let exists = |kind: &[u8], name: &[u8]| CmdError::text([kind, name, b" already exists"].concat());
+        let checked = match taken {
+            Some(name) => Err(exists(b"ERR Library ", name)),
+            None => conflict().map_or(Ok(()), |name| self.reject_if_new(exists(b"ERR Function ", name))),
         };
-        if let Some(text) = error {
+        if checked.is_err() {
             self.drop_all(new);
-            return Err(CmdError::text(text));
+            return checked;
         }
         // Delete all replaced libraries before adding the new ones. A function may have moved to another
         // library, and deleting its old library later would remove its new entry from `names`.
@@ -230,7 +263,7 @@ impl Functions {
         }
         for (name, library) in new {
             for (index, function) in library.functions.iter().enumerate() {
-                self.names.insert(function.name.to_ascii_lowercase(), (name.clone(), index));
+                self.names.entry(function.name.to_ascii_lowercase()).or_insert((name.clone(), index));
             }
             self.libraries.insert(name, library);
         }
@@ -247,8 +280,8 @@ impl Functions {
     /// Removes a library. Returns false if no library has this name.
     pub(crate) fn delete(&mut self, name: &[u8]) -> bool {
         let Some(library) = self.libraries.remove(name) else { return false };
+        self.names.retain(|_, (owner, _)| owner != name);
         for function in library.functions {
-            self.names.remove(&function.name.to_ascii_lowercase());
             self.vm.release(function.callback);
         }
         true
@@ -268,7 +301,7 @@ impl Functions {
     pub(crate) fn replace_all(&mut self, sources: &[Vec<u8>]) -> Result<(), CmdError> {
         let mut fresh = Functions::new(self.limit, self.seed.wrapping_add(1));
         for source in sources {
-            fresh.without_limit(|fresh| fresh.load(source, RestorePolicy::Append, || false))?;
+            fresh.as_accepted(|fresh| fresh.load(source, RestorePolicy::Append, || false))?;
         }
         *self = fresh;
         Ok(())
@@ -293,7 +326,7 @@ impl Functions {
             _ => CmdError::new("ERR failed loading the given functions payload"),
         })?;
         if policy == RestorePolicy::Flush {
-            let mut fresh = Functions::new(self.limit, self.seed);
+            let mut fresh = Functions { origin: self.origin, ..Functions::new(self.limit, self.seed) };
             for source in &sources {
                 fresh.load(source, RestorePolicy::Append, start_timer())?;
             }
@@ -336,7 +369,7 @@ impl FunctionStore for Functions {
             DuplicateKeyPolicy::Reject => RestorePolicy::Append,
             DuplicateKeyPolicy::Replace => RestorePolicy::Replace,
         };
-        let loaded = self.without_limit(|functions| functions.load(source, policy, || false));
+        let loaded = self.as_accepted(|functions| functions.load(source, policy, || false));
         loaded.map(|_| ()).map_err(|error| RejectReason::other(String::from_utf8_lossy(error.as_bytes())))
     }
 
@@ -411,6 +444,21 @@ mod tests {
         assert!(functions.find(b"G").is_some());
         assert!(functions.delete(b"a") && !functions.delete(b"a"));
         assert_eq!((functions.len(), functions.function_count()), (0, 0));
+    }
+
+    #[test]
+    fn accepted_library_is_kept_although_its_code_fails() {
+        let mut functions = Functions::new(0, 1);
+        for (name, body) in [("a", F), ("b", ""), ("c", "error('x')"), ("d", F)] {
+            functions.as_accepted(|it| load(it, name, body, RestorePolicy::Append)).unwrap();
+        }
+        let payload = functions.dump(Compression::Off);
+        for policy in [RestorePolicy::Flush, RestorePolicy::Replace] {
+            functions.as_accepted(|it| it.restore(&payload, policy, || || false)).unwrap();
+            assert!(functions.restore(&payload, policy, || || false).is_err());
+        }
+        assert!(functions.delete(b"d") && functions.find(b"f").is_some());
+        assert_eq!(names(&functions), ["a: f", "b: ", "c: "]);
     }
 
     #[test]

@@ -442,7 +442,7 @@ impl ScriptState {
         let clock = clock.clone();
         let functions = &mut self.scripts.functions;
         if client.index == ClientIndex::INTERNAL || client.role == ClientRole::Primary {
-            return functions.without_limit(|functions| load(functions, &|| Box::new(|| false)));
+            return functions.as_accepted(|functions| load(functions, &|| Box::new(|| false)));
         }
         load(functions, &|| {
             let (clock, start_ns) = (clock.clone(), clock.mono_ns());
