@@ -5,6 +5,7 @@ use aikv_db::command::args::is_keyword;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, KeySpec, SPEC, Scope, Spec, WRITE_DENYOOM, access, key, range};
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
+use aikv_db::keyspace::ExpirePolicy;
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent};
 use aikv_db::value::hyperloglog::{self as hll, CorruptHll, HllEncoding, REGISTERS, Registers, SparseRun};
 use aikv_db::value::string::{self, Digits};
@@ -170,6 +171,8 @@ fn pfcount(ctx: &mut Ctx<'_>) -> CmdResult {
         return Ok(Outcome::Done);
     }
     let (db, key) = (ctx.db, ctx.key(1));
+    // A follower needs the leader's exact bytes, or a later write of the Raft log could fail.
+    let is_follower_read = ctx.config.cluster_enabled && ctx.ks.expire_policy == ExpirePolicy::Hide;
     let Some(mut entry) = check_type(ctx.ks.read_mut(db, key), ValueType::String)? else {
         ctx.reply.int(0);
         return Ok(Outcome::Done);
@@ -178,6 +181,7 @@ fn pfcount(ctx: &mut Ctx<'_>) -> CmdResult {
     let cached = hll::cached(string::bytes(&entry, &mut Digits::default()));
     let count = match cached {
         Some(count) => count,
+        None if is_follower_read => hll::estimate(string::bytes(&entry, &mut Digits::default()))?,
         None => {
             let count = hll::estimate(string::bytes(&entry, &mut Digits::default()))?;
             string::change(&mut entry, 0, |string| {

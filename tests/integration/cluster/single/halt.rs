@@ -19,6 +19,21 @@ fn unreadable_record_and_failed_command_are_repaired_by_a_snapshot() {
 }
 
 #[test]
+fn only_the_log_changes_the_cached_count_on_a_follower() {
+    let service = ServiceCluster::start(&[]);
+    let leader = service.leader(&[0, 1, 2]);
+    let (mut writer, mut reader) =
+        (service.connect(leader), service.cluster.nodes[(leader + 1) % 3].connect());
+    writer.line("PFADD key a");
+    reader.line("READONLY");
+    wait_until("the key", || reader.line("PFCOUNT key") == Reply::Int(1));
+    let cache = "BITFIELD_RO key GET i64 #1";
+    assert_eq!(reader.line(cache), writer.line(cache));
+    writer.line("PFCOUNT key");
+    wait_until("the cached count", || reader.line(cache) == writer.line(cache));
+}
+
+#[test]
 fn only_applying_node_fails_its_health_check_and_can_be_rolled_back() {
     let ports = [(); 3].map(|()| free_port());
     let mut service =
