@@ -12,6 +12,8 @@ pub struct ClusterVersion(pub u32);
 impl ClusterVersion {
     /// The requirement of a feature that every supported release has.
     pub const ANY: ClusterVersion = ClusterVersion(0);
+    /// Nodes confirm the fence that ends a detour of bulk messages.
+    pub const FENCES: ClusterVersion = ClusterVersion(5);
     /// Private records in the replication stream are `REPLCONF GETACK` commands.
     pub const GETACK_RECORDS: ClusterVersion = ClusterVersion(5);
     /// The version after that of this release, which `debug-next-version` imitates.
