@@ -224,7 +224,8 @@ fn role(ctx: &mut ServerCtx<'_>) -> CmdResult {
     // A cluster node that has stepped down as primary reports itself as a replica, even before a new primary
     // is known.
     let unknown = || PrimaryAddress { host: "?".to_owned(), port: 0 };
-    let has_no_primary = server.cluster.node().is_some_and(|cluster| cluster.is_stale());
+    let has_no_primary =
+        server.cluster.is_halted() || server.cluster.node().is_some_and(|cluster| cluster.is_stale());
     if let Some(PrimaryAddress { host, port }) =
         server.cluster.shard_primary(&server.config).or_else(|| has_no_primary.then(unknown))
     {

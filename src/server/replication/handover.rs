@@ -14,9 +14,9 @@ const MIN_HANDOVER_MS: u64 = 2_000;
 
 impl Server {
     /// Starts the handover and defers the shutdown within its timeout. Returns false if this server is
-    /// loading, is not a primary, or has no replica that could take over.
+    /// loading or halted, is not a primary, or has no replica that could take over.
     pub(in crate::server) fn begin_handover(&mut self, flags: ShutdownFlags) -> bool {
-        if self.is_loading() || !self.is_recorded_as_primary() {
+        if self.is_loading() || self.cluster.is_halted() || !self.is_recorded_as_primary() {
             return false;
         }
         if !self.has_successor() {
