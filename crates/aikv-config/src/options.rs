@@ -12,6 +12,8 @@
 //! Names, defaults, bounds and flags match Redis 7.4, except as listed in
 //! `tests/fixtures/config-defaults.tsv`.
 
+mod checks;
+
 use super::compound::*;
 use super::data_files::{aof_dir_name, aof_file_name, backup_dir_name, db_file_name};
 use super::enums::*;
@@ -21,8 +23,8 @@ use super::{
     ALLOW_SAME_VALUE, ApplyHook, ClusterVersion, DENY_LOADING, HIDDEN, IMMUTABLE, MODIFIABLE, MULTI_ARG,
     PROTECTED, SENSITIVE, Scope, VOLATILE,
 };
-use aikv_sys::util::num::parse_f64;
-use aikv_timeseries::{DuplicatePolicy, Encoding, parse_compaction_policy};
+use aikv_timeseries::{DuplicatePolicy, Encoding};
+use checks::*;
 use std::path::PathBuf;
 
 options_with_ignored! {
@@ -888,100 +890,4 @@ options_with_ignored! {
 
 fn default_save_points() -> Vec<SavePoint> {
     [(3600, 1), (300, 100), (60, 10000)].map(|(seconds, changes)| SavePoint { seconds, changes }).to_vec()
-}
-
-/// Validates an IP address or hostname. The value is stored as one token in the topology's text encoding.
-fn address(text: &str) -> Result<(), &'static str> {
-    if text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.:_%".contains(&byte)) && text != "-" {
-        Ok(())
-    } else {
-        Err("argument must be an IP address or a host name")
-    }
-}
-
-fn host_name(name: &str) -> Result<(), &'static str> {
-    if name.len() >= 256 {
-        return Err("Hostnames must be less than 256 characters");
-    }
-    // A lone hyphen means "no hostname" in the topology's text encoding.
-    if name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte)) && name != "-" {
-        Ok(())
-    } else {
-        Err("Hostnames may only contain alphanumeric characters, hyphens or dots")
-    }
-}
-
-/// Rejects characters that have a special meaning in the output of CLUSTER NODES.
-fn node_name(name: &str) -> Result<(), &'static str> {
-    if name.bytes().any(|byte| b"!#$%&()*+:;<>?@[]^{|}~".contains(&byte)) {
-        Err("Announced human node name contained invalid character")
-    } else {
-        Ok(())
-    }
-}
-
-fn one_of(text: &str, allowed: &[&str], failure: &'static str) -> Result<(), &'static str> {
-    if allowed.contains(&text) { Ok(()) } else { Err(failure) }
-}
-
-fn strict_or_relaxed(text: &str) -> Result<(), &'static str> {
-    one_of(text, &["strict", "relaxed"], "argument must be 'strict' or 'relaxed'")
-}
-
-fn sync_or_best_effort(text: &str) -> Result<(), &'static str> {
-    one_of(text, &["sync", "best-effort"], "argument must be 'sync' or 'best-effort'")
-}
-
-fn compaction_policy(text: &str) -> Result<(), &'static str> {
-    parse_compaction_policy(text).map(drop).ok_or("argument must be a list of rules such as avg:1M:30d")
-}
-
-fn value_distance(text: &str) -> Result<(), &'static str> {
-    let distance = parse_f64(text.as_bytes()).filter(|distance| *distance >= 0.0);
-    distance.map(drop).ok_or("argument must be a number that is not negative")
-}
-
-fn scorer(text: &str) -> Result<(), &'static str> {
-    const SCORERS: [&str; 10] = [
-        "",
-        "BM25",
-        "BM25STD",
-        "BM25STD.NORM",
-        "BM25STD.TANH",
-        "DISMAX",
-        "DOCSCORE",
-        "HAMMING",
-        "TFIDF",
-        "TFIDF.DOCNORM",
-    ];
-    one_of(text, &SCORERS, "Invalid default scorer value")
-}
-
-fn size_or_unlimited(text: &str) -> Result<(), &'static str> {
-    let is_valid = text == "-1" || aikv_sys::util::memsize::parse_memory(text.as_bytes()).is_some();
-    if is_valid { Ok(()) } else { Err("argument must be a memory value") }
-}
-
-fn version(text: &str) -> Result<(), &'static str> {
-    let numbers = text.split('.').filter(|part| part.len() <= 3 && part.parse::<u16>().is_ok()).count();
-    let is_valid = numbers == 3 && text.split('.').count() == 3;
-    if text.is_empty() || is_valid { Ok(()) } else { Err("version must have three numbers, such as 8.2.0") }
-}
-
-fn proc_title(template: &str) -> Result<(), &'static str> {
-    const VARIABLES: [&str; 7] =
-        ["title", "listen-addr", "server-mode", "port", "tls-port", "unixsocket", "config-file"];
-    let invalid = Err("template format is invalid or contains unknown variables");
-    let mut rest = template;
-    while let Some((_, tail)) = rest.split_once('{') {
-        // `{{` is an escaped brace.
-        rest = match tail.strip_prefix('{') {
-            Some(tail) => tail,
-            None => match tail.split_once('}') {
-                Some((name, tail)) if VARIABLES.contains(&name) => tail,
-                _ => return invalid,
-            },
-        };
-    }
-    if template.trim_matches(' ').is_empty() { invalid } else { Ok(()) }
 }
