@@ -25,6 +25,8 @@ const OLDEST_VERSION: u16 = 6;
 const IGNORE_VERSION: u16 = 8;
 /// The version that added NaN values, with Redis 8.6.
 const NAN_VERSION: u16 = 9;
+/// The highest encoding version that can be loaded.
+pub const NEWEST_VERSION: u16 = NAN_VERSION;
 
 const UNCOMPRESSED: u64 = 1;
 const COMPRESSED: u64 = 2;
@@ -100,7 +102,7 @@ pub fn save(series: &Series, key: &[u8], out: &mut dyn FieldSink) {
 
 /// Returns `None` if the version is unknown or the fields are invalid.
 pub fn load(version: u16, input: &mut dyn FieldSource) -> Option<Series> {
-    if !(OLDEST_VERSION..=NAN_VERSION).contains(&version) {
+    if !(OLDEST_VERSION..=NEWEST_VERSION).contains(&version) {
         return None;
     }
     let (_key, retention_ms) = (input.string()?, load_time(input)?);

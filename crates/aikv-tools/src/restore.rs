@@ -168,6 +168,7 @@ fn load_copy(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Server, S
         databases: config.databases,
         renamed_commands: config.renamed_commands.clone(),
         aof_load_truncated: config.aof_load_truncated,
+        aof_checksum: config.aof_checksum,
         rdb_version: config.rdb_version,
         rdbcompression: config.rdbcompression,
         lua_memory_limit: config.lua_memory_limit,

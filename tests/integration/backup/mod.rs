@@ -2,6 +2,7 @@
 //! into a running server (`import`), and the classic shell scripts (`scripts`).
 
 mod directory;
+mod formats;
 mod import;
 mod s3;
 pub mod scripts;

@@ -129,6 +129,8 @@ pub struct ModuleType {
     pub kind: ValueType,
     /// The name that `TYPE` reports. RDB files store it too, so it has exactly nine characters.
     pub name: &'static str,
+    /// The highest encoding version that `load` knows. A higher one comes from a newer server.
+    pub newest_version: u16,
     /// Builds a value, given the encoding version and a reader of the value's fields. Returns `None` if the
     /// version or the fields are invalid.
     pub load: fn(u16, &mut dyn FieldReader) -> Option<Object>,

@@ -12,7 +12,8 @@ use aikv_sys::util::sort::DynSort;
 use aikv_sys::util::text::lowercase_chars;
 
 /// The suggestion module type.
-pub(crate) static TYPE: ModuleType = ModuleType { kind: ValueType::Suggestions, name: "trietype0", load };
+pub(crate) static TYPE: ModuleType =
+    ModuleType { kind: ValueType::Suggestions, name: "trietype0", newest_version: VERSION, load };
 
 /// The encoding version that added payloads.
 const VERSION: u16 = 1;

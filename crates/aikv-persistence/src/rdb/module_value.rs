@@ -85,6 +85,10 @@ pub(super) fn read<R: Read>(input: &mut RdbInput<R>, id: u64, new_key: NewKey<'_
         return Err(input.error(RdbErrorKind::Rejected(text)));
     };
     let version = encoding_version(id);
+    if version > module_type.newest_version {
+        let text = super::unsupported::describe_encoding(module_type.name, version);
+        return Err(input.error(RdbErrorKind::Rejected(text)));
+    }
     let mut fields = FieldInput { input, end: None };
     let value = (module_type.load)(version, &mut fields).filter(|_| fields.next_field().is_none());
     fields.end.transpose()?;

@@ -55,6 +55,15 @@ pub(super) fn describe_dragonfly(number: u8) -> Option<String> {
     (number > kind::STREAM_LISTPACKS_3).then(|| message(&feature(), COPY_BY_COMMANDS))
 }
 
+/// Returns the message for a value of a known module type in a newer encoding.
+pub(super) fn describe_encoding(type_name: &str, version: u16) -> String {
+    let advice = format!(
+        "On the source, find such keys with SCAN 0 TYPE {type_name}, delete them, and save again. Then \
+         rebuild them in AiKv with ordinary commands"
+    );
+    message(&format!("a value of type {type_name} in the newer encoding {version}"), &advice)
+}
+
 fn message(feature: &str, advice: &str) -> String {
     format!("The data has {feature}, which AiKv cannot load. {advice}")
 }

@@ -10,7 +10,8 @@ use aikv_sys::defrag::Defragger;
 use std::sync::Arc;
 
 /// The JSON module type.
-pub(crate) static TYPE: ModuleType = ModuleType { kind: ValueType::Json, name: "ReJSON-RL", load };
+pub(crate) static TYPE: ModuleType =
+    ModuleType { kind: ValueType::Json, name: "ReJSON-RL", newest_version: 4, load };
 
 fn load(version: u16, input: &mut dyn FieldReader) -> Option<Object> {
     // Collecting all fields first is cheap, because only the obsolete version 0 has more than a few.

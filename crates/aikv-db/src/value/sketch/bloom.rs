@@ -17,8 +17,12 @@ use aikv_collections::prefetch;
 use aikv_collections::shared::{PagedBytes, Share};
 use aikv_sys::defrag::Defragger;
 
-pub(crate) static TYPE: ModuleType =
-    ModuleType { kind: ValueType::BloomFilter, name: "MBbloom--", load: load::<BloomFilter> };
+pub(crate) static TYPE: ModuleType = ModuleType {
+    kind: ValueType::BloomFilter,
+    name: "MBbloom--",
+    newest_version: BloomFilter::VERSION,
+    load: load::<BloomFilter>,
+};
 
 /// Option flag: the size of a sub-filter is not rounded up to a power of two. Old filters lack this flag, so
 /// their sizes are powers of two.

@@ -9,8 +9,12 @@ use crate::value::module_type::{FieldReader, ModuleField, ModuleType};
 use aikv_collections::shared::{PagedBytes, Share};
 use aikv_sys::defrag::Defragger;
 
-pub(crate) static TYPE: ModuleType =
-    ModuleType { kind: ValueType::CountMinSketch, name: "CMSk-TYPE", load: load::<CountMinSketch> };
+pub(crate) static TYPE: ModuleType = ModuleType {
+    kind: ValueType::CountMinSketch,
+    name: "CMSk-TYPE",
+    newest_version: CountMinSketch::VERSION,
+    load: load::<CountMinSketch>,
+};
 
 const COUNTER_BYTES: usize = size_of::<u32>();
 

@@ -16,8 +16,12 @@ use aikv_sys::defrag::Defragger;
 use std::mem::swap;
 use std::ops::Range;
 
-pub(crate) static TYPE: ModuleType =
-    ModuleType { kind: ValueType::CuckooFilter, name: "MBbloomCF", load: load::<CuckooFilter> };
+pub(crate) static TYPE: ModuleType = ModuleType {
+    kind: ValueType::CuckooFilter,
+    name: "MBbloomCF",
+    newest_version: CuckooFilter::VERSION,
+    load: load::<CuckooFilter>,
+};
 
 /// The content of an unused slot.
 const FREE: u8 = 0;

@@ -20,8 +20,12 @@ use aikv_sys::defrag::Defragger;
 use std::f64::consts::TAU;
 use std::sync::OnceLock;
 
-pub(crate) static TYPE: ModuleType =
-    ModuleType { kind: ValueType::TDigest, name: "TDIS-TYPE", load: load::<TDigest> };
+pub(crate) static TYPE: ModuleType = ModuleType {
+    kind: ValueType::TDigest,
+    name: "TDIS-TYPE",
+    newest_version: TDigest::VERSION,
+    load: load::<TDigest>,
+};
 
 /// Weights are saved as doubles, which are exact up to this number.
 const MAX_OBSERVATIONS: u64 = 1 << f64::MANTISSA_DIGITS;

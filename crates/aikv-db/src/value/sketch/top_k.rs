@@ -21,8 +21,12 @@ use aikv_sys::util::rng::Rng;
 use aikv_sys::util::sort::DynSort;
 use std::cmp::Reverse;
 
-pub(crate) static TYPE: ModuleType =
-    ModuleType { kind: ValueType::TopK, name: "TopK-TYPE", load: load::<TopK> };
+pub(crate) static TYPE: ModuleType = ModuleType {
+    kind: ValueType::TopK,
+    name: "TopK-TYPE",
+    newest_version: TopK::VERSION,
+    load: load::<TopK>,
+};
 
 /// The largest increment that TOPK.INCRBY accepts.
 pub const MAX_INCREMENT: u32 = 100_000;

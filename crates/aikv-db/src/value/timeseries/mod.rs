@@ -7,7 +7,8 @@ use aikv_sys::defrag::Defragger;
 use aikv_timeseries::Series;
 use aikv_timeseries::file::{self, FieldSink, FieldSource};
 
-pub(crate) static TYPE: ModuleType = ModuleType { kind: ValueType::TimeSeries, name: "TSDB-TYPE", load };
+pub(crate) static TYPE: ModuleType =
+    ModuleType { kind: ValueType::TimeSeries, name: "TSDB-TYPE", newest_version: file::NEWEST_VERSION, load };
 
 /// Returns the series in an entry, or `None` if the entry holds another type. The type tag is checked first,
 /// so rejecting a core type such as a string does not read the value.

@@ -22,7 +22,8 @@ use aikv_sys::defrag::Defragger;
 use aikv_vector::{Code, MAX_DIMENSIONS, NodeId, Quantization, SavedNode};
 use std::collections::HashMap;
 
-pub(crate) static TYPE: ModuleType = ModuleType { kind: ValueType::VectorSet, name: "vectorset", load };
+pub(crate) static TYPE: ModuleType =
+    ModuleType { kind: ValueType::VectorSet, name: "vectorset", newest_version: 0, load };
 
 /// The quantizations, indexed by their number in the header.
 const QUANTIZATIONS: [Quantization; 3] = [Quantization::Float, Quantization::Int8, Quantization::Binary];

@@ -21,6 +21,10 @@ use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 
+/// Deleting a command by hand is the usual way to undo it in Redis, and invalidates all later checksums.
+const AFTER_EDIT: &str = "If you have edited the file, do not repair it: load it once with --aof-checksum \
+    no, and then run BGREWRITEAOF";
+
 /// An AOF file to be loaded.
 #[derive(Debug)]
 pub struct AofSource {
@@ -343,6 +347,13 @@ impl Persistence {
         match error.kind {
             AofErrorKind::Io(_) => {
                 log::error!("Unrecoverable error reading the AOF file {path}: {error}");
+            }
+            AofErrorKind::Checksum => {
+                log::error!(
+                    "Bad file format reading the append only file {path}: {error}. {AFTER_EDIT}. If not, the \
+                     file is damaged. {repair}"
+                );
+                return Err(LoadError::Corrupt(source.path.clone(), format!("{error}. {AFTER_EDIT}")));
             }
             _ if truncated && !source.may_be_truncated => log::error!(
                 "Unexpected end of file reading the append only file {path}: {error}. Fatal error: the \

@@ -1,0 +1,41 @@
+//! Files that AiKv cannot load completely: those of newer servers, and edited ones.
+
+use super::{Shell, send, start};
+use std::fs;
+
+/// Returns the RDB form of a module type's name and encoding version.
+fn module_id(name: &str, version: u64) -> Vec<u8> {
+    const LETTERS: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    let number = name.chars().fold(0, |number, letter| number << 6 | LETTERS.find(letter).unwrap() as u64);
+    [&[0x81][..], &(number << 10 | version).to_be_bytes()].concat()
+}
+
+fn write_rdb(shell: &Shell, parts: &[&[u8]]) {
+    let bytes = [&b"REDIS0012"[..], &parts.concat(), b"\xff", &[0; 8]].concat();
+    fs::write(shell.dir.path().join("new.rdb"), bytes).unwrap();
+}
+
+#[test]
+fn higher_encoding_of_a_module_type_is_called_newer() {
+    let shell = Shell::new();
+    for (name, newest) in [("CMSk-TYPE", 0), ("ReJSON-RL", 4), ("TSDB-TYPE", 9), ("vectorset", 0)] {
+        for (version, reason) in [(newest, "Invalid value"), (newest + 1, "newer encoding")] {
+            write_rdb(&shell, &[b"\xfe\x00\x07\x01k", &module_id(name, version), b"\x00"]);
+            shell.fails("aikv --restore new.rdb --data-dir data", reason);
+        }
+    }
+}
+
+#[test]
+fn error_for_an_edited_aof_says_how_to_load_it() {
+    let (shell, mut server) = (Shell::new(), start("--appendonly yes"));
+    for line in ["SET old 1", "FLUSHALL", "SET new 1"] {
+        send(&server, line);
+    }
+    server.shut_down(b"NOSAVE");
+    let path = server.dir().join("appendonlydir/appendonly.aof.1.incr.aof");
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("*1\r\n$8\r\nFLUSHALL\r\n", "")).unwrap();
+    let restore = format!("aikv --restore {} --data-dir data", server.dir().display());
+    shell.fails(&restore, "--aof-checksum no");
+    assert!(shell.run(&format!("{restore} --aof-checksum no")).contains("Restored 2 keys"));
+}
