@@ -188,3 +188,17 @@ fn archive_is_restored_from_standard_input_and_extracted_by_tar() {
     shell.run("tar xf archive; cat 2*/shard-0.rdb.00000{0,1} > dump.rdb; aikv --check-rdb dump.rdb");
     shell.fails(&backup_line(server.port, "- > /dev/full"), "No space left");
 }
+
+#[test]
+fn last_backup_before_a_flush_is_guarded_although_keys_were_written_since() {
+    let (shell, server) = (Shell::new(), start(""));
+    for line in ["DEBUG POPULATE 200", "DEL key:0", "FLUSHALL", "SET a 1", "SET b 1"] {
+        send(&server, line);
+        shell.run(&backup_line(server.port, "backups --keep 1"));
+    }
+    let [full, _newest] = &shell.list("backups")[..] else { panic!("expected two backups") };
+    shell.fails("aikv --dir data --restore backups", &format!("{full} has 199"));
+    shell.run(&format!("mv backups/{full} backups/2000{}", &full[4..]));
+    let output = shell.run("aikv --dir data --restore backups 2>&1");
+    assert!(output.contains("Warning: The newest backup") && output.contains("Restored 2 keys"), "{output}");
+}

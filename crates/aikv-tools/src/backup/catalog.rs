@@ -18,6 +18,17 @@ const MAX_MANIFEST_BYTES: u64 = 16 << 20;
 /// How far the clock of the machine that made a backup may be ahead of the one that restores it.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(1);
 
+/// For this long after most keys have disappeared, a restore does not choose the newest backup by itself.
+const RECENT_LOSS: SignedDuration = SignedDuration::from_hours(7 * 24);
+
+/// Returns true if the key counts of two backups suggest a flush between them, after which the application
+/// has continued to write.
+fn has_lost_most_keys(earlier: &Manifest, later: &Manifest) -> bool {
+    const MIN_KEYS: u64 = 100;
+    const MIN_RATIO: u64 = 10;
+    earlier.keys() >= MIN_KEYS.max(later.keys().saturating_mul(MIN_RATIO))
+}
+
 fn list_with_sizes(store: &dyn Store, dir: &str) -> ToolResult<Vec<Listed>> {
     store.list(dir).map_err(|error| store.error("list", dir, &error))
 }
@@ -157,15 +168,18 @@ fn own_manifest(store: &dyn Store, name: &str, source: &str) -> Option<Manifest>
 }
 
 /// Keeps `keep` intact backups of the source, counting back from `newest`, and also the latest one that has
-/// keys. Later backups, from an overlapping run or a wrong clock, are neither counted nor deleted. Returns
-/// the number of deleted backups.
+/// keys and the latest one from before the loss of most keys. Later backups, from an overlapping run or a
+/// wrong clock, are neither counted nor deleted. Returns the number of deleted backups.
 pub(super) fn expire(store: &dyn Store, newest: &Created, keep: usize) -> ToolResult<usize> {
     let source = &newest.manifest.source;
     let (tag, names) = (format!("-{}-", source_tag(source)), list(store, "")?);
     let (mut kept, mut deleted, mut has_keys) = (1, 0, newest.manifest.keys() > 0);
+    let mut has_lost_keys = false;
     for name in names.iter().rev().filter(|name| name.contains(&tag) && **name < newest.name) {
         let Some(manifest) = own_manifest(store, name, source) else { continue };
-        if kept < keep || (!has_keys && manifest.keys() > 0) {
+        let precedes_loss = has_lost_most_keys(&manifest, &newest.manifest);
+        if kept < keep || (!has_keys && manifest.keys() > 0) || (!has_lost_keys && precedes_loss) {
+            has_lost_keys |= precedes_loss;
             kept += 1;
             has_keys |= manifest.keys() > 0;
             continue;
@@ -258,6 +272,7 @@ fn newest_name(store: &dyn Store) -> ToolResult<String> {
             store.describe(&altered)
         ));
     }
+    check_for_lost_keys(store, &names, newest)?;
     if best != newest && read_manifest(store, newest)?.keys() == 0 {
         return Err(format!(
             "The newest backup has no keys. To restore the last one that has keys, name {path}. To restore \
@@ -266,6 +281,27 @@ fn newest_name(store: &dyn Store) -> ToolResult<String> {
         ));
     }
     Ok(newest.clone())
+}
+
+/// Fails if a recent backup has far more keys than `newest`. An older one causes a warning.
+fn check_for_lost_keys(store: &dyn Store, names: &[String], newest: &str) -> ToolResult<()> {
+    let manifest = read_manifest(store, newest)?;
+    let precedes_loss =
+        |name: &&String| read_manifest(store, name).is_ok_and(|found| has_lost_most_keys(&found, &manifest));
+    let Some(larger) = names.iter().rfind(precedes_loss) else { return Ok(()) };
+    let finding = format!(
+        "The newest backup, {}, has only {} keys, and {} has {}",
+        store.describe(newest),
+        manifest.keys(),
+        store.describe(larger),
+        read_manifest(store, larger)?.keys()
+    );
+    let started = |name| BackupName::parse(name).map(|name| name.started).unwrap_or_default();
+    if started(newest).duration_since(started(larger)) <= RECENT_LOSS {
+        return Err(format!("{finding}. Name the one to restore"));
+    }
+    warn(&finding);
+    Ok(())
 }
 
 /// A file of a backup, which can only be read with verification.
