@@ -215,9 +215,19 @@ impl Cluster {
         }
         let raft_status = Arc::clone(&node.raft_status);
         multi_raft.publish_shard_id(&raft_status);
+        let history = node.history.handle();
         let fsync_always = Arc::clone(&node.fsync_always);
         log::info!("Starting in cluster mode with node ID {my_id}");
         self.node = Some(Box::new(node));
-        RaftStartParams { multi_raft, identity, recovered, dir, cluster_port, raft_status, fsync_always }
+        RaftStartParams {
+            multi_raft,
+            identity,
+            recovered,
+            dir,
+            cluster_port,
+            raft_status,
+            fsync_always,
+            history,
+        }
     }
 }

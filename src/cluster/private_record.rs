@@ -25,6 +25,7 @@ const OPTIONS: &[u8] = b"aikv-options";
 const HANDOVER: &[u8] = b"aikv-handover";
 const SCRIPTS: &[u8] = b"aikv-scripts";
 const BACKUP: &[u8] = b"aikv-backup";
+const TIME: &[u8] = b"aikv-time";
 const UNIX_MS: &[u8] = b"unix-ms";
 
 pub(crate) enum PrivateRecord<'a> {
@@ -38,6 +39,8 @@ pub(crate) enum PrivateRecord<'a> {
     Scripts(MovedScripts<'a>),
     /// `aikv-backup unix-ms <time>`: the last backup. The only record that a replica may send.
     Backup(UnixMs),
+    /// `aikv-time unix-ms <time>`: all earlier writes were made by this time. Only `aikv --restore` uses it.
+    Time(UnixMs),
 }
 
 /// A private record that this release cannot apply. Holds only the kind, because the other arguments can be
@@ -91,6 +94,9 @@ impl<'a> PrivateRecord<'a> {
                 }
                 write(&args)
             }
+            PrivateRecord::Time(time) => {
+                write(&[REPLCONF, option, TIME, UNIX_MS, time.as_ms().to_string().as_bytes()])
+            }
             PrivateRecord::Backup(time) => {
                 write(&[REPLCONF, option, BACKUP, UNIX_MS, time.as_ms().to_string().as_bytes()])
             }
@@ -136,6 +142,9 @@ impl<'a> PrivateRecord<'a> {
             BACKUP if has_one_pair && args.get(3) == UNIX_MS => {
                 PrivateRecord::Backup(LastBackup::parse(args.get(4))?)
             }
+            TIME if has_one_pair && args.get(3) == UNIX_MS => {
+                PrivateRecord::Time(UnixMs::from_ms(aikv_sys::util::num::parse_i64(args.get(4))?))
+            }
             _ => return None,
         })
     }
@@ -178,6 +187,7 @@ mod tests {
         assert_encoding(scripts(0), "aikv-scripts|7|");
         assert_encoding(scripts(1), "aikv-scripts|7|x");
         assert_encoding(PrivateRecord::Backup(UnixMs::from_ms(7000)), "aikv-backup|unix-ms|7000");
+        assert_encoding(PrivateRecord::Time(UnixMs::from_ms(7000)), "aikv-time|unix-ms|7000");
         assert_eq!(reencode("acl-user|u|on ~*"), reencode("GETACK|aikv-acl-user|u|on ~*"));
     }
 

@@ -13,6 +13,7 @@ use aikv_cluster::topology::merge::NodeContact;
 use aikv_cluster::wal::ResetMode;
 use aikv_config::{Config, Seed};
 use aikv_db::client_id::ClientIndex;
+use aikv_persistence::history::History;
 use aikv_sys::clock::{MonoMs, UnixMs};
 use aikv_tls::{CertWatcher, TlsContext};
 use migrate_conn::{Dial, MigrateConnCache, no_network};
@@ -108,6 +109,8 @@ pub struct RaftStartParams {
     pub raft_status: Arc<SharedRaftStatus>,
     /// Whether the WAL is fsynced before entries are acknowledged (`appendfsync always`).
     pub fsync_always: Arc<AtomicBool>,
+    /// Receives the logs that snapshots replace.
+    pub history: History,
 }
 
 impl std::fmt::Debug for RaftStartParams {

@@ -18,7 +18,8 @@ type CronJob = (u64, fn(&mut Server));
 const JOBS: &[CronJob] = &[
     (100, |server| server.stats.sample_rates(server.time.now, server.keyspace.cold_stats())),
     (100, Server::memory_cron),
-    (1000, |server| server.resources.measure(&server.config)),
+    (100, |server| server.if_node(|node, ctx| node.history_cron(ctx))),
+    (1000, Server::measure_resources),
     (100, |server| server.resources.collect_disk_space()),
     (100, Server::clients_cron),
     (100, Server::warn_if_exposed),
@@ -108,6 +109,14 @@ impl Server {
             }
         }
         self.stats.counters.cron_us += (self.time.clock.mono_ns() - start_ns) / 1000;
+    }
+
+    fn measure_resources(&mut self) {
+        let history = match self.cluster.node() {
+            Some(node) => node.history.handle(),
+            None => self.persistence.aof_history(&self.config, self.time.now.unix()),
+        };
+        self.resources.measure(&self.config, history);
     }
 
     /// Sets the time after which the Raft thread considers this thread stuck. Work in time slices, such as

@@ -2,8 +2,10 @@
 //! directory. `maxmemory` covers only a part of the resident memory, so the kernel can kill a server that
 //! stays within it. This module only reports that, and has no effect on eviction.
 
+use aikv_cluster::multi_raft::disk_reserve_bytes;
 use aikv_config::Config;
 use aikv_db::stats::Stats;
+use aikv_persistence::history::{History, HistoryStatus};
 use aikv_sys::alloc::ledger::{
     self, BacklogMemory, BufferMemory, OutputMemory, RetainedMemory, TemporaryMemory,
 };
@@ -28,9 +30,15 @@ const MAX_CHECK_INTERVAL_MS: u64 = 1000;
 pub(crate) struct Resources {
     memory_limit_bytes: u64,
     memory_check_due: MonoMs,
-    disk_space: Option<DiskSpace>,
-    /// Measures the disk, because that system call can block like a write.
-    disk_worker: WorkerPool<Option<DiskSpace>>,
+    disk: DiskReport,
+    /// Measures the disk and prunes the history, because those system calls can block like a write.
+    disk_worker: WorkerPool<DiskReport>,
+}
+
+#[derive(Default)]
+struct DiskReport {
+    space: Option<DiskSpace>,
+    history: HistoryStatus,
 }
 
 /// A part of the resident memory that does not count toward `maxmemory`.
@@ -45,7 +53,7 @@ impl Resources {
         Resources {
             memory_limit_bytes: process::memory_limit_bytes(),
             memory_check_due: MonoMs::default(),
-            disk_space: None,
+            disk: DiskReport::default(),
             disk_worker: WorkerPool::new("aikv-disk", 1, host),
         }
     }
@@ -56,12 +64,16 @@ impl Resources {
 
     /// Returns `None` before the first measurement, and if the data directory cannot be measured.
     pub(crate) fn disk_space(&self) -> Option<DiskSpace> {
-        self.disk_space
+        self.disk.space.filter(|space| space.total_bytes > 0)
+    }
+
+    pub(crate) fn history(&self) -> HistoryStatus {
+        self.disk.history
     }
 
     pub(super) fn collect_disk_space(&mut self) {
-        if let Some(space) = self.disk_worker.try_take() {
-            self.disk_space = space.filter(|space| space.total_bytes > 0);
+        if let Some(report) = self.disk_worker.try_take() {
+            self.disk = report;
         }
     }
 
@@ -74,11 +86,15 @@ impl Resources {
         room_bytes.is_none()
     }
 
-    pub(super) fn measure(&mut self, config: &Config) {
+    pub(super) fn measure(&mut self, config: &Config, history: History) {
         self.memory_limit_bytes = process::memory_limit_bytes();
         if self.disk_worker.is_idle() {
-            let dir = config.dir.clone();
-            self.disk_worker.submit(move || file::disk_space(&File::open(dir).ok()?).ok());
+            let (dir, reserve_bytes) = (config.dir.clone(), config.cluster_disk_reserve);
+            self.disk_worker.submit(move || {
+                let space = File::open(dir).and_then(|dir| file::disk_space(&dir)).ok();
+                let total_bytes = space.map_or(0, |space| space.total_bytes);
+                DiskReport { space, history: history.prune(disk_reserve_bytes(reserve_bytes, total_bytes)) }
+            });
         }
     }
 

@@ -29,6 +29,18 @@ impl Config {
         if self.port == 0 { self.tls_port } else { self.port }
     }
 
+    /// Returns true if replaced AOFs and Raft logs are kept.
+    #[inline]
+    pub fn has_history(&self) -> bool {
+        self.history_max_size > 0
+    }
+
+    /// Returns true if the AOF gets timestamp annotations.
+    #[inline]
+    pub fn has_aof_timestamps(&self) -> bool {
+        self.aof_timestamp_enabled || self.has_history()
+    }
+
     /// Returns the data directory of a server on `port`, or `None` if `dir` was given without `{port}`.
     pub fn dir_for_port(&self, port: u16) -> Option<PathBuf> {
         let template = self.configured_part(self.dir_template.as_ref()?);

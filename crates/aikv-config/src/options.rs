@@ -236,7 +236,15 @@ options_with_ignored! {
         /// Use the RDB format for the base file when rewriting the AOF.
         "aof-use-rdb-preamble" aof_use_rdb_preamble: bool = true, YesNo, MODIFIABLE;
         /// Write timestamp annotations to the AOF.
+        /// `aikv --restore --until TIME` needs them. `history-max-size` implies this option.
         "aof-timestamp-enabled" aof_timestamp_enabled: bool = false, YesNo, MODIFIABLE;
+        /// Disk space for replaced AOFs or Raft logs, from which `aikv --restore --until` recovers data.
+        /// They are kept in `history/`, and deleted earlier if the disk runs low. 0 deletes the history.
+        /// In a cluster, set this on every node.
+        "history-max-size" history_max_size: u64 = 0, Memory { min: 0, max: SIGNED_MAX }, MODIFIABLE,
+            scope: Scope::Node;
+        /// Number of seconds for which the history keeps an AOF or Raft log after its replacement.
+        "history-max-age" history_max_age: u32 = 86400, int(1, INT_MAX), MODIFIABLE, scope: Scope::Node;
         /// Write checksums to the AOF and verify them when loading.
         /// This detects corruption in the middle of a file. Redis ignores the `#CRC:...` annotations.
         "aof-checksum" aof_checksum: bool = true, YesNo, MODIFIABLE;

@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 pub mod aof;
+pub mod history;
 pub mod manager;
 pub mod progress_bar;
 pub mod rdb;

@@ -1,6 +1,7 @@
 //! The main thread's view of the cluster: the topology, this node's role in its shard, pending apply tasks
 //! and proposals, and the queue of requests for the Raft thread.
 
+mod history;
 mod proposals;
 mod replica_migration;
 mod routing_cache;
@@ -19,6 +20,7 @@ use aikv_cluster::topology::{NodeAddress, Topology, TopologyChange};
 use aikv_cluster::version::NodeVersions;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::rng::Rng;
+use history::NodeHistory;
 use proposals::PendingProposals;
 use replica_migration::ReplicaMigrationState;
 use routing_cache::RoutingCache;
@@ -50,6 +52,7 @@ pub struct ClusterState {
     /// True if the WAL must be fsynced before entries are acknowledged (`appendfsync always`). Read by the
     /// WAL writer thread.
     pub fsync_always: Arc<AtomicBool>,
+    pub(crate) history: NodeHistory,
     /// The value of the last `ClusterEvent::OutOfSpace`.
     pub(crate) is_out_of_space: bool,
     /// Until this time, the node counts as observed; see [`SharedRaftStatus::is_unobserved`].
@@ -105,6 +108,7 @@ impl ClusterState {
             slot_migrations: SlotMigrationState::default(),
             raft_status: Arc::default(),
             fsync_always: Arc::default(),
+            history: NodeHistory::default(),
             is_out_of_space: false,
             observed_until: MonoMs::default(),
             stats: Default::default(),

@@ -3,7 +3,8 @@
 
 use super::{RaftThreadMsg, RaftThreadSender};
 use aikv_cluster::ids::MemberId;
-use aikv_cluster::wal::{self, SnapshotJob, SyncTarget, Wal, WalPosition};
+use aikv_cluster::wal::{self, ReplacedLog, SnapshotJob, SyncTarget, Wal, WalPosition};
+use aikv_persistence::history::History;
 use aikv_sys::clock::boot_time_us;
 use aikv_sys::mmap::AppendOnlyFile;
 use aikv_sys::{alloc, background, log};
@@ -163,6 +164,8 @@ impl Fsyncer {
 
 enum SnapshotTask {
     Store(MemberId, SnapshotJob),
+    /// Adds a log to the history.
+    Keep(ReplacedLog),
     /// Confirms that all earlier tasks are finished.
     Confirm(Sender<()>),
 }
@@ -173,8 +176,13 @@ enum SnapshotTask {
 pub(super) struct SnapshotStorer(SyncSender<SnapshotTask>);
 
 impl SnapshotStorer {
-    pub(super) fn start(retrier: Retrier, raft_thread: RaftThreadSender) -> io::Result<SnapshotStorer> {
-        let (sender, tasks) = sync_channel(MAX_QUEUED_SNAPSHOTS);
+    pub(super) fn start(
+        retrier: Retrier,
+        history: History,
+        raft_thread: RaftThreadSender,
+    ) -> io::Result<SnapshotStorer> {
+        // A snapshot takes up to two tasks.
+        let (sender, tasks) = sync_channel(2 * MAX_QUEUED_SNAPSHOTS);
         background::spawn_thread("aikv-log-snap", move || {
             for task in tasks {
                 match task {
@@ -183,6 +191,9 @@ impl SnapshotStorer {
                             return;
                         };
                         raft_thread.send(RaftThreadMsg::SnapshotDurable(member_id, index));
+                    }
+                    SnapshotTask::Keep(replaced) => {
+                        history.keep(replaced.last_index.map(|index| index.0), |dir| replaced.link_into(dir));
                     }
                     SnapshotTask::Confirm(waiter) => drop(waiter.send(())),
                 }
@@ -194,6 +205,10 @@ impl SnapshotStorer {
 
     pub(super) fn submit(&self, member_id: MemberId, job: SnapshotJob) -> Option<()> {
         self.0.send(SnapshotTask::Store(member_id, job)).ok()
+    }
+
+    pub(super) fn keep(&self, replaced: ReplacedLog) -> Option<()> {
+        self.0.send(SnapshotTask::Keep(replaced)).ok()
     }
 
     pub(super) fn wait_until_idle(&self) -> Option<()> {

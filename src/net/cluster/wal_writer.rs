@@ -174,7 +174,7 @@ pub(super) fn start(params: &RaftStartParams, thread_sender: RaftThreadSender) -
         jobs,
         fsync_always: Arc::clone(&fsync_always),
         fsyncer: Fsyncer::start(retrier.clone())?,
-        snapshots: SnapshotStorer::start(retrier.clone(), thread_sender.clone())?,
+        snapshots: SnapshotStorer::start(retrier.clone(), params.history.clone(), thread_sender.clone())?,
         gauge: DiskGauge::open(&params.dir, Arc::clone(&params.raft_status))?,
         thread_sender,
         has_failed: false,
@@ -299,6 +299,9 @@ impl JobRunner {
 
     fn write(&mut self, member: GroupMember, kind: MemberKind, batch: WalBatch) -> Option<WalCompletion> {
         let GroupMember { group_id, member_id } = member;
+        if let Some(replaced) = self.files.get(&member_id).and_then(|wal| wal.log_replaced_by(&batch)) {
+            self.snapshots.keep(replaced)?;
+        }
         if batch.install_snapshot.is_some() {
             self.snapshots.wait_until_idle()?;
         }
@@ -367,7 +370,8 @@ mod tests {
             fsync_always: Arc::default(),
             gauge: DiskGauge::open(dir.path(), Arc::default()).expect("open the directory"),
             fsyncer,
-            snapshots: SnapshotStorer::start(Retrier::default(), thread_sender.clone()).expect("a thread"),
+            snapshots: SnapshotStorer::start(Retrier::default(), Default::default(), thread_sender.clone())
+                .expect("a thread"),
             thread_sender,
             has_failed: false,
         }));

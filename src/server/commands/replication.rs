@@ -351,6 +351,7 @@ fn replconf(ctx: &mut ServerCtx<'_>) -> CmdResult {
                 ctx.server.with_sessions(|sessions| sessions.cache_moved_scripts(&scripts))
             }
             PrivateRecord::Backup(time) => last_backup::handle_notice(ctx, time),
+            PrivateRecord::Time(_) => {}
         }
         return Ok(Outcome::Done);
     }

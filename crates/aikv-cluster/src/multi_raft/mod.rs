@@ -66,7 +66,7 @@ use status::StatusTimes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use takeover::PendingTakeover;
-pub use vitals::Vitals;
+pub use vitals::{Vitals, disk_reserve_bytes};
 
 /// Time without a leader after which a group's local state is considered stale.
 const LEADERLESS_TIMEOUT_US: u64 = 3_000_000;

@@ -18,6 +18,14 @@ const RESERVE_DIVISOR: u64 = 8;
 /// are in flight when the shard starts to reject new data.
 const MAX_DEFAULT_RESERVE_BYTES: u64 = 256 << 20;
 
+/// Returns the space to keep free on a disk of `total_bytes`, given the value of `cluster-disk-reserve`.
+pub fn disk_reserve_bytes(configured_bytes: u64, total_bytes: u64) -> u64 {
+    match configured_bytes {
+        0 => (total_bytes / RESERVE_DIVISOR).min(MAX_DEFAULT_RESERVE_BYTES),
+        bytes => bytes,
+    }
+}
+
 /// The measurements that other threads supply to the Raft thread.
 #[derive(Debug, Default)]
 pub struct Vitals {
@@ -116,10 +124,7 @@ impl MultiRaft {
     fn check_disk_space(&mut self, vitals: &Vitals, ready: &mut MultiRaftReady) {
         let space = *vitals.disk_space.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(DiskSpace { available_bytes, total_bytes: total_bytes @ 1.. }) = space {
-            let reserve_bytes = match vitals.reserve_bytes.load(Relaxed) {
-                0 => (total_bytes / RESERVE_DIVISOR).min(MAX_DEFAULT_RESERVE_BYTES),
-                bytes => bytes,
-            };
+            let reserve_bytes = disk_reserve_bytes(vitals.reserve_bytes.load(Relaxed), total_bytes);
             let usage = self.groups.data_mut().assess_disk(available_bytes, reserve_bytes);
             match [self.groups.data().disk_usage(), usage].map(|usage| usage == DiskUsage::Full) {
                 [false, true] => ready.log_warnings.push(format!(

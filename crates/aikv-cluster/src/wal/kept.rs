@@ -5,19 +5,22 @@
 //! kept-shard-<group>-<member>/member/   the member's directory
 //!                            /*.rdb     the data of its snapshot
 //! ```
+//!
+//! A generation of the history has the same layout.
 
 use super::file_system::OsFiles;
-use super::member_files::MemberState;
+use super::member_files::{MemberState, read_snapshot};
 use super::replay::replay_member;
-use super::{member_dir_path, rdb_path_of};
+use super::{Wal, first_segment_after, list_segments, member_dir_path, rdb_path_of};
+use crate::ids::LogIndex;
 use crate::multi_raft::GroupMember;
 use crate::node_file::DiskIntegrity;
-use crate::raft_group::MemberLog;
+use crate::raft_group::{MemberKind, MemberLog, WalBatch};
 use aikv_sys::{file, log};
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 const MEMBER_DIR: &str = "member";
 
@@ -60,6 +63,59 @@ fn link_into(path: &Path, dir: &Path) -> io::Result<()> {
     let link = dir.join(path.file_name().unwrap_or_default());
     fs::hard_link(path, &link).or_else(|_| fs::copy(path, &link).map(drop))?;
     file::fsync(&File::open(link)?)
+}
+
+/// The snapshot and log of a data member, which a newer snapshot is about to replace.
+pub struct ReplacedLog {
+    member_dir: PathBuf,
+    /// Every snapshot starts a new segment, so the segments up to this one no longer grow.
+    last_segment_seq: u64,
+    /// The index of the new snapshot. `None` if that comes from the leader, and does not continue this log.
+    pub last_index: Option<LogIndex>,
+}
+
+impl Wal {
+    /// Returns the log that `batch` replaces, if any. Call this before writing the batch.
+    pub fn log_replaced_by(&self, batch: &WalBatch) -> Option<ReplacedLog> {
+        let last_index = match (&batch.install_snapshot, &batch.snapshot) {
+            (Some(_), _) => None,
+            (None, Some(snapshot)) => Some(snapshot.last_included.index),
+            (None, None) => return None,
+        };
+        (self.state.kind == MemberKind::Data && self.last.index > LogIndex::ZERO).then(|| ReplacedLog {
+            member_dir: self.member_dir.clone(),
+            last_segment_seq: self.position().segment_seq,
+            last_index,
+        })
+    }
+}
+
+impl ReplacedLog {
+    /// Hard-links the files into the directory `kept`. Must run after the member's earlier snapshots have
+    /// been stored, and before the new one.
+    ///
+    /// # Errors
+    /// Returns the first I/O error. Nothing is ever copied.
+    pub fn link_into(&self, kept: &Path) -> io::Result<()> {
+        let link =
+            |path: &Path, dir: &Path| fs::hard_link(path, dir.join(path.file_name().unwrap_or_default()));
+        let (kept_member, snapshot) = (kept.join(MEMBER_DIR), self.member_dir.join("snapshot"));
+        fs::create_dir(&kept_member)?;
+        let mut segments = list_segments(&OsFiles, &self.member_dir)?;
+        segments.retain(|segment| segment.seq <= self.last_segment_seq);
+        let first = first_segment_after(&segments, read_snapshot(&OsFiles, &snapshot)?.last_included.index);
+        for segment in &segments[first.unwrap_or(0)..] {
+            link(&segment.path, &kept_member)?;
+        }
+        link(&self.member_dir.join("state"), &kept_member)?;
+        if snapshot.exists() {
+            link(&snapshot, &kept_member)?;
+        }
+        if let Some(rdb) = rdb_path_of(&self.member_dir) {
+            link(&rdb, kept)?;
+        }
+        file::fsync_dir(&kept_member)
+    }
 }
 
 /// Returns true if [`keep_member`] has created the directory `kept`.

@@ -19,7 +19,7 @@
 //! - `offload`: indexes the written entries, so that the log can drop its copies.
 //! - `record`: the format of WAL records.
 //! - `member_files`: the formats of the state and snapshot files.
-//! - `kept`: keeps a copy of a member that is discarded.
+//! - `kept`: keeps a copy of a member that is discarded, or of a log that a snapshot replaces.
 //! - `replay`: reads one member's files, and distinguishes a torn tail (an incomplete write at the end of the
 //!   log) from corruption.
 //! - `load`: reads all members at startup, and sets corrupt files aside if the other nodes of the shard can
@@ -41,7 +41,7 @@ mod tests;
 
 pub use durability::{SnapshotJob, SyncTarget, WalPosition, sync_or_exit};
 pub use fsync_times::{latest_fsync_time_us, take_fsync_times_us};
-pub use kept::{is_kept_member, keep_member, read_kept_member};
+pub use kept::{ReplacedLog, is_kept_member, keep_member, read_kept_member};
 
 use crate::ids::{GroupId, LogIndex, MemberId, Term};
 use crate::multi_raft::RecoveredMember;
@@ -265,6 +265,11 @@ fn list_segments(files: &impl FileSystem, member_dir: &Path) -> io::Result<Vec<S
     }
     segments.dyn_sort_by_key(|segment| segment.seq);
     Ok(segments)
+}
+
+/// Returns the position of the first segment that is needed to read the entries after `index`.
+fn first_segment_after(segments: &[Segment], index: LogIndex) -> Option<usize> {
+    segments.iter().rposition(|segment| segment.prev.index <= index)
 }
 
 // ---- writing ----

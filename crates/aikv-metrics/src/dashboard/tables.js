@@ -118,8 +118,10 @@ function persistenceRows(data) {
   const backupAge = +info.last_backup_age_seconds;
   const backup = backupAge < 0 ? "none recorded"
     : { text: uptime(backupAge) + " ago", css: backupAge > BACKUP_OVERDUE_SECONDS && "is-warning" };
+  const oldest = +info.oldest_recoverable_time;
+  const recoverable = oldest ? new Date(1000 * oldest).toISOString().replace(".000", "") : "no history";
   return [...found, ["Last save (RDB)", save], ["Changes since", count(+info.rdb_changes_since_last_save)],
-    ["Last backup", backup]];
+    ["Last backup", backup], ["Recoverable since", recoverable]];
 }
 
 /** Equals the threshold of the server's log warning and of the alert AiKvOutOfMemorySoon. */

@@ -267,6 +267,11 @@ impl Manifest {
         self.files().chain(&self.history).any(|entry| entry.name == name)
     }
 
+    /// Returns the sequence number of the base, which each rewrite increments.
+    pub fn base_seq(&self) -> u64 {
+        self.base_seq
+    }
+
     /// Returns true if there is no file to load.
     pub fn is_empty(&self) -> bool {
         self.base.is_none() && self.incrs.is_empty()

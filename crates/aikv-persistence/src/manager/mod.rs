@@ -33,6 +33,7 @@ mod spool;
 
 use self::rdb::load::DuplicateKeyPolicy;
 use self::rdb::save::RdbState;
+use crate::history::History;
 use crate::rdb::read::RejectReason;
 use aikv_config::Config;
 use aikv_db::client_id::ClientId;
@@ -164,6 +165,8 @@ pub struct Persistence {
     pub backup: Backup,
     /// The time of the last successful backup.
     pub last_backup: LastBackup,
+    /// The AOFs that rewrites have replaced.
+    history: History,
     /// The running snapshot job. There is at most one.
     pub child: Option<Child>,
     /// If true, the child's work runs on the main thread. Simulations set this, because they run many servers

@@ -381,6 +381,10 @@ fn persistence(s: &Server, f: &mut Fields) {
     );
     f.add("last_backup_time", backup_s.unwrap_or(0));
     f.add("last_backup_age_seconds", backup_s.map_or(-1, |at| (s.time.now.unix().as_secs() - at).max(0)));
+    let history = s.resources.history();
+    f.add("history_generations", history.generations);
+    f.add("history_bytes", history.bytes);
+    f.add("oldest_recoverable_time", history.oldest_time.map_or(0, |time| time.as_secs()));
     if let Some(space) = s.resources.disk_space() {
         f.add("data_dir_free_bytes", space.available_bytes);
         f.add("data_dir_total_bytes", space.total_bytes);

@@ -194,7 +194,7 @@ impl AofFiles {
         if writer.is_broken() {
             // Drop the commands. The base of the next rewrite will contain their result.
             stream.skip_to_end(sink);
-        } else if ctx.config.aof_timestamp_enabled {
+        } else if ctx.config.has_aof_timestamps() {
             queue.push_annotation(annotator.timestamp_line(ctx.now.unix().as_secs()));
         }
         let offset = stream.read_offset(sink).0;

@@ -30,6 +30,7 @@ mod files;
 pub(super) mod foreign;
 mod fsync;
 mod fsync_state;
+mod history;
 pub mod load;
 pub mod open;
 pub mod rewrite;

@@ -327,7 +327,7 @@ pub(super) fn base_file(ctx: &PersistCtx<'_>, format: BaseFormat) -> SnapshotFil
                 offset: ctx.repl_stream.end_offset().0,
                 db: ctx.repl_stream.is_forwarding().then(|| ctx.repl_stream.selected_db()),
             },
-            unix_seconds: ctx.config.aof_timestamp_enabled.then_some(ctx.now.wall_ms / 1000),
+            unix_seconds: ctx.config.has_aof_timestamps().then_some(ctx.now.wall_ms / 1000),
             checksums: ctx.config.aof_checksum,
             search: Default::default(),
         }),

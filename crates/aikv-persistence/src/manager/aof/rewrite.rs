@@ -501,6 +501,7 @@ impl Persistence {
             file::remove_if_exists(&pending.temp_path);
             return self.rewrite_failed(ctx, &error);
         }
+        let keep_generation = self.history_job(ctx);
         let has_rdb = self.rdb.own_files.is_own(&ctx.config.dbfilename);
         let aof = &mut self.aof;
         let aof_dir = aof.files.dir().clone();
@@ -518,6 +519,7 @@ impl Persistence {
         let shared = Arc::clone(&manifest);
         let size = std::fs::metadata(&pending.temp_path).map_or(0, |m| m.len());
         let work = move || {
+            keep_generation();
             let mut manifest = shared.lock().unwrap_or_else(PoisonError::into_inner);
             let renamed = file::rename(&pending.temp_path, &base)
                 .and_then(|()| incr.iter().try_for_each(|(file, _, to)| file.rename(to)))

@@ -1,0 +1,42 @@
+//! Passes the files that a rewrite replaces to the [`History`].
+
+use crate::history::{History, LiveLog};
+use crate::manager::{AofState, PersistCtx, Persistence, aof_dir_in};
+use aikv_config::Config;
+use aikv_sys::clock::UnixMs;
+use std::fs;
+use std::path::PathBuf;
+
+impl Persistence {
+    /// Returns the history of the AOF, with the current options.
+    pub fn aof_history(&self, config: &Config, now: UnixMs) -> History {
+        let manifest = config.writes_aof().then(|| aof_dir_in(PathBuf::new(), config).manifest_path());
+        self.history.configure(config, manifest.as_deref().map(LiveLog::Aof), now);
+        self.history.clone()
+    }
+
+    /// Returns a job for the fsync thread, which keeps the files that the finishing rewrite replaces. The job
+    /// must run before the new manifest is stored, so that a crash leaves no gap.
+    pub(super) fn history_job(&self, ctx: &PersistCtx<'_>) -> impl FnOnce() + Send + use<> {
+        let history = self.aof_history(ctx.config, ctx.now.unix());
+        let (aof_dir, mut replaced) = (self.aof.files.dir().clone(), self.aof.files.manifest().clone());
+        replaced.history.clear();
+        let is_on = self.aof.state == AofState::On;
+        if is_on {
+            // The open file follows the new base.
+            replaced.incrs.pop();
+        }
+        let is_complete = is_on && self.aof.failure.is_none() && !self.aof.is_missing_writes();
+        move || {
+            if replaced.is_empty() {
+                return;
+            }
+            history.keep(is_complete.then(|| replaced.base_seq() + 1), |dir| {
+                for entry in replaced.files() {
+                    fs::hard_link(aof_dir.file(&entry.name), dir.join(&entry.name))?;
+                }
+                replaced.store(&dir.join(aof_dir.manifest_path().file_name().unwrap_or_default()))
+            });
+        }
+    }
+}
