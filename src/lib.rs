@@ -22,6 +22,7 @@ pub mod testing;
 
 // The interface for `aikv-tools`.
 pub use cluster::data_files::{AuxField, read_aux_fields};
+pub use cluster::private_record::read_time_mark;
 pub use environment::NetOp;
 pub use environment::migrate_conn::MigrateTransport;
 pub use net::dial;

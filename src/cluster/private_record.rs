@@ -150,6 +150,20 @@ impl<'a> PrivateRecord<'a> {
     }
 }
 
+/// Returns the time in a command of a Raft log, or `None` if the command is not a time mark.
+///
+/// # Errors
+/// Fails for a private record at which a follower would halt.
+pub fn read_time_mark(args: Args<'_>) -> Result<Option<UnixMs>, String> {
+    if !args.get(0).eq_ignore_ascii_case(REPLCONF) {
+        return Ok(None);
+    }
+    match PrivateRecord::parse(args).map_err(|unreadable| unreadable.to_string())? {
+        Some(PrivateRecord::Time(time)) => Ok(Some(time)),
+        _ => Ok(None),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,7 @@
 use super::ServerCtx;
 use aikv_clients::client::{Client, ClientRole};
 use aikv_db::command::error::clip;
+use aikv_db::command::spec::Flags;
 use aikv_db::command::table::Command;
 use aikv_sys::log;
 
@@ -14,6 +15,9 @@ pub(crate) fn quoted_user(name: &[u8]) -> String {
     format!("'{}'", clip(name, USER_NAME_MAX_BYTES).escape_ascii())
 }
 
+/// The only writes that are logged are flushes.
+const UNDO_ADVICE: &str = ". To undo it, see \"Keys were deleted by mistake\" in docs/TROUBLESHOOTING.md";
+
 /// Logs that `client` runs `command`. `subjects` are the options or users that the command changes. The
 /// commands of a primary or the AOF were logged when they first ran.
 #[cold]
@@ -21,7 +25,8 @@ pub(crate) fn log_change(client: &Client, command: &Command, subjects: &[&str]) 
     let Some(user) = client.user().filter(|_| client.role != ClientRole::Primary) else { return };
     let title = command.spec.name.replace('|', " ").to_ascii_uppercase();
     let (action, user) = (format!("{title} {}", subjects.join(" ")), quoted_user(&user.name));
-    log::limited!(Warn, &title, "{} by user {user} from {}", action.trim_end(), client.conn.addr);
+    let advice = if command.has_flag(Flags::WRITE) { UNDO_ADVICE } else { "" };
+    log::limited!(Warn, &title, "{} by user {user} from {}{advice}", action.trim_end(), client.conn.addr);
 }
 
 impl ServerCtx<'_> {

@@ -73,8 +73,11 @@ fn shipped_configs_change_only_the_listed_defaults() {
         // Leave out `appendonly`, which the `storage-engine` setting implies.
         options.map(|(name, _)| name).filter(|name| *name != "appendonly").collect::<Vec<_>>()
     };
-    assert_eq!(changed(SHIPPED), ["bind", "storage-engine", "dir", "metrics-port"]);
-    assert_eq!(changed(PACKAGED), ["bind", "storage-engine", "dir", "logfile", "metrics-port"]);
+    assert_eq!(changed(SHIPPED), ["bind", "storage-engine", "dir", "aof-timestamp-enabled", "metrics-port"]);
+    assert_eq!(
+        changed(PACKAGED),
+        ["bind", "storage-engine", "dir", "aof-timestamp-enabled", "logfile", "metrics-port"]
+    );
 }
 
 #[test]

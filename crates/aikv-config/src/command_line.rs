@@ -26,8 +26,8 @@ pub enum CliAction {
     CheckConfig(PathBuf),
     /// Validate an RDB file.
     CheckRdb(PathBuf),
-    /// Replace the data with this backup.
-    Restore(PathBuf),
+    /// Replace the data with a backup.
+    Restore(RestoreArgs),
     /// Validate an AOF.
     CheckAof {
         /// A single file, a manifest, or the directory of a multi-part AOF.
@@ -37,6 +37,17 @@ pub enum CliAction {
         /// Truncate everything written after this Unix time, in seconds.
         truncate_to: Option<i64>,
     },
+}
+
+/// The arguments of `--restore`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RestoreArgs {
+    /// The backup, or the directory of a server.
+    pub source: PathBuf,
+    /// The value of `--until`.
+    pub until: Option<String>,
+    /// Whether `--accept-loss` was given.
+    pub accepts_loss: bool,
 }
 
 /// The parsed command line.
@@ -53,11 +64,13 @@ pub struct CommandLine {
 }
 
 /// The switches that clap parses, and whether each takes the next argument as its value.
-const SWITCHES: [(&str, bool); 11] = [
+const SWITCHES: [(&str, bool); 13] = [
     ("--config", true),
     ("--check-config", true),
     ("--check-rdb", true),
     ("--restore", true),
+    ("--until", true),
+    ("--accept-loss", false),
     ("--check-aof", false),
     ("--fix", false),
     ("--truncate-to-timestamp", true),
@@ -95,8 +108,9 @@ impl CommandLine {
             CliAction::CheckConfig(path)
         } else if let Some(path) = path("check-rdb") {
             CliAction::CheckRdb(path)
-        } else if let Some(path) = path("restore") {
-            CliAction::Restore(path)
+        } else if let Some(source) = path("restore") {
+            let (until, accepts_loss) = (matches.get_one("until").cloned(), matches.get_flag("accept-loss"));
+            CliAction::Restore(RestoreArgs { source, until, accepts_loss })
         } else if matches.get_flag("check-aof") {
             let path = path("file").expect("clap requires the file");
             let truncate_to = matches.get_one::<i64>("truncate-to-timestamp").copied();
@@ -133,7 +147,11 @@ impl SplitArgs {
                 split.stdin = true;
             } else if let (Some((_, takes_next)), false) = (switch, expects_value) {
                 split.switches.push(arg.clone());
-                if *takes_next && !text.contains('=') {
+                let precedes_help = args.get(index + 1).is_some_and(|next| next == "--help" || next == "-h");
+                if precedes_help {
+                    // Otherwise clap would report the missing value.
+                    split.switches.pop();
+                } else if *takes_next && !text.contains('=') {
                     index += 1;
                     split.switches.extend(args.get(index).cloned());
                 }
@@ -218,6 +236,7 @@ fn command() -> Command {
              aikv --rebalance HOST:PORT [--drain NODE] [--dry-run] (see aikv --rebalance --help)\n       \
              aikv --check-config FILE | --check-rdb FILE\n       \
              aikv [FILE] [--OPTION VALUE ...] --restore BACKUP\n       \
+             aikv --restore DIR --until flush|TIME|POSITION --data-dir EMPTY_DIR\n       \
              aikv --check-aof [--fix | --truncate-to-timestamp SECONDS] FILE",
         )
         .disable_help_flag(true)
@@ -241,6 +260,8 @@ fn command() -> Command {
                 .conflicts_with_all(["check-config", "check-rdb", "check-aof"])
                 .help("Verify a backup (file, directory, s3:// or -), make it the server's data, and exit"),
         )
+        .arg(Arg::new("until").long("until").value_name("MOMENT").requires("restore").help(UNTIL_HELP))
+        .arg(flag("accept-loss").requires("restore").help(ACCEPT_LOSS_HELP))
         .arg(flag("fix").requires("check-aof").help("With --check-aof: truncate at the last valid command"))
         .arg(
             Arg::new("truncate-to-timestamp")
@@ -255,6 +276,11 @@ fn command() -> Command {
         .arg(Arg::new("help").long("help").short('h').action(ArgAction::Help).help("Print this help"))
         .after_help(AFTER_HELP)
 }
+
+const UNTIL_HELP: &str = "With --restore: replay a server's log only up to `flush`, a time such as\n\
+    2027-01-31T14:05:00Z, or a position from --list-backups. The server may be running";
+const ACCEPT_LOSS_HELP: &str =
+    "With --restore: leave out the search indexes and writes that cannot be loaded";
 
 const AFTER_HELP: &str = "\
 Any option in docs/reference/config.md can be passed as --OPTION VALUE or set in the environment as

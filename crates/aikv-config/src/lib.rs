@@ -28,7 +28,7 @@ mod text;
 mod toml_file;
 
 pub use command_line::CliAction;
-pub use command_line::CommandLine;
+pub use command_line::{CommandLine, RestoreArgs};
 pub use compound::{
     BufferLimit, BufferLimits, NotifyFlags, PrimaryAddress, SavePoint, Seed, ShutdownFlags, SlotStats,
 };

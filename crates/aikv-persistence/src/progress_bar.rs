@@ -1,4 +1,4 @@
-//! A progress bar for `--check-aof` and `--check-rdb`. The bar is drawn only when the output is a terminal.
+//! A progress bar for the tools that read large files. The bar is drawn only when the output is a terminal.
 
 use aikv_sys::clock::Clock;
 use std::io::{self, IsTerminal, Read, Write};
@@ -14,47 +14,61 @@ fn is_interactive() -> bool {
     io::stdout().is_terminal() && io::stderr().is_terminal()
 }
 
-/// A reader that draws a progress bar on standard error as it is consumed.
-pub struct ProgressReader<R> {
-    source: R,
-    bar: Option<ProgressBar>,
+/// A progress bar on standard error, which is erased on drop.
+pub struct ProgressBar {
+    /// `None` unless the output is interactive.
+    clock: Option<Clock>,
+    drawn_ns: u64,
 }
 
-struct ProgressBar {
-    clock: Clock,
+impl Default for ProgressBar {
+    fn default() -> ProgressBar {
+        let clock = is_interactive().then(Clock::real);
+        ProgressBar { drawn_ns: clock.as_ref().map_or(0, Clock::mono_ns), clock }
+    }
+}
+
+impl ProgressBar {
+    /// Redraws the bar, unless that has happened recently.
+    pub fn draw(&mut self, done: u64, total: u64) {
+        if let Some(now_ns) = self.clock.as_ref().map(Clock::mono_ns)
+            && now_ns - self.drawn_ns >= REDRAW_INTERVAL_NS
+        {
+            self.drawn_ns = now_ns;
+            let _ignored = write!(io::stderr(), "{}\r", render(done, total));
+        }
+    }
+}
+
+impl Drop for ProgressBar {
+    fn drop(&mut self) {
+        if self.clock.is_some() {
+            let _ignored = io::stderr().write_all(ERASE);
+        }
+    }
+}
+
+/// A reader that draws a [`ProgressBar`] as it is consumed.
+pub struct ProgressReader<R> {
+    source: R,
+    bar: ProgressBar,
     done: u64,
     total: u64,
-    drawn_ns: u64,
 }
 
 impl<R: Read> ProgressReader<R> {
     /// Wraps a source of `total` bytes.
     pub fn new(source: R, total: u64) -> ProgressReader<R> {
-        let bar = |clock: Clock| ProgressBar { done: 0, total, drawn_ns: clock.mono_ns(), clock };
-        ProgressReader { source, bar: is_interactive().then(|| bar(Clock::real())) }
+        ProgressReader { source, bar: ProgressBar::default(), done: 0, total }
     }
 }
 
 impl<R: Read> Read for ProgressReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let count = self.source.read(buf)?;
-        if let Some(bar) = &mut self.bar {
-            bar.done += count as u64;
-            let now_ns = bar.clock.mono_ns();
-            if now_ns - bar.drawn_ns >= REDRAW_INTERVAL_NS {
-                bar.drawn_ns = now_ns;
-                let _ignored = write!(io::stderr(), "{}\r", render(bar.done, bar.total));
-            }
-        }
+        self.done += count as u64;
+        self.bar.draw(self.done, self.total);
         Ok(count)
-    }
-}
-
-impl<R> Drop for ProgressReader<R> {
-    fn drop(&mut self) {
-        if self.bar.is_some() {
-            let _ignored = io::stderr().write_all(ERASE);
-        }
     }
 }
 

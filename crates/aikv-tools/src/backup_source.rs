@@ -2,13 +2,18 @@
 //! Nothing here modifies the backup.
 
 use super::backup::catalog::Backup;
-use super::report;
+use super::{report, warn};
+use aikv_cluster::raft_group::MemberKind;
+use aikv_cluster::wal::{OpenedMember, member_kind};
 use aikv_config::{Config, KEPT_DIR_PREFIX};
 use aikv_persistence::aof::manifest::Manifest;
+use aikv_persistence::history::{HISTORY_DIR, KeptGeneration};
 use aikv_persistence::manager::data_dir::has_data_files;
+use aikv_persistence::progress_bar::ProgressReader;
 use aikv_persistence::rdb::format::has_rdb_signature;
 use aikv_sys::file;
 use aikv_sys::util::sort::DynSort;
+use aikv_sys::util::text::io_error_text;
 use flate2::read::MultiGzDecoder;
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read};
@@ -33,6 +38,8 @@ pub(super) enum Dataset {
     /// An AOF in the format before Redis 7, which may start with RDB data.
     SingleFile(PathBuf),
     Rdb(PathBuf),
+    /// The directory of a cluster node's data member, with its Raft snapshot and log.
+    Member(PathBuf),
     /// The verified copies of the RDB files of a backup from `aikv --backup`.
     Shards {
         first: PathBuf,
@@ -46,6 +53,7 @@ impl Dataset {
         | Dataset::Unlisted(path, _)
         | Dataset::SingleFile(path)
         | Dataset::Rdb(path)
+        | Dataset::Member(path)
         | Dataset::Shards { first: path, .. }) = self;
         path
     }
@@ -58,18 +66,7 @@ pub(super) fn is_local(backup: &Path) -> bool {
 /// Returns the datasets in `backup`: at most one AOF, followed by at most one RDB file. An archive is
 /// extracted into the empty directory `scratch`.
 pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
-    if aikv_cluster::wal::is_kept_member(backup) {
-        let aof = scratch.join("raft-log.aof");
-        super::kept_member::write_aof(backup, &aof)?;
-        return Ok(vec![Dataset::SingleFile(aof)]);
-    }
-    if backup == STANDARD_INPUT {
-        let mut input = decompress(io::stdin().lock())?;
-        let head = read_head(&mut input)?;
-        if !is_tar(&head) {
-            return Err(io::Error::other("the input is not a tar archive. Decrypt it, or pass a file name"));
-        }
-        extract(head.chain(input), scratch)?;
+    if extract_if_archive(backup, scratch)? {
         return search(scratch, scratch, config);
     }
     if backup.is_dir() || !is_local(backup) {
@@ -84,7 +81,7 @@ pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
         return Ok(vec![Dataset::Unlisted(backup.to_owned(), manifest)]);
     }
     let head = open(backup).and_then(read_head)?;
-    if has_rdb_signature(&head) || head.starts_with(b"*") || head.starts_with(b"#TS:") {
+    if is_data_file(&head) {
         // The name decides whether commands may run, because the content of an RDB file is untrusted.
         let name = backup.file_name().unwrap_or_default().to_string_lossy();
         let is_named_aof = name.contains(".aof") || name == config.appendfilename;
@@ -92,16 +89,70 @@ pub(super) fn find_datasets(backup: &Path, scratch: &Path, config: &Config) -> i
         let kind = if is_rdb { Dataset::Rdb } else { Dataset::SingleFile };
         return Ok(vec![kind(backup.to_owned())]);
     }
-    if is_tar(&head) {
-        extract(open(backup)?, scratch)?;
-        return search(scratch, scratch, config);
-    }
     Err(io::Error::other("the file is not an RDB file, an AOF or a tar archive"))
+}
+
+/// Returns true for standard input, and for a file that is a tar archive.
+pub(super) fn is_archive(path: &Path) -> bool {
+    // A value in a data file can have the magic number of an archive.
+    let is_archive = |head: Vec<u8>| is_tar(&head) && !is_data_file(&head);
+    path == STANDARD_INPUT || (path.is_file() && open(path).and_then(read_head).is_ok_and(is_archive))
+}
+
+fn is_data_file(head: &[u8]) -> bool {
+    has_rdb_signature(head) || head.starts_with(b"*") || head.starts_with(b"#TS:")
+}
+
+/// Extracts `source` into the empty directory `target`. Returns false if `source` is not an archive.
+pub(super) fn extract_if_archive(source: &Path, target: &Path) -> io::Result<bool> {
+    if !is_archive(source) {
+        return Ok(false);
+    }
+    let mut input = if source == STANDARD_INPUT { decompress(io::stdin().lock())? } else { open(source)? };
+    let head = read_head(&mut input)?;
+    if !is_tar(&head) {
+        return Err(io::Error::other("the input is not a tar archive. Decrypt it, or pass a file name"));
+    }
+    extract(head.chain(input), target).map(|()| true)
+}
+
+/// Returns the manifests or member directories of all generations of one server, oldest first. `source` is a
+/// manifest, or a directory with a live log, a history or both.
+pub(super) fn find_logs(source: &Path, config: &Config) -> io::Result<Vec<PathBuf>> {
+    let source = source.canonicalize()?;
+    let live = if source.is_dir() {
+        Listing::new(&source, config)?.log(&source, config)?
+    } else {
+        has_suffix(&source, ".manifest").then(|| source.clone())
+    };
+    let mut kept = match &live {
+        Some(live) => history_of(live),
+        None if source.is_dir() => Listing::new(&source, config)?.history(&source)?,
+        None => Vec::new(),
+    };
+    kept.retain(|generation| !generation.is_partial());
+    let mut logs = Vec::new();
+    for KeptGeneration { path, .. } in kept {
+        match Listing::new(&path, config).and_then(|listing| listing.log(&path, config)) {
+            Err(_pruned) if !path.exists() => {}
+            log => logs.extend(log?),
+        }
+    }
+    Ok(logs.into_iter().chain(live).collect())
+}
+
+/// Returns the history of the server that has this manifest or member directory.
+fn history_of(live: &Path) -> Vec<KeptGeneration> {
+    let log_dir = file::directory_of(live);
+    let (data_dir, owner) = (file::directory_of(log_dir), if live.is_dir() { log_dir } else { live });
+    KeptGeneration::list_of(data_dir, owner.strip_prefix(data_dir).unwrap_or(owner))
 }
 
 /// Opens a file, and decompresses it if it is in gzip format.
 pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
-    decompress(File::open(path)?)
+    let file = File::open(path)?;
+    let length = file.metadata()?.len();
+    decompress(ProgressReader::new(file, length))
 }
 
 fn decompress(mut input: impl Read + 'static) -> io::Result<Box<dyn Read>> {
@@ -165,7 +216,7 @@ fn fetch(backup: &Backup, scratch: &Path) -> io::Result<Dataset> {
 
 fn search(root: &Path, scratch: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     if let Some(backup) = Backup::find(root).map_err(io::Error::other)? {
-        if has_data_files(root, config) {
+        if has_data_files(root, config) || has_node(root) {
             let files = find_data_files(root, config)?.into_iter().map(|dataset| dataset.path().to_owned());
             choose(files.chain([PathBuf::from(&backup.location)]).collect(), root, |_| false)?;
         }
@@ -202,25 +253,145 @@ fn is_scratch_dir(name: &str) -> bool {
     name.starts_with(super::restore::SCRATCH_PREFIX)
 }
 
-/// Returns the AOF and the RDB file under `root`, apart from those of `aikv --backup`.
-fn find_data_files(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
-    let mut files = Vec::new();
-    if has_data_files(root, config) {
-        // `root` is a data directory, so take only its own files and its AOF. A subdirectory, such as
-        // `data/6379`, may hold the dataset of another server.
-        list_files(root, 1, &mut files)?;
-        let is_aof = |path: &Path| has_suffix(path, ".manifest") || is_aof_part(path);
-        files.retain(|path| path.parent() == Some(root) || is_aof(path));
-    } else {
-        list_files(root, MAX_DEPTH, &mut files)?;
+/// Returns true if `dir` is the data directory of a cluster node.
+fn has_node(dir: &Path) -> bool {
+    fs::read_dir(dir).into_iter().flatten().flatten().any(|entry| is_node_dir(&entry.path()))
+}
+
+fn is_node_dir(dir: &Path) -> bool {
+    dir.join("node").is_file() && dir.join("format").is_file()
+}
+
+/// The contents of a directory tree that can belong to a dataset.
+#[derive(Default)]
+struct Listing {
+    /// The files outside of node directories and histories.
+    files: Vec<PathBuf>,
+    /// The data members, with the witnesses in place of a data member that has no data.
+    members: Vec<PathBuf>,
+    generations: Vec<KeptGeneration>,
+}
+
+impl Listing {
+    fn new(root: &Path, config: &Config) -> io::Result<Listing> {
+        let mut listing = Listing::default();
+        if member_kind(root).is_some() {
+            listing.members.push(root.to_owned());
+        } else if has_data_files(root, config) {
+            // `root` is a data directory, so take only its own files and its logs. A subdirectory, such as
+            // `data/6379`, may hold the dataset of another server.
+            listing.add_dir(root, 1)?;
+            let is_aof = |path: &Path| has_suffix(path, ".manifest") || is_aof_part(path);
+            listing.files.retain(|path| path.parent() == Some(root) || is_aof(path));
+        } else {
+            listing.add_dir(root, MAX_DEPTH)?;
+        }
+        listing.files.dyn_sort();
+        listing.members.dyn_sort();
+        Ok(listing)
     }
-    files.dyn_sort();
+
+    /// Skips hidden files, temporary files, `kept-*` directories, and the directories of `aikv --backup`,
+    /// which are read only through their manifest.
+    fn add_dir(&mut self, dir: &Path, depth: usize) -> io::Result<()> {
+        let unreadable = |error| io::Error::other(format!("{}: {}", dir.display(), io_error_text(&error)));
+        let entries = match fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+            // The history is private, and a restore of the current data does not need it.
+            Err(error) if dir.ends_with(HISTORY_DIR) => {
+                warn(&format!("Skipping {}", unreadable(error)));
+                return Ok(());
+            }
+            entries => entries.map_err(unreadable)?,
+        };
+        let paths: Vec<PathBuf> = entries.iter().map(fs::DirEntry::path).collect();
+        // An RDB file beside a member is a Raft snapshot, which is outdated without its log.
+        if is_node_dir(dir) || paths.iter().any(|path| is_member_dir(path)) {
+            return self.add_members(&paths);
+        }
+        for (entry, path) in entries.iter().zip(paths) {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if path.is_file() {
+                if ![".", "temp-", KEPT_DIR_PREFIX].iter().any(|prefix| name.starts_with(prefix)) {
+                    self.files.push(path);
+                }
+            } else if let Some(generation) = KeptGeneration::read(&path) {
+                self.generations.push(generation);
+            } else if entry.file_type()?.is_dir() && depth > 0 && path.exists() {
+                // A `kept-*` directory holds data files that were set aside earlier, so it is normally
+                // skipped. If it is the only entry in `dir`, it is the backup to restore.
+                let is_aside = name.starts_with(KEPT_DIR_PREFIX) && entries.len() > 1;
+                let is_temporary = is_scratch_dir(&name) || name.ends_with(".partial");
+                if !is_aside && !is_temporary && name != "lost+found" && !Backup::has_backup_name(&path) {
+                    self.add_dir(&path, depth - 1)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the members of one node.
+    fn add_members(&mut self, paths: &[PathBuf]) -> io::Result<()> {
+        let (mut data, mut witnesses) = (Vec::new(), Vec::new());
+        for path in paths.iter().filter(|path| is_member_dir(path)) {
+            match member_kind(path) {
+                Some(MemberKind::Data) => data.push(path.clone()),
+                Some(MemberKind::Witness) => witnesses.push(path.clone()),
+                Some(MemberKind::Meta) => {}
+                None => return Err(io::Error::other(format!("{}/state is unreadable", path.display()))),
+            }
+        }
+        // A node that only serves as a witness still has a data member, of an empty shard of its own.
+        let is_empty = |path: &PathBuf| OpenedMember::open(path, None).is_ok_and(|member| member.is_empty());
+        let is_witness = !witnesses.is_empty() && data.iter().all(is_empty);
+        witnesses.truncate(1);
+        self.members.extend(if is_witness { witnesses } else { data });
+        Ok(())
+    }
+
+    /// Returns the only AOF manifest or data member.
+    fn log(&self, root: &Path, config: &Config) -> io::Result<Option<PathBuf>> {
+        let manifests = self.files.iter().filter(|path| has_suffix(path, ".manifest"));
+        let is_live =
+            |path: &Path| path.is_dir() || !file::directory_of(path).ends_with(&config.backupdirname);
+        let log = choose(manifests.chain(&self.members).cloned().collect(), root, is_live)?;
+        if log.as_deref().and_then(member_kind).is_some_and(|kind| kind != MemberKind::Data) {
+            return Err(io::Error::other("a witness or metadata member has no dataset; use another node"));
+        }
+        Ok(log)
+    }
+
+    /// Returns the generations, oldest first, provided that they are those of one server.
+    fn history(mut self, root: &Path) -> io::Result<Vec<KeptGeneration>> {
+        self.generations.dyn_sort_by_key(|kept| kept.path.clone());
+        let is_one_server =
+            |a: &KeptGeneration, b: &KeptGeneration| a.owner == b.owner && a.path.parent() == b.path.parent();
+        if !self.generations.windows(2).all(|pair| is_one_server(&pair[0], &pair[1])) {
+            choose(self.generations.iter().map(|kept| kept.path.clone()).collect(), root, |_| false)?;
+        }
+        Ok(self.generations)
+    }
+}
+
+fn is_member_dir(dir: &Path) -> bool {
+    let is_segment = |entry: fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b"log.");
+    member_kind(dir).is_some()
+        || (dir.join("state").is_file() && fs::read_dir(dir).into_iter().flatten().flatten().any(is_segment))
+}
+
+/// Returns the log and the RDB file under `root`, apart from those of `aikv --backup`.
+fn find_data_files(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
+    let listing = Listing::new(root, config)?;
+    let files = &listing.files;
     let matching = |matches: &dyn Fn(&Path) -> bool| -> Vec<PathBuf> {
         files.iter().filter(|path| matches(path)).cloned().collect()
     };
-    let manifests = matching(&|path| has_suffix(path, ".manifest"));
-    let is_live = |path: &Path| !file::directory_of(path).ends_with(&config.backupdirname);
-    let mut aof = choose(manifests, root, is_live)?.map(Dataset::Manifest);
+    let log = listing.log(root, config)?;
+    if let Some(member) = log.as_ref().filter(|path| path.is_dir()) {
+        let others = matching(&|path| has_suffix(path, ".rdb") || has_suffix(path, ".aof"));
+        let only = choose([member.clone()].into_iter().chain(others).collect(), root, |_| false)?;
+        return Ok(only.map(Dataset::Member).into_iter().collect());
+    }
+    let mut aof = log.map(Dataset::Manifest);
     if aof.is_none() {
         if let Some(part) = files.iter().find(|path| is_aof_part(path)) {
             let part = part.strip_prefix(root).unwrap_or(part).display();
@@ -234,7 +405,13 @@ fn find_data_files(root: &Path, config: &Config) -> io::Result<Vec<Dataset>> {
     }
     let is_default = |path: &Path| path.ends_with(&config.dbfilename);
     let snapshots = matching(&|path| (has_suffix(path, ".rdb") || is_default(path)) && !is_aof_part(path));
+    let all: Vec<PathBuf> =
+        snapshots.iter().cloned().chain(aof.iter().map(|aof| aof.path().into())).collect();
     let rdb = choose(snapshots, root, is_default)?.map(Dataset::Rdb);
+    // The files of one server are in the directory of its RDB file, or below it.
+    if rdb.iter().any(|rdb| !all.iter().all(|path| path.starts_with(file::directory_of(rdb.path())))) {
+        choose(all, root, |_| false)?;
+    }
     Ok(aof.into_iter().chain(rdb).collect())
 }
 
@@ -257,29 +434,6 @@ fn choose(
         )));
     }
     Ok(candidates.pop())
-}
-
-/// Lists the files under `dir`. Skips hidden files, temporary files, `kept-*` directories, and the
-/// directories of `aikv --backup`, which are read only through their manifest.
-fn list_files(dir: &Path, depth: usize, files: &mut Vec<PathBuf>) -> io::Result<()> {
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
-        if path.is_file() {
-            if ![".", "temp-", KEPT_DIR_PREFIX].iter().any(|prefix| name.starts_with(prefix)) {
-                files.push(path);
-            }
-        } else if entry.file_type()?.is_dir() && depth > 0 {
-            // A `kept-*` directory holds data files that were set aside earlier, so it is normally skipped.
-            // If it is the only entry in `dir`, it is the backup to restore.
-            let is_aside = name.starts_with(KEPT_DIR_PREFIX) && fs::read_dir(dir)?.count() > 1;
-            if !is_aside && !is_scratch_dir(&name) && name != "lost+found" && !Backup::has_backup_name(&path)
-            {
-                list_files(&path, depth - 1, files)?;
-            }
-        }
-    }
-    Ok(())
 }
 
 fn has_suffix(path: &Path, suffix: &str) -> bool {

@@ -29,7 +29,8 @@ pub fn main(commit: &'static str) -> ExitCode {
 }
 
 fn run() -> Result<u8, StartupError> {
-    let args = args_for_binary_name(std::env::args_os());
+    let mut args = args_for_binary_name(std::env::args_os());
+    handle_subcommand(&mut args)?;
     if is_requested("rebalance", &args) {
         return rebalance::run(args).map(|()| 0);
     }
@@ -73,13 +74,40 @@ fn run() -> Result<u8, StartupError> {
             check_aof(path, mode)
         }
         CliAction::CheckRdb(path) => check_rdb(path),
-        CliAction::Restore(backup) => {
+        CliAction::Restore(args) => {
             let (config, _) = Config::load(&line, &cwd).map_err(|e| config_failure(&e))?;
             let quiet = Config { loglevel: LogLevel::Warning, ..Config::default() };
             logger::init(quiet.log_options()).map_err(|e| format!("log: {}", plain(&e)))?;
-            restore::restore(config, &line, backup).map(|()| 0)
+            restore::restore(config, &line, args).map(|()| 0)
         }
     }
+}
+
+/// Handles a first argument that looks like a subcommand, unless a configuration file has that name.
+fn handle_subcommand(args: &mut Vec<OsString>) -> Result<(), StartupError> {
+    const TOOLS: [&str; 9] = [
+        "backup",
+        "list-backups",
+        "restore",
+        "import",
+        "rebalance",
+        "check-config",
+        "check-rdb",
+        "check-aof",
+        "version",
+    ];
+    let tool_at =
+        |index: usize| TOOLS.into_iter().find(|tool| args.get(index).is_some_and(|arg| arg == tool));
+    let Some(first) = args.get(1).filter(|first| !Path::new(first).is_file()) else { return Ok(()) };
+    if let Some(tool) = tool_at(1) {
+        return Err(format!("There is no configuration file '{tool}'. Did you mean aikv --{tool}?"));
+    }
+    if first == "help" {
+        let topic = tool_at(2);
+        args.truncate(1);
+        args.extend(topic.into_iter().chain(["help"]).map(|name| format!("--{name}").into()));
+    }
+    Ok(())
 }
 
 /// Inserts `--check-aof` or `--check-rdb` if the binary was invoked through a link such as `aikv-check-aof`

@@ -11,11 +11,13 @@ mod cli;
 mod command_line;
 mod connection;
 mod full_resync;
+mod generation;
 mod import;
-mod kept_member;
 mod layout;
 mod rebalance;
 mod restore;
+mod scratch;
+mod timeline;
 
 pub use cli::main;
 use std::io::{self, Write};

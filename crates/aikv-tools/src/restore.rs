@@ -1,49 +1,64 @@
 //! Implements `aikv --restore`. A server without sockets loads a copy of the backup and saves the result as
 //! an RDB file. Loading verifies everything that a real start would verify. Only then are the existing data
 //! files moved aside and replaced by the new RDB file. Both storage engines (`memory` and `aidb`) can start
-//! from that file.
+//! from that file. With `--until`, the copy is a server's log up to some moment.
 
-use super::ToolResult;
 use super::backup_source::{self, Dataset};
+use super::generation::{Generation, Loss, open_with_retries};
+use super::scratch::Scratch;
+use super::timeline::{Cut, Timeline, Until};
+use super::{ToolResult, report};
 use aikv::NetOp;
 use aikv::Server;
 use aikv::check_tier_dir;
 use aikv::{data_dir, print};
 use aikv_cluster::node_file;
-use aikv_config::{CommandLine, Config, Engine};
+use aikv_config::{CommandLine, Config, Engine, RestoreArgs};
 use aikv_db::value::EncodingLimits;
 use aikv_persistence::aof::manifest::{AofDir, Manifest};
+use aikv_persistence::aof::opened::OpenedAof;
 use aikv_persistence::manager::aof_dir_in;
 use aikv_persistence::manager::choice::{Candidates, Choice, Purpose};
 use aikv_persistence::manager::data_dir::has_data_files;
 use aikv_persistence::manager::kept::{KeptDir, restore_command};
+use aikv_persistence::progress_bar::ProgressBar;
+use aikv_sys::alloc::headroom;
 use aikv_sys::background::Background;
 use aikv_sys::clock::Clock;
 use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, fork, process};
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
+use std::io::{self, BufWriter, IsTerminal, Write};
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 pub(super) const SCRATCH_PREFIX: &str = "temp-restore-";
+pub(super) const UNKNOWN_INDEXES: &str =
+    "the search indexes have a newer format, and must be created again with FT.CREATE";
 
 /// A verified dataset, saved in the scratch directory.
 struct Verified {
     rdb: PathBuf,
     keys: usize,
+    /// The instructions for the operator.
+    next_step: String,
 }
 
-/// Replaces the data in the configured directory with `backup`.
-pub(crate) fn restore(mut config: Config, line: &CommandLine, backup: &Path) -> ToolResult<()> {
+/// Replaces the data in the configured directory with that of the source.
+pub(crate) fn restore(mut config: Config, line: &CommandLine, args: &RestoreArgs) -> ToolResult<()> {
+    let (until, loss) =
+        (args.until.as_deref().map(Until::parse).transpose()?, Loss::from_flag(args.accepts_loss));
     // The option is on by default, for the tail that a crash leaves. A backup can lack any amount of data, so
     // the operator must ask for that.
     config.aof_load_truncated &= has_option(line, "aof-load-truncated");
-    let failed = |reason: String| format!("Cannot restore {}: {reason}", backup.display());
-    let mut backup = backup.to_owned();
+    let failed = |reason: String| format!("Cannot restore {}: {reason}", args.source.display());
+    let mut backup = args.source.clone();
     if backup_source::is_local(&backup) {
         let absolute = fs::metadata(&backup).and_then(|_| std::path::absolute(&backup));
         backup = absolute.map_err(|error| failed(io_error_text(&error)))?;
+    }
+    if until.is_some() {
+        check_rescue_dir(&config, line, &backup).map_err(failed)?;
     }
     check_destination(&config).map_err(failed)?;
     data_dir::enter(&config)?;
@@ -51,13 +66,14 @@ pub(crate) fn restore(mut config: Config, line: &CommandLine, backup: &Path) -> 
     check_not_node(&config, line).map_err(failed)?;
     remove_stale_scratch_dirs();
     // The scratch directory is in the data directory, so that the result can be renamed into place.
-    let scratch = config.dir.join(format!("{SCRATCH_PREFIX}{}", process::pid()));
-    let restored = verify(&config, &backup, &scratch)
-        .map_err(|reason| failed(format!("{reason}. The data directory is unchanged.")))
-        .and_then(|verified| install(&config, &verified).map_err(|error| failed(io_error_text(&error))));
-    // Ignore an error here, because the next restore removes whatever remains.
-    let _ = fs::remove_dir_all(&scratch);
-    restored
+    let scratch =
+        Scratch::create(config.dir.join(format!("{SCRATCH_PREFIX}{}", process::pid()))).map_err(failed)?;
+    let verified = scratch.fill(config.cluster_disk_reserve, || match &until {
+        Some(until) => rescue(&config, &backup, scratch.path(), until, loss),
+        None => verify(&config, &backup, scratch.path(), loss)
+            .map_err(|reason| format!("{reason}. The data directory is unchanged.")),
+    });
+    install(&config, &verified.map_err(failed)?).map_err(|error| failed(io_error_text(&error)))
 }
 
 fn has_option(line: &CommandLine, name: &str) -> bool {
@@ -70,7 +86,13 @@ fn check_not_node(config: &Config, line: &CommandLine) -> ToolResult<()> {
     const USE_IMPORT: &str = "a cluster node keeps its data in the Raft log. Use aikv --import, as described \
         in docs/guides/backup.md";
     let nodes = node_file::find_node_dirs();
-    if config.cluster_enabled
+    // In a node's container, the variables describe that node, and not a directory on the command line.
+    let has_cluster_option = line
+        .options
+        .lines()
+        .any(|option| option.starts_with("cluster-enabled") || option.starts_with("cluster-mode"));
+    let is_other_dir = has_option(line, "dir") && !has_cluster_option;
+    if (config.cluster_enabled && !is_other_dir)
         || node_file::has_node_file(config.identifying_port())
         || nodes.iter().any(|node| node.port.is_none())
     {
@@ -100,6 +122,21 @@ fn check_destination(config: &Config) -> ToolResult<()> {
     ))
 }
 
+/// Fails unless the destination of `--until` is separate from all data that a server may use.
+fn check_rescue_dir(config: &Config, line: &CommandLine, source: &Path) -> ToolResult<()> {
+    let is_leftover = |entry: fs::DirEntry| {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        name == "lost+found" || name.starts_with(SCRATCH_PREFIX)
+    };
+    let is_empty = fs::read_dir(&config.dir).into_iter().flatten().flatten().all(is_leftover);
+    let existing = config.dir.ancestors().find_map(|dir| dir.canonicalize().ok()).unwrap_or_default();
+    let is_in_source = source.canonicalize().is_ok_and(|source| existing.starts_with(source));
+    if has_option(line, "dir") && is_empty && !is_in_source {
+        return Ok(());
+    }
+    Err("--until needs --data-dir with a new or empty directory outside the source".to_owned())
+}
+
 /// Deletes the copies that interrupted restores left in the working directory.
 fn remove_stale_scratch_dirs() {
     for entry in fs::read_dir(".").into_iter().flatten().flatten() {
@@ -110,21 +147,61 @@ fn remove_stale_scratch_dirs() {
     }
 }
 
-/// Loads the dataset of the backup, and saves it in `scratch`.
-fn verify(config: &Config, backup: &Path, scratch: &Path) -> Result<Verified, String> {
+/// Replays a log of `source` up to `until`, and saves the result in `scratch`.
+fn rescue(config: &Config, source: &Path, scratch: &Path, until: &Until, loss: Loss) -> ToolResult<Verified> {
     let extracted = scratch.join("archive");
-    let found = fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&extracted)
-        .and_then(|()| backup_source::find_datasets(backup, &extracted, config));
+    let logs = fs::create_dir(&extracted)
+        .and_then(|()| backup_source::extract_if_archive(source, &extracted))
+        .and_then(|is_archive| backup_source::find_logs(if is_archive { &extracted } else { source }, config))
+        .map_err(|error| io_error_text(&error))?;
+    if logs.is_empty() {
+        return Err("--until needs a directory with an AOF, a Raft log or a history".to_owned());
+    }
+    let Cut { generation, position, description, flushed_db } =
+        Timeline::read(&logs, config, loss).cut(until)?;
+    report(&format!("Stopping {description}"));
+    let loading = loading_config(config, &scratch.join("0"));
+    let aof_dir = aof_dir_in(loading.dir.clone(), &loading);
+    generation.copy_to(&aof_dir, Some(position), config, loss).map_err(|error| io_error_text(&error))?;
+    drop(generation);
+    let server = load_aof(loading, loss)?;
+    let keys = report_databases(&server);
+    let path = config.dir.join(&config.dbfilename).display().to_string();
+    let is_plain = path.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
+    let path = if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) };
+    let db = flushed_db.map(|db| format!(" --db {db}")).unwrap_or_default();
+    let next_step = format!(
+        "To copy the missing keys back, run this with the address of the server:\n    \
+         aikv --import {path}{db} --skip-existing --to HOST:PORT"
+    );
+    Ok(Verified { keys, next_step, ..save(server)? })
+}
+
+/// Prints the keys of each database, and the expired ones. Returns the number of keys that have not expired.
+fn report_databases(server: &Server) -> usize {
+    let (keyspace, now_ms, mut total) = (&server.keyspace, Clock::real().wall_ms(), 0);
+    for db in (0..keyspace.databases()).filter(|db| !keyspace.db(*db).is_empty()) {
+        let keys = keyspace.entries(db).filter(|entry| entry.expiry().is_none_or(|at| at > now_ms)).count();
+        report(&format!("Database {db}: {keys} keys"));
+        total += keys;
+    }
+    let expired = keyspace.stats.expired + (keyspace.total_keys() - total) as u64;
+    report(&format!("{expired} more keys have expired since."));
+    total
+}
+
+/// Loads the dataset of the backup, and saves it in `scratch`.
+fn verify(config: &Config, backup: &Path, scratch: &Path, loss: Loss) -> Result<Verified, String> {
+    let extracted = scratch.join("archive");
+    let found =
+        fs::create_dir(&extracted).and_then(|()| backup_source::find_datasets(backup, &extracted, config));
     let datasets = found.map_err(|error| io_error_text(&error))?;
     let name = |dataset: &Dataset| {
         dataset.path().strip_prefix(&extracted).unwrap_or(dataset.path()).display().to_string()
     };
     let load = |index: usize| {
         print(&format!("Verifying {}\n", name(&datasets[index])));
-        load_copy(config, &datasets[index], &scratch.join(index.to_string()))
+        load_copy(config, &datasets[index], &scratch.join(index.to_string()), loss)
     };
     let mut server = load(0)?;
     let [aof, rdb] = &datasets[..] else { return save(server) };
@@ -151,16 +228,20 @@ fn verify(config: &Config, backup: &Path, scratch: &Path) -> Result<Verified, St
 
 /// Saves the dataset as an RDB file in the directory in which `server` has loaded it.
 fn save(mut server: Server) -> Result<Verified, String> {
+    if io::stdout().is_terminal() {
+        report("Saving the data");
+    }
     server.save_rdb().map_err(|error| format!("saving the data: {}", io_error_text(&error)))?;
     Ok(Verified {
         rdb: server.config.dir.join(&server.config.dbfilename),
         keys: server.keyspace.total_keys(),
+        next_step: "Start the server now.".to_owned(),
     })
 }
 
-/// Loads a copy of `dataset` in the new directory `dir`.
-fn load_copy(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Server, String> {
-    let config = Config {
+/// Returns the configuration of a server that loads a copy in the new directory `dir`.
+fn loading_config(config: &Config, dir: &Path) -> Config {
+    Config {
         dir: dir.to_owned(),
         storage_engine: Engine::Memory,
         appendonly: true,
@@ -177,11 +258,17 @@ fn load_copy(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Server, S
         value_compression: config.value_compression,
         tier_max_size: config.tier_max_size,
         tier_dir: config.tier_path().to_string_lossy().into_owned(),
+        // The memory is checked between two steps, and compressed data can grow a hundredfold.
+        loading_process_events_interval_bytes: 64 << 10,
         ..Config::default()
-    };
+    }
+}
+
+/// Loads a copy of `dataset` in the new directory `dir`.
+fn load_copy(config: &Config, dataset: &Dataset, dir: &Path, loss: Loss) -> Result<Server, String> {
+    let mut config = loading_config(config, dir);
     let (aof_dir, rdb) = (aof_dir_in(dir.to_owned(), &config), dir.join(&config.dbfilename));
-    let copied = copy_as_aof(dataset, &aof_dir).and_then(|()| process::chdir(dir));
-    copied.map_err(|error| io_error_text(&error))?;
+    copy_as_aof(dataset, &aof_dir, &mut config, loss).map_err(|error| io_error_text(&error))?;
     if let Dataset::Manifest(path) = dataset
         && !config.aof_load_truncated
         && let missing @ 1.. = Manifest::bytes_lost_since_seal(path, &aof_dir.path())
@@ -191,23 +278,14 @@ fn load_copy(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Server, S
              --aof-load-truncated yes"
         ));
     }
-    check_tier_dir(&config)?;
-    let mut server = Server::new(config, Clock::real(), process::os_random_u64(), Background::inline())?;
-    server.start_with_data(|| {});
-    loop {
-        for request in server.env.take_net_requests() {
-            if let NetOp::Fail(error) = request {
-                return Err(name_original(&error, dataset, &aof_dir));
-            }
-        }
-        if !server.is_loading() {
-            break;
-        }
-        server.begin_iteration();
-        server.before_sleep();
-    }
+    let mut server = load_aof(config, loss).map_err(|error| name_original(&error, dataset, &aof_dir))?;
     if let Dataset::Shards { others, .. } = dataset {
-        for shard in others {
+        let mut bar = ProgressBar::default();
+        for (index, shard) in others.iter().enumerate() {
+            bar.draw(index as u64, others.len() as u64);
+            // A merge cannot be interrupted, so assume that the shards have similar sizes.
+            let average_bytes = aikv_sys::alloc::used_memory() / (index + 1);
+            check_memory(if server.config.has_cold_values() { 0 } else { average_bytes })?;
             fs::rename(shard, &rdb).map_err(|error| io_error_text(&error))?;
             server.merge_rdb().map_err(|error| format!("{}: {error}", shard.display()))?;
         }
@@ -215,21 +293,58 @@ fn load_copy(config: &Config, dataset: &Dataset, dir: &Path) -> Result<Server, S
     Ok(server)
 }
 
+/// Fails before the kernel ends this process, or a server in the same container.
+fn check_memory(needed_bytes: usize) -> ToolResult<()> {
+    if headroom::available_bytes() > needed_bytes {
+        return Ok(());
+    }
+    Err("the data does not fit in the free memory. Use another machine or a larger container".to_owned())
+}
+
+/// Loads the AOF in the directory of `config`, and checks that nothing was left out.
+fn load_aof(config: Config, loss: Loss) -> ToolResult<Server> {
+    process::chdir(&config.dir).map_err(|error| io_error_text(&error))?;
+    check_tier_dir(&config)?;
+    let mut server = Server::new(config, Clock::real(), process::os_random_u64(), Background::inline())?;
+    server.start_with_data(|| {});
+    let mut bar = ProgressBar::default();
+    loop {
+        for request in server.env.take_net_requests() {
+            if let NetOp::Fail(error) = request {
+                return Err(error);
+            }
+        }
+        if !server.is_loading() {
+            break;
+        }
+        headroom::expire(server.time.now.mono());
+        check_memory(0)?;
+        server.draw_load_progress(&mut bar);
+        server.begin_iteration();
+        server.before_sleep();
+    }
+    drop(bar);
+    if server.persistence.rdb.loaded.has_dropped_indexes {
+        loss.report(UNKNOWN_INDEXES)?;
+    }
+    // Only the first counter includes the commands of a transaction, and only the second unknown commands.
+    let counters = &server.stats.counters;
+    if let failed @ 1.. = counters.error_replies.max(counters.unexpected_error_replies) {
+        loss.report(&format!("{failed} commands of the log cannot be applied"))?;
+    }
+    Ok(server)
+}
+
 /// Copies `dataset` to `aof_dir`. The backup is not loaded in place, because loading can truncate an AOF. A
-/// backup that is a single file becomes the base file of the AOF.
-fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir) -> io::Result<()> {
+/// backup that is a single file becomes the base file of the AOF. Lets `config` accept a torn tail if a
+/// server is writing to the source.
+fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir, config: &mut Config, loss: Loss) -> io::Result<()> {
     fs::create_dir_all(aof_dir.path())?;
     let copy = |from: &Path, to: &Path| {
         let copied =
             backup_source::open(from).and_then(|mut from| io::copy(&mut from, &mut File::create(to)?));
         let name = from.file_name().unwrap_or_default().display();
         copied.map(drop).map_err(|error| io::Error::other(format!("{name}: {}", io_error_text(&error))))
-    };
-    let copy_listed = |next_to: &Path, manifest: &Manifest| {
-        for entry in manifest.files() {
-            copy(&next_to.with_file_name(&entry.name), &aof_dir.file(&entry.name))?;
-        }
-        manifest.store(&aof_dir.manifest_path())
     };
     match dataset {
         Dataset::SingleFile(path) | Dataset::Rdb(path) | Dataset::Shards { first: path, .. } => {
@@ -241,12 +356,22 @@ fn copy_as_aof(dataset: &Dataset, aof_dir: &AofDir) -> io::Result<()> {
             Manifest::for_legacy_file(name).store(&aof_dir.manifest_path())
         }
         Dataset::Manifest(path) => {
-            let invalid = |error| io::Error::other(format!("the AOF manifest is invalid: {error}"));
-            let mut manifest = Manifest::parse(&fs::read(path)?).map_err(invalid)?;
-            manifest.history.clear();
-            copy_listed(path, &manifest)
+            let aof = open_with_retries(|| OpenedAof::open(path))?;
+            config.aof_load_truncated |= aof.is_in_use;
+            for file in &aof.files {
+                let mut copy = BufWriter::with_capacity(1 << 20, File::create(aof_dir.file(&file.name))?);
+                io::copy(&mut file.contents()?, &mut copy)?;
+                copy.flush()?;
+            }
+            aof.manifest.store(&aof_dir.manifest_path())
         }
-        Dataset::Unlisted(path, manifest) => copy_listed(path, manifest),
+        Dataset::Unlisted(path, manifest) => {
+            for entry in manifest.files() {
+                copy(&path.with_file_name(&entry.name), &aof_dir.file(&entry.name))?;
+            }
+            manifest.store(&aof_dir.manifest_path())
+        }
+        Dataset::Member(path) => Generation::open(path)?.copy_to(aof_dir, None, config, loss),
     }
 }
 
@@ -268,7 +393,7 @@ fn name_original(error: &str, dataset: &Dataset, aof_dir: &AofDir) -> String {
         Dataset::SingleFile(path) | Dataset::Rdb(path) | Dataset::Shards { first: path, .. } => {
             error.replace(base_name(dataset), &path.file_name().unwrap_or_default().to_string_lossy())
         }
-        Dataset::Manifest(_) | Dataset::Unlisted(..) => error,
+        Dataset::Manifest(_) | Dataset::Unlisted(..) | Dataset::Member(_) => error,
     }
 }
 
@@ -295,6 +420,6 @@ fn install(config: &Config, verified: &Verified) -> io::Result<()> {
         ));
     }
     installed?;
-    print(&format!("Restored {} keys to {}. Start the server now.\n", verified.keys, target.display()));
+    print(&format!("Restored {} keys to {}. {}\n", verified.keys, target.display(), verified.next_step));
     Ok(())
 }

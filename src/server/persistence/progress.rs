@@ -3,6 +3,7 @@
 
 use crate::server::Server;
 use aikv_persistence::manager::child::ChildKind;
+use aikv_persistence::progress_bar::ProgressBar;
 use aikv_persistence::replication::primary_link::{LinkState, PrimaryLink};
 use aikv_sys::log;
 use aikv_sys::util::memsize::human_bytes;
@@ -20,6 +21,13 @@ fn format_progress(done: u64, total: u64, elapsed_s: u64) -> String {
 }
 
 impl Server {
+    /// Shows the progress of the running load in `bar`.
+    pub fn draw_load_progress(&self, bar: &mut ProgressBar) {
+        if let Some(progress) = self.load.as_ref().map(|load| load.progress()) {
+            bar.draw(progress.loaded_bytes, progress.total_bytes);
+        }
+    }
+
     /// Logs one line for each long operation in progress.
     pub(crate) fn log_long_operations(&mut self) {
         let now_s = self.time.now.wall_ms / 1000;

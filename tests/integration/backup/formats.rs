@@ -39,3 +39,32 @@ fn error_for_an_edited_aof_says_how_to_load_it() {
     shell.fails(&restore, "--aof-checksum no");
     assert!(shell.run(&format!("{restore} --aof-checksum no")).contains("Restored 2 keys"));
 }
+
+#[test]
+fn search_indexes_of_an_unknown_version_are_dropped_only_on_request() {
+    let (shell, target) = (Shell::new(), start(""));
+    write_rdb(
+        &shell,
+        &[b"\xf7", &module_id("ft_index0", 999), b"\x02\x01\x02\x01\x00\xfe\x00\x00\x01k\x01v"],
+    );
+    let import = format!("aikv --import new.rdb --to 127.0.0.1:{}", target.port);
+    for line in ["aikv --restore new.rdb --data-dir data", &import] {
+        shell.fails(line, "search indexes have a newer format");
+        assert!(shell.run(&format!("{line} --accept-loss")).contains(" 1 keys"));
+    }
+}
+
+#[test]
+fn restore_fails_at_a_command_that_it_cannot_apply() {
+    let shell = Shell::new();
+    for lines in ["SET k v,INCR k", "SET k v,MULTI,INCR k,EXEC"] {
+        let mut aof = Vec::new();
+        for line in lines.split(',') {
+            let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+            aikv_db::resp::push_request(&mut aof, args.into_iter());
+        }
+        fs::write(shell.dir.path().join("log.aof"), aof).unwrap();
+        shell.fails("aikv --restore log.aof --data-dir data", "1 commands of the log cannot be applied");
+        shell.run("aikv --restore log.aof --data-dir data --accept-loss");
+    }
+}

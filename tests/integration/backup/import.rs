@@ -70,3 +70,62 @@ fn backup_does_not_wait_for_other_replicas() {
     let (shell, server) = (Shell::new(), start("--repl-diskless-sync-delay 100000"));
     shell.run(&backup_line(server.port, "backups --timeout 60"));
 }
+
+#[test]
+fn filters_select_from_an_archive_and_existing_keys_are_skipped() {
+    let (shell, source, target) = (Shell::new(), start(""), start(""));
+    let (from, to) = (&mut source.connect(), &mut target.connect());
+    let library = |n| format!("#!lua name=lib\nredis.register_function('f', function() return {n} end)");
+    from.call(&[b"FUNCTION", b"LOAD", library(1).as_bytes()]);
+    for line in ["SET a0 old", "FT.CREATE i SCHEMA t TEXT", "SELECT 1", "MSET a1 old a2 old b old"] {
+        assert_eq!(from.line(line), ok());
+    }
+    assert_eq!([to.line("SELECT 1"), to.line("SET a1 new")], [ok(), ok()]);
+    shell.run(&backup_line(source.port, "- | gzip > backup.tgz"));
+    let import = format!("aikv --to 127.0.0.1:{} --skip-existing --import", target.port);
+    shell.fails(&format!("{import} backup.tgz --replace"), "cannot be used with");
+    let output = shell.run(&format!("{import} backup.tgz --db 1 --match 'a*'"));
+    assert!(output.contains("'a1'") && output.contains("of 2 keys, 1 are restored, 1 exist"), "{output}");
+    for line in ["KEYS *", "FT._LIST", "FUNCTION LIST"] {
+        assert_eq!(send(&target, line), Reply::Array(Vec::new()), "{line}");
+    }
+    to.call(&[b"FUNCTION", b"LOAD", library(2).as_bytes()]);
+    send(&target, "FT.CREATE i SCHEMA other TAG");
+    assert!(shell.run(&format!("{import} - < backup.tgz")).contains("of 4 keys, 2 are restored, 2 exist"));
+    assert_eq!([to.line("GET a1"), to.line("FCALL f 0")], [Reply::Text("new".into()), Reply::Int(2)]);
+}
+
+#[test]
+#[ignore = "needs redis-cli"]
+fn rollback_of_a_full_server_checks_the_room_before_the_flush() {
+    let (shell, server) = (Shell::new(), start(""));
+    send(&server, "DEBUG POPULATE 16000 key 1000");
+    shell.run(&backup_line(server.port, "backups"));
+    let used: u64 = server.connect().info("used_memory").parse().unwrap();
+    let limit = format!("CONFIG SET maxmemory {}", used - (1 << 20));
+    // The variables are those of a node's container.
+    let rollback = format!(
+        "export AIKV_CLUSTER_MODE=single AIKV_PORT=7000 AIKV_SERVICE_PORT=6379
+         NODE=127.0.0.1:{} BACKUP=backups UNDO=undo\n{}",
+        server.port,
+        super::scripts::script("cluster-rollback")
+    );
+    send(&server, &format!("{limit} maxmemory-policy allkeys-lru maxmemory-exempt-databases 0"));
+    let error = String::from_utf8(shell.command(&rollback).output().unwrap().stderr).unwrap();
+    let (_, needed) = error.trim().split_once("It needs maxmemory ").expect(&error);
+    assert_eq!(send(&server, "DBSIZE"), Reply::Int(16000));
+    send(&server, &format!("CONFIG SET maxmemory {needed}"));
+    shell.run(&rollback);
+    send(&server, &format!("{limit} maxmemory-exempt-databases 2"));
+    assert!(shell.run(&format!("exec 2>&1; {rollback}")).contains("Warning: the target evicts keys"));
+}
+
+#[test]
+fn help_and_subcommands_lead_to_the_tools() {
+    let shell = Shell::new();
+    for (line, text) in [("--restore --help", "--until"), ("help", "--until"), ("help import", "--match")] {
+        assert!(shell.run(&format!("aikv {line}")).contains(text), "{line}");
+    }
+    shell.fails("mkdir backup; aikv backup localhost --to x", "Did you mean aikv --backup?");
+    shell.fails("echo no-such-option 1 > restore; aikv restore", "no-such-option");
+}

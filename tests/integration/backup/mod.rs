@@ -1,12 +1,15 @@
 //! Backups: `aikv --backup` with each kind of source (`sources`) and of store (`directory`, `s3`), restores
 //! into a running server (`import`), and the classic shell scripts (`scripts`).
+//! Also files that cannot be loaded completely (`formats`), and `--until` (`undo`, `history`).
 
 mod directory;
 mod formats;
+mod history;
 mod import;
 mod s3;
 pub mod scripts;
 mod sources;
+mod undo;
 
 use crate::{AIKV, start};
 use aikv_testkit::{Reply, ServerProcess};

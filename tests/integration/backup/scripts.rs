@@ -8,8 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Extracts the shell script with this name from the guide.
 pub(super) fn script(name: &str) -> String {
-    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guides/backup.md");
-    let text = std::fs::read_to_string(guide).expect("read docs/guides/backup.md");
+    script_in("docs/guides/backup.md", name)
+}
+
+pub(super) fn script_in(page: &str, name: &str) -> String {
+    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).expect(page);
     let rest = text.split(&format!("```sh {name}\n")).nth(1).expect("the guide must contain the script");
     rest.split("\n```").next().expect("the code block must be closed").to_owned()
 }

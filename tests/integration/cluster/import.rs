@@ -114,7 +114,7 @@ fn rdb_file_is_restored_into_cluster_without_overwriting() {
 
     run(&target.nodes, &["SET key:1 newer"]);
     let before = dataset(&target.nodes);
-    import(&[]).expect(false, "To overwrite it, use --replace");
+    import(&[]).expect(false, "use --replace or --skip-existing");
     assert_eq!(dataset(&target.nodes), before);
     import(&["--replace"]).expect(true, "Replaced 48 existing keys");
     assert_eq!(dataset(&target.nodes), dataset(&source));

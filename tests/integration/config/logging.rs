@@ -71,7 +71,8 @@ fn log_names_the_user_and_address_of_changes_but_no_secret() {
     for event in
         changes.chain(["user 'admin'", "an unknown user"].map(|user| format!("Failed login as {user}")))
     {
-        assert!(log.contains(&format!("{event} from {address}\n")), "{event}: {log}");
+        let end = if event.starts_with("FLUSH") { ". To undo it, see \"Keys were deleted" } else { "\n" };
+        assert!(log.contains(&format!("{event} from {address}{end}")), "{event}: {log}");
     }
     assert!(log.contains("Suppressed 5 log lines about FLUSHDB") && !log.contains("hush"), "{log}");
     let log = start_command(dir.path(), aikv(&["--appendonly", "yes"], &[])).log();

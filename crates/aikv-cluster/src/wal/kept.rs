@@ -9,13 +9,11 @@
 //! A generation of the history has the same layout.
 
 use super::file_system::OsFiles;
-use super::member_files::{MemberState, read_snapshot};
-use super::replay::replay_member;
+use super::member_files::read_snapshot;
 use super::{Wal, first_segment_after, list_segments, member_dir_path, rdb_path_of};
 use crate::ids::LogIndex;
 use crate::multi_raft::GroupMember;
-use crate::node_file::DiskIntegrity;
-use crate::raft_group::{MemberKind, MemberLog, WalBatch};
+use crate::raft_group::{MemberKind, WalBatch};
 use aikv_sys::{file, log};
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -116,24 +114,4 @@ impl ReplacedLog {
         }
         file::fsync_dir(&kept_member)
     }
-}
-
-/// Returns true if [`keep_member`] has created the directory `kept`.
-pub fn is_kept_member(kept: &Path) -> bool {
-    kept.join(MEMBER_DIR).join("state").exists()
-}
-
-/// Reads the log in a directory that [`keep_member`] has created.
-///
-/// # Errors
-/// Fails if a file is missing or corrupt.
-pub fn read_kept_member(kept: &Path) -> io::Result<MemberLog> {
-    let member_dir = kept.join(MEMBER_DIR);
-    Ok(replay_member(
-        &OsFiles,
-        &member_dir,
-        MemberState::read(&OsFiles, &member_dir)?,
-        DiskIntegrity::Copied,
-    )?
-    .log)
 }

@@ -20,6 +20,7 @@
 //! - `record`: the format of WAL records.
 //! - `member_files`: the formats of the state and snapshot files.
 //! - `kept`: keeps a copy of a member that is discarded, or of a log that a snapshot replaces.
+//! - `opened`: reads a member whose node may be running, for the tools.
 //! - `replay`: reads one member's files, and distinguishes a torn tail (an incomplete write at the end of the
 //!   log) from corruption.
 //! - `load`: reads all members at startup, and sets corrupt files aside if the other nodes of the shard can
@@ -34,6 +35,7 @@ mod kept;
 mod load;
 mod member_files;
 mod offload;
+mod opened;
 mod record;
 mod replay;
 #[cfg(test)]
@@ -41,7 +43,8 @@ mod tests;
 
 pub use durability::{SnapshotJob, SyncTarget, WalPosition, sync_or_exit};
 pub use fsync_times::{latest_fsync_time_us, take_fsync_times_us};
-pub use kept::{ReplacedLog, is_kept_member, keep_member, read_kept_member};
+pub use kept::{ReplacedLog, keep_member};
+pub use opened::{OpenedMember, is_sharded_node, member_kind};
 
 use crate::ids::{GroupId, LogIndex, MemberId, Term};
 use crate::multi_raft::RecoveredMember;

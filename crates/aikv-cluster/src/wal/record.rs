@@ -9,6 +9,7 @@ use crate::ids::LogIndex;
 use crate::raft_group::LogId;
 use aikv_sys::util::checksum::crc64;
 use raft::eraftpb::{Entry, EntryType};
+use std::io::{self, BufRead, Read};
 
 const PREFIX: &str = "#RAFT:";
 /// Upper bound on the length of a header line.
@@ -124,6 +125,14 @@ pub(super) fn read_record(bytes: &[u8]) -> Result<Record<'_>, RecordError> {
         return Err(RecordError::Invalid);
     }
     Ok(Record { header, payload, size: line.len() + payload.len() })
+}
+
+/// Replaces the contents of `bytes` with as much of `input` as [`read_record`] needs for the next record.
+pub(super) fn fetch_record(input: &mut impl BufRead, bytes: &mut Vec<u8>) -> io::Result<()> {
+    bytes.clear();
+    input.by_ref().take(MAX_HEADER_BYTES as u64).read_until(b'\n', bytes)?;
+    let length = RecordHeader::decode(bytes).map_or(0, |header| header.length);
+    input.take(length as u64).read_to_end(bytes).map(drop)
 }
 
 /// Returns the valid records that start anywhere in `bytes`. Damaged bytes between the records are skipped.

@@ -300,7 +300,7 @@ impl Manifest {
     }
 
     /// Adds a new incr file and returns its name.
-    pub(crate) fn new_incr(&mut self, aof_name: &str) -> String {
+    pub fn new_incr(&mut self, aof_name: &str) -> String {
         self.incr_seq += 1;
         let name = incr_name(aof_name, self.incr_seq);
         self.incrs.push(AofFile { name: name.clone(), seq: self.incr_seq, kind: AofFileKind::Incr });
@@ -528,7 +528,7 @@ pub(crate) fn archived_path(path: PathBuf) -> PathBuf {
 }
 
 /// Returns the name of an archived AOF file, which is kept until the new AOF has been created.
-fn archived_name(name: &str) -> String {
+pub(crate) fn archived_name(name: &str) -> String {
     format!("old-{name}")
 }
 

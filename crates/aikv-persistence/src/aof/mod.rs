@@ -2,6 +2,7 @@
 //!
 //! - `manifest`: the list of files that make up the AOF.
 //! - `reader` and `writer`: read and append commands and annotations.
+//! - `opened`: reads an AOF whose server may be running.
 //! - `rewrite`: serializes the keyspace as commands.
 //! - `check` and `truncation_report`: implement `--check-aof`.
 //!
@@ -18,6 +19,7 @@
 
 pub mod check;
 pub mod manifest;
+pub mod opened;
 pub(crate) mod reader;
 pub(crate) mod rewrite;
 pub(crate) mod truncation_report;

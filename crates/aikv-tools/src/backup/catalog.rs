@@ -7,6 +7,7 @@ use super::manifest::{
 };
 use super::store::{self, Listed, Store, is_remote, join, write_file};
 use crate::{ToolResult, warn};
+use aikv_persistence::progress_bar::ProgressReader;
 use aikv_sys::util::sort::DynSort;
 use jiff::{SignedDuration, Timestamp};
 use std::fmt;
@@ -322,8 +323,13 @@ impl StoredFile {
         })
     }
 
+    pub(crate) fn bytes(&self) -> u64 {
+        self.info.bytes
+    }
+
     pub(crate) fn copy_to(&self, output: &mut impl io::Write) -> ToolResult<()> {
-        let copied = self.open().and_then(|mut input| io::copy(&mut input, output));
+        let copied =
+            self.open().and_then(|input| io::copy(&mut ProgressReader::new(input, self.bytes()), output));
         copied.and_then(|_| output.flush()).map_err(|error| self.store.error("copy", &self.path, &error))
     }
 }

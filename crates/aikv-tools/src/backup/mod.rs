@@ -18,9 +18,13 @@ pub(super) mod settings;
 mod store;
 
 use super::command_line::{self, SERVER_HELP, SOURCE_ACCESS};
-use super::{ToolResult, report};
+use super::generation::Loss;
+use super::timeline::Timeline;
+use super::{ToolResult, backup_source, report};
 use aikv::write_ignoring_errors;
+use aikv_config::Config;
 use aikv_sys::util::memsize::human_bytes;
+use aikv_sys::util::text::io_error_text;
 use clap::{Arg, Command, value_parser};
 use create::{Job, Progress};
 use jiff::{SignedDuration, Timestamp};
@@ -146,17 +150,26 @@ fn supervise(
 pub(crate) fn list(args: Vec<OsString>) -> ToolResult<()> {
     let location = Arg::new("location").long("list-backups").value_name("LOCATION").required(true);
     let command = Command::new("aikv")
-        .about("Lists backups, oldest first")
+        .about("Lists backups, or the times and flushes in the logs of a server, oldest first")
         .disable_help_flag(true)
-        .arg(location.help("A directory or s3://BUCKET/PREFIX"))
+        .arg(
+            location
+                .help("A directory or s3://BUCKET/PREFIX with backups, or the data directory of a server"),
+        )
         .after_help(S3_HELP);
     let Some(matches) = command_line::parse("list-backups", command, args)? else { return Ok(()) };
-    let store = store::open(matches.get_one::<String>("location").map_or("", String::as_str))?;
+    let location = matches.get_one::<String>("location").map_or("", String::as_str);
+    let store = store::open(location)?;
     let mut names = catalog::complete_names(&*store)?;
     // The location may be one backup.
     names.extend(catalog::is_complete(&*store, "")?.then(String::new));
-    if names.is_empty() {
-        return Err(format!("{} has no complete backup", store.describe("")));
+    match list_logs(location) {
+        Ok(false) if names.is_empty() => {
+            return Err(format!("{} has no complete backup, and no log of a server", store.describe("")));
+        }
+        Err(error) if names.is_empty() => return Err(error),
+        Err(error) => super::warn(&error),
+        Ok(_) => {}
     }
     for name in names {
         report(&match catalog::read_manifest(&*store, &name) {
@@ -170,4 +183,20 @@ pub(crate) fn list(args: Vec<OsString>) -> ToolResult<()> {
         });
     }
     Ok(())
+}
+
+/// Prints the generations in a server's directory. Returns false if there are none.
+fn list_logs(location: &str) -> ToolResult<bool> {
+    if is_remote(location) {
+        return Ok(false);
+    }
+    let config = Config::default();
+    let logs = backup_source::find_logs(location.as_ref(), &config)
+        .map_err(|error| format!("Cannot list the logs in {location}: {}", io_error_text(&error)))?;
+    if logs.is_empty() {
+        return Ok(false);
+    }
+    let timeline = Timeline::read(&logs, &config, Loss::Refuse);
+    report(&timeline.to_string());
+    if timeline.is_complete() { Ok(true) } else { Err(format!("{location} has an unreadable log")) }
 }

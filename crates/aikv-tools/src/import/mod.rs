@@ -6,7 +6,7 @@
 //! applies the source's replication stream. The main thread reports progress, watches the topology of the
 //! sources and verifies the key counts.
 //!
-//! - `options`: the command line.
+//! - `options`: the command line. `selection`: the filters. `room`: `--check-room`.
 //! - `source`: the sources and their threads. `snapshot`: copies a source's RDB. `stream`: applies a source's
 //!   replication stream.
 //! - `target`: the pipelined writer. `monitor`: reports progress and lag, and decides when an import with
@@ -14,6 +14,8 @@
 
 mod monitor;
 mod options;
+mod room;
+mod selection;
 mod snapshot;
 mod source;
 mod stream;
@@ -21,38 +23,73 @@ mod target;
 
 use super::backup::catalog::Backup;
 use super::backup::settings::Settings;
+use super::generation::Loss;
 use super::layout::KeyCounts;
-use super::{ToolResult, report};
+use super::scratch::Scratch;
+use super::{ToolResult, backup_source, report, warn};
 use aikv_sys::clock::Clock;
 use aikv_sys::signals::Signals;
+use aikv_sys::util::text::io_error_text;
 use monitor::Monitor;
-use options::{ImportMode, ImportOptions, Part};
+use options::{ImportMode, ImportOptions, Part, SourceName};
 use source::{Source, SourceReport};
 use std::ffi::OsString;
-use target::Target;
+use target::{SHOWN_KEYS, Target};
 
 /// Runs the import that the command line describes.
 pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
-    let Some(options) = ImportOptions::parse(args)? else { return Ok(()) };
+    let Some(mut options) = ImportOptions::parse(args)? else { return Ok(()) };
     let mut target = Target::discover(&options.target.address, &options.target.access)?;
+    let _extracted = extract_archives(&mut options.sources)?;
     let mut backups = Vec::new();
     let sources = source::discover(&options, &mut backups)?;
+    if options.only_checks_room {
+        return room::check(&sources, &mut target, &options.selection);
+    }
     let settings = load_settings(&options.parts, &backups)?;
     settings.iter().try_for_each(|settings| settings.check(&options.target, options.passwords))?;
     if options.parts.contains(&Part::Data) {
         let mut definitions = source::Definitions::default();
-        sources.iter().try_for_each(|source| source.check(&mut target, options.mode, &mut definitions))?;
+        sources.iter().try_for_each(|source| source.check(&mut target, &options, &mut definitions))?;
         definitions.check_existing_indexes(&mut target, options.mode)?;
         let before = target.key_counts()?;
         if options.mode == ImportMode::Follow {
-            follow(sources, &mut target, before)?;
+            follow(sources, &mut target, before, &options)?;
         } else {
-            copy(sources, &mut target, before, options.mode)?;
+            copy(sources, &mut target, before, &options)?;
         }
-        definitions.verify_indexes(&mut target)?;
+        match definitions.verify_indexes(&mut target) {
+            Err(error) if options.selection.loss == Loss::Accept => warn(&error),
+            verified => verified?,
+        }
         target.wait_for_indexing()?;
     }
     settings.map_or(Ok(()), |settings| settings.apply(&options.target, options.passwords))
+}
+
+/// Replaces each archive with a temporary directory, because an import reads its sources twice.
+fn extract_archives(sources: &mut [SourceName]) -> ToolResult<Vec<Scratch>> {
+    let mut extracted = Vec::new();
+    for source in sources {
+        let SourceName::Stored(path) = source else { continue };
+        if !backup_source::is_archive(path) {
+            continue;
+        }
+        let name = format!("aikv-import-{:x}", aikv_sys::process::os_random_u64());
+        let scratch = Scratch::create(std::env::temp_dir().join(name))?;
+        let extract =
+            || backup_source::extract_if_archive(path, scratch.path()).map_err(|e| io_error_text(&e));
+        scratch.fill(0, extract).map_err(|error| format!("Cannot extract {}: {error}", path.display()))?;
+        if Backup::find(scratch.path())?.is_none() {
+            return Err(format!(
+                "{} is not an archive from aikv --backup. Convert it to an RDB file with aikv --restore",
+                path.display()
+            ));
+        }
+        *path = scratch.path().to_owned();
+        extracted.push(scratch);
+    }
+    Ok(extracted)
 }
 
 /// Returns `None` if only the data is selected.
@@ -74,24 +111,42 @@ fn load_settings(parts: &[Part], backups: &[Backup]) -> ToolResult<Option<Settin
 }
 
 /// Copies one snapshot of each source.
-fn copy(sources: Vec<Source>, target: &mut Target, before: KeyCounts, mode: ImportMode) -> ToolResult<()> {
-    let reports = Monitor::start(sources, target, mode, None)?.run().map_err(incomplete)?;
+fn copy(
+    sources: Vec<Source>,
+    target: &mut Target,
+    before: KeyCounts,
+    options: &ImportOptions,
+) -> ToolResult<()> {
+    let reports = Monitor::start(sources, target, options, None)?.run().map_err(incomplete)?;
     let sum = |count: fn(&SourceReport) -> u64| reports.iter().map(count).sum::<u64>();
-    let (copied, replaced) = (sum(|report| report.keys), sum(|report| report.replaced));
+    let (copied, replaced) =
+        (sum(|report| report.replies.restored), sum(|report| report.replies.integer_sum));
+    let (existing, expired) = (sum(|report| report.replies.existing), sum(|report| report.expired));
     report(&format!(
-        "Copied {copied} keys and {} function libraries. Replaced {replaced} existing keys. Skipped {} \
-         expired keys.",
+        "Copied {copied} keys and {} function libraries. Replaced {replaced} existing keys. Skipped \
+         {expired} expired keys.",
         reports.iter().map(|report| report.libraries).max().unwrap_or(0),
-        sum(|report| report.expired)
     ));
-    let after = target.key_counts()?;
-    let (expected, found) = (before.keys + copied - replaced, after.keys);
-    if let evicted @ 1.. = after.evicted.saturating_sub(before.evicted) {
-        return Err(format!(
-            "Verification failed: the target evicts keys, and has lost {evicted} during the import. Raise \
-             its maxmemory, and import again with --replace"
-        ));
+    if existing > 0 {
+        let names = reports.iter().flat_map(|report| report.replies.first_existing.clone());
+        let names = names.take(SHOWN_KEYS).collect::<Vec<_>>().join("', '");
+        report(&format!("Skipped {existing} keys that the target already has, starting with '{names}'."));
     }
+    let after = target.key_counts()?;
+    let evicted = after.evicted.saturating_sub(before.evicted);
+    check_evictions(evicted, copied)?;
+    let selected = sum(|report| report.keys) + expired;
+    let tally =
+        format!("of {selected} keys, {copied} are restored, {existing} exist and {expired} have expired");
+    if copied + existing + expired != selected {
+        return Err(format!("Verification failed: {tally}"));
+    }
+    // These options are for a target that is in use, whose number of keys proves nothing.
+    if options.mode == ImportMode::SkipExisting || options.selection.is_filtered() {
+        report(&format!("Verified: {tally}."));
+        return Ok(());
+    }
+    let (expected, found) = ((before.keys + copied).saturating_sub(replaced + evicted), after.keys);
     // A key that is due when it arrives is not created, and so not counted as expired.
     let now_ms = Clock::real().wall_ms();
     let may_have_expired = after.expired.saturating_sub(before.expired).min(before.volatile)
@@ -112,8 +167,29 @@ fn copy(sources: Vec<Source>, target: &mut Target, before: KeyCounts, mode: Impo
     Ok(())
 }
 
+/// A full cache cannot take all of its own backup, because buffers and the backlog need room too.
+fn check_evictions(evicted: u64, copied: u64) -> ToolResult<()> {
+    const TOLERATED_DIVISOR: u64 = 5;
+    let finding = format!("the target evicts keys, and has lost {evicted} during the import");
+    if evicted > copied / TOLERATED_DIVISOR {
+        return Err(format!(
+            "Verification failed: {finding}. Raise its maxmemory, and import again with --skip-existing or \
+             --replace"
+        ));
+    }
+    if evicted > 0 {
+        warn(&finding);
+    }
+    Ok(())
+}
+
 /// Copies the sources and applies their replication streams until the operator ends the import.
-fn follow(sources: Vec<Source>, target: &mut Target, before: KeyCounts) -> ToolResult<()> {
+fn follow(
+    sources: Vec<Source>,
+    target: &mut Target,
+    before: KeyCounts,
+    options: &ImportOptions,
+) -> ToolResult<()> {
     if before.keys > 0 {
         return Err(format!(
             "--follow needs an empty target, because the source's writes could overwrite its keys, but the \
@@ -123,7 +199,7 @@ fn follow(sources: Vec<Source>, target: &mut Target, before: KeyCounts) -> ToolR
     }
     let signals = Signals::install().map_err(|error| format!("signals: {error}"))?;
     let result = target.enter_import_mode().and_then(|()| {
-        let monitor = Monitor::start(sources, target, ImportMode::Follow, Some(signals))?;
+        let monitor = Monitor::start(sources, target, options, Some(signals))?;
         let reports = monitor.run().map_err(incomplete)?;
         // Count the keys while the target still has `import-mode yes`, which stops keys from expiring.
         let (expected, found) =

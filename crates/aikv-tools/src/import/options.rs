@@ -1,8 +1,10 @@
 //! The command line of `aikv --import`.
 
 use super::ToolResult;
+use super::selection::Selection;
 use crate::backup::settings::Passwords;
 use crate::command_line::{self, AccessOptions, Endpoint, SERVER_HELP, SOURCE_ACCESS};
+use crate::generation::Loss;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -15,6 +17,8 @@ pub(super) enum ImportMode {
     Copy,
     /// `--replace`: existing keys and libraries are overwritten.
     Replace,
+    /// `--skip-existing`: existing keys, libraries and indexes are kept.
+    SkipExisting,
     /// `--follow`: the replication stream is applied after the snapshot.
     Follow,
 }
@@ -40,7 +44,7 @@ impl Part {
 
 /// A source on the command line.
 pub(super) enum SourceName {
-    /// An RDB file, or the location of backups.
+    /// An RDB file, an archive, or the location of backups.
     Stored(PathBuf),
     Server(Endpoint),
 }
@@ -48,7 +52,8 @@ pub(super) enum SourceName {
 impl SourceName {
     fn parse(name: &OsString, matches: &ArgMatches) -> ToolResult<SourceName> {
         let text = name.to_string_lossy();
-        let is_stored = Path::new(name).exists() || text.contains('/') || text.ends_with(".rdb");
+        let is_stored =
+            Path::new(name).exists() || text.contains('/') || text.ends_with(".rdb") || text == "-";
         if is_stored && !command_line::is_server_url(&text) {
             return Ok(SourceName::Stored(name.into()));
         }
@@ -62,6 +67,9 @@ pub(super) struct ImportOptions {
     pub passwords: Passwords,
     pub mode: ImportMode,
     pub parts: Vec<Part>,
+    pub selection: Selection,
+    /// `--check-room`.
+    pub only_checks_room: bool,
 }
 
 const TARGET: AccessOptions = AccessOptions {
@@ -82,6 +90,7 @@ impl ImportOptions {
         let mode = match (matches.get_flag("follow"), matches.get_flag("replace")) {
             (true, _) => ImportMode::Follow,
             (false, true) => ImportMode::Replace,
+            (false, false) if matches.get_flag("skip-existing") => ImportMode::SkipExisting,
             (false, false) => ImportMode::Copy,
         };
         let passwords = match matches.get_one::<String>("passwords").map(String::as_str) {
@@ -95,6 +104,12 @@ impl ImportOptions {
             target: TARGET.endpoint(target, &matches)?,
             passwords,
             mode,
+            selection: Selection {
+                db: matches.get_one("db").copied(),
+                pattern: matches.get_one::<OsString>("match").map(|text| text.as_encoded_bytes().to_vec()),
+                loss: Loss::from_flag(matches.get_flag("accept-loss")),
+            },
+            only_checks_room: matches.get_flag("check-room"),
             parts: matches.get_many("parts").into_iter().flatten().copied().collect(),
         }))
     }
@@ -108,19 +123,42 @@ fn command() -> Command {
         Arg::new("parts").long("parts").value_name("LIST").value_delimiter(',').value_parser(Part::parse);
     let passwords =
         Arg::new("passwords").long("passwords").value_name("CHOICE").value_parser(["keep", "restore"]);
+    let filter = |name: &'static str| Arg::new(name).long(name).conflicts_with("follow");
     Command::new("aikv")
         .about("Copies keys and functions to a server or cluster")
-        .override_usage("aikv --import SOURCE... --to SERVER [--follow | --replace] [OPTIONS]")
-        .disable_help_flag(true)
-        .arg(
-            sources
-                .action(ArgAction::Append)
-                .value_parser(clap::value_parser!(OsString))
-                .help("A backup, an RDB file, a server, or any node of a cluster"),
+        .override_usage(
+            "aikv --import SOURCE... --to SERVER [--follow | --replace | --skip-existing] [OPTIONS]",
         )
+        .disable_help_flag(true)
+        .arg(sources.action(ArgAction::Append).value_parser(clap::value_parser!(OsString)).help(
+            "A backup or its archive (- for standard input), an RDB file, a server, or any node of a cluster",
+        ))
         .arg(target.help("The target server, or any node of the target cluster"))
         .arg(flag("follow").help("Keep applying the source's writes until Ctrl-C or SIGTERM"))
         .arg(flag("replace").conflicts_with("follow").help("Overwrite existing keys, functions and indexes"))
+        .arg(
+            flag("skip-existing")
+                .conflicts_with_all(["follow", "replace"])
+                .help("Keep existing keys, functions and indexes"),
+        )
+        .arg(
+            filter("db")
+                .value_name("N")
+                .value_parser(clap::value_parser!(u64))
+                .help("Copy only the keys and indexes of this database, and no functions"),
+        )
+        .arg(
+            filter("match")
+                .value_name("PATTERN")
+                .value_parser(clap::value_parser!(OsString))
+                .help("Copy only the keys that match this glob pattern, and no functions"),
+        )
+        .arg(flag("accept-loss").help("Leave out the search indexes that cannot be copied"))
+        .arg(
+            flag("check-room")
+                .conflicts_with("follow")
+                .help("Write nothing, and check that the data fits in maxmemory of the emptied target"),
+        )
         .arg(parts.default_value("data").help("The parts of a backup to restore: data,users,options"))
         .arg(
             passwords

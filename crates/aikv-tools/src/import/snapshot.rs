@@ -94,6 +94,11 @@ pub(super) fn read_rdb(input: &mut dyn Read, consume: Consumer<'_>) -> ToolResul
     }
 }
 
+/// Returns the name in the first line of a function library.
+pub(super) fn library_name(code: &[u8]) -> Option<&[u8]> {
+    code.strip_prefix(b"#!")?.split(u8::is_ascii_whitespace).find_map(|word| word.strip_prefix(b"name="))
+}
+
 /// Writes the items of one snapshot to the target.
 pub(super) struct SnapshotWriter<'a> {
     target: &'a mut Target,
@@ -105,6 +110,7 @@ pub(super) struct SnapshotWriter<'a> {
 
 impl<'a> SnapshotWriter<'a> {
     pub(super) fn new(target: &'a mut Target, progress: &'a Progress, mode: ImportMode) -> Self {
+        target.replies().allows_existing = mode == ImportMode::SkipExisting;
         let started_ms = Clock::real().wall_ms();
         SnapshotWriter { target, progress, mode, started_ms, report: SourceReport::default() }
     }
@@ -143,6 +149,9 @@ impl<'a> SnapshotWriter<'a> {
             dump::dump_without_field_ttls,
         );
         let args: [&[u8]; 6] = [b"RESTORE", key, expiry.as_bytes(), &payload, b"ABSTTL", b"REPLACE"];
+        // The TTLs must not reach a hash that was skipped, so such a key is not pipelined.
+        let needs_reply = split_hash.is_some() && self.mode == ImportMode::SkipExisting;
+        let skipped_before = needs_reply.then(|| self.count_skipped()).transpose()?;
         if self.mode == ImportMode::Replace {
             // The replies of EXISTS add up to the number of replaced keys.
             self.target.push(slot, &[b"EXISTS", key])?;
@@ -150,12 +159,20 @@ impl<'a> SnapshotWriter<'a> {
         } else {
             self.target.push(slot, &args[..args.len() - 1])?;
         }
-        if let Some(hash) = split_hash {
+        if let Some(hash) = split_hash
+            && (!needs_reply || skipped_before == Some(self.count_skipped()?))
+        {
             self.write_field_ttls(key, hash)?;
         }
         self.report.count_key(entry.expiry().into_iter().chain(field_expiry).min());
         self.progress.set_keys(self.report.keys);
         Ok(())
+    }
+
+    /// Waits for all replies, and returns the number of keys that the target already had.
+    fn count_skipped(&mut self) -> ToolResult<u64> {
+        self.target.sync()?;
+        Ok(self.target.replies().existing)
     }
 
     fn write_field_ttls(&mut self, key: &[u8], hash: HashView<'_>) -> ToolResult<()> {
@@ -179,7 +196,9 @@ impl<'a> SnapshotWriter<'a> {
         for connection in self.target.connections()? {
             let Value::Error(error) = connection.try_call(&[b"FUNCTION", b"LOAD", source])? else { continue };
             let existing = connection.call(&[b"FUNCTION", b"LIST", b"WITHCODE"])?.into_strings();
-            if !existing.iter().any(|code| code == source) {
+            let is_skipped = self.mode == ImportMode::SkipExisting
+                && existing.iter().any(|code| library_name(code) == library_name(source));
+            if !is_skipped && !existing.iter().any(|code| code == source) {
                 return Err(format!(
                     "{} rejected a function library: {error}. If the target has another version of it, \
                      delete that with FUNCTION DELETE or use --replace",
@@ -213,6 +232,9 @@ impl<'a> SnapshotWriter<'a> {
                 return Ok(());
             }
             report(&format!("The target already has the search index '{name}', and keeps its schema."));
+            if self.mode == ImportMode::SkipExisting {
+                return Ok(());
+            }
         }
         index.follow_up_commands().iter().try_for_each(|command| self.write_definition(command))
     }
@@ -225,7 +247,7 @@ impl<'a> SnapshotWriter<'a> {
     pub(super) fn finish(self) -> ToolResult<SourceReport> {
         self.target.sync()?;
         let mut report = self.report;
-        report.replaced = self.target.integer_reply_sum();
+        report.replies = std::mem::take(self.target.replies());
         Ok(report)
     }
 }

@@ -1,20 +1,23 @@
 //! Finds and checks the sources of an import, and implements the thread that imports each source.
 
 use super::options::{ImportMode, ImportOptions, SourceName};
-use super::snapshot::{self, Item, SnapshotWriter};
+use super::selection::Selection;
+use super::snapshot::{self, Item, SnapshotWriter, library_name};
 use super::stream::StreamApplier;
-use super::target::{Target, show};
+use super::target::{Replies, Target, show};
 use super::{ToolResult, report};
 use crate::backup::catalog::{Backup, StoredFile};
 use crate::command_line::{Endpoint, without_secrets};
 use crate::connection::{Access, Address, Connection};
 use crate::full_resync::{self, Stream};
 use crate::layout::{Info, Layout, Primary};
+use aikv_persistence::progress_bar::ProgressReader;
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 use aikv_sys::util::text::io_error_text;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -37,10 +40,10 @@ pub(super) const START_AGAIN: &str = "When the source is stable, empty the targe
 /// The result of importing one source.
 #[derive(Default)]
 pub(super) struct SourceReport {
-    /// Number of keys written to the target. With `--follow`, this is instead the number of keys that the
+    /// Number of keys sent to the target. With `--follow`, this is instead the number of keys that the
     /// source had when the import ended.
     pub keys: u64,
-    pub replaced: u64,
+    pub replies: Replies,
     /// Keys that were skipped because they had expired.
     pub expired: u64,
     pub libraries: u64,
@@ -126,6 +129,9 @@ impl Definitions {
 
     /// Makes sure that each index gets its saved schema, by replacing the target's version or by failing.
     pub(super) fn check_existing_indexes(&self, target: &mut Target, mode: ImportMode) -> ToolResult<()> {
+        if mode == ImportMode::SkipExisting {
+            return Ok(());
+        }
         for (db, names) in &self.indexes {
             for name in names.intersection(&Definitions::indexes_of(target, *db)?) {
                 if mode != ImportMode::Replace {
@@ -154,20 +160,15 @@ impl Definitions {
     }
 
     fn add_library(&mut self, code: &[u8], target: &mut Target) -> ToolResult<()> {
-        fn name(code: &[u8]) -> Option<&[u8]> {
-            code.strip_prefix(b"#!")?
-                .split(u8::is_ascii_whitespace)
-                .find_map(|word| word.strip_prefix(b"name="))
-        }
         if self.libraries.is_empty() {
             for node in target.connections()? {
                 self.libraries.extend(node.call(&[b"FUNCTION", b"LIST", b"WITHCODE"])?.into_strings());
             }
         }
         self.libraries.insert(code.to_vec());
-        match name(code)
-            .filter(|own| self.libraries.iter().any(|other| other != code && name(other) == Some(own)))
-        {
+        match library_name(code).filter(|own| {
+            self.libraries.iter().any(|other| other != code && library_name(other) == Some(own))
+        }) {
             Some(name) => Err(format!(
                 "The target or another shard has a different function library '{}'. Use --replace",
                 show(name)
@@ -184,20 +185,36 @@ pub(super) enum RdbFile {
 }
 
 impl RdbFile {
-    fn read(&self, consume: snapshot::Consumer<'_>) -> ToolResult<()> {
-        let read = match self {
-            RdbFile::Local(path) => File::open(path).map(|mut input| snapshot::read_rdb(&mut input, consume)),
-            RdbFile::OfBackup(file) => file.open().map(|mut input| snapshot::read_rdb(&mut input, consume)),
+    fn open(&self) -> ToolResult<Box<dyn Read + '_>> {
+        let opened = match self {
+            RdbFile::Local(path) => File::open(path).map(|input| Box::new(input) as Box<dyn Read>),
+            RdbFile::OfBackup(file) => file.open().map(|input| Box::new(input) as Box<dyn Read>),
         };
-        read.map_err(|error| io_error_text(&error))?
+        opened.map_err(|error| io_error_text(&error))
+    }
+
+    /// Reads the selected items on the main thread, with a progress bar.
+    pub(super) fn read(&self, selection: &Selection, consume: snapshot::Consumer<'_>) -> ToolResult<()> {
+        let bytes = match self {
+            RdbFile::Local(path) => path.metadata().map_or(0, |found| found.len()),
+            RdbFile::OfBackup(file) => file.bytes(),
+        };
+        snapshot::read_rdb(&mut ProgressReader::new(self.open()?, bytes), &mut |item| {
+            selection.pass(item, consume)
+        })
     }
 
     /// Reads the whole file, because its checksum is at the end. A restore must not stop halfway, so the keys
     /// and libraries of a backup are also checked for conflicts.
-    fn check(&self, target: &mut Target, mode: ImportMode, definitions: &mut Definitions) -> ToolResult<()> {
-        let is_strict = matches!(self, RdbFile::OfBackup(_)) && mode == ImportMode::Copy;
+    fn check(
+        &self,
+        target: &mut Target,
+        options: &ImportOptions,
+        definitions: &mut Definitions,
+    ) -> ToolResult<()> {
+        let is_strict = matches!(self, RdbFile::OfBackup(_)) && options.mode == ImportMode::Copy;
         let may_conflict = is_strict && target.key_counts()?.keys > 0;
-        self.read(&mut |item| match item {
+        self.read(&options.selection, &mut |item| match item {
             Item::Key { db, entry } if may_conflict => {
                 target.select(db)?;
                 target.push(key_slot(entry.key()), &[b"EXISTS", entry.key()])
@@ -211,9 +228,11 @@ impl RdbFile {
             _ => Ok(()),
         })?;
         target.sync()?;
-        match target.integer_reply_sum() {
+        match target.replies().integer_sum {
             0 => Ok(()),
-            count => Err(format!("The target has {count} of these keys. To overwrite them, use --replace")),
+            count => {
+                Err(format!("The target has {count} of these keys, so use --replace or --skip-existing"))
+            }
         }
     }
 }
@@ -306,23 +325,28 @@ impl Source {
     pub(super) fn check(
         &self,
         target: &mut Target,
-        mode: ImportMode,
+        options: &ImportOptions,
         definitions: &mut Definitions,
     ) -> ToolResult<()> {
         let result = match self {
             Source::File(file) => {
                 report(&format!("Checking {self}"));
-                file.check(target, mode, definitions)
+                file.check(target, options, definitions)
             }
             Source::Server(server) => {
                 let run_id = server.info.field("run_id");
                 if target.infos()?.iter().any(|info| !run_id.is_empty() && info.field("run_id") == run_id) {
                     return Err(format!("{self} is both a source and the target"));
                 }
-                if mode != ImportMode::Follow {
+                if options.mode != ImportMode::Follow {
                     server.list_indexes(definitions)?;
+                    definitions.indexes.retain(|db, _| options.selection.has_db(*db));
                 }
-                server.info.databases().try_for_each(|db| target.select(db))
+                server
+                    .info
+                    .databases()
+                    .filter(|db| options.selection.has_db(*db))
+                    .try_for_each(|db| target.select(db))
             }
         };
         result.map_err(|error| format!("{self}: {error}"))
@@ -334,13 +358,17 @@ impl Source {
         mut target: Target,
         progress: &Progress,
         mode: ImportMode,
+        selection: &Selection,
     ) -> ToolResult<SourceReport> {
         let result = match self {
             Source::File(file) => {
                 let mut writer = SnapshotWriter::new(&mut target, progress, mode);
-                file.read(&mut |item| writer.write(item)).and_then(|()| writer.finish())
+                let mut write = |item: Item<'_>| selection.pass(item, &mut |item| writer.write(item));
+                file.open()
+                    .and_then(|mut input| snapshot::read_rdb(&mut input, &mut write))
+                    .and_then(|()| writer.finish())
             }
-            Source::Server(server) => server.run(target, progress, mode),
+            Source::Server(server) => server.run(target, progress, mode, selection),
         };
         result.map_err(|error| format!("Source {self}: {error}"))
     }
@@ -412,7 +440,13 @@ impl ServerSource {
         Ok(info)
     }
 
-    fn run(&self, mut target: Target, progress: &Progress, mode: ImportMode) -> ToolResult<SourceReport> {
+    fn run(
+        &self,
+        mut target: Target,
+        progress: &Progress,
+        mode: ImportMode,
+        selection: &Selection,
+    ) -> ToolResult<SourceReport> {
         if mode == ImportMode::Follow {
             target.broadcast(&[b"CLIENT", b"IMPORT-SOURCE", b"ON"])?;
         }
@@ -426,7 +460,7 @@ impl ServerSource {
                  redis-cli --cluster fix --cluster-search-multiple-owners",
                 show(entry.key())
             )),
-            item => writer.write(item),
+            item => selection.pass(item, &mut |item| writer.write(item)),
         })?;
         drop(rdb);
         let mut report = writer.finish()?;

@@ -16,6 +16,8 @@ use std::time::Duration;
 const BATCH_BYTES: usize = 256 << 10;
 /// Number of bytes of a key that an error message shows.
 const SHOWN_KEY_BYTES: usize = 100;
+/// Number of skipped keys that are named.
+pub(super) const SHOWN_KEYS: usize = 10;
 const INDEXING_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Encoded commands for one node.
@@ -35,30 +37,58 @@ struct TargetNode {
     must_leave_import_mode: bool,
 }
 
+/// The replies to the queued commands so far.
+#[derive(Default)]
+pub(super) struct Replies {
+    /// `BUSYKEY` is counted, and does not end the import.
+    pub allows_existing: bool,
+    pub integer_sum: u64,
+    /// The number of string replies. While a snapshot is copied, those are the `OK` of each `RESTORE`.
+    pub restored: u64,
+    pub existing: u64,
+    /// The names of the first existing keys.
+    pub first_existing: Vec<String>,
+}
+
 impl TargetNode {
-    /// Reads the replies of the batch in flight and returns the sum of the integers among them.
-    fn read_replies(&mut self) -> ToolResult<u64> {
-        let mut sum = 0_u64;
+    /// Reads the replies of the batch in flight.
+    fn read_replies(&mut self, replies: &mut Replies) -> ToolResult<()> {
         for index in 0..std::mem::take(&mut self.in_flight.commands) {
             let reply = self.connection.read_value()?;
-            if let Some(error) = reply.error() {
-                return Err(self.describe_rejection(index, error));
-            }
-            if let Value::Int(number) = reply {
-                sum = sum.wrapping_add(number.unsigned_abs());
+            match (reply.error(), &reply) {
+                (Some(error), _) if replies.allows_existing && error.starts_with("BUSYKEY") => {
+                    replies.existing += 1;
+                    if replies.first_existing.len() < SHOWN_KEYS {
+                        replies
+                            .first_existing
+                            .extend(self.command_in_flight(index).get(1).map(|key| show(key)));
+                    }
+                }
+                (Some(error), _) => return Err(self.describe_rejection(index, error)),
+                (None, Value::Int(number)) => {
+                    replies.integer_sum = replies.integer_sum.wrapping_add(number.unsigned_abs());
+                }
+                (None, Value::Bytes(_)) => replies.restored += 1,
+                (None, _) => {}
             }
         }
         self.in_flight.bytes.clear();
-        Ok(sum)
+        Ok(())
+    }
+
+    fn command_in_flight(&self, index: usize) -> Vec<Vec<u8>> {
+        let mut input = self.in_flight.bytes.as_slice();
+        let command = std::iter::from_fn(|| Value::read(&mut input).ok()).nth(index);
+        command.map(Value::into_strings).unwrap_or_default()
     }
 
     fn describe_rejection(&self, index: usize, error: &str) -> String {
-        let mut input = self.in_flight.bytes.as_slice();
-        let command = std::iter::from_fn(|| Value::read(&mut input).ok()).nth(index);
-        let args = command.map(Value::into_strings).unwrap_or_default();
+        let args = self.command_in_flight(index);
         let shown: Vec<String> = args.iter().take(2).map(|arg| show(arg)).collect();
         let advice = match error.split(' ').next() {
-            Some("BUSYKEY") => "The target or another source has this key. To overwrite it, use --replace",
+            Some("BUSYKEY") => {
+                "The target or another source has this key, so use --replace or --skip-existing"
+            }
             Some("MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN" | "READONLY") => {
                 "The target has failed over, is resharding or is down. Import again when it is stable"
             }
@@ -84,7 +114,7 @@ pub(super) struct Target {
     owners: Vec<usize>,
     db: u64,
     queued_bytes: usize,
-    integer_reply_sum: u64,
+    replies: Replies,
     /// Shared among all duplicates.
     outdated_indexes: Arc<Mutex<IndexNames>>,
 }
@@ -150,7 +180,7 @@ impl Target {
             owners,
             db: 0,
             queued_bytes: 0,
-            integer_reply_sum: 0,
+            replies: Replies::default(),
             outdated_indexes: Arc::default(),
         })
     }
@@ -176,7 +206,7 @@ impl Target {
     fn send_batch(&mut self) -> ToolResult<()> {
         self.queued_bytes = 0;
         for node in &mut self.nodes {
-            self.integer_reply_sum = self.integer_reply_sum.wrapping_add(node.read_replies()?);
+            node.read_replies(&mut self.replies)?;
             std::mem::swap(&mut node.queued, &mut node.in_flight);
             node.connection.send_bytes(&node.in_flight.bytes)?;
         }
@@ -189,9 +219,13 @@ impl Target {
         self.send_batch()
     }
 
-    /// Returns the sum of the integer replies to all queued commands that were acknowledged.
-    pub(super) fn integer_reply_sum(&self) -> u64 {
-        self.integer_reply_sum
+    pub(super) fn replies(&mut self) -> &mut Replies {
+        &mut self.replies
+    }
+
+    /// Returns the position of the slot's owner in [`Target::connections`].
+    pub(super) fn owner_of(&self, slot: u16) -> usize {
+        self.owners[usize::from(slot)]
     }
 
     /// Waits until all queued commands are acknowledged, then returns the connections.

@@ -1,5 +1,6 @@
 //! Passes the files that a rewrite replaces to the [`History`].
 
+use crate::aof::manifest::{Manifest, archived_name};
 use crate::history::{History, LiveLog};
 use crate::manager::{AofState, PersistCtx, Persistence, aof_dir_in};
 use aikv_config::Config;
@@ -20,7 +21,6 @@ impl Persistence {
     pub(super) fn history_job(&self, ctx: &PersistCtx<'_>) -> impl FnOnce() + Send + use<> {
         let history = self.aof_history(ctx.config, ctx.now.unix());
         let (aof_dir, mut replaced) = (self.aof.files.dir().clone(), self.aof.files.manifest().clone());
-        replaced.history.clear();
         let is_on = self.aof.state == AofState::On;
         if is_on {
             // The open file follows the new base.
@@ -28,12 +28,17 @@ impl Persistence {
         }
         let is_complete = is_on && self.aof.failure.is_none() && !self.aof.is_missing_writes();
         move || {
-            if replaced.is_empty() {
-                return;
+            // A full resync archives the AOF, and starts another one.
+            let is_archived = replaced.is_empty();
+            if is_archived {
+                let Ok(Some(archived)) = Manifest::load(&aof_dir.archived_manifest()) else { return };
+                replaced = archived;
             }
+            replaced.history.clear();
             history.keep(is_complete.then(|| replaced.base_seq() + 1), |dir| {
                 for entry in replaced.files() {
-                    fs::hard_link(aof_dir.file(&entry.name), dir.join(&entry.name))?;
+                    let name = if is_archived { archived_name(&entry.name) } else { entry.name.clone() };
+                    fs::hard_link(aof_dir.file(&name), dir.join(&entry.name))?;
                 }
                 replaced.store(&dir.join(aof_dir.manifest_path().file_name().unwrap_or_default()))
             });

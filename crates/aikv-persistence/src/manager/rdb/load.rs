@@ -29,6 +29,8 @@ pub struct LoadedKeyCounts {
     pub keys: u64,
     /// Keys skipped because they had expired.
     pub expired: u64,
+    /// True if search indexes were skipped, because their format is unknown.
+    pub has_dropped_indexes: bool,
 }
 
 /// The source of the RDB bytes.
@@ -432,6 +434,7 @@ impl RdbVisitor for KeyspaceInserter<'_> {
 
     fn on_module_aux(&mut self, module: &str) -> Result<(), RejectReason> {
         if module == redisearch::TYPE_NAME {
+            self.stats.loaded.has_dropped_indexes = true;
             log::error!(
                 "The search indexes of this RDB were NOT loaded, because their format is unknown. The keys \
                  are not affected. Create the indexes again with FT.CREATE"

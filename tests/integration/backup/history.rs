@@ -1,0 +1,195 @@
+//! Restores to a time across rewrites, kills and failovers, and the limits of the history.
+
+use super::{Shell, send, start};
+use crate::cluster::single::ServiceCluster;
+use aikv_sys::clock::Clock;
+use aikv_testkit::port::free_port;
+use aikv_testkit::{Client, Reply, ServerProcess, wait_until};
+use std::path::Path;
+use std::time::Duration;
+
+fn number(server: &ServerProcess, field: &str) -> u64 {
+    server.connect().info(field).parse().unwrap()
+}
+
+fn rewrite(server: &ServerProcess) {
+    let before = number(server, "aof_rewrites");
+    send(server, "BGREWRITEAOF");
+    wait_until("the rewrite", || number(server, "aof_rewrites") > before);
+}
+
+pub(super) fn write_until_snapshot(client: &mut Client, node: &ServerProcess) {
+    let before = number(node, "raft_snapshots_saved");
+    while number(node, "raft_snapshots_saved") == before {
+        client.call(&[b"SET", b"padding", &vec![0; 1 << 20]]);
+    }
+}
+
+struct Transaction {
+    sent_ms: i64,
+    acknowledged_ms: i64,
+}
+
+/// Numbered transactions, and the times to restore.
+#[derive(Default)]
+struct Journal {
+    transactions: Vec<Transaction>,
+    targets_ms: Vec<i64>,
+}
+
+impl Journal {
+    /// Writes for longer than the precision, so that a restore cannot pass by leaving out a whole phase.
+    fn write(&mut self, mut client: Client) {
+        let clock = Clock::real();
+        client.line("SELECT 5");
+        for step in 0..50 {
+            let (push, sent_ms) = (format!("RPUSH list {}", self.transactions.len()), clock.wall_ms());
+            let [.., reply] = ["MULTI", &push, "INCR count", "EXEC"].map(|line| client.line(line));
+            assert!(matches!(reply, Reply::Array(_)), "{reply:?}");
+            self.transactions.push(Transaction { sent_ms, acknowledged_ms: clock.wall_ms() });
+            if step == 49 || (step == 5 && !self.targets_ms.is_empty()) {
+                self.targets_ms.push(clock.wall_ms());
+            }
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    fn check(&self, dir: &Path) {
+        for target_ms in &self.targets_ms {
+            let time = format!("$(date -u -d @{}.{:03} +%FT%T.%3NZ)", target_ms / 1000, target_ms % 1000);
+            let shell = Shell::new();
+            let restored = shell.restore(&format!("{} --until {time}", dir.display()));
+            let client = &mut restored.connect();
+            client.line("SELECT 5");
+            let Reply::Int(count) = client.line("INCRBY count 0") else { panic!("expected a number") };
+            let prefix = (0..count).map(|number| Reply::Text(number.to_string())).collect();
+            assert_eq!(client.line("LRANGE list 0 -1"), Reply::Array(prefix));
+            let (applied, omitted) = self.transactions.split_at(count as usize);
+            assert!(applied.iter().all(|write| write.sent_ms <= *target_ms), "{count} at {target_ms}");
+            assert!(
+                omitted.iter().all(|write| write.acknowledged_ms >= target_ms - 2000),
+                "{count} at {target_ms}"
+            );
+        }
+    }
+}
+
+#[test]
+fn restore_to_a_time_gives_a_prefix_across_rewrites_and_kills() {
+    let (shell, mut journal) = (Shell::new(), Journal::default());
+    let dir = shell.dir.path();
+    for preamble in ["yes", "no", "yes"] {
+        let options = format!(
+            "--engine aidb --appendfsync always --history-max-size 1gb --aof-use-rdb-preamble {preamble}"
+        );
+        let mut server = ServerProcess::aikv(dir, &options.split(' ').collect::<Vec<_>>());
+        journal.write(server.connect());
+        rewrite(&server);
+        send(&server, "CONFIG SET rdb-key-save-delay 100000");
+        send(&server, "BGREWRITEAOF");
+        server.kill();
+    }
+    journal.check(dir);
+    assert!(!shell.run("aikv --list-backups .").contains("Gap"));
+    let other = Shell::new();
+    other.run(&format!("cp -r {0}/history copy; tar -cf all.tar -C {0} .", dir.display()));
+    journal.check(&other.dir.path().join("copy"));
+    other.fails("aikv --restore copy --data-dir new", "no RDB file and no AOF");
+    other.fails("aikv --restore all.tar --until 2001-01-01T00:00:00Z --data-dir new", "Log from 2");
+    other.run("aikv --restore all.tar --data-dir new");
+}
+
+#[test]
+fn restore_to_a_time_gives_a_prefix_across_snapshots_and_failovers() {
+    let (mut service, mut journal) =
+        (ServiceCluster::start(&["--history-max-size", "1gb"]), Journal::default());
+    journal.write(service.connect(0));
+    let first = service.leader(&[0, 1, 2]);
+    write_until_snapshot(&mut service.connect(0), &service.cluster.nodes[first]);
+    wait_until("the history", || number(&service.cluster.nodes[first], "history_generations") > 0);
+    let second = service.hand_over();
+    journal.write(service.connect(second));
+    service.cluster.nodes[second].kill();
+    let third = service.leader(&[first, (second + 1) % 3]);
+    journal.write(service.connect(third));
+    journal.check(service.cluster.dirs[first].path());
+}
+
+#[test]
+fn full_resync_leaves_a_gap_and_a_position_survives_the_replacement() {
+    let (shell, primary, server) =
+        (Shell::new(), start(""), start("--appendonly yes --history-max-size 1gb"));
+    for line in ["SET a 1", "FLUSHALL"] {
+        send(&server, line);
+    }
+    let list = format!("aikv --list-backups {}", server.dir().display());
+    wait_until("the flush in the log", || shell.run(&list).contains("FLUSHALL"));
+    let until = shell.run(&format!("{list} | grep -o -e '--until .*'"));
+    send(&server, &format!("REPLICAOF 127.0.0.1 {}", primary.port));
+    wait_until("the new AOF", || number(&server, "aof_rewrites") > 0);
+    assert!(shell.run(&list).contains("Gap"));
+    assert_eq!(send(&shell.restore(&format!("{} {until}", server.dir().display())), "DBSIZE"), Reply::Int(1));
+}
+
+#[test]
+fn each_limit_deletes_generations_and_nothing_else() {
+    const UNLIMITED: &str = "CONFIG SET history-max-size 1gb history-max-age 9999 cluster-disk-reserve 1";
+    let shell = Shell::new();
+    let server = ServerProcess::aikv(shell.dir.path(), &["--appendonly", "yes"]);
+    send(&server, UNLIMITED);
+    shell.run("touch history");
+    rewrite(&server);
+    assert!(server.log().contains("Failed to keep the replaced log"));
+    shell.run("rm history");
+    for limit in
+        ["history-max-size 0", "history-max-age 1", "history-max-size 1", "cluster-disk-reserve 9999999gb"]
+    {
+        send(&server, UNLIMITED);
+        rewrite(&server);
+        assert_eq!(shell.run("stat -c %a history history/?????????????"), "700\n700\n");
+        shell.run("mkdir -p history/notes; cp -r history/????????????? copy; mv copy history/1.partial");
+        send(&server, &format!("CONFIG SET {limit}"));
+        wait_until(limit, || shell.run("ls history") == "notes\n");
+    }
+    send(&server, "CONFIG SET history-max-size 1");
+    rewrite(&server);
+    assert!(server.log().contains("exceeds history-max-size"));
+    assert!(number(&server, "oldest_recoverable_time") > 0);
+}
+
+/// Fills a small disk after some rewrites, and returns the number of accepted writes.
+fn count_writes_on_small_disk(history_bytes: u64) -> usize {
+    const DISK_BYTES: u64 = 64 << 20;
+    let (shell, port) = (Shell::new(), free_port());
+    let line = format!(
+        "mkdir disk; exec unshare -rm sh -c 'mount -t tmpfs -o size={DISK_BYTES} none disk && exec aikv \
+         --port {port} --dir disk --engine aidb --auto-aof-rewrite-percentage 0 \
+         --history-max-size {history_bytes}'"
+    );
+    let server = ServerProcess::spawn(&mut shell.command(&line), shell.dir.path(), port);
+    wait_until("the server", || server.log().contains("Ready to accept"));
+    let write =
+        || matches!(server.connect().try_call(&[b"SET", b"k", &vec![0; 3 << 20]]), Some(Reply::Text(_)));
+    for _ in 0..30 {
+        assert!(write());
+        rewrite(&server);
+    }
+    wait_until("the history", || (number(&server, "history_bytes") > 0) == (history_bytes > 0));
+    let mut count = 0;
+    while write() {
+        count += 1;
+        // This disk fills faster than the server checks it.
+        let room_bytes = DISK_BYTES.saturating_sub(3 * number(&server, "aof_current_size"));
+        wait_until("the history to yield", || number(&server, "history_bytes") <= room_bytes);
+    }
+    count
+}
+
+#[test]
+#[ignore = "needs unshare"]
+fn small_disk_accepts_as_many_writes_with_a_history() {
+    if !Shell::new().command("unshare -rm mount -t tmpfs none .").status().unwrap().success() {
+        return eprintln!("Skipped: this machine allows no mounts in a user namespace");
+    }
+    assert_eq!(count_writes_on_small_disk(1 << 30), count_writes_on_small_disk(0));
+}
