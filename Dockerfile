@@ -27,6 +27,7 @@ EXPOSE 6379
 # These are defaults: a configuration file, AIKV_* variables and arguments all override them.
 # Protected mode is off, as in the official images, so that other containers can connect.
 ENV AIKV_DEFAULT_ENGINE=aidb \
+    AIKV_DEFAULT_AOF_TIMESTAMP_ENABLED=yes \
     AIKV_DEFAULT_PROTECTED_MODE=no \
     AIKV_DEFAULT_METRICS_HOST=0.0.0.0 \
     AIKV_DEFAULT_METRICS_PORT=8379

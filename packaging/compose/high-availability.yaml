@@ -1,5 +1,6 @@
 # Three AiKv nodes that clients use like one standalone server. Run these commands in this directory:
 #
+#   make -C ../.. image
 #   ./create-secrets
 #   docker compose -f high-availability.yaml up -d
 #   REDISCLI_AUTH=$(cat secrets/password) redis-cli -p 6381 PING
@@ -8,7 +9,7 @@
 # the ports 6381 to 6383, and finds the dashboards on 8381 to 8383. See docs/guides/containers.md.
 
 x-node: &node
-  build: ../..
+  image: ${IMAGE:-aikv}
   command: aikv
   restart: unless-stopped
   # A leader hands over its role before it exits.
@@ -21,6 +22,8 @@ x-node: &node
     AIKV_CLUSTER_INITIAL_NODES: "3"
     AIKV_CLUSTER_SEEDS: aikv-1:7000 aikv-2:7000 aikv-3:7000
     AIKV_CLUSTER_SECRET_FILE: /run/secrets/cluster-secret
+    # Disk space for undoing mistakes, such as HISTORY_MAX_SIZE=10gb in .env. See docs/guides/backup.md.
+    AIKV_HISTORY_MAX_SIZE: ${HISTORY_MAX_SIZE:-0}
     AIKV_REQUIREPASS_FILE: /run/secrets/password
     AIKV_METRICS_PASSWORD_FILE: /run/secrets/metrics-password
   secrets: [cluster-secret, password, metrics-password]

@@ -1,5 +1,6 @@
 # One AiKv server with an append-only file. Run these commands in this directory:
 #
+#   make -C ../.. image
 #   ./create-secrets
 #   docker compose -f standalone.yaml up -d
 #   REDISCLI_AUTH=$(cat secrets/password) redis-cli PING
@@ -8,12 +9,15 @@
 
 services:
   aikv:
-    build: ../..
-    command: aikv
+    image: ${IMAGE:-aikv}
+    # ACL SAVE stores further users, such as one for backups, in this file on the volume.
+    command: [sh, -c, "umask 077 && touch users.acl && exec docker-entrypoint.sh aikv --aclfile users.acl"]
     restart: unless-stopped
     # The server may save a snapshot before it exits.
     stop_grace_period: 1m
     environment:
+      # Disk space for undoing mistakes, such as HISTORY_MAX_SIZE=10gb in .env. See docs/guides/backup.md.
+      AIKV_HISTORY_MAX_SIZE: ${HISTORY_MAX_SIZE:-0}
       AIKV_REQUIREPASS_FILE: /run/secrets/password
       AIKV_METRICS_PASSWORD_FILE: /run/secrets/metrics-password
     secrets: [password, metrics-password]

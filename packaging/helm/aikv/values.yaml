@@ -49,6 +49,7 @@ shards: 1
 config: {}
 #  maxmemory: 1gb
 #  appendfsync: always
+#  history-max-size: 5gb    # for undoing mistakes; add it to persistence.size
 #  maxmemory-exempt-databases: "0 2"
 # Commands that no client can run, such as FLUSHALL.
 disableCommands: []
