@@ -174,11 +174,20 @@ fn single_mode_grows_shrinks_recovers_and_rotates_as_written() {
 #[test]
 #[ignore = "needs redis-8, redis-cli, curl"]
 fn data_moves_from_redis_into_single_mode_and_back_as_written() {
+    move_into_single_mode_and_back(&aikv_testkit::reference("redis-8"));
+}
+
+#[test]
+#[ignore = "needs redis-cli, curl"]
+fn data_moves_from_standalone_aikv_into_single_mode_and_back_as_written() {
+    move_into_single_mode_and_back("aikv");
+}
+
+fn move_into_single_mode_and_back(program: &str) {
     let mut operator = Operator::start("Quick start", 1000);
     let start_redis = format!(
-        "rm -f dump.rdb; ('{}' --port 6389 --repl-diskless-sync-delay 0 > redis.log &)
-         until redis-cli -p 6389 PING 2>&1 | grep -q PONG; do sleep 0.1; done",
-        aikv_testkit::reference("redis-8")
+        "rm -f dump.rdb; ('{program}' --port 6389 --repl-diskless-sync-delay 0 > redis.log &)
+         until redis-cli -p 6389 PING 2>&1 | grep -q PONG; do sleep 0.1; done"
     );
     let redis = vec![operator.sandbox.port(9) + 1000];
     operator.run(&format!("redis-cli -p 6381 FLUSHALL\n{start_redis}\nredis-cli -p 6389 -n 5 SET other 1"));
