@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn process_stats_are_plausible() {
-        assert!(rss_bytes() > 1 << 20 && rss_bytes() < total_system_memory());
+        assert!(rss_bytes() > 64 << 10 && rss_bytes() < total_system_memory());
         let usage = cpu_usage();
         assert!(usage.user_us + usage.sys_us >= usage.thread_user_us);
         assert!(uname().starts_with("Linux ") && !hostname().is_empty());

@@ -12,7 +12,7 @@ pub struct MemoryStats {
     pub peak_time_s: i64,
     /// Used memory after initialization, before any data was loaded.
     pub startup: usize,
-    /// Resident set size.
+    /// Resident set size, without mapped files.
     pub rss: u64,
     /// The totals that the allocator reports.
     pub allocator: alloc::AllocStats,

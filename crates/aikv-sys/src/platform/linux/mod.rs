@@ -39,11 +39,13 @@ pub fn boot_id() -> Option<String> {
     read_kernel_file("/proc/sys/kernel/random/boot_id".as_ref())
 }
 
-/// Returns the resident set size in bytes, or 0 if it is unavailable.
+/// Returns the resident set size in bytes, or 0 if it is unavailable. Mapped files, such as the Raft WAL, do
+/// not count, because the kernel can drop their pages.
 pub fn rss_bytes() -> u64 {
     let statm = process::kernel_text("/proc/self/statm");
-    let pages: Option<u64> = statm.split(' ').nth(1).and_then(|field| field.parse().ok());
-    pages.unwrap_or(0) * process::page_size()
+    let pages = |at| statm.split(' ').nth(at).and_then(|field| field.parse::<u64>().ok()).unwrap_or(0);
+    let (resident, file_backed) = (pages(1), pages(2));
+    resident.saturating_sub(file_backed) * process::page_size()
 }
 
 /// Sets the OOM killer adjustment, from -1000 (never kill) to 1000.
