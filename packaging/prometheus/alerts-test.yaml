@@ -53,7 +53,32 @@ tests:
       - {series: 'redis_memory_used_bytes{job="aikv",instance="cache"}', values: 95x30}
       - {series: 'redis_memory_max_bytes{job="aikv",instance="cache"}', values: 100x30}
       - {series: 'redis_evicted_keys_total{job="aikv",instance="cache"}', values: 0+5x30}
+      - {series: 'redis_mem_not_counted_for_eviction_bytes{job="aikv",instance="bad"}', values: 0x30}
+      - {series: 'redis_mem_not_counted_for_eviction_bytes{job="aikv",instance="good"}', values: 0x30}
+      - {series: 'redis_mem_not_counted_for_eviction_bytes{job="aikv",instance="cache"}', values: 0x30}
+      - {series: 'aikv_ready{job="aikv",instance="replica"}', values: 1x30}
+      - {series: 'redis_memory_used_bytes{job="aikv",instance="replica"}', values: 95x30}
+      - {series: 'redis_memory_max_bytes{job="aikv",instance="replica"}', values: 100x30}
+      - {series: 'redis_mem_not_counted_for_eviction_bytes{job="aikv",instance="replica"}', values: 0x30}
+      - {series: 'aikv_ready{job="aikv",instance="idle-cache"}', values: 1x30}
+      - {series: 'redis_memory_used_bytes{job="aikv",instance="idle-cache"}', values: 95x30}
+      - {series: 'redis_memory_max_bytes{job="aikv",instance="idle-cache"}', values: 100x30}
+      - {series: 'redis_mem_not_counted_for_eviction_bytes{job="aikv",instance="idle-cache"}', values: 0x30}
+      - {series: 'aikv_ready{job="aikv",instance="buffers"}', values: 1x30}
+      - {series: 'redis_memory_used_bytes{job="aikv",instance="buffers"}', values: 95x30}
+      - {series: 'redis_memory_max_bytes{job="aikv",instance="buffers"}', values: 100x30}
+      - {series: 'redis_mem_not_counted_for_eviction_bytes{job="aikv",instance="buffers"}', values: 20x30}
+      - {series: 'redis_instance_info{job="aikv",instance="replica",role="slave"}', values: 1x30}
+      - {series: 'redis_instance_info{job="aikv",instance="idle-cache",maxmemory_policy="allkeys-lru"}', values: 1x30}
+      - {series: 'redis_mem_exempt_bytes{job="aikv",instance="cache"}', values: 92x30}
+      - {series: 'redis_mem_exempt_bytes{job="aikv",instance="idle-cache"}', values: 80x30}
     alert_rule_test:
+      - alertname: AiKvExemptDataNearLimit
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: aikv, instance: cache}
+            exp_annotations:
+              summary: "The exempt databases of cache fill over 90% of maxmemory. Writes will fail."
       - alertname: AiKvMemoryNearLimit
         eval_time: 20m
         exp_alerts:

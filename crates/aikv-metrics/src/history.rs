@@ -62,6 +62,8 @@ row! {
     commit_p99_us: f64,
     /// `used_memory` from INFO.
     used_memory_bytes: u64,
+    /// The part of the used memory that counts toward `maxmemory`.
+    counted_bytes: u64,
     /// Resident set size (RSS).
     rss_bytes: u64,
     cold_keys: u64,
@@ -252,6 +254,8 @@ fn read_snapshot(snapshot: &MetricsSnapshot) -> (Row, Totals) {
         let number = || value.number().expect("the field is a number") as u64;
         match &**name {
             "used_memory" => row.used_memory_bytes = number(),
+            // INFO lists this field after `used_memory`.
+            "mem_not_counted_for_evict" => row.counted_bytes = row.used_memory_bytes.saturating_sub(number()),
             "used_memory_rss" => row.rss_bytes = number(),
             "cold_keys" => row.cold_keys = number(),
             "cold_saved_bytes" => row.cold_saved_bytes = number(),

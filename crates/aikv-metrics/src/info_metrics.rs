@@ -144,6 +144,8 @@ pub(super) const INFO_METRICS: &[InfoMetric] = &[
         "Memory used by replica connections and their data beyond the backlog, in bytes."),
     gauge("mem_cluster_links", "mem_cluster_links_bytes",
         "Always 0: the bytes used by connections between cluster nodes are not counted."),
+    gauge("mem_exempt", "mem_exempt_bytes",
+        "Estimate of the memory that eviction cannot free because of maxmemory-exempt-databases, in bytes."),
     gauge("mem_fragmentation_bytes", "mem_fragmentation_bytes",
         "Resident set size (RSS) minus used memory, in bytes."),
     gauge("mem_fragmentation_ratio", "mem_fragmentation_ratio",

@@ -127,3 +127,20 @@ fn every_exported_option_has_a_metric() {
         assert!(text.contains(&format!("# HELP redis_config_{name}")), "{name}");
     }
 }
+
+#[test]
+fn exempt_memory_includes_one_large_key_among_many_and_not_the_cache() {
+    let config = crate::testing::config_with(&[("maxmemory-exempt-databases", "2")]);
+    let mut server = crate::testing::TestServer::new(config);
+    let client = server.connect();
+    let fill = |bytes| format!("EVAL \"for i = 1, 2000 do redis.call('setrange', i, {bytes}, 'x') end\" 0");
+    server.request(client, &format!("SELECT 2\r\n{}\r\nSETRANGE queue 9000000 x", fill(1)));
+    let exempt_bytes = server.keyspace.counted_bytes();
+    server.request(client, &format!("SELECT 0\r\n{}", fill(4000)));
+    server.advance_ms(1000);
+    server.begin_iteration();
+    server.run_cron();
+    assert!(server.stats.memory.exempt.abs_diff(exempt_bytes) < 1 << 20);
+    server.request(client, "SELECT 2\r\nFLUSHDB");
+    assert_eq!(server.keyspace.estimate_exempt_bytes(), 0);
+}

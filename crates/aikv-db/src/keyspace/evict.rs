@@ -29,6 +29,8 @@ const RARE_VOLATILE_RATIO: usize = 16;
 const MAX_RANKED_BYTES: usize = 64 << 10;
 /// A value with more allocations than this is not measured, and counts as `MAX_RANKED_BYTES`.
 const MAX_MEASURED_EFFORT: usize = 512;
+/// Keys per database from which its size is estimated.
+const SIZE_SAMPLES: usize = 64;
 
 /// The keys that a `maxmemory-policy` may evict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,6 +104,27 @@ impl Keyspace {
         let candidates = |db: &Db| if scope == EvictionScope::AllKeys { db.len() } else { db.volatile() };
         let mut numbers = (0..self.dbs.len()).filter(|number| candidates(&self.dbs[*number]) > 0).peekable();
         numbers.peek().is_some() && numbers.all(|number| self.is_exempt(number))
+    }
+
+    /// Estimates the counted memory that would remain if only the exempt databases had keys, or returns 0 if
+    /// they have none. Samples the other databases, because a sample would miss a single large queue.
+    pub fn estimate_exempt_bytes(&mut self) -> usize {
+        if self.pool.exempt_dbs.iter().filter_map(|db| self.dbs.get(*db)).all(Db::is_empty) {
+            return 0;
+        }
+        let mut evictable_bytes = 0;
+        for (number, db) in self.dbs.iter().enumerate() {
+            if self.is_exempt(number) || db.is_empty() {
+                continue;
+            }
+            let (mut count, mut bytes) = (0, 0);
+            db.sample(&mut self.rng, SIZE_SAMPLES.min(db.len()), &mut |entry| {
+                count += 1;
+                bytes += value::memory_bytes(entry);
+            });
+            evictable_bytes += bytes / count.max(1) * db.len() + db.overhead_bytes();
+        }
+        self.counted_bytes().saturating_sub(evictable_bytes)
     }
 
     /// Evicts one key and returns the bytes freed immediately, or `None` if no key is eligible.

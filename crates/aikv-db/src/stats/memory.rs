@@ -14,6 +14,8 @@ pub struct MemoryStats {
     pub startup: usize,
     /// Resident set size, without mapped files.
     pub rss: u64,
+    /// The last result of `Keyspace::estimate_exempt_bytes`.
+    pub exempt: usize,
     /// The totals that the allocator reports.
     pub allocator: alloc::AllocStats,
 }

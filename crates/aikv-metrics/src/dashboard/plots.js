@@ -12,8 +12,9 @@ const PLOTS = [
   { title: "Errors", unit: rate, minTop: 1, headline: r => [rate(r.errors), "errors/s"],
     series: [["errors", "errors"], ["redirects", "redirects"], ["refusals", "refused"]] },
   { title: "Memory", unit: bytes, limit: () => maxmemory(),
-    headline: r => [bytes(r.used_memory_bytes), maxmemory() ? "of " + bytes(maxmemory()) : "used"],
-    series: [["used_memory_bytes", "used"], ["rss_bytes", "RSS"]] },
+    headline: r => maxmemory() ? [bytes(r.counted_bytes), "of " + bytes(maxmemory())]
+      : [bytes(r.used_memory_bytes), "used"],
+    series: [["counted_bytes", "counted"], ["used_memory_bytes", "used"], ["rss_bytes", "RSS"]] },
   { title: "Keys", unit: count, headline: r => [count(r.keys), "keys"],
     series: [["keys", "total"], ["keys_with_ttl", "with TTL"]] },
   { title: "Clients", unit: count, headline: r => [count(r.clients), "connected"],

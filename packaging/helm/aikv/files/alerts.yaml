@@ -28,7 +28,10 @@ groups:
 
       - alert: AiKvMemoryNearLimit
         expr: |
-          redis_memory_used_bytes / (redis_memory_max_bytes > 0) > 0.9
+          (redis_memory_used_bytes - redis_mem_not_counted_for_eviction_bytes) / (redis_memory_max_bytes > 0) > 0.9
+          # A cache is meant to be full, and a replica leaves eviction to its primary.
+          unless on (job, instance) redis_instance_info{maxmemory_policy=~"allkeys-.*"}
+          unless on (job, instance) redis_instance_info{role="slave"}
           unless on (job, instance) increase(redis_evicted_keys_total[1h]) > 0
           # With cold values, memory stays at 90% as long as there is room.
           unless on (job, instance)
@@ -39,6 +42,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses over 90% of maxmemory and evicts no keys."
+
+      - alert: AiKvExemptDataNearLimit
+        expr: redis_mem_exempt_bytes / (redis_memory_max_bytes > 0) > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The exempt databases of {{ $labels.instance }} fill over 90% of maxmemory. Writes will fail."
 
       # Fires at once, because the kernel may not wait.
       - alert: AiKvOutOfMemorySoon

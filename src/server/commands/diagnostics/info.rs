@@ -281,6 +281,7 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("mem_fragmentation_ratio", InfoValue::real(m.rss as f64 / used.max(1) as f64, 2));
     f.add("mem_fragmentation_bytes", m.rss as i64 - used as i64);
     f.add("mem_not_counted_for_evict", s.keyspace.tolerated_bytes());
+    f.add("mem_exempt", m.exempt);
     f.add(
         "mem_uncovered",
         InfoValue::Parts(uncovered_memory(&s.stats).map(|it| field(it.name, it.bytes)).into()),
