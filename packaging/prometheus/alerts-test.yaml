@@ -394,3 +394,20 @@ tests:
           - exp_labels: {severity: warning, job: aikv, instance: never}
             exp_annotations:
               summary: "never has no recorded backup. Schedule aikv --backup."
+
+  - interval: 1m
+    input_series:
+      - {series: 'redis_memory_guard_refusals_total{job="aikv",instance="a"}', values: 0+1x30}
+      - {series: 'redis_memory_guard_disconnections_total{job="aikv",instance="b"}', values: 0+1x30}
+      - {series: 'redis_memory_guard_refusals_total{job="aikv",instance="good"}', values: 7x30}
+      - {series: 'redis_memory_guard_disconnections_total{job="aikv",instance="good"}', values: 7x30}
+    alert_rule_test:
+      - alertname: AiKvContainerFull
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: aikv, instance: a}
+            exp_annotations:
+              summary: "a refuses writes or closes connections to stay in its container. See its log."
+          - exp_labels: {severity: critical, job: aikv, instance: b}
+            exp_annotations:
+              summary: "b refuses writes or closes connections to stay in its container. See its log."

@@ -1,16 +1,18 @@
 //! Memory management that runs between commands: eviction under `maxmemory`, active defragmentation,
-//! compaction of the key tables and the scan for big keys. If a task deletes keys, the caller must run it
-//! inside an execution unit, so that the change log records the deletions.
+//! the memory guard, compaction of the key tables and the scan for big keys. If a task deletes keys, the
+//! caller must run it inside an execution unit, so that the change log records the deletions.
 
 pub(crate) mod big_keys;
 pub(crate) mod defrag;
 pub(crate) mod eviction;
+pub(crate) mod guard;
 pub(crate) mod table_compaction;
 
 use aikv_db::keyspace::lru_lfu::ClockSweep;
 use big_keys::BigKeys;
 use defrag::DefragState;
 use eviction::EvictionState;
+use guard::MemoryGuard;
 use table_compaction::TableCompaction;
 
 /// The state of all memory management tasks.
@@ -18,6 +20,7 @@ use table_compaction::TableCompaction;
 pub struct MemoryState {
     pub eviction: EvictionState,
     pub defrag: DefragState,
+    pub(crate) guard: MemoryGuard,
     pub table_compaction: TableCompaction,
     pub big_keys: BigKeys,
     pub clock_sweep: ClockSweep,
@@ -27,6 +30,7 @@ impl MemoryState {
     /// Resets the statistics (CONFIG RESETSTAT).
     pub(crate) fn reset_stats(&mut self, now_ns: u64) {
         self.eviction.reset_stats();
+        self.guard.stats = guard::GuardStats::default();
         self.defrag.reset_stats(now_ns);
     }
 }

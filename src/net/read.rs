@@ -190,7 +190,7 @@ impl Reactor {
         self.read_budget_left = self.read_budget_left.saturating_sub(bytes);
         self.server.stats.counters.net_input_bytes += bytes as u64;
         self.server.stats.counters.reads += 1;
-        self.server.clients.check_query_buffer(index, self.server.config.client_query_buffer_limit);
+        self.server.limit_input(index);
     }
 
     /// Defers a client with a short request, so that its cache misses overlap with those of the following

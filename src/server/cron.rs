@@ -21,6 +21,7 @@ const JOBS: &[CronJob] = &[
     (100, |server| server.if_node(|node, ctx| node.history_cron(ctx))),
     (1000, Server::measure_resources),
     (1000, |server| server.stats.memory.exempt = server.keyspace.estimate_exempt_bytes()),
+    (1000, |server| server.memory.guard.find_container()),
     (100, |server| server.resources.collect_disk_space()),
     (100, Server::clients_cron),
     (100, Server::warn_if_exposed),

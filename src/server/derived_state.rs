@@ -3,6 +3,7 @@
 //! values directly. After changing any of their inputs, call `Server::refresh_derived_state`.
 
 use super::Server;
+use crate::memory::guard::{Duty, Pressure};
 use crate::server::exec::call_stats::slow_threshold_ns;
 use aikv_clients::client::AdmissionFlags;
 use aikv_clients::client::backpressure::BackpressureLimits;
@@ -43,6 +44,10 @@ impl Server {
             (AdmissionFlags::UPGRADE, self.cluster.is_upgrading()),
             (AdmissionFlags::ASYNC_LOADING, self.lifecycle.is_async_loading()),
             (AdmissionFlags::MEMORY, self.config.maxmemory.bytes() > 0 && !self.ignores_maxmemory()),
+            (
+                AdmissionFlags::CONTAINER,
+                self.memory.guard.pressure() >= Pressure::Short && self.guard_duty() != Duty::Applier,
+            ),
             (AdmissionFlags::DISK, self.persistence.should_reject_writes(&self.config)),
             (AdmissionFlags::DISK, self.cluster.is_out_of_space()),
             (AdmissionFlags::PAUSE, self.lifecycle.current_pause().is_some()),

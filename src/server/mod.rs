@@ -13,6 +13,7 @@ mod effects;
 pub(crate) mod exec;
 mod init;
 mod memory;
+mod memory_guard;
 mod metrics;
 mod notify;
 mod persistence;

@@ -1,6 +1,7 @@
 //! Decides whether the server is ready for clients. The health checks and the dashboard report the result.
 
 use super::Server;
+use crate::memory::guard::Growth;
 use aikv_clients::client::AdmissionFlags;
 
 impl Server {
@@ -10,6 +11,9 @@ impl Server {
             && self.memory.eviction.is_out_of_memory(&self.keyspace, &self.config);
         if is_out_of_memory {
             return Some("used memory exceeds maxmemory, and no key can be evicted");
+        }
+        if self.memory.guard.growth() == Growth::Refused {
+            return Some("the container has no memory for new data");
         }
         let node = self.cluster.node()?;
         (node.is_out_of_space || node.is_disk_full()).then_some("not enough disk space for new data")

@@ -1,7 +1,8 @@
 //! Watches the limits that the machine or container sets: the memory of the process and the space in the data
 //! directory. `maxmemory` covers only a part of the resident memory, so the kernel can kill a server that
-//! stays within it. This module only reports that, and has no effect on eviction.
+//! stays within it. This module only reports that, and `memory_guard` acts on it.
 
+use crate::memory::guard::measurement_interval_ms;
 use aikv_cluster::multi_raft::disk_reserve_bytes;
 use aikv_config::Config;
 use aikv_db::stats::Stats;
@@ -20,12 +21,6 @@ use std::fs::File;
 /// use the same one.
 const WARNING_PERCENT: u64 = 90;
 const WARNING_INTERVAL_MS: u64 = 60_000;
-/// The next check is due when growth at this rate would reach the threshold. Clients can fill the last tenth
-/// of a small container between two cron runs.
-const FAST_GROWTH_BYTES_PER_MS: u64 = 2 << 20;
-/// A check takes about 10 µs.
-const MIN_CHECK_INTERVAL_MS: u64 = 2;
-const MAX_CHECK_INTERVAL_MS: u64 = 1000;
 
 pub(crate) struct Resources {
     memory_limit_bytes: u64,
@@ -80,9 +75,7 @@ impl Resources {
     /// Schedules the next check, and returns true if `rss_bytes` calls for a warning.
     fn check_memory(&mut self, rss_bytes: u64, now: MonoMs) -> bool {
         let room_bytes = (self.memory_limit_bytes / 100 * WARNING_PERCENT).checked_sub(rss_bytes);
-        self.memory_check_due = now.plus_ms(room_bytes.map_or(WARNING_INTERVAL_MS, |bytes| {
-            (bytes / FAST_GROWTH_BYTES_PER_MS).clamp(MIN_CHECK_INTERVAL_MS, MAX_CHECK_INTERVAL_MS)
-        }));
+        self.memory_check_due = now.plus_ms(room_bytes.map_or(WARNING_INTERVAL_MS, measurement_interval_ms));
         room_bytes.is_none()
     }
 
@@ -110,8 +103,7 @@ impl Resources {
 
     #[cold]
     fn memory_warning(&self, stats: &Stats, config: &Config) -> String {
-        let largest =
-            uncovered_memory(stats).into_iter().max_by_key(|part| part.bytes).expect("there are parts");
+        let largest = largest_uncovered_part(stats);
         let (maxmemory, advice) = match config.maxmemory.bytes() {
             0 => ("not set".to_owned(), "Set"),
             bytes => (human_bytes(bytes), "Lower"),
@@ -146,6 +138,10 @@ pub(crate) fn uncovered_memory(stats: &Stats) -> [UncoveredMemory; 5] {
         take("fragmentation", allocator.resident.saturating_sub(allocator.allocated)),
         take("other", usize::MAX),
     ]
+}
+
+pub(super) fn largest_uncovered_part(stats: &Stats) -> UncoveredMemory {
+    uncovered_memory(stats).into_iter().max_by_key(|part| part.bytes).expect("there are parts")
 }
 
 fn covered_bytes() -> u64 {

@@ -115,6 +115,7 @@ const JOBS: &[Job] = &[
     EVICTION,
     EXPIRY,
     INVALIDATIONS,
+    MEMORY_GUARD,
     CLIENT_EVICTION,
     PROPAGATION,
     FSYNC_REPORT,
@@ -199,6 +200,11 @@ const INVALIDATIONS: Job = Job {
     next_due: |_| Due::POLLED,
     during_script: DuringScript::Runs,
 };
+const MEMORY_GUARD: Job = Job {
+    run: Run::Unbudgeted(Server::guard_memory),
+    next_due: memory_guard_due,
+    during_script: DuringScript::Runs,
+};
 const CLIENT_EVICTION: Job = Job {
     run: Run::Unbudgeted(Server::evict_clients),
     next_due: |s| Due::now_if(s.clients.has_work(), Due::POLLED),
@@ -234,6 +240,11 @@ fn defrag_due(s: &Server) -> Due {
         None if s.config.activedefrag => Due::POLLED,
         None => Due::Never,
     }
+}
+
+/// An idle server does not grow, so it need not wake up for a measurement.
+fn memory_guard_due(s: &Server) -> Due {
+    if s.memory.guard.is_due(s.time.now.mono_ns) { Due::POLLED } else { Due::Never }
 }
 
 fn fan_out_due(s: &Server) -> Due {

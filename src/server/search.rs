@@ -3,6 +3,7 @@
 //! are in `aikv_db::search`.
 
 use super::Server;
+use crate::memory::guard::Pressure;
 use aikv_clients::acl::{AclRequest, Denial, DenialReason, User};
 use aikv_commands::drop_commands;
 use aikv_db::budget::TemporaryMemory;
@@ -38,6 +39,7 @@ impl Server {
         let freezable_bytes =
             if self.keyspace.can_free_by_freezing() { self.keyspace.excess_bytes(0) } else { 0 };
         self.search.set_limits(&self.config, ledger::total_bytes() + freezable_bytes);
+        self.search.set_container_full(self.memory.guard.pressure() == Pressure::Out);
     }
 
     pub(super) fn search_cron(&mut self) {

@@ -10,6 +10,7 @@ mod cold_values;
 mod conformance;
 mod docs;
 mod large_reads;
+mod memory_guard;
 mod search;
 mod search_cost;
 mod snapshot_memory;

@@ -394,6 +394,10 @@ options_with_ignored! {
         /// When nothing else is left to evict, commands that need more memory are rejected.
         "maxmemory-exempt-databases" maxmemory_exempt_databases: Vec<usize> = Vec::new(), DatabaseNumbers,
             MODIFIABLE | MULTI_ARG, apply: ApplyHook::Maxmemory;
+        /// Keep the server within the memory limit of its container.
+        /// Near that limit, the server reclaims memory, disconnects the clients and replicas with the largest
+        /// buffers, and then refuses new data. Has no effect without a cgroup limit.
+        "memory-guard" memory_guard: bool = true, YesNo, MODIFIABLE;
         /// Number of keys sampled for each eviction.
         /// Higher values approximate true LRU, LFU or TTL order better but use more CPU.
         "maxmemory-samples" maxmemory_samples: u32 = 5, int(1, 64), MODIFIABLE;

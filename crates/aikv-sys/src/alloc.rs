@@ -12,6 +12,7 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
 
+pub mod container;
 pub mod headroom;
 pub mod ledger;
 #[cfg(any(miri, feature = "sanitizer"))]
@@ -440,6 +441,13 @@ pub(super) unsafe fn free_uncached(block: *mut u8, layout: Layout) {
     // SAFETY: the caller guarantees a live block that was allocated with `layout`, so the size and alignment
     // match the allocation.
     unsafe { tikv_jemalloc_sys::sdallocx(block.cast(), layout.size(), flags) }
+}
+
+/// Returns the size of the free pages that the kernel still counts as used. As slow as [`stats`].
+pub fn dirty_bytes() -> usize {
+    refresh_stats();
+    let number = |name| read_ctl::<usize>(name).unwrap_or(0);
+    number(c"stats.arenas.4096.pdirty") * number(c"arenas.page")
 }
 
 /// Releases all of jemalloc's free pages to the OS (`MEMORY PURGE`). The result is false if jemalloc reports

@@ -2,6 +2,7 @@
 
 use crate::actors::Role;
 use crate::measure::{ActorMeasurement, Measurement};
+use crate::options::CONTAINER_MB;
 use std::fmt;
 
 const WAIT_FACTOR: f64 = 4.0;
@@ -177,6 +178,10 @@ impl Comparison<'_> {
         // With as many writes as the subject, the control would have grown up to `maxmemory` too.
         let filled_mb = if self.has_filled_faster(FILL_FACTOR) { subject.maxmemory_mb } else { 0 };
         for (position, ours) in subject.memory.iter().enumerate() {
+            if subject.has_container && ours.peak_mb >= CONTAINER_MB {
+                let text = format!("server {position} took {} of {CONTAINER_MB} MiB", ours.peak_mb);
+                self.report(Check::Memory, "server", 1.0, text, "no limit".to_owned());
+            }
             let theirs = control.memory.get(position).unwrap_or(&control.memory[0]);
             // A replica that lags does not have the data of its primary yet.
             let caught_up_mb = (theirs.peak_mb + control.replica_lag_mb).min(control.memory[0].peak_mb);

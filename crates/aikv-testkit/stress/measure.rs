@@ -53,6 +53,8 @@ pub struct Measurement {
     pub program: String,
     pub is_cluster: bool,
     pub has_cold_values: bool,
+    #[serde(default)]
+    pub has_container: bool,
     pub was_disturbed: bool,
     pub had_slow_disk: bool,
     pub actors: Vec<ActorMeasurement>,
@@ -126,6 +128,7 @@ pub fn measure(deployment: &mut Deployment<'_>, scenario: &Scenario, phase: Dura
         program: deployment.program().name().to_owned(),
         is_cluster: deployment.is_cluster(),
         has_cold_values: scenario.options.has_cold_values(),
+        has_container: deployment.has_container(),
         was_disturbed: !scenario.disturbances.is_empty(),
         had_slow_disk: scenario.parts().contains(&"slow-fsync"),
         forced_resyncs: (resync_jobs.sum::<usize>() + resync_faults.count()) as u64,

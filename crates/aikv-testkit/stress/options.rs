@@ -14,7 +14,11 @@ pub enum Feature {
     Tls,
     Compression,
     Tier,
+    /// AiKv sees a cgroup of [`CONTAINER_MB`]. Nothing enforces that limit, so the control survives.
+    Container,
 }
+
+pub const CONTAINER_MB: u64 = 128;
 
 impl Feature {
     pub fn name(self) -> &'static str {
@@ -26,6 +30,7 @@ impl Feature {
             Feature::Tls => "tls",
             Feature::Compression => "compression",
             Feature::Tier => "tier",
+            Feature::Container => "container",
         }
     }
 }

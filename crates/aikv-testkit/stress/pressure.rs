@@ -41,6 +41,16 @@ const fn limit(maxmemory_mb: usize, free_mb: usize, policy: &'static str) -> Opt
     Some(MemoryLimit { maxmemory: maxmemory_mb << 20, free_bytes: free_mb << 20, policy })
 }
 
+/// A cache that is nearly full, at 75% of its container.
+const CONTAINED: Pair = Pair {
+    len: 22_000,
+    value_bytes: 4_000,
+    features: &[Feature::Container],
+    memory_limit: limit(96, 4, "allkeys-lru"),
+    actors: &[actors::full_cache],
+    ..KEYS
+};
+
 const PAIRS: &[Pair] = &[
     // A snapshot must keep what is changed, overwritten, expired or evicted before the disk has taken it.
     Pair { actors: &[actors::plain_writer, actors::overwrites], disturbance: SLOW_SNAPSHOT, ..QUEUE },
@@ -97,6 +107,8 @@ const PAIRS: &[Pair] = &[
         phase_ms: 4_000,
         ..KEYS
     },
+    // The memory guard disconnects a stalled replica, and nobody else.
+    Pair { disturbance: Some(("canceled-resync", 3_000)), ..CONTAINED },
 ];
 
 pub fn pairs(commands: &CommandTable) -> Vec<Scenario> {

@@ -1,7 +1,7 @@
 //! Starts the servers of one side of a comparison.
 
 use crate::actors::Node;
-use crate::options::{Feature, Options, Topology};
+use crate::options::{CONTAINER_MB, Feature, Options, Topology};
 use crate::requests::{Endpoint, REPLY_TIMEOUT};
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Client, Reply, ServerProcess};
@@ -231,6 +231,13 @@ impl<'a> Deployment<'a> {
         command.args(args.split_whitespace());
         command.env("LD_PRELOAD", self.files.dir.path().join("slow_disk.so"));
         command.env("DISK_FILE", self.dir.path().join("disk"));
+        if self.has_container() {
+            // A group of version 2, whose path leads from /sys/fs/cgroup to the server's directory.
+            fs::write(dir.join("cgroup"), format!("0::/../../..{}", dir.display())).expect("write the group");
+            fs::write(dir.join("memory.max"), (CONTAINER_MB << 20).to_string()).expect("write the limit");
+            fs::write(dir.join("memory.swap.max"), "0").expect("write the limit");
+            command.env("CGROUP_FILE", dir.join("cgroup"));
+        }
         self.servers.push(Server {
             process: ServerProcess::spawn(&mut command, &dir, port),
             command,
@@ -285,6 +292,10 @@ impl<'a> Deployment<'a> {
             && count("role:master") == 1
             && count("master_link_status:up") == infos.len() - 1
             && (!self.is_cluster() || self.servers.iter().all(is_formed))
+    }
+
+    pub fn has_container(&self) -> bool {
+        self.options.has(Feature::Container) && self.program.flavor != Flavor::Redis
     }
 
     pub fn is_cluster(&self) -> bool {

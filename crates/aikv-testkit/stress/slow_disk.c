@@ -2,6 +2,7 @@
  * a snapshot is written at a limited speed. The test changes both through the file $DISK_FILE. */
 #define _GNU_SOURCE
 #include <fcntl.h>
+#include <stdarg.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -54,3 +55,13 @@ size_t fwrite(const void *data, size_t size, size_t count, FILE *file) {
 int fsync(int file) { usleep(disk->fsync_us); return 0; }
 int fdatasync(int file) { return fsync(file); }
 int sync_file_range(int file, off64_t offset, off64_t len, unsigned flags) { return 0; }
+
+/* Shows the server the cgroup in $CGROUP_FILE, because creating a real one needs root. */
+int open64(const char *path, int flags, ...) {
+    va_list rest;
+    va_start(rest, flags);
+    int mode = (flags & O_CREAT) || (flags & O_TMPFILE) == O_TMPFILE ? va_arg(rest, int) : 0;
+    va_end(rest);
+    if (strcmp(path, "/proc/self/cgroup") == 0 && getenv("CGROUP_FILE")) path = getenv("CGROUP_FILE");
+    return syscall(SYS_openat, AT_FDCWD, path, flags, mode);
+}

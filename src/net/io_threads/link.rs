@@ -288,7 +288,7 @@ impl Reactor {
             client.query_buf.feed(bytes);
             client.bytes_in += bytes.len() as u64;
         }
-        self.server.clients.check_query_buffer(index, self.server.config.client_query_buffer_limit);
+        self.server.limit_input(index);
     }
 
     /// Removes the output that the worker has written from the client's buffer.

@@ -314,6 +314,7 @@ impl Server {
         crate::memory::eviction::configure(&mut self.keyspace, &self.config);
         self.keyspace.configure_cold_values(&self.config);
         self.keyspace.lazy_free = LazyFreeOptions::from_config(&self.config);
+        self.memory.guard.request_measurement();
         self.refresh_derived_state();
         self.evict_clients();
         self.with_persistence(Persistence::update_durability);

@@ -7,6 +7,7 @@ use crate::cluster::fan_out::check_cluster_scope;
 use crate::rejection::{Rejection, queued_commands};
 use crate::server::Server;
 use crate::server::memory::MemoryStatus;
+use crate::server::memory_guard::check_container;
 use crate::server::persistence::snapshot::check_readers;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, ClientRole};
@@ -30,6 +31,7 @@ const CHECKS: &[(AdmissionFlags, Check)] = &[
     (AdmissionFlags::REDIRECT, check_redirect),
     (AdmissionFlags::IMPORT, apply_import_mode),
     (AdmissionFlags::MEMORY, check_memory),
+    (AdmissionFlags::CONTAINER, check_container),
     (AdmissionFlags::TRACKING, trim_tracking_table),
     (AdmissionFlags::DISK, check_disk),
     (AdmissionFlags::WRITES, check_writable),
@@ -107,6 +109,7 @@ impl Server {
             | AdmissionFlags::PAUSE
             | AdmissionFlags::READERS
             | AdmissionFlags::MEMORY
+            | AdmissionFlags::CONTAINER
             | AdmissionFlags::MONITORS
             | AdmissionFlags::TRACKING
             | AdmissionFlags::SUBSCRIBED;

@@ -85,6 +85,7 @@ impl Server {
             self.clients.schedule_write(index);
         }
         self.limit_unsent_output();
+        self.guard_memory_if_due();
         if more { BatchResult::More } else { BatchResult::Done }
     }
 

@@ -376,7 +376,11 @@ impl Server {
             return Err(error);
         }
         // A script that has already written may exceed `maxmemory`, so that it stays atomic.
-        if command.has_flag(Flags::DENYOOM) && !allow_oom && !wrote && self.is_out_of_memory() {
+        if command.has_flag(Flags::DENYOOM)
+            && !allow_oom
+            && !wrote
+            && (self.is_out_of_memory() || self.refuse_growth())
+        {
             return Err(error::OOM);
         }
         if command.has_flag(Flags::WRITE)

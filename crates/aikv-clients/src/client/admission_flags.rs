@@ -42,6 +42,8 @@ bitflags::bitflags! {
         const NO_CLUSTER = 1 << 16;
         /// The cluster version is below that of this node's release.
         const UPGRADE = 1 << 17;
+        /// The container is short of memory, and this server may refuse writes.
+        const CONTAINER = 1 << 18;
         /// A snapshot or a large read is running, so writes can make it keep memory alive.
         const READERS = 1 << 20;
     }

@@ -273,10 +273,11 @@ impl Clients {
         }
     }
 
-    /// Closes a client whose query buffer exceeds `max` bytes. Called after each read.
-    pub fn check_query_buffer(&mut self, index: ClientIndex, max: usize) {
+    /// Closes a client whose query buffer exceeds `max` bytes. Called after each read. Returns the size of
+    /// the input that remains.
+    pub fn check_query_buffer(&mut self, index: ClientIndex, max: usize) -> usize {
         self.mark_memory_dirty(index);
-        let Some(client) = self.get_mut(index) else { return };
+        let Some(client) = self.get_mut(index) else { return 0 };
         if client.has_delayed_requests() {
             client.count_delayed_input();
         }
@@ -285,7 +286,7 @@ impl Clients {
         let queued = client.multi.as_ref().map_or(0, |multi| multi.queue.used_bytes());
         self.peaks.record(pending, 0);
         if pending + queued <= max || is_primary {
-            return;
+            return pending + queued;
         }
         if let Some(mut client) = self.check_out(index) {
             let addr = &client.conn.addr;
@@ -298,6 +299,7 @@ impl Clients {
             client.close_now();
             self.check_in(client);
         }
+        0
     }
 
     // ---- Periodic checks ----

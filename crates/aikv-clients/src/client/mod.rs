@@ -9,6 +9,7 @@ pub mod backpressure;
 pub mod blocked;
 pub mod fieldsets;
 pub mod info;
+mod input;
 pub mod large_read;
 pub mod limits;
 pub mod multi;

@@ -14,12 +14,17 @@ use super::compaction::LogSize;
 use super::leader::Successor;
 use super::{Follower, GroupReady, MemberKind, RaftGroup};
 use crate::ids::{LogIndex, MemberId, Term};
+use aikv_sys::alloc::container;
 use raft::eraftpb::{Message, MessageType};
 use raft::{ReadState, StateRole};
 use std::mem::take;
 
 /// Minimum throughput expected of a disk, even a slow one. Used to extend the stall timeout for large writes.
 const DISK_BYTES_PER_TICK: u64 = 100 << 10;
+
+/// The unwritten entries that a follower may have while its container is short of memory. With none, it would
+/// drop pipelined appends even on a fast disk.
+const SHORT_PENDING_BYTES: u64 = 1 << 20;
 
 /// The number of consecutive fsyncs that a write or an election may have to wait for. A vote takes two, and
 /// the other groups of the node write to the same disk.
@@ -243,7 +248,9 @@ impl RaftGroup {
     /// appends. A halted member bounds its log with snapshots instead, because the primary may need it for
     /// every commit.
     pub(super) fn must_drop_appends(&self) -> bool {
-        (!self.is_leader() && self.unpersisted_bytes() > self.config.max_pending_bytes)
+        let max_bytes =
+            if container::is_short() { SHORT_PENDING_BYTES } else { self.config.max_pending_bytes };
+        (!self.is_leader() && self.unpersisted_bytes() > max_bytes)
             || (self.is_apply_backlog_full() && self.halted_index().is_none())
     }
 

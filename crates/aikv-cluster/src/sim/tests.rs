@@ -291,6 +291,25 @@ fn heartbeat_responses_continue_on_slow_disk_and_report_a_stall() {
     assert!(responds_after(&mut group, 2 * stall_ticks) && !responds_after(&mut group, stall_ticks));
 }
 
+#[test]
+fn follower_that_is_short_of_memory_takes_an_append_only_after_the_last_is_written() {
+    aikv_sys::alloc::ledger::isolate_thread();
+    aikv_sys::alloc::container::set_short(true);
+    let mut group = witness(RaftConfig::default());
+    let is_taken = |group: &mut RaftGroup, index| {
+        let mut message = append(2, index, if index == 2 { 1 } else { 2 }, 1);
+        message.entries[0].data = vec![b'x'; 2 << 20].into();
+        let before = group.unpersisted_bytes();
+        deliver(group, message);
+        group.unpersisted_bytes() > before
+    };
+    assert!(is_taken(&mut group, 2) && !is_taken(&mut group, 3));
+    group.on_persisted(Some(u64::MAX), &mut GroupReady::default());
+    assert!(is_taken(&mut group, 3) && !is_taken(&mut group, 4));
+    aikv_sys::alloc::container::set_short(false);
+    assert!(is_taken(&mut group, 4));
+}
+
 /// Earlier large writes must not extend the timeout for later ones.
 #[test]
 fn stall_is_detected_promptly_after_sustained_writes() {

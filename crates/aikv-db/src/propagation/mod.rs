@@ -451,6 +451,15 @@ impl ReplStream {
         self.buffer.trim(self.retained_from());
     }
 
+    /// Returns the bytes before `end` that a replica's sink keeps in memory, and that neither the backlog nor
+    /// a sink of another kind needs.
+    pub fn held_back_bytes(&self, id: SinkId, end: ReplOffset) -> u64 {
+        let others = self.sinks.iter().filter(|sink| sink.kind != SinkKind::Replica);
+        let needed_from =
+            others.map(|sink| sink.read_offset.0).fold(end.0.saturating_sub(self.backlog_bytes), u64::min);
+        needed_from.saturating_sub(self.read_offset(id).0)
+    }
+
     /// Returns the oldest offset that a sink or the backlog still needs.
     fn retained_from(&self) -> ReplOffset {
         let end = self.end_offset();

@@ -144,6 +144,11 @@ impl OwnedArgs {
         self.buf.len() + self.big_bytes
     }
 
+    /// Returns the bytes that would be copied to a larger buffer if `more_bytes` were appended.
+    pub fn bytes_copied_by(&self, more_bytes: usize) -> usize {
+        if self.buf.len() + more_bytes > self.buf.capacity() { self.buf.len() } else { 0 }
+    }
+
     /// Appends all of `args`.
     pub fn extend(&mut self, args: &Args<'_>) {
         let copied = args.args.iter().filter(|arg| arg.start != Arg::BIG);

@@ -212,6 +212,11 @@ impl Catalog {
         self.throttle.configure(config, uncounted_bytes);
     }
 
+    /// Pauses indexing while the container is out of memory.
+    pub fn set_container_full(&mut self, is_full: bool) {
+        self.throttle.set_container_full(is_full);
+    }
+
     /// Returns why no documents are indexed at the moment.
     pub fn pause(&self) -> Option<Pause> {
         self.throttle.pause()

@@ -19,7 +19,7 @@ pub enum Pause {
     /// `search-indexing` is off.
     #[error("ERR The index is incomplete, because search-indexing is set to no")]
     Disabled,
-    /// The indexes have used up their headroom above `maxmemory`.
+    /// The indexes have used up their headroom above `maxmemory`, or the container is full.
     #[error("OOM The index is incomplete, because it needs more memory than maxmemory allows")]
     OutOfMemory,
 }
@@ -27,6 +27,7 @@ pub enum Pause {
 /// Decides whether documents may be indexed.
 pub(super) struct Throttle {
     is_enabled: bool,
+    is_container_full: bool,
     limit_bytes: usize,
     headroom_bytes: usize,
     /// The part of the memory above the limit that indexing has allocated. Other causes, such as a lowered
@@ -35,8 +36,13 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    pub(super) const UNLIMITED: Throttle =
-        Throttle { is_enabled: true, limit_bytes: usize::MAX, headroom_bytes: 0, overdraft_bytes: 0 };
+    pub(super) const UNLIMITED: Throttle = Throttle {
+        is_enabled: true,
+        is_container_full: false,
+        limit_bytes: usize::MAX,
+        headroom_bytes: 0,
+        overdraft_bytes: 0,
+    };
 
     pub(super) fn configure(&mut self, config: &Config, uncounted_bytes: usize) {
         let max_bytes = if config.maxmemory.bytes() == 0 {
@@ -49,6 +55,10 @@ impl Throttle {
         self.headroom_bytes = (max_bytes / HEADROOM_DIVISOR).max(MIN_HEADROOM_BYTES);
     }
 
+    pub(super) fn set_container_full(&mut self, is_full: bool) {
+        self.is_container_full = is_full;
+    }
+
     fn current_overdraft_bytes(&self) -> usize {
         self.overdraft_bytes.min(used_memory().saturating_sub(self.limit_bytes))
     }
@@ -57,7 +67,8 @@ impl Throttle {
         if !self.is_enabled {
             return Some(Pause::Disabled);
         }
-        (self.current_overdraft_bytes() > self.headroom_bytes).then_some(Pause::OutOfMemory)
+        (self.is_container_full || self.current_overdraft_bytes() > self.headroom_bytes)
+            .then_some(Pause::OutOfMemory)
     }
 
     /// Runs a change to an index, and counts the memory that the change allocates or frees.

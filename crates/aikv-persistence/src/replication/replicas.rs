@@ -197,7 +197,19 @@ pub struct Replicas {
     /// Samples of the replication stream's end offset, each with the time at which it was taken. Used to
     /// convert a lag in bytes to a lag in time.
     offset_samples: VecDeque<(MonoMs, ReplOffset)>,
+    /// The replicas that were disconnected for lack of memory, by [`Replica::name`].
+    resync_delays: BTreeMap<String, ResyncDelay>,
 }
+
+struct ResyncDelay {
+    since: MonoMs,
+    length_ms: u64,
+}
+
+const MIN_RESYNC_DELAY_MS: u64 = 2_000;
+const MAX_RESYNC_DELAY_MS: u64 = 60_000;
+/// After this time without a disconnection, a replica's delay starts at the minimum again.
+const RESYNC_DELAY_RESET_MS: u64 = 600_000;
 
 /// Minimum interval between offset samples.
 const SAMPLE_INTERVAL_MS: u64 = 100;
@@ -258,6 +270,22 @@ impl Replicas {
         let replica = self.all.remove(&id)?;
         self.attached -= usize::from(!matches!(replica.state, ReplicaState::Handshake));
         Some(replica)
+    }
+
+    /// Delays the next full resync of the replica with this name, twice as long as the last time. Returns the
+    /// delay in milliseconds.
+    pub fn delay_resync(&mut self, name: String, now: MonoMs) -> u64 {
+        self.resync_delays.retain(|_, delay| now.ms_since(delay.since) < RESYNC_DELAY_RESET_MS);
+        let last_ms = self.resync_delays.get(&name).map_or(0, |delay| delay.length_ms);
+        let length_ms = (2 * last_ms).clamp(MIN_RESYNC_DELAY_MS, MAX_RESYNC_DELAY_MS);
+        self.resync_delays.insert(name, ResyncDelay { since: now, length_ms });
+        length_ms
+    }
+
+    /// Returns true if no snapshot may start for this replica yet. A backup holds back no writes.
+    pub fn is_resync_delayed(&self, replica: &Replica, now: MonoMs) -> bool {
+        let delay = self.resync_delays.get(&replica.name());
+        replica.filter.stream && delay.is_some_and(|delay| now.ms_since(delay.since) < delay.length_ms)
     }
 
     /// Counts the online replicas that sent an acknowledgment within `max_lag_ms`, for
@@ -324,6 +352,16 @@ mod tests {
                 && replicas.remove(ClientId::new(5)).is_none()
                 && replicas.is_empty()
         );
+    }
+
+    #[test]
+    fn resync_delay_doubles_and_ends() {
+        let (mut replicas, replica, at) = (Replicas::default(), Replica::default(), MonoMs::from_ms);
+        let delays = [(); 7].map(|()| replicas.delay_resync(replica.name(), at(0)) / 1000);
+        assert_eq!(delays, [2, 4, 8, 16, 32, 60, 60]);
+        assert_eq!([59_999, 60_000].map(|ms| replicas.is_resync_delayed(&replica, at(ms))), [true, false]);
+        assert!(!replicas.is_resync_delayed(&Replica { port: 1, ..Replica::default() }, at(0)));
+        assert_eq!(replicas.delay_resync(replica.name(), at(RESYNC_DELAY_RESET_MS)), 2000);
     }
 
     #[test]

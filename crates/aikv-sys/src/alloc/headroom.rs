@@ -5,7 +5,7 @@
 //! [`used_memory`]. It is repeated once the used memory has changed by a step, because of fragmentation, and
 //! after [`expire`], because of other processes.
 
-use super::{purge, read_ctl, refresh_stats, used_memory};
+use super::{dirty_bytes, purge, read_ctl, used_memory};
 use crate::clock::MonoMs;
 use crate::process::kib_field;
 use crate::util::cgroup;
@@ -52,6 +52,15 @@ pub fn expire(now: MonoMs) {
     }
 }
 
+/// Discards the measurement, because the free memory has changed although the used memory may not have.
+pub fn invalidate() {
+    STEP_BYTES.set(0);
+}
+
+pub(super) fn margin_bytes(limit_bytes: u64) -> u64 {
+    MIN_MARGIN_BYTES.max(limit_bytes / MARGIN_DIVISOR)
+}
+
 /// Acts as if the process could allocate at most `bytes` more than it has now. Used by tests.
 pub fn simulate(bytes: usize) {
     SIMULATED_CEILING_BYTES.set(used_memory().saturating_add(bytes));
@@ -60,12 +69,11 @@ pub fn simulate(bytes: usize) {
 
 #[cold]
 fn measure(used: usize) {
-    refresh_stats();
+    // This also refreshes the other statistics.
+    let dirty = dirty_bytes();
     // Blocks of 8 MiB or more have an arena of their own, and cannot use what the other arena retains.
     let retained = read_ctl::<usize>(c"stats.arenas.1.retained").unwrap_or(0);
     let free = || free_bytes(used, retained, crate::platform::read_kernel_file);
-    let page = read_ctl::<usize>(c"arenas.page").unwrap_or(0);
-    let dirty = read_ctl::<usize>(c"stats.arenas.4096.pdirty").unwrap_or(0) * page;
     let mut headroom = free();
     // The kernel counts freed pages as used until the allocator returns them.
     if dirty > MIN_STEP_BYTES.max(headroom / 4) && purge() {
@@ -81,8 +89,7 @@ fn measure(used: usize) {
 fn free_bytes(used: usize, retained: usize, read: impl Fn(&Path) -> Option<String>) -> usize {
     let text = |path: &str| read(Path::new(path)).unwrap_or_default();
     let (machine, status) = (text("/proc/meminfo"), text("/proc/self/status"));
-    let less_margin =
-        |free: u64, limit: u64| free.saturating_sub(MIN_MARGIN_BYTES.max(limit / MARGIN_DIVISOR));
+    let less_margin = |free: u64, limit: u64| free.saturating_sub(margin_bytes(limit));
     let total = Some(kib_field(&machine, "MemTotal:")).filter(|_| machine.contains("MemAvailable:"));
     let available = kib_field(&machine, "MemAvailable:") + kib_field(&machine, "SwapFree:");
     let groups = cgroup::groups(&read).into_iter().filter(|group| group.limit < total.unwrap_or(u64::MAX));

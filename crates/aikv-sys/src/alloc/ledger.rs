@@ -9,7 +9,7 @@ use super::size_class;
 use bytes::Bytes;
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicI64, AtomicIsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicIsize, Ordering};
 
 /// Memory that only unsent output keeps alive. A message that many clients share counts once.
 pub type OutputMemory = Uncounted<0>;
@@ -41,6 +41,8 @@ const OWNER_BYTES: usize = size_of::<Buffer>() + size_of::<usize>();
 pub(crate) struct Ledger {
     /// The sum of the net allocations that threads have published, in bytes.
     pub(super) published: AtomicI64,
+    /// See [`container::is_short`](super::container::is_short).
+    pub(super) is_short: AtomicBool,
     /// Can be negative for a moment, because an I/O thread may release a value before its addition arrives.
     accounts: [AtomicIsize; ACCOUNTS],
 }
@@ -54,7 +56,11 @@ thread_local! {
 
 impl Ledger {
     const fn new() -> Ledger {
-        Ledger { published: AtomicI64::new(0), accounts: [const { AtomicIsize::new(0) }; ACCOUNTS] }
+        Ledger {
+            published: AtomicI64::new(0),
+            is_short: AtomicBool::new(false),
+            accounts: [const { AtomicIsize::new(0) }; ACCOUNTS],
+        }
     }
 
     #[inline]

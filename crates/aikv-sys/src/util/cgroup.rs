@@ -3,23 +3,46 @@
 
 use std::path::{Path, PathBuf};
 
+pub(crate) type Reader<'a> = &'a dyn Fn(&Path) -> Option<String>;
+
 /// The names that differ between the two versions of the interface.
 struct Interface {
     limit_file: &'static str,
     usage_file: &'static str,
     /// The fields of `memory.stat` that the kernel reclaims before it ends a process.
     reclaimable: &'static [&'static str],
+    /// The fields of `memory.stat` for the heaps and stacks of processes, and for all else that the kernel
+    /// cannot drop.
+    anonymous: &'static str,
+    pinned: &'static [&'static str],
+    /// Returns the swap that a group may still use, or `None` if only the machine limits that.
+    swap_room: fn(&Group, Reader<'_>) -> Option<u64>,
 }
 
 const V1: Interface = Interface {
     limit_file: "memory.limit_in_bytes",
     usage_file: "memory.usage_in_bytes",
     reclaimable: &["total_inactive_file", "total_active_file"],
+    anonymous: "total_rss",
+    pinned: &["total_shmem"],
+    swap_room: |group, read| {
+        if group.number(read, "memory.swappiness") == Some(0) {
+            return Some(0);
+        }
+        let limit = group.number(read, "memory.memsw.limit_in_bytes")?.saturating_sub(group.limit);
+        Some(limit.saturating_sub(sum_fields(&group.stat(read), &["total_swap"])))
+    },
 };
 const V2: Interface = Interface {
     limit_file: "memory.max",
     usage_file: "memory.current",
     reclaimable: &["inactive_file", "active_file", "slab_reclaimable"],
+    anonymous: "anon",
+    pinned: &["shmem", "sock", "kernel_stack", "slab_unreclaimable", "percpu", "vmalloc", "zswap"],
+    swap_room: |group, read| {
+        let limit = group.number(read, "memory.swap.max")?;
+        Some(limit.saturating_sub(group.number(read, "memory.swap.current").unwrap_or(0)))
+    },
 };
 
 /// A cgroup with a memory limit.
@@ -33,13 +56,39 @@ pub(crate) struct Group {
 impl Group {
     /// Returns the part of the limit that is unused or reclaimable.
     pub(crate) fn free_bytes(&self, read: impl Fn(&Path) -> Option<String>) -> u64 {
-        let usage = read_number(&read, &self.dir.join(self.interface.usage_file)).unwrap_or(0);
-        let stat = read(&self.dir.join("memory.stat")).unwrap_or_default();
-        let fields = stat.lines().filter_map(|line| line.split_once(' '));
-        let reclaimable = fields.filter(|(name, _)| self.interface.reclaimable.contains(name));
-        let reclaimable: u64 = reclaimable.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum();
+        let usage = self.number(&read, self.interface.usage_file).unwrap_or(0);
+        let reclaimable = sum_fields(&self.stat(&read), self.interface.reclaimable);
         self.limit.saturating_sub(usage.saturating_sub(reclaimable))
     }
+
+    /// Returns the memory that the kernel cannot drop, without page tables. The kernel updates these counters
+    /// lazily, so the anonymous memory of this process, `own_bytes`, serves as a lower bound.
+    ///
+    /// The usage minus the page cache would be too high at times: the two are not read at one instant, and
+    /// version 1 does not tell how much of its slab is reclaimable.
+    pub(crate) fn unreclaimable_bytes(&self, read: Reader<'_>, own_bytes: u64) -> u64 {
+        let stat = self.stat(read);
+        sum_fields(&stat, &[self.interface.anonymous]).max(own_bytes)
+            + sum_fields(&stat, self.interface.pinned)
+    }
+
+    /// Returns the swap that the group may still use, or `None` if only the machine limits that.
+    pub(crate) fn swap_room_bytes(&self, read: Reader<'_>) -> Option<u64> {
+        (self.interface.swap_room)(self, read)
+    }
+
+    fn number(&self, read: Reader<'_>, file: &str) -> Option<u64> {
+        read_number(read, &self.dir.join(file))
+    }
+
+    fn stat(&self, read: Reader<'_>) -> String {
+        read(&self.dir.join("memory.stat")).unwrap_or_default()
+    }
+}
+
+fn sum_fields(stat: &str, names: &[&str]) -> u64 {
+    let fields = stat.lines().filter_map(|line| line.split_once(' '));
+    fields.filter(|(name, _)| names.contains(name)).filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum()
 }
 
 fn read_number(read: impl Fn(&Path) -> Option<String>, path: &Path) -> Option<u64> {

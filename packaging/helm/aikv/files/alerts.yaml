@@ -61,6 +61,14 @@ groups:
             {{ $labels.instance }} uses over 90% of the memory of its machine or container. The largest part outside
             maxmemory is {{ $labels.part }}. Lower maxmemory, or add memory.
 
+      - alert: AiKvContainerFull
+        expr: |
+          increase(redis_memory_guard_refusals_total[5m]) > 0
+          or increase(redis_memory_guard_disconnections_total[5m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses writes or closes connections to stay in its container. See its log."
+
       - alert: AiKvConnectionsRejected
         expr: increase(redis_rejected_connections_total[5m]) > 0 and on (job, instance) aikv_ready
         labels: {severity: warning}

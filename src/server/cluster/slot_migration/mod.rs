@@ -6,6 +6,7 @@ mod tests;
 
 use crate::cluster::slot_migration::import::{AdmittedChunk, SlotImport};
 use crate::cluster::state::ClusterState;
+use crate::memory::guard::Pressure;
 use crate::server::Server;
 use aikv_cluster::ids::{MigrationId, NodeId, ProposalId};
 use aikv_cluster::topology::TopologyError;
@@ -81,6 +82,13 @@ impl Server {
         if !chunk.bytes.is_empty() && self.cluster.is_out_of_space() {
             let id = chunk.migration_id;
             log::error!("Rejecting slot migration {id:040x}: this shard needs more disk space");
+            return false;
+        }
+        // An import that has begun may use the memory up to the margin.
+        let limit = if chunk.offset == 0 { Pressure::Short } else { Pressure::Out };
+        if !chunk.bytes.is_empty() && self.memory.guard.has_caused(limit) {
+            let id = chunk.migration_id;
+            log::error!("Rejecting slot migration {id:040x}: this node's container needs more memory");
             return false;
         }
         let errors = self.stats.counters.unexpected_error_replies;

@@ -21,6 +21,7 @@ use aikv_config::{Config, WriteAcks};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::propagation::{ReplOffset, SinkAck, SinkKind};
 use aikv_db::resp::{QueryBuffer, push_request};
+use aikv_sys::alloc::container::{self, Usage};
 use aikv_sys::clock::{MonoMs, UnixMs};
 use aikv_sys::util::hash_slot::{SLOTS, key_slot};
 
@@ -134,6 +135,20 @@ fn import_waits_for_begin_import_in_topology() {
     apply_begin_import(&mut server);
     assert!(has_acked(&mut server, ImportStatus::Received(bytes.len() as u64)));
     assert!(server.keyspace.peek(0, HashedKey::new(b"b")).is_some());
+}
+
+#[test]
+fn import_is_rejected_while_the_container_is_short_of_memory() {
+    let mut server = node(Config::default());
+    prepare_import(&mut server);
+    apply_begin_import(&mut server);
+    container::simulate(Usage { limit_bytes: 256 << 20, free_bytes: 30 << 20, own_bytes: 200 << 20 });
+    server.guard_memory();
+    let bytes = requests(&["SET a 1"]).into();
+    let chunk =
+        MigrationChunk { migration_id: MigrationId(1), stream_id: 1, offset: 0, bytes, cutover: None };
+    server.handle_import_chunk(&"b".into(), chunk);
+    assert!(has_acked(&mut server, ImportStatus::Rejected));
 }
 
 /// Simulates a merge of two clusters. The larger cluster copied the smaller cluster's topology before

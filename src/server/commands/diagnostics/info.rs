@@ -274,6 +274,7 @@ fn memory(s: &Server, f: &mut Fields) {
         f.add("maxmemory_percent", percent);
     }
     f.add("maxmemory_policy", aikv_config::Choice::name(s.config.maxmemory_policy));
+    f.add("memory_guard_state", s.memory.guard.state_name());
     let (fragmented, allocated) = (m.allocator.fragmented as u64, m.allocator.allocated as u64);
     ratios(allocated + fragmented, allocated, "allocator_frag", f);
     ratios(m.allocator.resident as u64, m.allocator.active as u64, "allocator_rss", f);
@@ -493,6 +494,8 @@ fn stats(s: &Server, f: &mut Fields) {
         f.add(format!("evicted_keys_db{db}"), *count);
     }
     f.add("evicted_clients", s.clients.limit_stats.evicted);
+    f.add("memory_guard_disconnections", s.memory.guard.stats.disconnections);
+    f.add("memory_guard_refusals", s.memory.guard.stats.refusals);
     f.add("evicted_scripts", c.evicted_scripts);
     f.add("interrupted_transactions", c.interrupted_transactions);
     f.add("large_reads", c.large_reads);

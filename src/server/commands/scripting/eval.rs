@@ -344,6 +344,10 @@ fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let is_new = ctx.server.scripting.scripts.cache.find_body(ctx.args.get(2)).is_none();
+    if is_new && ctx.server.refuse_growth() {
+        return Err(error::OOM);
+    }
     let cache = &mut ctx.server.scripting.scripts.cache;
     if ctx.server.lifecycle.is_applying() {
         // The primary has accepted the script. The next scripting command sets the limit again.

@@ -100,7 +100,10 @@ impl Primary<'_> {
     /// Returns the snapshot that must start now. None starts while another child is running. A diskless
     /// transfer may also have to wait for `repl-diskless-sync-delay`.
     pub(super) fn due_full_resync(&self) -> Option<FullResync> {
-        let is_waiting = |replica: &Replica| matches!(replica.state, ReplicaState::WaitBgsaveStart(_));
+        let is_waiting = |replica: &Replica| {
+            matches!(replica.state, ReplicaState::WaitBgsaveStart(_))
+                && !self.replication.replicas.is_resync_delayed(replica, self.now)
+        };
         let filter = self.replication.replicas.iter().find(|(_, r)| is_waiting(r))?.1.filter;
         if self.persistence.has_child() || self.replication.rdb_pipe.is_some() {
             return None;

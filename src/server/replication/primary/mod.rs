@@ -144,6 +144,18 @@ impl Primary<'_> {
         client.close_now();
     }
 
+    /// Disconnects a replica whose unsent writes do not fit in the container. A resync under the same load
+    /// would fail too, so the next one is delayed.
+    pub(crate) fn close_replica_for_memory(&mut self, id: ClientId, bytes: usize) {
+        let Some(name) = self.replication.replicas.get(id).map(|replica| replica.name()) else { return };
+        let delay_s = self.replication.replicas.delay_resync(name.clone(), self.now) / 1000;
+        log::warn!(
+            "Disconnecting replica {name}: the {bytes} bytes of writes that it has not received do not fit \
+             in the container. Its next full resync waits {delay_s} s. Lower maxmemory, or add memory"
+        );
+        self.close_replica(id, CloseMode::Now);
+    }
+
     /// Closes a replica's connection.
     fn close_replica(&mut self, id: ClientId, how: CloseMode) {
         let Some(index) = self.replication.replicas.get(id).map(|replica| replica.client_index) else {

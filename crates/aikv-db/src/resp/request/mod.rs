@@ -365,6 +365,11 @@ impl QueryBuffer {
         self.filled - self.front + self.big_bytes
     }
 
+    /// Returns the bytes that would be copied to a larger buffer if `more_bytes` arrived.
+    pub fn bytes_copied_by(&self, more_bytes: usize) -> usize {
+        if self.filled - self.front + more_bytes > self.buf.len() { self.buf.len() } else { 0 }
+    }
+
     /// Returns the total capacity of the big arguments. Only the last one can have spare capacity.
     fn big_capacity(&self) -> usize {
         let spare = self.big.last().map_or(0, |blob| blob.capacity() - blob.len());

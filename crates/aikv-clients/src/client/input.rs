@@ -1,0 +1,31 @@
+//! The memory of requests that have not run yet, for the memory guard.
+
+use super::{Client, ClientRole, CloseMode};
+use aikv_db::resp::QueryBuffer;
+
+impl Client {
+    /// Returns the received bytes that [`Client::discard_input`] would free. The input of a replication link
+    /// does not count, because it must not be dropped. Nor does that of a closed client, whose session may be
+    /// moving to another node.
+    pub fn input_bytes(&self) -> usize {
+        if !matches!(self.role, ClientRole::Normal | ClientRole::Monitor)
+            || self.close == Some(CloseMode::Now)
+        {
+            return 0;
+        }
+        self.query_buf.pending_bytes() + self.multi.as_ref().map_or(0, |multi| multi.queue.used_bytes())
+    }
+
+    /// Returns the bytes that would exist twice for a moment if `more_bytes` of requests arrived.
+    pub fn input_bytes_copied_by(&self, more_bytes: usize) -> usize {
+        let queued_bytes = self.multi.as_ref().map_or(0, |multi| multi.queue.bytes_copied_by(more_bytes));
+        self.query_buf.bytes_copied_by(more_bytes) + queued_bytes
+    }
+
+    /// Frees the requests of a closed client now, instead of at the end of the iteration.
+    pub fn discard_input(&mut self) {
+        assert!(self.close == Some(CloseMode::Now), "no later request may run");
+        self.query_buf = QueryBuffer::new();
+        self.multi = None;
+    }
+}

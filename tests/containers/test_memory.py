@@ -1,0 +1,36 @@
+"""Loads under which the kernel kills a server without the memory guard, in a container of 256 MiB."""
+
+import os
+
+from harness import HOST, Client, ComposeTest, ErrorReply, wait_until
+
+MIB = 1 << 20
+
+
+def write_keys(client, prefix, value_bytes, total_mib):
+    """Writes new keys, and raises the first error."""
+    count, value = MIB // 4 // value_bytes, b"$%d\r\n%b\r\n" % (value_bytes, os.urandom(value_bytes))
+    for batch in range(4 * total_mib):
+        pairs = (b"$9\r\n%c%08d\r\n%b" % (prefix, batch * count + n, value) for n in range(count))
+        client.stream.write(b"*%d\r\n$4\r\nMSET\r\n%b" % (2 * count + 1, b"".join(pairs)))
+        client.stream.flush()
+        client.read_reply()
+
+
+class Memory(ComposeTest):
+    def start_limited(self, options):
+        limits = {"mem_limit": "256m", "memswap_limit": "256m"}
+        return self.start(command=f"aikv {options}", ports=[f"{HOST}:6379:6379"], volumes=["data:/data"], **limits)
+
+    def test_growth_without_maxmemory_is_refused_and_survives_a_restart(self):
+        server = self.start_limited("--appendonly yes")
+        with Client(6379, timeout=60) as client, self.assertRaisesRegex(ErrorReply, "^OOM"):
+            write_keys(client, b"a", 4000, 300)
+        keys = server.cli("DBSIZE")
+        self.assertGreater(int(keys) * 4000, 200 * MIB)
+        server.stop_cleanly()
+        self.up()
+        wait_until("all keys", lambda: server.cli("DBSIZE") == keys)
+        with Client(6379, timeout=60) as client:
+            self.assertEqual(client("FLUSHALL SYNC"), "OK")
+            write_keys(client, b"b", 4000, 50)

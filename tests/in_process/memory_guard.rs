@@ -1,0 +1,172 @@
+//! The memory guard, in a simulated container whose free memory each test sets.
+
+use aikv::testing::{TestServer, config_with};
+use aikv_db::client_id::ClientIndex;
+use aikv_sys::alloc::container::{self, Usage};
+
+const MIB: usize = 1 << 20;
+/// So large that the fragmentation of other tests starts no pass. The margin is 256 MiB.
+const LARGE: usize = 65_536 * MIB;
+const AMPLE: usize = 600 * MIB;
+const SHORT: usize = 300 * MIB;
+const OUT: usize = 200 * MIB;
+const OK: &str = "+OK\r\n";
+
+struct Test {
+    server: TestServer,
+    client: ClientIndex,
+    limit_bytes: usize,
+}
+
+impl Test {
+    fn new(limit_bytes: usize, options: &[(&str, &str)]) -> Test {
+        let mut server = TestServer::new(config_with(options));
+        let mut test = Test { client: server.connect(), server, limit_bytes };
+        test.set_free(limit_bytes / 3);
+        test
+    }
+
+    fn set_free(&mut self, free_bytes: usize) {
+        let limit_bytes = self.limit_bytes;
+        container::simulate(Usage { limit_bytes, free_bytes, own_bytes: limit_bytes - free_bytes });
+        self.advance(1000);
+    }
+
+    /// Runs an iteration after `ms`.
+    fn advance(&mut self, ms: u64) {
+        self.server.advance_ms(ms);
+        self.server.begin_iteration();
+        let start_ns = self.server.time.now.mono_ns;
+        self.server.run_cron();
+        self.server.before_sleep();
+        for index in self.server.clients.take_woken() {
+            self.server.process_input(index);
+        }
+        self.server.end_iteration(start_ns);
+    }
+
+    fn request(&mut self, requests: &str) -> String {
+        self.server.request(self.client, &requests.replace("; ", "\r\n"))
+    }
+
+    fn info(&mut self, field: &str) -> String {
+        let observer = self.server.connect();
+        let info = self.server.request(observer, "INFO");
+        info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).unwrap().to_owned()
+    }
+
+    /// Connects a client that sends `sent_bytes` of a value of `bytes`.
+    fn upload(&mut self, sent_bytes: usize, bytes: usize) -> ClientIndex {
+        let client = self.server.connect();
+        self.server.send(client, &format!("*3\r\n$3\r\nSET\r\n$1\r\nu\r\n${bytes}"));
+        self.server.send_raw(client, &vec![b'x'; sent_bytes]);
+        client
+    }
+
+    fn is_closed(&self, client: ClientIndex) -> bool {
+        self.server.clients.get(client).unwrap().close.is_some()
+    }
+}
+
+#[test]
+fn full_container_refuses_only_growth_and_only_until_memory_is_free() {
+    let mut test = Test::new(LARGE, &[]);
+    test.set_free(SHORT);
+    assert!(!test.request("MSET a 1 b 1; SCRIPT LOAD return").contains("OOM"));
+    test.set_free(OUT);
+    for growth in
+        ["SET c 1", "SCRIPT LOAD 'return 1'", "EVAL \"redis.call('set', 'c', 1)\" 0", "MULTI; SET c 1; EXEC"]
+    {
+        assert!(test.request(growth).contains("-OOM"), "{growth}");
+    }
+    let has_written = "EVAL \"redis.call('del', 'b') redis.call('set', 'b', 2)\" 0";
+    for other in ["GET a", "DEL a", "SCRIPT LOAD return", "EXPIRE b 99", has_written] {
+        assert!(test.request(other).starts_with(['$', ':']), "{other}");
+    }
+    assert_eq!([test.info("memory_guard_state"), test.info("memory_guard_refusals")], ["refusing", "4"]);
+    test.set_free(SHORT);
+    assert_eq!(test.request("SET c 1"), OK);
+}
+
+#[test]
+fn nothing_is_refused_without_the_option_or_on_a_replica() {
+    for change in ["CONFIG SET memory-guard no", "REPLICAOF 127.0.0.1 1"] {
+        let mut test = Test::new(LARGE, &[("replica-read-only", "no")]);
+        test.set_free(OUT);
+        assert_eq!(test.request(&format!("{change}; SET a 1")), OK.repeat(2), "{change}");
+    }
+}
+
+#[test]
+fn server_does_not_yield_to_a_larger_process() {
+    let mut test = Test::new(LARGE, &[]);
+    let upload = test.upload(9 * MIB, 10 * MIB);
+    container::simulate(Usage { limit_bytes: LARGE, free_bytes: 0, own_bytes: LARGE / 3 });
+    test.advance(1000);
+    assert!(test.request("SET a 1") == OK && !test.is_closed(upload));
+}
+
+#[test]
+fn largest_inputs_are_closed_until_8_mib_remain() {
+    let mut test = Test::new(LARGE, &[]);
+    let [small, large, medium] = [3, 6, 4].map(|mib| test.upload(mib * MIB, 7 * MIB));
+    let transaction = test.server.connect();
+    test.server.send(transaction, "MULTI");
+    test.server.send_raw(transaction, &aikv_testkit::encode_request(&["SET", "k", &"x".repeat(5 * MIB)]));
+    test.set_free(SHORT);
+    assert_eq!(test.info("memory_guard_disconnections"), "0");
+    test.set_free(OUT);
+    assert_eq!([small, medium, transaction, large].map(|it| test.is_closed(it)), [false, false, true, true]);
+}
+
+#[test]
+fn transaction_is_closed_before_a_doubling_that_does_not_fit() {
+    for (free_mib, must_close) in [(12, true), (30, false)] {
+        let mut test = Test::new(64 * MIB, &[]);
+        test.set_free(free_mib * MIB);
+        test.request("MULTI");
+        let request = aikv_testkit::encode_request(&["SET", "k", &"x".repeat(16_000)]);
+        for _ in 0..1100 {
+            test.server.send_raw(test.client, &request);
+            test.server.limit_input(test.client);
+        }
+        assert_eq!(test.is_closed(test.client), must_close);
+    }
+}
+
+#[test]
+fn stalled_replica_is_closed_unless_the_backlog_has_its_writes() {
+    for (backlog_mib, must_close) in [(1, true), (20, false)] {
+        let mut test = Test::new(LARGE, &[("repl-diskless-sync-delay", "0")]);
+        test.server.repl_stream.set_backlog_size(backlog_mib << 20);
+        let (replica, id) = (test.server.connect(), test.info("master_replid"));
+        test.server.send(replica, &format!("PSYNC {id} 1"));
+        for _ in 0..16 {
+            test.request("EVAL \"redis.call('set', 'k', string.rep('x', 1e6))\" 0");
+            test.advance(1);
+        }
+        test.set_free(OUT);
+        assert_eq!(test.is_closed(replica), must_close);
+        if must_close {
+            let again = test.server.connect();
+            test.server.send(again, "REPLCONF capa eof");
+            test.server.output(again);
+            test.server.send(again, "PSYNC ? -1");
+            test.set_free(AMPLE);
+            assert!(test.info("slave0").contains("wait_bgsave") && !test.server.persistence.has_child());
+        }
+    }
+}
+
+#[test]
+fn indexing_pauses_while_the_container_is_full() {
+    let mut test = Test::new(LARGE, &[]);
+    test.request("EVAL \"for i = 1, 5000 do redis.call('hset', i, 't', i) end\" 0");
+    test.request("CONFIG SET search-indexing no; FT.CREATE i SCHEMA t TAG");
+    test.set_free(OUT);
+    test.request("CONFIG SET search-indexing yes");
+    assert!(test.request("FT.SEARCH i * LIMIT 0 0").starts_with("-OOM The index is incomplete"));
+    test.set_free(SHORT);
+    test.advance(100);
+    assert_eq!(test.request("FT.SEARCH i * LIMIT 0 0"), "*1\r\n:5000\r\n");
+}
