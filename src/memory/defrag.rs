@@ -6,7 +6,10 @@
 //!
 //! Slices run between commands, when no entry is borrowed. They do not run while a script is suspended. They
 //! also do not run while a fork child exists, because the moves would trigger copy-on-write of all pages.
+//! During a snapshot on a thread, they run only for a [`Rescue`].
 
+use super::guard::MemoryGuard;
+use super::rescue::Rescue;
 use crate::scripting::cache::ScriptCache;
 use aikv_clients::client::registry::Clients;
 use aikv_clients::pubsub::{ChannelName, Pubsub, SubscriptionKind};
@@ -26,8 +29,9 @@ const MAX_SLICE_NS: u64 = 2_000_000;
 /// microseconds. Once slices have this length, a lower effort makes them less frequent instead of shorter.
 const MIN_SLICE_NS: u64 = 500_000;
 /// Maximum length of a time slice during AOF loading. Slices can be longer then, because clients are already
-/// waiting for the load, and event loop iterations are far apart.
-const MAX_LOADING_SLICE_NS: u64 = 20_000_000;
+/// waiting for the load, and event loop iterations are far apart. A rescue must get its share of long
+/// iterations too.
+const MAX_URGENT_SLICE_NS: u64 = 20_000_000;
 /// Interval between fragmentation checks.
 const CHECK_INTERVAL_NS: u64 = 1_000_000_000;
 /// Interval between fragmentation checks during AOF loading, which may finish within a second.
@@ -56,6 +60,7 @@ pub struct DefragState {
     /// Monotonic time of the last fragmentation check. Set to a future time to delay the next check.
     last_check_ns: u64,
     pass: Option<Box<DefragPass>>,
+    rescue: Rescue,
 }
 
 /// The `active_defrag_*` counters of INFO.
@@ -185,8 +190,10 @@ pub struct DefragCtx<'a> {
 /// Other activity in the process that affects active defragmentation.
 #[derive(Clone, Copy, Debug)]
 pub struct DefragConditions {
-    /// A fork child shares the memory pages.
+    /// A snapshot is being written.
     pub has_child: bool,
+    /// That snapshot's process shares the memory pages.
+    pub has_fork: bool,
     /// The AOF is being loaded.
     pub is_loading_aof: bool,
 }
@@ -216,10 +223,29 @@ impl DefragSettings {
 }
 
 impl DefragState {
+    /// Starts or adjusts a rescue after the guard has measured. Returns true if a rescue is running.
+    pub(crate) fn follow_guard(&mut self, guard: &MemoryGuard, config: &Config, now_ns: u64) -> bool {
+        let was_running = self.rescue.cpu_percent().is_some();
+        match guard.usage() {
+            Some(usage) => self.rescue.update(guard.pressure(), usage, now_ns, || alloc::stats().fragmented),
+            None => self.rescue = Rescue::Idle,
+        }
+        let Some(cpu_percent) = self.rescue.cpu_percent() else { return false };
+        if !was_running {
+            // The rest of a running pass would not show what a whole pass gains.
+            let pass = DefragPass::new(Defragger::default(), config, now_ns);
+            self.pass = Some(Box::new(DefragPass { hits_at_start: self.stats.hits, ..pass }));
+            self.last_slice_ns = now_ns.saturating_sub(period_ns(cpu_percent, config.hz));
+        }
+        self.set_cpu_percent(cpu_percent, now_ns);
+        true
+    }
+
     /// Runs a time slice if one is due and returns its duration in ms.
     pub fn run(&mut self, ctx: &mut DefragCtx<'_>, conditions: DefragConditions) -> Option<u64> {
         let now_ns = ctx.clock.mono_ns();
-        if !is_enabled(ctx.config) {
+        let is_rescue = self.rescue.cpu_percent().is_some();
+        if !is_enabled(ctx.config) && !is_rescue {
             self.set_cpu_percent(0, now_ns);
             self.pass = None;
             self.last_check_ns = 0;
@@ -230,14 +256,15 @@ impl DefragState {
             return None;
         }
         self.last_slice_ns = now_ns;
-        if conditions.has_child {
+        if conditions.has_fork || (conditions.has_child && !is_rescue) {
             return None;
         }
         self.update_effort(ctx.config, conditions, now_ns);
         if self.cpu_percent == 0 {
             return None;
         }
-        let max_slice_ns = if conditions.is_loading_aof { MAX_LOADING_SLICE_NS } else { MAX_SLICE_NS };
+        let max_slice_ns =
+            if conditions.is_loading_aof || is_rescue { MAX_URGENT_SLICE_NS } else { MAX_SLICE_NS };
         // A slice that starts late runs longer, so that the pass still reaches its target CPU usage.
         let share_ns = elapsed_ns.min(CHECK_INTERVAL_NS) * u64::from(self.cpu_percent) / 100;
         self.run_slice(ctx, conditions, now_ns, share_ns.min(max_slice_ns))
@@ -247,6 +274,9 @@ impl DefragState {
     /// options change. A running pass lowers fragmentation, which would in turn lower its effort. To prevent
     /// that, the effort can decrease during a pass only if the options change.
     fn update_effort(&mut self, config: &Config, conditions: DefragConditions, now_ns: u64) {
+        if !is_enabled(config) || self.rescue.cpu_percent().is_some() {
+            return;
+        }
         let settings = DefragSettings::from_config(config);
         let changed = self.pass.as_ref().is_some_and(|pass| pass.settings != settings);
         let period_ns = if conditions.is_loading_aof { LOADING_CHECK_INTERVAL_NS } else { CHECK_INTERVAL_NS };
@@ -288,12 +318,20 @@ impl DefragState {
     ) -> Option<u64> {
         let mut pass = self.pass.take()?;
         pass.defragger.begin_slice();
+        let fragmented_before = self.rescue.cpu_percent().map(|_| alloc::stats().fragmented);
         let step = loop {
             let step = pass.step(ctx);
             if step == DefragProgress::Done || ctx.clock.mono_ns() - start_ns >= length_ns {
                 break step;
             }
         };
+        if let Some(before) = fragmented_before {
+            let after = alloc::stats().fragmented;
+            self.rescue.record_gain(before.saturating_sub(after));
+            if step == DefragProgress::Done {
+                self.rescue.finish_pass(ctx.clock.mono_ns(), after);
+            }
+        }
         pass.defragger.end_slice();
         let stats = &mut self.stats;
         stats.hits += std::mem::take(&mut pass.defragger.hits);

@@ -8,12 +8,14 @@ use aikv_sys::clock::MonoMs;
 /// The next measurement is due when growth at this rate would reach the threshold. Clients can fill the last
 /// tenth of a small container between two cron runs.
 const FAST_GROWTH_BYTES_PER_MS: u64 = 2 << 20;
-const MIN_INTERVAL_MS: u64 = 2;
+pub(crate) const MIN_INTERVAL_MS: u64 = 2;
 const MAX_INTERVAL_MS: u64 = 1000;
 /// A change of less than this fraction of the margin is noise.
 const STEP_DIVISOR: usize = 16;
 /// A Raft leader leaves a second margin for its followers, but at most this fraction of the limit.
 const FOLLOWER_RESERVE_DIVISOR: usize = 16;
+/// Commands wait for as long as each period of this length frees memory.
+const PROGRESS_PERIOD_MS: u64 = 1000;
 /// Episodes that follow each other within this time share their lines in the log.
 const LOG_INTERVAL_MS: u64 = 60_000;
 
@@ -56,6 +58,8 @@ pub(crate) enum Duty {
 pub(crate) enum Growth {
     #[default]
     Allowed,
+    /// Memory is being reclaimed. `free_bytes` were free at `since`.
+    Waiting { since: MonoMs, free_bytes: usize },
     /// Lasts until the episode ends.
     Refused,
 }
@@ -96,6 +100,15 @@ impl MemoryGuard {
 
     pub(crate) fn growth(&self) -> Growth {
         self.growth
+    }
+
+    pub(crate) fn is_waiting(&self) -> bool {
+        matches!(self.growth, Growth::Waiting { .. })
+    }
+
+    /// Returns true if growth that cannot wait must fail. During a wait, it may take half of the margin.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.growth == Growth::Refused || (self.is_waiting() && self.usage.is_some_and(is_critical))
     }
 
     /// Returns the value of `memory_guard_state` in INFO.
@@ -190,9 +203,24 @@ impl MemoryGuard {
     }
 
     /// Decides how commands that need memory are treated until the next measurement.
-    pub(crate) fn update_growth(&mut self, duty: Duty) {
-        let is_limited = self.pressure == Pressure::Out && duty != Duty::Applier;
-        self.growth = if is_limited { Growth::Refused } else { Growth::Allowed };
+    pub(crate) fn update_growth(&mut self, duty: Duty, is_reclaiming: bool, now: MonoMs) {
+        let Some(usage) = self.usage.filter(|_| self.pressure == Pressure::Out && duty != Duty::Applier)
+        else {
+            self.growth = Growth::Allowed;
+            return;
+        };
+        // The ledger's memory ends by itself: writes reach the disk, and deleted values are freed.
+        let can_improve = is_reclaiming || ledger::total_bytes() > usage.margin_bytes() / 4;
+        let new_wait = Growth::Waiting { since: now, free_bytes: usage.free_bytes };
+        self.growth = match self.growth {
+            _ if !can_improve => Growth::Refused,
+            Growth::Allowed => new_wait,
+            Growth::Waiting { since, .. } if now.ms_since(since) < PROGRESS_PERIOD_MS => self.growth,
+            Growth::Waiting { free_bytes, .. } if usage.free_bytes > free_bytes + step_bytes(usage) / 4 => {
+                new_wait
+            }
+            Growth::Waiting { .. } | Growth::Refused => Growth::Refused,
+        };
     }
 
     /// Records that `action` applies now. Returns true if that is news for the log.
@@ -206,6 +234,10 @@ impl MemoryGuard {
 
 fn is_short(usage: Usage) -> bool {
     usage.free_bytes < 2 * usage.margin_bytes()
+}
+
+fn is_critical(usage: Usage) -> bool {
+    usage.free_bytes < usage.margin_bytes() / 2
 }
 
 fn is_main_consumer(usage: Usage) -> bool {

@@ -6,6 +6,7 @@ pub(crate) mod big_keys;
 pub(crate) mod defrag;
 pub(crate) mod eviction;
 pub(crate) mod guard;
+mod rescue;
 pub(crate) mod table_compaction;
 
 use aikv_db::keyspace::lru_lfu::ClockSweep;

@@ -4,6 +4,7 @@
 use super::Server;
 use crate::memory::defrag::{DefragConditions, DefragCtx, DefragState};
 use aikv_clients::client::CloseMode;
+use aikv_persistence::manager::child::Child;
 use aikv_sys::alloc::headroom;
 
 /// Whether commands can get more memory.
@@ -102,6 +103,7 @@ impl Server {
     pub(super) fn defragment(&mut self) {
         let conditions = DefragConditions {
             has_child: self.persistence.has_child(),
+            has_fork: self.persistence.child.as_ref().is_some_and(Child::is_fork),
             is_loading_aof: self.lifecycle.is_replaying(),
         };
         let (defrag, mut targets) = self.defrag_targets();

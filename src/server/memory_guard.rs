@@ -5,6 +5,7 @@ use super::exec::checks::any_queued;
 use super::resources::largest_uncovered_part;
 use crate::memory::guard::{Duty, Growth, Pressure};
 use crate::rejection::Rejection;
+use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, Clients, CloseMode};
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::error;
@@ -85,18 +86,24 @@ impl Server {
     #[cold]
     pub(super) fn guard_memory(&mut self) {
         let (duty, now) = (self.guard_duty(), self.time.now.mono());
-        let old_pressure = self.memory.guard.pressure();
+        let (old_pressure, was_waiting) = (self.memory.guard.pressure(), self.memory.guard.is_waiting());
         self.memory.guard.measure(duty, now);
         if self.memory.guard.pressure() == Pressure::Out {
             self.close_largest_buffers();
         }
-        self.memory.guard.update_growth(duty);
+        let is_reclaiming =
+            self.memory.defrag.follow_guard(&self.memory.guard, &self.config, self.time.now.mono_ns);
+        self.memory.guard.update_growth(duty, is_reclaiming, now);
+        if was_waiting && !self.memory.guard.is_waiting() {
+            self.waits().wake(WaitCause::Memory);
+        }
         if self.memory.guard.pressure() != old_pressure {
             self.refresh_derived_state();
         }
         if self.memory.guard.pressure() == Pressure::Out {
             self.log_episode(match self.memory.guard.growth() {
                 Growth::Allowed => "Accepted writes are still applied, so the kernel may kill the server",
+                Growth::Waiting { .. } => "Commands that need memory wait while it is reclaimed",
                 Growth::Refused => "Refusing commands that need memory",
             });
         }
@@ -156,7 +163,7 @@ impl Server {
     pub(super) fn refuse_growth(&mut self) -> bool {
         let is_refused = self.active_checks.contains(AdmissionFlags::CONTAINER)
             && !self.lifecycle.is_applying()
-            && self.memory.guard.growth() == Growth::Refused;
+            && self.memory.guard.is_exhausted();
         self.memory.guard.stats.refusals += u64::from(is_refused);
         is_refused
     }
@@ -181,6 +188,12 @@ impl Server {
     }
 }
 
+/// A script that declares no flags gets `OOM` only from the commands that it calls.
+fn may_grow(command: &Command) -> bool {
+    command.has_flag(Flags::DENYOOM)
+        || (command.has_flag(Flags::SCRIPT_RUNNER) && command.has_flag(Flags::MAY_REPLICATE))
+}
+
 /// The admission check for a container that is short of memory.
 pub(super) fn check_container(
     server: &mut Server,
@@ -192,6 +205,14 @@ pub(super) fn check_container(
         server.guard_memory();
     }
     let has = |test: fn(&Command) -> bool| test(command) || any_queued(client, command, test);
+    if server.memory.guard.growth() == Growth::Allowed || !has(may_grow) {
+        return Ok(());
+    }
+    // Other clients cannot starve a request, unless running it would be dangerous.
+    let has_priority = client.has_waited_for(WaitCause::Memory) && !server.memory.guard.is_exhausted();
+    if server.memory.guard.is_waiting() && !has_priority {
+        return Err(Rejection::Wait(WaitCause::Memory));
+    }
     if has(|command| command.has_flag(Flags::DENYOOM)) && server.refuse_growth() {
         return Err(Rejection::Error(error::OOM));
     }

@@ -7,6 +7,7 @@
 //! can starve. Work outside the table gets its share from [`Server::proportional_deadline_ns`].
 
 use super::Server;
+use crate::memory::guard;
 use aikv_sys::clock::MonoMs;
 
 /// Default length of a time slice. Another client's request can be delayed by up to two slices: if it arrives
@@ -129,7 +130,7 @@ const BUSY_SCRIPT: Job = Job {
     next_due: |s| Due::now_if(s.scripting.is_suspended(), Due::Never),
     during_script: DuringScript::Runs,
 };
-/// Limited by `active-defrag-cycle-min` and `active-defrag-cycle-max`.
+/// Limited by `active-defrag-cycle-min` and `active-defrag-cycle-max`, or by the memory guard.
 const DEFRAG: Job = Job {
     run: Run::Unbudgeted(Server::defragment),
     next_due: defrag_due,
@@ -242,9 +243,15 @@ fn defrag_due(s: &Server) -> Due {
     }
 }
 
-/// An idle server does not grow, so it need not wake up for a measurement.
+/// An idle server does not grow, so it need not wake up for a measurement unless requests wait.
 fn memory_guard_due(s: &Server) -> Due {
-    if s.memory.guard.is_due(s.time.now.mono_ns) { Due::POLLED } else { Due::Never }
+    if s.memory.guard.is_due(s.time.now.mono_ns) {
+        Due::now_if(s.memory.guard.is_waiting(), Due::POLLED)
+    } else if s.memory.guard.is_waiting() {
+        Due::AfterMs(guard::MIN_INTERVAL_MS)
+    } else {
+        Due::Never
+    }
 }
 
 fn fan_out_due(s: &Server) -> Due {

@@ -34,3 +34,15 @@ class Memory(ComposeTest):
         with Client(6379, timeout=60) as client:
             self.assertEqual(client("FLUSHALL SYNC"), "OK")
             write_keys(client, b"b", 4000, 50)
+
+    def start_full_cache(self, value_bytes):
+        server = self.start_limited("--appendonly no --save '' --maxmemory 75% --maxmemory-policy allkeys-lru")
+        with Client(6379, timeout=60) as client:
+            write_keys(client, b"a", value_bytes, 192)
+        return server
+
+    def test_shift_of_value_sizes_causes_no_error_and_no_extra_eviction(self):
+        server = self.start_full_cache(400)
+        with Client(6379, timeout=60) as client:
+            write_keys(client, b"b", 8000, 160)
+        self.assertGreater(int(server.info()["used_memory"]), 188 * MIB)

@@ -3,6 +3,7 @@
 use aikv::testing::{TestServer, config_with};
 use aikv_db::client_id::ClientIndex;
 use aikv_sys::alloc::container::{self, Usage};
+use aikv_sys::alloc::ledger::BufferMemory;
 
 const MIB: usize = 1 << 20;
 /// So large that the fragmentation of other tests starts no pass. The margin is 256 MiB.
@@ -169,4 +170,52 @@ fn indexing_pauses_while_the_container_is_full() {
     test.set_free(SHORT);
     test.advance(100);
     assert_eq!(test.request("FT.SEARCH i * LIMIT 0 0"), "*1\r\n:5000\r\n");
+}
+
+/// Returns a server on which a write waits, because the returned buffer is expected to be freed.
+fn waiting_write(options: &[(&str, &str)]) -> (Test, BufferMemory) {
+    let (mut test, buffer) = (Test::new(LARGE, options), BufferMemory::new(100 * MIB));
+    test.set_free(OUT);
+    assert_eq!(test.request("EXISTS a; SET a 1"), ":0\r\n");
+    (test, buffer)
+}
+
+#[test]
+fn write_waits_for_as_long_as_memory_is_being_freed() {
+    // Cold values wake the same queue.
+    for compression in ["no", "yes"] {
+        let (mut test, _buffer) = waiting_write(&[("value-compression", compression)]);
+        for step in 1..4 {
+            test.set_free(OUT + step * 10 * MIB);
+            assert_eq!(test.server.output(test.client), "");
+        }
+        test.set_free(SHORT);
+        assert_eq!(test.server.output(test.client), OK);
+    }
+}
+
+#[test]
+fn after_a_second_without_progress_writes_fail_at_once_until_the_episode_ends() {
+    let (mut test, _buffer) = waiting_write(&[]);
+    test.advance(990);
+    assert_eq!(test.server.output(test.client), "");
+    test.advance(10);
+    assert!(test.server.output(test.client).starts_with("-OOM"));
+    test.set_free(OUT + 20 * MIB);
+    assert!(test.request("SET a 1").starts_with("-OOM"));
+    test.set_free(SHORT);
+    test.set_free(OUT);
+    assert_eq!(test.request("SET a 1"), "");
+}
+
+#[test]
+fn short_container_is_defragmented_without_activedefrag() {
+    let mut test = Test::new(64 * MIB, &[]);
+    test.request("EVAL \"for i = 1, 8000 do redis.call('setrange', i, 1200, 'x') end\" 0");
+    test.request("EVAL \"for i = 1, 8000, 2 do redis.call('del', i) end\" 0");
+    for (free_mib, must_move) in [(20, false), (12, true)] {
+        test.set_free(free_mib * MIB);
+        test.advance(10);
+        assert_eq!(test.info("active_defrag_hits") != "0", must_move);
+    }
 }

@@ -5,12 +5,14 @@ use aikv::testing::TestServer;
 use aikv_config::Config;
 use aikv_db::client_id::ClientIndex;
 use aikv_db::keyspace::HashedKey;
+use aikv_db::keyspace::defrag::KeyspaceDefrag;
 use aikv_db::keyspace::snapshot::{SnapshotOptions, SnapshotReader, SnapshotWriter};
 use aikv_persistence::aof::write_plain_base;
 use aikv_persistence::rdb::{
     self, AccessInfoKind, Compression, RdbContent, RdbPurpose, RdbWriteOptions, VersionPolicy,
 };
 use aikv_sys::alloc::ledger::RetainedMemory;
+use aikv_sys::defrag::{DefragSelection, Defragger};
 use aikv_sys::util::rng::{Rng, test_seed};
 use std::io::{self, Seek, SeekFrom, Write};
 use std::sync::atomic::Ordering::Relaxed;
@@ -262,5 +264,32 @@ fn first_write_to_a_medium_collection_copies_a_small_part() {
         test.run(write);
         let retained_kib = RetainedMemory::total_bytes() >> 10;
         assert!((1..max_kib).contains(&retained_kib), "{fill}: {retained_kib} KiB");
+    }
+}
+
+#[test]
+fn defragmentation_does_not_change_a_running_snapshot() {
+    for command in
+        ["'setrange', i, i * 3, 'x'", "'hset', i % 3, i, i", "'zadd', i % 3, i, i", "'rpush', i % 3, i"]
+    {
+        let mut test = Test::filled(3000, command);
+        let expected = save(&test.capture(), Format::PlainAof, &mut || {}).unwrap();
+        let options =
+            SnapshotOptions { writer: SnapshotWriter::AfterScan, stall_timeout_ms: 1, skipped_barrier: None };
+        let keyspace = &mut test.server.keyspace;
+        let (snapshot, mut defragger) =
+            (keyspace.start_snapshot(options), Defragger::new(DefragSelection::All));
+        let mut pass = KeyspaceDefrag::default();
+        loop {
+            while keyspace.defrag_step(&mut pass, 10, &mut defragger) {}
+            if !keyspace.can_scan_for_snapshot() {
+                break;
+            }
+            keyspace.scan_for_snapshot(100);
+        }
+        assert!(
+            defragger.hits > 0 && save(&snapshot, Format::PlainAof, &mut || {}).unwrap() == expected,
+            "{command}"
+        );
     }
 }

@@ -144,10 +144,10 @@ impl Comparison<'_> {
         rate(self.subject) > factor * rate(self.control)
     }
 
-    /// Returns true if the actor may wait for cold values.
+    /// Returns true if the actor may wait for cold values, or in place of an OOM kill.
     fn may_wait(&self, actor: &ActorMeasurement) -> bool {
         let only_reads_small_key = actor.role == Role::Bystander && !actor.name.starts_with("writing");
-        self.subject.has_cold_values && !only_reads_small_key
+        (self.subject.has_cold_values || self.subject.has_container) && !only_reads_small_key
     }
 
     /// Returns true if the actor's longest wait depends on whether a full resync happens to meet the slow

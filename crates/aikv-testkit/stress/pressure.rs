@@ -109,6 +109,8 @@ const PAIRS: &[Pair] = &[
     },
     // The memory guard disconnects a stalled replica, and nobody else.
     Pair { disturbance: Some(("canceled-resync", 3_000)), ..CONTAINED },
+    // Large values replace small ones.
+    Pair { len: 200_000, value_bytes: 400, phase_ms: 4_000, ..CONTAINED },
 ];
 
 pub fn pairs(commands: &CommandTable) -> Vec<Scenario> {

@@ -3,7 +3,7 @@
 //! checks, because the server's role or slots may have changed.
 
 use super::waiting::Waits;
-use crate::memory::eviction::EvictionState;
+use crate::memory::MemoryState;
 use crate::rejection::queued_commands;
 use crate::server::Server;
 use crate::server::scheduler::Due;
@@ -64,8 +64,8 @@ pub(super) fn may_wait_for_values(keyspace: &Keyspace) -> bool {
 }
 
 /// Returns true if the requests that have waited for memory may continue.
-pub(super) fn has_room(keyspace: &Keyspace, eviction: &EvictionState, config: &Config) -> bool {
-    !eviction.is_reclaim_behind(keyspace, config) && keyspace.can_fetch()
+pub(super) fn has_room(keyspace: &Keyspace, memory: &MemoryState, config: &Config) -> bool {
+    !memory.guard.is_waiting() && !memory.eviction.is_reclaim_behind(keyspace, config) && keyspace.can_fetch()
 }
 
 /// The parts of the server that the work on cold values can access.
@@ -73,7 +73,7 @@ pub(in crate::server) struct ColdValues<'a> {
     keyspace: &'a mut Keyspace,
     pacing: &'a mut ColdPacing,
     waits: Waits<'a>,
-    eviction: &'a EvictionState,
+    memory: &'a MemoryState,
     search: &'a Catalog,
     table: &'a CommandTable,
     config: &'a Config,
@@ -87,7 +87,7 @@ impl Server {
             keyspace: &mut self.keyspace,
             pacing: &mut self.cold,
             waits: Waits { clients: &mut self.clients, blocked: &mut self.blocked, tasks: &mut self.tasks },
-            eviction: &self.memory.eviction,
+            memory: &self.memory,
             search: &self.search,
             table: &self.table,
             config: &self.config,
@@ -98,7 +98,7 @@ impl Server {
     /// Returns when [`ColdValues::advance`] must run.
     pub(in crate::server) fn cold_values_due(&self) -> Due {
         let has_waiters = self.blocked.waiting().has(WaitCause::Memory);
-        let can_wake = has_waiters && has_room(&self.keyspace, &self.memory.eviction, &self.config);
+        let can_wake = has_waiters && has_room(&self.keyspace, &self.memory, &self.config);
         match self.keyspace.cold_work() {
             _ if can_wake || self.keyspace.has_unsignaled_cold_work() => Due::Now,
             ColdWork::Urgent => Due::Now,
@@ -112,7 +112,7 @@ impl Server {
 impl ColdValues<'_> {
     pub(super) fn must_wait_for_memory(&self, client: &Client) -> bool {
         !client.has_waited_for(WaitCause::Memory)
-            && self.eviction.is_reclaim_behind(self.keyspace, self.config)
+            && self.memory.eviction.is_reclaim_behind(self.keyspace, self.config)
     }
 
     /// Returns the cause for which an admitted request must be postponed, so that thawing its values does not
@@ -232,7 +232,7 @@ impl ColdValues<'_> {
             self.waits.wake_client(id, WaitCause::Disk);
         }
         if self.waits.blocked.waiting().has(WaitCause::Memory)
-            && has_room(self.keyspace, self.eviction, self.config)
+            && has_room(self.keyspace, self.memory, self.config)
         {
             self.waits.wake(WaitCause::Memory);
         }

@@ -43,6 +43,7 @@ impl Server {
                 !serves || node.routing.is_in_cutover()
             }),
             WaitCause::Listing | WaitCause::LargeRead => self.large_reads_due() != Due::Never,
+            WaitCause::Memory if self.memory.guard.is_waiting() => true,
             WaitCause::Memory => {
                 let is_reclaiming = keyspace.has_cold_jobs() || self.memory.eviction.is_evicting();
                 keyspace.uses_cold_values() && (self.cold_values_due() == Due::Now || is_reclaiming)

@@ -481,3 +481,17 @@ fn failed_switch_to_cluster_mode_keeps_standalone_server_working() {
         assert_eq!(server.keyspace.db(2).len(), 1, "{number}");
     }
 }
+
+#[test]
+fn write_is_not_postponed_while_the_container_is_short_of_memory() {
+    aikv_sys::alloc::ledger::isolate_thread();
+    let mut env = TestEnv::new(&[("appendfsync", "everysec")]);
+    let client = env.client();
+    env.server.persistence.aof.request_fsync();
+    env.send(client, &["SET a 1"]);
+    env.send(client, &["SET a 2"]);
+    assert!(env.server.persistence.aof.buffered_bytes() > 0);
+    aikv_sys::alloc::container::set_short(true);
+    env.send(client, &["SET a 3"]);
+    assert_eq!(env.server.persistence.aof.buffered_bytes(), 0);
+}

@@ -21,7 +21,7 @@ pub enum WaitCause {
     Listing,
     /// The large reads of other clients, of which only a few are admitted at a time.
     LargeRead,
-    /// Other values must become cold.
+    /// Other values must become cold, or the memory guard must reclaim memory.
     Memory,
     /// The request's values are being read from the disk tier.
     Disk,

@@ -111,7 +111,7 @@ impl Keyspace {
         mut value: DeferredValue,
         defragger: &mut Defragger,
     ) {
-        let entry = self.dbs[pass.db].get_mut(HashedKey::new(&value.key));
+        let entry = self.dbs[pass.db].get_unchanged(HashedKey::new(&value.key));
         let Some(mut entry) = entry.filter(|entry| !entry.is_shared()) else {
             return pass.count_key(value.hit);
         };

@@ -79,6 +79,11 @@ pub struct Child {
 }
 
 impl Child {
+    /// Returns true if the child is a process, for which the kernel copies each page that the server changes.
+    pub fn is_fork(&self) -> bool {
+        matches!(self.runner, Runner::Process)
+    }
+
     /// Returns the exit status, or `None` if the child is still running.
     fn try_wait(&mut self) -> io::Result<Option<ChildExit>> {
         match &mut self.runner {

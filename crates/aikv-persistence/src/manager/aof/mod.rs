@@ -42,6 +42,7 @@ use crate::aof::writer::AofWriter;
 use aikv_config::Appendfsync;
 use aikv_db::propagation::{Durability, ReplOffset, ReplStream, SinkAck, SinkId};
 use aikv_db::stats::histogram::Durations;
+use aikv_sys::alloc::container;
 pub use files::AofFiles;
 use fsync_state::FsyncState;
 use rewrite::AofRewrite;
@@ -297,12 +298,13 @@ impl Persistence {
     /// Returns false if the write should be postponed. Under `everysec`, a write waits for a running fsync
     /// for up to two seconds. Replies are sent during that wait. A write therefore waits only if disk space
     /// is reserved for it. Otherwise a full disk could make the write fail after it was acknowledged.
+    /// Nor does a write wait while the container has no memory for two seconds of writes.
     fn should_write_now(&mut self, ctx: &mut PersistCtx<'_>, policy: Appendfsync) -> bool {
         let aof = &mut self.aof;
         let can_postpone = policy == Appendfsync::Everysec && !ctx.repl_stream.is_holding_replies();
         let has_space = |file: &Arc<AofWriter>| file.has_space_for(aof.buffered_bytes() as u64);
         let is_blocked = can_postpone && !aof.queue.is_empty() && aof.pending_fsyncs() > 0;
-        if !is_blocked || !aof.files.writer().is_some_and(has_space) {
+        if !is_blocked || container::is_short() || !aof.files.writer().is_some_and(has_space) {
             aof.queue.stop_postponing();
             return true;
         }
