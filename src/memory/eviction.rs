@@ -47,6 +47,11 @@ fn scope_and_order(policy: MaxmemoryPolicy) -> Option<(EvictionScope, EvictionOr
     })
 }
 
+/// Returns true under the `allkeys-*` policies.
+pub(super) fn can_evict_all_keys(config: &Config) -> bool {
+    matches!(scope_and_order(config.maxmemory_policy), Some((EvictionScope::AllKeys, _)))
+}
+
 /// Passes the options that decide which keys can be evicted to the keyspace.
 pub(crate) fn configure(keyspace: &mut Keyspace, config: &Config) {
     let scope = scope_and_order(config.maxmemory_policy).map(|(scope, _)| scope);

@@ -1,6 +1,7 @@
 //! The state of the *memory guard*, which keeps the server inside its container. `server::memory_guard` acts
 //! on that state. See `docs/design/memory-guard.md`.
 
+use super::cache_limit::LOWERING_INTERVAL_MS;
 use aikv_sys::alloc::container::{self, Container, Usage};
 use aikv_sys::alloc::{self, headroom, ledger};
 use aikv_sys::clock::MonoMs;
@@ -60,6 +61,9 @@ pub(crate) enum Growth {
     Allowed,
     /// Memory is being reclaimed. `free_bytes` were free at `since`.
     Waiting { since: MonoMs, free_bytes: usize },
+    /// The effective `maxmemory` was lowered at `since`. Writes continue with up to half of the margin,
+    /// because they mostly fill the holes that evicted keys leave.
+    Shrinking { since: MonoMs },
     /// Lasts until the episode ends.
     Refused,
 }
@@ -213,14 +217,24 @@ impl MemoryGuard {
         let can_improve = is_reclaiming || ledger::total_bytes() > usage.margin_bytes() / 4;
         let new_wait = Growth::Waiting { since: now, free_bytes: usage.free_bytes };
         self.growth = match self.growth {
+            Growth::Shrinking { since }
+                if now.ms_since(since) < LOWERING_INTERVAL_MS && !is_critical(usage) =>
+            {
+                self.growth
+            }
             _ if !can_improve => Growth::Refused,
-            Growth::Allowed => new_wait,
+            Growth::Allowed | Growth::Shrinking { .. } => new_wait,
             Growth::Waiting { since, .. } if now.ms_since(since) < PROGRESS_PERIOD_MS => self.growth,
             Growth::Waiting { free_bytes, .. } if usage.free_bytes > free_bytes + step_bytes(usage) / 4 => {
                 new_wait
             }
             Growth::Waiting { .. } | Growth::Refused => Growth::Refused,
         };
+    }
+
+    /// Ends a refusal, because the effective `maxmemory` has been lowered.
+    pub(crate) fn begin_shrinking(&mut self, now: MonoMs) {
+        self.growth = Growth::Shrinking { since: now };
     }
 
     /// Records that `action` applies now. Returns true if that is news for the log.

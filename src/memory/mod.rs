@@ -3,6 +3,7 @@
 //! caller must run it inside an execution unit, so that the change log records the deletions.
 
 pub(crate) mod big_keys;
+mod cache_limit;
 pub(crate) mod defrag;
 pub(crate) mod eviction;
 pub(crate) mod guard;
@@ -11,6 +12,7 @@ pub(crate) mod table_compaction;
 
 use aikv_db::keyspace::lru_lfu::ClockSweep;
 use big_keys::BigKeys;
+use cache_limit::{CacheLimit, InputAllowance};
 use defrag::DefragState;
 use eviction::EvictionState;
 use guard::MemoryGuard;
@@ -22,6 +24,8 @@ pub struct MemoryState {
     pub eviction: EvictionState,
     pub defrag: DefragState,
     pub(crate) guard: MemoryGuard,
+    pub(crate) cache_limit: CacheLimit,
+    pub(crate) input_allowance: InputAllowance,
     pub table_compaction: TableCompaction,
     pub big_keys: BigKeys,
     pub clock_sweep: ClockSweep,

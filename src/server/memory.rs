@@ -22,7 +22,7 @@ impl Server {
     #[inline]
     pub(super) fn perform_evictions(&mut self) -> MemoryStatus {
         self.keyspace.track_usage_between_commands();
-        if aikv_sys::alloc::used_memory() as u64 <= self.config.maxmemory.bytes() {
+        if aikv_sys::alloc::used_memory() <= self.keyspace.maxmemory_bytes().unwrap_or(0) {
             self.memory.eviction.mark_within_limit(&self.time.clock);
             return MemoryStatus::Available;
         }
@@ -50,6 +50,20 @@ impl Server {
     }
 
     fn run_eviction_round(&mut self) -> MemoryStatus {
+        let Some(usage) = self.memory.guard.usage() else { return self.evict_keys() };
+        self.memory.input_allowance.before_eviction(usage, &self.clients, &self.keyspace);
+        let mut status = self.evict_keys();
+        // Only the configured `maxmemory` may cause an error.
+        if status == MemoryStatus::Exhausted
+            && self.memory.cache_limit.restore(&mut self.keyspace, &self.config)
+        {
+            status = self.evict_keys();
+        }
+        self.memory.input_allowance.after_eviction(&self.keyspace);
+        status
+    }
+
+    fn evict_keys(&mut self) -> MemoryStatus {
         self.memory.eviction.import_bytes =
             self.cluster.node().map_or(0, |node| node.slot_migrations.import_headroom_bytes());
         if !self.memory.eviction.start_round(&self.keyspace, &self.time.clock) {

@@ -91,9 +91,11 @@ impl Server {
         if self.memory.guard.pressure() == Pressure::Out {
             self.close_largest_buffers();
         }
-        let is_reclaiming =
-            self.memory.defrag.follow_guard(&self.memory.guard, &self.config, self.time.now.mono_ns);
-        self.memory.guard.update_growth(duty, is_reclaiming, now);
+        let memory = &mut self.memory;
+        memory.input_allowance.follow_guard(&memory.guard, &self.clients, &self.keyspace);
+        memory.cache_limit.follow_guard(&memory.guard, &mut self.keyspace, &self.config, now);
+        let is_defragmenting = memory.defrag.follow_guard(&memory.guard, &self.config, self.time.now.mono_ns);
+        memory.guard.update_growth(duty, is_defragmenting || memory.eviction.is_evicting(), now);
         if was_waiting && !self.memory.guard.is_waiting() {
             self.waits().wake(WaitCause::Memory);
         }
@@ -104,7 +106,9 @@ impl Server {
             self.log_episode(match self.memory.guard.growth() {
                 Growth::Allowed => "Accepted writes are still applied, so the kernel may kill the server",
                 Growth::Waiting { .. } => "Commands that need memory wait while it is reclaimed",
-                Growth::Refused => "Refusing commands that need memory",
+                Growth::Shrinking { .. } => "Evicting keys to a lower effective maxmemory",
+                // A cache may still shrink instead, so the first refused command logs this state.
+                Growth::Refused => return,
             });
         }
     }
@@ -159,12 +163,25 @@ impl Server {
         }
     }
 
+    /// Lets a cache evict more keys, instead of refusing a command.
+    fn shrink_cache(&mut self) {
+        let (Some(usage), now) = (self.memory.guard.usage(), self.time.now.mono()) else { return };
+        if self.memory.cache_limit.lower(usage, &mut self.keyspace, &self.config, now) {
+            self.memory.eviction.schedule_eviction();
+            self.memory.guard.begin_shrinking(now);
+            self.guard_memory();
+        }
+    }
+
     /// Returns true, and counts the refusal, if the running command must not take more memory.
     pub(super) fn refuse_growth(&mut self) -> bool {
         let is_refused = self.active_checks.contains(AdmissionFlags::CONTAINER)
             && !self.lifecycle.is_applying()
             && self.memory.guard.is_exhausted();
-        self.memory.guard.stats.refusals += u64::from(is_refused);
+        if is_refused {
+            self.memory.guard.stats.refusals += 1;
+            self.log_episode("Refusing commands that need memory");
+        }
         is_refused
     }
 
@@ -207,6 +224,9 @@ pub(super) fn check_container(
     let has = |test: fn(&Command) -> bool| test(command) || any_queued(client, command, test);
     if server.memory.guard.growth() == Growth::Allowed || !has(may_grow) {
         return Ok(());
+    }
+    if server.memory.guard.growth() == Growth::Refused {
+        server.shrink_cache();
     }
     // Other clients cannot starve a request, unless running it would be dangerous.
     let has_priority = client.has_waited_for(WaitCause::Memory) && !server.memory.guard.is_exhausted();

@@ -8,7 +8,7 @@ use aikv_config::Config;
 use aikv_db::stats::Stats;
 use aikv_persistence::history::{History, HistoryStatus};
 use aikv_sys::alloc::ledger::{
-    self, BacklogMemory, BufferMemory, OutputMemory, RetainedMemory, TemporaryMemory,
+    self, BacklogMemory, BufferMemory, InputMemory, OutputMemory, RetainedMemory, TemporaryMemory,
 };
 use aikv_sys::background::{PoolHost, WorkerPool};
 use aikv_sys::clock::{MonoMs, Now};
@@ -132,7 +132,10 @@ pub(crate) fn uncovered_memory(stats: &Stats) -> [UncoveredMemory; 5] {
         UncoveredMemory { name, bytes }
     };
     [
-        take("client_buffers", OutputMemory::total_bytes() + TemporaryMemory::total_bytes()),
+        take(
+            "client_buffers",
+            InputMemory::total_bytes() + OutputMemory::total_bytes() + TemporaryMemory::total_bytes(),
+        ),
         take("write_buffers", BufferMemory::total_bytes().saturating_sub(BacklogMemory::total_bytes())),
         take("snapshot_buffers", RetainedMemory::total_bytes()),
         take("fragmentation", allocator.resident.saturating_sub(allocator.allocated)),

@@ -1,6 +1,8 @@
 """Loads under which the kernel kills a server without the memory guard, in a container of 256 MiB."""
 
+import contextlib
 import os
+import socket
 
 from harness import HOST, Client, ComposeTest, ErrorReply, wait_until
 
@@ -46,3 +48,15 @@ class Memory(ComposeTest):
         with Client(6379, timeout=60) as client:
             write_keys(client, b"b", 8000, 160)
         self.assertGreater(int(server.info()["used_memory"]), 188 * MIB)
+
+    def test_concurrent_uploads_leave_over_half_of_a_cache(self):
+        server = self.start_full_cache(4000)
+        keys = int(server.cli("DBSIZE"))
+        uploads = [self.enterContext(socket.create_connection((HOST, 6379), 60)) for _ in range(100)]
+        for part in [b"*3\r\n$3\r\nSET\r\n$4\r\npage\r\n$2000000\r\n", *[bytes(199_000)] * 10]:
+            for upload in uploads:
+                with contextlib.suppress(ConnectionError):
+                    upload.sendall(part)
+            self.assertEqual(server.cli("PING"), "PONG")
+        wait_until("disconnections", lambda: server.info()["memory_guard_disconnections"] != "0")
+        self.assertGreater(int(server.cli("DBSIZE")), keys / 2)

@@ -219,3 +219,92 @@ fn short_container_is_defragmented_without_activedefrag() {
         assert_eq!(test.info("active_defrag_hits") != "0", must_move);
     }
 }
+
+/// The margin is 2 MiB.
+const SMALL: usize = 16 * MIB;
+
+impl Test {
+    /// Returns a cache with about 13 MiB of data.
+    fn cache(options: &[(&str, &str)]) -> Test {
+        let defaults = [("maxmemory", "16mb"), ("maxmemory-policy", "allkeys-lru")];
+        let mut test = Test::new(SMALL, &defaults);
+        while test.server.keyspace.counted_bytes() < 13 * MIB {
+            test.request(&format!("SETRANGE {} 16000 x", test.server.keyspace.db(0).len()));
+        }
+        for (name, value) in options {
+            assert_eq!(test.request(&format!("CONFIG SET {name} {value}")), OK);
+        }
+        test
+    }
+
+    /// Writes once any wait is over, and returns true if that succeeds.
+    fn can_write_when_out(&mut self) -> bool {
+        self.set_free(3 * MIB / 2);
+        self.advance(1000);
+        let reply = self.request("SET a 1");
+        self.advance(1);
+        reply == OK
+    }
+
+    fn effective_mib(&mut self) -> usize {
+        (self.info("maxmemory_effective").parse::<usize>().unwrap() + MIB / 2) / MIB
+    }
+}
+
+#[test]
+fn oversized_cache_shrinks_slowly_to_half_of_the_container_and_grows_back() {
+    let mut test = Test::cache(&[]);
+    for expected_mib in [11, 9, 8] {
+        assert!(test.can_write_when_out() && test.can_write_when_out());
+        assert_eq!(test.request("CONFIG SET timeout 0"), OK);
+        assert_eq!(test.effective_mib(), expected_mib);
+        assert!(test.server.keyspace.counted_bytes() < expected_mib * MIB + MIB / 2);
+        test.advance(10_000);
+    }
+    assert!(!test.can_write_when_out());
+    assert!(test.request("CONFIG GET maxmemory").contains(&SMALL.to_string()));
+    test.set_free(5 * MIB);
+    for expected_mib in [8, 10, 12, 14, 16, 16] {
+        assert_eq!(test.effective_mib(), expected_mib);
+        test.advance(60_000);
+    }
+}
+
+#[test]
+fn only_a_cache_with_enough_evictable_keys_shrinks() {
+    for option in
+        [("maxmemory", "0"), ("maxmemory-policy", "volatile-lru"), ("maxmemory-exempt-databases", "0")]
+    {
+        let mut test = Test::cache(&[option]);
+        test.request("SELECT 1; SET evictable 1 EX 999");
+        assert!(!test.can_write_when_out() && test.info("evicted_keys") == "0", "{option:?}");
+    }
+}
+
+#[test]
+fn effective_maxmemory_causes_no_error() {
+    let mut test = Test::cache(&[]);
+    assert!(test.can_write_when_out());
+    test.set_free(3 * MIB);
+    test.request("CONFIG SET maxmemory-exempt-databases 0");
+    for key in 0..100 {
+        assert_eq!(test.request(&format!("SETRANGE new{key} 16000 x")), ":16001\r\n");
+    }
+}
+
+#[test]
+fn uploads_evict_only_a_quarter_of_a_guarded_cache() {
+    for (guard, expected_percent) in [("yes", 68..80), ("no", 0..1)] {
+        let mut test = Test::cache(&[("maxmemory", "13mb"), ("memory-guard", guard)]);
+        let keys = test.server.keyspace.db(0).len();
+        let uploads = [(); 30].map(|()| test.upload(10, MIB + 1));
+        test.request("PING");
+        let percent = test.server.keyspace.db(0).len() * 100 / keys;
+        assert!(expected_percent.contains(&percent), "{percent}%");
+        for upload in uploads {
+            test.server.on_connection_closed(upload);
+        }
+        test.advance(10);
+        assert!(test.server.keyspace.tolerated_bytes() < MIB);
+    }
+}

@@ -137,6 +137,8 @@ pub(super) const INFO_METRICS: &[InfoMetric] = &[
     gauge("master_repl_offset", "master_repl_offset", "Current replication offset of this server, in bytes."),
     gauge("maxclients", "max_clients", "Maximum number of client connections (maxclients)."),
     gauge("maxmemory", "memory_max_bytes", "Memory limit (maxmemory) in bytes, or 0 if there is none."),
+    gauge("maxmemory_effective", "memory_max_effective_bytes",
+        "The limit at which keys are evicted, in bytes. Below maxmemory if that exceeds the container."),
     gauge("mem_aof_buffer", "mem_aof_buffer_bytes", "Memory used by buffered AOF data, in bytes."),
     gauge("mem_clients_normal", "mem_clients_normal",
         "Memory used by clients other than replicas, in bytes."),

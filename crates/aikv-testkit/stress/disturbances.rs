@@ -2,7 +2,7 @@
 
 use crate::actors::{FORCE_RESYNC, Node};
 use crate::datasets::Dataset;
-use crate::options::{Options, Topology};
+use crate::options::{Feature, Options, Topology};
 use crate::requests::Connection;
 use crate::servers::{Deployment, Disk, USUAL_DISK, eventually};
 use aikv_testkit::Reply;
@@ -77,6 +77,12 @@ pub const DISTURBANCES: &[DisturbanceKind] = &[
         ..ANYWHERE
     },
     DisturbanceKind { name: "stops-reading", millis: 300..=2_500, run: stop_reading, ..ANYWHERE },
+    DisturbanceKind {
+        name: "stalled-uploads",
+        fits: |options| options.has(Feature::Container),
+        run: stall_uploads,
+        ..ANYWHERE
+    },
     DisturbanceKind { name: "resync", fits: Options::has_replica, run: resync, ..ANYWHERE },
     DisturbanceKind {
         name: "lower-maxmemory",
@@ -153,6 +159,14 @@ fn stop_reading(deployment: &mut Deployment<'_>, dataset: Dataset, duration: Dur
         connection.send(requests.as_bytes()).ok().map(|()| connection)
     };
     let _unread = [open(&format!("SETRANGE wide 250000 x\r\n{reads}")), open("SUBSCRIBE news\r\n")];
+    sleep(duration);
+}
+
+/// A hundred clients each send most of a value of 2 MB.
+fn stall_uploads(deployment: &mut Deployment<'_>, _: Dataset, duration: Duration) {
+    let request = format!("*3\r\n$3\r\nSET\r\n$6\r\nupload\r\n$2000000\r\n{}", "x".repeat(1_900_000));
+    let mut clients: Vec<_> = (0..100).filter_map(|_| deployment.data_client()).collect();
+    clients.retain_mut(|client| client.try_send_raw(request.as_bytes()).is_ok());
     sleep(duration);
 }
 

@@ -111,6 +111,9 @@ const PAIRS: &[Pair] = &[
     Pair { disturbance: Some(("canceled-resync", 3_000)), ..CONTAINED },
     // Large values replace small ones.
     Pair { len: 200_000, value_bytes: 400, phase_ms: 4_000, ..CONTAINED },
+    // A cache as large as its container, and one that uploads must not empty.
+    Pair { memory_limit: limit(128, 4, "allkeys-lru"), phase_ms: 4_000, ..CONTAINED },
+    Pair { disturbance: Some(("stalled-uploads", 1_000)), ..CONTAINED },
 ];
 
 pub fn pairs(commands: &CommandTable) -> Vec<Scenario> {

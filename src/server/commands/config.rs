@@ -313,6 +313,7 @@ impl Server {
         self.keyspace.access.set_policy(AccessPolicy::from_config(&self.config));
         crate::memory::eviction::configure(&mut self.keyspace, &self.config);
         self.keyspace.configure_cold_values(&self.config);
+        self.memory.cache_limit.apply(&mut self.keyspace, &self.config);
         self.keyspace.lazy_free = LazyFreeOptions::from_config(&self.config);
         self.memory.guard.request_measurement();
         self.refresh_derived_state();

@@ -16,6 +16,14 @@ impl Client {
         self.query_buf.pending_bytes() + self.multi.as_ref().map_or(0, |multi| multi.queue.used_bytes())
     }
 
+    /// Returns the memory of the input that the ledger does not have as unsent output. A big argument has its
+    /// whole allocation from its first byte on.
+    pub fn input_memory_bytes(&self) -> usize {
+        let queued_bytes = self.multi.as_ref().map_or(0, |multi| multi.queue.memory_bytes());
+        let bytes = self.query_buf.memory_bytes() + self.query_buf.big_rounding_bytes() + queued_bytes;
+        bytes.saturating_sub(self.buffer_stats.delayed_input.bytes())
+    }
+
     /// Returns the bytes that would exist twice for a moment if `more_bytes` of requests arrived.
     pub fn input_bytes_copied_by(&self, more_bytes: usize) -> usize {
         let queued_bytes = self.multi.as_ref().map_or(0, |multi| multi.queue.bytes_copied_by(more_bytes));

@@ -27,12 +27,14 @@ pub type TransitMemory = Uncounted<5>;
 /// The part of [`BufferMemory`] that counts toward `maxmemory` after all: the first `repl-backlog-size` bytes
 /// of the replication stream, as in Redis.
 pub type BacklogMemory = Uncounted<BACKLOG>;
+/// Unfinished requests beyond the share of `maxmemory` that the memory guard lets them take.
+pub type InputMemory = Uncounted<7>;
 
 const BUFFERS: usize = 2;
 const RETAINED: usize = 3;
 const DELETED: usize = 4;
 const BACKLOG: usize = 6;
-const ACCOUNTS: usize = 7;
+const ACCOUNTS: usize = 8;
 
 /// The allocation in which [`Bytes`] keeps the owner of a [`Buffer`], with a reference count.
 const OWNER_BYTES: usize = size_of::<Buffer>() + size_of::<usize>();
@@ -93,7 +95,11 @@ pub fn total_bytes() -> usize {
     // In this order, a lent value is not missed when it leaves the lazy-free thread.
     let values = DeletedMemory::total_bytes() + RetainedMemory::total_bytes() + TransitMemory::total_bytes();
     let buffers = BufferMemory::total_bytes().saturating_sub(BacklogMemory::total_bytes());
-    values + buffers + OutputMemory::total_bytes() + TemporaryMemory::total_bytes()
+    values
+        + buffers
+        + OutputMemory::total_bytes()
+        + TemporaryMemory::total_bytes()
+        + InputMemory::total_bytes()
 }
 
 /// One owner's share of an account, which lasts until this value is dropped.

@@ -274,6 +274,7 @@ fn memory(s: &Server, f: &mut Fields) {
         f.add("maxmemory_percent", percent);
     }
     f.add("maxmemory_policy", aikv_config::Choice::name(s.config.maxmemory_policy));
+    f.add("maxmemory_effective", s.keyspace.maxmemory_bytes().unwrap_or(0));
     f.add("memory_guard_state", s.memory.guard.state_name());
     let (fragmented, allocated) = (m.allocator.fragmented as u64, m.allocator.allocated as u64);
     ratios(allocated + fragmented, allocated, "allocator_frag", f);

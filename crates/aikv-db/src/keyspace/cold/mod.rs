@@ -238,6 +238,18 @@ impl Keyspace {
         self.uses_cold_values |= settings.is_enabled || is_forced;
     }
 
+    /// Returns the effective `maxmemory`, or `None` if there is no limit.
+    #[inline]
+    pub fn maxmemory_bytes(&self) -> Option<usize> {
+        self.cold.settings.max_bytes
+    }
+
+    /// Replaces `maxmemory` for eviction and freezing, until the options are applied again.
+    pub fn set_maxmemory_bytes(&mut self, bytes: usize) {
+        self.cold.settings.max_bytes = Some(bytes);
+        self.cold.restart_scan();
+    }
+
     /// Returns false if no value has ever been able to become cold. The other functions then have no work.
     #[inline]
     pub fn uses_cold_values(&self) -> bool {

@@ -370,6 +370,11 @@ impl QueryBuffer {
         if self.filled - self.front + more_bytes > self.buf.len() { self.buf.len() } else { 0 }
     }
 
+    /// Returns the bytes that the allocator adds to the big arguments, which can be a quarter of their size.
+    pub fn big_rounding_bytes(&self) -> usize {
+        self.big.iter().map(|blob| blob.allocated_bytes().saturating_sub(blob.capacity())).sum()
+    }
+
     /// Returns the total capacity of the big arguments. Only the last one can have spare capacity.
     fn big_capacity(&self) -> usize {
         let spare = self.big.last().map_or(0, |blob| blob.capacity() - blob.len());
