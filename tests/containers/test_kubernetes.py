@@ -120,7 +120,7 @@ class ChartTest(unittest.TestCase):
 
         wait_until("three new pods", is_replaced)
         self.assertEqual(counts, {2, 3})
-        self.assertEqual(self.call("CONFIG", "GET", "maxmemory").split()[1], str(256 << 20))
+        self.assertEqual(self.call("CONFIG", "GET", "maxmemory").split()[1], str(384 << 20))
         self.assert_serves_and_lost_nothing()
 
     def test_upgrade_repairs_a_release_without_a_quorum(self):

@@ -171,7 +171,7 @@ pdb:
   # Overrides maxUnavailable.
   minAvailable: ""
 
-# Half of limits.memory becomes maxmemory, unless config.maxmemory is set.
+# 75% of limits.memory becomes maxmemory, unless config.maxmemory is set.
 resources:
   requests:
     cpu: 100m

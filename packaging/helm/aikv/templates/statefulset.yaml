@@ -139,8 +139,8 @@ spec:
             - {name: AIKV_SECOND_PASSWORD_FILE, value: /etc/aikv/auth/second-password}
             {{- end }}
             {{- with dig "limits" "memory" "" (.Values.resources | default dict) }}
-            # The other half of the limit is for snapshots, logs and client buffers.
-            - {name: AIKV_DEFAULT_MAXMEMORY, value: {{ div (include "aikv.bytes" .) 2 | quote }}}
+            # The last quarter of the limit is for snapshots, logs and client buffers.
+            - {name: AIKV_DEFAULT_MAXMEMORY, value: {{ div (mul (include "aikv.bytes" .) 3) 4 | quote }}}
             {{- end }}
             {{- if not .Values.persistence.enabled }}
             - {name: AIKV_DEFAULT_ENGINE, value: memory}
