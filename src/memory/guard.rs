@@ -13,6 +13,7 @@ pub(crate) const MIN_INTERVAL_MS: u64 = 2;
 const MAX_INTERVAL_MS: u64 = 1000;
 /// A change of less than this fraction of the margin is noise.
 const STEP_DIVISOR: usize = 16;
+const READ_AHEAD_DIVISOR: usize = 16;
 /// A Raft leader leaves a second margin for its followers, but at most this fraction of the limit.
 const FOLLOWER_RESERVE_DIVISOR: usize = 16;
 /// Commands wait for as long as each period of this length frees memory.
@@ -89,6 +90,7 @@ pub(crate) struct MemoryGuard {
     used_bytes: usize,
     /// The free memory when the headroom was last invalidated.
     headroom_basis_bytes: usize,
+    has_stopped_purge_thread: bool,
     /// The actions that the log has named recently, and when each last applied.
     logged: Vec<(&'static str, MonoMs)>,
 }
@@ -151,6 +153,18 @@ impl MemoryGuard {
         self.usage.is_some_and(|usage| alloc::used_memory().abs_diff(self.used_bytes) > 2 * step_bytes(usage))
     }
 
+    /// Returns how much of big arguments the I/O threads may read ahead, for all clients together. That input
+    /// is copied several times before the next measurement.
+    pub(crate) fn read_ahead_bytes(&self) -> usize {
+        self.usage
+            .map_or(usize::MAX, |it| it.free_bytes.saturating_sub(it.margin_bytes()) / READ_AHEAD_DIVISOR)
+    }
+
+    /// Returns the memory that must become free for an episode to end.
+    pub(crate) fn missing_bytes(&self) -> usize {
+        self.usage.map_or(0, |it| (it.margin_bytes() + step_bytes(it)).saturating_sub(it.free_bytes))
+    }
+
     /// Returns false if taking `bytes` at once would get the process killed. Measures the container.
     pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
         let fits = || self.container.measure().is_none_or(|it| bytes + 2 * step_bytes(it) < it.free_bytes);
@@ -161,6 +175,10 @@ impl MemoryGuard {
     pub(crate) fn measure(&mut self, duty: Duty, now: MonoMs) {
         self.usage = self.read_usage(duty);
         if self.usage.is_some_and(should_purge) && alloc::purge() {
+            self.usage = self.read_usage(duty);
+        }
+        if self.usage.is_some_and(|usage| self.classify(usage) == Pressure::Out) && stop_purge_thread() {
+            self.has_stopped_purge_thread = true;
             self.usage = self.read_usage(duty);
         }
         self.used_bytes = alloc::used_memory();
@@ -178,6 +196,13 @@ impl MemoryGuard {
         if usage.free_bytes.abs_diff(self.headroom_basis_bytes) > step_bytes(usage).max(room_bytes / 4) {
             self.headroom_basis_bytes = usage.free_bytes;
             headroom::invalidate();
+        }
+    }
+
+    /// Undoes [`stop_purge_thread`] once memory is no longer short.
+    pub(crate) fn restore_purge_thread(&mut self, config: &aikv_config::Config) {
+        if self.pressure < Pressure::Short && std::mem::take(&mut self.has_stopped_purge_thread) {
+            alloc::set_background_thread(config.jemalloc_bg_thread);
         }
     }
 
@@ -256,6 +281,17 @@ fn is_critical(usage: Usage) -> bool {
 
 fn is_main_consumer(usage: Usage) -> bool {
     usage.own_bytes > usage.limit_bytes / 2
+}
+
+/// A purge does nothing while the allocator's own thread is in the middle of one, and that thread has a low
+/// priority. Waits for its end, and purges. Returns false if the thread is not running.
+fn stop_purge_thread() -> bool {
+    let is_running = alloc::control_value(c"background_thread") == Some(1);
+    if is_running {
+        alloc::set_background_thread(false);
+        alloc::purge();
+    }
+    is_running
 }
 
 /// The kernel counts freed pages as used until the allocator returns them.

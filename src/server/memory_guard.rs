@@ -88,6 +88,7 @@ impl Server {
         let (duty, now) = (self.guard_duty(), self.time.now.mono());
         let (old_pressure, was_waiting) = (self.memory.guard.pressure(), self.memory.guard.is_waiting());
         self.memory.guard.measure(duty, now);
+        self.memory.guard.restore_purge_thread(&self.config);
         if self.memory.guard.pressure() == Pressure::Out {
             self.close_largest_buffers();
         }
@@ -195,7 +196,7 @@ impl Server {
         log::warn!(
             "The container is out of memory: it lacks {} to keep {} of its {} free. Data and scripts take \
              {}, and the largest other part is {}, with {}. {action}. Add memory, or set maxmemory to 75%",
-            human_bytes(usage.margin_bytes().saturating_sub(usage.free_bytes) as u64),
+            human_bytes(self.memory.guard.missing_bytes() as u64),
             human_bytes(usage.margin_bytes() as u64),
             human_bytes(usage.limit_bytes as u64),
             human_bytes(self.keyspace.counted_bytes() as u64),

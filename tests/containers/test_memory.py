@@ -37,8 +37,9 @@ class Memory(ComposeTest):
             self.assertEqual(client("FLUSHALL SYNC"), "OK")
             write_keys(client, b"b", 4000, 50)
 
-    def start_full_cache(self, value_bytes):
-        server = self.start_limited("--appendonly no --save '' --maxmemory 75% --maxmemory-policy allkeys-lru")
+    def start_full_cache(self, value_bytes, options=""):
+        cache = "--appendonly no --save '' --maxmemory 75% --maxmemory-policy allkeys-lru"
+        server = self.start_limited(f"{cache} {options}")
         with Client(6379, timeout=60) as client:
             write_keys(client, b"a", value_bytes, 192)
         return server
@@ -50,7 +51,12 @@ class Memory(ComposeTest):
         self.assertGreater(int(server.info()["used_memory"]), 188 * MIB)
 
     def test_concurrent_uploads_leave_over_half_of_a_cache(self):
-        server = self.start_full_cache(4000)
+        self.check_uploads(self.start_full_cache(4000))
+
+    def test_io_threads_read_no_more_uploads_than_fit(self):
+        self.check_uploads(self.start_full_cache(4000, "--io-threads 2"))
+
+    def check_uploads(self, server):
         keys = int(server.cli("DBSIZE"))
         uploads = [self.enterContext(socket.create_connection((HOST, 6379), 60)) for _ in range(100)]
         for part in [b"*3\r\n$3\r\nSET\r\n$4\r\npage\r\n$2000000\r\n", *[bytes(199_000)] * 10]:

@@ -9,6 +9,7 @@ use super::mailbox::Batch;
 use super::message::{
     Adoption, FromWorker, INPUT_WINDOW_BYTES, InputWindow, Output, Payload, PeerState, Report, ToWorker,
 };
+use crate::memory::guard::MemoryGuard;
 use crate::net::connection::{Connection, Stream};
 use crate::net::{Reactor, token_index};
 use crate::relay::{DetachedSession, ServiceConn};
@@ -82,15 +83,23 @@ pub(super) struct MovingLink {
 impl Link {
     /// Returns a new input window, which is the range of input that the worker may read. Returns `None` if
     /// the window has moved too little to be worth a message.
-    fn advance_window(&mut self, client: &Client) -> Option<InputWindow> {
+    fn advance_window(
+        &mut self,
+        client: &Client,
+        guard: &MemoryGuard,
+        client_count: usize,
+    ) -> Option<InputWindow> {
         let (input, received) = (&client.query_buf, client.bytes_in);
         let missing = input.big_arg_remaining().unwrap_or(0) as u64;
         // Requests that are waiting for their turn occupy the window. An incomplete request does not.
         // Otherwise a request larger than the window could never be read completely.
-        let start = if client.wants_input() {
-            received + missing.min(BIG_ARG_WINDOW_BYTES)
-        } else {
+        let start = if !client.wants_input() {
             received.saturating_sub(input.pending_bytes() as u64)
+        } else if missing > 0 {
+            let share_bytes = guard.read_ahead_bytes() / client_count.max(1);
+            received + missing.min(BIG_ARG_WINDOW_BYTES).min(share_bytes as u64)
+        } else {
+            received
         };
         let end = start + INPUT_WINDOW_BYTES;
         (end >= self.window_end + INPUT_WINDOW_BYTES / 2).then(|| {
@@ -377,6 +386,7 @@ impl Reactor {
             client.query_buf.borrow_shared(&mut self.shared_query_buffer);
         }
         let has_more = self.run_client(index);
+        let client_count = self.server.clients.len();
         let Some(link) = self.io_threads.links.get_mut(index) else { return };
         // A client that is checked out for a busy script is scheduled again when the script ends.
         let Some(client) = self.server.clients.get_mut(index) else { return };
@@ -390,7 +400,7 @@ impl Reactor {
                 link.state = LinkState::Releasing;
                 return outgoing.push(ToWorker::Release { token: link.token });
             }
-            if let Some(window) = link.advance_window(client) {
+            if let Some(window) = link.advance_window(client, &self.server.memory.guard, client_count) {
                 outgoing.push(ToWorker::Credit { token: link.token, window });
             }
         }

@@ -255,20 +255,7 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("allocator_muzzy", m.allocator.muzzy);
     f.size("total_system_memory", process::total_system_memory());
     f.size("process_memory_limit", s.resources.memory_limit_bytes());
-    let scripts = &s.scripting.scripts;
-    let (eval, functions) = (scripts.cache.vm.used_bytes() as u64, scripts.functions.vm.used_bytes() as u64);
-    let (scripts_bytes, functions_bytes) =
-        (scripts.cache.memory_bytes() as u64, scripts.functions.memory_bytes() as u64);
-    f.size("used_memory_lua", eval);
-    f.add("used_memory_vm_eval", eval);
-    f.add("used_memory_scripts_eval", scripts_bytes);
-    f.add("number_of_cached_scripts", scripts.cache.len());
-    f.add("number_of_functions", scripts.functions.function_count());
-    f.add("number_of_libraries", scripts.functions.len());
-    f.add("used_memory_vm_functions", functions);
-    f.size("used_memory_vm_total", eval + functions);
-    f.add("used_memory_functions", functions_bytes);
-    f.size("used_memory_scripts", scripts_bytes + functions_bytes);
+    script_memory(s, f);
     f.size("maxmemory", s.config.maxmemory.bytes());
     if let Some(percent) = s.config.maxmemory.percent() {
         f.add("maxmemory_percent", percent);
@@ -306,6 +293,23 @@ fn memory(s: &Server, f: &mut Fields) {
     f.add("lazyfreed_objects", s.background.freed_objects());
     f.add("hash_shapes", aikv_db::value::hash::shape_count());
     cold_values(s, f);
+}
+
+fn script_memory(s: &Server, f: &mut Fields) {
+    let scripts = &s.scripting.scripts;
+    let (eval, functions) = (scripts.cache.vm.used_bytes() as u64, scripts.functions.vm.used_bytes() as u64);
+    let (scripts_bytes, functions_bytes) =
+        (scripts.cache.memory_bytes() as u64, scripts.functions.memory_bytes() as u64);
+    f.size("used_memory_lua", eval);
+    f.add("used_memory_vm_eval", eval);
+    f.add("used_memory_scripts_eval", scripts_bytes);
+    f.add("number_of_cached_scripts", scripts.cache.len());
+    f.add("number_of_functions", scripts.functions.function_count());
+    f.add("number_of_libraries", scripts.functions.len());
+    f.add("used_memory_vm_functions", functions);
+    f.size("used_memory_vm_total", eval + functions);
+    f.add("used_memory_functions", functions_bytes);
+    f.size("used_memory_scripts", scripts_bytes + functions_bytes);
 }
 
 fn cold_values(s: &Server, f: &mut Fields) {
