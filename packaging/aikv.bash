@@ -38,6 +38,7 @@ _aikv() {
         --enable-protected-configs) words='no yes local' ;;
         --enable-debug-command) words='no yes local' ;;
         --maxmemory-policy) words='volatile-lru volatile-lrm volatile-lfu volatile-hits volatile-random volatile-ttl allkeys-lru allkeys-lrm allkeys-lfu allkeys-hits allkeys-random noeviction' ;;
+        --memory-guard) words='yes no' ;;
         --value-compression) words='no yes isolated' ;;
         --lazyfree-lazy-eviction) words='yes no' ;;
         --lazyfree-lazy-expire) words='yes no' ;;
@@ -184,6 +185,8 @@ _aikv() {
             --aof-load-corrupt-tail-max-size
             --aof-use-rdb-preamble
             --aof-timestamp-enabled
+            --history-max-size
+            --history-max-age
             --aof-checksum
             --aof-rewrite-incremental-fsync
             --loglevel
@@ -224,6 +227,7 @@ _aikv() {
             --maxmemory
             --maxmemory-policy
             --maxmemory-exempt-databases
+            --memory-guard
             --maxmemory-samples
             --maxmemory-eviction-tenacity
             --value-compression
