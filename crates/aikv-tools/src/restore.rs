@@ -29,7 +29,7 @@ use aikv_sys::util::text::io_error_text;
 use aikv_sys::{file, fork, process};
 use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal, Write};
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 pub(super) const SCRATCH_PREFIX: &str = "temp-restore-";
@@ -174,7 +174,11 @@ fn rescue(config: &Config, source: &Path, scratch: &Path, until: &Until, loss: L
         "To copy the missing keys back, run this with the address of the server:\n    \
          aikv --import {path}{db} --skip-existing --to HOST:PORT"
     );
-    Ok(Verified { keys, next_step, ..save(server)? })
+    let saved = save(server)?;
+    // The destination is usually a public directory, such as `/var/tmp`.
+    fs::set_permissions(&saved.rdb, fs::Permissions::from_mode(0o600))
+        .map_err(|error| io_error_text(&error))?;
+    Ok(Verified { keys, next_step, ..saved })
 }
 
 /// Prints the keys of each database, and the expired ones. Returns the number of keys that have not expired.

@@ -77,7 +77,14 @@ fn filters_select_from_an_archive_and_existing_keys_are_skipped() {
     let (from, to) = (&mut source.connect(), &mut target.connect());
     let library = |n| format!("#!lua name=lib\nredis.register_function('f', function() return {n} end)");
     from.call(&[b"FUNCTION", b"LOAD", library(1).as_bytes()]);
-    for line in ["SET a0 old", "FT.CREATE i SCHEMA t TEXT", "SELECT 1", "MSET a1 old a2 old b old"] {
+    for line in [
+        "SET a0 old",
+        "FT.CREATE i SCHEMA t TEXT",
+        "FT.ALIASADD lost i",
+        "FT.ALIASADD moved i",
+        "SELECT 1",
+        "MSET a1 old a2 old b old",
+    ] {
         assert_eq!(from.line(line), ok());
     }
     assert_eq!([to.line("SELECT 1"), to.line("SET a1 new")], [ok(), ok()]);
@@ -86,13 +93,18 @@ fn filters_select_from_an_archive_and_existing_keys_are_skipped() {
     shell.fails(&format!("{import} backup.tgz --replace"), "cannot be used with");
     let output = shell.run(&format!("{import} backup.tgz --db 1 --match 'a*'"));
     assert!(output.contains("'a1'") && output.contains("of 2 keys, 1 are restored, 1 exist"), "{output}");
+    assert!(shell.run(&format!("{import} backup.tgz --match typo 2>&1")).contains("no key matches"));
     for line in ["KEYS *", "FT._LIST", "FUNCTION LIST"] {
         assert_eq!(send(&target, line), Reply::Array(Vec::new()), "{line}");
     }
     to.call(&[b"FUNCTION", b"LOAD", library(2).as_bytes()]);
-    send(&target, "FT.CREATE i SCHEMA other TAG");
+    for line in ["FT.CREATE i SCHEMA other TAG", "FT.CREATE newer SCHEMA t TAG", "FT.ALIASADD moved newer"] {
+        send(&target, line);
+    }
     assert!(shell.run(&format!("{import} - < backup.tgz")).contains("of 4 keys, 2 are restored, 2 exist"));
     assert_eq!([to.line("GET a1"), to.line("FCALL f 0")], [Reply::Text("new".into()), Reply::Int(2)]);
+    assert!(format!("{:?}", send(&target, "FT.INFO moved")).contains("newer"));
+    assert_eq!(send(&target, "FT.ALIASDEL lost"), ok());
 }
 
 #[test]

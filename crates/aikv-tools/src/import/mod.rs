@@ -141,6 +141,9 @@ fn copy(
     if copied + existing + expired != selected {
         return Err(format!("Verification failed: {tally}"));
     }
+    if selected == 0 && options.selection.is_filtered() {
+        warn("no key matches --db and --match");
+    }
     // These options are for a target that is in use, whose number of keys proves nothing.
     if options.mode == ImportMode::SkipExisting || options.selection.is_filtered() {
         report(&format!("Verified: {tally}."));

@@ -151,7 +151,7 @@ fn command() -> Command {
             filter("match")
                 .value_name("PATTERN")
                 .value_parser(clap::value_parser!(OsString))
-                .help("Copy only the keys that match this glob pattern, and no functions"),
+                .help("Copy only the keys that match this glob pattern, and no functions or indexes"),
         )
         .arg(flag("accept-loss").help("Leave out the search indexes that cannot be copied"))
         .arg(

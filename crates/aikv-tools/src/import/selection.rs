@@ -24,6 +24,11 @@ impl Selection {
         self.db.is_none_or(|selected| selected == db)
     }
 
+    /// A pattern selects only keys, so that replacing one key does not rebuild the indexes.
+    pub(super) fn has_indexes_of(&self, db: u64) -> bool {
+        self.pattern.is_none() && self.has_db(db)
+    }
+
     fn has_key(&self, key: &[u8]) -> bool {
         self.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, key, Case::Sensitive))
     }
@@ -35,7 +40,7 @@ impl Selection {
             Item::Key { db, entry } if !self.has_db(db) || !self.has_key(entry.key()) => Ok(()),
             Item::Library(_) if self.is_filtered() => Ok(()),
             Item::Search(catalog) if self.is_filtered() => {
-                let indexes = catalog.indexes.iter().filter(|index| self.has_db(index.db as u64));
+                let indexes = catalog.indexes.iter().filter(|index| self.has_indexes_of(index.db as u64));
                 consume(Item::Search(&SavedCatalog {
                     indexes: indexes.cloned().collect(),
                     ..Default::default()

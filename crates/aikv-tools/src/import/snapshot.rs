@@ -232,11 +232,16 @@ impl<'a> SnapshotWriter<'a> {
                 return Ok(());
             }
             report(&format!("The target already has the search index '{name}', and keeps its schema."));
-            if self.mode == ImportMode::SkipExisting {
-                return Ok(());
-            }
         }
-        index.follow_up_commands().iter().try_for_each(|command| self.write_definition(command))
+        let mut commands = index.follow_up_commands();
+        if self.mode == ImportMode::SkipExisting {
+            commands.retain(|command| !self.sets_existing_alias(command));
+        }
+        commands.iter().try_for_each(|command| self.write_definition(command))
+    }
+
+    fn sets_existing_alias(&mut self, command: &[Vec<u8>]) -> bool {
+        command[0].starts_with(b"FT.ALIAS") && self.target.call(b"", &[b"FT.INFO", &command[1]]).is_ok()
     }
 
     fn write_definition(&mut self, command: &[Vec<u8>]) -> ToolResult<()> {

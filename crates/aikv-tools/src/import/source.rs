@@ -340,7 +340,7 @@ impl Source {
                 }
                 if options.mode != ImportMode::Follow {
                     server.list_indexes(definitions)?;
-                    definitions.indexes.retain(|db, _| options.selection.has_db(*db));
+                    definitions.indexes.retain(|db, _| options.selection.has_indexes_of(*db));
                 }
                 server
                     .info
