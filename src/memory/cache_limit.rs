@@ -37,7 +37,7 @@ impl CacheLimit {
         config: &Config,
         now: MonoMs,
     ) -> bool {
-        if !is_cache(config) || now < self.next_lowering {
+        if now < self.next_lowering || !is_cache(keyspace, config) {
             return false;
         }
         self.next_lowering = now.plus_ms(RETRY_INTERVAL_MS);
@@ -86,7 +86,7 @@ impl CacheLimit {
     /// Passes the limit to the keyspace. Must follow each change of the options.
     pub(crate) fn apply(&mut self, keyspace: &mut Keyspace, config: &Config) {
         match self.lowered_bytes {
-            Some(bytes) if is_cache(config) && (bytes as u64) < config.maxmemory.bytes() => {
+            Some(bytes) if is_cache(keyspace, config) && (bytes as u64) < config.maxmemory.bytes() => {
                 keyspace.set_maxmemory_bytes(bytes);
             }
             _ => _ = self.restore(keyspace, config),
@@ -94,8 +94,10 @@ impl CacheLimit {
     }
 }
 
-fn is_cache(config: &Config) -> bool {
-    config.maxmemory.bytes() > 0 && super::eviction::can_evict_all_keys(config) && !config.import_mode
+fn is_cache(keyspace: &Keyspace, config: &Config) -> bool {
+    config.maxmemory.bytes() > 0
+        && super::eviction::can_evict_most_keys(keyspace, config)
+        && !config.import_mode
 }
 
 /// Keeps a burst of uploads from emptying a cache. A running total of all input would cost each request, so

@@ -199,6 +199,19 @@ impl MemoryGuard {
         }
     }
 
+    /// Counts a buffer as free until the next measurement, up to half of the margin.
+    pub(crate) fn tolerate_buffer(&mut self, bytes: usize) {
+        if let Some(mut usage) = self.usage {
+            usage.free_bytes += bytes.min(usage.margin_bytes() / 2);
+            (self.usage, self.pressure) = (Some(usage), self.classify(usage));
+        }
+    }
+
+    /// Returns true if only a request of this size keeps memory out. Its values are allocated already.
+    pub(crate) fn tolerates_request(&self, bytes: usize) -> bool {
+        bytes > headroom::GUARANTEED_BYTES.max(self.missing_bytes()) && !self.usage.is_some_and(is_critical)
+    }
+
     /// Undoes [`stop_purge_thread`] once memory is no longer short.
     pub(crate) fn restore_purge_thread(&mut self, config: &aikv_config::Config) {
         if self.pressure < Pressure::Short && std::mem::take(&mut self.has_stopped_purge_thread) {

@@ -9,7 +9,7 @@ use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::client::{AdmissionFlags, Client, Clients, CloseMode};
 use aikv_db::client_id::{ClientId, ClientIndex};
 use aikv_db::command::error;
-use aikv_db::command::spec::Flags;
+use aikv_db::command::spec::{Acl, Flags, access};
 use aikv_db::command::table::Command;
 use aikv_db::propagation::ReplStream;
 use aikv_db::resp::Args;
@@ -88,6 +88,10 @@ impl Server {
         let (duty, now) = (self.guard_duty(), self.time.now.mono());
         let (old_pressure, was_waiting) = (self.memory.guard.pressure(), self.memory.guard.is_waiting());
         self.memory.guard.measure(duty, now);
+        let is_worse = self.memory.guard.pressure() > old_pressure.max(Pressure::Ample);
+        if is_worse && self.scripting.collect_garbage() {
+            self.memory.guard.measure(duty, now);
+        }
         self.memory.guard.restore_purge_thread(&self.config);
         if self.memory.guard.pressure() == Pressure::Out {
             self.close_largest_buffers();
@@ -116,6 +120,10 @@ impl Server {
 
     fn close_largest_buffers(&mut self) {
         let mut buffers = list_buffers(&self.clients, &self.replication, &self.repl_stream);
+        // One connection adds little between two measurements, so it needs less of a margin.
+        if let [only] = buffers[..] {
+            self.memory.guard.tolerate_buffer(only.bytes);
+        }
         while self.memory.guard.pressure() == Pressure::Out
             && total_bytes(&buffers) > GUARANTEED_BYTES
             && let Some(buffer) = buffers.pop()
@@ -206,10 +214,16 @@ impl Server {
     }
 }
 
+/// Returns true for the commands that can get `OOM`, except those that move data out of their first key. The
+/// consumers of a queue need those to empty it.
+pub(super) fn adds_data(command: &Command) -> bool {
+    let moves_data = matches!(command.spec.keys, [source, _] if source.access & access::DELETE != 0);
+    command.has_flag(Flags::DENYOOM) && !moves_data
+}
+
 /// A script that declares no flags gets `OOM` only from the commands that it calls.
 fn may_grow(command: &Command) -> bool {
-    command.has_flag(Flags::DENYOOM)
-        || (command.has_flag(Flags::SCRIPT_RUNNER) && command.has_flag(Flags::MAY_REPLICATE))
+    adds_data(command) || (command.has_flag(Flags::SCRIPT_RUNNER) && command.has_flag(Flags::MAY_REPLICATE))
 }
 
 /// The admission check for a container that is short of memory.
@@ -217,13 +231,19 @@ pub(super) fn check_container(
     server: &mut Server,
     client: &Client,
     command: &Command,
-    _: &Args<'_>,
+    args: &Args<'_>,
 ) -> Result<(), Rejection> {
     if server.memory.guard.is_outdated() || server.memory.guard.is_due(server.time.now.mono_ns) {
         server.guard_memory();
     }
     let has = |test: fn(&Command) -> bool| test(command) || any_queued(client, command, test);
     if server.memory.guard.growth() == Growth::Allowed || !has(may_grow) {
+        return Ok(());
+    }
+    // A string takes over the buffer of its request. Other types copy it.
+    if command.acl.has(Acl::STRING)
+        && server.memory.guard.tolerates_request(args.iter().map(<[u8]>::len).sum())
+    {
         return Ok(());
     }
     if server.memory.guard.growth() == Growth::Refused {
@@ -234,7 +254,7 @@ pub(super) fn check_container(
     if server.memory.guard.is_waiting() && !has_priority {
         return Err(Rejection::Wait(WaitCause::Memory));
     }
-    if has(|command| command.has_flag(Flags::DENYOOM)) && server.refuse_growth() {
+    if has(adds_data) && server.refuse_growth() {
         return Err(Rejection::Error(error::OOM));
     }
     Ok(())

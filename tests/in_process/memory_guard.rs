@@ -73,7 +73,13 @@ impl Test {
 fn full_container_refuses_only_growth_and_only_until_memory_is_free() {
     let mut test = Test::new(LARGE, &[]);
     test.set_free(SHORT);
-    assert!(!test.request("MSET a 1 b 1; SCRIPT LOAD return").contains("OOM"));
+    assert!(!test.request("MSET a 1 b 1; RPUSH queue 1").contains("OOM"));
+    test.set_free(OUT);
+    assert!(!test.request("SCRIPT LOAD return; RPOPLPUSH queue taken").contains("OOM"));
+    test.set_free(SHORT);
+    for number in 0..20 {
+        test.request(&format!("SCRIPT LOAD --{number}{}", "x".repeat(60_000)));
+    }
     test.set_free(OUT);
     for growth in
         ["SET c 1", "SCRIPT LOAD 'return 1'", "EVAL \"redis.call('set', 'c', 1)\" 0", "MULTI; SET c 1; EXEC"]
@@ -118,6 +124,28 @@ fn largest_inputs_are_closed_until_8_mib_remain() {
     assert_eq!(test.info("memory_guard_disconnections"), "0");
     test.set_free(OUT);
     assert_eq!([small, medium, transaction, large].map(|it| test.is_closed(it)), [false, false, true, true]);
+}
+
+#[test]
+fn single_upload_may_use_the_start_of_the_margin() {
+    let mut test = Test::new(LARGE, &[]);
+    let upload = test.upload(20 * MIB, 20 * MIB);
+    test.set_free(254 * MIB);
+    assert!(test.request("SET a 1") == OK && !test.is_closed(upload));
+    test.server.advance_ms(10);
+    test.server.begin_iteration();
+    test.server.send_raw(upload, b"\r\n");
+    assert_eq!(test.server.output(upload), OK);
+}
+
+#[test]
+fn short_container_collects_the_garbage_of_scripts() {
+    let mut test = Test::new(LARGE, &[]);
+    test.request("EVAL \"local t = {} for i = 1, 200 do t[i] = string.rep('x', 1e5 + i) end\" 0");
+    for (free_bytes, has_garbage) in [(AMPLE, true), (SHORT, false)] {
+        test.set_free(free_bytes);
+        assert_eq!(test.info("used_memory_lua").parse::<usize>().unwrap() > 10 * MIB, has_garbage);
+    }
 }
 
 #[test]
@@ -279,6 +307,15 @@ fn only_a_cache_with_enough_evictable_keys_shrinks() {
         test.request("SELECT 1; SET evictable 1 EX 999");
         assert!(!test.can_write_when_out() && test.info("evicted_keys") == "0", "{option:?}");
     }
+}
+
+#[test]
+fn volatile_cache_shrinks_if_most_keys_have_a_ttl() {
+    let mut test = Test::cache(&[("maxmemory-policy", "volatile-lru")]);
+    for key in 0..test.server.keyspace.db(0).len() {
+        test.request(&format!("EXPIRE {key} 999"));
+    }
+    assert!(test.can_write_when_out() && test.effective_mib() == 11);
 }
 
 #[test]

@@ -448,6 +448,13 @@ impl Vm {
         }
     }
 
+    /// Frees the objects that scripts have left behind. No script may be running.
+    pub fn collect_garbage(&mut self) {
+        assert!(*self.phase != Phase::Running, "the script has ended");
+        // SAFETY: The state is live, and the assertion above shows that no script is running on it.
+        unsafe { ffi::lua_gc(self.main(), ffi::LUA_GCCOLLECT, 0) };
+    }
+
     /// Discards the result of the last run and returns the VM to idle.
     pub fn reset(&mut self) {
         assert!(*self.phase != Phase::Running, "the script has ended");

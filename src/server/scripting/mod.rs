@@ -379,7 +379,7 @@ impl Server {
         if command.has_flag(Flags::DENYOOM)
             && !allow_oom
             && !wrote
-            && (self.is_out_of_memory() || self.refuse_growth())
+            && (self.is_out_of_memory() || (super::memory_guard::adds_data(command) && self.refuse_growth()))
         {
             return Err(error::OOM);
         }

@@ -75,6 +75,17 @@ impl ScriptState {
         self.garbage.set(self.scripts.used_bytes().saturating_sub(COUNTED_LUA_BYTES));
     }
 
+    /// Collects the garbage of large Lua heaps, unless a script is running. Returns true if it has.
+    pub(crate) fn collect_garbage(&mut self) -> bool {
+        if self.garbage.bytes() == 0 || self.scripts.is_running() {
+            return false;
+        }
+        self.scripts.cache.vm.collect_garbage();
+        self.scripts.functions.vm.collect_garbage();
+        self.record_lua_memory();
+        true
+    }
+
     /// Frees the argument and reply buffers if a script has grown them beyond `KEPT_BYTES`.
     pub(crate) fn shrink(&mut self) {
         self.record_lua_memory();

@@ -344,8 +344,12 @@ fn kill(ctx: &mut ServerCtx<'_>) -> CmdResult {
 }
 
 fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
-    let is_new = ctx.server.scripting.scripts.cache.find_body(ctx.args.get(2)).is_none();
-    if is_new && ctx.server.refuse_growth() {
+    /// The scripts that even a full container admits, because a queue's consumer may need them.
+    const GUARANTEED_SCRIPT_BYTES: usize = 1 << 20;
+    let (cache, body) = (&ctx.server.scripting.scripts.cache, ctx.args.get(2));
+    let is_growth =
+        cache.memory_bytes() + body.len() > GUARANTEED_SCRIPT_BYTES && cache.find_body(body).is_none();
+    if is_growth && ctx.server.refuse_growth() {
         return Err(error::OOM);
     }
     let cache = &mut ctx.server.scripting.scripts.cache;
