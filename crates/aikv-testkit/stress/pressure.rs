@@ -107,7 +107,7 @@ const PAIRS: &[Pair] = &[
         phase_ms: 4_000,
         ..KEYS
     },
-    // The memory guard disconnects a stalled replica, and nobody else.
+    // The memory guard disconnects a stalled replica, and no other client.
     Pair { disturbance: Some(("canceled-resync", 3_000)), ..CONTAINED },
     // Large values replace small ones.
     Pair { len: 200_000, value_bytes: 400, phase_ms: 4_000, ..CONTAINED },

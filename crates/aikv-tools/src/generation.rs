@@ -23,7 +23,7 @@ pub(super) fn open_with_retries<T>(open: impl Fn() -> io::Result<T>) -> io::Resu
     open().or_else(|_| open()).or_else(|_| open())
 }
 
-/// What a tool does with data that it cannot load.
+/// The treatment of data that a tool cannot load.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Loss {
     Refuse,
