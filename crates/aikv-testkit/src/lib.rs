@@ -41,8 +41,8 @@ pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 
 /// Returns a guard that only one test can hold at a time. Tests that depend on timing take the guard. So do
 /// tests that start a browser or open thousands of sockets. A waiting test occupies a thread of the suite, so
-/// a long test must do without it. Take the guard before starting any server, so that it is released after the
-/// test's servers have stopped.
+/// a long test must do without it. Take the guard before starting any server, so that it is released after
+/// the test's servers have stopped.
 pub fn serial_guard() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     // A failed test must not fail the others.
