@@ -232,13 +232,6 @@ fn fix_merges_the_keys_of_multiple_owners() {
 }
 
 fn fix_multiple_owners(mut test: RepairTest) {
-    // Give each node more than 1000 keys, to keep the test fast. With fewer keys, a debug build verifies
-    // all slots after each command, and the tool's search for owners sends two commands for every slot.
-    for (index, slot) in [9_999, 10_000, 16_383].into_iter().enumerate() {
-        let tag = (0..).find(|tag: &u32| key_slot(tag.to_string().as_bytes()) == slot).expect("a tag");
-        let pairs: Vec<String> = (0..1001).map(|key| format!("{{{tag}}}{key} 1")).collect();
-        test.cluster.run_ok(index, &format!("MSET {}", pairs.join(" ")));
-    }
     test.check(MULTIPLE_OWNERS, &["--cluster-search-multiple-owners"]);
 }
 
