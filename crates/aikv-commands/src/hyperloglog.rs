@@ -104,11 +104,54 @@ fn copy_of(entry: &Entry) -> Vec<u8> {
     string::bytes(entry, &mut Digits::default()).to_vec()
 }
 
+/// Applies `hll-sparse-max-bytes`. All nodes of a shard need the same bytes, or a later command could fail on
+/// some of them. So the Raft log is replayed with a fixed limit, and has the value itself wherever the
+/// primary's limit leads to another result.
+struct SparseLimit {
+    own_bytes: usize,
+    replay_bytes: usize,
+    differing_value: Option<Vec<u8>>,
+}
+
+impl SparseLimit {
+    fn new(ctx: &Ctx<'_>) -> SparseLimit {
+        /// Part of the log's format, and also the default of the option.
+        const RAFT_REPLAY_BYTES: usize = 3000;
+        let configured_bytes = ctx.config.hll_sparse_max_bytes;
+        let replay_bytes = if ctx.config.cluster_enabled { RAFT_REPLAY_BYTES } else { configured_bytes };
+        let own_bytes = if ctx.is_applying { replay_bytes } else { configured_bytes };
+        SparseLimit { own_bytes, replay_bytes, differing_value: None }
+    }
+
+    /// Calls `change` with the value and the limit.
+    fn apply<R>(
+        &mut self,
+        value: &mut Vec<u8>,
+        change: impl Fn(&mut Vec<u8>, usize) -> Result<R, CorruptHll>,
+    ) -> Result<R, CorruptHll> {
+        let replayed = (self.own_bytes != self.replay_bytes).then(|| value.clone());
+        let result = change(value, self.own_bytes)?;
+        if let Some(mut replayed) = replayed
+            && (change(&mut replayed, self.replay_bytes).is_err() || replayed != *value)
+        {
+            self.differing_value = Some(value.clone());
+        }
+        Ok(result)
+    }
+
+    fn propagate(self, ctx: &mut Ctx<'_>, key: &[u8]) {
+        if let Some(mut value) = self.differing_value {
+            hll::invalidate(&mut value);
+            ctx.propagate_as(&[b"SET", key, &value, b"KEEPTTL"]);
+        }
+    }
+}
+
 fn pfadd(ctx: &mut Ctx<'_>) -> CmdResult {
     let (db, key, args) = (ctx.db, ctx.key(1), ctx.args);
     let elements = || (2..args.len()).map(|i| hll::index_and_rank(args.get(i)));
-    let max = ctx.config.hll_sparse_max_bytes;
-    let add = |bytes: &mut Vec<u8>| {
+    let mut limit = SparseLimit::new(ctx);
+    let add = |bytes: &mut Vec<u8>, max: usize| {
         elements().try_fold(0, |changed, (index, value)| {
             Ok::<u64, CorruptHll>(changed + u64::from(hll::raise(bytes, max, index, value)?))
         })
@@ -127,7 +170,7 @@ fn pfadd(ctx: &mut Ctx<'_>) -> CmdResult {
             // Modify a copy, so that the value stays unchanged if it turns out to be corrupt.
             HllEncoding::Sparse => {
                 let mut bytes = copy_of(&entry);
-                let changed = add(&mut bytes)?;
+                let changed = limit.apply(&mut bytes, add)?;
                 if changed > 0 {
                     hll::invalidate(&mut bytes);
                     string::replace_raw(&mut entry, &bytes);
@@ -137,7 +180,7 @@ fn pfadd(ctx: &mut Ctx<'_>) -> CmdResult {
         }
     } else {
         let mut bytes = hll::empty();
-        let changed = add(&mut bytes)?;
+        let changed = limit.apply(&mut bytes, add)?;
         hll::invalidate(&mut bytes);
         let mut entry = ctx.ks.insert(db, key, ValueType::String, string::text_payload(b""), None);
         string::replace_raw(&mut entry, &bytes);
@@ -146,6 +189,7 @@ fn pfadd(ctx: &mut Ctx<'_>) -> CmdResult {
     if changed > 0 {
         ctx.ks.record_write(db, key.bytes, PFADD_EVENT);
         ctx.ks.changes.dirty += changed - 1;
+        limit.propagate(ctx, key.bytes);
     }
     ctx.reply.int(i64::from(changed > 0));
     Ok(Outcome::Done)
@@ -199,7 +243,7 @@ fn pfcount(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn pfmerge(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (db, key, max) = (ctx.db, ctx.key(1), ctx.config.hll_sparse_max_bytes);
+    let (db, key, mut limit) = (ctx.db, ctx.key(1), SparseLimit::new(ctx));
     let mut registers = Registers::default();
     let any_dense = merge_keys(ctx, 1, &mut registers)?;
     let found = ctx.ks.write(db, key);
@@ -208,7 +252,7 @@ fn pfmerge(ctx: &mut Ctx<'_>) -> CmdResult {
     if any_dense {
         hll::make_dense(&mut bytes)?;
     }
-    registers.store(&mut bytes, max)?;
+    limit.apply(&mut bytes, |bytes, max| registers.store(bytes, max))?;
     hll::invalidate(&mut bytes);
     if let Some(mut entry) = ctx.ks.write(db, key) {
         string::replace_raw(&mut entry, &bytes);
@@ -217,6 +261,7 @@ fn pfmerge(ctx: &mut Ctx<'_>) -> CmdResult {
         string::replace_raw(&mut entry, &bytes);
     }
     ctx.ks.record_write(db, key.bytes, PFADD_EVENT);
+    limit.propagate(ctx, key.bytes);
     ctx.reply.ok();
     Ok(Outcome::Done)
 }

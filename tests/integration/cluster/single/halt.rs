@@ -34,6 +34,25 @@ fn only_the_log_changes_the_cached_count_on_a_follower() {
 }
 
 #[test]
+fn hyperloglogs_have_the_same_bytes_whatever_the_sparse_limits() {
+    let limits = ["0", "3000", "9000"];
+    let service =
+        ServiceCluster::start_with(|node| vec!["--hll-sparse-max-bytes".into(), limits[node].into()]);
+    let elements = String::from_iter((0..2500).map(|element| format!(" {element}")));
+    for _ in 0..2 {
+        let mut client = service.connect(service.hand_over());
+        for line in
+            ["FLUSHALL", "PFADD small a", &format!("PFADD large{elements}"), "PFMERGE both small large"]
+        {
+            assert!([ok(), Reply::Int(1)].contains(&client.line(line)));
+        }
+        assert_eq!(client.line("WAIT 2 0"), Reply::Int(2));
+        let [first, second, third] = [0, 1, 2].map(|node| service.cluster.run(node, "DEBUG DIGEST"));
+        assert!(matches!(first, Reply::Text(_)) && first == second && first == third);
+    }
+}
+
+#[test]
 fn only_applying_node_fails_its_health_check_and_can_be_rolled_back() {
     let ports = [(); 3].map(|()| free_port());
     let mut service =
