@@ -43,14 +43,15 @@ ENTRYPOINT ["docker-entrypoint.sh"]
 # The defaults of Redis, as in the official images. The command `aikv` adds the AOF and the HTTP port.
 CMD ["redis-server"]
 
-# The manifests with empty targets, so that the dependencies stay cached when the source changes.
+# The manifests with empty targets, so that the dependencies stay cached when the source changes. One of them
+# runs protobuf-build, which therefore keeps its code.
 FROM $RUST_IMAGE AS skeleton
 WORKDIR /src
 COPY . .
 RUN mkdir /skeleton \
     && cp -r --parents .cargo Cargo.* build.rs src/Cargo.toml src/main.rs src/lib.rs benches/*.rs benches/*/main.rs \
         crates/*/Cargo.toml crates/*/build.rs crates/*/src/lib.rs crates/*/benches /skeleton \
-    && for file in $(find /skeleton -name '*.rs'); do \
+    && for file in $(find /skeleton -name '*.rs' ! -path '*/protobuf-build/*'); do \
         echo '#![allow(warnings)] fn main() {}' >$file; \
     done
 
@@ -62,7 +63,7 @@ COPY build.rs ./
 COPY crates crates
 COPY src src
 # Cargo compares modification times, and the real sources can be older than the empty ones.
-RUN touch build.rs src/*.rs crates/*/build.rs crates/*/src/lib.rs && cargo build --release -p aikv --locked
+RUN touch build.rs src/*.rs crates/*/build.rs crates/aikv-*/src/lib.rs && cargo build --release -p aikv --locked
 COPY scripts/collect-licenses scripts/
 COPY LICENSE /out/share/doc/aikv/
 RUN scripts/collect-licenses /out/share/doc/aikv/licenses

@@ -631,6 +631,17 @@ mod tests {
     }
 
     #[test]
+    fn generated_types_keep_their_encoding_and_reject_unknown_types() {
+        let bytes = b"\x08\x03\x10\x02\x18\x01\x20\x09\x3a\x07\x18\x06\x22\x03SET";
+        let mut message = Message { from: 1, to: 2, term: 9, ..Message::default() };
+        message.set_msg_type(MessageType::MsgAppend);
+        message.entries.push(Entry { index: 6, data: "SET".into(), ..Entry::default() });
+        assert_eq!(message.write_to_bytes().expect("encode"), bytes);
+        assert!(Message::parse_from_bytes(b"\x08\x63").is_err());
+        assert!(Entry::parse_from_bytes(b"\x08\x63").is_err());
+    }
+
+    #[test]
     fn messages_round_trip_and_truncated_input_does_not_panic() {
         let others = [
             ClusterMessage::Propose("a 1 forget b".to_owned()),
