@@ -1,5 +1,6 @@
 # Everyday targets:
 #   make                  Build a release binary and link it as ./aikv
+#   make dev              Run the debug server that the tests build, until Ctrl-C [ARGS='--port 6380']
 #   make check            Check formatting, run Clippy, and run the tests that need no server process
 #   make test             Run all tests, except for the long runs and those that need a reference server
 #   make ha               Run three local nodes that clients use like one server, until Ctrl-C. Needs redis-cli
@@ -17,7 +18,8 @@
 # Checks:
 #   make lint             Check formatting, and run Clippy
 #   make rustdoc          Check the links in doc comments
-#   make test-compat      Compare with Redis and Valkey [REDIS_SRC=DIR also runs the Tcl suite of Redis]
+#   make test-compat      Compare with Redis and Valkey
+#   make test-tcl         Fetch and run the Tcl suite of Redis [UNITS='unit/scan'] [REDIS_SRC=DIR] [BINARY=FILE]
 #   make test-full        Run `make test` with more seeds, I/O threads, fork snapshots, cold values and the
 #                         system calls of macOS
 #   make test-arm64       Cross-build for arm64, and test under emulation. Needs qemu-user and a cross compiler
@@ -73,6 +75,12 @@ toolchain:
 	@$(CC) --version >/dev/null 2>&1 || { \
 		echo "AiKv needs a C compiler ($(CC) was not found). On Debian: apt-get install build-essential" >&2; exit 1; }
 
+# `cargo run` would compile the crates again, without the features of the tests. Any test target builds the server.
+.PHONY: dev
+dev: toolchain
+	$(DEV_CARGO) test --no-run --test fuzz_frames
+	$(TARGET)/debug/aikv $(ARGS)
+
 HA_PORT ?= 7011
 HA_SERVICE_PORT ?= 6381
 ha: all
@@ -113,8 +121,18 @@ RUN_TESTS = CARGO='$(CARGO)' scripts/run-tests --allow-missing '$(ALLOW_MISSING)
 test: toolchain
 	@$(RUN_TESTS)
 
-test-compat: toolchain $(if $(REDIS_SRC),all)
-	@$(RUN_TESTS) --compat $(if $(REDIS_SRC),--redis-src $(REDIS_SRC))
+test-compat: toolchain
+	@$(RUN_TESTS) --compat
+
+REDIS_RELEASE := 7.4.1
+REDIS_REPOSITORY ?= https://github.com/redis/redis
+FETCHED_REDIS := $(TARGET)/redis-$(REDIS_RELEASE)
+$(FETCHED_REDIS):
+	@scripts/fetch-redis-tests $(REDIS_REPOSITORY) $(REDIS_RELEASE) $@
+
+.PHONY: test-tcl
+test-tcl: $(if $(REDIS_SRC),,$(FETCHED_REDIS)) $(or $(BINARY),all)
+	@tests-tcl/run --aikv $(or $(BINARY),./aikv) --redis-src $(or $(REDIS_SRC),$(FETCHED_REDIS)) $(UNITS:%=--single %)
 
 test-full: toolchain
 	@$(RUN_TESTS) --full
@@ -190,7 +208,6 @@ OR_SHOW_COMMAND = || { echo "To repeat this run: make $@ SEED=$(or $(SEED),1)$(i
 # The other variables reach the program through the environment.
 .PHONY: stress test-partitions
 stress: all
-	scripts/install-references redis-8
 	SEED=$(SEED) $(DEV_CARGO) run -p aikv-testkit --features stress --bin stress -- $(TARGET)/release/aikv $(TARGET)/stress
 
 test-partitions:

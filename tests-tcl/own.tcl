@@ -7,6 +7,9 @@ set here [file dirname [file normalize [info script]]]
 set passed 0
 set failed 0
 set work [exec mktemp -d]
+# The servers read config.toml from the current directory, and the tests expect the shipped one.
+file copy $here/../config.toml $work
+cd $work
 
 proc test {name body} {
     if {[catch {uplevel 1 $body} message]} {

@@ -63,14 +63,10 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/setup
-      - uses: actions/checkout@v4
-        with:
-          repository: redis/redis
-          ref: 7.4.1
-          path: target/redis-src
       - run: .ci/run install
       - run: scripts/install-references --modules
-      - run: make test-compat REDIS_SRC=target/redis-src
+      - run: make test-compat
+      - run: make test-tcl
 
   dependencies:
     runs-on: ubuntu-24.04
