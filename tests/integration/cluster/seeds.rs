@@ -103,6 +103,7 @@ impl Fleet {
                 && ids.iter().zip(&self.ports).all(lists)
                 && !raft.contains("failures_tolerated=0")
                 && !raft.contains("unreachable")
+                && !raft.contains("voter online role=learner")
         };
         wait_until("the cluster to form", || (0..count).all(is_formed));
     }
@@ -157,20 +158,25 @@ fn node_that_ran_once_on_an_empty_directory_rejoins_with_a_reset_after_any_resta
     fleet.call("SET key value");
     // The node then knows that it is a voter. A learner never campaigns, so it is not told of its removal.
     wait_until("the node to have the key", || fleet.connect(0).info("db0").starts_with("keys=1"));
-    let aside = tempfile::tempdir().unwrap();
-    let original = aside.path().join("original");
     fleet.nodes[0] = None;
+    let original = fleet.dir(3);
     fs::rename(fleet.dir(0), &original).unwrap();
     fleet.form_again(0);
 
-    fleet.wipe(0);
-    fs::rename(&original, fleet.dir(0)).unwrap();
-    fleet.start(0, &[]);
-    wait_until("the warning", || fleet.node(0).log().contains("an empty node has replaced it"));
+    // A member is released only when all voters have stored its removal, so the replacement keeps running.
+    fleet.nodes.push(None);
+    fleet.ports.push(free_port());
+    fleet.start(3, &[]);
+    wait_until("the warning", || fleet.node(3).log().contains("an empty node has replaced it"));
     wait_until("the node to drop its data member", || {
-        let entries = fs::read_dir(fleet.dir(0).join("cluster")).unwrap().flatten();
+        let entries = fs::read_dir(original.join("cluster")).unwrap().flatten();
         entries.filter(|entry| entry.path().is_dir()).count() == 1
     });
+    fleet.nodes.pop();
+    fleet.ports.pop();
+
+    fleet.wipe(0);
+    fs::rename(&original, fleet.dir(0)).unwrap();
     fleet.start(0, &[]);
     fleet.wait_for_reason(0, "Run CLUSTER RESET HARD");
     assert_eq!(fleet.text(0, "CLUSTER RESET HARD"), "OK");
