@@ -118,7 +118,7 @@ impl ClusterState {
         let health = self.raft_status.health();
         let outage = |id: &ShardId| {
             let reason = self.shard_outage(&health, *id)?;
-            let slots = self.topology().slot_owners.iter().filter(|owner| **owner == Some(*id)).count();
+            let slots = self.topology().slot_count(*id);
             (slots > 0).then_some(ShardOutage { reason, slots })
         };
         self.topology().shards.keys().filter_map(outage).collect()

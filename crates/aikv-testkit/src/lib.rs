@@ -35,7 +35,8 @@ pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
         assert!(started.elapsed() < TEST_TIMEOUT, "timed out after {TEST_TIMEOUT:?}: {what}");
-        std::thread::sleep(Duration::from_millis(10));
+        // Back off, because many conditions make servers work, and so delay what they wait for.
+        std::thread::sleep(Duration::from_millis((started.elapsed().as_millis() as u64 / 8).clamp(10, 50)));
     }
 }
 

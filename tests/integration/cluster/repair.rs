@@ -1,7 +1,7 @@
 //! Repairs with the real `redis-cli --cluster fix`, and the commands on which it relies. The same cases run
 //! against Redis 8.8, which confirms the results that the tables record for Redis.
 
-use super::harness::{Cluster, call, text};
+use super::harness::{Cluster, ELECTION_TIMEOUT, call, text};
 use aikv_sys::util::hash_slot::key_slot;
 use aikv_testkit::port::free_port;
 use aikv_testkit::{Reply, ServerProcess, reference, wait_until};
@@ -94,7 +94,7 @@ impl RepairTest {
             let args = ["--cluster-enabled", "yes", "--cluster-port", port];
             match peer {
                 Some(program) => ServerProcess::program(program, dir.path(), &args),
-                None => ServerProcess::aikv(dir.path(), &args),
+                None => ServerProcess::aikv(dir.path(), &[ELECTION_TIMEOUT, &args].concat()),
             }
         };
         let nodes = dirs.iter().zip(&cluster_ports).map(start).collect();

@@ -256,6 +256,11 @@ impl Topology {
         to_ranges((0..SLOTS).filter(|slot| self.owner_of(*slot) == Some(shard)))
     }
 
+    /// Returns the number of slots that a shard owns.
+    pub fn slot_count(&self, shard: ShardId) -> usize {
+        self.slot_owners.iter().filter(|owner| **owner == Some(shard)).count()
+    }
+
     /// Returns true if a shard may delete its keys in `slot`, because another shard owns the slot and has all
     /// of those keys.
     pub fn can_trim_slot(&self, slot: u16, shard: ShardId) -> bool {

@@ -370,15 +370,13 @@ impl DbTables {
             }
             DbTables::BySlot(slots) => slots,
         };
-        // A debug build runs this after every command, and would spend most of its time in iterators.
-        let (mut slot, mut groups) = (0, [0; SLOT_COUNT / SLOTS_PER_GROUP]);
-        while slot < SLOT_COUNT {
+        let mut groups = [0; SLOT_COUNT / SLOTS_PER_GROUP];
+        for slot in 0..SLOT_COUNT {
             let (table, counts) = (&slots.tables[slot], &slots.counts[slot]);
             if !table.is_empty() || (counts.keys | counts.volatile | counts.volatile_fields) != 0 {
                 assert_eq!(count(table), *counts, "slot counts do not match the entries");
                 groups[slot / SLOTS_PER_GROUP] += counts.keys;
             }
-            slot += 1;
         }
         assert_eq!(groups, slots.groups, "group counts do not match the slots");
     }

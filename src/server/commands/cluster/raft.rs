@@ -25,8 +25,7 @@ fn group_label(id: GroupId) -> String {
 
 /// Returns the `name=value` pairs that describe a group.
 fn group_summary(topology: &Topology, id: GroupId, group: &GroupHealth) -> [InfoField; 8] {
-    let slots =
-        topology.slot_owners.iter().filter(|owner| owner.is_some() && **owner == id.shard_id()).count();
+    let slots = id.shard_id().map_or(0, |shard_id| topology.slot_count(shard_id));
     let leader = group.leader.as_ref().map_or_else(|| "-".to_owned(), |id| node_name(topology, id));
     [
         field("group", group_label(id)),
