@@ -22,7 +22,7 @@
 //! - `data_files`: checks at startup for data files from the other mode (standalone or cluster).
 //! - `options`: the options that were set on the service port.
 //! - `private_record`: AiKv's own `REPLCONF` records in the replication stream.
-//! - `drift`: reports the settings in which the nodes of a shard differ.
+//! - `drift`: reports the settings in which the nodes of a shard, or the shards, differ.
 //! - `version`: the features that a cluster may use during a rolling upgrade.
 //! - `wal_fsync`: WAITAOF.
 //! - `stray_keys`: reports keys in slots that this node does not serve.
@@ -53,6 +53,7 @@ mod wal_fsync;
 
 use crate::environment::Environment;
 use crate::lifecycle::Lifecycle;
+use crate::scripting::functions::Functions;
 use aikv_clients::acl::Acl;
 use aikv_clients::client::Clients;
 use aikv_clients::client::multi::MultiQueue;
@@ -102,6 +103,7 @@ pub(crate) struct ClusterCtx<'a> {
     pub budget: &'a mut Budget,
     pub lifecycle: &'a Lifecycle,
     pub acl: &'a Acl,
+    pub functions: &'a Functions,
     pub table: &'a CommandTable,
     /// True while a busy script is suspended. The keyspace may then hold part of the script's writes.
     pub is_script_suspended: bool,

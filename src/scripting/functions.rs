@@ -137,6 +137,12 @@ impl Functions {
         self.names.len()
     }
 
+    /// Returns true if a function cannot be called, because its name was taken when its library was loaded.
+    /// Only [`Functions::as_accepted`] allows that.
+    pub(crate) fn has_name_conflict(&self) -> bool {
+        self.libraries.values().map(|library| library.functions.len()).sum::<usize>() > self.names.len()
+    }
+
     /// Returns the memory used by the libraries, excluding the Lua VM.
     pub(crate) fn memory_bytes(&self) -> usize {
         let of_function = |f: &FunctionInfo| {

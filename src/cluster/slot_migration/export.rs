@@ -71,6 +71,7 @@ impl ClusterState {
             self.slot_migrations.export = Some(export);
             return;
         }
+        export.export_libraries(ctx.functions);
         self.send_export_chunks(ctx, &mut export);
         // A target that responds gets the full limit, so that one large write does not restart the export.
         let is_silent = export.window.is_target_silent(now, timing);
@@ -106,7 +107,9 @@ impl ClusterState {
                     .is_some_and(|first| first.id == migration.id)
         };
         if let Some(migration) = topology.active_migrations().find(is_first) {
-            self.slot_migrations.export = Some(Box::new(SlotExport::new(migration, self.random_id(), now)));
+            let mut export = Box::new(SlotExport::new(migration, self.random_id(), now));
+            export.check_target(&topology);
+            self.slot_migrations.export = Some(export);
         }
     }
 

@@ -1,7 +1,8 @@
 //! Atomic slot migration: the server moves whole slots to another shard, without ASK redirects.
 //!
 //! 1. The source primary streams each key as a RESTORE command, followed by later writes to the keys it has
-//!    sent. The source keeps serving the slots, and sends only data that its shard has committed.
+//!    sent. The source keeps serving the slots, and sends only data that its shard has committed. A target
+//!    without slots gets the function libraries last.
 //! 2. The target primary records `BeginImport` in the topology and applies the stream. Its shard commits
 //!    these writes like any others, but the keys are hidden from clients.
 //! 3. When little is left to send, the source postpones requests for the slots and sends a final chunk.
@@ -18,6 +19,7 @@ pub(crate) mod export_state;
 pub(crate) mod import;
 mod key_command;
 pub(crate) mod key_cursor;
+mod libraries;
 mod send_window;
 pub(crate) mod state;
 
@@ -43,6 +45,9 @@ impl ClusterState {
         if self.slot_migrations.export.as_ref().is_some_and(|export| !is_moving(export.id)) {
             self.slot_migrations.export = None;
             self.routing.unpause_slots();
+        }
+        if let Some(export) = &mut self.slot_migrations.export {
+            export.check_target(&topology);
         }
         if self.slot_migrations.import.as_ref().is_some_and(|import| !is_moving(import.migration_id())) {
             self.slot_migrations.import = None;

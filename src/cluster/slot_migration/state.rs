@@ -5,9 +5,12 @@ use super::export_state::ExportState;
 use super::import::SlotImport;
 use super::key_command::LargeKey;
 use super::key_cursor::KeyCursor;
+use super::libraries::SentLibraries;
 use super::send_window::{SendWindow, WINDOW_BYTES};
+use crate::scripting::functions::Functions;
 use aikv_cluster::ids::{MigrationId, NodeId, SlotRange};
 use aikv_cluster::message::ClusterMessage;
+use aikv_cluster::topology::Topology;
 use aikv_cluster::topology::slot_migration::{Cutover, MigrationChunk, SlotMigration, ranges_contain};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::hash_slot::key_slot;
@@ -54,6 +57,8 @@ pub(crate) struct SlotExport {
     pub(super) is_resending: bool,
     /// All writers of the slots must wait, so that the export can catch up.
     pub(super) is_throttling: bool,
+    /// `None` if the target has slots, and therefore keeps its libraries.
+    libraries: Option<SentLibraries>,
 }
 
 impl SlotExport {
@@ -69,6 +74,27 @@ impl SlotExport {
             large_key_count: 0,
             is_resending: false,
             is_throttling: false,
+            libraries: Some(SentLibraries::default()),
+        }
+    }
+
+    /// Stops sending libraries if the target has slots. Runs at the start, and after each topology change.
+    pub(super) fn check_target(&mut self, topology: &Topology) {
+        let migration = topology.active_migrations().find(|migration| migration.id == self.id);
+        if migration.is_some_and(|migration| topology.has_slots(migration.target.shard_id)) {
+            self.libraries = None;
+        }
+    }
+
+    /// Sends the libraries whenever a cutover could start. During a cutover they cannot change, because
+    /// writes without keys are postponed.
+    pub(super) fn export_libraries(&mut self, functions: &Functions) {
+        if self.state.is_streaming()
+            && !self.has_keys_left()
+            && !self.window.has_unacked_keys()
+            && let Some(libraries) = &mut self.libraries
+        {
+            libraries.update(functions, &mut self.window);
         }
     }
 

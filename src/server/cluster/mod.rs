@@ -53,6 +53,7 @@ impl Server {
             budget: &mut self.budget,
             lifecycle: &self.lifecycle,
             acl: &self.acl,
+            functions: &self.scripting.scripts.functions,
             table: &self.table,
             is_script_suspended: self.scripting.is_suspended(),
         };

@@ -112,6 +112,14 @@ impl Server {
             return false;
         }
         if let Some(cutover) = chunk.cutover {
+            if self.scripting.scripts.functions.has_name_conflict() {
+                log::error!(
+                    "Rejecting slot migration {:040x}: two libraries on this node have a function of the \
+                     same name. Find them with FUNCTION LIST, and delete the outdated one",
+                    chunk.migration_id
+                );
+                return false;
+            }
             import.schedule_cutover(self.repl_stream.end_offset(), cutover);
         }
         true

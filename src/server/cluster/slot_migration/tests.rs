@@ -4,6 +4,7 @@ use crate::cluster::bootstrap::NodeBootstrap;
 use crate::cluster::slot_migration::export_state::CUTOVER_TIMEOUT_MS;
 use crate::cluster::slot_migration::key_cursor::KeyCursor;
 use crate::cluster::slot_migration::state::SlotExport;
+use crate::scripting::functions::RestorePolicy;
 use crate::server::Server;
 use crate::testing::TestServer;
 use aikv_clients::client::{ClientRole, Clients};
@@ -349,4 +350,92 @@ fn destination_of_a_rule_is_resent_if_its_unsent_source_is_written_and_deleted()
         let resent: Vec<_> = std::iter::from_fn(|| cursor.next_key_to_resend()).collect();
         assert!(resent.contains(&b"{x}destination".to_vec()), "{write}");
     }
+}
+
+fn load_library(server: &mut Server, name: &str, function: &str) {
+    let code = format!("#!lua name={name}\nredis.register_function('{function}', function() end)");
+    server.scripting.scripts.functions.load(code.as_bytes(), RestorePolicy::Replace, || false).unwrap();
+}
+
+fn function_names(server: &Server) -> Vec<String> {
+    let functions = server.scripting.scripts.functions.libraries().flat_map(|(_, it)| &it.functions);
+    functions.map(|function| function.name.escape_ascii().to_string()).collect()
+}
+
+/// The two primaries of a migration of slot 0, whose target has no slots.
+struct Pair {
+    source: Server,
+    target: Server,
+}
+
+impl Pair {
+    const TARGET_SHARD: u64 = 3;
+
+    fn new() -> Pair {
+        let (mut source, mut target) = (node(Config::default()), node(Config::default()));
+        let cluster = source.cluster.expect_node();
+        let migration = all_slots_migration(cluster.shard_id().unwrap().get(), Pair::TARGET_SHARD);
+        let slots = vec![SlotRange::new(0, 0)];
+        cluster.topology_mut().migrations.push(SlotMigration { slots, ..migration });
+        cluster.shard.become_primary(Term(1));
+        prepare_import(&mut target);
+        apply_begin_import(&mut target);
+        Pair { source, target }
+    }
+
+    /// Passes the new part of the stream to the target. Returns its length, or `None` after a rejection.
+    fn transfer(&mut self) -> Option<u64> {
+        self.source.with_node(|node, ctx| node.advance_slot_export(ctx, 0));
+        let export = export_of(&mut self.source).as_mut().unwrap();
+        let (bytes, end) = (export.window.unacked(), export.window.end_offset());
+        export.window.ack(end, MonoMs::default());
+        let len = bytes.len() as u64;
+        let chunk = MigrationChunk {
+            migration_id: export.id,
+            stream_id: export.stream_id,
+            offset: end - len,
+            bytes: bytes.into(),
+            cutover: Some(Cutover::default()),
+        };
+        self.target.handle_import_chunk(&"a".into(), chunk);
+        has_acked(&mut self.target, ImportStatus::Received(end)).then_some(len)
+    }
+}
+
+#[test]
+fn target_without_slots_follows_the_libraries_of_the_source_and_replicates_them() {
+    let mut pair = Pair::new();
+    pair.target.add_sink(SinkKind::RaftGroup);
+    load_library(&mut pair.target, "a", "outdated");
+    load_library(&mut pair.target, "own", "own");
+    for name in ["a", "b", "c"] {
+        load_library(&mut pair.source, name, name);
+    }
+    let len = pair.transfer().unwrap();
+    assert!(pair.target.repl_stream.end_offset().0 >= len);
+    assert_eq!(pair.transfer(), Some(0));
+    *export_of(&mut pair.source) = None;
+    assert_eq!(pair.transfer(), Some(len), "a restarted export repeats the libraries");
+    assert_eq!(function_names(&pair.target), ["a", "b", "c", "own"]);
+
+    pair.source.scripting.scripts.functions.flush();
+    pair.target.scripting.scripts.functions.delete(b"c");
+    load_library(&mut pair.source, "a", "upgraded");
+    pair.transfer().unwrap();
+    assert_eq!(function_names(&pair.target), ["upgraded", "own"]);
+
+    load_library(&mut pair.source, "rival", "own");
+    assert_eq!(pair.transfer(), None, "calls would reach the target's own function");
+}
+
+#[test]
+fn target_with_slots_gets_no_libraries() {
+    let mut pair = Pair::new();
+    assert_eq!(pair.transfer(), Some(0));
+    pair.source.cluster.expect_node().topology_mut().slot_owners[1] = Some(ShardId::new(Pair::TARGET_SHARD));
+    pair.source.reconcile_slot_migrations();
+    load_library(&mut pair.source, "a", "a");
+    assert_eq!(pair.transfer(), Some(0), "the target has got a slot during the export");
+    *export_of(&mut pair.source) = None;
+    assert_eq!(pair.transfer(), Some(0));
 }
