@@ -1,17 +1,20 @@
 //! Compares the settings of a shard's nodes, so that an operator sees a difference before a failover puts it
-//! into effect. The nodes exchange checksums, and report only the names of the settings.
+//! into effect. The primaries also compare the settings that clients expect to be equal on all shards. The
+//! nodes exchange checksums, and report only the names of the settings.
 
 use super::ClusterCtx;
 use super::state::ClusterState;
+use crate::scripting::functions::Functions;
 use aikv_clients::acl::{Acl, StoredUsers};
 use aikv_cluster::health::{DefaultUser, SettingDigests, node_name};
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::message::ClusterMessage;
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_config::{Config, OPTIONS, OptionSpec, Section};
+use aikv_config::{ClusterVersion, Config, OPTIONS, OptionSpec, Section};
 use aikv_sys::clock::MonoMs;
 use aikv_sys::log;
-use aikv_sys::util::checksum::crc64;
+use aikv_sys::util::checksum::{Crc64, crc64};
+use aikv_sys::util::sort::DynSort;
 use std::collections::BTreeMap;
 
 const SEND_INTERVAL_MS: u64 = 10_000;
@@ -21,6 +24,9 @@ const EXPIRY_MS: u64 = 3 * SEND_INTERVAL_MS;
 const GRACE_MS: u64 = 180_000;
 /// The name under which all ACL users are compared together.
 const USERS: &str = "users";
+const FUNCTIONS: &str = "functions";
+const RENAMED_COMMANDS: &str = "rename-command";
+const EVICTION_POLICY: &str = "maxmemory-policy";
 /// The options that are not replicated, but decide which clients a leader accepts.
 const ADMISSION_OPTIONS: [&str; 2] = ["protected-mode", "maxclients"];
 
@@ -46,8 +52,8 @@ pub(super) struct SettingDrift {
     lasting: Vec<Difference>,
 }
 
-/// Returns the settings that decide how a leader serves clients. Only the server log depends on the others.
-fn digests(config: &Config, acl: &Acl) -> SettingDigests {
+/// Returns the options that decide how a leader serves clients. Only the server log depends on the others.
+fn option_digests(config: &Config) -> SettingDigests {
     let defaults = Config::default();
     let changed = |option: &OptionSpec| {
         let value = option.value(config).text();
@@ -57,13 +63,41 @@ fn digests(config: &Config, acl: &Acl) -> SettingDigests {
         (option.is_replicated() && option.section != Section::Logging)
             || ADMISSION_OPTIONS.contains(&option.name)
     };
-    let options = OPTIONS.iter().filter(is_compared);
-    let users = crc64(&acl.lines().join(&b'\n'));
-    options.filter_map(changed).chain([(USERS.to_owned(), users)]).collect()
+    OPTIONS.iter().filter(is_compared).filter_map(changed).collect()
+}
+
+/// Ignores the order of each user's passwords.
+fn users_digest(acl: &Acl) -> u64 {
+    let mut digest = Crc64::new();
+    for line in acl.lines() {
+        let mut words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+        for passwords in words.chunk_by_mut(|a, b| a.starts_with(b"#") && b.starts_with(b"#")) {
+            passwords.dyn_sort();
+        }
+        digest.update(&words.join(&b' '));
+    }
+    digest.value()
+}
+
+/// Includes the number of functions, because a node keeps a replicated library whose code has failed there.
+fn functions_digest(functions: &Functions) -> u64 {
+    let mut digest = Crc64::new();
+    digest.update(&functions.function_count().to_le_bytes());
+    for (_, library) in functions.libraries() {
+        digest.update(&library.code);
+    }
+    digest.value()
+}
+
+fn renamed_commands_digest(config: &Config) -> u64 {
+    let mut lines: Vec<String> =
+        config.renamed_commands.iter().map(|(old, new)| format!("{old} {new}\n").to_lowercase()).collect();
+    lines.dyn_sort();
+    crc64(lines.concat().as_bytes())
 }
 
 impl ClusterState {
-    /// Returns the lasting differences between this node and the other nodes of its shard.
+    /// Returns the lasting differences between this node and the nodes with which it compares its settings.
     pub(crate) fn setting_differences(&self) -> &[Difference] {
         &self.drift.lasting
     }
@@ -79,6 +113,7 @@ impl ClusterState {
         let Some(own) = &self.drift.own else { return };
         let earlier = self.drift.peers.remove(&from).map(|peer| peer.differences).unwrap_or_default();
         let names = own.keys().chain(theirs.keys()).filter(|name| own.get(*name) != theirs.get(*name));
+        let names = names.filter(|name| self.must_match(&from, name));
         let differences = names.map(|name| (name.clone(), *earlier.get(name).unwrap_or(&now))).collect();
         self.drift.peers.insert(from, PeerSettings { received_at: now, differences });
     }
@@ -94,17 +129,51 @@ impl ClusterState {
         let now = ctx.time.now.mono();
         if now >= self.drift.send_at {
             self.drift.send_at = now.plus_ms(SEND_INTERVAL_MS);
-            self.drift.own = is_current.then(|| digests(ctx.config, ctx.acl));
+            self.drift.own = is_current.then(|| self.digests(ctx));
             self.send_settings();
             self.update_differences(now);
         }
     }
 
+    /// An older node would report each digest that it does not compute in the same way as a difference.
+    fn can_compare_shards(&self) -> bool {
+        self.topology().cluster_version().0 >= ClusterVersion::SHARD_COMPARISON.0
+    }
+
+    fn digests(&self, ctx: &ClusterCtx<'_>) -> SettingDigests {
+        let mut digests = option_digests(ctx.config);
+        if self.can_compare_shards() {
+            digests.insert(USERS.to_owned(), users_digest(ctx.acl));
+            digests.insert(FUNCTIONS.to_owned(), functions_digest(ctx.functions));
+            digests.insert(RENAMED_COMMANDS.to_owned(), renamed_commands_digest(ctx.config));
+        } else {
+            digests.insert(USERS.to_owned(), crc64(&ctx.acl.lines().join(&b'\n')));
+        }
+        digests
+    }
+
+    fn is_in_my_shard(&self, node_id: &NodeId) -> bool {
+        self.topology().nodes.get(node_id).is_some_and(|node| Some(node.shard_id) == self.shard_id())
+    }
+
+    /// Returns true if `setting` should be equal on this node and `peer`.
+    fn must_match(&self, peer: &NodeId, setting: &str) -> bool {
+        let topology = self.topology();
+        let has_slots = |node_id| topology.shard_of(node_id).is_some_and(|(id, _)| topology.has_slots(id));
+        match setting {
+            USERS | RENAMED_COMMANDS | EVICTION_POLICY => true,
+            // A shard gets the libraries with its first slots.
+            FUNCTIONS => has_slots(peer) && has_slots(self.my_id()),
+            _ => self.is_in_my_shard(peer),
+        }
+    }
+
     fn send_settings(&mut self) {
         let (Some(digests), topology) = (self.drift.own.clone(), self.topology()) else { return };
-        let members =
-            topology.shard_of(self.my_id()).into_iter().flat_map(|(_, shard)| shard.members.values());
-        for to in members.filter(|id| *id != self.my_id()).cloned().collect::<Vec<_>>() {
+        let includes_primaries = self.is_primary() && self.can_compare_shards();
+        let is_peer = |id| self.is_in_my_shard(id) || (includes_primaries && topology.is_primary(id));
+        let peers = topology.nodes.keys().filter(|id| *id != self.my_id() && is_peer(id));
+        for to in peers.cloned().collect::<Vec<_>>() {
             self.send(ClusterRequest::Send { to, message: ClusterMessage::Settings(digests.clone()) });
         }
     }
@@ -119,11 +188,18 @@ impl ClusterState {
             lasting.extend(settings.map(difference));
         }
         for difference in lasting.iter().filter(|difference| !self.drift.lasting.contains(difference)) {
-            let command = if difference.setting == USERS { "ACL LIST" } else { "CONFIG GET" };
-            log::warn!(
-                "A failover would change how clients are served: {}. Compare {command} on both nodes",
-                self.describe_difference(difference)
-            );
+            let source = match difference.setting.as_str() {
+                USERS => "ACL LIST",
+                FUNCTIONS => "FUNCTION LIST WITHCODE",
+                RENAMED_COMMANDS => "the configuration",
+                _ => "CONFIG GET",
+            };
+            let effect = if self.is_in_my_shard(&difference.node_id) {
+                "A failover would change how clients are served"
+            } else {
+                "Two shards serve clients differently"
+            };
+            log::warn!("{effect}: {}. Compare {source} on both nodes", self.describe_difference(difference));
         }
         self.drift.lasting = lasting;
     }

@@ -18,6 +18,8 @@ impl ClusterVersion {
     pub const GETACK_RECORDS: ClusterVersion = ClusterVersion(5);
     /// The Raft log can have records with the time.
     pub const TIME_MARKS: ClusterVersion = ClusterVersion(5);
+    /// Nodes compare their functions and renamed commands, and primaries compare settings across shards.
+    pub const SHARD_COMPARISON: ClusterVersion = ClusterVersion(5);
     /// The version after that of this release, which `debug-next-version` imitates.
     pub const NEXT: ClusterVersion = ClusterVersion(6);
     /// The version of a standalone server, which may use every feature.

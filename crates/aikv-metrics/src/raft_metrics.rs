@@ -118,8 +118,7 @@ pub(super) fn add_raft_field(text: &mut MetricsWriter, name: &str, value: &InfoV
             );
         }
     } else if let Some((node, setting)) = value.part("node").zip(value.part("setting")) {
-        let help =
-            "1 for each setting in which another node of the shard has differed from this one for minutes.";
+        let help = "1 for each setting in which another node has differed from this one for minutes.";
         let labels = [("node", &node.to_string()[..]), ("setting", &setting.to_string())];
         text.add_value("aikv_cluster_setting_differs", Gauge, help, &labels, Some(&InfoValue::from(1u8)));
     } else if let Some(group) = value.part("group").map(InfoValue::to_string) {
