@@ -1,11 +1,12 @@
-//! Chooses this node's cluster port and announces its address.
+//! Chooses this node's cluster port, announces its address, and selects the addresses that clients get.
 
 use super::ClusterCtx;
 use super::state::ClusterState;
 use crate::environment::ProcessInfo;
+use aikv_clients::client::ConnInfo;
 use aikv_cluster::node_file;
-use aikv_cluster::topology::NodeAddress;
-use aikv_config::Config;
+use aikv_cluster::topology::{ClientAddress, ClusterNode, NodeAddress};
+use aikv_config::{Config, EndpointType};
 use std::path::Path;
 
 /// The default cluster port is the client port plus this offset, so 6379 maps to 50051. If the sum exceeds
@@ -98,6 +99,47 @@ pub(super) fn my_address(ctx: &ClusterCtx<'_>) -> NodeAddress {
     }
 }
 
+fn my_client_address(config: &Config) -> ClientAddress {
+    ClientAddress {
+        ipv4: config.cluster_announce_client_ipv4.clone(),
+        ipv6: config.cluster_announce_client_ipv6.clone(),
+        port: config.cluster_announce_client_port,
+        tls_port: config.cluster_announce_client_tls_port,
+    }
+}
+
+/// The address of a node in the replies on one connection.
+pub(crate) struct ShownAddress<'a> {
+    pub ip: &'a str,
+    /// Empty if the node announces none.
+    pub hostname: &'a str,
+    pub port: u16,
+}
+
+impl<'a> ShownAddress<'a> {
+    pub(crate) fn for_client(node: &'a ClusterNode, conn: &ConnInfo) -> ShownAddress<'a> {
+        let is_ipv6 = conn.addr.starts_with('[');
+        let (ip, port) = (node.client_host(is_ipv6), node.client_port(conn.is_tls));
+        ShownAddress { ip, hostname: &node.address.hostname, port }
+    }
+
+    /// Ignores the `cluster-announce-client-*` options.
+    pub(crate) fn internal(node: &'a ClusterNode, conn: &ConnInfo) -> ShownAddress<'a> {
+        let address = &node.address;
+        ShownAddress { ip: &address.host, hostname: &address.hostname, port: address.port_for(conn.is_tls) }
+    }
+
+    /// Returns the host that `cluster-preferred-endpoint-type` selects.
+    pub(crate) fn endpoint(&self, config: &Config) -> &'a str {
+        match config.cluster_preferred_endpoint_type {
+            EndpointType::Ip => self.ip,
+            EndpointType::Hostname if self.hostname.is_empty() => "?",
+            EndpointType::Hostname => self.hostname,
+            EndpointType::UnknownEndpoint => "",
+        }
+    }
+}
+
 impl ClusterState {
     /// Proposes a topology update if this node's address, zone or `cluster-replica-no-failover` has changed.
     pub(crate) fn announce(&mut self, ctx: &ClusterCtx<'_>) {
@@ -114,6 +156,7 @@ impl ClusterState {
             address.host = observed_host.unwrap_or_else(|| myself.address.host.clone());
         }
         self.announce_address(address, ctx.config.cluster_replica_no_failover);
+        self.announce_client_address(my_client_address(ctx.config));
         self.announce_zone(zone);
     }
 

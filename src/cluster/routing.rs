@@ -2,6 +2,7 @@
 //! whether this node serves it, postpones it, or replies with MOVED, ASK, TRYAGAIN, CROSSSLOT or CLUSTERDOWN.
 //! The check is inactive outside cluster mode.
 
+use super::address::ShownAddress;
 use super::route_error::{DISABLED, Redirect, RouteError};
 use super::service::require_own_port;
 use super::state::ClusterState;
@@ -13,8 +14,7 @@ use aikv_clients::client::{BlockReason, Client, ClientRole};
 use aikv_clients::pubsub::SubscriptionKind;
 use aikv_cluster::ids::NodeId;
 use aikv_cluster::multi_raft::ClusterRequest;
-use aikv_cluster::topology::NodeAddress;
-use aikv_config::{Config, EndpointType};
+use aikv_config::Config;
 use aikv_db::command::key_specs::{KeyRef, effective_access, find_keys, single_key_index};
 use aikv_db::command::spec::access::{NOT_KEY, RO};
 use aikv_db::command::spec::{Flags, Scope, Spec};
@@ -185,8 +185,8 @@ impl ClusterState {
         client: &Client,
     ) -> RouteError<'a> {
         let Some(node) = self.topology().nodes.get(to) else { return RouteError::SlotNotServed };
-        let port = node.address.port_for(client.conn.is_tls);
-        kind(Redirect { slot, endpoint: endpoint(config, &node.address), port })
+        let address = ShownAddress::for_client(node, &client.conn);
+        kind(Redirect { slot, endpoint: address.endpoint(config), port: address.port })
     }
 }
 
@@ -538,15 +538,5 @@ impl Router<'_> {
         let run = self.scripts.run.as_mut().filter(|run| run.single_slot && !self.config.is_single_mode());
         let script_slot = run.map_or(slot, |run| *run.slot.get_or_insert(slot));
         if script_slot == slot { Ok(()) } else { Err(RouteError::CrossSlotInScript) }
-    }
-}
-
-/// Returns the endpoint to give to clients, according to `cluster-preferred-endpoint-type`.
-pub(crate) fn endpoint<'a>(config: &Config, address: &'a NodeAddress) -> &'a str {
-    match config.cluster_preferred_endpoint_type {
-        EndpointType::Ip => &address.host,
-        EndpointType::Hostname if address.hostname.is_empty() => "?",
-        EndpointType::Hostname => &address.hostname,
-        EndpointType::UnknownEndpoint => "",
     }
 }

@@ -10,7 +10,7 @@ use crate::raft_group::{LogId, MessageBody, RaftMessage, SenderStatus};
 use crate::topology::merge::{MergeRank, NodeContact, NodeSecret, PendingMerge};
 use crate::topology::slot_migration::{Cutover, MigrationChunk, MigrationState, SlotMigration};
 use crate::topology::slot_migration::{ImportStatus, MigrationEndpoint};
-use crate::topology::{JoiningNode, NodeAddress, SlotState, Topology, TopologyChange};
+use crate::topology::{ClientAddress, JoiningNode, NodeAddress, SlotState, Topology, TopologyChange};
 use aikv_sys::clock::UnixMs;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -136,6 +136,20 @@ fn shard_and_node_change_encodings_are_stable() {
         concat!(
             r#"{"set_address":{"node_id":"a","#,
             r#""address":{"host":"","port":1,"tls_port":2,"cluster_port":3,"hostname":"h"}}}"#
+        ),
+    );
+}
+
+#[test]
+fn client_address_has_a_stable_encoding_and_needs_version_5() {
+    let address = ClientAddress { ipv4: "1.2.3.4".to_owned(), ipv6: String::new(), port: 1, tls_port: 2 };
+    let change = TopologyChange::SetClientAddress { node_id: node("a"), address };
+    assert_eq!(change.required_version().0, 5);
+    assert_change(
+        change,
+        concat!(
+            r#"{"set_client_address":{"node_id":"a","#,
+            r#""address":{"ipv4":"1.2.3.4","ipv6":"","port":1,"tls_port":2}}}"#
         ),
     );
 }

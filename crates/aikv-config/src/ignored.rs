@@ -8,8 +8,6 @@ pub(super) const NO_IO_TUNING: Option<&str> =
     Some("I/O threads do all reads and writes of their clients, and need no tuning");
 pub(super) const UNSUPPORTED_TRANSPORT: Option<&str> = Some("AiKv supports only TCP, TLS and Unix sockets");
 pub(super) const SINGLE_CONNECTION: Option<&str> = Some("replication uses a single connection");
-pub(super) const SINGLE_ADDRESS: Option<&str> =
-    Some("cluster-announce-ip and cluster-announce-port apply to both clients and nodes");
 pub(super) const NO_DH: Option<&str> =
     Some("key exchange uses elliptic curves, which need no parameter file");
 pub(super) const NO_SESSIONS: Option<&str> = Some("sessions are stored by clients in encrypted tickets");
@@ -240,18 +238,6 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
             String = "0".to_owned(),
             checked("bytes, or -1", size_or_unlimited), MODIFIABLE,
             note: Some("AiKv waits until almost no data is pending");
-        /// IPv4 address announced to clients, if it differs from the address used between nodes.
-        "cluster-announce-client-ipv4" cluster_announce_client_ipv4: String = String::new(), TEXT, MODIFIABLE,
-            note: SINGLE_ADDRESS;
-        /// IPv6 address announced to clients, if it differs from the address used between nodes.
-        "cluster-announce-client-ipv6" cluster_announce_client_ipv6: String = String::new(), TEXT, MODIFIABLE,
-            note: SINGLE_ADDRESS;
-        /// Port announced to clients, if it differs from `cluster-announce-port`.
-        "cluster-announce-client-port" cluster_announce_client_port: u16 = 0, int(0, 65_535), MODIFIABLE,
-            note: SINGLE_ADDRESS;
-        /// TLS port announced to clients, if it differs from `cluster-announce-tls-port`.
-        "cluster-announce-client-tls-port" cluster_announce_client_tls_port: u16 = 0, int(0, 65_535),
-            MODIFIABLE, note: SINGLE_ADDRESS;
         /// Maximum size of the send buffer of a link to another node. 0 means no limit.
         "cluster-link-sendbuf-limit" cluster_link_sendbuf_limit: u64 = 0, Memory { min: 0, max: u64::MAX },
             MODIFIABLE, note: Some("the limit is fixed at about 64 MiB");

@@ -750,6 +750,7 @@ options_with_ignored! {
         "cluster-initial-nodes" cluster_initial_nodes: usize = 0, int(0, 1000), IMMUTABLE | ALLOW_SAME_VALUE;
         /// Number of shards over which a new cluster distributes its initial nodes and the hash slots.
         /// A node that joins a cluster with fewer shards starts a new one, for `aikv --rebalance` to fill.
+        /// With a value above `cluster-initial-nodes`, a node can only join.
         "cluster-shards" cluster_shards: usize = 1, int(1, 1000), IMMUTABLE | ALLOW_SAME_VALUE;
         /// File with the secret that a node needs in order to join the cluster.
         /// It replaces the passwords that CLUSTER MEET accepts otherwise. A relative path starts at the
@@ -797,6 +798,18 @@ options_with_ignored! {
         /// Node-to-node port that this node announces to the cluster. 0 uses the listening port.
         "cluster-announce-bus-port" cluster_announce_bus_port: u16 = 0, int(0, 65535), MODIFIABLE,
             apply: ApplyHook::Cluster;
+        /// Address of this node for clients that connect over IPv4. Empty uses the address between nodes.
+        "cluster-announce-client-ipv4" cluster_announce_client_ipv4: String = String::new(),
+            checked("an IPv4 address", ipv4), MODIFIABLE, apply: ApplyHook::Cluster;
+        /// Address of this node for clients that connect over IPv6. Empty uses the address between nodes.
+        "cluster-announce-client-ipv6" cluster_announce_client_ipv6: String = String::new(),
+            checked("an IPv6 address", ipv6), MODIFIABLE, apply: ApplyHook::Cluster;
+        /// Port of this node for clients only. 0 uses `cluster-announce-port`.
+        "cluster-announce-client-port" cluster_announce_client_port: u16 = 0, int(0, 65535), MODIFIABLE,
+            apply: ApplyHook::Cluster;
+        /// TLS port of this node for clients only. 0 uses `cluster-announce-tls-port`.
+        "cluster-announce-client-tls-port" cluster_announce_client_tls_port: u16 = 0, int(0, 65535),
+            MODIFIABLE, apply: ApplyHook::Cluster;
         /// Hostname that this node announces to the cluster.
         "cluster-announce-hostname" cluster_announce_hostname: String = String::new(),
             checked("a hostname", host_name), MODIFIABLE, apply: ApplyHook::Cluster;

@@ -16,7 +16,7 @@ use crate::cluster::slot_migration::state::SlotMigrationState;
 use aikv_cluster::ids::{MemberId, NodeId, ProposalId, ShardId, Term};
 use aikv_cluster::multi_raft::{ClusterRequest, SharedRaftStatus};
 use aikv_cluster::node_file::NodeIdentity;
-use aikv_cluster::topology::{NodeAddress, Topology, TopologyChange};
+use aikv_cluster::topology::{ClientAddress, NodeAddress, Topology, TopologyChange};
 use aikv_cluster::version::NodeVersions;
 use aikv_sys::clock::MonoMs;
 use aikv_sys::util::rng::Rng;
@@ -244,6 +244,18 @@ impl ClusterState {
         {
             zone.clone_into(&mut myself.zone);
             self.propose(TopologyChange::SetZone { node_id: self.my_id.clone(), zone: zone.to_owned() });
+        }
+    }
+
+    /// Like [`ClusterState::announce_zone`]. Below the required cluster version, does nothing; the topology
+    /// change that raises the version repeats the call.
+    pub(super) fn announce_client_address(&mut self, address: ClientAddress) {
+        if self.topology.cluster_version() >= ClientAddress::MIN_CLUSTER_VERSION
+            && self.topology.nodes.get(&self.my_id).is_some_and(|myself| myself.client_address != address)
+            && let Some(myself) = Arc::make_mut(&mut self.topology).nodes.get_mut(&self.my_id)
+        {
+            myself.client_address.clone_from(&address);
+            self.propose(TopologyChange::SetClientAddress { node_id: self.my_id.clone(), address });
         }
     }
 

@@ -8,6 +8,7 @@
 //! - `options`: the effects of `CONFIG SET`.
 //! - `primary` and `replica`: the two sides of replication.
 //! - `routing`: request routing in cluster mode.
+//! - `shards`: client addresses, and the comparison of settings between shards.
 
 mod aof;
 mod aof_expiry;
@@ -18,3 +19,4 @@ mod options;
 mod primary;
 mod replica;
 mod routing;
+mod shards;

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Returns the primary of a single-shard cluster that owns all slots.
-fn node() -> TestServer {
+pub(super) fn node() -> TestServer {
     node_with(Clock::fake(START_MS))
 }
 
@@ -78,7 +78,7 @@ fn resolve(server: &Server, line: &str) -> (&'static Command, OwnedArgs) {
     (server.table.resolve(&args.as_args()).unwrap(), args)
 }
 
-fn route_line(server: &mut Server, client: &Client, line: &str) -> Result<(), Rejection> {
+pub(super) fn route_line(server: &mut Server, client: &Client, line: &str) -> Result<(), Rejection> {
     let (command, args) = resolve(server, line);
     check_route(server, client, command, &args.as_args())
 }
@@ -91,7 +91,7 @@ fn route_script_line(server: &mut Server, line: &str) -> Result<(), RouteError<'
     result
 }
 
-fn client() -> Client {
+pub(super) fn client() -> Client {
     Client::new(ClientId::new(1), ClientIndex::new(0), ConnInfo::default(), MonoMs::default())
 }
 

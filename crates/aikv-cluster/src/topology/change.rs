@@ -3,7 +3,7 @@
 use super::definitions::{DefinitionChange, MAX_DEFINITION_BYTES};
 use super::merge::{MergeRank, PendingMerge};
 use super::slot_migration::{Cutover, SlotMigration};
-use super::{Admission, JoiningNode, NodeAddress, Topology, TopologyMode, codec};
+use super::{Admission, ClientAddress, JoiningNode, NodeAddress, Topology, TopologyMode, codec};
 use crate::ids::{
     LogIndex, MemberId, MergeId, MigrationId, NodeId, ProtocolVersion, ShardId, SlotRange, Term,
 };
@@ -154,6 +154,13 @@ pub enum TopologyChange {
         /// The address that replaces the recorded one.
         address: NodeAddress,
     },
+    /// Updates a node's `cluster-announce-client-*` settings.
+    SetClientAddress {
+        /// The node to update.
+        node_id: NodeId,
+        /// The address that replaces the recorded one.
+        address: ClientAddress,
+    },
     /// Updates a node's `cluster-replica-no-failover` setting.
     SetNoFailover {
         /// The node to update.
@@ -220,6 +227,7 @@ impl TopologyChange {
             TopologyChange::Batch(changes) => {
                 changes.iter().map(Self::required_version).fold(first, Ord::max)
             }
+            TopologyChange::SetClientAddress { .. } => ClientAddress::MIN_CLUSTER_VERSION,
             _ => first,
         }
     }

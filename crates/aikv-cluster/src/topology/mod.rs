@@ -5,6 +5,7 @@
 //! produce the same error on every node.
 
 mod change;
+mod client_address;
 mod codec;
 pub mod definitions;
 mod failure_domain;
@@ -21,6 +22,7 @@ use crate::ids::{MemberId, MergeId, NodeId, ProtocolVersion, ShardId, SlotRange,
 use crate::version::{implicit_cluster_version, is_implicit};
 use aikv_sys::util::hash_slot::SLOTS;
 pub use change::{SlotState, TopologyChange, TopologyError};
+pub use client_address::ClientAddress;
 use definitions::Definitions;
 pub use failure_domain::{FailureDomain, FailureRisk};
 use merge::{NodeSecret, PendingMerge};
@@ -70,6 +72,9 @@ impl NodeAddress {
 pub struct ClusterNode {
     /// Where clients and other nodes reach the node.
     pub address: NodeAddress,
+    /// The parts of `address` that differ for clients.
+    #[serde(default, skip_serializing_if = "ClientAddress::is_unset")]
+    pub client_address: ClientAddress,
     /// The node's member ID in the metadata group.
     pub(crate) meta_member_id: MemberId,
     /// The shard whose dataset the node holds.
@@ -396,6 +401,9 @@ impl Topology {
             TopologyChange::SetAddress { node_id, address } => {
                 self.node_mut(node_id).map(|node| node.address.update(address))
             }
+            TopologyChange::SetClientAddress { node_id, address } => {
+                self.node_mut(node_id).map(|node| node.client_address.clone_from(address))
+            }
             TopologyChange::SetNoFailover { node_id, no_failover } => {
                 self.node_mut(node_id).map(|node| node.no_failover = *no_failover)
             }
@@ -484,6 +492,7 @@ impl Topology {
         }
         let node = ClusterNode {
             address: address.clone(),
+            client_address: ClientAddress::default(),
             meta_member_id: *meta_member_id,
             shard_id: *shard_id,
             failed: false,

@@ -12,6 +12,16 @@ pub(super) fn address(text: &str) -> Result<(), &'static str> {
     }
 }
 
+pub(super) fn ipv4(text: &str) -> Result<(), &'static str> {
+    let is_valid = text.is_empty() || text.parse::<std::net::Ipv4Addr>().is_ok();
+    if is_valid { Ok(()) } else { Err("Invalid IPv4 address") }
+}
+
+pub(super) fn ipv6(text: &str) -> Result<(), &'static str> {
+    let is_valid = text.is_empty() || text.parse::<std::net::Ipv6Addr>().is_ok();
+    if is_valid { Ok(()) } else { Err("Invalid IPv6 address") }
+}
+
 pub(super) fn host_name(name: &str) -> Result<(), &'static str> {
     if name.len() >= 256 {
         return Err("Hostnames must be less than 256 characters");

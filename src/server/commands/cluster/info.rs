@@ -1,17 +1,16 @@
 //! CLUSTER subcommands that report nodes, shards, slots and the keys in a slot.
 
 use super::cluster_state;
-use crate::cluster::routing::endpoint;
+use crate::cluster::address::ShownAddress;
 use crate::cluster::state::ClusterState;
 use crate::server::{Server, ServerCtx};
-use aikv_clients::client::Client;
 use aikv_cluster::health::NodeReport;
 use aikv_cluster::ids::{NodeId, ShardId, SlotRange};
 use aikv_cluster::topology::{ClusterNode, NodeAddress, Shard, Topology};
-use aikv_config::EndpointType;
+use aikv_config::{Config, EndpointType};
 use aikv_db::command::Outcome;
 use aikv_db::command::args;
-use aikv_db::command::error::{CmdError, CmdResult};
+use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::resp::Reply;
 use aikv_metrics::info::{Info, InfoValue};
 use aikv_sys::util::hash_slot::{self, SLOTS};
@@ -62,8 +61,8 @@ const HELP: &[&str] = &[
     "    Return the ID of this node.",
     "MYSHARDID",
     "    Return the ID of this node's shard.",
-    "NODES",
-    "    List all nodes, one per line.",
+    "NODES [INTERNAL]",
+    "    List all nodes, one per line. INTERNAL ignores the cluster-announce-client-* options.",
     "RAFT",
     "    List the Raft groups with their state, voters and witnesses.",
     "REPLICAS <node>",
@@ -163,12 +162,11 @@ fn node_line(
     cluster: &ClusterState,
     name: &NodeId,
     node: &ClusterNode,
-    client: &Client,
+    address: &ShownAddress<'_>,
     now_ms: i64,
 ) -> String {
-    let (topology, address) = (cluster.topology(), &node.address);
-    let port = address.port_for(client.conn.is_tls);
-    let mut line = format!("{name} {}:{port}@{}", address.host, address.cluster_port);
+    let topology = cluster.topology();
+    let mut line = format!("{name} {}:{}@{}", address.ip, address.port, node.address.cluster_port);
     if !address.hostname.is_empty() {
         line.push_str(&format!(",{}", address.hostname));
     }
@@ -213,13 +211,16 @@ fn node_line(
 }
 
 pub(super) fn nodes(ctx: &mut ServerCtx<'_>) -> CmdResult {
+    let address_of = match ctx.args.len() {
+        2 => ShownAddress::for_client,
+        3 if args::is_keyword(ctx.args.get(2), "internal") => ShownAddress::internal,
+        _ => return Err(error::SYNTAX),
+    };
     let cluster = cluster_state(ctx)?;
     let now_ms = ctx.server.time.now.wall_ms;
-    let lines = cluster
-        .topology()
-        .nodes
-        .iter()
-        .map(|(name, node)| node_line(cluster, name, node, ctx.client, now_ms) + "\n");
+    let lines = cluster.topology().nodes.iter().map(|(name, node)| {
+        node_line(cluster, name, node, &address_of(node, &ctx.client.conn), now_ms) + "\n"
+    });
     let text: String = lines.collect();
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
@@ -240,8 +241,9 @@ pub(super) fn replicas(ctx: &mut ServerCtx<'_>) -> CmdResult {
         .nodes
         .iter()
         .filter(|(other, info)| info.shard_id == node.shard_id && **other != name);
+    let address_of = |node| ShownAddress::for_client(node, &ctx.client.conn);
     let lines: Vec<String> =
-        others.map(|(name, node)| node_line(cluster, name, node, ctx.client, now_ms)).collect();
+        others.map(|(name, node)| node_line(cluster, name, node, &address_of(node), now_ms)).collect();
     ctx.client.reply.array(lines.len());
     for line in &lines {
         ctx.client.reply.bulk_str(line);
@@ -273,7 +275,6 @@ fn nodes_primary_first<'a>(topology: &'a Topology, shard: &'a Shard) -> Vec<(&'a
 
 pub(super) fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let cluster = ctx.server.cluster.node().ok_or(super::DISABLED)?;
-    let is_tls = ctx.client.conn.is_tls;
     let (topology, server, reply) = (cluster.topology(), &*ctx.server, &mut ctx.client.reply);
     let mut ranges: Vec<(SlotRange, ShardId)> = Vec::new();
     for id in topology.shards.keys() {
@@ -289,16 +290,17 @@ pub(super) fn slots(ctx: &mut ServerCtx<'_>) -> CmdResult {
         reply.int(i64::from(first));
         reply.int(i64::from(last));
         for (name, node) in nodes {
+            let address = ShownAddress::for_client(node, &ctx.client.conn);
             reply.array(4);
-            match endpoint(&server.config, &node.address) {
+            match address.endpoint(&server.config) {
                 "" => reply.null(),
                 endpoint => reply.bulk_str(endpoint),
             }
-            reply.int(i64::from(node.address.port_for(is_tls)));
+            reply.int(i64::from(address.port));
             reply.bulk_str(name);
             // The metadata map lists the endpoints other than the preferred one.
-            let NodeAddress { host, hostname, .. } = &node.address;
-            let endpoints = [("ip", host, EndpointType::Ip), ("hostname", hostname, EndpointType::Hostname)];
+            let ShownAddress { ip, hostname, .. } = address;
+            let endpoints = [("ip", ip, EndpointType::Ip), ("hostname", hostname, EndpointType::Hostname)];
             let preferred = server.config.cluster_preferred_endpoint_type;
             let others = endpoints.iter().filter(|(_, value, kind)| *kind != preferred && !value.is_empty());
             reply.map(others.clone().count());
@@ -335,14 +337,16 @@ pub(super) fn shards(ctx: &mut ServerCtx<'_>) -> CmdResult {
         for (name, node) in nodes {
             let role = if topology.is_primary(name) { "master" } else { "replica" };
             let report = if name == cluster.my_id() { Some(&local) } else { health.nodes.get(name) };
-            write_shard_node(endpoint(&server.config, &node.address), name, node, role, report, reply);
+            let address = ShownAddress::for_client(node, &ctx.client.conn);
+            write_shard_node(&server.config, &address, name, node, role, report, reply);
         }
     }
     Ok(Outcome::Done)
 }
 
 fn write_shard_node(
-    endpoint: &str,
+    config: &Config,
+    address: &ShownAddress<'_>,
     name: &str,
     node: &ClusterNode,
     role: &str,
@@ -350,15 +354,19 @@ fn write_shard_node(
     reply: &mut Reply,
 ) {
     let NodeAddress { hostname, port, tls_port, .. } = &node.address;
-    let ports = [("port", *port), ("tls-port", *tls_port)].into_iter().filter(|(_, port)| *port > 0);
+    let ports = [
+        (*port > 0).then(|| ("port", node.client_port(false))),
+        (*tls_port > 0).then(|| ("tls-port", node.client_port(true))),
+    ];
+    let ports = ports.into_iter().flatten();
     reply.map(6 + ports.clone().count() + usize::from(!hostname.is_empty()));
     let mut field = |name: &str, value: &str| {
         reply.bulk_str(name);
         reply.bulk_str(value);
     };
     field("id", name);
-    field("ip", &node.address.host);
-    field("endpoint", endpoint);
+    field("ip", address.ip);
+    field("endpoint", address.endpoint(config));
     if !hostname.is_empty() {
         field("hostname", hostname);
     }

@@ -396,9 +396,9 @@ pub(crate) const COMMANDS: &[(Spec, ServerHandler)] = &[
     (
         Spec {
             name: "cluster|nodes",
-            arity: 2,
+            arity: -2,
             flags: TOPOLOGY_READ,
-            usage: "",
+            usage: "[INTERNAL]",
             summary: "Lists all nodes and their slots.",
             complexity: O_NODES,
             tips: NONDETERMINISTIC,

@@ -1,0 +1,42 @@
+//! The address at which clients reach a node through NAT or a load balancer. Nodes never connect to it.
+
+use super::ClusterNode;
+use crate::ids::ProtocolVersion;
+use serde::{Deserialize, Serialize};
+
+/// A node's `cluster-announce-client-*` options. Where a field is empty or 0, clients get the node's
+/// [`super::NodeAddress`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientAddress {
+    /// The host for clients that do not connect over IPv6.
+    pub ipv4: String,
+    /// The host for clients that connect over IPv6.
+    pub ipv6: String,
+    /// The port for plaintext clients.
+    pub port: u16,
+    /// The port for TLS clients.
+    pub tls_port: u16,
+}
+
+impl ClientAddress {
+    /// The cluster version from which the topology stores client addresses.
+    pub const MIN_CLUSTER_VERSION: ProtocolVersion = ProtocolVersion(5);
+
+    pub(super) fn is_unset(&self) -> bool {
+        *self == ClientAddress::default()
+    }
+}
+
+impl ClusterNode {
+    /// Returns the node's IP address for a client with the given kind of connection.
+    pub fn client_host(&self, is_ipv6: bool) -> &str {
+        let host = if is_ipv6 { &self.client_address.ipv6 } else { &self.client_address.ipv4 };
+        if host.is_empty() { &self.address.host } else { host }
+    }
+
+    /// Returns the node's port for a client with the given kind of connection.
+    pub fn client_port(&self, is_tls: bool) -> u16 {
+        let port = if is_tls { self.client_address.tls_port } else { self.client_address.port };
+        if port == 0 { self.address.port_for(is_tls) } else { port }
+    }
+}
