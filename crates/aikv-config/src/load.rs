@@ -259,7 +259,6 @@ impl Loader {
                  'tls-port' if tls-cluster is enabled",
             ),
             (shards > 1 && config.is_single_mode(), "cluster-shards", "must be 1 with cluster-mode single"),
-            (nodes > 0 && shards > nodes, "cluster-shards", "must not exceed cluster-initial-nodes"),
         ];
         if let Some((_, option, reason)) = conflicts.into_iter().find(|(applies, ..)| *applies) {
             return Err(Conflict { option, reason: reason.to_owned() });

@@ -259,6 +259,18 @@ fn sharded_cluster_forms_across_zones_with_a_password_and_admits_a_replica() {
 }
 
 #[test]
+fn shard_is_added_beyond_the_number_of_initial_nodes() {
+    let mut fleet = Fleet::new(2, &["--cluster-initial-nodes", "1"]);
+    let seed = format!("127.0.0.1:{}", fleet.ports[0]);
+    fleet.start(0, &["--cluster-seeds", &seed]);
+    fleet.wait_until_formed(1);
+    fleet.start(1, &["--cluster-shards", "2", "--cluster-announce-client-port", "9"]);
+    wait_until("the new shard's client port", || {
+        fleet.text(0, "CLUSTER NODES").lines().any(|line| line.contains(":9@") && line.contains(" master "))
+    });
+}
+
+#[test]
 fn nodes_probe_each_other_with_tls_and_without_a_default_user() {
     let (certificates, _) = crate::tls::certificate_dir();
     let file = |name: &str| certificates.path().join(name).display().to_string();
@@ -383,10 +395,6 @@ fn invalid_options_and_unusable_data_files_are_startup_errors() {
         (format!("{valid}cluster-seeds 7001"), "'7001' is not host, host:port"),
         (format!("{valid}cluster-secret-file missing"), "missing: No such file or directory"),
         (format!("{valid}cluster-secret-file empty"), "the file is empty"),
-        (
-            format!("{valid}cluster-initial-nodes 2\ncluster-shards 3"),
-            "must not exceed cluster-initial-nodes",
-        ),
         (format!("{valid}cluster-mode single\ncluster-shards 2"), "must be 1 with cluster-mode single"),
         (format!("{valid}replicaof a 1"), "not allowed in cluster mode"),
     ] {

@@ -162,6 +162,9 @@ impl EmptyNode {
         if needed == 0 {
             return Err(WaitReason::NoCluster { failures: round.describe_failures() });
         }
+        if settings.shards > needed {
+            return Err(WaitReason::TooManyShards { failures: round.describe_failures() });
+        }
         for peer in round.peers.values() {
             if let Some(difference) = settings.difference_for_founding(&peer.response.settings) {
                 return Err(mismatch(difference, peer));

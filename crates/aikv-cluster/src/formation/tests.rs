@@ -55,6 +55,13 @@ fn node_with_several_addresses_counts_once() {
 }
 
 #[test]
+fn nodes_with_more_shards_than_founders_found_no_cluster() {
+    let (settings, mut node) = (settings(2, 3), EmptyNode::new(Vec::new(), 1));
+    let decision = node.on_round(&profile(0), &settings, &Round::new(replies(&[0, 1], settings)));
+    assert_eq!(decision, Decision::Wait(WaitReason::TooManyShards { failures: Vec::new() }));
+}
+
+#[test]
 fn plan_is_replaced_only_while_a_majority_of_its_founders_remains() {
     let (settings, mut node) = (settings(3, 1), EmptyNode::new(Vec::new(), 1));
     let mut decide = |nodes| node.on_round(&profile(0), &settings, &Round::new(replies(nodes, settings)));

@@ -20,6 +20,16 @@ pub enum WaitReason {
         /// Descriptions of the probes that failed.
         failures: Vec<String>,
     },
+    /// No seed belongs to a cluster, and the founders could not give each shard a primary.
+    #[error(
+        "a seed that belongs to a cluster{}. To found a new cluster, cluster-shards must not exceed \
+         cluster-initial-nodes",
+        in_parentheses(.failures)
+    )]
+    TooManyShards {
+        /// Descriptions of the probes that failed.
+        failures: Vec<String>,
+    },
     /// The seeds show too few empty nodes to found a cluster.
     #[error(
         "{needed} empty nodes to found a cluster, but the seeds show {found}{}",
