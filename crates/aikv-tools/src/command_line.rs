@@ -1,10 +1,10 @@
 //! The command line of the tools that connect to servers.
 
-use super::connection::{Access, Address};
+use super::connection::{Access, Address, AddressKind};
 use super::{ToolResult, report};
 use aikv_tls::{ClientFiles, TlsContext};
 use clap::error::ErrorKind;
-use clap::{Arg, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use percent_encoding::percent_decode_str;
 use std::ffi::OsString;
 use url::Url;
@@ -104,6 +104,7 @@ pub(super) struct AccessOptions {
     pub cacert: &'static str,
     pub cert: &'static str,
     pub key: &'static str,
+    pub client_addresses: &'static str,
 }
 
 /// The options for the server from which a tool reads.
@@ -115,6 +116,7 @@ pub(super) const SOURCE_ACCESS: AccessOptions = AccessOptions {
     cacert: "from-cacert",
     cert: "from-cert",
     key: "from-key",
+    client_addresses: "from-client-addresses",
 };
 
 impl AccessOptions {
@@ -127,6 +129,10 @@ impl AccessOptions {
             arg(self.cacert, "FILE").help("Use TLS, and trust the certificates in this file"),
             arg(self.cert, "FILE").requires(self.key).help("Client certificate"),
             arg(self.key, "FILE").requires(self.cert).help("Private key of the client certificate"),
+            Arg::new(self.client_addresses)
+                .long(self.client_addresses)
+                .action(ArgAction::SetTrue)
+                .help("Reach cluster nodes at the addresses and host names that they announce to clients"),
         ];
         let heading = self.heading;
         args.into_iter().map(move |arg| arg.help_heading(heading))
@@ -156,7 +162,10 @@ impl AccessOptions {
         let uses_tls = name.uses_tls || files.cacert.is_some() || files.cert.is_some();
         let load = || TlsContext::for_client(&files, || rustls_native_certs::load_native_certs().certs);
         let tls = uses_tls.then(load).transpose().map_err(|error| error.to_string())?;
-        let access = Access { login, tls, password_option: self.password, tls_option: self.cacert };
+        let address_kind =
+            if matches.get_flag(self.client_addresses) { AddressKind::Client } else { AddressKind::Internal };
+        let access =
+            Access { login, tls, address_kind, password_option: self.password, tls_option: self.cacert };
         Ok(Endpoint { address: name.address, access })
     }
 }

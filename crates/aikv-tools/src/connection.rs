@@ -39,12 +39,23 @@ impl fmt::Display for Address {
     }
 }
 
+/// The addresses at which a tool reaches the nodes of a cluster. A tool never tries the other kind: in its
+/// network, such an address may belong to a stranger, who would get the password.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AddressKind {
+    /// The addresses that the nodes use among themselves.
+    Internal,
+    /// The addresses and host names that the nodes announce to clients.
+    Client,
+}
+
 /// The credentials for a set of servers, such as all nodes of a cluster.
 #[derive(Clone)]
 pub(super) struct Access {
     /// The arguments of AUTH: none, a password, or a user name and a password.
     pub login: Vec<String>,
     pub tls: Option<TlsContext>,
+    pub address_kind: AddressKind,
     /// The names of the command line options for the password and for TLS, for use in error messages.
     pub password_option: &'static str,
     pub tls_option: &'static str,
@@ -151,6 +162,7 @@ impl Read for Socket {
 
 pub(super) struct Connection {
     address: Address,
+    address_kind: AddressKind,
     input: BufReader<Socket>,
 }
 
@@ -161,7 +173,8 @@ impl Connection {
             .map_err(|error| format!("Cannot connect to {address}: {}", describe_error(&error)))?;
         let socket = Socket { transport, read_timeout: IO_TIMEOUT, received_bytes: 0 };
         let input = BufReader::with_capacity(READ_BUFFER_BYTES, socket);
-        let mut connection = Connection { address: address.clone(), input };
+        let mut connection =
+            Connection { address: address.clone(), address_kind: access.address_kind, input };
         let mut greeting: Vec<&[u8]> = vec![if access.login.is_empty() { b"PING" } else { b"AUTH" }];
         greeting.extend(access.login.iter().map(String::as_bytes));
         let Access { password_option, tls_option, .. } = access;
@@ -186,6 +199,10 @@ impl Connection {
 
     pub(super) fn address(&self) -> &Address {
         &self.address
+    }
+
+    pub(super) fn address_kind(&self) -> AddressKind {
+        self.address_kind
     }
 
     fn describe(&self, error: &io::Error) -> String {

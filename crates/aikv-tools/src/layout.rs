@@ -2,7 +2,7 @@
 //! owns.
 
 use super::ToolResult;
-use crate::connection::{Address, Connection};
+use crate::connection::{Address, AddressKind, Connection};
 use aikv_sys::util::hash_slot::SLOTS;
 use aikv_sys::util::sort::DynSort;
 use std::ops::RangeInclusive;
@@ -34,6 +34,10 @@ impl Info {
     /// Returns the value of a field, or 0 if it is missing.
     pub(super) fn number(&self, name: &str) -> u64 {
         self.field(name).parse().unwrap_or(0)
+    }
+
+    pub(super) fn is_aikv(&self) -> bool {
+        !self.field("aikv_version").is_empty()
     }
 
     pub(super) fn repl_offset(&self) -> u64 {
@@ -115,12 +119,12 @@ pub(super) struct Node {
 }
 
 impl Node {
-    fn parse(line: &str) -> Option<Node> {
+    fn parse(line: &str, kind: AddressKind) -> Option<Node> {
         let [id, endpoint, _, primary_id, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
             return None;
         };
         let primary_id = if primary_id == "-" { id } else { primary_id }.to_owned();
-        Some(Node { id: id.to_owned(), address: Address::parse(endpoint.split('@').next()?)?, primary_id })
+        Some(Node { id: id.to_owned(), address: parse_endpoint(endpoint, kind)?, primary_id })
     }
 }
 
@@ -137,7 +141,7 @@ impl Layout {
             let server = Primary { id: String::new(), address, epoch: 0, slots: vec![0..=SLOTS - 1] };
             return Ok(Layout { is_cluster: false, is_valkey, primaries: vec![server], nodes: Vec::new() });
         }
-        let nodes = connection.call(&[b"CLUSTER", b"NODES"])?.into_text();
+        let nodes = fetch_nodes(connection, &info)?;
         if let Some(open) = nodes.split_whitespace().find_map(|word| word.strip_prefix('[')) {
             let slot = open.split('-').next().unwrap_or_default();
             return Err(format!(
@@ -145,14 +149,15 @@ impl Layout {
                  redis-cli --cluster fix, and run this command again"
             ));
         }
-        let mut primaries: Vec<_> = nodes.lines().filter_map(|line| parse_primary(line, &address)).collect();
+        let (kind, lines) = (connection.address_kind(), nodes.lines());
+        let nodes: Vec<_> = lines.clone().filter_map(|line| Node::parse(line, kind)).collect();
+        // The dialed address is known to work, whereas a Redis node may not know its own. In front of several
+        // shards, however, it can be a load balancer, whose next connection would reach another shard.
+        let has_shards = nodes.iter().filter(|node| node.id == node.primary_id).count() > 1;
+        let own_address = if has_shards && info.is_aikv() { None } else { Some(&address) };
+        let mut primaries: Vec<_> = lines.filter_map(|line| parse_primary(line, kind, own_address)).collect();
         primaries.dyn_sort_by(|a, b| a.id.cmp(&b.id));
-        Ok(Layout {
-            is_cluster: true,
-            is_valkey,
-            primaries,
-            nodes: nodes.lines().filter_map(Node::parse).collect(),
-        })
+        Ok(Layout { is_cluster: true, is_valkey, primaries, nodes })
     }
 
     /// Returns the primary of the shard to which a node belongs.
@@ -172,9 +177,30 @@ impl Layout {
     }
 }
 
-/// Parses a line of CLUSTER NODES. `seed` is the address of the node that sent the reply. Returns `None` for
-/// a replica, and for a primary that has no slots and cannot be reached.
-fn parse_primary(line: &str, seed: &Address) -> Option<Primary> {
+/// Returns the reply of CLUSTER NODES. Only AiKv knows the argument INTERNAL, from version 5 on.
+fn fetch_nodes(connection: &mut Connection, info: &Info) -> ToolResult<String> {
+    if connection.address_kind() == AddressKind::Internal && info.is_aikv() {
+        let reply = connection.try_call(&[b"CLUSTER", b"NODES", b"INTERNAL"])?;
+        match reply.error() {
+            None => return Ok(reply.into_text()),
+            Some(error) if error.starts_with("ERR ") => {}
+            // After a temporary error, the plain form could succeed, and return the client addresses.
+            Some(error) => return Err(format!("{} rejected CLUSTER: {error}", connection.address())),
+        }
+    }
+    Ok(connection.call(&[b"CLUSTER", b"NODES"])?.into_text())
+}
+
+/// Parses `IP:PORT@CLUSTER_PORT[,HOSTNAME[,...]]`.
+fn parse_endpoint(endpoint: &str, kind: AddressKind) -> Option<Address> {
+    let address = Address::parse(endpoint.split('@').next()?)?;
+    let hostname = endpoint.split(',').nth(1).filter(|name| kind == AddressKind::Client && !name.is_empty());
+    Some(Address { host: hostname.map_or(address.host, str::to_owned), port: address.port })
+}
+
+/// Parses a line of CLUSTER NODES. `own_address` replaces the address of the node that sent the reply.
+/// Returns `None` for a replica, and for a primary that has no slots and cannot be reached.
+fn parse_primary(line: &str, kind: AddressKind, own_address: Option<&Address>) -> Option<Primary> {
     const EPOCH_FIELD: usize = 6;
     /// Index of the first slot range in the line.
     const SLOTS_FIELD: usize = 8;
@@ -190,9 +216,9 @@ fn parse_primary(line: &str, seed: &Address) -> Option<Primary> {
     if !has_flag("master") || (slots.is_empty() && is_unreachable) {
         return None;
     }
-    // For the seed itself, use the address that was dialed. That address is known to work, whereas a node may
-    // not know its own address.
-    let address =
-        if has_flag("myself") { seed.clone() } else { Address::parse(endpoint.split('@').next()?)? };
+    let address = match own_address {
+        Some(address) if has_flag("myself") => address.clone(),
+        _ => parse_endpoint(endpoint, kind)?,
+    };
     Some(Primary { id: id.to_owned(), address, epoch: fields.get(EPOCH_FIELD)?.parse().ok()?, slots })
 }

@@ -75,3 +75,36 @@ fn drain_names_a_shard_through_a_replica_and_survives_a_failover() {
     assert!(lines.any(|line| line.contains("Moved 546")) && running.wait().unwrap().success());
     assert!(text(cluster.run(0, "CLUSTER INFO")).contains("cluster_size:2"));
 }
+
+#[test]
+fn new_shard_needs_equal_users_and_is_reached_at_one_kind_of_address() {
+    let cluster = Cluster::start(2, &[]);
+    cluster.meet();
+    cluster.assign_slots(1);
+    cluster.run_ok(0, "ACL SETUSER app on >a >b +@all -acl");
+    cluster.run_ok(1, "ACL SETUSER app on >b >a >revoked +@all -acl");
+    assert_prints(&cluster, "", "Error: The user 'app' differs");
+    assert_prints(&cluster, "--dry-run --allow-different-users", "Warning: the user 'app' differs");
+    assert_prints(&cluster, "--dry-run --user app -a a", "Warning: cannot compare the users");
+    cluster.run_ok(1, "ACL SETUSER app <revoked");
+
+    let announce = |option: &str, shown: &str| {
+        cluster.run_ok(1, &format!("CONFIG SET cluster-announce-{option}"));
+        wait_until(option, || text(cluster.run(0, "CLUSTER NODES")).contains(shown));
+    };
+    announce("hostname localhost", ",localhost");
+    assert_prints(&cluster, "--dry-run --client-addresses", " to localhost:");
+    announce("client-port 9", ":9@");
+    // The dialed address could be that of a load balancer.
+    let seed = format!("--rebalance=localhost:{}", cluster.nodes[0].port);
+    let output = Command::new(AIKV).args([&seed, "--dry-run"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains(" from 127.0.0.1:"), "{output:?}");
+
+    let library = b"#!lua name=app\nredis.register_function('one', function() return 1 end)";
+    cluster.nodes[0].connect().try_call(&[b"FUNCTION", b"LOAD", library]);
+    assert_prints(&cluster, "", "Moved 8192 slots");
+    assert_eq!(cluster.run(1, "FCALL one 0"), Reply::Int(1));
+    cluster.run_ok(1, "ACL SETUSER other");
+    let drain = format!("--dry-run --drain 127.0.0.1:{}", cluster.nodes[0].port);
+    assert_prints(&cluster, &drain, "Warning: the user 'other' differs");
+}

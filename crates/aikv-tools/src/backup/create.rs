@@ -133,7 +133,7 @@ impl Job {
         let primaries = self.plan(&mut seed)?;
         sink.as_store().map(|store| catalog::mark_incomplete(store, name)).transpose()?;
         let (mut users, mut options, mut shards) = (None, None, Vec::new());
-        if is_aikv(&info) {
+        if info.is_aikv() {
             let (acl, json) = (settings::fetch_users(&mut seed)?, settings::fetch_options(&mut seed, &info)?);
             users = Some(write_file(sink, name, USERS_FILE, &acl)?);
             options = Some(write_file(sink, name, OPTIONS_FILE, &json)?);
@@ -248,7 +248,7 @@ impl Job {
     /// Records a successful backup on each shard of an AiKv source.
     pub(super) fn record(&self) -> ToolResult<()> {
         let mut seed = self.connect(&self.address)?;
-        if is_aikv(&Info::fetch(&mut seed)?) {
+        if Info::fetch(&mut seed)?.is_aikv() {
             for primary in Layout::fetch(&mut seed)?.primaries {
                 self.connect(&primary.address)?.call(&[b"BACKUP", b"RECORD"])?;
             }
@@ -262,10 +262,6 @@ fn describe_address(address: &Address) -> String {
     let is_local = address.host == "localhost"
         || address.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified());
     if is_local { format!("{address} on {}", aikv_sys::process::hostname()) } else { address.to_string() }
-}
-
-fn is_aikv(info: &Info) -> bool {
-    !info.field("aikv_version").is_empty()
 }
 
 /// Writes everything that the parser reads.

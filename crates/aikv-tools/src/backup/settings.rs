@@ -37,6 +37,7 @@ pub(crate) enum Passwords {
 }
 
 /// A line of `ACL LIST`.
+#[derive(PartialEq, Eq)]
 struct User<'a> {
     name: &'a [u8],
     passwords: BTreeSet<&'a [u8]>,
@@ -51,6 +52,14 @@ fn parse_users(lines: &[u8]) -> impl Iterator<Item = User<'_>> {
             words.partition(|word| word.starts_with(b"#") || *word == b"nopass");
         Some(User { name, passwords: passwords.into_iter().collect(), rules })
     })
+}
+
+/// Returns the name of a user that differs between two outputs of `ACL LIST`, or that one of them lacks.
+pub(crate) fn find_different_user(first: &[u8], second: &[u8]) -> Option<String> {
+    let [first, second] = [first, second]
+        .map(|lines| parse_users(lines).map(|user| (user.name, user)).collect::<BTreeMap<_, _>>());
+    let name = first.keys().chain(second.keys()).find(|name| first.get(*name) != second.get(*name))?;
+    Some(name.escape_ascii().to_string())
 }
 
 /// The verified settings that the operator has chosen to restore.

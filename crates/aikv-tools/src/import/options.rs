@@ -80,6 +80,7 @@ const TARGET: AccessOptions = AccessOptions {
     cacert: "to-cacert",
     cert: "to-cert",
     key: "to-key",
+    client_addresses: "to-client-addresses",
 };
 
 impl ImportOptions {

@@ -114,6 +114,20 @@ impl Cluster {
         }))
     }
 
+    /// Returns the lines of `ACL LIST`, or `None` if the primary refuses that command.
+    pub(super) fn users(&mut self, primary: &Primary) -> ToolResult<Option<Vec<u8>>> {
+        self.poll("the users", |cluster| {
+            let address = cluster.layout.primary_of(&primary.id).unwrap_or(primary).address.clone();
+            let reply = cluster.connection(&address)?.try_call(&[b"ACL", b"LIST"])?;
+            let users = match reply.error() {
+                None => Some(reply.into_strings().join(&b'\n')),
+                Some(error) if error.starts_with("NOPERM ") || error.starts_with("ERR ") => None,
+                Some(error) => return Err(format!("{address} rejected ACL: {error}")),
+            };
+            Ok(Some(users))
+        })
+    }
+
     /// Moves slots of one shard to the shard of the node `target_id`.
     pub(super) fn migrate(&mut self, slots: &[u16], target_id: &str) -> ToolResult<MigrationEnd> {
         let owner = |layout: &Layout| {

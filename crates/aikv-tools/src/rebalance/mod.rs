@@ -6,6 +6,7 @@
 mod cluster;
 mod plan;
 
+use super::backup::settings::find_different_user;
 use super::command_line::{self, AccessOptions};
 use super::connection::Address;
 use super::layout::{Layout, Node, Primary};
@@ -14,6 +15,7 @@ use aikv_sys::util::hash_slot::SLOTS;
 use clap::{Arg, ArgAction, Command};
 use cluster::{Cluster, MigrationEnd};
 use plan::{Move, Shard};
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::net::ToSocketAddrs;
 
@@ -25,7 +27,9 @@ const ACCESS: AccessOptions = AccessOptions {
     cacert: "cacert",
     cert: "cert",
     key: "key",
+    client_addresses: "client-addresses",
 };
+const ALLOW_DIFFERENT_USERS: &str = "allow-different-users";
 
 fn command() -> Command {
     let arg = |name: &'static str| Arg::new(name).long(name);
@@ -37,6 +41,11 @@ fn command() -> Command {
         .arg(arg("rebalance").value_name("HOST:PORT").required(true).help("Any node of the cluster"))
         .arg(drain.help("Leave no slots on this node's shard. NODE is an ID or HOST:PORT"))
         .arg(arg("dry-run").action(ArgAction::SetTrue).help("Print the moves, and change nothing"))
+        .arg(
+            arg(ALLOW_DIFFERENT_USERS)
+                .action(ArgAction::SetTrue)
+                .help("Fill a new shard even if its ACL users differ"),
+        )
         .args(ACCESS.args())
         .mut_arg(ACCESS.password, |password| password.short('a').alias("pass"))
         .after_help(command_line::SERVER_HELP)
@@ -53,6 +62,7 @@ pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
     let names = matches.get_many::<String>("drain").into_iter().flatten();
     let drained = names.map(|name| find_shard(&mut cluster, name)).collect::<ToolResult<Vec<_>>>()?;
     let moves = plan_moves(&layout, &drained)?;
+    check_users(&mut cluster, &layout, &moves, matches.get_flag(ALLOW_DIFFERENT_USERS))?;
     let total: usize = moves.iter().map(|step| step.slots.len()).sum();
     let (is_dry_run, mut done) = (matches.get_flag("dry-run"), 0);
     for Move { source, target, slots } in &moves {
@@ -82,6 +92,29 @@ pub(crate) fn run(args: Vec<OsString>) -> ToolResult<()> {
         _ if is_dry_run => format!("Would move {total} slots in total. Nothing was changed."),
         _ => format!("[100%] Moved {total} slots."),
     });
+    Ok(())
+}
+
+/// Refuses a target without slots whose users differ from those of a source, because it may accept a revoked
+/// password. Any other target serves clients already, and gets a warning.
+fn check_users(cluster: &mut Cluster, layout: &Layout, moves: &[Move], is_allowed: bool) -> ToolResult<()> {
+    let pairs: BTreeSet<_> = moves.iter().map(|step| (step.source, step.target)).collect();
+    for (source, target) in pairs {
+        let (source, target) = (&layout.primaries[source], &layout.primaries[target]);
+        let nodes = format!("{} and {}", source.address, target.address);
+        let Some((source_users, target_users)) = cluster.users(source)?.zip(cluster.users(target)?) else {
+            report(&format!("Warning: cannot compare the users of {nodes}, because ACL LIST was refused"));
+            continue;
+        };
+        let Some(name) = find_different_user(&source_users, &target_users) else { continue };
+        if !target.has_slots() && !is_allowed {
+            return Err(format!(
+                "The user '{name}' differs between {nodes}, so no slots were moved. Compare ACL LIST and \
+                 correct the nodes of the new shard, or pass --{ALLOW_DIFFERENT_USERS}"
+            ));
+        }
+        report(&format!("Warning: the user '{name}' differs between {nodes}. Compare ACL LIST"));
+    }
     Ok(())
 }
 
@@ -121,7 +154,7 @@ fn find_node<'a>(layout: &'a Layout, name: &str) -> ToolResult<&'a Node> {
     let addresses: Vec<_> =
         resolved.chain([name.to_owned()]).filter_map(|text| Address::parse(&text)).collect();
     let node = layout.nodes.iter().find(|node| node.id == name || addresses.contains(&node.address));
-    node.ok_or_else(|| format!("--drain {name}: no such node. Use an ID or an address from CLUSTER NODES"))
+    node.ok_or_else(|| format!("--drain {name}: no such node. Use an ID from CLUSTER NODES"))
 }
 
 fn plan_moves(layout: &Layout, drained: &[String]) -> ToolResult<Vec<Move>> {
