@@ -127,6 +127,8 @@ restore:
 jobs:
   # With false, the role `edit` can install the chart. The guide has the manual steps.
   enabled: true
+  # Gives slots to a new shard even if its ACL users differ from those of the other shards.
+  allowDifferentUsers: false
   annotations: {}
   # Also for backups, restores and `helm test`. Turn off a mesh's sidecar here, or these pods never end.
   podAnnotations: {}
@@ -214,6 +216,15 @@ service:
   type: ClusterIP
   port: 6379
   annotations: {}
+  # Exposes a sharded cluster at one host name, with a Service and a port for each pod.
+  perPod:
+    # The name or IPv4 address to which all clients are redirected. Setting this creates the Services.
+    host: ""
+    # Pod N has this port plus N.
+    firstPort: 30000
+    # NodePort, LoadBalancer if the Services can share an address, or ClusterIP behind your own proxy.
+    type: NodePort
+    annotations: {}
 
 # Needs the Prometheus Operator.
 serviceMonitor:

@@ -34,6 +34,10 @@ Without a parent, they are mistakes. So are the keys that shape the servers in B
 {{- fail "shards must be 1 in this mode; set mode=sharded for more" -}}
 {{- else if and (eq $values.mode "sharded") (lt $replicas (mul 2 (int $values.shards))) -}}
 {{- fail "shards must be at most half of replicas, so that each primary has a replica" -}}
+{{- else if and (include "aikv.clientHost" .) (ne $values.mode "sharded") -}}
+{{- fail "service.perPod needs mode=sharded; in this mode, set service.type instead" -}}
+{{- else if and (include "aikv.clientHost" .) (gt (add $values.service.perPod.firstPort $replicas) 65536) -}}
+{{- fail "service.perPod.firstPort leaves too few ports for the pods" -}}
 {{- else if and $hasDirectory (not $values.backup.existingClaim) -}}
 {{- fail "set backup.existingClaim to the PersistentVolumeClaim that holds /backup" -}}
 {{- else if and (or $values.backup.existingClaim $values.backup.existingSecret)

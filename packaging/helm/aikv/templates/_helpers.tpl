@@ -104,6 +104,11 @@ user {{ .username }} on #{{ sha256sum .password }} {{ dig "keys" "~*" . }} {{ di
 {{- ternary 7000 6379 (eq .Values.mode "single") -}}
 {{- end -}}
 
+{{/* After an upgrade with --reuse-values, service.perPod can be missing. */}}
+{{- define "aikv.clientHost" -}}
+{{- dig "perPod" "host" "" .Values.service -}}
+{{- end -}}
+
 {{/* Formats the value of an option. YAML reads yes as a boolean, and Helm prints 1000000 as 1e+06. */}}
 {{- define "aikv.optionValue" -}}
 {{- if kindIs "bool" . }}{{ ternary "yes" "no" . }}
@@ -259,6 +264,9 @@ containers:
       - {name: SHARDS, value: {{ $root.Values.shards | quote }}}
       - {name: NODE_PORT, value: {{ include "aikv.nodePort" $root | quote }}}
       - {name: SERVICE_PORT, value: {{ $root.Values.service.port | quote }}}
+      {{- if $root.Values.jobs.allowDifferentUsers }}
+      - {name: REBALANCE_ARGS, value: --allow-different-users}
+      {{- end }}
       {{- range slice . 2 }}
       - {{ toJson . }}
       {{- end }}

@@ -30,3 +30,29 @@ spec:
     - {name: cluster, port: 17000}
     {{- end }}
     - {name: metrics, port: 8379}
+{{- if include "aikv.clientHost" . }}
+{{- $perPod := .Values.service.perPod }}
+{{- range until (int (include "aikv.replicas" .)) }}
+{{- $pod := printf "%s-%d" (include "aikv.name" $) . }}
+---
+# The address to which clients are redirected. The cluster decides when that happens, and not the readiness.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $pod }}
+  labels: {{- include "aikv.labels" $ | nindent 4 }}
+  annotations: {{ include "aikv.annotations" (list $ $perPod.annotations) }}
+spec:
+  type: {{ $perPod.type }}
+  publishNotReadyAddresses: true
+  selector: {{- include "aikv.selector" $ | nindent 4 }}
+    statefulset.kubernetes.io/pod-name: {{ $pod }}
+  ports:
+    - name: redis
+      port: {{ add $perPod.firstPort . }}
+      targetPort: redis
+      {{- if eq $perPod.type "NodePort" }}
+      nodePort: {{ add $perPod.firstPort . }}
+      {{- end }}
+{{- end }}
+{{- end }}

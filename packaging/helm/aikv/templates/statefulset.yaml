@@ -75,6 +75,16 @@ spec:
       containers:
         - name: aikv
           {{- include "aikv.containerSettings" . | nindent 10 }}
+          {{- if include "aikv.clientHost" . }}
+          # Kubernetes cannot add the pod's ordinal to a number.
+          command:
+            - bash
+            - -c
+            - >-
+              exec docker-entrypoint.sh "$@" --cluster-announce-client-{{ $portSuffix }}
+              $(({{ .Values.service.perPod.firstPort }} + ${HOSTNAME##*-}))
+            - bash
+          {{- end }}
           args:
             - aikv
             {{- if $tls.enabled }}
@@ -109,6 +119,12 @@ spec:
             {{- end }}
             - --cluster-seeds
             - {{ $name }}-nodes.{{ include "aikv.domain" . }}
+            {{- end }}
+            {{- with include "aikv.clientHost" . }}
+            - --cluster-announce-hostname
+            - {{ quote . }}
+            - --cluster-preferred-endpoint-type
+            - hostname
             {{- end }}
             {{- if $aclSecret }}
             - --aclfile
