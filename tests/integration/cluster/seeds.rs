@@ -263,7 +263,7 @@ fn shard_is_added_beyond_the_number_of_initial_nodes() {
     let mut fleet = Fleet::new(2, &["--cluster-initial-nodes", "1"]);
     let seed = format!("127.0.0.1:{}", fleet.ports[0]);
     fleet.start(0, &["--cluster-seeds", &seed]);
-    fleet.wait_until_formed(1);
+    wait_until("the cluster", || fleet.cluster_info(0, "cluster_state").as_deref() == Some("ok"));
     fleet.start(1, &["--cluster-shards", "2", "--cluster-announce-client-port", "9"]);
     wait_until("the new shard's client port", || {
         fleet.text(0, "CLUSTER NODES").lines().any(|line| line.contains(":9@") && line.contains(" master "))
