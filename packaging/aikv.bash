@@ -354,6 +354,10 @@ _aikv() {
             --cluster-announce-port
             --cluster-announce-tls-port
             --cluster-announce-bus-port
+            --cluster-announce-client-ipv4
+            --cluster-announce-client-ipv6
+            --cluster-announce-client-port
+            --cluster-announce-client-tls-port
             --cluster-announce-hostname
             --cluster-preferred-endpoint-type
             --cluster-write-acks
@@ -438,10 +442,6 @@ _aikv() {
             --cluster-config-save-behavior
             --cluster-slot-migration-log-max-len
             --slot-migration-max-failover-repl-bytes
-            --cluster-announce-client-ipv4
-            --cluster-announce-client-ipv6
-            --cluster-announce-client-port
-            --cluster-announce-client-tls-port
             --cluster-link-sendbuf-limit
             --cluster-slot-migration-handoff-max-lag-bytes
             --cluster-slot-migration-write-pause-timeout
