@@ -74,7 +74,7 @@ impl Server {
         };
         self.enter_unit();
         let keys = self.search.remove_with_documents(&mut self.keyspace, id);
-        self.keyspace.changes.dirty += 1;
+        self.keyspace.record_keyless_writes(1);
         if self.keyspace.is_propagating() {
             for command in drop_commands(&name, &keys) {
                 self.repl_stream.also_propagate(db, command);

@@ -187,8 +187,7 @@ fn pfadd(ctx: &mut Ctx<'_>) -> CmdResult {
         changed + 1
     };
     if changed > 0 {
-        ctx.ks.record_write(db, key.bytes, PFADD_EVENT);
-        ctx.ks.changes.dirty += changed - 1;
+        ctx.ks.record_writes(db, key.bytes, PFADD_EVENT, changed as usize);
         limit.propagate(ctx, key.bytes);
     }
     ctx.reply.int(i64::from(changed > 0));
@@ -233,8 +232,7 @@ fn pfcount(ctx: &mut Ctx<'_>) -> CmdResult {
             });
             drop(entry);
             // Caching the estimate modifies the string, so WATCH and client-side caches must be invalidated.
-            ctx.ks.record_silent_write(db, key.bytes);
-            ctx.ks.changes.dirty += 1;
+            ctx.ks.record_silent_writes(db, key.bytes, 1);
             count
         }
     };
@@ -328,8 +326,7 @@ fn to_dense(
     let mut entry = ctx.ks.write(db, key).expect("the key was just read");
     string::replace_raw(&mut entry, &bytes);
     drop(entry);
-    ctx.ks.record_silent_write(db, key.bytes);
-    ctx.ks.changes.dirty += 1;
+    ctx.ks.record_silent_writes(db, key.bytes, 1);
     Ok((bytes, 1))
 }
 

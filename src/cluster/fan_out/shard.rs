@@ -312,7 +312,8 @@ impl JobSlice {
         deadline_ns: u64,
     ) -> Result<Option<Bytes>, CmdError> {
         let (job, pacing) = (&mut self.job, self.pacing);
-        let (key_filter, dirty) = (key_filter(ctx.keyspace, &job.request.scope), ctx.keyspace.changes.dirty);
+        let (key_filter, dirty) =
+            (key_filter(ctx.keyspace, &job.request.scope), ctx.keyspace.changes.dirty());
         if job.run.is_none() || (key_filter.is_some() && !job.is_filtered) {
             // Start the task. Also restart a task that began without a key filter and now needs one. Without
             // the filter, the task could see keys that have been imported since it began.
@@ -338,7 +339,7 @@ impl JobSlice {
             }
         };
         let propagate = command_ctx.propagate;
-        if ctx.keyspace.changes.dirty != dirty && ctx.keyspace.is_propagating() {
+        if ctx.keyspace.changes.dirty() != dirty && ctx.keyspace.is_propagating() {
             ctx.repl_stream.propagate(&mut ctx.keyspace.changes, 0, job.command, args, propagate);
         }
         match (ctx.budget.take_exceeded(), progress?) {

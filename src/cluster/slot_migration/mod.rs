@@ -106,7 +106,7 @@ impl ClusterState {
         for slot in slots {
             let key_count = ctx.keyspace.db(0).slot_len(*slot);
             ctx.keyspace.drop_slot(0, *slot);
-            ctx.keyspace.changes.dirty += key_count as u64;
+            ctx.keyspace.record_keyless_writes(key_count);
         }
         self.slot_migrations.is_trimming = true;
         ctx.keyspace.changes.record_db_change(KeyspaceChange::Flush(Some(0)));

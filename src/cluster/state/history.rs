@@ -29,7 +29,7 @@ impl ClusterState {
     /// Passes the options to the history, and appends the time to the log if there are new writes. The cron
     /// runs between execution units.
     pub(crate) fn history_cron(&mut self, ctx: &mut ClusterCtx<'_>) {
-        let (now, changes) = (ctx.time.now, ctx.keyspace.changes.dirty);
+        let (now, changes) = (ctx.time.now, ctx.keyspace.changes.dirty());
         self.history.history.configure(ctx.config, Some(LiveLog::Raft(self.dir())), now.unix());
         let version = ctx.keyspace.cluster_version;
         let is_enabled = ctx.config.has_history() && version >= ClusterVersion::TIME_MARKS;

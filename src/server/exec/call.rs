@@ -51,7 +51,7 @@ impl Server {
     ) -> Outcome {
         debug_assert!(self.unit.depth > 0, "commands run inside a unit");
         let mark = client.reply.mark();
-        let dirty = self.keyspace.changes.dirty;
+        let dirty = self.keyspace.changes.dirty();
         self.unit.atomic |= !command.has_flag(Flags::TOUCHES_ARBITRARY_KEYS);
         let start_ns = self.time.now.mono_ns;
         let (mut result, propagate) = with_activity(&command_activity(client, command, &args), || {
@@ -63,7 +63,7 @@ impl Server {
         if client.flags.is_tracking {
             self.track_reads(command, args);
         }
-        let changed = self.keyspace.changes.dirty != dirty
+        let changed = self.keyspace.changes.dirty() != dirty
             || matches!(propagate, Propagate::Always | Propagate::AlwaysAs(_));
         if changed {
             self.propagate_change(client.db, command, args, propagate);

@@ -172,7 +172,7 @@ impl Limits<'_> {
         self.unit.usage.get_or_insert_with(|| UnitUsage {
             counted_bytes: self.budget.counted_bytes(),
             cold_savings_bytes: self.keyspace.cold_savings_bytes(),
-            dirty: self.keyspace.changes.dirty,
+            dirty: self.keyspace.changes.dirty(),
             transaction_bytes: 0,
             script_arg_bytes: 0,
             has_written: false,
@@ -227,7 +227,7 @@ impl Limits<'_> {
         command: &Command,
         mut left: usize,
     ) -> Result<usize, Exceeded> {
-        let dirty = self.keyspace.changes.dirty;
+        let dirty = self.keyspace.changes.dirty();
         let usage = self.usage();
         usage.has_written = dirty != usage.dirty;
         usage.is_stopped |= left == 0;
@@ -288,7 +288,7 @@ impl Limits<'_> {
     /// leaves a transaction or script applied in part.
     #[cold]
     pub(crate) fn report_partial_unit(&mut self) {
-        let dirty = self.keyspace.changes.dirty;
+        let dirty = self.keyspace.changes.dirty();
         let Some(usage) = self.unit.usage.as_mut().filter(|usage| usage.dirty != dirty) else { return };
         if std::mem::replace(&mut usage.is_reported, true) {
             return;

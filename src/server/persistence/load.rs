@@ -212,7 +212,7 @@ impl Server {
     }
 
     fn finish_aof_load(&mut self, loader: &AofLoader) {
-        self.with_persistence(|persistence, ctx| persistence.mark_saved(ctx, ctx.keyspace.changes.dirty));
+        self.with_persistence(|persistence, ctx| persistence.mark_saved(ctx, ctx.keyspace.changes.dirty()));
         if loader.opened_any {
             let ns = self.time.clock.mono_ns() - loader.started.mono_ns;
             log::info!("DB loaded from append only file: {:.3} seconds", ns as f64 / 1e9);

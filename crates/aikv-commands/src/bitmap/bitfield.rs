@@ -208,12 +208,11 @@ fn bitfield(ctx: &mut Ctx<'_>, access: Access) -> CmdResult {
         reply.array(ops.len());
         let changed = ops.iter().filter(|op| op.run(string, reply) == Change::Written);
         // Growing the string is a change too, and must be propagated.
-        let grown = u64::from(length == LengthChange::Grown);
-        (changed.count() as u64).max(grown)
+        let grown = usize::from(length == LengthChange::Grown);
+        changed.count().max(grown)
     })?;
     if changes > 0 {
-        ctx.ks.record_write(ctx.db, key.bytes, SETBIT_EVENT);
-        ctx.ks.changes.dirty += changes - 1;
+        ctx.ks.record_writes(ctx.db, key.bytes, SETBIT_EVENT, changes);
     }
     Ok(Outcome::Done)
 }

@@ -83,7 +83,7 @@ fn swapdb(ctx: &mut Ctx<'_>) -> CmdResult {
         ctx.search.sync(ctx.ks);
         ctx.ks.swap(a, b);
     }
-    ctx.ks.changes.dirty += 1;
+    ctx.ks.record_keyless_writes(1);
     ctx.reply.ok();
     Ok(Outcome::Done)
 }
@@ -114,7 +114,7 @@ fn flush(ctx: &mut Ctx<'_>, db: Option<usize>) -> CmdResult {
         Some(_) => return Err(error::SYNTAX),
     };
     let range = db.map_or(0..ctx.ks.databases(), |db| db..db + 1);
-    ctx.ks.changes.dirty += range.map(|db| ctx.ks.db(db).len() as u64).sum::<u64>();
+    ctx.ks.record_keyless_writes(range.map(|db| ctx.ks.db(db).len()).sum());
     let flushed = ctx.ks.flush(db);
     // FLUSHALL also clears the spell-check dictionaries, except in a sharded cluster, where the dictionaries
     // are stored in the topology.

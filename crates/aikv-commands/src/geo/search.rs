@@ -580,7 +580,6 @@ fn store_hits(ctx: &mut Ctx<'_>, to: HashedKey<'_>, event: KeyspaceEvent, query:
         let score = if query.store_distances { hit.distance / query.unit } else { hit.score };
         zset::set(&mut built, &limits, &hit.member, score);
     }
-    let stored = store(ctx, to, built, event);
-    ctx.ks.changes.dirty += stored.saturating_sub(1) as u64;
+    let stored = store(ctx, to, built, event, hits.len());
     ctx.reply.len_int(stored);
 }

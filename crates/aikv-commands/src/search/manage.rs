@@ -153,7 +153,7 @@ fn skip(ctx: &mut Ctx<'_>) -> CmdResult {
 
 /// Finishes a command that has changed the catalog.
 fn finish_change(ctx: &mut Ctx<'_>) -> CmdResult {
-    ctx.ks.changes.dirty += 1;
+    ctx.ks.record_keyless_writes(1);
     skip(ctx)
 }
 
@@ -198,7 +198,7 @@ fn await_scan(ctx: &mut Ctx<'_>, id: IndexId) -> CmdResult {
     if ctx.is_applying {
         return finish_change(ctx);
     }
-    ctx.ks.changes.dirty += 1;
+    ctx.ks.record_keyless_writes(1);
     continue_with(AwaitScan(id))
 }
 

@@ -528,8 +528,7 @@ fn xtrim(ctx: &mut Ctx<'_>) -> CmdResult {
     };
     drop(entry);
     if deleted > 0 {
-        ctx.ks.record_write(ctx.db, key.bytes, XTRIM);
-        ctx.ks.changes.dirty += deleted - 1;
+        ctx.ks.record_writes(ctx.db, key.bytes, XTRIM, deleted as usize);
         if let Some(commands) = commands.filter(|_| ctx.is_propagating()) {
             ctx.propagate = Propagate::As(commands);
         }

@@ -235,7 +235,7 @@ fn create(ctx: &mut Ctx<'_>) -> CmdResult {
         let mut stream = Stream::default();
         stream.create_group(name, parse(StreamId::MIN)?, entries_read);
         ctx.ks.insert(ctx.db, key, ValueType::Stream, stream::payload(stream), None);
-        ctx.ks.record_silent_write(ctx.db, key.bytes);
+        ctx.ks.record_silent_writes(ctx.db, key.bytes, 0);
     } else {
         return Err(NO_KEY);
     }

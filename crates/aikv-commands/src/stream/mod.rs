@@ -153,14 +153,13 @@ fn xdel(ctx: &mut Ctx<'_>) -> CmdResult {
     };
     let ids = (2..args.len()).map(|i| id::strict(args.get(i), 0)).collect::<Result<Vec<_>, _>>()?;
     let stream = stream::view_mut(&mut entry);
-    let deleted = ids.into_iter().filter(|id| stream.delete(*id)).count() as u64;
+    let deleted = ids.into_iter().filter(|id| stream.delete(*id)).count();
     if deleted > 0 {
         stream.update_first_id();
     }
     drop(entry);
     if deleted > 0 {
-        ctx.ks.record_write(ctx.db, key.bytes, XDEL);
-        ctx.ks.changes.dirty += deleted - 1;
+        ctx.ks.record_writes(ctx.db, key.bytes, XDEL, deleted);
     }
     ctx.reply.int(deleted as i64);
     Ok(Outcome::Done)

@@ -311,8 +311,7 @@ fn xnack(ctx: &mut Ctx<'_>) -> CmdResult {
     ctx.propagate = Propagate::As(commands);
     if nacked > 0 {
         // Wake the clients blocked in XREADGROUP with CLAIM.
-        ctx.ks.record_silent_write(ctx.db, key.bytes);
-        ctx.ks.changes.dirty += nacked;
+        ctx.ks.record_silent_writes(ctx.db, key.bytes, nacked);
     }
     ctx.reply.int(nacked as i64);
     Ok(Outcome::Done)

@@ -89,7 +89,7 @@ fn create_destination(ctx: &mut Ctx<'_>, source: &[u8], labels: &Labels, rule: D
     let settings = Settings { retention_ms, ..default_settings(ctx.config) };
     insert(ctx, key, Series::new(settings, labels.view().iter().chain(added).collect()));
     rules::link(ctx, source, Rule::new(key.bytes, aggregator, buckets));
-    ctx.ks.record_silent_write(ctx.db, key.bytes);
+    ctx.ks.record_silent_writes(ctx.db, key.bytes, 0);
     let alignment = alignment.to_string();
     propagate_also(
         ctx,

@@ -95,7 +95,7 @@ pub(super) fn update_destination(ctx: &mut Ctx<'_>, source: &[u8], Update { dest
     ctx.ks.log_linked_write(source, destination);
     match change {
         Change::Put(_) => ctx.ks.record_related_write(ctx.db, destination, event("ts.add:dest")),
-        Change::Delete(_) => ctx.ks.record_silent_write(ctx.db, destination),
+        Change::Delete(_) => ctx.ks.record_silent_writes(ctx.db, destination, 0),
     }
 }
 
@@ -211,7 +211,7 @@ pub(crate) fn follow_rename(ctx: &mut Ctx<'_>, from: &[u8], to: HashedKey<'_>) {
         change_series(ctx, to.bytes, |series| series.retain_links(|key| peers.contains(key)));
         for peer in peers.source.iter().chain(&peers.destinations) {
             change_series(ctx, peer, |series| series.rename_link(from, to.bytes));
-            ctx.ks.record_silent_write(ctx.db, peer);
+            ctx.ks.record_silent_writes(ctx.db, peer, 0);
             ctx.ks.log_linked_write(from, peer);
         }
     }

@@ -263,16 +263,21 @@ pub(super) fn report_removed(
     if remaining == 0 {
         ctx.ks.remove(ctx.db, key, DeleteReason::Server);
     }
-    ctx.ks.record_write(ctx.db, key.bytes, event);
-    ctx.ks.changes.dirty += removed as u64 - 1;
+    ctx.ks.record_writes(ctx.db, key.bytes, event, removed);
     if remaining == 0 {
         ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
 }
 
 /// Stores a newly built sorted set at `to`, or deletes that key if the set is empty. Returns the number of
-/// members.
-pub(super) fn store(ctx: &mut Ctx<'_>, to: HashedKey<'_>, mut built: Entry, event: KeyspaceEvent) -> usize {
+/// members. A stored set adds `writes` to the dirty counter.
+pub(super) fn store(
+    ctx: &mut Ctx<'_>,
+    to: HashedKey<'_>,
+    mut built: Entry,
+    event: KeyspaceEvent,
+    writes: usize,
+) -> usize {
     let count = zset::view(&built).len();
     if count == 0 {
         if ctx.ks.remove(ctx.db, to, DeleteReason::Server) {
@@ -283,7 +288,7 @@ pub(super) fn store(ctx: &mut Ctx<'_>, to: HashedKey<'_>, mut built: Entry, even
     let mut inline = Vec::new();
     let payload = built.take_payload().into_new_payload(&mut inline);
     ctx.ks.set(ctx.db, to, ValueType::Zset, payload, TtlUpdate::Clear);
-    ctx.ks.record_write(ctx.db, to.bytes, event);
+    ctx.ks.record_writes(ctx.db, to.bytes, event, writes);
     count
 }
 
@@ -493,8 +498,7 @@ pub(super) fn add<'a>(
     let changed = result.added + result.updated;
     if changed > 0 {
         let event = if options.reply_mode == ZaddReply::Sum { ZINCR_EVENT } else { ZADD_EVENT };
-        ctx.ks.record_write(db, key.bytes, event);
-        ctx.ks.changes.dirty += changed as u64 - 1;
+        ctx.ks.record_writes(db, key.bytes, event, changed);
     }
     match (options.reply_mode, result.score) {
         (ZaddReply::Sum, Some(score)) => ctx.reply.double(score),

@@ -399,7 +399,7 @@ fn store_result(ctx: &mut Ctx<'_>, operation: &Operation) -> CmdResult {
             combine(&plan, operation.op, &plan.sources(entries.iter().map(Option::as_deref), operation.op));
         zset::fill(&mut built, &limits, &result);
     }
-    let stored = store(ctx, to, built, operation.event);
+    let stored = store(ctx, to, built, operation.event, 1);
     if plan.aggregate == Aggregate::Count {
         propagate_stored(ctx, to);
     }

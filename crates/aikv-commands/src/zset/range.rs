@@ -416,7 +416,7 @@ fn zrangestore(ctx: &mut Ctx<'_>) -> CmdResult {
         let [first, last] = rank_arguments(&ranks);
         ctx.propagate_as(&[b"ZRANGESTORE", to.bytes, from.bytes, first.as_bytes(), last.as_bytes()]);
     }
-    let stored = store(ctx, to, built, STORE_EVENT);
+    let stored = store(ctx, to, built, STORE_EVENT, 1);
     ctx.reply.len_int(stored);
     Ok(Outcome::Done)
 }

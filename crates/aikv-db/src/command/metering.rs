@@ -97,10 +97,10 @@ impl Ctx<'_> {
         if self.ks.uses_cold_values() && !command.has_one_key {
             self.check_cold_values(command)?;
         }
-        let (mark, dirty) = (self.reply.mark(), self.ks.changes.dirty);
+        let (mark, dirty) = (self.reply.mark(), self.ks.changes.dirty());
         let lookups = (self.ks.stats.hits, self.ks.stats.misses);
         let result = self.run_charged(command, handler);
-        if self.budget.status() != Err(Exceeded::Work) || self.ks.changes.dirty != dirty {
+        if self.budget.status() != Err(Exceeded::Work) || self.ks.changes.dirty() != dirty {
             return result;
         }
         drop(result);

@@ -187,8 +187,7 @@ pub enum KeyspaceChange {
 pub struct ChangeLog {
     /// The event classes and subscribers for which changes are recorded.
     pub subscriptions: Subscribers,
-    /// Changes since the last RDB save (`rdb_changes_since_last_save` in INFO).
-    pub dirty: u64,
+    dirty: u64,
     entries: Vec<KeyspaceChange>,
     /// Number of entries that the search indexes have already applied.
     indexed: usize,
@@ -198,6 +197,18 @@ pub struct ChangeLog {
 }
 
 impl ChangeLog {
+    /// Returns the dirty counter: the number of changes since the start. A command has written if the counter
+    /// has grown, and its growth since the last save is `rdb_changes_since_last_save` in INFO.
+    #[inline]
+    pub fn dirty(&self) -> u64 {
+        self.dirty
+    }
+
+    #[inline]
+    pub(super) fn add_dirty(&mut self, count: usize) {
+        self.dirty += count as u64;
+    }
+
     /// Returns true if there are neither entries nor implicit deletes.
     #[inline]
     pub fn is_empty(&self) -> bool {

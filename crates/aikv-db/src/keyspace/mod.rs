@@ -583,13 +583,13 @@ impl Keyspace {
     /// clients and propagation all depend on this call.
     #[inline]
     pub fn record_write(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
-        self.changes.dirty += 1;
+        self.changes.add_dirty(1);
         self.changes.record(db, key, event, ChangeKind::Modified);
     }
 
     /// Like [`Keyspace::record_write`], for a write that has changed only the expire time of the key.
     pub fn record_expiry_write(&mut self, db: usize, key: &[u8], event: KeyspaceEvent) {
-        self.changes.dirty += 1;
+        self.changes.add_dirty(1);
         self.changes.record(db, key, event, ChangeKind::ExpireTime);
     }
 
@@ -597,7 +597,7 @@ impl Keyspace {
     /// elements that were changed.
     #[inline]
     pub fn record_writes(&mut self, db: usize, key: &[u8], event: KeyspaceEvent, count: usize) {
-        self.changes.dirty += count as u64;
+        self.changes.add_dirty(count);
         self.changes.record(db, key, event, ChangeKind::Modified);
     }
 
@@ -646,8 +646,15 @@ impl Keyspace {
         self.changes.record_fields(db, key, event, fields);
     }
 
-    /// Records that a key was modified, without a keyspace event.
-    pub fn record_silent_write(&mut self, db: usize, key: &[u8]) {
+    /// Adds `count` to the dirty counter for writes that name no single key, such as a flush or a new index.
+    /// The running command is then propagated, and the next save point applies. Notifies no client.
+    pub fn record_keyless_writes(&mut self, count: usize) {
+        self.changes.add_dirty(count);
+    }
+
+    /// Like [`Keyspace::record_writes`], without a keyspace event.
+    pub fn record_silent_writes(&mut self, db: usize, key: &[u8], count: usize) {
+        self.changes.add_dirty(count);
         self.changes.record(db, key, event::NONE, ChangeKind::Silent);
     }
 
@@ -655,7 +662,7 @@ impl Keyspace {
     /// tracking.
     pub fn record_metadata_writes(&mut self, db: usize, key: &[u8], count: usize) {
         if count > 0 {
-            self.changes.dirty += count as u64;
+            self.changes.add_dirty(count);
             self.changes.record(db, key, event::NONE, ChangeKind::MetadataOnly);
         }
     }

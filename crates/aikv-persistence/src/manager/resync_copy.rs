@@ -100,7 +100,7 @@ impl Persistence {
             self.kill_child_now();
         }
         // The dataset counts as unsaved until this save has succeeded.
-        ctx.keyspace.changes.dirty += 1;
+        ctx.keyspace.record_keyless_writes(1);
         self.resync_save = Some(ctx.repl_stream.repl_ids().replid.clone());
         self.save_in_background(ctx).is_ok()
     }
@@ -133,7 +133,7 @@ impl Persistence {
         let prefix = format!("{KEPT_DIR_PREFIX}resync-{}-", ctx.config.identifying_port());
         let mut kept = KeptDir::with_prefix(&data_dir, &prefix, ctx.now.wall_ms / 1000);
         // The files may be moved away, so the next save point must write the dataset again.
-        ctx.keyspace.changes.dirty += 1;
+        ctx.keyspace.record_keyless_writes(1);
         let rdb = Some(Path::new(&ctx.config.dbfilename));
         let own_rdb = rdb.filter(|_| self.rdb.own_files.is_own(&ctx.config.dbfilename));
         if has_complete_aof {

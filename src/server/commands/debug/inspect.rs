@@ -445,6 +445,6 @@ pub(crate) fn populate(ks: &mut Keyspace, db: usize, prefix: &[u8], count: usize
         let mut value = format!("value:{n}").into_bytes();
         value.resize(size.unwrap_or(value.len()), 0);
         ks.set(db, key, ValueType::String, string::payload(&value, None), TtlUpdate::Clear);
-        ks.record_silent_write(db, key.bytes);
+        ks.record_silent_writes(db, key.bytes, 0);
     }
 }

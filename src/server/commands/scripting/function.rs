@@ -453,5 +453,5 @@ impl ScriptState {
 
 /// Counts a change to the libraries as a write, although no key changed.
 fn libraries_changed(keyspace: &mut Keyspace) {
-    keyspace.changes.dirty += 1;
+    keyspace.record_keyless_writes(1);
 }

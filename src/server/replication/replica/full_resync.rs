@@ -399,7 +399,7 @@ impl Server {
         self.with_persistence(Persistence::record_primary_id);
         self.repl_stream.set_backlog_size(self.config.repl_backlog_size);
         log::info!("MASTER <-> REPLICA sync: Finished with success");
-        self.keyspace.changes.dirty += 1;
+        self.keyspace.record_keyless_writes(1);
         self.replication.has_local_writes = false;
         if client.is_none() {
             // The connection closed during the load. Keep the data and reconnect with a partial resync.

@@ -48,14 +48,14 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 
 fn dictadd(ctx: &mut Ctx<'_>) -> CmdResult {
     let added = ctx.search.dictionaries.add(ctx.args.get(1), ctx.args.iter().skip(2));
-    ctx.ks.changes.dirty += added as u64;
+    ctx.ks.record_keyless_writes(added);
     ctx.reply.len_int(added);
     Ok(Outcome::Done)
 }
 
 fn dictdel(ctx: &mut Ctx<'_>) -> CmdResult {
     let removed = ctx.search.dictionaries.remove(ctx.args.get(1), ctx.args.iter().skip(2));
-    ctx.ks.changes.dirty += removed as u64;
+    ctx.ks.record_keyless_writes(removed);
     ctx.reply.len_int(removed);
     Ok(Outcome::Done)
 }

@@ -112,7 +112,7 @@ fn synupdate(ctx: &mut Ctx<'_>) -> CmdResult {
     if !skips_scan {
         ctx.search.rescan(id);
     }
-    ctx.ks.changes.dirty += 1;
+    ctx.ks.record_keyless_writes(1);
     ctx.reply.ok();
     Ok(Outcome::Done)
 }

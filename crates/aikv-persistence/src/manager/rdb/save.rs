@@ -217,7 +217,7 @@ impl Persistence {
 
     /// Returns `rdb_changes_since_last_save`.
     pub fn unsaved_changes(&self, keyspace: &Keyspace) -> u64 {
-        keyspace.changes.dirty - self.rdb.saved_dirty
+        keyspace.changes.dirty() - self.rdb.saved_dirty
     }
 
     /// Records that the dataset was saved or loaded when the dirty counter had the value `dirty`.
@@ -238,7 +238,7 @@ impl Persistence {
         match written.and_then(|()| self.install_rdb(ctx, &temp)) {
             Ok(()) => {
                 log::info!("DB saved on disk");
-                self.mark_saved(ctx, ctx.keyspace.changes.dirty);
+                self.mark_saved(ctx, ctx.keyspace.changes.dirty());
                 self.rdb.failures = 0;
                 Ok(())
             }
@@ -257,7 +257,7 @@ impl Persistence {
     pub fn save_in_background(&mut self, ctx: &mut PersistCtx<'_>) -> io::Result<()> {
         self.rdb.saves += 1;
         self.rdb.last_try_s = ctx.now.wall_ms / 1000;
-        self.rdb.child_dirty = ctx.keyspace.changes.dirty;
+        self.rdb.child_dirty = ctx.keyspace.changes.dirty();
         self.rdb.child_file_name.clone_from(&ctx.config.dbfilename);
         let started = self.reenter_data_dir(ctx).and_then(|()| {
             let (installer, contents) = (self.rdb_installer(ctx), rdb_file(ctx, self.transfer_options(ctx)));
