@@ -10,8 +10,8 @@ use aikv_db::command::args::{ArgCursor, int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult, invalid_expire, wrong_arity};
 use aikv_db::command::spec::{Flags, KeySpec, READS_FAST, READS_KEY, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
+use aikv_db::keyspace::HashedKey;
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, REPEATED_KEY_BYTES_MAX, event};
-use aikv_db::keyspace::{DeleteReason, HashedKey};
 use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::value::hash::{self, FieldTtl};
 use aikv_db::value::{self, Entry, ValueType};
@@ -376,7 +376,7 @@ fn expire(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
     let (update, cutoff_ms) = (ExpireUpdate::new(ctx, at), ctx.expiry_cutoff_ms());
     let mut results = Vec::with_capacity(args.len() - first);
     let mut changed: Vec<&[u8]> = Vec::new();
-    let found = modify_existing(ctx, key, |entry, _| {
+    let found = modify_existing(ctx, key, |entry| {
         for field in args.iter().skip(first) {
             results.push(match hash::view(entry, cutoff_ms).item(field) {
                 None => NO_FIELD,
@@ -394,7 +394,7 @@ fn expire(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
         ctx.reply.int(*result);
     }
     update.report(ctx, key.bytes, &changed, condition_arg);
-    if found.is_some_and(|((), empty)| empty) {
+    if found.is_some_and(|hash| hash.is_deleted) {
         ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
     Ok(Outcome::Done)
@@ -406,7 +406,7 @@ fn hpersist(ctx: &mut Ctx<'_>) -> CmdResult {
     let first = parse_fields(args, 2, BAD_NUMFIELDS)?;
     let mut results = Vec::with_capacity(args.len() - first);
     let mut changed: Vec<&[u8]> = Vec::new();
-    modify_existing(ctx, key, |entry, _| {
+    modify_existing(ctx, key, |entry| {
         for field in args.iter().skip(first) {
             results.push(match hash::view(entry, cutoff_ms).item(field).map(|item| item.expiry) {
                 None => NO_FIELD,
@@ -477,7 +477,7 @@ fn get_and_modify<'a>(
     ctx.reply.array(args.len() - first);
     let mut reply = std::mem::take(ctx.reply);
     let (mut changed, mut has_expired) = (Vec::new(), false);
-    let found = modify_existing(ctx, key, |entry, _| {
+    let found = modify_existing(ctx, key, |entry| {
         has_expired = hash::view(entry, cutoff_ms).has_expired_fields();
         for field in args.iter().skip(first) {
             match hash::view(entry, cutoff_ms).get(field) {
@@ -493,16 +493,16 @@ fn get_and_modify<'a>(
         }
     });
     *ctx.reply = reply;
-    let Some(((), empty)) = found? else {
+    let Some(hash) = found? else {
         for _ in first..args.len() {
             ctx.reply.null();
         }
         return Ok((changed, false));
     };
-    if has_expired && !empty {
+    if has_expired && !hash.is_deleted {
         ctx.ks.expire_fields(ctx.db, key, args.iter().skip(first));
     }
-    Ok((changed, empty))
+    Ok((changed, hash.is_deleted))
 }
 
 fn hgetdel(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -691,7 +691,7 @@ fn hsetex(ctx: &mut Ctx<'_>) -> CmdResult {
         Some(ExpireUpdate { at, is_past: false }) => FieldTtl::At(*at),
         _ => FieldTtl::Clear,
     };
-    let empty = modify_or_create(ctx, key, |entry, limits| {
+    let modified = modify_or_create(ctx, key, |entry, limits| {
         hash::prepare(entry, limits, fields.len(), args.iter().skip(set.first));
         for (i, field) in fields.iter().enumerate() {
             hash::set(entry, limits, field, args.get(set.first + 2 * i + 1), ttl);
@@ -699,13 +699,11 @@ fn hsetex(ctx: &mut Ctx<'_>) -> CmdResult {
                 update.apply(entry, field);
             }
         }
-        hash::view(entry, i64::MIN).is_empty()
     })?;
     ctx.ks.record_writes(ctx.db, key.bytes, HSET, fields.len());
     ctx.ks.record_field_event(ctx.db, key.bytes, HSET, fields.iter().copied());
     report_set(ctx, key, &set, &update, &fields);
-    if empty {
-        ctx.ks.remove(ctx.db, key, DeleteReason::Server);
+    if modified.is_deleted {
         ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
     Ok(Outcome::Done)

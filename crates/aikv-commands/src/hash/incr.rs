@@ -94,7 +94,7 @@ fn hincrbyfloat(ctx: &mut Ctx<'_>) -> CmdResult {
     ctx.propagate_as(&[b"HSET", key.bytes, field, &text]);
     // HINCRBYFLOAT keeps the field's TTL, but the propagated HSET clears it. Propagate a second command that
     // restores the TTL.
-    if let (Some(at), aikv_db::command::Propagate::As(commands)) = (expiry, &mut ctx.propagate) {
+    if let (Some(at), aikv_db::command::Propagate::As(commands)) = (expiry.result, &mut ctx.propagate) {
         let at = at.to_string();
         let expire_argv: &[&[u8]] = &[b"HPEXPIREAT", key.bytes, at.as_bytes(), b"FIELDS", b"1", field];
         commands.push(OwnedArgs::from_slices(expire_argv));

@@ -9,17 +9,17 @@ pub(crate) mod incr;
 pub(crate) mod random;
 pub(crate) mod scan;
 
-use aikv_db::command::error::{CmdError, CmdResult, wrong_arity};
+use aikv_db::command::error::{CmdError, CmdResult, WRONG_TYPE, wrong_arity};
 use aikv_db::command::large_read::{ReadCtx, ReplyKind};
 use aikv_db::command::spec::{
     Acl, Deprecated, Flags, KeySpec, READS_FAST, READS_KEY, SPEC, Spec, access, key,
 };
 use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, Subscribers, event};
-use aikv_db::keyspace::{DeleteReason, HashedKey};
+use aikv_db::keyspace::{HashedKey, IfMissing, ModifiedHash, NotAHash};
 use aikv_db::resp::Reply;
 use aikv_db::value::hash::{self, FieldTtl};
-use aikv_db::value::{self, EncodingLimits, Entry, ListpackValue, ValueType, next_field_expiry};
+use aikv_db::value::{self, EncodingLimits, Entry, ListpackValue, ValueType};
 
 /// Spec defaults for hash commands.
 pub(super) const HASH: Spec = Spec { group: "hash", acl: Acl::HASH, since: "2.0.0", ..SPEC };
@@ -224,55 +224,25 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 
 // ---- writing ----
 
-/// Calls the closure with the hash at `key`, creating the hash if needed. If the earliest field expire time
-/// changes, reschedules the key for field expiration.
-///
-/// # Errors
-/// Returns WRONGTYPE before making any change.
+/// Calls the closure with the hash at `key`, creating the hash if needed; see `Keyspace::modify_hash`.
 #[inline]
 pub(super) fn modify_or_create<R>(
     ctx: &mut Ctx<'_>,
     key: HashedKey<'_>,
     modify: impl FnOnce(&mut Entry, &hash::HashLimits) -> R,
-) -> Result<R, CmdError> {
+) -> Result<ModifiedHash<R>, CmdError> {
     let limits = EncodingLimits::from_config(ctx.config).hash;
-    let (result, old, new);
-    if let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Hash)? {
-        old = next_field_expiry(&entry);
-        result = modify(&mut entry, &limits);
-        new = next_field_expiry(&entry);
-    } else {
-        let mut entry = ctx.ks.insert(ctx.db, key, ValueType::Hash, hash::empty(), None);
-        old = None;
-        result = modify(&mut entry, &limits);
-        new = next_field_expiry(&entry);
-    }
-    if old != new {
-        ctx.ks.update_field_expiry(ctx.db, key, old, new);
-    }
-    Ok(result)
+    let modified = ctx.ks.modify_hash(ctx.db, key, IfMissing::Create, |entry| modify(entry, &limits));
+    Ok(modified.map_err(|NotAHash| WRONG_TYPE)?.expect("a missing hash is created"))
 }
 
-/// Like [`modify_or_create`], but returns `None` if the key does not exist. Deletes the key if the hash
-/// becomes empty; the returned `bool` is true in that case.
+/// Like [`modify_or_create`], but returns `None` if the key does not exist.
 pub(super) fn modify_existing<R>(
     ctx: &mut Ctx<'_>,
     key: HashedKey<'_>,
-    modify: impl FnOnce(&mut Entry, &hash::HashLimits) -> R,
-) -> Result<Option<(R, bool)>, CmdError> {
-    let limits = EncodingLimits::from_config(ctx.config).hash;
-    let Some(mut entry) = check_type(ctx.ks.write(ctx.db, key), ValueType::Hash)? else { return Ok(None) };
-    let old = next_field_expiry(&entry);
-    let result = modify(&mut entry, &limits);
-    let (new, empty) = (next_field_expiry(&entry), hash::view(&entry, i64::MIN).is_empty());
-    drop(entry);
-    if old != new {
-        ctx.ks.update_field_expiry(ctx.db, key, old, new);
-    }
-    if empty {
-        ctx.ks.remove(ctx.db, key, DeleteReason::Server);
-    }
-    Ok(Some((result, empty)))
+    modify: impl FnOnce(&mut Entry) -> R,
+) -> Result<Option<ModifiedHash<R>>, CmdError> {
+    ctx.ks.modify_hash(ctx.db, key, IfMissing::Skip, modify).map_err(|NotAHash| WRONG_TYPE)
 }
 
 /// Implements HSET and HMSET. Sets the field-value pairs, which start at argument 2, and returns the number
@@ -290,7 +260,7 @@ pub fn set_fields(ctx: &mut Ctx<'_>) -> Result<usize, CmdError> {
     let created = modify_or_create(ctx, key, |entry, limits| hash::set_all(entry, limits, args.skip(2)))?;
     ctx.ks.record_writes(ctx.db, key.bytes, HSET, pairs);
     ctx.ks.record_field_event(ctx.db, key.bytes, HSET, args.iter().skip(2).step_by(2));
-    Ok(created)
+    Ok(created.result)
 }
 
 fn hsetnx(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -331,7 +301,7 @@ fn hdel(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, key) = (ctx.args, ctx.key(1));
     let (track_fields, mut removed_fields) =
         (ctx.ks.changes.subscriptions.contains(Subscribers::FIELDS), Vec::new());
-    let found = modify_existing(ctx, key, |entry, _| {
+    let found = modify_existing(ctx, key, |entry| {
         let mut removed = 0;
         for field in args.iter().skip(2) {
             let found = hash::remove(entry, field);
@@ -345,11 +315,11 @@ fn hdel(ctx: &mut Ctx<'_>) -> CmdResult {
         }
         removed
     })?;
-    let (removed, empty) = found.unwrap_or((0, false));
+    let removed = found.as_ref().map_or(0, |hash| hash.result);
     if removed > 0 {
         ctx.ks.record_writes(ctx.db, key.bytes, HDEL, removed);
         ctx.ks.record_field_event(ctx.db, key.bytes, HDEL, removed_fields);
-        if empty {
+        if found.is_some_and(|hash| hash.is_deleted) {
             ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
         }
     }

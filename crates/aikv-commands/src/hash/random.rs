@@ -54,10 +54,11 @@ fn hrandfield(ctx: &mut Ctx<'_>) -> CmdResult {
         reply_empty(ctx.reply);
         return Ok(Outcome::Done);
     };
-    let has_expired = hash::view(&entry, cutoff_ms).has_expired_fields();
-    let key_exists = !has_expired || ctx.ks.expire_all_fields(ctx.db, key);
+    if hash::view(&entry, cutoff_ms).has_expired_fields() {
+        ctx.ks.expire_any_fields(ctx.db, key, usize::MAX);
+    }
     let mut rng = ctx.ks.rng.clone();
-    let entry = ctx.ks.peek(ctx.db, key).filter(|_| key_exists);
+    let entry = ctx.ks.peek(ctx.db, key);
     let Some(hash) = entry.as_ref().map(|entry| hash::view(entry, cutoff_ms)) else {
         reply_empty(ctx.reply);
         return Ok(Outcome::Done);

@@ -1,13 +1,14 @@
 //! Expiry of hash fields. Fields and keys share the timing wheel of their database. A wheel item stands for
 //! the earliest expire time among a key and its fields.
 //!
-//! Code that modifies a hash in place must call [`Keyspace::update_field_expiry`]. Inserting, removing or
-//! replacing an entry updates the wheel automatically.
+//! A command changes a hash in place only through [`Keyspace::modify_hash`], which updates the wheel. So does
+//! inserting, removing or replacing an entry.
 
 use super::change_log::{ChangeKind, event};
 use super::keys::is_hash_in_slots;
 use super::{DeleteReason, ExpirePolicy, HashedKey, Keyspace, free_entry};
-use crate::value::{Entry, hash, next_field_expiry};
+use crate::value::{Entry, ValueType, has_type, hash, next_field_expiry};
+use aikv_collections::dict::DictMut;
 
 /// Interval at which an expired key is checked again while its slot is invisible to clients, as during an
 /// import.
@@ -31,88 +32,157 @@ pub(super) fn has_any_ttl(entry: &Entry) -> bool {
     entry.expiry().is_some() || next_field_expiry(entry).is_some()
 }
 
-impl Keyspace {
-    /// Updates the wheel after a hash was modified in place. `old` and `new` are the earliest expire time of
-    /// its fields before and after the modification.
+/// The effect of [`Keyspace::modify_hash`] on a key that does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum IfMissing {
+    /// The change starts from an empty hash.
+    Create,
+    /// The change does not run.
+    Skip,
+}
+
+/// The key holds a value of another type.
+#[derive(Debug)]
+pub struct NotAHash;
+
+/// The outcome of a change to a hash.
+pub struct ModifiedHash<R> {
+    /// The return value of the change.
+    pub result: R,
+    /// True if no field remained, so that the key was deleted.
+    pub is_deleted: bool,
+}
+
+/// A change to a hash that its database does not reflect yet.
+#[must_use = "pass the change to `Keyspace::commit_hash_change`"]
+struct HashChange<R> {
+    result: R,
+    /// The earliest expire time of the fields, before and after the change.
+    old_expiry: Option<i64>,
+    new_expiry: Option<i64>,
+    is_empty: bool,
+}
+
+impl<R> HashChange<R> {
     #[inline]
-    pub fn update_field_expiry(&mut self, db: usize, key: HashedKey<'_>, old: Option<i64>, new: Option<i64>) {
-        self.dbs.for_key_mut(db, key).update_field_expiry(key.hash, old, new, self.now_ms);
+    fn apply(mut entry: DictMut<'_, Entry>, change: impl FnOnce(&mut Entry) -> R) -> Self {
+        let old_expiry = next_field_expiry(&entry);
+        let result = change(&mut entry);
+        let hash = hash::view(&entry, i64::MIN);
+        HashChange { result, old_expiry, new_expiry: hash.next_expiry(), is_empty: hash.is_empty() }
+    }
+}
+
+impl Keyspace {
+    /// Looks up a hash as [`Keyspace::write`] does, and runs `change` on it. Then schedules the expiry of its
+    /// fields, or deletes the key if no field remains. Returns `None` if `change` did not run. The caller
+    /// must record the write.
+    ///
+    /// # Errors
+    /// Fails before any change if the key holds another type.
+    #[inline]
+    pub fn modify_hash<R>(
+        &mut self,
+        db: usize,
+        key: HashedKey<'_>,
+        if_missing: IfMissing,
+        change: impl FnOnce(&mut Entry) -> R,
+    ) -> Result<Option<ModifiedHash<R>>, NotAHash> {
+        let change = if let Some(entry) = self.write(db, key) {
+            if !has_type(&entry, ValueType::Hash) {
+                return Err(NotAHash);
+            }
+            HashChange::apply(entry, change)
+        } else if if_missing == IfMissing::Create {
+            HashChange::apply(self.insert(db, key, ValueType::Hash, hash::empty(), None), change)
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(self.commit_hash_change(db, key, change, DeleteReason::Server)))
     }
 
-    /// Deletes each field in `fields` that has expired (lazy expiry). Does nothing under
-    /// `ExpirePolicy::Hide`. Returns false if the hash no longer exists.
+    #[inline]
+    fn commit_hash_change<R>(
+        &mut self,
+        db: usize,
+        key: HashedKey<'_>,
+        change: HashChange<R>,
+        reason: DeleteReason,
+    ) -> ModifiedHash<R> {
+        // The removal subtracts the counts of the changed hash, so they must be updated first.
+        self.dbs[db].update_field_expiry(key.hash, change.old_expiry, change.new_expiry, self.now_ms);
+        if change.is_empty {
+            self.remove(db, key, reason);
+        }
+        ModifiedHash { result: change.result, is_deleted: change.is_empty }
+    }
+
+    /// Deletes each field in `fields` that has expired (lazy expiry), and the key if no field remains. Does
+    /// nothing under `ExpirePolicy::Hide`.
     pub fn expire_fields<'f>(
         &mut self,
         db: usize,
         key: HashedKey<'_>,
         fields: impl IntoIterator<Item = &'f [u8]>,
-    ) -> bool {
-        if self.expire_policy == ExpirePolicy::Hide {
-            return true;
-        }
-        let (now_ms, cutoff_ms) = (self.now_ms, self.expiry_cutoff_ms());
-        let Some(mut entry) = self.dbs.for_key_mut(db, key).get_mut(key) else { return false };
-        let old = next_field_expiry(&entry);
-        let mut removed = Vec::new();
-        for field in fields {
-            let found = hash::view(&entry, i64::MIN).item(field);
-            if found.is_some_and(|item| item.expiry.is_some_and(|at| at <= cutoff_ms)) {
-                hash::remove(&mut entry, field);
-                self.changes.record_field_removal(db, key.bytes, field);
-                removed.push(Box::from(field));
+    ) {
+        let cutoff_ms = self.expiry_cutoff_ms();
+        self.expire_fields_with(db, key, |entry, on_removed| {
+            for field in fields {
+                let expiry = hash::view(entry, i64::MIN).item(field).and_then(|item| item.expiry);
+                if expiry.is_some_and(|at| at <= cutoff_ms) {
+                    hash::remove(entry, field);
+                    on_removed(field);
+                }
             }
-        }
-        let (new, empty) = (next_field_expiry(&entry), hash::view(&entry, i64::MIN).is_empty());
-        drop(entry);
-        self.dbs.for_key_mut(db, key).update_field_expiry(key.hash, old, new, now_ms);
-        self.finish_field_expiry(db, key, &removed, empty);
-        !empty
-    }
-
-    /// Deletes all expired fields of a hash, except under `ExpirePolicy::Hide`. Returns false if the hash no
-    /// longer exists.
-    pub fn expire_all_fields(&mut self, db: usize, key: HashedKey<'_>) -> bool {
-        if self.expire_policy == ExpirePolicy::Hide {
-            return true;
-        }
-        self.expire_some_fields(db, key, usize::MAX).1
-    }
-
-    /// Deletes up to `max` expired fields, and the hash if it becomes empty. Returns how many fields were
-    /// deleted and whether the hash still exists.
-    fn expire_some_fields(&mut self, db: usize, key: HashedKey<'_>, max: usize) -> (usize, bool) {
-        let (now_ms, cutoff_ms, changes) = (self.now_ms, self.expiry_cutoff_ms(), &mut self.changes);
-        let Some(mut entry) = self.dbs.for_key_mut(db, key).get_mut(key) else { return (0, false) };
-        let old = next_field_expiry(&entry);
-        if old.is_none_or(|at| at > cutoff_ms) {
-            // No field has expired, so return before modifying the hash. Modifying a hash that is lent to
-            // another thread creates a successor, and a read should not pay for that copy.
-            return (0, true);
-        }
-        let mut fields = Vec::new();
-        let removed = hash::remove_expired(&mut entry, cutoff_ms, max, &mut |field| {
-            changes.record_field_removal(db, key.bytes, field);
-            fields.push(Box::from(field));
         });
-        let (new, empty) = (next_field_expiry(&entry), hash::view(&entry, i64::MIN).is_empty());
-        drop(entry);
-        self.dbs.for_key_mut(db, key).update_field_expiry(key.hash, old, new, now_ms);
-        self.finish_field_expiry(db, key, &fields, empty);
-        (removed, !empty)
     }
 
-    /// Counts and records expired fields, and deletes the hash if it is now empty.
-    fn finish_field_expiry(&mut self, db: usize, key: HashedKey<'_>, removed: &[Box<[u8]>], empty: bool) {
-        if removed.is_empty() {
+    /// Like [`Keyspace::expire_fields`], for any `max` of the expired fields. Returns their number.
+    pub fn expire_any_fields(&mut self, db: usize, key: HashedKey<'_>, max: usize) -> usize {
+        let cutoff_ms = self.expiry_cutoff_ms();
+        self.expire_fields_with(db, key, |entry, on_removed| {
+            hash::remove_expired(entry, cutoff_ms, max, on_removed);
+        })
+    }
+
+    /// Runs `remove` if the key is a hash with expired fields, and this server may delete them. Counts,
+    /// propagates and publishes each field that `remove` reports. Returns their number.
+    fn expire_fields_with(
+        &mut self,
+        db: usize,
+        key: HashedKey<'_>,
+        remove: impl FnOnce(&mut Entry, &mut dyn FnMut(&[u8])),
+    ) -> usize {
+        if self.expire_policy == ExpirePolicy::Hide {
+            return 0;
+        }
+        let cutoff_ms = self.expiry_cutoff_ms();
+        let Some(entry) = self.dbs.for_key_mut(db, key).get_mut(key) else { return 0 };
+        if next_field_expiry(&entry).is_none_or(|at| at > cutoff_ms) {
+            // Modifying a hash that is lent to another thread creates a successor, and a read should not pay
+            // for that copy.
+            return 0;
+        }
+        let mut removed: Vec<Box<[u8]>> = Vec::new();
+        let change = HashChange::apply(entry, |entry| remove(entry, &mut |field| removed.push(field.into())));
+        self.record_expired_fields(db, key.bytes, &removed);
+        if self.commit_hash_change(db, key, change, DeleteReason::Expired).is_deleted {
+            self.record_event(db, key.bytes, event::DEL);
+        }
+        removed.len()
+    }
+
+    /// Leaves the dirty counter alone, so that a read that finds expired fields is not propagated itself.
+    fn record_expired_fields(&mut self, db: usize, key: &[u8], fields: &[Box<[u8]>]) {
+        if fields.is_empty() {
             return;
         }
-        self.stats.expired_fields += removed.len() as u64;
-        self.changes.record(db, key.bytes, event::FIELDS_EXPIRED, ChangeKind::Modified);
-        self.record_field_event(db, key.bytes, event::FIELDS_EXPIRED, removed.iter().map(|field| &**field));
-        if empty {
-            self.remove(db, key, DeleteReason::Expired);
-            self.changes.record(db, key.bytes, event::DEL, ChangeKind::EventOnly);
+        self.stats.expired_fields += fields.len() as u64;
+        for field in fields {
+            self.changes.record_field_removal(db, key, field);
         }
+        self.changes.record(db, key, event::FIELDS_EXPIRED, ChangeKind::Modified);
+        self.record_field_event(db, key, event::FIELDS_EXPIRED, fields.iter().map(|field| &**field));
     }
 
     /// Handles the wheel item for the key hash `hash`. Deletes the key if it has expired. Otherwise deletes
@@ -139,11 +209,7 @@ impl Keyspace {
         }
         let name = entry.key().to_vec();
         let key = HashedKey { bytes: &name, hash };
-        let (removed, exists) = self.expire_some_fields(db, key, *field_budget);
-        *field_budget -= removed;
-        if !exists {
-            return None;
-        }
+        *field_budget -= self.expire_any_fields(db, key, *field_budget);
         self.dbs.for_key(db, key).get(key).and_then(|entry| earliest_expiry(&entry))
     }
 }
@@ -155,15 +221,13 @@ mod tests {
     use crate::keyspace::expire::tests::run_expire_cycles;
     use crate::keyspace::lru_lfu::{AccessClock, AccessPolicy};
     use crate::keyspace::{LazyFreeHandle, TtlUpdate};
+    use crate::value::entry_type;
     use crate::value::hash::{FieldTtl, HashLimits};
-    use crate::value::{ValueType, entry_type};
     use aikv_collections::entry::NewPayload;
     use aikv_sys::util::rng::{Rng, test_seed};
     use std::collections::{BTreeMap, HashMap};
 
     const START_MS: i64 = 1_767_225_600_000;
-    /// Small limits, so that both hash encodings occur.
-    const LIMITS: HashLimits = HashLimits { max_listpack_entries: 4, max_listpack_value: 64 };
 
     fn keyspace() -> Keyspace {
         let mut ks =
@@ -173,16 +237,10 @@ mod tests {
     }
 
     fn set(ks: &mut Keyspace, db: usize, name: &[u8], field: &[u8], ttl: FieldTtl) {
-        let key = HashedKey::new(name);
-        if !ks.exists(db, key) {
-            ks.insert(db, key, ValueType::Hash, hash::empty(), None);
-        }
-        let mut entry = ks.write(db, key).unwrap();
-        let old = next_field_expiry(&entry);
-        hash::set(&mut entry, &LIMITS, field, b"v", ttl);
-        let new = next_field_expiry(&entry);
-        drop(entry);
-        ks.update_field_expiry(db, key, old, new);
+        // Database 0 creates listpacks and stand-ins, and database 1 tables.
+        let limits = HashLimits { max_listpack_entries: [4, 0][db], max_listpack_value: 64 };
+        let change = |entry: &mut Entry| hash::set(entry, &limits, field, b"v", ttl);
+        ks.modify_hash(db, HashedKey::new(name), IfMissing::Create, change).unwrap();
     }
 
     /// Fields and their expire times by database and key. String keys are omitted.
@@ -256,7 +314,8 @@ mod tests {
                     let is_expired = |at: &Option<i64>| at.is_some_and(|at| at <= now_ms);
                     if rng.below(3) == 0 && model.contains_key(&(db, name.clone())) {
                         // A command accesses a field before active expiry does.
-                        let exists = ks.expire_fields(db, key, [field.as_bytes()]);
+                        ks.expire_fields(db, key, [field.as_bytes()]);
+                        let exists = ks.exists(db, key);
                         let fields = model.get_mut(&(db, name)).unwrap();
                         if fields.get(&field).is_some_and(is_expired) {
                             fields.remove(&field);

@@ -32,6 +32,7 @@ use aikv_config::Config;
 use aikv_sys::util::rng::Rng;
 use change_log::{ChangeKind, ChangeLog, KeyspaceEvent, Subscribers, event};
 pub use db::Db;
+pub use field_expire::{IfMissing, ModifiedHash, NotAHash};
 pub use lazy_free::LazyFreeHandle;
 use listing::ListingState;
 use lru_lfu::{AccessClock, AccessPolicy};
