@@ -15,7 +15,7 @@
 //! ```
 //!
 //! A key can be replaced faster than it is scanned, and a load balancer can send each call to another server.
-//! The count of restarts lets such a scan end too, if the table is small.
+//! The count of restarts lets such a scan end too: see [`Dict::is_last_restart`].
 
 use super::Dict;
 use super::handle::{DictElement, DictRef};
@@ -199,6 +199,22 @@ impl<E: DictElement> Dict<E> {
     /// Returns the position at which [`Dict::scan_checked`] continues.
     #[inline]
     pub fn decode_cursor(&self, cursor: u64, scope: CursorScope) -> ScanPosition {
+        let mut position = self.unmask_cursor(cursor, scope);
+        if self.len > MAX_ELEMENTS_IN_ONE_CALL {
+            position.restarts = position.restarts.min(LAST_RESTART - 1);
+        }
+        position
+    }
+
+    /// Returns true if `cursor` would start the scan of a collection again for at least the third time.
+    /// [`Dict::scan_checked`] then visits all of a small table, but only the start of a large one.
+    #[inline]
+    pub fn is_last_restart(&self, cursor: u64) -> bool {
+        self.unmask_cursor(cursor, CursorScope::Table).restarts == LAST_RESTART
+    }
+
+    #[inline]
+    fn unmask_cursor(&self, cursor: u64, scope: CursorScope) -> ScanPosition {
         let Some(Fields { size, restarts, masked, .. }) = Fields::unpack(cursor).filter(|f| f.scope == scope)
         else {
             return ScanPosition { cursor: 0, restarts: u64::from(cursor != 0) };
@@ -216,8 +232,7 @@ impl<E: DictElement> Dict<E> {
                 restarts: restarts.min(LAST_RESTART - 1),
             }
         } else {
-            let limit = LAST_RESTART - u64::from(self.len > MAX_ELEMENTS_IN_ONE_CALL);
-            ScanPosition { cursor: 0, restarts: limit.min(restarts + 1) }
+            ScanPosition { cursor: 0, restarts: LAST_RESTART.min(restarts + 1) }
         }
     }
 

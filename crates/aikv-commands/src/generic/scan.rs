@@ -5,11 +5,11 @@ use aikv_db::command::args::ArgCursor;
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::large_read::defer_listing;
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
-use aikv_db::command::{Ctx, DataFn, Outcome};
+use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::keyspace::listing::{KeyQuery, ScanRange};
 use aikv_db::resp::Reply;
-use aikv_db::value::ValueType;
+use aikv_db::value::{self, Entry, ValueType};
 use aikv_sys::util::num;
 
 pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
@@ -58,19 +58,14 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[
 ];
 
 const DEFAULT_COUNT: usize = 10;
+/// The limits of the one reply that ends the scan of a collection at its last restart.
+const WHOLE_SCAN_ELEMENTS_MAX: usize = 100_000;
+const WHOLE_SCAN_BYTES_MAX: usize = 16 << 20;
 
-/// Identifies a command of the SCAN family. The command determines which options are valid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ScanTarget {
-    /// SCAN, which accepts TYPE.
-    Keys,
-    /// SSCAN.
-    SetMembers,
-    /// ZSCAN, which accepts NOSCORES.
-    ZsetMembers,
-    /// HSCAN, which accepts NOVALUES.
-    HashFields,
-}
+const TOO_MANY_RESTARTS: CmdError = CmdError::new(
+    "ERR the key was replaced or the server changed three times during this scan, and the value is too large \
+     for one reply. Start again from cursor 0",
+);
 
 /// The options of SCAN, SSCAN, HSCAN or ZSCAN.
 #[derive(Clone, Copy, Debug)]
@@ -87,12 +82,12 @@ pub(crate) struct ScanOptions<'a> {
 }
 
 impl<'a> ScanOptions<'a> {
-    /// Parses the options, starting at argument `from`.
-    pub(crate) fn parse(
+    /// Parses the options, starting at argument `from`. `target` is the scanned type, or `None` for SCAN.
+    fn parse(
         args: aikv_db::resp::Args<'a>,
         budget: &'a Budget,
         from: usize,
-        target: ScanTarget,
+        target: Option<ValueType>,
     ) -> Result<Self, CmdError> {
         let mut options =
             ScanOptions { count: DEFAULT_COUNT, pattern: None, kind: None, no_values: false, budget };
@@ -105,15 +100,15 @@ impl<'a> ScanOptions<'a> {
                 };
             } else if cursor.remaining() >= 2 && cursor.take_keyword("match") {
                 options.pattern = Some(cursor.take()?).filter(|pattern| *pattern != b"*");
-            } else if target == ScanTarget::Keys && cursor.remaining() >= 2 && cursor.take_keyword("type") {
+            } else if target.is_none() && cursor.remaining() >= 2 && cursor.take_keyword("type") {
                 options.kind = Some(ValueType::from_name(cursor.take()?));
             } else if cursor.take_keyword("novalues") {
-                if target != ScanTarget::HashFields {
+                if target != Some(ValueType::Hash) {
                     return Err(NOVALUES_ELSEWHERE);
                 }
                 options.no_values = true;
             } else if cursor.take_keyword("noscores") {
-                if target != ScanTarget::ZsetMembers {
+                if target != Some(ValueType::Zset) {
                     return Err(NOSCORES_ELSEWHERE);
                 }
                 options.no_values = true;
@@ -136,32 +131,76 @@ const NOVALUES_ELSEWHERE: CmdError = CmdError::new("ERR NOVALUES option can only
 const NOSCORES_ELSEWHERE: CmdError = CmdError::new("ERR NOSCORES option can only be used in ZSCAN");
 
 /// Parses the cursor argument.
-pub(crate) fn parse_cursor(bytes: &[u8]) -> Result<u64, CmdError> {
+fn parse_cursor(bytes: &[u8]) -> Result<u64, CmdError> {
     num::parse_u64_lax(bytes).ok_or(error::INVALID_CURSOR)
 }
 
-/// Writes the reply of SSCAN, HSCAN or ZSCAN for a missing key.
-pub(crate) fn reply_empty_scan(reply: &mut Reply) {
-    reply.array(2);
-    reply.bulk_str("0");
-    reply.array(0);
+/// Implements SSCAN, HSCAN and ZSCAN. `write_page` writes the elements from a cursor on, and returns the next
+/// cursor and the number of replies that it wrote.
+pub(crate) fn scan_value(
+    ctx: &mut Ctx<'_>,
+    kind: ValueType,
+    write_page: impl Fn(&Entry, u64, &ScanOptions<'_>, &mut Reply) -> (u64, usize),
+) -> CmdResult {
+    let (cursor, key) = (parse_cursor(ctx.args.get(2))?, ctx.key(1));
+    let Some(entry) = check_type(ctx.ks.read(ctx.db, key), kind)? else {
+        // As in Redis, the options are not validated if the key is missing.
+        reply_scan(ctx.reply, |_| (0, 0));
+        return Ok(Outcome::Done);
+    };
+    let options = ScanOptions::parse(ctx.args, ctx.budget, 3, Some(kind))?;
+    // A script or transaction could repeat the long call without a pause, or fail halfway on the error.
+    let is_single_command = ctx.may_defer;
+    if !is_single_command || !value::is_last_scan_restart(&entry, cursor) {
+        reply_scan(ctx.reply, |reply| write_page(&entry, cursor, &options, reply));
+    } else if value::len(&entry) <= WHOLE_SCAN_ELEMENTS_MAX {
+        // Small pages keep the reply close to its limit of bytes.
+        let options = ScanOptions { count: DEFAULT_COUNT, ..options };
+        reply_all_pages(ctx.reply, |cursor, reply| write_page(&entry, cursor, &options, reply))?;
+    } else {
+        return Err(TOO_MANY_RESTARTS);
+    }
+    Ok(Outcome::Done)
+}
+
+/// Writes a whole scan as one reply. Writes nothing if that reply would be too large.
+#[cold]
+fn reply_all_pages(
+    reply: &mut Reply,
+    write_page: impl Fn(u64, &mut Reply) -> (u64, usize),
+) -> Result<(), CmdError> {
+    let mark = reply.mark();
+    let (mut cursor, mut found) = write_page(0, reply);
+    while cursor != 0 {
+        if reply.bytes_since(mark) > WHOLE_SCAN_BYTES_MAX {
+            reply.discard_since(mark);
+            return Err(TOO_MANY_RESTARTS);
+        }
+        let (next, more) = write_page(cursor, reply);
+        cursor = next;
+        found += more;
+    }
+    reply.insert_header(mark, |head| write_scan_header(head, 0, found));
+    Ok(())
 }
 
 /// Writes a SCAN reply. The closure writes the elements and returns the next cursor and the element count.
 /// The header is then inserted before the elements.
-pub(crate) fn reply_scan(reply: &mut Reply, write_elements: impl FnOnce(&mut Reply) -> (u64, usize)) {
+fn reply_scan(reply: &mut Reply, write_elements: impl FnOnce(&mut Reply) -> (u64, usize)) {
     let mark = reply.mark();
     let (next, found) = write_elements(reply);
-    reply.insert_header(mark, |head| {
-        head.array(2);
-        head.bulk_int(next as i64);
-        head.array(found);
-    });
+    reply.insert_header(mark, |head| write_scan_header(head, next, found));
+}
+
+fn write_scan_header(head: &mut Reply, next: u64, found: usize) {
+    head.array(2);
+    head.bulk_int(next as i64);
+    head.array(found);
 }
 
 fn scan(ctx: &mut Ctx<'_>) -> CmdResult {
     let cursor = parse_cursor(ctx.args.get(1))?;
-    let options = ScanOptions::parse(ctx.args, ctx.budget, 2, ScanTarget::Keys)?;
+    let options = ScanOptions::parse(ctx.args, ctx.budget, 2, None)?;
     let (inline, ks, db) = (ctx.inline_limit(), &mut *ctx.ks, ctx.db);
     let elements = options.count.min(ks.db(db).len());
     let mut write_keys = |reply: &mut Reply| {

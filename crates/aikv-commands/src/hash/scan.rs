@@ -1,10 +1,10 @@
 //! HSCAN.
 
 use super::HASH;
-use crate::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_empty_scan, reply_scan};
+use crate::generic::scan::scan_value;
 use aikv_db::command::error::CmdResult;
 use aikv_db::command::spec::{Flags, READS_KEY, Spec};
-use aikv_db::command::{Ctx, DataFn, Outcome, check_type};
+use aikv_db::command::{Ctx, DataFn};
 use aikv_db::value::hash;
 use aikv_db::value::{self, DigitBuffer, ListpackValue, ValueType};
 
@@ -25,16 +25,11 @@ pub(crate) const COMMANDS: &[(Spec, DataFn)] = &[(
 )];
 
 fn hscan(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (cursor, key, cutoff_ms) = (parse_cursor(ctx.args.get(2))?, ctx.key(1), ctx.expiry_cutoff_ms());
-    let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Hash)? else {
-        reply_empty_scan(ctx.reply);
-        return Ok(Outcome::Done);
-    };
-    let options = ScanOptions::parse(ctx.args, ctx.budget, 3, ScanTarget::HashFields)?;
-    reply_scan(ctx.reply, |reply| {
+    let cutoff_ms = ctx.expiry_cutoff_ms();
+    scan_value(ctx, ValueType::Hash, |entry, cursor, options, reply| {
         let mut found = 0;
         let is_match = |field: ListpackValue<'_>| options.is_match(field.bytes(&mut DigitBuffer::default()));
-        let next = hash::view(&entry, cutoff_ms).scan(cursor, options.count, &mut |item| {
+        let next = hash::view(entry, cutoff_ms).scan(cursor, options.count, &mut |item| {
             if is_match(item.field) {
                 value::reply(item.field, reply);
                 found += 1;
@@ -45,6 +40,5 @@ fn hscan(ctx: &mut Ctx<'_>) -> CmdResult {
             }
         });
         (next, found)
-    });
-    Ok(Outcome::Done)
+    })
 }

@@ -2,7 +2,7 @@
 
 pub(crate) mod ops;
 
-use crate::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_empty_scan, reply_scan};
+use crate::generic::scan::scan_value;
 use aikv_db::command::args::{ArgCursor, PICK_STEPS, int, is_keyword, parse_random_count, repeated_count};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::large_read::{ReadCtx, ReplyKind};
@@ -448,23 +448,16 @@ fn srandmember(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn sscan(ctx: &mut Ctx<'_>) -> CmdResult {
-    let (cursor, key) = (parse_cursor(ctx.args.get(2))?, ctx.key(1));
-    let Some(entry) = check_type(ctx.ks.read(ctx.db, key), ValueType::Set)? else {
-        reply_empty_scan(ctx.reply);
-        return Ok(Outcome::Done);
-    };
-    let options = ScanOptions::parse(ctx.args, ctx.budget, 3, ScanTarget::SetMembers)?;
-    reply_scan(ctx.reply, |reply| {
+    scan_value(ctx, ValueType::Set, |entry, cursor, options, reply| {
         let mut found = 0;
         let is_match =
             |member: ListpackValue<'_>| options.is_match(member.bytes(&mut DigitBuffer::default()));
-        let next = set::view(&entry).scan(cursor, options.count, &mut |member| {
+        let next = set::view(entry).scan(cursor, options.count, &mut |member| {
             if is_match(member) {
                 value::reply(member, reply);
                 found += 1;
             }
         });
         (next, found)
-    });
-    Ok(Outcome::Done)
+    })
 }

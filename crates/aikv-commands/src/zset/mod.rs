@@ -6,7 +6,7 @@ pub(crate) mod pop;
 pub(crate) mod range;
 pub(crate) mod zmove;
 
-use crate::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_scan};
+use crate::generic::scan::scan_value;
 use aikv_config::Config;
 use aikv_db::command::args::{PICK_STEPS, is_keyword, parse_random_count, repeated_count};
 use aikv_db::command::error::{self, CmdError, CmdResult, wrong_arity};
@@ -674,16 +674,7 @@ fn zrandmember(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn zscan(ctx: &mut Ctx<'_>) -> CmdResult {
-    let cursor = parse_cursor(ctx.args.get(2))?;
-    let Some(entry) = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)? else {
-        // As in Redis, the options are not validated if the key is missing.
-        ctx.reply.array(2);
-        ctx.reply.bulk(b"0");
-        ctx.reply.array(0);
-        return Ok(Outcome::Done);
-    };
-    let options = ScanOptions::parse(ctx.args, ctx.budget, 3, ScanTarget::ZsetMembers)?;
-    reply_scan(ctx.reply, |reply| {
+    scan_value(ctx, ValueType::Zset, |entry, cursor, options, reply| {
         let mut found = 0;
         let mut digits = value::DigitBuffer::default();
         let mut reply_member = |member: ListpackValue<'_>, reply: &mut Reply| {
@@ -694,7 +685,7 @@ fn zscan(ctx: &mut Ctx<'_>) -> CmdResult {
             }
             is_match && !options.no_values
         };
-        let (view, mut text) = (zset::view(&entry), Vec::new());
+        let (view, mut text) = (zset::view(entry), Vec::new());
         let next = if let Some(pairs) = view.stored_pairs() {
             for (member, score) in pairs {
                 if reply_member(member, reply) {
@@ -712,6 +703,5 @@ fn zscan(ctx: &mut Ctx<'_>) -> CmdResult {
             })
         };
         (next, found)
-    });
-    Ok(Outcome::Done)
+    })
 }

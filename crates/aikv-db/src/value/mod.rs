@@ -409,6 +409,16 @@ pub fn member_table(kind: ValueType, value: Payload<'_, Object>) -> Option<Membe
     }
 }
 
+/// Returns [`Dict::is_last_restart`] for the table of a collection. The scan of a packed one never restarts.
+pub fn is_last_scan_restart(entry: &Entry, cursor: u64) -> bool {
+    match member_table(entry_type(entry), entry.payload()) {
+        Some(MemberTable::Set(table)) => table.is_last_restart(cursor),
+        Some(MemberTable::Hash(table)) => table.is_last_restart(cursor),
+        Some(MemberTable::Zset(table)) => table.is_last_restart(cursor),
+        _ => false,
+    }
+}
+
 /// Reserves capacity for `count` members in a new collection that uses a hash table. Does nothing otherwise.
 pub fn reserve_members(entry: &mut Entry, count: usize) {
     match entry.payload_mut() {
