@@ -58,7 +58,7 @@ pub fn declared_len(bytes: &[u8]) -> u16 {
 /// Returns the total size that the listpack's header declares. `bytes` must start with the listpack and may
 /// extend past its end.
 #[inline]
-pub(crate) fn total_bytes(bytes: &[u8]) -> usize {
+pub fn total_bytes(bytes: &[u8]) -> usize {
     u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize
 }
 

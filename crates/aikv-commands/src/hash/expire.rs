@@ -317,18 +317,16 @@ impl ExpireUpdate {
         ExpireUpdate { at, is_past: ctx.ks.should_expire_now(at) }
     }
 
-    /// Sets the expire time of a field or deletes the field. Returns the per-field reply.
-    fn apply(&self, entry: &mut Entry, field: &[u8]) -> i64 {
+    /// Sets the expire time of a field or deletes the field.
+    fn apply(&self, entry: &mut Entry, field: &[u8]) {
         if self.is_past {
             hash::remove(entry, field);
-            REMOVED
         } else {
             hash::set_expiry(entry, field, Some(self.at));
-            DONE
         }
     }
 
-    /// Records the changes made by [`ExpireUpdate::apply`] and sets the commands to propagate.
+    /// Records the update of `fields`, and sets the commands to propagate.
     fn report(&self, ctx: &mut Ctx<'_>, key: &[u8], fields: &[&[u8]], condition: Option<&[u8]>) {
         if fields.is_empty() {
             return;
@@ -375,17 +373,29 @@ fn expire(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
     let first = parse_fields(args, if condition_arg.is_some() { 4 } else { 3 }, BAD_EXPIRE_NUMFIELDS)?;
     let (update, cutoff_ms) = (ExpireUpdate::new(ctx, at), ctx.expiry_cutoff_ms());
     let mut results = Vec::with_capacity(args.len() - first);
-    let mut changed: Vec<&[u8]> = Vec::new();
+    let mut changed: Vec<&[u8]> = Vec::with_capacity(args.len() - first);
+    let mut select = |field, item: Option<hash::FieldEntry<'_>>| {
+        let result = match item {
+            None => NO_FIELD,
+            Some(item) if !condition.is_met(item.expiry, at) => NOT_MET,
+            Some(_) if update.is_past => REMOVED,
+            Some(_) => DONE,
+        };
+        results.push(result);
+        let is_selected = matches!(result, REMOVED | DONE);
+        if is_selected {
+            changed.push(field);
+        }
+        is_selected
+    };
     let found = modify_existing(ctx, key, |entry| {
+        if !update.is_past {
+            return hash::set_expiries(entry, cutoff_ms, args.skip(first), at, select);
+        }
         for field in args.iter().skip(first) {
-            results.push(match hash::view(entry, cutoff_ms).item(field) {
-                None => NO_FIELD,
-                Some(item) if !condition.is_met(item.expiry, at) => NOT_MET,
-                Some(_) => {
-                    changed.push(field);
-                    update.apply(entry, field)
-                }
-            });
+            if select(field, hash::view(entry, cutoff_ms).item(field)) {
+                hash::remove(entry, field);
+            }
         }
     })?;
     results.resize(args.len() - first, NO_FIELD);

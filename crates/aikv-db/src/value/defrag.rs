@@ -2,8 +2,8 @@
 //! never encodings or contents.
 
 use super::stream::StreamId;
-use super::{Entry, Object, hash};
-use aikv_collections::defrag::{defrag_box, defrag_slice};
+use super::{Entry, Object};
+use aikv_collections::defrag::defrag_box;
 use aikv_collections::element::SetMember;
 use aikv_collections::entry::PayloadMut;
 use aikv_sys::defrag::Defragger;
@@ -39,9 +39,6 @@ pub(crate) fn defrag_entry(entry: &mut Entry, defragger: &mut Defragger) {
         return;
     }
     match entry.payload_mut() {
-        PayloadMut::Object(Object::Hash(hash::HashObject::ListpackEx(bytes))) => {
-            defrag_slice(bytes, defragger)
-        }
         PayloadMut::Object(Object::Stream(stream)) => defrag_box(stream, defragger),
         PayloadMut::Object(Object::Array(array)) => defrag_box(array, defragger),
         _ => {}
@@ -67,11 +64,10 @@ pub(crate) fn defrag_step(
             let at = if let ValueDefragCursor::Bucket(at) = at { at } else { 0 };
             bucket(table.defrag_step(at, defragger, &mut SetMember::defrag))
         }
-        (Object::Hash(hash::HashObject::Table(table)), at) => {
+        (Object::Hash(table), at) => {
             let at = if let ValueDefragCursor::Bucket(at) = at { at } else { 0 };
             bucket(table.defrag_step(at, defragger))
         }
-        (Object::Hash(hash::HashObject::ListpackEx(_)), _) => None,
         (Object::Zset(set), at) => {
             let at = if let ValueDefragCursor::Sorted(at) = at { at } else { 0 };
             set.defrag_step(at, defragger).map(ValueDefragCursor::Sorted)

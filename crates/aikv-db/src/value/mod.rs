@@ -36,7 +36,7 @@ use module_type::{Module, ModuleType, ModuleValue};
 
 use crate::resp::Reply;
 use aikv_collections::blob::Blob;
-use aikv_collections::dict::{Dict, DictElement};
+use aikv_collections::dict::{Dict, DictElement, DictStats};
 use aikv_collections::element::HashField;
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_collections::shared::Share;
@@ -164,8 +164,8 @@ pub enum Object {
     Set(set::SetTable),
     /// A sorted set in a tree and a hash table.
     Zset(zset::SortedSet),
-    /// A large hash, or a hash with field TTLs.
-    Hash(hash::HashObject),
+    /// A hash in a hash table.
+    Hash(hash::FieldTable),
     /// A stream with its consumer groups.
     Stream(Box<stream::Stream>),
     /// An array that is divided into slices.
@@ -239,8 +239,9 @@ pub fn encoding(entry: &Entry) -> &'static str {
     match entry_type(entry) {
         ValueType::String => string::encoding(entry),
         ValueType::List => list::view(entry).encoding(),
-        ValueType::Set => set::view(entry).encoding(),
-        ValueType::Zset => zset::view(entry).encoding(),
+        ValueType::Set => set::encoding(entry),
+        ValueType::Zset if zset::is_skiplist(entry) => "skiplist",
+        ValueType::Zset => "listpack",
         ValueType::Hash => hash::view(entry, i64::MIN).encoding(),
         ValueType::Stream => "stream",
         ValueType::Array => "sliced-array",
@@ -286,10 +287,11 @@ pub fn is_empty(entry: &Entry) -> bool {
 /// TTLs.
 #[inline]
 pub fn next_field_expiry(entry: &Entry) -> Option<i64> {
-    match entry.object() {
-        Some(Object::Hash(_)) => hash::view(entry, i64::MIN).next_expiry(),
-        _ => None,
+    // A hash with field TTLs never becomes cold.
+    if entry.kind() != ValueType::Hash.tag() || entry.is_cold() {
+        return None;
     }
+    hash::view(entry, i64::MIN).next_expiry()
 }
 
 /// The structure in which a collection looks up its members. Used for prefetching.
@@ -398,9 +400,7 @@ pub fn member_table(kind: ValueType, value: Payload<'_, Object>) -> Option<Membe
         Payload::Inline(bytes) => Some(MemberTable::Short(bytes)),
         Payload::Blob(blob) => Some(MemberTable::Blob(kind, blob)),
         Payload::Object(Object::Set(table)) => Some(MemberTable::Set(table)),
-        Payload::Object(Object::Hash(hash::HashObject::Table(table))) => {
-            Some(MemberTable::Hash(table.fields()))
-        }
+        Payload::Object(Object::Hash(table)) => Some(MemberTable::Hash(table.fields())),
         Payload::Object(Object::Zset(set)) => Some(MemberTable::Zset(set.table())),
         Payload::Object(Object::Module(value)) if kind == ValueType::BloomFilter => {
             (&**value as &dyn std::any::Any).downcast_ref().map(MemberTable::Bloom)
@@ -419,11 +419,27 @@ pub fn is_last_scan_restart(entry: &Entry, cursor: u64) -> bool {
     }
 }
 
+/// Returns the statistics of a collection's table, or of the table that a stand-in replaces.
+pub fn table_stats(entry: &Entry) -> Option<DictStats> {
+    let copy = || duplicate(entry, b"");
+    Some(match (entry.object(), entry_type(entry)) {
+        (Some(Object::Set(table)), _) => table.stats(),
+        (Some(Object::Zset(set)), _) => set.members().stats(),
+        (Some(Object::Hash(table)), _) => table.fields().stats(),
+        (_, ValueType::Set) if set::is_table(entry) => set::make_table(&mut copy()).stats(),
+        (_, ValueType::Zset) if zset::is_skiplist(entry) => zset::make_tree(&mut copy()).members().stats(),
+        (_, ValueType::Hash) if hash::view(entry, i64::MIN).is_table() => {
+            hash::make_table(&mut copy()).fields().stats()
+        }
+        _ => return None,
+    })
+}
+
 /// Reserves capacity for `count` members in a new collection that uses a hash table. Does nothing otherwise.
 pub fn reserve_members(entry: &mut Entry, count: usize) {
     match entry.payload_mut() {
         PayloadMut::Object(Object::Set(table)) => table.reserve(count),
-        PayloadMut::Object(Object::Hash(hash::HashObject::Table(table))) => table.reserve(count),
+        PayloadMut::Object(Object::Hash(table)) => table.reserve(count),
         PayloadMut::Object(Object::Zset(set)) => set.reserve(count),
         _ => {}
     }
@@ -476,8 +492,7 @@ fn object_bytes(object: &Object, samples: usize) -> usize {
             let members = set.members();
             set.memory_bytes() + estimate(set.len(), &mut members.iter().map(|m| m.allocated_bytes()))
         }
-        Object::Hash(hash::HashObject::ListpackEx(bytes)) => size_class(bytes.len()),
-        Object::Hash(hash::HashObject::Table(table)) => {
+        Object::Hash(table) => {
             let fields = table.fields();
             table.memory_bytes() + estimate(fields.len(), &mut fields.iter().map(|f| f.allocated_bytes()))
         }
@@ -494,7 +509,7 @@ pub fn free_effort_exceeds(entry: &Entry, threshold: usize) -> bool {
         Some(Object::List(list)) => list.node_count(),
         Some(Object::Set(table)) => table.len(),
         Some(Object::Zset(set)) => set.len(),
-        Some(Object::Hash(hash::HashObject::Table(table))) => table.fields().len(),
+        Some(Object::Hash(table)) => table.fields().len(),
         Some(Object::Stream(stream)) => stream.free_effort(),
         Some(Object::Array(array)) => array.free_effort(),
         Some(object) => {
@@ -524,12 +539,7 @@ pub(crate) fn duplicate_object(object: &Object) -> Object {
         Object::List(list) => Object::List(list.clone()),
         Object::Set(table) => Object::Set(set::duplicate(table)),
         Object::Zset(set) => Object::Zset(set.duplicate()),
-        Object::Hash(hash::HashObject::ListpackEx(bytes)) => {
-            Object::Hash(hash::HashObject::ListpackEx(bytes.clone()))
-        }
-        Object::Hash(hash::HashObject::Table(table)) => {
-            Object::Hash(hash::HashObject::Table(table.duplicate()))
-        }
+        Object::Hash(table) => Object::Hash(table.duplicate()),
         Object::Stream(stream) => Object::Stream(stream.clone()),
         Object::Array(array) => Object::Array(array.clone()),
         Object::Json(document) => document.duplicate(),
@@ -544,8 +554,7 @@ pub(crate) fn share_object(object: &Object) -> Object {
     match object {
         Object::Set(table) => Object::Set(table.share()),
         Object::Zset(set) => Object::Zset(set.share()),
-        Object::Hash(hash::HashObject::Table(table)) => Object::Hash(hash::HashObject::Table(table.share())),
-        Object::Hash(hash::HashObject::ListpackEx(_)) => duplicate_object(object),
+        Object::Hash(table) => Object::Hash(table.share()),
         Object::Json(document) => document.duplicate(),
         Object::Module(value) => value.share(),
         Object::List(list) => Object::List(list.share()),

@@ -1,13 +1,17 @@
 //! Storage for packed encodings (listpacks, intsets and shaped hashes). Small values are stored inline in the
 //! entry, which saves an allocation and a cache and TLB miss. Larger ones move to a blob. [`PackedBuffer`]
 //! presents both as a [`Buffer`].
+//!
+//! In Redis, one long element turns a set, hash or sorted set into a table for good, whose fixed cost would
+//! dwarf a few elements. A small one stays packed here, as a *stand-in*, which is reported and saved as that
+//! table. A [`Tag`] byte after the listpack says so. The tag is part of the payload, so every copy has it.
 
 use super::{Entry, ListpackValue, Object};
 use aikv_collections::blob::Blob;
 use aikv_collections::buffer::Buffer;
 use aikv_collections::entry::{NewPayload, OwnedPayload, Payload, PayloadMut};
 use aikv_collections::hash::hash_bytes;
-use aikv_collections::prefetch_bytes;
+use aikv_collections::{listpack, prefetch_bytes};
 use std::collections::HashSet;
 
 /// Maximum size of a collection stored inline, in bytes.
@@ -15,6 +19,66 @@ const INLINE_MAX: usize = 2048;
 /// A blob that shrinks to this size moves back inline. The gap to `INLINE_MAX` prevents moving back and
 /// forth.
 const MOVE_INLINE_MAX: usize = INLINE_MAX / 4 * 3;
+
+/// The limits of a stand-in, which keep a lookup or a change about as fast as in a table. The bytes leave
+/// room for the encoding of 1 KiB of elements.
+const STAND_IN_LEN_MAX: usize = 16;
+pub(super) const STAND_IN_BYTES_MAX: usize = 1280;
+
+/// Returns true if a collection of `len` elements in about `bytes` can be a stand-in. A
+/// `*-max-listpack-entries` of 0 asks for real tables.
+#[inline]
+pub(super) fn can_stand_in(max_listpack_entries: usize, len: usize, bytes: usize) -> bool {
+    max_listpack_entries > 0 && len <= STAND_IN_LEN_MAX && bytes <= STAND_IN_BYTES_MAX
+}
+
+bitflags::bitflags! {
+    /// The optional byte after the listpack of a set, hash or sorted set.
+    #[derive(Clone, Copy)]
+    pub(super) struct Tag: u8 {
+        /// Set in every tag, as in the terminator of a listpack. Clear in the last byte of a shaped hash.
+        const LISTPACK = 0x80;
+        /// The collection is a stand-in. A shaped hash has this bit in its last byte too.
+        const STAND_IN = 0x40;
+        /// The listpack holds the triples of `listpackex`.
+        const FIELD_TTLS = 0x20;
+    }
+}
+
+/// Splits packed bytes into their listpack and its tag, which is empty if the bytes have none.
+#[inline(always)]
+pub(super) fn split_tag(bytes: &[u8]) -> (&[u8], Tag) {
+    match bytes {
+        [lp @ .., tag] if lp.len() == listpack::total_bytes(bytes) => (lp, Tag::from_bits_retain(*tag)),
+        _ => (bytes, Tag::empty()),
+    }
+}
+
+/// Returns true if an entry, which must hold a listpack or an [`Object`], has a large encoding in Redis.
+#[inline]
+pub(super) fn is_large(entry: &Entry) -> bool {
+    bytes(entry).is_none_or(|bytes| split_tag(bytes).1.contains(Tag::STAND_IN))
+}
+
+/// Makes the listpack of an entry a stand-in.
+pub(super) fn tag_as_stand_in(entry: &mut Entry) {
+    let mut buffer = PackedBuffer(entry);
+    let (lp, old) = split_tag(buffer.bytes());
+    if !old.contains(Tag::STAND_IN) {
+        let (at, new) = (lp.len(), old | Tag::LISTPACK | Tag::STAND_IN);
+        buffer.splice(at, usize::from(!old.is_empty()), 1)[at] = new.bits();
+    }
+}
+
+/// Encodes a temporary listpack. The vector has room for any inline value, so that it rarely grows.
+pub(super) fn build_listpack(fill: impl FnOnce(&mut listpack::Appender<'_>)) -> Vec<u8> {
+    let mut lp = Vec::with_capacity(INLINE_MAX);
+    lp.extend_from_slice(&listpack::EMPTY);
+    let mut appender = listpack::Appender::new(&mut lp);
+    fill(&mut appender);
+    appender.finish();
+    lp
+}
 
 /// Returns the packed bytes, or `None` if the value is an [`Object`].
 #[inline(always)]
@@ -172,6 +236,39 @@ impl Buffer for PackedBuffer<'_> {
             self.move_inline();
         }
         self.bytes_mut()
+    }
+}
+
+/// Like [`PackedBuffer`], for a listpack that may have a [`Tag`]. Hides the tag, and keeps it.
+pub(super) struct TaggedBuffer<'a> {
+    buffer: PackedBuffer<'a>,
+    /// The length without the tag.
+    len: usize,
+}
+
+impl<'a> TaggedBuffer<'a> {
+    #[inline]
+    pub(super) fn new(entry: &'a mut Entry) -> Self {
+        let buffer = PackedBuffer(entry);
+        TaggedBuffer { len: split_tag(buffer.bytes()).0.len(), buffer }
+    }
+}
+
+impl Buffer for TaggedBuffer<'_> {
+    #[inline]
+    fn bytes(&self) -> &[u8] {
+        &self.buffer.bytes()[..self.len]
+    }
+
+    #[inline]
+    fn bytes_mut(&mut self) -> &mut [u8] {
+        &mut self.buffer.bytes_mut()[..self.len]
+    }
+
+    #[inline]
+    fn splice(&mut self, at: usize, removed: usize, inserted: usize) -> &mut [u8] {
+        self.len = self.len + inserted - removed;
+        &mut self.buffer.splice(at, removed, inserted)[..self.len]
     }
 }
 

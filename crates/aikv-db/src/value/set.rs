@@ -1,8 +1,8 @@
 //! The set type. A set is an intset while all members are integers, a listpack while it has few and short
 //! members, and a hash table otherwise. It never converts back. Read sets through [`view`]. The caller must
-//! delete a key whose set has become empty.
+//! delete a key whose set has become empty. A listpack can stand in for a small table; see [`packed`].
 
-use super::packed::{self, DuplicateChecker, PackedBuffer};
+use super::packed::{self, DuplicateChecker, PackedBuffer, TaggedBuffer};
 use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
 use aikv_collections::dict::CursorScope;
 use aikv_collections::dict::{Dict, PREFETCH_BATCH_SIZE};
@@ -96,8 +96,26 @@ pub fn view(entry: &Entry) -> SetView<'_> {
         Payload::Object(Object::Set(table)) => SetView::Table(table),
         _ => {
             let bytes = packed::bytes(entry).expect("a set is packed or a table");
-            if intset::is_intset(bytes) { SetView::Intset(bytes) } else { SetView::Listpack(bytes) }
+            if intset::is_intset(bytes) {
+                SetView::Intset(bytes)
+            } else {
+                SetView::Listpack(packed::split_tag(bytes).0)
+            }
         }
+    }
+}
+
+/// Returns true if the set is reported and saved as a hash table, as it would be in Redis.
+pub fn is_table(entry: &Entry) -> bool {
+    !matches!(view(entry), SetView::Intset(_)) && packed::is_large(entry)
+}
+
+/// Returns the name for `OBJECT ENCODING`.
+pub(super) fn encoding(entry: &Entry) -> &'static str {
+    match view(entry) {
+        SetView::Intset(_) => "intset",
+        _ if is_table(entry) => "hashtable",
+        _ => "listpack",
     }
 }
 
@@ -140,15 +158,6 @@ impl<'a> SetView<'a> {
     /// Returns true if there are no members.
     pub fn is_empty(self) -> bool {
         self.len() == 0
-    }
-
-    /// Returns the name for `OBJECT ENCODING`.
-    pub(crate) fn encoding(self) -> &'static str {
-        match self {
-            SetView::Intset(_) => "intset",
-            SetView::Listpack(_) => "listpack",
-            SetView::Table(_) => "hashtable",
-        }
     }
 
     /// Returns true if the set has `member`. Takes linear time for a listpack.
@@ -266,14 +275,14 @@ pub fn prepare(entry: &mut Entry, limits: &SetLimits, first: &[u8], adding: usiz
         SetView::Intset(bytes) if intset::len(bytes) == 0 => {
             if is_int && adding <= limits.max_intset_entries {
                 // Keep the intset.
-            } else if adding <= limits.max_listpack_entries {
+            } else if adding <= limits.max_listpack_entries && first.len() <= limits.max_listpack_value {
                 entry.set_payload(ValueType::Set as u8, NewPayload::Inline(&listpack::EMPTY));
             } else {
-                make_table(entry);
+                make_large(entry, limits, adding, first.len());
             }
         }
-        SetView::Intset(_) if adding > limits.max_intset_entries => drop(make_table(entry)),
-        SetView::Listpack(_) if adding > limits.max_listpack_entries => drop(make_table(entry)),
+        SetView::Intset(_) if adding > limits.max_intset_entries => make_large(entry, limits, adding, 0),
+        SetView::Listpack(_) if adding > limits.max_listpack_entries => make_large(entry, limits, adding, 0),
         _ => {}
     }
 }
@@ -286,7 +295,7 @@ pub fn add(entry: &mut Entry, limits: &SetLimits, member: &Probe<'_>) -> bool {
                 let added = intset::insert(&mut PackedBuffer(entry), n);
                 let max_entries = limits.max_intset_entries.min(INTSET_MAX);
                 if added && packed::bytes(entry).is_some_and(|bytes| intset::len(bytes) > max_entries) {
-                    make_table(entry);
+                    make_large(entry, limits, 0, 0);
                 }
                 return added;
             }
@@ -296,9 +305,8 @@ pub fn add(entry: &mut Entry, limits: &SetLimits, member: &Probe<'_>) -> bool {
                     && member.bytes.len() <= limits.max_listpack_value
                     && longest <= limits.max_listpack_value;
                 if fits {
-                    let lp = listpack::from_values(intset::iter(bytes).map(ListpackValue::Int));
-                    entry.set_payload(ValueType::Set as u8, packed::payload(&lp));
-                    listpack::append(&mut PackedBuffer(entry), member.value);
+                    make_listpack(entry);
+                    listpack::append(&mut TaggedBuffer::new(entry), member.value);
                     return true;
                 }
             }
@@ -307,17 +315,27 @@ pub fn add(entry: &mut Entry, limits: &SetLimits, member: &Probe<'_>) -> bool {
             if find(bytes, member.value).is_some() {
                 return false;
             }
-            let fits = listpack::len(bytes) < limits.max_listpack_entries
+            let fits = !packed::is_large(entry)
+                && listpack::len(bytes) < limits.max_listpack_entries
                 && member.bytes.len() <= limits.max_listpack_value
                 && listpack::can_grow_by(bytes, member.bytes.len());
             if fits {
-                listpack::append(&mut PackedBuffer(entry), member.value);
+                listpack::append(&mut TaggedBuffer::new(entry), member.value);
                 return true;
             }
         }
-        SetView::Table(_) => {}
+        SetView::Table(_) => return add_to_table(make_table(entry), member),
     }
-    let table = make_table(entry);
+    make_large(entry, limits, 1, member.bytes.len());
+    if let SetView::Table(_) = view(entry) {
+        return add_to_table(make_table(entry), member);
+    }
+    listpack::append(&mut TaggedBuffer::new(entry), member.value);
+    true
+}
+
+#[inline]
+fn add_to_table(table: &mut SetTable, member: &Probe<'_>) -> bool {
     if table.contains(member.hash(), member.bytes) {
         return false;
     }
@@ -379,7 +397,7 @@ pub fn remove(entry: &mut Entry, member: &Probe<'_>) -> bool {
         }
         SetView::Listpack(bytes) => {
             let found = find(bytes, member.value);
-            found.inspect(|at| listpack::delete(&mut PackedBuffer(entry), *at, 1)).is_some()
+            found.inspect(|at| listpack::delete(&mut TaggedBuffer::new(entry), *at, 1)).is_some()
         }
         SetView::Table(_) => make_table(entry).delete(member.hash(), member.bytes, |_| ()).is_some(),
     }
@@ -405,7 +423,7 @@ pub(super) fn load_intset(
     }
     let mut entry = new_key.entry(ValueType::Set, packed::payload(bytes));
     if intset::len(bytes) > limits.max_intset_entries {
-        make_table(&mut entry);
+        make_large(&mut entry, limits, 0, 0);
     }
     Ok(entry)
 }
@@ -424,9 +442,29 @@ pub(super) fn load_listpack(
     }
     let mut entry = new_key.entry(ValueType::Set, packed::payload(&lp));
     if listpack::len(&lp) > limits.max_listpack_entries {
-        make_table(&mut entry);
+        make_large(&mut entry, limits, 0, 0);
     }
     Ok(entry)
+}
+
+/// Converts an intset to a listpack. Does nothing for other encodings.
+fn make_listpack(entry: &mut Entry) {
+    if let SetView::Intset(bytes) = view(entry) {
+        let lp = listpack::from_values(intset::iter(bytes).map(ListpackValue::Int));
+        entry.set_payload(ValueType::Set as u8, packed::payload(&lp));
+    }
+}
+
+/// Makes the set a stand-in with room for `adding` more members of `adding_bytes` in all, or else a table.
+fn make_large(entry: &mut Entry, limits: &SetLimits, adding: usize, adding_bytes: usize) {
+    let Some(bytes) = packed::bytes(entry) else { return };
+    let len = view(entry).len().saturating_add(adding);
+    if packed::can_stand_in(limits.max_listpack_entries, len, bytes.len() + adding_bytes) {
+        make_listpack(entry);
+        packed::tag_as_stand_in(entry);
+    } else {
+        make_table(entry);
+    }
 }
 
 /// Converts the set to the hash table encoding if necessary, and returns the table.

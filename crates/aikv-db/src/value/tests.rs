@@ -8,7 +8,8 @@ use aikv_sys::defrag::{DefragSelection, Defragger};
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
 pub(super) fn tight_limits(random: &mut Random) -> EncodingLimits {
-    let entries = random.below(12) as usize;
+    // Only a limit of 0 gives a few elements a real table.
+    let entries = random.below(15).saturating_sub(3) as usize;
     EncodingLimits {
         list: list::QuicklistLimits {
             fill: [3, 10, -1, 1][random.below(4) as usize],

@@ -34,11 +34,23 @@ pub(super) struct PartialValue {
 /// A buffered member of a set, sorted set or hash. Its strings are stored back to back in
 /// `PartialValue::strings`.
 struct BufferedMember {
+    /// Start offset of the name.
+    start: usize,
     /// End offset of the name.
     name_end: usize,
     /// End offset of the value. Equal to `name_end` if the member has no value.
     value_end: usize,
     extra: MemberExtra,
+}
+
+impl BufferedMember {
+    fn name<'a>(&self, strings: &'a [u8]) -> &'a [u8] {
+        &strings[self.start..self.name_end]
+    }
+
+    fn value<'a>(&self, strings: &'a [u8]) -> &'a [u8] {
+        &strings[self.name_end..self.value_end]
+    }
 }
 
 /// The non-string data of a buffered member.
@@ -53,6 +65,9 @@ enum MemberExtra {
 const BATCH_MAX_MEMBERS: usize = 32;
 /// A batch also ends once its strings reach this many bytes.
 const BATCH_MAX_BYTES: usize = 16 << 10;
+/// The initial capacity for the strings of a batch, which is enough for a small value.
+const BATCH_INITIAL_BYTES: usize = 2048;
+const HASH_DUPLICATE_ERROR: &str = "Duplicate hash fields detected";
 const ZSET_DUPLICATE_ERROR: &str = "Duplicate zset fields detected";
 
 /// The layout of the elements that follow a value's element count.
@@ -129,7 +144,7 @@ impl PartialValue {
         };
         let mut partial = PartialValue { elements, ..PartialValue::complete(entry, rdb_type) };
         if elements != ElementLayout::None {
-            partial.read_count(input, rdb_type, limits)?;
+            partial.read_count(input, rdb_type)?;
         }
         if elements == ElementLayout::Nodes && partial.remaining == 1 {
             partial.read_single_node_list(input, new_key, limits)?;
@@ -183,12 +198,7 @@ impl PartialValue {
         self.entry
     }
 
-    fn read_count<R: Read>(
-        &mut self,
-        input: &mut RdbInput<R>,
-        rdb_type: u8,
-        limits: &EncodingLimits,
-    ) -> RdbResult<()> {
+    fn read_count<R: Read>(&mut self, input: &mut RdbInput<R>, rdb_type: u8) -> RdbResult<()> {
         if rdb_type == types::HASH_METADATA {
             let base = input.fixed64()?;
             if base > FIELD_EXPIRY_MAX + 1 {
@@ -197,19 +207,8 @@ impl PartialValue {
             self.elements = ElementLayout::ExpiringFields { base: Some(base) };
         }
         self.remaining = input.length()?;
-        let count = usize::try_from(self.remaining).unwrap_or(usize::MAX);
-        // The count is untrusted, so it only selects the encoding. Memory is allocated as elements arrive.
-        match self.elements {
-            ElementLayout::TextScores | ElementLayout::BinaryScores => {
-                zset::prepare(&mut self.entry, &limits.zset, count, 0);
-            }
-            ElementLayout::Fields
-            | ElementLayout::ValkeyExpiringFields
-            | ElementLayout::ExpiringFields { .. } => {
-                hash::prepare(&mut self.entry, &limits.hash, count, std::iter::empty());
-            }
-            ElementLayout::ArrayElements => super::array::read_cursor(input, &mut self.entry)?,
-            _ => {}
+        if self.elements == ElementLayout::ArrayElements {
+            super::array::read_cursor(input, &mut self.entry)?;
         }
         Ok(())
     }
@@ -284,7 +283,9 @@ impl PartialValue {
     fn read_members<R: Read>(&mut self, input: &mut RdbInput<R>, limits: &EncodingLimits) -> RdbResult<()> {
         let count = usize::try_from(self.remaining).unwrap_or(usize::MAX);
         self.strings.clear();
+        self.strings.reserve(BATCH_INITIAL_BYTES);
         self.batch.clear();
+        self.batch.reserve(BATCH_MAX_MEMBERS);
         while self.remaining > 0
             && self.batch.len() < BATCH_MAX_MEMBERS
             && self.strings.len() < BATCH_MAX_BYTES
@@ -293,28 +294,31 @@ impl PartialValue {
             let member = self.read_member(input)?;
             self.batch.push(member);
         }
-        if self.elements == ElementLayout::Members && set::view(&self.entry).is_empty() {
-            set::prepare(&mut self.entry, &limits.set, &self.strings[..self.batch[0].name_end], count);
+        if value::is_empty(&self.entry) {
+            self.select_encoding(limits, count);
         }
         // The count is untrusted. Each member takes at least one byte, so reserve no more than the buffered
         // input can contain.
         value::reserve_members(&mut self.entry, count.min(BATCH_MAX_MEMBERS + input.buffered()));
-        if let Some(table) = value::member_table(value::entry_type(&self.entry), self.entry.payload()) {
-            let mut from = 0;
+        if let Some(table) = value::member_table(value::entry_type(&self.entry), self.entry.payload())
+            && table.is_hashed()
+        {
             for member in &self.batch {
-                let name = &self.strings[from..member.name_end];
+                let name = member.name(&self.strings);
                 table.prefetch(PrefetchStage::Insertion, name, hash_bytes(name));
-                from = member.value_end;
             }
         }
         if self.elements.has_scores() && matches!(zset::view(&self.entry), zset::ZsetView::Skiplist(_)) {
             return self.load_into_tree(input);
         }
-        let mut from = 0;
+        if self.elements == ElementLayout::Fields {
+            let pairs =
+                self.batch.iter().map(|field| [field.name(&self.strings), field.value(&self.strings)]);
+            let added = hash::set_pairs(&mut self.entry, &limits.hash, pairs);
+            return if added == self.batch.len() { Ok(()) } else { Err(input.corrupt(HASH_DUPLICATE_ERROR)) };
+        }
         for member in &self.batch {
-            let (name, value) =
-                (&self.strings[from..member.name_end], &self.strings[member.name_end..member.value_end]);
-            from = member.value_end;
+            let (name, value) = (member.name(&self.strings), member.value(&self.strings));
             let (new, error_text) = match member.extra {
                 MemberExtra::None => {
                     let new = set::add(&mut self.entry, &limits.set, &set::Probe::new(name));
@@ -326,7 +330,7 @@ impl PartialValue {
                 }
                 MemberExtra::Ttl(ttl) => {
                     let new = hash::set(&mut self.entry, &limits.hash, name, value, ttl);
-                    (new, "Duplicate hash fields detected")
+                    (new, HASH_DUPLICATE_ERROR)
                 }
             };
             if !new {
@@ -336,11 +340,22 @@ impl PartialValue {
         Ok(())
     }
 
+    /// Selects the encoding of `count` members from the first one. Allocates nothing for the untrusted count.
+    fn select_encoding(&mut self, limits: &EncodingLimits, count: usize) {
+        let (name, value) = (self.batch[0].name(&self.strings), self.batch[0].value(&self.strings));
+        if self.elements.has_values() {
+            hash::prepare(&mut self.entry, &limits.hash, count, [name, value].into_iter());
+        } else if self.elements.has_scores() {
+            zset::prepare(&mut self.entry, &limits.zset, count, name.len());
+        } else {
+            set::prepare(&mut self.entry, &limits.set, name, count);
+        }
+    }
+
     /// Inserts the current batch into a sorted set that uses the B+ tree encoding.
     fn load_into_tree<R: Read>(&mut self, input: &RdbInput<R>) -> RdbResult<()> {
-        let mut from = 0;
         let members = self.batch.iter().filter_map(|member| {
-            let name = &self.strings[std::mem::replace(&mut from, member.value_end)..member.name_end];
+            let name = member.name(&self.strings);
             // Adding 0 turns -0 into 0, as in `zset::set`.
             if let MemberExtra::Score(score) = member.extra { Some((name, score + 0.0)) } else { None }
         });
@@ -364,6 +379,7 @@ impl PartialValue {
             },
             _ => MemberExtra::None,
         };
+        let start = self.strings.len();
         self.read_string(input)?;
         let name_end = self.strings.len();
         if self.elements.has_values() {
@@ -386,7 +402,7 @@ impl PartialValue {
         if matches!(extra, MemberExtra::Score(score) if score.is_nan()) {
             return Err(input.corrupt("Zset with NAN score detected"));
         }
-        Ok(BufferedMember { name_end, value_end: self.strings.len(), extra })
+        Ok(BufferedMember { start, name_end, value_end: self.strings.len(), extra })
     }
 
     /// Reads a string and appends it to `strings`.

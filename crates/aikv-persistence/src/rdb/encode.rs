@@ -20,20 +20,20 @@ pub(super) fn rdb_type_for(entry: &Entry, version: u16) -> u8 {
         ValueType::List => types::LIST_QUICKLIST_2,
         ValueType::Set => match set::view(entry) {
             set::SetView::Intset(_) => types::SET_INTSET,
-            set::SetView::Listpack(_) if version >= VERSION_ACTIVE_CONSUMERS => types::SET_LISTPACK,
+            set::SetView::Listpack(_) if version >= VERSION_ACTIVE_CONSUMERS && !set::is_table(entry) => {
+                types::SET_LISTPACK
+            }
             set::SetView::Listpack(_) | set::SetView::Table(_) => types::SET,
         },
-        ValueType::Zset => match zset::view(entry) {
-            zset::ZsetView::Listpack(_) => types::ZSET_LISTPACK,
-            zset::ZsetView::Skiplist(_) => types::ZSET_2,
-        },
+        ValueType::Zset if zset::is_skiplist(entry) => types::ZSET_2,
+        ValueType::Zset => types::ZSET_LISTPACK,
         ValueType::Hash => {
             let view = hash::view(entry, i64::MIN);
-            match (view.repr(), view.next_expiry()) {
-                (_, None) if view.is_table() => types::HASH,
-                (hash::HashRepr::Table(_), Some(_)) => types::HASH_METADATA,
-                (hash::HashRepr::ListpackEx(_), Some(_)) => types::HASH_LISTPACK_EX,
-                _ => types::HASH_LISTPACK,
+            match view.next_expiry() {
+                None if view.is_table() => types::HASH,
+                Some(_) if view.is_table() => types::HASH_METADATA,
+                None => types::HASH_LISTPACK,
+                Some(_) => types::HASH_LISTPACK_EX,
             }
         }
         ValueType::Stream => super::stream::rdb_type_for(stream::view(entry)),
@@ -48,7 +48,7 @@ pub(super) fn write_value<W: Write>(out: &mut RdbOutput<W>, entry: &Entry, rdb_t
         ValueType::String => write_string(out, entry),
         ValueType::List => write_list(out, list::view(entry)),
         ValueType::Set => write_set(out, set::view(entry), rdb_type),
-        ValueType::Zset => write_zset(out, zset::view(entry)),
+        ValueType::Zset => write_zset(out, zset::view(entry), rdb_type),
         ValueType::Hash => write_hash(out, hash::view(entry, i64::MIN)),
         ValueType::Stream => super::stream::write_stream(out, stream::view(entry), rdb_type),
         ValueType::Array => super::array::write_array(out, array::view(entry)),
@@ -107,17 +107,17 @@ fn write_set<W: Write>(out: &mut RdbOutput<W>, set: set::SetView<'_>, rdb_type: 
     }
 }
 
-fn write_zset<W: Write>(out: &mut RdbOutput<W>, zset: zset::ZsetView<'_>) {
+fn write_zset<W: Write>(out: &mut RdbOutput<W>, zset: zset::ZsetView<'_>, rdb_type: u8) {
     match zset {
-        zset::ZsetView::Listpack(bytes) => out.string(bytes),
-        zset::ZsetView::Skiplist(set) => {
+        zset::ZsetView::Listpack(bytes) if rdb_type == types::ZSET_LISTPACK => out.string(bytes),
+        set => {
             out.length(set.len() as u64);
             // Write in descending order, because Redis inserts fastest at the head of its skiplist.
             for (member, score) in set.range(0..set.len(), Direction::Backward) {
                 if out.has_failed() {
                     return;
                 }
-                out.string(member);
+                out.value(member);
                 out.fixed64(score.to_bits());
             }
         }
@@ -126,18 +126,18 @@ fn write_zset<W: Write>(out: &mut RdbOutput<W>, zset: zset::ZsetView<'_>) {
 
 fn write_hash<W: Write>(out: &mut RdbOutput<W>, hash: hash::HashView<'_>) {
     match (hash.repr(), hash.next_expiry()) {
-        (hash::HashRepr::Listpack(bytes), _) => out.string(bytes),
+        (hash::HashRepr::Listpack(bytes), _) if !hash.is_table() => out.string(bytes),
         (hash::HashRepr::Shaped(shaped), _) if !hash.is_table() => out.string(&shaped.to_listpack()),
-        (hash::HashRepr::ListpackEx(bytes), Some(next)) => {
+        (hash::HashRepr::ListpackEx(bytes), Some(next)) if !hash.is_table() => {
             out.fixed64(next as u64);
             out.string(bytes);
         }
-        (hash::HashRepr::ListpackEx(_), None) => {
+        (hash::HashRepr::ListpackEx(_), None) if !hash.is_table() => {
             let pairs: Vec<ListpackValue<'_>> =
                 hash.iter().flat_map(|item| [item.field, item.value]).collect();
             out.string(&listpack::from_values(pairs));
         }
-        (hash::HashRepr::Table(_) | hash::HashRepr::Shaped(_), next) => {
+        (_, next) => {
             if let Some(next) = next {
                 out.fixed64(next as u64);
             }

@@ -64,25 +64,25 @@ fn serialized_len(entry: &Entry) -> usize {
             }
         },
         ValueType::Set => match set::view(entry) {
-            set::SetView::Intset(bytes) | set::SetView::Listpack(bytes) => string_len(bytes),
-            set::SetView::Table(table) => {
-                length_len(table.len()) + table.iter().map(|m| string_len(m.bytes())).sum::<usize>()
+            set::SetView::Intset(bytes) | set::SetView::Listpack(bytes) if !set::is_table(entry) => {
+                string_len(bytes)
             }
+            set => length_len(set.len()) + set.iter().map(value_len).sum::<usize>(),
         },
         ValueType::Zset => match zset::view(entry) {
-            zset::ZsetView::Listpack(bytes) => string_len(bytes),
-            zset::ZsetView::Skiplist(set) => {
-                let members = set.members().iter().map(|m| string_len(m.bytes()) + size_of::<f64>());
+            zset::ZsetView::Listpack(bytes) if !zset::is_skiplist(entry) => string_len(bytes),
+            set => {
+                let members = set.iter().map(|(member, _)| value_len(member) + size_of::<f64>());
                 length_len(set.len()) + members.sum::<usize>()
             }
         },
         ValueType::Hash => {
             let hash = hash::view(entry, i64::MIN);
             match hash.repr() {
-                hash::HashRepr::Listpack(bytes) => string_len(bytes),
+                hash::HashRepr::Listpack(bytes) if !hash.is_table() => string_len(bytes),
                 hash::HashRepr::Shaped(shaped) if !hash.is_table() => string_len(&shaped.to_listpack()),
-                hash::HashRepr::ListpackEx(bytes) => size_of::<i64>() + string_len(bytes),
-                hash::HashRepr::Table(_) | hash::HashRepr::Shaped(_) => {
+                hash::HashRepr::ListpackEx(bytes) if !hash.is_table() => size_of::<i64>() + string_len(bytes),
+                _ => {
                     let fields = hash.iter().map(|item| value_len(item.field) + value_len(item.value));
                     length_len(hash.len()) + fields.sum::<usize>()
                 }
@@ -289,12 +289,7 @@ const NO_TABLE: CmdError =
 
 pub(crate) fn htstats_key(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let entry = find(ctx, 2).ok_or(error::NO_SUCH_KEY)?;
-    let stats = match entry.payload() {
-        Payload::Object(Object::Set(table)) => table.stats(),
-        Payload::Object(Object::Zset(set)) => set.members().stats(),
-        Payload::Object(Object::Hash(hash::HashObject::Table(table))) => table.fields().stats(),
-        _ => return Err(NO_TABLE),
-    };
+    let stats = aikv_db::value::table_stats(&entry).ok_or(NO_TABLE)?;
     let text = format_table_stats("main hash table", &stats);
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
@@ -312,21 +307,23 @@ pub(crate) fn listpack(ctx: &mut ServerCtx<'_>) -> CmdResult {
             list::ListView::Quicklist(_) => return Err(NO_LISTPACK),
         },
         ValueType::Set => match set::view(&entry) {
-            set::SetView::Listpack(bytes) => bytes,
-            set::SetView::Intset(_) | set::SetView::Table(_) => return Err(NO_LISTPACK),
+            set::SetView::Listpack(bytes) if !set::is_table(&entry) => bytes,
+            _ => return Err(NO_LISTPACK),
         },
         ValueType::Zset => match zset::view(&entry) {
-            zset::ZsetView::Listpack(bytes) => bytes,
-            zset::ZsetView::Skiplist(_) => return Err(NO_LISTPACK),
+            zset::ZsetView::Listpack(bytes) if !zset::is_skiplist(&entry) => bytes,
+            _ => return Err(NO_LISTPACK),
         },
-        ValueType::Hash => match hash::view(&entry, i64::MIN).repr() {
-            hash::HashRepr::Listpack(bytes) | hash::HashRepr::ListpackEx(bytes) => bytes,
-            hash::HashRepr::Shaped(shaped) if !hash::view(&entry, i64::MIN).is_table() => {
-                listpack = shaped.to_listpack();
-                &listpack
+        ValueType::Hash if !hash::view(&entry, i64::MIN).is_table() => {
+            match hash::view(&entry, i64::MIN).repr() {
+                hash::HashRepr::Listpack(bytes) | hash::HashRepr::ListpackEx(bytes) => bytes,
+                hash::HashRepr::Shaped(shaped) => {
+                    listpack = shaped.to_listpack();
+                    &listpack
+                }
+                hash::HashRepr::Table(_) => return Err(NO_LISTPACK),
             }
-            hash::HashRepr::Table(_) | hash::HashRepr::Shaped(_) => return Err(NO_LISTPACK),
-        },
+        }
         _ => return Err(NO_LISTPACK),
     };
     log::info!("DEBUG LISTPACK: {} bytes", bytes.len());

@@ -1,10 +1,10 @@
 //! The values that can become cold, and their conversion to and from bytes. The bytes never leave the
 //! process, so they may contain the shape ID of a hash or the layout of a table.
 
-use crate::value::hash::{FieldTable, HashObject};
+use crate::value::hash::FieldTable;
 use crate::value::json::{parse::parse_stored, print::to_json_text};
 use crate::value::module_type::ModuleValue;
-use crate::value::{Entry, Object, free_effort_exceeds, memory_bytes};
+use crate::value::{Entry, Object, free_effort_exceeds, memory_bytes, next_field_expiry};
 use aikv_collections::blob::Blob;
 use aikv_collections::entry::{NewPayload, Payload};
 use aikv_collections::hash::hash_bytes;
@@ -33,10 +33,10 @@ impl Format {
 #[inline]
 pub(crate) fn eligible_bytes(entry: &Entry) -> Option<usize> {
     match entry.payload() {
+        _ if next_field_expiry(entry).is_some() => None,
         Payload::Inline(bytes) => Some(bytes.len()),
         Payload::Blob(blob) => Some(blob.len()).filter(|len| *len <= MAX_PLAIN_BYTES),
-        Payload::Object(Object::Hash(HashObject::Table(table))) if table.next_expiry().is_some() => None,
-        Payload::Object(Object::Hash(HashObject::Table(_)) | Object::Json(_))
+        Payload::Object(Object::Hash(_) | Object::Json(_))
             if !free_effort_exceeds(entry, MAX_OBJECT_ELEMENTS) =>
         {
             Some(memory_bytes(entry)).filter(|bytes| *bytes <= MAX_OBJECT_BYTES)
@@ -61,9 +61,7 @@ impl Plain {
         let (format, bytes) = match entry.payload() {
             Payload::Inline(bytes) => (Format::Inline, Blob::from_slice(bytes)),
             Payload::Blob(blob) => (Format::Blob, blob.clone()),
-            Payload::Object(Object::Hash(HashObject::Table(table))) => {
-                (Format::Fields, encode_fields(table)?)
-            }
+            Payload::Object(Object::Hash(table)) => (Format::Fields, encode_fields(table)?),
             // Objects share their keys, so the text can be much larger than the document.
             Payload::Object(Object::Json(root)) if root.saved_bytes() <= MAX_PLAIN_BYTES => {
                 (Format::Json, Blob::from_slice(&to_json_text(root)))
@@ -98,7 +96,7 @@ impl Plain {
         let payload = match self.format {
             Format::Inline => NewPayload::Inline(self.bytes.as_slice()),
             Format::Blob => NewPayload::Blob(self.bytes),
-            Format::Fields => object(Object::Hash(HashObject::Table(decode_fields(self.bytes())))),
+            Format::Fields => object(Object::Hash(decode_fields(self.bytes()))),
             Format::Json => {
                 let root = str::from_utf8(self.bytes()).ok().and_then(|text| parse_stored(text).ok());
                 object(Object::Json(root.expect("the text was printed from a document")))

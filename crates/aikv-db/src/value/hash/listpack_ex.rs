@@ -2,7 +2,9 @@
 //! expire time. Fields without a TTL come last and store 0.
 
 use super::{EXPIRY_MAX, FieldEntry, FieldTtl};
+use crate::value::packed::{self, Tag};
 use crate::value::{CorruptValue, ListpackValue};
+use aikv_collections::buffer::Buffer;
 use aikv_collections::listpack;
 
 const STRIDE: usize = 3;
@@ -46,41 +48,46 @@ pub(super) fn validate(bytes: &[u8]) -> Result<(), CorruptValue> {
     Ok(())
 }
 
-/// Converts a listpack of (field, value) pairs to triples in which no field has a TTL.
-pub(super) fn from_pairs(pairs: &[u8]) -> Box<[u8]> {
-    let mut triples = Vec::with_capacity(listpack::len(pairs) / 2 * STRIDE);
-    let mut values = listpack::iter(pairs);
-    while let (Some(field), Some(value)) = (values.next(), values.next()) {
-        triples.extend([field, value, ListpackValue::Int(NO_TTL)]);
-    }
-    listpack::from_values(triples).into_boxed_slice()
+/// Encodes fields that are sorted by expire time, without a tag.
+pub(super) fn pack<'a>(items: impl Iterator<Item = FieldEntry<'a>>) -> Vec<u8> {
+    packed::build_listpack(|lp| {
+        for item in items {
+            lp.push(item.field);
+            lp.push(item.value);
+            lp.push(ListpackValue::Int(item.expiry.unwrap_or(NO_TTL)));
+        }
+    })
+}
+
+/// Appends the tag of this encoding to a listpack of triples, with the other bits of `tag`.
+pub(super) fn with_tag(mut lp: Vec<u8>, tag: Tag) -> Vec<u8> {
+    lp.push((tag | Tag::LISTPACK | Tag::FIELD_TTLS).bits());
+    lp
 }
 
 /// Updates the field at offset `at`, or inserts a new field if `at` is `None`.
-pub(super) fn set(bytes: &mut Box<[u8]>, at: Option<usize>, field: &[u8], value: &[u8], ttl: FieldTtl) {
-    let new_expiry = match ttl {
-        FieldTtl::Keep => None,
-        FieldTtl::Clear => Some(None),
-        FieldTtl::At(at) => Some(Some(at)),
-    };
+pub(super) fn set(lp: &mut impl Buffer, at: Option<usize>, field: &[u8], value: &[u8], ttl: FieldTtl) {
+    let new_expiry = ttl.new_expiry();
     let Some(at) = at else {
-        return insert(bytes, ListpackValue::new(field), ListpackValue::new(value), new_expiry.flatten());
+        return insert(lp, ListpackValue::new(field), ListpackValue::new(value), new_expiry.flatten());
     };
-    let value_at = listpack::after(bytes, at);
-    listpack::replace(bytes, value_at, ListpackValue::new(value));
+    let value_at = listpack::after(lp.bytes(), at);
+    listpack::replace(lp, value_at, ListpackValue::new(value));
     if let Some(expiry) = new_expiry {
-        set_expiry(bytes, at, expiry);
+        set_expiry(lp, at, expiry);
     }
 }
 
 /// Sets or removes the expire time of the field at offset `at`, and moves the field to keep the order.
-pub(super) fn set_expiry(bytes: &mut Box<[u8]>, at: usize, expiry: Option<i64>) {
+pub(super) fn set_expiry(lp: &mut impl Buffer, at: usize, expiry: Option<i64>) {
+    let bytes = lp.bytes();
     let expiry_at = listpack::advance(bytes, at, STRIDE - 1).0;
     let old = decode_expiry(listpack::get(bytes, expiry_at));
     if old == expiry {
         return;
     }
-    listpack::set_int(bytes, expiry_at, expiry.unwrap_or(NO_TTL));
+    listpack::set_int(lp, expiry_at, expiry.unwrap_or(NO_TTL));
+    let bytes = lp.bytes_mut();
     let end = listpack::after(bytes, expiry_at);
     if sort_key(expiry) < sort_key(old) {
         let to = insertion_offset(bytes, at, expiry);
@@ -92,7 +99,7 @@ pub(super) fn set_expiry(bytes: &mut Box<[u8]>, at: usize, expiry: Option<i64>) 
     }
 }
 
-fn sort_key(expiry: Option<i64>) -> i64 {
+pub(super) fn sort_key(expiry: Option<i64>) -> i64 {
     expiry.unwrap_or(i64::MAX)
 }
 
@@ -109,19 +116,20 @@ fn insertion_offset(bytes: &[u8], mut before: usize, expiry: Option<i64>) -> usi
 }
 
 /// Inserts a field in expire time order, after fields with the same time.
-fn insert(bytes: &mut Box<[u8]>, field: ListpackValue<'_>, value: ListpackValue<'_>, expiry: Option<i64>) {
-    let at = insertion_offset(bytes, listpack::end(bytes), expiry);
-    listpack::splice(bytes, at, 0, &[field, value, ListpackValue::Int(expiry.unwrap_or(NO_TTL))]);
+fn insert(lp: &mut impl Buffer, field: ListpackValue<'_>, value: ListpackValue<'_>, expiry: Option<i64>) {
+    let at = insertion_offset(lp.bytes(), listpack::end(lp.bytes()), expiry);
+    listpack::splice(lp, at, 0, &[field, value, ListpackValue::Int(expiry.unwrap_or(NO_TTL))]);
 }
 
 /// Removes up to `max` fields that are expired at `now_ms`, passing each name to `each`. Returns the number
 /// removed.
 pub(super) fn remove_expired(
-    bytes: &mut Box<[u8]>,
+    lp: &mut impl Buffer,
     now_ms: i64,
     max: usize,
     each: &mut dyn FnMut(&[u8]),
 ) -> usize {
+    let bytes = lp.bytes();
     let Some(first) = listpack::first(bytes) else { return 0 };
     let mut expired = 0;
     let mut values = listpack::iter(bytes);
@@ -132,6 +140,6 @@ pub(super) fn remove_expired(
         each(field.bytes(&mut listpack::DigitBuffer::default()));
         expired += 1;
     }
-    listpack::delete(bytes, first, expired * STRIDE);
+    listpack::delete(lp, first, expired * STRIDE);
     expired
 }

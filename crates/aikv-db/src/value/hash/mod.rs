@@ -1,18 +1,15 @@
 //! The hash type. A small hash with short fields is stored either as a listpack or as a *shaped* hash. A
 //! shaped hash stores only its values and shares its field names with other hashes. Setting a TTL on a field
 //! converts a small hash to `listpackex`. A larger hash uses a hash table and never converts back.
-//!
-//! A long value makes any hash a hash table in Redis, whose fixed cost would dwarf a few fields. A small
-//! shaped hash therefore only gets a flag, with which it is reported and saved as a hash table. Once it
-//! cannot stay small and shaped, it becomes a real one.
+//! Each packed encoding can stand in for a small table; see [`packed`].
 //!
 //! Read hashes through [`view`], which hides fields that are expired at the given time; [`remove_expired`]
 //! deletes them. The functions that modify a hash treat expired fields like any other, so a write command
-//! must remove the expired fields first. The caller must delete a key whose hash has become empty.
+//! must remove the expired fields first. A stored hash changes only inside `Keyspace::modify_hash`.
 //!
 //! - `table`: the hash table encoding. `listpack_ex`: the listpack with field TTLs.
 //! - `shape`: shared lists of field names. `shaped`: the encoding that uses those lists. A shaped hash is
-//!   reported and saved as a listpack, unless it has that flag.
+//!   reported and saved as a listpack, unless it is a stand-in.
 
 mod listpack_ex;
 mod shape;
@@ -25,13 +22,13 @@ pub use shape::shape_count;
 pub use shaped::ShapedHash;
 pub use table::FieldTable;
 
-use super::packed::{self, DuplicateChecker, PackedBuffer};
+use super::packed::{self, DuplicateChecker, Tag, TaggedBuffer};
 use super::{CorruptValue, Entry, ListpackValue, NewKey, Object, ValueType};
 use crate::resp::Args;
 use aikv_collections::dict;
 use aikv_collections::dict::CursorScope;
 use aikv_collections::element::HashField;
-use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
+use aikv_collections::entry::{NewPayload, PayloadMut};
 use aikv_collections::hash::hash_bytes;
 use aikv_collections::listpack::{self, DigitBuffer, headerless};
 use aikv_sys::util::rng::Rng;
@@ -45,9 +42,9 @@ pub const EXPIRY_MAX: i64 = (1 << 48) - 1;
 /// Maximum number of attempts to pick an unexpired field at random. If every attempt hits an expired field,
 /// `HashView::random` falls back to a linear scan.
 const RANDOM_TRIES: u32 = 100;
-/// The limits of a shaped hash that stands for a hash table. They keep a change as fast as in a table.
-const FLAGGED_FIELDS_MAX: usize = 16;
-const FLAGGED_BYTES_MAX: usize = 1024;
+/// [`set_expiries`] encodes a packed hash anew for at least this many fields, if they are at least one in so
+/// many of its fields.
+const REPACK_MIN_FIELDS: usize = 4;
 
 /// The thresholds at which a hash converts to a hash table (the `hash-max-listpack-*` options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,15 +53,6 @@ pub struct HashLimits {
     pub max_listpack_entries: usize,
     /// Maximum length of a listpack field or value, in bytes.
     pub max_listpack_value: usize,
-}
-
-/// The hash encodings that are allocated separately from the entry.
-pub enum HashObject {
-    /// A listpack of (field, value, expire time) triples, sorted by expire time. Fields without a TTL store 0
-    /// and come last.
-    ListpackEx(Box<[u8]>),
-    /// A hash table of fields.
-    Table(FieldTable),
 }
 
 /// The effect on a field's TTL when its value is set.
@@ -78,6 +66,17 @@ pub enum FieldTtl {
     At(i64),
 }
 
+impl FieldTtl {
+    /// Returns the expire time that the field gets, or `None` if the field keeps its own.
+    fn new_expiry(self) -> Option<Option<i64>> {
+        match self {
+            FieldTtl::Keep => None,
+            FieldTtl::Clear => Some(None),
+            FieldTtl::At(at) => Some(Some(at)),
+        }
+    }
+}
+
 /// A hash field with its value and expire time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FieldEntry<'a> {
@@ -89,14 +88,15 @@ pub struct FieldEntry<'a> {
     pub expiry: Option<i64>,
 }
 
-/// A borrowed hash in its internal encoding.
+/// A borrowed hash in its internal encoding. [`HashView::is_table`] can be true for each of them.
 #[derive(Clone, Copy)]
 pub enum HashRepr<'a> {
     /// Alternating fields and values.
     Listpack(&'a [u8]),
-    /// Values only. Reported and saved as a listpack, or as a table if [`HashView::is_table`].
+    /// Values only. Reported and saved as a listpack.
     Shaped(ShapedHash<'a>),
-    /// Triples of field, value and expire time. See [`HashObject::ListpackEx`].
+    /// Triples of field, value and expire time, sorted by that time. Fields without a TTL store 0 and come
+    /// last.
     ListpackEx(&'a [u8]),
     /// A hash table of fields.
     Table(&'a FieldTable),
@@ -106,6 +106,7 @@ pub enum HashRepr<'a> {
 #[derive(Clone, Copy)]
 pub struct HashView<'a> {
     repr: HashRepr<'a>,
+    tag: Tag,
     now_ms: i64,
 }
 
@@ -113,15 +114,17 @@ pub struct HashView<'a> {
 /// `i64::MIN` to include expired fields.
 #[inline]
 pub fn view(entry: &Entry, now_ms: i64) -> HashView<'_> {
-    let repr = match entry.payload() {
-        Payload::Object(Object::Hash(HashObject::Table(table))) => HashRepr::Table(table),
-        Payload::Object(Object::Hash(HashObject::ListpackEx(bytes))) => HashRepr::ListpackEx(bytes),
-        _ => {
-            let bytes = packed::bytes(entry).expect("a hash is packed or a hash object");
-            ShapedHash::new(bytes).map_or(HashRepr::Listpack(bytes), HashRepr::Shaped)
-        }
-    };
-    HashView { repr, now_ms }
+    if let Some(Object::Hash(table)) = entry.object() {
+        return HashView { repr: HashRepr::Table(table), tag: Tag::empty(), now_ms };
+    }
+    let bytes = packed::bytes(entry).expect("a hash is packed or a table");
+    if let Some(shaped) = ShapedHash::new(bytes) {
+        let tag = if shaped.is_stand_in() { Tag::STAND_IN } else { Tag::empty() };
+        return HashView { repr: HashRepr::Shaped(shaped), tag, now_ms };
+    }
+    let (lp, tag) = packed::split_tag(bytes);
+    let repr = if tag.contains(Tag::FIELD_TTLS) { HashRepr::ListpackEx(lp) } else { HashRepr::Listpack(lp) };
+    HashView { repr, tag, now_ms }
 }
 
 /// An iterator over all fields, including expired ones.
@@ -196,12 +199,22 @@ impl<'a> HashView<'a> {
     /// Returns true if the hash is reported and saved as a hash table, as it would be in Redis.
     #[inline]
     pub fn is_table(self) -> bool {
-        matches!(self.repr, HashRepr::Table(_)) || self.is_flagged()
+        matches!(self.repr, HashRepr::Table(_)) || self.is_stand_in()
     }
 
     #[inline]
-    fn is_flagged(self) -> bool {
-        matches!(self.repr, HashRepr::Shaped(shaped) if shaped.is_flagged())
+    fn is_stand_in(self) -> bool {
+        self.tag.contains(Tag::STAND_IN)
+    }
+
+    /// Returns the bytes that the hash itself stores, or `None` for a real table.
+    #[inline]
+    fn packed_bytes(self) -> Option<&'a [u8]> {
+        match self.repr {
+            HashRepr::Listpack(bytes) | HashRepr::ListpackEx(bytes) => Some(bytes),
+            HashRepr::Shaped(shaped) => Some(shaped.values()),
+            HashRepr::Table(_) => None,
+        }
     }
 
     /// Returns the name for `OBJECT ENCODING`.
@@ -385,71 +398,94 @@ pub fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&listpack::EMPTY)
 }
 
-/// Converts to a hash table in advance if the new fields would not fit in a compact encoding. `fields` is the
-/// number of new fields, and `strings` yields their names and values. Returns true if one of those is too
-/// long for a listpack. Redis: `hashTypeTryConversion`.
+/// Converts to a hash table or its stand-in in advance if the new fields would not fit in a listpack.
+/// `fields` is their number, and `strings` yields their names and values. Redis: `hashTypeTryConversion`.
 pub fn prepare<'a>(
     entry: &mut Entry,
     limits: &HashLimits,
     fields: usize,
     strings: impl Iterator<Item = &'a [u8]>,
-) -> bool {
-    let packed = match view(entry, i64::MIN).repr {
-        HashRepr::Listpack(bytes) | HashRepr::ListpackEx(bytes) => bytes,
-        HashRepr::Shaped(shaped) => shaped.values(),
-        HashRepr::Table(_) => return false,
-    };
+) {
+    let Some(bytes) = view(entry, i64::MIN).packed_bytes() else { return };
     let (sum, longest) =
         strings.fold((0, 0), |(sum, longest), text| (sum + text.len(), text.len().max(longest)));
-    let has_long = longest > limits.max_listpack_value;
-    if fields > limits.max_listpack_entries
-        || (has_long && (fields > FLAGGED_FIELDS_MAX || sum > FLAGGED_BYTES_MAX))
-        || !listpack::can_grow_by(packed, sum)
+    if fields <= limits.max_listpack_entries
+        && longest <= limits.max_listpack_value
+        && listpack::can_grow_by(bytes, sum)
     {
+        return;
+    }
+    if packed::can_stand_in(limits.max_listpack_entries, fields, sum) {
+        make_large(entry, limits);
+    } else {
         make_table(entry);
     }
-    has_long
 }
 
-/// Flags a small shaped hash, and converts any other to a hash table. Must follow each change that could have
-/// lost the flag, or made a flagged hash grow.
-fn keep_as_table(entry: &mut Entry) {
+/// Makes a small hash a stand-in, and any other a table. Must follow each change that sets a field of a
+/// stand-in, which may have grown or lost its tag.
+fn make_large(entry: &mut Entry, limits: &HashLimits) {
+    let hash = view(entry, i64::MIN);
+    let Some(bytes) = hash.packed_bytes() else { return };
+    if !packed::can_stand_in(limits.max_listpack_entries, hash.len(), bytes.len()) {
+        make_table(entry);
+    } else if !hash.is_stand_in() {
+        tag_as_stand_in(entry);
+    }
+}
+
+fn tag_as_stand_in(entry: &mut Entry) {
     match view(entry, i64::MIN).repr {
-        HashRepr::Shaped(shaped)
-            if shaped.shape().len() <= FLAGGED_FIELDS_MAX
-                && shaped.shape().names().len() + shaped.values().len() <= FLAGGED_BYTES_MAX =>
-        {
-            shaped::set_flag(entry)
-        }
-        _ => _ = make_table(entry),
+        HashRepr::Shaped(_) => shaped::tag_as_stand_in(entry),
+        _ => packed::tag_as_stand_in(entry),
     }
 }
 
 /// Sets fields from alternating field and value arguments. Returns the number of new fields.
 pub fn set_all(entry: &mut Entry, limits: &HashLimits, fields: Args<'_>) -> usize {
-    let mut done = 0;
-    if fields.len() > 2 {
-        let has_long = prepare(entry, limits, fields.len() / 2, fields.iter());
-        if is_empty_listpack(entry) {
-            let every_other = |first: usize| {
-                (first..fields.len()).step_by(2).map(move |i| ListpackValue::new(fields.get(i)))
-            };
-            if let Some(bytes) =
-                shape::for_names(every_other(0)).and_then(|shape| shaped::pack(shape, every_other(1)))
-            {
-                entry.set_payload(ValueType::Hash as u8, packed::payload(&bytes));
-                done = fields.len() / 2;
-            } else {
-                append(entry, ListpackValue::new(fields.get(0)), ListpackValue::new(fields.get(1)));
-                done = 1;
+    set_pairs(entry, limits, (0..fields.len() / 2).map(|i| [fields.get(2 * i), fields.get(2 * i + 1)]))
+}
+
+/// Like [`set_all`], for pairs of a field and its value.
+#[inline]
+pub fn set_pairs<'a>(
+    entry: &mut Entry,
+    limits: &HashLimits,
+    pairs: impl ExactSizeIterator<Item = [&'a [u8]; 2]> + Clone,
+) -> usize {
+    if pairs.len() > 1 {
+        prepare(entry, limits, pairs.len(), pairs.clone().flatten());
+        if is_empty_listpack(entry)
+            && let Some(bytes) = pack(pairs.clone())
+        {
+            let is_stand_in = view(entry, i64::MIN).is_stand_in();
+            entry.set_payload(ValueType::Hash as u8, packed::payload(&bytes));
+            if is_stand_in {
+                make_large(entry, limits);
             }
-            if has_long {
-                keep_as_table(entry);
-            }
+            return pairs.len();
         }
     }
-    let set = |i: &usize| set(entry, limits, fields.get(*i), fields.get(i + 1), FieldTtl::Clear);
-    done + (2 * done..fields.len()).step_by(2).filter(set).count()
+    pairs.filter(|[field, value]| set(entry, limits, field, value, FieldTtl::Clear)).count()
+}
+
+/// Encodes a whole hash, with a shape if its names have one. Returns `None` if a name is repeated.
+fn pack<'a>(pairs: impl Iterator<Item = [&'a [u8]; 2]> + Clone) -> Option<Vec<u8>> {
+    let names = pairs.clone().map(|[name, _]| ListpackValue::new(name));
+    let values = pairs.map(|[_, value]| ListpackValue::new(value));
+    if let Some(bytes) = shape::for_names(names.clone()).and_then(|shape| shaped::pack(shape, values.clone()))
+    {
+        return Some(bytes);
+    }
+    let mut seen = DuplicateChecker::new();
+    let lp = packed::build_listpack(|lp| {
+        for (name, value) in names.clone().zip(values) {
+            seen.add(name);
+            lp.push(name);
+            lp.push(value);
+        }
+    });
+    seen.are_all_distinct(names).then_some(lp)
 }
 
 fn is_empty_listpack(entry: &Entry) -> bool {
@@ -458,8 +494,8 @@ fn is_empty_listpack(entry: &Entry) -> bool {
 
 /// Appends a new field to a listpack hash.
 fn append(entry: &mut Entry, field: ListpackValue<'_>, value: ListpackValue<'_>) {
-    let end = packed::bytes(entry).map_or(0, listpack::end);
-    listpack::splice(&mut PackedBuffer(entry), end, 0, &[field, value]);
+    let end = view(entry, i64::MIN).packed_bytes().map_or(0, listpack::end);
+    listpack::splice(&mut TaggedBuffer::new(entry), end, 0, &[field, value]);
 }
 
 /// Adds a new field to a shaped or empty hash. `old` is the current shape, or `None` for an empty hash. Falls
@@ -484,39 +520,34 @@ fn add_field_with_shape(
 /// Sets a field. Returns true if the field is new.
 pub fn set(entry: &mut Entry, limits: &HashLimits, field: &[u8], value: &[u8], ttl: FieldTtl) -> bool {
     let hash = view(entry, i64::MIN);
-    let longest = field.len().max(value.len());
-    let needs_flag = hash.is_flagged() || (longest > limits.max_listpack_value && !hash.is_table());
-    if !needs_flag {
-        return set_in_encoding(entry, limits, field, value, ttl);
+    let is_large = hash.is_stand_in() || field.len().max(value.len()) > limits.max_listpack_value;
+    let new_bytes = field.len() + value.len();
+    let can_be_packed = hash.packed_bytes().is_some_and(|bytes| listpack::can_grow_by(bytes, new_bytes))
+        && (!is_large || packed::can_stand_in(limits.max_listpack_entries, hash.len(), new_bytes));
+    if !can_be_packed {
+        return make_table(entry).set(field, value, ttl.new_expiry());
     }
-    if longest > FLAGGED_BYTES_MAX || hash.len() > FLAGGED_FIELDS_MAX || matches!(ttl, FieldTtl::At(_)) {
-        make_table(entry);
+    let created = set_packed(entry, field, value, ttl);
+    if is_large || (created && view(entry, i64::MIN).len() > limits.max_listpack_entries) {
+        make_large(entry, limits);
     }
-    let created = set_in_encoding(entry, limits, field, value, ttl);
-    keep_as_table(entry);
     created
 }
 
-/// Like [`set`], but ignores `hash-max-listpack-value` and the flag.
-fn set_in_encoding(
-    entry: &mut Entry,
-    limits: &HashLimits,
-    field: &[u8],
-    value: &[u8],
-    ttl: FieldTtl,
-) -> bool {
+/// Like [`set`] for a packed hash, but ignores the limits, and may drop the tag of a stand-in.
+fn set_packed(entry: &mut Entry, field: &[u8], value: &[u8], ttl: FieldTtl) -> bool {
     if let FieldTtl::At(_) = ttl {
         make_listpack_ex(entry);
     }
-    let created = match view(entry, i64::MIN).repr {
+    match view(entry, i64::MIN).repr {
         HashRepr::Shaped(shaped) if !shaped.has_capacity(value.len()) => {
             shaped::make_listpack(entry);
-            return set_in_encoding(entry, limits, field, value, ttl);
+            set_packed(entry, field, value, ttl)
         }
         HashRepr::Shaped(shaped) => match shaped.position(field) {
             Some(field_index) => {
                 shaped::replace(entry, field_index, ListpackValue::new(value));
-                return false;
+                false
             }
             None => {
                 add_field_with_shape(
@@ -528,20 +559,14 @@ fn set_in_encoding(
                 true
             }
         },
-        HashRepr::Listpack(bytes) | HashRepr::ListpackEx(bytes)
-            if !listpack::can_grow_by(bytes, field.len() + value.len()) =>
-        {
-            make_table(entry);
-            return set_in_encoding(entry, limits, field, value, ttl);
-        }
         HashRepr::Listpack(bytes) if listpack::is_empty(bytes) => {
             add_field_with_shape(entry, None, ListpackValue::new(field), ListpackValue::new(value));
             true
         }
         HashRepr::Listpack(bytes) => match find(bytes, field, 2).map(|at| listpack::after(bytes, at)) {
             Some(at) => {
-                listpack::replace(&mut PackedBuffer(entry), at, ListpackValue::new(value));
-                return false;
+                listpack::replace(&mut TaggedBuffer::new(entry), at, ListpackValue::new(value));
+                false
             }
             None => {
                 append(entry, ListpackValue::new(field), ListpackValue::new(value));
@@ -550,22 +575,11 @@ fn set_in_encoding(
         },
         HashRepr::ListpackEx(bytes) => {
             let at = find(bytes, field, 3);
-            listpack_ex::set(listpack_ex_mut(entry), at, field, value, ttl);
+            listpack_ex::set(&mut TaggedBuffer::new(entry), at, field, value, ttl);
             at.is_none()
         }
-        HashRepr::Table(_) => {
-            let expiry = match ttl {
-                FieldTtl::Keep => None,
-                FieldTtl::Clear => Some(None),
-                FieldTtl::At(at) => Some(Some(at)),
-            };
-            return make_table(entry).set(field, value, expiry);
-        }
-    };
-    if created && view(entry, i64::MIN).len() > limits.max_listpack_entries {
-        make_table(entry);
+        HashRepr::Table(_) => unreachable!("the hash is packed"),
     }
-    created
 }
 
 /// Removes a field. Returns false if it does not exist.
@@ -574,15 +588,15 @@ pub fn remove(entry: &mut Entry, field: &[u8]) -> bool {
         HashRepr::Listpack(bytes) => (bytes, 2),
         HashRepr::Shaped(shaped) => {
             let Some(field_index) = shaped.position(field) else { return false };
-            let is_flagged = shaped.is_flagged();
+            let is_stand_in = shaped.is_stand_in();
             if let Some(shape) = shape::without_name(shaped.shape(), field_index) {
                 shaped::remove(entry, field_index, shape);
             } else {
                 shaped::make_listpack(entry);
                 remove(entry, field);
             }
-            if is_flagged {
-                keep_as_table(entry);
+            if is_stand_in {
+                tag_as_stand_in(entry);
             }
             return true;
         }
@@ -590,10 +604,7 @@ pub fn remove(entry: &mut Entry, field: &[u8]) -> bool {
         HashRepr::Table(_) => return make_table(entry).remove(field),
     };
     let Some(at) = find(bytes, field, stride) else { return false };
-    match stride {
-        2 => listpack::delete(&mut PackedBuffer(entry), at, stride),
-        _ => listpack::delete(listpack_ex_mut(entry), at, stride),
-    }
+    listpack::delete(&mut TaggedBuffer::new(entry), at, stride);
     true
 }
 
@@ -608,9 +619,58 @@ pub fn set_expiry(entry: &mut Entry, field: &[u8], expiry: Option<i64>) -> bool 
         HashRepr::Shaped(shaped) => shaped.position(field).is_some(),
         HashRepr::ListpackEx(bytes) => {
             let found = find(bytes, field, 3);
-            found.inspect(|at| listpack_ex::set_expiry(listpack_ex_mut(entry), *at, expiry)).is_some()
+            found.inspect(|at| listpack_ex::set_expiry(&mut TaggedBuffer::new(entry), *at, expiry)).is_some()
         }
         HashRepr::Table(_) => make_table(entry).set_expiry(field, expiry),
+    }
+}
+
+/// Passes each of `fields` to `select`, with its [`HashView::item`] at `now_ms`, and gives the selected
+/// fields the expire time `at`. Stores the same as [`set_expiry`] for each, which moves most of a listpack
+/// each time.
+pub fn set_expiries<'f>(
+    entry: &mut Entry,
+    now_ms: i64,
+    fields: Args<'f>,
+    at: i64,
+    mut select: impl FnMut(&'f [u8], Option<FieldEntry<'_>>) -> bool,
+) {
+    struct Row<'a> {
+        item: FieldEntry<'a>,
+        /// Orders the fields of one expire time: the unchanged ones, and then the others as they changed.
+        change_number: usize,
+    }
+    let hash = view(entry, now_ms);
+    if hash.packed_bytes().is_none() || fields.len() < REPACK_MIN_FIELDS.max(hash.len() / REPACK_MIN_FIELDS) {
+        for field in fields.iter() {
+            if select(field, view(entry, now_ms).item(field)) {
+                set_expiry(entry, field, Some(at));
+            }
+        }
+        return;
+    }
+    let mut rows = Vec::with_capacity(hash.len());
+    rows.extend(hash.items().map(|item| Row { item, change_number: 0 }));
+    let (mut next, mut changes) = (0, 0);
+    for field in fields.iter() {
+        // Clients often name fields in the order in which they are stored.
+        let name = ListpackValue::new(field);
+        let found = (next..rows.len()).chain(0..next).find(|index| rows[*index].item.field == name);
+        next = found.map_or(next, |index| index + 1);
+        let row = found.map(|index| &mut rows[index]).filter(|row| !hash.is_expired(&row.item));
+        if select(field, row.as_ref().map(|row| row.item))
+            && let Some(row) = row
+            && row.item.expiry != Some(at)
+        {
+            changes += 1;
+            row.item.expiry = Some(at);
+            row.change_number = changes;
+        }
+    }
+    if changes > 0 {
+        rows.sort_by_key(|row| (listpack_ex::sort_key(row.item.expiry), row.change_number));
+        let bytes = listpack_ex::with_tag(listpack_ex::pack(rows.iter().map(|row| row.item)), hash.tag);
+        entry.set_payload(ValueType::Hash as u8, packed::payload(&bytes));
     }
 }
 
@@ -622,11 +682,11 @@ pub(crate) fn remove_expired(
     max: usize,
     each: &mut dyn FnMut(&[u8]),
 ) -> usize {
-    match entry.payload_mut() {
-        PayloadMut::Object(Object::Hash(HashObject::ListpackEx(bytes))) => {
-            listpack_ex::remove_expired(bytes, now_ms, max, each)
+    match view(entry, now_ms).repr {
+        HashRepr::ListpackEx(_) => {
+            listpack_ex::remove_expired(&mut TaggedBuffer::new(entry), now_ms, max, each)
         }
-        PayloadMut::Object(Object::Hash(HashObject::Table(table))) => table.remove_expired(now_ms, max, each),
+        HashRepr::Table(_) => make_table(entry).remove_expired(now_ms, max, each),
         _ => 0,
     }
 }
@@ -677,32 +737,24 @@ pub(super) fn load(
         }
         _ => {
             listpack_ex::validate(&lp)?;
-            let large = HashObject::ListpackEx(lp.into_owned().into_boxed_slice());
-            new_key.entry(ValueType::Hash, NewPayload::Object(Box::new(Object::Hash(large))))
+            new_key.entry(
+                ValueType::Hash,
+                packed::payload(&listpack_ex::with_tag(lp.into_owned(), Tag::empty())),
+            )
         }
     };
     if count / stride > limits.max_listpack_entries {
-        make_table(&mut entry);
+        make_large(&mut entry, limits);
     }
     Ok(entry)
 }
 
-fn listpack_ex_mut(entry: &mut Entry) -> &mut Box<[u8]> {
-    match entry.payload_mut() {
-        PayloadMut::Object(Object::Hash(HashObject::ListpackEx(bytes))) => bytes,
-        _ => unreachable!("the hash has the listpackex encoding"),
-    }
-}
-
-/// Converts a listpack or shaped hash so that it can hold field TTLs: to `listpackex`, unless it is flagged.
+/// Converts a listpack or shaped hash so that it can hold field TTLs.
 fn make_listpack_ex(entry: &mut Entry) {
-    if view(entry, i64::MIN).is_flagged() {
-        make_table(entry);
-    }
-    shaped::make_listpack(entry);
-    if let HashRepr::Listpack(bytes) = view(entry, i64::MIN).repr {
-        let large = HashObject::ListpackEx(listpack_ex::from_pairs(bytes));
-        entry.set_payload(ValueType::Hash as u8, NewPayload::Object(Box::new(Object::Hash(large))));
+    let hash = view(entry, i64::MIN);
+    if let HashRepr::Listpack(_) | HashRepr::Shaped(_) = hash.repr {
+        let bytes = listpack_ex::with_tag(listpack_ex::pack(hash.items()), hash.tag);
+        entry.set_payload(ValueType::Hash as u8, packed::payload(&bytes));
     }
 }
 
@@ -716,11 +768,10 @@ pub(crate) fn make_table(entry: &mut Entry) -> &mut FieldTable {
             let (name, value) = (item.field.bytes(&mut name), item.value.bytes(&mut value));
             table.insert_new(hash_bytes(name), name, value, item.expiry);
         }
-        let large = HashObject::Table(table);
-        entry.set_payload(ValueType::Hash as u8, NewPayload::Object(Box::new(Object::Hash(large))));
+        entry.set_payload(ValueType::Hash as u8, NewPayload::Object(Box::new(Object::Hash(table))));
     }
     match entry.payload_mut() {
-        PayloadMut::Object(Object::Hash(HashObject::Table(table))) => table,
+        PayloadMut::Object(Object::Hash(table)) => table,
         _ => unreachable!("the hash was made a table"),
     }
 }

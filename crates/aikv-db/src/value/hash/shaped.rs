@@ -2,11 +2,11 @@
 //!
 //! 1. The values, as headerless listpack elements.
 //! 2. The offset of every eighth value (*marks*), so that a lookup touches only one or two cache lines.
-//! 3. The shape ID as a little-endian `u16`, with [`TABLE_FLAG`]. The last byte is never 0xff, whereas a
-//!    listpack always ends with 0xff. That byte therefore distinguishes the two encodings.
+//! 3. The shape ID as a little-endian `u16`, with [`Tag::STAND_IN`]. IDs need only 12 bits, so the last byte
+//!    lacks [`Tag::LISTPACK`], which distinguishes the two encodings.
 
 use super::shape::{self, Shape};
-use crate::value::packed::{self, PackedBuffer};
+use crate::value::packed::{self, PackedBuffer, Tag};
 use crate::value::{Entry, ValueType};
 use aikv_collections::buffer::Buffer;
 use aikv_collections::listpack::{self, ListpackValue, headerless};
@@ -20,9 +20,6 @@ const VALUES_PER_MARK: usize = 8;
 const VALUES_MAX: usize = u16::MAX as usize;
 /// Number of bytes prefetched for a value.
 const PREFETCH_BYTES: usize = 128;
-const END_OF_LISTPACK: u8 = 0xff;
-/// Set in the last byte if the hash is reported and saved as a hash table. IDs need only 12 bits.
-const TABLE_FLAG: u8 = 0x40;
 
 /// A read-only view of a hash that stores only its values and shares its field names.
 #[derive(Clone, Copy)]
@@ -30,7 +27,7 @@ pub struct ShapedHash<'a> {
     shape: &'static Shape,
     values: &'a [u8],
     marks: &'a [u8],
-    is_flagged: bool,
+    is_stand_in: bool,
 }
 
 /// Returns the number of marks for this many values.
@@ -44,11 +41,11 @@ impl<'a> ShapedHash<'a> {
     #[inline]
     pub(super) fn new(bytes: &'a [u8]) -> Option<ShapedHash<'a>> {
         match bytes {
-            [.., END_OF_LISTPACK] | [] => None,
+            [.., last] if last & Tag::LISTPACK.bits() != 0 => None,
             [rest @ .., low, high] => {
-                let shape = shape::by_id(u16::from_le_bytes([*low, *high & !TABLE_FLAG]));
+                let shape = shape::by_id(u16::from_le_bytes([*low, *high & !Tag::STAND_IN.bits()]));
                 let (values, marks) = rest.split_at(rest.len() - WORD * mark_count(shape.len()));
-                Some(ShapedHash { shape, values, marks, is_flagged: high & TABLE_FLAG != 0 })
+                Some(ShapedHash { shape, values, marks, is_stand_in: high & Tag::STAND_IN.bits() != 0 })
             }
             _ => unreachable!("a packed hash ends with a shape ID or a listpack terminator"),
         }
@@ -60,8 +57,8 @@ impl<'a> ShapedHash<'a> {
     }
 
     #[inline]
-    pub(super) fn is_flagged(self) -> bool {
-        self.is_flagged
+    pub(super) fn is_stand_in(self) -> bool {
+        self.is_stand_in
     }
 
     /// Returns the index of a field.
@@ -129,9 +126,9 @@ fn view(entry: &Entry) -> ShapedHash<'_> {
     packed::bytes(entry).and_then(ShapedHash::new).expect("the hash has a shape")
 }
 
-/// Sets [`TABLE_FLAG`]. A change of the shape clears it.
-pub(super) fn set_flag(entry: &mut Entry) {
-    *PackedBuffer(entry).bytes_mut().last_mut().expect("the hash has a shape") |= TABLE_FLAG;
+/// Sets [`Tag::STAND_IN`]. A change of the shape clears it.
+pub(super) fn tag_as_stand_in(entry: &mut Entry) {
+    *PackedBuffer(entry).bytes_mut().last_mut().expect("the hash has a shape") |= Tag::STAND_IN.bits();
 }
 
 fn set_shape(bytes: &mut [u8], shape: &Shape) {
@@ -141,7 +138,11 @@ fn set_shape(bytes: &mut [u8], shape: &Shape) {
 
 /// Encodes a hash from its shape and values. Returns `None` if the values are too large.
 pub(super) fn pack<'v>(shape: &Shape, values: impl Iterator<Item = ListpackValue<'v>>) -> Option<Vec<u8>> {
-    append_trailer(shape, headerless::pack(values))
+    let mut bytes = Vec::with_capacity(packed::STAND_IN_BYTES_MAX);
+    for value in values {
+        headerless::push(&mut bytes, value);
+    }
+    append_trailer(shape, bytes)
 }
 
 /// Appends the marks and the shape ID to the encoded values. Returns `None` if the values are too large.

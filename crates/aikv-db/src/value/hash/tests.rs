@@ -161,13 +161,42 @@ fn small_hash_with_a_long_value_stays_packed_and_is_a_hashtable_for_good() {
             assert_eq!(added, pairs.chunks(2).filter(insert).count());
             has_had_long |= pairs.iter().any(|text| text.len() > 64);
             assert_eq!((encoding(&entry) == "hashtable", &visible_fields(&entry, 0)), (has_had_long, &model));
-            if view(&entry, 0).is_flagged() {
-                assert!(packed::bytes(&entry).unwrap().len() <= FLAGGED_BYTES_MAX + 4);
+            if view(&entry, 0).is_stand_in() {
+                assert!(packed::bytes(&entry).unwrap().len() <= packed::STAND_IN_BYTES_MAX + 64);
                 flagged += 1;
             }
         }
     }
     assert!(flagged > 200, "{flagged}");
+}
+
+#[test]
+fn setting_many_expire_times_stores_the_same_bytes_as_setting_each() {
+    let mut random = Random::from_env();
+    let limits = HashLimits { max_listpack_entries: 12, max_listpack_value: 512 };
+    for _ in 0..rounds() {
+        let mut each = empty_entry(ValueType::Hash);
+        for name in &NAMES[..1 + random.below(20) as usize] {
+            set(&mut each, &limits, name, &random_value(&mut random), FieldTtl::Clear);
+        }
+        let mut at_once = crate::value::duplicate(&each, b"");
+        for now_ms in 0..4 {
+            let fields = Vec::from_iter((0..random.below(12)).map(|_| NAMES[random.below(20) as usize]));
+            let (at, skipped) = (1 + random.below(5) as i64, random.below(6) as i64);
+            set_expiries(
+                &mut at_once,
+                now_ms,
+                OwnedArgs::from_slices(&fields).as_args(),
+                at,
+                |field, item| {
+                    assert_eq!(item, view(&each, now_ms).item(field));
+                    item.is_some_and(|item| item.expiry != Some(skipped))
+                        && set_expiry(&mut each, field, Some(at))
+                },
+            );
+            assert_eq!(packed::bytes(&at_once), packed::bytes(&each));
+        }
+    }
 }
 
 #[test]

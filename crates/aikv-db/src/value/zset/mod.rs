@@ -1,6 +1,6 @@
 //! The sorted set type. A sorted set is a listpack while it has few and short members. Beyond that it is a B+
 //! tree with a hash table, which `OBJECT ENCODING` reports as `skiplist`. Removing members never converts it
-//! back.
+//! back. A listpack can stand in for a small tree; see [`packed`].
 //!
 //! All range operations work on ranks: [`ZsetView::ranks`] converts a pair of score or lexicographic bounds
 //! to a rank range, which is then counted, read or removed. Read sorted sets through [`view`]. The caller
@@ -12,7 +12,7 @@ mod tests;
 
 pub use aikv_collections::sorted_set::{BoundSide, SortedBound, SortedSet};
 
-use super::packed::{self, DuplicateChecker, PackedBuffer};
+use super::packed::{self, DuplicateChecker, TaggedBuffer};
 use super::{CorruptValue, Direction, Entry, ListpackValue, NewKey, Object, ValueType};
 use aikv_collections::entry::{NewPayload, Payload, PayloadMut};
 use aikv_collections::hash::hash_bytes;
@@ -45,8 +45,15 @@ pub enum ZsetView<'a> {
 pub fn view(entry: &Entry) -> ZsetView<'_> {
     match entry.payload() {
         Payload::Object(Object::Zset(set)) => ZsetView::Skiplist(set),
-        _ => ZsetView::Listpack(packed::bytes(entry).expect("a sorted set is packed or a tree")),
+        _ => ZsetView::Listpack(
+            packed::split_tag(packed::bytes(entry).expect("a sorted set is packed or a tree")).0,
+        ),
     }
+}
+
+/// Returns true if the sorted set is reported and saved as a skiplist, as it would be in Redis.
+pub fn is_skiplist(entry: &Entry) -> bool {
+    packed::is_large(entry)
 }
 
 /// An iterator over members and scores in rank order.
@@ -105,14 +112,6 @@ impl<'a> ZsetView<'a> {
     /// Returns true if there are no members.
     pub fn is_empty(self) -> bool {
         self.len() == 0
-    }
-
-    /// Returns the name for `OBJECT ENCODING`.
-    pub(crate) fn encoding(self) -> &'static str {
-        match self {
-            ZsetView::Listpack(_) => "listpack",
-            ZsetView::Skiplist(_) => "skiplist",
-        }
     }
 
     /// Returns the score of `member`, or `None` if it is absent.
@@ -228,12 +227,12 @@ pub fn empty() -> NewPayload<'static, Object> {
     NewPayload::Inline(&listpack::EMPTY)
 }
 
-/// Converts to a tree in advance if the new members would not fit in a listpack. `adding` is their number,
-/// and `longest` is the length of the longest one in bytes.
+/// Converts to a tree or its stand-in in advance if the new members would not fit in a listpack. `adding` is
+/// their number, and `longest` is the length of the longest one in bytes.
 pub fn prepare(entry: &mut Entry, limits: &ZsetLimits, adding: usize, longest: usize) {
     let new = view(entry).is_empty();
     if adding > limits.max_listpack_entries || (new && longest > limits.max_listpack_value) {
-        make_tree(entry);
+        make_large(entry, limits, adding, longest);
     }
 }
 
@@ -247,15 +246,19 @@ pub fn set(entry: &mut Entry, limits: &ZsetLimits, member: &[u8], score: f64) ->
         if let Some(at) = found {
             let old = pairs::get(bytes, at).1;
             if old != score {
-                pairs::insert(&mut PackedBuffer(entry), found, member, score);
+                pairs::insert(&mut TaggedBuffer::new(entry), found, member, score);
             }
             return Some(old);
         }
-        let fits = listpack::len(bytes) / 2 < limits.max_listpack_entries
+        let fits = !is_skiplist(entry)
+            && listpack::len(bytes) / 2 < limits.max_listpack_entries
             && member.len() <= limits.max_listpack_value
             && listpack::can_grow_by(bytes, member.len());
-        if fits {
-            pairs::insert(&mut PackedBuffer(entry), None, member, score);
+        if !fits {
+            make_large(entry, limits, 1, member.len());
+        }
+        if let ZsetView::Listpack(_) = view(entry) {
+            pairs::insert(&mut TaggedBuffer::new(entry), None, member, score);
             return None;
         }
     }
@@ -264,7 +267,8 @@ pub fn set(entry: &mut Entry, limits: &ZsetLimits, member: &[u8], score: f64) ->
 
 /// Adds distinct members in ascending order to an empty sorted set.
 pub fn fill<M: AsRef<[u8]>>(entry: &mut Entry, limits: &ZsetLimits, members: &[(M, f64)]) {
-    if members.len() <= limits.max_listpack_entries {
+    prepare(entry, limits, members.len(), members.first().map_or(0, |(member, _)| member.as_ref().len()));
+    if let ZsetView::Listpack(_) = view(entry) {
         for (member, score) in members {
             set(entry, limits, member.as_ref(), *score);
         }
@@ -283,7 +287,7 @@ pub fn remove(entry: &mut Entry, member: &[u8]) -> Option<f64> {
         ZsetView::Listpack(bytes) => {
             let at = pairs::find(bytes, member)?;
             let score = pairs::get(bytes, at).1;
-            pairs::remove(&mut PackedBuffer(entry), at);
+            pairs::remove(&mut TaggedBuffer::new(entry), at);
             Some(score)
         }
         ZsetView::Skiplist(_) => make_tree(entry).remove(hash_bytes(member), member),
@@ -302,7 +306,7 @@ pub fn remove_range(
     };
     let front = pairs::seek(bytes, ranks.start);
     let removed = view(entry).range(ranks, Direction::Forward).map(|(m, s)| each(m, s)).count();
-    listpack::delete(&mut PackedBuffer(entry), front, 2 * removed);
+    listpack::delete(&mut TaggedBuffer::new(entry), front, 2 * removed);
     removed
 }
 
@@ -338,8 +342,10 @@ pub(super) fn load(new_key: NewKey<'_>, limits: &ZsetLimits, bytes: &[u8]) -> Re
         return Err(CorruptValue);
     }
     let mut entry = new_key.entry(ValueType::Zset, packed::payload(&lp));
-    if long || count / 2 > limits.max_listpack_entries || !is_sorted(&lp) {
+    if !is_sorted(&lp) {
         make_tree(&mut entry);
+    } else if long || count / 2 > limits.max_listpack_entries {
+        make_large(&mut entry, limits, 0, 0);
     }
     Ok(entry)
 }
@@ -355,6 +361,17 @@ fn is_sorted(lp: &[u8]) -> bool {
         before = Some((member, score));
         is_ordered
     })
+}
+
+/// Makes the set a stand-in with room for `adding` more members of `adding_bytes` in all, or else a tree.
+fn make_large(entry: &mut Entry, limits: &ZsetLimits, adding: usize, adding_bytes: usize) {
+    let Some(bytes) = packed::bytes(entry) else { return };
+    let len = view(entry).len().saturating_add(adding);
+    if packed::can_stand_in(limits.max_listpack_entries, len, bytes.len() + adding_bytes) {
+        packed::tag_as_stand_in(entry);
+    } else {
+        make_tree(entry);
+    }
 }
 
 /// Converts the sorted set to the tree encoding if necessary, and returns the tree.
