@@ -78,7 +78,7 @@ pub fn dump_libraries(sources: &[&[u8]], compression: Compression) -> Vec<u8> {
 pub fn restore_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, RdbError> {
     let mut input = RdbInput::from_payload(&payload[..payload.len().saturating_sub(FOOTER_BYTES)]);
     let mut sources = Vec::new();
-    while !input.is_at_end()? {
+    while input.buffered() > 0 {
         match input.byte()? {
             opcode::FUNCTION => sources.push(input.string()?.bytes().into_owned()),
             opcode::FUNCTION_PRE_GA => {
@@ -154,7 +154,7 @@ pub fn restore(
     let mut partial = PartialValue::start(&mut input, rdb_type, NewKey { key, expiry }, limits)?;
     let complete = partial.step(&mut input, limits, u64::MAX)?;
     debug_assert!(complete, "a step without a byte limit completes the value");
-    if !input.is_at_end()? {
+    if input.buffered() > 0 {
         return Err(input.corrupt("Trailing bytes after the value"));
     }
     Ok(Some(partial.into_entry()).filter(|entry| !is_empty(entry)))

@@ -371,7 +371,8 @@ impl<R: Read> RdbInput<R> {
 }
 
 impl RdbInput<io::Empty> {
-    /// Creates a reader over a copy of a `DUMP` payload, with the checksum disabled.
+    /// Creates a reader over a copy of a `DUMP` payload, with the checksum disabled. All of it is
+    /// [buffered](Self::buffered), whereas [`Self::is_at_end`] would allocate a chunk to find the end.
     pub(crate) fn from_payload(bytes: &[u8]) -> Self {
         RdbInput::with_bytes(bytes.to_vec(), io::empty()).without_checksum()
     }
