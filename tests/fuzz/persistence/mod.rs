@@ -3,7 +3,8 @@
 //! Random commands from the whole command table run on a primary. The data, and everything that introspection
 //! reports about it, must then be equal on a replica, after a full resync, after an AOF replay, after both kinds
 //! of AOF rewrite, after an RDB reload and after a promotion. A command that returns an error must have
-//! changed nothing. `linked` does the same for state that spans keys or belongs to no key.
+//! changed nothing. `linked` does the same for state that spans keys or belongs to no key. `tracking`
+//! checks the invalidations.
 //!
 //! The test fails if a write command never succeeds in changing something, so a new command must be added to
 //! `generator`, and a new data type also to `snapshot`. The seed is printed; set `AIKV_SEED` to repeat a run
@@ -15,6 +16,7 @@ pub mod generator;
 mod linked;
 mod oracle;
 mod snapshot;
+mod tracking;
 
 use aikv::testing::server::command_table;
 use aikv_db::command::spec::{Flags, Spec};
@@ -23,6 +25,7 @@ use aikv_testkit::{Client, Reply, ServerProcess, encode_request, wait_until};
 use generator::{Generator, Request, Timeouts};
 use snapshot::{Activity, DATABASES, Inspector, Snapshot, Value, assert_equal, call};
 use std::collections::BTreeSet;
+use tracking::Tracker;
 
 /// Number of rounds in the default run and in the long run. Each round ends with all the reloads.
 const ROUNDS: u64 = 4;
@@ -42,8 +45,8 @@ const COMMON_OPTIONS: &str = "--enable-debug-assert yes --appendonly yes \
 /// These options make the primary leave its compact encodings earlier than the replica, which checks that no
 /// result depends on the encoding. They also give the primary different defaults for Bloom and cuckoo
 /// filters.
-const PRIMARY_OPTIONS: &str = "--hash-max-listpack-entries 4 --set-max-listpack-entries 4 \
-    --set-max-intset-entries 4 --zset-max-listpack-entries 4 --list-max-listpack-size 3 --list-compress-depth 1 \
+const PRIMARY_OPTIONS: &str = "--hash-max-listpack-entries 0 --set-max-listpack-entries 0 \
+    --set-max-intset-entries 4 --zset-max-listpack-entries 0 --list-max-listpack-size 3 --list-compress-depth 1 \
     --stream-node-max-entries 3 --bf-error-rate 0.1 --bf-initial-size 3 --bf-expansion-factor 1 \
     --cf-initial-size 8 --cf-bucket-size 1 --cf-max-iterations 3 --cf-expansion-factor 2 --cf-max-expansions 6";
 
@@ -128,18 +131,27 @@ impl Run {
         self.generator.remember_payloads(&payloads);
     }
 
-    /// Runs one command. Checks that it changes nothing if it fails, and records its first success.
-    fn run_checked(&mut self, spec: &'static Spec) {
+    /// Runs one command. Checks that it changes nothing if it fails, and invalidates the keys that it changes.
+    /// Records its first success.
+    fn run_checked(&mut self, spec: &'static Spec, tracker: &mut Tracker) {
         let request = self.generator.request(spec, Timeouts::Short);
-        let keys: Vec<_> = request.iter().filter(|arg| generator::is_key(arg)).cloned().collect();
+        let mut keys: Vec<_> = request.iter().filter(|arg| generator::is_key(arg)).cloned().collect();
+        if spec.group == "timeseries" {
+            // A compaction rule changes a key that the request does not name.
+            let series = call(&mut self.client, &["KEYS", "timeseries:*"]);
+            keys.extend(series.items().iter().map(|key| key.bytes().to_vec()));
+        }
         let before = self.inspector.read_keys(&mut self.client, &keys);
         let offset = self.uncovered.contains(spec.name).then(|| repl_offset(&mut self.client));
-        if let Value::Error(error) = self.send(request) {
-            let after = self.inspector.read_keys(&mut self.client, &keys);
+        let reply = self.send(request);
+        let is_first_write = offset.is_some_and(|offset| offset != repl_offset(&mut self.client));
+        let after = self.inspector.read_keys(&mut self.client, &keys);
+        if let Value::Error(error) = reply {
             assert_equal(&format!("the error {error}"), &before, &after, &self.history);
-        } else if offset.is_some_and(|offset| offset != repl_offset(&mut self.client)) {
+        } else if is_first_write {
             self.uncovered.remove(spec.name);
         }
+        tracker.assert_invalidated(before, after, &self.history);
     }
 
     /// Runs commands without reading their keys first, because such a read would remove expired keys and
@@ -172,9 +184,10 @@ impl Run {
     }
 
     fn run_checked_batch(&mut self, specs: &[&'static Spec]) {
+        let mut tracker = Tracker::connect(&self.primary);
         for _ in 0..COMMANDS_PER_BATCH {
             let spec = self.generator.choose_command(specs);
-            self.run_checked(spec);
+            self.run_checked(spec, &mut tracker);
         }
     }
 

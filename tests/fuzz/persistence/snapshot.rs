@@ -25,7 +25,7 @@ pub enum Value {
 
 impl Value {
     /// Parses the complete reply at the start of `input` and advances past it.
-    fn parse(input: &mut &[u8]) -> Value {
+    pub fn parse(input: &mut &[u8]) -> Value {
         let Token { kind, text, number } = Token::parse(input).expect("a complete reply");
         match kind {
             b'-' => Value::Error(String::from_utf8_lossy(text).into_owned()),
@@ -106,7 +106,7 @@ pub struct Location {
     /// The database index. `None` means the selected database, or no database for functions and
     /// dictionaries.
     db: Option<usize>,
-    key: Vec<u8>,
+    pub key: Vec<u8>,
 }
 
 pub type Snapshot = BTreeMap<Location, Value>;
