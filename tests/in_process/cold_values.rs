@@ -189,6 +189,16 @@ fn busy_and_indexed_keys_stay_hot_under_every_policy() {
 }
 
 #[test]
+fn stand_in_keeps_its_encoding_when_cold_and_stays_hot_with_field_ttls() {
+    let (mut test, long) = (Fixture::compressing(), "v".repeat(1000));
+    test.run(&format!("SADD s {long}\r\nHSETEX h EX 200 FIELDS 1 f {long}"));
+    test.wait_seconds(130);
+    assert_eq!(test.stats().keys.get(), 1);
+    test.wait_seconds(80);
+    assert_eq!(test.run("DBSIZE\r\nSCARD s\r\nOBJECT ENCODING s"), ":1\r\n:1\r\n$9\r\nhashtable\r\n");
+}
+
+#[test]
 fn hash_order_and_cursor_survive_freezing() {
     let mut test = Fixture::compressing();
     for number in 0..200 {

@@ -7,6 +7,7 @@
 mod acl;
 mod acl_paths;
 mod cold_values;
+mod collections;
 mod conformance;
 mod docs;
 mod large_reads;

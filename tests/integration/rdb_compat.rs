@@ -1,5 +1,5 @@
-//! Exchanges RDB files and `DUMP` payloads with a real `redis-server` (7.0). One server saves, the other
-//! loads, and their digests must match. Set `AIKV_SEED` to change the seed.
+//! Exchanges RDB files and `DUMP` payloads with a real `redis-server` (7.0 or 8). One server saves, the
+//! other loads, and their digests must match. Set `AIKV_SEED` to change the seed.
 
 use crate::AIKV;
 use aikv_sys::util::rng::Rng;
@@ -197,6 +197,61 @@ fn dump_payloads_restore_in_both_directions() {
         call_ok(from, &[b"PERSIST", &key]);
         let digests = (digest(from), digest(to));
         assert_eq!(digests.0, digests.1, "key:{i}");
+    }
+}
+
+/// Each line creates the key in its second word. `LONG` is too long for a listpack of Redis.
+const SMALL_COLLECTIONS: &[&str] = &[
+    "SADD set LONG a 7",
+    "SADD integers 1 2 LONG",
+    "SUNIONSTORE union set integers",
+    "ZADD zset 1.5 LONG -inf a 3 7",
+    "ZRANGESTORE range zset 0 -1",
+    "HSET hash a LONG LONG 7",
+    "HSETEX ttls PXAT 4000000000000 FIELDS 2 a 1 7 b",
+    "HSETEX tokens PXAT 4000000000000 FIELDS 2 a LONG 7 b",
+    "HSET mixed a LONG 7 b c d e f",
+    "HPEXPIREAT mixed 4000000000001 FIELDS 4 e 7 c missing",
+];
+
+fn small_keys() -> impl Iterator<Item = &'static str> {
+    SMALL_COLLECTIONS.iter().map(|line| line.split(' ').nth(1).expect("a key"))
+}
+
+fn describe_small_collections(client: &mut Client) -> Vec<Reply> {
+    const READS: [&str; 3] = ["OBJECT ENCODING #", "DEBUG DIGEST-VALUE #", "HPEXPIRETIME # FIELDS 2 a 7"];
+    small_keys().flat_map(|key| READS.map(|read| client.line(&read.replace('#', key)))).collect()
+}
+
+#[test]
+#[ignore = "needs redis-8"]
+fn stand_ins_go_to_redis_and_back_in_files_and_payloads() {
+    let start_redis: StartFn = |dir| ServerProcess::program(&reference("redis-8"), dir, OPTIONS);
+    let dirs = [(); 2].map(|()| TempDir::new().expect("create a temporary directory"));
+    let servers = [start_aikv(dirs[0].path()), start_redis(dirs[1].path())];
+    let [mut aikv, mut redis] = servers.each_ref().map(ServerProcess::connect);
+    for line in SMALL_COLLECTIONS {
+        let line = line.replace("LONG", &"long".repeat(20));
+        assert_eq!(aikv.line(&line), redis.line(&line));
+    }
+    let expected = describe_small_collections(&mut redis);
+    assert_eq!(describe_small_collections(&mut aikv), expected);
+    let transfer = |from: &mut Client, to: &mut Client| {
+        for key in small_keys().map(str::as_bytes) {
+            let payload = dump(from, key);
+            assert_eq!(payload[0], dump(to, key)[0], "the RDB type of {}", key.escape_ascii());
+            call_ok(to, &[b"RESTORE", key, b"0", &payload, b"REPLACE"]);
+        }
+        assert_eq!(describe_small_collections(to), expected);
+    };
+    transfer(&mut aikv, &mut redis);
+    transfer(&mut redis, &mut aikv);
+    assert_eq!(aikv.inline("SAVE"), "+OK");
+    drop(servers);
+    for start in [start_redis, start_aikv] {
+        let server = start(dirs[0].path());
+        assert_eq!(describe_small_collections(&mut server.connect()), expected);
+        assert_eq!(server.connect().inline("SAVE"), "+OK");
     }
 }
 
