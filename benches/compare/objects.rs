@@ -1,4 +1,5 @@
-//! Memory usage of objects stored as hashes, both synthetic and modeled on real applications.
+//! Memory usage of objects stored as hashes, both synthetic and modeled on real applications, and of the
+//! collections that compare worst with Redis and Valkey.
 
 use crate::client::{LoadGenerator, connect, encode, info};
 use crate::probes::{all_servers, bench_result};
@@ -114,4 +115,60 @@ pub fn memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
         )
     };
     WORKLOADS.iter().map(measure).collect()
+}
+
+/// A collection of `len` elements of `bytes` each.
+struct Collection {
+    name: &'static str,
+    /// The Lua arguments that add one `element` to `key`. No two keys share a `field`.
+    add: &'static str,
+    len: u64,
+    bytes: u64,
+}
+
+const RPUSH: &str = "'RPUSH', key, element";
+const SADD: &str = "'SADD', key, element";
+const ZADD: &str = "'ZADD', key, j, element";
+const HSET: &str = "'HSET', key, field, element";
+const HSETEX: &str = "'HSETEX', key, 'EX', 9999 + j, 'FIELDS', 1, field, element";
+
+/// From a sweep of the basic types, with 1 to 1,000 elements of 8 to 400 bytes.
+const WORST_CASES: &[Collection] = &[
+    // The key shares the allocation of the listpack, and pushes it into the next size class.
+    Collection { name: "list", add: RPUSH, len: 50, bytes: 8 },
+    Collection { name: "set", add: SADD, len: 50, bytes: 8 },
+    Collection { name: "hash", add: HSET, len: 50, bytes: 8 },
+    // The smallest real tables.
+    Collection { name: "set", add: SADD, len: 4, bytes: 400 },
+    Collection { name: "sorted set", add: ZADD, len: 4, bytes: 400 },
+    Collection { name: "hash with field TTLs", add: HSETEX, len: 17, bytes: 80 },
+    // As real tables, these would be the worst by far.
+    Collection { name: "set", add: SADD, len: 1, bytes: 80 },
+    Collection { name: "hash with field TTLs", add: HSETEX, len: 1, bytes: 80 },
+];
+
+fn bytes_per_collection(kind: ServerKind, Collection { add, len, bytes, .. }: &Collection) -> f64 {
+    const ELEMENTS: u64 = 200_000;
+    let (server, keys) = (start(kind, &[]), ELEMENTS / len);
+    let mut client = connect(server.port);
+    let script = format!(
+        "for i = 1, {keys} do for j = 1, {len} do
+            local key, n = 'user:' .. 10000000000 + i, 1000000 + i * {len} + j
+            local field, element = 'f' .. n, ('x'):rep({bytes} - 7) .. n
+            redis.call({add})
+        end end"
+    );
+    let before = info(&mut client, "memory", "used_memory");
+    assert_eq!(client.call(&[b"EVAL", script.as_bytes(), b"0"]), aikv_testkit::Reply::Nil);
+    (info(&mut client, "memory", "used_memory") - before) / keys as f64
+}
+
+/// Measures [`WORST_CASES`].
+pub fn worst_memory(baselines: &[ServerKind]) -> Vec<BenchResult> {
+    let measure = |case: &Collection| {
+        let name = format!("{}, {} x {} B", case.name, case.len, case.bytes);
+        let values = all_servers(baselines).map(|kind| bytes_per_collection(kind, case)).collect();
+        bench_result(&name, values, "bytes/key", Goal::NoRegression)
+    };
+    WORST_CASES.iter().map(measure).collect()
 }

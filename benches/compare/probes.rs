@@ -34,6 +34,7 @@ pub const PROBES: &[Probe] = &[
     probe("memory for ranges of value sizes", &MEMORY, value_sizes::memory),
     probe("memory of collections", &MEMORY, memory_of_collections),
     probe("memory of small hashes", &MEMORY, crate::objects::memory),
+    probe("memory of collections, worst cases", &MEMORY, crate::objects::worst_memory),
     probe("memory of JSON documents", &MEMORY, crate::json::memory),
     probe("stalls while freeing", &STALLS, crate::freeing::stalls),
     probe("stalls while growing", &STALLS, stalls),
