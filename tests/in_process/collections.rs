@@ -30,7 +30,7 @@ impl Fixture {
         self.server.keyspace.peek(0, HashedKey::new(key.as_bytes())).unwrap().object().is_none()
     }
 
-    /// Adds `count` elements to the key `a`, and copies it to `b`. In `element`, `#` stands for the name.
+    /// Adds `count` elements to the key `a`, and copies it to `b`. In `element`, `#` is the name.
     fn fill(&mut self, command: &str, element: &str, count: usize) {
         let elements = Vec::from_iter((0..count).map(|i| element.replace('#', &format!("m{i}"))));
         for chunk in elements.chunks(2000) {
@@ -39,7 +39,7 @@ impl Fixture {
         assert_eq!(self.run("COPY a b"), ":1\r\n");
     }
 
-    /// Scans `a` and `b` in turn, so that each call after the first restarts. In `request`, `#` stands for
+    /// Scans `a` and `b` in turn, so that each call after the first restarts. In `request`, `#` is
     /// the key and the cursor. Leaves room for the rare restart that goes unnoticed.
     fn scan_in_turn(&mut self, request: &str) -> Option<ScanEnd> {
         let mut cursor = "0".to_owned();

@@ -4,7 +4,7 @@
 //!
 //! In Redis, one long element turns a set, hash or sorted set into a table for good, whose fixed cost would
 //! dwarf a few elements. A small one stays packed here, as a *stand-in*, which is reported and saved as that
-//! table. A [`Tag`] byte after the listpack says so. The tag is part of the payload, so every copy has it.
+//! table. A [`Tag`] byte after the listpack marks it. The tag is part of the payload, so every copy has it.
 
 use super::{Entry, ListpackValue, Object};
 use aikv_collections::blob::Blob;
@@ -26,7 +26,7 @@ const STAND_IN_LEN_MAX: usize = 16;
 pub(super) const STAND_IN_BYTES_MAX: usize = 1280;
 
 /// Returns true if a collection of `len` elements in about `bytes` can be a stand-in. A
-/// `*-max-listpack-entries` of 0 asks for real tables.
+/// `*-max-listpack-entries` of 0 selects real tables.
 #[inline]
 pub(super) fn can_stand_in(max_listpack_entries: usize, len: usize, bytes: usize) -> bool {
     max_listpack_entries > 0 && len <= STAND_IN_LEN_MAX && bytes <= STAND_IN_BYTES_MAX

@@ -42,8 +42,7 @@ pub const EXPIRY_MAX: i64 = (1 << 48) - 1;
 /// Maximum number of attempts to pick an unexpired field at random. If every attempt hits an expired field,
 /// `HashView::random` falls back to a linear scan.
 const RANDOM_TRIES: u32 = 100;
-/// [`set_expiries`] encodes a packed hash anew for at least this many fields, if they are at least one in so
-/// many of its fields.
+/// [`set_expiries`] encodes a whole packed hash for at least this many fields, and this fraction (1/n) of it.
 const REPACK_MIN_FIELDS: usize = 4;
 
 /// The thresholds at which a hash converts to a hash table (the `hash-max-listpack-*` options).
