@@ -10,8 +10,8 @@ use aikv_db::command::args::{ArgCursor, int, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult, invalid_expire, wrong_arity};
 use aikv_db::command::spec::{Flags, KeySpec, READS_FAST, READS_KEY, Spec, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
+use aikv_db::keyspace::HashedKey;
 use aikv_db::keyspace::change_log::{EventClass, KeyspaceEvent, REPEATED_KEY_BYTES_MAX, event};
-use aikv_db::keyspace::{DeleteReason, HashedKey};
 use aikv_db::resp::{Args, OwnedArgs};
 use aikv_db::value::hash::{self, FieldTtl};
 use aikv_db::value::{self, Entry, ValueType};
@@ -317,18 +317,16 @@ impl ExpireUpdate {
         ExpireUpdate { at, is_past: ctx.ks.should_expire_now(at) }
     }
 
-    /// Sets the expire time of a field or deletes the field. Returns the per-field reply.
-    fn apply(&self, entry: &mut Entry, field: &[u8]) -> i64 {
+    /// Sets the expire time of a field or deletes the field.
+    fn apply(&self, entry: &mut Entry, field: &[u8]) {
         if self.is_past {
             hash::remove(entry, field);
-            REMOVED
         } else {
             hash::set_expiry(entry, field, Some(self.at));
-            DONE
         }
     }
 
-    /// Records the changes made by [`ExpireUpdate::apply`] and sets the commands to propagate.
+    /// Records the update of `fields`, and sets the commands to propagate.
     fn report(&self, ctx: &mut Ctx<'_>, key: &[u8], fields: &[&[u8]], condition: Option<&[u8]>) {
         if fields.is_empty() {
             return;
@@ -375,17 +373,29 @@ fn expire(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
     let first = parse_fields(args, if condition_arg.is_some() { 4 } else { 3 }, BAD_EXPIRE_NUMFIELDS)?;
     let (update, cutoff_ms) = (ExpireUpdate::new(ctx, at), ctx.expiry_cutoff_ms());
     let mut results = Vec::with_capacity(args.len() - first);
-    let mut changed: Vec<&[u8]> = Vec::new();
-    let found = modify_existing(ctx, key, |entry, _| {
+    let mut changed: Vec<&[u8]> = Vec::with_capacity(args.len() - first);
+    let mut select = |field, item: Option<hash::FieldEntry<'_>>| {
+        let result = match item {
+            None => NO_FIELD,
+            Some(item) if !condition.is_met(item.expiry, at) => NOT_MET,
+            Some(_) if update.is_past => REMOVED,
+            Some(_) => DONE,
+        };
+        results.push(result);
+        let is_selected = matches!(result, REMOVED | DONE);
+        if is_selected {
+            changed.push(field);
+        }
+        is_selected
+    };
+    let found = modify_existing(ctx, key, |entry| {
+        if !update.is_past {
+            return hash::set_expiries(entry, cutoff_ms, args.skip(first), at, select);
+        }
         for field in args.iter().skip(first) {
-            results.push(match hash::view(entry, cutoff_ms).item(field) {
-                None => NO_FIELD,
-                Some(item) if !condition.is_met(item.expiry, at) => NOT_MET,
-                Some(_) => {
-                    changed.push(field);
-                    update.apply(entry, field)
-                }
-            });
+            if select(field, hash::view(entry, cutoff_ms).item(field)) {
+                hash::remove(entry, field);
+            }
         }
     })?;
     results.resize(args.len() - first, NO_FIELD);
@@ -394,7 +404,7 @@ fn expire(ctx: &mut Ctx<'_>, format: TimeFormat) -> CmdResult {
         ctx.reply.int(*result);
     }
     update.report(ctx, key.bytes, &changed, condition_arg);
-    if found.is_some_and(|((), empty)| empty) {
+    if found.is_some_and(|hash| hash.is_deleted) {
         ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
     Ok(Outcome::Done)
@@ -406,7 +416,7 @@ fn hpersist(ctx: &mut Ctx<'_>) -> CmdResult {
     let first = parse_fields(args, 2, BAD_NUMFIELDS)?;
     let mut results = Vec::with_capacity(args.len() - first);
     let mut changed: Vec<&[u8]> = Vec::new();
-    modify_existing(ctx, key, |entry, _| {
+    modify_existing(ctx, key, |entry| {
         for field in args.iter().skip(first) {
             results.push(match hash::view(entry, cutoff_ms).item(field).map(|item| item.expiry) {
                 None => NO_FIELD,
@@ -477,7 +487,7 @@ fn get_and_modify<'a>(
     ctx.reply.array(args.len() - first);
     let mut reply = std::mem::take(ctx.reply);
     let (mut changed, mut has_expired) = (Vec::new(), false);
-    let found = modify_existing(ctx, key, |entry, _| {
+    let found = modify_existing(ctx, key, |entry| {
         has_expired = hash::view(entry, cutoff_ms).has_expired_fields();
         for field in args.iter().skip(first) {
             match hash::view(entry, cutoff_ms).get(field) {
@@ -493,16 +503,16 @@ fn get_and_modify<'a>(
         }
     });
     *ctx.reply = reply;
-    let Some(((), empty)) = found? else {
+    let Some(hash) = found? else {
         for _ in first..args.len() {
             ctx.reply.null();
         }
         return Ok((changed, false));
     };
-    if has_expired && !empty {
+    if has_expired && !hash.is_deleted {
         ctx.ks.expire_fields(ctx.db, key, args.iter().skip(first));
     }
-    Ok((changed, empty))
+    Ok((changed, hash.is_deleted))
 }
 
 fn hgetdel(ctx: &mut Ctx<'_>) -> CmdResult {
@@ -691,7 +701,7 @@ fn hsetex(ctx: &mut Ctx<'_>) -> CmdResult {
         Some(ExpireUpdate { at, is_past: false }) => FieldTtl::At(*at),
         _ => FieldTtl::Clear,
     };
-    let empty = modify_or_create(ctx, key, |entry, limits| {
+    let modified = modify_or_create(ctx, key, |entry, limits| {
         hash::prepare(entry, limits, fields.len(), args.iter().skip(set.first));
         for (i, field) in fields.iter().enumerate() {
             hash::set(entry, limits, field, args.get(set.first + 2 * i + 1), ttl);
@@ -699,13 +709,11 @@ fn hsetex(ctx: &mut Ctx<'_>) -> CmdResult {
                 update.apply(entry, field);
             }
         }
-        hash::view(entry, i64::MIN).is_empty()
     })?;
     ctx.ks.record_writes(ctx.db, key.bytes, HSET, fields.len());
     ctx.ks.record_field_event(ctx.db, key.bytes, HSET, fields.iter().copied());
     report_set(ctx, key, &set, &update, &fields);
-    if empty {
-        ctx.ks.remove(ctx.db, key, DeleteReason::Server);
+    if modified.is_deleted {
         ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
     Ok(Outcome::Done)

@@ -6,7 +6,7 @@ pub(crate) mod pop;
 pub(crate) mod range;
 pub(crate) mod zmove;
 
-use crate::generic::scan::{ScanOptions, ScanTarget, parse_cursor, reply_scan};
+use crate::generic::scan::scan_value;
 use aikv_config::Config;
 use aikv_db::command::args::{PICK_STEPS, is_keyword, parse_random_count, repeated_count};
 use aikv_db::command::error::{self, CmdError, CmdResult, wrong_arity};
@@ -263,16 +263,21 @@ pub(super) fn report_removed(
     if remaining == 0 {
         ctx.ks.remove(ctx.db, key, DeleteReason::Server);
     }
-    ctx.ks.record_write(ctx.db, key.bytes, event);
-    ctx.ks.changes.dirty += removed as u64 - 1;
+    ctx.ks.record_writes(ctx.db, key.bytes, event, removed);
     if remaining == 0 {
         ctx.ks.record_event(ctx.db, key.bytes, event::DEL);
     }
 }
 
 /// Stores a newly built sorted set at `to`, or deletes that key if the set is empty. Returns the number of
-/// members.
-pub(super) fn store(ctx: &mut Ctx<'_>, to: HashedKey<'_>, mut built: Entry, event: KeyspaceEvent) -> usize {
+/// members. A stored set adds `writes` to the dirty counter.
+pub(super) fn store(
+    ctx: &mut Ctx<'_>,
+    to: HashedKey<'_>,
+    mut built: Entry,
+    event: KeyspaceEvent,
+    writes: usize,
+) -> usize {
     let count = zset::view(&built).len();
     if count == 0 {
         if ctx.ks.remove(ctx.db, to, DeleteReason::Server) {
@@ -283,7 +288,7 @@ pub(super) fn store(ctx: &mut Ctx<'_>, to: HashedKey<'_>, mut built: Entry, even
     let mut inline = Vec::new();
     let payload = built.take_payload().into_new_payload(&mut inline);
     ctx.ks.set(ctx.db, to, ValueType::Zset, payload, TtlUpdate::Clear);
-    ctx.ks.record_write(ctx.db, to.bytes, event);
+    ctx.ks.record_writes(ctx.db, to.bytes, event, writes);
     count
 }
 
@@ -493,8 +498,7 @@ pub(super) fn add<'a>(
     let changed = result.added + result.updated;
     if changed > 0 {
         let event = if options.reply_mode == ZaddReply::Sum { ZINCR_EVENT } else { ZADD_EVENT };
-        ctx.ks.record_write(db, key.bytes, event);
-        ctx.ks.changes.dirty += changed as u64 - 1;
+        ctx.ks.record_writes(db, key.bytes, event, changed);
     }
     match (options.reply_mode, result.score) {
         (ZaddReply::Sum, Some(score)) => ctx.reply.double(score),
@@ -670,16 +674,7 @@ fn zrandmember(ctx: &mut Ctx<'_>) -> CmdResult {
 }
 
 fn zscan(ctx: &mut Ctx<'_>) -> CmdResult {
-    let cursor = parse_cursor(ctx.args.get(2))?;
-    let Some(entry) = check_type(ctx.ks.read(ctx.db, ctx.key(1)), ValueType::Zset)? else {
-        // As in Redis, the options are not validated if the key is missing.
-        ctx.reply.array(2);
-        ctx.reply.bulk(b"0");
-        ctx.reply.array(0);
-        return Ok(Outcome::Done);
-    };
-    let options = ScanOptions::parse(ctx.args, ctx.budget, 3, ScanTarget::ZsetMembers)?;
-    reply_scan(ctx.reply, |reply| {
+    scan_value(ctx, ValueType::Zset, |entry, cursor, options, reply| {
         let mut found = 0;
         let mut digits = value::DigitBuffer::default();
         let mut reply_member = |member: ListpackValue<'_>, reply: &mut Reply| {
@@ -690,7 +685,7 @@ fn zscan(ctx: &mut Ctx<'_>) -> CmdResult {
             }
             is_match && !options.no_values
         };
-        let (view, mut text) = (zset::view(&entry), Vec::new());
+        let (view, mut text) = (zset::view(entry), Vec::new());
         let next = if let Some(pairs) = view.stored_pairs() {
             for (member, score) in pairs {
                 if reply_member(member, reply) {
@@ -708,6 +703,5 @@ fn zscan(ctx: &mut Ctx<'_>) -> CmdResult {
             })
         };
         (next, found)
-    });
-    Ok(Outcome::Done)
+    })
 }
