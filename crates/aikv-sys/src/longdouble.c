@@ -48,3 +48,12 @@ int aikv_ld_print(const long double *value, char *out, size_t capacity) {
 int aikv_ld_print_general(const long double *value, char *out, size_t capacity) {
     return snprintf(out, capacity, isnan(*value) ? "nan" : "%.17Lg", *value);
 }
+
+/* Returns a positive shift such that the magnitude is exactly mantissa / 2^shift, or 0 if it finds none. */
+uint32_t aikv_ld_split(const long double *value, uint64_t *mantissa) {
+    int exponent;
+    if (!(fabsl(*value) < 0x1p63L)) return 0;
+    long double scaled = frexpl(fabsl(*value), &exponent) * 0x1p64L;
+    *mantissa = (uint64_t)scaled;
+    return *mantissa == scaled ? 64 - exponent : 0;
+}

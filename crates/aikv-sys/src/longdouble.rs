@@ -2,7 +2,9 @@
 //! equivalent. Redis computes `INCRBYFLOAT` and `HINCRBYFLOAT` in this type, and its results (`10.50 + 0.1 =
 //! 10.6`) cannot be reproduced exactly with any other type. The C side is in `longdouble.c`.
 
+use crate::util::num;
 use std::ffi::{c_char, c_int};
+use std::num::NonZeroU32;
 
 /// Maximum length of parsed or printed text, including the NUL. Every `long double` fits (about 4,950
 /// digits).
@@ -24,6 +26,7 @@ unsafe extern "C" {
     fn aikv_ld_is_finite(value: *const LongDouble) -> c_int;
     fn aikv_ld_print(value: *const LongDouble, out: *mut c_char, capacity: usize) -> c_int;
     fn aikv_ld_print_general(value: *const LongDouble, out: *mut c_char, capacity: usize) -> c_int;
+    fn aikv_ld_split(value: *const LongDouble, mantissa: *mut u64) -> u32;
 }
 
 impl From<i64> for LongDouble {
@@ -48,11 +51,10 @@ impl LongDouble {
     /// Parses a number with `strtold`. Returns `None` for leading whitespace, trailing characters, NaN,
     /// overflow to infinity, underflow to zero, or more than 5,119 bytes. `inf` is accepted.
     pub fn parse(text: &[u8]) -> Option<LongDouble> {
-        if text.is_empty() || text.len() >= MAX_TEXT || crate::util::num::is_space(text[0]) {
+        if text.is_empty() || text.len() >= MAX_TEXT || num::is_space(text[0]) {
             return None;
         }
-        let mut terminated = [0u8; MAX_TEXT];
-        terminated[..text.len()].copy_from_slice(text);
+        let terminated = [text, b"\0"].concat();
         let mut value = LongDouble([0; 16]);
         // SAFETY: `terminated` ends with a NUL, and `value` has at least the size and alignment of a `long
         // double`, as asserted in the C file.
@@ -111,6 +113,17 @@ impl LongDouble {
     /// Formats the value with `%.17Lf` and strips trailing zeros, so `3.0` becomes `3`. Never uses an
     /// exponent.
     pub fn to_string_human(&self) -> Vec<u8> {
+        let mut mantissa = 0;
+        // SAFETY: both pointers come from references to valid values.
+        let shift = unsafe { aikv_ld_split(self, &mut mantissa) };
+        let Some(shift) = NonZeroU32::new(shift) else { return self.print_human() };
+        let mut text = Vec::with_capacity(32);
+        num::push_human(&mut text, self.is_less(&LongDouble::from(0.0)), mantissa, shift);
+        text
+    }
+
+    /// Formats any value with the C library, which takes longer than the rest of an INCRBYFLOAT.
+    fn print_human(&self) -> Vec<u8> {
         let mut text = vec![0u8; MAX_TEXT];
         // SAFETY: `self` is a valid value, and `text` is writable for the length that is passed.
         let length = unsafe { aikv_ld_print(self, text.as_mut_ptr().cast(), text.len()) };
@@ -134,6 +147,7 @@ impl LongDouble {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::util::rng::{Rng, test_seed};
 
     fn sum(left: &str, right: &str) -> String {
         let parse = |text: &str| LongDouble::parse(text.as_bytes()).unwrap();
@@ -171,5 +185,17 @@ mod tests {
         let infinity = LongDouble::parse(b"-inf").unwrap();
         assert!(infinity.is_nan_or_inf());
         assert_eq!(infinity.to_string_human(), b"-inf");
+    }
+
+    #[test]
+    fn human_form_matches_the_c_library() {
+        let mut rng = Rng::from_seed(test_seed());
+        for round in 0..20_000 {
+            // Short mantissas give exact ties.
+            let mantissa = rng.next_u64() >> rng.below(64);
+            let text = format!("{}0x{mantissa:x}p{}", ["", "-"][round % 2], 10 - rng.below(150) as i64);
+            let value = LongDouble::parse(text.as_bytes()).unwrap();
+            assert_eq!(value.to_string_human(), value.print_human(), "{text}");
+        }
     }
 }

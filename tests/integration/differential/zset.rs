@@ -3,7 +3,7 @@
 use super::Arg::{self, Fixed, Generated, Key, KeyOf, OneOf};
 use aikv_sys::util::rng::Rng;
 
-/// Commands that reply with scores, which Redis formats with the shortest representation since 7.2.
+/// Commands that reply with scores or coordinates, for which Redis 7.0 does not use the shortest form.
 pub const SCORE_REPLY_COMMANDS: &[&str] = &[
     "ZADD",
     "ZINCRBY",
@@ -19,6 +19,11 @@ pub const SCORE_REPLY_COMMANDS: &[&str] = &[
     "ZPOPMIN",
     "ZPOPMAX",
     "ZMPOP",
+    "GEOPOS",
+    "GEORADIUS",
+    "GEORADIUS_RO",
+    "GEORADIUSBYMEMBER",
+    "GEOSEARCH",
 ];
 
 const Z: Arg = KeyOf("z", 6);

@@ -9,7 +9,6 @@ use aikv_db::command::args::{float, is_keyword};
 use aikv_db::command::error::{self, CmdError, CmdResult};
 use aikv_db::command::spec::{Acl, Flags, READS_KEY, SPEC, Spec, WRITE_DENYOOM, access, key};
 use aikv_db::command::{Ctx, DataFn, Outcome, Propagate, check_type};
-use aikv_db::resp::reply::Proto;
 use aikv_db::resp::{OwnedArgs, Reply};
 use aikv_db::value::{ValueType, zset};
 use aikv_sys::util::geohash::{self, LATITUDE_MAX, LONGITUDE_MAX, Point};
@@ -88,18 +87,8 @@ pub(super) fn reply_distance(reply: &mut Reply, distance: f64) {
 /// Writes a point as an array of longitude and latitude.
 pub(super) fn reply_point(reply: &mut Reply, point: Point) {
     reply.array(2);
-    for degrees in [point.longitude, point.latitude] {
-        let mut text = Vec::new();
-        num::push_human(&mut text, degrees);
-        match reply.proto {
-            Proto::Resp2 => reply.bulk(&text),
-            Proto::Resp3 => {
-                reply.raw(b",");
-                reply.raw(&text);
-                reply.raw(b"\r\n");
-            }
-        }
-    }
+    reply.double(point.longitude);
+    reply.double(point.latitude);
 }
 
 fn geoadd(ctx: &mut Ctx<'_>) -> CmdResult {

@@ -4,7 +4,7 @@
 use super::encode::{push_arg, push_line};
 use aikv_sys::alloc::ledger::OutputMemory;
 use aikv_sys::prefetch::{LINE, prefetch};
-use aikv_sys::util::num;
+use aikv_sys::util::num::DoubleText;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -113,7 +113,24 @@ pub struct Reply {
 /// The output that precedes the buffer.
 struct Chunks {
     full: Vec<Vec<u8>>,
+    /// The total length of `full`.
+    len: usize,
     is_canceled: Arc<AtomicBool>,
+}
+
+impl Chunks {
+    fn insert(&mut self, mut offset: usize, bytes: Vec<u8>) {
+        self.len += bytes.len();
+        for chunk in &mut self.full {
+            if offset <= chunk.len() {
+                chunk.reserve_exact(bytes.len());
+                chunk.splice(offset..offset, bytes);
+                return;
+            }
+            offset -= chunk.len();
+        }
+        unreachable!("the offset is within the chunks");
+    }
 }
 
 impl Default for Reply {
@@ -189,18 +206,18 @@ impl Reply {
     /// Returns the current write position.
     #[inline]
     pub fn mark(&self) -> ReplyMark {
-        ReplyMark { len: self.buf.len(), shared: self.shared.len() }
+        ReplyMark { len: self.buffer_offset() + self.buf.len(), shared: self.shared.len() }
     }
 
     /// Returns true if anything was written since `mark`.
     pub fn wrote_since(&self, mark: ReplyMark) -> bool {
-        self.buf.len() != mark.len || self.shared.len() != mark.shared
+        self.mark() != mark
     }
 
     /// Returns the number of bytes written since `mark`.
     pub fn bytes_since(&self, mark: ReplyMark) -> usize {
         let shared: usize = self.shared.iter().skip(mark.shared).map(|(_, bytes)| bytes.len()).sum();
-        self.buf.len().saturating_sub(mark.len) + shared
+        self.mark().len.saturating_sub(mark.len) + shared
     }
 
     /// Returns true if the first reply written since `mark` is an error.
@@ -429,13 +446,18 @@ impl Reply {
     // ---- chunks ----
 
     /// Creates a buffer for one large reply, which is never copied to grow and is freed as it is sent. The
-    /// reply becomes full at about `max_bytes`, or once `is_canceled` is set. It cannot be rewound, and only
-    /// its start can be marked.
+    /// reply becomes full at about `max_bytes`, or once `is_canceled` is set. It cannot be rewound or read.
     pub(crate) fn in_chunks(proto: Proto, max_bytes: usize, is_canceled: Arc<AtomicBool>) -> Reply {
         let mut reply = Reply::new(proto);
-        reply.chunks = Some(Box::new(Chunks { full: Vec::new(), is_canceled }));
+        reply.chunks = Some(Box::new(Chunks { full: Vec::new(), len: 0, is_canceled }));
         reply.set_limit(max_bytes);
         reply
+    }
+
+    /// Returns the length of the chunks that precede the inline buffer. A mark includes them.
+    #[inline]
+    fn buffer_offset(&self) -> usize {
+        self.chunks.as_ref().map_or(0, |chunks| chunks.len)
     }
 
     /// Returns the approximate memory of the chunks, which does not count as unsent output yet.
@@ -461,6 +483,7 @@ impl Reply {
             self.limit_kib = 0;
             return false;
         }
+        chunks.len += self.buf.len();
         chunks.full.push(std::mem::replace(&mut self.buf, Vec::with_capacity(bytes.max(CHUNK_BYTES))));
         true
     }
@@ -740,31 +763,11 @@ impl Reply {
 
     /// Appends a double (RESP2: a bulk string).
     pub fn double(&mut self, value: f64) {
-        if !self.make_room(2 * FRAME_BYTES_MAX) {
-            return;
-        }
-        if self.proto == Proto::Resp3 {
-            self.buf.push(b',');
-            num::push_f64(&mut self.buf, value);
-            return self.raw(b"\r\n");
-        }
-        // Reserve a two-digit length, format the number in place, then patch the length.
-        let start = self.buf.len();
-        self.raw(b"$00\r\n");
-        let text = self.buf.len();
-        num::push_f64(&mut self.buf, value);
-        let len = self.buf.len() - text;
-        self.raw(b"\r\n");
-        if len < 10 {
-            self.buf[start + 1] = b'0' + len as u8;
-            self.buf.remove(start + 2);
-        } else {
-            self.buf[start + 1] = b'0' + (len / 10) as u8;
-            self.buf[start + 2] = b'0' + (len % 10) as u8;
-        }
+        self.number_text(DoubleText::new(value).as_bytes());
     }
 
     /// Appends a preformatted double, which may have more precision than an `f64` (RESP2: a bulk string).
+    #[inline]
     pub fn number_text(&mut self, text: &[u8]) {
         if self.proto == Proto::Resp2 {
             return self.bulk(text);
@@ -788,9 +791,9 @@ impl Reply {
             } else {
                 "-Infinity"
             });
-        } else if self.make_room(2 * FRAME_BYTES_MAX) {
-            self.buf.push(b'+');
-            num::push_f64(&mut self.buf, value);
+        } else {
+            self.raw(b"+");
+            self.raw(DoubleText::new(value).as_bytes());
             self.raw(b"\r\n");
         }
     }
@@ -832,15 +835,15 @@ impl Reply {
     pub fn insert_header(&mut self, mark: ReplyMark, head: impl FnOnce(&mut Reply)) {
         let mut tmp = Reply::new(self.proto);
         head(&mut tmp);
-        if let Some(chunks) = &mut self.chunks {
-            assert_eq!(mark, ReplyMark::default(), "only the start of the chunks can be marked");
-            return chunks.full.insert(0, std::mem::take(&mut tmp.buf));
-        }
         let added = tmp.buf.len();
         if !self.make_room(added) {
             return;
         }
-        self.buf.splice(mark.len..mark.len, tmp.buf);
+        if let Some(chunks) = self.chunks.as_mut().filter(|chunks| mark.len < chunks.len) {
+            return chunks.insert(mark.len, tmp.buf);
+        }
+        let offset = mark.len - self.buffer_offset();
+        self.buf.splice(offset..offset, tmp.buf);
         for (position, _) in self.shared.iter_mut().skip(mark.shared) {
             *position += added;
         }

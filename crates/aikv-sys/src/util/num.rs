@@ -2,6 +2,7 @@
 //! spellings are accepted, and how doubles are printed.
 
 pub use crate::longdouble::LongDouble;
+use std::num::NonZeroU32;
 
 /// Maximum length of an `i64` in decimal: a sign and 19 digits.
 const MAX_I64_TEXT: usize = 20;
@@ -186,20 +187,59 @@ pub fn push_u64(out: &mut Vec<u8>, value: u64) {
 /// Integers up to this magnitude are printed with all digits. Larger ones use the shortest round-trip form.
 const EXACT_INTEGER_LIMIT: f64 = 4_611_686_018_427_387_904.0; // 2^62
 
-/// Appends a double in the format that Redis 7.2 and later use in replies and sorted sets: `nan`, `inf`,
-/// `-inf`, `-0`, integers in full, and other values in the shortest round-trip form.
-pub fn push_f64(out: &mut Vec<u8>, value: f64) {
-    if value.is_nan() {
-        out.extend_from_slice(b"nan");
-    } else if value.is_infinite() {
-        out.extend_from_slice(if value < 0.0 { b"-inf" } else { b"inf" });
-    } else if value == 0.0 {
-        out.extend_from_slice(if value.is_sign_negative() { b"-0" } else { b"0" });
-    } else if value.abs() <= EXACT_INTEGER_LIMIT && value.trunc() == value {
-        push_i64(out, value as i64);
-    } else {
-        push_shortest(out, value);
+/// A double in the format that Redis 7.2 and later use in replies and sorted sets: `nan`, `inf`, `-inf`,
+/// `-0`, integers in full, and other values in the shortest round-trip form.
+#[derive(Default)]
+pub struct DoubleText {
+    /// The longest text has a sign, 17 digits and 7 zeros.
+    bytes: [u8; 25],
+    len: usize,
+}
+
+impl DoubleText {
+    /// Formats `value` without allocating.
+    #[inline]
+    pub fn new(value: f64) -> DoubleText {
+        let mut text = DoubleText::default();
+        text.push_double(value);
+        text
     }
+
+    /// Returns the text, which is ASCII.
+    #[inline]
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes[..self.len]
+    }
+
+    fn push_double(&mut self, value: f64) {
+        if value.is_nan() {
+            self.push(b"nan");
+        } else if value.is_infinite() {
+            self.push(if value < 0.0 { b"-inf" } else { b"inf" });
+        } else if value == 0.0 {
+            self.push(if value.is_sign_negative() { b"-0" } else { b"0" });
+        } else if value.abs() <= EXACT_INTEGER_LIMIT && value.trunc() == value {
+            self.push(itoa::Buffer::new().format(value as i64).as_bytes());
+        } else {
+            push_shortest(self, value);
+        }
+    }
+
+    #[inline]
+    fn push(&mut self, part: &[u8]) {
+        self.bytes[self.len..][..part.len()].copy_from_slice(part);
+        self.len += part.len();
+    }
+
+    fn push_zeros(&mut self, count: usize) {
+        self.bytes[self.len..][..count].fill(b'0');
+        self.len += count;
+    }
+}
+
+/// Appends the [`DoubleText`] of `value`.
+pub fn push_f64(out: &mut Vec<u8>, value: f64) {
+    out.extend_from_slice(DoubleText::new(value).as_bytes());
 }
 
 /// Appends a double with `decimals` fractional digits, rounding half to even, like `fixedpoint_d2string` in
@@ -222,21 +262,16 @@ fn push_fraction(out: &mut Vec<u8>, fraction: u64, unit: u64) {
     out[point] = b'.';
 }
 
-/// Appends a double with at most 17 fractional digits and without trailing zeros or an exponent, like
-/// `LD_STR_HUMAN` in Redis.
-///
-/// # Panics
-/// Panics unless the magnitude is below 2^52. Coordinates are.
-pub fn push_human(out: &mut Vec<u8>, value: f64) {
+/// Appends `mantissa / 2^shift` with at most 17 fractional digits, rounding half to even, and without
+/// trailing zeros or an exponent, like `LD_STR_HUMAN` in Redis.
+pub(crate) fn push_human(out: &mut Vec<u8>, is_negative: bool, mantissa: u64, shift: NonZeroU32) {
     const UNIT: u128 = 10u128.pow(17);
-    assert!(value.abs() < 2f64.powi(52), "the value has a fraction");
-    // The magnitude is `mantissa / 2^shift`. With a larger shift than 127, it rounds to 0 anyway.
-    let bits = value.abs().to_bits();
-    let (mantissa, shift) = (bits & ((1 << 52) - 1) | 1 << 52, (1075 - (bits >> 52)).min(127));
+    // The product is below 2^121, so it rounds to 0 with a shift of 127 as with any larger one.
+    let shift = shift.get().min(127);
     let product = u128::from(mantissa) * UNIT;
     let is_odd = product >> shift & 1;
     let scaled = (product + (1 << (shift - 1)) - 1 + is_odd) >> shift;
-    if value < 0.0 && scaled > 0 {
+    if is_negative && scaled > 0 {
         out.push(b'-');
     }
     push_u64(out, (scaled / UNIT) as u64);
@@ -249,38 +284,38 @@ pub fn push_human(out: &mut Vec<u8>, value: f64) {
 /// Appends a finite non-zero double in its shortest round-trip form. An integer uses positional notation if
 /// it needs at most 7 trailing zeros. A fraction uses positional notation if it has at most 6 decimals or
 /// lies between 10^-3 and 10^4. All other values use scientific notation, such as `1.5e+21`.
-fn push_shortest(out: &mut Vec<u8>, value: f64) {
+fn push_shortest(out: &mut DoubleText, value: f64) {
     if value.is_sign_negative() {
-        out.push(b'-');
+        out.push(b"-");
     }
     let mut buffer = [0u8; 24];
     let (count, scale) = shortest_digits(value.abs(), &mut buffer);
     let digits = &buffer[..count];
     let exponent = scale + count as i32 - 1;
     if scale >= 0 && exponent.abs() < count as i32 + 7 {
-        out.extend_from_slice(digits);
-        out.resize(out.len() + scale as usize, b'0');
+        out.push(digits);
+        out.push_zeros(scale as usize);
     } else if scale < 0 && (scale > -7 || exponent.abs() < 4) {
         match usize::try_from(count as i32 + scale) {
             Ok(integer_digits) if integer_digits > 0 => {
-                out.extend_from_slice(&digits[..integer_digits]);
-                out.push(b'.');
-                out.extend_from_slice(&digits[integer_digits..]);
+                out.push(&digits[..integer_digits]);
+                out.push(b".");
+                out.push(&digits[integer_digits..]);
             }
             _ => {
-                out.extend_from_slice(b"0.");
-                out.resize(out.len() + (-scale) as usize - count, b'0');
-                out.extend_from_slice(digits);
+                out.push(b"0.");
+                out.push_zeros((-scale) as usize - count);
+                out.push(digits);
             }
         }
     } else {
-        out.push(digits[0]);
+        out.push(&digits[..1]);
         if count > 1 {
-            out.push(b'.');
-            out.extend_from_slice(&digits[1..]);
+            out.push(b".");
+            out.push(&digits[1..]);
         }
-        out.extend_from_slice(if exponent < 0 { b"e-" } else { b"e+" });
-        push_u64(out, u64::from(exponent.unsigned_abs()));
+        out.push(if exponent < 0 { b"e-" } else { b"e+" });
+        out.push(itoa::Buffer::new().format(exponent.unsigned_abs()).as_bytes());
     }
 }
 
@@ -455,6 +490,7 @@ mod tests {
             (12345678901234567e4, "123456789012345670000"),
             (1.7976931348623157e308, "1.7976931348623157e+308"),
             (5e-324, "5e-324"),
+            (-1.2345678901234567e23, "-123456789012345670000000"),
             (f64::INFINITY, "inf"),
             (f64::NEG_INFINITY, "-inf"),
             (f64::NAN, "nan"),
@@ -475,11 +511,7 @@ mod tests {
         assert_eq!(fixed(166_274.151_56), "166274.1516");
         assert_eq!(fixed(0.775), "0.7750");
         assert_eq!(fixed(-1.5), "-1.5000");
-        let human = |value| {
-            let mut out = Vec::new();
-            push_human(&mut out, value);
-            String::from_utf8(out).unwrap()
-        };
+        let human = |value: f64| String::from_utf8(LongDouble::from(value).to_string_human()).unwrap();
         assert_eq!(human(13.361_389_338_970_184), "13.36138933897018433");
         assert_eq!(human(0.5), "0.5");
         assert_eq!(human(100.0), "100");
@@ -498,20 +530,6 @@ mod tests {
                 let written = text(value);
                 assert_eq!(parse_f64(written.as_bytes()), Some(value), "{written}");
             }
-        }
-    }
-
-    #[test]
-    fn human_form_matches_the_standard_formatter() {
-        let mut rng = Rng::from_seed(crate::util::rng::test_seed());
-        for _ in 0..20_000 {
-            // Short mantissas give exact ties.
-            let mantissa = (rng.next_u64() as i64 >> (12 + rng.below(52))) as f64;
-            let (value, mut out) = (mantissa / 2f64.powi(rng.below(140) as i32), Vec::new());
-            push_human(&mut out, value);
-            let text = format!("{value:.17}");
-            let text = text.trim_end_matches('0').trim_end_matches('.');
-            assert_eq!(String::from_utf8(out).unwrap(), if text == "-0" { "0" } else { text }, "{value:e}");
         }
     }
 }
