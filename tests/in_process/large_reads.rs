@@ -107,6 +107,7 @@ const READS: &[&str] = &[
     "ZREVRANGEBYSCORE z ? 0",
     "XRANGE x - +",
     "XREVRANGE x + - COUNT #",
+    "XREAD COUNT # STREAMS x none x 0 0 +",
     "DUMP z",
     "JSON.GET j",
     "SUNION s t none",
@@ -210,6 +211,28 @@ fn scan_in_slices_and_inline_scan_share_their_cursors() {
     }
     keys.sort();
     assert_eq!(keys, Vec::from_iter(1..=5000));
+}
+
+#[test]
+fn xread_of_many_entries_is_deferred_unless_it_was_blocked() {
+    let mut test = Fixture::new(50);
+    let woken = test.start("XREAD BLOCK 0 STREAMS x 0");
+    // The stream fills several chunks of a reply.
+    test.inline("EVAL \"for i = 1, 100 do redis.call('xadd', 'x', i, 'f', ('v'):rep(2000)) end\" 0");
+    assert!(test.server.output(woken) == test.inline("XREAD STREAMS x 0"));
+    for (options, is_deferred) in [
+        ("BLOCK 0 STREAMS x none x x x 0 0 99 $ 30", true),
+        ("COUNT 60 MAXCOUNT 110 STREAMS x x x 0 0 0", true),
+        ("MAXSIZE 1100000 STREAMS x x x x x x x 0 0 0 0 0 0 0", true),
+        ("COUNT 49 STREAMS x 0", false),
+        ("MAXSIZE 9000 STREAMS x 0", false),
+        ("STREAMS x 95", false),
+    ] {
+        let request = format!("XREAD {options}");
+        let (expected, reader) = (test.inline(&request), test.start(&request));
+        assert_eq!(test.is_reading(reader), is_deferred, "{request}");
+        assert!(test.finish(reader) == expected, "{request}");
+    }
 }
 
 /// Returns a server on which a read of more than one element is large, with the lists `a` and `b`.

@@ -198,6 +198,8 @@ impl Server {
         }
         let admitted = self.admit_again(client, command, blocked.args.as_args());
         let call_start = self.begin_command(client);
+        // A woken command replies at once, because it cannot be postponed as a large read can.
+        let outer = std::mem::replace(&mut self.unit.deny_blocking, true);
         let still_blocked = match &admitted {
             Err(Rejection::Error(error)) => {
                 self.stats.commands.record_rejection(command.id);
@@ -216,6 +218,7 @@ impl Server {
                 }
             },
         };
+        self.unit.deny_blocking = outer;
         client.blocked = Some(Box::new(BlockReason::Keys(blocked)));
         if still_blocked {
             return self.finish_command(client, command, None, call_start);

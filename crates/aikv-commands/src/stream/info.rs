@@ -107,6 +107,7 @@ fn stream_info(ctx: &mut Ctx<'_>) -> CmdResult {
     let (args, now_ms) = (ctx.args, ctx.now_ms());
     let default_idmp =
         ctx.config.is_announced_at_least(8, 6).then(|| IdmpState::new(idmp::default_retention(ctx.config)));
+    let is_nack_announced = ctx.config.is_announced_at_least(8, 8);
     let syntax_error = error::wrong_subcommand(&ctx.args);
     with_stream(ctx, |reply, stream, _| {
         let idmp = stream.idmp.as_deref().or(default_idmp.as_ref()).map(|idmp| (idmp, now_ms));
@@ -120,8 +121,8 @@ fn stream_info(ctx: &mut Ctx<'_>) -> CmdResult {
         };
         match full {
             None => reply_summary(reply, stream, idmp),
-            Some(0) => reply_full(reply, stream, usize::MAX, idmp),
-            Some(count) => reply_full(reply, stream, count, idmp),
+            Some(0) => reply_full(reply, stream, usize::MAX, idmp, is_nack_announced),
+            Some(count) => reply_full(reply, stream, count, idmp, is_nack_announced),
         }
         Ok(())
     })
@@ -187,7 +188,7 @@ fn reply_summary(reply: &mut Reply, stream: &Stream, idmp: IdmpInfo<'_>) {
     }
 }
 
-fn reply_full(reply: &mut Reply, stream: &Stream, count: usize, idmp: IdmpInfo<'_>) {
+fn reply_full(reply: &mut Reply, stream: &Stream, count: usize, idmp: IdmpInfo<'_>, is_nack_announced: bool) {
     reply_common_fields(reply, stream, 2, idmp);
     reply.bulk_str("entries");
     reply.array(count.min(stream.len() as usize));
@@ -198,12 +199,13 @@ fn reply_full(reply: &mut Reply, stream: &Stream, count: usize, idmp: IdmpInfo<'
     reply.array(stream.groups().len());
     for group in stream.groups() {
         let nacked = group.nacked_ids().len();
-        reply.map(7 + usize::from(nacked > 0));
+        let shows_nacked = is_nack_announced || nacked > 0;
+        reply.map(7 + usize::from(shows_nacked));
         reply.bulk_str("name");
         reply.bulk(group.name());
         reply_progress(reply, stream, group);
         field_int(reply, "pel-count", group.pending_len() as i64);
-        if nacked > 0 {
+        if shows_nacked {
             field_int(reply, "nacked-count", nacked as i64);
         }
         reply.bulk_str("pending");

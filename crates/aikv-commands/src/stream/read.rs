@@ -8,13 +8,14 @@ use super::{STREAM, record_metadata_change, reply_claimed, reply_entry};
 use super::{claim, id};
 use aikv_db::command::args::{int, is_keyword, timeout_in_ms};
 use aikv_db::command::error::{self, CmdError, CmdResult};
+use aikv_db::command::large_read::{ReadCtx, ReplyKind};
 use aikv_db::command::spec::{BeginSearch, FindKeys, Flags, KeySpec, OnTimeout, Spec, access};
 use aikv_db::command::{BlockOn, Ctx, DataFn, Outcome, Propagate, check_type};
 use aikv_db::keyspace::HashedKey;
 use aikv_db::resp::reply::ReplyMark;
 use aikv_db::resp::{Args, OwnedArgs, Proto, Reply};
 use aikv_db::value::stream::{self, ConsumerId, DeliveryCountUpdate, Stream, StreamId};
-use aikv_db::value::{Direction, ValueType};
+use aikv_db::value::{Direction, Entry, ValueType};
 
 /// Returns the key spec for the first half of the arguments after STREAMS. The second half holds the IDs.
 const fn after_streams(from: i32) -> KeySpec {
@@ -297,57 +298,85 @@ fn reply_key(reply: &mut Reply, key: &[u8]) {
 
 fn xread(ctx: &mut Ctx<'_>, read: &ReadArgs<'_>) -> CmdResult {
     let mut last_seen_ids = Vec::with_capacity(read.streams);
-    for at in read.keys() {
+    let mut starts = Vec::new();
+    for (position, at) in read.keys().enumerate() {
         let found = check_type(ctx.ks.read(ctx.db, ctx.key(at)), ValueType::Stream)?;
-        let last = found.as_ref().map(|entry| stream::view(entry).meta().last_id);
-        last_seen_ids.push(match ctx.args.get(read.id_at(at)) {
-            b"$" => last.unwrap_or(StreamId::MIN),
-            b"+" => match found.as_ref().and_then(|entry| stream::view(entry).last_entry_id()) {
-                Some(newest) => newest.prev().unwrap_or(StreamId::MIN),
-                None => last.unwrap_or(StreamId::MIN),
-            },
+        let stream = found.as_ref().map(|entry| stream::view(entry));
+        let last = stream.map_or(StreamId::MIN, |stream| stream.meta().last_id);
+        let newest = stream.and_then(Stream::last_entry_id);
+        let last_seen = match ctx.args.get(read.id_at(at)) {
+            b"$" => last,
+            b"+" => newest.map_or(last, |newest| newest.prev().unwrap_or(StreamId::MIN)),
             b">" => return Err(GREATER_IN_XREAD),
             id => id::strict(id, 0)?,
-        });
+        };
+        if let (Some(id), Some(newest)) = (last_seen.next(), newest)
+            && id <= newest
+        {
+            starts.push(ReadStart { position, id });
+        }
+        last_seen_ids.push(last_seen);
     }
-    let mark = ctx.reply.mark();
-    let mut served = 0;
-    let mut size = ReplySize { max: read.max, start: mark, entries: 0 };
-    for (at, after) in read.keys().zip(&last_seen_ids) {
-        if size.is_full(ctx.reply) {
-            break;
-        }
-        let key = ctx.key(at);
-        let Some(entry) = ctx.ks.peek(ctx.db, key) else { continue };
-        let stream = stream::view(&entry);
-        if stream.last_entry_id().is_none_or(|last| last <= *after) {
-            continue;
-        }
-        let Some(start) = after.next() else { continue };
-        served += 1;
-        reply_key(ctx.reply, key.bytes);
-        let inner = ctx.reply.mark();
-        let mut found = 0;
-        let mut items = stream.range(start, StreamId::MAX, Direction::Forward);
-        while !size.is_full(ctx.reply) {
-            let before = found;
-            for item in items.by_ref().take(size.next_batch_size(read.count, found)) {
-                reply_entry(ctx.reply, &item);
-                found += 1;
-            }
-            size.entries += found - before;
-            if found == before || found == read.count {
-                break;
-            }
-        }
-        ctx.reply.insert_header(inner, |reply| reply.array(found));
-    }
-    if served > 0 {
-        ctx.reply.insert_header(mark, |reply| reply_streams(reply, served));
-        return Ok(Outcome::Done);
+    if !starts.is_empty() {
+        return reply_new_entries(ctx, read, &starts);
     }
     let retry_argv = retry_args(ctx.args, read, &last_seen_ids);
     read.block_or_reply_null(ctx, Some(ValueType::Stream), retry_argv, None)
+}
+
+/// A stream that has entries from `id` on.
+#[derive(Clone, Copy)]
+struct ReadStart {
+    /// The position of the stream among the keys of the command.
+    position: usize,
+    id: StreamId,
+}
+
+impl ReadStart {
+    fn stream<'a>(self, values: &[Option<&'a Entry>]) -> &'a Stream {
+        stream::view(values[self.position].expect("a stream with entries exists"))
+    }
+}
+
+fn reply_new_entries(ctx: &mut Ctx<'_>, read: &ReadArgs<'_>, starts: &[ReadStart]) -> CmdResult {
+    let ReadArgs { count, max, first, .. } = *read;
+    let ks = &*ctx.ks;
+    let stored = Vec::from_iter(read.keys().map(|at| ks.peek(ctx.db, ctx.key(at))));
+    let values = Vec::from_iter(stored.iter().map(Option::as_deref));
+    let first_batch_size = ReplySize { max, start: ctx.reply.mark(), entries: 0 }.next_batch_size(count, 0);
+    let is_large = |limit| {
+        first_batch_size >= limit
+            && starts.iter().any(|start| start.stream(&values).spans(start.id, StreamId::MAX, limit))
+    };
+    let starts = starts.to_vec();
+    let write = move |ReadCtx { values, args, reply, .. }: ReadCtx<'_>| {
+        let mut size = ReplySize { max, start: reply.mark(), entries: 0 };
+        let mut served = 0;
+        for start in &starts {
+            if size.is_full(reply) {
+                break;
+            }
+            served += 1;
+            reply_key(reply, args.get(first + start.position));
+            reply_entries_from(reply, start.stream(values), start.id, count, &mut size);
+        }
+        reply.insert_header(size.start, |reply| reply_streams(reply, served));
+        Ok(())
+    };
+    ctx.inline_limit().reply_from(&values, ReplyKind::Map, ctx.reply, is_large, write)
+}
+
+/// Writes the array of one stream. A `count` of 0 sets no limit.
+fn reply_entries_from(reply: &mut Reply, stream: &Stream, id: StreamId, count: usize, size: &mut ReplySize) {
+    let (mark, mut found) = (reply.mark(), 0);
+    let mut items = stream.range(id, StreamId::MAX, Direction::Forward);
+    while (count == 0 || found < count) && !size.is_full(reply) {
+        let Some(item) = items.next() else { break };
+        reply_entry(reply, &item);
+        found += 1;
+        size.entries += 1;
+    }
+    reply.insert_header(mark, |reply| reply.array(found));
 }
 
 /// Returns the arguments for retrying a blocked XREAD, with each `$` replaced by the current last ID. If `$`
