@@ -7,6 +7,7 @@ use crate::state::{
     clear_buffer, context, error, set_function, trim_buffer,
 };
 use crate::{lib_redis, pattern};
+use aikv_sys::util::num::parse_f64;
 use mlua_sys as ffi;
 use std::ffi::{c_char, c_int, c_void};
 
@@ -28,6 +29,7 @@ const SAVED_FUNCTIONS: &[SavedFunction] = &[
     (None, b"next", OriginalFn::Next),
     (None, b"setfenv", OriginalFn::Setfenv),
     (None, b"collectgarbage", OriginalFn::Collectgarbage),
+    (None, b"tonumber", OriginalFn::Tonumber),
 ];
 
 const BASE: &[(&[u8], CFunction)] = &[
@@ -41,6 +43,7 @@ const BASE: &[(&[u8], CFunction)] = &[
     (b"rawset", rawset),
     (b"setfenv", setfenv),
     (b"setmetatable", setmetatable),
+    (b"tonumber", tonumber),
     (b"unpack", unpack),
     (b"xpcall", lib_redis::protected_call_with_handler),
 ];
@@ -335,6 +338,19 @@ unsafe extern "C-unwind" fn collect_garbage(l: LuaState) -> c_int {
 }
 
 // ---- Strings ----
+
+/// Replaced for speed: the original passes a string to `strtod` twice.
+unsafe extern "C-unwind" fn tonumber(l: LuaState) -> c_int {
+    let number = match ffi::lua_type(l, 1) {
+        _ if ffi::lua_gettop(l) != 1 => None,
+        ffi::LUA_TNUMBER => return 1,
+        ffi::LUA_TSTRING => parse_f64(bytes_at(l, 1)),
+        _ => None,
+    };
+    let Some(number) = number else { return OriginalFn::Tonumber.call(l) };
+    ffi::lua_pushnumber(l, number);
+    1
+}
 
 unsafe extern "C-unwind" fn rep(l: LuaState) -> c_int {
     let chunk = check_bytes(l, 1);
