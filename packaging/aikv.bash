@@ -421,6 +421,8 @@ _aikv() {
             --hash-rdb-load-min-template-entries
             --hash-rdb-load-max-template-entries
             --hash-rdb-load-template-disassembly-threshold
+            --bitmap-default-roaring
+            --json-auto-create-deep-paths
             --ts-num-threads
             --vset-force-single-threaded-execution
             --dual-channel-replication-enabled

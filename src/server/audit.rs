@@ -24,9 +24,10 @@ const UNDO_ADVICE: &str = ". To undo it, see \"Keys were deleted by mistake\" in
 pub(crate) fn log_change(client: &Client, command: &Command, subjects: &[&str]) {
     let Some(user) = client.user().filter(|_| client.role != ClientRole::Primary) else { return };
     let title = command.spec.name.replace('|', " ").to_ascii_uppercase();
-    let (action, user) = (format!("{title} {}", subjects.join(" ")), quoted_user(&user.name));
     let advice = if command.has_flag(Flags::WRITE) { UNDO_ADVICE } else { "" };
-    log::limited!(Warn, &title, "{} by user {user} from {}{advice}", action.trim_end(), client.conn.addr);
+    let action = || [&[title.as_str()], subjects].concat().join(" ");
+    let address = &client.conn.addr;
+    log::limited!(Warn, &title, "{} by user {} from {address}{advice}", action(), quoted_user(&user.name));
 }
 
 impl ServerCtx<'_> {

@@ -130,9 +130,11 @@ impl Config {
             ("aclfile", &self.aclfile),
         ];
         for (index, (option, name)) in data_files.into_iter().enumerate() {
-            let path = self.dir.join(name);
+            // The first test spares each CONFIG SET from building the paths.
+            let is_inside =
+                |other: &str| other.contains(name) && self.dir.join(other).starts_with(self.dir.join(name));
             let mut others = data_files[index + 1..].iter().chain(&other_files);
-            if let Some((other, _)) = others.find(|(_, other)| self.dir.join(other).starts_with(&path)) {
+            if let Some((other, _)) = others.find(|(_, other)| is_inside(other)) {
                 return Err(Conflict { option, reason: format!("{option} and {other} both use '{name}'") });
             }
         }

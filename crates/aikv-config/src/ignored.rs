@@ -27,12 +27,21 @@ pub(super) const NO_FORK_POLICY: Option<&str> = Some("snapshot-method selects ho
 pub(super) const NO_REPL_COMPRESSION: Option<&str> = Some("the replication stream is not compressed");
 pub(super) const OWN_HOT_KEYS: Option<&str> = Some("use HOTKEYS START or INFO hotkeys");
 pub(super) const ONE_CERTIFICATE: Option<&str> = Some("every client gets the certificate in tls-cert-file");
-pub(super) const ONLY_EMPTY: Option<&str> =
+pub(super) const ONLY_DEFAULT: Option<&str> =
     Some("AiKv cannot do this, and refuses any value but the default");
 
 /// Accepts only the empty value, for an option that would be dangerous to ignore.
 pub(super) fn refuse(text: &str, reason: &'static str) -> Result<(), &'static str> {
     if text.is_empty() { Ok(()) } else { Err(reason) }
+}
+
+/// Accepts only `no`, for a feature that would change the replies of commands.
+pub(super) fn only_no(text: &str) -> Result<(), &'static str> {
+    if text.eq_ignore_ascii_case("no") {
+        Ok(())
+    } else {
+        Err("AiKv lacks this feature, and accepts only 'no'")
+    }
 }
 
 pub(super) const NO_PEER_NAMES: &str = "AiKv does not check the names in certificates. Give the servers a \
@@ -118,7 +127,7 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
             note: NO_FORK_POLICY;
         /// RDB file or AOF to load at startup, in place of the files in the data directory.
         "preload-file" preload_file: String = String::new(),
-            checked("empty", |text| refuse(text, NO_PRELOAD)), MODIFIABLE, note: ONLY_EMPTY;
+            checked("empty", |text| refuse(text, NO_PRELOAD)), MODIFIABLE, note: ONLY_DEFAULT;
     }
     Logging(Scope::Node) {
         /// Run a memory test after a crash.
@@ -179,6 +188,12 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
         /// Minimum number of keys that must share a template after an RDB file is loaded.
         "hash-rdb-load-template-disassembly-threshold" hash_rdb_load_template_disassembly_threshold: u64 = 0,
             int(0, LONG_MAX), MODIFIABLE, note: NO_TEMPLATES;
+        /// Store new bitmaps as a compressed type of their own, and not as strings.
+        "bitmap-default-roaring" bitmap_default_roaring: String = "no".to_owned(), checked("no", only_no),
+            MODIFIABLE, note: ONLY_DEFAULT;
+        /// Let JSON writes create the missing objects of their path.
+        "json-auto-create-deep-paths" json_auto_create_deep_paths: String = "no".to_owned(),
+            checked("no", only_no), MODIFIABLE, note: ONLY_DEFAULT;
         /// Number of threads for time series queries that span shards.
         "ts-num-threads" ts_num_threads: u32 = 3, int(1, 16), MODIFIABLE,
             note: Some("time series queries run on the main thread, in time slices");
@@ -411,10 +426,10 @@ macro_rules! options_with_ignored { ($($table:tt)*) => { super::spec::options! {
     Tls(Scope::Node) {
         /// Names of which the certificate of another server must have one.
         "tls-expected-peer-name" tls_expected_peer_name: String = String::new(),
-            checked("empty", |text| refuse(text, NO_PEER_NAMES)), MODIFIABLE, note: ONLY_EMPTY;
+            checked("empty", |text| refuse(text, NO_PEER_NAMES)), MODIFIABLE, note: ONLY_DEFAULT;
         /// Allowed groups for key exchange.
         "tls-groups" tls_groups: String = String::new(), checked("empty", |text| refuse(text, NO_GROUPS)),
-            MODIFIABLE, note: ONLY_EMPTY;
+            MODIFIABLE, note: ONLY_DEFAULT;
         /// Second server certificate, for clients that support its algorithm.
         "tls-alt-cert-file" tls_alt_cert_file: String = String::new(), TEXT, MODIFIABLE,
             note: ONE_CERTIFICATE;

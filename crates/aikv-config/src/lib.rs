@@ -49,11 +49,21 @@ pub(crate) use setting::{Occurrence, ValueError};
 pub use spec::*;
 
 use aikv_sys::util::glob::{Case, matches};
+use aikv_sys::util::sort::DynSort;
 use std::fmt::{self, Display};
+use std::sync::LazyLock;
 
 /// Looks up an option by name or alias, ignoring case.
 pub fn lookup(name: &[u8]) -> Option<&'static OptionSpec> {
-    OPTIONS.iter().find(|option| option.names().any(|known| name.eq_ignore_ascii_case(known.as_bytes())))
+    static BY_NAME: LazyLock<Box<[(&str, &OptionSpec)]>> = LazyLock::new(|| {
+        let names = OPTIONS.iter().flat_map(|option| option.names().map(move |name| (name, option)));
+        let mut names = Vec::from_iter(names);
+        names.dyn_sort_by_key(|(name, _)| *name);
+        names.into()
+    });
+    let found =
+        BY_NAME.binary_search_by(|(known, _)| known.bytes().cmp(name.iter().map(u8::to_ascii_lowercase)));
+    found.ok().map(|position| BY_NAME[position].1)
 }
 
 /// The client and server state during a CONFIG SET. This state determines whether protected and
@@ -73,6 +83,15 @@ pub struct PendingApply {
     pub apply: ApplyHook,
     /// The first option that triggered the hook. The error reply names this option if the hook fails.
     pub option: &'static str,
+}
+
+/// The result of a successful [`Config::set`].
+#[derive(Debug)]
+pub struct ConfigChange {
+    /// The hooks to apply, without duplicates.
+    pub pending: Vec<PendingApply>,
+    /// The configuration to return to if a hook fails.
+    pub previous: Config,
 }
 
 /// The reason CONFIG SET was rejected. `Display` produces the error reply without the `ERR ` prefix.
@@ -260,8 +279,12 @@ impl Config {
             names.iter().any(|wanted| wanted.eq_ignore_ascii_case(name.as_bytes()))
                 || !hidden && globs.iter().any(|glob| matches(glob, name.as_bytes(), Case::Insensitive))
         };
+        let candidates = match patterns {
+            [name] if globs.is_empty() => lookup(name).map(std::slice::from_ref).unwrap_or_default(),
+            _ => OPTIONS,
+        };
         let mut found = Vec::new();
-        for option in OPTIONS {
+        for option in candidates {
             for name in option.names().filter(|name| is_match(name, option.has(HIDDEN))) {
                 found.push((name, option.value(self).bytes()));
             }
@@ -269,14 +292,13 @@ impl Config {
         found
     }
 
-    /// Sets several options atomically and returns the hooks that the caller must apply, without duplicates.
-    /// If a hook fails, roll back with [`Config::restore`]. [`Config::set_for`] also checks that the client
-    /// may set the options.
+    /// Sets several options atomically and returns the hooks that the caller must apply.
+    /// [`Config::set_for`] also checks that the client may set the options.
     ///
     /// # Errors
     ///
     /// Returns [`SetError`] if an option or a value is rejected. No option is changed in that case.
-    pub fn set(&mut self, pairs: &[(&[u8], &[u8])]) -> Result<Vec<PendingApply>, SetError> {
+    pub fn set(&mut self, pairs: &[(&[u8], &[u8])]) -> Result<ConfigChange, SetError> {
         let mut options = Vec::with_capacity(pairs.len());
         for (name, _) in pairs {
             options.push(lookup(name).ok_or_else(|| SetError::Unknown(lossy(name)))?);
@@ -306,8 +328,7 @@ impl Config {
             option: pairs.first().map_or_else(|| conflict.option.to_owned(), |(name, _)| lossy(name)),
             reason: conflict.reason,
         })?;
-        *self = next;
-        Ok(pending)
+        Ok(ConfigChange { pending, previous: std::mem::replace(self, next) })
     }
 
     /// Implements CONFIG SET: checks that `caller` may set each option and that none is given twice, then
@@ -319,14 +340,9 @@ impl Config {
         &mut self,
         pairs: &[(&[u8], &[u8])],
         caller: ConfigCaller,
-    ) -> Result<Vec<PendingApply>, SetError> {
+    ) -> Result<ConfigChange, SetError> {
         self.check_settable(pairs, caller)?;
         self.set(pairs)
-    }
-
-    /// Rolls back to a configuration saved before a [`Config::set`] whose hooks failed.
-    pub fn restore(&mut self, saved: Config) {
-        *self = saved;
     }
 
     fn check_settable(&self, pairs: &[(&[u8], &[u8])], caller: ConfigCaller) -> Result<(), SetError> {
@@ -464,7 +480,7 @@ mod tests {
             (b"timeout", b"5"),
             (b"port", b"6379"),
         ];
-        let pending = config.set(pairs).unwrap();
+        let ConfigChange { pending, previous } = config.set(pairs).unwrap();
         let applies: Vec<_> = pending.iter().map(|pending| (pending.apply, pending.option)).collect();
         assert_eq!(
             applies,
@@ -474,8 +490,7 @@ mod tests {
         assert_eq!(value(&config, "save"), "3000 5");
         config.set(&[(b"save", b"")]).unwrap();
         assert_eq!(value(&config, "save"), "");
-        config.restore(before.clone());
-        assert!(config == before);
+        assert!(previous == before);
     }
 
     #[test]
@@ -504,7 +519,7 @@ mod tests {
         assert!(set(&[(b"appendonly", b"yes")], loading).starts_with("LOADING "));
         assert_eq!(set(&[(b"loglevel", b"warn")], loading), "");
         config.enable_protected_configs = YesNoLocal::Local;
-        let pending = config.set_for(&[(b"dir", b"/")], caller).unwrap();
+        let pending = config.set_for(&[(b"dir", b"/")], caller).unwrap().pending;
         assert_eq!(pending, [PendingApply { apply: ApplyHook::Dir, option: "dir" }]);
         assert!(config.set_for(&[(b"dir", b"/")], ConfigCaller { local: false, ..caller }).is_err());
         let error = SetError::not_applied(pending[0], "No such file or directory");
@@ -522,6 +537,14 @@ mod tests {
         {
             config.set(&[(b"loglevel", name.as_bytes())]).unwrap();
             assert_eq!(value(&config, "loglevel"), shown);
+        }
+    }
+
+    #[test]
+    fn features_that_would_change_replies_can_only_be_off() {
+        for name in [&b"bitmap-default-roaring"[..], b"json-auto-create-deep-paths"] {
+            assert!(Config::default().set(&[(name, b"no")]).is_ok());
+            assert!(Config::default().set(&[(name, b"yes")]).is_err());
         }
     }
 }

@@ -8,7 +8,8 @@ use crate::server::exec::cold::check_tier_dir;
 use crate::server::process::{apply_jemalloc_thread, apply_watchdog};
 use crate::server::{Server, ServerCtx, ServerHandler};
 use aikv_config::{
-    ApplyHook, Config, ConfigCaller, ConfigSyntax, OptionSpec, PendingApply, RewriteScope, SetError, lookup,
+    ApplyHook, Config, ConfigCaller, ConfigChange, ConfigSyntax, OptionSpec, PendingApply, RewriteScope,
+    SetError, lookup,
 };
 use aikv_db::command::Outcome;
 use aikv_db::command::args::is_keyword;
@@ -187,15 +188,15 @@ pub(crate) fn set_options(
     pairs: &[(&[u8], &[u8])],
     caller: ConfigCaller,
 ) -> Result<Vec<PendingApply>, SetError> {
-    let (saved, saved_tls) = (server.config.clone(), server.env.tls.clone());
-    let mut pending = server.config.set_for(pairs, caller)?;
+    let saved_tls = server.env.tls.clone();
+    let ConfigChange { mut pending, previous } = server.config.set_for(pairs, caller)?;
     // Start with the hooks that can fail. The other hooks have effects that cannot be undone, such as
     // disconnecting clients or trimming the slow log. Among the hooks that can fail, `appendonly` comes last,
     // because it is hard to roll back: once the AOF is disabled, it cannot be re-enabled immediately.
     pending.dyn_sort_by_key(|hook| hook.apply == ApplyHook::Appendonly);
     for (i, hook) in pending.iter().enumerate() {
         if let Err(reason) = server.apply_fallible(hook.apply) {
-            server.config.restore(saved);
+            server.config = previous;
             // Rerun the completed hooks with the old values.
             for done in &pending[..i] {
                 if let Err(error) = server.apply_fallible(done.apply) {

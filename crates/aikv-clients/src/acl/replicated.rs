@@ -163,11 +163,11 @@ impl Acl {
     /// Returns what CONFIG GET shows instead of `requirepass` if the replicated default user has another
     /// password: `#` and the hash, as in ACL LIST, or nothing for a user without a password.
     pub fn overriding_password(&self, requirepass: &[u8]) -> Option<Vec<u8>> {
+        self.replicated_rules(DEFAULT_USER)?;
         let hashes = self.default_user().passwords();
         let is_current =
             hashes.contains(&sha256_hex(requirepass)) || (hashes.is_empty() && requirepass.is_empty());
-        (self.replicated_rules(DEFAULT_USER).is_some() && !is_current)
-            .then(|| hashes.first().map(|hash| format!("#{hash}").into_bytes()).unwrap_or_default())
+        (!is_current).then(|| hashes.first().map(|hash| format!("#{hash}").into_bytes()).unwrap_or_default())
     }
 
     /// Logs a warning if this node's files define the user `name` differently from the replicated state.
