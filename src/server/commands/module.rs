@@ -6,9 +6,10 @@ use crate::server::{ServerCtx, ServerHandler};
 use aikv_db::command::Outcome;
 use aikv_db::command::error::{CmdError, CmdResult};
 use aikv_db::command::spec::{Flags, SPEC, Scope, Spec};
-use aikv_db::resp::Reply;
+use aikv_db::resp::{Proto, Reply};
 use aikv_db::value::MODULES;
 use aikv_db::value::module_type::Module;
+use std::sync::LazyLock;
 
 const ADMIN: Flags = Flags::ADMIN.with(Flags::NOSCRIPT);
 const LOADING: Flags = ADMIN.with(Flags::NO_ASYNC_LOADING).with(Flags::PROTECTED);
@@ -100,6 +101,14 @@ fn list(ctx: &mut ServerCtx<'_>) -> CmdResult {
 
 /// Writes the list of built-in modules, for MODULE LIST and HELLO.
 pub(super) fn reply_modules(reply: &mut Reply) {
+    // The list never changes, and is most of the reply to HELLO.
+    static RESP2: LazyLock<Vec<u8>> = LazyLock::new(|| encode_modules(Proto::Resp2));
+    static RESP3: LazyLock<Vec<u8>> = LazyLock::new(|| encode_modules(Proto::Resp3));
+    reply.raw(if reply.proto == Proto::Resp2 { &RESP2 } else { &RESP3 });
+}
+
+fn encode_modules(proto: Proto) -> Vec<u8> {
+    let mut reply = Reply::new(proto);
     reply.array(MODULES.len());
     for Module { name, version, .. } in MODULES {
         reply.map(4);
@@ -112,6 +121,7 @@ pub(super) fn reply_modules(reply: &mut Reply) {
         reply.bulk_str("args");
         reply.array(0);
     }
+    reply.take()
 }
 
 fn load(ctx: &mut ServerCtx<'_>) -> CmdResult {
