@@ -24,7 +24,7 @@ pub(crate) fn apply_crash_log(config: &Config) {
 /// Stores the INFO text for the next report. The text has no key names.
 pub(super) fn refresh_info(server: &mut Server) {
     if crash::is_handler_installed() {
-        crash::set_info(&info::render(server, &["default", "search"].map(str::to_owned), false));
+        crash::set_info(&info::render(server, &["default", "search"].map(str::to_owned), None));
     }
 }
 

@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::fmt::{self, Display};
 
+const TYPICAL_LINE_BYTES: usize = 32;
+
 /// The fields of some INFO sections, in order.
 #[derive(Default)]
 pub struct Info {
@@ -49,14 +51,18 @@ pub enum InfoValue {
 }
 
 /// Replaces the characters that could end a line, because some texts come from clients.
-fn one_line(text: Cow<'static, str>) -> Cow<'static, str> {
+fn one_line(text: String) -> String {
     let ends_line = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
-    if text.contains(ends_line) { text.replace(ends_line, "_").into() } else { text }
+    if text.contains(ends_line) { text.replace(ends_line, "_") } else { text }
 }
 
 /// Creates a field, or a part for [`InfoValue::Parts`].
 pub fn field(name: impl Into<Cow<'static, str>>, value: impl Into<InfoValue>) -> InfoField {
-    InfoField { name: one_line(name.into()), value: value.into() }
+    let name = match name.into() {
+        Cow::Owned(text) => one_line(text).into(),
+        literal => literal,
+    };
+    InfoField { name, value: value.into() }
 }
 
 impl Info {
@@ -84,20 +90,22 @@ impl Info {
     pub fn get(&self, name: &str) -> Option<&InfoValue> {
         self.fields().find(|field| field.name == name).map(|field| &field.value)
     }
-}
 
-/// Formats the reply to INFO. A section without a name has no header.
-impl Display for Info {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Formats the reply to INFO. A section without a name has no header.
+    pub fn to_text(&self) -> String {
+        let mut out = String::with_capacity(self.fields().count() * TYPICAL_LINE_BYTES);
         for (index, InfoSection { name, fields }) in self.sections.iter().enumerate() {
             if !name.is_empty() {
-                write!(out, "{}# {name}\r\n", if index == 0 { "" } else { "\r\n" })?;
+                out.extend([if index == 0 { "# " } else { "\r\n# " }, name, "\r\n"]);
             }
             for InfoField { name, value } in fields {
-                write!(out, "{name}:{value}\r\n")?;
+                out.push_str(name);
+                out.push(':');
+                value.write_to(&mut out).expect("a string accepts any text");
+                out.push_str("\r\n");
             }
         }
-        Ok(())
+        out
     }
 }
 
@@ -140,26 +148,36 @@ impl InfoValue {
     pub(crate) fn part(&self, name: &str) -> Option<&InfoValue> {
         self.parts().iter().find(|part| part.name == name).map(|part| &part.value)
     }
-}
 
-impl Display for InfoValue {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Avoids `write!` for the common values, because many clients send INFO whenever they connect.
+    fn write_to(&self, out: &mut impl fmt::Write) -> fmt::Result {
         match self {
-            InfoValue::Signed(n) => n.fmt(out),
-            InfoValue::Unsigned(n) => n.fmt(out),
-            InfoValue::Real { value, places: None } => value.fmt(out),
+            InfoValue::Signed(n) => out.write_str(itoa::Buffer::new().format(*n)),
+            InfoValue::Unsigned(n) => out.write_str(itoa::Buffer::new().format(*n)),
+            InfoValue::Real { value, places: None } => write!(out, "{value}"),
             InfoValue::Real { value, places: Some(places) } => {
                 write!(out, "{value:.*}", usize::from(*places))
             }
-            InfoValue::State { word, .. } => word.fmt(out),
-            InfoValue::Text(text) => text.fmt(out),
+            InfoValue::State { word, .. } => out.write_str(word),
+            InfoValue::Text(text) => out.write_str(text),
             InfoValue::Parts(parts) => {
                 for (index, InfoField { name, value }) in parts.iter().enumerate() {
-                    write!(out, "{}{name}={value}", if index == 0 { "" } else { "," })?;
+                    if index > 0 {
+                        out.write_char(',')?;
+                    }
+                    out.write_str(name)?;
+                    out.write_char('=')?;
+                    value.write_to(out)?;
                 }
                 Ok(())
             }
         }
+    }
+}
+
+impl Display for InfoValue {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write_to(out)
     }
 }
 
@@ -184,7 +202,7 @@ impl From<f64> for InfoValue {
 
 impl From<String> for InfoValue {
     fn from(text: String) -> InfoValue {
-        InfoValue::Text(one_line(text.into()).into_owned())
+        InfoValue::Text(one_line(text))
     }
 }
 

@@ -144,3 +144,32 @@ fn exempt_memory_includes_one_large_key_among_many_and_not_the_cache() {
     server.request(client, "SELECT 2\r\nFLUSHDB");
     assert_eq!(server.keyspace.estimate_exempt_bytes(), 0);
 }
+
+#[test]
+fn only_info_in_an_exempt_database_reports_noeviction() {
+    let options = [("maxmemory-exempt-databases", "0"), ("maxmemory-policy", "allkeys-lru")];
+    let mut server = crate::testing::TestServer::new(crate::testing::config_with(&options));
+    let client = server.connect();
+    for (db, policy) in [(1, "allkeys-lru"), (0, "noeviction")] {
+        let info = server.request(client, &format!("SELECT {db}\r\nINFO memory"));
+        assert!(
+            info.contains(&format!("maxmemory_policy:{policy}\r\nconfigured_eviction_policy:allkeys-lru"))
+        );
+    }
+    assert!(server.request(client, "CONFIG GET maxmemory-policy").contains("allkeys-lru"));
+    let for_metrics = crate::server::commands::diagnostics::info::all_sections(&server, false);
+    assert_eq!(for_metrics.get("maxmemory_policy").unwrap().to_string(), "allkeys-lru");
+}
+
+#[test]
+fn info_samples_memory_only_if_the_last_sample_is_old() {
+    let mut server = crate::testing::TestServer::new(crate::testing::config_with(&[]));
+    let client = server.connect();
+    server.request(client, "INFO memory");
+    server.stats.memory.rss = 1;
+    for is_kept in [true, false] {
+        server.advance_ms(60);
+        server.begin_iteration();
+        assert_eq!(server.request(client, "INFO memory").contains("used_memory_rss:1\r"), is_kept);
+    }
+}

@@ -133,6 +133,18 @@ fn rollback_of_a_full_server_checks_the_room_before_the_flush() {
 }
 
 #[test]
+fn import_sees_the_real_policy_from_an_exempt_database() {
+    let options = "--maxmemory 8mb --maxmemory-policy allkeys-lru --maxmemory-exempt-databases 0";
+    let (shell, source, target) = (Shell::new(), start(""), start(options));
+    let mut from = source.connect();
+    assert_eq!([from.line("SELECT 1"), from.line("DEBUG POPULATE 100 key 100000")], [ok(), ok()]);
+    shell.run(&backup_line(source.port, "backups"));
+    let output =
+        shell.run(&format!("aikv --import backups --check-room --to 127.0.0.1:{} 2>&1", target.port));
+    assert!(output.contains("has room"), "{output}");
+}
+
+#[test]
 fn help_and_subcommands_lead_to_the_tools() {
     let shell = Shell::new();
     for (line, text) in [("--restore --help", "--until"), ("help", "--until"), ("help import", "--match")] {

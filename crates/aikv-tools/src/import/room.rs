@@ -40,11 +40,16 @@ impl Room {
             Ok(String::from_utf8_lossy(&value.unwrap_or_default()).into_owned())
         };
         let is_on = |value: String| !["", "0", "no"].contains(&value.as_str());
+        // In an exempt database, `maxmemory_policy` hides the policy of the other databases.
+        let policy = match info.field("configured_eviction_policy") {
+            "" => info.field("maxmemory_policy"),
+            policy => policy,
+        };
         Ok(Room {
             exempt_databases: option("maxmemory-exempt-databases")?.split(' ').flat_map(str::parse).collect(),
             has_cold_values: is_on(option("tier-max-size")?) || is_on(option("value-compression")?),
-            evicts_persistent: info.field("maxmemory_policy").starts_with("allkeys"),
-            evicts_volatile: info.field("maxmemory_policy") != "noeviction",
+            evicts_persistent: policy.starts_with("allkeys"),
+            evicts_volatile: policy != "noeviction",
             address: connection.address().to_string(),
             info,
             data_bytes: 0,

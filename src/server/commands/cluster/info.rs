@@ -409,7 +409,7 @@ pub(super) fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
     let mut info = Info::default();
     info.begin_section("");
     add_info_fields(ctx.server, &mut info);
-    let text = info.to_string();
+    let text = info.to_text();
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
 }

@@ -10,7 +10,7 @@ use aikv_clients::client::Client;
 use aikv_clients::client::limits::BufferSizes;
 use aikv_clients::client::waiting::WaitCause;
 use aikv_clients::pubsub::SubscriptionKind;
-use aikv_config::PrimaryAddress;
+use aikv_config::{Choice, MaxmemoryPolicy, PrimaryAddress};
 use aikv_db::command::Outcome;
 use aikv_db::command::error::CmdResult;
 use aikv_db::command::spec::{Acl, Flags, SPEC, Spec};
@@ -96,6 +96,8 @@ struct Fields {
     used_memory: u64,
     /// The reply is for the service port, where a node presents itself as a standalone server.
     is_service: bool,
+    /// The client has selected one of the `maxmemory-exempt-databases`.
+    is_exempt: bool,
 }
 
 impl Fields {
@@ -106,7 +108,7 @@ impl Fields {
     /// Adds a size in bytes and its `_human` form.
     fn size(&mut self, name: &'static str, bytes: u64) {
         self.add(name, bytes);
-        self.add(format!("{name}_human"), human_bytes(bytes));
+        self.add([name, "_human"].concat(), human_bytes(bytes));
     }
 }
 
@@ -119,8 +121,8 @@ fn info(ctx: &mut ServerCtx<'_>) -> CmdResult {
             name.clear();
         }
     }
-    ctx.server.stats.memory.sample(ctx.server.time.now.unix());
-    let text = render(ctx.server, &requested, ctx.client.conn.is_service);
+    ctx.server.stats.memory.refresh(ctx.server.time.now.unix());
+    let text = render(ctx.server, &requested, Some(ctx.client));
     ctx.client.reply.verbatim("txt", text.as_bytes());
     Ok(Outcome::Done)
 }
@@ -131,18 +133,22 @@ pub(crate) fn all_sections(server: &Server, with_keys: bool) -> Info {
     let key_sections = KEY_SECTIONS.into_iter().filter(|_| with_keys);
     let sections: Vec<String> =
         ["everything", "debug"].into_iter().chain(key_sections).map(str::to_owned).collect();
-    collect(server, &sections, false)
+    collect(server, &sections, None)
 }
 
-pub(crate) fn render(server: &Server, requested: &[String], is_service: bool) -> String {
-    collect(server, requested, is_service).to_string()
+pub(crate) fn render(server: &Server, requested: &[String], client: Option<&Client>) -> String {
+    collect(server, requested, client).to_text()
 }
 
-fn collect(server: &Server, requested: &[String], is_service: bool) -> Info {
-    let is_requested = |section: &str| requested.iter().any(|a| a == section);
+fn collect(server: &Server, requested: &[String], client: Option<&Client>) -> Info {
+    let is_requested = |section: &str| requested.iter().any(|name| name.eq_ignore_ascii_case(section));
     let all = is_requested("all") || is_requested("everything");
     let default = requested.is_empty() || is_requested("default");
-    let mut fields = Fields { info: Info::default(), used_memory: alloc::used_memory() as u64, is_service };
+    let is_service = client.is_some_and(|client| client.conn.is_service);
+    let is_exempt =
+        client.is_some_and(|client| server.config.maxmemory_exempt_databases.contains(&client.db));
+    let mut fields =
+        Fields { info: Info::default(), used_memory: alloc::used_memory() as u64, is_service, is_exempt };
     for (name, inclusion, write) in SECTIONS {
         let is_implied = match inclusion {
             Inclusion::ByDefault => all || default,
@@ -151,7 +157,7 @@ fn collect(server: &Server, requested: &[String], is_service: bool) -> Info {
             Inclusion::WithModules => all || is_requested("modules"),
             Inclusion::WhenNamed => false,
         };
-        if is_implied || is_requested(&name.to_ascii_lowercase()) {
+        if is_implied || is_requested(name) {
             fields.info.begin_section(name);
             write(server, &mut fields);
         }
@@ -260,15 +266,18 @@ fn memory(s: &Server, f: &mut Fields) {
     if let Some(percent) = s.config.maxmemory.percent() {
         f.add("maxmemory_percent", percent);
     }
-    f.add("maxmemory_policy", aikv_config::Choice::name(s.config.maxmemory_policy));
+    // Some programs set `noeviction` for the whole server if they see another policy.
+    let policy = if f.is_exempt { MaxmemoryPolicy::Noeviction } else { s.config.maxmemory_policy };
+    f.add("maxmemory_policy", policy.name());
+    f.add("configured_eviction_policy", s.config.maxmemory_policy.name());
     f.add("maxmemory_effective", s.keyspace.maxmemory_bytes().unwrap_or(0));
     f.add("memory_guard_state", s.memory.guard.state_name());
     let (fragmented, allocated) = (m.allocator.fragmented as u64, m.allocator.allocated as u64);
     ratios(allocated + fragmented, allocated, "allocator_frag", f);
     ratios(m.allocator.resident as u64, m.allocator.active as u64, "allocator_rss", f);
     ratios(m.rss, m.allocator.resident as u64, "rss_overhead", f);
-    f.add("mem_fragmentation_ratio", InfoValue::real(m.rss as f64 / used.max(1) as f64, 2));
-    f.add("mem_fragmentation_bytes", m.rss as i64 - used as i64);
+    f.add("mem_fragmentation_ratio", InfoValue::real(m.rss as f64 / m.used.max(1) as f64, 2));
+    f.add("mem_fragmentation_bytes", m.rss as i64 - m.used as i64);
     f.add("mem_not_counted_for_evict", s.keyspace.tolerated_bytes());
     f.add("mem_exempt", m.exempt);
     f.add(
