@@ -55,6 +55,8 @@ pub struct TlsStream<S> {
     peer_closed: bool,
     /// True once the peer has sent the start of a handshake.
     handshake_started: bool,
+    /// True once the session's handshake has ended and its last bytes have been sent.
+    is_established: bool,
 }
 
 /// Per-thread buffers for the connection that is being served.
@@ -268,6 +270,7 @@ impl<S> TlsStream<S> {
             may_have_more: false,
             peer_closed: false,
             handshake_started: false,
+            is_established: false,
         }
     }
 
@@ -281,8 +284,12 @@ impl<S> TlsStream<S> {
         &mut self.stream
     }
 
-    /// Returns true until the handshake is complete.
+    /// Returns true until [`TlsStream::handshake`] has returned true.
     pub fn is_handshaking(&self) -> bool {
+        !self.is_established
+    }
+
+    fn is_session_handshaking(&self) -> bool {
         match &self.session {
             Session::Server(session) => session.is_handshaking(),
             Session::Client(session) => session.is_handshaking(),
@@ -373,18 +380,22 @@ impl<S: Read + Write> TlsStream<S> {
     /// Fails if the stream fails or ends, or with `InvalidData` on a TLS error such as a bad certificate.
     pub fn handshake(&mut self) -> io::Result<bool> {
         self.with_buffers(|tls, buffers| {
-            // Keep reading even if the pending output cannot be sent yet.
-            tls.flush().or_else(|error| match error.kind() {
-                ErrorKind::WouldBlock => Ok(()),
-                _ => Err(error),
-            })?;
             loop {
                 let exchanged = tls.exchange(buffers, &mut [], PendingWrite::Nothing);
-                let is_protocol_error = |error: &io::Error| error.kind() == ErrorKind::InvalidData;
-                if !tls.is_handshaking() && !exchanged.as_ref().is_err_and(is_protocol_error) {
-                    // Report success even if the peer has already disconnected. The next read detects that.
+                let exchanged = exchanged.and_then(|_| match tls.flush() {
+                    // Keep reading even if the pending output cannot be sent yet.
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(()),
+                    flushed => flushed,
+                });
+                let is_reset = exchanged.as_ref().is_err_and(|error| {
+                    matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
+                });
+                if !tls.is_session_handshaking() && (exchanged.is_ok() || is_reset) {
+                    // The peer may be waiting for the unsent bytes, and no write need follow that would send
+                    // them. If the peer has disconnected, its requests can still be read.
+                    tls.is_established |= tls.outgoing.is_empty() || is_reset;
                     tls.may_have_more = true;
-                    return Ok(true);
+                    return Ok(tls.is_established);
                 }
                 exchanged?;
                 match tls.receive(&mut buffers.input, RECORD_BYTES) {
@@ -563,21 +574,22 @@ impl<S: Read + Write> TlsStream<S> {
         }
     }
 
-    /// Sends the records in `output` and saves whatever the stream does not accept.
+    /// Sends the records in `output` and saves whatever the stream does not accept. That also applies after
+    /// an error, so that no later record is sent behind a gap.
     fn send(&mut self, output: &mut CiphertextOut) -> io::Result<()> {
         let records = &output.bytes[..std::mem::take(&mut output.filled)];
-        let mut sent = 0;
-        while self.outgoing.is_empty() && sent < records.len() {
+        let (mut sent, mut result) = (0, Ok(()));
+        while result.is_ok() && self.outgoing.is_empty() && sent < records.len() {
             match self.stream.write(&records[sent..]) {
-                Ok(0) => return Err(ErrorKind::WriteZero.into()),
+                Ok(0) => result = Err(ErrorKind::WriteZero.into()),
                 Ok(n) => sent += n,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                Err(error) => return Err(error),
+                Err(error) => result = Err(error),
             }
         }
         self.outgoing.extend_from_slice(&records[sent..]);
-        Ok(())
+        result
     }
 
     /// Sends the saved ciphertext.
